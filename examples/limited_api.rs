@@ -1,7 +1,9 @@
-//! An API that may be called by five at once, over all processes: `cargo run --example limited_api`.
+//! An API that may be called by five at once, over all processes:
+//! `cargo run --example limited_api`.
 //!
-//! With `REDIS_URL=redis://127.0.0.1` the permits are on Redis: start it in several terminals at once, and all of them
-//! together make no more than five calls at a time. If one is killed, its permits are back after their ttl.
+//! With `REDIS_URL=redis://127.0.0.1` the permits are on Redis: start it in several terminals at
+//! once, and all of them together make no more than five calls at a time. If one is killed, its
+//! permits are back after their ttl.
 
 use std::error::Error;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -12,7 +14,8 @@ use distlock::{LockError, LockManager, distributed_lock};
 static CALLS: AtomicU64 = AtomicU64::new(0);
 static MOST: AtomicU64 = AtomicU64::new(0);
 
-// Whoever finds no permit stands in line for one, for up to 30 s: longer than the permits of a crashed process are gone.
+// Whoever finds no permit stands in line for one, for up to 30 s: longer than the permits of a
+// crashed process are gone.
 #[distributed_lock(key = "geocoder", global, permits = 5, ttl = "10s", wait = "30s")]
 async fn geocode(address: u64, asked: Instant) -> Result<(), LockError> {
     let calls = CALLS.fetch_add(1, Ordering::SeqCst) + 1;
@@ -37,7 +40,9 @@ async fn main() -> Result<(), Box<dyn Error>> {
     };
     locks.install()?;
 
-    let calls: Vec<_> = (0..20).map(|address| tokio::spawn(geocode(address, Instant::now()))).collect();
+    let calls: Vec<_> = (0..20)
+        .map(|address| tokio::spawn(geocode(address, Instant::now())))
+        .collect();
     for call in calls {
         call.await??;
     }

@@ -1,4 +1,5 @@
-//! A store of your own, which opens by the URL `map://` and passes the conformance rules. It keeps its locks in a map.
+//! A store of your own, which opens by the URL `map://` and passes the conformance rules. It keeps
+//! its locks in a map.
 //!
 //! `cargo run --example own_store`
 
@@ -7,8 +8,8 @@ use std::sync::{Arc, LazyLock, Mutex, MutexGuard, PoisonError};
 use std::time::Instant;
 
 use distlock::store::{
-    Acquired, Answer, Boxed, Grant, Holder, Lock, LockStatus, Refusal, Released, Renewed, Store, StoreError,
-    Unsupported, each, one_by_one,
+    Acquired, Answer, Boxed, Grant, Holder, Lock, LockStatus, Refusal, Released, Renewed, Store,
+    StoreError, Unsupported, each, one_by_one,
 };
 use distlock::{LockError, LockManager, StoreConfig};
 
@@ -29,12 +30,21 @@ struct Map {
 }
 
 impl Map {
-    /// A real store reads `config.url()` here, and asks `config.credentials()` for each new connection.
+    /// A real store reads `config.url()` here, and asks `config.credentials()` for each new
+    /// connection.
     fn open(config: &StoreConfig) -> Result<Map, Unsupported> {
-        if !matches!((config.root_certificates(), config.client_certificate()), (Ok(None), Ok(None))) {
-            return Err(Unsupported { option: "url", reason: "`map://` has no TLS".to_owned() });
+        if !matches!(
+            (config.root_certificates(), config.client_certificate()),
+            (Ok(None), Ok(None))
+        ) {
+            return Err(Unsupported {
+                option: "url",
+                reason: "`map://` has no TLS".to_owned(),
+            });
         }
-        Ok(Map { prefix: config.prefix().unwrap_or_default().to_owned() })
+        Ok(Map {
+            prefix: config.prefix().unwrap_or_default().to_owned(),
+        })
     }
 
     fn name(&self, lock: &Lock<'_>) -> (String, String) {
@@ -52,7 +62,10 @@ impl Store for Map {
     fn acquire<'a>(&'a self, locks: &'a [Lock<'a>]) -> Boxed<'a, Result<Acquired, StoreError>> {
         one_by_one(self, locks, move |lock| async move {
             let mut rows = rows();
-            if let Some(other) = rows.get(&self.name(lock)).filter(|row| row.token != lock.token) {
+            if let Some(other) = rows
+                .get(&self.name(lock))
+                .filter(|row| row.token != lock.token)
+            {
                 return Ok(Acquired::Refused(Refusal::by(
                     &other.owner,
                     other.end.saturating_duration_since(Instant::now()),
@@ -60,7 +73,11 @@ impl Store for Map {
             }
             rows.insert(
                 self.name(lock),
-                Row { token: lock.token.into(), owner: lock.owner.into(), end: Instant::now() + lock.ttl },
+                Row {
+                    token: lock.token.into(),
+                    owner: lock.owner.into(),
+                    end: Instant::now() + lock.ttl,
+                },
             );
             Ok(Acquired::Granted(Grant::default()))
         })
@@ -68,7 +85,10 @@ impl Store for Map {
 
     fn renew<'a>(&'a self, locks: &'a [Lock<'a>], answer: Answer<'a, Renewed>) -> Boxed<'a, ()> {
         each(locks, answer, move |lock| async move {
-            match rows().get_mut(&self.name(lock)).filter(|row| row.token == lock.token) {
+            match rows()
+                .get_mut(&self.name(lock))
+                .filter(|row| row.token == lock.token)
+            {
                 Some(row) => row.end = Instant::now() + lock.ttl,
                 None => return Ok(Renewed::Lost),
             }
@@ -79,17 +99,26 @@ impl Store for Map {
     fn release<'a>(&'a self, locks: &'a [Lock<'a>], answer: Answer<'a, Released>) -> Boxed<'a, ()> {
         each(locks, answer, move |lock| async move {
             let mut rows = rows();
-            let held = rows.get(&self.name(lock)).is_some_and(|row| row.token == lock.token);
+            let held = rows
+                .get(&self.name(lock))
+                .is_some_and(|row| row.token == lock.token);
             if held {
                 rows.remove(&self.name(lock));
             }
-            Ok(Released { held, settled: true })
+            Ok(Released {
+                held,
+                settled: true,
+            })
         })
     }
 
     fn status<'a>(&'a self, lock: Lock<'a>) -> Boxed<'a, Result<LockStatus, StoreError>> {
         let mut status = LockStatus::new(lock.key);
-        status.holders.extend(rows().get(&self.name(&lock)).map(|row| Holder::new(&row.owner, lock.mode)));
+        status.holders.extend(
+            rows()
+                .get(&self.name(&lock))
+                .map(|row| Holder::new(&row.owner, lock.mode)),
+        );
         Box::pin(async { Ok(status) })
     }
 }
@@ -97,13 +126,23 @@ impl Store for Map {
 #[tokio::main]
 async fn main() -> Result<(), LockError> {
     LockManager::register_store("map", Map::open)?;
-    let _held = LockManager::connect("map://?prefix=shop").await?.lock("order:42").acquire().await?;
+    let _held = LockManager::connect("map://?prefix=shop")
+        .await?
+        .lock("order:42")
+        .acquire()
+        .await?;
     for (prefix, is_busy) in [("shop", true), ("billing", false)] {
         let locks = LockManager::connect(format!("map://?prefix={prefix}")).await?;
         assert_eq!(locks.lock("order:42").acquire().await.is_err(), is_busy);
-        println!("with the prefix `{prefix}`, the lock is {}", if is_busy { "busy" } else { "free" });
+        println!(
+            "with the prefix `{prefix}`, the lock is {}",
+            if is_busy { "busy" } else { "free" }
+        );
     }
-    distlock::conformance::check(Arc::new(Map { prefix: String::new() })).await;
+    distlock::conformance::check(Arc::new(Map {
+        prefix: String::new(),
+    }))
+    .await;
     println!("the store keeps all rules");
     Ok(())
 }

@@ -1,7 +1,9 @@
-//! Three processes pay the same three orders. The first one is killed after it has charged, and before it has saved its receipt.
-//! Another process finds that charge, so each order is charged once.
+//! Three processes pay the same three orders. The first one is killed after it has charged, and
+//! before it has saved its receipt. Another process finds that charge, so each order is charged
+//! once.
 //!
-//! `cargo run --example quickstart` keeps locks and results in a temporary folder. `DISTLOCK_URL` names another store.
+//! `cargo run --example quickstart` keeps locks and results in a temporary folder. `DISTLOCK_URL`
+//! names another store.
 
 use std::error::Error;
 use std::fs::{self, File};
@@ -16,14 +18,18 @@ type AnyError = Box<dyn Error + Send + Sync>;
 /// Stands for the payment provider: a file with one line for each charge.
 const CHARGES: &str = "charges.txt";
 
-// One lock and one result for each order. If its holder dies, the lock is free after three seconds, and the next call runs `recover`.
+// One lock and one result for each order. If its holder dies, the lock is free after three seconds,
+// and the next call runs `recover`.
 #[distributed_lock(
     key = "order:<id>", ttl = "3s", wait = "60s", idempotent = "24h", on_drop = finish,
     recover = find_charge(id), settle = "5s"
 )]
 async fn pay(id: u64) -> Result<String, AnyError> {
     let receipt = format!("receipt {} for order {id}", process());
-    File::options().append(true).open(CHARGES)?.write_all(format!("{receipt}\n").as_bytes())?;
+    File::options()
+        .append(true)
+        .open(CHARGES)?
+        .write_all(format!("{receipt}\n").as_bytes())?;
     println!("{} charges order {id}", process());
     // The first process to get here never returns its receipt.
     if File::create_new("hung").is_ok() {
@@ -34,10 +40,19 @@ async fn pay(id: u64) -> Result<String, AnyError> {
 }
 
 /// Asks the provider whether an interrupted call has charged.
-#[allow(clippy::unused_async, reason = "a real provider is asked over the network")]
+#[allow(
+    clippy::unused_async,
+    reason = "a real provider is asked over the network"
+)]
 async fn find_charge(id: u64) -> Result<Option<String>, AnyError> {
-    println!("{} finds order {id} in doubt, and asks the provider", process());
-    Ok(fs::read_to_string(CHARGES)?.lines().find(|line| line.ends_with(&format!(" {id}"))).map(str::to_owned))
+    println!(
+        "{} finds order {id} in doubt, and asks the provider",
+        process()
+    );
+    Ok(fs::read_to_string(CHARGES)?
+        .lines()
+        .find(|line| line.ends_with(&format!(" {id}")))
+        .map(str::to_owned))
 }
 
 #[tokio::main]
@@ -72,23 +87,44 @@ fn main() -> Result<(), AnyError> {
     let mut workers = Vec::new();
     for _ in 0..3 {
         let mut worker = Command::new(std::env::current_exe()?);
-        workers.push(worker.args([&url, &first_order]).current_dir(&folder).stdout(input.try_clone()?).spawn()?);
+        workers.push(
+            worker
+                .args([&url, &first_order])
+                .current_dir(&folder)
+                .stdout(input.try_clone()?)
+                .spawn()?,
+        );
     }
     drop(input);
     let mut receipts = Vec::new();
     for line in BufReader::new(output).lines() {
         let line = line?;
         println!("process {line}");
-        receipts.extend(line.split_once(" has ").map(|(_, receipt)| receipt.to_owned()));
-        for worker in workers.iter_mut().filter(|worker| line == format!("{} hangs", worker.id())) {
+        receipts.extend(
+            line.split_once(" has ")
+                .map(|(_, receipt)| receipt.to_owned()),
+        );
+        for worker in workers
+            .iter_mut()
+            .filter(|worker| line == format!("{} hangs", worker.id()))
+        {
             worker.kill()?;
-            println!("process {} is killed, and the others wait for its lease to end", worker.id());
+            println!(
+                "process {} is killed, and the others wait for its lease to end",
+                worker.id()
+            );
         }
     }
-    workers.iter_mut().try_for_each(|worker| worker.wait().map(drop))?;
+    workers
+        .iter_mut()
+        .try_for_each(|worker| worker.wait().map(drop))?;
     let charges = fs::read_to_string(folder.path().join(CHARGES))?;
     println!("3 processes, 3 orders, {} charges", charges.lines().count());
-    assert_eq!(charges.lines().count(), 3, "an order was charged twice, or not at all");
+    assert_eq!(
+        charges.lines().count(),
+        3,
+        "an order was charged twice, or not at all"
+    );
     for charge in charges.lines() {
         let copies = receipts.iter().filter(|receipt| *receipt == charge).count();
         assert_eq!(copies, 2, "both survivors must have {charge}");

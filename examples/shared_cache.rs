@@ -1,8 +1,8 @@
 //! A cache that many read and one rebuilds: `cargo run --example shared_cache`.
 //!
-//! Readers share the lock. The rebuild takes it for writing: it waits for the readers that are there, new ones wait for it,
-//! and what they read afterwards is the new price list, whole. Without `REDIS_URL` the locks are in memory; with it, start
-//! several at once.
+//! Readers share the lock. The rebuild takes it for writing: it waits for the readers that are
+//! there, new ones wait for it, and what they read afterwards is the new price list, whole. Without
+//! `REDIS_URL` the locks are in memory; with it, start several at once.
 
 use std::error::Error;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -22,7 +22,10 @@ async fn quote() -> Result<(u64, u64), LockError> {
 
 #[distributed_lock(key = "prices", global, mode = write, ttl = "5s", wait = "10s")]
 async fn rebuild(asked: Instant) -> Result<(), LockError> {
-    println!("rebuilding, {} ms after it was asked for", asked.elapsed().as_millis());
+    println!(
+        "rebuilding, {} ms after it was asked for",
+        asked.elapsed().as_millis()
+    );
     for half in &HALVES {
         half.fetch_add(1, Ordering::SeqCst);
         tokio::time::sleep(Duration::from_millis(50)).await;
@@ -52,7 +55,9 @@ async fn main() -> Result<(), Box<dyn Error>> {
     locks.install()?;
 
     let until = Instant::now() + Duration::from_secs(1);
-    let readers: Vec<_> = (0..5).map(|reader| tokio::spawn(read_on(reader, until))).collect();
+    let readers: Vec<_> = (0..5)
+        .map(|reader| tokio::spawn(read_on(reader, until)))
+        .collect();
     for _ in 0..3 {
         tokio::time::sleep(Duration::from_millis(200)).await;
         rebuild(Instant::now()).await?;

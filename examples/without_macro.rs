@@ -1,5 +1,5 @@
-//! The API by hand, for what an attribute can't say: a lock that begins in one function and ends in another, a choice
-//! made at run time, a critical section that is only a part of a function.
+//! The API by hand, for what an attribute can't say: a lock that begins in one function and ends in
+//! another, a choice made at run time, a critical section that is only a part of a function.
 //!
 //! `cargo run --example without_macro`, with `REDIS_URL` for a real server.
 
@@ -10,7 +10,12 @@ use distlock::{Backoff, LockError, LockManager};
 #[tokio::main]
 async fn main() -> Result<(), LockError> {
     let url = std::env::var("REDIS_URL").unwrap_or_else(|_| "memory://".to_owned());
-    let locks = LockManager::builder().url(url).owner("example").ttl(Duration::from_secs(10)).build().await?;
+    let locks = LockManager::builder()
+        .url(url)
+        .owner("example")
+        .ttl(Duration::from_secs(10))
+        .build()
+        .await?;
 
     a_guard(&locks).await?;
     a_future(&locks).await?;
@@ -19,11 +24,15 @@ async fn main() -> Result<(), LockError> {
     Ok(())
 }
 
-/// A guard holds the lock until it is released or dropped. Nothing stops the code around it when the lock is lost, so it
-/// asks before each step that can't be taken back.
+/// A guard holds the lock until it is released or dropped. Nothing stops the code around it when
+/// the lock is lost, so it asks before each step that can't be taken back.
 async fn a_guard(locks: &LockManager) -> Result<(), LockError> {
     let guard = locks.lock("report:2026-11").acquire().await?;
-    println!("holding `{}` for another {:.1?} if nothing renews it", guard.lease().key(), guard.lease().remaining());
+    println!(
+        "holding `{}` for another {:.1?} if nothing renews it",
+        guard.lease().key(),
+        guard.lease().remaining()
+    );
 
     let rows = gather().await;
     guard.lease().ensure_held()?;
@@ -35,8 +44,14 @@ async fn a_guard(locks: &LockManager) -> Result<(), LockError> {
 /// A future that runs under a lock is stopped when the lock is lost.
 async fn a_future(locks: &LockManager) -> Result<(), LockError> {
     let backoff = Backoff::new(Duration::from_millis(20), Duration::from_millis(200))?;
-    let request = locks.lock("stock:book-7").ttl(Duration::from_secs(2)).retry(5).backoff(backoff);
-    let left = request.run(async { Ok::<_, LockError>(gather().await - 1) }).await?;
+    let request = locks
+        .lock("stock:book-7")
+        .ttl(Duration::from_secs(2))
+        .retry(5)
+        .backoff(backoff);
+    let left = request
+        .run(async { Ok::<_, LockError>(gather().await - 1) })
+        .await?;
     println!("{left} books left");
     Ok(())
 }

@@ -1,4 +1,5 @@
-//! A tower layer that runs each request with an `Idempotency-Key` header once, and replays its response. Needs the Cargo feature `tower`.
+//! A tower layer that runs each request with an `Idempotency-Key` header once, and replays its
+//! response. Needs the Cargo feature `tower`.
 //!
 //! ```
 //! use axum::Router;
@@ -17,8 +18,8 @@
 //! }
 //! ```
 //!
-//! `docs/reference/http.md` has all statuses and headers. Put authentication, rate limits, CORS, compression and timeouts outside of this
-//! layer: a replay skips all that is inside.
+//! `docs/reference/http.md` has all statuses and headers. Put authentication, rate limits, CORS,
+//! compression and timeouts outside of this layer: a replay skips all that is inside.
 
 mod service;
 mod request;
@@ -38,11 +39,13 @@ pub use self::saved::SavedResponse;
 pub use self::service::{Idempotency, ResponseFuture};
 use crate::{LockError, LockManager, OnLost};
 
-/// Runs each `POST` or `PATCH` with an `Idempotency-Key` once over all processes. Further requests with that key get the first response.
+/// Runs each `POST` or `PATCH` with an `Idempotency-Key` once over all processes. Further requests
+/// with that key get the first response.
 ///
-/// The handler goes on if its client disconnects, so end your program with [`LockManager::shutdown`]. It finds its [`Lease`](crate::Lease)
-/// among the request's extensions. After a disconnect it runs in a task of its own, without your task-locals.
-/// Both bodies must implement `From<Bytes>`, as axum's does.
+/// The handler goes on if its client disconnects, so end your program with
+/// [`LockManager::shutdown`]. It finds its [`Lease`](crate::Lease) among the request's extensions.
+/// After a disconnect it runs in a task of its own, without your task-locals. Both bodies must
+/// implement `From<Bytes>`, as axum's does.
 #[derive(Clone)]
 #[must_use = "nothing is protected until the layer is added to a service"]
 pub struct IdempotencyLayer {
@@ -70,8 +73,9 @@ type Fingerprint = dyn Fn(&Parts, &[u8]) -> [u8; 32] + Send + Sync;
 impl IdempotencyLayer {
     /// Creates a layer. Layers with the same `name` share their keys.
     ///
-    /// `scope` tells whose request it is, such as the id of the authenticated customer. Clients choose the keys, so without a scope one
-    /// could get another's response. If it returns `None` or a blank text, the request gets 403.
+    /// `scope` tells whose request it is, such as the id of the authenticated customer. Clients
+    /// choose the keys, so without a scope one could get another's response. If it returns `None`
+    /// or a blank text, the request gets 403.
     pub fn new(
         locks: LockManager,
         name: impl Into<String>,
@@ -96,14 +100,22 @@ impl IdempotencyLayer {
         }
     }
 
-    /// Sets the methods that are protected. Requests with any other pass. Default: `POST` and `PATCH`.
+    /// Sets the methods that are protected. Requests with any other pass. Default: `POST` and
+    /// `PATCH`.
     pub fn methods(self, methods: impl IntoIterator<Item = Method>) -> Self {
-        Self { methods: methods.into_iter().collect(), ..self }
+        Self {
+            methods: methods.into_iter().collect(),
+            ..self
+        }
     }
 
-    /// Sets whether a request with a protected method and without the header gets 400. By default it passes, unprotected.
+    /// Sets whether a request with a protected method and without the header gets 400. By default
+    /// it passes, unprotected.
     pub fn required(self, required: bool) -> Self {
-        Self { is_required: required, ..self }
+        Self {
+            is_required: required,
+            ..self
+        }
     }
 
     /// Sets for how long a response is replayed. Default: 24 hours. Range: 1 s to 365 days.
@@ -111,64 +123,107 @@ impl IdempotencyLayer {
         Self { keep, ..self }
     }
 
-    /// Lets a duplicate wait this long for the first request's response, up to 24 hours. By default it gets 409 at once.
+    /// Lets a duplicate wait this long for the first request's response, up to 24 hours. By default
+    /// it gets 409 at once.
     pub fn wait(self, wait: Duration) -> Self {
-        Self { wait: Some(wait).filter(|wait| !wait.is_zero()), ..self }
+        Self {
+            wait: Some(wait).filter(|wait| !wait.is_zero()),
+            ..self
+        }
     }
 
-    /// Ends the lock after this time, so that a handler that hangs doesn't block its key for ever. Default: no limit.
+    /// Ends the lock after this time, so that a handler that hangs doesn't block its key for ever.
+    /// Default: no limit.
     pub fn max_hold(self, max_hold: Duration) -> Self {
-        Self { max_hold: Some(max_hold), ..self }
+        Self {
+            max_hold: Some(max_hold),
+            ..self
+        }
     }
 
-    /// Sets what happens to the handler when its lock is lost. By default it is dropped, and the client gets 500. A handler that
-    /// goes on runs beside its retry, so use [`OnLost::Finish`] only if it works in a transaction with `postgres::hold` and `save`.
+    /// Sets what happens to the handler when its lock is lost. By default it is dropped, and the
+    /// client gets 500. A handler that goes on runs beside its retry, so use [`OnLost::Finish`]
+    /// only if it works in a transaction with `postgres::hold` and `save`.
     pub fn on_lost(self, on_lost: OnLost) -> Self {
         Self { on_lost, ..self }
     }
 
     /// Sets whether the handler begins at most once for a key. Default: `false`.
     ///
-    /// With `true`, a crash, a panic, a lost lock or a response that is neither saved nor [definite](Self::definite) leaves the key in
-    /// doubt. A retry then gets the problem `in-doubt`, and the handler doesn't run.
+    /// With `true`, a crash, a panic, a lost lock or a response that is neither saved nor
+    /// [definite](Self::definite) leaves the key in doubt. A retry then gets the problem
+    /// `in-doubt`, and the handler doesn't run.
     pub fn at_most_once(self, at_most_once: bool) -> Self {
-        Self { at_most_once, ..self }
+        Self {
+            at_most_once,
+            ..self
+        }
     }
 
-    /// Turns on [`at_most_once`](Self::at_most_once), and sets which unsaved responses prove that the handler has had no effect. After
-    /// these, a retry runs it again. By default they are 4xx, except the timeouts 408 and 499.
-    pub fn definite(self, is_definite: impl Fn(&response::Parts) -> bool + Send + Sync + 'static) -> Self {
-        Self { at_most_once: true, definite: Arc::new(is_definite), ..self }
+    /// Turns on [`at_most_once`](Self::at_most_once), and sets which unsaved responses prove that
+    /// the handler has had no effect. After these, a retry runs it again. By default they are 4xx,
+    /// except the timeouts 408 and 499.
+    pub fn definite(
+        self,
+        is_definite: impl Fn(&response::Parts) -> bool + Send + Sync + 'static,
+    ) -> Self {
+        Self {
+            at_most_once: true,
+            definite: Arc::new(is_definite),
+            ..self
+        }
     }
 
     /// Sets the size of the largest request body in bytes. A larger one gets 413. Default: 2 MiB.
     pub fn max_request(self, bytes: usize) -> Self {
-        Self { max_request: bytes, ..self }
+        Self {
+            max_request: bytes,
+            ..self
+        }
     }
 
-    /// Sets the size of the largest response body that is saved, in bytes. Default: 256 KiB, which fits every store but Kubernetes.
+    /// Sets the size of the largest response body that is saved, in bytes. Default: 256 KiB, which
+    /// fits every store but Kubernetes.
     ///
-    /// A larger body, or a stream of server-sent events, is passed on. The layer then saves only that the handler has answered, and a retry gets 500.
-    /// [`SavedResponse::of`] always has the default.
+    /// A larger body, or a stream of server-sent events, is passed on. The layer then saves only
+    /// that the handler has answered, and a retry gets 500. [`SavedResponse::of`] always has the
+    /// default.
     pub fn max_response(self, bytes: usize) -> Self {
-        Self { max_response: bytes, ..self }
+        Self {
+            max_response: bytes,
+            ..self
+        }
     }
 
     /// Sets which responses are saved. After any other, a retry runs the handler again.
     ///
     /// By default these are 2xx, 3xx, 402, 404 and 410, and 409 unless it has a `Retry-After`.
-    pub fn save_if(self, save_if: impl Fn(&response::Parts) -> bool + Send + Sync + 'static) -> Self {
-        Self { save_if: Arc::new(save_if), ..self }
+    pub fn save_if(
+        self,
+        save_if: impl Fn(&response::Parts) -> bool + Send + Sync + 'static,
+    ) -> Self {
+        Self {
+            save_if: Arc::new(save_if),
+            ..self
+        }
     }
 
-    /// Sets what must be equal in a retry, beside its method and path. The closure gets the request's head and body. By default, these are
-    /// the query, the `Content-Type` and the body. A request with a used key and another fingerprint gets 422.
-    pub fn fingerprint<T: AsRef<[u8]>>(self, of: impl Fn(&Parts, &[u8]) -> T + Send + Sync + 'static) -> Self {
-        Self { fingerprint: Arc::new(move |head, body| Sha256::digest(of(head, body)).into()), ..self }
+    /// Sets what must be equal in a retry, beside its method and path. The closure gets the
+    /// request's head and body. By default, these are the query, the `Content-Type` and the body. A
+    /// request with a used key and another fingerprint gets 422.
+    pub fn fingerprint<T: AsRef<[u8]>>(
+        self,
+        of: impl Fn(&Parts, &[u8]) -> T + Send + Sync + 'static,
+    ) -> Self {
+        Self {
+            fingerprint: Arc::new(move |head, body| Sha256::digest(of(head, body)).into()),
+            ..self
+        }
     }
 
-    /// Returns the layer if its options are in range, and its store saves results. Call it last, so that a mistake stops your program when
-    /// it starts. Otherwise the mistake is logged when the layer is added to a service, and each protected request gets 500.
+    /// Returns the layer if its options are in range, and its store saves results. Call it last, so
+    /// that a mistake stops your program when it starts. Otherwise the mistake is logged when the
+    /// layer is added to a service, and each protected request gets 500.
     ///
     /// # Errors
     ///
@@ -178,7 +233,8 @@ impl IdempotencyLayer {
     }
 }
 
-/// With `Retry-After`, a 409 asks for the same request again, as after a busy lock inside the handler.
+/// With `Retry-After`, a 409 asks for the same request again, as after a busy lock inside the
+/// handler.
 fn is_final(response: &response::Parts) -> bool {
     match response.status.as_u16() {
         200..400 | 402 | 404 | 410 => true,
@@ -193,6 +249,8 @@ fn is_refusal(response: &response::Parts) -> bool {
 
 impl fmt::Debug for IdempotencyLayer {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("IdempotencyLayer").field("name", &self.name).finish_non_exhaustive()
+        f.debug_struct("IdempotencyLayer")
+            .field("name", &self.name)
+            .finish_non_exhaustive()
     }
 }

@@ -1,6 +1,7 @@
-//! distlock is a distributed lock for async functions, across all your processes and machines. With `idempotent`, a repeated call gets the
-//! first one's result, and your function doesn't run again. You add the attribute [`#[distributed_lock]`](macro@distributed_lock), and a store
-//! such as Redis, PostgreSQL or etcd keeps locks and results.
+//! distlock is a distributed lock for async functions, across all your processes and machines. With
+//! `idempotent`, a repeated call gets the first one's result, and your function doesn't run again.
+//! You add the attribute [`#[distributed_lock]`](macro@distributed_lock), and a store such as
+//! Redis, PostgreSQL or etcd keeps locks and results.
 //!
 //! ```no_run
 //! use distlock::{LockError, LockManager, distributed_lock};
@@ -46,14 +47,16 @@
 //!
 //! # Cargo features
 //!
-//! - `idempotent`, on by default: saved results. It needs the crates `serde`, `serde_json` and `sha2`.
+//! - `idempotent`, on by default: saved results. It needs the crates `serde`, `serde_json` and
+//!   `sha2`.
 //! - `cron`: cron expressions and time zones for scheduled jobs.
 //! - `tower`: a layer for the header `Idempotency-Key`.
 //! - `tls`: `rediss://` URLs.
 //! - `postgres`: `postgres://` URLs, and locks in transactions. It includes `tls`.
 //! - `mysql`: `mysql://` URLs, for MySQL and MariaDB. It includes `tls`.
 //! - `file`, on by default: `file://` URLs, for the processes of one machine.
-//! - `etcd`, `zookeeper`, `kubernetes`: the URLs of these stores. `etcd` and `kubernetes` include `tls`.
+//! - `etcd`, `zookeeper`, `kubernetes`: the URLs of these stores. `etcd` and `kubernetes` include
+//!   `tls`.
 //! - `zookeeper-tls`: `zookeepers://` URLs. It needs a C compiler.
 //! - `metrics`: counters and histograms through the crate `metrics`.
 //! - `test-util`: locks in memory that fail on demand, crashes, virtual time, and `assert_locked!`.
@@ -61,8 +64,8 @@
 //!
 //! # Guides
 //!
-//! The folder `docs/` in this crate's source has a tutorial, and guides on payments, scheduled jobs, production, monitoring, testing and
-//! troubleshooting.
+//! The folder `docs/` in this crate's source has a tutorial, and guides on payments, scheduled
+//! jobs, production, monitoring, testing and troubleshooting.
 
 #![forbid(unsafe_code)]
 #![cfg_attr(docsrs, feature(doc_cfg))]
@@ -76,22 +79,26 @@ pub use distlock_macros::distributed_lock;
 #[cfg(feature = "idempotent")]
 pub use distlock_macros::scheduled;
 pub use distlock_runtime::{
-    Backoff, BlockingGuard, Config, Credentials, DetachableRequest, FencingToken, Finding, Holder, Key, Lease,
-    LockError, LockEvent, LockEventKind, LockGuard, LockList, LockManager, LockManagerBuilder, LockMode, LockRequest,
-    LockStatus, LostReason, MemoryStore, Mode, OnDrop, OnLost, Release, SavedResult, ServerCheck, Severity,
-    StoreConfig, Waiter, record, store,
+    Backoff, BlockingGuard, Config, Credentials, DetachableRequest, FencingToken, Finding, Holder,
+    Key, Lease, LockError, LockEvent, LockEventKind, LockGuard, LockList, LockManager,
+    LockManagerBuilder, LockMode, LockRequest, LockStatus, LostReason, MemoryStore, Mode, OnDrop,
+    OnLost, Release, SavedResult, ServerCheck, Severity, StoreConfig, Waiter, record, store,
 };
 
 #[cfg(feature = "conformance")]
 pub use distlock_runtime::conformance;
 #[cfg(feature = "idempotent")]
-pub use distlock_runtime::{AtMostOnceRequest, Doubt, IdempotentRequest, JobRun, JobStatus, Schedule, track_replay};
+pub use distlock_runtime::{
+    AtMostOnceRequest, Doubt, IdempotentRequest, JobRun, JobStatus, Schedule, track_replay,
+};
 #[cfg(feature = "test-util")]
 pub use distlock_runtime::{assert_locked, test_util};
 
-/// Makes the [`Key`] that the attribute makes of the same template, for [`LockManager::forget`] and [`LockManager::lock`].
+/// Makes the [`Key`] that the attribute makes of the same template, for [`LockManager::forget`] and
+/// [`LockManager::lock`].
 ///
-/// Placeholders name variables in scope. Unlike `format!`, this percent-encodes their values as the attribute does.
+/// Placeholders name variables in scope. Unlike `format!`, this percent-encodes their values as the
+/// attribute does.
 ///
 /// # Errors
 ///

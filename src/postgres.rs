@@ -1,8 +1,9 @@
 //! Locks and your own data in one PostgreSQL. Needs the Cargo feature `postgres`.
 //!
-//! A lock with a `ttl` has one gap: a process may be paused until its lock has expired, and then go on, while another process has the lock.
-//! If the work is in the database that also keeps the locks, one statement closes this gap. [`hold`] holds on to the lock until your
-//! transaction ends. Nobody else gets the lock before.
+//! A lock with a `ttl` has one gap: a process may be paused until its lock has expired, and then go
+//! on, while another process has the lock. If the work is in the database that also keeps the
+//! locks, one statement closes this gap. [`hold`] holds on to the lock until your transaction ends.
+//! Nobody else gets the lock before.
 //!
 //! ```no_run
 //! use distlock::{LockError, distributed_lock, postgres};
@@ -23,10 +24,11 @@
 //! }
 //! ```
 //!
-//! [`save`] makes the result of an idempotent call a part of the transaction. So a crash leaves both the work and its result, or neither.
+//! [`save`] makes the result of an idempotent call a part of the transaction. So a crash leaves
+//! both the work and its result, or neither.
 //!
-//! For sqlx, use [`sqlx_hold!`] and [`sqlx_save!`]. They are macros, so that they use your own version of sqlx. For other
-//! libraries, send a [`Statement`].
+//! For sqlx, use [`sqlx_hold!`] and [`sqlx_save!`]. They are macros, so that they use your own
+//! version of sqlx. For other libraries, send a [`Statement`].
 
 pub use distlock_runtime::postgres::*;
 
@@ -36,9 +38,11 @@ pub use crate::__sqlx_hold as sqlx_hold;
 #[doc(inline)]
 pub use crate::__sqlx_save as sqlx_save;
 
-/// Does what [`hold`](crate::postgres::hold) does, in a transaction of sqlx 0.8 or 0.9: `sqlx_hold!(&mut transaction, &lease).await?`.
+/// Does what [`hold`](crate::postgres::hold) does, in a transaction of sqlx 0.8 or 0.9:
+/// `sqlx_hold!(&mut transaction, &lease).await?`.
 ///
-/// It takes a `&mut sqlx::Transaction<'_, Postgres>` and a `&Lease`. A pool or a bare connection would protect nothing, and doesn't compile.
+/// It takes a `&mut sqlx::Transaction<'_, Postgres>` and a `&Lease`. A pool or a bare connection
+/// would protect nothing, and doesn't compile.
 ///
 /// # Errors
 ///
@@ -50,7 +54,8 @@ pub use crate::__sqlx_save as sqlx_save;
 ///
 /// # Examples
 ///
-/// sqlx 0.8.4 to 0.9.0 leave a transaction open if `begin()` is dropped. So this function goes on after a lost lock, which `hold` makes safe.
+/// sqlx 0.8.4 to 0.9.0 leave a transaction open if `begin()` is dropped. So this function goes on
+/// after a lost lock, which `hold` makes safe.
 ///
 /// ```
 /// use distlock::{distributed_lock, postgres};
@@ -71,7 +76,8 @@ macro_rules! __sqlx_hold {
     };
 }
 
-/// Does what [`save`](crate::postgres::save) does, in a transaction of sqlx 0.8 or 0.9: `sqlx_save!(&mut transaction, &lease, &receipt).await?`.
+/// Does what [`save`](crate::postgres::save) does, in a transaction of sqlx 0.8 or 0.9:
+/// `sqlx_save!(&mut transaction, &lease, &receipt).await?`.
 ///
 /// # Errors
 ///
@@ -85,7 +91,10 @@ macro_rules! __sqlx_hold {
 #[macro_export]
 macro_rules! __sqlx_save {
     ($transaction:expr, $lease:expr, $result:expr $(,)?) => {
-        $crate::__sqlx_execute!($transaction, $crate::postgres::save_statement($lease, $result))
+        $crate::__sqlx_execute!(
+            $transaction,
+            $crate::postgres::save_statement($lease, $result)
+        )
     };
 }
 
@@ -101,8 +110,14 @@ macro_rules! __sqlx_execute {
             ) -> ::core::result::Result<(), $crate::LockError> {
                 let statement = prepared?;
                 // A pooler may know no prepared statement of an earlier transaction.
-                let query = ::sqlx::query(statement.sql()).bind(statement.parameter()).persistent(false);
-                query.execute(&mut **transaction).await.map(|_| ()).map_err(|error| statement.explain(error))
+                let query = ::sqlx::query(statement.sql())
+                    .bind(statement.parameter())
+                    .persistent(false);
+                query
+                    .execute(&mut **transaction)
+                    .await
+                    .map(|_| ())
+                    .map_err(|error| statement.explain(error))
             }
             execute
         })($transaction, $statement)

@@ -18,7 +18,8 @@ const EXIT_CODES: &str = "Exit codes:
   2    wrong arguments
   125  the store can't be reached, or refuses the request";
 
-const EXIT_CODES_OF_RUN: &str = "The command gets DISTLOCK_KEY and, with an exclusive lock, DISTLOCK_FENCING_TOKEN.
+const EXIT_CODES_OF_RUN: &str =
+    "The command gets DISTLOCK_KEY and, with an exclusive lock, DISTLOCK_FENCING_TOKEN.
 
 Exit codes:
   the command's own. A signal that ends the command ends distlock, too
@@ -52,7 +53,9 @@ pub(crate) enum Command {
     #[command(after_help = EXIT_CODES_OF_RUN)]
     Run(Run),
     /// Runs a command at each due time, on one of the machines that run this line
-    #[command(after_help = "The command gets DISTLOCK_KEY, DISTLOCK_FENCING_TOKEN, and the due time in DISTLOCK_DUE.")]
+    #[command(
+        after_help = "The command gets DISTLOCK_KEY, DISTLOCK_FENCING_TOKEN, and the due time in DISTLOCK_DUE."
+    )]
     Schedule(Schedule),
     /// Lists the locks that are held, the keys in doubt, or the jobs
     List {
@@ -69,7 +72,8 @@ pub(crate) enum Command {
         #[arg(long, conflicts_with_all = ["watch", "in_doubt"])]
         jobs: bool,
     },
-    /// Shows the holders, the waiters, the saved result and the doubt of a key, and the last and next run of a job
+    /// Shows the holders, the waiters, the saved result and the doubt of a key, and the last and
+    /// next run of a job
     #[command(alias = "status")]
     Show {
         key: String,
@@ -87,7 +91,8 @@ pub(crate) enum Command {
     /// Ends the doubt of a key whose work was done. Later calls get this result
     Resolve {
         key: String,
-        /// What the function would have returned in its `Ok`, as JSON: '"receipt 7"' or '{"id":7}'. For `run`, it is null
+        /// What the function would have returned in its `Ok`, as JSON: '"receipt 7"' or '{"id":7}'.
+        /// For `run`, it is null
         #[arg(value_parser = json, allow_negative_numbers = true)]
         result: Box<RawValue>,
     },
@@ -123,10 +128,12 @@ pub(crate) struct Run {
     /// After a success, skips the command for this time
     #[arg(long, value_name = "TIME", value_parser = duration, conflicts_with_all = ["permits", "read"])]
     pub(crate) idempotent: Option<Duration>,
-    /// Never starts the command again after a crash or a failure, until somebody runs `resolve` or `forget`
+    /// Never starts the command again after a crash or a failure, until somebody runs `resolve` or
+    /// `forget`
     #[arg(long, requires = "idempotent")]
     pub(crate) at_most_once: bool,
-    /// The exit codes which prove that the command has had no effect, such as 1,64. After these, it may run again
+    /// The exit codes which prove that the command has had no effect, such as 1,64. After these, it
+    /// may run again
     #[arg(long, value_name = "CODES", value_delimiter = ',', requires = "at_most_once", value_parser = clap::value_parser!(u8).range(1..))]
     pub(crate) definite: Vec<u8>,
     /// Names the saved result. An annotated function with this `name` or path shares it
@@ -174,7 +181,8 @@ pub(crate) struct Program {
     /// Stops a command that runs for longer than this
     #[arg(long, value_name = "TIME", value_parser = limit)]
     pub(crate) max_hold: Option<Duration>,
-    /// The time from SIGTERM to SIGKILL when the command is stopped. The end of the lease cuts it short
+    /// The time from SIGTERM to SIGKILL when the command is stopped. The end of the lease cuts it
+    /// short
     #[arg(long, value_name = "TIME", value_parser = duration, default_value = "10s")]
     pub(crate) kill_after: Duration,
     /// The program and its arguments. No shell reads them. Options of distlock stand before it
@@ -187,10 +195,12 @@ pub(crate) struct Program {
 #[derive(Args)]
 #[command(next_help_heading = "Store")]
 pub(crate) struct Store {
-    /// Such as `redis://host`. Other users can see an argument, so pass a password in the variable [env: DISTLOCK_URL]
+    /// Such as `redis://host`. Other users can see an argument, so pass a password in the variable
+    /// [env: DISTLOCK_URL]
     #[arg(long, global = true)]
     pub(crate) url: Option<String>,
-    /// The `prefix` of your services on Redis and etcd, with its colon. Default: `lock:` [env: DISTLOCK_STORE_PREFIX]
+    /// The `prefix` of your services on Redis and etcd, with its colon. Default: `lock:` [env:
+    /// DISTLOCK_STORE_PREFIX]
     #[arg(long = "store-prefix", id = "store-prefix", global = true, value_name = "PREFIX", value_parser = prefix)]
     pub(crate) prefix: Option<String>,
     /// How many replicas of Redis must confirm a lock [env: DISTLOCK_REPLICA_ACKS]
@@ -214,32 +224,48 @@ pub(crate) struct Store {
 }
 
 impl Arguments {
-    /// Exits on a mistake. clap would quote it, and it may be a URL with a password in the wrong place.
+    /// Exits on a mistake. clap would quote it, and it may be a URL with a password in the wrong
+    /// place.
     pub(crate) fn read() -> Arguments {
-        Arguments::try_parse().and_then(Arguments::with_key_checked).unwrap_or_else(|error| {
-            if !error.use_stderr() {
-                error.exit();
-            }
-            let arguments: Vec<_> = std::env::args_os().map(|text| text.to_string_lossy().into_owned()).collect();
-            let secrets = arguments.iter().filter_map(|argument| argument.split_once("://")).map(|(_, rest)| rest);
-            let text =
-                secrets.filter(|rest| !rest.is_empty()).fold(error.to_string(), |text, rest| text.replace(rest, ".."));
-            text.lines().for_each(|line| eprintln!("{}", printable(line)));
-            std::process::exit(error.exit_code())
-        })
+        Arguments::try_parse()
+            .and_then(Arguments::with_key_checked)
+            .unwrap_or_else(|error| {
+                if !error.use_stderr() {
+                    error.exit();
+                }
+                let arguments: Vec<_> = std::env::args_os()
+                    .map(|text| text.to_string_lossy().into_owned())
+                    .collect();
+                let secrets = arguments
+                    .iter()
+                    .filter_map(|argument| argument.split_once("://"))
+                    .map(|(_, rest)| rest);
+                let text = secrets
+                    .filter(|rest| !rest.is_empty())
+                    .fold(error.to_string(), |text, rest| text.replace(rest, ".."));
+                text.lines()
+                    .for_each(|line| eprintln!("{}", printable(line)));
+                std::process::exit(error.exit_code())
+            })
     }
 
-    /// A key that begins with `-` stands after `--`. Any other key there is the program of `run $UNSET -- program argument`.
+    /// A key that begins with `-` stands after `--`. Any other key there is the program of
+    /// `run $UNSET -- program argument`.
     fn with_key_checked(mut self) -> Result<Arguments, clap::Error> {
-        if let Command::Run(Run { key, program, .. }) | Command::Schedule(Schedule { key, program, .. }) =
-            &mut self.command
-            && std::env::args_os().skip_while(|argument| argument != "--").count() > program.command.len() + 1
+        if let Command::Run(Run { key, program, .. })
+        | Command::Schedule(Schedule { key, program, .. }) = &mut self.command
+            && std::env::args_os()
+                .skip_while(|argument| argument != "--")
+                .count()
+                > program.command.len() + 1
         {
             if !key.starts_with('-') {
                 let text = "the key is missing before `--`; check the variable that it comes from";
                 return Err(Arguments::command().error(ErrorKind::MissingRequiredArgument, text));
             }
-            if program.command.len() > 1 && program.command.first().is_some_and(|first| first == "--") {
+            if program.command.len() > 1
+                && program.command.first().is_some_and(|first| first == "--")
+            {
                 program.command.remove(0);
             }
         }
@@ -252,11 +278,15 @@ fn name(text: &str) -> Result<String, &'static str> {
     if text.is_empty() {
         Err("it is empty; check the variable that it comes from")
     } else if text.contains('\r') {
-        Err("it has a carriage return; convert the script or the file that it comes from to Unix line endings")
+        Err(
+            "it has a carriage return; convert the script or the file that it comes from to Unix line endings",
+        )
     } else if text.contains('\u{feff}') {
         Err("it has a byte order mark; save the file that it comes from as UTF-8 without one")
     } else if unquoted(text) != text {
-        Err("it has white space or quotes around it, which would be part of the lock's name; remove them")
+        Err(
+            "it has white space or quotes around it, which would be part of the lock's name; remove them",
+        )
     } else {
         Ok(text.to_owned())
     }
@@ -265,22 +295,32 @@ fn name(text: &str) -> Result<String, &'static str> {
 /// Removes what comes along from files and terminals, as the library does for a URL.
 pub(crate) fn unquoted(text: &str) -> &str {
     let text = text.trim_start_matches('\u{feff}').trim();
-    ['"', '\''].into_iter().find_map(|quote| text.strip_prefix(quote)?.strip_suffix(quote)).map_or(text, str::trim)
+    ['"', '\'']
+        .into_iter()
+        .find_map(|quote| text.strip_prefix(quote)?.strip_suffix(quote))
+        .map_or(text, str::trim)
 }
 
 /// A service may have the empty prefix, so `connect.rs` only warns of that.
 pub(crate) fn prefix(text: &str) -> Result<String, &'static str> {
     if text.contains(" #") {
-        return Err("it has a comment, which would be part of the lock's name; move that to a line of its own");
+        return Err(
+            "it has a comment, which would be part of the lock's name; move that to a line of its own",
+        );
     }
-    if text.is_empty() { Ok(String::new()) } else { name(text) }
+    if text.is_empty() {
+        Ok(String::new())
+    } else {
+        name(text)
+    }
 }
 
 /// Keeps the text as it is, so that no digit of a large number is lost.
 fn json(text: &str) -> Result<Box<RawValue>, String> {
     let text = text.trim_start_matches('\u{feff}').to_owned();
-    RawValue::from_string(text)
-        .map_err(|error| format!("it isn't JSON: {error}; a text needs its quotes, as in '\"receipt 7\"'"))
+    RawValue::from_string(text).map_err(|error| {
+        format!("it isn't JSON: {error}; a text needs its quotes, as in '\"receipt 7\"'")
+    })
 }
 
 fn duration(text: &str) -> Result<Duration, String> {

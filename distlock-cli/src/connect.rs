@@ -13,15 +13,26 @@ impl Store {
     }
 
     pub(crate) fn url(&self) -> Result<String, Failure> {
-        let unset = || Failure::with(USAGE, "no store is set; pass `--url redis://host`, or set DISTLOCK_URL");
-        self.url.clone().or_else(|| variable("DISTLOCK_URL")).filter(|url| !url.trim().is_empty()).ok_or_else(unset)
+        let unset = || {
+            Failure::with(
+                USAGE,
+                "no store is set; pass `--url redis://host`, or set DISTLOCK_URL",
+            )
+        };
+        self.url
+            .clone()
+            .or_else(|| variable("DISTLOCK_URL"))
+            .filter(|url| !url.trim().is_empty())
+            .ok_or_else(unset)
     }
 
     pub(crate) fn builder(&self) -> Result<LockManagerBuilder, Failure> {
         let mut builder = LockManager::builder().url(self.url()?).env();
         if let Some(prefix) = &self.prefix {
             if prefix.is_empty() {
-                note("warning: `--store-prefix` is empty, so services with the default prefix `lock:` aren't excluded");
+                note(
+                    "warning: `--store-prefix` is empty, so services with the default prefix `lock:` aren't excluded",
+                );
             }
             builder = builder.prefix(prefix);
         }
@@ -40,14 +51,22 @@ impl Store {
         if self.cert.is_none() && self.cert_key.is_none() {
             return Ok(builder);
         }
-        let file = |option: &Option<PathBuf>, name| option.clone().or_else(|| variable(name).map(PathBuf::from));
+        let file = |option: &Option<PathBuf>, name| {
+            option.clone().or_else(|| variable(name).map(PathBuf::from))
+        };
         match file(&self.cert, "DISTLOCK_CERT").zip(file(&self.cert_key, "DISTLOCK_CERT_KEY")) {
             Some((certificate, key)) => Ok(builder.client_certificate_files(certificate, key)),
-            None => Err(Failure::with(USAGE, "`--cert` and `--cert-key` belong together, and one of them is missing")),
+            None => Err(Failure::with(
+                USAGE,
+                "`--cert` and `--cert-key` belong together, and one of them is missing",
+            )),
         }
     }
 }
 
 fn variable(name: &str) -> Option<String> {
-    std::env::var(name).ok().map(|text| unquoted(&text).to_owned()).filter(|text| !text.is_empty())
+    std::env::var(name)
+        .ok()
+        .map(|text| unquoted(&text).to_owned())
+        .filter(|text| !text.is_empty())
 }

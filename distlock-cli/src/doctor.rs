@@ -8,26 +8,55 @@ use crate::output::{Output, table};
 
 pub(crate) async fn doctor(locks: &LockManager, output: Output) -> Outcome {
     let findings = locks.diagnose().await;
-    let worst = findings.iter().map(|finding| finding.severity).max().unwrap_or(Severity::Ok);
+    let worst = findings
+        .iter()
+        .map(|finding| finding.severity)
+        .max()
+        .unwrap_or(Severity::Ok);
     let is_safe = worst < Severity::Error;
-    let json = || json!({ "safe": is_safe, "findings": findings.iter().map(to_json).collect::<Value>() });
+    let json =
+        || json!({ "safe": is_safe, "findings": findings.iter().map(to_json).collect::<Value>() });
     let verdict = match worst {
         Severity::Ok => "No problems were found.",
         Severity::Unknown => "No problems were found, but some settings are unknown.",
         Severity::Warning => "Locks work. Read the warnings.",
         _ => "Locks don't work, or aren't safe.",
     };
-    output.print(json, || format!("{}\n{verdict}\n", table(findings.iter().flat_map(rows))))?;
+    output.print(json, || {
+        format!("{}\n{verdict}\n", table(findings.iter().flat_map(rows)))
+    })?;
     Ok(if is_safe { 0 } else { NEGATIVE })
 }
 
 fn rows(finding: &Finding) -> impl Iterator<Item = [String; 3]> {
-    let server = finding.server.as_ref().map(|server| format!("{server}: ")).unwrap_or_default();
-    let found = [name(finding.severity).to_owned(), finding.check.to_owned(), server + &in_our_terms(&finding.found)];
-    [found].into_iter().chain(finding.fix.as_ref().map(|fix| [String::new(), String::new(), format!("fix: {fix}")]))
+    let server = finding
+        .server
+        .as_ref()
+        .map(|server| format!("{server}: "))
+        .unwrap_or_default();
+    let found = [
+        name(finding.severity).to_owned(),
+        finding.check.to_owned(),
+        server + &in_our_terms(&finding.found),
+    ];
+    [found].into_iter().chain(
+        finding
+            .fix
+            .as_ref()
+            .map(|fix| [String::new(), String::new(), format!("fix: {fix}")]),
+    )
 }
 
-fn to_json(Finding { check, severity, server, found, fix, .. }: &Finding) -> Value {
+fn to_json(
+    Finding {
+        check,
+        severity,
+        server,
+        found,
+        fix,
+        ..
+    }: &Finding,
+) -> Value {
     json!({ "check": check, "severity": name(*severity), "server": server, "found": in_our_terms(found), "fix": fix })
 }
 

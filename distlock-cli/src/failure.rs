@@ -19,7 +19,10 @@ pub(crate) const FAILED: u8 = 125;
 const NAMES: [(&str, &str); 14] = [
     ("use `every`", "use `--every`"),
     ("with `tz`", "with `--tz`"),
-    ("`resolve` or `forget` the key", "run `distlock resolve` or `distlock forget --in-doubt`"),
+    (
+        "`resolve` or `forget` the key",
+        "run `distlock resolve` or `distlock forget --in-doubt`",
+    ),
     ("`client_key`", "`--cert-key`"),
     ("call `LockManager::migrate`", "run `distlock migrate`"),
     ("with `.schema()`", "with `?schema=` in the URL"),
@@ -50,15 +53,26 @@ impl Failure {
     }
 
     pub(crate) fn with(code: u8, text: impl Into<String>) -> Failure {
-        Failure { code, text: Some(text.into()), is_definite: false }
+        Failure {
+            code,
+            text: Some(text.into()),
+            is_definite: false,
+        }
     }
 
     pub(crate) fn silent(code: u8) -> Failure {
-        Failure { code, text: None, is_definite: false }
+        Failure {
+            code,
+            text: None,
+            is_definite: false,
+        }
     }
 
     pub(crate) fn definite_if(self, is_definite: bool) -> Failure {
-        Failure { is_definite: self.is_definite || is_definite, ..self }
+        Failure {
+            is_definite: self.is_definite || is_definite,
+            ..self
+        }
     }
 
     pub(crate) fn is_busy(&self) -> bool {
@@ -86,7 +100,8 @@ pub(crate) fn note(text: &str) {
     let _ = writeln!(io::stderr(), "distlock: {}", printable(text));
 }
 
-/// Writes the library's log to standard error, with the command's names in its advice. Each write is one whole event.
+/// Writes the library's log to standard error, with the command's names in its advice. Each write
+/// is one whole event.
 pub(crate) struct Log;
 
 impl Write for Log {
@@ -101,7 +116,9 @@ impl Write for Log {
 }
 
 pub(crate) fn in_our_terms(text: &str) -> String {
-    NAMES.iter().fold(text.to_owned(), |text, (theirs, ours)| text.replace(theirs, ours))
+    NAMES.iter().fold(text.to_owned(), |text, (theirs, ours)| {
+        text.replace(theirs, ours)
+    })
 }
 
 impl From<LockError> for Failure {

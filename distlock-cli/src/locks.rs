@@ -24,13 +24,24 @@ const POLL: Duration = Duration::from_millis(250);
 const CLEAR: &str = "\u{1b}[H\u{1b}[2J";
 
 pub(crate) async fn list(locks: &LockManager, prefix: &str, output: Output) -> Outcome {
-    list_after(String::new, locks, prefix, output).await?.map(|()| 0)
+    list_after(String::new, locks, prefix, output)
+        .await?
+        .map(|()| 0)
 }
 
 /// Goes on through an outage of the store, and ends if it can't print.
 pub(crate) async fn watch(locks: &LockManager, prefix: &str, output: Output) -> Outcome {
-    let clear = if io::stdout().is_terminal() { CLEAR } else { "" };
-    let heading = || format!("{clear}{}\n", timestamp(Some(SystemTime::now())).unwrap_or_default());
+    let clear = if io::stdout().is_terminal() {
+        CLEAR
+    } else {
+        ""
+    };
+    let heading = || {
+        format!(
+            "{clear}{}\n",
+            timestamp(Some(SystemTime::now())).unwrap_or_default()
+        )
+    };
     loop {
         match list_after(heading, locks, prefix, output).await {
             Ok(printed) => printed?,
@@ -49,26 +60,52 @@ async fn list_after(
 ) -> Result<Result<(), Failure>, Failure> {
     let mut found = locks.list(prefix).into_vec().await?;
     found.sort_unstable_by(|a, b| a.key.cmp(&b.key));
-    Ok(output.print(|| found.iter().map(json::status).collect(), || heading() + &text::list(&found, prefix)))
+    Ok(output.print(
+        || found.iter().map(json::status).collect(),
+        || heading() + &text::list(&found, prefix),
+    ))
 }
 
 pub(crate) async fn doubts(locks: &LockManager, prefix: &str, output: Output) -> Outcome {
     let doubts = locks.doubts(prefix).await?;
-    output.print(|| doubts.iter().map(json::doubt).collect(), || text::doubts(&doubts, prefix)).map(|()| 0)
+    output
+        .print(
+            || doubts.iter().map(json::doubt).collect(),
+            || text::doubts(&doubts, prefix),
+        )
+        .map(|()| 0)
 }
 
 pub(crate) async fn jobs(locks: &LockManager, prefix: &str, output: Output) -> Outcome {
     let jobs = locks.jobs(prefix).await?;
-    output.print(|| jobs.iter().map(json::job).collect(), || text::jobs(&jobs, prefix)).map(|()| 0)
+    output
+        .print(
+            || jobs.iter().map(json::job).collect(),
+            || text::jobs(&jobs, prefix),
+        )
+        .map(|()| 0)
 }
 
-pub(crate) async fn show(locks: &LockManager, key: &str, with_result: bool, output: Output) -> Outcome {
+pub(crate) async fn show(
+    locks: &LockManager,
+    key: &str,
+    with_result: bool,
+    output: Output,
+) -> Outcome {
     let status = locks.status(key).await?;
     // A user whose rights are limited to some keys may not see this one.
-    let job = locks.job_status(key).await.inspect_err(|_| note("can't tell whether this is a job")).unwrap_or_default();
+    let job = locks
+        .job_status(key)
+        .await
+        .inspect_err(|_| note("can't tell whether this is a job"))
+        .unwrap_or_default();
     let saves_results = locks.store().check(&idempotent(key)).is_ok();
     let doubt = if saves_results && status.result.is_none() {
-        locks.doubt(key).await.inspect_err(|_| note("can't tell whether this key is in doubt")).unwrap_or_default()
+        locks
+            .doubt(key)
+            .await
+            .inspect_err(|_| note("can't tell whether this key is in doubt"))
+            .unwrap_or_default()
     } else {
         None
     };
@@ -83,7 +120,10 @@ pub(crate) async fn show(locks: &LockManager, key: &str, with_result: bool, outp
     let json = || {
         let mut json = json::status(&status);
         if let (Some(record), Some(Value::Object(result))) = (&record, json.get_mut("result")) {
-            result.insert("record".to_owned(), serde_json::from_str(record).unwrap_or_else(|_| record.as_str().into()));
+            result.insert(
+                "record".to_owned(),
+                serde_json::from_str(record).unwrap_or_else(|_| record.as_str().into()),
+            );
         }
         if let (Some(job), Value::Object(members)) = (&job, &mut json) {
             members.insert("job".to_owned(), json::job(job));
@@ -95,7 +135,9 @@ pub(crate) async fn show(locks: &LockManager, key: &str, with_result: bool, outp
     };
     let text = || {
         let doubt = doubt.as_ref().map(text::doubt).unwrap_or_default();
-        text::status(&status, record.as_deref()) + &doubt + &job.as_ref().map(text::job).unwrap_or_default()
+        text::status(&status, record.as_deref())
+            + &doubt
+            + &job.as_ref().map(text::job).unwrap_or_default()
     };
     output.print(json, text).map(|()| 0)
 }
@@ -106,16 +148,29 @@ fn idempotent(key: &str) -> Lock<'_> {
     lock
 }
 
-pub(crate) async fn resolve(locks: &LockManager, key: &str, result: &RawValue, output: Output) -> Outcome {
+pub(crate) async fn resolve(
+    locks: &LockManager,
+    key: &str,
+    result: &RawValue,
+    output: Output,
+) -> Outcome {
     let resolved = locks.resolve(key, &result).await?;
-    let said = if resolved { "has this result now; later calls get it" } else { "isn't in doubt; nothing was saved" };
-    output.print(|| json!({ "key": key, "resolved": resolved }), || format!("`{}` {said}\n", printable(key)))?;
+    let said = if resolved {
+        "has this result now; later calls get it"
+    } else {
+        "isn't in doubt; nothing was saved"
+    };
+    output.print(
+        || json!({ "key": key, "resolved": resolved }),
+        || format!("`{}` {said}\n", printable(key)),
+    )?;
     Ok(if resolved { 0 } else { NEGATIVE })
 }
 
 pub(crate) async fn revoke(locks: &LockManager, key: &str, wait: bool, output: Output) -> Outcome {
     let holders = locks.revoke(key).await?;
-    let json = || json!({ "key": key, "revoked": holders.iter().map(json::holder).collect::<Value>() });
+    let json =
+        || json!({ "key": key, "revoked": holders.iter().map(json::holder).collect::<Value>() });
     output.print(json, || text::revoked(key, &holders))?;
     // A revoked lease isn't renewed, so this takes at most one ttl.
     let is_revoked = |holder: &Holder| holders.iter().any(|revoked| revoked.token == holder.token);
@@ -125,17 +180,30 @@ pub(crate) async fn revoke(locks: &LockManager, key: &str, wait: bool, output: O
     Ok(if holders.is_empty() { NEGATIVE } else { 0 })
 }
 
-pub(crate) async fn forget(locks: &LockManager, key: &str, only_doubt: bool, output: Output) -> Outcome {
-    let forget_doubt = async { Ok::<_, LockError>(locks.doubt(key).await?.is_some() && locks.forget(key).await?) };
+pub(crate) async fn forget(
+    locks: &LockManager,
+    key: &str,
+    only_doubt: bool,
+    output: Output,
+) -> Outcome {
+    let forget_doubt =
+        async { Ok::<_, LockError>(locks.doubt(key).await?.is_some() && locks.forget(key).await?) };
     // Under the lock, no call can save a result between the check and the deletion.
-    let forgotten = if only_doubt { locks.lock(key).run(forget_doubt).await? } else { locks.forget(key).await? };
+    let forgotten = if only_doubt {
+        locks.lock(key).run(forget_doubt).await?
+    } else {
+        locks.forget(key).await?
+    };
     let said = match (forgotten, only_doubt) {
         (true, true) => "isn't in doubt any more; the next call does the work",
         (false, true) => "isn't in doubt; nothing was deleted",
         (true, false) => "has no saved result now; the next call does the work again",
         (false, false) => "had no saved result",
     };
-    output.print(|| json!({ "key": key, "forgotten": forgotten }), || format!("`{}` {said}\n", printable(key)))?;
+    output.print(
+        || json!({ "key": key, "forgotten": forgotten }),
+        || format!("`{}` {said}\n", printable(key)),
+    )?;
     if locks.status(key).await.is_ok_and(|status| status.is_held()) {
         note("the lock is held, so its holder may still save a result");
     }
@@ -146,8 +214,13 @@ pub(crate) async fn migrate(locks: &LockManager, output: Output) -> Outcome {
     locks.migrate().await?;
     let schema = locks.store().schema();
     let text = || match &schema {
-        Some(schema) => format!("the tables in the schema `{}` are up to date\n", printable(schema)),
+        Some(schema) => format!(
+            "the tables in the schema `{}` are up to date\n",
+            printable(schema)
+        ),
         None => "the store is up to date\n".to_owned(),
     };
-    output.print(|| json!({ "schema": schema.as_deref() }), text).map(|()| 0)
+    output
+        .print(|| json!({ "schema": schema.as_deref() }), text)
+        .map(|()| 0)
 }

@@ -28,8 +28,16 @@ fn main() -> ExitCode {
         return run::supervisor::main();
     }
     let arguments = Arguments::read();
-    log(arguments.verbose, matches!(arguments.command, Command::Migrate | Command::List { watch: false, .. }));
-    let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
+    log(
+        arguments.verbose,
+        matches!(
+            arguments.command,
+            Command::Migrate | Command::List { watch: false, .. }
+        ),
+    );
+    let runtime = tokio::runtime::Builder::new_current_thread()
+        .enable_all()
+        .build();
     let outcome = runtime.map_err(Failure::from).and_then(|runtime| {
         let outcome = runtime.block_on(execute(arguments));
         // A lookup of a host name may hang.
@@ -39,7 +47,14 @@ fn main() -> ExitCode {
     ExitCode::from(outcome.unwrap_or_else(Failure::report))
 }
 
-async fn execute(Arguments { command, store, json, .. }: Arguments) -> Outcome {
+async fn execute(
+    Arguments {
+        command,
+        store,
+        json,
+        ..
+    }: Arguments,
+) -> Outcome {
     let output = Output { json };
     match command {
         #[cfg(unix)]
@@ -47,7 +62,9 @@ async fn execute(Arguments { command, store, json, .. }: Arguments) -> Outcome {
         #[cfg(unix)]
         Command::Schedule(job) => run::schedule(&store, job).await,
         #[cfg(not(unix))]
-        Command::Run(_) | Command::Schedule(_) => Err(Failure::new("`run` and `schedule` need Unix")),
+        Command::Run(_) | Command::Schedule(_) => {
+            Err(Failure::new("`run` and `schedule` need Unix"))
+        }
         Command::Doctor => {
             let locks = store.builder()?.build_lazy()?;
             let outcome = doctor::doctor(&locks, output).await;
@@ -71,32 +88,56 @@ async fn execute(Arguments { command, store, json, .. }: Arguments) -> Outcome {
 
 async fn operate(locks: &LockManager, command: Command, output: Output) -> Outcome {
     match command {
-        Command::List { prefix, in_doubt: true, .. } => locks::doubts(locks, &prefix, output).await,
-        Command::List { prefix, jobs: true, .. } => locks::jobs(locks, &prefix, output).await,
-        Command::List { prefix, watch: false, .. } => locks::list(locks, &prefix, output).await,
-        Command::List { prefix, watch: true, .. } => locks::watch(locks, &prefix, output).await,
+        Command::List {
+            prefix,
+            in_doubt: true,
+            ..
+        } => locks::doubts(locks, &prefix, output).await,
+        Command::List {
+            prefix, jobs: true, ..
+        } => locks::jobs(locks, &prefix, output).await,
+        Command::List {
+            prefix,
+            watch: false,
+            ..
+        } => locks::list(locks, &prefix, output).await,
+        Command::List {
+            prefix,
+            watch: true,
+            ..
+        } => locks::watch(locks, &prefix, output).await,
         Command::Show { key, result } => locks::show(locks, &key, result, output).await,
         Command::Revoke { key, wait } => locks::revoke(locks, &key, wait, output).await,
         Command::Resolve { key, result } => locks::resolve(locks, &key, &result, output).await,
         Command::Forget { key, in_doubt } => locks::forget(locks, &key, in_doubt, output).await,
         Command::Migrate => locks::migrate(locks, output).await,
         // `execute` handles these.
-        Command::Run(_) | Command::Schedule(_) | Command::Doctor | Command::Completions { .. } => Ok(0),
+        Command::Run(_) | Command::Schedule(_) | Command::Doctor | Command::Completions { .. } => {
+            Ok(0)
+        }
     }
 }
 
-/// Without `--verbose` this shows only failures, mistakes and the start of `schedule`, so that a job under cron is silent on a good day. `run` reports a lost lock itself.
+/// Without `--verbose` this shows only failures, mistakes and the start of `schedule`, so that a
+/// job under cron is silent on a good day. `run` reports a lost lock itself.
 fn log(verbose: bool, all_warnings: bool) {
     let filter = filter_fn(move |event| {
         let has = |field| event.fields().field(field).is_some();
         let is_shown = match *event.level() {
             Level::ERROR => !has("held_for"),
-            Level::WARN => all_warnings || has("advice") || has("skipped") || has("result") && has("error"),
+            Level::WARN => {
+                all_warnings || has("advice") || has("skipped") || has("result") && has("error")
+            }
             _ => has("next_due"),
         };
         event.is_event() && event.target() == "distlock" && (verbose || is_shown)
     });
     tracing_subscriber::registry()
-        .with(tracing_subscriber::fmt::layer().with_writer(|| Log).log_internal_errors(false).with_filter(filter))
+        .with(
+            tracing_subscriber::fmt::layer()
+                .with_writer(|| Log)
+                .log_internal_errors(false)
+                .with_filter(filter),
+        )
         .init();
 }

@@ -1,4 +1,5 @@
-//! Tables for people, and JSON for scripts. Texts from the store go through here, so that they can't control the terminal.
+//! Tables for people, and JSON for scripts. Texts from the store go through here, so that they
+//! can't control the terminal.
 
 use std::fmt::Write as _;
 use std::io::{self, Write};
@@ -16,18 +17,28 @@ pub(crate) struct Output {
 }
 
 impl Output {
-    pub(crate) fn print(self, json: impl FnOnce() -> Value, text: impl FnOnce() -> String) -> Result<(), Failure> {
+    pub(crate) fn print(
+        self,
+        json: impl FnOnce() -> Value,
+        text: impl FnOnce() -> String,
+    ) -> Result<(), Failure> {
         if !self.json {
             return print(&text());
         }
         // JSON escapes only some of these characters by itself.
-        print(&(escaped(&json().to_string(), |text, c| _ = write!(text, "\\u{:04x}", u32::from(c))) + "\n"))
+        print(
+            &(escaped(&json().to_string(), |text, c| {
+                _ = write!(text, "\\u{:04x}", u32::from(c))
+            }) + "\n"),
+        )
     }
 }
 
 pub(crate) fn print(text: &str) -> Result<(), Failure> {
     let mut stdout = io::stdout().lock();
-    Ok(stdout.write_all(text.as_bytes()).and_then(|()| stdout.flush())?)
+    Ok(stdout
+        .write_all(text.as_bytes())
+        .and_then(|()| stdout.flush())?)
 }
 
 pub(crate) fn table<const N: usize>(rows: impl IntoIterator<Item = [String; N]>) -> String {
@@ -37,7 +48,10 @@ pub(crate) fn table<const N: usize>(rows: impl IntoIterator<Item = [String; N]>)
         let _ = writeln!(table, "{}", row.map(|cell| printable(&cell)).join("\t"));
     }
     let aligned = table.into_inner().unwrap_or_default();
-    String::from_utf8_lossy(&aligned).lines().flat_map(|line| [line.trim_end(), "\n"]).collect()
+    String::from_utf8_lossy(&aligned)
+        .lines()
+        .flat_map(|line| [line.trim_end(), "\n"])
+        .collect()
 }
 
 /// A time in UTC. `None` without a time, before 1970 and after 9999.
@@ -63,14 +77,19 @@ mod tests {
 
     #[test]
     fn a_cell_stays_in_its_column() {
-        let rows = [["a\tb\n\u{1b}[2J\u{9b}\u{202e}", "1"], ["日本", "2"]].map(|row| row.map(str::to_owned));
-        let (first, second) = (r"a\tb\n\u{1b}[2J\u{9b}\u{202e}  1", "日本                           2");
+        let rows = [["a\tb\n\u{1b}[2J\u{9b}\u{202e}", "1"], ["日本", "2"]]
+            .map(|row| row.map(str::to_owned));
+        let (first, second) = (
+            r"a\tb\n\u{1b}[2J\u{9b}\u{202e}  1",
+            "日本                           2",
+        );
         assert_eq!(table(rows), format!("{first}\n{second}\n"));
     }
 
     #[test]
     fn durations_have_two_units() {
-        let texts = [1_500, 61_000, 3_660_000, 90_000_000].map(|millis| brief(Duration::from_millis(millis)));
+        let texts = [1_500, 61_000, 3_660_000, 90_000_000]
+            .map(|millis| brief(Duration::from_millis(millis)));
         assert_eq!(texts, ["1.5s", "1m01s", "1h01m", "1d01h"]);
     }
 }

@@ -12,7 +12,9 @@ use std::io::{self, IsTerminal};
 use std::os::unix::process::ExitStatusExt;
 use std::time::Duration;
 
-use distlock::{Lease, LockError, LockManager, LockManagerBuilder, LockRequest, LostReason, Mode, OnLost};
+use distlock::{
+    Lease, LockError, LockManager, LockManagerBuilder, LockRequest, LostReason, Mode, OnLost,
+};
 use rustix::process::{Signal, kill_process};
 use serde_json::Value;
 
@@ -32,7 +34,8 @@ struct Call<'a> {
     locks: &'a LockManager,
     run: &'a Run,
     phase: Cell<Phase>,
-    /// The signal that has ended the command or the wait, or an interrupt that the command may have answered with 130.
+    /// The signal that has ended the command or the wait, or an interrupt that the command may have
+    /// answered with 130.
     signal: Cell<Option<i32>>,
     /// Whether Ctrl-C has come when no command was left to answer it.
     is_interrupted: Cell<bool>,
@@ -41,8 +44,11 @@ struct Call<'a> {
 pub(crate) async fn run(store: &Store, run: Run) -> Outcome {
     let builder = builder(store)?;
     // The wait also covers an outage at the start.
-    let locks =
-        if run.wait.is_some_and(|wait| !wait.is_zero()) { builder.build_lazy()? } else { builder.build().await? };
+    let locks = if run.wait.is_some_and(|wait| !wait.is_zero()) {
+        builder.build_lazy()?
+    } else {
+        builder.build().await?
+    };
     let mut signals = Signals::listen()?;
     let call = Call {
         locks: &locks,
@@ -58,7 +64,8 @@ pub(crate) async fn run(store: &Store, run: Run) -> Outcome {
         never = call.announce_wait() => match never {},
     };
     // Without its result the job would run again, so that gets as long as the lease may last.
-    let has_result = run.idempotent.is_some() && matches!((call.phase.get(), &outcome), (Phase::Ended, Ok(0)));
+    let has_result =
+        run.idempotent.is_some() && matches!((call.phase.get(), &outcome), (Phase::Ended, Ok(0)));
     tokio::select! {
         biased;
         () = call.listen_during_shutdown(&mut signals, has_result) => note("the result may not be saved"),
@@ -68,7 +75,11 @@ pub(crate) async fn run(store: &Store, run: Run) -> Outcome {
     if call.is_interrupted.get() {
         end_by(libc::SIGINT);
     }
-    if let Some(signal) = call.signal.get().filter(|signal| code == exit_code(*signal)) {
+    if let Some(signal) = call
+        .signal
+        .get()
+        .filter(|signal| code == exit_code(*signal))
+    {
         end_by(signal);
     }
     Ok(code)
@@ -76,8 +87,13 @@ pub(crate) async fn run(store: &Store, run: Run) -> Outcome {
 
 fn builder(store: &Store) -> Result<LockManagerBuilder, Failure> {
     let builder = store.builder()?;
-    if unquoted(&store.url()?).to_ascii_lowercase().starts_with("memory:") {
-        note("warning: `memory://` excludes nothing outside this process; use the URL of a shared store");
+    if unquoted(&store.url()?)
+        .to_ascii_lowercase()
+        .starts_with("memory:")
+    {
+        note(
+            "warning: `memory://` excludes nothing outside this process; use the URL of a shared store",
+        );
     }
     Ok(builder)
 }
@@ -90,7 +106,11 @@ impl Call<'_> {
             match self.phase.get() {
                 Phase::Running(supervisor) => {
                     let _ = kill_process(supervisor, signal);
-                    self.signal.set(self.signal.get().or((signal == Signal::INT).then_some(signal.as_raw())));
+                    self.signal.set(
+                        self.signal
+                            .get()
+                            .or((signal == Signal::INT).then_some(signal.as_raw())),
+                    );
                 }
                 Phase::Waiting if signal != Signal::WINCH => {
                     self.signal.set(Some(signal.as_raw()));
@@ -124,41 +144,81 @@ impl Call<'_> {
         };
         let outcome = match run.idempotent {
             Some(keep) if run.at_most_once => {
-                let request = self.request().idempotent(keep).name(&run.name).at_most_once();
-                request.definite(|failure: &Failure| failure.is_definite).run(work).await
+                let request = self
+                    .request()
+                    .idempotent(keep)
+                    .name(&run.name)
+                    .at_most_once();
+                request
+                    .definite(|failure: &Failure| failure.is_definite)
+                    .run(work)
+                    .await
             }
-            Some(keep) => self.request().idempotent(keep).name(&run.name).run(work).await,
+            Some(keep) => {
+                self.request()
+                    .idempotent(keep)
+                    .name(&run.name)
+                    .run(work)
+                    .await
+            }
             None => self.request().run(work).await,
         };
         match (held.get().map(Lease::ensure_held), outcome) {
             (Some(_), Err(stopped)) if stopped.is_lost() => Err(stopped),
-            (Some(Err(lost @ LockError::Lost { reason, .. })), _) if reason != LostReason::Released => Err(lost.into()),
+            (Some(Err(lost @ LockError::Lost { reason, .. })), _)
+                if reason != LostReason::Released =>
+            {
+                Err(lost.into())
+            }
             (None, Ok(_)) => {
-                let text =
-                    format!("the command didn't run, because `{}` is done; `distlock forget` undoes that", run.key);
+                let text = format!(
+                    "the command didn't run, because `{}` is done; `distlock forget` undoes that",
+                    run.key
+                );
                 Ok(self.skipped(&text, 0))
             }
-            (None, Err(busy)) if busy.is_busy() => Ok(self.skipped(&busy.into_text(), run.conflict_exit_code)),
+            (None, Err(busy)) if busy.is_busy() => {
+                Ok(self.skipped(&busy.into_text(), run.conflict_exit_code))
+            }
             (_, outcome) => outcome.map(|_| 0),
         }
     }
 
-    /// Only a success is saved. It is a `Value`, so that the result of any function with the same `--name` can be read.
+    /// Only a success is saved. It is a `Value`, so that the result of any function with the same
+    /// `--name` can be read.
     async fn execute(&self, lease: &Lease) -> Result<Value, Failure> {
-        let status = Job { program: &self.run.program, lease, due: None }.run(&self.phase).await;
-        let status = status.map_err(|failure| failure.definite_if(self.phase.get() == Phase::Waiting))?;
+        let status = Job {
+            program: &self.run.program,
+            lease,
+            due: None,
+        }
+        .run(&self.phase)
+        .await;
+        let status =
+            status.map_err(|failure| failure.definite_if(self.phase.get() == Phase::Waiting))?;
         self.signal.set(status.signal().or(self.signal.get()));
-        let is_definite = self.run.definite.iter().any(|code| status.code() == Some(i32::from(*code)));
+        let is_definite = self
+            .run
+            .definite
+            .iter()
+            .any(|code| status.code() == Some(i32::from(*code)));
         if self.run.at_most_once && !status.success() && !is_definite {
             note("the command has failed, so its key is in doubt");
         }
-        if status.success() { Ok(Value::Null) } else { Err(Failure::silent(code_of(status)).definite_if(is_definite)) }
+        if status.success() {
+            Ok(Value::Null)
+        } else {
+            Err(Failure::silent(code_of(status)).definite_if(is_definite))
+        }
     }
 
     fn request(&self) -> LockRequest {
         let Call { locks, run, .. } = self;
         // The job ends the command itself, and the lock is released only after that.
-        let request = locks.lock(&run.key).ttl(run.program.ttl).on_lost(OnLost::Finish);
+        let request = locks
+            .lock(&run.key)
+            .ttl(run.program.ttl)
+            .on_lost(OnLost::Finish);
         let request = run.wait.into_iter().fold(request, LockRequest::wait);
         match run.permits {
             Some(permits) => request.permits(permits),
@@ -176,14 +236,28 @@ impl Call<'_> {
 
     /// Tells a person at a terminal why nothing happens.
     async fn announce_wait(&self) -> Infallible {
-        let Call { locks, run, phase, .. } = self;
+        let Call {
+            locks, run, phase, ..
+        } = self;
         if io::stderr().is_terminal() && !run.quiet && run.wait.is_some() {
             tokio::time::sleep(NOTICEABLE).await;
-            let status = if phase.get() == Phase::Waiting { locks.status(&run.key).await.ok() } else { None };
-            let holder =
-                status.and_then(|status| Some(format!(", which is held by {}", status.holders.first()?.owner)));
+            let status = if phase.get() == Phase::Waiting {
+                locks.status(&run.key).await.ok()
+            } else {
+                None
+            };
+            let holder = status.and_then(|status| {
+                Some(format!(
+                    ", which is held by {}",
+                    status.holders.first()?.owner
+                ))
+            });
             if phase.get() == Phase::Waiting {
-                note(&format!("waiting for lock `{}`{}", run.key, holder.unwrap_or_default()));
+                note(&format!(
+                    "waiting for lock `{}`{}",
+                    run.key,
+                    holder.unwrap_or_default()
+                ));
             }
         }
         std::future::pending().await

@@ -1,6 +1,8 @@
-//! Durations as people write them: `30s`, `1m 30s`, `1.5h`, `1H`, and `PT10M` of ISO 8601. The feature `cron` adds cron expressions.
+//! Durations as people write them: `30s`, `1m 30s`, `1.5h`, `1H`, and `PT10M` of ISO 8601. The
+//! feature `cron` adds cron expressions.
 //!
-//! An error says what is wrong and how to fix it, as the end of a sentence whose subject is the text: "lacks a unit; write ..".
+//! An error says what is wrong and how to fix it, as the end of a sentence whose subject is the
+//! text: "lacks a unit; write ..".
 
 #[cfg(feature = "cron")]
 pub mod cron;
@@ -10,7 +12,8 @@ use std::time::Duration;
 use humantime::DurationError;
 
 const OUT_OF_RANGE: &str = "is out of range";
-const NOT_ISO: &str = "is not a duration of ISO 8601; write it as in `\"PT30S\"`, `\"PT1H30M\"` or `\"P1D\"`";
+const NOT_ISO: &str =
+    "is not a duration of ISO 8601; write it as in `\"PT30S\"`, `\"PT1H30M\"` or `\"P1D\"`";
 
 /// Reads a duration with units.
 ///
@@ -23,7 +26,9 @@ pub fn parse(text: &str) -> Result<Duration, String> {
         return Err("can't be negative; write it as in `\"30s\"`".to_owned());
     }
     match text.strip_prefix(['P', 'p']) {
-        Some(rest) if rest.starts_with(|c: char| c.is_ascii_digit() || c == 'T' || c == 't') => iso(rest),
+        Some(rest) if rest.starts_with(|c: char| c.is_ascii_digit() || c == 'T' || c == 't') => {
+            iso(rest)
+        }
         _ => sum(terms(text).into_iter().map(term)),
     }
 }
@@ -34,7 +39,11 @@ pub fn parse(text: &str) -> Result<Duration, String> {
 ///
 /// What is wrong with the text.
 pub fn parse_or_seconds(text: &str) -> Result<Duration, String> {
-    let seconds = text.trim().parse().ok().and_then(|seconds| Duration::try_from_secs_f64(seconds).ok());
+    let seconds = text
+        .trim()
+        .parse()
+        .ok()
+        .and_then(|seconds| Duration::try_from_secs_f64(seconds).ok());
     seconds.map_or_else(|| parse(text), Ok)
 }
 
@@ -53,11 +62,15 @@ fn iso(text: &str) -> Result<Duration, String> {
 fn iso_part(part: &str, units: &str) -> Result<Duration, String> {
     let mut allowed = units.chars();
     sum(terms(part).into_iter().map(|text| {
-        match text.trim_start_matches(|c: char| c.is_ascii_digit() || c == '.').parse::<char>() {
+        match text
+            .trim_start_matches(|c: char| c.is_ascii_digit() || c == '.')
+            .parse::<char>()
+        {
             Ok(unit) if allowed.any(|allowed| allowed == unit) => term(text),
-            Ok('m' | 'y') if units == "wd" => {
-                Err("has months or years, whose length varies; write `\"PT10M\"` for minutes, or days".to_owned())
-            }
+            Ok('m' | 'y') if units == "wd" => Err(
+                "has months or years, whose length varies; write `\"PT10M\"` for minutes, or days"
+                    .to_owned(),
+            ),
             _ => Err(NOT_ISO.to_owned()),
         }
     }))
@@ -89,7 +102,10 @@ fn term(text: &str) -> Result<Duration, String> {
             format!("lacks a unit; write `\"{value}s\"` or `\"{value}ms\"`")
         }
         DurationError::UnknownUnit { start, end, .. } => {
-            format!("has the unknown unit `{}`; write `ms`, `s`, `m` or `h`", text.get(start..end).unwrap_or(unit))
+            format!(
+                "has the unknown unit `{}`; write `ms`, `s`, `m` or `h`",
+                text.get(start..end).unwrap_or(unit)
+            )
         }
         DurationError::NumberOverflow => OUT_OF_RANGE.to_owned(),
         _ => "is not a duration; write it as in `\"30s\"` or `\"1m 30s\"`".to_owned(),
@@ -98,7 +114,10 @@ fn term(text: &str) -> Result<Duration, String> {
 
 /// humantime can add terms, too, but it panics if their sum is exactly 2^64 seconds.
 fn sum(mut terms: impl Iterator<Item = Result<Duration, String>>) -> Result<Duration, String> {
-    terms.try_fold(Duration::ZERO, |sum, term| sum.checked_add(term?).ok_or_else(|| OUT_OF_RANGE.to_owned()))
+    terms.try_fold(Duration::ZERO, |sum, term| {
+        sum.checked_add(term?)
+            .ok_or_else(|| OUT_OF_RANGE.to_owned())
+    })
 }
 
 #[cfg(test)]

@@ -4,9 +4,15 @@ use super::*;
 fn each_notation_is_read() {
     for (millis, texts) in [
         (500, &["500ms", "500MS", "0.5s", "PT0.5S", "PT0,5S"][..]),
-        (30_000, &["30s", "30S", " 30 s\r", "30sec", "PT30S", "pt30s"]),
+        (
+            30_000,
+            &["30s", "30S", " 30 s\r", "30sec", "PT30S", "pt30s"],
+        ),
         (600_000, &["10m", "10 m", "10min", "10Min", "PT10M"]),
-        (5_400_000, &["1h30m", " 1h 30m ", "1.5h", "1.5H", "PT1H30M", "PT90M"]),
+        (
+            5_400_000,
+            &["1h30m", " 1h 30m ", "1.5h", "1.5H", "PT1H30M", "PT90M"],
+        ),
         (86_400_000, &["1d", "1D", "24H", "P1D", "P0DT24H"]),
         (694_861_000, &["P1W1DT1H1M1S"]),
         (2_630_016_000, &["1month"]),
@@ -23,15 +29,30 @@ fn a_mistake_is_named() {
     for (part, texts) in [
         ("lacks a unit", &["30", "1m 30"][..]),
         ("unknown unit `Parsecs`", &["30 Parsecs"]),
-        ("`m` for minutes", &["10M", "10 M", "1.5M", "1h30M", "1H30M", "1M30s"]),
+        (
+            "`m` for minutes",
+            &["10M", "10 M", "1.5M", "1h30M", "1H30M", "1M30s"],
+        ),
         ("`\"PT10M\"` for minutes", &["P10M", "p1y", "P1MT1H"]),
-        ("ISO 8601", &["PT", "P1", "P1DT", "P1H", "PT1D", "PT1S1M", "PT1M1M", "PT1MS", "PT1 S", "PT-1S"]),
+        (
+            "ISO 8601",
+            &[
+                "PT", "P1", "P1DT", "P1H", "PT1D", "PT1S1M", "PT1M1M", "PT1MS", "PT1 S", "PT-1S",
+            ],
+        ),
         ("can't be negative", &["-5s", "-PT5S"]),
         ("is not a duration;", &["", "soon", "P", "plenty", "1s,2s"]),
-        ("out of range", &["99999999999999999999s", "18446744073709551615s 1000ms"]),
+        (
+            "out of range",
+            &["99999999999999999999s", "18446744073709551615s 1000ms"],
+        ),
     ] {
         for text in texts {
-            assert!(parse(text).is_err_and(|problem| problem.contains(part)), "`{text}`: {:?}", parse(text));
+            assert!(
+                parse(text).is_err_and(|problem| problem.contains(part)),
+                "`{text}`: {:?}",
+                parse(text)
+            );
         }
     }
 }
@@ -39,7 +60,11 @@ fn a_mistake_is_named() {
 #[test]
 fn a_bare_number_can_mean_seconds() {
     for (text, millis) in [("30", 30_000), (" 0.5 ", 500), ("2m", 120_000)] {
-        assert_eq!(parse_or_seconds(text), Ok(Duration::from_millis(millis)), "{text}");
+        assert_eq!(
+            parse_or_seconds(text),
+            Ok(Duration::from_millis(millis)),
+            "{text}"
+        );
     }
     for text in ["", "-1", "nan", "inf", "1e99", "1m 30"] {
         assert!(parse_or_seconds(text).is_err(), "{text}");
@@ -64,11 +89,15 @@ fn all_notations_of_a_random_duration_agree() {
 
 #[test]
 fn random_texts_mean_what_they_mean_to_humantime() {
-    let pieces: Vec<_> = "0|1|25|1|7|999999999999|.|,| |-|s|m|h|d|ms|µs|min|month|y|M|H|P|T|é".split('|').collect();
+    let pieces: Vec<_> = "0|1|25|1|7|999999999999|.|,| |-|s|m|h|d|ms|µs|min|month|y|M|H|P|T|é"
+        .split('|')
+        .collect();
     let mut random = fastrand::Rng::with_seed(2);
     let mut accepted = 0;
     for _ in 0..200_000 {
-        let text: String = (0..random.usize(..8)).filter_map(|_| random.choice(&pieces).copied()).collect();
+        let text: String = (0..random.usize(..8))
+            .filter_map(|_| random.choice(&pieces).copied())
+            .collect();
         let ours = parse(&text);
         match humantime::parse_duration(&text) {
             Ok(_) if text.contains('M') => assert!(ours.is_err(), "{text}"),

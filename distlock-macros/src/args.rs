@@ -1,4 +1,5 @@
-//! The syntax of the attribute: `name = value` and flags, with their spans; nothing is judged but names.
+//! The syntax of the attribute: `name = value` and flags, with their spans; nothing is judged but
+//! names.
 
 use std::collections::BTreeMap;
 
@@ -15,7 +16,8 @@ use crate::names::{LOCK, Names, example};
 /// The arguments of one attribute, each under its name in `names.rs`.
 #[derive(Default)]
 pub(crate) struct Args {
-    /// Each argument that was tried, with its name as it was written. `None` if it is spoiled: what is wrong with it is already said.
+    /// Each argument that was tried, with its name as it was written. `None` if it is spoiled: what
+    /// is wrong with it is already said.
     pub(crate) names: BTreeMap<String, Option<Ident>>,
     values: BTreeMap<String, Expr>,
     pub(crate) definite: Option<Definite>,
@@ -44,9 +46,15 @@ impl Args {
     }
 
     /// Judges the value, if the argument is given. A mistake is noted under the value.
-    pub(crate) fn checked<T>(&mut self, name: &str, judge: impl FnOnce(&str, &Expr) -> Result<T, String>) -> Option<T> {
+    pub(crate) fn checked<T>(
+        &mut self,
+        name: &str,
+        judge: impl FnOnce(&str, &Expr) -> Result<T, String>,
+    ) -> Option<T> {
         let value = self.values.get(name)?;
-        judge(name, value).map_err(|message| self.mistakes.under(value, message)).ok()
+        judge(name, value)
+            .map_err(|message| self.mistakes.under(value, message))
+            .ok()
     }
 
     /// Notes a mistake under the name, if the argument is given.
@@ -73,7 +81,8 @@ impl Args {
             args = Self::read_all(names, input);
             Ok(())
         };
-        // What brackets hold beyond what was read is told at the end, and spoils nothing else. It may be told already.
+        // What brackets hold beyond what was read is told at the end, and spoils nothing else. It
+        // may be told already.
         if let Err(error) = read.parse2(with_precedence(tokens))
             && args.mistakes.is_empty()
         {
@@ -103,7 +112,10 @@ impl Args {
                 _ => "key",
             };
             self.note_tried(names, name);
-            let message = format!("arguments have names here; write `{name} = {}`", value.to_token_stream());
+            let message = format!(
+                "arguments have names here; write `{name} = {}`",
+                value.to_token_stream()
+            );
             return Err(Error::new_spanned(value, message));
         }
         // A raw spelling is of the same name.
@@ -115,18 +127,26 @@ impl Args {
         read
     }
 
-    fn read_named(&mut self, names: &Names, name: &Ident, input: ParseStream<'_>) -> syn::Result<()> {
+    fn read_named(
+        &mut self,
+        names: &Names,
+        name: &Ident,
+        input: ParseStream<'_>,
+    ) -> syn::Result<()> {
         let text = name.to_string();
         match &*text {
             _ if !names.has(&text) => return Err(Error::new_spanned(name, names.unknown(&text))),
             "global" | "blocking" | "at_most_once" => {
-                // With a value it is meant, too, and the key must not be told that it lacks a placeholder.
-                self.fill(name).unwrap_or_else(|error| self.mistakes.push(error));
+                // With a value it is meant, too, and the key must not be told that it lacks a
+                // placeholder.
+                self.fill(name)
+                    .unwrap_or_else(|error| self.mistakes.push(error));
                 flag(name, input)?;
             }
             "definite" => {
                 self.definite.get_or_insert(definite(name, input)?);
-                self.fill(name).unwrap_or_else(|error| self.mistakes.push(error));
+                self.fill(name)
+                    .unwrap_or_else(|error| self.mistakes.push(error));
             }
             _ => {
                 let value = value(name, input)?;
@@ -141,29 +161,43 @@ impl Args {
     fn fill(&mut self, name: &Ident) -> syn::Result<()> {
         let place = self.names.entry(name.to_string()).or_default();
         if place.is_some() {
-            return Err(Error::new_spanned(name, format!("`{name}` is given twice; keep one of them")));
+            return Err(Error::new_spanned(
+                name,
+                format!("`{name}` is given twice; keep one of them"),
+            ));
         }
         *place = Some(name.clone());
         Ok(())
     }
 
-    /// Takes the argument for tried, so that nobody is told that what they misspelled is also missing.
+    /// Takes the argument for tried, so that nobody is told that what they misspelled is also
+    /// missing.
     fn note_tried(&mut self, names: &Names, name: &str) {
-        self.names.entry(names.meant(name).unwrap_or(name).to_owned()).or_default();
+        self.names
+            .entry(names.meant(name).unwrap_or(name).to_owned())
+            .or_default();
     }
 }
 
-/// The tokens with parentheses around each operation that came through a macro as `$e:expr`: nothing else would keep
-/// `$e * 2` from meaning `id + 1 * 2`.
+/// The tokens with parentheses around each operation that came through a macro as `$e:expr`:
+/// nothing else would keep `$e * 2` from meaning `id + 1 * 2`.
 fn with_precedence(tokens: TokenStream) -> TokenStream {
     let kept = tokens.into_iter().map(|token| match token {
         TokenTree::Group(group) => {
             let operates = group.delimiter() == Delimiter::None
                 && matches!(
                     syn::parse2(group.stream()),
-                    Ok(Expr::Assign(_) | Expr::Binary(_) | Expr::Cast(_) | Expr::Range(_) | Expr::Unary(_))
+                    Ok(Expr::Assign(_)
+                        | Expr::Binary(_)
+                        | Expr::Cast(_)
+                        | Expr::Range(_)
+                        | Expr::Unary(_))
                 );
-            let delimiter = if operates { Delimiter::Parenthesis } else { group.delimiter() };
+            let delimiter = if operates {
+                Delimiter::Parenthesis
+            } else {
+                group.delimiter()
+            };
             let mut kept = Group::new(delimiter, with_precedence(group.stream()));
             kept.set_span(group.span());
             kept.into()
@@ -186,7 +220,10 @@ fn definite(name: &Ident, input: ParseStream<'_>) -> syn::Result<Definite> {
         );
     }
     let pattern = Pat::parse_multi(input)?;
-    let guard = input.parse::<Option<Token![if]>>()?.map(|_| input.parse()).transpose()?;
+    let guard = input
+        .parse::<Option<Token![if]>>()?
+        .map(|_| input.parse())
+        .transpose()?;
     Ok(Definite { pattern, guard })
 }
 
@@ -203,7 +240,8 @@ fn equals_sign(name: &Ident, input: ParseStream<'_>) -> syn::Result<()> {
     Ok(())
 }
 
-/// The value without the group that a `macro_rules!` puts around what it hands on, as in `crate = $path`.
+/// The value without the group that a `macro_rules!` puts around what it hands on, as in
+/// `crate = $path`.
 fn handed_on(value: Expr) -> Expr {
     match value {
         Expr::Group(group) => handed_on(*group.expr),
@@ -248,7 +286,11 @@ mod tests {
 
     #[test]
     fn values_may_hold_commas_of_their_own() {
-        let tokens = quote!(key = join::<A, B>(a, b), or_else = |error| error, ttl = "1s");
+        let tokens = quote!(
+            key = join::<A, B>(a, b),
+            or_else = |error| error,
+            ttl = "1s"
+        );
         let args = Args::read(tokens);
         assert!(args.value("key").is_some());
         assert!(args.value("or_else").is_some());
@@ -276,8 +318,14 @@ mod tests {
     fn a_name_in_raw_spelling_is_the_name() {
         let args = Args::read(quote!(r#key = "a", r#global));
         assert!(args.value("key").is_some() && args.name("global").is_some());
-        assert_eq!(messages(quote!(r#key = "a", key = "b")), ["`key` is given twice; keep one of them"]);
-        assert_eq!(messages(quote!(r#retry)), ["`retry` needs a value, as in `retry = 3`"]);
+        assert_eq!(
+            messages(quote!(r#key = "a", key = "b")),
+            ["`key` is given twice; keep one of them"]
+        );
+        assert_eq!(
+            messages(quote!(r#retry)),
+            ["`retry` needs a value, as in `retry = 3`"]
+        );
     }
 
     #[test]
@@ -287,7 +335,9 @@ mod tests {
         let again = grouped(path.clone().into());
         for value in [path, again] {
             let args = Args::read(quote!(crate = #value));
-            let krate = args.value("crate").map(|value| value.to_token_stream().to_string());
+            let krate = args
+                .value("crate")
+                .map(|value| value.to_token_stream().to_string());
             assert_eq!(krate.as_deref(), Some("my :: distlock"));
             args.mistakes.or(())?;
         }
@@ -306,13 +356,21 @@ mod tests {
     fn an_operation_from_a_macro_stays_one() {
         let sum = TokenTree::from(Group::new(Delimiter::None, quote!(id + 1)));
         let args = Args::read(quote!(key = #sum * 2));
-        assert!(args.value("key").is_some_and(|key| key.to_token_stream().to_string() == "(id + 1) * 2"));
+        assert!(
+            args.value("key")
+                .is_some_and(|key| key.to_token_stream().to_string() == "(id + 1) * 2")
+        );
     }
 
     #[test]
     fn a_key_without_its_name_is_not_also_missing() {
         let args = Args::read(quote!("order:<id>"));
         assert!(args.is_tried("key"));
-        assert_eq!(args.mistakes.or(()).map_err(|error| error.into_iter().count()), Err(1));
+        assert_eq!(
+            args.mistakes
+                .or(())
+                .map_err(|error| error.into_iter().count()),
+            Err(1)
+        );
     }
 }

@@ -37,27 +37,37 @@ pub(crate) fn check(args: &mut Args) -> Option<AtMostOnce> {
     }
     let recover = args.value("recover");
     if recover.as_ref().is_some_and(is_no_call) {
-        let message =
-            "`recover` takes a call that can use the parameters, without `.await`, as in `recover = find_charge(id)`";
+        let message = "`recover` takes a call that can use the parameters, without `.await`, as in `recover = find_charge(id)`";
         args.mistakes.under(&recover, message);
     }
     if !is_asked_for {
-        args.refuse("definite", "`definite` names the errors that leave no doubt; add `at_most_once`, or leave it out");
+        args.refuse(
+            "definite",
+            "`definite` names the errors that leave no doubt; add `at_most_once`, or leave it out",
+        );
     }
     if let Some(Definite { pattern, guard }) = &args.definite {
         check_pattern(pattern, guard.is_some(), &mut args.mistakes);
     }
-    is_asked_for.then(|| AtMostOnce { recover, definite: args.definite.take() })
+    is_asked_for.then(|| AtMostOnce {
+        recover,
+        definite: args.definite.take(),
+    })
 }
 
 fn is_no_call(value: &Expr) -> bool {
-    Literal::of(value).is_some() || matches!(value, Expr::Path(_) | Expr::Closure(_) | Expr::Await(_))
+    Literal::of(value).is_some()
+        || matches!(value, Expr::Path(_) | Expr::Closure(_) | Expr::Await(_))
 }
 
-/// A lone name that isn't in scope is a variable to the compiler. It would match every error, also a timeout.
+/// A lone name that isn't in scope is a variable to the compiler. It would match every error, also
+/// a timeout.
 fn check_pattern(pattern: &Pat, has_guard: bool, mistakes: &mut Mistakes) {
     match pattern {
-        Pat::Or(or) => or.cases.iter().for_each(|case| check_pattern(case, has_guard, mistakes)),
+        Pat::Or(or) => or
+            .cases
+            .iter()
+            .for_each(|case| check_pattern(case, has_guard, mistakes)),
         Pat::Paren(paren) => check_pattern(&paren.pat, has_guard, mistakes),
         Pat::Ident(name) if name.subpat.is_none() && (is_capital(&name.ident) || !has_guard) => {
             let message = "a lone name can match every error; write the variant with its type, as in `PayError::Declined`, or a guard, \

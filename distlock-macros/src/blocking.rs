@@ -1,4 +1,5 @@
-//! `blocking`: a synchronous function has to say so, or a forgotten `async` would block a worker thread.
+//! `blocking`: a synchronous function has to say so, or a forgotten `async` would block a worker
+//! thread.
 
 use quote::ToTokens;
 use syn::ReturnType;
@@ -11,7 +12,10 @@ use crate::words::{ON_LOST, Word};
 pub(crate) fn check(args: &mut Args, function: &Function) {
     let name = &function.sig.ident;
     if function.shape != Shape::Blocking {
-        args.refuse("blocking", format!("`blocking` is for a synchronous function, and `{name}` is async; remove it"));
+        args.refuse(
+            "blocking",
+            format!("`blocking` is for a synchronous function, and `{name}` is async; remove it"),
+        );
     } else if args.name("blocking").is_some() {
         cannot_be_stopped(args);
     } else if !args.is_tried("blocking") {
@@ -32,7 +36,10 @@ pub(crate) fn check(args: &mut Args, function: &Function) {
 }
 
 fn cannot_be_stopped(args: &mut Args) {
-    args.refuse("on_drop", "a `blocking` call can't be dropped, and always runs to its end; remove `on_drop`");
+    args.refuse(
+        "on_drop",
+        "a `blocking` call can't be dropped, and always runs to its end; remove `on_drop`",
+    );
     args.spoil("on_drop");
     if let Some(on_lost) = args.value("on_lost")
         && ON_LOST.judge(&on_lost) == Ok(Word::Cancel)
@@ -46,7 +53,9 @@ fn cannot_be_stopped(args: &mut Args) {
 /// Whether the type looks like a future, but like none that is known.
 fn seems_future(output: &ReturnType) -> bool {
     let text = output.to_token_stream().to_string();
-    ["Fut", "Pin <", "Ready <", "JoinHandle <"].iter().any(|part| text.contains(part))
+    ["Fut", "Pin <", "Ready <", "JoinHandle <"]
+        .iter()
+        .any(|part| text.contains(part))
 }
 
 #[cfg(test)]
@@ -64,7 +73,10 @@ mod tests {
         ];
         for ty in types {
             let message = crate::attribute(quote!(key = "k"), quote!(fn f() -> #ty {})).to_string();
-            assert!(message.contains("say so in its return type"), "`{ty}`: {message}");
+            assert!(
+                message.contains("say so in its return type"),
+                "`{ty}`: {message}"
+            );
         }
     }
 }

@@ -17,15 +17,19 @@ use crate::words::Word;
 //     key = "order:<id>", retry = self.retry
 //
 // Output:
-//     let __distlock_key = KEY;
-//     let __distlock_options = OPTIONS;
-//     let __distlock_call = Call::new(Option::None, __distlock_key, __distlock_options, site!("pay", "order:*"));
+//     let __distlock_key = KEY; let __distlock_options = OPTIONS; let __distlock_call =
+//     Call::new(Option::None, __distlock_key, __distlock_options, site!("pay", "order:*"));
 //
 /// All that is known before the body runs. Nothing of the parameters is moved for it.
 ///
-/// What an expression borrows lives until its statement ends, and would be kept while the next one awaits. So each has a
-/// statement of its own.
-pub(crate) fn bind(function: &Function, params: &[Param], spec: &Spec, mutable: bool) -> TokenStream {
+/// What an expression borrows lives until its statement ends, and would be kept while the next one
+/// awaits. So each has a statement of its own.
+pub(crate) fn bind(
+    function: &Function,
+    params: &[Param],
+    spec: &Spec,
+    mutable: bool,
+) -> TokenStream {
     let Spec { krate, .. } = spec;
     let mixed = Span::mixed_site();
     let name = function.name().to_string();
@@ -33,8 +37,13 @@ pub(crate) fn bind(function: &Function, params: &[Param], spec: &Spec, mutable: 
     let key = keys(spec);
     let classes = classes(&spec.keys);
     let (late_options, options) = options(spec);
-    let here = spec.is_idempotent().then(|| quote_spanned!(mixed=> .in_function(|| ())));
-    let result_name = spec.name.as_ref().map(|name| quote_spanned!(mixed=> .name(#name)));
+    let here = spec
+        .is_idempotent()
+        .then(|| quote_spanned!(mixed=> .in_function(|| ())));
+    let result_name = spec
+        .name
+        .as_ref()
+        .map(|name| quote_spanned!(mixed=> .name(#name)));
     let fingerprint = spec.fingerprint.as_ref().map(fingerprint);
     let call = quote_spanned! {mixed=>
         #krate::__private::Call::new(
@@ -57,7 +66,8 @@ pub(crate) fn bind(function: &Function, params: &[Param], spec: &Spec, mutable: 
     quote_spanned!(mixed=> let #mutable __distlock_call = #call;)
 }
 
-/// The kinds of the keys, for the lock order. Without literal text, nothing shows that two functions lock the same kind.
+/// The kinds of the keys, for the lock order. Without literal text, nothing shows that two
+/// functions lock the same kind.
 fn classes(keys: &Keys) -> Vec<TokenStream> {
     let unique = |text: String| quote_spanned!(Span::mixed_site()=> ::core::concat!(#text, " at ", ::core::file!(), ":", ::core::line!()));
     let class = |key: &Key| match key {
@@ -65,7 +75,13 @@ fn classes(keys: &Keys) -> Vec<TokenStream> {
             if let [Piece::Placeholder(only)] = &pieces[..] {
                 return unique(only.shown.clone());
             }
-            let text = pieces.iter().map(|piece| if let Piece::Literal(text) = piece { text } else { "*" });
+            let text = pieces.iter().map(|piece| {
+                if let Piece::Literal(text) = piece {
+                    text
+                } else {
+                    "*"
+                }
+            });
             text.collect::<String>().into_token_stream()
         }
         Key::Expression(expr) => unique(expr.to_token_stream().to_string()),
@@ -91,7 +107,8 @@ fn fingerprint(fingerprint: &Expr) -> TokenStream {
     quote_spanned!(place=> .fingerprint(&#fingerprint))
 }
 
-/// The path to what the runtime keeps for us, as if it stood in `place`: an error about a call starts where its path does.
+/// The path to what the runtime keeps for us, as if it stood in `place`: an error about a call
+/// starts where its path does.
 pub(crate) fn private(krate: &Path, place: Span) -> TokenStream {
     let krate = krate.to_token_stream().into_iter().map(|mut token| {
         token.set_span(token.span().located_at(place));
@@ -114,9 +131,12 @@ fn manager(Spec { krate, manager, .. }: &Spec) -> TokenStream {
 /// The expression as what an operator is applied to.
 pub(crate) fn operand(expr: &Expr, place: Span) -> TokenStream {
     match expr {
-        Expr::Path(_) | Expr::Field(_) | Expr::MethodCall(_) | Expr::Call(_) | Expr::Macro(_) | Expr::Paren(_) => {
-            expr.to_token_stream()
-        }
+        Expr::Path(_)
+        | Expr::Field(_)
+        | Expr::MethodCall(_)
+        | Expr::Call(_)
+        | Expr::Macro(_)
+        | Expr::Paren(_) => expr.to_token_stream(),
         expr => quote_spanned!(place=> (#expr)),
     }
 }
@@ -170,12 +190,14 @@ pub(crate) fn key(krate: &Path, key: &Key) -> TokenStream {
             quote_spanned!(mixed=> let __distlock_key = #key;)
         }
         Key::Template(pieces) => {
-            let mut statements = quote_spanned!(mixed=> let __distlock_key = #krate::__private::KeyBuilder::new());
+            let mut statements =
+                quote_spanned!(mixed=> let __distlock_key = #krate::__private::KeyBuilder::new());
             for (at, piece) in pieces.iter().enumerate() {
                 let (before, after) = pieces.split_at(at);
                 let is_value = |piece: &Piece| matches!(piece, Piece::Placeholder(_));
                 if is_value(piece) && before.iter().any(is_value) {
-                    statements.extend(quote_spanned!(mixed=> ; let __distlock_key = __distlock_key));
+                    statements
+                        .extend(quote_spanned!(mixed=> ; let __distlock_key = __distlock_key));
                 }
                 statements.extend(key_piece(krate, piece, after.get(1)));
             }
@@ -188,7 +210,9 @@ fn key_piece(krate: &Path, piece: &Piece, next: Option<&Piece>) -> TokenStream {
     let mixed = Span::mixed_site();
     match piece {
         Piece::Literal(text) => quote_spanned!(mixed=> .literal(#text)),
-        Piece::Placeholder(Placeholder { text, expr, format, .. }) => {
+        Piece::Placeholder(Placeholder {
+            text, expr, format, ..
+        }) => {
             let place = mixed.located_at(format.span());
             let value = if format.value() == "{}" {
                 operand(expr, place)
@@ -215,8 +239,17 @@ fn key_piece(krate: &Path, piece: &Piece, next: Option<&Piece>) -> TokenStream {
 // and
 //     __distlock_options
 //
-/// The statements that make the options, and the options. What is constant alone needs no statement.
-fn options(Spec { krate, options, fencing_token, at_most_once, .. }: &Spec) -> (TokenStream, TokenStream) {
+/// The statements that make the options, and the options. What is constant alone needs no
+/// statement.
+fn options(
+    Spec {
+        krate,
+        options,
+        fencing_token,
+        at_most_once,
+        ..
+    }: &Spec,
+) -> (TokenStream, TokenStream) {
     let mixed = Span::mixed_site();
     let mut constant = TokenStream::new();
     let mut late = TokenStream::new();
@@ -232,7 +265,9 @@ fn options(Spec { krate, options, fencing_token, at_most_once, .. }: &Spec) -> (
         let set = quote_spanned!(mixed=> .#name(#set));
         match value {
             Value::Expression(_) => {
-                late.extend(quote_spanned!(mixed=> let __distlock_options = __distlock_options #set;));
+                late.extend(
+                    quote_spanned!(mixed=> let __distlock_options = __distlock_options #set;),
+                );
             }
             _ => constant.extend(set),
         }

@@ -1,4 +1,5 @@
-//! Judges the arguments: what is a literal is checked here, what is an expression is left to the compiler.
+//! Judges the arguments: what is a literal is checked here, what is an expression is left to the
+//! compiler.
 
 use quote::ToTokens;
 use syn::{Expr, Ident, Lit, Path, parse_quote};
@@ -70,7 +71,8 @@ impl Spec {
             match key {
                 Key::Expression(expr) => mentions.add(expr.to_token_stream()),
                 Key::Template(pieces) => {
-                    placeholders(pieces).for_each(|placeholder| mentions.add(placeholder.expr.to_token_stream()));
+                    placeholders(pieces)
+                        .for_each(|placeholder| mentions.add(placeholder.expr.to_token_stream()));
                 }
             }
         }
@@ -87,13 +89,19 @@ impl Spec {
         is_idempotent(&self.options)
     }
 
-    /// The parameters that our arguments or another attribute use. The compiler must not call them unused.
+    /// The parameters that our arguments or another attribute use. The compiler must not call them
+    /// unused.
     pub(crate) fn used(&self, function: &Function) -> Mentions {
         let mut used = Mentions::of(function.used_by_others());
         for spec in self.all() {
             used.extend(spec.mentions());
             used.add(spec.or_else.to_token_stream());
-            used.add(spec.at_most_once.as_ref().and_then(|options| options.recover.as_ref()).to_token_stream());
+            used.add(
+                spec.at_most_once
+                    .as_ref()
+                    .and_then(|options| options.recover.as_ref())
+                    .to_token_stream(),
+            );
         }
         used
     }
@@ -111,16 +119,19 @@ pub(crate) fn check(mut args: Args, function: &Function) -> syn::Result<Spec> {
         options.extend(args.name(words.option).zip(word.map(Value::Word)));
     }
     options::contradictions(&options, &mut args.mistakes);
-    if let (true, Some(reference)) =
-        (is_idempotent(&options), returning::output(&function.sig).and_then(types::saved_reference))
-    {
+    if let (true, Some(reference)) = (
+        is_idempotent(&options),
+        returning::output(&function.sig).and_then(types::saved_reference),
+    ) {
         args.mistakes.under(
             &reference,
             "an idempotent call saves what it returns, and a reference can't be saved; return an owned value",
         );
     }
     let spec = Spec {
-        krate: args.checked("crate", krate).unwrap_or_else(|| parse_quote!(::distlock)),
+        krate: args
+            .checked("crate", krate)
+            .unwrap_or_else(|| parse_quote!(::distlock)),
         // Without a key there is a mistake, and then nobody sees what stands in its place.
         keys: keys.unwrap_or_default(),
         manager: args.checked("manager", expression),
@@ -140,8 +151,8 @@ pub(crate) fn check(mut args: Args, function: &Function) -> syn::Result<Spec> {
     args.mistakes.or(spec)
 }
 
-/// What can't be said together of who holds the lock. A value that is wrong in itself does not keep that back, or it would
-/// be told only when the value is mended.
+/// What can't be said together of who holds the lock. A value that is wrong in itself does not keep
+/// that back, or it would be told only when the value is mended.
 fn sharing(args: &mut Args) {
     let mode = args.value("mode");
     if mode.is_some() {
@@ -189,7 +200,10 @@ fn saving(args: &mut Args) {
 /// Other libraries call the key `name`.
 fn name_in_place_of_key(args: &mut Args) {
     if args.name("name").is_some() && !args.is_tried("key") && !args.is_tried("keys") {
-        args.refuse("name", "`name` identifies a saved result, and not the lock; did you mean `key`?");
+        args.refuse(
+            "name",
+            "`name` identifies a saved result, and not the lock; did you mean `key`?",
+        );
         args.spoil("name");
         args.spoil("key");
     }
@@ -205,14 +219,19 @@ fn result_name(_: &str, value: &Expr) -> Result<Expr, String> {
 
 fn closure(name: &str, value: &Expr) -> Result<Expr, String> {
     if matches!(value, Expr::Path(path) if path.path.is_ident("None")) {
-        return Err(format!("`{name}` takes a closure; write `{name} = |_| None`"));
+        return Err(format!(
+            "`{name}` takes a closure; write `{name} = |_| None`"
+        ));
     }
     expression(name, value)
 }
 
 fn expression(name: &str, value: &Expr) -> Result<Expr, String> {
     if Literal::of(value).is_some() {
-        return Err(format!("`{name}` takes no literal; write for instance `{name} = {}`", example(name)));
+        return Err(format!(
+            "`{name}` takes no literal; write for instance `{name} = {}`",
+            example(name)
+        ));
     }
     Ok(value.clone())
 }
@@ -235,19 +254,37 @@ pub(crate) fn binding(args: &mut Args, name: &str, function: &Function) -> Optio
         (Some(ident), _) if function.names().contains(&ident.to_string()) => {
             format!("`{ident}` would hide the parameter `{ident}`; choose another name")
         }
-        (Some(ident), _) if function.shape.returns_future() && !returning::can_use_lease(&function.body, ident) => {
+        (Some(ident), _)
+            if function.shape.returns_future()
+                && !returning::can_use_lease(&function.body, ident) =>
+        {
             format!(
                 "a function that returns its future has `{ident}` only inside its `async` blocks, and none of them uses it; \
                  do the work in an `async move {{ .. }}`"
             )
         }
         (Some(ident), _) => return Some(ident.clone()),
-        (None, Some(Literal { lit: Lit::Str(text), .. })) if name != "due" && millis(&text.value()).is_ok() => format!(
+        (
+            None,
+            Some(Literal {
+                lit: Lit::Str(text),
+                ..
+            }),
+        ) if name != "due" && millis(&text.value()).is_ok() => format!(
             "`{name}` takes a name for a variable; to set how long the lock is leased, write `ttl = \"{}\"`",
             text.value()
         ),
-        (None, Some(Literal { lit: Lit::Str(text), .. })) if syn::parse_str::<Ident>(&text.value()).is_ok() => {
-            format!("`{name}` takes a name without quotes; write `{name} = {}`", text.value())
+        (
+            None,
+            Some(Literal {
+                lit: Lit::Str(text),
+                ..
+            }),
+        ) if syn::parse_str::<Ident>(&text.value()).is_ok() => {
+            format!(
+                "`{name}` takes a name without quotes; write `{name} = {}`",
+                text.value()
+            )
         }
         (None, _) => format!("`{name}` takes a name for a variable, as in `{name} = {name}`"),
     };
@@ -266,12 +303,19 @@ pub(crate) fn returned(function: &Function, mistakes: &mut Mistakes) {
     }
 }
 
-/// What is bound in the body can't have one name for several things: the body would see but one of them.
-pub(crate) fn bindings<'a>(specs: impl Iterator<Item = &'a Spec>, due: Option<&Ident>, mistakes: &mut Mistakes) {
+/// What is bound in the body can't have one name for several things: the body would see but one of
+/// them.
+pub(crate) fn bindings<'a>(
+    specs: impl Iterator<Item = &'a Spec>,
+    due: Option<&Ident>,
+    mistakes: &mut Mistakes,
+) {
     let mut seen = Vec::from_iter(due);
     for bound in specs.flat_map(|spec| spec.lease.iter().chain(&spec.fencing_token)) {
         if seen.contains(&bound) {
-            let message = format!("another argument already creates a variable `{bound}`; choose a different name");
+            let message = format!(
+                "another argument already creates a variable `{bound}`; choose a different name"
+            );
             mistakes.under(bound, message);
         }
         seen.push(bound);
@@ -279,5 +323,7 @@ pub(crate) fn bindings<'a>(specs: impl Iterator<Item = &'a Spec>, due: Option<&I
 }
 
 fn is_name(ident: &Ident) -> bool {
-    ["self", "Self", "super", "crate"].iter().all(|keyword| ident != keyword)
+    ["self", "Self", "super", "crate"]
+        .iter()
+        .all(|keyword| ident != keyword)
 }

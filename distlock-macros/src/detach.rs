@@ -48,7 +48,9 @@ pub(crate) fn with_static_lifetimes(tokens: TokenStream) -> TokenStream {
         let is_quote = matches!(&token, TokenTree::Punct(punct) if punct.as_char() == '\'');
         match (std::mem::replace(&mut after_quote, is_quote), token) {
             (true, TokenTree::Ident(name)) => Ident::new("static", name.span()).into(),
-            (_, TokenTree::Group(group)) => Group::new(group.delimiter(), with_static_lifetimes(group.stream())).into(),
+            (_, TokenTree::Group(group)) => {
+                Group::new(group.delimiter(), with_static_lifetimes(group.stream())).into()
+            }
             (_, token) => token,
         }
     };

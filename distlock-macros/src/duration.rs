@@ -3,7 +3,8 @@
 /// The longest lease, and the longest pause between two tries.
 pub(crate) const DAY: u64 = 24 * 60 * 60 * 1000;
 
-/// The milliseconds of a duration with units, or what is wrong with it, as the end of a sentence that names it.
+/// The milliseconds of a duration with units, or what is wrong with it, as the end of a sentence
+/// that names it.
 pub(crate) fn millis(text: &str) -> Result<u64, String> {
     let duration = distlock_duration::parse(text)?;
     if duration.subsec_nanos() % 1_000_000 != 0 {
@@ -17,11 +18,14 @@ pub(crate) fn delays(text: &str) -> Result<(u64, u64), String> {
     let Some((first, longest)) = text.split_once("..") else {
         return Err("lacks the longest delay; write both, as in `\"50ms..800ms\"`".to_owned());
     };
-    let named = |part: &str| millis(part).map_err(|problem| format!("is wrong: `{part}` {problem}"));
+    let named =
+        |part: &str| millis(part).map_err(|problem| format!("is wrong: `{part}` {problem}"));
     let (first, longest) = (named(first)?, named(longest)?);
     match () {
         () if first < 1 => Err("starts too low; the first delay is at least 1ms".to_owned()),
-        () if longest < first => Err("is the wrong way round; the first delay is the shorter one".to_owned()),
+        () if longest < first => {
+            Err("is the wrong way round; the first delay is the shorter one".to_owned())
+        }
         () if longest > DAY => Err("is out of range; no delay is longer than 24h".to_owned()),
         () => Ok((first, longest)),
     }
@@ -38,7 +42,13 @@ mod tests {
 
     #[test]
     fn durations_are_sums_of_units() {
-        let table = [("30s", 30_000), ("1m 30s", 90_000), ("500ms", 500), ("1.5s", 1_500), ("PT24H", DAY)];
+        let table = [
+            ("30s", 30_000),
+            ("1m 30s", 90_000),
+            ("500ms", 500),
+            ("1.5s", 1_500),
+            ("PT24H", DAY),
+        ];
         for (text, expected) in table {
             assert_eq!(millis(text), Ok(expected), "for `{text}`");
         }

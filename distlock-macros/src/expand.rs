@@ -1,4 +1,5 @@
-//! Writes the function that locks: one call of the runtime, with the body as a future. Nothing can fail here.
+//! Writes the function that locks: one call of the runtime, with the body as a future. Nothing can
+//! fail here.
 
 use proc_macro2::{Ident, Span, TokenStream, TokenTree};
 use quote::{ToTokens, format_ident, quote, quote_spanned};
@@ -20,34 +21,22 @@ use crate::{detach, neighbours, types};
 //     async fn pay(id: u64) -> Result<Receipt, OrderError> { BODY }
 //
 // Output, with `::distlock::__private::` before every name that is not the user's:
-//     async fn pay(id: u64) -> Result<Receipt, OrderError> {
-//         let __distlock_key = KEY;
-//         let mut __distlock_call = Call::new(Option::None, __distlock_key, OPTIONS, site!("pay", "order:*"));
-//         let __distlock_lease = __distlock_call.lease();
-//         run(
-//             __distlock_call,
-//             async move {
-//                 if let Option::Some(__distlock_return) = Option::None::<Result<Receipt, OrderError>> {
-//                     return __distlock_return;
-//                 }
-//                 let lease = __distlock_lease.get();
-//                 let id = id;
-//                 let _ = &id;
-//                 { ; BODY }
-//             },
-//             by_outcome(),
-//         )
-//         .await
-//     }
+//     async fn pay(id: u64) -> Result<Receipt, OrderError> { let __distlock_key = KEY; let mut
+//     __distlock_call = Call::new(Option::None, __distlock_key, OPTIONS, site!("pay", "order:*"));
+//     let __distlock_lease = __distlock_call.lease(); run( __distlock_call, async move { if let
+//     Option::Some(__distlock_return) = Option::None::<Result<Receipt, OrderError>> { return
+//     __distlock_return; } let lease = __distlock_lease.get(); let id = id; let _ = &id; { ; BODY }
+//     }, by_outcome(), ) .await }
 //
-// With further specs, which are those of attributes further down, BODY is again such a call. A function that returns its
-// future does not await: see `begin`. A blocking one calls `run_blocking`, with `synchronous(move || { .. })` for the async block.
-// What we bind has names that nobody has, since a pattern may also be a unit struct or a
-// constant of that name.
+// With further specs, which are those of attributes further down, BODY is again such a call. A
+// function that returns its future does not await: see `begin`. A blocking one calls
+// `run_blocking`, with `synchronous(move || { .. })` for the async block. What we bind has names
+// that nobody has, since a pattern may also be a unit struct or a constant of that name.
 pub(crate) fn expand(mut function: Function, spec: &Spec) -> TokenStream {
     let used = spec.used(&function);
     let on_drop = detach::requested(spec);
-    let (params, warning) = neighbours::params(&mut function, &spec.krate, neighbours::rule_of_lock(spec));
+    let (params, warning) =
+        neighbours::params(&mut function, &spec.krate, neighbours::rule_of_lock(spec));
     let seen = params::seen(&params, &function.hidden);
     let output = output(&function);
     let mut leases = Vec::new();
@@ -56,14 +45,20 @@ pub(crate) fn expand(mut function: Function, spec: &Spec) -> TokenStream {
     }
     let mut inner = match function.shape {
         Shape::Async | Shape::Blocking => block(&function, &params, &used, spec),
-        Shape::Opaque | Shape::Boxed => begin(&function, &params, &used, &spec.krate, on_drop.is_some()),
+        Shape::Opaque | Shape::Boxed => {
+            begin(&function, &params, &used, &spec.krate, on_drop.is_some())
+        }
     };
     if on_drop.is_some() {
         inner = quote_spanned!(Span::mixed_site()=> __distlock_start.mark(#inner));
     }
     // The gates stand inside all locks. So a lock that is refused leaves no doubt.
     let declared = declared(returning::output(&function.sig), &spec.krate);
-    let gated = Gated { params: &seen, declared, is_blocking: function.shape == Shape::Blocking };
+    let gated = Gated {
+        params: &seen,
+        declared,
+        is_blocking: function.shape == Shape::Blocking,
+    };
     for (number, (spec, leases)) in spec.all().zip(&mut leases).enumerate() {
         if let Some(options) = &spec.at_most_once {
             let source = format_ident!("__distlock_gate{number}", span = Span::mixed_site());
@@ -72,17 +67,28 @@ pub(crate) fn expand(mut function: Function, spec: &Spec) -> TokenStream {
         }
     }
     let awaited = (function.shape == Shape::Async).then(|| quote_spanned!(output=> .await));
-    let nested = spec.lower.iter().zip(leases.iter().skip(1)).rev().fold(inner, |inner, (spec, leases)| {
-        let (call, run) = locked(&function, &seen, spec, leases, &inner, on_drop.is_some());
-        let call = quote_spanned!(output=> { #call #run #awaited });
-        match function.shape {
-            Shape::Async => quote_spanned!(output=> async move #call),
-            Shape::Blocking => synchronous(&call, &spec.krate),
-            Shape::Opaque | Shape::Boxed => call,
-        }
-    });
-    let (call, run) =
-        locked(&function, &seen, spec, leases.first().map_or(&[], Vec::as_slice), &nested, on_drop.is_some());
+    let nested =
+        spec.lower
+            .iter()
+            .zip(leases.iter().skip(1))
+            .rev()
+            .fold(inner, |inner, (spec, leases)| {
+                let (call, run) = locked(&function, &seen, spec, leases, &inner, on_drop.is_some());
+                let call = quote_spanned!(output=> { #call #run #awaited });
+                match function.shape {
+                    Shape::Async => quote_spanned!(output=> async move #call),
+                    Shape::Blocking => synchronous(&call, &spec.krate),
+                    Shape::Opaque | Shape::Boxed => call,
+                }
+            });
+    let (call, run) = locked(
+        &function,
+        &seen,
+        spec,
+        leases.first().map_or(&[], Vec::as_slice),
+        &nested,
+        on_drop.is_some(),
+    );
     let run = finish_on_drop(run, on_drop, &spec.krate);
     let no_future = no_future(&function, &spec.krate);
     let mut body = quote!(#warning #no_future #call #run #awaited);
@@ -93,9 +99,12 @@ pub(crate) fn expand(mut function: Function, spec: &Spec) -> TokenStream {
     Function { body, ..function }.into_token_stream()
 }
 
-/// Has the compiler refuse a `blocking` function that returns a future under another name. That future would run without the lock.
+/// Has the compiler refuse a `blocking` function that returns a future under another name. That
+/// future would run without the lock.
 fn no_future(function: &Function, krate: &Path) -> Option<TokenStream> {
-    let ReturnType::Type(_, ty) = &function.sig.output else { return None };
+    let ReturnType::Type(_, ty) = &function.sig.output else {
+        return None;
+    };
     // An `impl Trait` can't be named. If it is a future, the function isn't `blocking`.
     let is_named = matches!(**ty, Type::Path(_) | Type::Group(_))
         && returned(function)?.to_token_stream().to_string() == ty.to_token_stream().to_string();
@@ -121,27 +130,37 @@ fn finish_on_drop(run: TokenStream, on_drop: Option<&Ident>, krate: &Path) -> To
     }
 }
 
-/// The user's braces around code of ours. Where something starts and ends decides whose it is, and so which lints
-/// look into it; what stands between them does not count.
+/// The user's braces around code of ours. Where something starts and ends decides whose it is, and
+/// so which lints look into it; what stands between them does not count.
 pub(crate) fn braces(function: &Function, code: TokenStream) -> TokenStream {
     let mut block = TokenStream::new();
-    function.brace.surround(&mut block, |tokens| tokens.extend(code));
+    function
+        .brace
+        .surround(&mut block, |tokens| tokens.extend(code));
     block
 }
 
-/// Names where the body gets the lease and the fencing token from, and binds them in the body if they are not bound around
-/// that.
+/// Names where the body gets the lease and the fencing token from, and binds them in the body if
+/// they are not bound around that.
 fn bind_leases(function: &mut Function, spec: &Spec) -> Vec<Ident> {
     let (lease, token) = (spec.lease.as_ref(), spec.fencing_token.as_ref());
     if !function.shape.returns_future() {
         return lease.into_iter().chain(token).map(source).collect();
     }
     let mut sources = Vec::new();
-    for (name, is_token) in lease.into_iter().map(|name| (name, false)).chain(token.map(|name| (name, true))) {
+    for (name, is_token) in lease
+        .into_iter()
+        .map(|name| (name, false))
+        .chain(token.map(|name| (name, true)))
+    {
         let get = |source: &Ident| {
             let private = private(&spec.krate, Span::mixed_site());
             let get = quote_spanned!(Span::mixed_site()=> #source.get());
-            if is_token { quote_spanned!(Span::mixed_site()=> #private::fencing_token(#get)) } else { get }
+            if is_token {
+                quote_spanned!(Span::mixed_site()=> #private::fencing_token(#get))
+            } else {
+                get
+            }
         };
         let (body, more) = returning::bind_lease(std::mem::take(&mut function.body), name, &get);
         function.body = body;
@@ -150,8 +169,8 @@ fn bind_leases(function: &mut Function, spec: &Spec) -> Vec<Ident> {
     sources
 }
 
-/// What an async function's body gets the lease or the fencing token from, which is called `name` there. The user's name itself may say
-/// that it isn't used.
+/// What an async function's body gets the lease or the fencing token from, which is called `name`
+/// there. The user's name itself may say that it isn't used.
 fn source(name: &Ident) -> Ident {
     format_ident!("__distlock_{}", name.unraw(), span = Span::mixed_site())
 }
@@ -172,13 +191,14 @@ fn locked(
     (bind, run(function, spec, inner, may_detach))
 }
 
-/// Without its lease, a function can't save its result in a transaction that it was given. A macro can warn only through a deprecation.
+/// Without its lease, a function can't save its result in a transaction that it was given. A macro
+/// can warn only through a deprecation.
 fn rollback_warning(function: &Function, spec: &Spec) -> Option<TokenStream> {
     if !spec.is_idempotent() || spec.lease.is_some() {
         return None;
     }
-    let (transaction, attrs) =
-        params::typed(&function.sig).find_map(|typed| Some((types::transaction(&typed.ty)?, &typed.attrs)))?;
+    let (transaction, attrs) = params::typed(&function.sig)
+        .find_map(|typed| Some((types::transaction(&typed.ty)?, &typed.attrs)))?;
     let (place, private) = (transaction.span(), private(&spec.krate, transaction.span()));
     let allowed = attrs.iter().filter(|attr| attr.path().is_ident("allow"));
     Some(quote_spanned!(place=> #(#allowed)* #private::result_survives_rollback();))
@@ -197,13 +217,24 @@ fn run(function: &Function, spec: &Spec, inner: &TokenStream, may_detach: bool) 
         };
         quote_spanned!(output=> .saving(#saving.saving()))
     });
-    let run =
-        format_ident!("{}", if function.shape == Shape::Blocking { "run_blocking" } else { "run" }, span = output);
+    let run = format_ident!(
+        "{}",
+        if function.shape == Shape::Blocking {
+            "run_blocking"
+        } else {
+            "run"
+        },
+        span = output
+    );
     let Some(or_else) = &spec.or_else else {
         return quote_spanned!(output=> #private::#run(__distlock_call, #inner, #private::by_outcome()#saving));
     };
     let owning = returning::owning(or_else);
-    let or_else = if function.shape.returns_future() || may_detach { &owning } else { or_else };
+    let or_else = if function.shape.returns_future() || may_detach {
+        &owning
+    } else {
+        or_else
+    };
     // What the closure must satisfy is asked for where it stands.
     let place = Span::mixed_site().located_at(or_else.span());
     let asking = call::private(&spec.krate, place);
@@ -219,11 +250,16 @@ fn returned(function: &Function) -> Option<Type> {
     Some(ty)
 }
 
-/// Where the return type stands: the runtime asks something of it, and if that is not given, the error belongs there.
+/// Where the return type stands: the runtime asks something of it, and if that is not given, the
+/// error belongs there.
 pub(crate) fn output(function: &Function) -> Span {
     let span = match (returning::output(&function.sig), &function.sig.output) {
         // Of several tokens, a span on stable is the first one's; the last name says more.
-        (Some(Type::Path(ty)), _) => ty.path.segments.last().map_or(ty.span(), |last| last.ident.span()),
+        (Some(Type::Path(ty)), _) => ty
+            .path
+            .segments
+            .last()
+            .map_or(ty.span(), |last| last.ident.span()),
         (Some(ty), _) => ty.span(),
         (None, ReturnType::Type(_, ty)) => ty.span(),
         (None, ReturnType::Default) => function.sig.ident.span(),
@@ -233,8 +269,8 @@ pub(crate) fn output(function: &Function) -> Span {
 
 /// The body as a future that owns the parameters and has the declared type.
 ///
-/// The user's braces are kept around the user's code: their edition says when the last expression's temporaries are
-/// dropped, which must be before the parameters are.
+/// The user's braces are kept around the user's code: their edition says when the last expression's
+/// temporaries are dropped, which must be before the parameters are.
 fn block(function: &Function, params: &[Param], used: &Mentions, spec: &Spec) -> TokenStream {
     let Function { sig, body, .. } = function;
     let moves = params::move_all(sig, params, used);
@@ -249,8 +285,8 @@ fn block(function: &Function, params: &[Param], used: &Mentions, spec: &Spec) ->
         }
     });
     let block = braces(function, two_statements(body));
-    // In braces of our own edition, which drops what is left of the body's last expression before the parameters, as
-    // every edition does in the plain function.
+    // In braces of our own edition, which drops what is left of the body's last expression before
+    // the parameters, as every edition does in the plain function.
     let block = quote_spanned!(Span::mixed_site()=> { #declared #(#leases)* #moves #block });
     match sig.asyncness {
         Some(start) => quote_spanned!(Span::mixed_site()=> #start move #block),
@@ -262,17 +298,18 @@ fn synchronous(block: &TokenStream, krate: &Path) -> TokenStream {
     quote_spanned!(Span::mixed_site()=> #krate::__private::synchronous(move || #block))
 }
 
-/// An empty statement and the body: of a lone expression in braces the compiler would say that it needs none.
+/// An empty statement and the body: of a lone expression in braces the compiler would say that it
+/// needs none.
 pub(crate) fn two_statements(body: &TokenStream) -> TokenStream {
     // Of the user's own `;` it has something to say as well, and would not see it next to ours.
-    let starts_empty =
-        matches!(body.clone().into_iter().next(), Some(TokenTree::Punct(punct)) if punct.as_char() == ';');
+    let starts_empty = matches!(body.clone().into_iter().next(), Some(TokenTree::Punct(punct)) if punct.as_char() == ';');
     let empty = (!starts_empty).then(|| quote_spanned!(Span::mixed_site()=> ;));
     quote!(#empty #body)
 }
 
 // Input:
-//     fn pay(self: Arc<Self>, mut id: u64) -> Pin<Box<dyn Future<Output = Result<Receipt, OrderError>>>> { BODY }
+//     fn pay(self: Arc<Self>, mut id: u64) -> Pin<Box<dyn Future<Output = Result<Receipt,
+//     OrderError>>>> { BODY }
 //
 // Output:
 //     begin(move || -> Pin<Box<dyn Future<Output = Result<Receipt, OrderError>>>> {
@@ -281,12 +318,19 @@ pub(crate) fn two_statements(body: &TokenStream) -> TokenStream {
 //         { BODY }
 //     })
 //
-/// The body of a function that returns its future. It runs when the function is called, as in the plain function, and is
-/// a closure, since a `return` in it would get past the lock.
+/// The body of a function that returns its future. It runs when the function is called, as in the
+/// plain function, and is a closure, since a `return` in it would get past the lock.
 ///
-/// A closure has no caller for `#[track_caller]`. Where that is asked for, and the type of the future is not to be
-/// coerced, a block does as well: a `return` of another type than our future's is an error of the compiler.
-fn begin(function: &Function, params: &[Param], used: &Mentions, krate: &Path, may_detach: bool) -> TokenStream {
+/// A closure has no caller for `#[track_caller]`. Where that is asked for, and the type of the
+/// future is not to be coerced, a block does as well: a `return` of another type than our future's
+/// is an error of the compiler.
+fn begin(
+    function: &Function,
+    params: &[Param],
+    used: &Mentions,
+    krate: &Path,
+    may_detach: bool,
+) -> TokenStream {
     let Function { sig, body, .. } = function;
     let place = output(function);
     let moves = params::move_all(sig, params, used);
@@ -298,10 +342,17 @@ fn begin(function: &Function, params: &[Param], used: &Mentions, krate: &Path, m
             types::erase_impl_traits(ty);
         }
         let output = output.into_token_stream();
-        if may_detach { detach::with_static_lifetimes(output) } else { output }
+        if may_detach {
+            detach::with_static_lifetimes(output)
+        } else {
+            output
+        }
     });
     let private = private(krate, place);
-    let tracked = function.attrs.iter().any(|attr| attr.path().is_ident("track_caller"));
+    let tracked = function
+        .attrs
+        .iter()
+        .any(|attr| attr.path().is_ident("track_caller"));
     if tracked && function.shape == Shape::Opaque {
         return quote_spanned!(place=> { #moves #block });
     }
@@ -313,8 +364,8 @@ fn begin(function: &Function, params: &[Param], used: &Mentions, krate: &Path, m
     }
 }
 
-/// A `return` that is never reached: without it the block would have the type of its first `return` or of its last
-/// expression, and what the declared type coerces or infers would be lost.
+/// A `return` that is never reached: without it the block would have the type of its first `return`
+/// or of its last expression, and what the declared type coerces or infers would be lost.
 pub(crate) fn declared(output: Option<&Type>, krate: &Path) -> TokenStream {
     let ty = match output {
         None => quote!(()),

@@ -1,10 +1,13 @@
-//! The annotated item: an async function, or one that returns a future, or the reason why it can't be locked.
+//! The annotated item: an async function, or one that returns a future, or the reason why it can't
+//! be locked.
 
 use proc_macro2::{Ident, Span, TokenStream};
 use quote::{ToTokens, TokenStreamExt, quote};
 use syn::ext::IdentExt;
 use syn::parse::{Parse, ParseStream};
-use syn::{AttrStyle, Attribute, Error, LitStr, Meta, Pat, Signature, Token, Visibility, braced, token};
+use syn::{
+    AttrStyle, Attribute, Error, LitStr, Meta, Pat, Signature, Token, Visibility, braced, token,
+};
 
 use crate::hygiene;
 use crate::params;
@@ -28,9 +31,9 @@ impl Parse for Function {
         let start = input.fork();
         let vis = input.parse()?;
         if !starts_function(input) {
-            return Err(
-                start.error("`distributed_lock` belongs on an `async fn`; put it on each function to be locked")
-            );
+            return Err(start.error(
+                "`distributed_lock` belongs on an `async fn`; put it on each function to be locked",
+            ));
         }
         let sig: Signature = input.parse()?;
         let shape = lockable(&sig, input)?;
@@ -39,14 +42,33 @@ impl Parse for Function {
         let inner = Attribute::parse_inner(&body)?;
         attrs.extend(inner.into_iter().map(outer));
         let body = body.parse()?;
-        let hidden = if shape.returns_future() { returning::hidden_patterns(&sig, &body) } else { Vec::new() };
-        Ok(Self { shape, attrs, vis, sig, brace, body, hidden })
+        let hidden = if shape.returns_future() {
+            returning::hidden_patterns(&sig, &body)
+        } else {
+            Vec::new()
+        };
+        Ok(Self {
+            shape,
+            attrs,
+            vis,
+            sig,
+            brace,
+            body,
+            hidden,
+        })
     }
 }
 
 impl ToTokens for Function {
     fn to_tokens(&self, tokens: &mut TokenStream) {
-        let Self { attrs, vis, sig, brace, body, .. } = self;
+        let Self {
+            attrs,
+            vis,
+            sig,
+            brace,
+            body,
+            ..
+        } = self;
         tokens.append_all(attrs);
         vis.to_tokens(tokens);
         sig.to_tokens(tokens);
@@ -57,10 +79,13 @@ impl ToTokens for Function {
 impl Function {
     /// Takes away the further attributes of ours, and returns the arguments of each.
     ///
-    /// Left in place, each would be expanded after this one, around it: the last one written would be the outermost lock.
+    /// Left in place, each would be expanded after this one, around it: the last one written would
+    /// be the outermost lock.
     pub(crate) fn take_locks(&mut self) -> Vec<TokenStream> {
         let is_ours = |attr: &Attribute| is_called(attr, "distributed_lock");
-        let (ours, others) = std::mem::take(&mut self.attrs).into_iter().partition(is_ours);
+        let (ours, others) = std::mem::take(&mut self.attrs)
+            .into_iter()
+            .partition(is_ours);
         self.attrs = others;
         let ours: Vec<Attribute> = ours;
         let arguments = ours.into_iter().map(|attr| match attr.meta {
@@ -78,7 +103,10 @@ impl Function {
 
     fn bindings(&self) -> impl Iterator<Item = Ident> {
         let params = params::typed(&self.sig).flat_map(params::certain_bindings);
-        let hidden = self.hidden.iter().flat_map(|(_, pat)| params::bindings(pat));
+        let hidden = self
+            .hidden
+            .iter()
+            .flat_map(|(_, pat)| params::bindings(pat));
         params.chain(hidden.filter(|name| !params::is_capital(name)))
     }
 
@@ -96,14 +124,23 @@ impl Function {
     /// Whether several parameters have the name, told apart by macro hygiene alone, or not at all.
     pub(crate) fn is_ambiguous(&self, name: &str) -> bool {
         // Of parameters under `#[cfg]` one may be there in place of another.
-        let kept = params::typed(&self.sig).filter(|typed| !typed.attrs.iter().any(|attr| attr.path().is_ident("cfg")));
-        kept.flat_map(params::certain_bindings).filter(|binding| binding == name).count() > 1
+        let kept = params::typed(&self.sig)
+            .filter(|typed| !typed.attrs.iter().any(|attr| attr.path().is_ident("cfg")));
+        kept.flat_map(params::certain_bindings)
+            .filter(|binding| binding == name)
+            .count()
+            > 1
     }
 
-    /// Makes words mean the parameters of the same names. Within an expression, they stand in `place`.
+    /// Makes words mean the parameters of the same names. Within an expression, they stand in
+    /// `place`.
     pub(crate) fn resolve(&self, tokens: TokenStream, place: Span) -> TokenStream {
         let mut names: Vec<Ident> = self.bindings().collect();
-        names.extend(self.sig.receiver().map(|receiver| Ident::new("self", receiver.self_token.span)));
+        names.extend(
+            self.sig
+                .receiver()
+                .map(|receiver| Ident::new("self", receiver.self_token.span)),
+        );
         hygiene::resolved(tokens, &names, place)
     }
 
@@ -122,12 +159,18 @@ impl Function {
 }
 
 pub(crate) fn is_called(attr: &Attribute, name: &str) -> bool {
-    attr.path().segments.last().is_some_and(|last| last.ident == name)
+    attr.path()
+        .segments
+        .last()
+        .is_some_and(|last| last.ident == name)
 }
 
 /// Inside the body it would be an attribute of an inner block, where none may be.
 fn outer(attr: Attribute) -> Attribute {
-    Attribute { style: AttrStyle::Outer, ..attr }
+    Attribute {
+        style: AttrStyle::Outer,
+        ..attr
+    }
 }
 
 /// Whether the attribute is a macro, which may add code. One above ours has already been expanded.
@@ -150,7 +193,10 @@ fn is_foreign(attr: &Attribute) -> bool {
         "track_caller",
         "warn",
     ];
-    attr.path().segments.first().is_some_and(|first| BUILT_IN.iter().all(|name| first.ident != name))
+    attr.path()
+        .segments
+        .first()
+        .is_some_and(|first| BUILT_IN.iter().all(|name| first.ident != name))
 }
 
 /// Whether `[const] [async] [unsafe] [extern ["abi"]] fn` follows.
@@ -178,16 +224,19 @@ fn lockable(sig: &Signature, rest: ParseStream<'_>) -> syn::Result<Shape> {
         return Err(Error::new_spanned(abi, message));
     }
     if rest.peek(Token![;]) {
-        let message = format!("`{name}` has no body to lock; put the attribute on its implementations");
+        let message =
+            format!("`{name}` has no body to lock; put the attribute on its implementations");
         return Err(Error::new_spanned(sig.fn_token, message));
     }
     Ok(Shape::of(sig))
 }
 
-/// What to say of an item that `#[automock]` of mockall has made for a method, and has given the method's attributes.
+/// What to say of an item that `#[automock]` of mockall has made for a method, and has given the
+/// method's attributes.
 pub(crate) fn mocked(item: &TokenStream) -> Option<Error> {
     let text = item.to_string();
-    // `fn expect_pay(&mut self) -> &mut __mock_MockShop::__pay::Expectation` and `mod __pay { use ::mockall::..; .. }`
+    // `fn expect_pay(&mut self) -> &mut __mock_MockShop::__pay::Expectation` and
+    // `mod __pay { use ::mockall::..; .. }`
     ["__mock_", "mockall"].iter().any(|name| text.contains(name)).then(|| {
         let message = "`#[automock]` can't copy a method with `#[distributed_lock]`; remove `#[automock]`, and declare the \
                        mock with `mockall::mock!`";
@@ -292,7 +341,19 @@ mod tests {
     #[test]
     fn names_are_those_that_the_patterns_bind() -> syn::Result<()> {
         let item = quote!(
-            async fn f(&self, mut a: A, (b, _): B, C { d, e: [f, .., ref g] }: C, h @ I(j): I, r#type: u8, _: K) {}
+            async fn f(
+                &self,
+                mut a: A,
+                (b, _): B,
+                C {
+                    d,
+                    e: [f, .., ref g],
+                }: C,
+                h @ I(j): I,
+                r#type: u8,
+                _: K,
+            ) {
+            }
         );
         let function: Function = syn::parse2(item)?;
         let names = ["a", "b", "d", "f", "g", "h", "j", "r#type"];

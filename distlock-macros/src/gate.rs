@@ -42,11 +42,25 @@ impl Gated<'_> {
     //     }
     //
     /// The parameters move into the body only behind the gate, so `recover` can borrow them.
-    pub(crate) fn around(&self, body: &TokenStream, spec: &Spec, options: &AtMostOnce, source: &Ident) -> TokenStream {
+    pub(crate) fn around(
+        &self,
+        body: &TokenStream,
+        spec: &Spec,
+        options: &AtMostOnce,
+        source: &Ident,
+    ) -> TokenStream {
         let mixed = Span::mixed_site();
         let private = private(&spec.krate, mixed);
-        let Gated { declared, is_blocking, .. } = self;
-        let (before, recover) = options.recover.as_ref().map(|recover| self.recover(recover, spec, source)).unzip();
+        let Gated {
+            declared,
+            is_blocking,
+            ..
+        } = self;
+        let (before, recover) = options
+            .recover
+            .as_ref()
+            .map(|recover| self.recover(recover, spec, source))
+            .unzip();
         let definite = options.definite.as_ref().map(|Definite { pattern, guard }| {
             let guard = guard.as_slice();
             quote_spanned! {mixed=>
@@ -85,7 +99,11 @@ impl Gated<'_> {
             #(#[allow(unused_mut)] let mut #mutable = #mutable;)*
         };
         let call = operand(recover, place);
-        let answer = if self.is_blocking { call } else { quote_spanned!(place=> #call.await) };
+        let answer = if self.is_blocking {
+            call
+        } else {
+            quote_spanned!(place=> #call.await)
+        };
         let answer = params::in_view(answer, self.params, &mentions);
         let ask = quote_spanned! {place=>
             let __distlock_found: #private::Result<#private::Option<_>, _> = #answer;

@@ -1,12 +1,14 @@
 //! Whose the tokens of a placeholder are.
 //!
-//! The parts of a string literal have no spans of their own. With the literal's span, an operator would be the user's,
-//! and whatever the compiler or clippy offered to write in place of it, `cargo fix` would write over the whole literal:
-//! `"order:{id as u64}"` would become a key without placeholder. They offer little for what a macro wrote.
+//! The parts of a string literal have no spans of their own. With the literal's span, an operator
+//! would be the user's, and whatever the compiler or clippy offered to write in place of it,
+//! `cargo fix` would write over the whole literal: `"order:{id as u64}"` would become a key without
+//! placeholder. They offer little for what a macro wrote.
 
 use proc_macro2::{Group, Ident, Span, TokenStream, TokenTree};
 
-/// Makes all tokens ours, in the place where they have been written. What is no variable means the same as before.
+/// Makes all tokens ours, in the place where they have been written. What is no variable means the
+/// same as before.
 pub(crate) fn ours(tokens: TokenStream) -> TokenStream {
     each(tokens, &mut |mut token| {
         let span = Span::mixed_site().located_at(token.span());
@@ -21,10 +23,11 @@ pub(crate) fn ours(tokens: TokenStream) -> TokenStream {
     })
 }
 
-/// Makes words mean the parameters of the same names, also if the one comes out of a macro and the other does not.
+/// Makes words mean the parameters of the same names, also if the one comes out of a macro and the
+/// other does not.
 ///
-/// Such a word is the user's again. Within an expression it stands in another `place` than the literal: what is offered for
-/// a value that moves or is of the wrong type would be written there.
+/// Such a word is the user's again. Within an expression it stands in another `place` than the
+/// literal: what is offered for a value that moves or is of the wrong type would be written there.
 pub(crate) fn resolved(tokens: TokenStream, names: &[Ident], place: Span) -> TokenStream {
     let alone = tokens.clone().into_iter().nth(1).is_none();
     each(tokens, &mut |token| match token {
@@ -59,7 +62,9 @@ pub(crate) fn in_scope_of(tokens: TokenStream, place: Span) -> TokenStream {
 
 fn each(tokens: TokenStream, change: &mut dyn FnMut(TokenTree) -> TokenTree) -> TokenStream {
     let changed = tokens.into_iter().map(|token| {
-        let TokenTree::Group(group) = token else { return change(token) };
+        let TokenTree::Group(group) = token else {
+            return change(token);
+        };
         let group = map_group(&group, |inner| each(inner, change));
         change(group.into())
     });

@@ -51,11 +51,16 @@ impl Keys {
 pub(crate) fn check(args: &mut Args, function: &Function) -> Option<Keys> {
     if !args.is_tried("key") && !args.is_tried("keys") {
         let example = example("key");
-        args.mistakes.missing(format!("`key` is missing: say what is locked, as in `key = {example}`"));
+        args.mistakes.missing(format!(
+            "`key` is missing: say what is locked, as in `key = {example}`"
+        ));
     }
     match (args.value("key"), args.value("keys")) {
         (Some(_), Some(_)) => {
-            args.refuse("keys", "`key` and `keys` can't be combined; name all keys in `keys`");
+            args.refuse(
+                "keys",
+                "`key` and `keys` can't be combined; name all keys in `keys`",
+            );
             None
         }
         (Some(key), None) => check_one("key", key, args, function).map(Keys::One),
@@ -76,10 +81,15 @@ fn check_all(keys: Expr, args: &mut Args, function: &Function) -> Option<Keys> {
             repeated(&list, &mut args.mistakes);
             // All are looked at, so that all mistakes are found.
             let check = |key| check_one("keys", key, args, function);
-            Some(Keys::Listed(list.elems.into_iter().filter_map(check).collect()))
+            Some(Keys::Listed(
+                list.elems.into_iter().filter_map(check).collect(),
+            ))
         }
         keys if Literal::of(&keys).is_some() => {
-            args.mistakes.under(&keys, "`keys` takes a list, as in `keys = [\"account:<from>\", \"account:<to>\"]`");
+            args.mistakes.under(
+                &keys,
+                "`keys` takes a list, as in `keys = [\"account:<from>\", \"account:<to>\"]`",
+            );
             None
         }
         keys => {
@@ -95,7 +105,10 @@ fn repeated(keys: &ExprArray, mistakes: &mut Mistakes) {
     for key in &keys.elems {
         let text = key.to_token_stream().to_string();
         if seen.contains(&text) {
-            mistakes.under(key, "this key is already in `keys`; name another parameter in it, or remove it");
+            mistakes.under(
+                key,
+                "this key is already in `keys`; name another parameter in it, or remove it",
+            );
         }
         seen.push(text);
     }
@@ -106,15 +119,15 @@ fn check_expression(key: &Expr, args: &mut Args, function: &Function) {
     let unfilled = unfilled::check(key, function, &mut args.mistakes);
     if args.name("global").is_none()
         && !unfilled
-        && let Some(mistake) =
-            Varying::of(key, function).mistake(function, |name| format!("format!(\"order:{{{name}}}\")"))
+        && let Some(mistake) = Varying::of(key, function)
+            .mistake(function, |name| format!("format!(\"order:{{{name}}}\")"))
     {
         args.mistakes.under(key, mistake);
     }
 }
 
-/// Judges a key under the argument `name`. One that is alone must not both vary and be global; of several, each may be
-/// either.
+/// Judges a key under the argument `name`. One that is alone must not both vary and be global; of
+/// several, each may be either.
 fn check_one(name: &str, key: Expr, args: &mut Args, function: &Function) -> Option<Key> {
     let Some(literal) = Literal::of(&key) else {
         check_expression(&key, args, function);
@@ -129,15 +142,24 @@ fn check_one(name: &str, key: Expr, args: &mut Args, function: &Function) -> Opt
     if problems.is_empty() {
         problems.extend(too_long_or_empty(&pieces));
     }
-    let unknown: Vec<_> = placeholders(&pieces).flat_map(|placeholder| unknown_names(placeholder, function)).collect();
+    let unknown: Vec<_> = placeholders(&pieces)
+        .flat_map(|placeholder| unknown_names(placeholder, function))
+        .collect();
     if problems.is_empty() && unknown.is_empty() && args.name("global").is_none() {
-        let varying = placeholders(&pieces).map(|placeholder| Varying::of(&placeholder.expr, function)).max();
-        problems.extend(varying.unwrap_or(Varying::Never).mistake(function, |name| format!("<{name}>")));
+        let varying = placeholders(&pieces)
+            .map(|placeholder| Varying::of(&placeholder.expr, function))
+            .max();
+        problems.extend(
+            varying
+                .unwrap_or(Varying::Never)
+                .mistake(function, |name| format!("<{name}>")),
+        );
     }
     for problem in problems.into_iter().chain(unknown) {
         args.mistakes.under(text, problem);
     }
-    let by_call = |placeholder: &&Placeholder| Varying::of(&placeholder.expr, function) == Varying::ByCall;
+    let by_call =
+        |placeholder: &&Placeholder| Varying::of(&placeholder.expr, function) == Varying::ByCall;
     let is_written = |global: &Ident| name == "key" && global == "global";
     if let Some(global) = args.name("global").filter(is_written)
         && let Some(Placeholder { shown, .. }) = placeholders(&pieces).find(by_call)
@@ -147,14 +169,19 @@ fn check_one(name: &str, key: Expr, args: &mut Args, function: &Function) -> Opt
         );
         args.mistakes.under(&global, message);
     }
-    Some(Key::Template(resolved(pieces, args.name(name)?.span(), function)))
+    Some(Key::Template(resolved(
+        pieces,
+        args.name(name)?.span(),
+        function,
+    )))
 }
 
 /// A template names parameters by their spelling.
 fn resolved(mut pieces: Vec<Piece>, place: Span, function: &Function) -> Vec<Piece> {
     for piece in &mut pieces {
         if let Piece::Placeholder(placeholder) = piece
-            && let Ok(expr) = syn::parse2(function.resolve(placeholder.expr.to_token_stream(), place))
+            && let Ok(expr) =
+                syn::parse2(function.resolve(placeholder.expr.to_token_stream(), place))
         {
             placeholder.expr = expr;
         }
@@ -171,7 +198,9 @@ fn too_long_or_empty(pieces: &[Piece]) -> Option<String> {
     if pieces.is_empty() {
         Some("the key is empty; say what is locked, as in `key = \"order:<id>\"`".to_owned())
     } else if fixed > LONGEST {
-        Some(format!("the key is too long; it has {fixed} bytes, and at most {LONGEST} are allowed"))
+        Some(format!(
+            "the key is too long; it has {fixed} bytes, and at most {LONGEST} are allowed"
+        ))
     } else {
         None
     }
@@ -191,7 +220,10 @@ fn unknown_names(placeholder: &Placeholder, function: &Function) -> Vec<String> 
             "two parameters, of which a macro made one, are called `{name}`, as in the placeholder `{shown}`; rename one"
         )
     });
-    unknown.map(|name| unknown_name(name, shown, &names)).chain(ambiguous).collect()
+    unknown
+        .map(|name| unknown_name(name, shown, &names))
+        .chain(ambiguous)
+        .collect()
 }
 
 fn unknown_name(name: &str, shown: &str, names: &[String]) -> String {
@@ -199,8 +231,13 @@ fn unknown_name(name: &str, shown: &str, names: &[String]) -> String {
         return format!("the function has no `self` for the placeholder `{shown}` in the key");
     }
     let guess = suggest::nearest(name, names.iter().map(String::as_str));
-    let guess = guess.map(|meant| format!("; did you mean `{meant}`?")).unwrap_or_default();
-    format!("there is no `{name}` for the placeholder `{shown}` in the key ({}){guess}", known(names))
+    let guess = guess
+        .map(|meant| format!("; did you mean `{meant}`?"))
+        .unwrap_or_default();
+    format!(
+        "there is no `{name}` for the placeholder `{shown}` in the key ({}){guess}",
+        known(names)
+    )
 }
 
 fn known(names: &[String]) -> String {

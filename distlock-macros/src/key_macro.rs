@@ -16,12 +16,15 @@ use crate::{call, hygiene};
 // Output:
 //     { let __distlock_key = KEY; __distlock_key }
 pub(crate) fn expand(input: TokenStream) -> TokenStream {
-    let statements = statements.parse2(input).unwrap_or_else(Error::into_compile_error);
+    let statements = statements
+        .parse2(input)
+        .unwrap_or_else(Error::into_compile_error);
     quote_spanned!(Span::mixed_site()=> { #statements })
 }
 
 fn statements(input: ParseStream<'_>) -> syn::Result<TokenStream> {
-    let (krate, _, text): (Path, Token![,], LitStr) = (input.parse()?, input.parse()?, input.parse()?);
+    let (krate, _, text): (Path, Token![,], LitStr) =
+        (input.parse()?, input.parse()?, input.parse()?);
     let (mut pieces, problems) = template::parse(&text.value(), text.span());
     let mut mistakes = Mistakes::default();
     for problem in problems {
@@ -29,7 +32,10 @@ fn statements(input: ParseStream<'_>) -> syn::Result<TokenStream> {
     }
     for piece in &mut pieces {
         if let Piece::Placeholder(placeholder) = piece {
-            placeholder.expr = syn::parse2(hygiene::in_scope_of(placeholder.expr.to_token_stream(), text.span()))?;
+            placeholder.expr = syn::parse2(hygiene::in_scope_of(
+                placeholder.expr.to_token_stream(),
+                text.span(),
+            ))?;
         }
     }
     let key = call::key(&krate, &Key::Template(pieces));

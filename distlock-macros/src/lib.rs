@@ -1,7 +1,8 @@
-//! Contains the attributes [`macro@distributed_lock`] and [`macro@scheduled`]. Use them through the crate `distlock`.
+//! Contains the attributes [`macro@distributed_lock`] and [`macro@scheduled`]. Use them through the
+//! crate `distlock`.
 //!
-//! Read in this order: `args` is the syntax, `check` makes a `Spec` of it, `expand` writes the function. What one
-//! stage gives the next is a plain value, and all mistakes are reported at once.
+//! Read in this order: `args` is the syntax, `check` makes a `Spec` of it, `expand` writes the
+//! function. What one stage gives the next is a plain value, and all mistakes are reported at once.
 
 mod args;
 mod names;
@@ -40,16 +41,23 @@ use crate::check::Spec;
 use crate::function::Function;
 use crate::mistakes::Mistakes;
 
-// `tests/documents.rs` tests the programs in it. Here, the runtime and `redis` would be built once more for them.
+// `tests/documents.rs` tests the programs in it. Here, the runtime and `redis` would be built once
+// more for them.
 #[cfg_attr(not(doctest), doc = include_str!("attribute.md"))]
 #[proc_macro_attribute]
-pub fn distributed_lock(args: proc_macro::TokenStream, item: proc_macro::TokenStream) -> proc_macro::TokenStream {
+pub fn distributed_lock(
+    args: proc_macro::TokenStream,
+    item: proc_macro::TokenStream,
+) -> proc_macro::TokenStream {
     attribute(args.into(), item.into()).into()
 }
 
 #[cfg_attr(not(doctest), doc = include_str!("scheduled.md"))]
 #[proc_macro_attribute]
-pub fn scheduled(args: proc_macro::TokenStream, item: proc_macro::TokenStream) -> proc_macro::TokenStream {
+pub fn scheduled(
+    args: proc_macro::TokenStream,
+    item: proc_macro::TokenStream,
+) -> proc_macro::TokenStream {
     scheduled::attribute(args.into(), item.into()).into()
 }
 
@@ -62,19 +70,25 @@ pub fn key(input: proc_macro::TokenStream) -> proc_macro::TokenStream {
 
 /// What was written stays, also if it can't be locked, so that one mistake is one error.
 fn attribute(args: TokenStream, item: TokenStream) -> TokenStream {
-    let failed = |error: syn::Error, item| error.into_compile_error().into_iter().chain(item).collect();
+    let failed =
+        |error: syn::Error, item| error.into_compile_error().into_iter().chain(item).collect();
     let mut function: Function = match syn::parse2(item.clone()) {
         Ok(function) => function,
         Err(error) => return failed(function::mocked(&item).unwrap_or(error), item),
     };
     let lower = function.take_locks();
     // The attributes below this one are judged here, and so must not be left to be judged again.
-    let kept = if lower.is_empty() { item.clone() } else { function.to_token_stream() };
+    let kept = if lower.is_empty() {
+        item.clone()
+    } else {
+        function.to_token_stream()
+    };
     match check(args.clone(), lower, &function) {
         Ok(spec) => {
             let krate = &spec.krate;
             let needs_whole = neighbours::rule_of_lock(&spec);
-            let reordered = neighbours::reordered(item, quote!(#krate::distributed_lock), args, needs_whole);
+            let reordered =
+                neighbours::reordered(item, quote!(#krate::distributed_lock), args, needs_whole);
             reordered.unwrap_or_else(|| expand::expand(function, &spec))
         }
         Err(error) => failed(error, kept),
@@ -89,7 +103,9 @@ fn check(args: TokenStream, lower: Vec<TokenStream>, function: &Function) -> syn
         check::check(args, function)
     };
     let mut mistakes = Mistakes::default();
-    let lower = lower.into_iter().filter_map(|args| check(args).map_err(|error| mistakes.push(error)).ok());
+    let lower = lower
+        .into_iter()
+        .filter_map(|args| check(args).map_err(|error| mistakes.push(error)).ok());
     let lower: Vec<Spec> = lower.collect();
     check::returned(function, &mut mistakes);
     match check(args) {

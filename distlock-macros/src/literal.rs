@@ -11,13 +11,18 @@ pub(crate) struct Literal<'a> {
 impl<'a> Literal<'a> {
     pub(crate) fn of(expr: &'a Expr) -> Option<Self> {
         match expr {
-            Expr::Lit(literal) => Some(Self { negative: false, lit: &literal.lit }),
-            // What a `macro_rules!` hands on as `$ttl:literal` or `$ttl:expr` comes in a group without brackets.
+            Expr::Lit(literal) => Some(Self {
+                negative: false,
+                lit: &literal.lit,
+            }),
+            // What a `macro_rules!` hands on as `$ttl:literal` or `$ttl:expr` comes in a group
+            // without brackets.
             Expr::Group(group) => Self::of(&group.expr),
             Expr::Paren(paren) => Self::of(&paren.expr),
-            Expr::Unary(unary) if matches!(unary.op, UnOp::Neg(_)) => {
-                Some(Self { negative: true, ..Self::of(&unary.expr)? })
-            }
+            Expr::Unary(unary) if matches!(unary.op, UnOp::Neg(_)) => Some(Self {
+                negative: true,
+                ..Self::of(&unary.expr)?
+            }),
             _ => None,
         }
     }

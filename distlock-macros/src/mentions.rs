@@ -3,12 +3,13 @@
 use proc_macro2::{Delimiter, Group, Literal, Spacing, TokenStream, TokenTree};
 use syn::ext::IdentExt;
 
-/// The words in some tokens that can be variables, and those in the braces of a macro's text: `format!("{id}")` uses
-/// `id`.
+/// The words in some tokens that can be variables, and those in the braces of a macro's text:
+/// `format!("{id}")` uses `id`.
 ///
-/// It reads tokens, since arguments may hold macros. A name that is taken for used is touched, which does no harm, unless
-/// nothing else makes the key differ from call to call. So what looks like a variable and is none is left out: members,
-/// paths, fields of a struct's literal, a closure's own parameters and a block's own variables.
+/// It reads tokens, since arguments may hold macros. A name that is taken for used is touched,
+/// which does no harm, unless nothing else makes the key differ from call to call. So what looks
+/// like a variable and is none is left out: members, paths, fields of a struct's literal, a
+/// closure's own parameters and a block's own variables.
 #[derive(Default)]
 pub(crate) struct Mentions(Vec<String>);
 
@@ -36,9 +37,16 @@ impl Mentions {
         self.read(&flat(tokens), Place::default());
     }
 
-    /// The same, without what a macro may leave as it is: only of those that format, the text counts.
+    /// The same, without what a macro may leave as it is: only of those that format, the text
+    /// counts.
     pub(crate) fn add_what_varies(&mut self, tokens: TokenStream) {
-        self.read(&flat(tokens), Place { strict: true, ..Place::default() });
+        self.read(
+            &flat(tokens),
+            Place {
+                strict: true,
+                ..Place::default()
+            },
+        );
     }
 
     pub(crate) fn extend(&mut self, more: Mentions) {
@@ -46,7 +54,9 @@ impl Mentions {
     }
 
     pub(crate) fn contains(&self, name: &str) -> bool {
-        self.0.iter().any(|mention| name.trim_start_matches("r#") == mention)
+        self.0
+            .iter()
+            .any(|mention| name.trim_start_matches("r#") == mention)
     }
 
     fn read(&mut self, tokens: &[TokenTree], place: Place<'_>) {
@@ -61,7 +71,9 @@ impl Mentions {
                 TokenTree::Ident(word) if is_variable(before, after, place) => {
                     self.push(word.unraw().to_string(), place.bound);
                 }
-                TokenTree::Literal(literal) if place.formats => self.read_text(literal, place.bound),
+                TokenTree::Literal(literal) if place.formats => {
+                    self.read_text(literal, place.bound)
+                }
                 TokenTree::Punct(_) if is(token, '|') && starts_operand(before) => {
                     at += self.read_closure(after, place);
                 }
@@ -89,15 +101,33 @@ impl Mentions {
             Some("format" | "format_args") => self.read_format(&inner, place),
             Some(name) => {
                 let formats = name != "vec" && (!place.strict || name.contains("format"));
-                self.read(&inner, Place { formats, fields: false, ..place });
+                self.read(
+                    &inner,
+                    Place {
+                        formats,
+                        fields: false,
+                        ..place
+                    },
+                );
             }
-            None => self.read(&inner, Place { formats: place.formats && !called, fields, ..place }),
+            None => self.read(
+                &inner,
+                Place {
+                    formats: place.formats && !called,
+                    fields,
+                    ..place
+                },
+            ),
         }
     }
 
     /// Of `"{a}{b}", &c, b = 1` the names `a` and `c`. Only the first argument is a format.
     fn read_format(&mut self, arguments: &[TokenTree], place: Place<'_>) {
-        let place = Place { formats: false, fields: false, ..place };
+        let place = Place {
+            formats: false,
+            fields: false,
+            ..place
+        };
         let mut bound = place.bound.to_vec();
         for argument in arguments.split(|token| is(token, ',')) {
             let value = match argument {
@@ -123,12 +153,31 @@ impl Mentions {
             return;
         }
         let other = |letter: char| letter != '_' && !letter.is_alphanumeric();
-        for inside in text.split('{').skip(1).filter_map(|part| part.split('}').next()) {
+        for inside in text
+            .split('{')
+            .skip(1)
+            .filter_map(|part| part.split('}').next())
+        {
             let (argument, format) = inside.split_once(':').unwrap_or((inside, ""));
-            self.push(argument.trim_start().split(other).next().unwrap_or_default().to_owned(), bound);
-            for (width, _) in format.match_indices('$').map(|(end, _)| format.split_at(end)) {
+            self.push(
+                argument
+                    .trim_start()
+                    .split(other)
+                    .next()
+                    .unwrap_or_default()
+                    .to_owned(),
+                bound,
+            );
+            for (width, _) in format
+                .match_indices('$')
+                .map(|(end, _)| format.split_at(end))
+            {
                 let name = width.rsplit(other).next().unwrap_or_default();
-                self.push(name.trim_start_matches(|letter: char| letter.is_ascii_digit()).to_owned(), bound);
+                self.push(
+                    name.trim_start_matches(|letter: char| letter.is_ascii_digit())
+                        .to_owned(),
+                    bound,
+                );
             }
         }
     }
@@ -139,7 +188,13 @@ impl Mentions {
         let (body, _) = split_before(rest, |token| is(token, ',') || is(token, ';'));
         let mut bound = place.bound.to_vec();
         bound.extend(parameters.split(|token| is(token, ',')).flat_map(bindings));
-        self.read(body.get(1..).unwrap_or_default(), Place { bound: &bound, ..place });
+        self.read(
+            body.get(1..).unwrap_or_default(),
+            Place {
+                bound: &bound,
+                ..place
+            },
+        );
         parameters.len() + body.len()
     }
 
@@ -149,7 +204,13 @@ impl Mentions {
         let (pattern, value) = split_before(local, |token| is_alone(token, '='));
         self.read(value, place);
         let bound = [place.bound, &bindings(pattern)].concat();
-        self.read(rest, Place { bound: &bound, ..place });
+        self.read(
+            rest,
+            Place {
+                bound: &bound,
+                ..place
+            },
+        );
     }
 }
 
@@ -201,25 +262,35 @@ fn starts_statement(before: &[TokenTree]) -> bool {
 fn starts_operand(before: &[TokenTree]) -> bool {
     match before {
         _ if ends_with(before, "=>") => true,
-        [.., TokenTree::Ident(word)] => {
-            ["async", "break", "in", "move", "return", "static"].iter().any(|it| word == it)
-        }
+        [.., TokenTree::Ident(word)] => ["async", "break", "in", "move", "return", "static"]
+            .iter()
+            .any(|it| word == it),
         [.., TokenTree::Punct(punct)] => !['?', '>'].contains(&punct.as_char()),
         other => other.is_empty(),
     }
 }
 
 /// Splits before the first token that matches, or at the end.
-fn split_before(tokens: &[TokenTree], matches: fn(&TokenTree) -> bool) -> (&[TokenTree], &[TokenTree]) {
+fn split_before(
+    tokens: &[TokenTree],
+    matches: fn(&TokenTree) -> bool,
+) -> (&[TokenTree], &[TokenTree]) {
     tokens.split_at(tokens.iter().position(matches).unwrap_or(tokens.len()))
 }
 
 fn starts_with(tokens: &[TokenTree], signs: &str) -> bool {
-    tokens.len() >= signs.len() && tokens.iter().zip(signs.chars()).all(|(token, sign)| is(token, sign))
+    tokens.len() >= signs.len()
+        && tokens
+            .iter()
+            .zip(signs.chars())
+            .all(|(token, sign)| is(token, sign))
 }
 
 fn ends_with(tokens: &[TokenTree], signs: &str) -> bool {
-    starts_with(tokens.split_at(tokens.len().saturating_sub(signs.len())).1, signs)
+    starts_with(
+        tokens.split_at(tokens.len().saturating_sub(signs.len())).1,
+        signs,
+    )
 }
 
 fn is(token: &TokenTree, sign: char) -> bool {
@@ -230,7 +301,8 @@ fn is_alone(token: &TokenTree, sign: char) -> bool {
     matches!(token, TokenTree::Punct(punct) if punct.as_char() == sign && punct.spacing() == Spacing::Alone)
 }
 
-/// The tokens without the groups that a `macro_rules!` puts around what it hands on, which have no brackets.
+/// The tokens without the groups that a `macro_rules!` puts around what it hands on, which have no
+/// brackets.
 pub(crate) fn flat(tokens: TokenStream) -> Vec<TokenTree> {
     let flat = tokens.into_iter().flat_map(|token| match token {
         TokenTree::Group(group) if group.delimiter() == Delimiter::None => flat(group.stream()),

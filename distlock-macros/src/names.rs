@@ -58,14 +58,23 @@ const ALIASES_OF_A_JOB: &[(&str, &[&str])] = &[
     ("every", &["interval", "period", "fixed_rate", "rate"]),
     ("cron", &["schedule", "at", "expression"]),
     ("tz", &["zone", "timezone", "time_zone"]),
-    ("start_within", &["wait", "starting_deadline", "misfire", "deadline"]),
+    (
+        "start_within",
+        &["wait", "starting_deadline", "misfire", "deadline"],
+    ),
     ("attempts", &["retry", "retries", "tries", "max_attempts"]),
     ("max_hold", &["timeout", "lock_at_most_for"]),
 ];
 
 const ADVICE_FOR_A_JOB: &[(&[&str], &str)] = &[
-    (&["min_hold", "lock_at_least_for", "idempotent"], "each due time runs once without it; leave it out"),
-    (&["global"], "the key of a job needs no placeholder; leave it out"),
+    (
+        &["min_hold", "lock_at_least_for", "idempotent"],
+        "each due time runs once without it; leave it out",
+    ),
+    (
+        &["global"],
+        "the key of a job needs no placeholder; leave it out",
+    ),
 ];
 
 /// The names of one attribute.
@@ -75,32 +84,118 @@ pub(crate) struct Names {
     advice: &'static [(&'static [&'static str], &'static str)],
 }
 
-pub(crate) const LOCK: Names = Names { arguments: ARGUMENTS, aliases: ALIASES, advice: ADVICE };
+pub(crate) const LOCK: Names = Names {
+    arguments: ARGUMENTS,
+    aliases: ALIASES,
+    advice: ADVICE,
+};
 
-pub(crate) const JOB: Names = Names { arguments: OF_A_JOB, aliases: ALIASES_OF_A_JOB, advice: ADVICE_FOR_A_JOB };
+pub(crate) const JOB: Names = Names {
+    arguments: OF_A_JOB,
+    aliases: ALIASES_OF_A_JOB,
+    advice: ADVICE_FOR_A_JOB,
+};
 
 /// What other libraries, and habit, call our arguments.
 const ALIASES: &[(&str, &[&str])] = &[
     ("key", &["id", "lock", "lock_name", "resource"]),
-    ("ttl", &["expire", "expires", "expiry", "lease_time", "duration", "ex", "px"]),
-    ("retry", &["retries", "attempts", "tries", "max_retries", "max_attempts"]),
-    ("backoff", &["delay", "retry_delay", "retry_interval", "sleep"]),
-    ("wait", &["timeout", "fair", "queue", "wait_time", "wait_timeout", "acquire_timeout"]),
-    ("watchdog", &["renew", "auto_renew", "renewal", "keep_alive", "heartbeat"]),
-    ("min_hold", &["lock_at_least_for", "at_least", "min_time", "cooldown"]),
-    ("max_hold", &["lock_at_most_for", "max_lease", "hold", "max_time", "deadline"]),
-    ("idempotent", &["idempotency", "idempotency_key", "once", "dedup", "deduplicate", "remember", "cache"]),
+    (
+        "ttl",
+        &[
+            "expire",
+            "expires",
+            "expiry",
+            "lease_time",
+            "duration",
+            "ex",
+            "px",
+        ],
+    ),
+    (
+        "retry",
+        &[
+            "retries",
+            "attempts",
+            "tries",
+            "max_retries",
+            "max_attempts",
+        ],
+    ),
+    (
+        "backoff",
+        &["delay", "retry_delay", "retry_interval", "sleep"],
+    ),
+    (
+        "wait",
+        &[
+            "timeout",
+            "fair",
+            "queue",
+            "wait_time",
+            "wait_timeout",
+            "acquire_timeout",
+        ],
+    ),
+    (
+        "watchdog",
+        &["renew", "auto_renew", "renewal", "keep_alive", "heartbeat"],
+    ),
+    (
+        "min_hold",
+        &["lock_at_least_for", "at_least", "min_time", "cooldown"],
+    ),
+    (
+        "max_hold",
+        &[
+            "lock_at_most_for",
+            "max_lease",
+            "hold",
+            "max_time",
+            "deadline",
+        ],
+    ),
+    (
+        "idempotent",
+        &[
+            "idempotency",
+            "idempotency_key",
+            "once",
+            "dedup",
+            "deduplicate",
+            "remember",
+            "cache",
+        ],
+    ),
     ("fingerprint", &["payload", "request_hash", "hash"]),
     ("at_most_once", &["exactly_once", "only_once"]),
     ("recover", &["recovery", "reconcile", "on_doubt"]),
-    ("on_drop", &["on_cancel", "on_disconnect", "detach", "shield", "spawn"]),
+    (
+        "on_drop",
+        &["on_cancel", "on_disconnect", "detach", "shield", "spawn"],
+    ),
     ("blocking", &["sync", "synchronous"]),
     ("release", &["unlock", "async_release"]),
     ("or_else", &["fallback", "on_error", "default"]),
     ("fencing_token", &["token", "fence", "fencing"]),
-    ("manager", &["client", "redis", "pool", "connection", "backend"]),
-    ("mode", &["access", "kind", "lock_mode", "rw_lock", "rwlock"]),
-    ("permits", &["limit", "concurrency", "max_concurrency", "max_holders", "semaphore", "slots"]),
+    (
+        "manager",
+        &["client", "redis", "pool", "connection", "backend"],
+    ),
+    (
+        "mode",
+        &["access", "kind", "lock_mode", "rw_lock", "rwlock"],
+    ),
+    (
+        "permits",
+        &[
+            "limit",
+            "concurrency",
+            "max_concurrency",
+            "max_holders",
+            "semaphore",
+            "slots",
+        ],
+    ),
 ];
 
 /// Names that stand for no single argument of ours, with what to do instead.
@@ -110,8 +205,14 @@ const ADVICE: &[(&[&str], &str)] = &[
         "how long the lease lasts is `ttl`, how long to wait for the lock is `wait`, how long to hold it at most is \
          `max_hold`",
     ),
-    (&["rate", "rate_limit"], "for ten calls a second, write `permits = 10, min_hold = \"1s\"` and a `wait`"),
-    (&["prefix"], "set one prefix for all keys, with `LockManager::builder().prefix(..)`"),
+    (
+        &["rate", "rate_limit"],
+        "for ten calls a second, write `permits = 10, min_hold = \"1s\"` and a `wait`",
+    ),
+    (
+        &["prefix"],
+        "set one prefix for all keys, with `LockManager::builder().prefix(..)`",
+    ),
     (
         &["every", "interval", "schedule", "cron"],
         "to run a job at each due time on one replica, write `#[scheduled(key = \"report\", every = \"1h\")]`",
@@ -127,9 +228,14 @@ impl Names {
         self.arguments.iter().any(|(known, _)| *known == name)
     }
 
-    /// The argument that is meant by `name`: itself, one that goes by that name elsewhere, or the nearest in spelling.
+    /// The argument that is meant by `name`: itself, one that goes by that name elsewhere, or the
+    /// nearest in spelling.
     pub(crate) fn meant(&self, name: &str) -> Option<&'static str> {
-        match self.aliases.iter().find(|(_, others)| others.contains(&name)) {
+        match self
+            .aliases
+            .iter()
+            .find(|(_, others)| others.contains(&name))
+        {
             Some((meant, _)) => Some(meant),
             None if self.has("mode") && words::mode_called(name).is_some() => Some("mode"),
             None => suggest::nearest(name, self.arguments.iter().map(|(name, _)| *name)),
@@ -142,17 +248,26 @@ impl Names {
             return format!("unknown argument `{name}`; {advice}");
         }
         let Some(meant) = self.meant(name) else {
-            let list: Vec<String> = self.arguments.iter().map(|(name, _)| format!("`{name}`")).collect();
+            let list: Vec<String> = self
+                .arguments
+                .iter()
+                .map(|(name, _)| format!("`{name}`"))
+                .collect();
             return format!("unknown argument `{name}`; there are {}", list.join(", "));
         };
-        let value = words::mode_called(name).map(|mode| format!(" = {mode}")).unwrap_or_default();
+        let value = words::mode_called(name)
+            .map(|mode| format!(" = {mode}"))
+            .unwrap_or_default();
         format!("unknown argument `{name}`; did you mean `{meant}{value}`?")
     }
 }
 
 /// A value to show for an argument.
 pub(crate) fn example(name: &str) -> &'static str {
-    let found = ARGUMENTS.iter().chain(OF_A_JOB).find(|(known, _)| *known == name);
+    let found = ARGUMENTS
+        .iter()
+        .chain(OF_A_JOB)
+        .find(|(known, _)| *known == name);
     found.map_or("..", |(_, example)| example)
 }
 
@@ -187,8 +302,14 @@ mod tests {
 
     #[test]
     fn a_mode_in_place_of_a_name_is_told_with_its_name() {
-        assert_eq!(LOCK.unknown("shared"), "unknown argument `shared`; did you mean `mode = read`?");
-        assert_eq!(LOCK.unknown("rwlock"), "unknown argument `rwlock`; did you mean `mode`?");
+        assert_eq!(
+            LOCK.unknown("shared"),
+            "unknown argument `shared`; did you mean `mode = read`?"
+        );
+        assert_eq!(
+            LOCK.unknown("rwlock"),
+            "unknown argument `rwlock`; did you mean `mode`?"
+        );
     }
 
     #[test]
@@ -196,8 +317,16 @@ mod tests {
         for names in [LOCK, JOB] {
             for (argument, aliases) in names.aliases {
                 assert!(names.has(argument), "`{argument}`");
-                assert!(!aliases.iter().any(|alias| names.has(alias)), "of `{argument}`");
-                assert!(!aliases.iter().any(|alias| words::mode_called(alias).is_some()), "of `{argument}`");
+                assert!(
+                    !aliases.iter().any(|alias| names.has(alias)),
+                    "of `{argument}`"
+                );
+                assert!(
+                    !aliases
+                        .iter()
+                        .any(|alias| words::mode_called(alias).is_some()),
+                    "of `{argument}`"
+                );
             }
         }
     }

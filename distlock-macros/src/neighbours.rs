@@ -1,8 +1,10 @@
 //! Lets an attribute below ours see the function that the user wrote.
 //!
-//! Such an attribute gets our output. Usually we replace each pattern in the signature by a name, to move the whole argument into the body.
-//! `#[instrument]` would then log what the pattern has left out. So under a foreign attribute the patterns stay, and only their bindings move.
-//! Where that isn't enough, `#[instrument]` is expanded before us, and any other attribute gets a warning.
+//! Such an attribute gets our output. Usually we replace each pattern in the signature by a name,
+//! to move the whole argument into the body. `#[instrument]` would then log what the pattern has
+//! left out. So under a foreign attribute the patterns stay, and only their bindings move. Where
+//! that isn't enough, `#[instrument]` is expanded before us, and any other attribute gets a
+//! warning.
 
 use proc_macro2::{Delimiter, Group, Span, TokenStream, TokenTree};
 use quote::{TokenStreamExt, quote, quote_spanned};
@@ -15,21 +17,29 @@ use crate::detach;
 use crate::function::{Function, is_called};
 use crate::params::{self, Param};
 
-/// Says whether the whole argument of a pattern has to move into the body, and not only its bindings.
+/// Says whether the whole argument of a pattern has to move into the body, and not only its
+/// bindings.
 type NeedsWhole = fn(&Pat) -> bool;
 
-/// A body that may outlive its caller needs what its patterns leave out or borrow. That may be a guard, or a temporary file.
+/// A body that may outlive its caller needs what its patterns leave out or borrow. That may be a
+/// guard, or a temporary file.
 pub(crate) fn rule_of_lock(spec: &Spec) -> NeedsWhole {
-    if detach::requested(spec).is_some() { params::leaves_a_rest } else { |_| false }
+    if detach::requested(spec).is_some() {
+        params::leaves_a_rest
+    } else {
+        |_| false
+    }
 }
 
 // Input:
 //     #[distributed_lock(ARGS)] #[instrument(parent = span)] async fn pay(span: &Span) { .. }
 //
 // Output:
-//     #[instrument(parent = span)] #[::distlock::distributed_lock(ARGS)] async fn pay(span: &Span) { .. }
+//     #[instrument(parent = span)] #[::distlock::distributed_lock(ARGS)] async fn pay(span: &Span)
+//     { .. }
 //
-/// Moves `#[instrument]` above our attribute, which has the path `ours`, if it can't work on our output.
+/// Moves `#[instrument]` above our attribute, which has the path `ours`, if it can't work on our
+/// output.
 pub(crate) fn reordered(
     item: TokenStream,
     mut ours: TokenStream,
@@ -37,9 +47,13 @@ pub(crate) fn reordered(
     needs_whole: NeedsWhole,
 ) -> Option<TokenStream> {
     let mut function: Function = syn::parse2(item).ok()?;
-    let index = function.attrs.iter().position(|attr| is_called(attr, "instrument"))?;
+    let index = function
+        .attrs
+        .iter()
+        .position(|attr| is_called(attr, "instrument"))?;
     let instrument = function.attrs.remove(index);
-    // It finds the future of a function only in a last `async` block, which our output doesn't have.
+    // It finds the future of a function only in a last `async` block, which our output doesn't
+    // have.
     let is_needed = function.shape.returns_future()
         || moves_an_argument(&instrument)
         || pattern_that_cannot_stay(&function, needs_whole).is_some();
@@ -48,24 +62,40 @@ pub(crate) fn reordered(
 }
 
 fn moves_an_argument(instrument: &Attribute) -> bool {
-    let arguments = instrument.meta.require_list().map(|list| list.tokens.clone()).unwrap_or_default();
-    arguments.into_iter().any(|token| matches!(token, TokenTree::Ident(it) if it == "parent" || it == "follows_from"))
+    let arguments = instrument
+        .meta
+        .require_list()
+        .map(|list| list.tokens.clone())
+        .unwrap_or_default();
+    arguments.into_iter().any(
+        |token| matches!(token, TokenTree::Ident(it) if it == "parent" || it == "follows_from"),
+    )
 }
 
 fn pattern_that_cannot_stay(function: &Function, needs_whole: NeedsWhole) -> Option<Span> {
     function.sig.asyncness?;
-    params::typed(&function.sig).find(|typed| needs_whole(&typed.pat)).map(|typed| typed.pat.span())
+    params::typed(&function.sig)
+        .find(|typed| needs_whole(&typed.pat))
+        .map(|typed| typed.pat.span())
 }
 
-/// Returns the parameters that move into the body, and the code of a warning if a foreign attribute sees names of ours in their place.
-pub(crate) fn params(function: &mut Function, krate: &Path, needs_whole: NeedsWhole) -> (Vec<Param>, TokenStream) {
+/// Returns the parameters that move into the body, and the code of a warning if a foreign attribute
+/// sees names of ours in their place.
+pub(crate) fn params(
+    function: &mut Function,
+    krate: &Path,
+    needs_whole: NeedsWhole,
+) -> (Vec<Param>, TokenStream) {
     let place = pattern_that_cannot_stay(function, needs_whole);
     match (function.has_foreign_attribute(), place) {
         (false, _) => (params::name_all(&mut function.sig), TokenStream::new()),
         (true, None) => (params::bind_all(&mut function.sig), TokenStream::new()),
         (true, Some(place)) => {
             let private = private(krate, place);
-            (params::name_all(&mut function.sig), quote_spanned!(place=> #private::pattern_is_hidden();))
+            (
+                params::name_all(&mut function.sig),
+                quote_spanned!(place=> #private::pattern_is_hidden();),
+            )
         }
     }
 }

@@ -27,12 +27,17 @@ pub(crate) enum Value {
 
 /// Judges those of these options that are given, and returns each with its name.
 pub(crate) fn check(args: &mut Args, names: &[&str]) -> Vec<(Ident, Value)> {
-    names.iter().filter_map(|name| args.name(name).zip(args.checked(name, judge))).collect()
+    names
+        .iter()
+        .filter_map(|name| args.name(name).zip(args.checked(name, judge)))
+        .collect()
 }
 
 /// Judges the value of the option `name`. An expression is left to the compiler.
 pub(crate) fn judge(name: &str, value: &Expr) -> Result<Value, String> {
-    let Some(literal) = &Literal::of(value) else { return Ok(Value::Expression(value.clone())) };
+    let Some(literal) = &Literal::of(value) else {
+        return Ok(Value::Expression(value.clone()));
+    };
     let within = |range: RangeInclusive<u64>, rule: &str| match duration(name, literal)? {
         millis if range.contains(&millis) => Ok(Value::Millis(millis)),
         _ => Err(format!("`{name}` is out of range; {rule}")),
@@ -41,13 +46,20 @@ pub(crate) fn judge(name: &str, value: &Expr) -> Result<Value, String> {
         ("ttl", _) => within(SHORTEST_LEASE..=DAY, "a lease lasts from 100ms to 24h"),
         ("wait", _) => within(1..=DAY, "a call waits for 1ms to 24h"),
         ("settle", _) => within(0..=DAY, "it is at most 24h"),
-        ("min_hold", _) => within(0..=DAY / 2, "it is at most 12h. For a job, use `#[scheduled]`"),
+        ("min_hold", _) => within(
+            0..=DAY / 2,
+            "it is at most 12h. For a job, use `#[scheduled]`",
+        ),
         ("max_hold", _) => within(SHORTEST_LEASE..=u64::MAX, "it is at least 100ms"),
         ("start_within", _) => within(1_000..=u64::MAX, "it is at least 1s"),
-        ("idempotent", Lit::Bool(_)) => {
-            Err("`idempotent` says for how long the result is kept, as in `idempotent = \"24h\"`".to_owned())
-        }
-        ("idempotent", _) => within(SHORTEST_KEEP..=LONGEST_KEEP, "a result is kept for 1s to 365 days"),
+        ("idempotent", Lit::Bool(_)) => Err(
+            "`idempotent` says for how long the result is kept, as in `idempotent = \"24h\"`"
+                .to_owned(),
+        ),
+        ("idempotent", _) => within(
+            SHORTEST_KEEP..=LONGEST_KEEP,
+            "a result is kept for 1s to 365 days",
+        ),
         ("every", _) => every(literal),
         ("attempts", _) => attempts(literal),
         ("retry", _) => retry(literal),
@@ -61,11 +73,15 @@ pub(crate) fn judge(name: &str, value: &Expr) -> Result<Value, String> {
 
 fn every(literal: &Literal<'_>) -> Result<Value, String> {
     if literal.text().is_some_and(|text| seems_cron(&text)) {
-        return Err("`every` takes a duration; for a cron expression, write `cron` in its place".to_owned());
+        return Err(
+            "`every` takes a duration; for a cron expression, write `cron` in its place".to_owned(),
+        );
     }
     let millis = duration("every", literal)?;
     if !(1_000..=LONGEST_KEEP).contains(&millis) || millis % 1_000 != 0 {
-        return Err("`every` is out of range; it takes whole seconds, from 1s to 365 days".to_owned());
+        return Err(
+            "`every` is out of range; it takes whole seconds, from 1s to 365 days".to_owned(),
+        );
     }
     Ok(Value::Millis(millis))
 }
@@ -82,27 +98,42 @@ fn duration(name: &str, literal: &Literal<'_>) -> Result<u64, String> {
         (Some(text), _) => millis(&text).map_err(|problem| format!("`{name}` {problem}")),
         (None, Lit::Int(number)) if !literal.negative => {
             let number = number.base10_digits();
-            let [small, large] = if ["every", "start_within"].contains(&name) { ["s", "m"] } else { ["ms", "s"] };
+            let [small, large] = if ["every", "start_within"].contains(&name) {
+                ["s", "m"]
+            } else {
+                ["ms", "s"]
+            };
             Err(format!(
                 "`{name}` is a duration with its unit; write `{name} = \"{number}{small}\"` or `{name} = \"{number}{large}\"`"
             ))
         }
-        _ => Err(format!("`{name}` takes a duration, as in `{name} = \"30s\"`")),
+        _ => Err(format!(
+            "`{name}` takes a duration, as in `{name} = \"30s\"`"
+        )),
     }
 }
 
 fn retry(literal: &Literal<'_>) -> Result<Value, String> {
     match number("retry", "tries", literal)?.base10_parse() {
-        _ if literal.negative => Err("`retry` can't be negative; `retry = 0` tries once".to_owned()),
+        _ if literal.negative => {
+            Err("`retry` can't be negative; `retry = 0` tries once".to_owned())
+        }
         Ok(count) => Ok(Value::Count(count)),
-        Err(_) => Err(format!("`retry` is out of range; it is at most {}", u32::MAX)),
+        Err(_) => Err(format!(
+            "`retry` is out of range; it is at most {}",
+            u32::MAX
+        )),
     }
 }
 
 fn permits(literal: &Literal<'_>) -> Result<Value, String> {
     match number("permits", "holders", literal)?.base10_parse() {
-        _ if literal.negative => Err("`permits` can't be negative; a lock has from 1 to 10,000".to_owned()),
-        Ok(0) => Err("`permits = 0` would let nobody hold the lock; a lock has from 1 to 10,000".to_owned()),
+        _ if literal.negative => {
+            Err("`permits` can't be negative; a lock has from 1 to 10,000".to_owned())
+        }
+        Ok(0) => Err(
+            "`permits = 0` would let nobody hold the lock; a lock has from 1 to 10,000".to_owned(),
+        ),
         Ok(count) if count <= MOST_PERMITS => Ok(Value::Count(count)),
         _ => Err("`permits` is out of range; a lock has from 1 to 10,000".to_owned()),
     }
@@ -114,15 +145,20 @@ fn number<'a>(name: &str, counted: &str, literal: &Literal<'a>) -> Result<&'a Li
         Lit::Int(number) if ["", "u32"].contains(&number.suffix()) => Ok(number),
         Lit::Str(text) if text.value().parse::<u32>().is_ok() => {
             let text = text.value();
-            Err(format!("`{name}` takes a number without quotes; write `{name} = {text}`"))
+            Err(format!(
+                "`{name}` takes a number without quotes; write `{name} = {text}`"
+            ))
         }
-        _ => Err(format!("`{name}` takes a whole number of {counted}, as in `{name} = 3`")),
+        _ => Err(format!(
+            "`{name}` takes a whole number of {counted}, as in `{name} = 3`"
+        )),
     }
 }
 
 fn backoff(literal: &Literal<'_>) -> Result<Value, String> {
-    let text =
-        literal.text().ok_or("`backoff` takes the first and the longest delay, as in `backoff = \"50ms..800ms\"`")?;
+    let text = literal.text().ok_or(
+        "`backoff` takes the first and the longest delay, as in `backoff = \"50ms..800ms\"`",
+    )?;
     let (first, longest) = delays(&text).map_err(|problem| format!("`backoff` {problem}"))?;
     Ok(Value::Delays(first, longest))
 }
@@ -137,7 +173,8 @@ pub(crate) fn contradictions(options: &[(Ident, Value)], mistakes: &mut Mistakes
                 "`min_hold` can't be combined with `idempotent`, which already prevents a repeat; keep one of them",
             );
         }
-        if let (Value::Millis(hold), Some((name, Value::Millis(limit)))) = (hold, find("ttl").or(find("max_hold")))
+        if let (Value::Millis(hold), Some((name, Value::Millis(limit)))) =
+            (hold, find("ttl").or(find("max_hold")))
             && 2 * hold > *limit
         {
             let message = format!(
@@ -152,7 +189,10 @@ pub(crate) fn contradictions(options: &[(Ident, Value)], mistakes: &mut Mistakes
     if let (Value::Millis(hold), Some((_, Value::Millis(ttl)))) = (hold, find("ttl"))
         && hold < ttl
     {
-        mistakes.under(max_hold, "`max_hold` is shorter than `ttl`; make it at least as long");
+        mistakes.under(
+            max_hold,
+            "`max_hold` is shorter than `ttl`; make it at least as long",
+        );
     }
     if let Some((_, Value::Flag(false))) = find("watchdog") {
         mistakes.under(
@@ -181,7 +221,10 @@ mod tests {
         assert_eq!(judged(&parse_quote!(1)), Ok(1));
         assert_eq!(judged(&parse_quote!(10_000u32)), Ok(10_000));
         for beyond in [parse_quote!(10_001), parse_quote!(5_000_000_000)] {
-            assert_eq!(judged(&beyond), Err("`permits` is out of range; a lock has from 1 to 10,000".to_owned()));
+            assert_eq!(
+                judged(&beyond),
+                Err("`permits` is out of range; a lock has from 1 to 10,000".to_owned())
+            );
         }
     }
 }

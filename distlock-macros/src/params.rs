@@ -47,7 +47,8 @@ pub(crate) fn name_all(sig: &mut Signature) -> Vec<Param> {
 //     (Path(id): Path<u64>, Json(Payment { mut cents, .. }): Json<Payment>, _: Audit)
 //
 // Output, with the parameters `id` and `mut cents`:
-//     (Path(id): Path<u64>, #[allow(unused_mut)] Json(Payment { mut cents, .. }): Json<Payment>, ..)
+//     (Path(id): Path<u64>, #[allow(unused_mut)] Json(Payment { mut cents, .. }): Json<Payment>,
+//     ..)
 //
 /// Leaves the patterns in the signature, and returns each of their bindings as a parameter.
 pub(crate) fn bind_all(sig: &mut Signature) -> Vec<Param> {
@@ -61,11 +62,21 @@ pub(crate) fn bind_all(sig: &mut Signature) -> Vec<Param> {
             // An alternative binds its names once more.
             if let Some(index) = names.iter().position(|name| *name == binding.ident) {
                 let ident = names.remove(index);
-                let pat = Pat::Ident(PatIdent { by_ref: None, mutability, subpat: None, ..binding.clone() });
-                params.push(Param { attrs: attrs.clone(), ident, pat });
+                let pat = Pat::Ident(PatIdent {
+                    by_ref: None,
+                    mutability,
+                    subpat: None,
+                    ..binding.clone()
+                });
+                params.push(Param {
+                    attrs: attrs.clone(),
+                    ident,
+                    pat,
+                });
             }
         });
-        // A `mut` has to stay, because it may decide whether a binding is a reference. But only the body's copy is changed.
+        // A `mut` has to stay, because it may decide whether a binding is a reference. But only the
+        // body's copy is changed.
         if mutable(&params).next().is_some() {
             typed.attrs.push(parse_quote!(#[allow(unused_mut)]));
         }
@@ -77,7 +88,9 @@ pub(crate) fn bind_all(sig: &mut Signature) -> Vec<Param> {
 pub(crate) fn leaves_a_rest(pat: &Pat) -> bool {
     let text = pat.to_token_stream().to_string();
     text.contains("..")
-        || text.split(|c: char| !c.is_alphanumeric() && c != '_').any(|word| word == "_" || word == "ref")
+        || text
+            .split(|c: char| !c.is_alphanumeric() && c != '_')
+            .any(|word| word == "_" || word == "ref")
 }
 
 fn name(position: usize, typed: &mut PatType) -> Param {
@@ -85,8 +98,13 @@ fn name(position: usize, typed: &mut PatType) -> Param {
     let ours = || format_ident!("__distlock_arg{position}", span = span);
     let ident = named(&typed.pat).cloned().unwrap_or_else(ours);
     let attrs = attributes_of_let(&mut typed.attrs);
-    let named =
-        Pat::Ident(PatIdent { attrs: Vec::new(), by_ref: None, mutability: None, ident: ident.clone(), subpat: None });
+    let named = Pat::Ident(PatIdent {
+        attrs: Vec::new(),
+        by_ref: None,
+        mutability: None,
+        ident: ident.clone(),
+        subpat: None,
+    });
     let pat = std::mem::replace(&mut *typed.pat, named);
     Param { attrs, ident, pat }
 }
@@ -94,9 +112,14 @@ fn name(position: usize, typed: &mut PatType) -> Param {
 /// The parameters with the patterns that stand in the body for some of the names in the signature.
 pub(crate) fn seen(params: &[Param], hidden: &[(Ident, Pat)]) -> Vec<Param> {
     let seen = params.iter().map(|param| {
-        let pattern = hidden.iter().find(|(name, _)| matches!(&param.pat, Pat::Ident(pat) if pat.ident == *name));
+        let pattern = hidden
+            .iter()
+            .find(|(name, _)| matches!(&param.pat, Pat::Ident(pat) if pat.ident == *name));
         let pat = pattern.map_or(&param.pat, |(_, pattern)| pattern).clone();
-        Param { pat, ..param.clone() }
+        Param {
+            pat,
+            ..param.clone()
+        }
     });
     seen.collect()
 }
@@ -112,10 +135,13 @@ fn is_unused(name: &Ident) -> bool {
     name.to_string().starts_with('_')
 }
 
-/// `#[cfg]` and lint levels hold for the `let` as for the parameter; what `#[expect]` waits for is at the `let` alone.
+/// `#[cfg]` and lint levels hold for the `let` as for the parameter; what `#[expect]` waits for is
+/// at the `let` alone.
 fn attributes_of_let(attrs: &mut Vec<Attribute>) -> Vec<Attribute> {
     let of_let = |attr: &&Attribute| {
-        let names = ["cfg", "cfg_attr", "allow", "warn", "deny", "forbid", "expect"];
+        let names = [
+            "cfg", "cfg_attr", "allow", "warn", "deny", "forbid", "expect",
+        ];
         names.iter().any(|name| attr.path().is_ident(name))
     };
     let copies = attrs.iter().filter(of_let).cloned().collect();
@@ -136,12 +162,14 @@ fn attributes_of_let(attrs: &mut Vec<Attribute>) -> Vec<Attribute> {
 //     let __distlock_arg4 = __distlock_arg4;
 //     let _log = { #[allow(clippy::used_underscore_binding)] _log };
 //
-/// Moves all parameters into the block, in order and whole, as rustc does for every async function. So they are
-/// dropped in the plain function's order, and with the body, before the lock is released.
+/// Moves all parameters into the block, in order and whole, as rustc does for every async function.
+/// So they are dropped in the plain function's order, and with the body, before the lock is
+/// released.
 ///
 /// What the attribute's arguments mention is touched: it is used, and must not be called unused.
 pub(crate) fn move_all(sig: &Signature, params: &[Param], mentions: &Mentions) -> TokenStream {
-    // `self` can't be bound again; naming it captures it, and captures are dropped after the locals, as `self` is.
+    // `self` can't be bound again; naming it captures it, and captures are dropped after the
+    // locals, as `self` is.
     let receiver = sig.receiver().map(|receiver| receiver.self_token);
     let receiver = receiver.map(|this| quote!(let _ = &#this;));
     let moves = params.iter().map(|param| move_one(param, mentions));
@@ -154,18 +182,25 @@ fn move_one(param: &Param, mentions: &Mentions) -> TokenStream {
     let mixed = Span::mixed_site();
     if let Some(name) = named(pat) {
         if is_unused(name) {
-            // To clippy, to use such a name is a mistake, and so is a lone `let _name = value`. rustc does both for an async
-            // function. In braces of ours, the value is no concern of clippy's second lint.
-            let value = quote_spanned!(mixed=> { #[allow(clippy::used_underscore_binding)] #ident });
+            // To clippy, to use such a name is a mistake, and so is a lone `let _name = value`.
+            // rustc does both for an async function. In braces of ours, the value is no concern of
+            // clippy's second lint.
+            let value =
+                quote_spanned!(mixed=> { #[allow(clippy::used_underscore_binding)] #ident });
             return quote_spanned!(mixed=> #attrs let #pat = #value;);
         }
-        let touched = mentions.contains(&name.to_string()).then(|| quote_spanned!(mixed=> #attrs let _ = &#name;));
+        let touched = mentions
+            .contains(&name.to_string())
+            .then(|| quote_spanned!(mixed=> #attrs let _ = &#name;));
         return quote_spanned!(mixed=> #attrs let #pat = #ident; #touched);
     }
     // What a pattern leaves unbound must move, too.
     let mutable = borrows_mutably(pat).then(|| quote_spanned!(mixed=> mut));
     // What is expected, is expected of the pattern.
-    let kept = param.attrs.iter().filter(|attr| !attr.path().is_ident("expect"));
+    let kept = param
+        .attrs
+        .iter()
+        .filter(|attr| !attr.path().is_ident("expect"));
     let whole = quote_spanned!(mixed=> #(#kept)* let #mutable #ident = #ident;);
     let bound = match pat {
         Pat::Wild(_) => None,
@@ -179,13 +214,19 @@ fn move_one(param: &Param, mentions: &Mentions) -> TokenStream {
 /// The names of the parameters that are declared as `mut name`.
 pub(crate) fn mutable(params: &[Param]) -> impl Iterator<Item = &Ident> {
     let is_mutable = |pat: &&Pat| matches!(pat, Pat::Ident(pat) if pat.mutability.is_some());
-    params.iter().map(|param| &param.pat).filter(is_mutable).filter_map(named)
+    params
+        .iter()
+        .map(|param| &param.pat)
+        .filter(is_mutable)
+        .filter_map(named)
 }
 
 /// Whether the pattern has a `ref mut`.
 pub(crate) fn borrows_mutably(pat: &Pat) -> bool {
     let mut found = false;
-    walk(&mut pat.clone(), &mut |binding| found |= binding.by_ref.is_some() && binding.mutability.is_some());
+    walk(&mut pat.clone(), &mut |binding| {
+        found |= binding.by_ref.is_some() && binding.mutability.is_some()
+    });
     found
 }
 
@@ -200,9 +241,10 @@ pub(crate) fn borrows_mutably(pat: &Pat) -> bool {
 //         }
 //     }
 //
-/// Lets `value` see the bindings of patterns, with their own types, before anything moves: a guard looks at what
-/// its pattern binds, and moves nothing. It always breaks out with the value, and says so in a way that makes no
-/// code unreachable; its arm is never entered. Only patterns that `value` mentions are wrapped around it.
+/// Lets `value` see the bindings of patterns, with their own types, before anything moves: a guard
+/// looks at what its pattern binds, and moves nothing. It always breaks out with the value, and
+/// says so in a way that makes no code unreachable; its arm is never entered. Only patterns that
+/// `value` mentions are wrapped around it.
 pub(crate) fn in_view(value: TokenStream, params: &[Param], mentions: &Mentions) -> TokenStream {
     params.iter().rev().fold(value, |value, param| {
         if !is_in_view(param, mentions) {
@@ -234,15 +276,20 @@ pub(crate) fn are_in_view(params: &[Param], mentions: &Mentions) -> bool {
 }
 
 fn is_in_view(param: &Param, mentions: &Mentions) -> bool {
-    named(&param.pat).is_none() && bindings(&param.pat).iter().any(|name| mentions.contains(&name.to_string()))
+    named(&param.pat).is_none()
+        && bindings(&param.pat)
+            .iter()
+            .any(|name| mentions.contains(&name.to_string()))
 }
 
-/// Those of the names that the compiler would call unused. The others must not be used behind the user's back.
+/// Those of the names that the compiler would call unused. The others must not be used behind the
+/// user's back.
 pub(crate) fn warned_of(names: &[Ident]) -> impl Iterator<Item = &Ident> {
     names.iter().filter(|name| !is_unused(name))
 }
 
-/// The names that a pattern binds, and those of unqualified constants and unit structs in it, which look the same.
+/// The names that a pattern binds, and those of unqualified constants and unit structs in it, which
+/// look the same.
 pub(crate) fn bindings(pat: &Pat) -> Vec<Ident> {
     let mut names: Vec<Ident> = Vec::new();
     walk(&mut pat.clone(), &mut |binding| {
@@ -254,8 +301,8 @@ pub(crate) fn bindings(pat: &Pat) -> Vec<Ident> {
     names
 }
 
-/// The names that a parameter binds for sure: what is spelled like a type is one, unless it stands alone and its type
-/// has another name.
+/// The names that a parameter binds for sure: what is spelled like a type is one, unless it stands
+/// alone and its type has another name.
 pub(crate) fn certain_bindings(typed: &PatType) -> Vec<Ident> {
     let mut names = bindings(&typed.pat);
     let alone = matches!(&*typed.pat, Pat::Ident(pat) if pat.subpat.is_none());
@@ -272,7 +319,11 @@ fn walk(pat: &mut Pat, visit: &mut dyn FnMut(&mut PatIdent)) {
     let mut inner: Vec<&mut Pat> = match pat {
         Pat::Ident(binding) => {
             visit(binding);
-            binding.subpat.iter_mut().map(|(_, pat)| &mut **pat).collect()
+            binding
+                .subpat
+                .iter_mut()
+                .map(|(_, pat)| &mut **pat)
+                .collect()
         }
         Pat::Or(pat) => pat.cases.iter_mut().collect(),
         Pat::Paren(pat) => vec![&mut *pat.pat],

@@ -1,11 +1,13 @@
-//! Functions that return a future: by hand, or made so by `#[async_trait]`, `#[async_recursion]` and their like.
+//! Functions that return a future: by hand, or made so by `#[async_trait]`, `#[async_recursion]`
+//! and their like.
 
 use proc_macro2::{Delimiter, Group, Ident, Span, TokenStream, TokenTree};
 use quote::{ToTokens, format_ident, quote_spanned};
 use syn::ext::IdentExt;
 use syn::parse::Parser;
 use syn::{
-    Block, Expr, ExprGroup, ExprParen, GenericArgument, Local, Pat, PathSegment, ReturnType, Signature, Stmt, Type,
+    Block, Expr, ExprGroup, ExprParen, GenericArgument, Local, Pat, PathSegment, ReturnType,
+    Signature, Stmt, Type,
 };
 
 use crate::hygiene::map_group;
@@ -31,7 +33,9 @@ impl Shape {
         if sig.asyncness.is_some() {
             return Self::Async;
         }
-        declared(&sig.output).and_then(future).map_or(Self::Blocking, |(shape, _)| shape)
+        declared(&sig.output)
+            .and_then(future)
+            .map_or(Self::Blocking, |(shape, _)| shape)
     }
 
     pub(crate) fn returns_future(self) -> bool {
@@ -42,7 +46,11 @@ impl Shape {
 /// What the function's future resolves to, or what a synchronous function returns.
 pub(crate) fn output(sig: &Signature) -> Option<&Type> {
     let ty = declared(&sig.output)?;
-    if sig.asyncness.is_some() { Some(ty) } else { Some(future(ty).map_or(ty, |(_, output)| output)) }
+    if sig.asyncness.is_some() {
+        Some(ty)
+    } else {
+        Some(future(ty).map_or(ty, |(_, output)| output))
+    }
 }
 
 pub(crate) fn declared(output: &ReturnType) -> Option<&Type> {
@@ -72,7 +80,8 @@ fn boxed(last: &PathSegment) -> Option<&Type> {
     }
 }
 
-/// The type without the parentheses that may stand around it, and without the marks of a macro that it came through.
+/// The type without the parentheses that may stand around it, and without the marks of a macro that
+/// it came through.
 pub(crate) fn bare(ty: &Type) -> &Type {
     match ty {
         Type::Group(group) => bare(&group.elem),
@@ -90,10 +99,13 @@ fn type_arguments(segment: &PathSegment) -> impl Iterator<Item = &Type> {
 
 /// The output of a bound `Future<Output = T>`, if there is such a bound.
 fn future_bound(ty: &Type) -> Option<&Type> {
-    traits(ty).filter(|last| last.ident == "Future").flat_map(arguments).find_map(|argument| match argument {
-        GenericArgument::AssocType(assoc) if assoc.ident == "Output" => Some(&assoc.ty),
-        _ => None,
-    })
+    traits(ty)
+        .filter(|last| last.ident == "Future")
+        .flat_map(arguments)
+        .find_map(|argument| match argument {
+            GenericArgument::AssocType(assoc) if assoc.ident == "Output" => Some(&assoc.ty),
+            _ => None,
+        })
 }
 
 // Input:
@@ -104,13 +116,18 @@ fn future_bound(ty: &Type) -> Option<&Type> {
 // Output:
 //     [(__arg0, Path((from, to)))]
 //
-/// The patterns that `#[async_trait]` took out of the signature: those that were written are what the key may name.
+/// The patterns that `#[async_trait]` took out of the signature: those that were written are what
+/// the key may name.
 pub(crate) fn hidden_patterns(sig: &Signature, body: &TokenStream) -> Vec<(Ident, Pat)> {
-    let names: Vec<&Ident> = names(sig).filter(|name| name.to_string().starts_with("__arg")).collect();
+    let names: Vec<&Ident> = names(sig)
+        .filter(|name| name.to_string().starts_with("__arg"))
+        .collect();
     let mut hidden = Vec::new();
     if !names.is_empty() {
         in_async_blocks(body.clone(), &mut |block| {
-            let stmts = Block::parse_within.parse2(block.inner()).unwrap_or_default();
+            let stmts = Block::parse_within
+                .parse2(block.inner())
+                .unwrap_or_default();
             let found = hidden.len();
             for name in &names {
                 let local = stmts.iter().find_map(|stmt| binding_of(stmt, name));
@@ -130,19 +147,29 @@ pub(crate) fn hidden_patterns(sig: &Signature, body: &TokenStream) -> Vec<(Ident
 //     Box::pin(async move { let id = id; let __ret: Result<(), Error> = { .. }; __ret })      with `id` in the key
 //
 // Output:
-//     Box::pin(async move { let id = id; let _ = &id; let __ret: Result<(), Error> = { .. }; __ret })
+//     Box::pin(async move { let id = id; let _ = &id; let __ret: Result<(), Error> = { .. }; __ret
+//     })
 //
-/// Touches what the attribute's arguments mention, where `#[async_trait]` binds it once more: it is used.
+/// Touches what the attribute's arguments mention, where `#[async_trait]` binds it once more: it is
+/// used.
 pub(crate) fn touch(sig: &Signature, body: TokenStream, mentions: &Mentions) -> TokenStream {
     in_async_blocks(body, &mut |block| {
-        let stmts = Block::parse_within.parse2(block.inner()).unwrap_or_default();
-        if !stmts.iter().any(|stmt| names(sig).any(|name| binding_of(stmt, name).is_some())) {
+        let stmts = Block::parse_within
+            .parse2(block.inner())
+            .unwrap_or_default();
+        if !stmts
+            .iter()
+            .any(|stmt| names(sig).any(|name| binding_of(stmt, name).is_some()))
+        {
             return block.with(|inner| touch(sig, inner, mentions));
         }
         let touched = stmts.iter().map(|stmt| {
             let local = names(sig).find_map(|name| binding_of(stmt, name));
-            let bound = local.map(|local| params::bindings(&local.pat)).unwrap_or_default();
-            let touched = params::warned_of(&bound).filter(|name| mentions.contains(&name.to_string()));
+            let bound = local
+                .map(|local| params::bindings(&local.pat))
+                .unwrap_or_default();
+            let touched =
+                params::warned_of(&bound).filter(|name| mentions.contains(&name.to_string()));
             quote_spanned!(Span::mixed_site()=> #stmt #(let _ = &#touched;)*)
         });
         block.with(|_| touched.collect())
@@ -159,12 +186,15 @@ fn names(sig: &Signature) -> impl Iterator<Item = &Ident> {
 
 /// `let pattern = name;` or `let pattern = { let name = name; name };`
 fn binding_of<'a>(stmt: &'a Stmt, name: &Ident) -> Option<&'a Local> {
-    let Stmt::Local(local) = stmt else { return None };
+    let Stmt::Local(local) = stmt else {
+        return None;
+    };
     let last = match &*local.init.as_ref()?.expr {
         Expr::Block(block) => block.block.stmts.last().map(Stmt::to_token_stream),
         expr => Some(expr.to_token_stream()),
     };
-    last.is_some_and(|last| *name == last.to_string()).then_some(local)
+    last.is_some_and(|last| *name == last.to_string())
+        .then_some(local)
 }
 
 // Input:
@@ -177,8 +207,9 @@ fn binding_of<'a>(stmt: &'a Stmt, name: &Ident) -> Option<&'a Local> {
 //         async move { let lease = __distlock_lease0.get(); lease.ensure_held() }
 //     }))
 //
-/// Binds the lease in each async block that mentions it, and returns what the blocks get it from. The function is called
-/// before there is a lease, and its async blocks run when there is one. A block in a loop makes more than one future.
+/// Binds the lease in each async block that mentions it, and returns what the blocks get it from.
+/// The function is called before there is a lease, and its async blocks run when there is one. A
+/// block in a loop makes more than one future.
 ///
 /// In parentheses, since what starts a statement with a brace ends with it.
 pub(crate) fn bind_lease(
@@ -192,7 +223,12 @@ pub(crate) fn bind_lease(
             return block.tokens();
         }
         let mixed = Span::mixed_site();
-        let source = format_ident!("__distlock_{}{}", lease.unraw(), sources.len(), span = mixed);
+        let source = format_ident!(
+            "__distlock_{}{}",
+            lease.unraw(),
+            sources.len(),
+            span = mixed
+        );
         let value = get(&source);
         let bound = block.with(|inner| quote_spanned!(mixed=> let #lease = #value; #inner));
         let bound = quote_spanned!(mixed=> ({ let #source = #source.again(); #bound }));
@@ -204,7 +240,9 @@ pub(crate) fn bind_lease(
 
 /// Whether an async block of the body can use the lease.
 pub(crate) fn can_use_lease(body: &TokenStream, lease: &Ident) -> bool {
-    !bind_lease(body.clone(), lease, &|source| source.to_token_stream()).1.is_empty()
+    !bind_lease(body.clone(), lease, &|source| source.to_token_stream())
+        .1
+        .is_empty()
 }
 
 /// `async { .. }` or `async move { .. }`
@@ -214,7 +252,8 @@ struct AsyncBlock {
 }
 
 impl AsyncBlock {
-    /// The block, if that is how `head` goes on, and so the end of `before`, which is then taken from it.
+    /// The block, if that is how `head` goes on, and so the end of `before`, which is then taken
+    /// from it.
     fn starting(before: &mut Vec<TokenTree>, next: &TokenTree) -> Option<Self> {
         let is = |token: &TokenTree, word: &str| matches!(token, TokenTree::Ident(ident) if ident == word);
         let length = match before.as_slice() {
@@ -223,7 +262,10 @@ impl AsyncBlock {
             _ => return None,
         };
         let block = braced(next)?;
-        Some(Self { head: before.split_off(before.len() - length), block })
+        Some(Self {
+            head: before.split_off(before.len() - length),
+            block,
+        })
     }
 
     fn inner(&self) -> TokenStream {
@@ -242,19 +284,29 @@ impl AsyncBlock {
 
 /// The braces of a block, which may have come through a macro as `$body`.
 fn braced(token: &TokenTree) -> Option<Group> {
-    let TokenTree::Group(group) = token else { return None };
+    let TokenTree::Group(group) = token else {
+        return None;
+    };
     match group.delimiter() {
         Delimiter::Brace => Some(group.clone()),
         Delimiter::None => {
             let mut tokens = group.stream().into_iter();
-            tokens.next().filter(|_| tokens.next().is_none()).as_ref().and_then(braced)
+            tokens
+                .next()
+                .filter(|_| tokens.next().is_none())
+                .as_ref()
+                .and_then(braced)
         }
         _ => None,
     }
 }
 
-/// Changes the outermost async blocks. They are looked for among the tokens, since the body may be of macros.
-fn in_async_blocks(tokens: TokenStream, change: &mut dyn FnMut(AsyncBlock) -> TokenStream) -> TokenStream {
+/// Changes the outermost async blocks. They are looked for among the tokens, since the body may be
+/// of macros.
+fn in_async_blocks(
+    tokens: TokenStream,
+    change: &mut dyn FnMut(AsyncBlock) -> TokenStream,
+) -> TokenStream {
     let mut changed: Vec<TokenTree> = Vec::new();
     for token in tokens {
         if let Some(block) = AsyncBlock::starting(&mut changed, &token) {
@@ -262,7 +314,9 @@ fn in_async_blocks(tokens: TokenStream, change: &mut dyn FnMut(AsyncBlock) -> To
             continue;
         }
         changed.push(match token {
-            TokenTree::Group(group) => map_group(&group, |inner| in_async_blocks(inner, change)).into(),
+            TokenTree::Group(group) => {
+                map_group(&group, |inner| in_async_blocks(inner, change)).into()
+            }
             token => token,
         });
     }

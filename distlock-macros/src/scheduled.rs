@@ -1,4 +1,5 @@
-//! The attribute `scheduled`. It checks the arguments that only a job has, and leaves the rest to `check`.
+//! The attribute `scheduled`. It checks the arguments that only a job has, and leaves the rest to
+//! `check`.
 
 mod cron;
 mod expand;
@@ -24,7 +25,10 @@ struct Schedule {
 
 enum Times {
     Every(Value),
-    Cron { expression: Box<Expr>, tz: Box<Expr> },
+    Cron {
+        expression: Box<Expr>,
+        tz: Box<Expr>,
+    },
 }
 
 /// The function stays, also if there is a mistake.
@@ -32,7 +36,12 @@ pub(crate) fn attribute(args: TokenStream, item: TokenStream) -> TokenStream {
     match checked(args.clone(), item.clone()) {
         Ok((function, spec, schedule)) => {
             let krate = &spec.krate;
-            let reordered = neighbours::reordered(item, quote!(#krate::scheduled), args, params::borrows_mutably);
+            let reordered = neighbours::reordered(
+                item,
+                quote!(#krate::scheduled),
+                args,
+                params::borrows_mutably,
+            );
             reordered.unwrap_or_else(|| expand::expand(function, &spec, &schedule))
         }
         Err(error) => error.into_compile_error().into_iter().chain(item).collect(),
@@ -44,30 +53,58 @@ fn checked(args: TokenStream, item: TokenStream) -> syn::Result<(Function, Spec,
     if let Ok(ItemFn { sig, .. }) = syn::parse2(item.clone()) {
         signature(&sig)?;
     }
-    let misplaced = |_| Error::new(Span::call_site(), "`scheduled` belongs on an `async fn` with a body");
+    let misplaced = |_| {
+        Error::new(
+            Span::call_site(),
+            "`scheduled` belongs on an `async fn` with a body",
+        )
+    };
     let mut function: Function = syn::parse2(item).map_err(misplaced)?;
     let mut args = Args::read_as(&JOB, args);
     if let Some(lock) = function.take_locks().first() {
-        args.mistakes.under(lock, "this lock would be held between the runs, too; lock a function that the job calls");
+        args.mistakes.under(
+            lock,
+            "this lock would be held between the runs, too; lock a function that the job calls",
+        );
     }
-    if let Some(second) = function.attrs.iter().find(|attr| is_called(attr, "scheduled")) {
+    if let Some(second) = function
+        .attrs
+        .iter()
+        .find(|attr| is_called(attr, "scheduled"))
+    {
         let message = "a function can have only one schedule; move its work into a plain function, and call that from two scheduled \
                        functions with different keys";
         args.mistakes.under(second, message);
     }
     let schedule = schedule(&mut args, &function);
     // A job's key may have placeholders, and needs none.
-    args.names.insert("global".to_owned(), Some(parse_quote!(scheduled)));
+    args.names
+        .insert("global".to_owned(), Some(parse_quote!(scheduled)));
     if !args.is_tried("key") {
-        args.mistakes.missing("`key` is missing: name the job, as in `key = \"report\"`");
+        args.mistakes
+            .missing("`key` is missing: name the job, as in `key = \"report\"`");
         args.spoil("key");
     }
     let mut mistakes = std::mem::take(&mut args.mistakes);
-    let spec = check::check(args, &function).map_err(|error| mistakes.push(error)).ok();
-    check::bindings(spec.iter(), schedule.as_ref().and_then(|schedule| schedule.due.as_ref()), &mut mistakes);
+    let spec = check::check(args, &function)
+        .map_err(|error| mistakes.push(error))
+        .ok();
+    check::bindings(
+        spec.iter(),
+        schedule.as_ref().and_then(|schedule| schedule.due.as_ref()),
+        &mut mistakes,
+    );
     // Each part is missing only after a mistake.
-    let incomplete = || Error::new(Span::call_site(), "the arguments of `scheduled` are incomplete");
-    mistakes.or(spec.zip(schedule))?.map(|(spec, schedule)| (function, spec, schedule)).ok_or_else(incomplete)
+    let incomplete = || {
+        Error::new(
+            Span::call_site(),
+            "the arguments of `scheduled` are incomplete",
+        )
+    };
+    mistakes
+        .or(spec.zip(schedule))?
+        .map(|(spec, schedule)| (function, spec, schedule))
+        .ok_or_else(incomplete)
 }
 
 fn signature(sig: &Signature) -> syn::Result<()> {
@@ -79,12 +116,17 @@ fn signature(sig: &Signature) -> syn::Result<()> {
         );
         return Err(Error::new_spanned(sig.fn_token, message));
     }
-    let is_mutable =
-        |receiver: &&syn::Receiver| receiver.to_token_stream().into_iter().any(|token| token.to_string() == "mut");
+    let is_mutable = |receiver: &&syn::Receiver| {
+        receiver
+            .to_token_stream()
+            .into_iter()
+            .any(|token| token.to_string() == "mut")
+    };
     match sig.receiver().filter(is_mutable) {
-        Some(receiver) => {
-            Err(Error::new_spanned(receiver, "all runs share `self`; write `&self` or `self: Arc<Self>`"))
-        }
+        Some(receiver) => Err(Error::new_spanned(
+            receiver,
+            "all runs share `self`; write `&self` or `self: Arc<Self>`",
+        )),
         None => Ok(()),
     }
 }
@@ -92,22 +134,37 @@ fn signature(sig: &Signature) -> syn::Result<()> {
 fn schedule(args: &mut Args, function: &Function) -> Option<Schedule> {
     let options = options::check(args, &["start_within", "attempts"]);
     let due = check::binding(args, "due", function);
-    Some(Schedule { times: times(args)?, options, due })
+    Some(Schedule {
+        times: times(args)?,
+        options,
+        due,
+    })
 }
 
 fn times(args: &mut Args) -> Option<Times> {
     match (args.value("every"), args.value("cron"), args.value("tz")) {
         _ if !args.is_tried("every") && !args.is_tried("cron") => {
-            args.mistakes.missing("the schedule is missing: write `every = \"1h\"` or `cron = \"0 2 * * *\"`");
+            args.mistakes.missing(
+                "the schedule is missing: write `every = \"1h\"` or `cron = \"0 2 * * *\"`",
+            );
         }
-        (Some(_), Some(_), _) => args.refuse("cron", "`every` and `cron` can't be combined; keep one of them"),
+        (Some(_), Some(_), _) => args.refuse(
+            "cron",
+            "`every` and `cron` can't be combined; keep one of them",
+        ),
         (Some(_), _, Some(_)) => {
-            args.refuse("tz", "`every` counts from 1970 in UTC; for a local time, write `cron` in its place");
+            args.refuse(
+                "tz",
+                "`every` counts from 1970 in UTC; for a local time, write `cron` in its place",
+            );
         }
         (_, Some(expression), tz) => {
             cron::check(args);
             let tz = tz.unwrap_or_else(|| parse_quote!("UTC"));
-            return Some(Times::Cron { expression: Box::new(expression), tz: Box::new(tz) });
+            return Some(Times::Cron {
+                expression: Box::new(expression),
+                tz: Box::new(tz),
+            });
         }
         _ => return args.checked("every", options::judge).map(Times::Every),
     }

@@ -29,7 +29,9 @@ macro_rules! snapshot {
 /// How many lines of formatted code the attribute adds to a function.
 fn added_lines(args: TokenStream, item: TokenStream) -> usize {
     let lines = |code: &str| code.lines().count();
-    let plain = syn::parse_file(&item.to_string()).map(|file| prettyplease::unparse(&file)).unwrap_or_default();
+    let plain = syn::parse_file(&item.to_string())
+        .map(|file| prettyplease::unparse(&file))
+        .unwrap_or_default();
     lines(&expansion(args, item)) - lines(&plain)
 }
 
@@ -40,7 +42,10 @@ fn the_expansion_is_short() {
             charge(id, amount).await
         }
     );
-    let usual = added_lines(quote!(key = "order:<id>", ttl = "30s", retry = 3), function.clone());
+    let usual = added_lines(
+        quote!(key = "order:<id>", ttl = "30s", retry = 3),
+        function.clone(),
+    );
     assert!(usual <= 35, "{usual} lines");
     let every_option = quote!(
         key = "order:<id>:<amount>",

@@ -1,9 +1,10 @@
 //! The grammar of key templates, `"order:<order.id>:{shard:02}"`.
 //!
-//! `<` and `{` open a placeholder, and their doubles stand for themselves, as `>>` and `}}` do. A placeholder ends at
-//! the first `>` or `}` before which an expression is complete, so that `<order.items::<u8>()>` ends where it seems to
-//! end. (`<a > b>` ends too early; `{a > b}` doesn't.) What follows the last single `:` is a format, unless all of it
-//! is an expression without that.
+//! `<` and `{` open a placeholder, and their doubles stand for themselves, as `>>` and `}}` do. A
+//! placeholder ends at the first `>` or `}` before which an expression is complete, so that
+//! `<order.items::<u8>()>` ends where it seems to end. (`<a > b>` ends too early; `{a > b}`
+//! doesn't.) What follows the last single `:` is a format, unless all of it is an expression
+//! without that.
 
 use proc_macro2::Span;
 use syn::ext::IdentExt;
@@ -31,7 +32,12 @@ pub(crate) struct Placeholder {
 ///
 /// The expressions are where the literal is, but a macro's: see [`hygiene`].
 pub(crate) fn parse(template: &str, span: Span) -> (Vec<Piece>, Vec<String>) {
-    let mut parser = Parser { rest: template, span, pieces: Vec::new(), problems: Vec::new() };
+    let mut parser = Parser {
+        rest: template,
+        span,
+        pieces: Vec::new(),
+        problems: Vec::new(),
+    };
     while let Some(first) = parser.rest.chars().next() {
         parser.step(first);
     }
@@ -116,7 +122,12 @@ impl<'a> Parser<'a> {
             },
         };
         let format = LitStr::new(&format, Span::mixed_site().located_at(self.span));
-        Ok(Placeholder { text: text.to_owned(), shown, expr, format })
+        Ok(Placeholder {
+            text: text.to_owned(),
+            shown,
+            expr,
+            format,
+        })
     }
 
     fn expression(&self, text: &str) -> syn::Result<Expr> {
@@ -148,8 +159,11 @@ impl<'a> Parser<'a> {
 }
 
 fn no_expression(shown: &str, error: &syn::Error) -> String {
-    let name = shown.get(1..shown.len().saturating_sub(1)).unwrap_or_default();
-    let is_keyword = Ident::parse_any.parse_str(name).is_ok() && syn::parse_str::<Ident>(name).is_err();
+    let name = shown
+        .get(1..shown.len().saturating_sub(1))
+        .unwrap_or_default();
+    let is_keyword =
+        Ident::parse_any.parse_str(name).is_ok() && syn::parse_str::<Ident>(name).is_err();
     if is_keyword {
         return format!(
             "`{name}` in the placeholder `{shown}` in the key is a keyword; a parameter is called `r#{name}`"
@@ -174,8 +188,9 @@ fn split_format(text: &str) -> Option<(&str, &str)> {
     Some((&text[..at], &text[at + 1..]))
 }
 
-/// Whether `format` is `[[fill]align][sign]['#']['0'][width]['.' precision][type]` as `std::fmt` has it, without
-/// widths that are arguments, and without pointers, which no two processes have in common.
+/// Whether `format` is `[[fill]align][sign]['#']['0'][width]['.' precision][type]` as `std::fmt`
+/// has it, without widths that are arguments, and without pointers, which no two processes have in
+/// common.
 fn is_format(format: &str) -> bool {
     let rest = after_alignment(format);
     let rest = rest.strip_prefix(['+', '-']).unwrap_or(rest);
@@ -193,7 +208,10 @@ fn is_format(format: &str) -> bool {
 fn after_alignment(format: &str) -> &str {
     let alignments = ['<', '^', '>'];
     let after_fill = format.strip_prefix(|_| true).unwrap_or(format);
-    after_fill.strip_prefix(alignments).or(format.strip_prefix(alignments)).unwrap_or(format)
+    after_fill
+        .strip_prefix(alignments)
+        .or(format.strip_prefix(alignments))
+        .unwrap_or(format)
 }
 
 fn after_digits(format: &str) -> &str {
@@ -204,13 +222,15 @@ impl Placeholder {
     /// The text without the format.
     pub(crate) fn value(&self) -> &str {
         let format = self.format.value();
-        self.text.strip_suffix(format.trim_matches(['{', '}'])).unwrap_or(&self.text)
+        self.text
+            .strip_suffix(format.trim_matches(['{', '}']))
+            .unwrap_or(&self.text)
     }
 
     /// The lone names that must be variables for the expression to compile, with `self`.
     ///
-    /// Only what is certain: names that a closure, a `match` or a block may bind, macros, and functions that are
-    /// called, are left to the compiler.
+    /// Only what is certain: names that a closure, a `match` or a block may bind, macros, and
+    /// functions that are called, are left to the compiler.
     pub(crate) fn variables(&self) -> Vec<String> {
         variables(&self.expr)
     }

@@ -2,7 +2,9 @@
 
 use proc_macro2::Ident;
 use syn::punctuated::Punctuated;
-use syn::{GenericArgument, Path, PathArguments, PathSegment, Token, Type, TypeInfer, TypeParamBound};
+use syn::{
+    GenericArgument, Path, PathArguments, PathSegment, Token, Type, TypeInfer, TypeParamBound,
+};
 
 // Input:
 //     Result<impl Iterator<Item = u8>, Error>
@@ -14,7 +16,10 @@ use syn::{GenericArgument, Path, PathArguments, PathSegment, Token, Type, TypeIn
 pub(crate) fn erase_impl_traits(ty: &mut Type) {
     each(ty, &mut |ty| {
         if let Type::ImplTrait(opaque) = ty {
-            *ty = Type::Infer(TypeInfer { attrs: Vec::new(), underscore_token: Token![_](opaque.impl_token.span) });
+            *ty = Type::Infer(TypeInfer {
+                attrs: Vec::new(),
+                underscore_token: Token![_](opaque.impl_token.span),
+            });
         }
     });
 }
@@ -25,7 +30,8 @@ pub(crate) fn erase_impl_traits(ty: &mut Type) {
 // Output:
 //     JoinHandle
 //
-/// The name of a type or trait whose values are work that may go on after the function has returned.
+/// The name of a type or trait whose values are work that may go on after the function has
+/// returned.
 pub(crate) fn unfinished_work(ty: &Type) -> Option<Ident> {
     const TYPES: &[&str] = &[
         "JoinHandle",
@@ -37,7 +43,14 @@ pub(crate) fn unfinished_work(ty: &Type) -> Option<Ident> {
         "FuturesOrdered",
         "FuturesUnordered",
     ];
-    const TRAITS: &[&str] = &["Future", "FusedFuture", "TryFuture", "Stream", "FusedStream", "TryStream"];
+    const TRAITS: &[&str] = &[
+        "Future",
+        "FusedFuture",
+        "TryFuture",
+        "Stream",
+        "FusedStream",
+        "TryStream",
+    ];
     parts(ty).iter().find_map(|ty| {
         let of_type = last_segment(ty).filter(|last| is_one_of(last, TYPES));
         let last = of_type.or_else(|| traits(ty).find(|last| is_one_of(last, TRAITS)))?;
@@ -62,10 +75,13 @@ pub(crate) fn traits(ty: &Type) -> impl Iterator<Item = &PathSegment> {
         Type::TraitObject(object) => Some(&object.bounds),
         _ => None,
     };
-    bounds.into_iter().flatten().filter_map(|bound| match bound {
-        TypeParamBound::Trait(bound) => bound.path.segments.last(),
-        _ => None,
-    })
+    bounds
+        .into_iter()
+        .flatten()
+        .filter_map(|bound| match bound {
+            TypeParamBound::Trait(bound) => bound.path.segments.last(),
+            _ => None,
+        })
 }
 
 /// What stands in angle brackets.
@@ -83,44 +99,67 @@ pub(crate) fn arguments(segment: &PathSegment) -> impl Iterator<Item = &GenericA
 // Output:
 //     Transaction
 //
-/// The name of a database's transaction that the function shares with its caller. One that it owns, it has to commit itself.
+/// The name of a database's transaction that the function shares with its caller. One that it owns,
+/// it has to commit itself.
 pub(crate) fn transaction(ty: &Type) -> Option<Ident> {
     let is_pointer = |ty: &Type| {
-        matches!(ty, Type::Reference(_)) || last_segment(ty).is_some_and(|last| is_one_of(last, &["Arc", "Rc"]))
+        matches!(ty, Type::Reference(_))
+            || last_segment(ty).is_some_and(|last| is_one_of(last, &["Arc", "Rc"]))
     };
     let parts = parts(ty);
     let shared = parts.iter().skip_while(|ty| !is_pointer(ty));
-    shared.filter_map(last_segment).find(|last| is_transaction(last)).map(|last| last.ident.clone())
+    shared
+        .filter_map(last_segment)
+        .find(|last| is_transaction(last))
+        .map(|last| last.ident.clone())
 }
 
-/// Many applications have a `Transaction` of their own, but that has no lifetime, or a name such as `SignedTransaction`.
+/// Many applications have a `Transaction` of their own, but that has no lifetime, or a name such as
+/// `SignedTransaction`.
 fn is_transaction(segment: &PathSegment) -> bool {
-    const DATABASES: &[&str] = &["", "Any", "Database", "Db", "MySql", "Pg", "Postgres", "Sql", "Sqlite"];
-    let has_lifetime = matches!(arguments(segment).next(), Some(GenericArgument::Lifetime(_)));
+    const DATABASES: &[&str] = &[
+        "", "Any", "Database", "Db", "MySql", "Pg", "Postgres", "Sql", "Sqlite",
+    ];
+    let has_lifetime = matches!(
+        arguments(segment).next(),
+        Some(GenericArgument::Lifetime(_))
+    );
     let name = segment.ident.to_string();
-    let database = ["Transaction", "Tx", "Txn"].iter().find_map(|end| name.strip_suffix(end));
+    let database = ["Transaction", "Tx", "Txn"]
+        .iter()
+        .find_map(|end| name.strip_suffix(end));
     // That of SeaORM has no lifetime.
-    name == "DatabaseTransaction" || has_lifetime && database.is_some_and(|database| DATABASES.contains(&database))
+    name == "DatabaseTransaction"
+        || has_lifetime && database.is_some_and(|database| DATABASES.contains(&database))
 }
 
 /// The first reference in what a function saves: in the `Ok` of a `Result`, or in any other type.
 pub(crate) fn saved_reference(returned: &Type) -> Option<Type> {
     let saved = match last_segment(returned) {
-        Some(PathSegment { ident, arguments: PathArguments::AngleBracketed(list) }) if ident == "Result" => {
-            let GenericArgument::Type(ty) = list.args.first()? else { return None };
+        Some(PathSegment {
+            ident,
+            arguments: PathArguments::AngleBracketed(list),
+        }) if ident == "Result" => {
+            let GenericArgument::Type(ty) = list.args.first()? else {
+                return None;
+            };
             ty
         }
         _ => returned,
     };
-    parts(saved).into_iter().find(|ty| matches!(ty, Type::Reference(_)))
+    parts(saved)
+        .into_iter()
+        .find(|ty| matches!(ty, Type::Reference(_)))
 }
 
 /// Whether the type has a reference or a lifetime argument that isn't `'static`.
 pub(crate) fn borrows(ty: &Type) -> bool {
-    let is_borrow =
-        |argument: &GenericArgument| matches!(argument, GenericArgument::Lifetime(it) if it.ident != "static");
+    let is_borrow = |argument: &GenericArgument| matches!(argument, GenericArgument::Lifetime(it) if it.ident != "static");
     parts(ty).iter().any(|ty| match ty {
-        Type::Reference(reference) => reference.lifetime.as_ref().is_none_or(|it| it.ident != "static"),
+        Type::Reference(reference) => reference
+            .lifetime
+            .as_ref()
+            .is_none_or(|it| it.ident != "static"),
         Type::Path(ty) => ty.path.segments.iter().flat_map(arguments).any(is_borrow),
         _ => false,
     })
@@ -133,7 +172,8 @@ fn parts(ty: &Type) -> Vec<Type> {
     parts
 }
 
-/// Shows `visit` the type, and then each type inside what that has left. What a closure returns is not inside.
+/// Shows `visit` the type, and then each type inside what that has left. What a closure returns is
+/// not inside.
 fn each(ty: &mut Type, visit: &mut dyn FnMut(&mut Type)) {
     visit(ty);
     match ty {
@@ -166,7 +206,9 @@ fn in_bounds(bounds: &mut Punctuated<TypeParamBound, Token![+]>, visit: &mut dyn
 
 fn in_path(path: &mut Path, visit: &mut dyn FnMut(&mut Type)) {
     for segment in &mut path.segments {
-        let PathArguments::AngleBracketed(arguments) = &mut segment.arguments else { continue };
+        let PathArguments::AngleBracketed(arguments) = &mut segment.arguments else {
+            continue;
+        };
         for argument in &mut arguments.args {
             match argument {
                 GenericArgument::Type(ty) => each(ty, visit),
@@ -190,7 +232,10 @@ mod tests {
             (quote!(impl Iterator<Item = u8>), quote!(_)),
             (quote!(Result<impl Display, E>), quote!(Result<_, E>)),
             (quote!((u8, [impl Copy; 2])), quote!((u8, [_; 2]))),
-            (quote!(Box<dyn Iterator<Item = impl Copy> + 'a>), quote!(Box<dyn Iterator<Item = _> + 'a>)),
+            (
+                quote!(Box<dyn Iterator<Item = impl Copy> + 'a>),
+                quote!(Box<dyn Iterator<Item = _> + 'a>),
+            ),
             (quote!(&'a mut impl Copy), quote!(&'a mut _)),
             (quote!(<T as Tr<'a>>::Out<3>), quote!(<T as Tr<'a>>::Out<3>)),
         ];
@@ -198,7 +243,10 @@ mod tests {
             let mut ty: Type = syn::parse2(input)?;
             erase_impl_traits(&mut ty);
             let output: Type = syn::parse2(output)?;
-            assert_eq!(ty.to_token_stream().to_string(), output.to_token_stream().to_string());
+            assert_eq!(
+                ty.to_token_stream().to_string(),
+                output.to_token_stream().to_string()
+            );
         }
         Ok(())
     }
@@ -225,7 +273,11 @@ mod tests {
         ];
         for (types, expected) in [(&of_databases[..], true), (&others, false)] {
             for ty in types {
-                assert_eq!(transaction(&syn::parse2(ty.clone())?).is_some(), expected, "`{ty}`");
+                assert_eq!(
+                    transaction(&syn::parse2(ty.clone())?).is_some(),
+                    expected,
+                    "`{ty}`"
+                );
             }
         }
         Ok(())
@@ -235,11 +287,23 @@ mod tests {
     fn work_that_is_not_finished_is_found_wherever_it_stands() -> syn::Result<()> {
         let table = [
             (quote!(tokio::task::JoinHandle<()>), Some("JoinHandle")),
-            (quote!(Result<(u8, Vec<JoinHandle<()>>), E>), Some("JoinHandle")),
-            (quote!(Option<impl Future<Output = T> + Send>), Some("Future")),
+            (
+                quote!(Result<(u8, Vec<JoinHandle<()>>), E>),
+                Some("JoinHandle"),
+            ),
+            (
+                quote!(Option<impl Future<Output = T> + Send>),
+                Some("Future"),
+            ),
             (quote!(Sse<impl Send + Stream<Item = T>>), Some("Stream")),
-            (quote!(Pin<Box<dyn futures::Stream<Item = T>>>), Some("Stream")),
-            (quote!(impl Iterator<Item = BoxFuture<'static, T>>), Some("BoxFuture")),
+            (
+                quote!(Pin<Box<dyn futures::Stream<Item = T>>>),
+                Some("Stream"),
+            ),
+            (
+                quote!(impl Iterator<Item = BoxFuture<'static, T>>),
+                Some("BoxFuture"),
+            ),
             (quote!(Result<Stream, Future>), None),
             (quote!(Box<dyn Fn(u8) -> BoxFuture<'static, T>>), None),
             (quote!(Result<impl Iterator<Item = TcpStream>, E>), None),

@@ -1,4 +1,5 @@
-//! Finds templates inside a key that is an expression. Nobody fills them in there, so all calls would share a lock.
+//! Finds templates inside a key that is an expression. Nobody fills them in there, so all calls
+//! would share a lock.
 
 use proc_macro2::{Delimiter, TokenTree};
 use quote::ToTokens;
@@ -10,11 +11,15 @@ use crate::mistakes::Mistakes;
 use crate::template::{self, Piece, Placeholder, placeholders};
 use crate::varying::Varying;
 
-/// Notes a mistake under each string literal that has a parameter in brackets, and returns whether there is one.
+/// Notes a mistake under each string literal that has a parameter in brackets, and returns whether
+/// there is one.
 pub(crate) fn check(key: &Expr, function: &Function, mistakes: &mut Mistakes) -> bool {
     let mut texts = Vec::new();
     read(&flat(key.to_token_stream()), Place::Value, &mut texts);
-    let wrong: Vec<_> = texts.iter().filter_map(|text| Some((text, text.mistake(function)?))).collect();
+    let wrong: Vec<_> = texts
+        .iter()
+        .filter_map(|text| Some((text, text.mistake(function)?)))
+        .collect();
     for (text, message) in &wrong {
         mistakes.under(&text.literal, message);
     }
@@ -48,7 +53,8 @@ fn read(tokens: &[TokenTree], place: Place, texts: &mut Vec<Text>) {
             }
             TokenTree::Group(group) if !fills_in(before) => {
                 let inner = flat(group.stream());
-                let called = matches!(before, [.., TokenTree::Ident(_)]) && group.delimiter() == Delimiter::Parenthesis;
+                let called = matches!(before, [.., TokenTree::Ident(_)])
+                    && group.delimiter() == Delimiter::Parenthesis;
                 match macro_name(before).as_deref() {
                     Some("format" | "format_args") => {
                         // Only the first argument is a format.
@@ -76,20 +82,32 @@ impl Text {
     fn mistake(&self, function: &Function) -> Option<String> {
         let text = self.literal.value();
         // In a format, what stands in braces is filled in.
-        let template = if self.place == Place::Format { text.replace('{', "{{").replace('}', "}}") } else { text };
+        let template = if self.place == Place::Format {
+            text.replace('{', "{{").replace('}', "}}")
+        } else {
+            text
+        };
         let (pieces, _) = template::parse(&template, self.literal.span());
-        // In `"<id>{id}</id>"` and `"<{id}>"` the brackets are text, and the macro fills in the rest.
+        // In `"<id>{id}</id>"` and `"<{id}>"` the brackets are text, and the macro fills in the
+        // rest.
         let is_filled = |placeholder: &&Placeholder| {
             let name = placeholder.value();
-            self.place == Place::Format && (name.contains('{') || self.literal.value().contains(&format!("{{{name}")))
+            self.place == Place::Format
+                && (name.contains('{') || self.literal.value().contains(&format!("{{{name}")))
         };
-        let names_parameter = |placeholder: &&Placeholder| Varying::of(&placeholder.expr, function) != Varying::Never;
-        let shown = &placeholders(&pieces).filter(names_parameter).find(|found| !is_filled(found))?.shown;
+        let names_parameter =
+            |placeholder: &&Placeholder| Varying::of(&placeholder.expr, function) != Varying::Never;
+        let shown = &placeholders(&pieces)
+            .filter(names_parameter)
+            .find(|found| !is_filled(found))?
+            .shown;
         let written = match self.place {
             Place::Concat => "`format!(..)` in place of `concat!(..)`".to_owned(),
             Place::Value | Place::Format => format!("`{}`", self.written(&pieces)),
         };
-        Some(format!("`{shown}` isn't filled in here, because this key is an expression; write {written}"))
+        Some(format!(
+            "`{shown}` isn't filled in here, because this key is an expression; write {written}"
+        ))
     }
 
     // Input:
@@ -104,7 +122,9 @@ impl Text {
         for piece in pieces {
             match piece {
                 Piece::Literal(text) if self.place == Place::Format => format.push_str(text),
-                Piece::Literal(text) => format.push_str(&text.replace('{', "{{").replace('}', "}}")),
+                Piece::Literal(text) => {
+                    format.push_str(&text.replace('{', "{{").replace('}', "}}"))
+                }
                 Piece::Placeholder(placeholder) => {
                     let value = placeholder.value();
                     let braces = placeholder.format.value();
@@ -118,8 +138,16 @@ impl Text {
                 }
             }
         }
-        let arguments = [&*format!("{format:?}")].into_iter().chain(values).collect::<Vec<_>>().join(", ");
-        if self.place == Place::Format { arguments } else { format!("format!({arguments})") }
+        let arguments = [&*format!("{format:?}")]
+            .into_iter()
+            .chain(values)
+            .collect::<Vec<_>>()
+            .join(", ");
+        if self.place == Place::Format {
+            arguments
+        } else {
+            format!("format!({arguments})")
+        }
     }
 }
 
@@ -138,7 +166,9 @@ mod tests {
         let mut mistakes = Mistakes::default();
         check(&syn::parse_str(key)?, &function, &mut mistakes);
         let told = mistakes.or(()).err().into_iter().flatten();
-        Ok(told.map(|error| error.to_string().split("write ").skip(1).collect()).collect())
+        Ok(told
+            .map(|error| error.to_string().split("write ").skip(1).collect())
+            .collect())
     }
 
     #[test]
@@ -146,16 +176,43 @@ mod tests {
         let table = [
             (r#"format!("order:<id>")"#, r#"`"order:{id}"`"#),
             (r#"format!("{kind}:<id>")"#, r#"`"{kind}:{id}"`"#),
-            (r#"format!("{}:<order.id>", kind)"#, r#"`"{}:{}", order.id`"#),
-            (r#"format!("{}", "order:{id}")"#, r#"`format!("order:{id}")`"#),
-            (r#""order:<id>".to_owned() + kind"#, r#"`format!("order:{id}")`"#),
-            (r#"["order:<id>", kind].join("/")"#, r#"`format!("order:{id}")`"#),
-            (r#"tenant_key(kind, "order:<id>")"#, r#"`format!("order:{id}")`"#),
-            (r#"match kind { "a" => "a:<id>".into(), _ => other(id) }"#, r#"`format!("a:{id}")`"#),
-            (r#"{ let key = "order:{id}"; key }"#, r#"`format!("order:{id}")`"#),
-            (r#"concat!("order:", "{id}")"#, "`format!(..)` in place of `concat!(..)`"),
+            (
+                r#"format!("{}:<order.id>", kind)"#,
+                r#"`"{}:{}", order.id`"#,
+            ),
+            (
+                r#"format!("{}", "order:{id}")"#,
+                r#"`format!("order:{id}")`"#,
+            ),
+            (
+                r#""order:<id>".to_owned() + kind"#,
+                r#"`format!("order:{id}")`"#,
+            ),
+            (
+                r#"["order:<id>", kind].join("/")"#,
+                r#"`format!("order:{id}")`"#,
+            ),
+            (
+                r#"tenant_key(kind, "order:<id>")"#,
+                r#"`format!("order:{id}")`"#,
+            ),
+            (
+                r#"match kind { "a" => "a:<id>".into(), _ => other(id) }"#,
+                r#"`format!("a:{id}")`"#,
+            ),
+            (
+                r#"{ let key = "order:{id}"; key }"#,
+                r#"`format!("order:{id}")`"#,
+            ),
+            (
+                r#"concat!("order:", "{id}")"#,
+                "`format!(..)` in place of `concat!(..)`",
+            ),
             (r#"custom!(id, "order:<id>")"#, r#"`"order:{id}"`"#),
-            (r#"f("<self.shop>:<id:04>:<r#type>")"#, r#"`format!("{}:{id:04}:{type}", self.shop)`"#),
+            (
+                r#"f("<self.shop>:<id:04>:<r#type>")"#,
+                r#"`format!("{}:{id:04}:{type}", self.shop)`"#,
+            ),
             (r#"f("\"<id>\"")"#, r#"`format!("\"{id}\"")`"#),
             (r#"f("{{<id>}}")"#, r#"`format!("{{{id}}}")`"#),
         ];

@@ -30,8 +30,13 @@ impl Varying {
         }
     }
 
-    /// What is wrong with such a key if `global` is not given. `show` writes a parameter as the key would name it.
-    pub(crate) fn mistake(self, function: &Function, show: impl Fn(String) -> String) -> Option<String> {
+    /// What is wrong with such a key if `global` is not given. `show` writes a parameter as the key
+    /// would name it.
+    pub(crate) fn mistake(
+        self,
+        function: &Function,
+        show: impl Fn(String) -> String,
+    ) -> Option<String> {
         let id = likely_id(function);
         let shared = match self {
             Self::Never if function.has_params() => "no parameter, so all calls",
@@ -39,22 +44,29 @@ impl Varying {
             Self::ByObject if id.is_some() => "only `self`, so all calls on one object",
             _ => return None,
         };
-        let example = id.map(|name| format!(", as in `{}`", show(name))).unwrap_or_default();
+        let example = id
+            .map(|name| format!(", as in `{}`", show(name)))
+            .unwrap_or_default();
         Some(format!(
             "the key names {shared} would share one lock; name a parameter{example}, or add `global` if that is meant"
         ))
     }
 }
 
-/// The parameter that most likely says what is locked, by its name or type. An amount or a pool has no place in a key, so in doubt
-/// there is none.
+/// The parameter that most likely says what is locked, by its name or type. An amount or a pool has
+/// no place in a key, so in doubt there is none.
 fn likely_id(function: &Function) -> Option<String> {
-    let by_name = function.names().into_iter().find(|name| name == "id" || name.ends_with("_id"));
+    let by_name = function
+        .names()
+        .into_iter()
+        .find(|name| name == "id" || name.ends_with("_id"));
     by_name.or_else(|| params::typed(&function.sig).find_map(by_type))
 }
 
 fn by_type(typed: &PatType) -> Option<String> {
-    let Pat::Ident(pat) = &*typed.pat else { return None };
+    let Pat::Ident(pat) = &*typed.pat else {
+        return None;
+    };
     let name = pat.ident.to_string();
     (is_id(&typed.ty) && !name.starts_with('_')).then_some(name)
 }
@@ -81,12 +93,18 @@ mod tests {
         let table = [
             (quote!(pool: &Pool, id: Key), Some("id")),
             (quote!(amount: u64, order_id: u64), Some("order_id")),
-            (quote!(State(app): State<App>, Path(id): Path<Key>), Some("id")),
+            (
+                quote!(State(app): State<App>, Path(id): Path<Key>),
+                Some("id"),
+            ),
             (quote!(pool: &Pool, amount: u64), None),
             (quote!(client: Client, name: &'a str), None),
             (quote!(client: Client, order: uuid::Uuid), Some("order")),
             (quote!(client: Client, order: &OrderId), Some("order")),
-            (quote!(&self, pool: &Pool, order: Order, _day: u8, fast: bool), None),
+            (
+                quote!(&self, pool: &Pool, order: Order, _day: u8, fast: bool),
+                None,
+            ),
         ];
         for (params, name) in table {
             let function = syn::parse2(quote!(async fn pay(#params) {}))?;

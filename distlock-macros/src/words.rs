@@ -1,4 +1,5 @@
-//! The options whose values are words: `on_lost = finish`, `release = background`, `mode = read`. The words are no variables.
+//! The options whose values are words: `on_lost = finish`, `release = background`, `mode = read`.
+//! The words are no variables.
 
 use syn::Expr;
 
@@ -35,15 +36,26 @@ pub(crate) const ON_LOST: Words = Words {
 pub(crate) const ON_DROP: Words = Words {
     option: "on_drop",
     listed: "`cancel` or `finish`",
-    known: &[("cancel", Word::Cancel, &["abort", "stop"]), ("finish", Word::Finish, &["complete", "detach", "spawn"])],
+    known: &[
+        ("cancel", Word::Cancel, &["abort", "stop"]),
+        ("finish", Word::Finish, &["complete", "detach", "spawn"]),
+    ],
 };
 
 pub(crate) const RELEASE: Words = Words {
     option: "release",
     listed: "`confirmed` or `background`",
     known: &[
-        ("confirmed", Word::Confirmed, &["wait", "sync", "blocking", "foreground"]),
-        ("background", Word::Background, &["async", "detached", "spawn", "no_wait"]),
+        (
+            "confirmed",
+            Word::Confirmed,
+            &["wait", "sync", "blocking", "foreground"],
+        ),
+        (
+            "background",
+            Word::Background,
+            &["async", "detached", "spawn", "no_wait"],
+        ),
     ],
 };
 
@@ -51,10 +63,30 @@ pub(crate) const MODE: Words = Words {
     option: "mode",
     listed: "`exclusive`, `read` or `write`",
     known: &[
-        ("exclusive", Word::Exclusive, &["mutex", "single", "unique", "x"]),
-        ("read", Word::Read, &["reader", "readers", "readonly", "read_only", "share", "shared", "r"]),
+        (
+            "exclusive",
+            Word::Exclusive,
+            &["mutex", "single", "unique", "x"],
+        ),
+        (
+            "read",
+            Word::Read,
+            &[
+                "reader",
+                "readers",
+                "readonly",
+                "read_only",
+                "share",
+                "shared",
+                "r",
+            ],
+        ),
         // Who may read and write shares with nobody.
-        ("write", Word::Write, &["writer", "writers", "readwrite", "read_write", "rw", "w"]),
+        (
+            "write",
+            Word::Write,
+            &["writer", "writers", "readwrite", "read_write", "rw", "w"],
+        ),
     ],
 };
 
@@ -69,24 +101,39 @@ impl Words {
             Expr::Path(path) => Some(&path.path),
             _ => None,
         };
-        let found = self.known.iter().find(|(word, ..)| path.is_some_and(|path| path.is_ident(word)));
+        let found = self
+            .known
+            .iter()
+            .find(|(word, ..)| path.is_some_and(|path| path.is_ident(word)));
         if let Some((_, word, _)) = found {
             return Ok(*word);
         }
         // `OnLost::Finish` is how the runtime spells it, and some will put it into quotes.
-        let last = path.and_then(|path| path.segments.last()).map(|last| last.ident.to_string());
+        let last = path
+            .and_then(|path| path.segments.last())
+            .map(|last| last.ident.to_string());
         let text = Literal::of(value).and_then(|literal| literal.text());
         let written = last.or(text).unwrap_or_default().to_lowercase();
         let Self { option, listed, .. } = self;
         let words = self.known.iter().map(|(word, ..)| *word);
-        Err(match self.called(&written).or_else(|| suggest::nearest(&written, words)) {
-            Some(meant) => format!("`{option}` is {listed}; did you mean `{option} = {meant}`?"),
-            None => format!("`{option}` is {listed}"),
-        })
+        Err(
+            match self
+                .called(&written)
+                .or_else(|| suggest::nearest(&written, words))
+            {
+                Some(meant) => {
+                    format!("`{option}` is {listed}; did you mean `{option} = {meant}`?")
+                }
+                None => format!("`{option}` is {listed}"),
+            },
+        )
     }
 
     fn called(&self, name: &str) -> Option<&'static str> {
-        let called = self.known.iter().find(|(word, _, aliases)| *word == name || aliases.contains(&name));
+        let called = self
+            .known
+            .iter()
+            .find(|(word, _, aliases)| *word == name || aliases.contains(&name));
         called.map(|(word, ..)| *word)
     }
 }
@@ -102,7 +149,10 @@ mod tests {
         assert_eq!(ON_LOST.judge(&parse_quote!(cancel)), Ok(Word::Cancel));
         assert_eq!(ON_LOST.judge(&parse_quote!(finish)), Ok(Word::Finish));
         assert_eq!(RELEASE.judge(&parse_quote!(confirmed)), Ok(Word::Confirmed));
-        assert_eq!(RELEASE.judge(&parse_quote!(background)), Ok(Word::Background));
+        assert_eq!(
+            RELEASE.judge(&parse_quote!(background)),
+            Ok(Word::Background)
+        );
         assert_eq!(MODE.judge(&parse_quote!(exclusive)), Ok(Word::Exclusive));
         assert_eq!(MODE.judge(&parse_quote!(read)), Ok(Word::Read));
         assert_eq!(MODE.judge(&parse_quote!(write)), Ok(Word::Write));
@@ -125,17 +175,25 @@ mod tests {
             (parse_quote!(mutex), "exclusive"),
         ];
         for (written, meant) in table {
-            let message = format!("`mode` is `exclusive`, `read` or `write`; did you mean `mode = {meant}`?");
+            let message =
+                format!("`mode` is `exclusive`, `read` or `write`; did you mean `mode = {meant}`?");
             assert_eq!(MODE.judge(&written), Err(message));
         }
     }
 
     #[test]
     fn what_is_like_no_word_is_not_guessed() {
-        for written in
-            [parse_quote!(3), parse_quote!(true), parse_quote!(upgradable), parse_quote!(mode), parse_quote!(f())]
-        {
-            assert_eq!(MODE.judge(&written), Err("`mode` is `exclusive`, `read` or `write`".to_owned()));
+        for written in [
+            parse_quote!(3),
+            parse_quote!(true),
+            parse_quote!(upgradable),
+            parse_quote!(mode),
+            parse_quote!(f()),
+        ] {
+            assert_eq!(
+                MODE.judge(&written),
+                Err("`mode` is `exclusive`, `read` or `write`".to_owned())
+            );
         }
     }
 }

@@ -1,7 +1,8 @@
 //! Admission control: decides when a request may go to the store.
 //!
-//! Each shard has a circuit breaker, and limits on its requests in flight. Renewals and the releases of running calls bypass both, so
-//! they never queue behind more than a few acquisitions. Only a release with a long result waits for its turn.
+//! Each shard has a circuit breaker, and limits on its requests in flight. Renewals and the
+//! releases of running calls bypass both, so they never queue behind more than a few acquisitions.
+//! Only a release with a long result waits for its turn.
 
 mod waiter;
 mod breaker;
@@ -37,7 +38,11 @@ impl Admission {
     /// `timeout` is the lock manager's command timeout.
     pub(crate) fn new(store: Arc<dyn Store>, timeout: Duration, log: Arc<FailureLog>) -> Admission {
         let lanes = Arc::new(Lanes::new(timeout));
-        Admission { breaker: Arc::new(Breaker::new(store.clone(), timeout, lanes.clone(), log)), lanes, store }
+        Admission {
+            breaker: Arc::new(Breaker::new(store.clone(), timeout, lanes.clone(), log)),
+            lanes,
+            store,
+        }
     }
 
     /// Sets the runtime of probes and timers.
@@ -47,11 +52,15 @@ impl Admission {
 
     /// Admits a request if that needs no waiting.
     pub(crate) fn try_admit(&self, keys: &Keys, lane: Lane) -> Option<Permit> {
-        let Some(shard) = self.store.shard(keys.first().as_str()) else { return Some(Permit::default()) };
+        let Some(shard) = self.store.shard(keys.first().as_str()) else {
+            return Some(Permit::default());
+        };
         if self.outage(keys, lane).is_some() || self.lanes.must_yield(shard, lane) {
             return None;
         }
-        Some(Permit { _slots: [Some(self.lanes.try_enter(shard, lane)?), None] })
+        Some(Permit {
+            _slots: [Some(self.lanes.try_enter(shard, lane)?), None],
+        })
     }
 
     /// Waits for a free slot, in FIFO order.
@@ -92,19 +101,31 @@ impl Admission {
 
     /// Returns `None` if the lane is reset meanwhile.
     async fn enter(&self, keys: &Keys, lane: Lane) -> Option<Permit> {
-        let Some(shard) = self.store.shard(keys.first().as_str()) else { return Some(Permit::default()) };
+        let Some(shard) = self.store.shard(keys.first().as_str()) else {
+            return Some(Permit::default());
+        };
         let own = self.lanes.enter(shard, lane).await?;
         let yielding = if self.lanes.must_yield(shard, lane) {
             Some(self.lanes.enter(shard, Lane::Yielding).await?)
         } else {
             None
         };
-        Some(Permit { _slots: [Some(own), yielding] })
+        Some(Permit {
+            _slots: [Some(own), yielding],
+        })
     }
 
-    /// An acquisition needs the shards of all its keys. A release is useful while one of them is up.
+    /// An acquisition needs the shards of all its keys. A release is useful while one of them is
+    /// up.
     pub(crate) fn outage(&self, keys: &Keys, lane: Lane) -> Option<Outage> {
-        let mut outages = keys.iter().enumerate().map(|(index, key)| self.breaker.outage(key, index));
-        if lane.frees_locks() { outages.reduce(Option::and).flatten() } else { outages.find_map(|outage| outage) }
+        let mut outages = keys
+            .iter()
+            .enumerate()
+            .map(|(index, key)| self.breaker.outage(key, index));
+        if lane.frees_locks() {
+            outages.reduce(Option::and).flatten()
+        } else {
+            outages.find_map(|outage| outage)
+        }
     }
 }

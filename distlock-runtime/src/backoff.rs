@@ -7,8 +7,9 @@ use crate::error::invalid;
 
 /// Sets the pauses between the attempts to get a lock. Default: 50 ms, doubling to 800 ms.
 ///
-/// Each pause is twice as long as the one before, until the longest is reached. On top comes a random time of up to 50 ms, or up
-/// to the first pause if that is shorter. So callers that started together don't ask again together.
+/// Each pause is twice as long as the one before, until the longest is reached. On top comes a
+/// random time of up to 50 ms, or up to the first pause if that is shorter. So callers that started
+/// together don't ask again together.
 ///
 /// Apart from the random time, a pause isn't longer than the rest of the holder's lease.
 ///
@@ -41,7 +42,8 @@ impl Backoff {
     ///
     /// # Errors
     ///
-    /// [`LockError::InvalidOption`] unless [`MIN`](Self::MIN) <= `first` <= `longest` <= [`MAX`](Self::MAX).
+    /// [`LockError::InvalidOption`] unless [`MIN`](Self::MIN) <= `first` <= `longest` <=
+    /// [`MAX`](Self::MAX).
     pub fn new(first: Duration, longest: Duration) -> Result<Backoff, LockError> {
         if Backoff::MIN <= first && first <= longest && longest <= Backoff::MAX {
             return Ok(Backoff { first, longest });
@@ -74,10 +76,14 @@ impl Backoff {
         } else {
             longest
         };
-        Backoff { first: Duration::from_millis(first), longest: Duration::from_millis(longest) }
+        Backoff {
+            first: Duration::from_millis(first),
+            longest: Duration::from_millis(longest),
+        }
     }
 
-    /// How long the pause behind an attempt may be, with the random part. The first attempt has the number 1.
+    /// How long the pause behind an attempt may be, with the random part. The first attempt has the
+    /// number 1.
     pub(crate) fn longest_pause_after(&self, attempt: u32) -> Duration {
         let doubled = attempt.saturating_sub(1);
         let pause = self.first.saturating_mul(2_u32.saturating_pow(doubled));
@@ -95,7 +101,12 @@ impl Backoff {
             .with_max_delay(self.longest)
             .without_max_times()
             .build();
-        Pauses { base, longest: self.longest, jitter: self.jitter(), random: fastrand::Rng::new() }
+        Pauses {
+            base,
+            longest: self.longest,
+            jitter: self.jitter(),
+            random: fastrand::Rng::new(),
+        }
     }
 }
 
@@ -140,7 +151,10 @@ mod tests {
             let pause = pauses.next(None);
             // The schedule counts in single-precision seconds, hence the microsecond.
             let low = pause + Duration::from_micros(1);
-            assert!(low >= expected * MS && pause <= (expected + 51) * MS, "{pause:?} where {expected} ms was due");
+            assert!(
+                low >= expected * MS && pause <= (expected + 51) * MS,
+                "{pause:?} where {expected} ms was due"
+            );
         }
     }
 
@@ -161,12 +175,20 @@ mod tests {
 
     #[test]
     fn a_million_attempts_stay_within_the_bounds() {
-        for (first, longest) in [(1, 1), (1, 86_400_000), (86_400_000, 86_400_000), (1_000, 1_500)] {
+        for (first, longest) in [
+            (1, 1),
+            (1, 86_400_000),
+            (86_400_000, 86_400_000),
+            (1_000, 1_500),
+        ] {
             let mut pauses = Backoff::from_millis(first, longest).pauses();
             for _ in 0..1_000_000 {
                 let pause = pauses.next(None);
                 assert!(!pause.is_zero());
-                assert!(pause <= Duration::from_millis(longest) + 50 * MS + Duration::from_secs(1), "{pause:?}");
+                assert!(
+                    pause <= Duration::from_millis(longest) + 50 * MS + Duration::from_secs(1),
+                    "{pause:?}"
+                );
             }
         }
     }
@@ -183,14 +205,27 @@ mod tests {
     fn callers_that_start_together_do_not_go_on_together() {
         let first = |_| Backoff::default().pauses().next(None).as_micros();
         let distinct: std::collections::HashSet<_> = (0..100).map(first).collect();
-        assert!(distinct.len() > 90, "only {} different pauses among 100 callers", distinct.len());
+        assert!(
+            distinct.len() > 90,
+            "only {} different pauses among 100 callers",
+            distinct.len()
+        );
     }
 
     #[test]
     fn bounds_that_make_no_sense_are_refused() {
         for (first, longest) in [(0, 5), (10, 5), (1, 86_400_001)] {
             let error = Backoff::new(first * MS, longest * MS).unwrap_err();
-            assert!(matches!(error, LockError::InvalidOption { option: "backoff", .. }), "{error}");
+            assert!(
+                matches!(
+                    error,
+                    LockError::InvalidOption {
+                        option: "backoff",
+                        ..
+                    }
+                ),
+                "{error}"
+            );
         }
         assert!(Backoff::new(Duration::MAX, Duration::MAX).is_err());
     }

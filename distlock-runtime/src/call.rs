@@ -37,7 +37,9 @@ pub(crate) use self::frames::held;
 pub(crate) use self::frames::innermost;
 pub use self::guard::LockGuard;
 pub(crate) use self::lifecycle::{LeaseCell, Lifecycle, Prepared, lifecycle, of_prepared};
-pub use self::outcome::{BodyOrElse, Failure, Fallback, OrElse, Outcome, Saving, by_outcome, or_else};
+pub use self::outcome::{
+    BodyOrElse, Failure, Fallback, OrElse, Outcome, Saving, by_outcome, or_else,
+};
 #[cfg(feature = "idempotent")]
 pub use self::replay::track_replay;
 pub(crate) use self::run::run;

@@ -5,9 +5,9 @@ use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 /// A point on a monotonic clock that goes on while the machine is suspended.
 ///
-/// Redis counts a lease down while our machine sleeps, so a clock that stops with it (as `CLOCK_MONOTONIC` and
-/// `std::time::Instant` do on Linux) would believe in a lease that has long ended. No lease depends on a wall clock, because NTP can
-/// set it back.
+/// Redis counts a lease down while our machine sleeps, so a clock that stops with it (as
+/// `CLOCK_MONOTONIC` and `std::time::Instant` do on Linux) would believe in a lease that has long
+/// ended. No lease depends on a wall clock, because NTP can set it back.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) struct Time(u64);
 
@@ -88,7 +88,8 @@ impl Time {
     }
 }
 
-/// Microseconds since 1970 by the wall clock, for numbers that have to rise from one process to the next.
+/// Microseconds since 1970 by the wall clock, for numbers that have to rise from one process to the
+/// next.
 pub(crate) fn unix_micros() -> u64 {
     #[cfg(test)]
     if let Some(now) = crate::sim::now() {
@@ -98,7 +99,9 @@ pub(crate) fn unix_micros() -> u64 {
     if let Some(now) = paused::now() {
         return nanos(now) / 1_000;
     }
-    let time = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
+    let time = SystemTime::now()
+        .duration_since(UNIX_EPOCH)
+        .unwrap_or_default();
     u64::try_from(time.as_micros()).unwrap_or_default()
 }
 
@@ -114,7 +117,9 @@ pub(crate) fn wall_time() -> SystemTime {
 /// Reads a stored time. 0 stands for an unknown one.
 pub(crate) fn from_unix_millis(millis: u64) -> Option<SystemTime> {
     // Other programs may have written anything, and dates after the year 9999 can't be shown.
-    (1..253_402_300_800_000).contains(&millis).then(|| UNIX_EPOCH + Duration::from_millis(millis))
+    (1..253_402_300_800_000)
+        .contains(&millis)
+        .then(|| UNIX_EPOCH + Duration::from_millis(millis))
 }
 
 fn nanos(duration: Duration) -> u64 {
@@ -139,7 +144,10 @@ mod tests {
     fn arithmetic_saturates_in_place_of_wrapping() {
         let late = Time::from_nanos(u64::MAX - 1);
         assert_eq!(late.saturating_add(Duration::MAX), Time::FAR_FUTURE);
-        assert_eq!(Time::from_nanos(5).saturating_sub(Duration::MAX), Time::from_nanos(0));
+        assert_eq!(
+            Time::from_nanos(5).saturating_sub(Duration::MAX),
+            Time::from_nanos(0)
+        );
         assert_eq!(Time::from_nanos(5).saturating_since(late), Duration::ZERO);
     }
 }

@@ -1,4 +1,5 @@
-//! The deprecated API, as a layer over [`Store`](crate::store::Store). `docs/upgrading.md` lists what to write instead.
+//! The deprecated API, as a layer over [`Store`](crate::store::Store). `docs/upgrading.md` lists
+//! what to write instead.
 
 #![allow(deprecated)]
 

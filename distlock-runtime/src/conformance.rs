@@ -1,10 +1,16 @@
 //! The rules that every store must keep, as tests: call [`check`] in a test of your store.
 //!
-//! A store is asked only for what it has: see [`Store::check`] and [`Store::wait`]. Each rule has keys of its own and leaves none behind,
-//! so others may use the store meanwhile. All rules together take about 15 seconds, because some wait for leases to end.
+//! A store is asked only for what it has: see [`Store::check`] and [`Store::wait`]. Each rule has
+//! keys of its own and leaves none behind, so others may use the store meanwhile. All rules
+//! together take about 15 seconds, because some wait for leases to end.
 
 // A broken rule panics, as in any test.
-#![allow(clippy::expect_used, clippy::indexing_slicing, clippy::missing_panics_doc, clippy::panic)]
+#![allow(
+    clippy::expect_used,
+    clippy::indexing_slicing,
+    clippy::missing_panics_doc,
+    clippy::panic
+)]
 
 mod exclusive;
 mod fencing;
@@ -29,10 +35,13 @@ use tokio::time::{sleep, timeout};
 #[doc(hidden)]
 #[allow(deprecated)]
 pub use crate::compat::conformance::check_backend;
-use crate::store::{Acquired, Grant, Lock, LockMode, Refusal, Released, Renewed, Store, StoreError};
+use crate::store::{
+    Acquired, Grant, Lock, LockMode, Refusal, Released, Renewed, Store, StoreError,
+};
 use crate::sync::Mutex;
 
-/// The ttl of leases that end during a rule. It leaves room for a slow machine, and is no whole number of seconds.
+/// The ttl of leases that end during a rule. It leaves room for a slow machine, and is no whole
+/// number of seconds.
 const SHORT: Duration = Duration::from_millis(4_500);
 
 /// The ttl of leases that must not end.
@@ -45,16 +54,24 @@ const PATIENCE: Duration = Duration::from_secs(30);
 ///
 /// # Panics
 ///
-/// If the store breaks a rule. The text names it, and says what the store must do. Locks of a failed run may be held for another minute.
+/// If the store breaks a rule. The text names it, and says what the store must do. Locks of a
+/// failed run may be held for another minute.
 ///
 /// # Examples
 ///
 /// The module [`store`](crate::store) has a store that passes.
 pub async fn check(store: Arc<dyn Store>) {
-    store.connect().await.unwrap_or_else(|error| panic!("`connect` returned an error: {error}"));
+    store
+        .connect()
+        .await
+        .unwrap_or_else(|error| panic!("`connect` returned an error: {error}"));
     let attended = store.clone();
-    let background = tokio::spawn(async move { attended.run_in_background(Arc::new(|_| ())).await });
-    let store = Tested { store, key: "conformance" };
+    let background =
+        tokio::spawn(async move { attended.run_in_background(Arc::new(|_| ())).await });
+    let store = Tested {
+        store,
+        key: "conformance",
+    };
     let rules = [
         exclusive::rules(&store),
         fencing::rules(&store),
@@ -73,19 +90,33 @@ pub async fn check(store: Arc<dyn Store>) {
 async fn all_hold(rules: impl IntoIterator<Item = Rule>) {
     for Rule { name, task } in rules {
         if let Err(error) = task.await {
-            panic!("the store breaks the rule `{}`: {}", name.replace('_', " "), text(error.into_panic()));
+            panic!(
+                "the store breaks the rule `{}`: {}",
+                name.replace('_', " "),
+                text(error.into_panic())
+            );
         }
     }
 }
 
 /// The text of a panic.
 fn text(panic: Box<dyn Any + Send>) -> String {
-    panic.downcast().map_or_else(|panic| panic.downcast_ref().copied().unwrap_or("a panic").to_owned(), |text| *text)
+    panic.downcast().map_or_else(
+        |panic| {
+            panic
+                .downcast_ref()
+                .copied()
+                .unwrap_or("a panic")
+                .to_owned()
+        },
+        |text| *text,
+    )
 }
 
 /// Waits for a task. If it panics, so does this.
 async fn joined<T>(task: impl Future<Output = Result<T, JoinError>>) -> T {
-    task.await.unwrap_or_else(|error| resume_unwind(error.into_panic()))
+    task.await
+        .unwrap_or_else(|error| resume_unwind(error.into_panic()))
 }
 
 /// Waits for something that must happen. If it doesn't, this panics with `rule`.
@@ -99,7 +130,8 @@ struct Rule {
     task: JoinHandle<()>,
 }
 
-/// Begins to check rules, each of which is a function. Each gets the store with a key that is named after the rule.
+/// Begins to check rules, each of which is a function. Each gets the store with a key that is named
+/// after the rule.
 macro_rules! rules {
     ($store:expr, $($rule:ident),+ $(,)?) => {
         vec![$(Rule { name: stringify!($rule), task: tokio::spawn($rule($store.on(stringify!($rule)))) }),+]
@@ -107,7 +139,8 @@ macro_rules! rules {
 }
 use rules;
 
-/// The store under test, and the key of a rule. Each async method below sends a request, and panics unless the answer is the one that its name says.
+/// The store under test, and the key of a rule. Each async method below sends a request, and panics
+/// unless the answer is the one that its name says.
 #[derive(Clone)]
 struct Tested {
     store: Arc<dyn Store>,
@@ -123,25 +156,43 @@ impl Deref for Tested {
 }
 
 impl Tested {
-    /// The same store, with `name` appended to the key. The few keys that a test makes stay in memory.
+    /// The same store, with `name` appended to the key. The few keys that a test makes stay in
+    /// memory.
     fn on(&self, name: impl Display) -> Tested {
-        Tested { key: format!("{}:{name}", self.key).leak(), ..self.clone() }
+        Tested {
+            key: format!("{}:{name}", self.key).leak(),
+            ..self.clone()
+        }
     }
 
     /// The locks of one acquisition, on the keys with the numbers 1 to `N`.
     fn several<const N: usize>(&self, lock: Lock<'static>) -> [Lock<'static>; N] {
-        std::array::from_fn(|index| Lock { key: self.on(index + 1).key, ..lock })
+        std::array::from_fn(|index| Lock {
+            key: self.on(index + 1).key,
+            ..lock
+        })
     }
 
     /// An exclusive lock for a new acquisition by `owner`.
     fn lock(&self, owner: &'static str) -> Lock<'static> {
         // A UUID. The few that a test makes stay in memory.
-        let token = format!("{:08x}-0000-4000-8000-{:012x}", fastrand::u32(..), fastrand::u64(..1 << 48)).leak();
-        Lock { owner, ..Lock::new(self.key, token, LONG) }
+        let token = format!(
+            "{:08x}-0000-4000-8000-{:012x}",
+            fastrand::u32(..),
+            fastrand::u64(..1 << 48)
+        )
+        .leak();
+        Lock {
+            owner,
+            ..Lock::new(self.key, token, LONG)
+        }
     }
 
     fn shared(&self, mode: LockMode, owner: &'static str) -> Lock<'static> {
-        Lock { mode, ..self.lock(owner) }
+        Lock {
+            mode,
+            ..self.lock(owner)
+        }
     }
 
     /// Whether the store has locks of a mode.
@@ -154,8 +205,17 @@ impl Tested {
     }
 
     async fn ask(&self, locks: &[Lock<'_>]) -> Acquired {
-        let answer = in_time(self.acquire(locks), "`acquire` must answer at once, also if a lock is held").await;
-        answer.unwrap_or_else(|error| panic!("`acquire` returned an error for `{}`: {error}", locks[error.index()].key))
+        let answer = in_time(
+            self.acquire(locks),
+            "`acquire` must answer at once, also if a lock is held",
+        )
+        .await;
+        answer.unwrap_or_else(|error| {
+            panic!(
+                "`acquire` returned an error for `{}`: {error}",
+                locks[error.index()].key
+            )
+        })
     }
 
     /// Asks for locks whose keys must have no result.
@@ -175,8 +235,14 @@ impl Tested {
     }
 
     async fn granted(&self, lock: Lock<'_>) -> Grant {
-        let Lock { key, owner, mode, .. } = lock;
-        let option = if mode.is_shared() || lock.fenced { ", or refuse this option in `check`" } else { "" };
+        let Lock {
+            key, owner, mode, ..
+        } = lock;
+        let option = if mode.is_shared() || lock.fenced {
+            ", or refuse this option in `check`"
+        } else {
+            ""
+        };
         self.attempt(&[lock]).await.unwrap_or_else(|Refusal { holder, .. }| {
             panic!(
                 "`acquire` must grant `{key}` to {owner} ({mode:?}){option}. It answered that {holder} holds the lock"
@@ -185,16 +251,25 @@ impl Tested {
     }
 
     async fn refused(&self, lock: Lock<'_>) -> Refusal {
-        let Lock { key, owner, mode, .. } = lock;
-        let text = format!("`acquire` granted `{key}` to {owner} ({mode:?}), but another caller holds it");
+        let Lock {
+            key, owner, mode, ..
+        } = lock;
+        let text =
+            format!("`acquire` granted `{key}` to {owner} ({mode:?}), but another caller holds it");
         self.attempt(&[lock]).await.expect_err(&text)
     }
 
-    /// Asks until all locks are granted. What a refused attempt has left is released first, as distlock does it.
+    /// Asks until all locks are granted. What a refused attempt has left is released first, as
+    /// distlock does it.
     async fn granted_in_the_end(&self, locks: &[Lock<'_>]) -> Grant {
         let begun = Instant::now();
         loop {
-            let Refusal { index, holder, unsettled, .. } = match self.attempt(locks).await {
+            let Refusal {
+                index,
+                holder,
+                unsettled,
+                ..
+            } = match self.attempt(locks).await {
                 Ok(grant) => return grant,
                 Err(refusal) => refusal,
             };
@@ -245,23 +320,59 @@ impl Tested {
     /// Renews locks, and checks for each whether it was held.
     async fn renew_all(&self, locks: &[Lock<'_>], held: &[bool]) {
         let answers = self.renew_answers(locks).await;
-        check_answers("renew", ["Lost", "Extended"], locks, held, &answers, |renewed| *renewed == Renewed::Extended);
+        check_answers(
+            "renew",
+            ["Lost", "Extended"],
+            locks,
+            held,
+            &answers,
+            |renewed| *renewed == Renewed::Extended,
+        );
     }
 
     /// Releases locks, and checks for each whether it was held.
     async fn release_all(&self, locks: &[Lock<'_>], held: &[bool]) {
         let answers = self.release_answers(locks).await;
-        check_answers("release", ["held: false", "held: true"], locks, held, &answers, |released| released.held);
-        if answers.iter().flatten().any(|answer| matches!(answer, Ok(Released { held: true, settled: false }))) {
-            self.settle(&locks.iter().map(|lock| Lock { save: None, ..*lock }).collect::<Vec<_>>()).await;
+        check_answers(
+            "release",
+            ["held: false", "held: true"],
+            locks,
+            held,
+            &answers,
+            |released| released.held,
+        );
+        if answers.iter().flatten().any(|answer| {
+            matches!(
+                answer,
+                Ok(Released {
+                    held: true,
+                    settled: false
+                })
+            )
+        }) {
+            self.settle(
+                &locks
+                    .iter()
+                    .map(|lock| Lock {
+                        save: None,
+                        ..*lock
+                    })
+                    .collect::<Vec<_>>(),
+            )
+            .await;
         }
     }
 
-    /// Repeats a release until it is settled, as distlock does. A store that can't tell never says so.
+    /// Repeats a release until it is settled, as distlock does. A store that can't tell never says
+    /// so.
     async fn settle(&self, locks: &[Lock<'_>]) {
         for pause in [1, 5, 20, 50, 100, 200, 300, 400, 0] {
             let answers = self.release_answers(locks).await;
-            if answers.iter().flatten().all(|answer| matches!(answer, Ok(Released { settled: true, .. }))) {
+            if answers
+                .iter()
+                .flatten()
+                .all(|answer| matches!(answer, Ok(Released { settled: true, .. })))
+            {
                 return;
             }
             sleep(Duration::from_millis(pause)).await;
@@ -270,13 +381,15 @@ impl Tested {
 
     async fn renew_answers(&self, locks: &[Lock<'_>]) -> Vec<Answers<Renewed>> {
         let answers = Mutex::new(vec![Vec::new(); locks.len()]);
-        self.renew(locks, &|index, answer| answers.lock()[index].push(answer)).await;
+        self.renew(locks, &|index, answer| answers.lock()[index].push(answer))
+            .await;
         answers.into_inner()
     }
 
     async fn release_answers(&self, locks: &[Lock<'_>]) -> Vec<Answers<Released>> {
         let answers = Mutex::new(vec![Vec::new(); locks.len()]);
-        self.release(locks, &|index, answer| answers.lock()[index].push(answer)).await;
+        self.release(locks, &|index, answer| answers.lock()[index].push(answer))
+            .await;
         answers.into_inner()
     }
 }
@@ -284,7 +397,8 @@ impl Tested {
 /// All that a store has answered for one lock.
 type Answers<T> = Vec<Result<T, StoreError>>;
 
-/// Checks that each lock has one answer, and the right one. `names` are those for a lock that isn't held, and for one that is.
+/// Checks that each lock has one answer, and the right one. `names` are those for a lock that isn't
+/// held, and for one that is.
 fn check_answers<T>(
     method: &str,
     names: [&str; 2],
@@ -302,6 +416,8 @@ fn check_answers<T>(
         };
         let (Lock { key, owner, .. }, expected) = (locks[index], names[usize::from(*held)]);
         let holds = if *held { "holds" } else { "doesn't hold" };
-        panic!("`{method}` must answer `{expected}` for `locks[{index}]`, and not {answer}: {owner} {holds} `{key}`");
+        panic!(
+            "`{method}` must answer `{expected}` for `locks[{index}]`, and not {answer}: {owner} {holds} `{key}`"
+        );
     }
 }

@@ -7,8 +7,8 @@ use crate::store::StoreError;
 
 /// Describes why a function didn't run, or why it was stopped.
 ///
-/// The text of an error is for your log. It names hosts, processes and keys, so don't send it to clients. If another library
-/// reported the cause, it is the [`source`](Error::source).
+/// The text of an error is for your log. It names hosts, processes and keys, so don't send it to
+/// clients. If another library reported the cause, it is the [`source`](Error::source).
 ///
 /// # Examples
 ///
@@ -32,24 +32,26 @@ pub enum LockError {
     Busy {
         /// The key of the lock.
         key: String,
-        /// Who holds the lock: `host/pid`, or the name that this process has set. Of several holders, this names one:
-        /// `web-1/3121 and 4 others`.
+        /// Who holds the lock: `host/pid`, or the name that this process has set. Of several
+        /// holders, this names one: `web-1/3121 and 4 others`.
         ///
-        /// If the lock is free but another caller is next, this names that caller: `web-1/3121, which waits for it`. If `wait` was over before
-        /// the store had named anybody, this is `another caller`.
+        /// If the lock is free but another caller is next, this names that caller:
+        /// `web-1/3121, which waits for it`. If `wait` was over before the store had named anybody,
+        /// this is `another caller`.
         holder: String,
-        /// After what time the lock is free, if its holder has crashed. A living holder renews it. Of several readers this is the
-        /// longest time, and of several permits the shortest.
+        /// After what time the lock is free, if its holder has crashed. A living holder renews it.
+        /// Of several readers this is the longest time, and of several permits the shortest.
         remaining: Duration,
         /// How often distlock asked for the lock.
         attempts: u32,
         /// The time from the first attempt to the last refusal.
         waited: Duration,
-        /// The keys of the locked functions around the call. If the holder waits for one of these, the two calls were in a deadlock.
+        /// The keys of the locked functions around the call. If the holder waits for one of these,
+        /// the two calls were in a deadlock.
         held: Box<[String]>,
     },
-    /// The lock was lost while the function ran. The function was stopped at an `.await`, or it had already finished. So some of
-    /// its work may be done.
+    /// The lock was lost while the function ran. The function was stopped at an `.await`, or it had
+    /// already finished. So some of its work may be done.
     #[non_exhaustive]
     Lost {
         /// The key of the lock.
@@ -61,15 +63,16 @@ pub enum LockError {
     },
     /// The calling function holds this lock itself, so the call would wait for itself.
     ///
-    /// This happens if the inner call has `reentrant = false`, or if you call `acquire` inside a locked function. It also happens
-    /// if the inner call asks for fewer permits than the outer one. Permits and `mode = read` can't be mixed, either.
+    /// This happens if the inner call has `reentrant = false`, or if you call `acquire` inside a
+    /// locked function. It also happens if the inner call asks for fewer permits than the outer
+    /// one. Permits and `mode = read` can't be mixed, either.
     #[non_exhaustive]
     WouldDeadlock {
         /// The key of the lock.
         key: String,
     },
-    /// The calling function shares the lock with others, as a reader or by a permit. It can't get an exclusive lock on top. Take
-    /// the exclusive lock first.
+    /// The calling function shares the lock with others, as a reader or by a permit. It can't get
+    /// an exclusive lock on top. Take the exclusive lock first.
     #[non_exhaustive]
     UpgradeNotSupported {
         /// The key of the lock.
@@ -99,7 +102,8 @@ pub enum LockError {
         /// What the key contains.
         found: String,
     },
-    /// The key has the saved result of another request. The function didn't run. Two different requests must not use the same key.
+    /// The key has the saved result of another request. The function didn't run. Two different
+    /// requests must not use the same key.
     #[non_exhaustive]
     DifferentRequest {
         /// The key of the lock.
@@ -109,8 +113,9 @@ pub enum LockError {
     },
     /// The work was done before, but its saved result can't be used. The function didn't run again.
     ///
-    /// This happens if a new version of your program has changed the type, or if the result was too large or didn't survive JSON. To allow the work
-    /// to be done again, call [`LockManager::forget`](crate::LockManager::forget).
+    /// This happens if a new version of your program has changed the type, or if the result was too
+    /// large or didn't survive JSON. To allow the work to be done again, call
+    /// [`LockManager::forget`](crate::LockManager::forget).
     #[non_exhaustive]
     UnreadableResult {
         /// The key of the lock.
@@ -118,9 +123,11 @@ pub enum LockError {
         /// What is wrong with the result.
         reason: String,
     },
-    /// An earlier call with `at_most_once` has begun, and has ended without a result. So its work may be done. The function didn't run.
+    /// An earlier call with `at_most_once` has begun, and has ended without a result. So its work
+    /// may be done. The function didn't run.
     ///
-    /// Without `recover`, the key stays in doubt until somebody calls [`LockManager::resolve`](crate::LockManager::resolve) or
+    /// Without `recover`, the key stays in doubt until somebody calls
+    /// [`LockManager::resolve`](crate::LockManager::resolve) or
     /// [`LockManager::forget`](crate::LockManager::forget).
     #[non_exhaustive]
     InDoubt {
@@ -130,7 +137,8 @@ pub enum LockError {
         owner: String,
         /// When the attempt began, by that process's clock.
         since: SystemTime,
-        /// The rest of `settle`, if `recover` has found nothing so far. Then the error is transient.
+        /// The rest of `settle`, if `recover` has found nothing so far. Then the error is
+        /// transient.
         retry_after: Option<Duration>,
     },
     /// The store couldn't be reached, didn't answer, or refused the request.
@@ -149,8 +157,8 @@ pub enum LockError {
     AlreadyInstalled,
     /// The lock manager is shutting down, or has shut down.
     ShuttingDown,
-    /// The call would have to wait, and [`max_waiters`](crate::LockManagerBuilder::max_waiters) calls already do. The function didn't
-    /// run. For a web service, this is a 503.
+    /// The call would have to wait, and [`max_waiters`](crate::LockManagerBuilder::max_waiters)
+    /// calls already do. The function didn't run. For a web service, this is a 503.
     #[non_exhaustive]
     Overloaded {
         /// The key of the lock.
@@ -180,17 +188,27 @@ pub enum LostReason {
 
 /// Refuses the value of an option.
 pub(crate) fn invalid(option: &'static str, reason: impl Into<String>) -> LockError {
-    LockError::InvalidOption { option, reason: reason.into() }
+    LockError::InvalidOption {
+        option,
+        reason: reason.into(),
+    }
 }
 
 impl LockError {
     /// Says that the one attempt at an `operation` has failed. The text continues "could not".
     pub(crate) fn store(operation: impl Into<String>, source: StoreError) -> LockError {
-        LockError::Store { operation: operation.into(), attempts: 1, source }
+        LockError::Store {
+            operation: operation.into(),
+            attempts: 1,
+            source,
+        }
     }
 
     pub(crate) fn no_thread(user: &str, error: &std::io::Error) -> LockError {
-        LockError::store(format!("start a thread for {user}"), StoreError::permanent(error.to_string()))
+        LockError::store(
+            format!("start a thread for {user}"),
+            StoreError::permanent(error.to_string()),
+        )
     }
 
     /// Returns `true` if somebody else holds the lock. For a web service, this is a 409.
@@ -203,14 +221,15 @@ impl LockError {
         matches!(self, LockError::Lost { .. })
     }
 
-    /// Returns `true` if the key can't be used. Keys are made of arguments, so this is often an end user's mistake: an empty
-    /// name, or one that is too long. For a web service, this is a 400.
+    /// Returns `true` if the key can't be used. Keys are made of arguments, so this is often an end
+    /// user's mistake: an empty name, or one that is too long. For a web service, this is a 400.
     pub fn is_invalid_key(&self) -> bool {
         matches!(self, LockError::InvalidKey { .. })
     }
 
-    /// Returns `true` if the same call may succeed later, although nobody fixes anything: the lock is busy, too many calls wait, the store didn't
-    /// answer, or `settle` hasn't passed yet. A lost lock isn't transient, because the function has run in part.
+    /// Returns `true` if the same call may succeed later, although nobody fixes anything: the lock
+    /// is busy, too many calls wait, the store didn't answer, or `settle` hasn't passed yet. A lost
+    /// lock isn't transient, because the function has run in part.
     pub fn is_transient(&self) -> bool {
         match self {
             LockError::Busy { .. } | LockError::Overloaded { .. } => true,
@@ -220,7 +239,8 @@ impl LockError {
         }
     }
 
-    /// Returns the HTTP status for this error. Don't send its text along: that names hosts and keys.
+    /// Returns the HTTP status for this error. Don't send its text along: that names hosts and
+    /// keys.
     ///
     /// | Status | Errors |
     /// |---|---|
@@ -237,7 +257,10 @@ impl LockError {
             LockError::Store { .. }
             | LockError::Overloaded { .. }
             | LockError::ShuttingDown
-            | LockError::InDoubt { retry_after: Some(_), .. } => 503,
+            | LockError::InDoubt {
+                retry_after: Some(_),
+                ..
+            } => 503,
             _ => 500,
         }
     }
@@ -260,6 +283,10 @@ mod tests {
     /// `clippy::result_large_err` would otherwise fire in every crate that returns one.
     #[test]
     fn the_error_stays_small_enough_to_return_by_value() {
-        assert!(size_of::<LockError>() <= 104, "{} bytes", size_of::<LockError>());
+        assert!(
+            size_of::<LockError>() <= 104,
+            "{} bytes",
+            size_of::<LockError>()
+        );
     }
 }

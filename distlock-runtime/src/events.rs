@@ -1,7 +1,9 @@
-//! What distlock logs, counts and tells a listener, in one place. So fields have the same names everywhere: `key`, `token`, `ttl`,
-//! `attempt`, `result`, and for a shared lock `kind` and `permits`.
+//! What distlock logs, counts and tells a listener, in one place. So fields have the same names
+//! everywhere: `key`, `token`, `ttl`, `attempt`, `result`, and for a shared lock `kind` and
+//! `permits`.
 //!
-//! Levels: debug for what is usual, info for duplicates and for what works again, warn for what was refused or is late, error for a lost lock.
+//! Levels: debug for what is usual, info for duplicates and for what works again, warn for what was
+//! refused or is late, error for a lost lock.
 
 mod context;
 mod failures;
@@ -24,7 +26,9 @@ pub(crate) use self::failures::{FailureLog, OutageLog, not_connected};
 pub(crate) use self::jobs::{JobLog, Outcome};
 pub(crate) use self::listener::{Callback, Listener};
 pub use self::listener::{LockEvent, LockEventKind};
-pub(crate) use self::mistakes::{lock_order, not_run, polled_after_its_end, prefix_cleaned, prefix_ignored};
+pub(crate) use self::mistakes::{
+    lock_order, not_run, polled_after_its_end, prefix_cleaned, prefix_ignored,
+};
 pub(crate) use self::revocation::revoked;
 use crate::key::{Key, Keys, encode_hash_tag};
 use crate::store::{LockMode, Refusal, Released, StoreError};
@@ -67,21 +71,37 @@ impl Reporter<'_> {
     pub(crate) fn acquired(self, fencing_token: Option<FencingToken>) {
         self.context.answered();
         event!(debug, self, "acquired", { fencing_token = fencing_token.map(u64::from), }, "lock acquired");
-        self.tell(|| LockEventKind::Acquired { waited: self.context.waited(), fencing_token });
+        self.tell(|| LockEventKind::Acquired {
+            waited: self.context.waited(),
+            fencing_token,
+        });
     }
 
     /// A call of this process has left the lock to the next one.
     pub(crate) fn passed_on(self) {
-        event!(debug, self, "passed on", {}, "lock passed on within the process");
+        event!(
+            debug,
+            self,
+            "passed on",
+            {},
+            "lock passed on within the process"
+        );
     }
 
     /// A call uses the lock that its task holds already.
     pub(crate) fn nested(self) {
-        event!(debug, self, "nested", {}, "the calling task already holds the lock");
+        event!(
+            debug,
+            self,
+            "nested",
+            {},
+            "the calling task already holds the lock"
+        );
         self.tell(|| LockEventKind::Nested);
     }
 
-    /// The call has found a saved result. It returns that, or else an error, since it can't be used.
+    /// The call has found a saved result. It returns that, or else an error, since it can't be
+    /// used.
     pub(crate) fn replayed(self, error: Option<&LockError>) {
         let waited = self.context.waited();
         if let Some(error) = error {
@@ -89,7 +109,9 @@ impl Reporter<'_> {
                 LockError::DifferentRequest { .. } => {
                     "the saved result belongs to another request; the function didn't run"
                 }
-                _ => "the work was done before, but its saved result can't be read; the function didn't run",
+                _ => {
+                    "the work was done before, but its saved result can't be read; the function didn't run"
+                }
             };
             if self.context.has_other_fingerprint() {
                 event!(info, self, "not replayed", {}, "{text}");
@@ -98,12 +120,22 @@ impl Reporter<'_> {
             }
             return self.gave_up(error, waited);
         }
-        event!(debug, self, "replayed", {}, "the work was done before; its saved result is returned");
+        event!(
+            debug,
+            self,
+            "replayed",
+            {},
+            "the work was done before; its saved result is returned"
+        );
         self.tell(|| LockEventKind::Replayed { waited });
     }
 
     fn gave_up(self, error: &LockError, waited: Duration) {
-        self.tell(|| LockEventKind::GaveUp { error: error.to_string(), reason: error.label(), waited });
+        self.tell(|| LockEventKind::GaveUp {
+            error: error.to_string(),
+            reason: error.label(),
+            waited,
+        });
     }
 
     /// An idempotent call was dropped while its function ran.
@@ -137,8 +169,11 @@ impl Reporter<'_> {
 
     /// The store doesn't know that the work is done.
     pub(crate) fn result_lost(self, why: &str) {
-        let consequence =
-            if self.at_most_once { "the key is in doubt" } else { "the next call runs the function again" };
+        let consequence = if self.at_most_once {
+            "the key is in doubt"
+        } else {
+            "the next call runs the function again"
+        };
         self.not_saved(&format!("{why}; {consequence}"));
     }
 
@@ -150,17 +185,33 @@ impl Reporter<'_> {
 
     /// A result could not be saved, or not as it is.
     fn not_saved(self, why: &str) {
-        self.tell(|| LockEventKind::NotSaved { reason: why.to_owned() });
-        event!(error, self, "not saved", {}, "the result of the call can't be saved: {why}");
+        self.tell(|| LockEventKind::NotSaved {
+            reason: why.to_owned(),
+        });
+        event!(
+            error,
+            self,
+            "not saved",
+            {},
+            "the result of the call can't be saved: {why}"
+        );
     }
 
     pub(crate) fn refused(self, refusal: &Refusal, last: bool) {
-        let Refusal { holder, remaining, .. } = refusal;
+        let Refusal {
+            holder, remaining, ..
+        } = refusal;
         // A caller that has only waited behind others of its process hasn't asked.
         if self.context.attempts() > 0 {
-            self.tell(|| LockEventKind::Refused { holder: holder.clone(), remaining: *remaining });
+            self.tell(|| LockEventKind::Refused {
+                holder: holder.clone(),
+                remaining: *remaining,
+            });
         }
-        if last && self.result_key.is_some() && self.result_key == self.keys.iter().nth(refusal.index) {
+        if last
+            && self.result_key.is_some()
+            && self.result_key == self.keys.iter().nth(refusal.index)
+        {
             event!(info, self, "refused", { holder, ?remaining, }, "lock refused: the same work is in progress");
         } else if last {
             event!(warn, self, "refused", { holder, ?remaining, }, "lock refused: it is held");
@@ -170,13 +221,17 @@ impl Reporter<'_> {
     }
 
     pub(crate) fn failed(self, error: &StoreError) {
-        self.tell(|| LockEventKind::Failed { error: error.to_string() });
+        self.tell(|| LockEventKind::Failed {
+            error: error.to_string(),
+        });
         let text = "request for the lock failed";
         self.log_failure("failed", error, None, text, text);
     }
 
     pub(crate) fn late_grant(self) {
-        self.tell(|| LockEventKind::Failed { error: "it was granted after its lease had ended".to_owned() });
+        self.tell(|| LockEventKind::Failed {
+            error: "it was granted after its lease had ended".to_owned(),
+        });
         self.warn_within_budget("late", "lock granted after its lease had ended; not used");
     }
 
@@ -188,7 +243,10 @@ impl Reporter<'_> {
     }
 
     pub(crate) fn renewal_failed(self, error: &StoreError, remaining: Duration) {
-        self.tell(|| LockEventKind::RenewalFailed { error: error.to_string(), remaining });
+        self.tell(|| LockEventKind::RenewalFailed {
+            error: error.to_string(),
+            remaining,
+        });
         let warning = "renewal failed, trying again until the lease ends";
         self.log_failure("unknown", error, Some(remaining), warning, "renewal failed");
     }
@@ -200,23 +258,34 @@ impl Reporter<'_> {
 
     /// Every deployment stops a leader, so that is no error.
     pub(crate) fn leader_stopped(self, held_for: Duration) {
-        self.tell(|| LockEventKind::Lost { reason: LostReason::Shutdown, held_for });
+        self.tell(|| LockEventKind::Lost {
+            reason: LostReason::Shutdown,
+            held_for,
+        });
         let text = "the leader didn't return before the deadline of the shutdown; have it await `lease.stopping()`";
         event!(warn, self, "lost", { reason = ?LostReason::Shutdown, ?held_for, }, "{text}");
     }
 
     /// The lock isn't held any more, whatever became of it.
     pub(crate) fn ended(self, held_for: impl FnOnce() -> Duration) {
-        self.tell(|| LockEventKind::Ended { held_for: held_for() });
+        self.tell(|| LockEventKind::Ended {
+            held_for: held_for(),
+        });
     }
 
     pub(crate) fn released(self, released: Released) {
-        let result = if released.held { "released" } else { "not held" };
+        let result = if released.held {
+            "released"
+        } else {
+            "not held"
+        };
         event!(debug, self, result, {}, "lock released");
     }
 
     pub(crate) fn release_failed(self, error: &StoreError) {
-        self.tell(|| LockEventKind::ReleaseFailed { error: error.to_string() });
+        self.tell(|| LockEventKind::ReleaseFailed {
+            error: error.to_string(),
+        });
         let warning = "release failed, trying again until the key has expired";
         self.log_failure("unknown", error, None, warning, "release failed");
     }
@@ -224,16 +293,28 @@ impl Reporter<'_> {
     /// The watchdog has released what a call had left behind, or may have.
     pub(crate) fn cleaned_up(self, released: Released) {
         self.released(released);
-        self.tell(|| LockEventKind::Reclaimed { freed: released.held });
+        self.tell(|| LockEventKind::Reclaimed {
+            freed: released.held,
+        });
     }
 
     pub(crate) fn left_to_expire(self, why: &str) {
         self.tell(|| LockEventKind::LeftToExpire);
-        self.warn_within_budget("left", &format!("lock could not be freed and is left to expire: {why}"));
+        self.warn_within_budget(
+            "left",
+            &format!("lock could not be freed and is left to expire: {why}"),
+        );
     }
 
     /// Logs `warning` if the lock may warn of this failure, and otherwise `text` at debug level.
-    fn log_failure(self, result: &str, error: &StoreError, remaining: Option<Duration>, warning: &str, text: &str) {
+    fn log_failure(
+        self,
+        result: &str,
+        error: &StoreError,
+        remaining: Option<Duration>,
+        warning: &str,
+        text: &str,
+    ) {
         let remaining = remaining.map(field::debug);
         if self.context.warns_of_failure(error) {
             event!(warn, self, result, { error = self.text(error), remaining, }, "{warning}");
@@ -260,7 +341,11 @@ impl Reporter<'_> {
     }
 
     fn permits(self) -> Option<u32> {
-        if let LockMode::Permits(permits) = self.mode { Some(permits) } else { None }
+        if let LockMode::Permits(permits) = self.mode {
+            Some(permits)
+        } else {
+            None
+        }
     }
 
     /// What went wrong. A server may name the key in it, which the log is perhaps not to show.
@@ -269,8 +354,12 @@ impl Reporter<'_> {
         if shown.in_events {
             return text;
         }
-        let hide =
-            |text: String, key: &Key| text.replace(&*encode_hash_tag(key.as_str()), &shown.in_event(key.as_str()));
+        let hide = |text: String, key: &Key| {
+            text.replace(
+                &*encode_hash_tag(key.as_str()),
+                &shown.in_event(key.as_str()),
+            )
+        };
         self.keys.iter().fold(text, hide)
     }
 
@@ -341,7 +430,9 @@ impl<'a> Search<'a> {
 impl Drop for Search<'_> {
     fn drop(&mut self) {
         if let Some(subject) = self.0.take() {
-            subject.tell(|| LockEventKind::Cancelled { waited: subject.context.waited() });
+            subject.tell(|| LockEventKind::Cancelled {
+                waited: subject.context.waited(),
+            });
         }
     }
 }
@@ -350,7 +441,10 @@ impl Drop for Search<'_> {
 pub(crate) fn contained<T>(work: impl FnOnce() -> T) -> Result<T, String> {
     catch_unwind(AssertUnwindSafe(work)).map_err(|panic| {
         let text = panic.downcast_ref::<String>().map(String::as_str);
-        let text = text.or_else(|| panic.downcast_ref::<&str>().copied()).unwrap_or("not with a text").to_owned();
+        let text = text
+            .or_else(|| panic.downcast_ref::<&str>().copied())
+            .unwrap_or("not with a text")
+            .to_owned();
         // Dropping the panic's value may panic, too, and so may the value of that panic.
         if let Err(again) = catch_unwind(AssertUnwindSafe(|| drop(panic))) {
             std::mem::forget(again);

@@ -11,7 +11,9 @@ pub(crate) struct Counted {
 
 impl Gauge {
     pub(crate) fn count(&self) -> Counted {
-        Counted { _gauge: self.0.clone() }
+        Counted {
+            _gauge: self.0.clone(),
+        }
     }
 
     pub(crate) fn get(&self) -> usize {

@@ -1,4 +1,5 @@
-//! Scheduled jobs, on top of the public API of [`LockManager`]. Only the options of their request, and their log, are private.
+//! Scheduled jobs, on top of the public API of [`LockManager`]. Only the options of their request,
+//! and their log, are private.
 //!
 //! Each replica sleeps until the next due time, and then asks for an attempt. A job has these keys:
 //!
@@ -44,7 +45,8 @@ const MAX_SLEEP: Duration = Duration::from_secs(60);
 /// A smaller step of the clock only delays the next run.
 const MIN_CLOCK_STEP_SECS: u64 = 2;
 
-/// For how long a request for a record waits. When many jobs are due together, it queues behind theirs.
+/// For how long a request for a record waits. When many jobs are due together, it queues behind
+/// theirs.
 const RECORD_WAIT: Duration = Duration::from_secs(30);
 
 /// The pause after an error that only a change in the store can end. Each try is logged.
@@ -54,7 +56,8 @@ const PAUSE_AFTER_REFUSAL: Duration = Duration::from_secs(10);
 #[derive(Clone, Debug)]
 #[non_exhaustive]
 pub struct JobRun {
-    /// When the run was due. It is the same on every replica and in every attempt, so take the period of the work from it.
+    /// When the run was due. It is the same on every replica and in every attempt, so take the
+    /// period of the work from it.
     pub due: SystemTime,
     /// The number of the attempt, from 1. A run that is repeated after a crash keeps its number.
     pub attempt: u32,
@@ -63,21 +66,27 @@ pub struct JobRun {
 }
 
 impl LockRequest {
-    /// Runs `job` at each due time of `schedule`, until the lock manager [shuts down](crate::LockManager::shutdown). Of all processes that
-    /// call this with the same key, one runs each due time. Runs never overlap, and none follows that of a later due time. The attribute `scheduled` does the same for a function.
+    /// Runs `job` at each due time of `schedule`, until the lock manager [shuts
+    /// down](crate::LockManager::shutdown). Of all processes that call this with the same key, one
+    /// runs each due time. Runs never overlap, and none follows that of a later due time. The
+    /// attribute `scheduled` does the same for a function.
     ///
-    /// After a crash, a lost lock or a shutdown, another process runs the same due time. An `Err`, a panic or the end of
-    /// [`max_hold`](Self::max_hold) is a failed attempt, and the schedule goes on. The error's text is logged and saved. An `Err` during a
-    /// shutdown counts as an interruption.
+    /// After a crash, a lost lock or a shutdown, another process runs the same due time. An `Err`,
+    /// a panic or the end of [`max_hold`](Self::max_hold) is a failed attempt, and the schedule
+    /// goes on. The error's text is logged and saved. An `Err` during a shutdown counts as an
+    /// interruption.
     ///
     /// # Errors
     ///
-    /// Only those that each run would repeat: [`LockError::InvalidKey`], [`LockError::InvalidOption`] (also for `wait`, `retry`, `min_hold`,
-    /// `watchdog(false)`, shared locks and Redlock), and those that tell of another use of the job's keys. Failures of the store are logged.
+    /// Only those that each run would repeat: [`LockError::InvalidKey`],
+    /// [`LockError::InvalidOption`] (also for `wait`, `retry`, `min_hold`, `watchdog(false)`,
+    /// shared locks and Redlock), and those that tell of another use of the job's keys. Failures of
+    /// the store are logged.
     ///
     /// # Cancel safety
     ///
-    /// If the future is dropped, a running job is dropped, too, and another process runs its due time.
+    /// If the future is dropped, a running job is dropped, too, and another process runs its due
+    /// time.
     ///
     /// # Examples
     ///
@@ -96,7 +105,11 @@ impl LockRequest {
     /// job.await??;
     /// # Ok(()) }
     /// ```
-    pub async fn schedule<F, E>(self, schedule: Schedule, mut job: impl FnMut(JobRun) -> F) -> Result<(), LockError>
+    pub async fn schedule<F, E>(
+        self,
+        schedule: Schedule,
+        mut job: impl FnMut(JobRun) -> F,
+    ) -> Result<(), LockError>
     where
         F: Future<Output = Result<(), E>>,
         E: Display,
@@ -124,23 +137,46 @@ struct Job {
 }
 
 impl Job {
-    fn new(LockRequest { engine, keys, options }: LockRequest, schedule: Schedule) -> Result<Job, LockError> {
+    fn new(
+        LockRequest {
+            engine,
+            keys,
+            options,
+        }: LockRequest,
+        schedule: Schedule,
+    ) -> Result<Job, LockError> {
         schedule.check()?;
         let (options, max_hold) = options.of_job()?;
         let name = keys.first().cloned().unwrap_or_default();
         let log = JobLog::new(&name, engine.shown_keys);
-        let records = Records { locks: LockManager { engine }, name, options: options.wait(RECORD_WAIT) };
-        let job = Job { records, keys, max_hold, schedule, future_run: Mutex::default(), log };
+        let records = Records {
+            locks: LockManager { engine },
+            name,
+            options: options.wait(RECORD_WAIT),
+        };
+        let job = Job {
+            records,
+            keys,
+            max_hold,
+            schedule,
+            future_run: Mutex::default(),
+            log,
+        };
         job.check()?;
         Ok(job)
     }
 
     /// Finds now what would otherwise fail at the first due time.
     fn check(&self) -> Result<(), LockError> {
-        let longest_key = self.records.lock(format_args!("@{}/{:02}", u32::MAX, self.schedule.attempts));
+        let longest_key =
+            self.records
+                .lock(format_args!("@{}/{:02}", u32::MAX, self.schedule.attempts));
         let check = |request: LockRequest| request.idempotent(Options::MIN_KEEP).check();
         match check(self.own_lock()).and_then(|()| check(longest_key)) {
-            Err(LockError::InvalidOption { option: "idempotent", reason }) => Err(LockError::InvalidOption {
+            Err(LockError::InvalidOption {
+                option: "idempotent",
+                reason,
+            }) => Err(LockError::InvalidOption {
                 option: "schedule",
                 reason: format!("a job has to save the outcome of each run, and {reason}"),
             }),
@@ -154,15 +190,20 @@ impl Job {
     ) -> Result<(), LockError> {
         let _running = Running::enter(&self);
         let mut after = self.register().await?;
-        let first = self.schedule.next(after).map(|next| self.schedule.date(self.schedule.latest(next, now())));
-        self.log.scheduled(&self.schedule.to_string(), first.as_deref());
+        let first = self
+            .schedule
+            .next(after)
+            .map(|next| self.schedule.date(self.schedule.latest(next, now())));
+        self.log
+            .scheduled(&self.schedule.to_string(), first.as_deref());
         loop {
             after = self.wait_for_due_time(after).await?;
             self.run_due(after, &mut work).await?;
         }
     }
 
-    /// Sleeps until a due time has come that is later than `after`. Returns the latest one that has come.
+    /// Sleeps until a due time has come that is later than `after`. Returns the latest one that has
+    /// come.
     async fn wait_for_due_time(&self, mut after: u64) -> Result<u64, LockError> {
         let mut next = self.schedule.next(after);
         let mut era = records::era();
@@ -197,7 +238,10 @@ impl Job {
             match attempt.outcome(work).await? {
                 Some(Outcome::Succeeded { ended }) => self.report_success(due, Some(ended)),
                 Some(Outcome::Failed { .. }) if number < self.schedule.attempts => {
-                    self.records.locks.sleep(self.schedule.pause_after(due, number, attempt.ran_here())).await?;
+                    self.records
+                        .locks
+                        .sleep(self.schedule.pause_after(due, number, attempt.ran_here()))
+                        .await?;
                     continue;
                 }
                 _ => {}
@@ -207,23 +251,32 @@ impl Job {
         Ok(())
     }
 
-    /// The job is overdue once a due time has passed without a success, and the one after it has come.
+    /// The job is overdue once a due time has passed without a success, and the one after it has
+    /// come.
     fn report_success(&self, due: u64, ended: Option<u64>) {
-        self.log.last_success(ended, self.schedule.after(due).nth(1));
+        self.log
+            .last_success(ended, self.schedule.after(due).nth(1));
     }
 
     fn own_lock(&self) -> LockRequest {
-        let request = self.records.locks.lock_all(&self.keys).with(|_| self.records.options);
+        let request = self
+            .records
+            .locks
+            .lock_all(&self.keys)
+            .with(|_| self.records.options);
         match self.max_hold {
             Some(max_hold) => request.max_hold(max_hold),
             None => request,
         }
     }
 
-    /// Pauses after an error that may pass, or that somebody may fix in the store. Returns any other.
+    /// Pauses after an error that may pass, or that somebody may fix in the store. Returns any
+    /// other.
     async fn recover(&self, error: LockError) -> Result<(), LockError> {
         let pause = match error {
-            _ if error.is_transient() || error.is_lost() => Duration::from_millis(fastrand::u64(500..1_000)),
+            _ if error.is_transient() || error.is_lost() => {
+                Duration::from_millis(fastrand::u64(500..1_000))
+            }
             LockError::Store { .. } => PAUSE_AFTER_REFUSAL,
             error => return Err(error),
         };
@@ -237,5 +290,6 @@ fn now() -> u64 {
 
 /// Returns `None` once the wall clock has reached `time`.
 fn until(time: u64) -> Option<Duration> {
-    Some(Duration::from_secs(time).saturating_sub(Duration::from_millis(unix_millis()))).filter(|left| !left.is_zero())
+    Some(Duration::from_secs(time).saturating_sub(Duration::from_millis(unix_millis())))
+        .filter(|left| !left.is_zero())
 }

@@ -5,9 +5,9 @@ use crate::LockError;
 
 /// Names what is locked. A key is a text of 1 to 1,024 bytes.
 ///
-/// The attribute makes the key from your function's arguments. Without the attribute, pass a text to
-/// [`LockManager::lock`](crate::LockManager::lock). `distlock::key!` makes one from a template. If end users choose a part of your keys, look
-/// at [`LockError::is_invalid_key`].
+/// The attribute makes the key from your function's arguments. Without the attribute, pass a text
+/// to [`LockManager::lock`](crate::LockManager::lock). `distlock::key!` makes one from a template.
+/// If end users choose a part of your keys, look at [`LockError::is_invalid_key`].
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Key(String);
 
@@ -29,7 +29,11 @@ impl Key {
             return Err(invalid(text, "it is empty"));
         }
         if text.len() > Key::MAX_LEN {
-            let reason = format!("it has {} bytes, at most {} are allowed", text.len(), Key::MAX_LEN);
+            let reason = format!(
+                "it has {} bytes, at most {} are allowed",
+                text.len(),
+                Key::MAX_LEN
+            );
             return Err(invalid(text, reason));
         }
         Ok(Key(text))
@@ -58,7 +62,8 @@ impl fmt::Display for Key {
     }
 }
 
-/// What a key may be made of. The compiler's own message would suggest `{:?}`, which gives every `None` the same key.
+/// What a key may be made of. The compiler's own message would suggest `{:?}`, which gives every
+/// `None` the same key.
 #[diagnostic::on_unimplemented(
     message = "`{Self}` can't be part of a key, because it doesn't implement `Display`",
     label = "use a value that identifies the work, such as an id",
@@ -71,9 +76,9 @@ impl<T: fmt::Display + ?Sized> KeyPart for T {}
 
 /// Renders a key template, so that different values always give different keys.
 ///
-/// A value could otherwise run into the text behind it (`<a>:<b>` with `x:y` and `z`, or with `x` and `y:z`). So within
-/// a value the first character of the literal behind it is percent-encoded, and `%` with it, and control characters,
-/// which would garble a log.
+/// A value could otherwise run into the text behind it (`<a>:<b>` with `x:y` and `z`, or with `x`
+/// and `y:z`). So within a value the first character of the literal behind it is percent-encoded,
+/// and `%` with it, and control characters, which would garble a log.
 #[derive(Debug, Default)]
 pub struct KeyBuilder {
     text: String,
@@ -85,13 +90,18 @@ impl KeyBuilder {
     /// Starts an empty key.
     #[must_use]
     pub fn new() -> KeyBuilder {
-        KeyBuilder { text: String::with_capacity(32), empty: None, after_value: false }
+        KeyBuilder {
+            text: String::with_capacity(32),
+            empty: None,
+            after_value: false,
+        }
     }
 
     /// Appends a literal part of the template.
     #[must_use]
     pub fn literal(mut self, text: &str) -> KeyBuilder {
-        // Doubled, `%` can't be taken for the beginning of an encoded character of the value before it.
+        // Doubled, `%` can't be taken for the beginning of an encoded character of the value before
+        // it.
         if std::mem::take(&mut self.after_value) && text.starts_with('%') {
             self.text.push('%');
         }
@@ -99,9 +109,15 @@ impl KeyBuilder {
         self
     }
 
-    /// Appends the value of the placeholder `name`, which the character `next` of the template follows.
+    /// Appends the value of the placeholder `name`, which the character `next` of the template
+    /// follows.
     #[must_use]
-    pub fn value<T: KeyPart + ?Sized>(self, name: &'static str, value: &T, next: char) -> KeyBuilder {
+    pub fn value<T: KeyPart + ?Sized>(
+        self,
+        name: &'static str,
+        value: &T,
+        next: char,
+    ) -> KeyBuilder {
         self.encode(name, format_args!("{value}"), Some(next))
     }
 
@@ -111,9 +127,19 @@ impl KeyBuilder {
         self.encode(name, format_args!("{value}"), None)
     }
 
-    fn encode(mut self, name: &'static str, value: fmt::Arguments<'_>, next: Option<char>) -> KeyBuilder {
-        let mut encoder = Encoder { text: &mut self.text, next, blank: true };
-        // Writing to a String can't fail. A `Display` that fails by itself has rendered nothing that could be trusted.
+    fn encode(
+        mut self,
+        name: &'static str,
+        value: fmt::Arguments<'_>,
+        next: Option<char>,
+    ) -> KeyBuilder {
+        let mut encoder = Encoder {
+            text: &mut self.text,
+            next,
+            blank: true,
+        };
+        // Writing to a String can't fail. A `Display` that fails by itself has rendered nothing
+        // that could be trusted.
         if encoder.write_fmt(value).is_err() || encoder.blank {
             self.empty.get_or_insert(name);
         }
@@ -125,12 +151,15 @@ impl KeyBuilder {
     ///
     /// # Errors
     ///
-    /// [`LockError::InvalidKey`] if a placeholder rendered to nothing (or to blanks), or if the whole is empty or too long.
+    /// [`LockError::InvalidKey`] if a placeholder rendered to nothing (or to blanks), or if the
+    /// whole is empty or too long.
     pub fn finish(self) -> Result<Key, LockError> {
         match self.empty {
             Some(name) => Err(invalid(
                 self.text,
-                format!("its placeholder `<{name}>` rendered to nothing, so all such calls would share one lock"),
+                format!(
+                    "its placeholder `<{name}>` rendered to nothing, so all such calls would share one lock"
+                ),
             )),
             None => Key::new(self.text),
         }
@@ -146,7 +175,9 @@ struct Encoder<'a> {
 impl fmt::Write for Encoder<'_> {
     fn write_str(&mut self, part: &str) -> fmt::Result {
         // Most values are a number or a word.
-        if part.bytes().all(|byte| byte.is_ascii_alphanumeric()) && self.next.is_none_or(|next| !part.contains(next)) {
+        if part.bytes().all(|byte| byte.is_ascii_alphanumeric())
+            && self.next.is_none_or(|next| !part.contains(next))
+        {
             self.blank &= part.is_empty();
             self.text.push_str(part);
             return Ok(());
@@ -165,8 +196,9 @@ impl fmt::Write for Encoder<'_> {
     }
 }
 
-/// Encodes `%` and `}`, so that a key can stand between the braces of a Redis hash tag: the tag then ends where the key
-/// ends, no key can name another key's helper, and two keys never become one.
+/// Encodes `%` and `}`, so that a key can stand between the braces of a Redis hash tag: the tag
+/// then ends where the key ends, no key can name another key's helper, and two keys never become
+/// one.
 pub(crate) fn encode_hash_tag(key: &str) -> Cow<'_, str> {
     // Bytes suffice, and are faster: neither occurs within a longer character.
     if !key.bytes().any(|byte| matches!(byte, b'%' | b'}')) {
@@ -180,13 +212,17 @@ pub(crate) fn decode_hash_tag(tag: &str) -> String {
     tag.replace("%7D", "}").replace("%25", "%")
 }
 
-/// What is wrong with a key. Of a long one this keeps the beginning: it may have come from a request of any size.
+/// What is wrong with a key. Of a long one this keeps the beginning: it may have come from a
+/// request of any size.
 fn invalid(mut key: String, reason: impl Into<String>) -> LockError {
     if let Some((end, _)) = key.char_indices().nth(64) {
         key.truncate(end);
         key.push_str("..");
     }
-    LockError::InvalidKey { key, reason: reason.into() }
+    LockError::InvalidKey {
+        key,
+        reason: reason.into(),
+    }
 }
 
 /// What a call locks: one key or several, in one order and without repetition.
@@ -199,30 +235,43 @@ pub struct Keys {
 }
 
 impl Keys {
-    /// The most keys that one call can lock. They are one request, which the server answers before any other.
+    /// The most keys that one call can lock. They are one request, which the server answers before
+    /// any other.
     pub const MAX: usize = 256;
 
     /// # Errors
     ///
     /// [`LockError::InvalidKey`] if there are none, or too many.
     pub(crate) fn new(mut keys: Vec<Key>) -> Result<Keys, LockError> {
-        let given = if keys.len() > 1 { keys.clone() } else { Vec::new() };
+        let given = if keys.len() > 1 {
+            keys.clone()
+        } else {
+            Vec::new()
+        };
         // In the same order for everybody, so that no two callers wait for each other.
         keys.sort_unstable();
         keys.dedup();
         if keys.len() > Keys::MAX {
-            return Err(invalid(keys.swap_remove(0).0, format!("one call can lock at most {} keys", Keys::MAX)));
+            return Err(invalid(
+                keys.swap_remove(0).0,
+                format!("one call can lock at most {} keys", Keys::MAX),
+            ));
         }
         let mut keys = keys.into_iter();
         let none = || invalid(String::new(), "there are no keys to lock");
-        Ok(Keys { first: keys.next().ok_or_else(none)?, others: keys.collect(), given })
+        Ok(Keys {
+            first: keys.next().ok_or_else(none)?,
+            others: keys.collect(),
+            given,
+        })
     }
 
     pub(crate) fn first(&self) -> &Key {
         &self.first
     }
 
-    /// The key with this index. A store may name any index, so one that is out of range stands for the first key.
+    /// The key with this index. A store may name any index, so one that is out of range stands for
+    /// the first key.
     pub(crate) fn at(&self, index: usize) -> &Key {
         self.iter().nth(index).unwrap_or(&self.first)
     }
@@ -248,7 +297,11 @@ impl Keys {
 
 impl From<Key> for Keys {
     fn from(key: Key) -> Keys {
-        Keys { first: key, others: Vec::new(), given: Vec::new() }
+        Keys {
+            first: key,
+            others: Vec::new(),
+            given: Vec::new(),
+        }
     }
 }
 
@@ -257,7 +310,12 @@ mod tests {
     use super::*;
 
     fn pair(a: &str, b: &str) -> Result<Key, LockError> {
-        KeyBuilder::new().literal("p:").value("a", a, ':').literal(":").last_value("b", b).finish()
+        KeyBuilder::new()
+            .literal("p:")
+            .value("a", a, ':')
+            .literal(":")
+            .last_value("b", b)
+            .finish()
     }
 
     #[test]

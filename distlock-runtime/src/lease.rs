@@ -47,8 +47,8 @@ use crate::request::{Acquisition, Request};
 use crate::sync::{Mutex, MutexGuard, when};
 use crate::{FencingToken, LockError, LostReason, events};
 
-/// Tells whether a lock is still held. A lease is cheap to clone. It can't release the lock, and only
-/// [`spawn_blocking`](Self::spawn_blocking) keeps it alive.
+/// Tells whether a lock is still held. A lease is cheap to clone. It can't release the lock, and
+/// only [`spawn_blocking`](Self::spawn_blocking) keeps it alive.
 ///
 /// In an annotated function, `lease = lease` creates a variable of this type.
 ///
@@ -71,10 +71,12 @@ use crate::{FencingToken, LockError, LostReason, events};
 #[derive(Clone)]
 pub struct Lease(Arc<Inner>);
 
-/// What a renewal needs comes first, and so in few cache lines. With thousands of leases, renewals mostly wait for memory.
+/// What a renewal needs comes first, and so in few cache lines. With thousands of leases, renewals
+/// mostly wait for memory.
 #[repr(C)]
 struct Inner {
-    /// How far this has come, while it is in the watchdog's schedule. It only changes under the schedule's lock.
+    /// How far this has come, while it is in the watchdog's schedule. It only changes under the
+    /// schedule's lock.
     progress: Mutex<Option<Progress>>,
     /// No two leases have the same. It puts those in order that are due at the same time.
     number: u64,
@@ -95,10 +97,12 @@ struct Inner {
     stop: stopping::Stop,
     /// Whom to wake if the lock is lost while the function waits for something.
     body: AtomicWaker,
-    /// The calls that use this lease. They are woken when it ends, since another task may poll them by then.
+    /// The calls that use this lease. They are woken when it ends, since another task may poll them
+    /// by then.
     nested: Mutex<Vec<Weak<Inner>>>,
     transaction: transaction::Transaction,
-    /// What the retentions share. `None` once the lease is sealed, which is when its release begins.
+    /// What the retentions share. `None` once the lease is sealed, which is when its release
+    /// begins.
     retention: Mutex<Option<Weak<retention::Retained>>>,
     /// For each key, what its nested calls lock among themselves.
     nested_locks: OnceLock<Box<[Arc<Semaphore>]>>,
@@ -108,7 +112,13 @@ impl Lease {
     /// What a function sees as its lease when it runs outside of its call.
     pub(crate) fn none() -> Lease {
         let acquisition = Acquisition::new(Arc::new(Request::nothing()));
-        Lease::new(acquisition, None, Box::default(), Time::default(), Phase::Ended)
+        Lease::new(
+            acquisition,
+            None,
+            Box::default(),
+            Time::default(),
+            Phase::Ended,
+        )
     }
 
     /// The lease of locks that were acquired at `acquired`.
@@ -141,36 +151,46 @@ impl Lease {
         }))
     }
 
-    /// Returns the key of the lock. If there are several, this is the one that was given first. So in an idempotent call, it names the work.
+    /// Returns the key of the lock. If there are several, this is the one that was given first. So
+    /// in an idempotent call, it names the work.
     pub fn key(&self) -> &str {
         self.request().keys.given_first().as_str()
     }
 
-    /// Returns the keys of all locks that were taken together, in the order in which they were taken.
+    /// Returns the keys of all locks that were taken together, in the order in which they were
+    /// taken.
     pub fn keys(&self) -> impl Iterator<Item = &str> {
         self.request().keys.iter().map(Key::as_str)
     }
 
     /// Returns the token of this acquisition: a UUID, which the log shows, too.
     ///
-    /// The store shows it, too. Calls of one process that pass the lock on to each other share the token.
+    /// The store shows it, too. Calls of one process that pass the lock on to each other share the
+    /// token.
     pub fn token(&self) -> &str {
         self.0.acquisition.token()
     }
 
     /// Returns the fencing token, if the request asked for one.
     ///
-    /// A call inside a locked function reuses the lock of the outer call, and also its token. All keys of one call have the same token.
-    /// A nested call that adds keys gets a higher one, and from then on this method returns that for the outer call, too.
+    /// A call inside a locked function reuses the lock of the outer call, and also its token. All
+    /// keys of one call have the same token. A nested call that adds keys gets a higher one, and
+    /// from then on this method returns that for the outer call, too.
     pub fn fencing_token(&self) -> Option<FencingToken> {
-        self.any_fencing_token().filter(|_| self.terms().fencing_token)
+        self.any_fencing_token()
+            .filter(|_| self.terms().fencing_token)
     }
 
-    /// Returns the time until the lease ends, if no renewal succeeds. It is zero if the lock was lost or released.
+    /// Returns the time until the lease ends, if no renewal succeeds. It is zero if the lock was
+    /// lost or released.
     ///
-    /// The lease ends a little earlier than the lock in the store, so that your function stops in time.
+    /// The lease ends a little earlier than the lock in the store, so that your function stops in
+    /// time.
     pub fn remaining(&self) -> Duration {
-        match (self.0.state.phase(), self.0.outer.iter().map(Lease::remaining).min()) {
+        match (
+            self.0.state.phase(),
+            self.0.outer.iter().map(Lease::remaining).min(),
+        ) {
             (Phase::Until(_), Some(of_outer)) => of_outer,
             (Phase::Until(deadline), None) => deadline.remaining(),
             _ => Duration::ZERO,
@@ -182,31 +202,47 @@ impl Lease {
         !self.remaining().is_zero()
     }
 
-    /// Returns an error if the lock is no longer held. Call it right before a step that can't be undone.
+    /// Returns an error if the lock is no longer held. Call it right before a step that can't be
+    /// undone.
     ///
     /// # Errors
     ///
-    /// [`LockError::Lost`] if the lock was lost. After a release, its reason is [`LostReason::Released`].
+    /// [`LockError::Lost`] if the lock was lost. After a release, its reason is
+    /// [`LostReason::Released`].
     pub fn ensure_held(&self) -> Result<(), LockError> {
         self.check().map_err(|reason| self.lost_error(reason))
     }
 
-    /// Waits until the lock is lost, and returns the reason. If the lock is released, this waits for ever.
+    /// Waits until the lock is lost, and returns the reason. If the lock is released, this waits
+    /// for ever.
     ///
     /// # Cancel safety
     ///
     /// You can drop the future and call this again. It reports a loss that happened meanwhile.
     pub async fn lost(&self) -> LostReason {
-        select_all(self.roots().into_iter().map(|root| Box::pin(root.own_loss()))).await.0
+        select_all(
+            self.roots()
+                .into_iter()
+                .map(|root| Box::pin(root.own_loss())),
+        )
+        .await
+        .0
     }
 
     async fn own_loss(&self) -> LostReason {
-        when(&self.0.lost, || self.check().err().filter(|reason| *reason != LostReason::Released)).await
+        when(&self.0.lost, || {
+            self.check()
+                .err()
+                .filter(|reason| *reason != LostReason::Released)
+        })
+        .await
     }
 
-    /// Returns whether the store still has the locks of a lease that has ended, and that is renewed for its unsaved result.
+    /// Returns whether the store still has the locks of a lease that has ended, and that is renewed
+    /// for its unsaved result.
     pub(crate) fn is_kept_for_result(&self) -> bool {
-        self.progress().is_some_and(|progress| Time::now() < progress.end())
+        self.progress()
+            .is_some_and(|progress| Time::now() < progress.end())
     }
 
     fn progress(&self) -> MutexGuard<'_, Option<Progress>> {
@@ -250,7 +286,9 @@ impl Lease {
         }
         // Unless the watchdog has extended it in this very moment, it is over.
         let reason = match self.terms().max_hold {
-            Some(max_hold) if self.0.acquired.saturating_add(max_hold) <= now => LostReason::HeldTooLong,
+            Some(max_hold) if self.0.acquired.saturating_add(max_hold) <= now => {
+                LostReason::HeldTooLong
+            }
             _ => LostReason::Expired,
         };
         let is_over = |phase| matches!(phase, Phase::Until(deadline) if deadline <= now);
@@ -265,13 +303,15 @@ impl Lease {
         }
     }
 
-    /// Moves the deadline, unless the lease is over by now: a lost lock is never taken up again behind the function's back.
+    /// Moves the deadline, unless the lease is over by now: a lost lock is never taken up again
+    /// behind the function's back.
     fn extend(&self, until: Time, now: Time) -> bool {
         let lasts = |phase| matches!(phase, Phase::Until(deadline) if now < deadline);
         self.0.state.change_if(lasts, Phase::Until(until)).is_ok()
     }
 
-    /// Ends the lease since the lock is lost, unless it has ended before. `key` says which one, if there are several.
+    /// Ends the lease since the lock is lost, unless it has ended before. `key` says which one, if
+    /// there are several.
     pub(crate) fn lose(&self, reason: LostReason, key: usize) {
         self.lose_if(|phase| matches!(phase, Phase::Until(_)), reason, key);
     }
@@ -293,7 +333,11 @@ impl Lease {
         if let Phase::Until(deadline) = self.0.state.phase() {
             self.check_at(deadline, now)?;
         }
-        match self.0.state.change_if(|phase| matches!(phase, Phase::Until(_)), Phase::Ended) {
+        match self
+            .0
+            .state
+            .change_if(|phase| matches!(phase, Phase::Until(_)), Phase::Ended)
+        {
             Ok(Phase::Until(deadline)) => {
                 self.wake_nested();
                 self.wake_stopping();
@@ -316,7 +360,8 @@ impl Lease {
 
     fn announce(&self, reason: LostReason) {
         self.0.lost_at.get_or_init(Time::now);
-        // Log first: the caller may exit the process as soon as it wakes. If the log panics, the caller must still wake.
+        // Log first: the caller may exit the process as soon as it wakes. If the log panics, the
+        // caller must still wake.
         let (reporter, leads) = (self.reporter(), self.terms().leads);
         let _ = events::contained(|| match reason {
             LostReason::Shutdown if leads => reporter.leader_stopped(self.held_for()),
@@ -332,18 +377,37 @@ impl Lease {
 
     /// How long the lock has been held, or was held until it was lost.
     pub(crate) fn held_for(&self) -> Duration {
-        self.0.lost_at.get().copied().unwrap_or_else(Time::now).saturating_since(self.0.acquired)
+        self.0
+            .lost_at
+            .get()
+            .copied()
+            .unwrap_or_else(Time::now)
+            .saturating_since(self.0.acquired)
     }
 
     /// How long the lock has been known to be lost.
     pub(crate) fn lost_for(&self) -> Duration {
-        self.0.lost_at.get().map_or(Duration::ZERO, |lost_at| lost_at.age())
+        self.0
+            .lost_at
+            .get()
+            .map_or(Duration::ZERO, |lost_at| lost_at.age())
     }
 
     pub(crate) fn lost_error(&self, reason: LostReason) -> LockError {
-        let lease = self.roots().into_iter().find(|root| root.0.state.phase() == Phase::Lost(reason)).unwrap_or(self);
-        let key = lease.request().keys.at(lease.0.lost_key.load(Ordering::Relaxed));
-        LockError::Lost { key: key.to_string(), reason, held_for: lease.held_for() }
+        let lease = self
+            .roots()
+            .into_iter()
+            .find(|root| root.0.state.phase() == Phase::Lost(reason))
+            .unwrap_or(self);
+        let key = lease
+            .request()
+            .keys
+            .at(lease.0.lost_key.load(Ordering::Relaxed));
+        LockError::Lost {
+            key: key.to_string(),
+            reason,
+            held_for: lease.held_for(),
+        }
     }
 
     /// Has the task woken that polls the function, if the lock is lost.

@@ -1,8 +1,17 @@
-//! Contains the types behind the crate `distlock`. Use that crate: it adds the attribute and the documentation.
+//! Contains the types behind the crate `distlock`. Use that crate: it adds the attribute and the
+//! documentation.
 
 #![forbid(unsafe_code)]
 #![cfg_attr(docsrs, feature(doc_cfg))]
-#![cfg_attr(test, allow(clippy::unwrap_used, clippy::expect_used, clippy::panic, clippy::indexing_slicing))]
+#![cfg_attr(
+    test,
+    allow(
+        clippy::unwrap_used,
+        clippy::expect_used,
+        clippy::panic,
+        clippy::indexing_slicing
+    )
+)]
 
 mod compat;
 #[doc(hidden)]
@@ -55,7 +64,9 @@ pub use key::Key;
 pub use lease::Lease;
 #[cfg(feature = "idempotent")]
 pub use manager::{AtMostOnceRequest, IdempotentRequest};
-pub use manager::{Config, DetachableRequest, LockList, LockManager, LockManagerBuilder, LockRequest, OnDrop};
+pub use manager::{
+    Config, DetachableRequest, LockList, LockManager, LockManagerBuilder, LockRequest, OnDrop,
+};
 pub use options::{Mode, OnLost, Release};
 pub use store::{Finding, Holder, LockMode, LockStatus, SavedResult, Severity, Waiter};
 pub use stores::{Credentials, MemoryStore, ServerCheck, StoreConfig};

@@ -41,8 +41,8 @@ pub use crate::stores::postgres::migration;
 use crate::stores::{MemoryStore, PREFIX, StoreConfig, registry, unquoted};
 use crate::{LockError, events};
 
-/// Connects to a store, and acquires, renews and releases locks. Create one when your program starts, and
-/// [`install`](Self::install) it.
+/// Connects to a store, and acquires, renews and releases locks. Create one when your program
+/// starts, and [`install`](Self::install) it.
 ///
 /// Clones are cheap and share everything. A forked child process needs a lock manager of its own.
 ///
@@ -63,13 +63,14 @@ pub struct LockManager {
 }
 
 impl LockManager {
-    /// Connects to the store that `url` names, with the default options. [`LockManagerBuilder::url`] lists the forms of
-    /// a URL.
+    /// Connects to the store that `url` names, with the default options.
+    /// [`LockManagerBuilder::url`] lists the forms of a URL.
     ///
     /// # Errors
     ///
     /// - [`LockError::InvalidOption`] if the URL can't be used.
-    /// - [`LockError::Store`] if the store can't be reached within the connect timeout, by default three seconds.
+    /// - [`LockError::Store`] if the store can't be reached within the connect timeout, by default
+    ///   three seconds.
     ///
     /// # Cancel safety
     ///
@@ -78,7 +79,8 @@ impl LockManager {
         LockManager::builder().url(url).build().await
     }
 
-    /// Connects as [`connect`](Self::connect) does, from synchronous code. It needs no Tokio runtime.
+    /// Connects as [`connect`](Self::connect) does, from synchronous code. It needs no Tokio
+    /// runtime.
     ///
     /// # Errors
     ///
@@ -87,7 +89,8 @@ impl LockManager {
         LockManager::builder().url(url).build_blocking()
     }
 
-    /// Returns a lock manager for `url` at once, and connects in the background. See [`LockManagerBuilder::build_lazy`].
+    /// Returns a lock manager for `url` at once, and connects in the background. See
+    /// [`LockManagerBuilder::build_lazy`].
     ///
     /// # Errors
     ///
@@ -98,35 +101,50 @@ impl LockManager {
 
     /// Connects to the URL in the environment variable `DISTLOCK_URL`, with the default options.
     ///
-    /// It reads no other variable of the command `distlock`. If `DISTLOCK_STORE_PREFIX` names another prefix, it logs a warning: the
-    /// command's locks then don't exclude this lock manager's. [`LockManagerBuilder::env`] reads all of them.
+    /// It reads no other variable of the command `distlock`. If `DISTLOCK_STORE_PREFIX` names
+    /// another prefix, it logs a warning: the command's locks then don't exclude this lock
+    /// manager's. [`LockManagerBuilder::env`] reads all of them.
     ///
     /// # Errors
     ///
-    /// Those of [`connect`](Self::connect), and [`LockError::InvalidOption`] if the variable isn't set.
+    /// Those of [`connect`](Self::connect), and [`LockError::InvalidOption`] if the variable isn't
+    /// set.
     ///
     /// # Cancel safety
     ///
     /// If the future is dropped, everything that it has started ends by itself.
     pub async fn from_env() -> Result<LockManager, LockError> {
-        let url = std::env::var("DISTLOCK_URL").ok().filter(|url| !url.trim().is_empty());
-        let of_url = url.as_ref().and_then(|url| StoreConfig::of(unquoted(url)).ok()).unwrap_or_default();
-        let is_ignored = |prefix: String| !["", of_url.prefix().unwrap_or(PREFIX)].contains(&unquoted(&prefix));
+        let url = std::env::var("DISTLOCK_URL")
+            .ok()
+            .filter(|url| !url.trim().is_empty());
+        let of_url = url
+            .as_ref()
+            .and_then(|url| StoreConfig::of(unquoted(url)).ok())
+            .unwrap_or_default();
+        let is_ignored =
+            |prefix: String| !["", of_url.prefix().unwrap_or(PREFIX)].contains(&unquoted(&prefix));
         if std::env::var("DISTLOCK_STORE_PREFIX").is_ok_and(is_ignored) {
             events::prefix_ignored();
         }
-        let unset =
-            || crate::error::invalid("url", "set the environment variable `DISTLOCK_URL`, e.g. to `redis://host`");
+        let unset = || {
+            crate::error::invalid(
+                "url",
+                "set the environment variable `DISTLOCK_URL`, e.g. to `redis://host`",
+            )
+        };
         LockManager::connect(url.ok_or_else(unset)?).await
     }
 
-    /// Lets all lock managers of this process open a [store of your own](crate::store) by a URL that begins with `scheme://`.
+    /// Lets all lock managers of this process open a [store of your own](crate::store) by a URL
+    /// that begins with `scheme://`.
     ///
-    /// `open` makes the store, and sends nothing: [`Store::connect`] follows. `examples/own_store.rs` is a whole one.
+    /// `open` makes the store, and sends nothing: [`Store::connect`] follows.
+    /// `examples/own_store.rs` is a whole one.
     ///
     /// # Errors
     ///
-    /// [`LockError::InvalidOption`] if the scheme is taken, or isn't one. What `open` refuses becomes such an error of `connect`.
+    /// [`LockError::InvalidOption`] if the scheme is taken, or isn't one. What `open` refuses
+    /// becomes such an error of `connect`.
     pub fn register_store<S: Store>(
         scheme: &str,
         open: impl Fn(&StoreConfig) -> Result<S, Unsupported> + Send + Sync + 'static,
@@ -137,13 +155,16 @@ impl LockManager {
         })
     }
 
-    /// Creates a lock manager that keeps its locks in memory, for tests. They exclude nobody in another process.
+    /// Creates a lock manager that keeps its locks in memory, for tests. They exclude nobody in
+    /// another process.
     pub fn in_memory() -> LockManager {
         LockManager::on_store(MemoryStore::new(), &default_owner())
     }
 
     pub(crate) fn on_store(store: impl Store, owner: &str) -> LockManager {
-        LockManager { engine: Arc::new(Engine::new(Arc::new(store), owner, Defaults::default())) }
+        LockManager {
+            engine: Arc::new(Engine::new(Arc::new(store), owner, Defaults::default())),
+        }
     }
 
     /// Returns a builder, to set options before you connect.
@@ -151,17 +172,19 @@ impl LockManager {
         LockManagerBuilder::new()
     }
 
-    /// Makes all annotated functions of this process use this lock manager, unless they name another one.
+    /// Makes all annotated functions of this process use this lock manager, unless they name
+    /// another one.
     ///
     /// # Errors
     ///
-    /// [`LockError::AlreadyInstalled`] if the process already has one. That one stays. A forked child may replace that of its parent.
+    /// [`LockError::AlreadyInstalled`] if the process already has one. That one stays. A forked
+    /// child may replace that of its parent.
     pub fn install(&self) -> Result<(), LockError> {
         scope::install(self)
     }
 
-    /// Makes annotated functions inside `future` use this lock manager, and not the installed one. Tasks that `future` spawns
-    /// don't inherit it.
+    /// Makes annotated functions inside `future` use this lock manager, and not the installed one.
+    /// Tasks that `future` spawns don't inherit it.
     ///
     /// # Cancel safety
     ///
@@ -177,17 +200,23 @@ impl LockManager {
 
     /// Asks for several locks, from 1 to 256. You get all of them or none.
     ///
-    /// All callers take the locks in the same order, so that no two wait for each other. With [`wait`](LockRequest::wait), a call holds its
-    /// first locks while it waits for the rest.
+    /// All callers take the locks in the same order, so that no two wait for each other. With
+    /// [`wait`](LockRequest::wait), a call holds its first locks while it waits for the rest.
     pub fn lock_all<K: Into<String>>(&self, keys: impl IntoIterator<Item = K>) -> LockRequest {
         let keys = keys.into_iter().map(Into::into).collect();
-        LockRequest { engine: self.engine.clone(), keys, options: Options::new() }
+        LockRequest {
+            engine: self.engine.clone(),
+            keys,
+            options: Options::new(),
+        }
     }
 
-    /// Removes the saved result of an idempotent call, and clears the mark of one with `at_most_once`. So the next call does the work again.
-    /// Returns whether there was a result or a mark.
+    /// Removes the saved result of an idempotent call, and clears the mark of one with
+    /// `at_most_once`. So the next call does the work again. Returns whether there was a result or
+    /// a mark.
     ///
-    /// The attribute percent-encodes some characters of its arguments. `distlock::key!("order:<id>")` makes the same key.
+    /// The attribute percent-encodes some characters of its arguments.
+    /// `distlock::key!("order:<id>")` makes the same key.
     ///
     /// # Errors
     ///
@@ -217,13 +246,18 @@ impl LockManager {
         self.engine.forget(&key).await
     }
 
-    /// Creates the tables of a store that needs them, such as PostgreSQL. You can call it at each start: what is there stays.
+    /// Creates the tables of a store that needs them, such as PostgreSQL. You can call it at each
+    /// start: what is there stays.
     ///
     /// # Errors
     ///
     /// [`LockError::Store`] if the database can't be reached, or if its user may not create tables.
     pub async fn migrate(&self) -> Result<(), LockError> {
-        self.engine.store.migrate().await.map_err(|source| LockError::store("create the tables", source))
+        self.engine
+            .store
+            .migrate()
+            .await
+            .map_err(|source| LockError::store("create the tables", source))
     }
 
     /// Returns the store that keeps the locks, for tests and for lock managers that share it.
@@ -231,31 +265,36 @@ impl LockManager {
         self.engine.store.clone()
     }
 
-    /// Ends the lock manager. Holders of its locks may go on for the time of `deadline`, and may take and wait for further locks.
-    /// Then they are stopped with [`LostReason::Shutdown`](crate::LostReason::Shutdown), and all locks are freed.
-    /// [`Lease::stopping`](crate::Lease::stopping) tells them of the shutdown. All other calls, new or waiting, fail at once with
-    /// [`LockError::ShuttingDown`].
+    /// Ends the lock manager. Holders of its locks may go on for the time of `deadline`, and may
+    /// take and wait for further locks. Then they are stopped with
+    /// [`LostReason::Shutdown`](crate::LostReason::Shutdown), and all locks are freed.
+    /// [`Lease::stopping`](crate::Lease::stopping) tells them of the shutdown. All other calls, new
+    /// or waiting, fail at once with [`LockError::ShuttingDown`].
     ///
     /// These are holders:
     ///
-    /// - A locked function, a future under [`run`](LockRequest::run), and a [leader](LockRequest::lead). That includes a dropped call with
-    ///   `on_drop = finish`, but no task that they spawn.
+    /// - A locked function, a future under [`run`](LockRequest::run), and a
+    ///   [leader](LockRequest::lead). That includes a dropped call with `on_drop = finish`, but no
+    ///   task that they spawn.
     /// - A closure of [`Lease::spawn_blocking`](crate::Lease::spawn_blocking).
-    /// - A task that has asked for a guard before the shutdown, until that guard is dropped. A task to which the guard was moved can't take
-    ///   further locks.
+    /// - A task that has asked for a guard before the shutdown, until that guard is dropped. A task
+    ///   to which the guard was moved can't take further locks.
     /// - A task that has called [`delay_shutdown`](Self::delay_shutdown).
     ///
-    /// Guards, closures and functions with `on_lost = finish` aren't stopped, but their locks are freed. If the store can't be reached,
-    /// this returns about two seconds after the deadline, and the locks expire.
+    /// Guards, closures and functions with `on_lost = finish` aren't stopped, but their locks are
+    /// freed. If the store can't be reached, this returns about two seconds after the deadline, and
+    /// the locks expire.
     ///
     /// # Cancel safety
     ///
-    /// If the future is dropped, the lock manager stays closed. Locks that are still held are released when their functions end.
+    /// If the future is dropped, the lock manager stays closed. Locks that are still held are
+    /// released when their functions end.
     pub async fn shutdown(&self, deadline: Duration) {
         self.engine.shutdown(deadline).await;
     }
 
-    /// Waits for some time, unless the lock manager shuts down. It is for the pauses of a loop that ends with the lock manager.
+    /// Waits for some time, unless the lock manager shuts down. It is for the pauses of a loop that
+    /// ends with the lock manager.
     ///
     /// # Errors
     ///
@@ -266,19 +305,23 @@ impl LockManager {
     /// You can drop the future at any time.
     pub async fn sleep(&self, time: Duration) -> Result<(), LockError> {
         self.engine.watchdog.ensure_not_forked()?;
-        let closing = self.engine.until(Time::after(time), self.engine.closing()).await?;
+        let closing = self
+            .engine
+            .until(Time::after(time), self.engine.closing())
+            .await?;
         closing.map_or(Ok(()), |()| Err(LockError::ShuttingDown))
     }
 
-    /// Makes the calling task a holder until the returned value is dropped: a [shutdown](Self::shutdown) waits for it until the deadline, and
-    /// grants it locks. Call it inside a locked function whose caller has more to do afterwards.
+    /// Makes the calling task a holder until the returned value is dropped: a
+    /// [shutdown](Self::shutdown) waits for it until the deadline, and grants it locks. Call it
+    /// inside a locked function whose caller has more to do afterwards.
     #[must_use = "the shutdown waits only while this value exists"]
     pub fn delay_shutdown(&self) -> impl Send + Sync + use<> {
         self.engine.delay_shutdown()
     }
 
-    /// Ends the lock manager as [`shutdown`](Self::shutdown) does, from synchronous code. At the deadline, a `blocking` function loses its lock,
-    /// but nothing can stop it.
+    /// Ends the lock manager as [`shutdown`](Self::shutdown) does, from synchronous code. At the
+    /// deadline, a `blocking` function loses its lock, but nothing can stop it.
     pub fn shutdown_blocking(&self, deadline: Duration) {
         // A lock manager without its thread has no blocking calls to wait for.
         let _ = self.engine.block_on(self.shutdown(deadline));
@@ -288,7 +331,10 @@ impl LockManager {
 impl fmt::Debug for LockManager {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let Engine { store, owner, .. } = &*self.engine;
-        f.debug_struct("LockManager").field("owner", owner).field("store", store).finish_non_exhaustive()
+        f.debug_struct("LockManager")
+            .field("owner", owner)
+            .field("store", store)
+            .finish_non_exhaustive()
     }
 }
 
@@ -298,7 +344,10 @@ pub(crate) fn default_owner() -> String {
 
 #[cfg(unix)]
 fn host() -> String {
-    rustix::system::uname().nodename().to_string_lossy().into_owned()
+    rustix::system::uname()
+        .nodename()
+        .to_string_lossy()
+        .into_owned()
 }
 
 #[cfg(not(unix))]

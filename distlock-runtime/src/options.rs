@@ -16,7 +16,10 @@ const NO_DEADLINE: Duration = Duration::from_secs(100 * 365 * 24 * 60 * 60);
 
 /// What is asked of one lock. What is not set comes from the manager.
 #[derive(Clone, Copy, Debug, Default)]
-#[allow(clippy::struct_excessive_bools, reason = "each is an option of its own")]
+#[allow(
+    clippy::struct_excessive_bools,
+    reason = "each is an option of its own"
+)]
 #[must_use]
 pub struct Options {
     ttl: Option<Duration>,
@@ -38,7 +41,8 @@ pub struct Options {
     leads: bool,
 }
 
-/// Tells who may hold a lock at the same time. In the attribute, write `mode = read` or `mode = write`.
+/// Tells who may hold a lock at the same time. In the attribute, write `mode = read` or
+/// `mode = write`.
 ///
 /// [`LockRequest::mode`](crate::LockRequest::mode) has an example.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash)]
@@ -53,7 +57,8 @@ pub enum Mode {
     Write,
 }
 
-/// Tells what happens to the function when its lock is lost. In the attribute, write `on_lost = finish`.
+/// Tells what happens to the function when its lock is lost. In the attribute, write
+/// `on_lost = finish`.
 ///
 /// # Examples
 ///
@@ -71,7 +76,8 @@ pub enum OnLost {
     /// Stops the function at its next `.await`. The call returns [`LockError::Lost`].
     #[default]
     Cancel,
-    /// Lets the function finish, and returns its result. The log and the [`Lease`](crate::Lease) report the loss.
+    /// Lets the function finish, and returns its result. The log and the [`Lease`](crate::Lease)
+    /// report the loss.
     Finish,
 }
 
@@ -202,7 +208,8 @@ impl Options {
         self
     }
 
-    /// Sets how long after an earlier attempt its effect may still appear. Only a call that can recover has this.
+    /// Sets how long after an earlier attempt its effect may still appear. Only a call that can
+    /// recover has this.
     pub const fn settle(mut self, settle: Duration) -> Options {
         self.settle = Some(settle);
         self
@@ -211,22 +218,57 @@ impl Options {
     /// The same for a leader, which waits without a deadline.
     pub(crate) fn leading(self) -> Result<Options, LockError> {
         match self.wait.map(|_| "wait").or(self.retry.map(|_| "retry")) {
-            Some(option) => Err(invalid(option, "`lead` waits without a deadline; leave it out")),
-            None => Ok(Options { leads: true, ..self }),
+            Some(option) => Err(invalid(
+                option,
+                "`lead` waits without a deadline; leave it out",
+            )),
+            None => Ok(Options {
+                leads: true,
+                ..self
+            }),
         }
     }
 
-    /// The same for the locks of a scheduled job. Not all of them have its `max_hold`, so that is returned apart.
+    /// The same for the locks of a scheduled job. Not all of them have its `max_hold`, so that is
+    /// returned apart.
     #[cfg(feature = "idempotent")]
     pub(crate) fn of_job(self) -> Result<(Options, Option<Duration>), LockError> {
         let given = [
-            (self.wait.is_some(), "wait", "a job waits until its next due time; limit that with `start_within`"),
-            (self.retry.is_some(), "retry", "to repeat a failed run, give the schedule `attempts`"),
-            (self.mode == Some(Mode::Read), "mode", "the runs of a job never overlap; leave it out"),
-            (self.permits.is_some(), "permits", "the runs of a job never overlap; leave it out"),
-            (self.no_watchdog, "watchdog", "a run that outlasts its `ttl` would be repeated; limit it with `max_hold`"),
-            (self.max_hold == Some(Duration::ZERO), "max_hold", "it is zero; leave it out for no limit"),
-            (self.min_hold.is_some(), "min_hold", "each due time runs once without it; leave it out"),
+            (
+                self.wait.is_some(),
+                "wait",
+                "a job waits until its next due time; limit that with `start_within`",
+            ),
+            (
+                self.retry.is_some(),
+                "retry",
+                "to repeat a failed run, give the schedule `attempts`",
+            ),
+            (
+                self.mode == Some(Mode::Read),
+                "mode",
+                "the runs of a job never overlap; leave it out",
+            ),
+            (
+                self.permits.is_some(),
+                "permits",
+                "the runs of a job never overlap; leave it out",
+            ),
+            (
+                self.no_watchdog,
+                "watchdog",
+                "a run that outlasts its `ttl` would be repeated; limit it with `max_hold`",
+            ),
+            (
+                self.max_hold == Some(Duration::ZERO),
+                "max_hold",
+                "it is zero; leave it out for no limit",
+            ),
+            (
+                self.min_hold.is_some(),
+                "min_hold",
+                "each due time runs once without it; leave it out",
+            ),
         ];
         if let Some((_, option, reason)) = given.into_iter().find(|(is_given, ..)| *is_given) {
             return Err(invalid(option, reason));
@@ -234,7 +276,14 @@ impl Options {
         // A job may have a `max_hold` below its ttl, and a lock may not.
         let max_hold = self.max_hold.map(|max_hold| max_hold.max(Options::MIN_TTL));
         let ttl = self.ttl.map(|ttl| ttl.min(max_hold.unwrap_or(ttl)));
-        Ok((Options { ttl, max_hold: None, ..self }, max_hold))
+        Ok((
+            Options {
+                ttl,
+                max_hold: None,
+                ..self
+            },
+            max_hold,
+        ))
     }
 
     fn check_min_hold(&self, ttl: Duration) -> Result<(), LockError> {
@@ -250,26 +299,36 @@ impl Options {
             "min_hold",
             self.min_hold,
             ..=ttl / 2,
-            format_args!("it can be at most half of the ttl, which is {ttl:?}, so that it also holds after a crash"),
+            format_args!(
+                "it can be at most half of the ttl, which is {ttl:?}, so that it also holds after a crash"
+            ),
         )
     }
 
     fn lock_mode(&self) -> Result<LockMode, LockError> {
         let mode = match (self.mode, self.permits) {
-            (None, Some(permits)) if (1..=Options::MAX_PERMITS).contains(&permits) => LockMode::Permits(permits),
+            (None, Some(permits)) if (1..=Options::MAX_PERMITS).contains(&permits) => {
+                LockMode::Permits(permits)
+            }
             (None, Some(permits)) => {
-                return Err(invalid("permits", format!("{permits}; there must be from 1 to {}", Options::MAX_PERMITS)));
+                return Err(invalid(
+                    "permits",
+                    format!(
+                        "{permits}; there must be from 1 to {}",
+                        Options::MAX_PERMITS
+                    ),
+                ));
             }
             (Some(mode), Some(_)) => {
-                let reason = format!("a lock has either permits or a mode, and here the mode is {mode:?}");
+                let reason =
+                    format!("a lock has either permits or a mode, and here the mode is {mode:?}");
                 return Err(invalid("permits", reason));
             }
             (Some(Mode::Read), None) => LockMode::Read,
             (Some(Mode::Write | Mode::Exclusive) | None, None) => LockMode::Exclusive,
         };
         if self.fencing_token && mode.is_shared() {
-            let reason =
-                "asked for a lock that others may hold at the same time: a token tells later holders from earlier ones";
+            let reason = "asked for a lock that others may hold at the same time: a token tells later holders from earlier ones";
             return Err(invalid("fencing_token", reason));
         }
         if self.idempotent.is_some() && mode.is_shared() {
@@ -280,18 +339,46 @@ impl Options {
     }
 
     pub(crate) fn resolve(&self, defaults: &Defaults) -> Result<Terms, LockError> {
-        check_range("max_hold", self.max_hold, Options::MIN_TTL.., "it must be at least 100 ms")?;
-        // A lock that limits its hold and sets no ttl means the former: the manager's ttl gives way.
-        let shortest = self.min_hold.unwrap_or_default().saturating_mul(2).min(Options::MAX_TTL);
-        let ttl = self.ttl.unwrap_or(defaults.ttl.max(shortest).min(self.max_hold.unwrap_or(Duration::MAX)));
+        check_range(
+            "max_hold",
+            self.max_hold,
+            Options::MIN_TTL..,
+            "it must be at least 100 ms",
+        )?;
+        // A lock that limits its hold and sets no ttl means the former: the manager's ttl gives
+        // way.
+        let shortest = self
+            .min_hold
+            .unwrap_or_default()
+            .saturating_mul(2)
+            .min(Options::MAX_TTL);
+        let ttl = self.ttl.unwrap_or(
+            defaults
+                .ttl
+                .max(shortest)
+                .min(self.max_hold.unwrap_or(Duration::MAX)),
+        );
         check_ttl(Some(ttl))?;
         self.check_min_hold(ttl)?;
-        check_range("max_hold", self.max_hold, ttl.., format_args!("it must not be below the ttl, which is {ttl:?}"))?;
+        check_range(
+            "max_hold",
+            self.max_hold,
+            ttl..,
+            format_args!("it must not be below the ttl, which is {ttl:?}"),
+        )?;
         check_wait("wait", self.wait)?;
         // A call with a `retry` of its own has said how long it tries.
-        let wait = self.wait.or(defaults.wait.filter(|_| self.retry.is_none())).filter(|wait| !wait.is_zero());
+        let wait = self
+            .wait
+            .or(defaults.wait.filter(|_| self.retry.is_none()))
+            .filter(|wait| !wait.is_zero());
         let keep = Options::MIN_KEEP..=Options::MAX_KEEP;
-        check_range("idempotent", self.idempotent, keep, "a result is kept for 1 s to 365 days")?;
+        check_range(
+            "idempotent",
+            self.idempotent,
+            keep,
+            "a result is kept for 1 s to 365 days",
+        )?;
         check_wait("settle", self.settle)?;
         Ok(Terms {
             mode: self.lock_mode()?,
@@ -317,15 +404,33 @@ impl Options {
 }
 
 pub(crate) fn check_ttl(ttl: Option<Duration>) -> Result<(), LockError> {
-    check_range("ttl", ttl, Options::MIN_TTL..=Options::MAX_TTL, "it must be from 100 ms to 24 h")
+    check_range(
+        "ttl",
+        ttl,
+        Options::MIN_TTL..=Options::MAX_TTL,
+        "it must be from 100 ms to 24 h",
+    )
 }
 
 pub(crate) fn check_wait(option: &'static str, wait: Option<Duration>) -> Result<(), LockError> {
-    check_range(option, wait, ..=Options::MAX_WAIT, "it must be at most 24 h")
+    check_range(
+        option,
+        wait,
+        ..=Options::MAX_WAIT,
+        "it must be at most 24 h",
+    )
 }
 
-pub(crate) fn check_timeout(option: &'static str, timeout: Option<Duration>) -> Result<(), LockError> {
-    check_range(option, timeout, Duration::from_millis(1)..=Duration::from_secs(60 * 60), "it must be from 1 ms to 1 h")
+pub(crate) fn check_timeout(
+    option: &'static str,
+    timeout: Option<Duration>,
+) -> Result<(), LockError> {
+    check_range(
+        option,
+        timeout,
+        Duration::from_millis(1)..=Duration::from_secs(60 * 60),
+        "it must be from 1 ms to 1 h",
+    )
 }
 
 /// Refuses a duration that is set and out of range. `rule` tells the user what is allowed.
@@ -336,7 +441,9 @@ fn check_range(
     rule: impl Display,
 ) -> Result<(), LockError> {
     match value {
-        Some(value) if !range.contains(&value) => Err(invalid(option, format!("{value:?}; {rule}"))),
+        Some(value) if !range.contains(&value) => {
+            Err(invalid(option, format!("{value:?}; {rule}")))
+        }
         _ => Ok(()),
     }
 }
@@ -351,9 +458,17 @@ mod tests {
 
     #[test]
     fn a_ttl_has_from_100_ms_to_24_h() {
-        for bad in [Duration::ZERO, Duration::from_micros(500), Duration::from_millis(99), Duration::MAX] {
+        for bad in [
+            Duration::ZERO,
+            Duration::from_micros(500),
+            Duration::from_millis(99),
+            Duration::MAX,
+        ] {
             let error = ttl_of(bad).unwrap_err().to_string();
-            assert!(error.contains("`ttl`") && error.contains("from 100 ms to 24 h"), "{error}");
+            assert!(
+                error.contains("`ttl`") && error.contains("from 100 ms to 24 h"),
+                "{error}"
+            );
         }
         assert!(ttl_of(Duration::from_millis(100)).is_ok());
         assert!(ttl_of(Duration::from_secs(86_400)).is_ok());
@@ -362,21 +477,52 @@ mod tests {
 
     #[test]
     fn a_command_may_take_a_third_of_the_ttl_at_most() {
-        assert_eq!(ttl_of(Duration::from_millis(300)).unwrap().command_timeout, Duration::from_millis(100));
-        assert_eq!(ttl_of(Duration::from_secs(60)).unwrap().command_timeout, COMMAND_TIMEOUT);
+        assert_eq!(
+            ttl_of(Duration::from_millis(300)).unwrap().command_timeout,
+            Duration::from_millis(100)
+        );
+        assert_eq!(
+            ttl_of(Duration::from_secs(60)).unwrap().command_timeout,
+            COMMAND_TIMEOUT
+        );
     }
 
     #[test]
     fn a_wait_of_zero_is_no_wait() {
-        let defaults = Defaults { wait: Some(Duration::from_secs(1)), ..Defaults::default() };
-        assert_eq!(Options::new().wait(Duration::ZERO).resolve(&defaults).unwrap().wait, None);
+        let defaults = Defaults {
+            wait: Some(Duration::from_secs(1)),
+            ..Defaults::default()
+        };
+        assert_eq!(
+            Options::new()
+                .wait(Duration::ZERO)
+                .resolve(&defaults)
+                .unwrap()
+                .wait,
+            None
+        );
     }
 
     #[test]
     fn max_hold_is_not_below_the_ttl() {
-        let options = Options::new().ttl(Duration::from_secs(2)).max_hold(Duration::from_secs(1));
-        assert!(options.resolve(&Defaults::default()).unwrap_err().to_string().contains("`max_hold`"));
-        let terms = Options::new().max_hold(Duration::from_secs(1)).resolve(&Defaults::default()).unwrap();
-        assert_eq!(terms.ttl, Duration::from_secs(1), "the manager's ttl gives way");
+        let options = Options::new()
+            .ttl(Duration::from_secs(2))
+            .max_hold(Duration::from_secs(1));
+        assert!(
+            options
+                .resolve(&Defaults::default())
+                .unwrap_err()
+                .to_string()
+                .contains("`max_hold`")
+        );
+        let terms = Options::new()
+            .max_hold(Duration::from_secs(1))
+            .resolve(&Defaults::default())
+            .unwrap();
+        assert_eq!(
+            terms.ttl,
+            Duration::from_secs(1),
+            "the manager's ttl gives way"
+        );
     }
 }

@@ -1,4 +1,5 @@
-//! What a transaction does with the locks of its function. `distlock::postgres` has the documentation.
+//! What a transaction does with the locks of its function. `distlock::postgres` has the
+//! documentation.
 
 mod statement;
 
@@ -13,17 +14,19 @@ use crate::lease::Lease;
 use crate::manager::explain;
 pub use crate::manager::migration;
 
-/// Holds on to the locks of `lease` until the transaction ends. Nobody else gets them before, even if the lease is lost meanwhile.
+/// Holds on to the locks of `lease` until the transaction ends. Nobody else gets them before, even
+/// if the lease is lost meanwhile.
 ///
-/// Call this first in your transaction. If the lock isn't held any more, this fails, and so does the transaction. If you roll back to a
-/// savepoint before this call, call it again.
+/// Call this first in your transaction. If the lock isn't held any more, this fails, and so does
+/// the transaction. If you roll back to a savepoint before this call, call it again.
 ///
 /// # Errors
 ///
 /// - [`LockError::Lost`] if the lock isn't held any more.
 /// - [`LockError::InvalidOption`] if the lease is from another store than PostgreSQL.
-/// - [`LockError::Store`] if the database doesn't answer, or isn't the one that keeps the locks. In a transaction with a stricter isolation
-///   level than `READ COMMITTED`, also if somebody else has got the lock.
+/// - [`LockError::Store`] if the database doesn't answer, or isn't the one that keeps the locks. In
+///   a transaction with a stricter isolation level than `READ COMMITTED`, also if somebody else has
+///   got the lock.
 ///
 /// # Cancel safety
 ///
@@ -32,15 +35,15 @@ pub async fn hold(transaction: &Transaction<'_>, lease: &Lease) -> Result<(), Lo
     run(transaction, hold_statement(lease)?).await
 }
 
-/// Saves the result of an idempotent call when the transaction commits, and holds on to its locks until then. So work and result are
-/// both there, or neither.
+/// Saves the result of an idempotent call when the transaction commits, and holds on to its locks
+/// until then. So work and result are both there, or neither.
 ///
 /// `result` is what the function then returns in its `Ok`.
 ///
 /// # Errors
 ///
-/// Those of [`hold`], [`LockError::Store`] if the key already has a result, and [`LockError::InvalidOption`] if the call isn't
-/// [idempotent](crate::LockRequest::idempotent).
+/// Those of [`hold`], [`LockError::Store`] if the key already has a result, and
+/// [`LockError::InvalidOption`] if the call isn't [idempotent](crate::LockRequest::idempotent).
 ///
 /// # Cancel safety
 ///
@@ -55,7 +58,10 @@ pub async fn save<T: serde::Serialize + Sync>(
 }
 
 async fn run(transaction: &Transaction<'_>, statement: Statement) -> Result<(), LockError> {
-    let Err(error) = transaction.query_typed(statement.sql(), &[(&statement.parameter(), Type::TEXT)]).await else {
+    let Err(error) = transaction
+        .query_typed(statement.sql(), &[(&statement.parameter(), Type::TEXT)])
+        .await
+    else {
         return Ok(());
     };
     if error.code().is_some_and(|code| code.code() == "DL001") {

@@ -17,11 +17,15 @@ pub use crate::{Backoff, FencingToken, Lease, LockError, LockManager};
 
 pub use self::no_future::{AnyValue, NoFuture, Probe, ReturnedFuture, no_future};
 #[cfg(feature = "idempotent")]
-pub use self::scheduled::{JobArgument, JobError, JobFunctions, JobOutput, Owned, every, job_functions, schedule};
+pub use self::scheduled::{
+    JobArgument, JobError, JobFunctions, JobOutput, Owned, every, job_functions, schedule,
+};
 #[cfg(feature = "idempotent")]
 pub use crate::Schedule;
 use crate::call::{self, LeaseCell, Lifecycle, Prepared};
-pub use crate::call::{BodyOrElse, Failure, Fallback, OrElse, Outcome, Saving, by_outcome, or_else};
+pub use crate::call::{
+    BodyOrElse, Failure, Fallback, OrElse, Outcome, Saving, by_outcome, or_else,
+};
 #[cfg(feature = "idempotent")]
 pub use crate::call::{Plain, Returned, Savable, at_most_once::Gate};
 use crate::events;
@@ -80,7 +84,11 @@ pub fn keys<const N: usize>(keys: [Result<Key, LockError>; N]) -> Result<Keys, L
 ///
 /// As for [`keys`].
 pub fn keys_of<T: KeyPart>(keys: impl IntoIterator<Item = T>) -> Result<Keys, LockError> {
-    Keys::new(keys.into_iter().map(|key| key_of(&key)).collect::<Result<_, _>>()?)
+    Keys::new(
+        keys.into_iter()
+            .map(|key| key_of(&key))
+            .collect::<Result<_, _>>()?,
+    )
 }
 
 /// The lock manager of `manager = expression`.
@@ -88,8 +96,8 @@ pub fn use_manager(manager: &LockManager) -> Option<LockManager> {
     Some(manager.clone())
 }
 
-/// A call of an annotated function. It's prepared when the function's future is first polled, since only then is it known which lock
-/// manager is in scope.
+/// A call of an annotated function. It's prepared when the function's future is first polled, since
+/// only then is it known which lock manager is in scope.
 pub struct Call {
     manager: Option<LockManager>,
     keys: Result<Keys, LockError>,
@@ -100,7 +108,8 @@ pub struct Call {
 }
 
 impl Call {
-    /// Takes what the attribute says. Mistakes are reported when the call runs. Without a manager, it uses the one in scope.
+    /// Takes what the attribute says. Mistakes are reported when the call runs. Without a manager,
+    /// it uses the one in scope.
     #[inline(never)]
     pub fn new(
         manager: Option<LockManager>,
@@ -108,13 +117,25 @@ impl Call {
         options: Options,
         site: &'static Site,
     ) -> Call {
-        Call { manager, keys: keys.map(Into::into), options, site, identity: Ok(Identity::default()), lease: None }
+        Call {
+            manager,
+            keys: keys.map(Into::into),
+            options,
+            site,
+            identity: Ok(Identity::default()),
+            lease: None,
+        }
     }
 
     /// What identifies the results of the function, in place of its path.
     #[must_use]
     pub fn name(self, name: &'static str) -> Call {
-        Call { identity: self.identity.and_then(|identity| identity.named(name.into())), ..self }
+        Call {
+            identity: self
+                .identity
+                .and_then(|identity| identity.named(name.into())),
+            ..self
+        }
     }
 
     /// Where the function finds its lease once it runs.
@@ -129,15 +150,38 @@ impl Call {
 
     fn prepare_blocking(self, result_type: Option<ResultType>) -> Result<Prepared, LockError> {
         // The process may end as soon as the call returns.
-        Call { options: self.options.release(Release::Confirmed), ..self }.prepare(result_type)
+        Call {
+            options: self.options.release(Release::Confirmed),
+            ..self
+        }
+        .prepare(result_type)
     }
 
     fn prepare(self, result_type: Option<ResultType>) -> Result<Prepared, LockError> {
-        let Call { manager, keys, options, site, identity, lease } = self;
+        let Call {
+            manager,
+            keys,
+            options,
+            site,
+            identity,
+            lease,
+        } = self;
         let prepare = || {
             let engine = manager.map_or_else(scope::manager, Ok)?.engine;
-            let request = engine.request(keys?, &options, Some(site), Identity { result_type, ..identity? })?;
-            Ok(Prepared { engine, acquisition: Acquisition::new(request), lease })
+            let request = engine.request(
+                keys?,
+                &options,
+                Some(site),
+                Identity {
+                    result_type,
+                    ..identity?
+                },
+            )?;
+            Ok(Prepared {
+                engine,
+                acquisition: Acquisition::new(request),
+                lease,
+            })
         };
         prepare().inspect_err(|error| events::not_run(Some(site.function), error))
     }
@@ -145,8 +189,8 @@ impl Call {
 
 #[cfg(feature = "idempotent")]
 impl Call {
-    /// Names the function of an idempotent call by a closure in it. That knows the types that the function is called with, and
-    /// `module_path!` doesn't.
+    /// Names the function of an idempotent call by a closure in it. That knows the types that the
+    /// function is called with, and `module_path!` doesn't.
     #[must_use]
     pub fn in_function<T>(self, _: T) -> Call {
         self.in_closure(std::any::type_name::<T>())
@@ -154,15 +198,27 @@ impl Call {
 
     fn in_closure(self, closure: &'static str) -> Call {
         // `trim_end_matches` would build a searcher in every call.
-        let function = std::iter::successors(Some(closure), |path| path.strip_suffix("::{{closure}}")).last();
-        Call { identity: self.identity.map(|identity| Identity { function, ..identity }), ..self }
+        let function =
+            std::iter::successors(Some(closure), |path| path.strip_suffix("::{{closure}}")).last();
+        Call {
+            identity: self.identity.map(|identity| Identity {
+                function,
+                ..identity
+            }),
+            ..self
+        }
     }
 
     /// What makes two calls with the same key the same request.
     #[must_use]
     #[inline(never)]
     pub fn fingerprint<T: serde::Serialize + ?Sized>(self, of: &T) -> Call {
-        Call { identity: self.identity.and_then(|identity| identity.with_fingerprint(of)), ..self }
+        Call {
+            identity: self
+                .identity
+                .and_then(|identity| identity.with_fingerprint(of)),
+            ..self
+        }
     }
 }
 
@@ -176,15 +232,21 @@ impl LeaseSource {
         LeaseSource(self.0.clone())
     }
 
-    /// The lease, in a function that runs. It takes `self`, so that a block without `move` owns it, too.
+    /// The lease, in a function that runs. It takes `self`, so that a block without `move` owns it,
+    /// too.
     pub fn get(self) -> Lease {
-        self.0.get().map_or_else(Lease::none, |held| held.lease.clone())
+        self.0
+            .get()
+            .map_or_else(Lease::none, |held| held.lease.clone())
     }
 
     /// The gate of a call with `at_most_once`, in a function that runs.
     #[cfg(feature = "idempotent")]
     pub fn gate(self, is_blocking: bool) -> Gate {
-        Gate::new(self.0.get().and_then(|held| held.attempt.clone()), is_blocking)
+        Gate::new(
+            self.0.get().and_then(|held| held.attempt.clone()),
+            is_blocking,
+        )
     }
 }
 
@@ -202,9 +264,14 @@ pub fn begin<F: Future>(body: impl FnOnce() -> F) -> F {
 
 /// Runs the body under the call's lock.
 ///
-/// What is asked of the return type, or of `or_else`, is asked by [`by_outcome`] or [`or_else`] alone: a bound here would also
-/// be one of the future's type, and the compiler would complain twice.
-pub fn run<F: Future, G>(call: Call, body: F, settling: Fallback<F::Output, G>) -> impl Future<Output = F::Output> {
+/// What is asked of the return type, or of `or_else`, is asked by [`by_outcome`] or [`or_else`]
+/// alone: a bound here would also be one of the future's type, and the compiler would complain
+/// twice.
+pub fn run<F: Future, G>(
+    call: Call,
+    body: F,
+    settling: Fallback<F::Output, G>,
+) -> impl Future<Output = F::Output> {
     call::run(call.lifecycle(settling.result_type()), body, settling)
 }
 
@@ -223,11 +290,22 @@ pub async fn synchronous<R>(body: impl FnOnce() -> R) -> R {
 }
 
 /// Runs a [`synchronous`] body under the call's lock, on this thread.
-pub fn run_blocking<F: Future, G>(call: Call, body: F, settling: Fallback<F::Output, G>) -> F::Output {
-    call::run_blocking(call.prepare_blocking(settling.result_type()), body, settling)
+pub fn run_blocking<F: Future, G>(
+    call: Call,
+    body: F,
+    settling: Fallback<F::Output, G>,
+) -> F::Output {
+    call::run_blocking(
+        call.prepare_blocking(settling.result_type()),
+        body,
+        settling,
+    )
 }
 
 /// The same, with what [`or_else`] puts beside it.
-pub fn run_blocking_or_else<F: Future, G>(call: Call, BodyOrElse(body, settling): BodyOrElse<F, G>) -> F::Output {
+pub fn run_blocking_or_else<F: Future, G>(
+    call: Call,
+    BodyOrElse(body, settling): BodyOrElse<F, G>,
+) -> F::Output {
     run_blocking(call, body, settling)
 }

@@ -1,6 +1,7 @@
 //! The callers of this process that want the same lock, in the order in which they came.
 //!
-//! Only the one at the front asks the store. When it has finished, it hands its lock over to the next one, without a request.
+//! Only the one at the front asks the store. When it has finished, it hands its lock over to the
+//! next one, without a request.
 
 mod local;
 mod store_wait;

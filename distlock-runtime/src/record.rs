@@ -1,7 +1,9 @@
-//! A store with every feature but transactions, on any database that has compare-and-swap and a clock.
+//! A store with every feature but transactions, on any database that has compare-and-swap and a
+//! clock.
 //!
-//! The state of a key is one record. Your [`Backend`] keeps records, and knows nothing of locks. [`RecordStore`] adds FIFO waiting, several
-//! keys, readers, permits, fencing tokens, saved results, jobs, `status`, `list` and `revoke`. The stores for files and MySQL work this way.
+//! The state of a key is one record. Your [`Backend`] keeps records, and knows nothing of locks.
+//! [`RecordStore`] adds FIFO waiting, several keys, readers, permits, fencing tokens, saved
+//! results, jobs, `status`, `list` and `revoke`. The stores for files and MySQL work this way.
 //!
 //! ```
 //! use std::collections::HashMap;

@@ -57,19 +57,32 @@ impl Request {
         self.terms.idempotent.map(|_| self.keys.given_first())
     }
 
-    /// The same for one of its keys, until the call has all of them. No function runs under that lock alone.
+    /// The same for one of its keys, until the call has all of them. No function runs under that
+    /// lock alone.
     pub(crate) fn for_key(&self, key: &Key) -> Request {
-        self.part(key.clone().into(), &Terms { watchdog: true, max_hold: None, ..self.terms })
+        self.part(
+            key.clone().into(),
+            &Terms {
+                watchdog: true,
+                max_hold: None,
+                ..self.terms
+            },
+        )
     }
 
     /// The same for some of its keys.
     pub(crate) fn part(&self, keys: Keys, terms: &Terms) -> Request {
-        let idempotent = terms.idempotent.filter(|_| self.result_key() == Some(keys.given_first()));
+        let idempotent = terms
+            .idempotent
+            .filter(|_| self.result_key() == Some(keys.given_first()));
         Request {
             engine: self.engine,
             site: self.site,
             keys,
-            terms: Terms { idempotent, ..*terms },
+            terms: Terms {
+                idempotent,
+                ..*terms
+            },
             owner: self.owner.clone(),
             schema: self.schema.clone(),
             longest_result: self.longest_result,
@@ -90,7 +103,8 @@ impl Request {
         }
     }
 
-    /// How soon the call tries again if the next attempt is refused. Nothing if that's the last one.
+    /// How soon the call tries again if the next attempt is refused. Nothing if that's the last
+    /// one.
     pub(crate) fn next_try(&self) -> Option<Duration> {
         let Terms { retry, backoff, .. } = self.terms;
         let attempt = self.context.attempts() + 1;
@@ -103,15 +117,23 @@ impl Request {
 pub struct Site {
     /// Its path.
     pub function: &'static str,
-    /// The template of each key as it is given, with `*` for the placeholders. A computed key has its expression and its line.
+    /// The template of each key as it is given, with `*` for the placeholders. A computed key has
+    /// its expression and its line.
     pub classes: &'static [&'static str],
 }
 
 impl Site {
     /// The kind of a key, for the lock order. All keys of one expression are of one kind.
     pub(crate) fn class(&self, keys: &Keys, key: &Key) -> &'static str {
-        let index = keys.given().iter().position(|given| given == key).unwrap_or(0);
-        self.classes.get(index).or(self.classes.first()).unwrap_or(&self.function)
+        let index = keys
+            .given()
+            .iter()
+            .position(|given| given == key)
+            .unwrap_or(0);
+        self.classes
+            .get(index)
+            .or(self.classes.first())
+            .unwrap_or(&self.function)
     }
 }
 
@@ -129,7 +151,13 @@ pub(crate) struct CallResult {
 impl CallResult {
     /// Many may get the result: all calls that wait in this process.
     pub(crate) fn new(key: Key, text: String, keep: Duration) -> Arc<CallResult> {
-        Arc::new(CallResult { key, text: text.into(), keep, is_settled: false.into(), is_saved: false.into() })
+        Arc::new(CallResult {
+            key,
+            text: text.into(),
+            keep,
+            is_settled: false.into(),
+            is_saved: false.into(),
+        })
     }
 }
 
@@ -146,17 +174,28 @@ pub(crate) struct Acquisition {
 
 impl Acquisition {
     pub(crate) fn new(request: Arc<Request>) -> Acquisition {
-        Acquisition { request, token: Token::new(false), others: Vec::new(), result: None }
+        Acquisition {
+            request,
+            token: Token::new(false),
+            others: Vec::new(),
+            result: None,
+        }
     }
 
     /// One that waits in the store's queue.
     pub(crate) fn waiting(request: Arc<Request>) -> Acquisition {
-        let mut acquisition = Acquisition { request, token: Token::new(true), others: Vec::new(), result: None };
+        let mut acquisition = Acquisition {
+            request,
+            token: Token::new(true),
+            others: Vec::new(),
+            result: None,
+        };
         acquisition.note_time();
         acquisition
     }
 
-    /// Notes that the store is asked now. It must have nothing of this acquisition, except for locks that were acquired one after the other.
+    /// Notes that the store is asked now. It must have nothing of this acquisition, except for
+    /// locks that were acquired one after the other.
     pub(crate) fn note_time(&mut self) {
         if self.others.is_empty() {
             self.token.asked_at = unix_millis();
@@ -165,7 +204,10 @@ impl Acquisition {
 
     /// The same, with a result to save.
     pub(crate) fn saving(&self, result: Option<Arc<CallResult>>) -> Acquisition {
-        Acquisition { result, ..self.clone() }
+        Acquisition {
+            result,
+            ..self.clone()
+        }
     }
 
     pub(crate) fn result(&self) -> Option<&Arc<CallResult>> {
@@ -178,10 +220,18 @@ impl Acquisition {
     }
 
     /// Locks that were acquired one after the other, in the order of the request's keys.
-    pub(crate) fn of_parts<'a>(request: Arc<Request>, parts: impl IntoIterator<Item = &'a Acquisition>) -> Acquisition {
+    pub(crate) fn of_parts<'a>(
+        request: Arc<Request>,
+        parts: impl IntoIterator<Item = &'a Acquisition>,
+    ) -> Acquisition {
         let mut tokens = parts.into_iter().map(|part| part.token);
         let token = tokens.next().unwrap_or_else(|| Token::new(true));
-        Acquisition { request, token, others: tokens.collect(), result: None }
+        Acquisition {
+            request,
+            token,
+            others: tokens.collect(),
+            result: None,
+        }
     }
 
     pub(crate) fn token(&self) -> &str {
@@ -198,8 +248,13 @@ impl Acquisition {
         let keys = &self.request.keys;
         let asked_before = self.request.context.attempts() > 1 || !self.others.is_empty();
         let save = |key: &Key| {
-            let CallResult { text, keep, .. } = &**self.result().filter(|result| result.key == *key)?;
-            Some(Save { result: text, keep: *keep, late: false })
+            let CallResult { text, keep, .. } =
+                &**self.result().filter(|result| result.key == *key)?;
+            Some(Save {
+                result: text,
+                keep: *keep,
+                late: false,
+            })
         };
         let lock = |key, token: &'a Token| Lock {
             waits: token.waits,
@@ -211,13 +266,26 @@ impl Acquisition {
         if keys.len() == 1 {
             return Locks::One([lock(keys.first(), &self.token)]);
         }
-        let tokens = [&self.token].into_iter().chain(&self.others).chain(std::iter::repeat(&self.token));
-        Locks::Several(keys.iter().zip(tokens).map(|(key, token)| lock(key, token)).collect())
+        let tokens = [&self.token]
+            .into_iter()
+            .chain(&self.others)
+            .chain(std::iter::repeat(&self.token));
+        Locks::Several(
+            keys.iter()
+                .zip(tokens)
+                .map(|(key, token)| lock(key, token))
+                .collect(),
+        )
     }
 
     /// What events say of these locks.
     pub(crate) fn reporter(&self) -> Reporter<'_> {
-        let Request { keys, terms, context, .. } = &*self.request;
+        let Request {
+            keys,
+            terms,
+            context,
+            ..
+        } = &*self.request;
         Reporter {
             context,
             keys,

@@ -1,7 +1,8 @@
 //! The boundary between distlock and what keeps its locks.
 //!
-//! To add a store, implement [`Store`], and give it to a lock manager. Here is one that keeps locks in a map. The feature `conformance` has
-//! the tests that it must pass. If your database has compare-and-swap, [`record`](crate::record) gives you every feature for less code.
+//! To add a store, implement [`Store`], and give it to a lock manager. Here is one that keeps locks
+//! in a map. The feature `conformance` has the tests that it must pass. If your database has
+//! compare-and-swap, [`record`](crate::record) gives you every feature for less code.
 //!
 //! ```
 //! use std::collections::HashMap;
@@ -95,7 +96,10 @@ pub use self::error::StoreError;
 pub use self::finding::{Finding, Severity};
 pub(crate) use self::lock::WILL_QUEUE;
 pub use self::lock::{Lock, LockMode, Save};
-#[allow(unused_imports, reason = "only some stores treat marks in their own way")]
+#[allow(
+    unused_imports,
+    reason = "only some stores treat marks in their own way"
+)]
 pub(crate) use self::marks::{MARK_SUFFIX, is_listed, is_mark};
 pub(crate) use self::owned::OwnedLock;
 pub use self::simple::{each, one_by_one};
@@ -105,33 +109,40 @@ use crate::FencingToken;
 
 /// Keeps locks: on a server, in a folder, or in the memory of this process.
 ///
-/// A store compares and sets in one step, and frees by itself what nobody renews. It knows keys, tokens and times, and nothing of
-/// functions, callers and lock managers. A simple store implements [`acquire`](Self::acquire), [`renew`](Self::renew) and
-/// [`release`](Self::release), each with a helper: [`one_by_one`] and [`each`].
+/// A store compares and sets in one step, and frees by itself what nobody renews. It knows keys,
+/// tokens and times, and nothing of functions, callers and lock managers. A simple store implements
+/// [`acquire`](Self::acquire), [`renew`](Self::renew) and [`release`](Self::release), each with a
+/// helper: [`one_by_one`] and [`each`].
 ///
-/// Locks are acquired and released on the caller's Tokio runtime. Renewals, and releases of what dropped calls have left, run on the
-/// lock manager's own runtime. So a connection belongs to one runtime: if that is blocked, the others go on.
+/// Locks are acquired and released on the caller's Tokio runtime. Renewals, and releases of what
+/// dropped calls have left, run on the lock manager's own runtime. So a connection belongs to one
+/// runtime: if that is blocked, the others go on.
 ///
 /// # Time
 ///
-/// - Give up after [`Lock::timeout`], and return [`StoreError::unanswered`]. distlock sets no timeout of its own.
-/// - A lease must never end before its [`ttl`](Lock::ttl). If your store counts in seconds, round up.
-/// - All processes need one clock for the leases. Use the clock of your database server, not those of the processes.
+/// - Give up after [`Lock::timeout`], and return [`StoreError::unanswered`]. distlock sets no
+///   timeout of its own.
+/// - A lease must never end before its [`ttl`](Lock::ttl). If your store counts in seconds, round
+///   up.
+/// - All processes need one clock for the leases. Use the clock of your database server, not those
+///   of the processes.
 ///
 /// # Cancel safety
 ///
-/// Any future of a store may be dropped at any time. The outcome is then unknown. After a dropped [`acquire`](Self::acquire) or
-/// [`wait`](Self::wait), distlock calls [`release`](Self::release).
+/// Any future of a store may be dropped at any time. The outcome is then unknown. After a dropped
+/// [`acquire`](Self::acquire) or [`wait`](Self::wait), distlock calls [`release`](Self::release).
 ///
-/// Don't block the thread in a future. Work in `spawn_blocking` or in a spawned task goes on after the future was dropped, and may set the
-/// lock later. So `release` must wait for that work, or answer [`settled: false`](Released::settled).
+/// Don't block the thread in a future. Work in `spawn_blocking` or in a spawned task goes on after
+/// the future was dropped, and may set the lock later. So `release` must wait for that work, or
+/// answer [`settled: false`](Released::settled).
 // Through an `Arc`, several lock managers can share a store.
 #[auto_impl::auto_impl(Arc)]
 // The default methods name their parameters for the documentation.
 #[allow(unused_variables)]
 pub trait Store: fmt::Debug + Send + Sync + 'static {
-    /// Refuses a lock that this store can't keep, before anything is sent. By default, that is every lock that several may hold, that needs a
-    /// fencing token, or that is [`idempotent`](Lock::idempotent).
+    /// Refuses a lock that this store can't keep, before anything is sent. By default, that is
+    /// every lock that several may hold, that needs a fencing token, or that is
+    /// [`idempotent`](Lock::idempotent).
     ///
     /// # Errors
     ///
@@ -139,49 +150,60 @@ pub trait Store: fmt::Debug + Send + Sync + 'static {
     fn check(&self, lock: &Lock<'_>) -> Result<(), Unsupported> {
         let (option, reason) = match lock.mode {
             LockMode::Exclusive if lock.idempotent => ("idempotent", "this store saves no results"),
-            LockMode::Exclusive if lock.fenced => ("fencing_token", "this store has no fencing tokens"),
+            LockMode::Exclusive if lock.fenced => {
+                ("fencing_token", "this store has no fencing tokens")
+            }
             LockMode::Exclusive => return Ok(()),
             LockMode::Read => ("mode", "this store has only exclusive locks"),
             LockMode::Permits(_) => ("permits", "this store has only exclusive locks"),
         };
-        Err(Unsupported { option, reason: reason.to_owned() })
+        Err(Unsupported {
+            option,
+            reason: reason.to_owned(),
+        })
     }
 
-    /// Connects the running Tokio runtime. A new lock manager calls it twice: on the caller's runtime and on its own. It must end within
-    /// the [connect timeout](crate::StoreConfig::connect_timeout) of a silent server, because distlock sets no limit of its own.
+    /// Connects the running Tokio runtime. A new lock manager calls it twice: on the caller's
+    /// runtime and on its own. It must end within the [connect
+    /// timeout](crate::StoreConfig::connect_timeout) of a silent server, because distlock sets no
+    /// limit of its own.
     fn connect(&self) -> Boxed<'_, Result<(), StoreError>> {
         Box::pin(ready(Ok(())))
     }
 
-    /// Closes the connections in an orderly way, at the end of a shutdown. Another lock manager may share the store, so it must connect again
-    /// if it is used afterwards. By default, this does nothing.
+    /// Closes the connections in an orderly way, at the end of a shutdown. Another lock manager may
+    /// share the store, so it must connect again if it is used afterwards. By default, this does
+    /// nothing.
     fn disconnect(&self) -> Boxed<'_, ()> {
         Box::pin(ready(()))
     }
 
-    /// Names the part of the store that has a key, without a request. This turns on distlock's outage handling for the store: a circuit
-    /// breaker and a limit on requests in flight, for each shard. By default, a store has neither.
+    /// Names the part of the store that has a key, without a request. This turns on distlock's
+    /// outage handling for the store: a circuit breaker and a limit on requests in flight, for each
+    /// shard. By default, a store has neither.
     ///
-    /// Such a store implements [`ping`](Self::ping). Its [`wait`](Self::wait) reports each request and each answer, and has its own timer:
-    /// between two requests, distlock may poll it rarely, and during an outage not at all.
+    /// Such a store implements [`ping`](Self::ping). Its [`wait`](Self::wait) reports each request
+    /// and each answer, and has its own timer: between two requests, distlock may poll it rarely,
+    /// and during an outage not at all.
     fn shard(&self, key: &str) -> Option<Shard> {
         None
     }
 
-    /// Checks with a cheap request that the server of the lock's key answers and takes writes. It changes nothing. By default, this
-    /// [connects](Self::connect).
+    /// Checks with a cheap request that the server of the lock's key answers and takes writes. It
+    /// changes nothing. By default, this [connects](Self::connect).
     fn ping<'a>(&'a self, lock: Lock<'a>) -> Boxed<'a, Result<(), StoreError>> {
         self.connect()
     }
 
-    /// Whether a request may overtake one that this process has sent before. Then a call waits until an earlier call has released the lock in the
-    /// background, and doesn't ask in vain. By default, no request does.
+    /// Whether a request may overtake one that this process has sent before. Then a call waits
+    /// until an earlier call has released the lock in the background, and doesn't ask in vain. By
+    /// default, no request does.
     fn may_overtake(&self) -> bool {
         false
     }
 
-    /// The longest result that the store can save, in bytes of JSON. Its record has some hundred bytes more, and the call's keys. Default and
-    /// maximum: 1 MiB.
+    /// The longest result that the store can save, in bytes of JSON. Its record has some hundred
+    /// bytes more, and the call's keys. Default and maximum: 1 MiB.
     fn longest_result(&self) -> usize {
         LONGEST_RESULT
     }
@@ -191,55 +213,78 @@ pub trait Store: fmt::Debug + Send + Sync + 'static {
         None
     }
 
-    /// Creates what the store needs, such as tables. It may be called again. By default, this does nothing.
+    /// Creates what the store needs, such as tables. It may be called again. By default, this does
+    /// nothing.
     fn migrate(&self) -> Boxed<'_, Result<(), StoreError>> {
         Box::pin(ready(Ok(())))
     }
 
-    /// Acquires all locks, or none. It answers at once, and doesn't wait for a lock that somebody else holds.
+    /// Acquires all locks, or none. It answers at once, and doesn't wait for a lock that somebody
+    /// else holds.
     ///
-    /// A lock that stands there with the same token is ours: its lease starts again. All locks have the same mode, ttl and options. If
-    /// they need a fencing token, they get one for all, and it is above the last one of each key.
+    /// A lock that stands there with the same token is ours: its lease starts again. All locks have
+    /// the same mode, ttl and options. If they need a fencing token, they get one for all, and it
+    /// is above the last one of each key.
     ///
-    /// If a lock is [`idempotent`](Lock::idempotent) and its key has a saved result, the answer is [`Acquired::Done`], whoever holds the lock.
+    /// If a lock is [`idempotent`](Lock::idempotent) and its key has a saved result, the answer is
+    /// [`Acquired::Done`], whoever holds the lock.
     fn acquire<'a>(&'a self, locks: &'a [Lock<'a>]) -> Boxed<'a, Result<Acquired, StoreError>>;
 
-    /// Waits until the lock is acquired. Callers of all processes get it in the order in which they came. Returns `None` for a store without
-    /// such a queue: then distlock calls [`acquire`](Self::acquire) again and again.
+    /// Waits until the lock is acquired. Callers of all processes get it in the order in which they
+    /// came. Returns `None` for a store without such a queue: then distlock calls
+    /// [`acquire`](Self::acquire) again and again.
     ///
-    /// The store goes on after errors that pass by themselves, and tells `report` of them. After an [unsettled](StoreError::unsettled) one
-    /// it ends, and distlock waits again with a new token. distlock polls the future at least twice a second. If it stops, the store passes
-    /// the caller over after a while.
+    /// The store goes on after errors that pass by themselves, and tells `report` of them. After an
+    /// [unsettled](StoreError::unsettled) one it ends, and distlock waits again with a new token.
+    /// distlock polls the future at least twice a second. If it stops, the store passes the caller
+    /// over after a while.
     ///
-    /// The answer is [`Acquired::Granted`]. If the lock is [`idempotent`](Lock::idempotent), it is [`Acquired::Done`] as soon as its key has
-    /// a saved result. The caller has neither the lock nor a place in the queue then.
-    fn wait<'a>(&'a self, lock: Lock<'a>, report: OnWaitEvent<'a>) -> Option<Boxed<'a, Result<Acquired, StoreError>>> {
+    /// The answer is [`Acquired::Granted`]. If the lock is [`idempotent`](Lock::idempotent), it is
+    /// [`Acquired::Done`] as soon as its key has a saved result. The caller has neither the lock
+    /// nor a place in the queue then.
+    fn wait<'a>(
+        &'a self,
+        lock: Lock<'a>,
+        report: OnWaitEvent<'a>,
+    ) -> Option<Boxed<'a, Result<Acquired, StoreError>>> {
         None
     }
 
-    /// Starts the lease of each lock again that stands there with its token. It never sets a lock. If there is a result to
-    /// [`save`](Lock::save), it's saved in the same step. See also [`Save::late`].
+    /// Starts the lease of each lock again that stands there with its token. It never sets a lock.
+    /// If there is a result to [`save`](Lock::save), it's saved in the same step. See also
+    /// [`Save::late`].
     ///
-    /// `answer` is called with each lock's index and result, as soon as that is known. A lock without an answer is renewed again.
+    /// `answer` is called with each lock's index and result, as soon as that is known. A lock
+    /// without an answer is renewed again.
     ///
-    /// The timeout is half of what the leases have left. For a store with [shards](Self::shard) it is all of that: distlock then
-    /// [pings](Self::ping) beside a late renewal, and repeats the renewal if a ping overtakes it.
+    /// The timeout is half of what the leases have left. For a store with [shards](Self::shard) it
+    /// is all of that: distlock then [pings](Self::ping) beside a late renewal, and repeats the
+    /// renewal if a ping overtakes it.
     fn renew<'a>(&'a self, locks: &'a [Lock<'a>], answer: Answer<'a, Renewed>) -> Boxed<'a, ()>;
 
-    /// Frees each lock that stands there with its token, gives up its place in the queue, and undoes what an [`acquire`](Self::acquire)
-    /// without an answer has left. If there is a result to [`save`](Lock::save), it's saved in the same step, and only if the lock is ours.
-    /// If that fails, the lock stays. It replaces an earlier result: calls with `at_most_once` need that, and fail without it.
+    /// Frees each lock that stands there with its token, gives up its place in the queue, and
+    /// undoes what an [`acquire`](Self::acquire) without an answer has left. If there is a result
+    /// to [`save`](Lock::save), it's saved in the same step, and only if the lock is ours. If that
+    /// fails, the lock stays. It replaces an earlier result: calls with `at_most_once` need that,
+    /// and fail without it.
     ///
-    /// `answer` is called with each lock's index and result, as soon as that is known. The future may be dropped after the last answer.
+    /// `answer` is called with each lock's index and result, as soon as that is known. The future
+    /// may be dropped after the last answer.
     fn release<'a>(&'a self, locks: &'a [Lock<'a>], answer: Answer<'a, Released>) -> Boxed<'a, ()>;
 
-    /// Issues a new fencing token for an exclusive lock that is held, in one step with the check of its token. Returns `None` if the
-    /// lock isn't held. It never acquires a lock.
+    /// Issues a new fencing token for an exclusive lock that is held, in one step with the check of
+    /// its token. Returns `None` if the lock isn't held. It never acquires a lock.
     ///
-    /// Only a nested call needs this, if the calling function has no fencing token for its keys. By default, such a call fails.
-    fn fencing_token<'a>(&'a self, lock: Lock<'a>) -> Boxed<'a, Result<Option<FencingToken>, StoreError>> {
+    /// Only a nested call needs this, if the calling function has no fencing token for its keys. By
+    /// default, such a call fails.
+    fn fencing_token<'a>(
+        &'a self,
+        lock: Lock<'a>,
+    ) -> Boxed<'a, Result<Option<FencingToken>, StoreError>> {
         let text = "this store issues no fencing token for a lock that is held; ask for one in the calling function";
-        Box::pin(ready(Err(StoreError::permanent(text).because(Cause::NotImplemented))))
+        Box::pin(ready(Err(
+            StoreError::permanent(text).because(Cause::NotImplemented)
+        )))
     }
 
     /// Returns the saved result of a key, if there is one.
@@ -252,44 +297,56 @@ pub trait Store: fmt::Debug + Send + Sync + 'static {
         Box::pin(ready(Err(no_results())))
     }
 
-    /// Tells who holds the lock on a key and who waits for it, and whether it has a saved result. It changes nothing. By default, this fails.
+    /// Tells who holds the lock on a key and who waits for it, and whether it has a saved result.
+    /// It changes nothing. By default, this fails.
     fn status<'a>(&'a self, lock: Lock<'a>) -> Boxed<'a, Result<LockStatus, StoreError>> {
         Box::pin(ready(Err(lacks("status"))))
     }
 
-    /// Lists the locks that are held and whose keys begin with `prefix`, each once and in any order. No request keeps the server busy for
-    /// long, and each takes at most `timeout`. By default, this fails.
+    /// Lists the locks that are held and whose keys begin with `prefix`, each once and in any
+    /// order. No request keeps the server busy for long, and each takes at most `timeout`. By
+    /// default, this fails.
     fn list<'a>(&'a self, prefix: &'a str, timeout: Duration) -> Pages<'a> {
         paged((), |()| ready(Err(lacks("list"))))
     }
 
-    /// Lists the keys that begin with `prefix`, end with `suffix` and have a saved result, in pages as [`list`](Self::list) does. The suffix
-    /// is `%distlock.` and a word. Only the lists of jobs and of keys in doubt need this. By default, this fails.
-    fn list_results<'a>(&'a self, prefix: &'a str, suffix: &'a str, timeout: Duration) -> Pages<'a, String> {
+    /// Lists the keys that begin with `prefix`, end with `suffix` and have a saved result, in pages
+    /// as [`list`](Self::list) does. The suffix is `%distlock.` and a word. Only the lists of jobs
+    /// and of keys in doubt need this. By default, this fails.
+    fn list_results<'a>(
+        &'a self,
+        prefix: &'a str,
+        suffix: &'a str,
+        timeout: Duration,
+    ) -> Pages<'a, String> {
         pages((), |()| ready(Err(lacks("list_results"))))
     }
 
-    /// Lists the keys under which calls with `at_most_once` have saved their marks. By default, this calls
-    /// [`list_results`](Self::list_results) with the suffix `%distlock.mark`.
+    /// Lists the keys under which calls with `at_most_once` have saved their marks. By default,
+    /// this calls [`list_results`](Self::list_results) with the suffix `%distlock.mark`.
     fn list_marks<'a>(&'a self, prefix: &'a str, timeout: Duration) -> Pages<'a, String> {
         self.list_results(prefix, MARK_SUFFIX, timeout)
     }
 
-    /// Marks the holders of a key as revoked, and returns them. It frees nothing, and shortens no lease. By default, this fails.
+    /// Marks the holders of a key as revoked, and returns them. It frees nothing, and shortens no
+    /// lease. By default, this fails.
     ///
-    /// From then on, [`renew`](Self::renew) answers these holders with [`StoreError::revoked`]. They can still release their locks and
-    /// save their results, since nobody else has had the lock.
+    /// From then on, [`renew`](Self::renew) answers these holders with [`StoreError::revoked`].
+    /// They can still release their locks and save their results, since nobody else has had the
+    /// lock.
     fn revoke<'a>(&'a self, lock: Lock<'a>) -> Boxed<'a, Result<Vec<Holder>, StoreError>> {
         Box::pin(ready(Err(lacks("revoke"))))
     }
 
-    /// Checks the settings of the servers. Each request takes at most `timeout`. By default, there are no findings.
+    /// Checks the settings of the servers. Each request takes at most `timeout`. By default, there
+    /// are no findings.
     fn diagnose(&self, timeout: Duration) -> Boxed<'_, Vec<Finding>> {
         Box::pin(ready(Vec::new()))
     }
 
-    /// Runs on the lock manager's runtime for as long as the lock manager exists, for what a store does in the background. If the store
-    /// learns that a lock was lost, it calls `lost` with the token. Otherwise the next renewal notices.
+    /// Runs on the lock manager's runtime for as long as the lock manager exists, for what a store
+    /// does in the background. If the store learns that a lock was lost, it calls `lost` with the
+    /// token. Otherwise the next renewal notices.
     fn run_in_background(&self, lost: Lost) -> Boxed<'_, ()> {
         Box::pin(pending())
     }
@@ -297,7 +354,8 @@ pub trait Store: fmt::Debug + Send + Sync + 'static {
 
 pub(crate) const LONGEST_RESULT: usize = 1 << 20;
 
-/// A longer result is read and saved under a limit on the bytes in flight. The Lua scripts have this number, too.
+/// A longer result is read and saved under a limit on the bytes in flight. The Lua scripts have
+/// this number, too.
 pub(crate) const SHORT_RESULT: usize = 8 << 10;
 
 fn no_results() -> StoreError {
@@ -305,19 +363,22 @@ fn no_results() -> StoreError {
 }
 
 fn lacks(method: &str) -> StoreError {
-    StoreError::permanent(format!("this store doesn't implement `Store::{method}`")).because(Cause::NotImplemented)
+    StoreError::permanent(format!("this store doesn't implement `Store::{method}`"))
+        .because(Cause::NotImplemented)
 }
 
 /// The future that a store returns. It is boxed, so that a URL can choose the store.
 pub type Boxed<'a, T> = Pin<Box<dyn Future<Output = T> + Send + 'a>>;
 
-/// The future of a request that may fail. The trait spells it out, because users can't name this type.
+/// The future of a request that may fail. The trait spells it out, because users can't name this
+/// type.
 pub(crate) type Reply<'a, T> = Boxed<'a, Result<T, StoreError>>;
 
 /// Takes the answer for one of several locks: its index and its result.
 pub type Answer<'a, T> = &'a (dyn Fn(usize, Result<T, StoreError>) + Send + Sync);
 
-/// Takes the token of a lock that was lost. A store may keep this for as long as [`Store::run_in_background`] runs, and call it on any thread.
+/// Takes the token of a lock that was lost. A store may keep this for as long as
+/// [`Store::run_in_background`] runs, and call it on any thread.
 pub type Lost = Arc<dyn Fn(&str) + Send + Sync>;
 
 /// Takes what happens while a caller waits.

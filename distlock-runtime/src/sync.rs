@@ -1,4 +1,5 @@
-//! The standard library's locks without poisoning. A panic on one thread must not cost other calls their leases.
+//! The standard library's locks without poisoning. A panic on one thread must not cost other calls
+//! their leases.
 //!
 //! [`when`] waits for a condition.
 

@@ -32,7 +32,10 @@ pub(crate) fn spawn_on(runtime: &Handle, work: impl Future<Output = ()> + Send +
 }
 
 /// Runs `work` on a thread with a runtime of its own.
-pub(crate) fn start(name: &str, work: impl Future<Output = ()> + Send + 'static) -> io::Result<Handle> {
+pub(crate) fn start(
+    name: &str,
+    work: impl Future<Output = ()> + Send + 'static,
+) -> io::Result<Handle> {
     #[cfg(test)]
     if crate::sim::now().is_some() {
         drop(tokio::spawn(crate::sim::on_watchdog(work)));
@@ -43,11 +46,16 @@ pub(crate) fn start(name: &str, work: impl Future<Output = ()> + Send + 'static)
         spawn(work);
         return Ok(Handle::current());
     }
-    let runtime = Builder::new_current_thread().enable_io().enable_time().build()?;
+    let runtime = Builder::new_current_thread()
+        .enable_io()
+        .enable_time()
+        .build()?;
     let handle = runtime.handle().clone();
     // A failed spawn drops the closure here, and dropping a runtime in an async context panics.
     let runtime = ManuallyDrop::new(runtime);
-    thread::Builder::new().name(name.to_owned()).spawn(move || ManuallyDrop::into_inner(runtime).block_on(work))?;
+    thread::Builder::new()
+        .name(name.to_owned())
+        .spawn(move || ManuallyDrop::into_inner(runtime).block_on(work))?;
     Ok(handle)
 }
 
@@ -60,7 +68,10 @@ pub(crate) struct IoThread {
 impl IoThread {
     pub(crate) fn start(name: &str) -> io::Result<IoThread> {
         let (alive, dropped) = oneshot::channel();
-        Ok(IoThread { runtime: start(name, async { drop(dropped.await) })?, _alive: alive })
+        Ok(IoThread {
+            runtime: start(name, async { drop(dropped.await) })?,
+            _alive: alive,
+        })
     }
 
     /// Bounds `future` by a time that this thread counts.

@@ -1,5 +1,5 @@
-//! Helps to test applications, with the Cargo feature `test-util`. [`TestStore`] has locks that fail on demand, and
-//! [`assert_locked!`](crate::assert_locked) checks that code runs under a lock.
+//! Helps to test applications, with the Cargo feature `test-util`. [`TestStore`] has locks that
+//! fail on demand, and [`assert_locked!`](crate::assert_locked) checks that code runs under a lock.
 //!
 //! # Examples
 //!
@@ -50,11 +50,13 @@ pub use self::store::TestStore;
 pub use crate::compat::test_util::TestBackend;
 use crate::{LockManager, call, clock};
 
-/// Makes distlock follow the clock of this Tokio runtime, whose wall clock now shows `start`. With `#[tokio::test(start_paused = true)]`,
-/// leases, `wait`, `settle`, saved results and schedules then take no real time.
+/// Makes distlock follow the clock of this Tokio runtime, whose wall clock now shows `start`. With
+/// `#[tokio::test(start_paused = true)]`, leases, `wait`, `settle`, saved results and schedules
+/// then take no real time.
 ///
-/// Call it first in the test. It applies to the lock managers and stores that the test creates afterwards, and is meant for those in memory.
-/// Their watchdogs run on this runtime, so a `blocking` function can neither wait nor renew its lease.
+/// Call it first in the test. It applies to the lock managers and stores that the test creates
+/// afterwards, and is meant for those in memory. Their watchdogs run on this runtime, so a
+/// `blocking` function can neither wait nor renew its lease.
 ///
 /// # Panics
 ///
@@ -63,19 +65,26 @@ pub fn follow_tokio_clock(start: SystemTime) {
     clock::paused::follow(start.duration_since(UNIX_EPOCH).unwrap_or_default());
 }
 
-/// Returns the keys of all locks under which the calling code runs: those of annotated functions, and of
-/// [`run`](crate::LockRequest::run). A lost lock doesn't count. Nor does the lock of a guard, because a guard can be held anywhere.
+/// Returns the keys of all locks under which the calling code runs: those of annotated functions,
+/// and of [`run`](crate::LockRequest::run). A lost lock doesn't count. Nor does the lock of a
+/// guard, because a guard can be held anywhere.
 pub fn held_keys() -> Vec<String> {
     call::held().into_iter().map(|(key, _)| key).collect()
 }
 
-/// Returns the same keys, but leaves out locks that others may hold at the same time: read locks, and those with permits.
+/// Returns the same keys, but leaves out locks that others may hold at the same time: read locks,
+/// and those with permits.
 pub fn exclusively_held_keys() -> Vec<String> {
-    call::held().into_iter().filter(|(_, mode)| !mode.is_shared()).map(|(key, _)| key).collect()
+    call::held()
+        .into_iter()
+        .filter(|(_, mode)| !mode.is_shared())
+        .map(|(key, _)| key)
+        .collect()
 }
 
-/// Asserts that the annotated functions that `locks` has run so far take their locks in an order that can't deadlock. No deadlock has to
-/// happen for that: it is enough that each path has run once.
+/// Asserts that the annotated functions that `locks` has run so far take their locks in an order
+/// that can't deadlock. No deadlock has to happen for that: it is enough that each path has run
+/// once.
 ///
 /// # Panics
 ///
@@ -86,12 +95,14 @@ pub fn assert_lock_order(locks: &LockManager) {
     assert!(warnings.is_empty(), "{}", warnings.join("\n"));
 }
 
-/// Asserts that the calling code runs under a lock, with the Cargo feature `test-util`. You can give a key, as for `format!`. Then it must be
-/// the lock on that key. After `exclusive:`, a lock that others may hold at the same time isn't enough.
+/// Asserts that the calling code runs under a lock, with the Cargo feature `test-util`. You can
+/// give a key, as for `format!`. Then it must be the lock on that key. After `exclusive:`, a lock
+/// that others may hold at the same time isn't enough.
 ///
 /// # Panics
 ///
-/// If the code doesn't run under such a lock. The text has the [keys](crate::test_util::held_keys) of the locks under which it runs.
+/// If the code doesn't run under such a lock. The text has the [keys](crate::test_util::held_keys)
+/// of the locks under which it runs.
 ///
 /// # Examples
 ///

@@ -3,8 +3,8 @@ use std::fmt::{self, Write};
 /// In characters. No key is longer.
 const LONGEST: usize = 1_024;
 
-/// A text that others have chosen. It stays in one line, so that it can't look like another entry of a log, and it's cut if it's
-/// too long.
+/// A text that others have chosen. It stays in one line, so that it can't look like another entry
+/// of a log, and it's cut if it's too long.
 pub(crate) struct OneLine<'a>(pub(crate) &'a str);
 
 impl fmt::Display for OneLine<'_> {
@@ -17,11 +17,16 @@ impl fmt::Display for OneLine<'_> {
                 f.write_char(character)?;
             }
         }
-        if rest.next().is_some() { f.write_str("..") } else { Ok(()) }
+        if rest.next().is_some() {
+            f.write_str("..")
+        } else {
+            Ok(())
+        }
     }
 }
 
-/// Whether a character ends a line, or changes the direction of the text behind it, without being a control character.
+/// Whether a character ends a line, or changes the direction of the text behind it, without being a
+/// control character.
 fn reorders(character: char) -> bool {
     matches!(character, '\u{2028}'..='\u{202e}' | '\u{2066}'..='\u{2069}')
 }

@@ -4,8 +4,8 @@ use crate::task;
 
 /// The UUID of one acquisition, as text. It says whose lock stands in the store.
 ///
-/// Each one is random by itself. A count would be cheaper. But if a virtual machine is copied while it runs, both copies would count on from the
-/// same number, and hold the same lock.
+/// Each one is random by itself. A count would be cheaper. But if a virtual machine is copied while
+/// it runs, both copies would count on from the same number, and hold the same lock.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(crate) struct Token {
     text: [u8; 36],
@@ -19,7 +19,11 @@ impl Token {
     pub(crate) fn new(waits: bool) -> Token {
         let mut text = [0; 36];
         task::uuid().hyphenated().encode_lower(&mut text);
-        Token { text, waits, asked_at: 0 }
+        Token {
+            text,
+            waits,
+            asked_at: 0,
+        }
     }
 
     pub(crate) fn as_str(&self) -> &str {

@@ -1,4 +1,5 @@
-//! The layer's own answers, as problem details of RFC 9457. They are constant, so they name no host, key or customer.
+//! The layer's own answers, as problem details of RFC 9457. They are constant, so they name no
+//! host, key or customer.
 
 use bytes::Bytes;
 use http::header::{CONTENT_TYPE, RETRY_AFTER};
@@ -41,13 +42,20 @@ impl Problem {
 
     pub(super) fn response<B: From<Bytes>>(self) -> Response<B> {
         let (status, kind, title) = self.describe();
-        let body = format!(r#"{{"type":"urn:distlock:{kind}","title":"{title}","status":{status}}}"#);
+        let body =
+            format!(r#"{{"type":"urn:distlock:{kind}","title":"{title}","status":{status}}}"#);
         let mut response = Response::new(Bytes::from(body).into());
-        *response.status_mut() = StatusCode::from_u16(status).unwrap_or(StatusCode::INTERNAL_SERVER_ERROR);
-        response.headers_mut().insert(CONTENT_TYPE, HeaderValue::from_static("application/problem+json"));
+        *response.status_mut() =
+            StatusCode::from_u16(status).unwrap_or(StatusCode::INTERNAL_SERVER_ERROR);
+        response.headers_mut().insert(
+            CONTENT_TYPE,
+            HeaderValue::from_static("application/problem+json"),
+        );
         // The rest of the holder's lease would be too long: most handlers end within a second.
         if matches!(self, Problem::InProgress | Problem::Unavailable) {
-            response.headers_mut().insert(RETRY_AFTER, HeaderValue::from_static("1"));
+            response
+                .headers_mut()
+                .insert(RETRY_AFTER, HeaderValue::from_static("1"));
         }
         response
     }

@@ -1,11 +1,13 @@
 //! Passes a response of unknown length on to its client, and records it meanwhile.
 //!
-//! The request's own call saves that the handler has answered, before the client gets the head. So no end of the stream can make a retry
-//! run the handler again. That record names a second key. A task holds that key while it reads the body, sends each frame to the client, and
-//! saves the whole response there. It goes on if the client disconnects or doesn't read. Above the limit, or after a lost lock, it saves
-//! no body, and the client reads the rest of the body itself.
+//! The request's own call saves that the handler has answered, before the client gets the head. So
+//! no end of the stream can make a retry run the handler again. That record names a second key. A
+//! task holds that key while it reads the body, sends each frame to the client, and saves the whole
+//! response there. It goes on if the client disconnects or doesn't read. Above the limit, or after
+//! a lost lock, it saves no body, and the client reads the rest of the body itself.
 //!
-//! Only axum's body can be made of a stream. With any other type, a response of unknown length is passed on and isn't saved.
+//! Only axum's body can be made of a stream. With any other type, a response of unknown length is
+//! passed on and isn't saved.
 
 use std::any::Any;
 use std::future::ready;
@@ -34,7 +36,8 @@ enum Part {
     Rest(AxumBody),
 }
 
-/// Returns what the request's call saves of a response. `call` makes the request for the key of a stream.
+/// Returns what the request's call saves of a response. `call` makes the request for the key of a
+/// stream.
 pub(super) async fn record<B>(
     response: &mut Response<B>,
     limit: usize,
@@ -45,21 +48,34 @@ where
 {
     // A stream of events may never end, and would keep its key after its client has left.
     let content_type = response.headers().get(CONTENT_TYPE);
-    let has_events =
-        content_type.is_some_and(|value| value.as_bytes().to_ascii_lowercase().starts_with(b"text/event-stream"));
+    let has_events = content_type.is_some_and(|value| {
+        value
+            .as_bytes()
+            .to_ascii_lowercase()
+            .starts_with(b"text/event-stream")
+    });
     if !has_events
         && saved::length(response).is_none()
         && let (Ok(runtime), Some(lease)) = (Handle::try_current(), Lease::current())
         && let head = SavedResponse::head_of(response)
         && let Some(body) = as_axum(response.body_mut())
     {
-        // With the token, a request whose key was forgotten doesn't get the stream of the one before.
+        // With the token, a request whose key was forgotten doesn't get the stream of the one
+        // before.
         let key = format!("{}:{}", lease.key(), lease.token());
         let (client, parts) = mpsc::unbounded_channel();
         let stream = mem::replace(body, AxumBody::new(Relayed { parts, rest: None }));
         let (has_lock, locked) = oneshot::channel();
-        runtime.spawn(Recorder { stream, limit, client }.run(call(key.clone()), head.clone(), has_lock));
-        // From here on, a retry finds the stream's key held or saved. If the task gets no lock, the stream is only passed on.
+        runtime.spawn(
+            Recorder {
+                stream,
+                limit,
+                client,
+            }
+            .run(call(key.clone()), head.clone(), has_lock),
+        );
+        // From here on, a retry finds the stream's key held or saved. If the task gets no lock, the
+        // stream is only passed on.
         let _ = locked.await;
         return head.continued_in(key);
     }
@@ -81,7 +97,12 @@ struct Recorder {
 }
 
 impl Recorder {
-    async fn run(mut self, call: IdempotentRequest, head: SavedResponse, has_lock: oneshot::Sender<()>) {
+    async fn run(
+        mut self,
+        call: IdempotentRequest,
+        head: SavedResponse,
+        has_lock: oneshot::Sender<()>,
+    ) {
         let record = async {
             let _ = has_lock.send(());
             Ok::<_, LockError>(match self.read().await {
@@ -94,7 +115,8 @@ impl Recorder {
         let _ = self.client.send(Part::Rest(self.stream));
     }
 
-    /// Sends frames to the client. Returns the stream's bytes, unless it fails or exceeds the limit.
+    /// Sends frames to the client. Returns the stream's bytes, unless it fails or exceeds the
+    /// limit.
     async fn read(&mut self) -> Option<Vec<u8>> {
         let mut bytes = Vec::new();
         while bytes.len() <= self.limit {
@@ -125,7 +147,10 @@ impl Body for Relayed {
     type Data = Bytes;
     type Error = Error;
 
-    fn poll_frame(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Option<Result<Frame<Bytes>, Error>>> {
+    fn poll_frame(
+        mut self: Pin<&mut Self>,
+        cx: &mut Context<'_>,
+    ) -> Poll<Option<Result<Frame<Bytes>, Error>>> {
         loop {
             if let Some(rest) = &mut self.rest {
                 return Pin::new(rest).poll_frame(cx);
@@ -133,7 +158,9 @@ impl Body for Relayed {
             match ready!(self.parts.poll_recv(cx)) {
                 Some(Part::Frame(frame)) => return Poll::Ready(Some(frame)),
                 Some(Part::Rest(rest)) => self.rest = Some(rest),
-                None => return Poll::Ready(Some(Err(Error::new("the response's body has panicked")))),
+                None => {
+                    return Poll::Ready(Some(Err(Error::new("the response's body has panicked"))));
+                }
             }
         }
     }

@@ -1,4 +1,5 @@
-//! Reads a request: its key, its body and its fingerprint. The hashes are a stored format, which `docs/reference/formats.md` describes.
+//! Reads a request: its key, its body and its fingerprint. The hashes are a stored format, which
+//! `docs/reference/formats.md` describes.
 
 use std::error::Error;
 
@@ -32,7 +33,13 @@ pub(super) fn idempotency_key(headers: &HeaderMap) -> Result<Vec<u8>, Problem> {
 fn parse(value: &[u8]) -> Option<Vec<u8>> {
     let key = match value.trim_ascii() {
         // The draft defines no parameters, so they are ignored.
-        item @ [b'"', ..] => Parser::new(item).parse::<Item>().ok()?.bare_item.as_string()?.as_str().into(),
+        item @ [b'"', ..] => Parser::new(item)
+            .parse::<Item>()
+            .ok()?
+            .bare_item
+            .as_string()?
+            .as_str()
+            .into(),
         // A proxy joins two headers with a comma and a space.
         bare if bare.iter().all(u8::is_ascii_graphic) => bare.to_vec(),
         _ => return None,
@@ -40,10 +47,17 @@ fn parse(value: &[u8]) -> Option<Vec<u8>> {
     Some(key).filter(|key| key.len() <= LONGEST_KEY && !key.trim_ascii().is_empty())
 }
 
-/// The hash keeps a scope of any length, and a secret in it, out of the store and the log. A key has no line break, so the last one
-/// separates the two.
+/// The hash keeps a scope of any length, and a secret in it, out of the store and the log. A key
+/// has no line break, so the last one separates the two.
 pub(super) fn lock_key(name: &str, scope: &str, key: &[u8]) -> String {
-    format!("{name}:{}", hex(&Sha256::new().chain_update(scope).chain_update("\n").chain_update(key).finalize()))
+    format!(
+        "{name}:{}",
+        hex(&Sha256::new()
+            .chain_update(scope)
+            .chain_update("\n")
+            .chain_update(key)
+            .finalize())
+    )
 }
 
 /// Reads nothing of a body that says that it is too large.
@@ -52,7 +66,10 @@ pub(super) async fn body<B: Body<Error: Into<BoxError>>>(
     body: B,
     limit: usize,
 ) -> Result<Bytes, Problem> {
-    let declared = head.headers.get(CONTENT_LENGTH).and_then(|length| length.to_str().ok()?.parse().ok());
+    let declared = head
+        .headers
+        .get(CONTENT_LENGTH)
+        .and_then(|length| length.to_str().ok()?.parse().ok());
     if body.size_hint().lower().max(declared.unwrap_or(0)) > limit as u64 {
         return Err(Problem::RequestTooLarge);
     }
@@ -68,20 +85,37 @@ fn is_over_limit(error: &(dyn Error + 'static)) -> bool {
     error.is::<LengthLimitError>() || error.source().is_some_and(is_over_limit)
 }
 
-/// The part of the fingerprint that the application can replace. Only the body can have a line break.
+/// The part of the fingerprint that the application can replace. Only the body can have a line
+/// break.
 pub(super) fn content(head: &Parts, body: &[u8]) -> [u8; 32] {
-    let content_type = head.headers.get(CONTENT_TYPE).map(HeaderValue::as_bytes).unwrap_or_default();
-    let hash = Sha256::new().chain_update(head.uri.query().unwrap_or_default()).chain_update("\n");
-    hash.chain_update(content_type).chain_update("\n").chain_update(body).finalize().into()
+    let content_type = head
+        .headers
+        .get(CONTENT_TYPE)
+        .map(HeaderValue::as_bytes)
+        .unwrap_or_default();
+    let hash = Sha256::new()
+        .chain_update(head.uri.query().unwrap_or_default())
+        .chain_update("\n");
+    hash.chain_update(content_type)
+        .chain_update("\n")
+        .chain_update(body)
+        .finalize()
+        .into()
 }
 
 pub(super) fn fingerprint(head: &Parts, content: [u8; 32]) -> String {
-    let hash = Sha256::new().chain_update(head.method.as_str()).chain_update("\n").chain_update(head.uri.path());
+    let hash = Sha256::new()
+        .chain_update(head.method.as_str())
+        .chain_update("\n")
+        .chain_update(head.uri.path());
     hex(&hash.chain_update("\n").chain_update(content).finalize())
 }
 
 fn hex(hash: &[u8]) -> String {
-    hash.iter().flat_map(|byte| [byte >> 4, byte & 15]).filter_map(|digit| char::from_digit(digit.into(), 16)).collect()
+    hash.iter()
+        .flat_map(|byte| [byte >> 4, byte & 15])
+        .filter_map(|digit| char::from_digit(digit.into(), 16))
+        .collect()
 }
 
 #[cfg(test)]
@@ -89,7 +123,9 @@ mod tests {
     use super::parse;
 
     fn quoted(key: &[u8]) -> Vec<u8> {
-        let escaped = String::from_utf8_lossy(key).replace('\\', r"\\").replace('"', r#"\""#);
+        let escaped = String::from_utf8_lossy(key)
+            .replace('\\', r"\\")
+            .replace('"', r#"\""#);
         format!("\"{escaped}\"").into_bytes()
     }
 
@@ -97,7 +133,9 @@ mod tests {
     fn a_key_is_the_same_bare_and_quoted() {
         let mut random = fastrand::Rng::with_seed(1);
         for _ in 0..2_000 {
-            let key: Vec<u8> = (0..random.usize(1..300)).map(|_| random.u8(b'!'..=b'~')).collect();
+            let key: Vec<u8> = (0..random.usize(1..300))
+                .map(|_| random.u8(b'!'..=b'~'))
+                .collect();
             let expected = Some(&key).filter(|key| key.len() <= 255);
             assert_eq!(parse(&quoted(&key)).as_ref(), expected);
             assert!(key.starts_with(b"\"") || parse(&key).as_ref() == expected);
@@ -119,12 +157,16 @@ mod tests {
     fn only_these_two_forms_are_accepted() {
         let (mut random, mut accepted) = (fastrand::Rng::with_seed(1), 0);
         for _ in 0..50_000 {
-            let value: Vec<u8> =
-                (0..random.usize(..7)).filter_map(|_| random.choice(*b"\"\"\\a, \t\n\x7f\xe9")).collect();
+            let value: Vec<u8> = (0..random.usize(..7))
+                .filter_map(|_| random.choice(*b"\"\"\\a, \t\n\x7f\xe9"))
+                .collect();
             let Some(key) = parse(&value) else { continue };
             let is_bare = value.trim_ascii() == key && key.iter().all(u8::is_ascii_graphic);
             assert!(is_bare || value.trim_ascii() == quoted(&key), "{value:?}");
-            assert!(key.iter().all(|byte| (b' '..=b'~').contains(byte)) && key.iter().any(u8::is_ascii_graphic));
+            assert!(
+                key.iter().all(|byte| (b' '..=b'~').contains(byte))
+                    && key.iter().any(u8::is_ascii_graphic)
+            );
             accepted += 1;
         }
         assert!(accepted > 1_000, "{accepted}");

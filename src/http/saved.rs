@@ -37,9 +37,12 @@ const NOT_SAVED: &[&str] = &[
     "upgrade",
 ];
 
-/// A response as the layer saves it. A handler passes it to `postgres::save` or `sqlx_save!`, to commit it together with its work.
+/// A response as the layer saves it. A handler passes it to `postgres::save` or `sqlx_save!`, to
+/// commit it together with its work.
 #[derive(Clone, Serialize, Deserialize)]
-#[serde(expecting = "a `SavedResponse`, which is all that a handler inside an `IdempotencyLayer` may save")]
+#[serde(
+    expecting = "a `SavedResponse`, which is all that a handler inside an `IdempotencyLayer` may save"
+)]
 pub struct SavedResponse {
     format: u32,
     status: u16,
@@ -53,18 +56,23 @@ pub struct SavedResponse {
 }
 
 impl SavedResponse {
-    /// Copies a response, without its cookies. Of a body above 256 KiB or of unknown length, it saves only that the work is done. A body
-    /// that it copies loses its trailers.
+    /// Copies a response, without its cookies. Of a body above 256 KiB or of unknown length, it
+    /// saves only that the work is done. A body that it copies loses its trailers.
     ///
     /// # Cancel safety
     ///
     /// If the future is dropped, the response may have lost its body.
-    pub async fn of<B: Body<Error: Into<BoxError>> + From<Bytes>>(response: &mut Response<B>) -> SavedResponse {
+    pub async fn of<B: Body<Error: Into<BoxError>> + From<Bytes>>(
+        response: &mut Response<B>,
+    ) -> SavedResponse {
         SavedResponse::up_to(MAX_RESPONSE, response).await.0
     }
 
     /// Reads a body of known length, and puts a copy in its place. Also returns its trailers.
-    pub(super) async fn up_to<B>(limit: usize, response: &mut Response<B>) -> (SavedResponse, Option<HeaderMap>)
+    pub(super) async fn up_to<B>(
+        limit: usize,
+        response: &mut Response<B>,
+    ) -> (SavedResponse, Option<HeaderMap>)
     where
         B: Body<Error: Into<BoxError>> + From<Bytes>,
     {
@@ -73,10 +81,21 @@ impl SavedResponse {
             return (head.without_body(limit), None);
         };
         let body = std::mem::replace(response.body_mut(), Bytes::new().into());
-        let read = Limited::new(body, limit).collect().await.ok().map(|collected| {
-            let trailers = collected.trailers().cloned();
-            (if length == 0 && has_no_body(response) { Bytes::new() } else { collected.to_bytes() }, trailers)
-        });
+        let read = Limited::new(body, limit)
+            .collect()
+            .await
+            .ok()
+            .map(|collected| {
+                let trailers = collected.trailers().cloned();
+                (
+                    if length == 0 && has_no_body(response) {
+                        Bytes::new()
+                    } else {
+                        collected.to_bytes()
+                    },
+                    trailers,
+                )
+            });
         // A stream that is shorter than its `Content-Length` was cut off.
         let Some((body, trailers)) = read.filter(|(body, _)| body.len() as u64 == length) else {
             *response = Problem::ResponseNotSaved.response();
@@ -97,38 +116,73 @@ impl SavedResponse {
     }
 
     pub(super) fn with_body(self, body: &[u8]) -> SavedResponse {
-        SavedResponse { body: Some(STANDARD.encode(body)), ..self }
+        SavedResponse {
+            body: Some(STANDARD.encode(body)),
+            ..self
+        }
     }
 
     pub(super) fn continued_in(self, key: String) -> SavedResponse {
-        SavedResponse { headers: Vec::new(), stream: Some(key), ..self }
+        SavedResponse {
+            headers: Vec::new(),
+            stream: Some(key),
+            ..self
+        }
     }
 
     pub(super) fn without_body(self, limit: usize) -> SavedResponse {
         let text = "a response is too large, has failed, or is a stream that can't be saved, so a retry gets 500";
         tracing::warn!(target: "distlock", status = self.status, limit, "{text}");
-        SavedResponse { headers: Vec::new(), ..self }
+        SavedResponse {
+            headers: Vec::new(),
+            ..self
+        }
     }
 
     /// Returns `None` if the body wasn't saved, or this version can't read the response.
     pub(super) fn replay<B: From<Bytes>>(self) -> Option<Response<B>> {
-        let body = STANDARD.decode(self.body.filter(|_| self.format == FORMAT)?).ok()?;
+        let body = STANDARD
+            .decode(self.body.filter(|_| self.format == FORMAT)?)
+            .ok()?;
         let mut response = Response::new(Bytes::from(body).into());
         *response.status_mut() = StatusCode::from_u16(self.status).ok()?;
         for (name, value) in self.headers {
-            let bytes: Vec<u8> = value.chars().map(u8::try_from).collect::<Result<_, _>>().ok()?;
-            let (name, value) = (HeaderName::try_from(name).ok()?, HeaderValue::try_from(bytes).ok()?);
+            let bytes: Vec<u8> = value
+                .chars()
+                .map(u8::try_from)
+                .collect::<Result<_, _>>()
+                .ok()?;
+            let (name, value) = (
+                HeaderName::try_from(name).ok()?,
+                HeaderValue::try_from(bytes).ok()?,
+            );
             response.headers_mut().try_append(name, value).ok()?;
         }
-        response.headers_mut().try_insert(REPLAYED, HeaderValue::from_static("true")).ok()?;
+        response
+            .headers_mut()
+            .try_insert(REPLAYED, HeaderValue::from_static("true"))
+            .ok()?;
         Some(response)
     }
 }
 
 /// The length of a response's body, if the body, the header or the status tells it.
 pub(super) fn length<B: Body>(response: &Response<B>) -> Option<u64> {
-    let declared = || response.headers().get(CONTENT_LENGTH)?.to_str().ok()?.parse().ok();
-    response.body().size_hint().exact().or(has_no_body(response).then_some(0)).or_else(declared)
+    let declared = || {
+        response
+            .headers()
+            .get(CONTENT_LENGTH)?
+            .to_str()
+            .ok()?
+            .parse()
+            .ok()
+    };
+    response
+        .body()
+        .size_hint()
+        .exact()
+        .or(has_no_body(response).then_some(0))
+        .or_else(declared)
 }
 
 fn has_no_body<B>(response: &Response<B>) -> bool {
@@ -136,17 +190,32 @@ fn has_no_body<B>(response: &Response<B>) -> bool {
 }
 
 fn headers(headers: &HeaderMap) -> Vec<(String, String)> {
-    let listed = || headers.get_all(CONNECTION).iter().flat_map(|list| list.as_bytes().split(|byte| *byte == b','));
+    let listed = || {
+        headers
+            .get_all(CONNECTION)
+            .iter()
+            .flat_map(|list| list.as_bytes().split(|byte| *byte == b','))
+    };
     let is_saved = |name: &str| {
-        !NOT_SAVED.contains(&name) && !listed().any(|listed| listed.trim_ascii().eq_ignore_ascii_case(name.as_bytes()))
+        !NOT_SAVED.contains(&name)
+            && !listed().any(|listed| listed.trim_ascii().eq_ignore_ascii_case(name.as_bytes()))
     };
     let saved = headers.iter().filter(|(name, _)| is_saved(name.as_str()));
-    saved.map(|(name, value)| (name.to_string(), value.as_bytes().iter().copied().map(char::from).collect())).collect()
+    saved
+        .map(|(name, value)| {
+            (
+                name.to_string(),
+                value.as_bytes().iter().copied().map(char::from).collect(),
+            )
+        })
+        .collect()
 }
 
 /// Headers and body may have secrets.
 impl fmt::Debug for SavedResponse {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("SavedResponse").field("status", &self.status).finish_non_exhaustive()
+        f.debug_struct("SavedResponse")
+            .field("status", &self.status)
+            .finish_non_exhaustive()
     }
 }

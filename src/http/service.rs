@@ -36,13 +36,19 @@ impl<S> Layer<S> for IdempotencyLayer {
         if let Err(error) = self.validate() {
             report_mistake(&error);
         }
-        Idempotency { inner, config: Arc::new(self.clone()) }
+        Idempotency {
+            inner,
+            config: Arc::new(self.clone()),
+        }
     }
 }
 
 impl<S, B, R> Service<Request<B>> for Idempotency<S>
 where
-    S: Service<Request<B>, Response = Response<R>, Error: Send, Future: Send> + Clone + Send + 'static,
+    S: Service<Request<B>, Response = Response<R>, Error: Send, Future: Send>
+        + Clone
+        + Send
+        + 'static,
     B: Body<Data = Bytes, Error: Into<BoxError>> + From<Bytes> + Send + 'static,
     R: Body<Data = Bytes, Error: Into<BoxError>> + From<Bytes> + Send + 'static,
 {
@@ -58,11 +64,18 @@ where
         let is_protected = self.config.methods.contains(request.method())
             && (self.config.is_required || request.headers().contains_key(IDEMPOTENCY_KEY));
         if !is_protected {
-            return ResponseFuture { way: Way::Passed { future: self.inner.call(request) } };
+            return ResponseFuture {
+                way: Way::Passed {
+                    future: self.inner.call(request),
+                },
+            };
         }
         // Only this instance is ready, so its clone stays behind.
         let clone = self.inner.clone();
-        let (ready, config) = (std::mem::replace(&mut self.inner, clone), self.config.clone());
+        let (ready, config) = (
+            std::mem::replace(&mut self.inner, clone),
+            self.config.clone(),
+        );
         let future = Box::pin(async {
             match once(ready, config, request).await {
                 Ok(response) | Err(NotSaved::Definite(response)) => Ok(response),
@@ -70,7 +83,9 @@ where
                 Err(NotSaved::Returned(returned)) => returned,
             }
         });
-        ResponseFuture { way: Way::Protected { future } }
+        ResponseFuture {
+            way: Way::Protected { future },
+        }
     }
 }
 
@@ -86,10 +101,14 @@ where
 {
     let (mut head, body) = request.into_parts();
     let key = request::idempotency_key(&head.headers)?;
-    let scope = (config.scope)(&head).filter(|scope| !scope.trim().is_empty()).ok_or(Problem::ScopeMissing)?;
+    let scope = (config.scope)(&head)
+        .filter(|scope| !scope.trim().is_empty())
+        .ok_or(Problem::ScopeMissing)?;
     let body = request::body(&head, body, config.max_request).await?;
     let fingerprint = request::fingerprint(&head, (config.fingerprint)(&head, &body));
-    let call = config.call(request::lock_key(&config.name, &scope, &key)).fingerprint(&fingerprint);
+    let call = config
+        .call(request::lock_key(&config.name, &scope, &key))
+        .fingerprint(&fingerprint);
     let at_most_once = config.at_most_once;
     let of_handler = config.clone();
     let handle = async move {
@@ -98,18 +117,29 @@ where
             head.extensions.insert(lease);
         }
         let returned = inner.call(Request::from_parts(head, body.into())).await;
-        let (head, body) = returned.map_err(|error| NotSaved::Returned(Err(error)))?.into_parts();
+        let (head, body) = returned
+            .map_err(|error| NotSaved::Returned(Err(error)))?
+            .into_parts();
         let is_saved = (config.save_if)(&head);
         let is_definite = at_most_once && !is_saved && (config.definite)(&head);
         let mut response = Response::from_parts(head, body);
         if !is_saved {
-            return Err(if is_definite { NotSaved::Definite(response) } else { NotSaved::Returned(Ok(response)) });
+            return Err(if is_definite {
+                NotSaved::Definite(response)
+            } else {
+                NotSaved::Returned(Ok(response))
+            });
         }
         let saved = relay::record(&mut response, config.max_response, |key| config.call(key)).await;
-        Ok(Done { saved, first: Some(response) })
+        Ok(Done {
+            saved,
+            first: Some(response),
+        })
     };
     let Done { mut saved, first } = if at_most_once {
-        let call = call.at_most_once().definite(|error| matches!(error, NotSaved::Definite(_)));
+        let call = call
+            .at_most_once()
+            .definite(|error| matches!(error, NotSaved::Definite(_)));
         call.on_drop(OnDrop::Finish).run(handle).await?
     } else {
         call.on_drop(OnDrop::Finish).run(handle).await?
@@ -121,7 +151,9 @@ where
         let not_saved = async { Err(NotSaved::from(Problem::ResponseNotSaved)) };
         saved = config.call(key).run(not_saved).await?;
     }
-    Ok(first.or_else(|| saved.replay()).ok_or(Problem::ResponseNotSaved)?)
+    Ok(first
+        .or_else(|| saved.replay())
+        .ok_or(Problem::ResponseNotSaved)?)
 }
 
 impl IdempotencyLayer {
@@ -141,8 +173,15 @@ impl IdempotencyLayer {
     fn call(&self, key: String) -> IdempotentRequest {
         let request = self.locks.lock(key).on_lost(self.on_lost);
         // With a `retry` of its own, the call doesn't get the lock manager's `wait`.
-        let request = if let Some(wait) = self.wait { request.wait(wait) } else { request.retry(0) };
-        let request = self.max_hold.into_iter().fold(request, LockRequest::max_hold);
+        let request = if let Some(wait) = self.wait {
+            request.wait(wait)
+        } else {
+            request.retry(0)
+        };
+        let request = self
+            .max_hold
+            .into_iter()
+            .fold(request, LockRequest::max_hold);
         request.idempotent(self.keep).name(NAME)
     }
 }
@@ -177,7 +216,8 @@ impl<R, E> From<LockError> for NotSaved<R, E> {
 }
 
 pin_project! {
-    /// The future of [`Idempotency`]. If it is dropped after the handler has begun, the handler goes on in a task.
+    /// The future of [`Idempotency`]. If it is dropped after the handler has begun, the handler
+    /// goes on in a task.
     pub struct ResponseFuture<F: Future> {
         #[pin]
         way: Way<F, F::Output>,
@@ -205,6 +245,8 @@ impl<F: Future> Future for ResponseFuture<F> {
 
 impl<S: fmt::Debug> fmt::Debug for Idempotency<S> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("Idempotency").field("inner", &self.inner).finish_non_exhaustive()
+        f.debug_struct("Idempotency")
+            .field("inner", &self.inner)
+            .finish_non_exhaustive()
     }
 }

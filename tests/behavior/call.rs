@@ -26,7 +26,11 @@ pub(crate) fn pay(request: LockRequest, work: Work<'_>) -> Work<'_> {
 
 /// Runs assertions under a lock, and fails unless the call succeeds.
 pub(crate) async fn under(request: LockRequest, work: impl Future<Output = ()>) {
-    request.run(work.map(Ok::<(), LockError>).boxed_local()).boxed_local().await.unwrap();
+    request
+        .run(work.map(Ok::<(), LockError>).boxed_local())
+        .boxed_local()
+        .await
+        .unwrap();
 }
 
 pub(crate) async fn hold(request: LockRequest) -> LockGuard {
@@ -89,7 +93,11 @@ impl Body {
     }
 
     pub(crate) async fn started(&self) {
-        self.has_started.subscribe().wait_for(|has| *has).await.unwrap();
+        self.has_started
+            .subscribe()
+            .wait_for(|has| *has)
+            .await
+            .unwrap();
     }
 
     pub(crate) fn is_running(&self) -> bool {
@@ -128,7 +136,10 @@ impl Call {
 
     pub(crate) async fn ended(self) -> Outcome {
         let outcome = self.task.await.unwrap();
-        assert!(!self.body.is_running(), "the call returned before its body was dropped");
+        assert!(
+            !self.body.is_running(),
+            "the call returned before its body was dropped"
+        );
         outcome
     }
 
@@ -166,5 +177,9 @@ impl Mode {
 
 /// Has a request wait if `turn` is even, and retry if it is odd.
 pub(crate) fn wait_or_retry(request: LockRequest, turn: usize) -> LockRequest {
-    if turn.is_multiple_of(2) { request.wait(LONG) } else { request.retry(u32::MAX) }
+    if turn.is_multiple_of(2) {
+        request.wait(LONG)
+    } else {
+        request.retry(u32::MAX)
+    }
 }

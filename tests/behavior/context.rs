@@ -32,14 +32,30 @@ pub(crate) struct Context {
 }
 
 impl Context {
-    pub(crate) async fn new(fixture: Arc<dyn Fixture>, capabilities: &'static [Capability]) -> Context {
+    pub(crate) async fn new(
+        fixture: Arc<dyn Fixture>,
+        capabilities: &'static [Capability],
+    ) -> Context {
         let namespace = format!("test_{}", uuid::Uuid::new_v4().simple());
         fixture.create(&namespace).await;
-        let connect = async |owner| with_defaults(fixture.builder(&namespace)).owner(owner).build().await.unwrap();
+        let connect = async |owner| {
+            with_defaults(fixture.builder(&namespace))
+                .owner(owner)
+                .build()
+                .await
+                .unwrap()
+        };
         let (locks, other) = tokio::join!(connect("ours"), connect("other"));
         locks.migrate().await.unwrap();
         let managers = RefCell::new(vec![locks.clone(), other.clone()]);
-        Context { locks, other, namespace, capabilities, managers, fixture }
+        Context {
+            locks,
+            other,
+            namespace,
+            capabilities,
+            managers,
+            fixture,
+        }
     }
 
     pub(crate) fn has(&self, capability: Capability) -> bool {
@@ -48,7 +64,10 @@ impl Context {
 
     /// The modes that the store has.
     pub(crate) fn modes(&self) -> Vec<Mode> {
-        Mode::ALL.into_iter().filter(|mode| !mode.is_shared() || self.has(Capability::Shared)).collect()
+        Mode::ALL
+            .into_iter()
+            .filter(|mode| !mode.is_shared() || self.has(Capability::Shared))
+            .collect()
     }
 
     pub(crate) fn builder(&self) -> LockManagerBuilder {
@@ -60,15 +79,21 @@ impl Context {
         self.build(self.builder()).await
     }
 
-    /// Connects a lock manager whose requests time out, for outages. Its calls need `wait` to get through on a slow machine.
+    /// Connects a lock manager whose requests time out, for outages. Its calls need `wait` to get
+    /// through on a slow machine.
     pub(crate) async fn impatient(&self) -> LockManager {
-        self.build(self.builder().command_timeout(Duration::from_millis(500))).await
+        self.build(self.builder().command_timeout(Duration::from_millis(500)))
+            .await
     }
 
     /// Connects a lock manager whose requests go through a spy.
     pub(crate) async fn spied(&self) -> (LockManager, Arc<Spy>) {
         let spy = Spy::around(self.builder().build().await.unwrap().store());
-        (self.build(with_defaults(LockManager::builder().store(spy.clone()))).await, spy)
+        (
+            self.build(with_defaults(LockManager::builder().store(spy.clone())))
+                .await,
+            spy,
+        )
     }
 
     async fn build(&self, builder: LockManagerBuilder) -> LockManager {
@@ -78,7 +103,11 @@ impl Context {
     }
 
     pub(crate) fn servers(&self) -> &dyn Servers {
-        assert_eq!(Arc::strong_count(&self.fixture), 1, "other tests share the servers; declare `Servers`");
+        assert_eq!(
+            Arc::strong_count(&self.fixture),
+            1,
+            "other tests share the servers; declare `Servers`"
+        );
         self.fixture.servers().unwrap()
     }
 
@@ -91,7 +120,11 @@ impl Context {
     }
 
     pub(crate) async fn count(&self, key: &str, entry: Entry) -> usize {
-        self.entries().await.iter().filter(|found| found.0 == key && found.1 == entry).count()
+        self.entries()
+            .await
+            .iter()
+            .filter(|found| found.0 == key && found.1 == entry)
+            .count()
     }
 
     pub(crate) async fn holders(&self, key: &str) -> usize {
@@ -99,20 +132,30 @@ impl Context {
     }
 
     pub(crate) async fn until_holders(&self, key: &str, count: usize) {
-        until(&format!("{count} holders of `{key}`"), async || self.holders(key).await == count).await;
+        until(&format!("{count} holders of `{key}`"), async || {
+            self.holders(key).await == count
+        })
+        .await;
     }
 
     pub(crate) async fn until_waiters(&self, key: &str, count: usize) {
-        until(&format!("{count} waiters for `{key}`"), async || self.count(key, Entry::Waiter).await == count).await;
+        until(&format!("{count} waiters for `{key}`"), async || {
+            self.count(key, Entry::Waiter).await == count
+        })
+        .await;
     }
 
     pub(crate) async fn until_saved(&self, key: &str) {
-        until(&format!("the result of `{key}`"), async || self.count(key, Entry::Result).await == 1).await;
+        until(&format!("the result of `{key}`"), async || {
+            self.count(key, Entry::Result).await == 1
+        })
+        .await;
     }
 
     /// Ends every test. Only results may stay in the store.
     pub(crate) async fn assert_nothing_is_left(&self) {
-        let is_lock = |(_, entry): &(String, Entry)| !matches!(entry, Entry::Waiter | Entry::Result);
+        let is_lock =
+            |(_, entry): &(String, Entry)| !matches!(entry, Entry::Waiter | Entry::Result);
         let (begin, mut left) = (Instant::now(), Vec::new());
         until("the releases", async || {
             left = self.entries().await;
@@ -120,15 +163,28 @@ impl Context {
         })
         .await;
         assert!(!left.iter().any(is_lock), "locks are left: {left:?}");
-        // A queue entry soon expires, so polling for its end would prove nothing. A shutdown awaits the pending releases.
-        join_all(self.managers.take().iter().map(|manager| manager.shutdown(LONG))).await;
+        // A queue entry soon expires, so polling for its end would prove nothing. A shutdown awaits
+        // the pending releases.
+        join_all(
+            self.managers
+                .take()
+                .iter()
+                .map(|manager| manager.shutdown(LONG)),
+        )
+        .await;
         let left = self.entries().await;
-        assert!(left.iter().all(|(_, entry)| *entry != Entry::Waiter), "waiters are left: {left:?}");
+        assert!(
+            left.iter().all(|(_, entry)| *entry != Entry::Waiter),
+            "waiters are left: {left:?}"
+        );
     }
 }
 
 pub(crate) fn connect_to(url: &str, prefix: Option<&str>) -> LockManagerBuilder {
-    prefix.into_iter().fold(LockManager::builder().url(url).connect_timeout(LONG), LockManagerBuilder::prefix)
+    prefix.into_iter().fold(
+        LockManager::builder().url(url).connect_timeout(LONG),
+        LockManagerBuilder::prefix,
+    )
 }
 
 fn with_defaults(builder: LockManagerBuilder) -> LockManagerBuilder {
@@ -140,7 +196,10 @@ fn with_defaults(builder: LockManagerBuilder) -> LockManagerBuilder {
 pub(crate) async fn until(what: &str, mut check: impl AsyncFnMut() -> bool) {
     let begin = Instant::now();
     while !check().await {
-        assert!(begin.elapsed() < LONG, "after {LONG:?}, still waiting for {what}");
+        assert!(
+            begin.elapsed() < LONG,
+            "after {LONG:?}, still waiting for {what}"
+        );
         // The pause grows, so that a long wait costs little CPU.
         tokio::time::sleep((begin.elapsed() / 4).min(Duration::from_millis(100))).await;
     }

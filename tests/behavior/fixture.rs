@@ -54,7 +54,12 @@ impl Route {
         if matches!(self, Route::Direct) {
             return (Vec::new(), addresses.join(","));
         }
-        let proxies = join_all(addresses.into_iter().map(|address| Proxy::start_before(address, free_port()))).await;
+        let proxies = join_all(
+            addresses
+                .into_iter()
+                .map(|address| Proxy::start_before(address, free_port())),
+        )
+        .await;
         let addresses: Vec<_> = proxies.iter().map(Proxy::address).collect();
         (proxies, addresses.join(","))
     }
@@ -74,7 +79,8 @@ pub(crate) trait Fixture: Send + Sync + 'static {
         connect_to(&url, prefix.as_deref())
     }
 
-    /// Lists the entries with their keys. Fencing counters and reservations are left out, since they outlive their callers.
+    /// Lists the entries with their keys. Fencing counters and reservations are left out, since
+    /// they outlive their callers.
     async fn entries(&self, namespace: &str) -> Vec<(String, Entry)>;
 
     /// Ends the leases of all holders of a key, and tells nobody.
@@ -97,16 +103,20 @@ impl Entry {
     fn named(name: &str) -> Entry {
         match name {
             "holds" => Entry::Holder,
-            // An expired waiter counts too. Otherwise, one that is left behind would show for only a second.
+            // An expired waiter counts too. Otherwise, one that is left behind would show for only
+            // a second.
             "waits" | "waited" => Entry::Waiter,
             "result" => Entry::Result,
             _ => Entry::Unknown,
         }
     }
 
-    /// Reads a node of etcd, ZooKeeper or Kubernetes. A reservation is left out: its ttl is its time to take the lock.
+    /// Reads a node of etcd, ZooKeeper or Kubernetes. A reservation is left out: its ttl is its
+    /// time to take the lock.
     fn of_node(data: &[u8]) -> Option<Entry> {
-        let Ok(node) = serde_json::from_slice::<serde_json::Value>(data) else { return Some(Entry::Unknown) };
+        let Ok(node) = serde_json::from_slice::<serde_json::Value>(data) else {
+            return Some(Entry::Unknown);
+        };
         match &node["waits"] {
             serde_json::Value::Null => Some(Entry::Holder),
             waits => (*waits != node["ttl"]).then_some(Entry::Waiter),
@@ -122,7 +132,10 @@ pub(crate) trait Servers: Sync {
 
     /// How many connections of clients the servers have.
     async fn connections(&self) -> usize {
-        self.proxies().iter().map(|proxy| proxy.open_connections()).sum()
+        self.proxies()
+            .iter()
+            .map(|proxy| proxy.open_connections())
+            .sum()
     }
 
     /// Makes every request for a key wait, if the store can do that, until the result is dropped.
@@ -153,7 +166,12 @@ pub(crate) enum Outage {
 }
 
 impl Outage {
-    pub(crate) const ALL: [Outage; 4] = [Outage::Freeze, Outage::Silence, Outage::LostAnswers, Outage::Refusal];
+    pub(crate) const ALL: [Outage; 4] = [
+        Outage::Freeze,
+        Outage::Silence,
+        Outage::LostAnswers,
+        Outage::Refusal,
+    ];
 }
 
 impl dyn Servers + '_ {

@@ -9,7 +9,10 @@
     clippy::indexing_slicing,
     reason = "a panic is how a test says what broke"
 )]
-#![cfg_attr(not(feature = "all-stores"), allow(dead_code, reason = "some tools serve only the other stores"))]
+#![cfg_attr(
+    not(feature = "all-stores"),
+    allow(dead_code, reason = "some tools serve only the other stores")
+)]
 
 mod suite;
 mod context;
@@ -37,8 +40,14 @@ const ALL: &[Capability] = &[Queue, Shared, Fencing, Results, Servers, Url];
 
 fn stores() -> Vec<Store> {
     let mut stores = vec![
-        Store::new("memory", &[Queue, Shared, Fencing, Results], async |_| Memory::default()),
-        Store::new("file", &[Queue, Shared, Fencing, Results, Url], async |_| Files(Folder::new())),
+        Store::new("memory", &[Queue, Shared, Fencing, Results], async |_| {
+            Memory::default()
+        }),
+        Store::new(
+            "file",
+            &[Queue, Shared, Fencing, Results, Url],
+            async |_| Files(Folder::new()),
+        ),
         Store::redis("redis", ALL, Options::default()),
     ];
     if cfg!(feature = "redis") {
@@ -60,16 +69,25 @@ fn stores() -> Vec<Store> {
     #[cfg(feature = "etcd")]
     stores.push(Store::new("etcd", ALL, fixture::etcd::Etcd::start));
     #[cfg(feature = "zookeeper")]
-    stores.push(Store::new("zookeeper", ALL, fixture::zookeeper::ZooKeeper::start));
+    stores.push(Store::new(
+        "zookeeper",
+        ALL,
+        fixture::zookeeper::ZooKeeper::start,
+    ));
     #[cfg(feature = "kubernetes")]
     stores.push(Store {
         is_missing: harness::kubernetes::is_missing(),
-        ..Store::new("kubernetes", &[Fencing, Results, Servers, Url], fixture::kubernetes::Kubernetes::start)
+        ..Store::new(
+            "kubernetes",
+            &[Fencing, Results, Servers, Url],
+            fixture::kubernetes::Kubernetes::start,
+        )
     });
     stores
 }
 
-/// With `BEHAVIOR_SAMPLE=true`, a variant of a store runs only these tests: each kind of request, an outage and a restart.
+/// With `BEHAVIOR_SAMPLE=true`, a variant of a store runs only these tests: each kind of request,
+/// an outage and a restart.
 const SAMPLE: &[&str] = &[
     "store::conformance",
     "store::capabilities",
@@ -88,7 +106,8 @@ const SAMPLE: &[&str] = &[
     "command::migrate_and_doctor",
 ];
 
-/// The tests of the engine, by the beginnings of their names. With `BEHAVIOR_SAMPLE=true`, only memory and Redis run all of them.
+/// The tests of the engine, by the beginnings of their names. With `BEHAVIOR_SAMPLE=true`, only
+/// memory and Redis run all of them.
 const ENGINE: &[&str] = &[
     "nesting::",
     "on_drop::",
@@ -110,14 +129,16 @@ const ENGINE_SAMPLE: &[&str] = &[
     "runtimes::blocked_waiter_is_overtaken",
     "blocking::excludes_async_calls_from_any_thread",
     "release::shutdown_frees_only_its_own_locks",
-    // Each sends a request that is rare elsewhere: for a further token, to save under a held lock, or to keep a position.
+    // Each sends a request that is rare elsewhere: for a further token, to save under a held lock,
+    // or to keep a position.
     "reentrancy::nested_tokens_are_ordered",
     "reentrancy::lost_lock_gets_no_token",
     "reentrancy::result_under_held_or_added_key",
     "queue::local_waiter_inherits_the_position",
 ];
 
-/// Most tests wait, so far more of them fit side by side than there are cores. [`admission`] keeps the load down.
+/// Most tests wait, so far more of them fit side by side than there are cores. [`admission`] keeps
+/// the load down.
 const THREADS: usize = 24;
 
 fn main() -> ExitCode {
@@ -134,7 +155,10 @@ fn main() -> ExitCode {
     for name in [SAMPLE, ENGINE, ENGINE_SAMPLE].concat() {
         let is_prefix = ENGINE.contains(&name);
         let matches = |test| name_of(test) == name || is_prefix && name_of(test).starts_with(name);
-        assert!(suite::all().any(matches), "a sample names `{name}`, which doesn't exist");
+        assert!(
+            suite::all().any(matches),
+            "a sample names `{name}`, which doesn't exist"
+        );
     }
     let mut stores = stores();
     // A filter can't select a store together with its variants.
@@ -148,7 +172,11 @@ fn main() -> ExitCode {
     let trials = schedule(stores);
     // The build comes first, because it may take longer than a test's timeout.
     #[cfg(feature = "all-stores")]
-    if !arguments.list && trials.iter().any(|it| it.name().contains("::command::") && !arguments.is_filtered_out(it)) {
+    if !arguments.list
+        && trials
+            .iter()
+            .any(|it| it.name().contains("::command::") && !arguments.is_filtered_out(it))
+    {
         std::sync::LazyLock::force(&suite::command::BINARY);
     }
     libtest_mimic::run(&arguments, trials).exit_code()
@@ -163,13 +191,19 @@ fn is_set(variable: &str) -> bool {
     std::env::var(variable).is_ok_and(|value| value == "true")
 }
 
-/// Spreads each store's tests evenly over the run, and starts each store at another test. That spreads the load.
+/// Spreads each store's tests evenly over the run, and starts each store at another test. That
+/// spreads the load.
 fn schedule(stores: Vec<Store>) -> Vec<Trial> {
     let (count, mut all) = (stores.len(), Vec::new());
     for (index, mut trials) in stores.into_iter().map(Store::trials).enumerate() {
         let length = trials.len();
         trials.rotate_left(index * length / count);
-        all.extend(trials.into_iter().enumerate().map(|(position, trial)| (1_000 * position / length, trial)));
+        all.extend(
+            trials
+                .into_iter()
+                .enumerate()
+                .map(|(position, trial)| (1_000 * position / length, trial)),
+        );
     }
     all.sort_by_key(|(position, _)| *position);
     all.into_iter().map(|(_, trial)| trial).collect()
@@ -194,14 +228,29 @@ impl Store {
         capabilities: &'static [Capability],
         start: impl Fn(Route) -> F + Send + Sync + 'static,
     ) -> Store {
-        let start =
-            Box::new(move |route| start(route).map(|fixture| Arc::new(fixture) as Arc<dyn Fixture>).boxed_local());
-        Store { name, capabilities, is_missing: false, family: name, start, shared: OnceCell::new() }
+        let start = Box::new(move |route| {
+            start(route)
+                .map(|fixture| Arc::new(fixture) as Arc<dyn Fixture>)
+                .boxed_local()
+        });
+        Store {
+            name,
+            capabilities,
+            is_missing: false,
+            family: name,
+            start,
+            shared: OnceCell::new(),
+        }
     }
 
     fn redis(name: &'static str, capabilities: &'static [Capability], options: Options) -> Store {
         let is_missing = options.is_missing();
-        Store { is_missing, ..Store::new(name, capabilities, move |route| Redis::single(options.clone(), route)) }
+        Store {
+            is_missing,
+            ..Store::new(name, capabilities, move |route| {
+                Redis::single(options.clone(), route)
+            })
+        }
     }
 
     fn variant_of(self, family: &'static str) -> Store {
@@ -216,9 +265,14 @@ impl Store {
             );
         }
         let is_sampled = is_set("BEHAVIOR_SAMPLE");
-        let tests: Vec<_> = suite::all().filter(|test| !is_sampled || self.samples(name_of(test))).collect();
+        let tests: Vec<_> = suite::all()
+            .filter(|test| !is_sampled || self.samples(name_of(test)))
+            .collect();
         let store = Arc::new(self);
-        tests.into_iter().map(|test| store.clone().trial(test)).collect()
+        tests
+            .into_iter()
+            .map(|test| store.clone().trial(test))
+            .collect()
     }
 
     /// Whether the store runs this test with `BEHAVIOR_SAMPLE=true`.
@@ -234,13 +288,19 @@ impl Store {
         let name = format!("{}::{}", self.name, name_of(test));
         // A build without features needs no server. A feature asks for its servers.
         let is_required = is_set("CI") && (self.name != "redis" || cfg!(feature = "redis"));
-        let is_ignored =
-            self.is_missing && !is_required || !test.needs.iter().all(|need| self.capabilities.contains(need));
+        let is_ignored = self.is_missing && !is_required
+            || !test
+                .needs
+                .iter()
+                .all(|need| self.capabilities.contains(need));
         // The thread's name tells whose panic is in the output.
         let thread = std::thread::Builder::new().name(name.clone());
         let run = move || {
             let _admitted = admission::admit();
-            thread.spawn(move || self.run(test))?.join().unwrap_or_else(|panic| std::panic::resume_unwind(panic));
+            thread
+                .spawn(move || self.run(test))?
+                .join()
+                .unwrap_or_else(|panic| std::panic::resume_unwind(panic));
             Ok(())
         };
         Trial::test(name, run).with_ignored_flag(is_ignored)
@@ -248,14 +308,22 @@ impl Store {
 
     #[tokio::main(flavor = "current_thread")]
     async fn run(&self, test: &Test) {
-        assert!(!self.is_missing, "the server is missing; `cargo xtask needs` installs it");
+        assert!(
+            !self.is_missing,
+            "the server is missing; `cargo xtask needs` installs it"
+        );
         let fixture = if test.needs.contains(&Servers) {
             (self.start)(Route::Proxied).await
         } else {
-            self.shared.get_or_init(|| (self.start)(Route::Direct)).await.clone()
+            self.shared
+                .get_or_init(|| (self.start)(Route::Direct))
+                .await
+                .clone()
         };
         let cx = Context::new(fixture, self.capabilities).await;
-        tokio::time::timeout(2 * LONG, cx.locks.scope((test.run)(&cx))).await.expect("the test hangs");
+        tokio::time::timeout(2 * LONG, cx.locks.scope((test.run)(&cx)))
+            .await
+            .expect("the test hangs");
         cx.assert_nothing_is_left().await;
     }
 }

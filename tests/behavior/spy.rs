@@ -7,8 +7,8 @@ use std::time::Duration;
 
 use distlock::FencingToken;
 use distlock::store::{
-    Acquired, Answer, Boxed, Finding, Holder, Lock, LockStatus, Lost, OnWaitEvent, Pages, Released, Renewed, Shard,
-    Store, StoreError, Unsupported, WaitEvent,
+    Acquired, Answer, Boxed, Finding, Holder, Lock, LockStatus, Lost, OnWaitEvent, Pages, Released,
+    Renewed, Shard, Store, StoreError, Unsupported, WaitEvent,
 };
 use tokio::sync::watch;
 
@@ -60,25 +60,42 @@ impl Spy {
         })
     }
 
-    /// The methods that were called so far, such as `acquire`. A release that the store wants repeated counts once.
+    /// The methods that were called so far, such as `acquire`. A release that the store wants
+    /// repeated counts once.
     pub(crate) fn requests(&self) -> Vec<&'static str> {
-        self.requests.lock().unwrap().iter().copied().filter(|method| *method != REPEATED).collect()
+        self.requests
+            .lock()
+            .unwrap()
+            .iter()
+            .copied()
+            .filter(|method| *method != REPEATED)
+            .collect()
     }
 
     /// How often the waiters for a key, or for any, have asked by themselves.
     pub(crate) fn asks(&self, key: Option<&str>) -> usize {
-        self.asks.lock().unwrap().iter().filter(|asked| key.is_none_or(|key| key == *asked)).count()
+        self.asks
+            .lock()
+            .unwrap()
+            .iter()
+            .filter(|asked| key.is_none_or(|key| key == *asked))
+            .count()
     }
 
     pub(crate) fn callers(&self) -> Callers {
         self.callers.lock().unwrap().clone()
     }
 
-    /// Returns when a caller is in the queue, and has no request in flight. Such a request could still bring it a full lease.
+    /// Returns when a caller is in the queue, and has no request in flight. Such a request could
+    /// still bring it a full lease.
     pub(crate) async fn until_queued(&self, key: &str) {
-        let is_queued =
-            |(id, caller): (&(String, String), &Caller)| id.0 == key && *caller == Caller::Waits { is_asking: false };
-        until("a refused waiter", async || self.callers().iter().any(is_queued)).await;
+        let is_queued = |(id, caller): (&(String, String), &Caller)| {
+            id.0 == key && *caller == Caller::Waits { is_asking: false }
+        };
+        until("a refused waiter", async || {
+            self.callers().iter().any(is_queued)
+        })
+        .await;
     }
 
     /// Waits for a release, which an expiry doesn't satisfy.
@@ -99,7 +116,10 @@ impl Spy {
     }
 
     fn note(&self, locks: &[Lock<'_>], caller: Caller) {
-        self.callers.lock().unwrap().extend(locks.iter().map(|lock| (id(lock), caller)));
+        self.callers
+            .lock()
+            .unwrap()
+            .extend(locks.iter().map(|lock| (id(lock), caller)));
     }
 
     async fn send<T>(&self, method: &'static str, request: Boxed<'_, T>) -> Result<T, StoreError> {
@@ -118,7 +138,12 @@ impl Spy {
 
     /// Returns the fault that follows.
     async fn wait_out(&self, fault: Fault) -> Option<Fault> {
-        *self.fault.subscribe().wait_for(|current| *current != Some(fault)).await.unwrap()
+        *self
+            .fault
+            .subscribe()
+            .wait_for(|current| *current != Some(fault))
+            .await
+            .unwrap()
     }
 
     async fn send_batch<T: Send>(
@@ -130,7 +155,11 @@ impl Spy {
     ) {
         let answers = Mutex::new(Vec::new());
         let collect = |index, outcome| answers.lock().unwrap().push((index, outcome));
-        if self.send(method, request(&self.inner, locks, &collect)).await.is_err() {
+        if self
+            .send(method, request(&self.inner, locks, &collect))
+            .await
+            .is_err()
+        {
             return (0..locks.len()).for_each(|index| answer(index, Err(dropped())));
         }
         for (index, outcome) in answers.into_inner().unwrap() {
@@ -165,39 +194,81 @@ impl Store for Spy {
         Box::pin(async move { self.send("acquire", self.inner.acquire(locks)).await? })
     }
 
-    fn wait<'a>(&'a self, lock: Lock<'a>, report: OnWaitEvent<'a>) -> Option<Boxed<'a, Result<Acquired, StoreError>>> {
+    fn wait<'a>(
+        &'a self,
+        lock: Lock<'a>,
+        report: OnWaitEvent<'a>,
+    ) -> Option<Boxed<'a, Result<Acquired, StoreError>>> {
         drop(self.inner.wait(lock, report)?);
         Some(Box::pin(async move {
             let report = |event: WaitEvent<'_>| {
-                self.note(&[lock], Caller::Waits { is_asking: !matches!(event, WaitEvent::Refused(_)) });
-                self.asks.lock().unwrap().extend(matches!(event, WaitEvent::Asking).then(|| lock.key.to_owned()));
+                self.note(
+                    &[lock],
+                    Caller::Waits {
+                        is_asking: !matches!(event, WaitEvent::Refused(_)),
+                    },
+                );
+                self.asks
+                    .lock()
+                    .unwrap()
+                    .extend(matches!(event, WaitEvent::Asking).then(|| lock.key.to_owned()));
                 report(event);
             };
-            let answer = self.send("wait", self.inner.wait(lock, &report).unwrap()).await;
+            let answer = self
+                .send("wait", self.inner.wait(lock, &report).unwrap())
+                .await;
             self.note(&[lock], Caller::Other);
             answer?
         }))
     }
 
     fn renew<'a>(&'a self, locks: &'a [Lock<'a>], answer: Answer<'a, Renewed>) -> Boxed<'a, ()> {
-        Box::pin(self.send_batch(if locks.len() > 1 { "renew several" } else { "renew" }, Store::renew, locks, answer))
+        Box::pin(self.send_batch(
+            if locks.len() > 1 {
+                "renew several"
+            } else {
+                "renew"
+            },
+            Store::renew,
+            locks,
+            answer,
+        ))
     }
 
     fn release<'a>(&'a self, locks: &'a [Lock<'a>], answer: Answer<'a, Released>) -> Boxed<'a, ()> {
         Box::pin(async move {
-            let repeats = |lock| self.callers.lock().unwrap().get(&id(lock)) == Some(&Caller::Unsettled);
-            let method = if locks.iter().all(repeats) { REPEATED } else { "release" };
+            let repeats =
+                |lock| self.callers.lock().unwrap().get(&id(lock)) == Some(&Caller::Unsettled);
+            let method = if locks.iter().all(repeats) {
+                REPEATED
+            } else {
+                "release"
+            };
             let answer = |index: usize, outcome: Result<Released, StoreError>| {
                 let is_unsettled = matches!(outcome, Ok(Released { settled: false, .. }));
-                self.note(&locks[index..=index], if is_unsettled { Caller::Unsettled } else { Caller::Released });
+                self.note(
+                    &locks[index..=index],
+                    if is_unsettled {
+                        Caller::Unsettled
+                    } else {
+                        Caller::Released
+                    },
+                );
                 answer(index, outcome);
             };
-            self.send_batch(method, Store::release, locks, &answer).await;
+            self.send_batch(method, Store::release, locks, &answer)
+                .await;
         })
     }
 
-    fn fencing_token<'a>(&'a self, lock: Lock<'a>) -> Boxed<'a, Result<Option<FencingToken>, StoreError>> {
-        Box::pin(async move { self.send("fencing_token", self.inner.fencing_token(lock)).await? })
+    fn fencing_token<'a>(
+        &'a self,
+        lock: Lock<'a>,
+    ) -> Boxed<'a, Result<Option<FencingToken>, StoreError>> {
+        Box::pin(async move {
+            self.send("fencing_token", self.inner.fencing_token(lock))
+                .await?
+        })
     }
 
     fn result<'a>(&'a self, lock: Lock<'a>) -> Boxed<'a, Result<Option<String>, StoreError>> {

@@ -1,7 +1,9 @@
-//! The tests. Each is an `async fn(&Context)`, and is listed in its module with the capabilities that it needs.
+//! The tests. Each is an `async fn(&Context)`, and is listed in its module with the capabilities
+//! that it needs.
 //!
-//! A slow machine may only slow a test. So a test forces expiry, waits for events, and asserts order, counts and lower bounds. It
-//! needn't check that its locks are released in the end: the runner does.
+//! A slow machine may only slow a test. So a test forces expiry, waits for events, and asserts
+//! order, counts and lower bounds. It needn't check that its locks are released in the end: the
+//! runner does.
 
 #![allow(clippy::wildcard_imports, reason = "the tests share these imports")]
 
@@ -18,7 +20,8 @@ use tokio::time::sleep;
 
 use crate::call::Mode::{self, Permits, Plain, Read, Write};
 use crate::call::{
-    Body, Call, Outcome, Work, hold, lost, pay, poll_until, refused, returns, start, under, wait_or_retry, waiter,
+    Body, Call, Outcome, Work, hold, lost, pay, poll_until, refused, returns, start, under,
+    wait_or_retry, waiter,
 };
 use crate::context::{Context, LONG, SHORT_TTL, TTL, until};
 use crate::fixture::{Capability, Entry, Outage};

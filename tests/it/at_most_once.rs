@@ -61,7 +61,11 @@ async fn pay(provider: Arc<Provider>, id: u32, wait: Duration) -> Result<u32, Pa
 async fn start() -> (TestStore, LockManager, Arc<Provider>) {
     follow_tokio_clock(SystemTime::now());
     let store = TestStore::new();
-    (store.clone(), LockManager::builder().store(store).build().await.unwrap(), Arc::default())
+    (
+        store.clone(),
+        LockManager::builder().store(store).build().await.unwrap(),
+        Arc::default(),
+    )
 }
 
 #[tokio::test(start_paused = true)]
@@ -79,8 +83,16 @@ async fn a_crash_finds_out_an_unsafe_function() {
 #[tokio::test(start_paused = true)]
 async fn a_charge_before_a_crash_is_recovered_at_once() {
     let (store, locks, provider) = start().await;
-    store.crash(|_| pay(provider.clone(), 1, Duration::ZERO)).await;
-    assert_eq!(locks.scope(pay(provider.clone(), 1, Duration::ZERO)).await.unwrap(), 1);
+    store
+        .crash(|_| pay(provider.clone(), 1, Duration::ZERO))
+        .await;
+    assert_eq!(
+        locks
+            .scope(pay(provider.clone(), 1, Duration::ZERO))
+            .await
+            .unwrap(),
+        1
+    );
     assert_eq!(provider.charges(), 1);
 }
 
@@ -88,21 +100,44 @@ async fn a_charge_before_a_crash_is_recovered_at_once() {
 async fn after_a_crash_before_the_charge_the_retry_waits_for_lease_and_settle() {
     let (store, locks, provider) = start().await;
     let begin = Instant::now();
-    timeout(SECOND / 2, store.crash(|_| pay(provider.clone(), 1, Duration::ZERO))).await.unwrap_err();
+    timeout(
+        SECOND / 2,
+        store.crash(|_| pay(provider.clone(), 1, Duration::ZERO)),
+    )
+    .await
+    .unwrap_err();
 
-    let Err(PayError::Lock(early)) = locks.scope(pay(provider.clone(), 1, 10 * SECOND)).await else { panic!() };
+    let Err(PayError::Lock(early)) = locks.scope(pay(provider.clone(), 1, 10 * SECOND)).await
+    else {
+        panic!()
+    };
     assert!(early.is_transient() && early.http_status() == 503);
-    assert!(early.to_string().ends_with("its effect may still appear, so try again in 14.5s"), "{early}");
+    assert!(
+        early
+            .to_string()
+            .ends_with("its effect may still appear, so try again in 14.5s"),
+        "{early}"
+    );
 
-    assert_eq!(locks.scope(pay(provider.clone(), 1, 30 * SECOND)).await.unwrap(), 1);
+    assert_eq!(
+        locks
+            .scope(pay(provider.clone(), 1, 30 * SECOND))
+            .await
+            .unwrap(),
+        1
+    );
     assert_eq!(begin.elapsed().as_secs(), 5 + 20 + 1);
 }
 
 #[tokio::test(start_paused = true)]
 async fn a_nested_call_may_run_for_the_ttl_of_its_outer_call() {
     let (store, locks, provider) = start().await;
-    let nested =
-        |locks: LockManager| locks.lock("order:1").ttl(60 * SECOND).run(pay(provider.clone(), 1, Duration::ZERO));
+    let nested = |locks: LockManager| {
+        locks
+            .lock("order:1")
+            .ttl(60 * SECOND)
+            .run(pay(provider.clone(), 1, Duration::ZERO))
+    };
     timeout(SECOND / 2, store.crash(nested)).await.unwrap_err();
     let begin = Instant::now();
     locks.scope(pay(provider, 1, DAY)).await.unwrap();
@@ -112,59 +147,115 @@ async fn a_nested_call_may_run_for_the_ttl_of_its_outer_call() {
 #[tokio::test(start_paused = true)]
 async fn a_late_retry_does_not_wait() {
     let (store, locks, provider) = start().await;
-    timeout(SECOND / 2, store.crash(|_| pay(provider.clone(), 1, Duration::ZERO))).await.unwrap_err();
+    timeout(
+        SECOND / 2,
+        store.crash(|_| pay(provider.clone(), 1, Duration::ZERO)),
+    )
+    .await
+    .unwrap_err();
     sleep(25 * SECOND).await;
-    assert_eq!(locks.scope(pay(provider, 1, Duration::ZERO)).await.unwrap(), 1);
+    assert_eq!(
+        locks.scope(pay(provider, 1, Duration::ZERO)).await.unwrap(),
+        1
+    );
 }
 
 #[tokio::test(start_paused = true)]
 async fn a_mark_that_the_store_loses_during_settle_is_written_again() {
     let (store, locks, provider) = start().await;
-    timeout(SECOND / 2, store.crash(|_| pay(provider.clone(), 1, Duration::ZERO))).await.unwrap_err();
+    timeout(
+        SECOND / 2,
+        store.crash(|_| pay(provider.clone(), 1, Duration::ZERO)),
+    )
+    .await
+    .unwrap_err();
     let retry = tokio::spawn(locks.scope(pay(provider.clone(), 1, 10 * SECOND)));
     sleep(7 * SECOND).await;
-    assert!(locks.store().forget(Lock::new("order:1%distlock.mark", "", SECOND)).await.unwrap());
-    assert!(matches!(retry.await.unwrap(), Err(PayError::Lock(LockError::InDoubt { .. }))));
-    assert_eq!((provider.charges(), locks.doubts("").await.unwrap().len()), (0, 1));
+    assert!(
+        locks
+            .store()
+            .forget(Lock::new("order:1%distlock.mark", "", SECOND))
+            .await
+            .unwrap()
+    );
+    assert!(matches!(
+        retry.await.unwrap(),
+        Err(PayError::Lock(LockError::InDoubt { .. }))
+    ));
+    assert_eq!(
+        (provider.charges(), locks.doubts("").await.unwrap().len()),
+        (0, 1)
+    );
 }
 
 #[tokio::test(start_paused = true)]
 async fn a_shutdown_ends_the_wait_for_settle() {
     let (store, locks, provider) = start().await;
-    timeout(SECOND / 2, store.crash(|_| pay(provider.clone(), 1, Duration::ZERO))).await.unwrap_err();
+    timeout(
+        SECOND / 2,
+        store.crash(|_| pay(provider.clone(), 1, Duration::ZERO)),
+    )
+    .await
+    .unwrap_err();
     let retry = tokio::spawn(locks.scope(pay(provider, 1, 60 * SECOND)));
     sleep(SECOND).await;
     locks.shutdown(DAY).await;
-    assert!(matches!(retry.await.unwrap(), Err(PayError::Lock(LockError::ShuttingDown))));
+    assert!(matches!(
+        retry.await.unwrap(),
+        Err(PayError::Lock(LockError::ShuttingDown))
+    ));
 }
 
 #[tokio::test(start_paused = true)]
 async fn results_and_doubts_end_with_idempotent() {
     let (store, locks, provider) = start().await;
-    locks.scope(pay(provider.clone(), 1, Duration::ZERO)).await.unwrap();
-    store.crash(|_| pay(provider.clone(), 2, Duration::ZERO)).await;
+    locks
+        .scope(pay(provider.clone(), 1, Duration::ZERO))
+        .await
+        .unwrap();
+    store
+        .crash(|_| pay(provider.clone(), 2, Duration::ZERO))
+        .await;
     sleep(DAY.checked_sub(10 * SECOND).unwrap()).await;
     assert_eq!(locks.doubts("").await.unwrap().len(), 1);
     sleep(10 * SECOND).await;
     assert_eq!(locks.doubts("").await.unwrap(), []);
-    assert_eq!(locks.scope(pay(provider, 1, Duration::ZERO)).await.unwrap(), 3);
+    assert_eq!(
+        locks.scope(pay(provider, 1, Duration::ZERO)).await.unwrap(),
+        3
+    );
 }
 
 /// Otherwise the mark would be gone before anybody can get the lock.
 #[tokio::test(start_paused = true)]
 async fn a_mark_outlasts_a_ttl_above_idempotent() {
     let (store, locks, provider) = start().await;
-    let pay =
-        |locks: LockManager| locks.lock("k").ttl(30 * SECOND).idempotent(SECOND).at_most_once().run(provider.charge());
+    let pay = |locks: LockManager| {
+        locks
+            .lock("k")
+            .ttl(30 * SECOND)
+            .idempotent(SECOND)
+            .at_most_once()
+            .run(provider.charge())
+    };
     store.crash(pay).await;
     sleep(29 * SECOND).await;
-    assert!(matches!(pay(locks).await, Err(PayError::Lock(LockError::InDoubt { .. }))));
+    assert!(matches!(
+        pay(locks).await,
+        Err(PayError::Lock(LockError::InDoubt { .. }))
+    ));
 }
 
 #[tokio::test(start_paused = true)]
 async fn an_outage_before_the_mark_runs_nothing_and_leaves_no_doubt() {
     let (store, locks, provider) = start().await;
-    let call = || locks.lock("k").idempotent(DAY).at_most_once().run(provider.charge());
+    let call = || {
+        locks
+            .lock("k")
+            .idempotent(DAY)
+            .at_most_once()
+            .run(provider.charge())
+    };
     let refused = locks.lock("k").run(async {
         // The nested call looks for a result in 10 ms, and then writes its mark.
         store.delay(SECOND / 100);
@@ -174,20 +265,33 @@ async fn an_outage_before_the_mark_runs_nothing_and_leaves_no_doubt() {
         };
         tokio::join!(call(), outage).0
     });
-    let Err(PayError::Lock(error)) = refused.await else { panic!() };
-    assert!(error.is_transient() && error.to_string().contains("mark the start of `k`"), "{error}");
+    let Err(PayError::Lock(error)) = refused.await else {
+        panic!()
+    };
+    assert!(
+        error.is_transient() && error.to_string().contains("mark the start of `k`"),
+        "{error}"
+    );
     store.drop_replies(0);
     sleep(10 * SECOND).await;
     assert_eq!(call().await.unwrap(), 1);
 }
 
 async fn decline(locks: &LockManager, work: impl Future<Output = ()>) -> PayError {
-    let request = locks.lock("k").ttl(9 * SECOND).idempotent(DAY).at_most_once();
+    let request = locks
+        .lock("k")
+        .ttl(9 * SECOND)
+        .idempotent(DAY)
+        .at_most_once();
     let declined = async {
         work.await;
         Err::<u32, _>(PayError::Declined)
     };
-    request.definite(|error| matches!(error, PayError::Declined)).run(declined).await.unwrap_err()
+    request
+        .definite(|error| matches!(error, PayError::Declined))
+        .run(declined)
+        .await
+        .unwrap_err()
 }
 
 /// The first renewal is due after about three seconds, and rewrites the mark.
@@ -196,8 +300,19 @@ async fn a_definite_error_during_a_renewal_frees_the_key_at_once() {
     let (store, locks, _) = start().await;
     store.delay(SECOND / 10);
     for tenths in 15..45 {
-        assert!(matches!(decline(&locks, sleep(tenths * SECOND / 10)).await, PayError::Declined));
-        assert!(!locks.store().status(Lock::new("k", "", SECOND)).await.unwrap().is_held(), "after {tenths} tenths");
+        assert!(matches!(
+            decline(&locks, sleep(tenths * SECOND / 10)).await,
+            PayError::Declined
+        ));
+        assert!(
+            !locks
+                .store()
+                .status(Lock::new("k", "", SECOND))
+                .await
+                .unwrap()
+                .is_held(),
+            "after {tenths} tenths"
+        );
         sleep(61 * SECOND).await;
     }
 }
@@ -221,21 +336,47 @@ async fn a_shutdown_waits_until_a_mark_is_cleared() {
 #[tokio::test]
 async fn listeners_hear_of_each_doubt() {
     let (sender, mut outcomes) = tokio::sync::mpsc::unbounded_channel();
-    let builder = LockManager::builder().url("memory://").listener(move |event| {
-        if let LockEventKind::InDoubt { outcome, .. } = event.kind {
-            sender.send(outcome).unwrap();
-        }
-    });
+    let builder = LockManager::builder()
+        .url("memory://")
+        .listener(move |event| {
+            if let LockEventKind::InDoubt { outcome, .. } = event.kind {
+                sender.send(outcome).unwrap();
+            }
+        });
     let locks = builder.build().await.unwrap();
     let request = || locks.lock("k").idempotent(DAY).at_most_once();
     let times_out = || async { Err::<u32, _>(PayError::Timeout) };
     request().run(times_out()).await.unwrap_err();
     request().run(times_out()).await.unwrap_err();
-    request().recover(DAY, || async { Ok(None) }).run(times_out()).await.unwrap_err();
-    request().recover(Duration::ZERO, || async { Ok(None) }).run(times_out()).await.unwrap_err();
-    request().recover(DAY, || async { Err(PayError::Timeout) }).run(times_out()).await.unwrap_err();
-    request().recover(DAY, || async { Ok(Some(1)) }).run(times_out()).await.unwrap();
-    for expected in ["left", "refused", "settling", "reran", "left", "failed", "recovered"] {
+    request()
+        .recover(DAY, || async { Ok(None) })
+        .run(times_out())
+        .await
+        .unwrap_err();
+    request()
+        .recover(Duration::ZERO, || async { Ok(None) })
+        .run(times_out())
+        .await
+        .unwrap_err();
+    request()
+        .recover(DAY, || async { Err(PayError::Timeout) })
+        .run(times_out())
+        .await
+        .unwrap_err();
+    request()
+        .recover(DAY, || async { Ok(Some(1)) })
+        .run(times_out())
+        .await
+        .unwrap();
+    for expected in [
+        "left",
+        "refused",
+        "settling",
+        "reran",
+        "left",
+        "failed",
+        "recovered",
+    ] {
         assert_eq!(outcomes.recv().await, Some(expected));
     }
 }
@@ -251,7 +392,10 @@ async fn a_job_is_fired_at_its_due_time() {
     let (store, runs) = (TestStore::new(), Arc::<Mutex<u32>>::default());
     for day in 1..=2 {
         let status = store.fire("report", report(runs.clone())).await.unwrap();
-        assert_eq!(status.last_due, Some(UNIX_EPOCH + day * DAY + 7_200 * SECOND));
+        assert_eq!(
+            status.last_due,
+            Some(UNIX_EPOCH + day * DAY + 7_200 * SECOND)
+        );
         assert_eq!(*runs.lock().unwrap(), day);
     }
 }
@@ -261,6 +405,14 @@ async fn a_wait_takes_virtual_time() {
     let (store, locks, _) = start().await;
     let begin = Instant::now();
     store.refuse(u32::MAX);
-    assert!(locks.lock("k").wait(3_600 * SECOND).acquire().await.unwrap_err().is_busy());
+    assert!(
+        locks
+            .lock("k")
+            .wait(3_600 * SECOND)
+            .acquire()
+            .await
+            .unwrap_err()
+            .is_busy()
+    );
     assert_eq!(begin.elapsed().as_secs(), 3_600);
 }

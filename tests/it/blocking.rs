@@ -1,4 +1,5 @@
-//! Synchronous functions behave as they do without the attribute, and a tool that ends leaves no lock.
+//! Synchronous functions behave as they do without the attribute, and a tool that ends leaves no
+//! lock.
 
 use distlock::{Lease, LockError, LockManager, distributed_lock};
 use harness::process::Child;
@@ -30,11 +31,20 @@ impl Ledger {
 
 #[test]
 fn bodies_borrow_return_early_and_stack() {
-    let mut ledger = Ledger { locks: LockManager::in_memory(), entries: vec![1] };
+    let mut ledger = Ledger {
+        locks: LockManager::in_memory(),
+        entries: vec![1],
+    };
     *ledger.entry(0).unwrap() += 1;
     assert_eq!(ledger.entries, [2]);
-    assert_eq!([1, 10].map(|index| ledger.entry(index).unwrap_err().to_string()), ["missing", "too large"]);
-    assert_eq!(ledger.held((1, 2), "more").unwrap(), ["from:1", "to:2", "more"]);
+    assert_eq!(
+        [1, 10].map(|index| ledger.entry(index).unwrap_err().to_string()),
+        ["missing", "too large"]
+    );
+    assert_eq!(
+        ledger.held((1, 2), "more").unwrap(),
+        ["from:1", "to:2", "more"]
+    );
     let _guard = ledger.locks.lock("to:2").acquire_blocking().unwrap();
     assert_eq!(ledger.held((1, 2), "more"), None);
 }
@@ -43,7 +53,9 @@ fn bodies_borrow_return_early_and_stack() {
 fn a_body_may_start_a_runtime_and_reenter_from_it() {
     #[distributed_lock(key = "k", global, blocking, manager = locks)]
     fn outer(locks: &LockManager) -> Result<u8, LockError> {
-        Runtime::new().unwrap().block_on(locks.lock("k").run(async { Ok(7) }))
+        Runtime::new()
+            .unwrap()
+            .block_on(locks.lock("k").run(async { Ok(7) }))
     }
     assert_eq!(outer(&LockManager::in_memory()).unwrap(), 7);
 }
@@ -68,7 +80,10 @@ async fn a_closure_has_the_scoped_manager_and_the_innermost_lease() {
     let locks = LockManager::in_memory();
     let outer = async {
         let lease = Lease::current().unwrap();
-        locks.lock("k").run(async { lease.spawn_blocking(render).await? }).await
+        locks
+            .lock("k")
+            .run(async { lease.spawn_blocking(render).await? })
+            .await
     };
     assert_eq!(locks.scope(locks.lock("k").run(outer)).await.unwrap(), 7);
 }
@@ -76,10 +91,15 @@ async fn a_closure_has_the_scoped_manager_and_the_innermost_lease() {
 /// A role: holds a guard, returns by `?`, and exits at once.
 pub(crate) fn tool(arguments: &[&str]) {
     let run = || -> Result<u8, Box<dyn std::error::Error>> {
-        let _guard = builder(arguments[0]).build_blocking()?.lock("import").acquire_blocking()?;
+        let _guard = builder(arguments[0])
+            .build_blocking()?
+            .lock("import")
+            .acquire_blocking()?;
         Ok("no number".parse()?)
     };
-    std::process::exit(i32::from(!run().unwrap_err().is::<std::num::ParseIntError>()));
+    std::process::exit(i32::from(
+        !run().unwrap_err().is::<std::num::ParseIntError>(),
+    ));
 }
 
 #[rstest]
@@ -90,8 +110,15 @@ pub(crate) fn tool(arguments: &[&str]) {
 async fn a_tool_that_returns_early_leaves_no_lock(#[case] store: impl Future<Output = Fixture>) {
     let store = store.await;
     for run in 0..50 {
-        let ended = Child::spawn("blocking: tool", &[&store.url]).await.wait().await;
-        assert!(ended.status.success() && !store.is_locked("import").await, "run {run}: {}", ended.output);
+        let ended = Child::spawn("blocking: tool", &[&store.url])
+            .await
+            .wait()
+            .await;
+        assert!(
+            ended.status.success() && !store.is_locked("import").await,
+            "run {run}: {}",
+            ended.output
+        );
     }
 }
 
@@ -102,9 +129,17 @@ fn a_call_leaves_the_unpark_token_of_its_thread() {
     let (ends, ended) = std::sync::mpsc::channel();
     std::thread::spawn(move || {
         std::thread::current().unpark();
-        assert!(locks.lock("k").wait(std::time::Duration::from_millis(20)).acquire_blocking().is_err());
+        assert!(
+            locks
+                .lock("k")
+                .wait(std::time::Duration::from_millis(20))
+                .acquire_blocking()
+                .is_err()
+        );
         std::thread::park();
         ends.send(()).unwrap();
     });
-    ended.recv_timeout(crate::fixture::LONG).expect("`park` returns");
+    ended
+        .recv_timeout(crate::fixture::LONG)
+        .expect("`park` returns");
 }

@@ -46,13 +46,21 @@ pub(crate) fn brisk() -> Backoff {
 
 /// Acquires a lock, also if requests time out on a slow machine.
 pub(crate) async fn hold(request: LockRequest) -> LockGuard {
-    soon("the lock", Box::pin(request.retry(u32::MAX).backoff(brisk()).acquire())).await.unwrap()
+    soon(
+        "the lock",
+        Box::pin(request.retry(u32::MAX).backoff(brisk()).acquire()),
+    )
+    .await
+    .unwrap()
 }
 
 /// Releases a lock that must not be lost. After a timeout, the watchdog repeats the release.
 pub(crate) async fn release(guard: LockGuard) {
     if let Err(error) = guard.release().await {
-        assert!(matches!(error, LockError::Store { .. }) && error.is_transient(), "{error}");
+        assert!(
+            matches!(error, LockError::Store { .. }) && error.is_transient(),
+            "{error}"
+        );
     }
 }
 
@@ -71,7 +79,11 @@ pub(crate) struct Body {
 impl Body {
     pub(crate) async fn future<T, E>(self, outcome: Result<T, E>) -> Result<T, E> {
         self.starts.send_modify(|starts| *starts += 1);
-        self.may_finish.subscribe().wait_for(|may| *may).await.unwrap();
+        self.may_finish
+            .subscribe()
+            .wait_for(|may| *may)
+            .await
+            .unwrap();
         outcome
     }
 
@@ -123,7 +135,11 @@ impl<T: Send + 'static> Call<T> {
         outcome: Result<T, Failure>,
     ) -> Self {
         let body = Body::default();
-        let call = manager.lock(key).ttl(ttl).retry(10).run(body.clone().future(outcome));
+        let call = manager
+            .lock(key)
+            .ttl(ttl)
+            .retry(10)
+            .run(body.clone().future(outcome));
         Self::of(body, tokio::spawn(call)).await
     }
 
@@ -136,7 +152,10 @@ impl<T: Send + 'static> Call<T> {
     /// Waits for the call to end by itself. The body is gone by then, whatever the outcome.
     pub(crate) async fn ended(self) -> Result<T, Failure> {
         let outcome = soon("the call to end", self.task).await.unwrap();
-        assert!(!self.body.is_running(), "the call returned before its body was dropped");
+        assert!(
+            !self.body.is_running(),
+            "the call returned before its body was dropped"
+        );
         outcome
     }
 
@@ -147,11 +166,14 @@ impl<T: Send + 'static> Call<T> {
     }
 }
 
-/// Has each subscriber that is made from now on asked what it wants to hear, whatever other tests do at the same time.
+/// Has each subscriber that is made from now on asked what it wants to hear, whatever other tests
+/// do at the same time.
 ///
-/// While there is only one in the process, and it is that of one thread, `tracing` takes it that nobody wants what another thread comes
-/// to first, and keeps to that. So here is one more, that lives for ever.
+/// While there is only one in the process, and it is that of one thread, `tracing` takes it that
+/// nobody wants what another thread comes to first, and keeps to that. So here is one more, that
+/// lives for ever.
 pub(crate) fn subscribers_are_asked() {
-    static ANOTHER: LazyLock<Dispatch> = LazyLock::new(|| Dispatch::new(tracing_subscriber::registry()));
+    static ANOTHER: LazyLock<Dispatch> =
+        LazyLock::new(|| Dispatch::new(tracing_subscriber::registry()));
     LazyLock::force(&ANOTHER);
 }

@@ -34,7 +34,10 @@ impl Backend for Shared {
     async fn get(&self, key: &str) -> Result<Found<()>, StoreError> {
         let Table { rows, now, lag } = &*self.0;
         let record = rows.lock().unwrap().get(key).map(|text| (text.clone(), ()));
-        Ok(Found { record, now: now.load(SeqCst) - lag.swap(0, SeqCst) })
+        Ok(Found {
+            record,
+            now: now.load(SeqCst) - lag.swap(0, SeqCst),
+        })
     }
 
     async fn put_if(&self, key: &str, _: Option<()>, change: Change) -> Result<bool, StoreError> {
@@ -44,14 +47,24 @@ impl Backend for Shared {
         Ok(true)
     }
 
-    async fn keys(&self, _: Search, _: Option<()>) -> Result<(Vec<String>, Option<()>), StoreError> {
+    async fn keys(
+        &self,
+        _: Search,
+        _: Option<()>,
+    ) -> Result<(Vec<String>, Option<()>), StoreError> {
         Ok((Vec::new(), None))
     }
 }
 
 fn store() -> (Arc<Table>, impl Store) {
-    let table = Arc::new(Table { now: NOON.into(), ..Table::default() });
-    (table.clone(), RecordStore::new(Shared(table), LONG).unwrap())
+    let table = Arc::new(Table {
+        now: NOON.into(),
+        ..Table::default()
+    });
+    (
+        table.clone(),
+        RecordStore::new(Shared(table), LONG).unwrap(),
+    )
 }
 
 fn lock(token: &str) -> Lock<'_> {
@@ -75,10 +88,16 @@ async fn a_lease_keeps_what_it_had_left() {
     // The lock has been held for longer than the clock will be set back.
     for _ in 0..5 {
         table.now.fetch_add(20 * SECOND, SeqCst);
-        store.renew(&[lock("crashed")], &|_, renewed| assert!(renewed.is_ok())).await;
+        store
+            .renew(&[lock("crashed")], &|_, renewed| assert!(renewed.is_ok()))
+            .await;
     }
     table.lag.store(20 * SECOND, SeqCst);
-    assert_eq!(refusal(&store).await, Some(30), "a late reader has taken its lag for a step of the clock");
+    assert_eq!(
+        refusal(&store).await,
+        Some(30),
+        "a late reader has taken its lag for a step of the clock"
+    );
     for step in [60 * SECOND, 3 * HOUR] {
         table.now.fetch_sub(step, SeqCst);
         assert_eq!(refusal(&store).await, Some(30));
@@ -92,8 +111,11 @@ async fn revoke_corrects_a_record_of_an_earlier_version_and_keeps_its_result() {
     for role in ["holds", "waits"] {
         let (table, store) = store();
         let (written, result) = (NOON + 3 * HOUR, format!("result {}\n7", NOON + 24 * HOUR));
-        let text =
-            format!("record 1\ntoken 0\n{role} exclusive {} {} t o\n{result}", written + 2 * SECOND, written / 1_000);
+        let text = format!(
+            "record 1\ntoken 0\n{role} exclusive {} {} t o\n{result}",
+            written + 2 * SECOND,
+            written / 1_000
+        );
         table.rows.lock().unwrap().insert("k".to_owned(), text);
         assert_eq!(refusal(&store).await, Some(10_802));
         // A waiter writes the record with the time of the clock that is behind.

@@ -1,4 +1,5 @@
-//! Programs as a user of the release `00f7c5b` writes them. They use only its API and `check_backend`, and must never need a change.
+//! Programs as a user of the release `00f7c5b` writes them. They use only its API and
+//! `check_backend`, and must never need a change.
 
 #![allow(deprecated)]
 
@@ -25,7 +26,13 @@ use self::wrapper::Wrapper;
 const HOUR: Duration = Duration::from_secs(3_600);
 
 async fn manager(backend: impl Backend) -> LockManager {
-    LockManager::builder().backend(backend).owner("anna").ttl(HOUR).build().await.unwrap()
+    LockManager::builder()
+        .backend(backend)
+        .owner("anna")
+        .ttl(HOUR)
+        .build()
+        .await
+        .unwrap()
 }
 
 #[tokio::test]
@@ -40,13 +47,22 @@ async fn test_backend_conforms() {
 
 #[tokio::test]
 async fn custom_backend_without_a_queue_conforms() {
-    conformance::check_backend(Arc::new(Map { fresh_values: true, ..Map::default() })).await;
+    conformance::check_backend(Arc::new(Map {
+        fresh_values: true,
+        ..Map::default()
+    }))
+    .await;
 }
 
 #[tokio::test]
 #[should_panic(expected = "grant")]
 async fn backend_without_mutual_exclusion_does_not_conform() {
-    conformance::check_backend(Arc::new(Map { fresh_values: true, overwrites: true, ..Map::default() })).await;
+    conformance::check_backend(Arc::new(Map {
+        fresh_values: true,
+        overwrites: true,
+        ..Map::default()
+    }))
+    .await;
 }
 
 #[tokio::test]

@@ -9,9 +9,16 @@ use crate::fixture::{LONG, connect};
 
 #[tokio::test]
 async fn a_method_comes_before_the_file() {
-    let config: Config =
-        serde_json::from_value(json!({ "url": "memory://", "ttl": "1m 30s", "owner": "file", "retry": null })).unwrap();
-    let locks = LockManager::builder().owner("method").config(config).build().await.unwrap();
+    let config: Config = serde_json::from_value(
+        json!({ "url": "memory://", "ttl": "1m 30s", "owner": "file", "retry": null }),
+    )
+    .unwrap();
+    let locks = LockManager::builder()
+        .owner("method")
+        .config(config)
+        .build()
+        .await
+        .unwrap();
     let guard = locks.lock("k").acquire().await.unwrap();
     assert_eq!(guard.ttl(), Duration::from_secs(90));
     assert_eq!(locks.status("k").await.unwrap().holders[0].owner, "method");
@@ -25,14 +32,21 @@ fn a_mistake_in_a_file_is_named() {
         (json!({ "tll": "1s" }), "`tll`"),
         (json!("redis://:secret@host"), "must be a table"),
     ] {
-        let error = serde_json::from_value::<Config>(config).unwrap_err().to_string();
-        assert!(error.contains(cause) && !error.contains("secret"), "{error}");
+        let error = serde_json::from_value::<Config>(config)
+            .unwrap_err()
+            .to_string();
+        assert!(
+            error.contains(cause) && !error.contains("secret"),
+            "{error}"
+        );
     }
 }
 
 #[test]
 fn an_empty_prefix_is_refused() {
-    let error = LockManager::connect_lazy("redis://127.0.0.1:1?prefix=").unwrap_err().to_string();
+    let error = LockManager::connect_lazy("redis://127.0.0.1:1?prefix=")
+        .unwrap_err()
+        .to_string();
     assert!(error.contains("`prefix` is empty"), "{error}");
 }
 
@@ -40,25 +54,52 @@ fn an_empty_prefix_is_refused() {
 #[test]
 fn a_key_in_place_of_its_file_is_named_and_not_shown() {
     let key = "MC4CAQAwBQYDK2Vw".repeat(4);
-    let builder = LockManager::builder().url("postgres://127.0.0.1:1").client_certificate_files(&key, &key);
+    let builder = LockManager::builder()
+        .url("postgres://127.0.0.1:1")
+        .client_certificate_files(&key, &key);
     let error = builder.build_lazy().unwrap_err().to_string();
-    assert!(error.contains("readable file") && !error.contains(&key), "{error}");
+    assert!(
+        error.contains("readable file") && !error.contains(&key),
+        "{error}"
+    );
 }
 
 #[tokio::test]
 async fn the_default_wait_is_for_calls_without_a_retry() {
-    let locks = LockManager::builder().url("memory://").wait(LONG).build().await.unwrap();
+    let locks = LockManager::builder()
+        .url("memory://")
+        .wait(LONG)
+        .build()
+        .await
+        .unwrap();
     let guard = locks.lock("k").acquire().await.unwrap();
-    assert!(locks.lock("k").retry(0).acquire().await.unwrap_err().is_busy());
+    assert!(
+        locks
+            .lock("k")
+            .retry(0)
+            .acquire()
+            .await
+            .unwrap_err()
+            .is_busy()
+    );
     let (waited, released) = tokio::join!(biased; locks.lock("k").acquire(), guard.release());
     released.and(waited.map(drop)).unwrap();
 }
 
 /// Only lock managers with the same prefix exclude each other.
 pub(crate) async fn prefixes_are_apart(url: &str) {
-    let with =
-        async |prefix| connect(&format!("{url}{}prefix={prefix}", if url.contains('?') { '&' } else { '?' })).await;
-    let (one, same, other) = (with("shop:").await, with("shop%3A").await, with("billing:").await);
+    let with = async |prefix| {
+        connect(&format!(
+            "{url}{}prefix={prefix}",
+            if url.contains('?') { '&' } else { '?' }
+        ))
+        .await
+    };
+    let (one, same, other) = (
+        with("shop:").await,
+        with("shop%3A").await,
+        with("billing:").await,
+    );
     let _held = one.lock("prefixed").wait(LONG).acquire().await.unwrap();
     assert!(same.lock("prefixed").acquire().await.unwrap_err().is_busy());
     assert_eq!(same.list("").into_vec().await.unwrap()[0].key, "prefixed");

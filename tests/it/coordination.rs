@@ -29,7 +29,10 @@ use crate::fixture::{LONG, TIMEOUT};
 
 /// The ttl is the default, which a default ZooKeeper allows.
 fn builder(url: impl Into<String>) -> LockManagerBuilder {
-    LockManager::builder().url(url).connect_timeout(LONG).command_timeout(LONG)
+    LockManager::builder()
+        .url(url)
+        .connect_timeout(LONG)
+        .command_timeout(LONG)
 }
 
 async fn connect(url: impl Into<String>) -> LockManager {
@@ -55,16 +58,33 @@ async fn token(locks: &LockManager) -> u64 {
 }
 
 async fn pay(locks: &LockManager, key: &str, receipt: String) -> Result<String, LockError> {
-    locks.lock(key).wait(LONG).idempotent(FOR_EVER).run(async { Ok(receipt) }).await
+    locks
+        .lock(key)
+        .wait(LONG)
+        .idempotent(FOR_EVER)
+        .run(async { Ok(receipt) })
+        .await
 }
 
-/// The tokens of Redis and PostgreSQL are the time in microseconds. They may have been in use since this store's last token.
+/// The tokens of Redis and PostgreSQL are the time in microseconds. They may have been in use since
+/// this store's last token.
 async fn tokens_are_above_the_time(locks: &LockManager) {
     let mut last = 0;
     for _ in 0..2 {
-        let now = || u64::try_from(SystemTime::now().duration_since(UNIX_EPOCH).unwrap().as_micros()).unwrap();
+        let now = || {
+            u64::try_from(
+                SystemTime::now()
+                    .duration_since(UNIX_EPOCH)
+                    .unwrap()
+                    .as_micros(),
+            )
+            .unwrap()
+        };
         // ZooKeeper's tokens jump by 19 hours with an election, and there is none here.
-        eventually("the time to pass the last token", async || now() > last + 1_000).await;
+        eventually("the time to pass the last token", async || {
+            now() > last + 1_000
+        })
+        .await;
         let before = now();
         last = token(locks).await;
         assert!(last > before, "{last} at {before}");
@@ -74,7 +94,10 @@ async fn tokens_are_above_the_time(locks: &LockManager) {
 /// The holder can't remove its own node, and the server doesn't within the test.
 async fn a_silent_holder_is_evicted_after_its_ttl(address: &str, url_at: impl Fn(&str) -> String) {
     let proxy = Proxy::start_before(address.to_owned(), free_port()).await;
-    let (silent, other) = (connect(url_at(&proxy.address())).await, connect(url_at(address)).await);
+    let (silent, other) = (
+        connect(url_at(&proxy.address())).await,
+        connect(url_at(address)).await,
+    );
     let (begin, guard) = (Instant::now(), hold(silent.lock("silent").ttl(SHORT)).await);
     proxy.blackhole();
     // The holder's ttl counts, and not the caller's.
@@ -82,17 +105,24 @@ async fn a_silent_holder_is_evicted_after_its_ttl(address: &str, url_at: impl Fn
     assert!(begin.elapsed() > SHORT && !guard.lease().is_held());
 }
 
-/// The store removes its own expired nodes. One whose renewal has arrived, but has no answer yet, isn't expired.
+/// The store removes its own expired nodes. One whose renewal has arrived, but has no answer yet,
+/// isn't expired.
 async fn a_renewal_in_flight_keeps_its_node(locks: &LockManager) {
-    let (store, mut lock) = (locks.store(), distlock::store::Lock::new("in-flight", "token", SHORT));
+    let (store, mut lock) = (
+        locks.store(),
+        distlock::store::Lock::new("in-flight", "token", SHORT),
+    );
     lock.timeout = LONG;
-    // On a slow machine, the first lease may end before the renewal, or the second before the check. Such a round is repeated.
+    // On a slow machine, the first lease may end before the renewal, or the second before the
+    // check. Such a round is repeated.
     let is_conclusive = async || {
         let (held, is_extended) = ([lock], std::sync::OnceLock::new());
         store.acquire(&held).await.unwrap();
         // The renewal comes late in the lease.
         tokio::time::sleep(SHORT * 3 / 4).await;
-        let answer = |_, renewed| _ = is_extended.set(matches!(renewed, Ok(distlock::store::Renewed::Extended)));
+        let answer = |_, renewed| {
+            _ = is_extended.set(matches!(renewed, Ok(distlock::store::Renewed::Extended)))
+        };
         let (sent, mut renewal) = (Instant::now(), store.renew(&held, &answer));
         if futures_util::FutureExt::now_or_never(&mut renewal).is_some() {
             return false;
@@ -102,7 +132,10 @@ async fn a_renewal_in_flight_keeps_its_node(locks: &LockManager) {
         renewal.await;
         let is_held = locks.status("in-flight").await.unwrap().is_held();
         let is_conclusive = is_extended.get() == Some(&true) && sent.elapsed() < SHORT;
-        assert!(is_held || !is_conclusive, "the lease was extended, but its node is gone");
+        assert!(
+            is_held || !is_conclusive,
+            "the lease was extended, but its node is gone"
+        );
         store.release(&held, &|_, _| ()).await;
         is_conclusive
     };
@@ -111,15 +144,26 @@ async fn a_renewal_in_flight_keeps_its_node(locks: &LockManager) {
 
 /// Each member in turn is the leader or the one that the client uses.
 async fn locks_survive_each_member(quorum: &Quorum, url: &str) {
-    let locks =
-        builder(url).connect_timeout(5 * TIMEOUT).command_timeout(2 * TIMEOUT).owner("survivor").build().await.unwrap();
-    let (guard, mut last) = (hold(locks.lock("held").ttl(5 * LONG).wait(LONG)).await, token(&locks).await);
+    let locks = builder(url)
+        .connect_timeout(5 * TIMEOUT)
+        .command_timeout(2 * TIMEOUT)
+        .owner("survivor")
+        .build()
+        .await
+        .unwrap();
+    let (guard, mut last) = (
+        hold(locks.lock("held").ttl(5 * LONG).wait(LONG)).await,
+        token(&locks).await,
+    );
     pay(&locks, "paid", "first".to_owned()).await.unwrap();
     for member in &quorum.members {
         member.kill();
         let next = token(&locks).await;
         assert!(next > std::mem::replace(&mut last, next));
-        assert_eq!(pay(&locks, "paid", "second".to_owned()).await.unwrap(), "first");
+        assert_eq!(
+            pay(&locks, "paid", "second".to_owned()).await.unwrap(),
+            "first"
+        );
         member.relaunch().await;
         quorum.ready().await;
     }
@@ -136,12 +180,22 @@ struct Peer {
 
 impl Peer {
     async fn start(mut command: Command) -> Peer {
-        let ((output, input), (sender, lines)) = (std::io::pipe().unwrap(), mpsc::unbounded_channel());
-        command.stdin(Stdio::piped()).stdout(input.try_clone().unwrap()).stderr(input);
+        let ((output, input), (sender, lines)) =
+            (std::io::pipe().unwrap(), mpsc::unbounded_channel());
+        command
+            .stdin(Stdio::piped())
+            .stdout(input.try_clone().unwrap())
+            .stderr(input);
         std::thread::spawn(move || {
-            BufReader::new(output).lines().map_while(Result::ok).try_for_each(|line| sender.send(line))
+            BufReader::new(output)
+                .lines()
+                .map_while(Result::ok)
+                .try_for_each(|line| sender.send(line))
         });
-        Peer { process: tied::spawn(command).await, lines }
+        Peer {
+            process: tied::spawn(command).await,
+            lines,
+        }
     }
 
     async fn until_it_prints(&mut self, text: &str) {
@@ -170,7 +224,8 @@ impl Drop for Peer {
     }
 }
 
-/// `peer` asks for the key `job`, prints `acquired` when it holds it, and releases it after a line of input.
+/// `peer` asks for the key `job`, prints `acquired` when it holds it, and releases it after a line
+/// of input.
 async fn excludes_both_ways(locks: &LockManager, peer: Command, callers: impl AsyncFn() -> usize) {
     let guard = hold(locks.lock("job")).await;
     let mut peer = Peer::start(peer).await;
@@ -181,7 +236,15 @@ async fn excludes_both_ways(locks: &LockManager, peer: Command, callers: impl As
     release(guard).await;
     peer.until_it_prints("acquired").await;
     assert!(holder(locks, "job").await.starts_with("another client"));
-    assert!(locks.lock("job").mode(distlock::Mode::Read).acquire().await.unwrap_err().is_busy());
+    assert!(
+        locks
+            .lock("job")
+            .mode(distlock::Mode::Read)
+            .acquire()
+            .await
+            .unwrap_err()
+            .is_busy()
+    );
     let waiter = tokio::spawn(hold(locks.lock("job").wait(LONG)));
     eventually("our caller to queue", async || callers().await == 2).await;
     assert!(!waiter.is_finished());

@@ -18,14 +18,23 @@ use crate::fixture::{LONG, TIMEOUT, builder};
 async fn rotate(url: String, set: impl AsyncFn(&str)) -> LockManager {
     let (password, current) = watch::channel("first");
     set("first").await;
-    let locks =
-        builder(url).credentials(move || ready(Ok(Credentials::new("app", *current.borrow())))).build().await.unwrap();
+    let locks = builder(url)
+        .credentials(move || ready(Ok(Credentials::new("app", *current.borrow()))))
+        .build()
+        .await
+        .unwrap();
     locks.migrate().await.unwrap();
     let guard = hold(locks.lock("k")).await;
     set("second").await;
-    eventually("the old password to fail", async || locks.ping().await.is_err()).await;
+    eventually("the old password to fail", async || {
+        locks.ping().await.is_err()
+    })
+    .await;
     password.send_replace("second");
-    eventually("the new password to work", async || locks.ping().await.is_ok()).await;
+    eventually("the new password to work", async || {
+        locks.ping().await.is_ok()
+    })
+    .await;
     // The watchdog releases this, over its own connection.
     drop(guard);
     cycle(&locks, "k").await;
@@ -35,17 +44,35 @@ async fn rotate(url: String, set: impl AsyncFn(&str)) -> LockManager {
 async fn rotate_on(url: String, servers: &[Server]) {
     let locks = rotate(url, async |password| {
         for server in servers {
-            let rules = ["SETUSER", "app", "on", "resetpass", &format!(">{password}"), "~*", "&*", "+@all"];
+            let rules = [
+                "SETUSER",
+                "app",
+                "on",
+                "resetpass",
+                &format!(">{password}"),
+                "~*",
+                "&*",
+                "+@all",
+            ];
             server.query::<()>(cmd("ACL").arg(&rules)).await.unwrap();
-            server.query::<()>(cmd("CLIENT").arg(&["KILL", "USER", "app"])).await.unwrap();
+            server
+                .query::<()>(cmd("CLIENT").arg(&["KILL", "USER", "app"]))
+                .await
+                .unwrap();
         }
     })
     .await;
-    let (_held, _waiter) = (hold(locks.lock("k")).await, tokio::spawn(locks.lock("k").wait(LONG).acquire()));
+    let (_held, _waiter) = (
+        hold(locks.lock("k")).await,
+        tokio::spawn(locks.lock("k").wait(LONG).acquire()),
+    );
     eventually("a subscription of the user", async || {
         let mut subscribers = String::new();
         for server in servers {
-            subscribers += &server.query::<String>(cmd("CLIENT").arg(&["LIST", "TYPE", "pubsub"])).await.unwrap();
+            subscribers += &server
+                .query::<String>(cmd("CLIENT").arg(&["LIST", "TYPE", "pubsub"]))
+                .await
+                .unwrap();
         }
         subscribers.contains("user=app")
     })
@@ -65,11 +92,18 @@ async fn on_each_redis_topology() {
 #[cfg(feature = "postgres")]
 #[tokio::test]
 async fn on_postgres() {
-    let server = harness::postgres::Postgres::options().password("unused").start().await;
+    let server = harness::postgres::Postgres::options()
+        .password("unused")
+        .start()
+        .await;
     server.run("CREATE ROLE app LOGIN SUPERUSER").await;
     rotate(server.url(), async |password| {
-        server.run(&format!("ALTER ROLE app PASSWORD '{password}'")).await;
-        server.run("SELECT pg_terminate_backend(pid) FROM pg_stat_activity WHERE usename = 'app'").await;
+        server
+            .run(&format!("ALTER ROLE app PASSWORD '{password}'"))
+            .await;
+        server
+            .run("SELECT pg_terminate_backend(pid) FROM pg_stat_activity WHERE usename = 'app'")
+            .await;
     })
     .await;
 }
@@ -79,7 +113,9 @@ async fn on_postgres() {
 async fn on_mysql() {
     let server = harness::mysql::Mysql::start("").await;
     rotate(server.url(), async |password| {
-        server.run(&format!("ALTER USER app IDENTIFIED BY '{password}'")).await;
+        server
+            .run(&format!("ALTER USER app IDENTIFIED BY '{password}'"))
+            .await;
         server.disconnect().await;
     })
     .await;
@@ -89,12 +125,26 @@ async fn on_mysql() {
 async fn a_broken_callback_is_named() {
     let server = Server::start().await;
     for (builder, expected) in [
-        (builder(server.url()).credentials(async || Err("sealed".into())), "callback failed: sealed"),
-        (builder(server.url()).credentials(async || panic!("on purpose")), "callback panicked"),
-        (builder(server.url()).connect_timeout(8 * TIMEOUT).credentials(pending), "callback is too slow"),
+        (
+            builder(server.url()).credentials(async || Err("sealed".into())),
+            "callback failed: sealed",
+        ),
+        (
+            builder(server.url()).credentials(async || panic!("on purpose")),
+            "callback panicked",
+        ),
+        (
+            builder(server.url())
+                .connect_timeout(8 * TIMEOUT)
+                .credentials(pending),
+            "callback is too slow",
+        ),
     ] {
         let error = builder.build().await.unwrap_err();
-        assert!(error.is_transient() && error.to_string().contains(expected), "{error}");
+        assert!(
+            error.is_transient() && error.to_string().contains(expected),
+            "{error}"
+        );
     }
     assert!(!format!("{:?}", Credentials::password(SECRET)).contains(SECRET));
 }

@@ -31,7 +31,8 @@ pub(crate) const SECRET: &str = "s3cr3t";
 /// Fields with a secret in them, of whatever target and level.
 static LEAKS: Mutex<Vec<String>> = Mutex::new(Vec::new());
 
-/// By level and key. All threads of all tests log through this mutex, so a search must not scan their debug events.
+/// By level and key. All threads of all tests log through this mutex, so a search must not scan
+/// their debug events.
 static SEEN: Mutex<BTreeMap<Level, HashMap<String, Vec<Seen>>>> = Mutex::new(BTreeMap::new());
 
 /// The watchdog has a thread of its own, so what it says can only be heard by the whole process.
@@ -54,7 +55,9 @@ impl<S: Subscriber + for<'a> LookupSpan<'a>> Layer<S> for Ear {
         if event.metadata().target() != "distlock" {
             return;
         }
-        let span = context.event_span(event).and_then(|span| Some(span.extensions().get::<Reader>()?.0.clone()));
+        let span = context
+            .event_span(event)
+            .and_then(|span| Some(span.extensions().get::<Reader>()?.0.clone()));
         let seen = Seen {
             level: *event.metadata().level(),
             fields: fields.0,
@@ -63,7 +66,13 @@ impl<S: Subscriber + for<'a> LookupSpan<'a>> Layer<S> for Ear {
         };
         // What is said about a server has no key.
         let key = seen.fields.get("key").cloned().unwrap_or_default();
-        SEEN.lock().unwrap().entry(seen.level).or_default().entry(key).or_default().push(seen);
+        SEEN.lock()
+            .unwrap()
+            .entry(seen.level)
+            .or_default()
+            .entry(key)
+            .or_default()
+            .push(seen);
     }
 }
 
@@ -108,20 +117,35 @@ impl Visit for Reader {
 /// The events about a key with this result so far, in their order.
 pub(crate) fn told(key: &str, result: &str) -> Vec<Seen> {
     let seen = SEEN.lock().unwrap();
-    let has_result = |seen: &&Seen| seen.fields.get("result").is_some_and(|field| field == result);
-    let mut found: Vec<_> =
-        seen.values().filter_map(|by_key| by_key.get(key)).flatten().filter(has_result).cloned().collect();
+    let has_result = |seen: &&Seen| {
+        seen.fields
+            .get("result")
+            .is_some_and(|field| field == result)
+    };
+    let mut found: Vec<_> = seen
+        .values()
+        .filter_map(|by_key| by_key.get(key))
+        .flatten()
+        .filter(has_result)
+        .cloned()
+        .collect();
     found.sort_by_key(|seen| seen.at);
     found
 }
 
 /// Waits for an event, and requires its level and what every event has.
 pub(crate) async fn tells(key: &str, result: &str, level: Level) -> Seen {
-    eventually(&format!("the event `{result}` about `{key}`"), async || !told(key, result).is_empty()).await;
+    eventually(&format!("the event `{result}` about `{key}`"), async || {
+        !told(key, result).is_empty()
+    })
+    .await;
     let seen = told(key, result).remove(0);
     assert_eq!(seen.level, level, "{seen:?}");
     assert_eq!(seen.fields["token"].len(), 36, "{seen:?}");
-    assert!(seen.fields.contains_key("ttl") && seen.fields.contains_key("attempt"), "{seen:?}");
+    assert!(
+        seen.fields.contains_key("ttl") && seen.fields.contains_key("attempt"),
+        "{seen:?}"
+    );
     // Keys are made of arguments, and spans go where those may be nobody's business.
     assert!(!seen.span.contains_key("key"), "{seen:?}");
     seen

@@ -18,29 +18,51 @@ use crate::calls::{FOR_EVER, cycle, hold};
 use crate::fixture::{LONG, TIMEOUT, connect, impatient};
 
 pub(crate) async fn pay(locks: &LockManager, key: &str, value: u64) -> Result<u64, LockError> {
-    locks.lock(key).idempotent(FOR_EVER).name("pay").run(async { Ok(value) }).await
+    locks
+        .lock(key)
+        .idempotent(FOR_EVER)
+        .name("pay")
+        .run(async { Ok(value) })
+        .await
 }
 
 /// A role: takes a lock that others want, too, and saves results, until it is killed.
 #[tokio::main(flavor = "current_thread")]
 pub(crate) async fn work(arguments: &[&str]) {
-    let [url, name] = arguments[..] else { panic!("{arguments:?}") };
+    let [url, name] = arguments[..] else {
+        panic!("{arguments:?}")
+    };
     let locks = connect(url).await;
     let micros = || UNIX_EPOCH.elapsed().unwrap().as_micros();
     for number in 0.. {
-        match locks.lock("shared").ttl(Duration::from_millis(100)).fencing_token(true).acquire().await {
+        match locks
+            .lock("shared")
+            .ttl(Duration::from_millis(100))
+            .fencing_token(true)
+            .acquire()
+            .await
+        {
             Ok(guard) => {
-                // The clock is read before the lease, so that a pause in between only shortens the term.
+                // The clock is read before the lease, so that a pause in between only shortens the
+                // term.
                 let (from, until, remaining) = (micros(), micros(), guard.lease().remaining());
                 let until = micros().min(until + remaining.as_micros());
                 if !remaining.is_zero() {
-                    emit("term", format!("{} {from} {until} .", guard.lease().fencing_token().unwrap()));
+                    emit(
+                        "term",
+                        format!(
+                            "{} {from} {until} .",
+                            guard.lease().fencing_token().unwrap()
+                        ),
+                    );
                 }
                 drop(guard.release().await);
             }
             Err(error) => assert!(error.is_busy() || error.is_transient(), "{error}"),
         }
-        pay(&locks, &format!("{name}:{number}"), number).await.unwrap();
+        pay(&locks, &format!("{name}:{number}"), number)
+            .await
+            .unwrap();
         emit("paid", format!("{number} ."));
     }
 }
@@ -61,15 +83,27 @@ async fn a_kill_at_any_moment_loses_nothing() {
             child.kill();
             let output = child.wait().await.output;
             assert!(!output.contains("panicked"), "{output}");
-            let numbers = |event| output.lines().filter_map(move |line| line.strip_prefix(event)?.strip_suffix(" ."));
+            let numbers = |event| {
+                output
+                    .lines()
+                    .filter_map(move |line| line.strip_prefix(event)?.strip_suffix(" ."))
+            };
             let paid = u64::try_from(numbers("@paid ").count()).unwrap();
             for number in 0..paid {
-                assert_eq!(pay(&locks, &format!("{name}:{number}"), u64::MAX).await.unwrap(), number, "a lost result");
+                assert_eq!(
+                    pay(&locks, &format!("{name}:{number}"), u64::MAX)
+                        .await
+                        .unwrap(),
+                    number,
+                    "a lost result"
+                );
             }
             locks.status(format!("{name}:{paid}")).await.unwrap();
-            terms.extend(
-                numbers("@term ").map(|term| term.split(' ').map(|n| n.parse().unwrap()).collect::<Vec<u128>>()),
-            );
+            terms.extend(numbers("@term ").map(|term| {
+                term.split(' ')
+                    .map(|n| n.parse().unwrap())
+                    .collect::<Vec<u128>>()
+            }));
         }
         terms
     };
@@ -77,9 +111,16 @@ async fn a_kill_at_any_moment_loses_nothing() {
     terms.sort();
     assert!(terms.len() > 1, "nobody got the lock");
     for pair in terms.windows(2) {
-        assert!(pair[0][0] < pair[1][0] && pair[0][2] <= pair[1][1], "an overlap, or a falling token: {pair:?}");
+        assert!(
+            pair[0][0] < pair[1][0] && pair[0][2] <= pair[1][1],
+            "an overlap, or a falling token: {pair:?}"
+        );
     }
-    println!("{kills} kills, {} terms, {} files", terms.len(), folder.files("").len());
+    println!(
+        "{kills} kills, {} terms, {} files",
+        terms.len(),
+        folder.files("").len()
+    );
 }
 
 #[tokio::test]
@@ -87,15 +128,23 @@ async fn a_damaged_record_stops_its_key_and_no_other() {
     let folder = Folder::new();
     let locks = connect(&folder.url()).await;
     pay(&locks, "order:1", 1).await.unwrap();
-    let [path] = &folder.files("")[..] else { panic!("not one file") };
+    let [path] = &folder.files("")[..] else {
+        panic!("not one file")
+    };
     let whole = fs::read_to_string(path).unwrap();
-    for damaged in
-        ["", &whole[..whole.len() - 1], &whole.replace("result", "resulT"), &whole.replace("file 1", "file 2")]
-    {
+    for damaged in [
+        "",
+        &whole[..whole.len() - 1],
+        &whole.replace("result", "resulT"),
+        &whole.replace("file 1", "file 2"),
+    ] {
         fs::write(path, damaged).unwrap();
         let error = pay(&locks, "order:1", 2).await.unwrap_err();
         assert!(
-            !error.is_transient() && error.to_string().contains(&format!("{}` is damaged", path.display())),
+            !error.is_transient()
+                && error
+                    .to_string()
+                    .contains(&format!("{}` is damaged", path.display())),
             "{error}"
         );
         cycle(&locks, "order:2").await;
@@ -117,7 +166,11 @@ async fn only_a_file_without_a_result_or_a_token_may_be_lost() {
             if has_result {
                 pay(&locks, "k", 1).await.unwrap();
             }
-            hold(locks.lock("k").fencing_token(has_token)).await.release().await.unwrap();
+            hold(locks.lock("k").fencing_token(has_token))
+                .await
+                .release()
+                .await
+                .unwrap();
             let _plain = hold(locks.lock("k")).await;
             fs::write(&folder.files("")[0], lost).unwrap();
             let next = connect(&folder.url()).await.lock("k").acquire().await;
@@ -130,17 +183,31 @@ async fn only_a_file_without_a_result_or_a_token_may_be_lost() {
 async fn doctor_warns_of_a_temporary_folder() {
     let folder = Folder::on_disk();
     let findings = connect(&folder.url()).await.diagnose().await;
-    assert!(findings.iter().any(|finding| finding.found.contains("a temporary one")), "{findings:?}");
+    assert!(
+        findings
+            .iter()
+            .any(|finding| finding.found.contains("a temporary one")),
+        "{findings:?}"
+    );
 }
 
 #[tokio::test]
 async fn a_paused_writer_blocks_only_its_key() {
     let folder = Folder::new();
     let locks = connect(&folder.url()).await;
-    hold(locks.lock("stuck").fencing_token(true)).await.release().await.unwrap();
+    hold(locks.lock("stuck").fencing_token(true))
+        .await
+        .release()
+        .await
+        .unwrap();
     let paused = File::open(&folder.files("")[0]).unwrap();
     flock(&paused, FlockOperation::LockExclusive).unwrap();
-    let error = impatient(&folder.url()).await.lock("stuck").acquire().await.unwrap_err();
+    let error = impatient(&folder.url())
+        .await
+        .lock("stuck")
+        .acquire()
+        .await
+        .unwrap_err();
     assert!(error.is_transient(), "{error}");
     tokio::select! {
         biased;
@@ -153,14 +220,22 @@ async fn a_paused_writer_blocks_only_its_key() {
 #[tokio::test]
 async fn files_are_private_unless_the_group_may_write() {
     let mode = |path: &Path| path.metadata().unwrap().mode() & 0o777;
-    for (root, expected) in [(None, [0o700, 0o600]), (Some(0o755), [0o700, 0o600]), (Some(0o770), [0o770, 0o660])] {
+    for (root, expected) in [
+        (None, [0o700, 0o600]),
+        (Some(0o755), [0o700, 0o600]),
+        (Some(0o770), [0o770, 0o660]),
+    ] {
         let folder = Folder::new();
         if let Some(root) = root {
             fs::create_dir(folder.root()).unwrap();
             fs::set_permissions(folder.root(), Permissions::from_mode(root)).unwrap();
         }
-        pay(&connect(&folder.url()).await, "../../a key/\n%", 1).await.unwrap();
-        let [file] = &folder.files("")[..] else { panic!("not one file") };
+        pay(&connect(&folder.url()).await, "../../a key/\n%", 1)
+            .await
+            .unwrap();
+        let [file] = &folder.files("")[..] else {
+            panic!("not one file")
+        };
         assert_eq!([mode(file.parent().unwrap()), mode(file)], expected);
         assert_eq!(mode(&folder.root()), root.unwrap_or(0o700));
     }
@@ -169,10 +244,23 @@ async fn files_are_private_unless_the_group_may_write() {
 #[tokio::test]
 async fn a_wrong_folder_is_named() {
     let folder = Folder::new();
-    let refusal = async |below: &str| LockManager::connect(folder.url() + below).await.unwrap_err().to_string();
+    let refusal = async |below: &str| {
+        LockManager::connect(folder.url() + below)
+            .await
+            .unwrap_err()
+            .to_string()
+    };
     fs::write(folder.root(), "").unwrap();
-    assert!(refusal("").await.contains("locks` can't be used: it must be a folder"));
-    assert!(refusal("/below").await.contains("locks/below` can't be used"));
+    assert!(
+        refusal("")
+            .await
+            .contains("locks` can't be used: it must be a folder")
+    );
+    assert!(
+        refusal("/below")
+            .await
+            .contains("locks/below` can't be used")
+    );
     fs::remove_file(folder.root()).unwrap();
     fs::create_dir(folder.root()).unwrap();
     fs::set_permissions(folder.root(), Permissions::from_mode(0o777)).unwrap();
@@ -199,12 +287,22 @@ async fn only_what_has_expired_is_swept() {
     pay(&locks, "kept", 1).await.unwrap();
     let kept = folder.files("").remove(0);
     for key in 0..400 {
-        locks.lock(key.to_string()).idempotent(TIMEOUT).run(async { Ok::<_, LockError>(()) }).await.unwrap();
+        locks
+            .lock(key.to_string())
+            .idempotent(TIMEOUT)
+            .run(async { Ok::<_, LockError>(()) })
+            .await
+            .unwrap();
     }
-    let (foreign, abandoned) =
-        (kept.with_file_name("notes.new"), kept.with_file_name(format!("{}.new", uuid::Uuid::nil())));
+    let (foreign, abandoned) = (
+        kept.with_file_name("notes.new"),
+        kept.with_file_name(format!("{}.new", uuid::Uuid::nil())),
+    );
     for path in [&foreign, &abandoned] {
-        File::create(path).unwrap().set_modified(UNIX_EPOCH).unwrap();
+        File::create(path)
+            .unwrap()
+            .set_modified(UNIX_EPOCH)
+            .unwrap();
     }
     // Each lock manager begins with a random subfolder.
     let url = folder.url();
@@ -220,7 +318,10 @@ async fn only_what_has_expired_is_swept() {
 #[tokio::test]
 async fn format_1_is_read() {
     let folder = Folder::new();
-    for entry in fs::read_dir(concat!(env!("CARGO_MANIFEST_DIR"), "/fixtures/file-1")).unwrap().flatten() {
+    for entry in fs::read_dir(concat!(env!("CARGO_MANIFEST_DIR"), "/fixtures/file-1"))
+        .unwrap()
+        .flatten()
+    {
         let name = entry.file_name().into_string().unwrap();
         fs::create_dir_all(folder.root().join(&name[..2])).unwrap();
         fs::copy(entry.path(), folder.root().join(&name[..2]).join(name)).unwrap();
@@ -231,10 +332,29 @@ async fn format_1_is_read() {
 pub(crate) async fn has_the_records_of_format_1(locks: &LockManager) {
     assert_eq!(pay(locks, "order:42 ä", 2).await.unwrap(), 1);
     let status = locks.status("api").await.unwrap();
-    let holders: Vec<_> =
-        status.holders.iter().map(|holder| (&*holder.owner, holder.mode, holder.is_revoked)).collect();
-    assert_eq!(holders, [("web 1/7", LockMode::Permits(5), true), ("web-2/8", LockMode::Permits(5), false)]);
-    assert_eq!(status.waiters.iter().map(|waiter| waiter.mode).collect::<Vec<_>>(), [LockMode::Read]);
+    let holders: Vec<_> = status
+        .holders
+        .iter()
+        .map(|holder| (&*holder.owner, holder.mode, holder.is_revoked))
+        .collect();
+    assert_eq!(
+        holders,
+        [
+            ("web 1/7", LockMode::Permits(5), true),
+            ("web-2/8", LockMode::Permits(5), false)
+        ]
+    );
+    assert_eq!(
+        status
+            .waiters
+            .iter()
+            .map(|waiter| waiter.mode)
+            .collect::<Vec<_>>(),
+        [LockMode::Read]
+    );
     let guard = hold(locks.lock("ledger").fencing_token(true).wait(LONG)).await;
-    assert_eq!(guard.lease().fencing_token().unwrap().get(), 7_000_000_000_000_016);
+    assert_eq!(
+        guard.lease().fencing_token().unwrap().get(),
+        7_000_000_000_000_016
+    );
 }

@@ -26,8 +26,20 @@ pub(crate) struct Fixture {
 impl Fixture {
     pub(crate) async fn memory() -> Fixture {
         let store = Arc::new(MemoryStore::new());
-        let connect = async || LockManager::builder().store(store.clone()).ttl(FOR_EVER).build().await.unwrap();
-        Fixture { url: "memory://".to_owned(), locks: connect().await, other: connect().await, _servers: Box::new(()) }
+        let connect = async || {
+            LockManager::builder()
+                .store(store.clone())
+                .ttl(FOR_EVER)
+                .build()
+                .await
+                .unwrap()
+        };
+        Fixture {
+            url: "memory://".to_owned(),
+            locks: connect().await,
+            other: connect().await,
+            _servers: Box::new(()),
+        }
     }
 
     pub(crate) async fn redis() -> Fixture {
@@ -42,7 +54,12 @@ impl Fixture {
     }
 
     async fn at(url: String, servers: impl Any) -> Fixture {
-        Fixture { locks: connect(&url).await, other: connect(&url).await, url, _servers: Box::new(servers) }
+        Fixture {
+            locks: connect(&url).await,
+            other: connect(&url).await,
+            url,
+            _servers: Box::new(servers),
+        }
     }
 
     /// Whether another process is refused the lock.
@@ -56,13 +73,24 @@ impl Fixture {
 
     /// Waits until another process gets the lock.
     pub(crate) async fn is_freed(&self, key: &str) {
-        self.other.lock(key).wait(LONG).acquire().await.unwrap().release().await.unwrap();
+        self.other
+            .lock(key)
+            .wait(LONG)
+            .acquire()
+            .await
+            .unwrap()
+            .release()
+            .await
+            .unwrap();
     }
 }
 
 /// Has limits that a slow machine doesn't reach.
 pub(crate) fn patient() -> LockManagerBuilder {
-    LockManager::builder().ttl(FOR_EVER).connect_timeout(LONG).command_timeout(LONG)
+    LockManager::builder()
+        .ttl(FOR_EVER)
+        .connect_timeout(LONG)
+        .command_timeout(LONG)
 }
 
 pub(crate) fn builder(url: impl AsRef<str>) -> LockManagerBuilder {
@@ -73,9 +101,15 @@ pub(crate) async fn connect(url: &str) -> LockManager {
     migrated(builder(url)).await
 }
 
-/// Connects a lock manager whose requests time out, for outages. Its calls need `retry` or `wait` to succeed on a slow machine.
+/// Connects a lock manager whose requests time out, for outages. Its calls need `retry` or `wait`
+/// to succeed on a slow machine.
 pub(crate) async fn impatient(url: &str) -> LockManager {
-    migrated(builder(url).connect_timeout(5 * TIMEOUT).command_timeout(TIMEOUT)).await
+    migrated(
+        builder(url)
+            .connect_timeout(5 * TIMEOUT)
+            .command_timeout(TIMEOUT),
+    )
+    .await
 }
 
 async fn migrated(builder: LockManagerBuilder) -> LockManager {

@@ -1,6 +1,7 @@
 //! Today's library on the data that distlock 0.1.0 has stored: `tests/fixtures/format-1`.
 
-/// Declares the tests that every store passes. `$load` returns the store's [`Fixture`], and the server to keep alive.
+/// Declares the tests that every store passes. `$load` returns the store's [`Fixture`], and the
+/// server to keep alive.
 macro_rules! store_tests {
     ($load:expr) => {
         store_tests!($load;
@@ -56,7 +57,11 @@ struct Fixture {
 
 impl Fixture {
     async fn connect(url: String, last_fence: u64) -> Fixture {
-        let builder = LockManager::builder().url(&url).ttl(DAY).connect_timeout(HOUR).command_timeout(HOUR);
+        let builder = LockManager::builder()
+            .url(&url)
+            .ttl(DAY)
+            .connect_timeout(HOUR)
+            .command_timeout(HOUR);
         Fixture {
             locks: builder.build().await.unwrap(),
             #[cfg(feature = "postgres")]
@@ -68,7 +73,8 @@ impl Fixture {
 
 /// The milliseconds to add to each time in a fixture, so that nothing has expired.
 ///
-/// This also puts the fencing counters half a day ahead. Otherwise the server's clock would make tokens rise, even if no counter was read.
+/// This also puts the fencing counters half a day ahead. Otherwise the server's clock would make
+/// tokens rise, even if no counter was read.
 fn time_shift() -> i64 {
     let millis = |time: Duration| i64::try_from(time.as_millis()).unwrap();
     millis(SystemTime::UNIX_EPOCH.elapsed().unwrap() + DAY / 2) - millis(WRITTEN)

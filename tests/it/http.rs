@@ -29,29 +29,58 @@ struct Reply {
 impl Process {
     async fn start(role: &str, url: &str) -> Process {
         let child = Child::spawn(role, &[url]).await;
-        Process { address: child.event("listening").await, child }
+        Process {
+            address: child.event("listening").await,
+            child,
+        }
     }
 
     /// The request of customer 1, with a key. `line` has the method and the target.
     async fn send(&self, line: &str, key: &str, body: &str) -> Reply {
-        self.send_with(line, &[&format!("Idempotency-Key: {key}"), "Customer: 1"], body).await
+        self.send_with(
+            line,
+            &[&format!("Idempotency-Key: {key}"), "Customer: 1"],
+            body,
+        )
+        .await
     }
 
     async fn send_with(&self, line: &str, headers: &[&str], body: &str) -> Reply {
         let length = format!("Content-Length: {}", body.len());
-        self.send_raw(line, &[headers, &[&length]].concat(), body).await
+        self.send_raw(line, &[headers, &[&length]].concat(), body)
+            .await
     }
 
     /// A killed process gives the status 0.
     async fn send_raw(&self, line: &str, headers: &[&str], body: &str) -> Reply {
-        let head = [&[&format!("{line} HTTP/1.1"), "Host: shop", "Connection: close"], headers].concat().join("\r\n");
-        let (mut socket, mut bytes) = (TcpStream::connect(&self.address).await.unwrap(), Vec::new());
-        socket.write_all(format!("{head}\r\n\r\n{body}").as_bytes()).await.unwrap();
+        let head = [
+            &[
+                &format!("{line} HTTP/1.1"),
+                "Host: shop",
+                "Connection: close",
+            ],
+            headers,
+        ]
+        .concat()
+        .join("\r\n");
+        let (mut socket, mut bytes) =
+            (TcpStream::connect(&self.address).await.unwrap(), Vec::new());
+        socket
+            .write_all(format!("{head}\r\n\r\n{body}").as_bytes())
+            .await
+            .unwrap();
         let _ = socket.read_to_end(&mut bytes).await;
-        let end = bytes.windows(4).position(|four| four == b"\r\n\r\n").unwrap_or(0);
-        let mut lines =
-            bytes[..end].split(|byte| *byte == b'\n').map(|line| line.trim_ascii().escape_ascii().to_string());
-        let status = lines.next().and_then(|line| line.split(' ').nth(1)?.parse().ok()).unwrap_or(0);
+        let end = bytes
+            .windows(4)
+            .position(|four| four == b"\r\n\r\n")
+            .unwrap_or(0);
+        let mut lines = bytes[..end]
+            .split(|byte| *byte == b'\n')
+            .map(|line| line.trim_ascii().escape_ascii().to_string());
+        let status = lines
+            .next()
+            .and_then(|line| line.split(' ').nth(1)?.parse().ok())
+            .unwrap_or(0);
         Reply {
             status,
             headers: lines.collect(),
@@ -72,24 +101,40 @@ impl Reply {
     #[track_caller]
     fn assert_is(&self, status: u16, kind: &str) {
         let problem: serde_json::Value = serde_json::from_str(&self.body).unwrap_or_default();
-        assert!(self.status == status && problem["status"] == status, "{self:?}");
+        assert!(
+            self.status == status && problem["status"] == status,
+            "{self:?}"
+        );
         assert_eq!(problem["type"], format!("urn:distlock:{kind}"));
-        assert!(self.has("content-type: application/problem+json"), "{self:?}");
+        assert!(
+            self.has("content-type: application/problem+json"),
+            "{self:?}"
+        );
     }
 
     /// What the first response and a replay have in common.
     fn saved(&self) -> Reply {
-        let is_saved =
-            |line: &&String| !["date", "set-cookie", "idempotent-replayed"].iter().any(|name| line.starts_with(name));
+        let is_saved = |line: &&String| {
+            !["date", "set-cookie", "idempotent-replayed"]
+                .iter()
+                .any(|name| line.starts_with(name))
+        };
         let mut headers: Vec<_> = self.headers.iter().filter(is_saved).cloned().collect();
         // Only the values of one name have an order.
         headers.sort_by_key(|line| line.split(':').next().map(str::to_owned));
-        Reply { status: self.status, headers, body: self.body.clone() }
+        Reply {
+            status: self.status,
+            headers,
+            body: self.body.clone(),
+        }
     }
 
     #[track_caller]
     fn assert_replays(&self, first: &Reply) {
-        assert!(self.has("idempotent-replayed: true") && !self.has("set-cookie"), "{self:?}");
+        assert!(
+            self.has("idempotent-replayed: true") && !self.has("set-cookie"),
+            "{self:?}"
+        );
         assert_eq!(self.saved(), first.saved());
     }
 }

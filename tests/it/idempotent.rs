@@ -39,11 +39,19 @@ async fn pay(request: LockRequest, work: &Work) -> Result<u32, LockError> {
 async fn another_request_with_the_same_key_gets_no_result() {
     let manager = LockManager::in_memory();
     let pay = async |amount: u32| -> Result<u32, LockError> {
-        manager.lock("k").idempotent(DAY).fingerprint(&("eur", amount)).run(async { Ok(amount) }).await
+        manager
+            .lock("k")
+            .idempotent(DAY)
+            .fingerprint(&("eur", amount))
+            .run(async { Ok(amount) })
+            .await
     };
     assert_eq!(pay(100).await.unwrap(), 100);
     assert_eq!(pay(100).await.unwrap(), 100);
     let error = pay(200).await.unwrap_err();
     assert!(matches!(&error, LockError::DifferentRequest { key, .. } if key == "k"));
-    assert!(!error.to_string().contains("100"), "the amount is nothing for a log: {error}");
+    assert!(
+        !error.to_string().contains("100"),
+        "the amount is nothing for a log: {error}"
+    );
 }

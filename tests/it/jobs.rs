@@ -21,16 +21,26 @@ struct Shop {
 
 impl Shop {
     #[scheduled(key = "report:<tenant>", every = self.period, due = due, lease = lease, fencing_token = token, manager = self.locks)]
-    async fn report(self: Arc<Self>, tenant: u32, mut title: String, (_, end): (u8, char)) -> Result<(), LockError> {
+    async fn report(
+        self: Arc<Self>,
+        tenant: u32,
+        mut title: String,
+        (_, end): (u8, char),
+    ) -> Result<(), LockError> {
         assert_eq!(lease.fencing_token(), Some(token));
         lease.ensure_held()?;
         title.push(end);
-        self.runs.send((format!("{} {title}", lease.key()), due)).unwrap();
+        self.runs
+            .send((format!("{} {title}", lease.key()), due))
+            .unwrap();
         Ok(())
     }
 
     #[scheduled(key = "report", cron = expression, tz = "Europe/Berlin", start_within = "4h", attempts = 3, manager = self.locks)]
-    async fn configured(&self, expression: &str) -> Result<(), Box<dyn std::error::Error + Send + Sync>> {
+    async fn configured(
+        &self,
+        expression: &str,
+    ) -> Result<(), Box<dyn std::error::Error + Send + Sync>> {
         pending().await
     }
 }
@@ -38,11 +48,18 @@ impl Shop {
 #[tokio::test]
 async fn each_run_of_a_method_gets_its_own_arguments() {
     let (runs, mut ran) = unbounded_channel();
-    let shop = Arc::new(Shop { locks: LockManager::in_memory(), period: Duration::from_secs(2), runs });
-    let replicas = [(); 2].map(|()| tokio::spawn(shop.clone().report(7, "sales".to_owned(), (0, '!'))));
+    let shop = Arc::new(Shop {
+        locks: LockManager::in_memory(),
+        period: Duration::from_secs(2),
+        runs,
+    });
+    let replicas =
+        [(); 2].map(|()| tokio::spawn(shop.clone().report(7, "sales".to_owned(), (0, '!'))));
     let (first, second) = (ran.recv().await.unwrap(), ran.recv().await.unwrap());
     assert_eq!([first.0, second.0], ["report:7 sales!"; 2]);
-    assert!(first.1 < second.1 && first.1.duration_since(UNIX_EPOCH).unwrap().as_millis() % 2_000 == 0);
+    assert!(
+        first.1 < second.1 && first.1.duration_since(UNIX_EPOCH).unwrap().as_millis() % 2_000 == 0
+    );
     shop.locks.shutdown(LONG).await;
     for replica in replicas {
         replica.await.unwrap().unwrap();
@@ -51,9 +68,26 @@ async fn each_run_of_a_method_gets_its_own_arguments() {
 
 #[tokio::test]
 async fn a_job_that_can_never_run_returns_the_reason() {
-    let shop = Arc::new(Shop { locks: LockManager::in_memory(), period: Duration::ZERO, runs: unbounded_channel().0 });
-    assert!(shop.configured("0 2 * *").await.unwrap_err().to_string().contains("five fields"));
-    assert!(shop.clone().report(7, String::new(), (0, '!')).await.unwrap_err().to_string().contains("`every`"));
+    let shop = Arc::new(Shop {
+        locks: LockManager::in_memory(),
+        period: Duration::ZERO,
+        runs: unbounded_channel().0,
+    });
+    assert!(
+        shop.configured("0 2 * *")
+            .await
+            .unwrap_err()
+            .to_string()
+            .contains("five fields")
+    );
+    assert!(
+        shop.clone()
+            .report(7, String::new(), (0, '!'))
+            .await
+            .unwrap_err()
+            .to_string()
+            .contains("`every`")
+    );
     let lock = || shop.locks.lock("k");
     for (request, cause) in [
         (lock().retry(3), "`attempts`"),
@@ -61,7 +95,9 @@ async fn a_job_that_can_never_run_returns_the_reason() {
         (lock().watchdog(false), "`max_hold`"),
         (shop.locks.lock("k".repeat(1_015)), "1024"),
     ] {
-        let ended = request.schedule(Schedule::every(LONG), |_| pending::<Result<(), String>>()).await;
+        let ended = request
+            .schedule(Schedule::every(LONG), |_| pending::<Result<(), String>>())
+            .await;
         let error = ended.unwrap_err().to_string().replace(',', "");
         assert!(error.contains(cause), "{error}");
     }
@@ -72,23 +108,36 @@ async fn max_hold_ends_the_lease_of_a_closure_that_hangs() {
     for on_lost in [OnLost::Cancel, OnLost::Finish] {
         let locks = LockManager::in_memory();
         let (ends, mut ended) = unbounded_channel();
-        let request = locks.lock("hangs").ttl(LONG).max_hold(Duration::from_secs(1)).on_lost(on_lost);
-        tokio::spawn(request.schedule(Schedule::every(Duration::from_secs(1)), move |run| {
-            let (lease, ends) = (run.lease.clone(), ends.clone());
-            async move {
-                let hang = move || {
-                    while lease.ensure_held().is_ok() {
-                        std::thread::sleep(Duration::from_millis(10));
-                    }
-                    let _ = ends.send(());
-                };
-                run.lease.spawn_blocking(hang).await?;
-                pending::<Result<(), LockError>>().await
-            }
-        }));
-        tokio::time::timeout(LONG, ended.recv()).await.expect("the lease ends");
+        let request = locks
+            .lock("hangs")
+            .ttl(LONG)
+            .max_hold(Duration::from_secs(1))
+            .on_lost(on_lost);
+        tokio::spawn(
+            request.schedule(Schedule::every(Duration::from_secs(1)), move |run| {
+                let (lease, ends) = (run.lease.clone(), ends.clone());
+                async move {
+                    let hang = move || {
+                        while lease.ensure_held().is_ok() {
+                            std::thread::sleep(Duration::from_millis(10));
+                        }
+                        let _ = ends.send(());
+                    };
+                    run.lease.spawn_blocking(hang).await?;
+                    pending::<Result<(), LockError>>().await
+                }
+            }),
+        );
+        tokio::time::timeout(LONG, ended.recv())
+            .await
+            .expect("the lease ends");
         let error = async || locks.job_status("hangs").await.unwrap()?.last_error;
-        eventually("the failure", async || error().await.is_some_and(|error| error.contains("max_hold"))).await;
+        eventually("the failure", async || {
+            error()
+                .await
+                .is_some_and(|error| error.contains("max_hold"))
+        })
+        .await;
         locks.shutdown(Duration::ZERO).await;
     }
 }
@@ -99,20 +148,39 @@ async fn a_job_warns_of_what_would_lose_or_add_runs() {
     let (locks, other) = (LockManager::in_memory(), LockManager::in_memory());
     let job = |locks: &LockManager, key: &str, expression| {
         let schedule = Schedule::cron(expression, "Europe/Berlin").unwrap();
-        locks.lock(key).schedule(schedule, |_| pending::<Result<(), String>>())
+        locks
+            .lock(key)
+            .schedule(schedule, |_| pending::<Result<(), String>>())
     };
     tokio::spawn(job(&locks, "job:alone", "@yearly"));
     tokio::spawn(job(&other, "job:alone", "@yearly"));
     tokio::spawn(job(&locks, "job:twice", "@yearly"));
     tokio::spawn(job(&locks, "job:twice", "@monthly"));
     tokio::spawn(job(&locks, "job:ambiguous", "0 3 */2 * MON"));
-    tokio::spawn(locks.lock("job:outer").run(job(&locks, "job:inner", "@yearly")));
-    for (key, warning) in [("job:twice", "same key"), ("job:ambiguous", "`+`"), ("job:inner", "inside a locked")] {
-        eventually(warning, async || events::seen_with(Level::WARN, key).concat().contains(warning)).await;
+    tokio::spawn(
+        locks
+            .lock("job:outer")
+            .run(job(&locks, "job:inner", "@yearly")),
+    );
+    for (key, warning) in [
+        ("job:twice", "same key"),
+        ("job:ambiguous", "`+`"),
+        ("job:inner", "inside a locked"),
+    ] {
+        eventually(warning, async || {
+            events::seen_with(Level::WARN, key)
+                .concat()
+                .contains(warning)
+        })
+        .await;
     }
     let start = || events::seen_with(Level::INFO, "job:alone");
     eventually("both starts", async || start().len() == 2).await;
-    assert!(start()[0].contains("-01-01T00:00:00+01:00[Europe/Berlin]"), "{:?}", start());
+    assert!(
+        start()[0].contains("-01-01T00:00:00+01:00[Europe/Berlin]"),
+        "{:?}",
+        start()
+    );
     assert_eq!(events::seen_with(Level::WARN, "job:alone"), [""; 0]);
 }
 
@@ -129,7 +197,8 @@ impl Shop {
         count.set(1);
         tokio::spawn(async move {
             use std::iter::{self, once};
-            self.runs.send((once(name).chain(iter::empty()).collect(), UNIX_EPOCH))
+            self.runs
+                .send((once(name).chain(iter::empty()).collect(), UNIX_EPOCH))
         });
     }
 }
@@ -137,8 +206,18 @@ impl Shop {
 #[tokio::test]
 async fn a_job_takes_patterns_and_moves_its_clone_of_self() {
     let (runs, mut ran) = unbounded_channel();
-    let shop = Arc::new(Shop { locks: LockManager::in_memory(), period: LONG, runs });
-    tokio::spawn(shop.shapes(Settings { name: "a", period: Duration::from_secs(1) }, Cell::new(0)));
+    let shop = Arc::new(Shop {
+        locks: LockManager::in_memory(),
+        period: LONG,
+        runs,
+    });
+    tokio::spawn(shop.shapes(
+        Settings {
+            name: "a",
+            period: Duration::from_secs(1),
+        },
+        Cell::new(0),
+    ));
     for _ in 0..2 {
         assert_eq!(ran.recv().await.unwrap().0, "a");
     }

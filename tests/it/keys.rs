@@ -20,7 +20,10 @@ async fn a_placeholder_that_renders_to_nothing_is_refused_and_the_body_does_not_
     for empty in ["", " ", "\t", "\r\n"] {
         match manager.scope(of_text(empty)).await {
             Err(Failure::Lock(error @ LockError::InvalidKey { .. })) => {
-                assert!(error.to_string().contains("`<id>` rendered to nothing"), "{error}");
+                assert!(
+                    error.to_string().contains("`<id>` rendered to nothing"),
+                    "{error}"
+                );
             }
             other => panic!("{empty:?}: {other:?}"),
         }
@@ -31,18 +34,39 @@ async fn a_placeholder_that_renders_to_nothing_is_refused_and_the_body_does_not_
 async fn a_call_locks_256_keys_at_most() {
     let manager = LockManager::in_memory();
     let keys = |count: usize| (0..count).map(|number| format!("cart:{number}"));
-    manager.lock_all(keys(256)).acquire().await.unwrap().release().await.unwrap();
+    manager
+        .lock_all(keys(256))
+        .acquire()
+        .await
+        .unwrap()
+        .release()
+        .await
+        .unwrap();
     let error = manager.lock_all(keys(257)).acquire().await.unwrap_err();
-    assert!(error.is_invalid_key() && error.to_string().contains("at most 256 keys"), "{error}");
+    assert!(
+        error.is_invalid_key() && error.to_string().contains("at most 256 keys"),
+        "{error}"
+    );
 }
 
 #[tokio::test]
 async fn values_with_the_separator_in_them_are_kept_apart() {
     let manager = LockManager::in_memory();
-    // The last value needs no encoding, so `format!("order:{id}")` names the same lock as `order:<id>`.
-    let _held = manager.lock_all(["pair:x:y:z", "pair:x%3Ay:z"]).acquire().await.unwrap();
+    // The last value needs no encoding, so `format!("order:{id}")` names the same lock as
+    // `order:<id>`.
+    let _held = manager
+        .lock_all(["pair:x:y:z", "pair:x%3Ay:z"])
+        .acquire()
+        .await
+        .unwrap();
     for (a, b) in [("x", "y:z"), ("x:y", "z")] {
-        assert!(matches!(manager.scope(of_two(a, b)).await, Err(Failure::Lock(LockError::Busy { .. }))), "{a}, {b}");
+        assert!(
+            matches!(
+                manager.scope(of_two(a, b)).await,
+                Err(Failure::Lock(LockError::Busy { .. }))
+            ),
+            "{a}, {b}"
+        );
     }
 }
 
@@ -54,7 +78,8 @@ impl std::fmt::Display for Broken {
     }
 }
 
-/// No panic in library code: a key that can't be rendered is an `InvalidKey`, as it is in a template.
+/// No panic in library code: a key that can't be rendered is an `InvalidKey`, as it is in a
+/// template.
 #[tokio::test]
 async fn a_key_expression_that_fails_to_render_is_an_error() {
     #[distributed_lock(key = id)]
@@ -68,7 +93,12 @@ async fn a_key_expression_that_fails_to_render_is_an_error() {
 
 #[tokio::test]
 async fn a_lease_has_the_key_that_was_given_first() {
-    // Users make the idempotency key for their payment provider from it. The key that sorts first may be that of an account.
-    let guard = LockManager::in_memory().lock_all(["transfer:1", "account:8", "account:9"]).acquire().await.unwrap();
+    // Users make the idempotency key for their payment provider from it. The key that sorts first
+    // may be that of an account.
+    let guard = LockManager::in_memory()
+        .lock_all(["transfer:1", "account:8", "account:9"])
+        .acquire()
+        .await
+        .unwrap();
     assert_eq!(guard.lease().key(), "transfer:1");
 }

@@ -32,7 +32,12 @@ locked!(user, id, key = format!("user:{id}"), wait = "1m");
 locked!(tenant, id, key = "<id>", wait = "1m");
 locked!(shop, id, key = "<id>", wait = "1m");
 locked!(both, id, keys = ["stock:<id>", "order:<id>"], wait = "1m");
-locked!(varying, id, keys = ["<id>:a", "5:<id>", "5:x<id>"], wait = "1m");
+locked!(
+    varying,
+    id,
+    keys = ["<id>:a", "5:<id>", "5:x<id>"],
+    wait = "1m"
+);
 locked!(logged, id, key = "logged:<id>", wait = "1m");
 
 fn done() -> Work {
@@ -48,27 +53,54 @@ async fn warnings(calls: impl IntoIterator<Item = Work>) -> Vec<String> {
     let text = catch_unwind(AssertUnwindSafe(|| assert_lock_order(&locks)))
         .err()
         .map(Box::<dyn std::any::Any + Send>::downcast::<String>);
-    text.map_or(Vec::new(), |text| text.unwrap().replace("it::lock_order::", "").lines().map(str::to_owned).collect())
+    text.map_or(Vec::new(), |text| {
+        text.unwrap()
+            .replace("it::lock_order::", "")
+            .lines()
+            .map(str::to_owned)
+            .collect()
+    })
 }
 
 #[tokio::test]
 async fn opposite_nesting_warns_once_and_names_both_functions() {
-    let calls = (0..3).flat_map(|id| [order(id, stock(9, done())), read_stock(8, order(id, done()))]);
+    let calls = (0..3).flat_map(|id| {
+        [
+            order(id, stock(9, done())),
+            read_stock(8, order(id, done())),
+        ]
+    });
     let expected = "nested locks can deadlock: `order` holds `order:*` while `stock` waits for `stock:*`, and `read_stock` holds \
                     `stock:*` while `order` waits for `order:*`; take the locks in one call with `keys = [..]`";
     let found = warnings(calls).await;
-    assert!(matches!(&found[..], [only] if only.starts_with(expected)), "{found:?}");
+    assert!(
+        matches!(&found[..], [only] if only.starts_with(expected)),
+        "{found:?}"
+    );
 }
 
 #[tokio::test]
 async fn cycles_of_any_length_are_found() {
-    let three = [order(1, stock(1, done())), stock(1, user(1, done())), user(1, order(1, done()))];
+    let three = [
+        order(1, stock(1, done())),
+        stock(1, user(1, done())),
+        user(1, order(1, done())),
+    ];
     let found = warnings(three).await;
-    assert!(matches!(&found[..], [only] if only.matches(" holds ").count() == 3), "{found:?}");
+    assert!(
+        matches!(&found[..], [only] if only.matches(" holds ").count() == 3),
+        "{found:?}"
+    );
     assert_eq!(warnings([order(1, order(2, done()))]).await.len(), 1);
-    for calls in [[both(1, done()), stock(2, order(2, done()))], [stock(2, order(2, done())), both(1, done())]] {
+    for calls in [
+        [both(1, done()), stock(2, order(2, done()))],
+        [stock(2, order(2, done())), both(1, done())],
+    ] {
         let found = warnings(calls).await;
-        assert!(matches!(&found[..], [only] if only.contains("`both` takes `order:*` before `stock:*`")), "{found:?}");
+        assert!(
+            matches!(&found[..], [only] if only.contains("`both` takes `order:*` before `stock:*`")),
+            "{found:?}"
+        );
     }
 }
 
@@ -100,8 +132,26 @@ async fn the_log_has_the_warning_once() {
 async fn busy_names_the_keys_that_its_task_holds() {
     let locks = LockManager::in_memory();
     let _holder = locks.lock("order:1").acquire().await.unwrap();
-    let error = locks.scope(user(2, stock(7, try_order(1, done())))).await.unwrap_err();
-    assert!(matches!(&error, LockError::Busy { held, .. } if **held == ["user:2", "stock:7"]), "{error}");
-    assert!(error.to_string().contains("while this task holds `user:2`, `stock:7`; if the holder waits"), "{error}");
-    assert!(!locks.scope(try_order(1, done())).await.unwrap_err().to_string().contains("deadlock"));
+    let error = locks
+        .scope(user(2, stock(7, try_order(1, done()))))
+        .await
+        .unwrap_err();
+    assert!(
+        matches!(&error, LockError::Busy { held, .. } if **held == ["user:2", "stock:7"]),
+        "{error}"
+    );
+    assert!(
+        error
+            .to_string()
+            .contains("while this task holds `user:2`, `stock:7`; if the holder waits"),
+        "{error}"
+    );
+    assert!(
+        !locks
+            .scope(try_order(1, done()))
+            .await
+            .unwrap_err()
+            .to_string()
+            .contains("deadlock")
+    );
 }

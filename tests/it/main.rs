@@ -1,4 +1,5 @@
-//! Tests of the API on the memory store, and of what only one store has. What holds on every store is in `tests/behavior`.
+//! Tests of the API on the memory store, and of what only one store has. What holds on every store
+//! is in `tests/behavior`.
 #![allow(
     clippy::unwrap_used,
     clippy::expect_used,
@@ -6,7 +7,10 @@
     clippy::indexing_slicing,
     reason = "a panic is how a test says what broke"
 )]
-#![cfg_attr(not(feature = "redis"), allow(dead_code, reason = "some tools serve only tests with servers"))]
+#![cfg_attr(
+    not(feature = "redis"),
+    allow(dead_code, reason = "some tools serve only tests with servers")
+)]
 
 mod calls;
 mod clock_steps;

@@ -20,10 +20,15 @@ struct Log(Arc<Mutex<Vec<(Level, String)>>>);
 impl<S: Subscriber> Layer<S> for Log {
     fn on_event(&self, event: &Event<'_>, _: Context<'_, S>) {
         let mut text = String::new();
-        event.record(&mut |field: &tracing::field::Field, value: &dyn std::fmt::Debug| {
-            write!(text, "{field}={value:?} ").unwrap();
-        });
-        self.0.lock().unwrap().push((*event.metadata().level(), text));
+        event.record(
+            &mut |field: &tracing::field::Field, value: &dyn std::fmt::Debug| {
+                write!(text, "{field}={value:?} ").unwrap();
+            },
+        );
+        self.0
+            .lock()
+            .unwrap()
+            .push((*event.metadata().level(), text));
     }
 }
 
@@ -38,7 +43,10 @@ impl Log {
     /// Takes what was told at this level.
     fn take(&self, level: Level) -> Vec<String> {
         let told = std::mem::take(&mut *self.0.lock().unwrap());
-        told.into_iter().filter(|(at, _)| *at == level).map(|(_, text)| text).collect()
+        told.into_iter()
+            .filter(|(at, _)| *at == level)
+            .map(|(_, text)| text)
+            .collect()
     }
 }
 
@@ -55,9 +63,15 @@ async fn send_letter(id: &str) -> bool {
 #[tokio::test]
 async fn a_function_that_never_runs_says_so_as_one_error() {
     let (log, _listening) = Log::begin();
-    assert!(!send_mail("1").await && !send_mail("2").await, "there is no manager");
+    assert!(
+        !send_mail("1").await && !send_mail("2").await,
+        "there is no manager"
+    );
     let errors = log.take(Level::ERROR);
-    assert!(matches!(errors.as_slice(), [one] if one.contains("send_mail") && one.contains("manager")), "{errors:?}");
+    assert!(
+        matches!(errors.as_slice(), [one] if one.contains("send_mail") && one.contains("manager")),
+        "{errors:?}"
+    );
 
     let locks = LockManager::in_memory();
     assert!(locks.scope(send_mail("1")).await);
@@ -65,8 +79,14 @@ async fn a_function_that_never_runs_says_so_as_one_error() {
     assert!(!locks.scope(send_mail("1")).await && !locks.scope(send_mail("2")).await);
     assert_eq!(locks.lock("k").lead(|_| async {}).await.unwrap(), None);
     let told = std::mem::take(&mut *log.0.lock().unwrap());
-    let told: Vec<_> = told.iter().filter(|(level, _)| *level <= Level::INFO).collect();
-    assert!(matches!(told.as_slice(), [(Level::INFO, one)] if one.contains("shutting down")), "{told:?}");
+    let told: Vec<_> = told
+        .iter()
+        .filter(|(level, _)| *level <= Level::INFO)
+        .collect();
+    assert!(
+        matches!(told.as_slice(), [(Level::INFO, one)] if one.contains("shutting down")),
+        "{told:?}"
+    );
 }
 
 #[tokio::test]
@@ -75,7 +95,10 @@ async fn a_call_whose_argument_makes_no_key_is_a_warning_each_time() {
     let locks = LockManager::in_memory();
     assert!(!locks.scope(send_letter("")).await && !locks.scope(send_letter(" ")).await);
     let warnings = log.take(Level::WARN);
-    assert!(warnings.len() == 2 && warnings[0].contains("`<id>` rendered to nothing"), "{warnings:?}");
+    assert!(
+        warnings.len() == 2 && warnings[0].contains("`<id>` rendered to nothing"),
+        "{warnings:?}"
+    );
 }
 
 #[tokio::test]
@@ -85,7 +108,10 @@ async fn locks_in_memory_by_a_url_are_a_warning_and_by_their_constructor_none() 
     assert_eq!(log.take(Level::WARN), Vec::<String>::new());
     LockManager::connect("memory://").await.unwrap();
     let warnings = log.take(Level::WARN);
-    assert!(matches!(warnings.as_slice(), [one] if one.contains("exclude nobody in another process")), "{warnings:?}");
+    assert!(
+        matches!(warnings.as_slice(), [one] if one.contains("exclude nobody in another process")),
+        "{warnings:?}"
+    );
 }
 
 #[tokio::test]
@@ -94,21 +120,46 @@ async fn a_call_that_is_awaited_after_its_end_is_an_error() {
     let locks = LockManager::in_memory();
     let mut call = Box::pin(locks.lock("k").run(async { Ok::<_, Failure>(()) }));
     call.as_mut().await.unwrap();
-    let again = std::future::poll_fn(|cx| std::task::Poll::Ready(call.as_mut().poll(cx).is_pending())).await;
+    let again =
+        std::future::poll_fn(|cx| std::task::Poll::Ready(call.as_mut().poll(cx).is_pending()))
+            .await;
     let errors = log.take(Level::ERROR);
-    assert!(again && errors.len() == 1 && errors[0].contains("awaited again"), "{errors:?}");
+    assert!(
+        again && errors.len() == 1 && errors[0].contains("awaited again"),
+        "{errors:?}"
+    );
 }
 
 #[tokio::test]
 async fn the_log_shows_no_keys_if_that_is_asked_for() {
     let (log, _listening) = Log::begin();
-    let locks = LockManager::builder().url("memory://").keys_in_events(false).build().await.unwrap();
-    let held = locks.lock("subscriber:bob@example.org").acquire().await.unwrap();
-    locks.lock("subscriber:bob@example.org").acquire().await.unwrap_err();
+    let locks = LockManager::builder()
+        .url("memory://")
+        .keys_in_events(false)
+        .build()
+        .await
+        .unwrap();
+    let held = locks
+        .lock("subscriber:bob@example.org")
+        .acquire()
+        .await
+        .unwrap();
+    locks
+        .lock("subscriber:bob@example.org")
+        .acquire()
+        .await
+        .unwrap_err();
     held.release().await.unwrap();
     let told = std::mem::take(&mut *log.0.lock().unwrap());
-    assert!(told.iter().any(|(_, text)| text.contains("refused") && text.contains("key=\"#")), "{told:?}");
-    assert!(!told.iter().any(|(_, text)| text.contains("bob")), "{told:?}");
+    assert!(
+        told.iter()
+            .any(|(_, text)| text.contains("refused") && text.contains("key=\"#")),
+        "{told:?}"
+    );
+    assert!(
+        !told.iter().any(|(_, text)| text.contains("bob")),
+        "{told:?}"
+    );
 }
 
 #[cfg_attr(not(feature = "redis"), ignore = "needs the feature `redis`")]
@@ -116,29 +167,59 @@ async fn the_log_shows_no_keys_if_that_is_asked_for() {
 async fn a_server_that_names_the_key_in_its_answer_brings_it_into_no_log() {
     let (log, _listening) = Log::begin();
     let server = Server::start().await;
-    let locks = crate::fixture::builder(server.url()).keys_in_events(false).build().await.unwrap();
-    server.set("lock:{subscriber:bob@example.org}:fence", "no number").await;
-    locks.lock("subscriber:bob@example.org").fencing_token(true).acquire().await.unwrap_err();
+    let locks = crate::fixture::builder(server.url())
+        .keys_in_events(false)
+        .build()
+        .await
+        .unwrap();
+    server
+        .set("lock:{subscriber:bob@example.org}:fence", "no number")
+        .await;
+    locks
+        .lock("subscriber:bob@example.org")
+        .fencing_token(true)
+        .acquire()
+        .await
+        .unwrap_err();
     let told = std::mem::take(&mut *log.0.lock().unwrap());
-    assert!(told.iter().any(|(_, text)| text.contains("holds no fencing token")), "{told:?}");
-    assert!(!told.iter().any(|(_, text)| text.contains("bob")), "{told:?}");
+    assert!(
+        told.iter()
+            .any(|(_, text)| text.contains("holds no fencing token")),
+        "{told:?}"
+    );
+    assert!(
+        !told.iter().any(|(_, text)| text.contains("bob")),
+        "{told:?}"
+    );
 }
 
-/// Keys are made of what end users send, so they must not be able to write lines of a log, nor megabytes.
+/// Keys are made of what end users send, so they must not be able to write lines of a log, nor
+/// megabytes.
 #[tokio::test]
 async fn an_error_is_one_line_of_bounded_length_whatever_the_key() {
     let locks = LockManager::in_memory();
     let key = "a\nERROR forged";
     let nested = locks.lock(key).run(async {
-        let refused = locks.lock(key).reentrant(false).run(async { Ok::<_, LockError>(()) }).await;
+        let refused = locks
+            .lock(key)
+            .reentrant(false)
+            .run(async { Ok::<_, LockError>(()) })
+            .await;
         Ok::<_, LockError>(refused.unwrap_err().to_string())
     });
     let text = nested.await.unwrap();
-    assert!(text.contains("a\\nERROR forged") && !text.contains('\n'), "{text}");
+    assert!(
+        text.contains("a\\nERROR forged") && !text.contains('\n'),
+        "{text}"
+    );
 
     for long in ["\u{7}".repeat(2_000_000), "x".repeat(2_000_000)] {
         let error = locks.scope(send(&long, "")).await.unwrap_err();
-        assert!(error.is_invalid_key() && error.to_string().len() < 2_000, "{} bytes", error.to_string().len());
+        assert!(
+            error.is_invalid_key() && error.to_string().len() < 2_000,
+            "{} bytes",
+            error.to_string().len()
+        );
     }
 }
 
@@ -167,7 +248,10 @@ pub(crate) async fn install_twice(_arguments: &[&str]) {
         other => panic!("{other:?}"),
     }
     let _held = first.lock("which-manager").acquire().await.unwrap();
-    assert!(matches!(locked().await, Err(Failure::Lock(LockError::Busy { .. }))), "the first one does not stay");
+    assert!(
+        matches!(locked().await, Err(Failure::Lock(LockError::Busy { .. }))),
+        "the first one does not stay"
+    );
     LockManager::in_memory().scope(locked()).await.unwrap();
     emit("done", "");
 }
@@ -177,11 +261,17 @@ pub(crate) async fn install_twice(_arguments: &[&str]) {
 async fn without_a_manager_nothing_runs_and_the_first_one_that_is_installed_stays() {
     let child = Child::spawn("misuse: install twice", &[""]).await;
     let text = child.event("not-installed").await;
-    assert!(text.contains(".install()") && text.contains(".scope("), "how to mend it? {text}");
+    assert!(
+        text.contains(".install()") && text.contains(".scope("),
+        "how to mend it? {text}"
+    );
     child.event("already-installed").await;
     child.event("done").await;
     let ran = child.output().matches("@ran").count();
-    assert_eq!(ran, 1, "of three calls, the body runs in the one that gets its lock");
+    assert_eq!(
+        ran, 1,
+        "of three calls, the body runs in the one that gets its lock"
+    );
 }
 
 /// A role: connects as its environment says, and counts the warnings about the prefix.
@@ -189,13 +279,22 @@ async fn without_a_manager_nothing_runs_and_the_first_one_that_is_installed_stay
 pub(crate) async fn from_env(_arguments: &[&str]) {
     let (log, _listening) = Log::begin();
     LockManager::from_env().await.unwrap();
-    emit("warnings", log.take(Level::WARN).iter().filter(|text| text.contains("DISTLOCK_STORE_PREFIX")).count());
+    emit(
+        "warnings",
+        log.take(Level::WARN)
+            .iter()
+            .filter(|text| text.contains("DISTLOCK_STORE_PREFIX"))
+            .count(),
+    );
 }
 
 #[tokio::test]
 async fn an_ignored_prefix_of_the_command_is_a_warning() {
     for (prefix, warnings) in [("billing:", "1"), ("", "0"), ("\"lock:\"\r", "0")] {
-        let environment = [("DISTLOCK_URL", "memory://"), ("DISTLOCK_STORE_PREFIX", prefix)];
+        let environment = [
+            ("DISTLOCK_URL", "memory://"),
+            ("DISTLOCK_STORE_PREFIX", prefix),
+        ];
         let child = Child::spawn_with("misuse: from env", &[], &environment).await;
         assert_eq!(child.event("warnings").await, warnings, "{prefix:?}");
     }
@@ -204,17 +303,38 @@ async fn an_ignored_prefix_of_the_command_is_a_warning() {
 #[tokio::test]
 async fn an_ignored_setting_is_logged() {
     crate::events::listen();
-    LockManager::builder().store(distlock::MemoryStore::new()).prefix("shop:").build().await.unwrap();
-    assert!(!crate::events::seen_with(Level::WARN, "`prefix` has no effect on a store of your own").is_empty());
+    LockManager::builder()
+        .store(distlock::MemoryStore::new())
+        .prefix("shop:")
+        .build()
+        .await
+        .unwrap();
+    assert!(
+        !crate::events::seen_with(Level::WARN, "`prefix` has no effect on a store of your own")
+            .is_empty()
+    );
 }
 
 #[test]
 fn an_invalid_backoff_is_refused() {
     let millis = Duration::from_millis;
-    let wrong = [(0, 100), (100, 10), (1_000, 10)].map(|(first, longest)| (millis(first), millis(longest)));
-    for (first, longest) in wrong.into_iter().chain([(millis(1), Duration::MAX), (Duration::MAX, Duration::MAX)]) {
+    let wrong =
+        [(0, 100), (100, 10), (1_000, 10)].map(|(first, longest)| (millis(first), millis(longest)));
+    for (first, longest) in wrong
+        .into_iter()
+        .chain([(millis(1), Duration::MAX), (Duration::MAX, Duration::MAX)])
+    {
         let error = Backoff::new(first, longest).expect_err("accepted");
-        assert!(matches!(error, LockError::InvalidOption { option: "backoff", .. }), "{error:?}");
+        assert!(
+            matches!(
+                error,
+                LockError::InvalidOption {
+                    option: "backoff",
+                    ..
+                }
+            ),
+            "{error:?}"
+        );
     }
     assert!(Backoff::new(millis(1), millis(1)).is_ok());
 }
@@ -231,7 +351,8 @@ pub(crate) fn fork_and_install(_arguments: &[&str]) {
     let parent = LockManager::in_memory();
     parent.install().unwrap();
     work().unwrap();
-    // SAFETY: the child uses only what it makes itself, and the allocator, which glibc keeps usable.
+    // SAFETY: the child uses only what it makes itself, and the allocator, which glibc keeps
+    // usable.
     if unsafe { fork() } != 0 {
         rustix::process::wait(rustix::process::WaitOptions::empty()).unwrap();
         return;
@@ -244,5 +365,11 @@ pub(crate) fn fork_and_install(_arguments: &[&str]) {
 
 #[tokio::test]
 async fn a_forked_child_installs_its_own_manager_once() {
-    assert_eq!(Child::spawn("misuse: fork", &[""]).await.event("child").await, "false [true, false] true");
+    assert_eq!(
+        Child::spawn("misuse: fork", &[""])
+            .await
+            .event("child")
+            .await,
+        "false [true, false] true"
+    );
 }

@@ -20,40 +20,100 @@ async fn the_table_is_made_once_and_keeps_keys_apart() {
     let server = Mysql::start("--sql-mode=NO_BACKSLASH_ESCAPES,ANSI --autocommit=0").await;
     let locks = builder(server.url()).build().await.unwrap();
     let error = locks.lock("k").acquire().await.unwrap_err();
-    assert!(!error.is_transient() && error.to_string().contains("`LockManager::migrate`"), "{error}");
+    assert!(
+        !error.is_transient() && error.to_string().contains("`LockManager::migrate`"),
+        "{error}"
+    );
     locks.migrate().await.unwrap();
-    for (key, value) in ["a", "A", "a ", "ä", "'; DROP TABLE x; -- \\", &"k".repeat(1_024)].into_iter().zip(0..) {
-        assert_eq!([pay(&locks, key, value).await.unwrap(), pay(&locks, key, 99).await.unwrap()], [value; 2]);
+    for (key, value) in [
+        "a",
+        "A",
+        "a ",
+        "ä",
+        "'; DROP TABLE x; -- \\",
+        &"k".repeat(1_024),
+    ]
+    .into_iter()
+    .zip(0..)
+    {
+        assert_eq!(
+            [
+                pay(&locks, key, value).await.unwrap(),
+                pay(&locks, key, 99).await.unwrap()
+            ],
+            [value; 2]
+        );
     }
     crate::config::prefixes_are_apart(&server.url()).await;
 
-    // A user who may only read can look at locks. One who could acquire a lock and not release it is refused.
-    server.run("CREATE USER few; GRANT SELECT ON shop.distlock_records TO few").await;
+    // A user who may only read can look at locks. One who could acquire a lock and not release it
+    // is refused.
+    server
+        .run("CREATE USER few; GRANT SELECT ON shop.distlock_records TO few")
+        .await;
     let url = format!("mysql://few@/shop?socket={}", server.socket());
     let few = connect(&url).await;
     assert!(few.status("a").await.unwrap().result.is_some());
     for right in ["INSERT", "UPDATE"] {
-        server.run(&format!("GRANT {right} ON shop.distlock_records TO few")).await;
+        server
+            .run(&format!("GRANT {right} ON shop.distlock_records TO few"))
+            .await;
         assert!(refusal(url.clone()).await.contains("our user needs SELECT"));
-        assert!(few.lock("k").acquire().await.unwrap_err().to_string().contains("our user needs SELECT"));
+        assert!(
+            few.lock("k")
+                .acquire()
+                .await
+                .unwrap_err()
+                .to_string()
+                .contains("our user needs SELECT")
+        );
     }
-    server.run("GRANT DELETE ON shop.distlock_records TO few").await;
+    server
+        .run("GRANT DELETE ON shop.distlock_records TO few")
+        .await;
     cycle(&few, "k").await;
 
-    server.run("UPDATE shop.distlock_records SET record = 'record 2' WHERE name = 'a'; COMMIT").await;
-    assert!(pay(&locks, "a", 99).await.unwrap_err().to_string().contains("is damaged"));
+    server
+        .run("UPDATE shop.distlock_records SET record = 'record 2' WHERE name = 'a'; COMMIT")
+        .await;
+    assert!(
+        pay(&locks, "a", 99)
+            .await
+            .unwrap_err()
+            .to_string()
+            .contains("is damaged")
+    );
     assert_eq!(pay(&locks, "A", 99).await.unwrap(), 1);
 }
 
 #[tokio::test]
 async fn format_1_is_read_and_what_has_expired_is_swept() {
     let server = Mysql::start("").await;
-    server.run(concat!("USE shop;", include_str!("../fixtures/mysql-1.sql"))).await;
-    let rows: Vec<_> = (0..2_500).map(|key| format!("('', '{key}', {key}, 0, 1, 'record 1\\ntoken 0\\n')")).collect();
-    server.run(&format!("INSERT INTO shop.distlock_records VALUES {}", rows.join(","))).await;
+    server
+        .run(concat!(
+            "USE shop;",
+            include_str!("../fixtures/mysql-1.sql")
+        ))
+        .await;
+    let rows: Vec<_> = (0..2_500)
+        .map(|key| format!("('', '{key}', {key}, 0, 1, 'record 1\\ntoken 0\\n')"))
+        .collect();
+    server
+        .run(&format!(
+            "INSERT INTO shop.distlock_records VALUES {}",
+            rows.join(",")
+        ))
+        .await;
     let locks = connect(&server.url()).await;
     assert_eq!(locks.list("").into_vec().await.unwrap()[0].key, "api");
-    eventually("the sweep", async || server.query("SELECT name FROM shop.distlock_records").await.len() == 3).await;
+    eventually("the sweep", async || {
+        server
+            .query("SELECT name FROM shop.distlock_records")
+            .await
+            .len()
+            == 3
+    })
+    .await;
     has_the_records_of_format_1(&locks).await;
 }
 
@@ -80,36 +140,64 @@ async fn doctor_names_dangerous_settings() {
     let locks = builder(server.url()).build().await.unwrap();
     let errors = async |locks: &LockManager| -> Vec<_> {
         let findings = locks.diagnose().await.into_iter();
-        findings.filter(|finding| finding.severity == Severity::Error).map(|finding| finding.check).collect()
+        findings
+            .filter(|finding| finding.severity == Severity::Error)
+            .map(|finding| finding.check)
+            .collect()
     };
     assert!(errors(&locks).await.contains(&"tables"));
     locks.migrate().await.unwrap();
     assert_eq!(errors(&locks).await, [""; 0]);
-    server.run("SET GLOBAL innodb_flush_log_at_trx_commit = 2").await;
+    server
+        .run("SET GLOBAL innodb_flush_log_at_trx_commit = 2")
+        .await;
     assert_eq!(errors(&locks).await, ["persistence"]);
 }
 
 #[tokio::test]
 async fn tls_is_checked_as_the_url_says() {
     let files = Certificates::new();
-    let [ca, cert, key, stranger] = ["ca.pem", "cert.pem", "key.pem", "stranger.pem"].map(|name| files.path(name));
+    let [ca, cert, key, stranger] =
+        ["ca.pem", "cert.pem", "key.pem", "stranger.pem"].map(|name| files.path(name));
     let server = Mysql::start(&format!("--ssl-ca={ca} --ssl-cert={cert} --ssl-key={key}")).await;
     let url = |query: &str| format!("{}?{query}", server.url());
     server.run("ALTER USER app REQUIRE SSL").await;
-    for query in [String::new(), "ssl-mode=REQUIRED".to_owned(), format!("ssl-mode=VERIFY_IDENTITY&ssl-ca={ca}")] {
+    for query in [
+        String::new(),
+        "ssl-mode=REQUIRED".to_owned(),
+        format!("ssl-mode=VERIFY_IDENTITY&ssl-ca={ca}"),
+    ] {
         cycle(&connect(&url(&query)).await, "k").await;
     }
-    assert!(refusal(url("ssl-mode=DISABLED")).await.contains("Access denied"));
-    for query in ["ssl-mode=VERIFY_IDENTITY".to_owned(), format!("cacert={stranger}")] {
+    assert!(
+        refusal(url("ssl-mode=DISABLED"))
+            .await
+            .contains("Access denied")
+    );
+    for query in [
+        "ssl-mode=VERIFY_IDENTITY".to_owned(),
+        format!("cacert={stranger}"),
+    ] {
         let error = builder(url(&query)).build().await.unwrap_err();
-        assert!(!error.is_transient() && error.to_string().contains("certificate"), "{error}");
+        assert!(
+            !error.is_transient() && error.to_string().contains("certificate"),
+            "{error}"
+        );
     }
     server.run("ALTER USER app REQUIRE X509").await;
     assert!(refusal(url("")).await.contains("Access denied"));
-    let identity = format!("ssl-cert={}&ssl-key={}", files.path("client.pem"), files.path("client.key"));
+    let identity = format!(
+        "ssl-cert={}&ssl-key={}",
+        files.path("client.pem"),
+        files.path("client.key")
+    );
     cycle(&connect(&url(&identity)).await, "k").await;
 
     let plain = Mysql::start("--loose-tls-version= --loose-skip-ssl").await;
     cycle(&connect(&plain.url()).await, "k").await;
-    assert!(refusal(plain.url() + "?ssl-mode=REQUIRED").await.contains("has no TLS"));
+    assert!(
+        refusal(plain.url() + "?ssl-mode=REQUIRED")
+            .await
+            .contains("has no TLS")
+    );
 }

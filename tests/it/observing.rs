@@ -11,7 +11,9 @@ use std::sync::Mutex;
 use std::sync::mpsc::{Receiver, channel};
 use std::time::Duration;
 
-use distlock::{LockError, LockEvent, LockEventKind, LockManager, LostReason, Mode, distributed_lock};
+use distlock::{
+    LockError, LockEvent, LockEventKind, LockManager, LostReason, Mode, distributed_lock,
+};
 
 const FOR_EVER: Duration = Duration::from_secs(600);
 
@@ -19,14 +21,25 @@ const FOR_EVER: Duration = Duration::from_secs(600);
 async fn heard() -> (LockManager, Receiver<LockEvent>) {
     let (told, heard) = channel();
     let listener = move |event: &LockEvent| drop(told.send(event.clone()));
-    (LockManager::builder().url("memory://").listener(listener).build().await.unwrap(), heard)
+    (
+        LockManager::builder()
+            .url("memory://")
+            .listener(listener)
+            .build()
+            .await
+            .unwrap(),
+        heard,
+    )
 }
 
 /// The next event about a lock, with its name.
 fn next(heard: &Receiver<LockEvent>) -> (String, LockEvent) {
     let event = heard.recv_timeout(Duration::from_secs(60)).unwrap();
     let name = format!("{:?}", event.kind);
-    (name.split([' ', '{']).next().unwrap_or_default().to_owned(), event)
+    (
+        name.split([' ', '{']).next().unwrap_or_default().to_owned(),
+        event,
+    )
 }
 
 fn names(heard: &Receiver<LockEvent>, count: usize) -> Vec<String> {
@@ -43,9 +56,18 @@ async fn a_listener_hears_the_life_of_a_lock() {
     let (locks, heard) = heard().await;
     locks.scope(listened(7)).await.unwrap();
     let (name, event) = next(&heard);
-    assert_eq!((name.as_str(), event.key.as_str(), event.attempt), ("Acquired", "listened:7", 1));
-    assert!(event.function.unwrap().ends_with("observing::listened"), "{event:?}");
-    assert_eq!((event.mode, event.permits, event.missed), (Some(Mode::Read), None, 0));
+    assert_eq!(
+        (name.as_str(), event.key.as_str(), event.attempt),
+        ("Acquired", "listened:7", 1)
+    );
+    assert!(
+        event.function.unwrap().ends_with("observing::listened"),
+        "{event:?}"
+    );
+    assert_eq!(
+        (event.mode, event.permits, event.missed),
+        (Some(Mode::Read), None, 0)
+    );
     assert_eq!(names(&heard, 1), ["Ended"]);
 }
 
@@ -53,10 +75,22 @@ async fn a_listener_hears_the_life_of_a_lock() {
 async fn a_listener_hears_of_refusals_and_of_who_gives_up() {
     let (locks, heard) = heard().await;
     let guard = locks.lock("k").permits(1).acquire().await.unwrap();
-    assert!(locks.lock("k").permits(1).retry(1).acquire().await.unwrap_err().is_busy());
+    assert!(
+        locks
+            .lock("k")
+            .permits(1)
+            .retry(1)
+            .acquire()
+            .await
+            .unwrap_err()
+            .is_busy()
+    );
     assert_eq!(names(&heard, 3), ["Acquired", "Refused", "Refused"]);
     let (_, event) = next(&heard);
-    assert_eq!((event.permits, event.mode, event.attempt), (Some(1), None, 2));
+    assert_eq!(
+        (event.permits, event.mode, event.attempt),
+        (Some(1), None, 2)
+    );
     match event.kind {
         LockEventKind::GaveUp { reason, error, .. } => {
             assert_eq!(reason, "busy");
@@ -67,13 +101,22 @@ async fn a_listener_hears_of_refusals_and_of_who_gives_up() {
     drop(guard);
     let mut last = names(&heard, 2);
     last.sort();
-    assert_eq!(last, ["Ended", "Reclaimed"], "what is dropped is freed by the watchdog");
+    assert_eq!(
+        last,
+        ["Ended", "Reclaimed"],
+        "what is dropped is freed by the watchdog"
+    );
 }
 
 #[tokio::test]
 async fn a_listener_hears_of_renewals_and_losses() {
     let (locks, heard) = heard().await;
-    let guard = locks.lock("k").ttl(crate::calls::SHORT).acquire().await.unwrap();
+    let guard = locks
+        .lock("k")
+        .ttl(crate::calls::SHORT)
+        .acquire()
+        .await
+        .unwrap();
     assert_eq!(names(&heard, 2), ["Acquired", "Renewed"]);
     locks.shutdown(Duration::ZERO).await;
     let lost = std::iter::repeat_with(|| next(&heard).1.kind).find_map(|kind| match kind {
@@ -126,9 +169,21 @@ async fn a_listener_that_panics_with_what_panics_hears_of_the_next_event() {
         drop(told.send(event.clone()));
         std::panic::panic_any(Worse);
     };
-    let locks = LockManager::builder().url("memory://").listener(listener).build().await.unwrap();
+    let locks = LockManager::builder()
+        .url("memory://")
+        .listener(listener)
+        .build()
+        .await
+        .unwrap();
     for _ in 0..3 {
-        locks.lock("k").acquire().await.unwrap().release().await.unwrap();
+        locks
+            .lock("k")
+            .acquire()
+            .await
+            .unwrap()
+            .release()
+            .await
+            .unwrap();
         assert_eq!(names(&heard, 2), ["Acquired", "Ended"]);
     }
 }
@@ -144,17 +199,39 @@ async fn a_listener_is_told_how_many_events_it_has_missed() {
         }
         drop(told.send(event.clone()));
     };
-    let locks = LockManager::builder().url("memory://").listener(listener).build().await.unwrap();
+    let locks = LockManager::builder()
+        .url("memory://")
+        .listener(listener)
+        .build()
+        .await
+        .unwrap();
     for _ in 0..5_000 {
-        locks.lock("k").acquire().await.unwrap().release().await.unwrap();
+        locks
+            .lock("k")
+            .acquire()
+            .await
+            .unwrap()
+            .release()
+            .await
+            .unwrap();
     }
     drop(end);
     let mut missed = 0;
     let begin = std::time::Instant::now();
     while missed <= 5_000 {
-        assert!(begin.elapsed() < crate::fixture::LONG, "only {missed} events count as missed");
+        assert!(
+            begin.elapsed() < crate::fixture::LONG,
+            "only {missed} events count as missed"
+        );
         // The next one that there is room for tells of those that there was none for.
-        locks.lock("k").acquire().await.unwrap().release().await.unwrap();
+        locks
+            .lock("k")
+            .acquire()
+            .await
+            .unwrap()
+            .release()
+            .await
+            .unwrap();
         missed += heard.try_iter().map(|event| event.missed).sum::<u64>();
     }
 }
@@ -163,7 +240,13 @@ async fn a_listener_is_told_how_many_events_it_has_missed() {
 #[tokio::test]
 async fn a_multi_key_wait_is_reported_with_its_final_tokens() {
     let (locks, heard) = heard().await;
-    let guard = locks.lock_all(["a", "b"]).fencing_token(true).wait(FOR_EVER).acquire().await.unwrap();
+    let guard = locks
+        .lock_all(["a", "b"])
+        .fencing_token(true)
+        .wait(FOR_EVER)
+        .acquire()
+        .await
+        .unwrap();
     for (_, event) in [next(&heard), next(&heard)] {
         assert_eq!(event.token, guard.lease().token());
         assert!(

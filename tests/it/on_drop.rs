@@ -23,14 +23,23 @@ async fn under<T>(key: &str, work: impl Future<Output = T>) -> Result<T, LockErr
 #[tokio::test]
 async fn a_lost_outer_lock_is_not_taken_again() {
     let (store, body, (sender, receiver)) = (TestStore::new(), Body::default(), oneshot::channel());
-    let locks = LockManager::builder().store(store.clone()).build().await.unwrap();
+    let locks = LockManager::builder()
+        .store(store.clone())
+        .build()
+        .await
+        .unwrap();
     let charge = body.clone().future(Ok::<_, ()>(()));
     let inner = locks.lock("k").on_drop(OnDrop::Finish).run(async move {
         store.lose("account");
         charge.await.unwrap();
         Ok::<_, LockError>(sender.send(under("account", async {}).await))
     });
-    assert!(soon("the outer call", locks.scope(under("account", inner))).await.unwrap_err().is_lost());
+    assert!(
+        soon("the outer call", locks.scope(under("account", inner)))
+            .await
+            .unwrap_err()
+            .is_lost()
+    );
     body.finish();
     assert!(receiver.await.unwrap().unwrap_err().is_lost());
 }
@@ -41,19 +50,34 @@ async fn a_dropped_call_keeps_span_manager_and_reentrancy() {
     use tracing_subscriber::layer::SubscriberExt;
     crate::calls::subscribers_are_asked();
     // Without the spans of distlock, nothing else links the function to its caller's span.
-    let subscriber = tracing_subscriber::registry().with(filter_fn(|metadata| metadata.target() != "distlock"));
+    let subscriber =
+        tracing_subscriber::registry().with(filter_fn(|metadata| metadata.target() != "distlock"));
     let logging = tracing::subscriber::set_default(subscriber);
-    let (locks, body, (sender, receiver)) = (LockManager::in_memory(), Body::default(), oneshot::channel());
-    let work = body.clone().future(Ok::<_, LockError>(())).then(async |ended| {
-        let span = under("outer", async { Span::current().metadata().map(tracing::Metadata::name) }).await;
-        sender.send(span).unwrap();
-        ended
-    });
+    let (locks, body, (sender, receiver)) = (
+        LockManager::in_memory(),
+        Body::default(),
+        oneshot::channel(),
+    );
+    let work = body
+        .clone()
+        .future(Ok::<_, LockError>(()))
+        .then(async |ended| {
+            let span = under("outer", async {
+                Span::current().metadata().map(tracing::Metadata::name)
+            })
+            .await;
+            sender.send(span).unwrap();
+            ended
+        });
     let call = under("outer", locks.lock("k").on_drop(OnDrop::Finish).run(work));
-    body.drop_midway(locks.scope(call).instrument(error_span!("request"))).await;
+    body.drop_midway(locks.scope(call).instrument(error_span!("request")))
+        .await;
     drop(logging);
     body.finish();
-    assert_eq!(soon("the function", receiver).await.unwrap().unwrap(), Some("request"));
+    assert_eq!(
+        soon("the function", receiver).await.unwrap().unwrap(),
+        Some("request")
+    );
 }
 
 #[tokio::test]
@@ -65,7 +89,11 @@ async fn a_lost_lock_stops_a_dropped_call() {
     }
     for lost in ["upper", "lower"] {
         let (store, body) = (TestStore::new(), Body::default());
-        let locks = LockManager::builder().store(store.clone()).build().await.unwrap();
+        let locks = LockManager::builder()
+            .store(store.clone())
+            .build()
+            .await
+            .unwrap();
         body.drop_midway(locks.scope(stacked(body.clone()))).await;
         assert!(body.is_running());
         store.lose(lost);
@@ -76,7 +104,8 @@ async fn a_lost_lock_stops_a_dropped_call() {
 #[tokio::test]
 async fn a_panic_reaches_the_caller_and_frees_the_lock() {
     let store = Fixture::memory().await;
-    let work = tokio::task::yield_now().map(|()| -> Result<(), LockError> { panic!("in the function") });
+    let work =
+        tokio::task::yield_now().map(|()| -> Result<(), LockError> { panic!("in the function") });
     let call = tokio::spawn(store.locks.lock("k").on_drop(OnDrop::Finish).run(work));
     assert!(call.await.unwrap_err().is_panic());
     store.is_freed("k").await;
@@ -86,7 +115,14 @@ async fn a_panic_reaches_the_caller_and_frees_the_lock() {
 fn a_call_finishes_without_a_runtime() {
     let ((resume, resumed), (end, ended)) = (oneshot::channel(), oneshot::channel());
     let work = async move { Ok::<_, LockError>(end.send(resumed.await)) };
-    assert!(LockManager::in_memory().lock("k").on_drop(OnDrop::Finish).run(work).now_or_never().is_none());
+    assert!(
+        LockManager::in_memory()
+            .lock("k")
+            .on_drop(OnDrop::Finish)
+            .run(work)
+            .now_or_never()
+            .is_none()
+    );
     resume.send(7).unwrap();
     assert_eq!(ended.blocking_recv(), Ok(Ok(7)));
 }
@@ -95,7 +131,10 @@ fn a_call_finishes_without_a_runtime() {
 async fn only_a_cancelled_idempotent_function_warns() {
     listen();
     let locks = LockManager::in_memory();
-    for (key, on_drop, receipt) in [("dropped:cancel", OnDrop::Cancel, 2), ("dropped:finish", OnDrop::Finish, 1)] {
+    for (key, on_drop, receipt) in [
+        ("dropped:cancel", OnDrop::Cancel, 2),
+        ("dropped:finish", OnDrop::Finish, 1),
+    ] {
         let body = Body::default();
         let pay = |receipt: u32| {
             locks
@@ -110,9 +149,19 @@ async fn only_a_cancelled_idempotent_function_warns() {
         assert_eq!(pay(2).await.unwrap(), receipt);
     }
     let body = Body::default();
-    body.drop_midway(locks.lock("dropped:plain").run(body.clone().future(Ok::<_, LockError>(())))).await;
-    assert!(tells("dropped:cancel", "dropped", Level::WARN).await.fields["message"].contains("`on_drop = finish`"));
-    assert!(told("dropped:finish", "dropped").is_empty() && told("dropped:plain", "dropped").is_empty());
+    body.drop_midway(
+        locks
+            .lock("dropped:plain")
+            .run(body.clone().future(Ok::<_, LockError>(()))),
+    )
+    .await;
+    assert!(
+        tells("dropped:cancel", "dropped", Level::WARN).await.fields["message"]
+            .contains("`on_drop = finish`")
+    );
+    assert!(
+        told("dropped:finish", "dropped").is_empty() && told("dropped:plain", "dropped").is_empty()
+    );
 }
 
 struct Shop(Body);
@@ -146,11 +195,15 @@ impl Shop {
 #[tokio::test]
 async fn methods_of_every_shape_finish() {
     type Call = Pin<Box<dyn Future<Output = Result<u32, LockError>> + Send>>;
-    let shapes: [fn(Arc<Shop>) -> Call; 3] =
-        [|shop| shop.in_trait(1), |shop| shop.with_or_else(1).boxed(), |shop| shop.returning(1).boxed()];
+    let shapes: [fn(Arc<Shop>) -> Call; 3] = [
+        |shop| shop.in_trait(1),
+        |shop| shop.with_or_else(1).boxed(),
+        |shop| shop.returning(1).boxed(),
+    ];
     for shape in shapes {
         let (store, body) = (Fixture::memory().await, Body::default());
-        body.drop_midway(store.locks.scope(shape(Arc::new(Shop(body.clone()))))).await;
+        body.drop_midway(store.locks.scope(shape(Arc::new(Shop(body.clone())))))
+            .await;
         assert!(body.is_running() && store.is_locked("order:1").await);
         body.finish();
         store.is_freed("order:1").await;

@@ -26,7 +26,12 @@ pub(crate) async fn client(url: &str) -> Client {
 
 /// The token of a lock that is free again.
 async fn fencing_token(locks: &LockManager) -> FencingToken {
-    let guard = locks.lock("order:42").fencing_token(true).acquire().await.unwrap();
+    let guard = locks
+        .lock("order:42")
+        .fencing_token(true)
+        .acquire()
+        .await
+        .unwrap();
     let token = guard.lease().fencing_token().unwrap();
     guard.release().await.unwrap();
     token
@@ -37,11 +42,22 @@ async fn nobody_listens_behind_a_pooler() {
     let database = Database::create().await;
     let locks = locks(&database.pooled_url()).await;
     let _holder = locks.lock("k").acquire().await.unwrap();
-    locks.lock("k").wait(std::time::Duration::from_secs(2)).acquire().await.unwrap_err();
+    locks
+        .lock("k")
+        .wait(std::time::Duration::from_secs(2))
+        .acquire()
+        .await
+        .unwrap_err();
     // Other clients of the pooler must not get notifications, which they don't expect.
     for _ in 0..20 {
-        let listening = client(&database.pooled_url()).await.simple_query("SELECT pg_listening_channels()").await;
-        assert!(!format!("{listening:?}").contains("distlock"), "{listening:?}");
+        let listening = client(&database.pooled_url())
+            .await
+            .simple_query("SELECT pg_listening_channels()")
+            .await;
+        assert!(
+            !format!("{listening:?}").contains("distlock"),
+            "{listening:?}"
+        );
     }
 }
 

@@ -16,22 +16,40 @@ use crate::fixture::connect;
 type Case = fn(Runtime, LockManager, Vec<LockGuard>);
 
 const CASES: &[(&str, Case)] = &[
-    ("shutdown_timeout", |runtime, _manager, _guards| runtime.shutdown_timeout(Duration::from_millis(200))),
-    ("shutdown_background", |runtime, _manager, _guards| runtime.shutdown_background()),
-    ("runtime dropped", |runtime, _manager, _guards| drop(runtime)),
-    ("runtime dropped before the guards", |runtime, manager, guards| {
-        drop(runtime);
-        drop(guards);
-        drop(manager);
+    ("shutdown_timeout", |runtime, _manager, _guards| {
+        runtime.shutdown_timeout(Duration::from_millis(200))
     }),
-    ("manager dropped before the guards", |_runtime, manager, guards| {
-        drop(manager);
-        drop(guards);
+    ("shutdown_background", |runtime, _manager, _guards| {
+        runtime.shutdown_background()
     }),
+    ("runtime dropped", |runtime, _manager, _guards| {
+        drop(runtime)
+    }),
+    (
+        "runtime dropped before the guards",
+        |runtime, manager, guards| {
+            drop(runtime);
+            drop(guards);
+            drop(manager);
+        },
+    ),
+    (
+        "manager dropped before the guards",
+        |_runtime, manager, guards| {
+            drop(manager);
+            drop(guards);
+        },
+    ),
     ("exit", |_runtime, _manager, _guards| std::process::exit(0)),
-    ("plain thread", |_runtime, _manager, guards| std::thread::spawn(move || drop(guards)).join().unwrap()),
+    ("plain thread", |_runtime, _manager, guards| {
+        std::thread::spawn(move || drop(guards)).join().unwrap()
+    }),
     ("block_in_place", |runtime, _manager, guards| {
-        runtime.block_on(async { tokio::spawn(async { tokio::task::block_in_place(|| drop(guards)) }).await.unwrap() });
+        runtime.block_on(async {
+            tokio::spawn(async { tokio::task::block_in_place(|| drop(guards)) })
+                .await
+                .unwrap()
+        });
     }),
     ("inside another runtime", |runtime, _manager, guards| {
         let other = Builder::new_current_thread().enable_all().build().unwrap();
@@ -51,13 +69,21 @@ const CASES: &[(&str, Case)] = &[
 
 /// A role: holds locks in calls and in guards, and exits as its case says.
 pub(crate) fn exit(arguments: &[&str]) {
-    let [url, case] = arguments[..] else { panic!("{arguments:?}") };
-    let runtime = Builder::new_multi_thread().worker_threads(2).enable_all().build().unwrap();
+    let [url, case] = arguments[..] else {
+        panic!("{arguments:?}")
+    };
+    let runtime = Builder::new_multi_thread()
+        .worker_threads(2)
+        .enable_all()
+        .build()
+        .unwrap();
     let manager = runtime.block_on(connect(url));
-    runtime.block_on(join_all(
-        (0..100).map(async |key| Call::holding(&manager, &format!("{case}:call:{key}"), FOR_EVER).await),
+    runtime.block_on(join_all((0..100).map(async |key| {
+        Call::holding(&manager, &format!("{case}:call:{key}"), FOR_EVER).await
+    })));
+    let guards = runtime.block_on(join_all(
+        (0..5).map(|key| hold(manager.lock(format!("{case}:guard:{key}")))),
     ));
-    let guards = runtime.block_on(join_all((0..5).map(|key| hold(manager.lock(format!("{case}:guard:{key}"))))));
     CASES.iter().find(|(name, _)| *name == case).unwrap().1(runtime, manager, guards);
 }
 
@@ -66,7 +92,14 @@ pub(crate) fn exit(arguments: &[&str]) {
 async fn every_exit_is_clean() {
     let server = Server::start().await;
     for (case, _) in CASES {
-        let ended = Child::spawn("process exit", &[&server.url(), case]).await.wait().await;
-        assert!(ended.status.success() && !ended.output.contains("panicked"), "{case}: {}", ended.output);
+        let ended = Child::spawn("process exit", &[&server.url(), case])
+            .await
+            .wait()
+            .await;
+        assert!(
+            ended.status.success() && !ended.output.contains("panicked"),
+            "{case}: {}",
+            ended.output
+        );
     }
 }

@@ -38,7 +38,10 @@ mod waiter_flag;
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
-use distlock::{Backoff, LockError, LockGuard, LockManager, LockManagerBuilder, LockRequest, LostReason, MemoryStore};
+use distlock::{
+    Backoff, LockError, LockGuard, LockManager, LockManagerBuilder, LockRequest, LostReason,
+    MemoryStore,
+};
 use futures_util::future::join_all;
 use harness::cluster::Cluster;
 use harness::eventually::{eventually, soon};
@@ -100,7 +103,10 @@ async fn is_refused(request: LockRequest) -> String {
 
 /// An idempotent call that returns `receipt` if it runs.
 async fn pay(request: LockRequest, receipt: u32) -> Result<u32, LockError> {
-    request.idempotent(FOR_EVER).run(async { Ok(receipt) }).await
+    request
+        .idempotent(FOR_EVER)
+        .run(async { Ok(receipt) })
+        .await
 }
 
 /// Acquires and releases a lock, and returns its fencing token.
@@ -114,7 +120,13 @@ async fn token_of(request: LockRequest) -> u64 {
 /// Loads the scripts of plain locks, so that each later request is one command.
 async fn warm_up(manager: &LockManager) {
     let guard = hold(manager.lock("warm-up")).await;
-    manager.lock("warm-up").retry(1).backoff(brisk()).acquire().await.unwrap_err();
+    manager
+        .lock("warm-up")
+        .retry(1)
+        .backoff(brisk())
+        .acquire()
+        .await
+        .unwrap_err();
     release(guard).await;
 }
 

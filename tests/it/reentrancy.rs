@@ -7,26 +7,43 @@ use distlock::{Lease, LockError, LockManager, distributed_lock};
 use harness::eventually::soon;
 
 #[distributed_lock(key = key, lease = lease)]
-async fn under<T>(key: &str, work: impl AsyncFnOnce(Lease) -> Result<T, LockError>) -> Result<T, LockError> {
+async fn under<T>(
+    key: &str,
+    work: impl AsyncFnOnce(Lease) -> Result<T, LockError>,
+) -> Result<T, LockError> {
     work(lease).await
 }
 
 #[tokio::test]
 async fn losing_an_added_key_stops_only_the_nested_call() {
     let store = TestStore::new();
-    let locks = LockManager::builder().store(store.clone()).build().await.unwrap();
+    let locks = LockManager::builder()
+        .store(store.clone())
+        .build()
+        .await
+        .unwrap();
     let nested = locks.lock_all(["a", "b"]).run(async {
         store.lose("b");
         pending::<Result<(), LockError>>().await
     });
-    let nested = soon("the call", locks.scope(under("a", async |_| Ok(nested.await)))).await.unwrap();
-    assert!(matches!(&nested, Err(LockError::Lost { key, .. }) if key == "b"), "{nested:?}");
+    let nested = soon(
+        "the call",
+        locks.scope(under("a", async |_| Ok(nested.await))),
+    )
+    .await
+    .unwrap();
+    assert!(
+        matches!(&nested, Err(LockError::Lost { key, .. }) if key == "b"),
+        "{nested:?}"
+    );
 }
 
 #[tokio::test]
 async fn the_mode_of_the_call_with_all_keys_counts() {
     let locks = LockManager::in_memory();
-    let innermost = locks.lock_all(["a", "b"]).run(async { Ok::<_, LockError>(7) });
+    let innermost = locks
+        .lock_all(["a", "b"])
+        .run(async { Ok::<_, LockError>(7) });
     let reader = locks.lock("a").mode(distlock::Mode::Read).run(innermost);
     assert_eq!(locks.lock_all(["a", "b"]).run(reader).await.unwrap(), 7);
 }
@@ -44,7 +61,10 @@ macro_rules! nest {
     };
 }
 
-#[allow(clippy::large_types_passed_by_value, reason = "that is what is tried out")]
+#[allow(
+    clippy::large_types_passed_by_value,
+    reason = "that is what is tried out"
+)]
 async fn innermost(large: Large) -> Result<u64, LockError> {
     tokio::task::yield_now().await;
     Ok(large[0])
@@ -61,7 +81,11 @@ nest!(outermost, second);
 /// A worker of Tokio's has a stack of 2 MiB. Where that is too small, this ends the process.
 #[test]
 fn seven_nested_calls_with_large_arguments_run_on_an_ordinary_stack() {
-    let runtime = tokio::runtime::Builder::new_multi_thread().worker_threads(1).enable_all().build().unwrap();
+    let runtime = tokio::runtime::Builder::new_multi_thread()
+        .worker_threads(1)
+        .enable_all()
+        .build()
+        .unwrap();
     let locks = LockManager::in_memory();
     let call = runtime.spawn(async move { locks.scope(outermost([1; 512])).await });
     assert_eq!(runtime.block_on(call).unwrap().unwrap(), 8);

@@ -21,14 +21,20 @@ const ROLES: &[(&str, Role)] = &[
     ("misuse: from env", misuse::from_env),
     ("misuse: install twice", misuse::install_twice),
     #[cfg(feature = "metrics")]
-    ("observing: lock with a broken recorder", crate::observing::broken::lock_with_a_broken_recorder),
+    (
+        "observing: lock with a broken recorder",
+        crate::observing::broken::lock_with_a_broken_recorder,
+    ),
     #[cfg(feature = "postgres")]
     ("postgres: pay orders", postgres::payments::pay_orders),
     #[cfg(feature = "postgres")]
     ("postgres: from env", postgres::connecting::from_env),
     ("process exit", process_exit::exit),
     #[cfg(feature = "redis")]
-    ("sentinel: lock on input", redis::sentinel::failover::lock_on_input),
+    (
+        "sentinel: lock on input",
+        redis::sentinel::failover::lock_on_input,
+    ),
     #[cfg(feature = "tls")]
     ("tls: lock once", redis::tls::lock_once),
 ];

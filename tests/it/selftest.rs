@@ -13,7 +13,9 @@ use tokio::time::timeout;
 const DELAY: Duration = Duration::from_millis(300);
 
 async fn set(url: String) -> bool {
-    query_at::<()>(url, cmd("SET").arg("the-key").arg("v").clone()).await.is_ok()
+    query_at::<()>(url, cmd("SET").arg("the-key").arg("v").clone())
+        .await
+        .is_ok()
 }
 
 #[tokio::test]
@@ -34,7 +36,10 @@ async fn each_trip_has_its_effect() {
         let begin = Instant::now();
         assert_eq!(set(link.url()).await, is_answered, "{trip:?}");
         link.tripped(round).await;
-        assert!(begin.elapsed() >= least && server.del("the-key").await == arrives, "{trip:?}");
+        assert!(
+            begin.elapsed() >= least && server.del("the-key").await == arrives,
+            "{trip:?}"
+        );
     }
     link.arm("the-key", 0, Trip::Silence);
     assert!(timeout(DELAY, set(link.url())).await.is_err() && !server.exists("the-key").await);
@@ -42,9 +47,15 @@ async fn each_trip_has_its_effect() {
 
 #[tokio::test]
 async fn a_split_link_fails_alone() {
-    let server = Server::options().user("asker on >password ~* +@all").start().await;
+    let server = Server::options()
+        .user("asker on >password ~* +@all")
+        .start()
+        .await;
     let link = Proxy::start(&server).await;
-    let (askers, url) = (link.split("asker"), link.url().replace("://", "://asker:password@"));
+    let (askers, url) = (
+        link.split("asker"),
+        link.url().replace("://", "://asker:password@"),
+    );
     assert!(set(url.clone()).await);
     askers.blackhole();
     assert!(timeout(DELAY, set(url)).await.is_err() && set(link.url()).await);
@@ -65,9 +76,15 @@ async fn a_partitioned_node_is_replaced() {
     cluster.be_impatient().await;
     cluster.cut_off(0);
     cluster.successor(0).await;
-    assert!(cluster.nodes[0].is_primary().await, "it has heard of its successor");
+    assert!(
+        cluster.nodes[0].is_primary().await,
+        "it has heard of its successor"
+    );
     cluster.join_again(0);
-    eventually("it to be a replica", || async { !cluster.nodes[0].is_primary().await }).await;
+    eventually("it to be a replica", || async {
+        !cluster.nodes[0].is_primary().await
+    })
+    .await;
 }
 
 #[tokio::test]
@@ -75,7 +92,10 @@ async fn a_cluster_waits_for_its_replica() {
     let cluster = Cluster::start(1, 1).await;
     cluster.nodes[1].freeze();
     cluster.nodes[0].set("the-key", "v").await;
-    assert!(timeout(DELAY, cluster.replicated(0)).await.is_err(), "a frozen replica has the write");
+    assert!(
+        timeout(DELAY, cluster.replicated(0)).await.is_err(),
+        "a frozen replica has the write"
+    );
     cluster.nodes[1].thaw();
     cluster.replicated(0).await;
     assert_eq!(cluster.nodes[1].dbsize().await, 1);

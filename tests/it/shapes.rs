@@ -7,7 +7,9 @@ use std::time::Duration;
 
 use async_recursion::async_recursion;
 use async_trait::async_trait;
-use distlock::store::{Acquired, Answer, Boxed, Lock, LockStatus, Pages, Released, Renewed, Store, StoreError};
+use distlock::store::{
+    Acquired, Answer, Boxed, Lock, LockStatus, Pages, Released, Renewed, Store, StoreError,
+};
 use distlock::{Lease, LockError, LockManager, MemoryStore, distributed_lock};
 use harness::eventually::soon;
 
@@ -25,7 +27,10 @@ struct Recorder {
 
 impl Store for Recorder {
     fn acquire<'a>(&'a self, locks: &'a [Lock<'a>]) -> Boxed<'a, Result<Acquired, StoreError>> {
-        self.requests.lock().unwrap().extend(locks.iter().map(|lock| format!("acquire {}", lock.key)));
+        self.requests
+            .lock()
+            .unwrap()
+            .extend(locks.iter().map(|lock| format!("acquire {}", lock.key)));
         self.memory.acquire(locks)
     }
 
@@ -34,7 +39,10 @@ impl Store for Recorder {
     }
 
     fn release<'a>(&'a self, locks: &'a [Lock<'a>], answer: Answer<'a, Released>) -> Boxed<'a, ()> {
-        self.requests.lock().unwrap().extend(locks.iter().map(|lock| format!("release {}", lock.key)));
+        self.requests
+            .lock()
+            .unwrap()
+            .extend(locks.iter().map(|lock| format!("release {}", lock.key)));
         self.memory.release(locks, answer)
     }
 
@@ -58,7 +66,11 @@ impl Probe {
     /// Requires that the lock in the store is this lease's, and returns its key.
     async fn holds(&self, lease: &Lease) -> Result<String, Failure> {
         lease.ensure_held()?;
-        assert_eq!(self.token(lease.key()).await.as_deref(), Some(lease.token()), "{lease:?}");
+        assert_eq!(
+            self.token(lease.key()).await.as_deref(),
+            Some(lease.token()),
+            "{lease:?}"
+        );
         Ok(lease.key().to_owned())
     }
 
@@ -71,7 +83,11 @@ impl Probe {
     }
 
     /// Requires of a call that it locks when it is polled, in its body alone, under `key`.
-    async fn locks<F: Future<Output = Result<String, Failure>>>(&self, key: &str, call: impl FnOnce(Probe) -> F) {
+    async fn locks<F: Future<Output = Result<String, Failure>>>(
+        &self,
+        key: &str,
+        call: impl FnOnce(Probe) -> F,
+    ) {
         let future = call(self.clone());
         assert!(self.is_free().await, "{key}: locked by making the future");
         // The manager is the one in scope where the future is polled, not where it was made.
@@ -101,12 +117,19 @@ fn boxed(mut id: u8, probe: &Probe) -> BoxFuture<'_, Result<String, Failure>> {
 }
 
 #[distributed_lock(key = "pattern:<id>:<kind>", lease = lease)]
-async fn with_patterns((id, _): (u8, u8), [kind, ..]: [&str; 2], probe: Probe) -> Result<String, Failure> {
+async fn with_patterns(
+    (id, _): (u8, u8),
+    [kind, ..]: [&str; 2],
+    probe: Probe,
+) -> Result<String, Failure> {
     probe.holds(&lease).await
 }
 
 #[distributed_lock(key = "generic:<N>:<value>", lease = lease)]
-async fn generic<T: std::fmt::Display, const N: usize>(value: T, probe: Probe) -> Result<String, Failure> {
+async fn generic<T: std::fmt::Display, const N: usize>(
+    value: T,
+    probe: Probe,
+) -> Result<String, Failure> {
     probe.holds(&lease).await
 }
 
@@ -125,8 +148,14 @@ async fn functions_are_locked_while_their_body_runs() {
     probe.locks("async:1", |probe| asynchronous(1, probe)).await;
     probe.locks("opaque:1", |probe| opaque(1, probe)).await;
     probe.locks("boxed:1", |_| boxed(1, &probe)).await;
-    probe.locks("pattern:1:a", |probe| with_patterns((1, 2), ["a", "b"], probe)).await;
-    probe.locks("generic:3:x", |probe| generic::<_, 3>('x', probe)).await;
+    probe
+        .locks("pattern:1:a", |probe| {
+            with_patterns((1, 2), ["a", "b"], probe)
+        })
+        .await;
+    probe
+        .locks("generic:3:x", |probe| generic::<_, 3>('x', probe))
+        .await;
     probe.locks("made:1", |probe| made(1, probe)).await;
 }
 
@@ -163,7 +192,10 @@ impl Shop {
 #[tokio::test]
 async fn methods_are_locked_while_their_body_runs() {
     let probe = Probe::start().await;
-    let mut shop = Shop { id: 1, probe: probe.clone() };
+    let mut shop = Shop {
+        id: 1,
+        probe: probe.clone(),
+    };
     probe.locks("shop:1", |_| shop.by_reference()).await;
     probe.locks("shop:1", |_| shop.by_mutable_reference()).await;
     probe.locks("shop:2", |_| shop.returning()).await;
@@ -202,7 +234,9 @@ async fn methods_of_traits_are_locked_while_their_body_runs() {
     let probe = Probe::start().await;
     probe.locks("declared:1", |_| probe.declared(1)).await;
     probe.locks("default:1", |_| probe.by_default(1)).await;
-    probe.locks("returned:1", |_| probe.returned_by_default(1)).await;
+    probe
+        .locks("returned:1", |_| probe.returned_by_default(1))
+        .await;
 }
 
 #[async_trait]
@@ -254,10 +288,15 @@ impl Repo for Shop {
 #[tokio::test]
 async fn methods_of_async_traits_are_locked_while_their_body_runs() {
     let probe = Probe::start().await;
-    let shop = || Shop { id: 1, probe: probe.clone() };
+    let shop = || Shop {
+        id: 1,
+        probe: probe.clone(),
+    };
     let mut mine: Box<dyn Repo + Send> = Box::new(shop());
     probe.locks("ref:1:2", |_| mine.by_reference((1, 2))).await;
-    probe.locks("mut:1:a", |_| mine.by_mutable_reference("a")).await;
+    probe
+        .locks("mut:1:a", |_| mine.by_mutable_reference("a"))
+        .await;
     probe.locks("default:5", |_| mine.by_default(5)).await;
     probe.locks("box:2:3", |_| mine.by_box(3)).await;
     probe.locks("arc:1:3", |_| Arc::new(shop()).by_arc(3)).await;
@@ -268,7 +307,11 @@ async fn methods_of_async_traits_are_locked_while_their_body_runs() {
 async fn recursion_above(depth: u8, probe: &Probe) -> Result<String, Failure> {
     if depth > 0 {
         let below = recursion_above(depth - 1, probe).await?;
-        assert_eq!(probe.token(&below).await, None, "the inner call has returned");
+        assert_eq!(
+            probe.token(&below).await,
+            None,
+            "the inner call has returned"
+        );
     }
     probe.holds(&lease).await
 }
@@ -278,7 +321,11 @@ async fn recursion_above(depth: u8, probe: &Probe) -> Result<String, Failure> {
 async fn recursion_below(depth: u8, probe: &Probe) -> Result<String, Failure> {
     if depth > 0 {
         let below = recursion_below(depth - 1, probe).await?;
-        assert_eq!(probe.token(&below).await, None, "the inner call has returned");
+        assert_eq!(
+            probe.token(&below).await,
+            None,
+            "the inner call has returned"
+        );
     }
     probe.holds(&lease).await
 }
@@ -316,10 +363,21 @@ async fn two_locks_are_both_held() {
 #[tokio::test]
 async fn two_locks_are_taken_in_the_order_written_and_freed_in_the_other() {
     let probe = Probe::start().await;
-    for call in [Box::pin(twice(1, probe.clone())) as BoxFuture<'_, _>, twice_boxed(1, probe.clone())] {
+    for call in [
+        Box::pin(twice(1, probe.clone())) as BoxFuture<'_, _>,
+        twice_boxed(1, probe.clone()),
+    ] {
         probe.manager.scope(call).await.unwrap();
         let requests = std::mem::take(&mut *probe.store.requests.lock().unwrap());
-        assert_eq!(requests, ["acquire outer:1", "acquire inner:1", "release inner:1", "release outer:1"]);
+        assert_eq!(
+            requests,
+            [
+                "acquire outer:1",
+                "acquire inner:1",
+                "release inner:1",
+                "release outer:1"
+            ]
+        );
     }
 }
 
@@ -328,13 +386,21 @@ async fn of_two_locks_the_one_that_is_refused_is_named_and_the_other_freed() {
     let probe = Probe::start().await;
     for refused in ["outer:2", "inner:2"] {
         let holder = probe.manager.lock(refused).acquire().await.unwrap();
-        for call in [Box::pin(twice(2, probe.clone())) as BoxFuture<'_, _>, twice_boxed(2, probe.clone())] {
+        for call in [
+            Box::pin(twice(2, probe.clone())) as BoxFuture<'_, _>,
+            twice_boxed(2, probe.clone()),
+        ] {
             let error = probe.manager.scope(call).await.unwrap_err();
-            let Failure::Lock(LockError::Busy { key, .. }) = error else { panic!("{error:?}") };
+            let Failure::Lock(LockError::Busy { key, .. }) = error else {
+                panic!("{error:?}")
+            };
             assert_eq!(key, refused);
         }
         holder.release().await.unwrap();
-        assert!(probe.is_free().await, "{refused} was refused, and the other is still locked");
+        assert!(
+            probe.is_free().await,
+            "{refused} was refused, and the other is still locked"
+        );
     }
 }
 
@@ -373,11 +439,18 @@ async fn the_cases_below_the_attribute_run_under_its_lock(#[case] id: u8) -> Res
 }
 
 #[distributed_lock(key = "statements:<id>", lease = lease)]
-fn with_statements(mut id: u8, steps: &mut Vec<&'static str>) -> impl Future<Output = Result<u8, Failure>> + use<> {
+fn with_statements(
+    mut id: u8,
+    steps: &mut Vec<&'static str>,
+) -> impl Future<Output = Result<u8, Failure>> + use<> {
     steps.push("made");
     id += 1;
     async move {
-        assert_eq!(lease.key(), "statements:1", "the key is made before the body's statements");
+        assert_eq!(
+            lease.key(),
+            "statements:1",
+            "the key is made before the body's statements"
+        );
         Ok(id)
     }
 }
@@ -405,10 +478,16 @@ async fn a_returned_future_does_not_run_without_its_lock() {
     let guard = manager.lock("refused").acquire().await.unwrap();
     let mut ran = false;
     let busy = manager.scope(refused(&mut ran)).await.unwrap_err();
-    assert!(matches!(busy, Failure::Lock(LockError::Busy { .. })), "{busy:?}");
+    assert!(
+        matches!(busy, Failure::Lock(LockError::Busy { .. })),
+        "{busy:?}"
+    );
     guard.release().await.unwrap();
     let nowhere = refused(&mut ran).await.unwrap_err();
-    assert!(matches!(nowhere, Failure::Lock(LockError::NotInstalled)), "{nowhere:?}");
+    assert!(
+        matches!(nowhere, Failure::Lock(LockError::NotInstalled)),
+        "{nowhere:?}"
+    );
     assert!(!ran);
 }
 
@@ -417,5 +496,10 @@ async fn a_returned_future_that_ended_can_be_polled_again() {
     let mut ran = false;
     let mut future = Box::pin(refused(&mut ran));
     assert!(future.as_mut().await.is_err());
-    assert!(future.as_mut().poll(&mut Context::from_waker(Waker::noop())).is_pending());
+    assert!(
+        future
+            .as_mut()
+            .poll(&mut Context::from_waker(Waker::noop()))
+            .is_pending()
+    );
 }

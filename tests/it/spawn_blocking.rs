@@ -24,9 +24,14 @@ async fn no_closure_starts_after_the_release() {
 async fn a_panic_reaches_the_caller_and_frees_the_lock() {
     let store = Fixture::memory().await;
     let guard = store.locks.lock("k").acquire().await.unwrap();
-    let closure = guard.lease().spawn_blocking::<_, ()>(|| panic!("in the closure"));
+    let closure = guard
+        .lease()
+        .spawn_blocking::<_, ()>(|| panic!("in the closure"));
     drop(guard);
-    let panic = std::panic::AssertUnwindSafe(closure).catch_unwind().await.unwrap_err();
+    let panic = std::panic::AssertUnwindSafe(closure)
+        .catch_unwind()
+        .await
+        .unwrap_err();
     assert_eq!(panic.downcast_ref(), Some(&"in the closure"));
     store.is_freed("k").await;
 }
@@ -40,7 +45,11 @@ async fn an_outage_does_not_hold_back_the_result() {
         Ok(7)
     }
     let (store, body) = (TestStore::new(), Body::default());
-    let locks = LockManager::builder().store(store.clone()).build().await.unwrap();
+    let locks = LockManager::builder()
+        .store(store.clone())
+        .build()
+        .await
+        .unwrap();
     let returned = tokio::time::timeout(LONG, locks.scope(start(&store, body.clone()))).await;
     body.finish();
     assert!(matches!(returned, Ok(Ok(7))), "{returned:?}");

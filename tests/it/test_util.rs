@@ -8,7 +8,14 @@ use distlock::{LockError, LockManager, LostReason, Mode, OnLost, assert_locked, 
 
 async fn manager() -> (LockManager, TestStore) {
     let store = TestStore::new();
-    (LockManager::builder().store(store.clone()).build().await.unwrap(), store)
+    (
+        LockManager::builder()
+            .store(store.clone())
+            .build()
+            .await
+            .unwrap(),
+        store,
+    )
 }
 
 #[distributed_lock(key = "order:<id>")]
@@ -23,7 +30,10 @@ async fn a_refusal_on_demand_is_an_ordinary_refusal() {
     let mut paid = false;
     store.refuse(1);
     let error = locks.scope(pay(1, &mut paid)).await.unwrap_err();
-    assert!(matches!(&error, LockError::Busy { holder, .. } if holder == "somebody-else"), "{error}");
+    assert!(
+        matches!(&error, LockError::Busy { holder, .. } if holder == "somebody-else"),
+        "{error}"
+    );
     assert!(!paid);
     locks.scope(pay(1, &mut paid)).await.unwrap();
     assert!(paid);
@@ -34,7 +44,15 @@ async fn a_failure_on_demand_is_tried_again() {
     let (locks, store) = manager().await;
     store.fail(2);
     assert!(locks.lock("k").acquire().await.unwrap_err().is_transient());
-    locks.lock("k").retry(1).acquire().await.unwrap().release().await.unwrap();
+    locks
+        .lock("k")
+        .retry(1)
+        .acquire()
+        .await
+        .unwrap()
+        .release()
+        .await
+        .unwrap();
 }
 
 #[tokio::test]
@@ -47,8 +65,24 @@ async fn a_lock_that_is_lost_on_demand_stops_its_body_at_once() {
             pending::<Result<(), LockError>>().await
         };
         let error = locks.lock("k").mode(mode).run(body).await.unwrap_err();
-        assert!(matches!(error, LockError::Lost { reason: LostReason::Gone, .. }), "{error}");
-        locks.lock("k").acquire().await.unwrap().release().await.unwrap();
+        assert!(
+            matches!(
+                error,
+                LockError::Lost {
+                    reason: LostReason::Gone,
+                    ..
+                }
+            ),
+            "{error}"
+        );
+        locks
+            .lock("k")
+            .acquire()
+            .await
+            .unwrap()
+            .release()
+            .await
+            .unwrap();
     }
     assert!(!store.lose("k"), "nobody holds it");
 }
@@ -57,20 +91,36 @@ async fn a_lock_that_is_lost_on_demand_stops_its_body_at_once() {
 async fn all_who_share_a_lock_lose_it_on_demand() {
     let (locks, store) = manager().await;
     let share = || locks.lock("k").permits(3).acquire();
-    let (one, other, third) = (share().await.unwrap(), share().await.unwrap(), share().await.unwrap());
+    let (one, other, third) = (
+        share().await.unwrap(),
+        share().await.unwrap(),
+        share().await.unwrap(),
+    );
     third.release().await.unwrap();
     assert!(store.lose("k"));
     for guard in [&one, &other] {
         assert!(guard.lease().ensure_held().unwrap_err().is_lost());
     }
-    locks.lock("k").acquire().await.unwrap().release().await.unwrap();
+    locks
+        .lock("k")
+        .acquire()
+        .await
+        .unwrap()
+        .release()
+        .await
+        .unwrap();
     assert!(!store.lose("k"), "nobody holds it");
 }
 
 #[tokio::test]
 async fn a_lock_that_was_passed_on_is_lost_on_demand_by_who_has_it_now() {
     let (locks, store) = manager().await;
-    let first = locks.lock("k").wait(Duration::from_secs(60)).acquire().await.unwrap();
+    let first = locks
+        .lock("k")
+        .wait(Duration::from_secs(60))
+        .acquire()
+        .await
+        .unwrap();
     let second = tokio::spawn(locks.lock("k").wait(Duration::from_secs(60)).acquire());
     // It stands in line behind the first one now.
     tokio::task::yield_now().await;
@@ -78,30 +128,69 @@ async fn a_lock_that_was_passed_on_is_lost_on_demand_by_who_has_it_now() {
     let second = second.await.unwrap().unwrap();
     assert!(store.lose("k"));
     assert!(second.lease().ensure_held().unwrap_err().is_lost());
-    locks.lock("k").acquire().await.unwrap().release().await.unwrap();
+    locks
+        .lock("k")
+        .acquire()
+        .await
+        .unwrap()
+        .release()
+        .await
+        .unwrap();
 }
 
 #[tokio::test]
 async fn a_delay_beyond_the_command_timeout_is_no_answer() {
     let store = TestStore::new();
     let timeout = Duration::from_millis(50);
-    let locks = LockManager::builder().store(store.clone()).command_timeout(timeout).build().await.unwrap();
+    let locks = LockManager::builder()
+        .store(store.clone())
+        .command_timeout(timeout)
+        .build()
+        .await
+        .unwrap();
     let guard = locks.lock("k").acquire().await.unwrap();
     store.delay(Duration::from_secs(600));
-    assert!(matches!(locks.lock("another").acquire().await, Err(LockError::Store { .. })));
-    assert!(matches!(guard.release().await, Err(LockError::Store { .. })));
+    assert!(matches!(
+        locks.lock("another").acquire().await,
+        Err(LockError::Store { .. })
+    ));
+    assert!(matches!(
+        guard.release().await,
+        Err(LockError::Store { .. })
+    ));
     store.delay(Duration::ZERO);
-    locks.lock("k").wait(Duration::from_secs(60)).acquire().await.unwrap().release().await.unwrap();
+    locks
+        .lock("k")
+        .wait(Duration::from_secs(60))
+        .acquire()
+        .await
+        .unwrap()
+        .release()
+        .await
+        .unwrap();
 }
 
 #[tokio::test]
 async fn a_reply_that_is_dropped_leaves_nothing_locked() {
     let (locks, store) = manager().await;
     store.drop_replies(1);
-    let error = locks.lock("k").ttl(Duration::from_secs(600)).acquire().await.unwrap_err();
+    let error = locks
+        .lock("k")
+        .ttl(Duration::from_secs(600))
+        .acquire()
+        .await
+        .unwrap_err();
     assert!(error.is_transient(), "{error}");
     // What the request has set is freed in the background.
-    locks.lock("k").wait(Duration::from_secs(60)).acquire().await.unwrap().release().await.unwrap();
+    locks
+        .lock("k")
+        .wait(Duration::from_secs(60))
+        .acquire()
+        .await
+        .unwrap()
+        .release()
+        .await
+        .unwrap();
 }
 
 #[tokio::test]
@@ -109,7 +198,14 @@ async fn a_delay_is_waited_for() {
     let (locks, store) = manager().await;
     store.delay(Duration::from_millis(50));
     let begin = std::time::Instant::now();
-    locks.lock("k").acquire().await.unwrap().release().await.unwrap();
+    locks
+        .lock("k")
+        .acquire()
+        .await
+        .unwrap()
+        .release()
+        .await
+        .unwrap();
     assert!(begin.elapsed() >= Duration::from_millis(100));
 }
 
@@ -122,29 +218,56 @@ async fn code_knows_under_which_locks_it_runs() {
         assert_locked!("order:{}", 1);
         assert_eq!(held_keys(), ["order:1", "a", "b"]);
         let elsewhere = tokio::spawn(async { held_keys() });
-        assert_eq!(elsewhere.await.unwrap(), [""; 0], "what is spawned runs under none");
+        assert_eq!(
+            elsewhere.await.unwrap(),
+            [""; 0],
+            "what is spawned runs under none"
+        );
         Ok::<_, LockError>(())
     };
     let outer = async { locks.lock_all(["a", "b"]).run(inner).await };
     locks.lock("order:1").run(outer).await.unwrap();
     let guard = locks.lock("k").acquire().await.unwrap();
-    assert_eq!(held_keys(), [""; 0], "a guard is held by nobody in particular");
+    assert_eq!(
+        held_keys(),
+        [""; 0],
+        "a guard is held by nobody in particular"
+    );
     drop(guard);
 }
 
 #[tokio::test]
 async fn code_knows_which_locks_it_has_alone_and_which_are_left() {
     let (locks, store) = manager().await;
-    let nested = async { locks.lock("a").run(async { Ok::<_, LockError>(held_keys()) }).await };
+    let nested = async {
+        locks
+            .lock("a")
+            .run(async { Ok::<_, LockError>(held_keys()) })
+            .await
+    };
     let body = async {
         assert_locked!(exclusive: "{}", "a");
-        assert_eq!(nested.await?, ["r", "a", "b"], "the nested call has no lock of its own");
+        assert_eq!(
+            nested.await?,
+            ["r", "a", "b"],
+            "the nested call has no lock of its own"
+        );
         assert_eq!(exclusively_held_keys(), ["a", "b"]);
         store.lose("a");
-        assert_eq!(held_keys(), ["r"], "without one of them, the lease of both is over");
+        assert_eq!(
+            held_keys(),
+            ["r"],
+            "without one of them, the lease of both is over"
+        );
         Ok::<_, LockError>(())
     };
-    let group = async { locks.lock_all(["a", "b"]).on_lost(OnLost::Finish).run(body).await };
+    let group = async {
+        locks
+            .lock_all(["a", "b"])
+            .on_lost(OnLost::Finish)
+            .run(body)
+            .await
+    };
     locks.lock("r").mode(Mode::Read).run(group).await.unwrap();
 }
 

@@ -1,6 +1,7 @@
 //! Runs rustc or Clippy on single files, and reads their diagnostics.
 //!
-//! The files are checked against the libraries that `cargo test` has built, so no dependency is compiled again.
+//! The files are checked against the libraries that `cargo test` has built, so no dependency is
+//! compiled again.
 
 use std::collections::BTreeSet;
 use std::num::NonZero;
@@ -12,8 +13,17 @@ use std::{env, fmt, fs, thread};
 use serde_json::Value;
 
 /// The crates that the files may use.
-const CRATES: &[&str] =
-    &["distlock", "async_recursion", "async_trait", "redis", "rstest", "serde", "tempfile", "tokio", "tracing"];
+const CRATES: &[&str] = &[
+    "distlock",
+    "async_recursion",
+    "async_trait",
+    "redis",
+    "rstest",
+    "serde",
+    "tempfile",
+    "tokio",
+    "tracing",
+];
 
 /// The flags that tell the compiler where those crates are.
 static EXTERNS: LazyLock<Vec<String>> = LazyLock::new(externs);
@@ -26,9 +36,14 @@ pub(crate) struct Compiler<'a> {
     pub(crate) flags: &'a str,
 }
 
-pub(crate) const RUSTC: Compiler<'_> = Compiler { program: "rustc", edition: "2024", flags: "" };
+pub(crate) const RUSTC: Compiler<'_> = Compiler {
+    program: "rustc",
+    edition: "2024",
+    flags: "",
+};
 
-/// A diagnostic of one place in the code: its file and line, the lint or the error's code, and the tokens there.
+/// A diagnostic of one place in the code: its file and line, the lint or the error's code, and the
+/// tokens there.
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) struct Finding {
     pub(crate) file: String,
@@ -56,7 +71,11 @@ impl Compiler<'_> {
         let out = tempfile::tempdir().unwrap();
         // The compiler beside cargo is the one that has built the libraries.
         let mut compiler = Command::new(Path::new(env!("CARGO")).with_file_name(self.program));
-        compiler.current_dir(folder).arg(file).arg("--out-dir").arg(out.path());
+        compiler
+            .current_dir(folder)
+            .arg(file)
+            .arg("--out-dir")
+            .arg(out.path());
         compiler.args([
             "--emit=metadata",
             "--error-format=json",
@@ -65,13 +84,24 @@ impl Compiler<'_> {
             "--crate-type",
             crate_type,
         ]);
-        compiler.args(&*EXTERNS).args(self.flags.split_whitespace()).env("CLIPPY_CONF_DIR", root());
-        let output = compiler.output().unwrap_or_else(|why| panic!("{} can't be started: {why}", self.program));
+        compiler
+            .args(&*EXTERNS)
+            .args(self.flags.split_whitespace())
+            .env("CLIPPY_CONF_DIR", root());
+        let output = compiler
+            .output()
+            .unwrap_or_else(|why| panic!("{} can't be started: {why}", self.program));
         let text = String::from_utf8(output.stderr).unwrap();
         let messages = json_lines(&text);
-        let is_explained =
-            messages.iter().any(|message| message["level"] == "error" && message["spans"][0].is_object());
-        assert!(output.status.success() || is_explained, "{} has failed on {}:\n{text}", self.program, file.display());
+        let is_explained = messages
+            .iter()
+            .any(|message| message["level"] == "error" && message["spans"][0].is_object());
+        assert!(
+            output.status.success() || is_explained,
+            "{} has failed on {}:\n{text}",
+            self.program,
+            file.display()
+        );
         Diagnostics(messages)
     }
 }
@@ -88,22 +118,33 @@ impl Diagnostics {
 
     /// Returns the text that a user sees, without the summary at its end.
     pub(crate) fn rendered(&self) -> String {
-        let with_place = self.0.iter().filter(|message| message["spans"][0].is_object());
-        with_place.map(|message| message["rendered"].as_str().unwrap()).collect()
+        let with_place = self
+            .0
+            .iter()
+            .filter(|message| message["spans"][0].is_object());
+        with_place
+            .map(|message| message["rendered"].as_str().unwrap())
+            .collect()
     }
 }
 
 impl fmt::Debug for Finding {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let first_line = self.tokens.lines().next().unwrap_or_default();
-        write!(f, "\n    {}:{}: {} at `{first_line}`", self.file, self.line, self.code)
+        write!(
+            f,
+            "\n    {}:{}: {} at `{first_line}`",
+            self.file, self.line, self.code
+        )
     }
 }
 
 /// Returns the paths of the Rust files in `folder/subfolder`, relative to `folder`.
 pub(crate) fn programs(folder: &Path, subfolder: &str) -> Vec<PathBuf> {
     let entries = fs::read_dir(folder.join(subfolder)).unwrap();
-    let mut files: Vec<_> = entries.map(|entry| Path::new(subfolder).join(entry.unwrap().file_name())).collect();
+    let mut files: Vec<_> = entries
+        .map(|entry| Path::new(subfolder).join(entry.unwrap().file_name()))
+        .collect();
     files.retain(|file| file.extension().is_some_and(|extension| extension == "rs"));
     files.sort();
     assert!(!files.is_empty(), "there is no program in `{subfolder}`");
@@ -111,43 +152,86 @@ pub(crate) fn programs(folder: &Path, subfolder: &str) -> Vec<PathBuf> {
 }
 
 /// Runs `check` on each file, on all cores, and joins what it returns.
-pub(crate) fn check_each<T: Send>(files: &[PathBuf], check: impl Fn(&Path) -> Vec<T> + Sync) -> Vec<T> {
+pub(crate) fn check_each<T: Send>(
+    files: &[PathBuf],
+    check: impl Fn(&Path) -> Vec<T> + Sync,
+) -> Vec<T> {
     let cores = thread::available_parallelism().map_or(1, NonZero::get);
-    let check_all = |files: &[PathBuf]| files.iter().flat_map(|file| check(file)).collect::<Vec<_>>();
+    let check_all = |files: &[PathBuf]| {
+        files
+            .iter()
+            .flat_map(|file| check(file))
+            .collect::<Vec<_>>()
+    };
     thread::scope(|scope| {
         let chunks = files.chunks(files.len().div_ceil(cores));
-        let threads: Vec<_> = chunks.map(|files| scope.spawn(|| check_all(files))).collect();
-        threads.into_iter().flat_map(|thread| thread.join().unwrap()).collect()
+        let threads: Vec<_> = chunks
+            .map(|files| scope.spawn(|| check_all(files)))
+            .collect();
+        threads
+            .into_iter()
+            .flat_map(|thread| thread.join().unwrap())
+            .collect()
     })
 }
 
 /// Asks cargo for the libraries of this test with the default features.
 fn externs() -> Vec<String> {
     let mut cargo = Command::new(env!("CARGO"));
-    cargo.args(["build", "--test", "macro_parity", "--message-format=json"]).current_dir(root());
+    cargo
+        .args(["build", "--test", "macro_parity", "--message-format=json"])
+        .current_dir(root());
     let output = cargo.output().unwrap();
-    assert!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr));
+    assert!(
+        output.status.success(),
+        "{}",
+        String::from_utf8_lossy(&output.stderr)
+    );
     let artifacts = json_lines(&String::from_utf8(output.stdout).unwrap());
     let library = |name: &str| {
-        let is_library = |artifact: &&Value| artifact["target"]["name"] == name && artifact["filenames"].is_array();
-        let artifact = artifacts.iter().rfind(is_library).unwrap_or_else(|| panic!("cargo hasn't built `{name}`"));
+        let is_library = |artifact: &&Value| {
+            artifact["target"]["name"] == name && artifact["filenames"].is_array()
+        };
+        let artifact = artifacts
+            .iter()
+            .rfind(is_library)
+            .unwrap_or_else(|| panic!("cargo hasn't built `{name}`"));
         PathBuf::from(artifact["filenames"][0].as_str().unwrap())
     };
-    let mut flags: Vec<_> = CRATES.iter().map(|name| format!("--extern={name}={}", library(name).display())).collect();
-    flags.push(format!("-Ldependency={}", library("tokio").parent().unwrap().display()));
+    let mut flags: Vec<_> = CRATES
+        .iter()
+        .map(|name| format!("--extern={name}={}", library(name).display()))
+        .collect();
+    flags.push(format!(
+        "-Ldependency={}",
+        library("tokio").parent().unwrap().display()
+    ));
     flags
 }
 
 fn json_lines(text: &str) -> Vec<Value> {
-    text.lines().map(|line| serde_json::from_str(line).unwrap_or_else(|_| panic!("this isn't JSON:\n{text}"))).collect()
+    text.lines()
+        .map(|line| {
+            serde_json::from_str(line).unwrap_or_else(|_| panic!("this isn't JSON:\n{text}"))
+        })
+        .collect()
 }
 
 fn findings_of(message: &Value) -> Vec<Finding> {
-    let code = message["code"]["code"].as_str().or(message["message"].as_str()).unwrap();
+    let code = message["code"]["code"]
+        .as_str()
+        .or(message["message"].as_str())
+        .unwrap();
     let spans = message["spans"].as_array().unwrap();
     let primary = spans.iter().filter(|span| span["is_primary"] == true);
     let finding = |span: &Value| Finding {
-        file: span["file_name"].as_str().unwrap().rsplit('/').next().unwrap().to_owned(),
+        file: span["file_name"]
+            .as_str()
+            .unwrap()
+            .rsplit('/')
+            .next()
+            .unwrap()
+            .to_owned(),
         line: span["line_start"].as_u64().unwrap(),
         code: code.to_owned(),
         tokens: tokens(span),
@@ -163,7 +247,10 @@ fn edits_of(message: &Value) -> impl Iterator<Item = (String, String)> {
         let line = span["text"][0]["text"].as_str().unwrap();
         let column = |name: &str| usize::try_from(span[name].as_u64().unwrap()).unwrap() - 1;
         let (start, end) = (column("column_start"), column("column_end"));
-        Some((line.to_owned(), format!("{}{text}{}", &line[..start], &line[end..])))
+        Some((
+            line.to_owned(),
+            format!("{}{text}{}", &line[..start], &line[end..]),
+        ))
     })
 }
 
@@ -179,8 +266,17 @@ fn tokens(span: &Value) -> String {
 
 /// The code without the attribute, with an empty line where it was.
 pub(crate) fn plain(code: &str) -> String {
-    let code = code.replace("use distlock::{LockError, distributed_lock};", "use distlock::LockError;");
-    let lines = code.lines().map(|line| if line.trim_start().starts_with("#[distributed_lock(") { "" } else { line });
+    let code = code.replace(
+        "use distlock::{LockError, distributed_lock};",
+        "use distlock::LockError;",
+    );
+    let lines = code.lines().map(|line| {
+        if line.trim_start().starts_with("#[distributed_lock(") {
+            ""
+        } else {
+            line
+        }
+    });
     lines.flat_map(|line| [line, "\n"]).collect()
 }
 

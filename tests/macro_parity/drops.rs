@@ -1,7 +1,12 @@
 //! Arguments are dropped in the plain function's order, and before the release is sent.
 
 // The parameters are there to be dropped, and the functions to have parameters.
-#![allow(unused_variables, unused_assignments, clippy::pedantic, clippy::toplevel_ref_arg)]
+#![allow(
+    unused_variables,
+    unused_assignments,
+    clippy::pedantic,
+    clippy::toplevel_ref_arg
+)]
 
 use std::cell::RefCell;
 
@@ -58,14 +63,26 @@ impl Store for Told {
 }
 
 impl Loud {
-    async fn plain_by_value(self, _: Loud, (a, _): (Loud, Loud), mut b: Loud, _c: Loud) -> Result<usize, LockError> {
+    async fn plain_by_value(
+        self,
+        _: Loud,
+        (a, _): (Loud, Loud),
+        mut b: Loud,
+        _c: Loud,
+    ) -> Result<usize, LockError> {
         let _local = Loud("local");
         b.0 = "b";
         a.len()
     }
 
     #[distributed_lock(key = "k", global)]
-    async fn by_value(self, _: Loud, (a, _): (Loud, Loud), mut b: Loud, _c: Loud) -> Result<usize, LockError> {
+    async fn by_value(
+        self,
+        _: Loud,
+        (a, _): (Loud, Loud),
+        mut b: Loud,
+        _c: Loud,
+    ) -> Result<usize, LockError> {
         let _local = Loud("local");
         b.0 = "b";
         a.len()
@@ -85,7 +102,12 @@ impl Loud {
     }
 }
 
-async fn plain_moved(a: Loud, b: Loud, ref c: Loud, pair @ (_, _): (Loud, Loud)) -> Result<usize, LockError> {
+async fn plain_moved(
+    a: Loud,
+    b: Loud,
+    ref c: Loud,
+    pair @ (_, _): (Loud, Loud),
+) -> Result<usize, LockError> {
     drop(b);
     let moved = pair.1;
     if a.0 == "a" {
@@ -95,7 +117,12 @@ async fn plain_moved(a: Loud, b: Loud, ref c: Loud, pair @ (_, _): (Loud, Loud))
 }
 
 #[distributed_lock(key = "k:{a.0}")]
-async fn moved(a: Loud, b: Loud, ref c: Loud, pair @ (_, _): (Loud, Loud)) -> Result<usize, LockError> {
+async fn moved(
+    a: Loud,
+    b: Loud,
+    ref c: Loud,
+    pair @ (_, _): (Loud, Loud),
+) -> Result<usize, LockError> {
     drop(b);
     let moved = pair.1;
     if a.0 == "a" {
@@ -120,7 +147,11 @@ async fn failing(a: Loud, _: Loud) -> Result<usize, LockError> {
 /// Checks the order of two calls. The release comes after everything that the plain function drops.
 fn same<R>(plain: impl Future<Output = R>, locked: impl Future<Output = R>) {
     block_on(async {
-        let manager = LockManager::builder().store(Told::default()).build().await.unwrap();
+        let manager = LockManager::builder()
+            .store(Told::default())
+            .build()
+            .await
+            .unwrap();
         plain.await;
         let mut expected = events();
         expected.push("released");
@@ -137,9 +168,18 @@ fn arguments_are_dropped_in_order_and_before_the_release() {
         loud("self").plain_by_value(loud("_"), pair(), loud("mut"), loud("_c")),
         loud("self").by_value(loud("_"), pair(), loud("mut"), loud("_c")),
     );
-    same(loud("s").plain_by_mutable_value(loud("unused")), loud("s").by_mutable_value(loud("unused")));
+    same(
+        loud("s").plain_by_mutable_value(loud("unused")),
+        loud("s").by_mutable_value(loud("unused")),
+    );
     for a in ["a", "other"] {
-        same(plain_moved(loud(a), loud("b"), loud("c"), pair()), moved(loud(a), loud("b"), loud("c"), pair()));
+        same(
+            plain_moved(loud(a), loud("b"), loud("c"), pair()),
+            moved(loud(a), loud("b"), loud("c"), pair()),
+        );
     }
-    same(plain_failing(loud("a"), loud("_")), failing(loud("a"), loud("_")));
+    same(
+        plain_failing(loud("a"), loud("_")),
+        failing(loud("a"), loud("_")),
+    );
 }

@@ -29,7 +29,8 @@ async fn next(id: u64) -> u64 {
 fn send<T: Send>(_: T) {}
 ";
 
-/// A shape has the parameters `id: u64` and `text: String`, and returns a `Result<u64, Failure>`. `call` is a call of it.
+/// A shape has the parameters `id: u64` and `text: String`, and returns a `Result<u64, Failure>`.
+/// `call` is a call of it.
 struct Shape {
     name: &'static str,
     code: &'static str,
@@ -158,36 +159,74 @@ const NOT_SEND: &[&str] = &[
 
 #[test]
 fn errors_are_at_the_tokens_of_the_plain_function() {
-    let files =
-        [("unresolved", code(UNRESOLVED, false)), ("wrong", code(WRONG, false)), ("not-send", code(NOT_SEND, true))];
+    let files = [
+        ("unresolved", code(UNRESOLVED, false)),
+        ("wrong", code(WRONG, false)),
+        ("not-send", code(NOT_SEND, true)),
+    ];
     let mut differences = String::new();
     for (name, code) in &files {
         let without = RUSTC.library(&plain(code)).findings();
         let with = RUSTC.library(code).findings();
-        assert!(without.len() >= SHAPES.len(), "the cases of `{name}` have {} errors alone", without.len());
+        assert!(
+            without.len() >= SHAPES.len(),
+            "the cases of `{name}` have {} errors alone",
+            without.len()
+        );
         describe(&without, &with, "missing", code, &mut differences);
         describe(&with, &without, "added", code, &mut differences);
     }
-    assert!(differences.is_empty(), "with the attribute there are differences:\n{differences}");
+    assert!(
+        differences.is_empty(),
+        "with the attribute there are differences:\n{differences}"
+    );
 }
 
 fn code(mistakes: &[&str], called: bool) -> String {
     let mut code = String::from(HEADER);
     for shape in SHAPES {
         for (number, mistake) in mistakes.iter().enumerate() {
-            let call = if called { format!("\nfn call() {{\nsend({});\n}}", shape.call) } else { String::new() };
+            let call = if called {
+                format!("\nfn call() {{\nsend({});\n}}", shape.call)
+            } else {
+                String::new()
+            };
             let (name, function) = (shape.name, shape.code.replace("BODY", mistake));
-            writeln!(code, "\nmod {name}_{number} {{\nuse super::*;\n\n{function}{call}\n}}").unwrap();
+            writeln!(
+                code,
+                "\nmod {name}_{number} {{\nuse super::*;\n\n{function}{call}\n}}"
+            )
+            .unwrap();
         }
     }
     code
 }
 
-fn describe(these: &BTreeSet<Finding>, others: &BTreeSet<Finding>, what: &str, code: &str, to: &mut String) {
+fn describe(
+    these: &BTreeSet<Finding>,
+    others: &BTreeSet<Finding>,
+    what: &str,
+    code: &str,
+    to: &mut String,
+) {
     for finding in these.difference(others) {
         let line = usize::try_from(finding.line).unwrap();
-        let before: Vec<&str> = code.lines().take(line).filter(|line| line.starts_with("mod ")).collect();
-        let case = before.last().copied().unwrap_or_default().trim_end_matches(" {");
-        writeln!(to, "{what} in {case}, {}: {:?}", code.lines().nth(line - 1).unwrap_or_default(), finding).unwrap();
+        let before: Vec<&str> = code
+            .lines()
+            .take(line)
+            .filter(|line| line.starts_with("mod "))
+            .collect();
+        let case = before
+            .last()
+            .copied()
+            .unwrap_or_default()
+            .trim_end_matches(" {");
+        writeln!(
+            to,
+            "{what} in {case}, {}: {:?}",
+            code.lines().nth(line - 1).unwrap_or_default(),
+            finding
+        )
+        .unwrap();
     }
 }

@@ -35,19 +35,35 @@ async fn body_with_or_else<const N: usize>() -> Result<u8, LockError> {
 #[test]
 fn a_future_grows_by_no_more_than_its_lock_needs_whatever_its_body_holds() {
     let sizes = [
-        (size_of_val(&plain_body::<100>()), size_of_val(&body::<100>())),
-        (size_of_val(&plain_body::<10_000>()), size_of_val(&body::<10_000>())),
-        (size_of_val(&plain_body::<100>()), size_of_val(&body_with_or_else::<100>())),
-        (size_of_val(&plain_body::<10_000>()), size_of_val(&body_with_or_else::<10_000>())),
+        (
+            size_of_val(&plain_body::<100>()),
+            size_of_val(&body::<100>()),
+        ),
+        (
+            size_of_val(&plain_body::<10_000>()),
+            size_of_val(&body::<10_000>()),
+        ),
+        (
+            size_of_val(&plain_body::<100>()),
+            size_of_val(&body_with_or_else::<100>()),
+        ),
+        (
+            size_of_val(&plain_body::<10_000>()),
+            size_of_val(&body_with_or_else::<10_000>()),
+        ),
     ];
     for (plain, locked) in sizes {
-        assert!(locked < plain + 1_500, "a future of {plain} bytes has {locked} with its lock");
+        assert!(
+            locked < plain + 1_500,
+            "a future of {plain} bytes has {locked} with its lock"
+        );
     }
 }
 
 const ARGUMENT_BYTES: usize = 16 << 10;
 
-/// Writes functions of which each awaits the next, and uses a large argument afterwards. The last returns an address on the stack.
+/// Writes functions of which each awaits the next, and uses a large argument afterwards. The last
+/// returns an address on the stack.
 macro_rules! nested {
     ($(#[$attribute:meta])? $name:ident $(, $rest:ident)+) => {
         $(#[$attribute])?
@@ -66,7 +82,9 @@ macro_rules! nested {
     (@first $name:ident $($rest:ident)*) => { $name };
 }
 
-nested!(plain_1, plain_2, plain_3, plain_4, plain_5, plain_6, plain_7, plain_end);
+nested!(
+    plain_1, plain_2, plain_3, plain_4, plain_5, plain_6, plain_7, plain_end
+);
 nested!(
     #[distributed_lock(key = "stack", global)]
     locked_1,
@@ -92,12 +110,22 @@ fn nested_calls_need_no_more_than_twice_the_stack_of_plain_ones() {
     }
     let measure = || {
         let plain = block_on(Box::pin(depth(plain_1([0; ARGUMENT_BYTES]))));
-        let locked = block_on(LockManager::in_memory().scope(Box::pin(depth(locked_1([0; ARGUMENT_BYTES])))));
+        let locked = block_on(
+            LockManager::in_memory().scope(Box::pin(depth(locked_1([0; ARGUMENT_BYTES])))),
+        );
         (plain, locked)
     };
-    let (plain, locked) = std::thread::Builder::new().stack_size(64 << 20).spawn(measure).unwrap().join().unwrap();
+    let (plain, locked) = std::thread::Builder::new()
+        .stack_size(64 << 20)
+        .spawn(measure)
+        .unwrap()
+        .join()
+        .unwrap();
     println!("stack of seven nested calls: {plain} bytes, and {locked} with locks");
-    assert!(locked < 2 * plain.max(14 * ARGUMENT_BYTES), "{plain} bytes, and {locked} with locks");
+    assert!(
+        locked < 2 * plain.max(14 * ARGUMENT_BYTES),
+        "{plain} bytes, and {locked} with locks"
+    );
 }
 
 /// Ambiguous for what is `Send`, and so it compiles only for what is not.
@@ -240,12 +268,18 @@ fn places_are_those_of_the_code_as_written() {
         let Place(line, file, included) = place().await.unwrap();
         assert_eq!(file, file!());
         assert_eq!(included, "what stands in the file\n");
-        let code = include_str!("futures.rs").lines().nth(line as usize - 1).unwrap();
+        let code = include_str!("futures.rs")
+            .lines()
+            .nth(line as usize - 1)
+            .unwrap();
         assert!(code.contains("Ok(Place(line!()"), "line {line} is `{code}`");
         let (seen, written) = calls().await.unwrap();
         assert_eq!(seen, written);
         let (written, seen) = begun(line!()).await.unwrap();
-        assert_eq!(seen, written, "`#[track_caller]` tells who called a function that returns its future");
+        assert_eq!(
+            seen, written,
+            "`#[track_caller]` tells who called a function that returns its future"
+        );
     }));
 }
 
@@ -263,6 +297,9 @@ fn a_panic_is_where_it_was_written() {
     panic::set_hook(hook);
     assert!(ended.is_err());
     let seen = seen.lock().unwrap().clone();
-    let (said, located) = seen.strip_prefix("at line ").and_then(|seen| seen.split_once(' ')).unwrap();
+    let (said, located) = seen
+        .strip_prefix("at line ")
+        .and_then(|seen| seen.split_once(' '))
+        .unwrap();
     assert_eq!(said, located);
 }

@@ -1,4 +1,5 @@
-//! What the declared return type infers and coerces in a plain function, it does in an annotated one.
+//! What the declared return type infers and coerces in a plain function, it does in an annotated
+//! one.
 //!
 //! Each function stands here twice, and the test is that both compile and return the same.
 

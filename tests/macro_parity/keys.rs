@@ -9,11 +9,15 @@ use proptest::prelude::*;
 use proptest::sample::select;
 use proptest::test_runner::RngSeed;
 
-/// Few characters, of others that an encoding could trip over, so that a collision would soon be found.
-const TRICKY: &[char] =
-    &['%', ':', '2', '5', '3', 'A', 'a', 'F', 'C', ' ', '\0', '\n', '\u{7f}', '\u{85}', 'é', '}', '{', '<', '>', '😀'];
+/// Few characters, of others that an encoding could trip over, so that a collision would soon be
+/// found.
+const TRICKY: &[char] = &[
+    '%', ':', '2', '5', '3', 'A', 'a', 'F', 'C', ' ', '\0', '\n', '\u{7f}', '\u{85}', 'é', '}',
+    '{', '<', '>', '😀',
+];
 
-/// A template: what stands before each placeholder, and after the last. Between two placeholders always stands something.
+/// A template: what stands before each placeholder, and after the last. Between two placeholders
+/// always stands something.
 #[derive(Clone, Debug)]
 struct Template {
     first: String,
@@ -39,7 +43,10 @@ impl Template {
     }
 }
 
-fn text(letters: &'static [char], lengths: std::ops::Range<usize>) -> impl Strategy<Value = String> + Clone {
+fn text(
+    letters: &'static [char],
+    lengths: std::ops::Range<usize>,
+) -> impl Strategy<Value = String> + Clone {
     vec(select(letters), lengths).prop_map(String::from_iter)
 }
 
@@ -47,38 +54,58 @@ fn template(letters: &'static [char]) -> impl Strategy<Value = (Template, usize)
     let between = vec(text(letters, 1..3), 0..4);
     (text(letters, 0..3), between, text(letters, 0..3)).prop_map(|(first, between, last)| {
         let placeholders = between.len() + 1;
-        (Template { first, between, last }, placeholders)
+        (
+            Template {
+                first,
+                between,
+                last,
+            },
+            placeholders,
+        )
     })
 }
 
 /// A template with two lists of values for it.
-fn calls(value: impl Strategy<Value = String> + Clone) -> impl Strategy<Value = (Template, Vec<String>, Vec<String>)> {
+fn calls(
+    value: impl Strategy<Value = String> + Clone,
+) -> impl Strategy<Value = (Template, Vec<String>, Vec<String>)> {
     template(TRICKY).prop_flat_map(move |(template, count)| {
         let values = || vec(value.clone(), count..=count);
         (Just(template), values(), values())
     })
 }
 
-fn refuse_same((template, these, others): &(Template, Vec<String>, Vec<String>)) -> Result<(), TestCaseError> {
+fn refuse_same(
+    (template, these, others): &(Template, Vec<String>, Vec<String>),
+) -> Result<(), TestCaseError> {
     if let (Ok(this), Ok(that)) = (template.render(these), template.render(others)) {
         prop_assert_eq!(this == that, these == others, "{} and {}", this, that);
     }
     Ok(())
 }
 
-/// All pairs of short values, of the letters that could be taken for one another: the separator, `%`, and the digits as
-/// which the separator is encoded. Chance finds such pairs too seldom.
+/// All pairs of short values, of the letters that could be taken for one another: the separator,
+/// `%`, and the digits as which the separator is encoded. Chance finds such pairs too seldom.
 #[test]
 fn all_pairs_of_short_values_give_different_keys() {
     for separator in TRICKY {
-        let template = Template { first: String::new(), between: vec![separator.to_string()], last: String::new() };
+        let template = Template {
+            first: String::new(),
+            between: vec![separator.to_string()],
+            last: String::new(),
+        };
         let digits = format!("{:02X}", separator.to_string().as_bytes()[0]);
-        let mut letters: Vec<char> = [*separator, '%'].into_iter().chain(digits.chars()).collect();
+        let mut letters: Vec<char> = [*separator, '%']
+            .into_iter()
+            .chain(digits.chars())
+            .collect();
         letters.sort_unstable();
         letters.dedup();
         let mut keys = HashMap::new();
         for pair in pairs(&short_texts(&letters)) {
-            let Ok(key) = template.render(&pair) else { continue };
+            let Ok(key) = template.render(&pair) else {
+                continue;
+            };
             if let Some(other) = keys.insert(key.as_str().to_owned(), pair.clone()) {
                 panic!("with {separator:?} between them, {pair:?} and {other:?} both give {key}");
             }
@@ -89,7 +116,10 @@ fn all_pairs_of_short_values_give_different_keys() {
 /// All texts of one to three letters.
 fn short_texts(letters: &[char]) -> Vec<String> {
     let longer = |texts: &[String]| -> Vec<String> {
-        texts.iter().flat_map(|text| letters.iter().map(move |letter| format!("{text}{letter}"))).collect()
+        texts
+            .iter()
+            .flat_map(|text| letters.iter().map(move |letter| format!("{text}{letter}")))
+            .collect()
     };
     let one = longer(&[String::new()]);
     let two = longer(&one);
@@ -98,7 +128,9 @@ fn short_texts(letters: &[char]) -> Vec<String> {
 }
 
 fn pairs(texts: &[String]) -> impl Iterator<Item = [String; 2]> {
-    texts.iter().flat_map(|first| texts.iter().map(|second| [first.clone(), second.clone()]))
+    texts
+        .iter()
+        .flat_map(|first| texts.iter().map(|second| [first.clone(), second.clone()]))
 }
 
 /// What the template's own text is made of, where only what comes from values is looked at.

@@ -6,7 +6,8 @@ use crate::compiler::{Compiler, Finding, check_each, plain, programs, root};
 
 const CASES: &str = include_str!("cases/lints.rs");
 
-/// Everything that a strict project asks for. As a warning, each of them is said, and not only the first.
+/// Everything that a strict project asks for. As a warning, each of them is said, and not only the
+/// first.
 const STRICT: &str = "
     --cap-lints warn -W rust_2018_idioms -W unused -W clippy::all -W clippy::pedantic -W clippy::nursery
     -W missing_docs -W unreachable_code -W unreachable_pub -W unused_qualifications -F unsafe_code
@@ -14,7 +15,11 @@ const STRICT: &str = "
 ";
 
 fn clippy(edition: &str) -> Compiler<'_> {
-    Compiler { program: "clippy-driver", edition, flags: STRICT }
+    Compiler {
+        program: "clippy-driver",
+        edition,
+        flags: STRICT,
+    }
 }
 
 #[test]
@@ -22,19 +27,40 @@ fn the_lints_are_those_of_the_plain_function() {
     for edition in ["2021", "2024"] {
         let without = clippy(edition).library(&plain(CASES)).findings();
         let with = clippy(edition).library(CASES).findings();
-        assert!(without.len() > 40, "the cases raise {} lints alone", without.len());
-        assert_eq!(missing_in(&with, &without), [], "lints that the attribute swallows in edition {edition}");
-        assert_eq!(missing_in(&without, &with), [], "lints that the attribute adds in edition {edition}");
+        assert!(
+            without.len() > 40,
+            "the cases raise {} lints alone",
+            without.len()
+        );
+        assert_eq!(
+            missing_in(&with, &without),
+            [],
+            "lints that the attribute swallows in edition {edition}"
+        );
+        assert_eq!(
+            missing_in(&without, &with),
+            [],
+            "lints that the attribute adds in edition {edition}"
+        );
     }
 }
 
-/// The limits that the attribute's documentation names: a function that waits for its lock does need its `async`, a
-/// pattern is none of the signature's any more, and the body is not the last that the function has.
-const LIMITS: &[&str] = &["clippy::unused_async", "clippy::toplevel_ref_arg", "clippy::needless_return"];
+/// The limits that the attribute's documentation names: a function that waits for its lock does
+/// need its `async`, a pattern is none of the signature's any more, and the body is not the last
+/// that the function has.
+const LIMITS: &[&str] = &[
+    "clippy::unused_async",
+    "clippy::toplevel_ref_arg",
+    "clippy::needless_return",
+];
 
 /// What `these` lack of `others`.
 fn missing_in(these: &BTreeSet<Finding>, others: &BTreeSet<Finding>) -> Vec<Finding> {
-    others.difference(these).filter(|finding| !LIMITS.contains(&&*finding.code)).cloned().collect()
+    others
+        .difference(these)
+        .filter(|finding| !LIMITS.contains(&&*finding.code))
+        .cloned()
+        .collect()
 }
 
 #[test]
@@ -42,14 +68,19 @@ fn accepted_functions_compile_without_a_warning() {
     let folder = root().join("tests/macro_parity");
     for edition in ["2021", "2024"] {
         let mut shapes = programs(&folder, "accepted");
-        shapes.retain(|shape| edition == "2024" || !ONLY_2024.iter().any(|name| shape.ends_with(name)));
-        let mut found = check_each(&shapes, |shape| Vec::from_iter(clippy(edition).program(&folder, shape).findings()));
+        shapes.retain(|shape| {
+            edition == "2024" || !ONLY_2024.iter().any(|name| shape.ends_with(name))
+        });
+        let mut found = check_each(&shapes, |shape| {
+            Vec::from_iter(clippy(edition).program(&folder, shape).findings())
+        });
         found.retain(|finding| !OWN.contains(&&*finding.code));
         assert_eq!(found, [], "in edition {edition}");
     }
 }
 
-/// What borrows from arguments in a way that edition 2021 does not know, or uses the later prelude under other names.
+/// What borrows from arguments in a way that edition 2021 does not know, or uses the later prelude
+/// under other names.
 const ONLY_2024: &[&str] = &["returned_futures.rs", "hygiene.rs", "renamed_crate.rs"];
 
 /// What the functions do by themselves, for the sake of shortness.

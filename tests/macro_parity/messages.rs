@@ -1,4 +1,5 @@
-//! Each program in `tests/ui/fail` has one mistake, and the `.stderr` file beside it has the compiler's message.
+//! Each program in `tests/ui/fail` has one mistake, and the `.stderr` file beside it has the
+//! compiler's message.
 //!
 //! With `OVERWRITE=true`, the test rewrites those files.
 
@@ -10,11 +11,18 @@ use crate::compiler::{Compiler, RUSTC, check_each, programs, root};
 #[test]
 fn every_mistake_is_explained_where_it_was_made() {
     // Without `--verbose`, long type names go to a file with a random name.
-    let compiler = Compiler { flags: "-A dead_code --verbose --remap-path-prefix=tests/ui/=", ..RUSTC };
+    let compiler = Compiler {
+        flags: "-A dead_code --verbose --remap-path-prefix=tests/ui/=",
+        ..RUSTC
+    };
     // The compiler finds distlock's sources only from the repository's root.
     let differences = check_each(&programs(root(), "tests/ui/fail"), |file| {
         let found = normalized(&compiler.program(root(), file).rendered());
-        assert!(found.lines().any(|line| line.starts_with("error")), "{} compiles:\n{found}", file.display());
+        assert!(
+            found.lines().any(|line| line.starts_with("error")),
+            "{} compiles:\n{found}",
+            file.display()
+        );
         let snapshot = root().join(file).with_extension("stderr");
         if env::var("OVERWRITE").is_ok_and(|value| value == "true") {
             fs::write(&snapshot, &found).unwrap();
@@ -23,12 +31,16 @@ fn every_mistake_is_explained_where_it_was_made() {
         if found == expected {
             return Vec::new();
         }
-        vec![format!("{} should have\n{expected}but has\n{found}", file.display())]
+        vec![format!(
+            "{} should have\n{expected}but has\n{found}",
+            file.display()
+        )]
     });
     assert!(differences.is_empty(), "{}", differences.join("\n"));
 }
 
-/// Removes what changes with the machine or with distlock's code: its paths and line numbers, and so the width of the margin.
+/// Removes what changes with the machine or with distlock's code: its paths and line numbers, and
+/// so the width of the margin.
 fn normalized(rendered: &str) -> String {
     let mut text = String::new();
     let mut is_own_file = true;
@@ -37,10 +49,19 @@ fn normalized(rendered: &str) -> String {
         let (number, code) = rest.split_at(rest.bytes().take_while(u8::is_ascii_digit).count());
         if let Some((arrow @ ("-->" | ":::"), place)) = rest.split_once(' ') {
             is_own_file = place.starts_with("fail/");
-            let place = if is_own_file { place } else { foreign_file(place) };
+            let place = if is_own_file {
+                place
+            } else {
+                foreign_file(place)
+            };
             writeln!(text, "  {arrow} {place}")
         } else if !number.is_empty() || code.starts_with(['|', '=']) {
-            writeln!(text, "{:>2} {}", if is_own_file { number } else { "" }, code.trim_start())
+            writeln!(
+                text,
+                "{:>2} {}",
+                if is_own_file { number } else { "" },
+                code.trim_start()
+            )
         } else if line.starts_with(' ') {
             writeln!(text, "     {rest}")
         } else {
@@ -53,8 +74,11 @@ fn normalized(rendered: &str) -> String {
     text
 }
 
-/// Removes the line and the column from a place, and from one in the standard library also the compiler's folder.
+/// Removes the line and the column from a place, and from one in the standard library also the
+/// compiler's folder.
 fn foreign_file(place: &str) -> &str {
-    let file = place.split_once(".rs:").map_or(place, |(stem, _)| &place[..stem.len() + ".rs".len()]);
+    let file = place
+        .split_once(".rs:")
+        .map_or(place, |(stem, _)| &place[..stem.len() + ".rs".len()]);
     file.split_once("/library/").map_or(file, |(_, file)| file)
 }

@@ -1,6 +1,8 @@
-//! Programs that were written for a released commit still compile. They come from the repository's history.
+//! Programs that were written for a released commit still compile. They come from the repository's
+//! history.
 //!
-//! `cargo-semver-checks` sees neither the arguments of the attributes, nor the names that `distlock` re-exports, nor the features.
+//! `cargo-semver-checks` sees neither the arguments of the attributes, nor the names that
+//! `distlock` re-exports, nor the features.
 
 use std::collections::BTreeSet;
 use std::fs;
@@ -11,10 +13,17 @@ use rstest::rstest;
 
 use crate::compiler::{Compiler, RUSTC, check_each, programs, root};
 
-const LENIENT: Compiler<'_> = Compiler { flags: "--cap-lints allow", ..RUSTC };
+const LENIENT: Compiler<'_> = Compiler {
+    flags: "--cap-lints allow",
+    ..RUSTC
+};
 
-/// The second release refuses these programs of the first, because their locks don't do what they seem to.
-const REFUSED_SINCE: &[&str] = &["tests/ui/pass/futures_as_results.rs", "tests/ui/pass/twice.rs"];
+/// The second release refuses these programs of the first, because their locks don't do what they
+/// seem to.
+const REFUSED_SINCE: &[&str] = &[
+    "tests/ui/pass/futures_as_results.rs",
+    "tests/ui/pass/twice.rs",
+];
 
 #[rstest]
 #[case("00f7c5b", "tests/ui/pass")]
@@ -25,23 +34,54 @@ fn old_programs_compile(#[case] commit: &str, #[case] shapes: &str) {
     let copy = tempfile::tempdir().unwrap();
     let folder = copy.path();
     let archive = folder.join("released.tar");
-    succeed(Command::new("git").args(["archive", commit, "--output"]).arg(&archive).current_dir(root()));
-    succeed(Command::new("tar").arg("-xf").arg(&archive).current_dir(folder));
-    for manifest in ["Cargo.toml", "distlock-runtime/Cargo.toml", "distlock-macros/Cargo.toml"] {
+    succeed(
+        Command::new("git")
+            .args(["archive", commit, "--output"])
+            .arg(&archive)
+            .current_dir(root()),
+    );
+    succeed(
+        Command::new("tar")
+            .arg("-xf")
+            .arg(&archive)
+            .current_dir(folder),
+    );
+    for manifest in [
+        "Cargo.toml",
+        "distlock-runtime/Cargo.toml",
+        "distlock-macros/Cargo.toml",
+    ] {
         let removed = &features(&folder.join(manifest)) - &features(&root().join(manifest));
         assert!(removed.is_empty(), "{manifest} has lost {removed:?}");
     }
-    fs::write(folder.join("examples/names.rs"), imports_of_reexports(&folder.join("src/lib.rs"))).unwrap();
+    fs::write(
+        folder.join("examples/names.rs"),
+        imports_of_reexports(&folder.join("src/lib.rs")),
+    )
+    .unwrap();
     let mut files = [programs(folder, "examples"), programs(folder, shapes)].concat();
-    files.retain(|file| !REFUSED_SINCE.iter().any(|refused| file == Path::new(refused)));
-    let errors = check_each(&files, |file| vec![LENIENT.program(folder, file).rendered()]).concat();
+    files.retain(|file| {
+        !REFUSED_SINCE
+            .iter()
+            .any(|refused| file == Path::new(refused))
+    });
+    let errors = check_each(&files, |file| {
+        vec![LENIENT.program(folder, file).rendered()]
+    })
+    .concat();
     assert!(errors.is_empty(), "{errors}");
 }
 
 fn features(manifest: &Path) -> BTreeSet<String> {
     let text = fs::read_to_string(manifest).unwrap();
-    let table = text.lines().skip_while(|line| *line != "[features]").skip(1).take_while(|line| !line.starts_with('['));
-    table.filter_map(|line| Some(line.split_once(" = [")?.0.to_owned())).collect()
+    let table = text
+        .lines()
+        .skip_while(|line| *line != "[features]")
+        .skip(1)
+        .take_while(|line| !line.starts_with('['));
+    table
+        .filter_map(|line| Some(line.split_once(" = [")?.0.to_owned()))
+        .collect()
 }
 
 /// Returns a program that imports from `distlock` each name that an old `lib.rs` has re-exported.
@@ -49,13 +89,23 @@ fn imports_of_reexports(library: &Path) -> String {
     let code = fs::read_to_string(library).unwrap();
     let mut imports = Vec::new();
     for statement in code.split("\npub use distlock_").skip(1) {
-        let (_, names) = statement.split_once(';').unwrap().0.split_once("::").unwrap();
-        // A renamed item is a hidden one, which only the macros use. `postgres` isn't a feature of this build.
+        let (_, names) = statement
+            .split_once(';')
+            .unwrap()
+            .0
+            .split_once("::")
+            .unwrap();
+        // A renamed item is a hidden one, which only the macros use. `postgres` isn't a feature of
+        // this build.
         if !names.contains(" as ") && names != "postgres" {
             imports.push(format!("use distlock::{names};\n"));
         }
     }
-    assert!(imports.len() > 1, "no re-exports were found in {}", library.display());
+    assert!(
+        imports.len() > 1,
+        "no re-exports were found in {}",
+        library.display()
+    );
     imports.concat() + "fn main() {}"
 }
 

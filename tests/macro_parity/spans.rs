@@ -22,14 +22,22 @@ struct Payment {
 
 #[distributed_lock(key = "order:<id>")]
 #[instrument]
-async fn pay(Path(id): Path, Payment { mut cents, .. }: Payment, _: &str) -> Result<u64, LockError> {
+async fn pay(
+    Path(id): Path,
+    Payment { mut cents, .. }: Payment,
+    _: &str,
+) -> Result<u64, LockError> {
     cents += 1;
     Ok(cents)
 }
 
 #[distributed_lock(key = "order:<id>", on_drop = finish)]
 #[instrument(skip(id), fields(id = %id))]
-async fn detached(Path(id): Path, Payment { ref cents, .. }: Payment, _: &'static str) -> Result<u64, LockError> {
+async fn detached(
+    Path(id): Path,
+    Payment { ref cents, .. }: Payment,
+    _: &'static str,
+) -> Result<u64, LockError> {
     Ok(*cents)
 }
 
@@ -42,7 +50,10 @@ async fn with_parent(parent: Span, id: u64, cents: u64) -> Result<u64, LockError
 #[distributed_lock(key = "order:<id>")]
 #[instrument(ret, err)]
 #[allow(clippy::manual_async_fn)]
-fn returned(Path(id): Path, Payment { cents, .. }: Payment) -> impl Future<Output = Result<u64, LockError>> {
+fn returned(
+    Path(id): Path,
+    Payment { cents, .. }: Payment,
+) -> impl Future<Output = Result<u64, LockError>> {
     async move { Ok::<_, LockError>(cents) }
 }
 
@@ -56,7 +67,9 @@ struct Fields(Arc<Mutex<Vec<String>>>);
 impl<S: Subscriber> Layer<S> for Fields {
     fn on_new_span(&self, span: &Attributes<'_>, _: &Id, _: Context<'_, S>) {
         let mut fields = Vec::new();
-        span.record(&mut |field: &Field, value: &dyn Debug| fields.push(format!("{field}={value:?}")));
+        span.record(&mut |field: &Field, value: &dyn Debug| {
+            fields.push(format!("{field}={value:?}"))
+        });
         fields.sort();
         if span.metadata().target() == module_path!() {
             self.0.lock().unwrap().push(fields.join(" "));
@@ -67,14 +80,22 @@ impl<S: Subscriber> Layer<S> for Fields {
 #[test]
 fn a_span_has_only_what_the_patterns_bind() {
     let spans = Arc::default();
-    let _default = tracing::subscriber::set_default(tracing_subscriber::registry().with(Fields(Arc::clone(&spans))));
-    let (locks, payment) = (LockManager::in_memory(), || Payment { cents: 5, _card: "a card" });
+    let _default = tracing::subscriber::set_default(
+        tracing_subscriber::registry().with(Fields(Arc::clone(&spans))),
+    );
+    let (locks, payment) = (LockManager::in_memory(), || Payment {
+        cents: 5,
+        _card: "a card",
+    });
     block_on(locks.scope(async {
         assert_eq!(pay(Path(42), payment(), "a token").await.unwrap(), 6);
         detached(Path(42), payment(), "a token").await.unwrap();
         with_parent(Span::none(), 42, 5).await.unwrap();
         returned(Path(42), payment()).await.unwrap();
-        tokio::join!(job(Path(42), payment(), "a token"), locks.shutdown(std::time::Duration::ZERO));
+        tokio::join!(
+            job(Path(42), payment(), "a token"),
+            locks.shutdown(std::time::Duration::ZERO)
+        );
     }));
     assert_eq!(*spans.lock().unwrap(), ["cents=5 id=42"; 5]);
 }

@@ -38,13 +38,27 @@ async fn misspells_a_method(name: String) -> Result<String, LockError> {
 
 #[test]
 fn no_template_is_edited() {
-    // Each part alone, since of a type that is wrong the compiler speaks before it looks at what moves.
+    // Each part alone, since of a type that is wrong the compiler speaks before it looks at what
+    // moves.
     let (moved, wrong) = CASES.split_at(CASES.find("#[distributed_lock(key = \"a:{look").unwrap());
     let header = CASES.split_at(CASES.find("#[distributed_lock").unwrap()).0;
-    let edits = [RUSTC.library(moved).edits(), RUSTC.library(&format!("{header}{wrong}")).edits()].concat();
-    assert!(edits.len() >= 3, "the mistakes are no longer of the kind for which something is offered: {edits:?}");
+    let edits = [
+        RUSTC.library(moved).edits(),
+        RUSTC.library(&format!("{header}{wrong}")).edits(),
+    ]
+    .concat();
+    assert!(
+        edits.len() >= 3,
+        "the mistakes are no longer of the kind for which something is offered: {edits:?}"
+    );
     for (line, edited) in edits {
-        let template = line.find(" = \"").map(|start| &line[start..]).unwrap_or_default();
-        assert!(edited.ends_with(template), "`{line}` would become `{edited}`");
+        let template = line
+            .find(" = \"")
+            .map(|start| &line[start..])
+            .unwrap_or_default();
+        assert!(
+            edited.ends_with(template),
+            "`{line}` would become `{edited}`"
+        );
     }
 }

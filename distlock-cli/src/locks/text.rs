@@ -27,17 +27,34 @@ pub(super) fn list(locks: &[LockStatus], prefix: &str) -> String {
             lock.result.map_or("-", |_| "saved").to_owned(),
         ]
     };
-    let rows = locks.iter().flat_map(|lock| lock.holders.iter().map(move |holder| row(lock, holder)));
-    with_heading(["KEY", "HOLDER", "MODE", "HELD FOR", "LEASE", "WAITERS", "RESULT"], rows)
+    let rows = locks
+        .iter()
+        .flat_map(|lock| lock.holders.iter().map(move |holder| row(lock, holder)));
+    with_heading(
+        [
+            "KEY", "HOLDER", "MODE", "HELD FOR", "LEASE", "WAITERS", "RESULT",
+        ],
+        rows,
+    )
 }
 
-fn with_heading<const N: usize>(heading: [&str; N], rows: impl Iterator<Item = [String; N]>) -> String {
+fn with_heading<const N: usize>(
+    heading: [&str; N],
+    rows: impl Iterator<Item = [String; N]>,
+) -> String {
     table([heading.map(str::to_owned)].into_iter().chain(rows))
 }
 
 fn none(what: &str, prefix: &str) -> String {
-    let hint = if prefix.contains('*') { "; a prefix is no pattern, so leave out the `*`" } else { "" };
-    format!("no {}{what}{hint}\n", if prefix.is_empty() { "" } else { "such " })
+    let hint = if prefix.contains('*') {
+        "; a prefix is no pattern, so leave out the `*`"
+    } else {
+        ""
+    };
+    format!(
+        "no {}{what}{hint}\n",
+        if prefix.is_empty() { "" } else { "such " }
+    )
 }
 
 pub(super) fn doubts(doubts: &[Doubt], prefix: &str) -> String {
@@ -46,9 +63,18 @@ pub(super) fn doubts(doubts: &[Doubt], prefix: &str) -> String {
     }
     let row = |doubt: &Doubt| {
         let [since, expires] = [Some(doubt.since), doubt.expires].map(timestamp).map(known);
-        [quoted(&doubt.key), known(doubt.name.clone()), doubt.owner.clone(), since, expires]
+        [
+            quoted(&doubt.key),
+            known(doubt.name.clone()),
+            doubt.owner.clone(),
+            since,
+            expires,
+        ]
     };
-    with_heading(["KEY", "NAME", "BEGUN BY", "BEGUN AT", "EXPIRES"], doubts.iter().map(row))
+    with_heading(
+        ["KEY", "NAME", "BEGUN BY", "BEGUN AT", "EXPIRES"],
+        doubts.iter().map(row),
+    )
 }
 
 pub(super) fn doubt(doubt: &Doubt) -> String {
@@ -59,10 +85,17 @@ pub(super) fn doubt(doubt: &Doubt) -> String {
 
 pub(super) fn status(status: &LockStatus, record: Option<&str>) -> String {
     let state = if status.is_held() { "held" } else { "free" };
-    let mut parts = vec![format!("`{}` is {state}, and has {}\n", printable(&status.key), result(status.result))];
+    let mut parts = vec![format!(
+        "`{}` is {state}, and has {}\n",
+        printable(&status.key),
+        result(status.result)
+    )];
     parts.extend(status.is_held().then(|| holders(&status.holders)));
     if !status.waiters.is_empty() {
-        let rows = status.waiters.iter().map(|waiter| [waiter.owner.clone(), mode(waiter.mode)]);
+        let rows = status
+            .waiters
+            .iter()
+            .map(|waiter| [waiter.owner.clone(), mode(waiter.mode)]);
         parts.push(with_heading(["WAITER", "MODE"], rows));
     }
     parts.extend(record.map(|record| printable(record) + "\n"));
@@ -73,9 +106,18 @@ pub(super) fn jobs(jobs: &[JobStatus], prefix: &str) -> String {
     if jobs.is_empty() {
         return none("jobs are scheduled", prefix);
     }
-    let row =
-        |job: &JobStatus| [quoted(&job.key), job.schedule.clone(), known(job.next_due_date.clone()), last_run(job)];
-    with_heading(["JOB", "SCHEDULE", "NEXT DUE", "LAST RUN"], jobs.iter().map(row))
+    let row = |job: &JobStatus| {
+        [
+            quoted(&job.key),
+            job.schedule.clone(),
+            known(job.next_due_date.clone()),
+            last_run(job),
+        ]
+    };
+    with_heading(
+        ["JOB", "SCHEDULE", "NEXT DUE", "LAST RUN"],
+        jobs.iter().map(row),
+    )
 }
 
 pub(super) fn job(job: &JobStatus) -> String {
@@ -85,16 +127,30 @@ pub(super) fn job(job: &JobStatus) -> String {
         ("last run", last_run(job)),
         ("last success", or_never(job.last_success)),
     ];
-    format!("\n{}", table(rows.map(|(name, value)| [name.to_owned(), value])))
+    format!(
+        "\n{}",
+        table(rows.map(|(name, value)| [name.to_owned(), value]))
+    )
 }
 
 fn last_run(job: &JobStatus) -> String {
-    let outcome = job.last_error.as_ref().map_or("succeeded".to_owned(), |error| format!("failed: {error}"));
+    let outcome = job
+        .last_error
+        .as_ref()
+        .map_or("succeeded".to_owned(), |error| format!("failed: {error}"));
     let last = match job.last_due {
-        Some(_) => format!("due {}, ended {}, {outcome}", or_never(job.last_due), or_never(job.last_end)),
+        Some(_) => format!(
+            "due {}, ended {}, {outcome}",
+            or_never(job.last_due),
+            or_never(job.last_end)
+        ),
         None => or_never(None),
     };
-    if job.is_overdue { format!("OVERDUE; {last}") } else { last }
+    if job.is_overdue {
+        format!("OVERDUE; {last}")
+    } else {
+        last
+    }
 }
 
 fn or_never(time: Option<SystemTime>) -> String {
@@ -106,7 +162,8 @@ pub(super) fn revoked(key: &str, revoked: &[Holder]) -> String {
     if revoked.is_empty() {
         return format!("nobody holds `{key}`\n");
     }
-    let when = "Each holder stops at its next renewal. The lock is free then, or when the lease ends";
+    let when =
+        "Each holder stops at its next renewal. The lock is free then, or when the lease ends";
     format!("`{key}` is revoked. {when}.\n\n{}", holders(revoked))
 }
 
@@ -121,9 +178,19 @@ fn quoted(key: &str) -> String {
 fn holders(holders: &[Holder]) -> String {
     let row = |holder: &Holder| {
         let [since, token] = [timestamp(holder.since), holder.token.clone()].map(known);
-        [holder.owner.clone(), mode(holder.mode), since, age(holder), lease(holder), token]
+        [
+            holder.owner.clone(),
+            mode(holder.mode),
+            since,
+            age(holder),
+            lease(holder),
+            token,
+        ]
     };
-    with_heading(["HOLDER", "MODE", "SINCE", "HELD FOR", "LEASE", "TOKEN"], holders.iter().map(row))
+    with_heading(
+        ["HOLDER", "MODE", "SINCE", "HELD FOR", "LEASE", "TOKEN"],
+        holders.iter().map(row),
+    )
 }
 
 fn result(result: Option<SavedResult>) -> String {
@@ -142,14 +209,23 @@ fn mode(mode: LockMode) -> String {
 }
 
 fn age(holder: &Holder) -> String {
-    known(holder.since.map(|since| brief(SystemTime::now().duration_since(since).unwrap_or_default())))
+    known(
+        holder
+            .since
+            .map(|since| brief(SystemTime::now().duration_since(since).unwrap_or_default())),
+    )
 }
 
 fn lease(holder: &Holder) -> String {
     let remaining = known(holder.remaining.map(brief));
     match holder {
-        Holder { is_kept_by_transaction: true, .. } => "ended, transaction open".to_owned(),
-        Holder { is_revoked: true, .. } => format!("{remaining}, revoked"),
+        Holder {
+            is_kept_by_transaction: true,
+            ..
+        } => "ended, transaction open".to_owned(),
+        Holder {
+            is_revoked: true, ..
+        } => format!("{remaining}, revoked"),
         _ => remaining,
     }
 }

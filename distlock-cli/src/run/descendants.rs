@@ -1,4 +1,5 @@
-//! Finds the descendants of this process. They can't be told by their process group, which they share with the caller of `distlock`.
+//! Finds the descendants of this process. They can't be told by their process group, which they
+//! share with the caller of `distlock`.
 
 use std::cell::{OnceCell, RefCell};
 use std::fmt::Display;
@@ -24,12 +25,16 @@ pub(super) struct Process {
 }
 
 impl Process {
-    /// Whether its standard output or error still goes where ours does. A daemon closes them, or redirects them.
+    /// Whether its standard output or error still goes where ours does. A daemon closes them, or
+    /// redirects them.
     pub(super) fn shares_output(&self) -> bool {
-        let target = |process: &dyn Display, stream| fs::read_link(format!("/proc/{process}/fd/{stream}")).ok();
+        let target = |process: &dyn Display, stream| {
+            fs::read_link(format!("/proc/{process}/fd/{stream}")).ok()
+        };
         [1, 2].into_iter().any(|stream| {
-            target(&"self", stream)
-                .is_some_and(|ours| ours != Path::new("/dev/null") && Some(ours) == target(&self.id, stream))
+            target(&"self", stream).is_some_and(|ours| {
+                ours != Path::new("/dev/null") && Some(ours) == target(&self.id, stream)
+            })
         })
     }
 }
@@ -38,23 +43,31 @@ impl Process {
 #[derive(Default)]
 pub(super) struct Descendants {
     older: Vec<Pid>,
-    /// Whether this process becomes the parent of orphans. Only Linux has that, and QEMU's user mode refuses it.
+    /// Whether this process becomes the parent of orphans. Only Linux has that, and QEMU's user
+    /// mode refuses it.
     pub(super) is_subreaper: bool,
-    /// Without a subreaper, nothing else leads to a process whose parent has ended on the same signal.
+    /// Without a subreaper, nothing else leads to a process whose parent has ended on the same
+    /// signal.
     signalled: RefCell<Vec<Pid>>,
     /// A thread prints the warning, because a full pipe must not hold up the killing.
     warning: OnceCell<io::Result<JoinHandle<()>>>,
 }
 
 impl Descendants {
-    /// Makes this process the parent of descendants that outlive their own, so that a double fork hides none.
+    /// Makes this process the parent of descendants that outlive their own, so that a double fork
+    /// hides none.
     pub(super) fn adopt() -> Descendants {
         let mut descendants = Descendants::default();
         #[cfg(target_os = "linux")]
         if process::set_child_subreaper(Some(process::getpid())).is_ok() {
             descendants.is_subreaper = true;
         }
-        descendants.older = descendants.walk().iter().flatten().map(|process| process.id).collect();
+        descendants.older = descendants
+            .walk()
+            .iter()
+            .flatten()
+            .map(|process| process.id)
+            .collect();
         descendants
     }
 
@@ -62,35 +75,50 @@ impl Descendants {
         self.older.push(child);
     }
 
-    /// Parents come first, so a script that is killed can't go on to its next step. Returns `None` if the list can't be read.
+    /// Parents come first, so a script that is killed can't go on to its next step. Returns `None`
+    /// if the list can't be read.
     ///
-    /// A child stays in the list until it is reaped. So the list misses a fork, but a fork never makes it empty.
+    /// A child stays in the list until it is reaped. So the list misses a fork, but a fork never
+    /// makes it empty.
     pub(super) fn list(&self) -> Option<Vec<Process>> {
         let consequence = "distlock waits for them, but may be unable to stop them";
         self.walk()
-            .map_err(|error| self.warn(format!("the command's processes can't be listed: {error}; {consequence}")))
+            .map_err(|error| {
+                self.warn(format!(
+                    "the command's processes can't be listed: {error}; {consequence}"
+                ))
+            })
             .ok()
     }
 
     /// Prints only the first warning.
     pub(super) fn warn(&self, text: String) {
-        self.warning.get_or_init(|| thread::Builder::new().spawn(move || note(&format!("warning: {text}"))));
+        self.warning.get_or_init(|| {
+            thread::Builder::new().spawn(move || note(&format!("warning: {text}")))
+        });
     }
 
     fn walk(&self) -> io::Result<Vec<Process>> {
         let mut table = table()?;
         let mut signalled = self.signalled.borrow_mut();
-        let mut found: Vec<_> =
-            table.iter_mut().flat_map(|rest| rest.extract_if(.., |process| signalled.contains(&process.id))).collect();
+        let mut found: Vec<_> = table
+            .iter_mut()
+            .flat_map(|rest| rest.extract_if(.., |process| signalled.contains(&process.id)))
+            .collect();
         // The id of a process that has ended may be given to another one.
         *signalled = found.iter().map(|process| process.id).collect();
         let mut parents = [&signalled[..], &[process::getpid()]].concat();
         while let Some(parent) = parents.pop() {
             let children = match &mut table {
-                Some(rest) => rest.extract_if(.., |process| process.parent == parent.as_raw_pid()).collect(),
+                Some(rest) => rest
+                    .extract_if(.., |process| process.parent == parent.as_raw_pid())
+                    .collect(),
                 None => children_of(parent)?,
             };
-            for child in children.into_iter().filter(|child| !self.older.contains(&child.id)) {
+            for child in children
+                .into_iter()
+                .filter(|child| !self.older.contains(&child.id))
+            {
                 parents.push(child.id);
                 found.push(child);
             }
@@ -98,16 +126,24 @@ impl Descendants {
         Ok(found)
     }
 
-    /// Returns whether the signal has reached any process, or may have missed one that isn't listed.
+    /// Returns whether the signal has reached any process, or may have missed one that isn't
+    /// listed.
     pub(super) fn signal(&self, signal: Signal) -> bool {
-        let Some(all) = self.list() else { return has_child(WaitId::All) };
+        let Some(all) = self.list() else {
+            return has_child(WaitId::All);
+        };
         if all.is_empty() {
-            return has_child(WaitId::All) && !self.older.iter().any(|id| has_child(WaitId::Pid(*id)));
+            return has_child(WaitId::All)
+                && !self.older.iter().any(|id| has_child(WaitId::Pid(*id)));
         }
         if !self.is_subreaper {
-            self.signalled.replace(all.iter().map(|process| process.id).collect());
+            self.signalled
+                .replace(all.iter().map(|process| process.id).collect());
         }
-        all.iter().filter(|process| process::kill_process(process.id, signal).is_ok()).count() > 0
+        all.iter()
+            .filter(|process| process::kill_process(process.id, signal).is_ok())
+            .count()
+            > 0
     }
 }
 
@@ -121,16 +157,24 @@ impl Drop for Descendants {
 
 /// Asks the kernel, so it needs no list. A child counts until it is reaped.
 pub(super) fn has_child(which: WaitId<'_>) -> bool {
-    process::waitid(which, WaitIdOptions::EXITED | WaitIdOptions::NOHANG | WaitIdOptions::NOWAIT).is_ok()
+    process::waitid(
+        which,
+        WaitIdOptions::EXITED | WaitIdOptions::NOHANG | WaitIdOptions::NOWAIT,
+    )
+    .is_ok()
 }
 
 /// Reaps all children that have ended, and returns the status of `wanted` if it is among them.
 pub(super) fn reap(wanted: Pid) -> Option<i32> {
-    let ended: Vec<(Pid, WaitStatus)> = std::iter::from_fn(|| process::wait(WaitOptions::NOHANG).ok()?).collect();
-    ended.into_iter().find_map(|(id, status)| (id == wanted).then(|| status.as_raw()))
+    let ended: Vec<(Pid, WaitStatus)> =
+        std::iter::from_fn(|| process::wait(WaitOptions::NOHANG).ok()?).collect();
+    ended
+        .into_iter()
+        .find_map(|(id, status)| (id == wanted).then(|| status.as_raw()))
 }
 
-/// Lists all processes. That is slow on a busy machine, so this returns `None` if the kernel lists the children of each process.
+/// Lists all processes. That is slow on a busy machine, so this returns `None` if the kernel lists
+/// the children of each process.
 fn table() -> io::Result<Option<Vec<Process>>> {
     if cfg!(not(target_os = "linux")) {
         return from_ps().map(Some);
@@ -139,19 +183,29 @@ fn table() -> io::Result<Option<Vec<Process>>> {
     if fs::read_link("/proc/self")? != Path::new(&std::process::id().to_string()) {
         return Err(io::Error::other("`/proc` belongs to another PID namespace"));
     }
-    if fs::exists("/proc/thread-self/children")? { Ok(None) } else { from_proc().map(Some) }
+    if fs::exists("/proc/thread-self/children")? {
+        Ok(None)
+    } else {
+        from_proc().map(Some)
+    }
 }
 
 fn children_of(parent: Pid) -> io::Result<Vec<Process>> {
     let mut children = Vec::new();
-    let threads = fs::read_dir(format!("/proc/{parent}/task")).and_then(Iterator::collect::<io::Result<Vec<_>>>);
+    let threads = fs::read_dir(format!("/proc/{parent}/task"))
+        .and_then(Iterator::collect::<io::Result<Vec<_>>>);
     for thread in if_visible(threads)? {
         let ids = if_visible(fs::read_to_string(thread.path().join("children")))?;
         children.extend(ids.split_whitespace().filter_map(|id| {
             let id = Pid::from_raw(id.parse().ok()?)?;
-            // SAFETY: this only returns a number. rustix can't return the 0 of a group outside this PID namespace.
+            // SAFETY: this only returns a number. rustix can't return the 0 of a group outside this
+            // PID namespace.
             let group = unsafe { libc::getpgid(id.as_raw_pid()) };
-            (group >= 0).then_some(Process { id, parent: parent.as_raw_pid(), group })
+            (group >= 0).then_some(Process {
+                id,
+                parent: parent.as_raw_pid(),
+                group,
+            })
         }));
     }
     Ok(children)
@@ -160,17 +214,22 @@ fn children_of(parent: Pid) -> io::Result<Vec<Process>> {
 fn from_proc() -> io::Result<Vec<Process>> {
     let mut all = Vec::new();
     for entry in fs::read_dir("/proc")? {
-        let Ok(id) = entry?.file_name().to_string_lossy().parse::<u32>() else { continue };
+        let Ok(id) = entry?.file_name().to_string_lossy().parse::<u32>() else {
+            continue;
+        };
         let stat = if_visible(fs::read(format!("/proc/{id}/stat")))?;
         // The name stands in parentheses, and may contain any bytes. The state follows it.
         let stat = String::from_utf8_lossy(&stat);
-        let fields = stat.rsplit_once(") ").and_then(|(_, fields)| fields.split_once(' '));
+        let fields = stat
+            .rsplit_once(") ")
+            .and_then(|(_, fields)| fields.split_once(' '));
         all.extend(fields.and_then(|(_, ids)| parse(&format!("{id} {ids}"))));
     }
     Ok(all)
 }
 
-/// A process may have ended, or be hidden by `hidepid`. Any other error would leave a gap in the list.
+/// A process may have ended, or be hidden by `hidepid`. Any other error would leave a gap in the
+/// list.
 fn if_visible<T: Default>(read: io::Result<T>) -> io::Result<T> {
     match read.as_ref().map_err(io::Error::raw_os_error) {
         Err(Some(libc::ENOENT | libc::ESRCH | libc::EACCES | libc::EPERM)) => Ok(T::default()),
@@ -180,19 +239,33 @@ fn if_visible<T: Default>(read: io::Result<T>) -> io::Result<T> {
 
 fn from_ps() -> io::Result<Vec<Process>> {
     let mut ps = Command::new("/bin/ps");
-    let ps = ps.args(["-A", "-o", "pid=", "-o", "ppid=", "-o", "pgid="]).stdout(Stdio::piped()).spawn()?;
+    let ps = ps
+        .args(["-A", "-o", "pid=", "-o", "ppid=", "-o", "pgid="])
+        .stdout(Stdio::piped())
+        .spawn()?;
     let own = Pid::from_child(&ps);
     let output = ps.wait_with_output()?;
     if !output.status.success() {
-        return Err(io::Error::other(format!("`ps` ended with {}", output.status)));
+        return Err(io::Error::other(format!(
+            "`ps` ended with {}",
+            output.status
+        )));
     }
-    Ok(String::from_utf8_lossy(&output.stdout).lines().filter_map(parse).filter(|process| process.id != own).collect())
+    Ok(String::from_utf8_lossy(&output.stdout)
+        .lines()
+        .filter_map(parse)
+        .filter(|process| process.id != own)
+        .collect())
 }
 
 /// Reads the ids of a process, its parent and its group.
 fn parse(line: &str) -> Option<Process> {
     let mut ids = line.split_whitespace().map(|id| id.parse().ok());
-    Some(Process { id: Pid::from_raw(ids.next()??)?, parent: ids.next()??, group: ids.next()?? })
+    Some(Process {
+        id: Pid::from_raw(ids.next()??)?,
+        parent: ids.next()??,
+        group: ids.next()??,
+    })
 }
 
 #[cfg(all(test, target_os = "linux"))]
@@ -204,7 +277,10 @@ mod tests {
         let mut child = Command::new("cat").stdin(Stdio::piped()).spawn()?;
         let expected = (Pid::from_child(&child), process::getpid().as_raw_pid());
         for list in [from_proc()?, Descendants::default().walk()?] {
-            assert!(list.iter().any(|process| (process.id, process.parent) == expected));
+            assert!(
+                list.iter()
+                    .any(|process| (process.id, process.parent) == expected)
+            );
         }
         child.wait()?;
         Ok(())

@@ -21,9 +21,17 @@ const DEADLINE: Duration = Duration::from_secs(24 * 60 * 60);
 
 pub(crate) async fn schedule(store: &Store, arguments: arguments::Schedule) -> Outcome {
     let times = times(&arguments)?;
-    if let Some(program) = arguments.program.command.first().filter(|program| !is_executable(program)) {
+    if let Some(program) = arguments
+        .program
+        .command
+        .first()
+        .filter(|program| !is_executable(program))
+    {
         // It may be installed before the first due time.
-        note(&format!("warning: `{}` doesn't exist or can't be executed, so its runs will fail", program.display()));
+        note(&format!(
+            "warning: `{}` doesn't exist or can't be executed, so its runs will fail",
+            program.display()
+        ));
     }
     let locks = match super::builder(store)?.build().await {
         Err(error) if error.is_transient() => {
@@ -34,11 +42,16 @@ pub(crate) async fn schedule(store: &Store, arguments: arguments::Schedule) -> O
     };
     let (mut signals, phase) = (Signals::listen()?, Cell::new(Phase::Waiting));
     // The job ends the command itself, and the lock is released only after that.
-    let request = locks.lock(&arguments.key).ttl(arguments.program.ttl).on_lost(OnLost::Finish).fencing_token(true);
+    let request = locks
+        .lock(&arguments.key)
+        .ttl(arguments.program.ttl)
+        .on_lost(OnLost::Finish)
+        .fencing_token(true);
     let mut schedule = pin!(request.schedule(times, |due| run(&arguments, due, &phase)));
     let (mut shutdown, mut is_ending) = (pin!(locks.shutdown(DEADLINE)), false);
     loop {
-        // The signal and the shutdown come first, so that a command that the signal ends counts as interrupted, and not as failed.
+        // The signal and the shutdown come first, so that a command that the signal ends counts as
+        // interrupted, and not as failed.
         let signal = tokio::select! {
             biased;
             () = &mut shutdown, if is_ending => return Ok(0),
@@ -57,18 +70,31 @@ pub(crate) async fn schedule(store: &Store, arguments: arguments::Schedule) -> O
 
 fn times(arguments: &arguments::Schedule) -> Result<Schedule, LockError> {
     let times = match &arguments.cron {
-        Some(expression) => Schedule::cron(expression, arguments.tz.as_deref().unwrap_or_else(default_zone))?,
+        Some(expression) => Schedule::cron(
+            expression,
+            arguments.tz.as_deref().unwrap_or_else(default_zone),
+        )?,
         None => Schedule::every(arguments.every.unwrap_or_default()),
     };
-    Ok(arguments.start_within.into_iter().fold(times.attempts(arguments.attempts), Schedule::start_within))
+    Ok(arguments
+        .start_within
+        .into_iter()
+        .fold(times.attempts(arguments.attempts), Schedule::start_within))
 }
 
-/// Returns UTC. A crontab would take the zone from a variable, so this warns of one that names another.
+/// Returns UTC. A crontab would take the zone from a variable, so this warns of one that names
+/// another.
 fn default_zone<'a>() -> &'a str {
-    let is_other =
-        |zone: String| !["", "UTC", "UTC0", "Etc/UTC", "GMT"].contains(&unquoted(&zone).trim_start_matches(':'));
-    if let Some(name) = ["CRON_TZ", "TZ"].into_iter().find(|name| env::var(name).is_ok_and(is_other)) {
-        note(&format!("warning: {name} is ignored, and `--cron` means UTC; set the time zone with `--tz`"));
+    let is_other = |zone: String| {
+        !["", "UTC", "UTC0", "Etc/UTC", "GMT"].contains(&unquoted(&zone).trim_start_matches(':'))
+    };
+    if let Some(name) = ["CRON_TZ", "TZ"]
+        .into_iter()
+        .find(|name| env::var(name).is_ok_and(is_other))
+    {
+        note(&format!(
+            "warning: {name} is ignored, and `--cron` means UTC; set the time zone with `--tz`"
+        ));
     }
     "UTC"
 }
@@ -79,11 +105,21 @@ fn is_executable(program: &OsStr) -> bool {
     if program.as_encoded_bytes().contains(&b'/') {
         return is_program(program.as_ref());
     }
-    env::var_os("PATH").is_none_or(|folders| env::split_paths(&folders).any(|folder| is_program(&folder.join(program))))
+    env::var_os("PATH").is_none_or(|folders| {
+        env::split_paths(&folders).any(|folder| is_program(&folder.join(program)))
+    })
 }
 
-async fn run(arguments: &arguments::Schedule, run: JobRun, phase: &Cell<Phase>) -> Result<(), String> {
-    let job = Job { program: &arguments.program, lease: &run.lease, due: Some(run.due) };
+async fn run(
+    arguments: &arguments::Schedule,
+    run: JobRun,
+    phase: &Cell<Phase>,
+) -> Result<(), String> {
+    let job = Job {
+        program: &arguments.program,
+        lease: &run.lease,
+        due: Some(run.due),
+    };
     loop {
         let failure = match job.run(phase).await.map(code_of) {
             Ok(0) => return Ok(()),
@@ -92,8 +128,12 @@ async fn run(arguments: &arguments::Schedule, run: JobRun, phase: &Cell<Phase>) 
             Err(failure) => return Err(failure.into_text()),
         };
         note(&format!("{failure}; it will run again"));
-        // The lease is about to end, and then any machine repeats the run. But a late renewal may still succeed.
-        if tokio::time::timeout(arguments.program.ttl / 3, run.lease.stopping()).await.is_ok() {
+        // The lease is about to end, and then any machine repeats the run. But a late renewal may
+        // still succeed.
+        if tokio::time::timeout(arguments.program.ttl / 3, run.lease.stopping())
+            .await
+            .is_ok()
+        {
             return Err(failure);
         }
     }

@@ -1,8 +1,9 @@
-//! A second process, which is the command's parent. It kills the command and its descendants at a deadline, or when `distlock` is gone.
-//! So they end within the lease also if `distlock` is paused or killed.
+//! A second process, which is the command's parent. It kills the command and its descendants at a
+//! deadline, or when `distlock` is gone. So they end within the lease also if `distlock` is paused
+//! or killed.
 //!
-//! The two share a socket. `distlock` sends a [`Start`], and then 64-bit numbers: a deadline in nanoseconds, or [`STOP`]. The supervisor ends
-//! with a [`Report`].
+//! The two share a socket. `distlock` sends a [`Start`], and then 64-bit numbers: a deadline in
+//! nanoseconds, or [`STOP`]. The supervisor ends with a [`Report`].
 
 mod process;
 mod program;
@@ -29,7 +30,8 @@ const ARGUMENT: &str = "--supervise";
 /// Asks all descendants to end, by SIGTERM.
 const STOP: u64 = 0;
 
-/// The first message. The command isn't among the supervisor's arguments, because `pkill -9 -f backup.sh` would match those.
+/// The first message. The command isn't among the supervisor's arguments, because
+/// `pkill -9 -f backup.sh` would match those.
 pub(super) struct Start {
     pub(super) command: Vec<OsString>,
     pub(super) deadline: Duration,
@@ -55,14 +57,23 @@ pub(super) struct Supervisor {
 
 impl Supervisor {
     /// `variables` are set for the command, or removed.
-    pub(super) fn start(start: &Start, variables: &[(&str, Option<String>)]) -> io::Result<Supervisor> {
+    pub(super) fn start(
+        start: &Start,
+        variables: &[(&str, Option<String>)],
+    ) -> io::Result<Supervisor> {
         let (socket, theirs) = UnixStream::pair()?;
         let mut supervisor = this_program();
-        supervisor.arg0("distlock").arg(ARGUMENT).arg(theirs.as_raw_fd().to_string());
+        supervisor
+            .arg0("distlock")
+            .arg(ARGUMENT)
+            .arg(theirs.as_raw_fd().to_string());
         for (name, value) in variables {
-            supervisor.env_remove(name).envs(value.as_ref().map(|value| (name, value)));
+            supervisor
+                .env_remove(name)
+                .envs(value.as_ref().map(|value| (name, value)));
         }
-        // SAFETY: between fork and exec, this only makes system calls. It allocates nothing, and takes no lock.
+        // SAFETY: between fork and exec, this only makes system calls. It allocates nothing, and
+        // takes no lock.
         unsafe {
             supervisor.pre_exec(move || {
                 pass_on_sigpipe();
@@ -70,16 +81,23 @@ impl Supervisor {
             });
         }
         let id = Pid::from_child(&supervisor.spawn()?);
-        // This closes the other end here, so the write fails if the supervisor has ended. The caller sees that end.
+        // This closes the other end here, so the write fails if the supervisor has ended. The
+        // caller sees that end.
         drop(supervisor);
         let _ = start.write(&socket);
         socket.set_nonblocking(true)?;
-        Ok(Supervisor { id, socket, deadline: start.deadline })
+        Ok(Supervisor {
+            id,
+            socket,
+            deadline: start.deadline,
+        })
     }
 
     /// If the supervisor can't be told, it has ended, or it keeps the last deadline.
     pub(super) fn kill_at(&mut self, deadline: Duration) {
-        if self.deadline.abs_diff(deadline) >= Duration::from_millis(1) && send(&self.socket, nanos(deadline)).is_ok() {
+        if self.deadline.abs_diff(deadline) >= Duration::from_millis(1)
+            && send(&self.socket, nanos(deadline)).is_ok()
+        {
             self.deadline = deadline;
         }
     }
@@ -102,7 +120,11 @@ fn this_program() -> Command {
     let as_called = std::env::args_os().next().unwrap_or_default();
     match std::env::current_exe() {
         // The dynamic loader was started, with this program as its argument.
-        Ok(loader) if loader.file_name().is_some_and(|name| name.as_bytes().starts_with(b"ld-")) => {
+        Ok(loader)
+            if loader
+                .file_name()
+                .is_some_and(|name| name.as_bytes().starts_with(b"ld-")) =>
+        {
             let mut command = Command::new(loader);
             command.arg(as_called);
             command
@@ -124,7 +146,11 @@ fn receive(mut socket: &UnixStream) -> io::Result<u64> {
 }
 
 fn nanos(deadline: Duration) -> u64 {
-    deadline.as_nanos().try_into().unwrap_or(u64::MAX).max(STOP + 1)
+    deadline
+        .as_nanos()
+        .try_into()
+        .unwrap_or(u64::MAX)
+        .max(STOP + 1)
 }
 
 impl Start {
@@ -142,8 +168,15 @@ impl Start {
         let has_own_group = receive(socket)? != 0;
         let mut command = vec![0; receive(socket)?.try_into().map_err(io::Error::other)?];
         socket.read_exact(&mut command)?;
-        let command = command.split(|byte| *byte == 0).map(|word| OsStr::from_bytes(word).to_owned()).collect();
-        Ok(Start { command, deadline, has_own_group })
+        let command = command
+            .split(|byte| *byte == 0)
+            .map(|word| OsStr::from_bytes(word).to_owned())
+            .collect();
+        Ok(Start {
+            command,
+            deadline,
+            has_own_group,
+        })
     }
 }
 
@@ -165,7 +198,8 @@ impl Report {
     }
 }
 
-/// A clock that all processes share, and that goes on during a suspend. If it fails, every deadline has passed.
+/// A clock that all processes share, and that goes on during a suspend. If it fails, every deadline
+/// has passed.
 pub(super) fn now() -> Duration {
     #[cfg(target_os = "linux")]
     const CLOCK: ClockId = ClockId::Boottime;
@@ -175,5 +209,7 @@ pub(super) fn now() -> Duration {
 }
 
 pub(crate) fn is_this_process() -> bool {
-    std::env::args_os().nth(1).is_some_and(|first| first == ARGUMENT)
+    std::env::args_os()
+        .nth(1)
+        .is_some_and(|first| first == ARGUMENT)
 }

@@ -12,16 +12,28 @@ use super::*;
 
 /// Asserts what `doctor` finds, as `severity check`, and that each problem comes with its fix.
 async fn finds(url: &str, options: &str, expected: &[&str]) {
-    let Ended { code, stdout, .. } = output(&mut distlock(url, &format!("doctor --json{options}"))).await;
+    let Ended { code, stdout, .. } =
+        output(&mut distlock(url, &format!("doctor --json{options}"))).await;
     let report: Value = serde_json::from_str(&stdout).unwrap();
-    let problems: Vec<_> =
-        report["findings"].as_array().unwrap().iter().filter(|one| one["severity"] != "ok").collect();
-    let mut names: Vec<_> =
-        problems.iter().map(|one| format!("{} {}", one["severity"], one["check"]).replace('"', "")).collect();
+    let problems: Vec<_> = report["findings"]
+        .as_array()
+        .unwrap()
+        .iter()
+        .filter(|one| one["severity"] != "ok")
+        .collect();
+    let mut names: Vec<_> = problems
+        .iter()
+        .map(|one| format!("{} {}", one["severity"], one["check"]).replace('"', ""))
+        .collect();
     names.dedup();
     assert_eq!(names, expected, "{report:#}");
     assert!(problems.iter().all(|problem| problem["fix"].is_string()));
-    assert_eq!(code, Some(i32::from(expected.iter().any(|name| name.starts_with("error")))));
+    assert_eq!(
+        code,
+        Some(i32::from(
+            expected.iter().any(|name| name.starts_with("error"))
+        ))
+    );
 }
 
 #[tokio::test]
@@ -31,11 +43,17 @@ async fn memory() {
 
 #[tokio::test]
 async fn redis() {
-    let server =
-        Server::options().directive("appendonly", "yes").directive("repl-diskless-sync-delay", "0").start().await;
+    let server = Server::options()
+        .directive("appendonly", "yes")
+        .directive("repl-diskless-sync-delay", "0")
+        .start()
+        .await;
     let (url, run) = (server.url(), async |line: &str| {
         let mut words = line.split(' ');
-        server.query::<()>(cmd(words.next().unwrap()).arg(words.collect::<Vec<_>>())).await.unwrap();
+        server
+            .query::<()>(cmd(words.next().unwrap()).arg(words.collect::<Vec<_>>()))
+            .await
+            .unwrap();
     });
     finds(&url, "", &[]).await;
     for (wrong, right, expected) in [
@@ -44,22 +62,54 @@ async fn redis() {
             "CONFIG SET maxmemory-policy noeviction",
             "error eviction",
         ),
-        ("ACL SETUSER default -evalsha", "ACL SETUSER default +evalsha", "error permissions"),
-        ("ACL SETUSER default -scan", "ACL SETUSER default +scan", "warning permissions"),
-        ("ACL SETUSER default -info", "ACL SETUSER default +info", "unknown settings"),
-        ("CONFIG SET appendonly no", "CONFIG SET appendonly yes", "error persistence"),
+        (
+            "ACL SETUSER default -evalsha",
+            "ACL SETUSER default +evalsha",
+            "error permissions",
+        ),
+        (
+            "ACL SETUSER default -scan",
+            "ACL SETUSER default +scan",
+            "warning permissions",
+        ),
+        (
+            "ACL SETUSER default -info",
+            "ACL SETUSER default +info",
+            "unknown settings",
+        ),
+        (
+            "CONFIG SET appendonly no",
+            "CONFIG SET appendonly yes",
+            "error persistence",
+        ),
     ] {
         run(wrong).await;
         finds(&url, "", &[expected]).await;
         run(right).await;
     }
-    let replica = Server::options().directive("appendonly", "yes").start().await;
-    replica.query::<()>(cmd("REPLICAOF").arg(server.address().split(':').collect::<Vec<_>>())).await.unwrap();
-    let is_online = async || server.query::<String>(&cmd("INFO")).await.unwrap().contains("state=online");
+    let replica = Server::options()
+        .directive("appendonly", "yes")
+        .start()
+        .await;
+    replica
+        .query::<()>(cmd("REPLICAOF").arg(server.address().split(':').collect::<Vec<_>>()))
+        .await
+        .unwrap();
+    let is_online = async || {
+        server
+            .query::<String>(&cmd("INFO"))
+            .await
+            .unwrap()
+            .contains("state=online")
+    };
     eventually("the replica", is_online).await;
     finds(&url, "", &["warning replicas"]).await;
     eventually("the replica's data", async || {
-        replica.query::<String>(&cmd("INFO")).await.unwrap().contains("master_link_status:up")
+        replica
+            .query::<String>(&cmd("INFO"))
+            .await
+            .unwrap()
+            .contains("master_link_status:up")
     })
     .await;
     finds(&replica.url(), "", &["error replicas"]).await;
@@ -70,26 +120,51 @@ async fn redis() {
 
 #[tokio::test]
 async fn latency() {
-    let server = Server::options().directive("appendonly", "yes").linked().start().await;
-    server.link().unwrap().delay(Way::Replies, Duration::from_millis(130));
+    let server = Server::options()
+        .directive("appendonly", "yes")
+        .linked()
+        .start()
+        .await;
+    server
+        .link()
+        .unwrap()
+        .delay(Way::Replies, Duration::from_millis(130));
     // On a slow machine, the connection can take longer than the timeout.
     eventually("a warning of latency", async || {
-        let text = output(&mut distlock(&server.url_at(&server.announced()), "doctor --timeout 500ms")).await.stdout;
-        text.lines().any(|line| line.starts_with("warning") && line.contains("latency"))
+        let text = output(&mut distlock(
+            &server.url_at(&server.announced()),
+            "doctor --timeout 500ms",
+        ))
+        .await
+        .stdout;
+        text.lines()
+            .any(|line| line.starts_with("warning") && line.contains("latency"))
     })
     .await;
 }
 
 #[tokio::test]
 async fn postgres() {
-    let server = Postgres::options().setting("fsync", "on").setting("autovacuum", "on").start().await;
+    let server = Postgres::options()
+        .setting("fsync", "on")
+        .setting("autovacuum", "on")
+        .start()
+        .await;
     let url = server.url();
     finds(&url, "", &["error tables"]).await;
     assert_eq!(output(&mut distlock(&url, "migrate")).await.code, Some(0));
     finds(&url, "", &[]).await;
     for (wrong, right, expected) in [
-        ("ALTER TABLE distlock_locks SET UNLOGGED", "ALTER TABLE distlock_locks SET LOGGED", "error persistence"),
-        ("ALTER ROLE postgres SET synchronous_commit = off", "ALTER ROLE postgres RESET ALL", "error persistence"),
+        (
+            "ALTER TABLE distlock_locks SET UNLOGGED",
+            "ALTER TABLE distlock_locks SET LOGGED",
+            "error persistence",
+        ),
+        (
+            "ALTER ROLE postgres SET synchronous_commit = off",
+            "ALTER ROLE postgres RESET ALL",
+            "error persistence",
+        ),
         (
             "GRANT SELECT ON distlock_results TO public",
             "REVOKE ALL ON distlock_results FROM public",
@@ -103,7 +178,13 @@ async fn postgres() {
     let pooler = Pooler::start(&server).await;
     finds(&server.url_at(&pooler.address()), "", &["warning pooler"]).await;
     let _standby = server.standby(false).await;
-    eventually("the standby", async || !server.query("SELECT 1 FROM pg_stat_replication").await.is_empty()).await;
+    eventually("the standby", async || {
+        !server
+            .query("SELECT 1 FROM pg_stat_replication")
+            .await
+            .is_empty()
+    })
+    .await;
     finds(&url, "", &["warning replicas"]).await;
 }
 
@@ -127,7 +208,14 @@ async fn etcd() {
     for _ in 0..200 {
         futures_util::future::join_all((0..50).map(|_| server.put("history", ""))).await;
     }
-    finds(&server.url(), "", &["warning replicas", "warning compaction"]).await;
-    server.post("kv/compaction", &json!({ "revision": 100 })).await;
+    finds(
+        &server.url(),
+        "",
+        &["warning replicas", "warning compaction"],
+    )
+    .await;
+    server
+        .post("kv/compaction", &json!({ "revision": 100 }))
+        .await;
     finds(&server.url(), "", &["warning replicas"]).await;
 }

@@ -20,11 +20,19 @@ impl Machine {
             println!("not run, because it needs the superuser");
             return None;
         }
-        let folder = Folder(std::env::temp_dir().join(format!("distlock-{name}-{}", std::process::id())));
+        let folder =
+            Folder(std::env::temp_dir().join(format!("distlock-{name}-{}", std::process::id())));
         fs::create_dir(&folder.0).unwrap();
         fs::set_permissions(&folder.0, Permissions::from_mode(0o755)).unwrap();
         // No child of this process may inherit a descriptor that writes to the copy.
-        assert!(std::process::Command::new("install").arg(BINARY).arg(&folder.0).status().unwrap().success());
+        assert!(
+            std::process::Command::new("install")
+                .arg(BINARY)
+                .arg(&folder.0)
+                .status()
+                .unwrap()
+                .success()
+        );
         Some(Machine(folder))
     }
 
@@ -38,8 +46,18 @@ impl Machine {
 
     async fn run(&self, user: &str, store: &std::path::Path, line: &str) -> Ended {
         let mut command = Command::new("setpriv");
-        command.args(user.split(' ')).arg(self.0.0.join("distlock")).current_dir("/");
-        command.args(["--timeout", "60s", "--url", &format!("file://{}", store.display())]).args(line.split(' '));
+        command
+            .args(user.split(' '))
+            .arg(self.0.0.join("distlock"))
+            .current_dir("/");
+        command
+            .args([
+                "--timeout",
+                "60s",
+                "--url",
+                &format!("file://{}", store.display()),
+            ])
+            .args(line.split(' '));
         output(command.stdout(Stdio::piped()).stderr(Stdio::piped())).await
     }
 }
@@ -54,8 +72,14 @@ fn set_acl(folder: &std::path::Path) {
         (16, 7, u32::MAX),
         (32, 0, u32::MAX),
     ];
-    let entries =
-        entries.map(|(tag, rights, id)| [&tag.to_le_bytes()[..], &rights.to_le_bytes(), &id.to_le_bytes()].concat());
+    let entries = entries.map(|(tag, rights, id)| {
+        [
+            &tag.to_le_bytes()[..],
+            &rights.to_le_bytes(),
+            &id.to_le_bytes(),
+        ]
+        .concat()
+    });
     let acl = [2_u32.to_le_bytes().to_vec(), entries.concat()].concat();
     for name in ["system.posix_acl_access", "system.posix_acl_default"] {
         rustix::fs::setxattr(folder, name, &acl, rustix::fs::XattrFlags::empty()).unwrap();
@@ -64,13 +88,18 @@ fn set_acl(folder: &std::path::Path) {
 
 #[tokio::test]
 async fn whoever_may_write_in_the_folder_can_use_it() {
-    let Some(machine) = Machine::new("writers") else { return };
+    let Some(machine) = Machine::new("writers") else {
+        return;
+    };
     let with_acl = machine.store("acl", 0, 0o700);
     set_acl(&with_acl);
     for (store, users) in [
         (with_acl, [OUTSIDER, ANNA]),
         (machine.store("owned", 7_003, 0o775), [OUTSIDER, OUTSIDER]),
-        (machine.store("container", 7_001, 0o2770), [ROOT_WITHOUT_CAPABILITIES, BEN]),
+        (
+            machine.store("container", 7_001, 0o2770),
+            [ROOT_WITHOUT_CAPABILITIES, BEN],
+        ),
     ] {
         for user in users.repeat(2) {
             let Ended { code, stderr, .. } = machine.run(user, &store, "run k true").await;
@@ -81,14 +110,27 @@ async fn whoever_may_write_in_the_folder_can_use_it() {
 
 #[tokio::test]
 async fn doctor_finds_what_was_created_before_the_folder_was_shared() {
-    let Some(machine) = Machine::new("later") else { return };
+    let Some(machine) = Machine::new("later") else {
+        return;
+    };
     let store = machine.store("locks", 7_001, 0o700);
     assert_eq!(machine.run(ANNA, &store, "run k true").await.code, Some(0));
     machine.store("locks", 7_001, 0o2770);
     let Ended { code, stdout, .. } = machine.run(BEN, &store, "doctor").await;
-    assert!(code == Some(1) && stdout.contains("this user can't use") && stdout.contains("chmod -R g+rwX"), "{stdout}");
-    let repair = format!("chgrp -R {GROUP} {0} && chmod -R g+rwX {0}", store.display());
-    assert_eq!(output(Command::new("sh").args(["-c", &repair])).await.code, Some(0));
+    assert!(
+        code == Some(1)
+            && stdout.contains("this user can't use")
+            && stdout.contains("chmod -R g+rwX"),
+        "{stdout}"
+    );
+    let repair = format!(
+        "chgrp -R {GROUP} {0} && chmod -R g+rwX {0}",
+        store.display()
+    );
+    assert_eq!(
+        output(Command::new("sh").args(["-c", &repair])).await.code,
+        Some(0)
+    );
     for line in ["doctor", "run k true"] {
         assert_eq!(machine.run(BEN, &store, line).await.code, Some(0), "{line}");
     }

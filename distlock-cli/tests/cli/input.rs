@@ -7,7 +7,13 @@ async fn an_untidy_prefix_variable_names_the_same_lock() {
     let server = Server::start().await;
     let _billing = script(&server.url(), "job --store-prefix billing:", "echo; cat").await;
     let _default = script(&server.url(), "other", "echo; cat").await;
-    let untidy = ["billing:\r", " billing: ", "\"billing:\"\r", "\u{feff}'billing:'"].map(|prefix| ("job", prefix));
+    let untidy = [
+        "billing:\r",
+        " billing: ",
+        "\"billing:\"\r",
+        "\u{feff}'billing:'",
+    ]
+    .map(|prefix| ("job", prefix));
     let empty = ["", "\r", "\"\""].map(|prefix| ("other", prefix));
     for (key, prefix) in untidy.into_iter().chain(empty) {
         let mut command = distlock(&server.url(), &format!("run {key} -- true"));
@@ -19,21 +25,34 @@ async fn an_untidy_prefix_variable_names_the_same_lock() {
 #[tokio::test]
 async fn every_variable_is_cleaned_and_an_empty_one_is_unset() {
     let help = output(&mut distlock("", "--help")).await.stdout;
-    let variables: Vec<_> = help.split("[env: ").skip(1).map(|rest| rest.split_once(']').unwrap().0).collect();
+    let variables: Vec<_> = help
+        .split("[env: ")
+        .skip(1)
+        .map(|rest| rest.split_once(']').unwrap().0)
+        .collect();
     assert_eq!(variables.len(), 8, "{help}");
     let mut command = distlock("", "list --url memory://");
-    let Ended { code, stderr, .. } = output(command.envs(variables.iter().map(|variable| (variable, "\r")))).await;
+    let Ended { code, stderr, .. } =
+        output(command.envs(variables.iter().map(|variable| (variable, "\r")))).await;
     assert_eq!(code, Some(0), "{stderr}");
 
     let server = Server::start().await;
     let mut command = distlock(&format!("\"{}\"\r", server.url()), "run k --");
-    command.envs([("DISTLOCK_OWNER", "'web'\r"), ("DISTLOCK_TIMEOUT", "\"60s\"\r"), ("DISTLOCK_REPLICA_ACKS", "0\r")]);
+    command.envs([
+        ("DISTLOCK_OWNER", "'web'\r"),
+        ("DISTLOCK_TIMEOUT", "\"60s\"\r"),
+        ("DISTLOCK_REPLICA_ACKS", "0\r"),
+    ]);
     let Ended { stdout, stderr, .. } = output(command.args([BINARY, "show", "k", "--json"])).await;
     assert!(stdout.contains(r#""owner":"web""#), "{stdout} {stderr}");
 
     for variable in ["DISTLOCK_CACERT", "DISTLOCK_CERT", "DISTLOCK_CERT_KEY"] {
         let mut command = distlock(&server.url(), "list");
-        command.envs([("DISTLOCK_CERT", "/dev/null"), ("DISTLOCK_CERT_KEY", "/dev/null"), (variable, "'/dev/null'\r")]);
+        command.envs([
+            ("DISTLOCK_CERT", "/dev/null"),
+            ("DISTLOCK_CERT_KEY", "/dev/null"),
+            (variable, "'/dev/null'\r"),
+        ]);
         let stderr = output(&mut command).await.stderr;
         assert!(!stderr.contains("can't be read"), "{variable}: {stderr}");
     }
@@ -43,13 +62,33 @@ async fn every_variable_is_cleaned_and_an_empty_one_is_unset() {
 async fn an_invalid_variable_is_named_unless_its_option_is_given() {
     for (variable, value, option, reason) in [
         ("DISTLOCK_TIMEOUT", "10M", "--timeout 1", "`m` for minutes"),
-        ("DISTLOCK_REPLICA_ACKS", "one", "--replica-acks 0", "whole number"),
-        ("DISTLOCK_STORE_PREFIX", "\"shop:\" # ours", "--store-prefix a", "comment"),
-        ("DISTLOCK_STORE_PREFIX", "billing\r:", "--store-prefix a", "carriage return"),
+        (
+            "DISTLOCK_REPLICA_ACKS",
+            "one",
+            "--replica-acks 0",
+            "whole number",
+        ),
+        (
+            "DISTLOCK_STORE_PREFIX",
+            "\"shop:\" # ours",
+            "--store-prefix a",
+            "comment",
+        ),
+        (
+            "DISTLOCK_STORE_PREFIX",
+            "billing\r:",
+            "--store-prefix a",
+            "carriage return",
+        ),
     ] {
-        let Ended { code, stderr, .. } = output(distlock("memory://", "list").env(variable, value)).await;
-        assert!(code == Some(2) && stderr.contains(variable) && stderr.contains(reason), "{stderr}");
-        let overridden = output(distlock("memory://", &format!("list {option}")).env(variable, value)).await;
+        let Ended { code, stderr, .. } =
+            output(distlock("memory://", "list").env(variable, value)).await;
+        assert!(
+            code == Some(2) && stderr.contains(variable) && stderr.contains(reason),
+            "{stderr}"
+        );
+        let overridden =
+            output(distlock("memory://", &format!("list {option}")).env(variable, value)).await;
         assert_eq!(overridden.code, Some(0), "{}", overridden.stderr);
     }
 }
@@ -64,9 +103,16 @@ async fn an_untidy_key_or_prefix_is_refused() {
         ("\"job\"", "quotes"),
     ] {
         for line in ["run", "run k --store-prefix"] {
-            let Ended { code, stdout, stderr, .. } =
-                output(distlock("memory://", line).args([text, "--", "echo"])).await;
-            assert!(code == Some(2) && stdout.is_empty() && stderr.contains(cause), "`{line}` {text:?}: {stderr}");
+            let Ended {
+                code,
+                stdout,
+                stderr,
+                ..
+            } = output(distlock("memory://", line).args([text, "--", "echo"])).await;
+            assert!(
+                code == Some(2) && stdout.is_empty() && stderr.contains(cause),
+                "`{line}` {text:?}: {stderr}"
+            );
             assert!(!stderr.contains('\r'), "{stderr:?}");
         }
     }
@@ -75,26 +121,45 @@ async fn an_untidy_key_or_prefix_is_refused() {
 #[tokio::test]
 async fn an_empty_key_is_refused_and_an_empty_prefix_is_a_warning() {
     for (line, expected) in [("run", 2), ("run k --store-prefix", 0)] {
-        let Ended { code, stderr, .. } = output(distlock("memory://", line).args(["", "--", "true"])).await;
-        assert!(code == Some(expected) && stderr.contains("is empty"), "`{line}`: {stderr}");
+        let Ended { code, stderr, .. } =
+            output(distlock("memory://", line).args(["", "--", "true"])).await;
+        assert!(
+            code == Some(expected) && stderr.contains("is empty"),
+            "`{line}`: {stderr}"
+        );
     }
 }
 
 #[tokio::test]
 async fn a_capital_m_is_no_unit() {
     for option in ["ttl", "wait", "idempotent", "timeout"] {
-        let Ended { code, stderr, .. } =
-            output(&mut distlock("memory://", &format!("run k --{option} 10M -- true"))).await;
-        assert!(code == Some(2) && stderr.contains("write `m` for minutes"), "{option}: {stderr}");
+        let Ended { code, stderr, .. } = output(&mut distlock(
+            "memory://",
+            &format!("run k --{option} 10M -- true"),
+        ))
+        .await;
+        assert!(
+            code == Some(2) && stderr.contains("write `m` for minutes"),
+            "{option}: {stderr}"
+        );
     }
 }
 
 #[tokio::test]
 async fn a_line_break_in_a_refused_password_is_named() {
-    let server = harness::postgres::Postgres::options().password("zq1zq").start().await;
+    let server = harness::postgres::Postgres::options()
+        .password("zq1zq")
+        .start()
+        .await;
     let url = format!("postgres://postgres@{}/postgres", server.address());
     for (password, is_named) in [("zq1zq\r", true), ("zq2zq", false)] {
-        let Ended { code, stderr, .. } = output(distlock(&url, "migrate").env("PGPASSWORD", password)).await;
-        assert!(code == Some(125) && stderr.contains("line break") == is_named && !stderr.contains("zq"), "{stderr}");
+        let Ended { code, stderr, .. } =
+            output(distlock(&url, "migrate").env("PGPASSWORD", password)).await;
+        assert!(
+            code == Some(125)
+                && stderr.contains("line break") == is_named
+                && !stderr.contains("zq"),
+            "{stderr}"
+        );
     }
 }

@@ -40,9 +40,17 @@ fn distlock(url: &str, line: &str) -> Command {
     // A shell's background job inherits an ignored SIGINT.
     let mut command = Command::new("env");
     command.args(["--default-signal", BINARY]);
-    command.env("DISTLOCK_URL", url).env("DISTLOCK_TIMEOUT", "60s").args(line.split(' ')).kill_on_drop(true);
+    command
+        .env("DISTLOCK_URL", url)
+        .env("DISTLOCK_TIMEOUT", "60s")
+        .args(line.split(' '))
+        .kill_on_drop(true);
     // Tests signal this group.
-    command.process_group(0).stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::piped());
+    command
+        .process_group(0)
+        .stdin(Stdio::piped())
+        .stdout(Stdio::piped())
+        .stderr(Stdio::piped());
     command
 }
 
@@ -59,8 +67,11 @@ async fn output(command: &mut Command) -> Ended {
 
 /// Also waits for all processes that share its output.
 async fn ended(child: Child) -> Ended {
-    let output = soon("the end of the command", child.wait_with_output()).await.unwrap();
-    let [stdout, stderr] = [output.stdout, output.stderr].map(|bytes| String::from_utf8(bytes).unwrap());
+    let output = soon("the end of the command", child.wait_with_output())
+        .await
+        .unwrap();
+    let [stdout, stderr] =
+        [output.stdout, output.stderr].map(|bytes| String::from_utf8(bytes).unwrap());
     Ended {
         code: output.status.code(),
         signal: output.status.signal().and_then(Signal::from_named_raw),
@@ -71,7 +82,10 @@ async fn ended(child: Child) -> Ended {
 
 /// Starts a script under a lock, and returns when it has printed its first line.
 async fn script(url: &str, options: &str, script: &str) -> (Child, String) {
-    let mut child = distlock(url, &format!("run {options} -- sh -c")).arg(script).spawn().unwrap();
+    let mut child = distlock(url, &format!("run {options} -- sh -c"))
+        .arg(script)
+        .spawn()
+        .unwrap();
     let line = next_line(&mut child).await;
     (child, line)
 }
@@ -79,7 +93,10 @@ async fn script(url: &str, options: &str, script: &str) -> (Child, String) {
 async fn next_line(child: &mut Child) -> String {
     // A larger buffer would swallow the next line.
     let mut lines = BufReader::with_capacity(1, child.stdout.as_mut().unwrap()).lines();
-    soon("a line", lines.next_line()).await.unwrap().expect("the command prints a line")
+    soon("a line", lines.next_line())
+        .await
+        .unwrap()
+        .expect("the command prints a line")
 }
 
 fn pid(child: &Child) -> Pid {
@@ -91,32 +108,51 @@ fn signal(child: &Child, signal: Signal) {
 }
 
 fn children(parent: Pid) -> Vec<Pid> {
-    let ids = std::fs::read_to_string(format!("/proc/{parent}/task/{parent}/children")).unwrap_or_default();
-    ids.split_whitespace().map(|id| Pid::from_raw(id.parse().unwrap()).unwrap()).collect()
+    let ids = std::fs::read_to_string(format!("/proc/{parent}/task/{parent}/children"))
+        .unwrap_or_default();
+    ids.split_whitespace()
+        .map(|id| Pid::from_raw(id.parse().unwrap()).unwrap())
+        .collect()
 }
 
 /// Returns the supervisor when it has left the group of `distlock`.
 async fn supervisor(child: &Child) -> Pid {
     let id = children(pid(child))[0];
-    // In a container, the session before it may have the id 0, at which `rustix::process::getsid` panics.
+    // In a container, the session before it may have the id 0, at which `rustix::process::getsid`
+    // panics.
     let name = id.to_string();
-    eventually("the supervisor's session", async || stat(&name).get(3) == Some(&name)).await;
+    eventually("the supervisor's session", async || {
+        stat(&name).get(3) == Some(&name)
+    })
+    .await;
     id
 }
 
-/// The fields of a process that follow its name: state, parent, group, session and more. None if it is gone.
+/// The fields of a process that follow its name: state, parent, group, session and more. None if it
+/// is gone.
 fn stat(id: &str) -> Vec<String> {
     let status = std::fs::read_to_string(format!("/proc/{id}/stat")).unwrap_or_default();
-    status.rsplit_once(") ").map_or("", |(_, rest)| rest).split_whitespace().map(str::to_owned).collect()
+    status
+        .rsplit_once(") ")
+        .map_or("", |(_, rest)| rest)
+        .split_whitespace()
+        .map(str::to_owned)
+        .collect()
 }
 
 /// The letter that `ps` shows, or `Z` for a process that is gone.
 fn state(id: &str) -> char {
-    stat(id).first().and_then(|state| state.chars().next()).unwrap_or('Z')
+    stat(id)
+        .first()
+        .and_then(|state| state.chars().next())
+        .unwrap_or('Z')
 }
 
 async fn until_state(id: &str, wanted: char) {
-    eventually(&format!("process {id} to be {wanted}"), async || state(id) == wanted).await;
+    eventually(&format!("process {id} to be {wanted}"), async || {
+        state(id) == wanted
+    })
+    .await;
 }
 
 /// An empty folder that is deleted on drop.
@@ -125,7 +161,11 @@ struct Folder(PathBuf);
 impl Folder {
     fn new() -> Folder {
         static NUMBER: std::sync::atomic::AtomicU32 = std::sync::atomic::AtomicU32::new(0);
-        let name = format!("cli-{}-{}", std::process::id(), NUMBER.fetch_add(1, std::sync::atomic::Ordering::Relaxed));
+        let name = format!(
+            "cli-{}-{}",
+            std::process::id(),
+            NUMBER.fetch_add(1, std::sync::atomic::Ordering::Relaxed)
+        );
         let folder = Folder(PathBuf::from(env!("CARGO_TARGET_TMPDIR")).join(name));
         std::fs::create_dir_all(&folder.0).unwrap();
         folder

@@ -31,8 +31,16 @@ async fn a_mistake_runs_nothing() {
         ("run k --max-hold 0 echo", "for no limit"),
         ("run k -E 256 echo", "256"),
     ] {
-        let Ended { code, stdout, stderr, .. } = output(&mut distlock(MEMORY, line)).await;
-        assert!(code == Some(2) && stdout.is_empty() && stderr.contains(said), "`{line}`: {stderr}");
+        let Ended {
+            code,
+            stdout,
+            stderr,
+            ..
+        } = output(&mut distlock(MEMORY, line)).await;
+        assert!(
+            code == Some(2) && stdout.is_empty() && stderr.contains(said),
+            "`{line}`: {stderr}"
+        );
     }
 }
 
@@ -49,8 +57,17 @@ async fn a_skipped_command_can_be_quiet_and_have_another_code() {
         ("run once --idempotent 1h true", 0, true),
         ("run once --idempotent 1h -q echo", 0, true),
     ] {
-        let Ended { code, stdout, stderr, .. } = output(&mut distlock(&server.url(), line)).await;
-        assert_eq!((code, stdout.as_str(), stderr.is_empty()), (Some(expected), "", is_silent), "`{line}`: {stderr}");
+        let Ended {
+            code,
+            stdout,
+            stderr,
+            ..
+        } = output(&mut distlock(&server.url(), line)).await;
+        assert_eq!(
+            (code, stdout.as_str(), stderr.is_empty()),
+            (Some(expected), "", is_silent),
+            "`{line}`: {stderr}"
+        );
     }
     let own = output(distlock(&server.url(), "run free -E 0 sh -c").arg("exit 75")).await;
     assert_eq!(own.code, Some(75), "the command's code is no conflict");
@@ -60,15 +77,33 @@ async fn a_skipped_command_can_be_quiet_and_have_another_code() {
 async fn a_name_shares_a_result_with_a_function() {
     const HOUR: Duration = Duration::from_secs(3_600);
     let server = Server::start().await;
-    let locks = LockManager::builder().url(server.url()).connect_timeout(HOUR).command_timeout(HOUR).ttl(HOUR);
+    let locks = LockManager::builder()
+        .url(server.url())
+        .connect_timeout(HOUR)
+        .command_timeout(HOUR)
+        .ttl(HOUR);
     let locks = locks.build().await.unwrap();
     let report = |key| locks.lock(key).idempotent(HOUR).name("report");
-    report("a").run(async { Ok::<_, distlock::LockError>(42) }).await.unwrap();
-    let skipped = output(&mut distlock(&server.url(), "run a --idempotent 1h --name report false")).await;
+    report("a")
+        .run(async { Ok::<_, distlock::LockError>(42) })
+        .await
+        .unwrap();
+    let skipped = output(&mut distlock(
+        &server.url(),
+        "run a --idempotent 1h --name report false",
+    ))
+    .await;
     assert_eq!(skipped.code, Some(0), "{}", skipped.stderr);
 
-    output(&mut distlock(&server.url(), "run b --idempotent 1h --name report true")).await;
-    report("b").run(async { Err::<(), _>(distlock::LockError::NotInstalled) }).await.unwrap();
+    output(&mut distlock(
+        &server.url(),
+        "run b --idempotent 1h --name report true",
+    ))
+    .await;
+    report("b")
+        .run(async { Err::<(), _>(distlock::LockError::NotInstalled) })
+        .await
+        .unwrap();
 }
 
 #[tokio::test]
@@ -77,21 +112,56 @@ async fn max_hold_asks_first_and_keeps_the_lock_until_the_end() {
     // Only `sleep` ends on SIGTERM.
     let text = "echo; env --default-signal=TERM sleep 600; echo asked; cat";
     let mut command = Command::new("env");
-    command.args(["--ignore-signal=TERM", BINARY, "--url", &server.url(), "--timeout", "60", "run", "k"]);
-    command.args(["--max-hold", "5s", "--kill-after", "1h", "sh", "-c", text]).kill_on_drop(true);
-    let mut child = command.stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::piped()).spawn().unwrap();
-    assert_eq!([next_line(&mut child).await, next_line(&mut child).await], ["", "asked"]);
-    assert_eq!(output(&mut distlock(&server.url(), "run k true")).await.code, Some(75));
+    command.args([
+        "--ignore-signal=TERM",
+        BINARY,
+        "--url",
+        &server.url(),
+        "--timeout",
+        "60",
+        "run",
+        "k",
+    ]);
+    command
+        .args(["--max-hold", "5s", "--kill-after", "1h", "sh", "-c", text])
+        .kill_on_drop(true);
+    let mut child = command
+        .stdin(Stdio::piped())
+        .stdout(Stdio::piped())
+        .stderr(Stdio::piped())
+        .spawn()
+        .unwrap();
+    assert_eq!(
+        [next_line(&mut child).await, next_line(&mut child).await],
+        ["", "asked"]
+    );
+    assert_eq!(
+        output(&mut distlock(&server.url(), "run k true"))
+            .await
+            .code,
+        Some(75)
+    );
     let Ended { code, stderr, .. } = ended(child).await;
-    assert!(code == Some(124) && stderr.contains("`--max-hold` allows, so the command was stopped"), "{stderr}");
+    assert!(
+        code == Some(124) && stderr.contains("`--max-hold` allows, so the command was stopped"),
+        "{stderr}"
+    );
 }
 
 #[tokio::test]
 async fn kill_after_is_the_time_between_the_signals() {
     let start = Instant::now();
-    let (child, grandchild) = script(MEMORY, "k --ttl 1h --max-hold 5s --kill-after 11s", STUBBORN).await;
+    let (child, grandchild) = script(
+        MEMORY,
+        "k --ttl 1h --max-hold 5s --kill-after 11s",
+        STUBBORN,
+    )
+    .await;
     let Ended { code, stderr, .. } = ended(child).await;
-    assert!(code == Some(124) && stderr.contains("the command was killed"), "{stderr}");
+    assert!(
+        code == Some(124) && stderr.contains("the command was killed"),
+        "{stderr}"
+    );
     assert!(state(&grandchild) == 'Z' && start.elapsed() >= Duration::from_secs(16));
 }
 
@@ -99,6 +169,19 @@ async fn kill_after_is_the_time_between_the_signals() {
 async fn revoke_can_wait_for_the_holder() {
     let server = Server::start().await;
     let (_child, grandchild) = script(&server.url(), "k --ttl 10s --kill-after 1s", STUBBORN).await;
-    assert_eq!(output(&mut distlock(&server.url(), "revoke --wait k")).await.code, Some(0));
-    assert_eq!((state(&grandchild), output(&mut distlock(&server.url(), "run k true")).await.code), ('Z', Some(0)));
+    assert_eq!(
+        output(&mut distlock(&server.url(), "revoke --wait k"))
+            .await
+            .code,
+        Some(0)
+    );
+    assert_eq!(
+        (
+            state(&grandchild),
+            output(&mut distlock(&server.url(), "run k true"))
+                .await
+                .code
+        ),
+        ('Z', Some(0))
+    );
 }

@@ -12,8 +12,11 @@ async fn keys_cannot_control_the_terminal() {
     const KEY: &str = "a\u{1b}[2J\u{9b}\u{7f}\r\n\tb\u{202e}";
     let server = Server::start().await;
     let run = async |line: &str| output(distlock(&server.url(), line).arg(KEY)).await;
-    let locks =
-        distlock::LockManager::builder().url(server.url()).connect_timeout(LONG).ttl(LONG).command_timeout(LONG);
+    let locks = distlock::LockManager::builder()
+        .url(server.url())
+        .connect_timeout(LONG)
+        .ttl(LONG)
+        .command_timeout(LONG);
     let locks = locks.build().await.unwrap();
     // `run` refuses a key with a carriage return, but a service may hold one.
     let accepted = KEY.replace('\r', "");
@@ -27,9 +30,18 @@ async fn keys_cannot_control_the_terminal() {
     }
     for Ended { stdout, stderr, .. } in all {
         let text = stdout + &stderr;
-        assert!(!text.is_empty() && text.chars().all(|c| c == '\n' || c.is_ascii() && !c.is_control()), "{text:?}");
+        assert!(
+            !text.is_empty()
+                && text
+                    .chars()
+                    .all(|c| c == '\n' || c.is_ascii() && !c.is_control()),
+            "{text:?}"
+        );
     }
-    assert_eq!(serde_json::from_str::<Value>(&run("--json show").await.stdout).unwrap()["key"], KEY);
+    assert_eq!(
+        serde_json::from_str::<Value>(&run("--json show").await.stdout).unwrap()["key"],
+        KEY
+    );
 }
 
 #[tokio::test]
@@ -55,23 +67,38 @@ async fn no_message_shows_a_password() {
 #[tokio::test]
 async fn watch_goes_on_after_an_outage() {
     let server = Server::start().await;
-    let mut watch = distlock(&server.url(), "list --watch --json").spawn().unwrap();
+    let mut watch = distlock(&server.url(), "list --watch --json")
+        .spawn()
+        .unwrap();
     assert_eq!(next_line(&mut watch).await, "[]");
     server.kill();
-    let error = soon("an error", BufReader::new(watch.stderr.as_mut().unwrap()).lines().next_line()).await;
+    let error = soon(
+        "an error",
+        BufReader::new(watch.stderr.as_mut().unwrap())
+            .lines()
+            .next_line(),
+    )
+    .await;
     assert!(error.unwrap().unwrap().contains("could not list"));
     server.relaunch().await;
     let _holder = script(&server.url(), "k", "echo; cat").await;
     while next_line(&mut watch).await == "[]" {}
     drop(watch.stdout.take());
-    assert_eq!(ended(watch).await.code, Some(128 + 13), "it ends with its reader");
+    assert_eq!(
+        ended(watch).await.code,
+        Some(128 + 13),
+        "it ends with its reader"
+    );
 }
 
 #[tokio::test]
 async fn completions_need_no_store() {
     for shell in ["bash", "zsh", "fish"] {
         assert!(
-            output(&mut distlock("", &format!("completions {shell}"))).await.stdout.contains("idempotent"),
+            output(&mut distlock("", &format!("completions {shell}")))
+                .await
+                .stdout
+                .contains("idempotent"),
             "{shell}"
         );
     }

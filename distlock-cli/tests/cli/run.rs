@@ -16,12 +16,26 @@ async fn arguments_streams_and_status_pass_through() {
     let server = Server::start().await;
     let mut command = distlock(&server.url(), "run k -- sh -c");
     let mut child = command
-        .args(["cat; printf '%s|' \"$@\" $DISTLOCK_KEY; echo e >&2; exit 3", "sh", "a b", "$HOME;*", "--ttl"])
+        .args([
+            "cat; printf '%s|' \"$@\" $DISTLOCK_KEY; echo e >&2; exit 3",
+            "sh",
+            "a b",
+            "$HOME;*",
+            "--ttl",
+        ])
         .spawn()
         .unwrap();
     child.stdin.take().unwrap().write_all(b"in|").await.unwrap();
-    let Ended { code, stdout, stderr, .. } = ended(child).await;
-    assert_eq!((code, stdout.as_str(), stderr.as_str()), (Some(3), "in|a b|$HOME;*|--ttl|k|", "e\n"));
+    let Ended {
+        code,
+        stdout,
+        stderr,
+        ..
+    } = ended(child).await;
+    assert_eq!(
+        (code, stdout.as_str(), stderr.as_str()),
+        (Some(3), "in|a b|$HOME;*|--ttl|k|", "e\n")
+    );
 }
 
 #[tokio::test]
@@ -30,23 +44,41 @@ async fn empty_binary_and_long_arguments_pass_through() {
     let long = vec![b'x'; 100_000];
     let arguments: [&[u8]; 7] = [b"", b"\xff\n", &long, &long, &long, &long, b""];
     let mut command = distlock(MEMORY, "run k printf %s|");
-    let printed = soon("the output", command.args(arguments.map(OsStr::from_bytes)).output()).await.unwrap().stdout;
-    assert!(printed.split(|byte| *byte == b'|').eq(arguments.into_iter().chain([&b""[..]])));
+    let printed = soon(
+        "the output",
+        command.args(arguments.map(OsStr::from_bytes)).output(),
+    )
+    .await
+    .unwrap()
+    .stdout;
+    assert!(
+        printed
+            .split(|byte| *byte == b'|')
+            .eq(arguments.into_iter().chain([&b""[..]]))
+    );
 }
 
 /// Otherwise `pkill -9 -f backup.sh` would leave nobody to kill the script's children.
 #[tokio::test]
 async fn the_arguments_of_the_supervisor_do_not_name_the_command() {
     let (child, _) = script(MEMORY, "k", "echo backup.sh; cat").await;
-    let arguments = std::fs::read_to_string(format!("/proc/{}/cmdline", supervisor(&child).await)).unwrap();
-    assert!(arguments.contains("--supervise") && !arguments.contains("backup.sh"), "{arguments:?}");
+    let arguments =
+        std::fs::read_to_string(format!("/proc/{}/cmdline", supervisor(&child).await)).unwrap();
+    assert!(
+        arguments.contains("--supervise") && !arguments.contains("backup.sh"),
+        "{arguments:?}"
+    );
 }
 
 #[tokio::test]
 async fn locks_in_memory_are_a_warning() {
     for url in [MEMORY, "'Memory:'"] {
-        let Ended { code, stderr, .. } = output(&mut distlock("", &format!("run k --url {url} -- true"))).await;
-        assert!(code == Some(0) && stderr.contains("excludes nothing outside this process"), "{url}: {stderr}");
+        let Ended { code, stderr, .. } =
+            output(&mut distlock("", &format!("run k --url {url} -- true"))).await;
+        assert!(
+            code == Some(0) && stderr.contains("excludes nothing outside this process"),
+            "{url}: {stderr}"
+        );
     }
 }
 
@@ -54,33 +86,68 @@ async fn locks_in_memory_are_a_warning() {
 async fn each_failure_has_its_exit_code() {
     let closed = format!("redis://127.0.0.1:{}", harness::server::free_port());
     for (url, line, code, said) in [
-        (MEMORY, "run k -- no-such-program", 127, "`no-such-program` can't be run"),
+        (
+            MEMORY,
+            "run k -- no-such-program",
+            127,
+            "`no-such-program` can't be run",
+        ),
         (MEMORY, "run k -- /dev/null", 126, "can't be run"),
         (MEMORY, "run k --ttl 1ms -- echo", 2, "100 ms"),
-        (MEMORY, "run k --ttl soon -- echo", 2, "is not a duration; write it as in"),
+        (
+            MEMORY,
+            "run k --ttl soon -- echo",
+            2,
+            "is not a duration; write it as in",
+        ),
         ("", "run k -- echo", 2, "DISTLOCK_URL"),
         (&closed, "run k -- echo", 125, "could not connect"),
-        (&closed, "run k --wait 0.3 -- echo", 125, "could not acquire"),
+        (
+            &closed,
+            "run k --wait 0.3 -- echo",
+            125,
+            "could not acquire",
+        ),
     ] {
-        let Ended { code: found, stdout, stderr, .. } = output(&mut distlock(url, line)).await;
-        assert!(found == Some(code) && stdout.is_empty() && stderr.contains(said), "`{line}`: {found:?} {stderr}");
+        let Ended {
+            code: found,
+            stdout,
+            stderr,
+            ..
+        } = output(&mut distlock(url, line)).await;
+        assert!(
+            found == Some(code) && stdout.is_empty() && stderr.contains(said),
+            "`{line}`: {found:?} {stderr}"
+        );
     }
 }
 
 #[tokio::test]
 async fn a_script_that_cannot_start_names_its_interpreter() {
     let folder = Folder::new();
-    for (line, said) in
-        [(r"#!/bin/sh\r", r"`/bin/sh\r` ends in a carriage return"), ("#! /no/sh -e", "`/no/sh` doesn't exist")]
-    {
-        // Another process writes the script, because a file that a fork of this one has open can't be executed.
+    for (line, said) in [
+        (r"#!/bin/sh\r", r"`/bin/sh\r` ends in a carriage return"),
+        ("#! /no/sh -e", "`/no/sh` doesn't exist"),
+    ] {
+        // Another process writes the script, because a file that a fork of this one has open can't
+        // be executed.
         let mut write = Command::new("sh");
-        write.args(["-c", r#"printf "$0\n" > job; chmod +x job"#, line]).current_dir(&folder.0).status().await.unwrap();
+        write
+            .args(["-c", r#"printf "$0\n" > job; chmod +x job"#, line])
+            .current_dir(&folder.0)
+            .status()
+            .await
+            .unwrap();
         for program in ["./job", "job"] {
             let mut command = distlock(MEMORY, &format!("run k {program}"));
-            command.current_dir(&folder.0).env("PATH", format!("{}:/usr/bin:/bin", folder.0.display()));
+            command
+                .current_dir(&folder.0)
+                .env("PATH", format!("{}:/usr/bin:/bin", folder.0.display()));
             let Ended { code, stderr, .. } = output(&mut command).await;
-            assert!(code == Some(127) && stderr.contains(said), "{program}: {stderr}");
+            assert!(
+                code == Some(127) && stderr.contains(said),
+                "{program}: {stderr}"
+            );
         }
     }
 }
@@ -91,7 +158,9 @@ async fn the_lock_covers_background_processes() {
     let (child, shell) = script(&server.url(), "k", "exec 3<&0; cat <&3 & echo $$; exit 3").await;
     until_state(&shell, 'Z').await;
     eventually("an answer within the wait", async || {
-        let code = output(&mut distlock(&server.url(), "run k --wait 1s -- true")).await.code;
+        let code = output(&mut distlock(&server.url(), "run k --wait 1s -- true"))
+            .await
+            .code;
         assert!(matches!(code, Some(75 | 125)), "{code:?}");
         code == Some(75)
     })
@@ -101,15 +170,33 @@ async fn the_lock_covers_background_processes() {
 
 #[tokio::test]
 async fn background_processes_are_awaited_and_killed_after_an_unreadable_list() {
-    let (mut child, background) = script(MEMORY, "k --ttl 1h", "sleep 600 & echo $!; read -r _").await;
+    let (mut child, background) =
+        script(MEMORY, "k --ttl 1h", "sleep 600 & echo $!; read -r _").await;
     let supervisor = Some(supervisor(&child).await);
     let limit = getrlimit(Resource::Nofile);
-    prlimit(supervisor, Resource::Nofile, Rlimit { current: Some(0), ..limit }).unwrap();
+    prlimit(
+        supervisor,
+        Resource::Nofile,
+        Rlimit {
+            current: Some(0),
+            ..limit
+        },
+    )
+    .unwrap();
     drop(child.stdin.take());
     let mut notes = BufReader::new(child.stderr.take().unwrap()).lines();
-    while !soon("a warning", notes.next_line()).await.unwrap().unwrap().contains("can't be listed") {}
+    while !soon("a warning", notes.next_line())
+        .await
+        .unwrap()
+        .unwrap()
+        .contains("can't be listed")
+    {}
     signal(&child, Signal::KILL);
-    assert_eq!(child.wait().await.unwrap().signal(), Some(libc::SIGKILL), "distlock didn't wait");
+    assert_eq!(
+        child.wait().await.unwrap().signal(),
+        Some(libc::SIGKILL),
+        "distlock didn't wait"
+    );
     prlimit(supervisor, Resource::Nofile, limit).unwrap();
     until_state(&background, 'Z').await;
 }
@@ -118,17 +205,21 @@ async fn background_processes_are_awaited_and_killed_after_an_unreadable_list() 
 async fn a_daemon_outlives_the_command_and_holds_no_lock() {
     for daemon in ["setsid sleep 600", "set -m; sleep 600"] {
         let mut command = distlock(MEMORY, "run k bash -c");
-        let Ended { code, stdout, .. } = output(command.arg(format!("{daemon} >&- 2>&- & echo $!"))).await;
+        let Ended { code, stdout, .. } =
+            output(command.arg(format!("{daemon} >&- 2>&- & echo $!"))).await;
         assert!(code == Some(0) && state(stdout.trim()) != 'Z', "{daemon}");
-        kill_process(Pid::from_raw(stdout.trim().parse().unwrap()).unwrap(), Signal::KILL).unwrap();
+        kill_process(
+            Pid::from_raw(stdout.trim().parse().unwrap()).unwrap(),
+            Signal::KILL,
+        )
+        .unwrap();
     }
 }
 
 /// `timeout` exits with 124 after it has signalled its own process group, which the work has left.
 #[tokio::test]
 async fn work_that_outlasts_a_timeout_is_stopped() {
-    let text =
-        "setsid sleep 600 >&- 2>&- & echo $!; until [ $(cut -d' ' -f6 /proc/$!/stat) = $! ]; do :; done; exit 124";
+    let text = "setsid sleep 600 >&- 2>&- & echo $!; until [ $(cut -d' ' -f6 /proc/$!/stat) = $! ]; do :; done; exit 124";
     let Ended { code, stdout, .. } = output(distlock(MEMORY, "run k bash -c").arg(text)).await;
     assert_eq!((code, state(stdout.trim())), (Some(124), 'Z'));
 }
@@ -136,7 +227,10 @@ async fn work_that_outlasts_a_timeout_is_stopped() {
 #[tokio::test]
 async fn interrupted_background_work_is_no_success() {
     let (child, shell) = script(MEMORY, "k --ttl 1h", "sleep 600 & echo $$").await;
-    eventually("the shell to be reaped", async || !std::fs::exists(format!("/proc/{shell}")).unwrap()).await;
+    eventually("the shell to be reaped", async || {
+        !std::fs::exists(format!("/proc/{shell}")).unwrap()
+    })
+    .await;
     signal(&child, Signal::TERM);
     assert_eq!(ended(child).await.signal, Some(Signal::TERM));
 }
@@ -145,47 +239,92 @@ async fn interrupted_background_work_is_no_success() {
 #[tokio::test]
 async fn work_in_another_session_keeps_the_lock_after_a_signal() {
     let work = r#"exec 3<&0; setsid sh -c 'trap "echo TERM >&4" TERM; echo $$ >&4; while ! read -r _; do :; done' 4>&1 <&3 >&- 2>&- &"#;
-    for (end, is_for_distlock) in [("wait", true), ("trap 'exit 0' TERM; wait", true), ("wait", false)] {
+    for (end, is_for_distlock) in [
+        ("wait", true),
+        ("trap 'exit 0' TERM; wait", true),
+        ("wait", false),
+    ] {
         let (mut child, work) = script(MEMORY, "k --ttl 1h", &format!("{work} {end}")).await;
         let shell = Pid::from_raw(stat(&work)[1].parse().unwrap()).unwrap();
         until_state(&shell.to_string(), 'S').await;
-        kill_process(if is_for_distlock { pid(&child) } else { shell }, Signal::TERM).unwrap();
+        kill_process(
+            if is_for_distlock { pid(&child) } else { shell },
+            Signal::TERM,
+        )
+        .unwrap();
         assert_eq!(next_line(&mut child).await, "TERM");
         // The supervisor looks for descendants four times a second.
         tokio::time::sleep(std::time::Duration::from_millis(500)).await;
-        assert!(child.try_wait().unwrap().is_none(), "distlock has ended before the work");
-        child.stdin.as_mut().unwrap().write_all(b"\n").await.unwrap();
+        assert!(
+            child.try_wait().unwrap().is_none(),
+            "distlock has ended before the work"
+        );
+        child
+            .stdin
+            .as_mut()
+            .unwrap()
+            .write_all(b"\n")
+            .await
+            .unwrap();
         ended(child).await;
     }
 }
 
 #[tokio::test]
 async fn work_in_another_session_is_awaited_while_it_shares_the_output() {
-    let (mut child, work) = script(MEMORY, "k --ttl 1h", "exec 3<&0; setsid sh -c 'cat <&3 & echo $!'").await;
+    let (mut child, work) = script(
+        MEMORY,
+        "k --ttl 1h",
+        "exec 3<&0; setsid sh -c 'cat <&3 & echo $!'",
+    )
+    .await;
     // The supervisor looks for descendants four times a second.
     tokio::time::sleep(std::time::Duration::from_millis(500)).await;
-    assert!(child.try_wait().unwrap().is_none(), "distlock has ended before the work");
+    assert!(
+        child.try_wait().unwrap().is_none(),
+        "distlock has ended before the work"
+    );
     assert_eq!((ended(child).await.code, state(&work)), (Some(0), 'Z'));
 }
 
 #[tokio::test]
 async fn the_command_runs_under_the_loader_and_without_procfs() {
     let maps = std::fs::read_to_string("/proc/self/maps").unwrap();
-    let loader = maps.split_whitespace().find(|path| path.contains("/ld-")).unwrap();
-    let hiding = ["unshare", "-rm", "sh", "-c", r#"mount -t tmpfs none /proc && exec "$@""#, "sh"];
+    let loader = maps
+        .split_whitespace()
+        .find(|path| path.contains("/ld-"))
+        .unwrap();
+    let hiding = [
+        "unshare",
+        "-rm",
+        "sh",
+        "-c",
+        r#"mount -t tmpfs none /proc && exec "$@""#,
+        "sh",
+    ];
     for (wrapper, warning) in [(&[loader][..], ""), (&hiding, "can't be listed")] {
         let wrapped = || {
             let mut command = Command::new(wrapper[0]);
-            command.args(&wrapper[1..]).stdout(Stdio::piped()).stderr(Stdio::piped());
+            command
+                .args(&wrapper[1..])
+                .stdout(Stdio::piped())
+                .stderr(Stdio::piped());
             command
         };
         if output(wrapped().arg("/bin/true")).await.code != Some(0) {
             println!("not run, because this machine doesn't allow it: {wrapper:?}");
             continue;
         }
-        let Ended { code, stdout, stderr, .. } =
-            output(wrapped().args([BINARY, "--url", MEMORY, "run", "k", "echo", "ran"])).await;
-        assert!(code == Some(0) && stdout == "ran\n" && stderr.contains(warning), "{stderr}");
+        let Ended {
+            code,
+            stdout,
+            stderr,
+            ..
+        } = output(wrapped().args([BINARY, "--url", MEMORY, "run", "k", "echo", "ran"])).await;
+        assert!(
+            code == Some(0) && stdout == "ran\n" && stderr.contains(warning),
+            "{stderr}"
+        );
     }
 }
 
@@ -206,15 +345,27 @@ async fn a_daemon_ends_with_a_killed_process_group() {
 
 #[tokio::test]
 async fn a_daemon_ends_with_a_killed_command() {
-    let (child, daemon) = script(MEMORY, "k --ttl 1h", &format!("{DAEMON} & cat; kill -KILL $! $$")).await;
-    assert_eq!((ended(child).await.signal, state(&daemon)), (Some(Signal::KILL), 'Z'));
+    let (child, daemon) = script(
+        MEMORY,
+        "k --ttl 1h",
+        &format!("{DAEMON} & cat; kill -KILL $! $$"),
+    )
+    .await;
+    assert_eq!(
+        (ended(child).await.signal, state(&daemon)),
+        (Some(Signal::KILL), 'Z')
+    );
 }
 
-/// Each process starts the next one and exits. All have the output open, and they end by themselves if the test fails.
+/// Each process starts the next one and exits. All have the output open, and they end by themselves
+/// if the test fails.
 #[tokio::test]
 async fn a_forking_command_does_not_escape() {
     let text = "exec 3<&0; next() { read -t 0 <&3 || next & }; next; next; echo; sleep 600";
-    let mut child = distlock(MEMORY, "run k --ttl 1h bash -c").arg(text).spawn().unwrap();
+    let mut child = distlock(MEMORY, "run k --ttl 1h bash -c")
+        .arg(text)
+        .spawn()
+        .unwrap();
     next_line(&mut child).await;
     let _input = child.stdin.take();
     signal(&child, Signal::KILL);
@@ -234,14 +385,29 @@ async fn the_command_ends_also_if_the_supervisor_is_killed() {
 #[tokio::test]
 async fn distlock_steps_in_for_a_killed_supervisor_and_spares_older_children() {
     let mut wrapper = Command::new("sh");
-    wrapper.args(["-c", "sleep 600 >&- 2>&- & echo $!; exec \"$@\"", "sh", BINARY, "--url", MEMORY]);
-    wrapper.args(["run", "k", "sh", "-c", DAEMON]).stdout(Stdio::piped()).stderr(Stdio::piped());
+    wrapper.args([
+        "-c",
+        "sleep 600 >&- 2>&- & echo $!; exec \"$@\"",
+        "sh",
+        BINARY,
+        "--url",
+        MEMORY,
+    ]);
+    wrapper
+        .args(["run", "k", "sh", "-c", DAEMON])
+        .stdout(Stdio::piped())
+        .stderr(Stdio::piped());
     let mut child = wrapper.kill_on_drop(true).spawn().unwrap();
     let (older, daemon) = (next_line(&mut child).await, next_line(&mut child).await);
-    let (older, supervisor) = children(pid(&child)).into_iter().partition::<Vec<_>, _>(|id| id.to_string() == older);
+    let (older, supervisor) = children(pid(&child))
+        .into_iter()
+        .partition::<Vec<_>, _>(|id| id.to_string() == older);
     kill_process(supervisor[0], Signal::KILL).unwrap();
     let Ended { signal, stderr, .. } = ended(child).await;
-    assert!(signal == Some(Signal::KILL) && stderr.contains("the supervisor was killed"), "{stderr}");
+    assert!(
+        signal == Some(Signal::KILL) && stderr.contains("the supervisor was killed"),
+        "{stderr}"
+    );
     assert!(state(&daemon) == 'Z' && state(&older[0].to_string()) != 'Z');
     kill_process(older[0], Signal::KILL).unwrap();
 }
@@ -261,7 +427,10 @@ async fn a_long_suspension_kills_the_command_and_is_named() {
     until_state(&daemon, 'Z').await;
     kill_process_group(pid(&child), Signal::CONT).unwrap();
     let Ended { code, stderr, .. } = ended(child).await;
-    assert!(code == Some(76) && stderr.contains("was suspended for") && stderr.contains("was killed"), "{stderr}");
+    assert!(
+        code == Some(76) && stderr.contains("was suspended for") && stderr.contains("was killed"),
+        "{stderr}"
+    );
 }
 
 #[tokio::test]
@@ -270,9 +439,17 @@ async fn the_descendants_end_while_distlock_is_paused() {
     let (child, grandchild) = script(&server.url(), "k --ttl 10s", STUBBORN).await;
     signal(&child, Signal::STOP);
     // Nobody reaps it during the pause.
-    let mut next = distlock(&server.url(), &format!("run k --wait 60s -- cat /proc/{grandchild}/stat"));
+    let mut next = distlock(
+        &server.url(),
+        &format!("run k --wait 60s -- cat /proc/{grandchild}/stat"),
+    );
     let found = output(&mut next).await;
-    assert!(found.stdout.contains(") Z ") || found.stderr.contains("No such"), "{}{}", found.stdout, found.stderr);
+    assert!(
+        found.stdout.contains(") Z ") || found.stderr.contains("No such"),
+        "{}{}",
+        found.stdout,
+        found.stderr
+    );
     signal(&child, Signal::CONT);
     assert_eq!(ended(child).await.code, Some(76));
 }
@@ -287,21 +464,32 @@ async fn a_loss_ends_the_grace_period() {
     server.relaunch().await;
     let Ended { code, stderr, .. } = ended(child).await;
     let after_the_loss = stderr.split_once("held_for").map_or("", |(_, rest)| rest);
-    assert!(code == Some(76) && after_the_loss.matches("tick").count() < 10, "{code:?}: {stderr}");
+    assert!(
+        code == Some(76) && after_the_loss.matches("tick").count() < 10,
+        "{code:?}: {stderr}"
+    );
 }
 
 #[tokio::test]
 async fn a_success_is_saved_after_an_outage() {
     let server = Server::start().await;
-    let (mut child, _) =
-        script(&server.url(), "k --ttl 10m --idempotent 1h --timeout 200ms --wait 60s", "echo; cat").await;
+    let (mut child, _) = script(
+        &server.url(),
+        "k --ttl 10m --idempotent 1h --timeout 200ms --wait 60s",
+        "echo; cat",
+    )
+    .await;
     server.shut_down().await;
     drop(child.stdin.take());
     // The outage has to outlast what a mere release waits for.
     tokio::time::sleep(std::time::Duration::from_secs(7)).await;
     server.relaunch().await;
     assert_eq!(ended(child).await.code, Some(0));
-    let again = output(&mut distlock(&server.url(), "run k --idempotent 1h -- echo again")).await;
+    let again = output(&mut distlock(
+        &server.url(),
+        "run k --idempotent 1h -- echo again",
+    ))
+    .await;
     assert_eq!((again.code, again.stdout.as_str()), (Some(0), ""));
 }
 
@@ -316,8 +504,12 @@ async fn an_outage_ends_a_stubborn_daemon() {
 #[tokio::test]
 async fn an_outage_asks_first_and_then_kills() {
     let server = Server::start().await;
-    let (mut child, _) =
-        script(&server.url(), "k --ttl 20s", "trap 'echo asked' TERM; echo; while :; do sleep 0.1; done").await;
+    let (mut child, _) = script(
+        &server.url(),
+        "k --ttl 20s",
+        "trap 'echo asked' TERM; echo; while :; do sleep 0.1; done",
+    )
+    .await;
     server.freeze();
     assert_eq!(next_line(&mut child).await, "asked");
     assert_eq!(ended(child).await.code, Some(76));
@@ -327,17 +519,36 @@ async fn an_outage_asks_first_and_then_kills() {
 async fn the_next_holder_finds_a_revoked_command_gone() {
     let server = Server::start().await;
     let (child, grandchild) = script(&server.url(), "k --ttl 20s", STUBBORN).await;
-    assert_eq!(output(&mut distlock(&server.url(), "revoke k")).await.code, Some(0));
-    let next = output(&mut distlock(&server.url(), &format!("run k --wait 60s -- test ! -e /proc/{grandchild}"))).await;
+    assert_eq!(
+        output(&mut distlock(&server.url(), "revoke k")).await.code,
+        Some(0)
+    );
+    let next = output(&mut distlock(
+        &server.url(),
+        &format!("run k --wait 60s -- test ! -e /proc/{grandchild}"),
+    ))
+    .await;
     assert_eq!((next.code, ended(child).await.code), (Some(0), Some(76)));
 }
 
 #[tokio::test]
 async fn a_stopped_command_saves_no_success() {
     let server = Server::start().await;
-    let (child, _) =
-        script(&server.url(), "k --ttl 6s --idempotent 1h", "trap 'exit 0' TERM; echo; sleep 600 & wait").await;
+    let (child, _) = script(
+        &server.url(),
+        "k --ttl 6s --idempotent 1h",
+        "trap 'exit 0' TERM; echo; sleep 600 & wait",
+    )
+    .await;
     output(&mut distlock(&server.url(), "revoke k")).await;
     assert_eq!(ended(child).await.code, Some(76));
-    assert_eq!(output(&mut distlock(&server.url(), "run k --idempotent 1h -- echo again")).await.stdout, "again\n");
+    assert_eq!(
+        output(&mut distlock(
+            &server.url(),
+            "run k --idempotent 1h -- echo again"
+        ))
+        .await
+        .stdout,
+        "again\n"
+    );
 }

@@ -12,19 +12,33 @@ async fn a_function_takes_over_from_a_command_that_a_signal_ends() {
     let server = Server::start().await;
     let mut command = distlock(&server.url(), "schedule job --every 1s --ttl 60 -- sh -c");
     // The signal ends it.
-    let mut child = command.arg("echo $DISTLOCK_DUE; sleep 600").spawn().unwrap();
+    let mut child = command
+        .arg("echo $DISTLOCK_DUE; sleep 600")
+        .spawn()
+        .unwrap();
     let due = humantime::parse_rfc3339(&next_line(&mut child).await).unwrap();
     let locks = LockManager::connect(server.url()).await.unwrap();
     signal(&child, Signal::TERM);
     assert_eq!(child.wait().await.unwrap().code(), Some(0));
-    assert_eq!(locks.job_status("job").await.unwrap().unwrap().last_due, None, "the interruption was saved");
+    assert_eq!(
+        locks.job_status("job").await.unwrap().unwrap().last_due,
+        None,
+        "the interruption was saved"
+    );
 
-    let job = locks.lock("job").schedule(Schedule::every(Duration::from_secs(1)), |run| async move {
-        assert!(run.due >= due);
-        Err("no\u{1b} paper")
-    });
-    let has_failed =
-        async || output(&mut distlock(&server.url(), "show job")).await.stdout.contains("failed: no\\u{1b} paper");
+    let job =
+        locks
+            .lock("job")
+            .schedule(Schedule::every(Duration::from_secs(1)), |run| async move {
+                assert!(run.due >= due);
+                Err("no\u{1b} paper")
+            });
+    let has_failed = async || {
+        output(&mut distlock(&server.url(), "show job"))
+            .await
+            .stdout
+            .contains("failed: no\\u{1b} paper")
+    };
     tokio::select! {
         ended = job => panic!("{ended:?}"),
         _ = eventually("`show` to tell of the failure", has_failed) => {}
@@ -41,8 +55,12 @@ async fn a_wrong_schedule_is_refused() {
         ("--cron 5", "five fields"),
     ] {
         let line = format!("schedule job {line}");
-        let Ended { code, stderr, .. } = output(distlock("memory://", line.trim()).args(["--", "true"])).await;
-        assert!(code == Some(2) && stderr.contains(cause), "`{line}`: {stderr}");
+        let Ended { code, stderr, .. } =
+            output(distlock("memory://", line.trim()).args(["--", "true"])).await;
+        assert!(
+            code == Some(2) && stderr.contains(cause),
+            "`{line}`: {stderr}"
+        );
     }
 }
 
@@ -55,11 +73,23 @@ async fn an_outage_at_the_start_or_during_a_run_fails_no_attempt() {
     let script = "trap 'echo stopped; exit 1' TERM; echo $DISTLOCK_DUE; sleep 600 & wait";
     let mut child = command.arg(script).spawn().unwrap();
     let mut notes = BufReader::new(child.stderr.take().unwrap()).lines();
-    while !notes.next_line().await.unwrap().unwrap().contains("waiting for the store") {}
+    while !notes
+        .next_line()
+        .await
+        .unwrap()
+        .unwrap()
+        .contains("waiting for the store")
+    {}
     proxy.accept().await;
     let due = next_line(&mut child).await;
     proxy.hold(Way::Requests);
-    while !notes.next_line().await.unwrap().unwrap().contains("it will run again") {}
+    while !notes
+        .next_line()
+        .await
+        .unwrap()
+        .unwrap()
+        .contains("it will run again")
+    {}
     proxy.pass();
     // On a slow machine, the command is killed before it can answer.
     let mut line = next_line(&mut child).await;
@@ -72,9 +102,17 @@ async fn an_outage_at_the_start_or_during_a_run_fails_no_attempt() {
 #[tokio::test]
 async fn a_run_that_reaches_max_hold_is_a_failed_attempt() {
     let server = Server::start().await;
-    let mut command = distlock(&server.url(), "schedule job --every 1s --max-hold 1s --kill-after 0 sleep 600");
+    let mut command = distlock(
+        &server.url(),
+        "schedule job --every 1s --max-hold 1s --kill-after 0 sleep 600",
+    );
     let _child = command.spawn().unwrap();
-    let has_failed = async || output(&mut distlock(&server.url(), "show job")).await.stdout.contains("`--max-hold`");
+    let has_failed = async || {
+        output(&mut distlock(&server.url(), "show job"))
+            .await
+            .stdout
+            .contains("`--max-hold`")
+    };
     eventually("`show` to tell of the failure", has_failed).await;
 }
 
@@ -82,7 +120,10 @@ async fn a_run_that_reaches_max_hold_is_a_failed_attempt() {
 async fn a_signal_of_the_command_to_its_group_does_not_end_the_schedule() {
     for kill in ["kill 0", "kill -- -$$"] {
         let mut command = distlock(MEMORY, "schedule job --every 1s bash -c");
-        let mut child = command.arg(format!("trap '{kill}' EXIT; sleep 600 & echo ran")).spawn().unwrap();
+        let mut child = command
+            .arg(format!("trap '{kill}' EXIT; sleep 600 & echo ran"))
+            .spawn()
+            .unwrap();
         for _ in 0..3 {
             assert_eq!(next_line(&mut child).await, "ran", "{kill}");
         }
@@ -91,7 +132,10 @@ async fn a_signal_of_the_command_to_its_group_does_not_end_the_schedule() {
 
 #[tokio::test]
 async fn a_signal_to_the_group_of_distlock_reaches_the_command() {
-    let mut child = distlock(MEMORY, "schedule job --every 1s sh -c").arg("echo; exec sleep 600").spawn().unwrap();
+    let mut child = distlock(MEMORY, "schedule job --every 1s sh -c")
+        .arg("echo; exec sleep 600")
+        .spawn()
+        .unwrap();
     next_line(&mut child).await;
     kill_process_group(pid(&child), Signal::INT).unwrap();
     assert_eq!(ended(child).await.code, Some(0));
@@ -100,18 +144,36 @@ async fn a_signal_to_the_group_of_distlock_reaches_the_command() {
 #[tokio::test]
 async fn the_start_names_the_next_due_time_and_what_would_go_wrong() {
     let server = Server::start().await;
-    let mut command = distlock(&server.url(), "schedule report --cron @yearly ./no-such-program");
-    let mut child = command.env("TZ", "Europe/Berlin").env("DISTLOCK_STORE_PREFIX", "\"lock:\"").spawn().unwrap();
-    let (mut lines, mut notes) = (BufReader::new(child.stderr.take().unwrap()).lines(), String::new());
+    let mut command = distlock(
+        &server.url(),
+        "schedule report --cron @yearly ./no-such-program",
+    );
+    let mut child = command
+        .env("TZ", "Europe/Berlin")
+        .env("DISTLOCK_STORE_PREFIX", "\"lock:\"")
+        .spawn()
+        .unwrap();
+    let (mut lines, mut notes) = (
+        BufReader::new(child.stderr.take().unwrap()).lines(),
+        String::new(),
+    );
     while !notes.contains("next_due") {
         notes += &soon("a note", lines.next_line()).await.unwrap().unwrap();
     }
     let next_due = "-01-01T00:00:00+00:00[UTC]";
-    for part in ["TZ is ignored", "`./no-such-program` doesn't exist", "DISTLOCK_STORE_PREFIX", next_due] {
+    for part in [
+        "TZ is ignored",
+        "`./no-such-program` doesn't exist",
+        "DISTLOCK_STORE_PREFIX",
+        next_due,
+    ] {
         assert!(notes.contains(part), "{part}: {notes}");
     }
     for line in ["show report", "list --jobs", "list rep --jobs --json"] {
         let Ended { stdout, .. } = output(&mut distlock(&server.url(), line)).await;
-        assert!(stdout.contains("report") && stdout.contains(next_due), "{line}: {stdout}");
+        assert!(
+            stdout.contains("report") && stdout.contains(next_due),
+            "{line}: {stdout}"
+        );
     }
 }

@@ -5,12 +5,16 @@ use harness::proxy::{Proxy, Way};
 use super::*;
 
 /// Names each signal that it gets.
-const LISTENER: &str =
-    "trap 'echo TERM' TERM; trap 'echo WINCH' WINCH; echo; while [ -e /proc/$PPID ]; do sleep 0.1; done 2>&-";
+const LISTENER: &str = "trap 'echo TERM' TERM; trap 'echo WINCH' WINCH; echo; while [ -e /proc/$PPID ]; do sleep 0.1; done 2>&-";
 
 #[tokio::test]
 async fn signals_reach_the_command() {
-    let (mut child, _) = script(MEMORY, "k", "trap 'echo reloaded' USR1; echo; while :; do sleep 0.1; done").await;
+    let (mut child, _) = script(
+        MEMORY,
+        "k",
+        "trap 'echo reloaded' USR1; echo; while :; do sleep 0.1; done",
+    )
+    .await;
     for _ in 0..2 {
         signal(&child, Signal::USR1);
         assert_eq!(next_line(&mut child).await, "reloaded");
@@ -24,21 +28,28 @@ async fn the_command_gets_a_signal_once_however_it_is_sent() {
     for sender in ["kill", "kill %1", "timeout", "systemd", "pkill -P", "pidof"] {
         let (mut child, _) = script(MEMORY, "k", LISTENER).await;
         let (distlock, supervisor) = (pid(&child), supervisor(&child).await);
-        // A signal at the very start may be repeated. The start is over when one has been forwarded.
+        // A signal at the very start may be repeated. The start is over when one has been
+        // forwarded.
         signal(&child, Signal::WINCH);
         assert_eq!(next_line(&mut child).await, "WINCH", "{sender}");
         let (processes, groups) = match sender {
             "kill" => (vec![distlock], None),
             "kill %1" => (vec![], Some(distlock)),
             "timeout" => (vec![distlock], Some(distlock)),
-            "systemd" => ([vec![distlock, supervisor], children(supervisor)].concat(), None),
+            "systemd" => (
+                [vec![distlock, supervisor], children(supervisor)].concat(),
+                None,
+            ),
             "pkill -P" => (vec![supervisor], None),
             _ => (vec![supervisor, distlock], None),
         };
         // The pause of these two stands for a sender that isn't held up between its calls.
         let relays = [distlock, supervisor];
         let sent = [(&relays[..], Signal::STOP), (&processes, Signal::TERM)];
-        for (id, signal) in sent.into_iter().flat_map(|(ids, signal)| ids.iter().map(move |id| (*id, signal))) {
+        for (id, signal) in sent
+            .into_iter()
+            .flat_map(|(ids, signal)| ids.iter().map(move |id| (*id, signal)))
+        {
             kill_process(id, signal).unwrap();
         }
         if let Some(group) = groups {
@@ -56,7 +67,10 @@ async fn the_command_gets_a_signal_once_however_it_is_sent() {
 
 #[tokio::test]
 async fn a_signal_to_the_group_reaches_a_command_that_has_left_it() {
-    let mut child = distlock(MEMORY, "run k timeout 600 sh -c").arg("echo; sleep 600").spawn().unwrap();
+    let mut child = distlock(MEMORY, "run k timeout 600 sh -c")
+        .arg("echo; sleep 600")
+        .spawn()
+        .unwrap();
     next_line(&mut child).await;
     kill_process_group(pid(&child), Signal::INT).unwrap();
     assert_eq!(ended(child).await.signal, Some(Signal::INT));
@@ -66,8 +80,11 @@ async fn a_signal_to_the_group_reaches_a_command_that_has_left_it() {
 async fn an_ignored_signal_stays_ignored() {
     let mut nohup = Command::new("nohup");
     nohup.args([BINARY, "--url", MEMORY, "run", "k", "--", "sh", "-c"]);
-    nohup.arg("read -r _ _ _ distlock _ < /proc/$PPID/stat; kill -HUP $distlock $PPID $$; echo alive");
-    let Ended { code, stdout, .. } = output(nohup.stdout(Stdio::piped()).stderr(Stdio::piped())).await;
+    nohup.arg(
+        "read -r _ _ _ distlock _ < /proc/$PPID/stat; kill -HUP $distlock $PPID $$; echo alive",
+    );
+    let Ended { code, stdout, .. } =
+        output(nohup.stdout(Stdio::piped()).stderr(Stdio::piped())).await;
     assert_eq!((code, stdout.as_str()), (Some(0), "alive\n"));
 }
 
@@ -75,17 +92,30 @@ async fn an_ignored_signal_stays_ignored() {
 async fn a_signal_ends_the_wait() {
     let server = Server::start().await;
     let (_holder, _) = script(&server.url(), "k", "echo; cat").await;
-    let waiter = distlock(&server.url(), "run k --wait 1h -- echo ran").spawn().unwrap();
-    let waits = async || output(&mut distlock(&server.url(), "show k")).await.stdout.contains("WAITER");
+    let waiter = distlock(&server.url(), "run k --wait 1h -- echo ran")
+        .spawn()
+        .unwrap();
+    let waits = async || {
+        output(&mut distlock(&server.url(), "show k"))
+            .await
+            .stdout
+            .contains("WAITER")
+    };
     eventually("the waiter", waits).await;
     signal(&waiter, Signal::TERM);
     let Ended { signal, stdout, .. } = ended(waiter).await;
-    assert_eq!((signal, stdout.as_str(), waits().await), (Some(Signal::TERM), "", false));
+    assert_eq!(
+        (signal, stdout.as_str(), waits().await),
+        (Some(Signal::TERM), "", false)
+    );
 }
 
 #[tokio::test]
 async fn ctrl_c_ends_distlock_by_the_signal() {
-    for text in ["echo; exec sleep 600", "trap 'exit 130' INT; echo; while :; do sleep 0.1; done"] {
+    for text in [
+        "echo; exec sleep 600",
+        "trap 'exit 130' INT; echo; while :; do sleep 0.1; done",
+    ] {
         let (child, _) = script(MEMORY, "k", text).await;
         signal(&child, Signal::INT);
         assert_eq!(ended(child).await.signal, Some(Signal::INT), "{text}");
@@ -99,11 +129,20 @@ async fn ctrl_c_during_the_release_ends_distlock_by_the_signal() {
     let (mut child, _) = script(&proxy.url(), "k --ttl 1h", "echo; cat").await;
     proxy.hold(Way::Requests);
     drop(child.stdin.take());
-    eventually("the end of the supervisor", async || children(pid(&child)).is_empty()).await;
+    eventually("the end of the supervisor", async || {
+        children(pid(&child)).is_empty()
+    })
+    .await;
     signal(&child, Signal::INT);
     proxy.pass();
     assert_eq!(ended(child).await.signal, Some(Signal::INT));
-    assert_eq!(output(&mut distlock(&server.url(), "run k true")).await.code, Some(0), "the lock is still held");
+    assert_eq!(
+        output(&mut distlock(&server.url(), "run k true"))
+            .await
+            .code,
+        Some(0),
+        "the lock is still held"
+    );
 }
 
 #[tokio::test]
@@ -111,10 +150,26 @@ async fn the_signal_of_the_command_ends_distlock_after_the_release_without_a_dum
     let (server, folder) = (Server::start().await, Folder::new());
     for signal in [Signal::SEGV, Signal::KILL, Signal::PIPE] {
         let mut command = Command::new("sh");
-        command.args(["-c", "ulimit -c $(ulimit -Hc); exec \"$@\"", "sh", BINARY, "--url", &server.url()]);
-        command.args("--timeout 60 run k --ttl 1h sh -c".split(' ')).current_dir(&folder.0);
-        let status = command.arg(format!("ulimit -c 0; kill -{} $$", signal.as_raw())).status().await.unwrap();
-        assert_eq!((status.signal(), status.core_dumped()), (Some(signal.as_raw()), false));
+        command.args([
+            "-c",
+            "ulimit -c $(ulimit -Hc); exec \"$@\"",
+            "sh",
+            BINARY,
+            "--url",
+            &server.url(),
+        ]);
+        command
+            .args("--timeout 60 run k --ttl 1h sh -c".split(' '))
+            .current_dir(&folder.0);
+        let status = command
+            .arg(format!("ulimit -c 0; kill -{} $$", signal.as_raw()))
+            .status()
+            .await
+            .unwrap();
+        assert_eq!(
+            (status.signal(), status.core_dumped()),
+            (Some(signal.as_raw()), false)
+        );
     }
 }
 

@@ -1,4 +1,5 @@
-//! The same lines under `flock` and under `distlock run`, typed into bash on a pseudo-terminal. `script` of util-linux provides that.
+//! The same lines under `flock` and under `distlock run`, typed into bash on a pseudo-terminal.
+//! `script` of util-linux provides that.
 
 use std::path::Path;
 
@@ -12,13 +13,31 @@ const CTRL_Z: &str = "\u{1a}";
 const PROMPT: &str = "bash> ";
 
 const SCRIPTS: [(&str, &str); 8] = [
-    ("ask", "printf 'name? '; read name; echo \"hello $name\"; exit 3"),
-    ("ask-tty", "stty -echo < /dev/tty; printf 'password? ' > /dev/tty; read word < /dev/tty; echo \"$word\""),
-    ("ask-and-work", "printf 'name? '; read name; echo working; exec sleep 600"),
-    ("work-and-ask", "echo working; until [ -e go ]; do sleep 0.1; done; . ./ask"),
+    (
+        "ask",
+        "printf 'name? '; read name; echo \"hello $name\"; exit 3",
+    ),
+    (
+        "ask-tty",
+        "stty -echo < /dev/tty; printf 'password? ' > /dev/tty; read word < /dev/tty; echo \"$word\"",
+    ),
+    (
+        "ask-and-work",
+        "printf 'name? '; read name; echo working; exec sleep 600",
+    ),
+    (
+        "work-and-ask",
+        "echo working; until [ -e go ]; do sleep 0.1; done; . ./ask",
+    ),
     ("two-steps", "$LOCK sh \"$1\"; echo \"next step after $?\""),
-    ("report", "stty -echo; echo 'page 1'; until [ -e go ]; do sleep 0.1; done; echo 'page 2'"),
-    ("pager", "read line; printf '%s, more? ' \"$line\"; read key < /dev/tty; touch go; cat"),
+    (
+        "report",
+        "stty -echo; echo 'page 1'; until [ -e go ]; do sleep 0.1; done; echo 'page 2'",
+    ),
+    (
+        "pager",
+        "read line; printf '%s, more? ' \"$line\"; read key < /dev/tty; touch go; cat",
+    ),
     ("stop-all", "kill -TERM 0; exec sleep 600"),
 ];
 
@@ -26,10 +45,25 @@ const SCRIPTS: [(&str, &str); 8] = [
 async fn prompts_are_answered() {
     let answer = [("name? ", "Ada\n")];
     compare("$LOCK sh ask", &answer, "hello Ada\nbash> status 3").await;
-    compare("$LOCK timeout --foreground 600 sh ask", &answer, "hello Ada\nbash> status 3").await;
-    compare("echo \"got $($LOCK sh ask-tty < /dev/null)\"", &[("password? ", "x\n")], "got x\n").await;
+    compare(
+        "$LOCK timeout --foreground 600 sh ask",
+        &answer,
+        "hello Ada\nbash> status 3",
+    )
+    .await;
+    compare(
+        "echo \"got $($LOCK sh ask-tty < /dev/null)\"",
+        &[("password? ", "x\n")],
+        "got x\n",
+    )
+    .await;
     let twice = [("name? ", "Ada\n"), ("name? ", "Bob\n")];
-    compare("(trap '' TTIN; $LOCK sh ask; sh ask)", &twice, "hello Ada\nname? hello Bob\n").await;
+    compare(
+        "(trap '' TTIN; $LOCK sh ask; sh ask)",
+        &twice,
+        "hello Ada\nname? hello Bob\n",
+    )
+    .await;
 }
 
 #[tokio::test]
@@ -49,22 +83,41 @@ async fn ctrl_c_after_a_prompt_ends_the_caller() {
 
 #[tokio::test]
 async fn ctrl_z_and_fg_work() {
-    let keys = [("working\n", CTRL_Z), (PROMPT, "touch go; fg\n"), ("name? ", "Ada\n")];
+    let keys = [
+        ("working\n", CTRL_Z),
+        (PROMPT, "touch go; fg\n"),
+        ("name? ", "Ada\n"),
+    ];
     compare("$LOCK sh work-and-ask", &keys, "hello Ada\nbash> status 3").await;
     compare("bash two-steps work-and-ask", &keys, "next step after 3\n").await;
-    compare("$LOCK sh work-and-ask | cat", &keys, "hello Ada\nbash> status 0").await;
+    compare(
+        "$LOCK sh work-and-ask | cat",
+        &keys,
+        "hello Ada\nbash> status 0",
+    )
+    .await;
 }
 
 /// As under `ssh -t` or `docker run -it`.
 #[tokio::test]
 async fn ctrl_z_does_nothing_without_a_shell_that_could_continue() {
     let keys = [("name? ", "\u{1a}Ada\n")];
-    compare("set +m; env --default-signal $LOCK sh ask", &keys, "hello Ada\nbash> status 3").await;
+    compare(
+        "set +m; env --default-signal $LOCK sh ask",
+        &keys,
+        "hello Ada\nbash> status 3",
+    )
+    .await;
 }
 
 #[tokio::test]
 async fn a_pager_and_the_command_share_the_terminal() {
-    compare("$LOCK sh report | sh pager", &[("more? ", "\n")], "page 1, more? page 2\nbash> status 0").await;
+    compare(
+        "$LOCK sh report | sh pager",
+        &[("more? ", "\n")],
+        "page 1, more? page 2\nbash> status 0",
+    )
+    .await;
 }
 
 #[tokio::test]
@@ -76,42 +129,75 @@ async fn term_to_all_processes_is_reported_as_a_signal() {
 async fn descriptors_and_the_state_of_signals_are_inherited() {
     compare("$LOCK ls -m /proc/self/fd 7< ask", &[], "7").await;
     let state = "$LOCK grep -E 'Sig(Blk|Ign)' /proc/self/status";
-    compare(&format!("env --default-signal {state}"), &[], "0000\nbash> ").await;
-    compare(&format!("env --ignore-signal=HUP,PIPE --block-signal=USR2 {state}"), &[], "800\nSigIgn").await;
-    compare("$LOCK yes | head -1; echo ${PIPESTATUS[0]}", &[], "y\n141\n").await;
+    compare(
+        &format!("env --default-signal {state}"),
+        &[],
+        "0000\nbash> ",
+    )
+    .await;
+    compare(
+        &format!("env --ignore-signal=HUP,PIPE --block-signal=USR2 {state}"),
+        &[],
+        "800\nSigIgn",
+    )
+    .await;
+    compare(
+        "$LOCK yes | head -1; echo ${PIPESTATUS[0]}",
+        &[],
+        "y\n141\n",
+    )
+    .await;
 }
 
 #[tokio::test]
 async fn a_wait_is_announced_only_on_a_terminal() {
     let server = Server::start().await;
     let (holder, _) = script(&server.url(), "k --owner web-1", "echo; cat").await;
-    let piped = output(&mut distlock(&server.url(), "run k --wait 3s true")).await.stderr;
+    let piped = output(&mut distlock(&server.url(), "run k --wait 3s true"))
+        .await
+        .stderr;
     assert!(!piped.contains("waiting for lock"), "{piped}");
     let mut terminal = Terminal::open("distlock run k", &server.url()).await;
     terminal.press("$LOCK --wait 1h echo ran\n").await;
     terminal.expect("waiting for lock `k`").await;
     ended(holder).await;
     terminal.expect("ran\n").await;
-    assert_eq!(terminal.screen, "distlock: waiting for lock `k`, which is held by web-1\nran\n");
+    assert_eq!(
+        terminal.screen,
+        "distlock: waiting for lock `k`, which is held by web-1\nran\n"
+    );
 }
 
-/// Types the line, and then the keys of each step when its text has appeared. Both screens must be equal, and contain `expected`.
+/// Types the line, and then the keys of each step when its text has appeared. Both screens must be
+/// equal, and contain `expected`.
 async fn compare(line: &str, steps: &[(&str, &str)], expected: &str) {
     let server = Server::start().await;
     let screen = async |lock| {
         let mut terminal = Terminal::open(lock, &server.url()).await;
         terminal.press(&format!("{line}\n")).await;
-        for (text, keys) in steps.iter().chain(&[(PROMPT, "echo status $?\n"), (PROMPT, "")]) {
+        for (text, keys) in steps
+            .iter()
+            .chain(&[(PROMPT, "echo status $?\n"), (PROMPT, "")])
+        {
             terminal.expect(text).await;
             terminal.press(keys).await;
         }
         terminal.screen
     };
     // Without `--close`, the command of flock has one more descriptor.
-    let (theirs, ours) = (screen("flock --close lock").await, screen("distlock run k --ttl 1h").await);
+    let (theirs, ours) = (
+        screen("flock --close lock").await,
+        screen("distlock run k --ttl 1h").await,
+    );
     assert_eq!(ours, theirs, "`{line}`");
     assert!(ours.contains(expected), "`{line}`: {ours:?}");
-    assert_eq!(output(&mut distlock(&server.url(), "run k true")).await.code, Some(0), "`{line}` has left its lock");
+    assert_eq!(
+        output(&mut distlock(&server.url(), "run k true"))
+            .await
+            .code,
+        Some(0),
+        "`{line}` has left its lock"
+    );
 }
 
 struct Terminal {
@@ -127,28 +213,60 @@ impl Terminal {
         for (name, text) in SCRIPTS {
             std::fs::write(folder.0.join(name), text).unwrap();
         }
-        let shell = format!("stty -echo -onlcr; PS1='{PROMPT}' exec env --default-signal bash --norc --noediting");
-        let path = format!("{}:{}", Path::new(BINARY).parent().unwrap().display(), std::env::var("PATH").unwrap());
+        let shell = format!(
+            "stty -echo -onlcr; PS1='{PROMPT}' exec env --default-signal bash --norc --noediting"
+        );
+        let path = format!(
+            "{}:{}",
+            Path::new(BINARY).parent().unwrap().display(),
+            std::env::var("PATH").unwrap()
+        );
         let mut script = Command::new("script");
-        script.args(["-qec", &shell, "/dev/null"]).current_dir(&folder.0).env_clear();
-        script.envs([("PATH", &*path), ("SHELL", "/bin/sh"), ("HISTFILE", ""), ("LOCK", lock)]);
+        script
+            .args(["-qec", &shell, "/dev/null"])
+            .current_dir(&folder.0)
+            .env_clear();
+        script.envs([
+            ("PATH", &*path),
+            ("SHELL", "/bin/sh"),
+            ("HISTFILE", ""),
+            ("LOCK", lock),
+        ]);
         script.envs([("DISTLOCK_URL", url), ("DISTLOCK_TIMEOUT", "60s")]);
-        let script = script.stdin(Stdio::piped()).stdout(Stdio::piped()).kill_on_drop(true).spawn().unwrap();
-        let mut terminal = Terminal { script, screen: String::new(), _folder: folder };
+        let script = script
+            .stdin(Stdio::piped())
+            .stdout(Stdio::piped())
+            .kill_on_drop(true)
+            .spawn()
+            .unwrap();
+        let mut terminal = Terminal {
+            script,
+            screen: String::new(),
+            _folder: folder,
+        };
         terminal.expect(PROMPT).await;
         terminal.screen.clear();
         terminal
     }
 
     async fn press(&mut self, keys: &str) {
-        self.script.stdin.as_mut().unwrap().write_all(keys.as_bytes()).await.unwrap();
+        self.script
+            .stdin
+            .as_mut()
+            .unwrap()
+            .write_all(keys.as_bytes())
+            .await
+            .unwrap();
     }
 
     async fn expect(&mut self, text: &str) {
         let start = self.screen.len();
         while !self.screen[start..].ends_with(text) {
-            let byte = tokio::time::timeout(SOON, self.script.stdout.as_mut().unwrap().read_u8()).await;
-            let Ok(Ok(byte)) = byte else { panic!("{text:?} didn't appear after {:?}", self.screen) };
+            let byte =
+                tokio::time::timeout(SOON, self.script.stdout.as_mut().unwrap().read_u8()).await;
+            let Ok(Ok(byte)) = byte else {
+                panic!("{text:?} didn't appear after {:?}", self.screen)
+            };
             self.screen.push(byte.into());
         }
     }

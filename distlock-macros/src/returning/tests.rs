@@ -6,7 +6,9 @@ use super::{Shape, bind_lease, hidden_patterns, output};
 
 fn shown(sig: TokenStream) -> syn::Result<Option<(Shape, String)>> {
     let sig: Signature = syn::parse2(sig)?;
-    let output = output(&sig).map(|ty| ty.to_token_stream().to_string()).unwrap_or_default();
+    let output = output(&sig)
+        .map(|ty| ty.to_token_stream().to_string())
+        .unwrap_or_default();
     Ok(Some((Shape::of(&sig), output)).filter(|(shape, _)| *shape != Shape::Blocking))
 }
 
@@ -14,13 +16,34 @@ fn shown(sig: TokenStream) -> syn::Result<Option<(Shape, String)>> {
 fn futures_are_known_by_their_types() -> syn::Result<()> {
     let table = [
         (quote!(async fn f() -> T), Some(Shape::Async)),
-        (quote!(fn f() -> impl Future<Output = T>), Some(Shape::Opaque)),
-        (quote!(fn f() -> impl Send + 'a + std::future::Future<Output = T> + use<'a>), Some(Shape::Opaque)),
-        (quote!(fn f() -> (impl Future<Output = T>)), Some(Shape::Opaque)),
-        (quote!(fn f() -> Pin<Box<dyn Future<Output = T>>>), Some(Shape::Boxed)),
-        (quote!(fn f() -> ::core::pin::Pin<Box<dyn ::core::future::Future<Output = T> + Send>>), Some(Shape::Boxed)),
-        (quote!(fn f() -> Pin<Box<impl Future<Output = T>>>), Some(Shape::Boxed)),
-        (quote!(fn f() -> futures::future::BoxFuture<'static, T>), Some(Shape::Boxed)),
+        (
+            quote!(fn f() -> impl Future<Output = T>),
+            Some(Shape::Opaque),
+        ),
+        (
+            quote!(fn f() -> impl Send + 'a + std::future::Future<Output = T> + use<'a>),
+            Some(Shape::Opaque),
+        ),
+        (
+            quote!(fn f() -> (impl Future<Output = T>)),
+            Some(Shape::Opaque),
+        ),
+        (
+            quote!(fn f() -> Pin<Box<dyn Future<Output = T>>>),
+            Some(Shape::Boxed),
+        ),
+        (
+            quote!(fn f() -> ::core::pin::Pin<Box<dyn ::core::future::Future<Output = T> + Send>>),
+            Some(Shape::Boxed),
+        ),
+        (
+            quote!(fn f() -> Pin<Box<impl Future<Output = T>>>),
+            Some(Shape::Boxed),
+        ),
+        (
+            quote!(fn f() -> futures::future::BoxFuture<'static, T>),
+            Some(Shape::Boxed),
+        ),
         (quote!(fn f() -> LocalBoxFuture<'_, T>), Some(Shape::Boxed)),
         (quote!(fn f()), None),
         (quote!(fn f() -> T), None),
@@ -83,10 +106,17 @@ fn the_lease_is_bound_in_the_outermost_async_blocks_that_mention_it() {
             ),
         ),
         (quote!(f(lease, async { 1 })), quote!(f(lease, async { 1 }))),
-        (quote!(async move |lease| { lease }), quote!(async move |lease| { lease })),
+        (
+            quote!(async move |lease| { lease }),
+            quote!(async move |lease| { lease }),
+        ),
     ];
     for (body, bound) in table {
-        let (body, _) = bind_lease(body, &format_ident!("lease"), &|source| quote!(#source.get()));
+        let (body, _) = bind_lease(
+            body,
+            &format_ident!("lease"),
+            &|source| quote!(#source.get()),
+        );
         assert_eq!(body.to_string(), bound.to_string());
     }
 }
@@ -100,11 +130,12 @@ fn the_patterns_of_async_trait_are_found_in_the_body() -> syn::Result<()> {
         let __arg2 = __arg2;
         let c = other(__arg3);
     };
-    let around =
-        quote!(Box::pin(async move { let future = async move { #inner }; Instrument::instrument(future).await }));
+    let around = quote!(Box::pin(async move { let future = async move { #inner }; Instrument::instrument(future).await }));
     for body in [quote!(Box::pin(async move { #inner })), around] {
         let hidden = hidden_patterns(&sig, &body).into_iter();
-        let hidden: Vec<String> = hidden.map(|(name, pat)| format!("{name}: {}", pat.to_token_stream())).collect();
+        let hidden: Vec<String> = hidden
+            .map(|(name, pat)| format!("{name}: {}", pat.to_token_stream()))
+            .collect();
         assert_eq!(hidden, ["__arg1: (b , _)", "__arg2: __arg2"]);
     }
     Ok(())

@@ -4,21 +4,30 @@ use crate::args::Args;
 
 #[cfg(not(feature = "cron"))]
 pub(super) fn check(args: &mut Args) {
-    args.refuse("cron", "`cron` needs the Cargo feature `cron` of distlock; turn it on, or write `every`");
+    args.refuse(
+        "cron",
+        "`cron` needs the Cargo feature `cron` of distlock; turn it on, or write `every`",
+    );
 }
 
 #[cfg(feature = "cron")]
 pub(super) fn check(args: &mut Args) {
-    for (name, judge) in [("cron", expression as fn(&str) -> Result<(), String>), ("tz", zone)] {
+    for (name, judge) in [
+        ("cron", expression as fn(&str) -> Result<(), String>),
+        ("tz", zone),
+    ] {
         args.checked(name, |_, value| {
-            crate::literal::Literal::of(value).map_or(Ok(()), |text| judge(&text.text().unwrap_or_default()))
+            crate::literal::Literal::of(value)
+                .map_or(Ok(()), |text| judge(&text.text().unwrap_or_default()))
         });
     }
 }
 
 #[cfg(feature = "cron")]
 fn expression(text: &str) -> Result<(), String> {
-    distlock_duration::cron::parse(text).map(drop).map_err(|problem| format!("`cron` {problem}"))
+    distlock_duration::cron::parse(text)
+        .map(drop)
+        .map_err(|problem| format!("`cron` {problem}"))
 }
 
 #[cfg(feature = "cron")]
@@ -28,9 +37,14 @@ fn zone(name: &str) -> Result<(), String> {
         return Ok(());
     }
     let names: Vec<String> = zones.available().map(|name| name.to_string()).collect();
-    let city = names.iter().map(String::as_str).find(|known| known.ends_with(&format!("/{name}")));
-    Err(match city.or_else(|| crate::suggest::nearest(name, names.iter().map(String::as_str))) {
-        Some(meant) => format!("`tz` names no time zone; did you mean `{meant}`?"),
-        None => "`tz` names no time zone; write one such as `\"Europe/Berlin\"`".to_owned(),
-    })
+    let city = names
+        .iter()
+        .map(String::as_str)
+        .find(|known| known.ends_with(&format!("/{name}")));
+    Err(
+        match city.or_else(|| crate::suggest::nearest(name, names.iter().map(String::as_str))) {
+            Some(meant) => format!("`tz` names no time zone; did you mean `{meant}`?"),
+            None => "`tz` names no time zone; write one such as `\"Europe/Berlin\"`".to_owned(),
+        },
+    )
 }

@@ -44,7 +44,11 @@ pub(super) fn expand(mut function: Function, spec: &Spec, schedule: &Schedule) -
     let of_schedule = Mentions::of(make_schedule.clone());
     let make_schedule = params::in_view(make_schedule, &params, &of_schedule);
     used.extend(of_schedule);
-    let Clones { mut before, mut of_run, mut in_block } = clone_all(&params, krate);
+    let Clones {
+        mut before,
+        mut of_run,
+        mut in_block,
+    } = clone_all(&params, krate);
     if let Some(receiver) = own_self(&mut function) {
         before.extend(quote_spanned!(mixed=> let mut __distlock_self = ::core::clone::Clone::clone(&#receiver);));
         of_run.extend(
@@ -54,8 +58,10 @@ pub(super) fn expand(mut function: Function, spec: &Spec, schedule: &Schedule) -
     }
     let moves = params::move_all(&function.sig, &params, &used);
     let (lease, token) = (spec.lease.as_slice(), spec.fencing_token.as_slice());
-    let (declared, body) =
-        (declared(returning::declared(&function.sig.output), krate), braces(&function, two_statements(&function.body)));
+    let (declared, body) = (
+        declared(returning::declared(&function.sig.output), krate),
+        braces(&function, two_statements(&function.body)),
+    );
     let run = quote_spanned! {mixed=>
         |__distlock_run| {
             let __distlock_run = #krate::__private::Owned(__distlock_run);
@@ -82,7 +88,8 @@ pub(super) fn expand(mut function: Function, spec: &Spec, schedule: &Schedule) -
 /// The statements that give each run of a job its own arguments.
 #[derive(Default)]
 struct Clones {
-    /// `let mut db = db;`, before the closure. A closure that borrows mutably is `Send` also if the argument isn't `Sync`.
+    /// `let mut db = db;`, before the closure. A closure that borrows mutably is `Send` also if the
+    /// argument isn't `Sync`.
     before: TokenStream,
     /// `let db = Owned::clone_of(&mut db);`, in the closure.
     of_run: TokenStream,
@@ -95,11 +102,18 @@ fn clone_all(params: &[Param], krate: &Path) -> Clones {
     for Param { attrs, ident, .. } in params {
         let place = Span::mixed_site().located_at(ident.span());
         let conditions = attrs.iter().filter(|attr| attr.path().is_ident("cfg"));
-        let attrs = quote_spanned!(place=> #(#conditions)* #[allow(clippy::used_underscore_binding)]);
+        let attrs =
+            quote_spanned!(place=> #(#conditions)* #[allow(clippy::used_underscore_binding)]);
         let private = private(krate, place);
-        clones.before.extend(quote_spanned!(place=> #attrs let mut #ident = { #ident };));
-        clones.of_run.extend(quote_spanned!(place=> #attrs let #ident = #private::Owned::clone_of(&mut #ident);));
-        clones.in_block.extend(quote_spanned!(place=> #attrs let #ident = #ident.take();));
+        clones
+            .before
+            .extend(quote_spanned!(place=> #attrs let mut #ident = { #ident };));
+        clones.of_run.extend(
+            quote_spanned!(place=> #attrs let #ident = #private::Owned::clone_of(&mut #ident);),
+        );
+        clones
+            .in_block
+            .extend(quote_spanned!(place=> #attrs let #ident = #ident.take();));
     }
     clones
 }
@@ -110,8 +124,8 @@ fn clone_all(params: &[Param], krate: &Path) -> Clones {
 // Output:
 //     async fn report(self: Arc<Self>) { spawn(async move { __distlock_self.write() }); }
 //
-/// Lets each run move its own clone of a shared `self` into a closure or block. `self` itself can't be bound again. Returns the receiver's
-/// name if the body needs such a clone.
+/// Lets each run move its own clone of a shared `self` into a closure or block. `self` itself can't
+/// be bound again. Returns the receiver's name if the body needs such a clone.
 fn own_self(function: &mut Function) -> Option<Ident> {
     let receiver = function.sig.receiver()?;
     let is_shared = receiver
@@ -121,12 +135,14 @@ fn own_self(function: &mut Function) -> Option<Ident> {
     let name = Ident::new("self", receiver.self_token.span);
     let mut is_renamed = false;
     if is_shared {
-        function.body = rename_moved_self(std::mem::take(&mut function.body), false, &mut is_renamed);
+        function.body =
+            rename_moved_self(std::mem::take(&mut function.body), false, &mut is_renamed);
     }
     is_renamed.then_some(name)
 }
 
-/// Renames `self` from each `move` to the end of its statement. It stops at a nested `fn`, which has its own.
+/// Renames `self` from each `move` to the end of its statement. It stops at a nested `fn`, which
+/// has its own.
 fn rename_moved_self(tokens: TokenStream, is_in_move: bool, is_renamed: &mut bool) -> TokenStream {
     let mut tokens: Vec<TokenTree> = tokens.into_iter().collect();
     let mut is_moved = is_in_move;
@@ -139,12 +155,17 @@ fn rename_moved_self(tokens: TokenStream, is_in_move: bool, is_renamed: &mut boo
             TokenTree::Ident(word) if word == "use" => is_moved = false,
             TokenTree::Ident(word) if word == "move" => is_moved = true,
             TokenTree::Ident(word) if word == "self" && is_moved && !is_path => {
-                *word = Ident::new("__distlock_self", Span::mixed_site().located_at(word.span()));
+                *word = Ident::new(
+                    "__distlock_self",
+                    Span::mixed_site().located_at(word.span()),
+                );
                 *is_renamed = true;
             }
             TokenTree::Punct(end) if end.as_char() == ';' => is_moved = is_in_move,
             TokenTree::Group(group) => {
-                *group = map_group(group, |tokens| rename_moved_self(tokens, is_moved, is_renamed));
+                *group = map_group(group, |tokens| {
+                    rename_moved_self(tokens, is_moved, is_renamed)
+                });
             }
             _ => {}
         }
@@ -165,7 +186,10 @@ fn make_schedule(Schedule { times, options, .. }: &Schedule, krate: &Path) -> To
         }
     };
     let options = options.iter().map(|(name, value)| {
-        let (name, value) = (Ident::new(&name.to_string(), mixed.located_at(name.span())), option_value(krate, value));
+        let (name, value) = (
+            Ident::new(&name.to_string(), mixed.located_at(name.span())),
+            option_value(krate, value),
+        );
         quote_spanned!(mixed=> .map(|__distlock_schedule| __distlock_schedule.#name(#value)))
     });
     quote_spanned!(mixed=> #times #(#options)*)

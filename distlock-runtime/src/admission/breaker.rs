@@ -24,7 +24,8 @@ use crate::task;
 /// For how long a shard must fail to be down. A closed connection is replaced faster.
 const GRACE: Duration = Duration::from_millis(300);
 
-/// The pause before each ping, in milliseconds. The jitter keeps processes from returning all at once.
+/// The pause before each ping, in milliseconds. The jitter keeps processes from returning all at
+/// once.
 const PAUSE: std::ops::Range<u64> = 100..200;
 
 /// How long other processes need to notice the end of an outage, and to save their results.
@@ -68,8 +69,9 @@ pub(crate) struct Outage {
 }
 
 impl Outage {
-    /// Returns when a request may go on. After a long outage, a finished call elsewhere may have lost its lock before it could save its
-    /// result. An idempotent call lets that save go first, or it would repeat the work.
+    /// Returns when a request may go on. After a long outage, a finished call elsewhere may have
+    /// lost its lock before it could save its result. An idempotent call lets that save go first,
+    /// or it would repeat the work.
     pub(crate) async fn ended(&self, terms: &Terms, lane: Lane) {
         let _closed = self.incident.end.acquire().await;
         // The lease may have been a third over, and the first failure may have taken another third.
@@ -81,9 +83,21 @@ impl Outage {
 }
 
 impl Breaker {
-    pub(super) fn new(store: Arc<dyn Store>, timeout: Duration, lanes: Arc<Lanes>, log: Arc<FailureLog>) -> Breaker {
+    pub(super) fn new(
+        store: Arc<dyn Store>,
+        timeout: Duration,
+        lanes: Arc<Lanes>,
+        log: Arc<FailureLog>,
+    ) -> Breaker {
         let (incidents, has_incidents) = Default::default();
-        Breaker { store, timeout, incidents, has_incidents, lanes, log }
+        Breaker {
+            store,
+            timeout,
+            incidents,
+            has_incidents,
+            lanes,
+            log,
+        }
     }
 
     /// Records the outcome of a request.
@@ -97,7 +111,11 @@ impl Breaker {
     }
 
     /// A store may know without a request that a lock isn't held.
-    pub(crate) fn record_release(self: &Arc<Self>, keys: &Keys, answer: Result<&Released, &StoreError>) {
+    pub(crate) fn record_release(
+        self: &Arc<Self>,
+        keys: &Keys,
+        answer: Result<&Released, &StoreError>,
+    ) {
         if !matches!(answer, Ok(Released { held: false, .. })) {
             self.record(keys, answer.err());
         }
@@ -128,7 +146,11 @@ impl Breaker {
         state.key = key.clone();
         let (error, latency) = state.down.as_ref()?;
         let error = StoreError::transient(format!("the store is down: {error}")).at(index);
-        Some(Outage { incident: incident.clone(), error, latency: *latency })
+        Some(Outage {
+            incident: incident.clone(),
+            error,
+            latency: *latency,
+        })
     }
 
     /// Waits for each shard that is suspect or down. Returns whether there was one.
@@ -141,12 +163,18 @@ impl Breaker {
     }
 
     fn suspect(self: &Arc<Self>, key: &Key) {
-        let (Some(shard), Some(runtime)) = (self.shard(key), self.lanes.runtime.get()) else { return };
+        let (Some(shard), Some(runtime)) = (self.shard(key), self.lanes.runtime.get()) else {
+            return;
+        };
         let mut incidents = self.incidents.lock();
         if incidents.iter().any(|incident| incident.shard == shard) {
             return;
         }
-        let state = Mutex::new(State { key: key.clone(), has_answered: false, down: None });
+        let state = Mutex::new(State {
+            key: key.clone(),
+            has_answered: false,
+            down: None,
+        });
         let incident = Arc::new(Incident {
             shard,
             state,
@@ -157,24 +185,44 @@ impl Breaker {
         incidents.push(incident.clone());
         self.has_incidents.store(true, Ordering::Relaxed);
         drop(incidents);
-        task::spawn_on(runtime, Probe { breaker: self.clone(), incident }.run());
+        task::spawn_on(
+            runtime,
+            Probe {
+                breaker: self.clone(),
+                incident,
+            }
+            .run(),
+        );
     }
 
     fn end(&self, incident: &Arc<Incident>) {
         let mut incidents = self.incidents.lock();
         incidents.retain(|other| !Arc::ptr_eq(other, incident));
-        self.has_incidents.store(!incidents.is_empty(), Ordering::Relaxed);
+        self.has_incidents
+            .store(!incidents.is_empty(), Ordering::Relaxed);
         drop(incidents);
         incident.end.close();
     }
 
     async fn send_ping(&self, key: &Key) -> Result<(), StoreError> {
-        self.store.ping(Lock { timeout: self.timeout, ..Lock::new(key.as_str(), "", Duration::ZERO) }).await
+        self.store
+            .ping(Lock {
+                timeout: self.timeout,
+                ..Lock::new(key.as_str(), "", Duration::ZERO)
+            })
+            .await
     }
 
     fn incident(&self, key: &Key) -> Option<Arc<Incident>> {
-        let shard = self.has_incidents.load(Ordering::Relaxed).then(|| self.shard(key))??;
-        self.incidents.lock().iter().find(|incident| incident.shard == shard).cloned()
+        let shard = self
+            .has_incidents
+            .load(Ordering::Relaxed)
+            .then(|| self.shard(key))??;
+        self.incidents
+            .lock()
+            .iter()
+            .find(|incident| incident.shard == shard)
+            .cloned()
     }
 
     fn shard(&self, key: &Key) -> Option<u64> {
@@ -207,7 +255,8 @@ impl Probe {
             if begin.age() >= GRACE {
                 incident.state.lock().down = Some((error.clone(), latency));
                 breaker.lanes.reset(incident.shard);
-                log.get_or_insert_with(|| breaker.log.down(begin, &error)).still_down(&error);
+                log.get_or_insert_with(|| breaker.log.down(begin, &error))
+                    .still_down(&error);
             }
         }
         if let Some(log) = log {
@@ -227,8 +276,14 @@ impl Probe {
         }
         // The ping may have to connect first, and the connect timeout may be long.
         let (time, store) = (3 * breaker.timeout, &breaker.store);
-        let silent = |_| Err(StoreError::unanswered(format!("{store:?} did not answer within {time:?}")));
-        let answer = tokio::time::timeout(time, breaker.send_ping(&key)).await.unwrap_or_else(silent);
+        let silent = |_| {
+            Err(StoreError::unanswered(format!(
+                "{store:?} did not answer within {time:?}"
+            )))
+        };
+        let answer = tokio::time::timeout(time, breaker.send_ping(&key))
+            .await
+            .unwrap_or_else(silent);
         let error = answer.err().filter(|_| !incident.is_over())?;
         Some((error, sent.age()))
     }

@@ -1,4 +1,5 @@
-//! Limits the requests in flight. Each kind of request has a lane with its own limit, so that no kind queues behind another.
+//! Limits the requests in flight. Each kind of request has a lane with its own limit, so that no
+//! kind queues behind another.
 
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, OnceLock, Weak};
@@ -25,7 +26,8 @@ pub(crate) enum Lane {
     Save,
     /// Releases with a long result, of this many bytes. The limit of this lane is in bytes.
     Upload(u32),
-    /// While the watchdog's releases queue, acquisitions need a slot here, too. Otherwise they would outrun the releases.
+    /// While the watchdog's releases queue, acquisitions need a slot here, too. Otherwise they
+    /// would outrun the releases.
     Yielding,
 }
 
@@ -35,8 +37,14 @@ const UPLOAD_BYTES: u32 = 1 << 20;
 impl Lane {
     /// The lane in which a result is saved.
     pub(crate) fn of_result(result: &str) -> Lane {
-        let bytes = u32::try_from(result.len()).unwrap_or(UPLOAD_BYTES).min(UPLOAD_BYTES);
-        if result.len() > SHORT_RESULT { Lane::Upload(bytes) } else { Lane::Save }
+        let bytes = u32::try_from(result.len())
+            .unwrap_or(UPLOAD_BYTES)
+            .min(UPLOAD_BYTES);
+        if result.len() > SHORT_RESULT {
+            Lane::Upload(bytes)
+        } else {
+            Lane::Save
+        }
     }
 
     pub(super) fn frees_locks(self) -> bool {
@@ -44,7 +52,11 @@ impl Lane {
     }
 
     fn permits(self) -> u32 {
-        if let Lane::Upload(bytes) = self { bytes } else { 1 }
+        if let Lane::Upload(bytes) = self {
+            bytes
+        } else {
+            1
+        }
     }
 
     fn limit(self, shard: Shard) -> usize {
@@ -89,25 +101,38 @@ pub(super) struct Slot {
 
 impl Lanes {
     pub(super) fn new(timeout: Duration) -> Lanes {
-        Lanes { limiters: Mutex::default(), queued_cleanups: Gauge::default(), timeout, runtime: OnceLock::new() }
+        Lanes {
+            limiters: Mutex::default(),
+            queued_cleanups: Gauge::default(),
+            timeout,
+            runtime: OnceLock::new(),
+        }
     }
 
     pub(super) fn must_yield(&self, shard: Shard, lane: Lane) -> bool {
-        let is_full =
-            |limiter: &Weak<Limiter>| limiter.upgrade().is_some_and(|limiter| limiter.slots.available_permits() == 0);
+        let is_full = |limiter: &Weak<Limiter>| {
+            limiter
+                .upgrade()
+                .is_some_and(|limiter| limiter.slots.available_permits() == 0)
+        };
         matches!(lane, Lane::New | Lane::Backlog)
             && self.queued_cleanups.get() > 0
-            && self
-                .limiters
-                .lock()
-                .iter()
-                .any(|(id, limiter)| id.shard == shard.id && id.lane.frees_locks() && is_full(limiter))
+            && self.limiters.lock().iter().any(|(id, limiter)| {
+                id.shard == shard.id && id.lane.frees_locks() && is_full(limiter)
+            })
     }
 
     pub(super) fn try_enter(&self, shard: Shard, lane: Lane) -> Option<Slot> {
         let limiter = self.limiter(shard, lane);
-        limiter.slots.try_acquire_many(lane.permits()).ok()?.forget();
-        Some(Slot { limiter, permits: lane.permits() })
+        limiter
+            .slots
+            .try_acquire_many(lane.permits())
+            .ok()?
+            .forget();
+        Some(Slot {
+            limiter,
+            permits: lane.permits(),
+        })
     }
 
     /// Returns `None` if the lane is reset meanwhile.
@@ -116,42 +141,88 @@ impl Lanes {
             return Some(slot);
         }
         let limiter = self.limiter(shard, lane);
-        if let Some(runtime) = self.runtime.get().filter(|_| !limiter.is_watched.swap(true, Ordering::Relaxed)) {
-            task::spawn_on(runtime, reset_if_stuck(Arc::downgrade(&limiter), self.timeout));
+        if let Some(runtime) = self
+            .runtime
+            .get()
+            .filter(|_| !limiter.is_watched.swap(true, Ordering::Relaxed))
+        {
+            task::spawn_on(
+                runtime,
+                reset_if_stuck(Arc::downgrade(&limiter), self.timeout),
+            );
         }
         let _queued = lane.frees_locks().then(|| self.queued_cleanups.count());
-        limiter.slots.acquire_many(lane.permits()).await.ok()?.forget();
-        Some(Slot { limiter, permits: lane.permits() })
+        limiter
+            .slots
+            .acquire_many(lane.permits())
+            .await
+            .ok()?
+            .forget();
+        Some(Slot {
+            limiter,
+            permits: lane.permits(),
+        })
     }
 
     /// Wakes all that queue for a shard.
     pub(super) fn reset(&self, shard: u64) {
-        let removed: Vec<_> = self.limiters.lock().extract_if(.., |(id, _)| id.shard == shard).collect();
-        removed.iter().filter_map(|(_, limiter)| limiter.upgrade()).for_each(|limiter| limiter.slots.close());
+        let removed: Vec<_> = self
+            .limiters
+            .lock()
+            .extract_if(.., |(id, _)| id.shard == shard)
+            .collect();
+        removed
+            .iter()
+            .filter_map(|(_, limiter)| limiter.upgrade())
+            .for_each(|limiter| limiter.slots.close());
     }
 
     fn limiter(&self, shard: Shard, lane: Lane) -> Arc<Limiter> {
-        let lane = if let Lane::Upload(_) = lane { Lane::Upload(0) } else { lane };
-        let id = Id { shard: shard.id, lane, runtime: Handle::try_current().ok().map(|runtime| runtime.id()) };
+        let lane = if let Lane::Upload(_) = lane {
+            Lane::Upload(0)
+        } else {
+            lane
+        };
+        let id = Id {
+            shard: shard.id,
+            lane,
+            runtime: Handle::try_current().ok().map(|runtime| runtime.id()),
+        };
         let mut limiters = self.limiters.lock();
-        let known = limiters.iter().find(|known| known.0 == id).and_then(|known| known.1.upgrade());
-        known.filter(|limiter| !limiter.slots.is_closed()).unwrap_or_else(|| {
-            let slots = Semaphore::new(lane.limit(shard));
-            let limiter = Arc::new(Limiter { slots, has_moved: false.into(), is_watched: false.into() });
-            limiters.retain(|known| known.0 != id && known.1.strong_count() > 0);
-            limiters.push((id, Arc::downgrade(&limiter)));
-            limiter
-        })
+        let known = limiters
+            .iter()
+            .find(|known| known.0 == id)
+            .and_then(|known| known.1.upgrade());
+        known
+            .filter(|limiter| !limiter.slots.is_closed())
+            .unwrap_or_else(|| {
+                let slots = Semaphore::new(lane.limit(shard));
+                let limiter = Arc::new(Limiter {
+                    slots,
+                    has_moved: false.into(),
+                    is_watched: false.into(),
+                });
+                limiters.retain(|known| known.0 != id && known.1.strong_count() > 0);
+                limiters.push((id, Arc::downgrade(&limiter)));
+                limiter
+            })
     }
 }
 
-/// If no request ends for longer than its timeout, the slots belong to futures that nobody polls. The others then move to a new limiter.
+/// If no request ends for longer than its timeout, the slots belong to futures that nobody polls.
+/// The others then move to a new limiter.
 async fn reset_if_stuck(limiter: Weak<Limiter>, timeout: Duration) {
     let mut quarters = 0;
     loop {
         tokio::time::sleep(timeout / 4).await;
-        let Some(limiter) = limiter.upgrade() else { return };
-        quarters = if limiter.has_moved.swap(false, Ordering::Relaxed) { 0 } else { quarters + 1 };
+        let Some(limiter) = limiter.upgrade() else {
+            return;
+        };
+        quarters = if limiter.has_moved.swap(false, Ordering::Relaxed) {
+            0
+        } else {
+            quarters + 1
+        };
         if quarters > 4 {
             return limiter.slots.close();
         }

@@ -1,4 +1,5 @@
-//! Admission for the requests that a store's `wait` sends by itself. It sends only while it is polled, so it is polled only with a permit.
+//! Admission for the requests that a store's `wait` sends by itself. It sends only while it is
+//! polled, so it is polled only with a permit.
 
 use std::future::poll_fn;
 use std::pin::Pin;
@@ -20,19 +21,26 @@ impl Admission {
         is_asking: &AtomicBool,
         on_outage: impl Fn(&Outage),
     ) -> F::Output {
-        let signal = Arc::new(Signal { is_woken: true.into(), task: AtomicWaker::new() });
+        let signal = Arc::new(Signal {
+            is_woken: true.into(),
+            task: AtomicWaker::new(),
+        });
         let (waker, mut permit, mut queued) = (Waker::from(signal.clone()), None, None);
         poll_fn(|cx| {
             signal.task.register(cx.waker());
             if permit.is_none() && queued.is_none() {
                 permit = self.try_admit(&request.keys, Lane::Waiter);
                 // If any poll queued, the waiters of one task would wake each other for ever.
-                let must_queue =
-                    || signal.is_woken.load(Ordering::Acquire) || self.outage(&request.keys, Lane::Waiter).is_some();
+                let must_queue = || {
+                    signal.is_woken.load(Ordering::Acquire)
+                        || self.outage(&request.keys, Lane::Waiter).is_some()
+                };
                 queued = (permit.is_none() && must_queue())
                     .then(|| Box::pin(self.admit_when_up(request, Lane::Waiter, &on_outage)));
             }
-            if let Some(Poll::Ready(admitted)) = queued.as_mut().map(|queued| queued.as_mut().poll(cx)) {
+            if let Some(Poll::Ready(admitted)) =
+                queued.as_mut().map(|queued| queued.as_mut().poll(cx))
+            {
                 (permit, queued) = (Some(admitted), None);
             }
             if permit.is_none() {

@@ -19,7 +19,10 @@ use crate::{LockError, events};
 /// # Cancel safety
 ///
 /// If the future is dropped, the watchdog releases what a request has left in the store.
-#[allow(clippy::manual_async_fn, reason = "an async function would store its arguments twice")]
+#[allow(
+    clippy::manual_async_fn,
+    reason = "an async function would store its arguments twice"
+)]
 pub(super) fn acquire(
     engine: Arc<Engine>,
     acquisition: Acquisition,
@@ -29,8 +32,10 @@ pub(super) fn acquire(
         if frames::any() || acquisition.request.keys.len() > 1 {
             engine.order.record(&acquisition.request);
         }
-        // The rare paths are trait objects. That keeps the future small, and the compiler needn't prove for each function that they are `Send`.
-        let nested = NestedCall::of(&engine, &acquisition.request).map(|call| reenter(engine.clone(), call).boxed());
+        // The rare paths are trait objects. That keeps the future small, and the compiler needn't
+        // prove for each function that they are `Send`.
+        let nested = NestedCall::of(&engine, &acquisition.request)
+            .map(|call| reenter(engine.clone(), call).boxed());
         let found = match nested {
             Some(nested) => nested.await,
             None => find(engine, &acquisition).await,
@@ -43,10 +48,15 @@ pub(super) fn acquire(
     }
 }
 
-/// The same for a guard. It could outlive the lock of the calling function, and so it never uses that.
-pub(crate) async fn acquire_guard(engine: Arc<Engine>, acquisition: Acquisition) -> Result<LockGuard, LockError> {
+/// The same for a guard. It could outlive the lock of the calling function, and so it never uses
+/// that.
+pub(crate) async fn acquire_guard(
+    engine: Arc<Engine>,
+    acquisition: Acquisition,
+) -> Result<LockGuard, LockError> {
     let search = Search::begin(acquisition.reporter());
-    // If later guards counted, a loop that hands its guards to other tasks would start new work until the deadline.
+    // If later guards counted, a loop that hands its guards to other tasks would start new work
+    // until the deadline.
     let makes_a_holder = !engine.is_closing();
     let found = match NestedCall::of(&engine, &acquisition.request) {
         Some(nested) => Err(nested.refusal_of_guard().into()),
@@ -56,7 +66,11 @@ pub(crate) async fn acquire_guard(engine: Arc<Engine>, acquisition: Acquisition)
     match found {
         Ok(guard) => {
             guard.engine().watchdog.hold_at_least(guard.lease());
-            Ok(if makes_a_holder { guard.counted() } else { guard })
+            Ok(if makes_a_holder {
+                guard.counted()
+            } else {
+                guard
+            })
         }
         Err(NoLock::Failed(error)) => Err(error),
         // A guard can't be answered by a result, so it never asks for one.
@@ -93,7 +107,9 @@ async fn find(engine: Arc<Engine>, acquisition: &Acquisition) -> Result<LockGuar
             return Err(NoLock::Done(result));
         }
         if request.keys.len() > 1 {
-            look_for_result(&call.engine, request, call.lane).boxed().await?;
+            look_for_result(&call.engine, request, call.lane)
+                .boxed()
+                .await?;
         }
     }
     let mut acquiring = Acquiring::new(call, acquisition, request.terms.wait);

@@ -16,10 +16,12 @@ use crate::queue::{LONGEST_SILENCE, LocalQueue};
 use crate::request::{Acquisition, Request};
 use crate::store::StoreError;
 
-/// A wait isn't shorter than this once the store is asked, so that a free lock is found in any case.
+/// A wait isn't shorter than this once the store is asked, so that a free lock is found in any
+/// case.
 pub(super) const SHORTEST_WAIT: Duration = Duration::from_millis(100);
 
-/// How long a request may take, with the time that it takes to connect. Others of this process don't wait for longer.
+/// How long a request may take, with the time that it takes to connect. Others of this process
+/// don't wait for longer.
 const LONGEST_REQUEST: Duration = Duration::from_secs(5);
 
 /// How often the caller at the front shows the others that somebody polls it.
@@ -47,11 +49,28 @@ pub(super) enum Attempt {
 }
 
 impl<'a> Acquiring<'a> {
-    pub(super) fn new(call: ActiveCall, acquisition: &'a Acquisition, wait: Option<Duration>) -> Acquiring<'a> {
+    pub(super) fn new(
+        call: ActiveCall,
+        acquisition: &'a Acquisition,
+        wait: Option<Duration>,
+    ) -> Acquiring<'a> {
         let started = Time::now();
-        let deadline = wait.map_or(started, |wait| started.saturating_add(acquisition.request.terms.wait_budget(wait)));
-        let claim = Claim { engine: call.engine.clone(), acquisition: acquisition.clone(), is_unsettled: false };
-        Acquiring { claim, call, acquisition, started, deadline, front: None }
+        let deadline = wait.map_or(started, |wait| {
+            started.saturating_add(acquisition.request.terms.wait_budget(wait))
+        });
+        let claim = Claim {
+            engine: call.engine.clone(),
+            acquisition: acquisition.clone(),
+            is_unsettled: false,
+        };
+        Acquiring {
+            claim,
+            call,
+            acquisition,
+            started,
+            deadline,
+            front: None,
+        }
     }
 
     pub(super) fn request(&self) -> &'a Arc<Request> {
@@ -85,25 +104,46 @@ impl<'a> Acquiring<'a> {
         }
     }
 
-    /// Asks the store once, and waits for its answer `until` some time. `next_try` is that of [`Lock`](crate::store::Lock).
-    pub(super) async fn attempt(&mut self, until: Time, next_try: Option<Duration>) -> Result<Attempt, LockError> {
+    /// Asks the store once, and waits for its answer `until` some time. `next_try` is that of
+    /// [`Lock`](crate::store::Lock).
+    pub(super) async fn attempt(
+        &mut self,
+        until: Time,
+        next_try: Option<Duration>,
+    ) -> Result<Attempt, LockError> {
         let admitted = self.admit(Some(until)).await?;
         let engine = &self.call.engine;
-        if admitted.is_err() && engine.admission().outage(&self.request().keys, self.call.lane).is_none() {
+        if admitted.is_err()
+            && engine
+                .admission()
+                .outage(&self.request().keys, self.call.lane)
+                .is_none()
+        {
             return Ok(Attempt::OutOfTime);
         }
         self.announce_request();
         let timeout = self.request().terms.command_timeout;
-        Ok(match engine.until_or_closed(until, Box::pin(self.claim.ask(admitted, timeout, next_try))).await? {
-            Some(Ok(lease)) => Attempt::Granted(lease),
-            Some(Err(refused)) => Attempt::Refused(refused),
-            None => Attempt::OutOfTime,
-        })
+        Ok(
+            match engine
+                .until_or_closed(until, Box::pin(self.claim.ask(admitted, timeout, next_try)))
+                .await?
+            {
+                Some(Ok(lease)) => Attempt::Granted(lease),
+                Some(Err(refused)) => Attempt::Refused(refused),
+                None => Attempt::OutOfTime,
+            },
+        )
     }
 
-    /// Gets the permit for one request. A call without `wait` has no time `until` which it waits for that.
+    /// Gets the permit for one request. A call without `wait` has no time `until` which it waits
+    /// for that.
     pub(super) async fn admit(&mut self, until: Option<Time>) -> Result<Admitted, LockError> {
-        match self.call.engine.admission().try_admit(&self.request().keys, self.call.lane) {
+        match self
+            .call
+            .engine
+            .admission()
+            .try_admit(&self.request().keys, self.call.lane)
+        {
             Some(permit) => Ok(Ok(permit)),
             None => self.wait_for_admission(until).boxed().await,
         }
@@ -124,16 +164,32 @@ impl<'a> Acquiring<'a> {
                 self.call.begin_to_wait(request)?;
                 self.call.lane = Lane::Backlog;
                 self.share(&Refused::Failed(outage.error.clone()));
-                // An attempt of `retry` takes as long as its request would, so the call outlasts the same outages.
-                let until = until.unwrap_or(begin.saturating_add(outage.latency.min(request.terms.command_timeout)));
-                if self.wait_with_heartbeat(until, outage.ended(&request.terms, Lane::Backlog)).await?.is_none() {
-                    return Ok(Err(admission.outage(&request.keys, Lane::Backlog).unwrap_or(outage).error.into()));
+                // An attempt of `retry` takes as long as its request would, so the call outlasts
+                // the same outages.
+                let until = until.unwrap_or(
+                    begin.saturating_add(outage.latency.min(request.terms.command_timeout)),
+                );
+                if self
+                    .wait_with_heartbeat(until, outage.ended(&request.terms, Lane::Backlog))
+                    .await?
+                    .is_none()
+                {
+                    return Ok(Err(admission
+                        .outage(&request.keys, Lane::Backlog)
+                        .unwrap_or(outage)
+                        .error
+                        .into()));
                 }
             }
             self.call.begin_to_wait(request)?;
             let is_first = self.call.lane == Lane::New && request.context.attempts() == 0;
-            let until = until.filter(|until| !is_first || *until > burst).unwrap_or(burst);
-            let why = match self.wait_with_heartbeat(until, admission.admit(&request.keys, self.call.lane)).await? {
+            let until = until
+                .filter(|until| !is_first || *until > burst)
+                .unwrap_or(burst);
+            let why = match self
+                .wait_with_heartbeat(until, admission.admit(&request.keys, self.call.lane))
+                .await?
+            {
                 Some(Ok(permit)) => return Ok(Ok(permit)),
                 Some(Err(_outage)) => continue,
                 None if self.call.lane == Lane::Backlog => {
@@ -145,7 +201,8 @@ impl<'a> Acquiring<'a> {
         }
     }
 
-    /// Waits for an event until some time. Meanwhile, it shows the callers behind the front that this one is polled.
+    /// Waits for an event until some time. Meanwhile, it shows the callers behind the front that
+    /// this one is polled.
     pub(super) async fn wait_with_heartbeat<F: Future>(
         &self,
         until: Time,
@@ -156,8 +213,15 @@ impl<'a> Acquiring<'a> {
         loop {
             let look = self.front.as_ref().map_or(until, |queue| {
                 // A store without shards may rely on being polled.
-                let has_timers = engine.store.shard(self.request().keys.first().as_str()).is_some();
-                let interval = if has_timers { stretched(HEARTBEAT, engine.queues.len()) } else { HEARTBEAT };
+                let has_timers = engine
+                    .store
+                    .shard(self.request().keys.first().as_str())
+                    .is_some();
+                let interval = if has_timers {
+                    stretched(HEARTBEAT, engine.queues.len())
+                } else {
+                    HEARTBEAT
+                };
                 queue.expect_within(interval + LONGEST_SILENCE);
                 until.min(Time::after(interval))
             });
@@ -171,10 +235,15 @@ impl<'a> Acquiring<'a> {
     /// Why a caller whose time is over hasn't got the lock.
     pub(super) fn last_refusal(&self, queue: &LocalQueue) -> Refused {
         let refusal = queue.refusal(&self.call.engine.owner);
-        refusal.map_or_else(Refused::out_of_time, |refusal| refusal.map_or_else(Refused::Failed, Refused::Held))
+        refusal.map_or_else(Refused::out_of_time, |refusal| {
+            refusal.map_or_else(Refused::Failed, Refused::Held)
+        })
     }
 }
 
 pub(super) fn stretched(interval: Duration, callers: usize) -> Duration {
-    interval * u32::try_from(callers / CROWD).unwrap_or(u32::MAX).clamp(1, 20)
+    interval
+        * u32::try_from(callers / CROWD)
+            .unwrap_or(u32::MAX)
+            .clamp(1, 20)
 }

@@ -18,14 +18,19 @@ use crate::store::WILL_QUEUE;
 const LONGEST_PAUSE: Duration = Duration::from_millis(300);
 
 impl Acquiring<'_> {
-    /// Asks until the locks are granted, the attempts are used up, or an answer says that asking is of no use.
+    /// Asks until the locks are granted, the attempts are used up, or an answer says that asking is
+    /// of no use.
     pub(super) async fn with_retries(&mut self) -> Result<Lease, NoLock> {
         let request = self.request();
         let mut pauses = None;
         let mut asked = self.started;
         loop {
             let admitted = self.admit(None).await?;
-            let refused = match self.claim.ask(admitted, request.terms.command_timeout, request.next_try()).await {
+            let refused = match self
+                .claim
+                .ask(admitted, request.terms.command_timeout, request.next_try())
+                .await
+            {
                 Ok(lease) => return Ok(lease),
                 Err(refused) => refused,
             };
@@ -33,18 +38,28 @@ impl Acquiring<'_> {
                 return Err(self.give_up(refused));
             }
             refused.report(self.acquisition, false);
-            let pause = pauses.get_or_insert_with(|| request.terms.backoff.pauses()).next(refused.remaining());
-            self.call.engine.pause(pause + spread(&refused, asked)).await?;
+            let pause = pauses
+                .get_or_insert_with(|| request.terms.backoff.pauses())
+                .next(refused.remaining());
+            self.call
+                .engine
+                .pause(pause + spread(&refused, asked))
+                .await?;
             asked = Time::now();
         }
     }
 
-    /// Asks for locks that are probably free, which costs the store much less than its queue. Returns `None` if the call has to wait.
+    /// Asks for locks that are probably free, which costs the store much less than its queue.
+    /// Returns `None` if the call has to wait.
     ///
-    /// It overtakes nobody, because a lock goes to those who wait when it's released. Only after its holder has crashed can this be faster
-    /// than the first of them.
+    /// It overtakes nobody, because a lock goes to those who wait when it's released. Only after
+    /// its holder has crashed can this be faster than the first of them.
     pub(super) async fn try_first(&mut self) -> Result<Option<Lease>, NoLock> {
-        let half_of_the_wait = self.deadline.saturating_since(self.started).max(SHORTEST_WAIT) / 2;
+        let half_of_the_wait = self
+            .deadline
+            .saturating_since(self.started)
+            .max(SHORTEST_WAIT)
+            / 2;
         let timeout = self.request().terms.command_timeout.min(half_of_the_wait);
         let admitted = self.admit(Some(self.deadline)).await?;
         self.announce_request();
@@ -57,9 +72,14 @@ impl Acquiring<'_> {
         }
     }
 
-    /// Repeats a failed attempt with the same token. With a new one, the call might wait for the lock that its own late request has set.
-    async fn repeat_until_answered(&mut self, mut failure: Refused) -> Result<Option<Lease>, NoLock> {
-        // The timeout may have been this process's own stall, so there is one more attempt in any case.
+    /// Repeats a failed attempt with the same token. With a new one, the call might wait for the
+    /// lock that its own late request has set.
+    async fn repeat_until_answered(
+        &mut self,
+        mut failure: Refused,
+    ) -> Result<Option<Lease>, NoLock> {
+        // The timeout may have been this process's own stall, so there is one more attempt in any
+        // case.
         let until = self.deadline_for_an_answer();
         let mut pause = Duration::ZERO;
         while !failure.is_permanent() && Time::now() < until {
@@ -67,13 +87,20 @@ impl Acquiring<'_> {
             self.share(&failure);
             failure.report(self.acquisition, false);
             let jittered = pause.mul_f64(0.5 + fastrand::f64() / 2.0);
-            self.call.engine.pause(jittered.min(until.remaining())).await?;
+            self.call
+                .engine
+                .pause(jittered.min(until.remaining()))
+                .await?;
             pause = (2 * pause).clamp(AGAIN, LONGEST_PAUSE);
             match self.attempt(until, WILL_QUEUE).await? {
                 Attempt::Granted(lease) => return Ok(Some(lease)),
-                Attempt::Refused(refused @ (Refused::Failed(_) | Refused::Done(_))) => failure = refused,
+                Attempt::Refused(refused @ (Refused::Failed(_) | Refused::Done(_))) => {
+                    failure = refused
+                }
                 Attempt::Refused(refused) => return Ok(self.must_wait(&refused)),
-                Attempt::OutOfTime => return Err(failure.into_no_lock(self.request(), self.started)),
+                Attempt::OutOfTime => {
+                    return Err(failure.into_no_lock(self.request(), self.started));
+                }
             }
         }
         Err(self.give_up(failure))
@@ -110,15 +137,21 @@ impl Acquiring<'_> {
                 return Err(self.give_up(refused));
             }
             refused.report(self.acquisition, false);
-            let pause = pauses.next(refused.remaining()).min(LONGEST_PAUSE + pauses.jitter()) + spread(&refused, asked);
+            let pause = pauses
+                .next(refused.remaining())
+                .min(LONGEST_PAUSE + pauses.jitter())
+                + spread(&refused, asked);
             queue.expect_within(pause + LONGEST_SILENCE);
-            self.call.engine.pause(pause.min(self.deadline.saturating_since(now))).await?;
+            self.call
+                .engine
+                .pause(pause.min(self.deadline.saturating_since(now)))
+                .await?;
         }
     }
 }
 
-/// A random part of the time that a refusal took. Callers that split the votes of several servers would otherwise do so again, and the
-/// farther the servers are, the more often.
+/// A random part of the time that a refusal took. Callers that split the votes of several servers
+/// would otherwise do so again, and the farther the servers are, the more often.
 fn spread(refused: &Refused, asked: Time) -> Duration {
     match refused {
         Refused::Held(_) => asked.age().min(LONGEST_PAUSE).mul_f64(fastrand::f64()),

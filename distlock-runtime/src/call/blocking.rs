@@ -1,7 +1,9 @@
-//! Calls from synchronous code. The caller's thread polls the same future as an async call, and parks in between.
+//! Calls from synchronous code. The caller's thread polls the same future as an async call, and
+//! parks in between.
 //!
-//! Tokio's `block_on` would panic inside a runtime, and the caller's runtime can't drive I/O while its only thread is parked here. So sockets
-//! and timers belong to a thread of the lock manager. That isn't the watchdog's, whose renewals must not queue behind calls.
+//! Tokio's `block_on` would panic inside a runtime, and the caller's runtime can't drive I/O while
+//! its only thread is parked here. So sockets and timers belong to a thread of the lock manager.
+//! That isn't the watchdog's, whose renewals must not queue behind calls.
 
 use std::future::poll_fn;
 use std::panic::{AssertUnwindSafe, catch_unwind, resume_unwind};
@@ -26,10 +28,12 @@ use crate::sync::Mutex;
 use crate::task::IoThread;
 use crate::{Lease, LockError};
 
-/// Inside a task, `yield_now` in a store of the application leaves its wake-up to the scheduler that is blocked here.
+/// Inside a task, `yield_now` in a store of the application leaves its wake-up to the scheduler
+/// that is blocked here.
 const LONGEST_PARK: Duration = Duration::from_millis(250);
 
-/// Runs `body` under a lock, on this thread. The application's code sees the caller's runtime, if there is one, and never ours.
+/// Runs `body` under a lock, on this thread. The application's code sees the caller's runtime, if
+/// there is one, and never ours.
 pub(crate) fn run_blocking<F: Future, G>(
     prepared: Result<Prepared, LockError>,
     body: F,
@@ -37,11 +41,16 @@ pub(crate) fn run_blocking<F: Future, G>(
 ) -> F::Output {
     let mut function = pin!(Function::new(body, settle));
     let ended = run_to_end(prepared, function.as_mut());
-    function.settle(ended).unwrap_or_else(|| unreachable!("a call is settled once"))
+    function
+        .settle(ended)
+        .unwrap_or_else(|| unreachable!("a call is settled once"))
 }
 
 fn run_to_end(prepared: Result<Prepared, LockError>, mut body: Pin<&mut dyn Body>) -> Ended {
-    let engine = prepared.as_ref().ok().map(|prepared| prepared.engine.clone());
+    let engine = prepared
+        .as_ref()
+        .ok()
+        .map(|prepared| prepared.engine.clone());
     let call = || {
         let mut lifecycle = pin!(with_steps(|| prepared, acquire_with_io, free_with_io));
         park_on(poll_fn(|cx| lifecycle.as_mut().poll(body.as_mut(), cx)))
@@ -49,18 +58,28 @@ fn run_to_end(prepared: Result<Prepared, LockError>, mut body: Pin<&mut dyn Body
     catch_unwind(AssertUnwindSafe(call)).unwrap_or_else(|panic| {
         if let Some(engine) = engine {
             // The panic may end the process before the watchdog has released the lock.
-            let _ = engine.block_on(engine.wait_for(engine.defaults.command_timeout, engine.watchdog.settled()));
+            let _ = engine.block_on(
+                engine.wait_for(engine.defaults.command_timeout, engine.watchdog.settled()),
+            );
         }
         resume_unwind(panic)
     })
 }
 
-async fn acquire_with_io(engine: Arc<Engine>, acquisition: Acquisition) -> Result<LockGuard, NoLock> {
+async fn acquire_with_io(
+    engine: Arc<Engine>,
+    acquisition: Acquisition,
+) -> Result<LockGuard, NoLock> {
     engine.with_io(acquire(engine.clone(), acquisition)).await?
 }
 
 async fn free_with_io(guard: LockGuard) -> Result<(), LockError> {
-    guard.engine().clone().with_io(free(guard)).await.unwrap_or(Ok(()))
+    guard
+        .engine()
+        .clone()
+        .with_io(free(guard))
+        .await
+        .unwrap_or(Ok(()))
 }
 
 impl Engine {
@@ -69,10 +88,12 @@ impl Engine {
         park_on(self.with_io(future))
     }
 
-    /// Polls a future in the context of this lock manager's thread. After an error the future is dropped, and the watchdog cleans up.
+    /// Polls a future in the context of this lock manager's thread. After an error the future is
+    /// dropped, and the watchdog cleans up.
     pub(super) async fn with_io<F: Future>(&self, future: F) -> Result<F::Output, LockError> {
         let runtime = self.blocking_runtime()?;
-        // Inside a task, Tokio's budget would run out, and only a return to its scheduler refills it.
+        // Inside a task, Tokio's budget would run out, and only a return to its scheduler refills
+        // it.
         let mut future = pin!(unconstrained(future));
         let poll = |cx: &mut Context<'_>| {
             let _entered = runtime.enter();
@@ -91,7 +112,8 @@ impl Engine {
         if let Some(thread) = self.blocking_thread.get() {
             return Ok(&thread.runtime);
         }
-        let thread = IoThread::start("distlock-io").map_err(|error| LockError::no_thread("blocking calls", &error))?;
+        let thread = IoThread::start("distlock-io")
+            .map_err(|error| LockError::no_thread("blocking calls", &error))?;
         Ok(&self.blocking_thread.get_or_init(|| thread).runtime)
     }
 }
@@ -108,7 +130,8 @@ fn park_on<F: Future>(future: F) -> F::Output {
     }
 }
 
-/// Blocks a thread until it is woken. `thread::park` would use up an `unpark` that is meant for the application's code.
+/// Blocks a thread until it is woken. `thread::park` would use up an `unpark` that is meant for the
+/// application's code.
 #[derive(Default)]
 struct Parker {
     is_woken: Mutex<bool>,
@@ -117,7 +140,9 @@ struct Parker {
 
 impl Parker {
     fn park(&self) {
-        let woken = self.changed.wait_timeout_while(self.is_woken.lock(), LONGEST_PARK, |is_woken| !*is_woken);
+        let woken =
+            self.changed
+                .wait_timeout_while(self.is_woken.lock(), LONGEST_PARK, |is_woken| !*is_woken);
         if let Ok((mut is_woken, _)) = woken {
             *is_woken = false;
         }
@@ -131,10 +156,12 @@ impl Wake for Parker {
     }
 }
 
-/// Holds a lock in synchronous code. Dropping it blocks until the store has confirmed the release, so a program that ends next leaves no lock.
+/// Holds a lock in synchronous code. Dropping it blocks until the store has confirmed the release,
+/// so a program that ends next leaves no lock.
 ///
-/// [`LockRequest::acquire_blocking`](crate::LockRequest::acquire_blocking) has an example. A guard can't stop your code when the lock is lost, so
-/// call [`ensure_held`](Lease::ensure_held) before each step that can't be undone.
+/// [`LockRequest::acquire_blocking`](crate::LockRequest::acquire_blocking) has an example. A guard
+/// can't stop your code when the lock is lost, so call [`ensure_held`](Lease::ensure_held) before
+/// each step that can't be undone.
 #[derive(Debug)]
 #[must_use = "the lock is released as soon as its guard is dropped"]
 pub struct BlockingGuard {
@@ -144,7 +171,10 @@ pub struct BlockingGuard {
 
 impl BlockingGuard {
     pub(crate) fn new(guard: LockGuard) -> BlockingGuard {
-        BlockingGuard { lease: guard.lease().clone(), guard: Some(guard) }
+        BlockingGuard {
+            lease: guard.lease().clone(),
+            guard: Some(guard),
+        }
     }
 
     /// Returns the lease, which knows whether the lock is still held.
@@ -152,7 +182,8 @@ impl BlockingGuard {
         &self.lease
     }
 
-    /// Frees the lock as a drop does, and tells how that went. This blocks for the command timeout at most.
+    /// Frees the lock as a drop does, and tells how that went. This blocks for the command timeout
+    /// at most.
     ///
     /// # Errors
     ///
@@ -162,7 +193,9 @@ impl BlockingGuard {
     }
 
     fn free(&mut self) -> Result<(), LockError> {
-        self.guard.take().map_or(Ok(()), |guard| guard.engine().clone().block_on(guard.release())?)
+        self.guard.take().map_or(Ok(()), |guard| {
+            guard.engine().clone().block_on(guard.release())?
+        })
     }
 }
 

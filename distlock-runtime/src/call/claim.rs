@@ -15,7 +15,8 @@ use crate::store::{Acquired, Grant, Refusal, StoreError, WILL_QUEUE};
 /// Without a permit, an attempt fails, and nothing is sent. The box keeps the futures small.
 pub(super) type Admitted = Result<Permit, Box<StoreError>>;
 
-/// The locks that a call asks for. If this is dropped, the watchdog releases what a request may have left in the store.
+/// The locks that a call asks for. If this is dropped, the watchdog releases what a request may
+/// have left in the store.
 pub(super) struct Claim {
     pub(super) engine: Arc<Engine>,
     pub(super) acquisition: Acquisition,
@@ -50,8 +51,8 @@ impl From<LockError> for NoLock {
 impl Claim {
     /// Asks the store once. `next_try` is how soon this is repeated if the store refuses.
     ///
-    /// If the lock is refused while an earlier call of this process is releasing it in the background, this waits for the release, and asks
-    /// again.
+    /// If the lock is refused while an earlier call of this process is releasing it in the
+    /// background, this waits for the release, and asks again.
     ///
     /// # Cancel safety
     ///
@@ -66,17 +67,30 @@ impl Claim {
         // An async function would store its arguments twice.
         async move {
             let _permit = admitted.map_err(|error| Refused::Failed(*error))?;
-            // This looks before the request is sent: when the refusal comes, the release may have ended.
-            let mut pending = self.engine.watchdog.pending.find(&self.acquisition.request.keys);
+            // This looks before the request is sent: when the refusal comes, the release may have
+            // ended.
+            let mut pending = self
+                .engine
+                .watchdog
+                .pending
+                .find(&self.acquisition.request.keys);
             if self.engine.store.may_overtake()
                 && let Some(last) = pending.take()
             {
-                self.engine.watchdog.released(&self.acquisition.request, last).boxed().await;
+                self.engine
+                    .watchdog
+                    .released(&self.acquisition.request, last)
+                    .boxed()
+                    .await;
             }
             match (self.ask_once(timeout, next_try).await, pending) {
                 // A call that goes on to the queue gets the lock there.
                 (Err(Refused::Held(_)), Some(last)) if next_try != WILL_QUEUE => {
-                    self.engine.watchdog.released(&self.acquisition.request, last).boxed().await;
+                    self.engine
+                        .watchdog
+                        .released(&self.acquisition.request, last)
+                        .boxed()
+                        .await;
                     self.ask_once(timeout, next_try).await
                 }
                 (answer, _) => answer,
@@ -84,7 +98,11 @@ impl Claim {
         }
     }
 
-    async fn ask_once(&mut self, timeout: Duration, next_try: Option<Duration>) -> Result<Lease, Refused> {
+    async fn ask_once(
+        &mut self,
+        timeout: Duration,
+        next_try: Option<Duration>,
+    ) -> Result<Lease, Refused> {
         let was_unsettled = std::mem::replace(&mut self.is_unsettled, true);
         if !was_unsettled {
             self.acquisition.note_time();
@@ -93,7 +111,10 @@ impl Claim {
         let mut locks = self.acquisition.locks(timeout);
         locks.iter_mut().for_each(|lock| lock.next_try = next_try);
         let answer = self.engine.store.acquire(&locks).await;
-        self.engine.admission().breaker.record(&self.acquisition.request.keys, answer.as_ref().err());
+        self.engine
+            .admission()
+            .breaker
+            .record(&self.acquisition.request.keys, answer.as_ref().err());
         let refused = match granted(answer) {
             Ok(grant) => {
                 let lease = accept(&self.engine, self.acquisition.clone(), grant, sent);
@@ -144,21 +165,33 @@ pub(super) fn granted(answer: Result<Acquired, StoreError>) -> Result<Grant, Ref
     })
 }
 
-/// Takes locks that were granted by a request sent at `sent`. If the lease is over by now, they aren't used.
-pub(super) fn accept(engine: &Engine, acquisition: Acquisition, grant: Grant, sent: Time) -> Result<Lease, Refused> {
+/// Takes locks that were granted by a request sent at `sent`. If the lease is over by now, they
+/// aren't used.
+pub(super) fn accept(
+    engine: &Engine,
+    acquisition: Acquisition,
+    grant: Grant,
+    sent: Time,
+) -> Result<Lease, Refused> {
     let terms = &acquisition.request.terms;
     if Time::now() >= deadline(sent, terms.ttl) {
         return Err(Refused::Late);
     }
     if terms.fencing_token && grant.fencing_token.is_none() {
-        return Err(Refused::Failed(StoreError::permanent("the store has no fencing tokens")));
+        return Err(Refused::Failed(StoreError::permanent(
+            "the store has no fencing tokens",
+        )));
     }
-    Ok(engine.watchdog.watch(acquisition, grant.fencing_token, sent))
+    Ok(engine
+        .watchdog
+        .watch(acquisition, grant.fencing_token, sent))
 }
 
 impl Refused {
     pub(super) fn out_of_time() -> Refused {
-        Refused::Failed(StoreError::unanswered("the server did not answer within the time to wait"))
+        Refused::Failed(StoreError::unanswered(
+            "the server did not answer within the time to wait",
+        ))
     }
 
     /// Whether asking again is of no use.
@@ -171,7 +204,11 @@ impl Refused {
     }
 
     pub(super) fn remaining(&self) -> Option<Duration> {
-        if let Refused::Held(refusal) = self { Some(refusal.remaining) } else { None }
+        if let Refused::Held(refusal) = self {
+            Some(refusal.remaining)
+        } else {
+            None
+        }
     }
 
     pub(super) fn report(&self, acquisition: &Acquisition, last: bool) {
@@ -189,18 +226,42 @@ impl Refused {
         // A caller that waited behind another one of its process hasn't asked by itself.
         let attempts = request.context.attempts().max(1);
         let source = match self {
-            Refused::Held(Refusal { index, holder, remaining, .. }) => {
+            Refused::Held(Refusal {
+                index,
+                holder,
+                remaining,
+                ..
+            }) => {
                 let waited = started.age();
                 let held = frames::held().into_iter().map(|(key, _)| key).collect();
-                return LockError::Busy { key: key(index), holder, remaining, attempts, waited, held }.into();
+                return LockError::Busy {
+                    key: key(index),
+                    holder,
+                    remaining,
+                    attempts,
+                    waited,
+                    held,
+                }
+                .into();
             }
             Refused::Done(result) => return NoLock::Done(result.into()),
             Refused::Failed(error) if error.is_foreign() => {
-                return LockError::ForeignValue { key: key(error.index()), found: error.to_string() }.into();
+                return LockError::ForeignValue {
+                    key: key(error.index()),
+                    found: error.to_string(),
+                }
+                .into();
             }
             Refused::Failed(error) => error,
-            Refused::Late => StoreError::unanswered("the lock was granted only after its lease had ended"),
+            Refused::Late => {
+                StoreError::unanswered("the lock was granted only after its lease had ended")
+            }
         };
-        LockError::Store { operation: format!("acquire lock `{}`", key(source.index())), attempts, source }.into()
+        LockError::Store {
+            operation: format!("acquire lock `{}`", key(source.index())),
+            attempts,
+            source,
+        }
+        .into()
     }
 }

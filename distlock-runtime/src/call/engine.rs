@@ -55,7 +55,8 @@ pub(crate) struct Engine {
     pub(super) blocking_thread: OnceLock<IoThread>,
     /// Whether a shutdown has begun. From then on, only holders get locks.
     is_closing: AtomicBool,
-    /// Whether the holders have ended, or their deadline has passed. From then on, nobody gets a lock.
+    /// Whether the holders have ended, or their deadline has passed. From then on, nobody gets a
+    /// lock.
     is_closed: AtomicBool,
     /// How many calls are acquiring, holding or releasing.
     calls: AtomicUsize,
@@ -67,7 +68,11 @@ impl Engine {
     pub(crate) fn new(store: Arc<dyn Store>, owner: &str, defaults: Defaults) -> Engine {
         static NUMBER: AtomicU64 = AtomicU64::new(0);
         let failures = Arc::<FailureLog>::default();
-        let admission = Arc::new(Admission::new(store.clone(), defaults.command_timeout, failures.clone()));
+        let admission = Arc::new(Admission::new(
+            store.clone(),
+            defaults.command_timeout,
+            failures.clone(),
+        ));
         Engine {
             number: NUMBER.fetch_add(1, Ordering::Relaxed),
             watchdog: Arc::new(Watchdog::start(store.clone(), admission)),
@@ -94,7 +99,11 @@ impl Engine {
 
     /// The same, for an application that listens, or says where keys are shown.
     pub(crate) fn observed(self, listener: Option<Listener>, shown_keys: ShownKeys) -> Engine {
-        Engine { listener: listener.map(Arc::new), shown_keys, ..self }
+        Engine {
+            listener: listener.map(Arc::new),
+            shown_keys,
+            ..self
+        }
     }
 
     /// Connects the caller's runtime and the watchdog's.
@@ -119,25 +128,47 @@ impl Engine {
         let terms = options.resolve(&self.defaults)?;
         let key = keys.given_first().as_str();
         let function = site.map(|site| site.function);
-        let mut context =
-            CallContext::of_call(function, key, self.shown_keys, self.listener.as_ref(), self.failures.clone());
+        let mut context = CallContext::of_call(
+            function,
+            key,
+            self.shown_keys,
+            self.listener.as_ref(),
+            self.failures.clone(),
+        );
         if terms.at_most_once {
             // The call needs the rest of its `wait` after it has got the lock.
             context.asked = Time::now();
         }
         let (owner, schema) = (self.owner.clone(), self.store.schema());
         let longest_result = self.store.longest_result().min(LONGEST_RESULT);
-        let request =
-            Request { engine: self.number, site, keys, terms, owner, schema, longest_result, identity, context };
-        let checked = self.store.check(&request.lock(request.keys.given_first(), "", terms.command_timeout));
-        checked.map_err(|why| LockError::InvalidOption { option: why.option, reason: why.reason })?;
+        let request = Request {
+            engine: self.number,
+            site,
+            keys,
+            terms,
+            owner,
+            schema,
+            longest_result,
+            identity,
+            context,
+        };
+        let checked =
+            self.store
+                .check(&request.lock(request.keys.given_first(), "", terms.command_timeout));
+        checked.map_err(|why| LockError::InvalidOption {
+            option: why.option,
+            reason: why.reason,
+        })?;
         Ok(Arc::new(request))
     }
 
     /// Removes a saved result, and says whether there was one.
     pub(crate) async fn forget(&self, key: &Key) -> Result<bool, LockError> {
         self.ensure_open()?;
-        let lock = Lock { timeout: self.defaults.command_timeout, ..Lock::new(key.as_str(), "", Duration::ZERO) };
+        let lock = Lock {
+            timeout: self.defaults.command_timeout,
+            ..Lock::new(key.as_str(), "", Duration::ZERO)
+        };
         self.store
             .forget(lock)
             .await
@@ -156,7 +187,11 @@ impl Engine {
     /// Counts a call that goes on inside of another, also while the lock manager shuts down.
     pub(crate) fn enter_again(self: Arc<Self>) -> ActiveCall {
         self.calls.fetch_add(1, Ordering::SeqCst);
-        ActiveCall { engine: self, lane: Lane::New, waiting: None }
+        ActiveCall {
+            engine: self,
+            lane: Lane::New,
+            waiting: None,
+        }
     }
 
     /// Has a shutdown wait for the calling task, and grant it locks, until the result is dropped.
@@ -169,8 +204,13 @@ impl Engine {
         self.watchdog.ensure_running()?;
         // A holder may need further locks to finish its work.
         let is_refused = self.is_closing()
-            && (self.is_closed.load(Ordering::SeqCst) || !holders::is_holder(self.number, &self.guards));
-        if is_refused { Err(LockError::ShuttingDown) } else { Ok(()) }
+            && (self.is_closed.load(Ordering::SeqCst)
+                || !holders::is_holder(self.number, &self.guards));
+        if is_refused {
+            Err(LockError::ShuttingDown)
+        } else {
+            Ok(())
+        }
     }
 
     pub(super) fn has_max_waiters(&self) -> bool {
@@ -187,10 +227,14 @@ impl Engine {
     ///
     /// [`LockError::ShuttingDown`] as soon as a shutdown refuses the caller.
     pub(crate) async fn pause(&self, time: Duration) -> Result<(), LockError> {
-        self.watchdog.timeout(time, self.closed())?.await.map_or(Ok(()), Err)
+        self.watchdog
+            .timeout(time, self.closed())?
+            .await
+            .map_or(Ok(()), Err)
     }
 
-    /// Pauses before a holder repeats a failed request. During an outage, that is until the store is back, or `until` some time.
+    /// Pauses before a holder repeats a failed request. During an outage, that is until the store
+    /// is back, or `until` some time.
     pub(super) async fn pause_after(
         &self,
         error: &StoreError,
@@ -199,7 +243,10 @@ impl Engine {
     ) -> Result<(), LockError> {
         self.admission().breaker.record(&request.keys, Some(error));
         match self.admission().outage(&request.keys, Lane::Backlog) {
-            Some(outage) => self.until_or_closed(until, outage.ended(&request.terms, Lane::Backlog)).await.map(drop),
+            Some(outage) => self
+                .until_or_closed(until, outage.ended(&request.terms, Lane::Backlog))
+                .await
+                .map(drop),
             None => self.pause(AGAIN).await,
         }
     }
@@ -228,7 +275,11 @@ impl Engine {
     }
 
     /// The same, also while the lock manager shuts down.
-    pub(crate) async fn until<F: Future>(&self, until: Time, event: F) -> Result<Option<F::Output>, LockError> {
+    pub(crate) async fn until<F: Future>(
+        &self,
+        until: Time,
+        event: F,
+    ) -> Result<Option<F::Output>, LockError> {
         Ok(self.watchdog.timeout(until.remaining(), event)?.await.ok())
     }
 
@@ -252,14 +303,16 @@ impl Engine {
         self.is_closed.store(true, Ordering::SeqCst);
         let stopped = self.watchdog.lose_all(LostReason::Shutdown);
         self.changed.notify_waiters();
-        // Most functions that were stopped release their locks themselves. This does it for those that nobody polls.
+        // Most functions that were stopped release their locks themselves. This does it for those
+        // that nobody polls.
         if !self.wait_for(GRACE, self.idle()).await {
             for lease in stopped.iter().filter(|lease| !lease.has_ended()) {
                 self.watchdog.release(lease.acquisition().clone());
             }
         }
         // Until then, results may still be saved.
-        self.wait_for(until.remaining().max(GRACE), self.watchdog.settled()).await;
+        self.wait_for(until.remaining().max(GRACE), self.watchdog.settled())
+            .await;
         self.watchdog.report_unsaved_results();
         if self.watchdog.ensure_not_forked().is_ok() {
             self.wait_for(GRACE, self.store.disconnect()).await;
@@ -277,14 +330,20 @@ impl Engine {
 
     /// Returns once no call is under way.
     async fn idle(&self) {
-        when(&self.changed, || (self.calls.load(Ordering::SeqCst) == 0).then_some(())).await;
+        when(&self.changed, || {
+            (self.calls.load(Ordering::SeqCst) == 0).then_some(())
+        })
+        .await;
     }
 }
 
 impl fmt::Debug for Engine {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let Engine { owner, store, .. } = self;
-        f.debug_struct("Engine").field("owner", owner).field("store", store).finish_non_exhaustive()
+        f.debug_struct("Engine")
+            .field("owner", owner)
+            .field("store", store)
+            .finish_non_exhaustive()
     }
 }
 
@@ -300,9 +359,15 @@ impl ActiveCall {
     /// Counts the call against `max_waiters`, until it has its lock.
     pub(super) fn begin_to_wait(&mut self, request: &Request) -> Result<(), LockError> {
         if self.waiting.is_none() {
-            let (counted, max_waiters) = (self.engine.waiters.count(), self.engine.defaults.max_waiters);
+            let (counted, max_waiters) = (
+                self.engine.waiters.count(),
+                self.engine.defaults.max_waiters,
+            );
             if self.engine.waiters.get() > max_waiters {
-                return Err(LockError::Overloaded { key: request.keys.given_first().to_string(), max_waiters });
+                return Err(LockError::Overloaded {
+                    key: request.keys.given_first().to_string(),
+                    max_waiters,
+                });
             }
             self.waiting = Some(counted);
         }

@@ -6,19 +6,36 @@ use crate::lease::Lease;
 use crate::store::{Lock, StoreError};
 use crate::{FencingToken, LockError, LostReason};
 
-/// Gets one token for all locks under `lease`: above each earlier token of these keys, and below each later one.
+/// Gets one token for all locks under `lease`: above each earlier token of these keys, and below
+/// each later one.
 ///
-/// The keys may be on different servers. So each issues a token, the highest one counts, and the other keys then catch up with it.
-pub(super) async fn issue(engine: &Engine, lease: &Lease, until: Time) -> Result<FencingToken, LockError> {
+/// The keys may be on different servers. So each issues a token, the highest one counts, and the
+/// other keys then catch up with it.
+pub(super) async fn issue(
+    engine: &Engine,
+    lease: &Lease,
+    until: Time,
+) -> Result<FencingToken, LockError> {
     let mut issued = Vec::new();
     for root in lease.roots() {
         let locks = root.acquisition().locks(root.terms().command_timeout);
         for (index, lock) in locks.iter().enumerate() {
-            let held = HeldLock { root, index, lock: Lock { fenced: true, ..*lock } };
+            let held = HeldLock {
+                root,
+                index,
+                lock: Lock {
+                    fenced: true,
+                    ..*lock
+                },
+            };
             issued.push((held.next_token(engine, until).await?, held));
         }
     }
-    let highest = issued.iter().map(|(token, _)| *token).max().unwrap_or(FencingToken::MIN);
+    let highest = issued
+        .iter()
+        .map(|(token, _)| *token)
+        .max()
+        .unwrap_or(FencingToken::MIN);
     for (token, held) in issued {
         if token < highest && held.next_token(engine, until).await? < highest {
             let text = "its tokens lag behind those of another key of the call; lock all keys in the calling function";
@@ -46,7 +63,9 @@ impl HeldLock<'_> {
                     return Err(self.root.lost_error(LostReason::Gone));
                 }
                 Err(error) if error.is_transient() && Time::now() < until => {
-                    engine.pause_after(&error, self.root.request(), until).await?;
+                    engine
+                        .pause_after(&error, self.root.request(), until)
+                        .await?;
                 }
                 Err(error) => return Err(self.error(attempts, error)),
             }
@@ -54,6 +73,10 @@ impl HeldLock<'_> {
     }
 
     fn error(&self, attempts: u32, source: StoreError) -> LockError {
-        LockError::Store { operation: format!("get a fencing token for lock `{}`", self.lock.key), attempts, source }
+        LockError::Store {
+            operation: format!("get a fencing token for lock `{}`", self.lock.key),
+            attempts,
+            source,
+        }
     }
 }

@@ -1,7 +1,8 @@
 //! Which locks the calling task holds.
 //!
-//! That is known from the functions that are being polled: the outer function polls the nested call. If the function
-//! has spawned a task, the runtime polls that. If a runtime inside of the function polls a task, that has another id.
+//! That is known from the functions that are being polled: the outer function polls the nested
+//! call. If the function has spawned a task, the runtime polls that. If a runtime inside of the
+//! function polls a task, that has another id.
 
 use std::cell::RefCell;
 use std::future::poll_fn;
@@ -35,7 +36,10 @@ pub(super) struct Polling(());
 
 impl Polling {
     pub(super) fn begin(lease: &Lease) -> Polling {
-        let frame = Frame { lease: lease.clone(), task: task::try_id() };
+        let frame = Frame {
+            lease: lease.clone(),
+            task: task::try_id(),
+        };
         // While a thread ends, nothing is nested.
         let _ = FRAMES.try_with(|frames| frames.borrow_mut().push(frame));
         Polling(())
@@ -65,11 +69,18 @@ impl HeldLocks {
     }
 
     pub(crate) fn retain(&self) -> Vec<Retention> {
-        self.0.iter().filter(|lease| lease.is_held()).filter_map(Lease::retain).collect()
+        self.0
+            .iter()
+            .filter(|lease| lease.is_held())
+            .filter_map(Lease::retain)
+            .collect()
     }
 
     /// Keeps the locks from now until `work` ends. Calls in `work` can reenter them.
-    pub(crate) fn lend_to<F: Future + ?Sized>(mut self, work: Pin<Box<F>>) -> impl Future<Output = F::Output> {
+    pub(crate) fn lend_to<F: Future + ?Sized>(
+        mut self,
+        work: Pin<Box<F>>,
+    ) -> impl Future<Output = F::Output> {
         // One value, so that the work is dropped before the locks are released.
         let mut lent = (work, self.retain());
         // A lost lease stays, so that a call for its key fails, and doesn't take the lock again.
@@ -99,7 +110,9 @@ pub(super) fn leases() -> Vec<Lease> {
 
 /// While a thread ends, nothing is held, and this returns the default.
 fn read<T: Default>(look: impl FnOnce(&[Frame]) -> T) -> T {
-    FRAMES.try_with(|frames| look(&frames.borrow())).unwrap_or_default()
+    FRAMES
+        .try_with(|frames| look(&frames.borrow()))
+        .unwrap_or_default()
 }
 
 /// The innermost lease of the calling task that belongs to this engine and `is_wanted`.
@@ -107,12 +120,17 @@ pub(super) fn find(engine: u64, is_wanted: impl Fn(&Lease) -> bool) -> Option<Le
     let matches = |Frame { lease, task }: &&Frame| {
         lease.request().engine == engine && *task == task::try_id() && is_wanted(lease)
     };
-    read(|frames| frames.iter().rfind(matches).map(|frame| frame.lease.clone()))
+    read(|frames| {
+        frames
+            .iter()
+            .rfind(matches)
+            .map(|frame| frame.lease.clone())
+    })
 }
 
 impl Lease {
-    /// Returns the lease of the innermost locked function or [`run`](crate::LockRequest::run) that calls this. Returns `None` outside of
-    /// one, and in a task that it has spawned.
+    /// Returns the lease of the innermost locked function or [`run`](crate::LockRequest::run) that
+    /// calls this. Returns `None` outside of one, and in a task that it has spawned.
     ///
     /// # Examples
     ///

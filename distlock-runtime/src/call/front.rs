@@ -13,7 +13,8 @@ use crate::clock::Time;
 use crate::queue::{Front, LONGEST_SILENCE, LocalWaiter};
 use crate::request::Request;
 
-/// For how long a queue must stay stuck. After a stall of the whole runtime, the caller at the front needs a moment to run again.
+/// For how long a queue must stay stuck. After a stall of the whole runtime, the caller at the
+/// front needs a moment to run again.
 const GRACE: Duration = Duration::from_millis(250);
 
 impl Acquiring<'_> {
@@ -34,10 +35,14 @@ impl Acquiring<'_> {
                     queue.abandon();
                 }
                 was_stuck = is_stuck;
-                let look = self.deadline.min(Time::after(if is_stuck { grace } else { interval }));
+                let look = self
+                    .deadline
+                    .min(Time::after(if is_stuck { grace } else { interval }));
                 match engine.until_or_closed(look, turn.as_mut()).await? {
                     Some(Some(reached)) => return reached,
-                    _ if Time::now() >= self.deadline => return Err(self.give_up(self.last_refusal(&queue))),
+                    _ if Time::now() >= self.deadline => {
+                        return Err(self.give_up(self.last_refusal(&queue)));
+                    }
                     Some(None) => break,
                     None => {}
                 }
@@ -48,10 +53,19 @@ impl Acquiring<'_> {
 }
 
 /// Ends with the front or with a saved result. Returns `None` if the queue is abandoned.
-async fn turn(engine: &Engine, request: &Request, waiter: LocalWaiter) -> Option<Result<Front, NoLock>> {
+async fn turn(
+    engine: &Engine,
+    request: &Request,
+    waiter: LocalWaiter,
+) -> Option<Result<Front, NoLock>> {
     let queue = waiter.queue().clone();
     // In this order: the caller that has the result leaves the front at the same moment.
-    match select(pin!(result_for_queue(engine, request, &queue)), pin!(waiter.front(request.terms.mode))).await {
+    match select(
+        pin!(result_for_queue(engine, request, &queue)),
+        pin!(waiter.front(request.terms.mode)),
+    )
+    .await
+    {
         Either::Left((no_lock, _)) => Some(Err(no_lock)),
         Either::Right((front, _)) => front.map(Ok),
     }

@@ -19,10 +19,12 @@ use crate::request::{Acquisition, CallResult};
 use crate::store::StoreError;
 use crate::{FencingToken, LockError, LostReason, Release};
 
-/// Holds a lock until you release or drop the guard. Dropping it never blocks, and works on any thread and outside of a runtime.
+/// Holds a lock until you release or drop the guard. Dropping it never blocks, and works on any
+/// thread and outside of a runtime.
 ///
-/// A guard can't stop your code when the lock is lost. So call [`ensure_held`](Lease::ensure_held) before each step that can't be
-/// undone. Or use the attribute or [`LockRequest::run`](crate::LockRequest::run), which stop the work for you.
+/// A guard can't stop your code when the lock is lost. So call [`ensure_held`](Lease::ensure_held)
+/// before each step that can't be undone. Or use the attribute or
+/// [`LockRequest::run`](crate::LockRequest::run), which stop the work for you.
 ///
 /// # Examples
 ///
@@ -50,7 +52,8 @@ pub struct LockGuard {
     backup: Option<Parked>,
     /// The mark of a call with `at_most_once`.
     pub(super) mark: Option<Arc<dyn Mark>>,
-    /// The front of the queue in which this call has waited. The next caller there can take over the lock.
+    /// The front of the queue in which this call has waited. The next caller there can take over
+    /// the lock.
     front: Option<(Front, HandOvers)>,
     /// What a nested call holds, so that others of the same function wait for it.
     nested_locks: Vec<OwnedSemaphorePermit>,
@@ -61,7 +64,11 @@ pub struct LockGuard {
 }
 
 impl LockGuard {
-    pub(super) fn new(mut call: ActiveCall, lease: Lease, front: Option<(Front, HandOvers)>) -> LockGuard {
+    pub(super) fn new(
+        mut call: ActiveCall,
+        lease: Lease,
+        front: Option<(Front, HandOvers)>,
+    ) -> LockGuard {
         call.waiting = None;
         LockGuard {
             lease,
@@ -78,11 +85,14 @@ impl LockGuard {
         }
     }
 
-    /// Reports that the lock was acquired. If a shutdown refuses the caller by now, the lock is released.
+    /// Reports that the lock was acquired. If a shutdown refuses the caller by now, the lock is
+    /// released.
     pub(super) fn reported(mut self) -> Result<LockGuard, LockError> {
         self.is_reported = true;
         // The application's log may panic. Then this guard releases the lock.
-        self.lease.reporter().acquired(self.lease.any_fencing_token());
+        self.lease
+            .reporter()
+            .acquired(self.lease.any_fencing_token());
         self.call.engine.ensure_open()?;
         Ok(self)
     }
@@ -101,18 +111,26 @@ impl LockGuard {
         added: Option<LockGuard>,
     ) -> LockGuard {
         let mut guard = LockGuard::new(call, lease, None);
-        (guard.is_released, guard.nested_locks, guard.added) = (true, nested_locks, added.map(Box::new));
+        (guard.is_released, guard.nested_locks, guard.added) =
+            (true, nested_locks, added.map(Box::new));
         guard
     }
 
     /// Has the result of an idempotent call saved when the lock is released.
     pub(super) fn save(&mut self, result: Option<String>) {
         let request = self.lease.request();
-        let saved = result.zip(request.terms.idempotent).zip(request.result_key());
+        let saved = result
+            .zip(request.terms.idempotent)
+            .zip(request.result_key());
         self.result = saved.map(|((text, keep), key)| CallResult::new(key.clone(), text, keep));
         let has_result = self.result.is_some() || self.lease.is_saved_in_transaction();
-        // After a failed body, work that retains the lease may go on. So an open mark learns of that end only with the release.
-        if let Some(mark) = self.mark.as_ref().filter(|mark| has_result || !mark.is_open()) {
+        // After a failed body, work that retains the lease may go on. So an open mark learns of
+        // that end only with the release.
+        if let Some(mark) = self
+            .mark
+            .as_ref()
+            .filter(|mark| has_result || !mark.is_open())
+        {
             mark.body_ended(has_result);
         }
     }
@@ -131,57 +149,71 @@ impl LockGuard {
         &self.lease
     }
 
-    /// Returns the length of the lease. This is the `ttl` of the request, or else that of the lock manager. If the request sets
-    /// only a `max_hold` that is shorter, that counts.
+    /// Returns the length of the lease. This is the `ttl` of the request, or else that of the lock
+    /// manager. If the request sets only a `max_hold` that is shorter, that counts.
     pub fn ttl(&self) -> Duration {
         self.lease.terms().ttl
     }
 
-    /// Frees the lock, and waits until the store has confirmed it. This takes no longer than the command timeout, and no longer than
-    /// the rest of the lease. While a closure of [`Lease::spawn_blocking`] runs, this returns at once, and the lock is freed after it.
+    /// Frees the lock, and waits until the store has confirmed it. This takes no longer than the
+    /// command timeout, and no longer than the rest of the lease. While a closure of
+    /// [`Lease::spawn_blocking`] runs, this returns at once, and the lock is freed after it.
     ///
     /// # Errors
     ///
     /// - [`LockError::Lost`] if the lock had been lost before.
-    /// - [`LockError::Store`] if no answer came. distlock then goes on freeing the lock in the background.
+    /// - [`LockError::Store`] if no answer came. distlock then goes on freeing the lock in the
+    ///   background.
     ///
     /// # Cancel safety
     ///
     /// If the future is dropped, distlock frees the lock in the background.
     pub async fn release(mut self) -> Result<(), LockError> {
-        self.free(Release::Confirmed).await.map_err(|why| match why {
-            NotReleased::Lost(reason) => self.lease.lost_error(reason),
-            NotReleased::Failed(source) => LockError::store(format!("release lock `{}`", self.lease.key()), source),
-        })
+        self.free(Release::Confirmed)
+            .await
+            .map_err(|why| match why {
+                NotReleased::Lost(reason) => self.lease.lost_error(reason),
+                NotReleased::Failed(source) => {
+                    LockError::store(format!("release lock `{}`", self.lease.key()), source)
+                }
+            })
     }
 
     /// Releases the lock. What this leaves undone is done when the guard is dropped.
     pub(super) async fn free(&mut self, how: Release) -> Result<(), NotReleased> {
-        if self.mark.as_ref().is_some_and(|mark| mark.is_open()) && !self.close_mark().boxed().await {
+        if self.mark.as_ref().is_some_and(|mark| mark.is_open()) && !self.close_mark().boxed().await
+        {
             return self.lease.check().map_err(NotReleased::Lost);
         }
         let is_late = self.result.is_some() && !self.lease.is_held();
         if is_late || self.lease.is_nested() || !self.lease.seal() {
             return self.leave(how).boxed().await;
         }
-        match self.result.as_ref().map(|result| Lane::of_result(&result.text)) {
+        match self
+            .result
+            .as_ref()
+            .map(|result| Lane::of_result(&result.text))
+        {
             Some(lane @ Lane::Upload(_)) => self.release_in_turn(lane).boxed().await,
             Some(_) => self.save_and_release().await,
             None => self.release_in_store(how).await,
         }
     }
 
-    /// Closes the mark before the next caller can read it. Returns `false` if that is left to the guard's drop.
+    /// Closes the mark before the next caller can read it. Returns `false` if that is left to the
+    /// guard's drop.
     async fn close_mark(&mut self) -> bool {
         self.save_while_held().await;
         // Work that retains the lease may still have effects.
-        let Some(mark) = self.mark.as_ref().filter(|_| self.lease.seal()) else { return false };
+        let Some(mark) = self.mark.as_ref().filter(|_| self.lease.seal()) else {
+            return false;
+        };
         mark.body_ended(false);
         mark.close().await.is_ok()
     }
 
-    /// Waits until the store has room for a long result, and renews the lease meanwhile. If renewals fail, or in a shutdown, the result
-    /// can't wait.
+    /// Waits until the store has room for a long result, and renews the lease meanwhile. If
+    /// renewals fail, or in a shutdown, the result can't wait.
     async fn release_in_turn(&mut self, lane: Lane) -> Result<(), NotReleased> {
         let engine = self.call.engine.clone();
         let request = self.lease.request().clone();
@@ -189,7 +221,11 @@ impl LockGuard {
         let mut _permit = None;
         while let Some(spare) = self.lease.remaining().checked_sub(request.terms.ttl / 3) {
             let until = Time::after(spare + Duration::from_millis(1));
-            if let Some(admitted) = engine.until_or_closed(until, admitted.as_mut()).await.transpose() {
+            if let Some(admitted) = engine
+                .until_or_closed(until, admitted.as_mut())
+                .await
+                .transpose()
+            {
                 _permit = Some(admitted);
                 break;
             }
@@ -197,7 +233,8 @@ impl LockGuard {
         self.save_and_release().await
     }
 
-    /// Ends a call whose locks stay held, for an outer call or for work that retains them, or whose locks are lost.
+    /// Ends a call whose locks stay held, for an outer call or for work that retains them, or whose
+    /// locks are lost.
     async fn leave(&mut self, how: Release) -> Result<(), NotReleased> {
         self.save_while_held().await;
         self.lease.check().map_err(NotReleased::Lost)?;
@@ -207,9 +244,12 @@ impl LockGuard {
         }
     }
 
-    /// Has the watchdog save the result, if there is one. After the lock was lost, that succeeds unless another call has taken it.
+    /// Has the watchdog save the result, if there is one. After the lock was lost, that succeeds
+    /// unless another call has taken it.
     async fn save_while_held(&mut self) {
-        let Some(result) = self.result.take() else { return };
+        let Some(result) = self.result.take() else {
+            return;
+        };
         let engine = &self.call.engine;
         let saving = pin!(engine.watchdog.save_while_held(&self.lease, result.clone()));
         if self.lease.is_nested() && self.lease.is_held() {
@@ -217,7 +257,9 @@ impl LockGuard {
             return;
         }
         // As with a release, the caller doesn't wait out an outage. The watchdog goes on saving.
-        let _ = engine.until(Time::after(self.lease.terms().command_timeout), saving).await;
+        let _ = engine
+            .until(Time::after(self.lease.terms().command_timeout), saving)
+            .await;
         if let (Some((front, _)), true) = (&self.front, self.lease.is_held()) {
             front.queue().publish(result.text.clone());
         }
@@ -231,7 +273,11 @@ impl LockGuard {
         }
         let timeout = self.release_timeout(remaining);
         if how == Release::Background
-            && let Some(parked) = self.call.engine.watchdog.park_released(self.lease.acquisition())
+            && let Some(parked) = self
+                .call
+                .engine
+                .watchdog
+                .park_released(self.lease.acquisition())
         {
             self.is_released = true;
             let call = self.call.engine.clone().enter_again();
@@ -243,21 +289,29 @@ impl LockGuard {
 
     /// Saves the result and releases the locks in one request.
     ///
-    /// The caller's runtime may be blocked before it sends that, and the store may be slow. So the lease stays in the watchdog's schedule
-    /// until the result is saved, and the watchdog takes over if the answer is overdue.
+    /// The caller's runtime may be blocked before it sends that, and the store may be slow. So the
+    /// lease stays in the watchdog's schedule until the result is saved, and the watchdog takes
+    /// over if the answer is overdue.
     async fn save_and_release(&mut self) -> Result<(), NotReleased> {
         let remaining = self.lease.end().map_err(NotReleased::Lost)?;
         let lease_end = Time::after(remaining);
         let timeout = self.release_timeout(remaining);
-        self.backup =
-            self.call.engine.watchdog.park_result(&self.lease, self.acquisition(), timeout.min(remaining / 2));
+        self.backup = self.call.engine.watchdog.park_result(
+            &self.lease,
+            self.acquisition(),
+            timeout.min(remaining / 2),
+        );
         let answer = self.send_release(timeout).await;
         let is_saved = answer.as_ref().is_ok_and(|outcome| outcome.is_saved);
         if answer.is_ok() {
             self.call.engine.watchdog.unwatch(&self.lease);
-            let was_taken_over = self.backup.take().is_some_and(|backup| backup.take().is_none());
+            let was_taken_over = self
+                .backup
+                .take()
+                .is_some_and(|backup| backup.take().is_none());
             if was_taken_over && is_saved {
-                // The watchdog may have released the call's other keys, which then only seem to be lost.
+                // The watchdog may have released the call's other keys, which then only seem to be
+                // lost.
                 self.publish_result();
                 return Ok(());
             }
@@ -269,7 +323,8 @@ impl LockGuard {
                 }
                 Err(NotReleased::Lost(reason))
             }
-            // This process was paused, and others may have done the work meanwhile. If they haven't, the watchdog still saves the result.
+            // This process was paused, and others may have done the work meanwhile. If they
+            // haven't, the watchdog still saves the result.
             Err(NotReleased::Failed(_)) if Time::now() >= lease_end && !self.is_result_safe() => {
                 Err(NotReleased::Lost(LostReason::Expired))
             }
@@ -283,14 +338,21 @@ impl LockGuard {
 
     /// Returns whether the result is saved, or its lock still keeps others from repeating the work.
     fn is_result_safe(&self) -> bool {
-        // The watchdog notes the save before it stops the renewals, so this looks in the opposite order.
+        // The watchdog notes the save before it stops the renewals, so this looks in the opposite
+        // order.
         self.lease.is_kept_for_result()
-            || self.result.as_ref().is_some_and(|result| result.is_saved.load(Ordering::Acquire))
+            || self
+                .result
+                .as_ref()
+                .is_some_and(|result| result.is_saved.load(Ordering::Acquire))
     }
 
     /// Without an answer, the call still ends before others can have the lock.
     fn release_timeout(&self, remaining: Duration) -> Duration {
-        self.lease.terms().command_timeout.min(remaining.mul_f64(0.9))
+        self.lease
+            .terms()
+            .command_timeout
+            .min(remaining.mul_f64(0.9))
     }
 
     async fn send_release(&mut self, timeout: Duration) -> Result<Outcome, StoreError> {
@@ -310,20 +372,35 @@ impl LockGuard {
         }
     }
 
-    /// Leaves the lock to the next caller of this process, if one waits and may have it. `progress` is how far the lease has come, and
-    /// `remaining` is how long it lasts.
+    /// Leaves the lock to the next caller of this process, if one waits and may have it. `progress`
+    /// is how far the lease has come, and `remaining` is how long it lasts.
     fn pass_on(&mut self, progress: Option<Progress>, remaining: Duration) -> bool {
         let terms = self.lease.terms();
-        let (Some((front, hand_overs)), Some(progress)) = (&self.front, progress) else { return false };
-        // An idempotent call leaves its result, if it has one. An open transaction keeps other callers from the lock only in the store.
-        let stays_here = terms.idempotent.is_none() && !self.lease.is_held_in_transaction();
-        let is_fresh = remaining > terms.ttl / 2 && stays_here && !self.call.engine.is_closing();
-        let Some(hand_overs) = hand_overs.next().filter(|_| is_fresh && front.queue().waiting() > 0) else {
+        let (Some((front, hand_overs)), Some(progress)) = (&self.front, progress) else {
             return false;
         };
-        let Some(parked) = self.call.engine.watchdog.park(self.lease.acquisition()) else { return false };
+        // An idempotent call leaves its result, if it has one. An open transaction keeps other
+        // callers from the lock only in the store.
+        let stays_here = terms.idempotent.is_none() && !self.lease.is_held_in_transaction();
+        let is_fresh = remaining > terms.ttl / 2 && stays_here && !self.call.engine.is_closing();
+        let Some(hand_overs) = hand_overs
+            .next()
+            .filter(|_| is_fresh && front.queue().waiting() > 0)
+        else {
+            return false;
+        };
+        let Some(parked) = self.call.engine.watchdog.park(self.lease.acquisition()) else {
+            return false;
+        };
         let fencing_token = self.lease.any_fencing_token().and_then(FencingToken::next);
-        let passed = PassedLock { parked, progress, mode: terms.mode, ttl: terms.ttl, fencing_token, hand_overs };
+        let passed = PassedLock {
+            parked,
+            progress,
+            mode: terms.mode,
+            ttl: terms.ttl,
+            fencing_token,
+            hand_overs,
+        };
         if let Some((front, _)) = self.front.take() {
             front.leave(HandOver::Lock(passed));
         }
@@ -340,7 +417,11 @@ impl LockGuard {
 
     /// Moves all duties of this guard into a new one, while this one is dropped.
     fn take(&mut self) -> LockGuard {
-        let mut rest = LockGuard::new(self.call.engine.clone().enter_again(), self.lease.clone(), None);
+        let mut rest = LockGuard::new(
+            self.call.engine.clone().enter_again(),
+            self.lease.clone(),
+            None,
+        );
         // The calling task stops being a holder now.
         rest.counted = self.counted.take();
         mem::replace(self, rest)
@@ -360,11 +441,20 @@ impl Drop for LockGuard {
             let _ = self.lease.end();
         } else if self.result.is_some() {
             let _ = self.lease.end();
-            self.call.engine.watchdog.save_and_release(&self.lease, self.acquisition(), self.backup.take());
+            self.call.engine.watchdog.save_and_release(
+                &self.lease,
+                self.acquisition(),
+                self.backup.take(),
+            );
         } else {
             let progress = self.call.engine.watchdog.unwatch(&self.lease);
-            // Also if the lock is gone: others of several may still be there, or a part of it on a minority of servers.
-            if !self.lease.end().is_ok_and(|remaining| self.pass_on(progress, remaining)) {
+            // Also if the lock is gone: others of several may still be there, or a part of it on a
+            // minority of servers.
+            if !self
+                .lease
+                .end()
+                .is_ok_and(|remaining| self.pass_on(progress, remaining))
+            {
                 self.call.engine.watchdog.release(self.acquisition());
             }
         }
@@ -376,6 +466,8 @@ impl Drop for LockGuard {
 
 impl fmt::Debug for LockGuard {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("LockGuard").field("lease", &self.lease).finish_non_exhaustive()
+        f.debug_struct("LockGuard")
+            .field("lease", &self.lease)
+            .finish_non_exhaustive()
     }
 }

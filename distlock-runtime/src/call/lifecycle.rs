@@ -1,4 +1,5 @@
-//! A call under a lock: acquire, hold, release. It sees the body through a trait object, so it is compiled once, in this crate.
+//! A call under a lock: acquire, hold, release. It sees the body through a trait object, so it is
+//! compiled once, in this crate.
 
 use std::pin::Pin;
 use std::sync::{Arc, OnceLock};
@@ -60,7 +61,8 @@ pub(super) enum Ending {
 }
 
 pin_project! {
-    /// The type of the state has no name. Through a trait, the user's crate would compile its `poll` again, so this has a pointer to it.
+    /// The type of the state has no name. Through a trait, the user's crate would compile its
+    /// `poll` again, so this has a pointer to it.
     pub(crate) struct Lifecycle<S> {
         #[pin]
         state: S,
@@ -69,7 +71,11 @@ pin_project! {
 }
 
 impl<S> Lifecycle<S> {
-    pub(super) fn poll(self: Pin<&mut Self>, body: Pin<&mut dyn Body>, cx: &mut Context<'_>) -> Poll<Ended> {
+    pub(super) fn poll(
+        self: Pin<&mut Self>,
+        body: Pin<&mut dyn Body>,
+        cx: &mut Context<'_>,
+    ) -> Poll<Ended> {
         let this = self.project();
         (this.poll)(this.state, body, cx)
     }
@@ -81,24 +87,41 @@ pub(crate) fn of_prepared(prepared: Result<Prepared, LockError>) -> Lifecycle<im
     lifecycle(|| prepared)
 }
 
-/// `prepare` is called at the first poll, since only then is it known which manager is in scope. Call this from a function that is neither
-/// generic nor inlined.
-pub(crate) fn lifecycle(prepare: impl FnOnce() -> Result<Prepared, LockError>) -> Lifecycle<impl Sized> {
+/// `prepare` is called at the first poll, since only then is it known which manager is in scope.
+/// Call this from a function that is neither generic nor inlined.
+pub(crate) fn lifecycle(
+    prepare: impl FnOnce() -> Result<Prepared, LockError>,
+) -> Lifecycle<impl Sized> {
     with_steps(prepare, acquire, free)
 }
 
 /// The same, with the steps that talk to the store.
-pub(super) fn with_steps<A: Future<Output = Result<LockGuard, NoLock>>, R: Future<Output = Result<(), LockError>>>(
+pub(super) fn with_steps<
+    A: Future<Output = Result<LockGuard, NoLock>>,
+    R: Future<Output = Result<(), LockError>>,
+>(
     prepare: impl FnOnce() -> Result<Prepared, LockError>,
     acquire: impl Fn(Arc<Engine>, Acquisition) -> A,
     free: impl Fn(LockGuard) -> R,
 ) -> Lifecycle<impl Sized> {
-    let phase = Phase::Preparing { prepare: Some(prepare) };
-    let state = State { phase, span: Span::none(), part: Span::none(), lease: None, steps: (acquire, free) };
-    Lifecycle { state, poll: poll_state }
+    let phase = Phase::Preparing {
+        prepare: Some(prepare),
+    };
+    let state = State {
+        phase,
+        span: Span::none(),
+        part: Span::none(),
+        lease: None,
+        steps: (acquire, free),
+    };
+    Lifecycle {
+        state,
+        poll: poll_state,
+    }
 }
 
-/// Releases the lock of a function that has ended. Fails if the lock was lost before, and the function should have been stopped.
+/// Releases the lock of a function that has ended. Fails if the lock was lost before, and the
+/// function should have been stopped.
 pub(super) async fn free(mut guard: LockGuard) -> Result<(), LockError> {
     let release = guard.lease().terms().release;
     let released = guard.free(release).await;
@@ -107,7 +130,9 @@ pub(super) async fn free(mut guard: LockGuard) -> Result<(), LockError> {
     }
     let lease = guard.lease();
     match released {
-        Err(NotReleased::Lost(reason)) if lease.terms().on_lost == OnLost::Cancel => Err(lease.lost_error(reason)),
+        Err(NotReleased::Lost(reason)) if lease.terms().on_lost == OnLost::Cancel => {
+            Err(lease.lost_error(reason))
+        }
         _ => Ok(()),
     }
 }
@@ -150,47 +175,76 @@ where
     let mut this = state.project();
     let (acquire, free) = &*this.steps;
     if let PhaseProjection::Preparing { prepare } = this.phase.as_mut().project() {
-        let Some(prepare) = prepare.take() else { return Poll::Pending };
+        let Some(prepare) = prepare.take() else {
+            return Poll::Pending;
+        };
         match prepare() {
-            Ok(Prepared { engine, acquisition, lease }) => {
+            Ok(Prepared {
+                engine,
+                acquisition,
+                lease,
+            }) => {
                 let context = &acquisition.request.context;
-                (*this.span, *this.part, *this.lease) = (context.span.clone(), context.acquiring(), lease);
+                (*this.span, *this.part, *this.lease) =
+                    (context.span.clone(), context.acquiring(), lease);
                 let acquiring = acquire(engine, acquisition.clone());
-                this.phase.set(Phase::Acquiring { acquiring, acquisition });
+                this.phase.set(Phase::Acquiring {
+                    acquiring,
+                    acquisition,
+                });
             }
             Err(error) => {
                 body.stop();
                 this.phase.set(Phase::Done);
-                return Poll::Ready(Ended { how: Ending::Failed(error), span: Span::none() });
+                return Poll::Ready(Ended {
+                    how: Ending::Failed(error),
+                    span: Span::none(),
+                });
             }
         }
     }
     let in_span = this.span.enter();
     let mut judged = false;
     let how = loop {
-        // Each arm sets the next phase by itself: what is moved then is as large as that, and not as the largest.
+        // Each arm sets the next phase by itself: what is moved then is as large as that, and not
+        // as the largest.
         match this.phase.as_mut().project() {
-            PhaseProjection::Acquiring { acquiring, acquisition } => {
+            PhaseProjection::Acquiring {
+                acquiring,
+                acquisition,
+            } => {
                 let acquired = ready!(this.part.in_scope(|| acquiring.poll(cx)));
-                match acquired.and_then(|guard| begin_to_hold(guard, this.lease.as_ref(), this.part)) {
-                    Ok(guard) => this.phase.set(Phase::Holding { guard: Running(Some(guard)) }),
+                match acquired
+                    .and_then(|guard| begin_to_hold(guard, this.lease.as_ref(), this.part))
+                {
+                    Ok(guard) => this.phase.set(Phase::Holding {
+                        guard: Running(Some(guard)),
+                    }),
                     Err(NoLock::Failed(error)) => break Ending::Failed(error),
                     Err(NoLock::Done(saved)) => break Ending::Replayed(saved, acquisition.clone()),
                 }
                 judged = true;
             }
             PhaseProjection::Holding { guard } => {
-                match ready!(this.part.in_scope(|| poll_holding(guard, body.as_mut(), judged, cx))) {
+                match ready!(
+                    this.part
+                        .in_scope(|| poll_holding(guard, body.as_mut(), judged, cx))
+                ) {
                     Ok(mut guard) => {
                         *this.part = Span::none();
                         guard.save(body.as_mut().result_to_save(guard.lease()));
-                        this.phase.set(Phase::Releasing { releasing: free(guard) });
+                        this.phase.set(Phase::Releasing {
+                            releasing: free(guard),
+                        });
                     }
                     Err(error) => break Ending::Failed(error),
                 }
             }
-            PhaseProjection::Releasing { releasing } => break Ending::Returned(ready!(releasing.poll(cx))),
-            // It was polled after its end, or after it panicked: a mistake of the caller's, but none to panic for.
+            PhaseProjection::Releasing { releasing } => {
+                break Ending::Returned(ready!(releasing.poll(cx)));
+            }
+            // It was polled after its end, or after it panicked: a mistake of the caller's, but
+            // none to panic for.
             PhaseProjection::Preparing { .. } | PhaseProjection::Done => {
                 events::polled_after_its_end();
                 return Poll::Pending;
@@ -203,10 +257,14 @@ where
     this.phase.set(Phase::Done);
     *this.part = Span::none();
     drop(in_span);
-    Poll::Ready(Ended { how, span: std::mem::replace(this.span, Span::none()) })
+    Poll::Ready(Ended {
+        how,
+        span: std::mem::replace(this.span, Span::none()),
+    })
 }
 
-/// The guard of a function that has started. It is taken out when the function ends, is stopped or panics.
+/// The guard of a function that has started. It is taken out when the function ends, is stopped or
+/// panics.
 struct Running(Option<LockGuard>);
 
 impl Drop for Running {
@@ -222,9 +280,14 @@ impl Drop for Running {
     }
 }
 
-/// Gets ready for the function. None begins under a lock that is lost by now, also if losses don't stop it.
+/// Gets ready for the function. None begins under a lock that is lost by now, also if losses don't
+/// stop it.
 #[cfg_attr(not(feature = "idempotent"), allow(unused_mut))]
-fn begin_to_hold(mut guard: LockGuard, cell: Option<&LeaseCell>, part: &mut Span) -> Result<LockGuard, NoLock> {
+fn begin_to_hold(
+    mut guard: LockGuard,
+    cell: Option<&LeaseCell>,
+    part: &mut Span,
+) -> Result<LockGuard, NoLock> {
     if let Some(cell) = cell {
         // It is empty: a call gets its lock once.
         let _ = cell.set(Held {
@@ -246,8 +309,11 @@ fn poll_holding(
     judged: bool,
     cx: &mut Context<'_>,
 ) -> Poll<Result<LockGuard, LockError>> {
-    // Out of its place while the body is polled: if the body panics, the lock is released on the way.
-    let Some(guard) = place.take() else { return Poll::Pending };
+    // Out of its place while the body is polled: if the body panics, the lock is released on the
+    // way.
+    let Some(guard) = place.take() else {
+        return Poll::Pending;
+    };
     let mut stopping = StopsBody(body);
     let polled = poll_body(&guard, stopping.0.as_mut(), judged, cx)?;
     std::mem::forget(stopping);
@@ -267,8 +333,9 @@ impl Drop for StopsBody<'_, '_> {
     }
 }
 
-/// Polls the body if its lease is good. The lease is judged by the clock before every poll, unless that was done just now, so
-/// that a process that was paused for longer than its lease does not take another step.
+/// Polls the body if its lease is good. The lease is judged by the clock before every poll, unless
+/// that was done just now, so that a process that was paused for longer than its lease does not
+/// take another step.
 fn poll_body(
     guard: &LockGuard,
     mut body: Pin<&mut dyn Body>,

@@ -1,4 +1,5 @@
-//! Reentrancy: a call inside a function that holds some of its keys uses that function's lease for them.
+//! Reentrancy: a call inside a function that holds some of its keys uses that function's lease for
+//! them.
 
 use std::sync::Arc;
 
@@ -34,42 +35,76 @@ impl<'a> NestedCall<'a> {
         let held: Vec<_> = request
             .keys
             .iter()
-            .filter_map(|key| Some((key, frames::find(engine.number, |lease| lease.has_key(key))?)))
+            .filter_map(|key| {
+                Some((
+                    key,
+                    frames::find(engine.number, |lease| lease.has_key(key))?,
+                ))
+            })
             .collect();
         (!held.is_empty()).then(|| {
             let started = Time::now();
             let until = started.saturating_add(request.terms.nested_wait_budget());
-            let covering = frames::find(engine.number, |lease| request.keys.iter().all(|key| lease.has_key(key)));
-            NestedCall { request, held, covering, locks: Vec::new(), started, until }
+            let covering = frames::find(engine.number, |lease| {
+                request.keys.iter().all(|key| lease.has_key(key))
+            });
+            NestedCall {
+                request,
+                held,
+                covering,
+                locks: Vec::new(),
+                started,
+                until,
+            }
         })
     }
 
     /// Why there is no guard for a lock that the calling function holds.
     pub(super) fn refusal_of_guard(&self) -> LockError {
-        let key = self.held.first().map_or(self.request.keys.first(), |(key, _)| key);
-        self.check().err().unwrap_or_else(|| LockError::WouldDeadlock { key: key.to_string() })
+        let key = self
+            .held
+            .first()
+            .map_or(self.request.keys.first(), |(key, _)| key);
+        self.check()
+            .err()
+            .unwrap_or_else(|| LockError::WouldDeadlock {
+                key: key.to_string(),
+            })
     }
 
     fn check(&self) -> Result<(), LockError> {
-        self.held
-            .iter()
-            .try_for_each(|(key, outer)| check_reentry(key, self.covering.as_ref().unwrap_or(outer), self.request))
+        self.held.iter().try_for_each(|(key, outer)| {
+            check_reentry(key, self.covering.as_ref().unwrap_or(outer), self.request)
+        })
     }
 
-    /// Waits until no other nested call of the same function uses the keys, for as long as the call would wait for any other holder.
+    /// Waits until no other nested call of the same function uses the keys, for as long as the call
+    /// would wait for any other holder.
     pub(super) async fn exclude_siblings(&mut self, engine: &Engine) -> Result<(), NoLock> {
         self.check()?;
         let request = self.request;
         request.context.count_attempt();
         for (key, outer) in &self.held {
-            let Some((lock, permits)) = outer.nested_lock(key, request.terms.mode) else { continue };
+            let Some((lock, permits)) = outer.nested_lock(key, request.terms.mode) else {
+                continue;
+            };
             let mut taken = lock.clone().try_acquire_many_owned(permits).ok();
             if taken.is_none() && Time::now() < self.until {
-                taken = engine.until(self.until, lock.clone().acquire_many_owned(permits)).await?.and_then(Result::ok);
+                taken = engine
+                    .until(self.until, lock.clone().acquire_many_owned(permits))
+                    .await?
+                    .and_then(Result::ok);
             }
             let Some(taken) = taken else {
-                let index = request.keys.iter().position(|wanted| wanted == *key).unwrap_or_default();
-                let refused = Refused::Held(Refusal { index, ..Refusal::by(&*engine.owner, outer.remaining()) });
+                let index = request
+                    .keys
+                    .iter()
+                    .position(|wanted| wanted == *key)
+                    .unwrap_or_default();
+                let refused = Refused::Held(Refusal {
+                    index,
+                    ..Refusal::by(&*engine.owner, outer.remaining())
+                });
                 refused.report(&Acquisition::new(request.clone()), true);
                 return Err(refused.into_no_lock(request, self.started));
             };
@@ -81,17 +116,30 @@ impl<'a> NestedCall<'a> {
     /// The locks that the call still needs from the store, if any.
     pub(super) fn missing(&self) -> Option<Acquisition> {
         let Request { keys, terms, .. } = &**self.request;
-        let missing = keys.given().iter().filter(|key| self.held.iter().all(|(held, _)| held != key));
+        let missing = keys
+            .given()
+            .iter()
+            .filter(|key| self.held.iter().all(|(held, _)| held != key));
         let missing = Keys::new(missing.cloned().collect()).ok()?;
         let wait = terms.wait.map(|_| self.until.remaining());
-        let terms = Terms { wait, fencing_token: false, ..*terms };
-        Some(Acquisition::new(Arc::new(self.request.part(missing, &terms))))
+        let terms = Terms {
+            wait,
+            fencing_token: false,
+            ..*terms
+        };
+        Some(Acquisition::new(Arc::new(
+            self.request.part(missing, &terms),
+        )))
     }
 
     /// Joins the outer leases and the `added` locks into one guard.
     ///
     /// This isn't a new call for the lock manager, so it goes on while that shuts down.
-    pub(super) async fn enter(self, engine: Arc<Engine>, added: Option<LockGuard>) -> Result<LockGuard, NoLock> {
+    pub(super) async fn enter(
+        self,
+        engine: Arc<Engine>,
+        added: Option<LockGuard>,
+    ) -> Result<LockGuard, NoLock> {
         let request = self.request;
         let lease = Lease::nested(request.clone(), self.outer_leases(added.as_ref()));
         // While this waited, an outer function may have ended or lost its lock.
@@ -101,11 +149,19 @@ impl<'a> NestedCall<'a> {
             lease.raise_fencing_token(fencing::issue(&engine, &lease, self.until).await?);
         }
         lease.reporter().nested();
-        Ok(LockGuard::nested(engine.enter_again(), lease, self.locks, added))
+        Ok(LockGuard::nested(
+            engine.enter_again(),
+            lease,
+            self.locks,
+            added,
+        ))
     }
 
     fn outer_leases(&self, added: Option<&LockGuard>) -> Vec<Lease> {
-        let mut leases: Vec<Lease> = added.map(|guard| guard.lease().clone()).into_iter().collect();
+        let mut leases: Vec<Lease> = added
+            .map(|guard| guard.lease().clone())
+            .into_iter()
+            .collect();
         for (_, outer) in &self.held {
             if !leases.iter().any(|known| known.is(outer)) {
                 leases.push(outer.clone());
@@ -114,15 +170,22 @@ impl<'a> NestedCall<'a> {
         leases
     }
 
-    /// Looks for the saved result of an idempotent call. While the outer function has the lock, nobody else saves one.
+    /// Looks for the saved result of an idempotent call. While the outer function has the lock,
+    /// nobody else saves one.
     async fn look_for_result(&self, engine: &Engine) -> Result<(), NoLock> {
         let request = self.request;
-        let Some(key) = request.result_key() else { return Ok(()) };
+        let Some(key) = request.result_key() else {
+            return Ok(());
+        };
         if let Some(result) = engine.watchdog.unsaved.find(key) {
             return Err(NoLock::Done(result));
         }
         loop {
-            let error = match engine.store.result(request.lock(key, "", request.terms.command_timeout)).await {
+            let error = match engine
+                .store
+                .result(request.lock(key, "", request.terms.command_timeout))
+                .await
+            {
                 Ok(None) => return Ok(()),
                 Ok(Some(result)) => return Err(NoLock::Done(result.into())),
                 Err(error) => error,
@@ -135,26 +198,39 @@ impl<'a> NestedCall<'a> {
     }
 }
 
-/// Fails if a call can't use the lease that holds `key`. It doesn't wait for the lock then: the caller would wait for itself.
+/// Fails if a call can't use the lease that holds `key`. It doesn't wait for the lock then: the
+/// caller would wait for itself.
 fn check_reentry(key: &Key, outer: &Lease, request: &Request) -> Result<(), LockError> {
     let suits = match (outer.terms().mode, request.terms.mode) {
         (LockMode::Exclusive, _) | (LockMode::Read, LockMode::Read) => true,
         // Others may hold theirs already, so a nested call can't ask for fewer of them.
         (LockMode::Permits(held), LockMode::Permits(wanted)) => held <= wanted,
-        (_, LockMode::Exclusive) => return Err(LockError::UpgradeNotSupported { key: key.to_string() }),
+        (_, LockMode::Exclusive) => {
+            return Err(LockError::UpgradeNotSupported {
+                key: key.to_string(),
+            });
+        }
         _ => false,
     };
     if !suits || !request.terms.reentrant {
-        return Err(LockError::WouldDeadlock { key: key.to_string() });
+        return Err(LockError::WouldDeadlock {
+            key: key.to_string(),
+        });
     }
     if request.terms.min_hold.is_some() {
         let reason = format!("the calling function holds `{key}`, and decides when it is released");
         return Err(invalid("min_hold", reason));
     }
     let saves_here = |request: &Request| request.result_key() == Some(key);
-    if saves_here(request) && outer.with_outer().iter().any(|lease| saves_here(lease.request())) {
-        let reason =
-            format!("the calling function saves its own result under `{key}`; give each of them a key of its own");
+    if saves_here(request)
+        && outer
+            .with_outer()
+            .iter()
+            .any(|lease| saves_here(lease.request()))
+    {
+        let reason = format!(
+            "the calling function saves its own result under `{key}`; give each of them a key of its own"
+        );
         return Err(invalid("idempotent", reason));
     }
     Ok(())

@@ -76,8 +76,19 @@ pub struct Saving<R> {
 
 /// The way to settle that a return type brings with it.
 pub fn by_outcome<R: Outcome>() -> Fallback<R, ()> {
-    let lost = |(), returned: R, error| if returned.is_failure() { returned } else { R::lock_failed(error) };
-    Fallback { given: (), failed: |(), error| R::lock_failed(error), lost, saving: None }
+    let lost = |(), returned: R, error| {
+        if returned.is_failure() {
+            returned
+        } else {
+            R::lock_failed(error)
+        }
+    };
+    Fallback {
+        given: (),
+        failed: |(), error| R::lock_failed(error),
+        lost,
+        saving: None,
+    }
 }
 
 /// A body, and beside it the way to settle by a closure.
@@ -91,8 +102,8 @@ impl<F: Future, G> BodyOrElse<F, G> {
     }
 }
 
-/// Puts the closure beside the body. The compiler looks at the body first, and so knows what the closure must return before it looks at
-/// that.
+/// Puts the closure beside the body. The compiler looks at the body first, and so knows what the
+/// closure must return before it looks at that.
 pub fn or_else<F: Future, G: OrElse<F::Output>>(body: F, or_else: G) -> BodyOrElse<F, G> {
     let settling = Fallback {
         given: or_else,
@@ -107,7 +118,10 @@ impl<R, G> Fallback<R, G> {
     /// The same for an idempotent call.
     #[must_use]
     pub fn saving(self, saving: Saving<R>) -> Fallback<R, G> {
-        Fallback { saving: Some(saving), ..self }
+        Fallback {
+            saving: Some(saving),
+            ..self
+        }
     }
 
     /// The function did not run, or not to its end.
@@ -120,14 +134,19 @@ impl<R, G> Fallback<R, G> {
         (self.lost)(self.given, returned, error)
     }
 
-    /// What an idempotent call saves of what its function has returned. Nothing of a failure, or if a transaction has saved it.
+    /// What an idempotent call saves of what its function has returned. Nothing of a failure, or if
+    /// a transaction has saved it.
     pub(super) fn save(&self, returned: &R, lease: &Lease) -> Option<String> {
         let saving = self.saving.as_ref()?;
         if (saving.is_failure)(returned) {
             // A transaction that was to save the result has probably been rolled back.
             lease.set_saved_in_transaction(false);
         }
-        if lease.is_saved_in_transaction() { None } else { (saving.write)(returned, lease) }
+        if lease.is_saved_in_transaction() {
+            None
+        } else {
+            (saving.write)(returned, lease)
+        }
     }
 
     pub(crate) fn result_type(&self) -> Option<ResultType> {
@@ -146,6 +165,9 @@ impl<R, G> Fallback<R, G> {
             key: request.keys.given_first().to_string(),
             reason: "this call isn't idempotent".to_owned(),
         };
-        self.saving.as_ref().ok_or_else(not_idempotent).and_then(|saving| (saving.read)(saved, request))
+        self.saving
+            .as_ref()
+            .ok_or_else(not_idempotent)
+            .and_then(|saving| (saving.read)(saved, request))
     }
 }

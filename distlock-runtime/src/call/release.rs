@@ -16,14 +16,21 @@ pub(super) enum NotReleased {
     Failed(StoreError),
 }
 
-/// Reports what came of a release. If a request for the lock may still be on its way, the watchdog releases the lock again later.
-pub(super) fn report(engine: &Engine, lease: &Lease, answer: Result<Outcome, StoreError>) -> Result<(), NotReleased> {
+/// Reports what came of a release. If a request for the lock may still be on its way, the watchdog
+/// releases the lock again later.
+pub(super) fn report(
+    engine: &Engine,
+    lease: &Lease,
+    answer: Result<Outcome, StoreError>,
+) -> Result<(), NotReleased> {
     let acquisition = lease.acquisition();
-    engine
-        .admission()
-        .breaker
-        .record_release(&acquisition.request.keys, answer.as_ref().map(|outcome| &outcome.released));
-    let Outcome { released, lost_key, .. } = answer.map_err(|error| {
+    engine.admission().breaker.record_release(
+        &acquisition.request.keys,
+        answer.as_ref().map(|outcome| &outcome.released),
+    );
+    let Outcome {
+        released, lost_key, ..
+    } = answer.map_err(|error| {
         acquisition.reporter().release_failed(&error);
         NotReleased::Failed(error)
     })?;
@@ -38,9 +45,11 @@ pub(super) fn report(engine: &Engine, lease: &Lease, answer: Result<Outcome, Sto
     Err(NotReleased::Lost(LostReason::Gone))
 }
 
-/// Releases the locks of a call that has ended, and returns as soon as the request is on its way. The rest goes on in a task.
+/// Releases the locks of a call that has ended, and returns as soon as the request is on its way.
+/// The rest goes on in a task.
 ///
-/// The first poll sends the request, and not the task. So the next request of this runtime comes after it.
+/// The first poll sends the request, and not the task. So the next request of this runtime comes
+/// after it.
 pub(super) async fn release_in_background(
     call: ActiveCall,
     lease: Lease,
@@ -59,7 +68,12 @@ pub(super) async fn release_in_background(
 }
 
 /// If this is dropped, fails or gets no further for a second, the watchdog releases the locks.
-async fn finish(call: ActiveCall, lease: Lease, parked: Parked, timeout: Duration) -> Result<(), NotReleased> {
+async fn finish(
+    call: ActiveCall,
+    lease: Lease,
+    parked: Parked,
+    timeout: Duration,
+) -> Result<(), NotReleased> {
     let answer = release(&*call.engine.store, lease.acquisition(), timeout).await;
     if answer.is_ok() && parked.take().is_none() {
         // The watchdog was faster. Then this answer says nothing about the lock.

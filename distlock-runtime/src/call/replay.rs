@@ -8,8 +8,9 @@ tokio::task_local! {
 
 /// Awaits `future`, and also returns whether its idempotent call replayed a saved result.
 ///
-/// The flag is `false` if the function ran, or if the call failed. `future` may be the call itself, or a whole request handler. If it makes
-/// several idempotent calls, the one that ends last counts. Calls in tasks that it spawns don't count.
+/// The flag is `false` if the function ran, or if the call failed. `future` may be the call itself,
+/// or a whole request handler. If it makes several idempotent calls, the one that ends last counts.
+/// Calls in tasks that it spawns don't count.
 ///
 /// # Cancel safety
 ///
@@ -31,7 +32,11 @@ tokio::task_local! {
 /// ```
 #[cfg(feature = "idempotent")]
 pub async fn track_replay<F: Future>(future: F) -> (F::Output, bool) {
-    let (output, replayed) = REPLAYED.scope(Cell::new(None), async { (future.await, REPLAYED.with(Cell::get)) }).await;
+    let (output, replayed) = REPLAYED
+        .scope(Cell::new(None), async {
+            (future.await, REPLAYED.with(Cell::get))
+        })
+        .await;
     // A middleware around the caller may track the same call.
     replayed.into_iter().for_each(note);
     (output, replayed == Some(true))

@@ -1,5 +1,5 @@
-//! An idempotent call may wait behind other work of its process, or for another one of its keys. Then the store's queue doesn't tell it of a
-//! saved result, so it polls for one.
+//! An idempotent call may wait behind other work of its process, or for another one of its keys.
+//! Then the store's queue doesn't tell it of a saved result, so it polls for one.
 
 use std::future::pending;
 use std::pin::pin;
@@ -22,7 +22,11 @@ const BETWEEN_LOOKS: Duration = Duration::from_secs(1);
 const SPACING: Duration = Duration::from_millis(20);
 
 /// Waits for a result in a local queue. One of its callers polls for all.
-pub(super) async fn result_for_queue(engine: &Engine, request: &Request, queue: &LocalQueue) -> NoLock {
+pub(super) async fn result_for_queue(
+    engine: &Engine,
+    request: &Request,
+    queue: &LocalQueue,
+) -> NoLock {
     if request.result_key().is_none() {
         return pending().await;
     }
@@ -54,14 +58,32 @@ pub(super) async fn poll_for_result(engine: &Engine, request: &Request) -> NoLoc
 }
 
 /// Looks once for the saved result of a call.
-pub(super) async fn look_for_result(engine: &Engine, request: &Request, lane: Lane) -> Result<(), NoLock> {
-    let Some(key) = request.result_key() else { return Ok(()) };
+pub(super) async fn look_for_result(
+    engine: &Engine,
+    request: &Request,
+    lane: Lane,
+) -> Result<(), NoLock> {
+    let Some(key) = request.result_key() else {
+        return Ok(());
+    };
     let timeout = request.terms.command_timeout;
     let until = Time::after(request.terms.wait.map_or(timeout, |wait| wait.min(timeout)));
     let look = Box::pin(async {
-        let _permit = engine.admission().admit(&key.clone().into(), lane).await.ok()?;
-        engine.store.result(request.lock(key, "", timeout)).await.ok()?
+        let _permit = engine
+            .admission()
+            .admit(&key.clone().into(), lane)
+            .await
+            .ok()?;
+        engine
+            .store
+            .result(request.lock(key, "", timeout))
+            .await
+            .ok()?
     });
     // If there was no answer, the call learns of the result when it asks for the lock.
-    engine.until_or_closed(until, look).await?.flatten().map_or(Ok(()), |result| Err(NoLock::Done(result.into())))
+    engine
+        .until_or_closed(until, look)
+        .await?
+        .flatten()
+        .map_or(Ok(()), |result| Err(NoLock::Done(result.into())))
 }

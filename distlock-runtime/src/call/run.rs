@@ -1,4 +1,5 @@
-//! The part of a call that is compiled for each function: it polls the body, and converts the result. `lifecycle.rs` has the rest.
+//! The part of a call that is compiled for each function: it polls the body, and converts the
+//! result. `lifecycle.rs` has the rest.
 
 use std::panic::UnwindSafe;
 use std::pin::Pin;
@@ -17,13 +18,18 @@ pub(crate) fn run<F: Future, G, S>(
     body: F,
     settle: Fallback<F::Output, G>,
 ) -> impl Future<Output = F::Output> {
-    // Each step that hands a future on may copy it onto the stack. Without the box, a future would contain those of all its nested calls,
-    // and the stack would grow with the square of their depth.
-    Run { function: Function::new(Box::pin(body), settle), lifecycle }
+    // Each step that hands a future on may copy it onto the stack. Without the box, a future would
+    // contain those of all its nested calls, and the stack would grow with the square of their
+    // depth.
+    Run {
+        function: Function::new(Box::pin(body), settle),
+        lifecycle,
+    }
 }
 
 pin_project! {
-    /// This is no async function, since that would store the body twice, as its argument and as what it awaits.
+    /// This is no async function, since that would store the body twice, as its argument and as
+    /// what it awaits.
     struct Run<F: Future, G, S> {
         // Fields are dropped in this order, so the lock is freed after the body is gone.
         #[pin]
@@ -33,8 +39,8 @@ pin_project! {
     }
 }
 
-/// A panic in the middle of a call leaves nothing half done: what is ours is freed on the way. So it is for the user's
-/// own parts to say, as it is without the lock.
+/// A panic in the middle of a call leaves nothing half done: what is ours is freed on the way. So
+/// it is for the user's own parts to say, as it is without the lock.
 impl<F: Future + UnwindSafe, G: UnwindSafe, S> UnwindSafe for Run<F, G, S> {}
 
 impl<F: Future, G, S> Future for Run<F, G, S> {
@@ -43,7 +49,9 @@ impl<F: Future, G, S> Future for Run<F, G, S> {
     fn poll(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<F::Output> {
         let mut this = self.project();
         let ended = ready!(this.lifecycle.poll(this.function.as_mut(), cx));
-        this.function.settle(ended).map_or(Poll::Pending, Poll::Ready)
+        this.function
+            .settle(ended)
+            .map_or(Poll::Pending, Poll::Ready)
     }
 }
 
@@ -58,7 +66,10 @@ pin_project! {
 
 impl<F: Future, G> Function<F, G> {
     pub(super) fn new(body: F, settle: Fallback<F::Output, G>) -> Function<F, G> {
-        Function { body: MaybeDone::Future(body), settle: Some(settle) }
+        Function {
+            body: MaybeDone::Future(body),
+            settle: Some(settle),
+        }
     }
 
     /// Returns `None` if this was done before.
@@ -85,7 +96,11 @@ impl<F: Future, G> Body for Function<F, G> {
 
 /// All functions with the same return type share this.
 #[inline(never)]
-fn settle<T, G>(Ended { how, span }: Ended, returned: Option<T>, settle: &mut Option<Fallback<T, G>>) -> Option<T> {
+fn settle<T, G>(
+    Ended { how, span }: Ended,
+    returned: Option<T>,
+    settle: &mut Option<Fallback<T, G>>,
+) -> Option<T> {
     let (settle, _in_span) = (settle.take()?, span.entered());
     settle.note_replay(false);
     Some(match how {
@@ -119,9 +134,14 @@ mod tests {
     /// An async function would keep the body twice.
     #[test]
     fn a_call_keeps_its_body_once() {
-        let small = size_of_val(&Function::new(body::<1_000>(), by_outcome())) - size_of_val(&body::<1_000>());
-        let large = size_of_val(&Function::new(body::<10_000>(), by_outcome())) - size_of_val(&body::<10_000>());
+        let small = size_of_val(&Function::new(body::<1_000>(), by_outcome()))
+            - size_of_val(&body::<1_000>());
+        let large = size_of_val(&Function::new(body::<10_000>(), by_outcome()))
+            - size_of_val(&body::<10_000>());
         // All but the padding after a body.
-        assert!(large.abs_diff(small) < 16, "it grows by {small} and by {large} bytes");
+        assert!(
+            large.abs_diff(small) < 16,
+            "it grows by {small} and by {large} bytes"
+        );
     }
 }

@@ -31,9 +31,11 @@ pub trait Savable: Serialize + DeserializeOwned {}
 #[diagnostic::do_not_recommend]
 impl<T: Serialize + DeserializeOwned> Savable for T {}
 
-/// The type that a function returns, to choose what is saved: of a `Result` only what is in an `Ok`, and of any other type everything.
+/// The type that a function returns, to choose what is saved: of a `Result` only what is in an
+/// `Ok`, and of any other type everything.
 ///
-/// The compiler looks for [`saving`](Self::saving) here, which only a `Result` has, and then in [`Plain`].
+/// The compiler looks for [`saving`](Self::saving) here, which only a `Result` has, and then in
+/// [`Plain`].
 #[derive(Debug)]
 pub struct Returned<R>(Plain<R>);
 

@@ -1,4 +1,5 @@
-//! Calls that wait for a lock: in the queue of this process, and from its front on in the store's queue.
+//! Calls that wait for a lock: in the queue of this process, and from its front on in the store's
+//! queue.
 //!
 //! ```text
 //! LocalWaiter ──▶ AtFront ─┬─ the predecessor left its lock (Parked) ─────────────────────┐
@@ -9,7 +10,8 @@
 //!                                                    polling (Claim) ──────── granted ────┘
 //! ```
 //!
-//! A timeout, a shutdown or a saved result ends the wait. If nobody polls the caller at the front, the others move to a new queue.
+//! A timeout, a shutdown or a saved result ends the wait. If nobody polls the caller at the front,
+//! the others move to a new queue.
 //!
 //! | State | Owns | When it is dropped |
 //! |---|---|---|
@@ -32,32 +34,53 @@ use crate::queue::{Front, HandOver, HandOvers, LocalQueue, PassedLock, StoreWait
 use crate::request::{Acquisition, Request};
 
 impl Acquiring<'_> {
-    /// Waits for one lock. Also returns the front of the local queue, if that goes on to the next caller when the lock is released.
+    /// Waits for one lock. Also returns the front of the local queue, if that goes on to the next
+    /// caller when the lock is released.
     ///
     /// # Cancel safety
     ///
     /// If the future is dropped, its place goes to the next caller of this process, or is given up.
-    pub(super) async fn wait_for_one(&mut self) -> Result<(Lease, Option<(Front, HandOvers)>), NoLock> {
+    pub(super) async fn wait_for_one(
+        &mut self,
+    ) -> Result<(Lease, Option<(Front, HandOvers)>), NoLock> {
         let request = self.request();
         let engine = &self.call.engine;
-        if engine.has_max_waiters() && engine.admission().try_admit(&request.keys, self.call.lane).is_none() {
-            // This refuses the call before it has built a local queue. Under overload, refusals take time from the other calls.
+        if engine.has_max_waiters()
+            && engine
+                .admission()
+                .try_admit(&request.keys, self.call.lane)
+                .is_none()
+        {
+            // This refuses the call before it has built a local queue. Under overload, refusals
+            // take time from the other calls.
             self.call.begin_to_wait(request)?;
         }
-        let front = match self.call.engine.queues.join(request.keys.first()).front_at_once(request.terms.mode) {
+        let front = match self
+            .call
+            .engine
+            .queues
+            .join(request.keys.first())
+            .front_at_once(request.terms.mode)
+        {
             Ok(front) => front,
             // Box the slow paths to keep the future small.
             Err(waiter) => self.reach_front(waiter).boxed().await?,
         };
         let queue = self.front.insert(front.queue().clone()).clone();
-        let mut at_front = AtFront { front: Some(front), waiting: None };
+        let mut at_front = AtFront {
+            front: Some(front),
+            waiting: None,
+        };
         let found = self.wait_at_front(&queue, &mut at_front).await;
         if let Err(NoLock::Done(result)) = &found {
             queue.publish(result.clone());
         }
         let (lease, hand_overs) = found?;
         // Of a lock that several may hold, the next caller can get its own share at once.
-        let front = at_front.front.take().filter(|_| !request.terms.mode.is_shared());
+        let front = at_front
+            .front
+            .take()
+            .filter(|_| !request.terms.mode.is_shared());
         if front.is_some() {
             queue.held_by(&lease);
         }
@@ -85,7 +108,9 @@ impl Acquiring<'_> {
             }
             None => {}
         }
-        self.deadline = self.deadline.max(self.started.saturating_add(SHORTEST_WAIT));
+        self.deadline = self
+            .deadline
+            .max(self.started.saturating_add(SHORTEST_WAIT));
         if at_front.waiting.is_none() && queue.is_new() {
             if let Some(lease) = self.try_first().await? {
                 return Ok((lease, HandOvers::new(false, queue.waiting())));
@@ -94,7 +119,10 @@ impl Acquiring<'_> {
             self.deadline = self.deadline_for_an_answer();
         }
         self.call.begin_to_wait(request)?;
-        let (lease, is_contended) = self.wait_in_store(queue, &mut at_front.waiting).boxed().await?;
+        let (lease, is_contended) = self
+            .wait_in_store(queue, &mut at_front.waiting)
+            .boxed()
+            .await?;
         Ok((lease, HandOvers::new(is_contended, queue.waiting())))
     }
 
@@ -109,9 +137,17 @@ impl Acquiring<'_> {
         loop {
             let waiting = place.get_or_insert_with(|| {
                 let acquisition = Acquisition::waiting(request.clone());
-                Box::new(StoreWait::new(engine.store.clone(), engine.watchdog.clone(), acquisition, queue))
+                Box::new(StoreWait::new(
+                    engine.store.clone(),
+                    engine.watchdog.clone(),
+                    acquisition,
+                    queue,
+                ))
             });
-            let Some(answer) = self.wait_with_heartbeat(self.deadline, waiting.answer()).await? else {
+            let Some(answer) = self
+                .wait_with_heartbeat(self.deadline, waiting.answer())
+                .await?
+            else {
                 return Err(self.give_up(self.last_refusal(queue)));
             };
             // The next caller must not go on with a future that has ended.
@@ -151,7 +187,8 @@ impl Acquiring<'_> {
     }
 }
 
-/// What a caller has at the front of the queue. If it's dropped, the next caller goes on with the wait.
+/// What a caller has at the front of the queue. If it's dropped, the next caller goes on with the
+/// wait.
 struct AtFront {
     front: Option<Front>,
     waiting: Option<Box<StoreWait>>,
@@ -166,15 +203,33 @@ impl Drop for AtFront {
 }
 
 /// Takes over a lock that the caller before has left, if it's as good as one of this call's own.
-fn take_over(engine: &Engine, request: &Arc<Request>, passed: PassedLock) -> Option<(Lease, HandOvers)> {
-    let PassedLock { parked, progress, mode, ttl, fencing_token, hand_overs } = passed;
+fn take_over(
+    engine: &Engine,
+    request: &Arc<Request>,
+    passed: PassedLock,
+) -> Option<(Lease, HandOvers)> {
+    let PassedLock {
+        parked,
+        progress,
+        mode,
+        ttl,
+        fencing_token,
+        hand_overs,
+    } = passed;
     let terms = &request.terms;
     let remaining = progress.end().remaining();
-    let is_alike = mode == terms.mode && ttl == terms.ttl && (fencing_token.is_some() || !terms.fencing_token);
-    // An idempotent call first has to look for a saved result. Without renewals, the function would have less than its ttl.
+    let is_alike =
+        mode == terms.mode && ttl == terms.ttl && (fencing_token.is_some() || !terms.fencing_token);
+    // An idempotent call first has to look for a saved result. Without renewals, the function would
+    // have less than its ttl.
     if !is_alike || terms.idempotent.is_some() || !terms.watchdog || remaining < ttl / 2 {
         return None;
     }
     let acquisition = parked.take()?.taken_over(request.clone());
-    Some((engine.watchdog.watch_on(acquisition, fencing_token, progress), hand_overs))
+    Some((
+        engine
+            .watchdog
+            .watch_on(acquisition, fencing_token, progress),
+        hand_overs,
+    ))
 }

@@ -25,11 +25,19 @@ impl Acquiring<'_> {
         if request.result_key().is_none() {
             return waiting.await;
         }
-        // Both go on at the same time. If the store is slow to answer one of them, the other doesn't wait for that.
-        select(waiting, pin!(async { Err(poll_for_result(&engine, request).await) })).await.factor_first().0
+        // Both go on at the same time. If the store is slow to answer one of them, the other
+        // doesn't wait for that.
+        select(
+            waiting,
+            pin!(async { Err(poll_for_result(&engine, request).await) }),
+        )
+        .await
+        .factor_first()
+        .0
     }
 
-    /// Waits for one lock after the other, in the order that is the same for everybody. So no two callers wait for each other.
+    /// Waits for one lock after the other, in the order that is the same for everybody. So no two
+    /// callers wait for each other.
     async fn wait_for_each(&mut self) -> Result<Lease, NoLock> {
         if let Some(lease) = self.try_first().await? {
             return Ok(lease);
@@ -44,12 +52,16 @@ impl Acquiring<'_> {
                 // If no time is left, a lock that is free is still acquired.
                 let left = self.deadline.remaining().max(Duration::from_millis(1));
                 let acquisition = Acquisition::new(Arc::new(request.for_key(key)));
-                let mut part = Acquiring::new(self.call.engine.clone().enter()?, &acquisition, Some(left));
+                let mut part =
+                    Acquiring::new(self.call.engine.clone().enter()?, &acquisition, Some(left));
                 let (lease, _front) = Box::pin(part.wait_for_one()).await?;
                 // Without the front, the lock goes back to the store in any case.
                 let part = LockGuard::new(part.call, lease, None);
                 // If nobody polls this call any more, its locks are free a ttl later.
-                self.call.engine.watchdog.renew_until(part.lease(), self.deadline);
+                self.call
+                    .engine
+                    .watchdog
+                    .renew_until(part.lease(), self.deadline);
                 parts.push(part);
             }
             let together = self.acquire_together(&parts).await;
@@ -61,11 +73,16 @@ impl Acquiring<'_> {
         }
     }
 
-    /// Asks once more for locks that are held, for all of them at once. So they get one lease, which counts from now, and one fencing token.
+    /// Asks once more for locks that are held, for all of them at once. So they get one lease,
+    /// which counts from now, and one fencing token.
     ///
-    /// Returns `None` if somebody else has got one of them meanwhile. That happens if a server fails just now.
+    /// Returns `None` if somebody else has got one of them meanwhile. That happens if a server
+    /// fails just now.
     async fn acquire_together(&mut self, parts: &[LockGuard]) -> Result<Option<Lease>, NoLock> {
-        let all = Acquisition::of_parts(self.request().clone(), parts.iter().map(|part| part.lease().acquisition()));
+        let all = Acquisition::of_parts(
+            self.request().clone(),
+            parts.iter().map(|part| part.lease().acquisition()),
+        );
         self.claim.replace(all);
         loop {
             let refused = match self.attempt(self.deadline_for_an_answer(), None).await? {

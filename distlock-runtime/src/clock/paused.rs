@@ -12,14 +12,17 @@ use crate::sync::Mutex;
 /// Spares all other programs the mutex.
 static IS_USED: AtomicBool = AtomicBool::new(false);
 
-/// Each runtime that follows its own clock, with when it began to, and with its wall clock at that moment.
+/// Each runtime that follows its own clock, with when it began to, and with its wall clock at that
+/// moment.
 static RUNTIMES: Mutex<Vec<(Id, Instant, Duration)>> = Mutex::new(Vec::new());
 
 /// Makes the running runtime follow its own clock, which now shows `start`, until the runtime ends.
 pub(crate) fn follow(start: Duration) {
     let runtime = Handle::current();
     let registration = Registration(runtime.id());
-    RUNTIMES.lock().push((registration.0, Instant::now(), start));
+    RUNTIMES
+        .lock()
+        .push((registration.0, Instant::now(), start));
     IS_USED.store(true, Ordering::Relaxed);
     runtime.spawn(async move {
         let _registration = registration;

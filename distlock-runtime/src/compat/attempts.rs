@@ -1,4 +1,5 @@
-//! The attempts for each lock. A store tracks its unanswered requests itself, while a backend leaves that to distlock.
+//! The attempts for each lock. A store tracks its unanswered requests itself, while a backend
+//! leaves that to distlock.
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -24,7 +25,8 @@ pub(super) struct Record {
     expires: Time,
 }
 
-/// A request in flight. It updates the records when it is dropped, so that a cancelled one counts as unanswered.
+/// A request in flight. It updates the records when it is dropped, so that a cancelled one counts
+/// as unanswered.
 pub(super) struct Request<'a> {
     attempts: &'a Attempts,
     locks: &'a [Lock<'a>],
@@ -36,7 +38,8 @@ pub(super) struct Request<'a> {
 }
 
 impl Attempts {
-    /// Begins a request. Unless it `reuses_values`, a lock that was refused before gets a new value.
+    /// Begins a request. Unless it `reuses_values`, a lock that was refused before gets a new
+    /// value.
     pub(super) fn begin<'a>(&'a self, locks: &'a [Lock<'a>], reuses_values: bool) -> Request<'a> {
         let mut records = self.0.lock();
         if records.len() + locks.len() > records.capacity() {
@@ -44,23 +47,40 @@ impl Attempts {
             let now = Time::now();
             records.retain(|_, record| record.expires > now);
         }
-        let is_repeated = locks.iter().any(|lock| lock.asked_before || records.contains_key(&id(lock)));
+        let is_repeated = locks
+            .iter()
+            .any(|lock| lock.asked_before || records.contains_key(&id(lock)));
         let fresh = (is_repeated && !reuses_values).then(|| Token::new(false));
         let values = locks.iter().map(|lock| {
             let token = fresh.as_ref().map_or(lock.token, Token::as_str);
-            let record = records.entry(id(lock)).or_insert_with(|| Record::new(&Lock { token, ..*lock }));
+            let record = records
+                .entry(id(lock))
+                .or_insert_with(|| Record::new(&Lock { token, ..*lock }));
             record.unanswered = record.unanswered.saturating_add(1);
             record.expires = expiry(lock);
             record.value.clone()
         });
-        let attempt = if is_repeated { Attempt::Repeated } else { Attempt::First };
-        Request { attempts: self, locks, values: values.collect(), attempt, route: None, granted: None }
+        let attempt = if is_repeated {
+            Attempt::Repeated
+        } else {
+            Attempt::First
+        };
+        Request {
+            attempts: self,
+            locks,
+            values: values.collect(),
+            attempt,
+            route: None,
+            granted: None,
+        }
     }
 
     /// Returns the record of a lock, and keeps it for another lease.
     pub(super) fn get(&self, lock: &Lock<'_>) -> Record {
         let mut records = self.0.lock();
-        let Some(record) = records.get_mut(&id(lock)) else { return Record::new(lock) };
+        let Some(record) = records.get_mut(&id(lock)) else {
+            return Record::new(lock);
+        };
         record.expires = expiry(lock);
         record.clone()
     }
@@ -72,7 +92,13 @@ impl Attempts {
 
 impl Record {
     fn new(lock: &Lock<'_>) -> Record {
-        Record { value: value(lock), granted: false, unanswered: 0, route: None, expires: expiry(lock) }
+        Record {
+            value: value(lock),
+            granted: false,
+            unanswered: 0,
+            route: None,
+            expires: expiry(lock),
+        }
     }
 }
 
@@ -80,7 +106,9 @@ impl Drop for Request<'_> {
     fn drop(&mut self) {
         let mut records = self.attempts.0.lock();
         for id in self.locks.iter().map(id) {
-            let Some(record) = records.get_mut(&id) else { continue };
+            let Some(record) = records.get_mut(&id) else {
+                continue;
+            };
             let Some(granted) = self.granted else {
                 record.route.clone_from(&self.route);
                 continue;

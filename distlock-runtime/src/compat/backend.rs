@@ -33,12 +33,14 @@ pub trait Backend: fmt::Debug + Send + Sync + 'static {
     /// Connects the running Tokio runtime: the caller's, and the watchdog's.
     fn prepare(&self) -> Reply<'_, ()>;
 
-    /// Numbers the server that has `key`. Each server gets its own batches, so that a slow one delays no other.
+    /// Numbers the server that has `key`. Each server gets its own batches, so that a slow one
+    /// delays no other.
     fn place(&self, key: &str) -> usize {
         0
     }
 
-    /// Whether a failed attempt may be repeated with the same value. If not, the backend has no queue either.
+    /// Whether a failed attempt may be repeated with the same value. If not, the backend has no
+    /// queue either.
     fn reuses_values(&self) -> bool {
         true
     }
@@ -51,26 +53,45 @@ pub trait Backend: fmt::Debug + Send + Sync + 'static {
     /// distlock doesn't call this. It exists for wrappers that forward it.
     fn passed_on(&self, entry: Entry<'_>) {}
 
-    /// The store that a lock manager can use in place of this backend. Only distlock implements this.
+    /// The store that a lock manager can use in place of this backend. Only distlock implements
+    /// this.
     fn __store(&self) -> Option<Arc<dyn Store>> {
         None
     }
 
-    /// Sets `entry` if its key is free, or has the same value. The backend may fill in `route` before it sends the request.
-    fn acquire<'a>(&'a self, entry: Entry<'a>, attempt: Attempt, route: RouteSlot<'a>) -> Reply<'a, Acquired>;
+    /// Sets `entry` if its key is free, or has the same value. The backend may fill in `route`
+    /// before it sends the request.
+    fn acquire<'a>(
+        &'a self,
+        entry: Entry<'a>,
+        attempt: Attempt,
+        route: RouteSlot<'a>,
+    ) -> Reply<'a, Acquired>;
 
-    /// Sets `entry` if it is next. Otherwise it stays in the queue, as long as this is repeated within [`PATIENCE`].
+    /// Sets `entry` if it is next. Otherwise it stays in the queue, as long as this is repeated
+    /// within [`PATIENCE`].
     fn wait<'a>(&'a self, entry: Entry<'a>, route: RouteSlot<'a>) -> Reply<'a, Turn> {
         Box::pin(async move {
             Ok(match self.acquire(entry, Attempt::Repeated, route).await? {
-                Acquired::Granted(fencing_token) => Turn::Come { fencing_token, others: true },
-                Acquired::Held { value, remaining } => Turn::Waits { value, remaining, first: true },
+                Acquired::Granted(fencing_token) => Turn::Come {
+                    fencing_token,
+                    others: true,
+                },
+                Acquired::Held { value, remaining } => Turn::Waits {
+                    value,
+                    remaining,
+                    first: true,
+                },
             })
         })
     }
 
     /// Reports the locks that are handed over to `waiter`, until the subscription fails.
-    fn listen<'a>(&'a self, waiter: &'a str, listener: &'a dyn Listener) -> BoxFuture<'a, BackendError> {
+    fn listen<'a>(
+        &'a self,
+        waiter: &'a str,
+        listener: &'a dyn Listener,
+    ) -> BoxFuture<'a, BackendError> {
         Box::pin(std::future::pending())
     }
 
@@ -80,21 +101,37 @@ pub trait Backend: fmt::Debug + Send + Sync + 'static {
     }
 
     /// Sets all entries, or none.
-    fn acquire_all<'a>(&'a self, entries: &'a [Entry<'a>], route: RouteSlot<'a>) -> Reply<'a, AcquiredAll> {
+    fn acquire_all<'a>(
+        &'a self,
+        entries: &'a [Entry<'a>],
+        route: RouteSlot<'a>,
+    ) -> Reply<'a, AcquiredAll> {
         Box::pin(async move {
             for (index, entry) in entries.iter().enumerate() {
                 if entry.fencing.is_some() {
-                    return Err(BackendError::lasting("the backend has no fencing tokens for several locks"));
+                    return Err(BackendError::lasting(
+                        "the backend has no fencing tokens for several locks",
+                    ));
                 }
                 let refused = match self.acquire(*entry, Attempt::Repeated, route).await {
                     Ok(Acquired::Granted(_)) => continue,
-                    Ok(Acquired::Held { value, remaining }) => Ok(AcquiredAll::Held { index, value, remaining }),
+                    Ok(Acquired::Held { value, remaining }) => Ok(AcquiredAll::Held {
+                        index,
+                        value,
+                        remaining,
+                    }),
                     Err(error) => Err(error),
                 };
                 let taken = entries.get(..index).unwrap_or_default();
-                let given_back = self.release_all(taken).await.into_iter().try_for_each(|released| released.map(drop));
+                let given_back = self
+                    .release_all(taken)
+                    .await
+                    .into_iter()
+                    .try_for_each(|released| released.map(drop));
                 // After any failed release, a lock may still be held.
-                return given_back.map_err(|error| BackendError::unanswered(error.to_string())).and(refused);
+                return given_back
+                    .map_err(|error| BackendError::unanswered(error.to_string()))
+                    .and(refused);
             }
             Ok(AcquiredAll::Granted(None))
         })
@@ -102,7 +139,9 @@ pub trait Backend: fmt::Debug + Send + Sync + 'static {
 
     /// Returns a new fencing token if all entries are held.
     fn mint<'a>(&'a self, entries: &'a [Entry<'a>]) -> Reply<'a, Option<FencingToken>> {
-        Box::pin(ready(Err(BackendError::lasting("the backend has no fencing tokens for locks that are held"))))
+        Box::pin(ready(Err(BackendError::lasting(
+            "the backend has no fencing tokens for locks that are held",
+        ))))
     }
 
     /// Deletes `entry` if it is held, and removes it from the queue.
@@ -149,14 +188,28 @@ pub enum Acquired {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum AcquiredAll {
     Granted(Option<FencingToken>),
-    Held { index: usize, value: String, remaining: Duration },
-    Foreign { index: usize, found: String },
+    Held {
+        index: usize,
+        value: String,
+        remaining: Duration,
+    },
+    Foreign {
+        index: usize,
+        found: String,
+    },
 }
 
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Turn {
-    Come { fencing_token: Option<FencingToken>, others: bool },
-    Waits { value: String, remaining: Duration, first: bool },
+    Come {
+        fencing_token: Option<FencingToken>,
+        others: bool,
+    },
+    Waits {
+        value: String,
+        remaining: Duration,
+        first: bool,
+    },
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

@@ -15,8 +15,8 @@ use tracing::debug;
 use super::attempts::{Attempts, Request};
 use super::backend::{self, AcquiredAll, Backend, Entry, Fencing, Listener, Turn, WeakLost, split};
 use crate::store::{
-    Acquired, Answer, Boxed, Grant, Lock, LockMode, Lost, OnWaitEvent, Refusal, Released, Renewed, Reply, Store,
-    StoreError, Unsupported,
+    Acquired, Answer, Boxed, Grant, Lock, LockMode, Lost, OnWaitEvent, Refusal, Released, Renewed,
+    Reply, Store, StoreError, Unsupported,
 };
 use crate::stores::wait::ask_until_granted;
 use crate::{FencingToken, task};
@@ -27,7 +27,8 @@ const HEARTBEAT: Duration = Duration::from_millis(300);
 /// The pause of a waiting caller near the end of the holder's lease.
 const SHORTEST_PAUSE: Duration = Duration::from_millis(50);
 
-/// A backend reserves a shared lock for exactly the time that it is given, and a retry may be late by this much.
+/// A backend reserves a shared lock for exactly the time that it is given, and a retry may be late
+/// by this much.
 const RETRY_MARGIN: Duration = Duration::from_millis(250);
 
 pub(super) struct BackendStore {
@@ -49,12 +50,17 @@ impl Store for BackendStore {
     fn check(&self, lock: &Lock<'_>) -> Result<(), Unsupported> {
         let (option, reason) = match (lock.mode, self.backend.only_exclusive()) {
             _ if lock.idempotent => ("idempotent", "a `Backend` saves no results; use a `Store`"),
-            _ if lock.fenced && !self.fences => ("fencing_token", "this backend has no fencing tokens"),
+            _ if lock.fenced && !self.fences => {
+                ("fencing_token", "this backend has no fencing tokens")
+            }
             (LockMode::Read, Some(reason)) => ("mode", reason),
             (LockMode::Permits(_), Some(reason)) => ("permits", reason),
             _ => return Ok(()),
         };
-        Err(Unsupported { option, reason: reason.to_owned() })
+        Err(Unsupported {
+            option,
+            reason: reason.to_owned(),
+        })
     }
 
     fn connect(&self) -> Reply<'_, ()> {
@@ -68,11 +74,21 @@ impl Store for BackendStore {
     fn acquire<'a>(&'a self, locks: &'a [Lock<'a>]) -> Reply<'a, Acquired> {
         Box::pin(async move {
             match self.ask(locks, false).await {
-                // After this error, the lock manager releases the locks and goes on with a new token.
-                Err(error) if error.is_transient() && !self.reuses_values(locks) => Err(error.into_unsettled()),
+                // After this error, the lock manager releases the locks and goes on with a new
+                // token.
+                Err(error) if error.is_transient() && !self.reuses_values(locks) => {
+                    Err(error.into_unsettled())
+                }
                 Err(error) if error.is_interrupted() => {
-                    match self.ask(locks, false).await.map_err(StoreError::after_unanswered)? {
-                        Acquired::Refused(refusal) => Ok(Acquired::Refused(Refusal { unsettled: true, ..refusal })),
+                    match self
+                        .ask(locks, false)
+                        .await
+                        .map_err(StoreError::after_unanswered)?
+                    {
+                        Acquired::Refused(refusal) => Ok(Acquired::Refused(Refusal {
+                            unsettled: true,
+                            ..refusal
+                        })),
                         acquired => Ok(acquired),
                     }
                 }
@@ -82,7 +98,9 @@ impl Store for BackendStore {
     }
 
     fn wait<'a>(&'a self, lock: Lock<'a>, report: OnWaitEvent<'a>) -> Option<Reply<'a, Acquired>> {
-        self.backend.reuses_values().then(|| Box::pin(self.queue(lock, report)) as _)
+        self.backend
+            .reuses_values()
+            .then(|| Box::pin(self.queue(lock, report)) as _)
     }
 
     fn renew<'a>(&'a self, locks: &'a [Lock<'a>], answer: Answer<'a, Renewed>) -> Boxed<'a, ()> {
@@ -117,7 +135,13 @@ impl Store for BackendStore {
     fn fencing_token<'a>(&'a self, lock: Lock<'a>) -> Reply<'a, Option<FencingToken>> {
         Box::pin(async move {
             let value = self.attempts.get(&lock).value;
-            let entry = self.entry(&Lock { fenced: true, ..lock }, &value);
+            let entry = self.entry(
+                &Lock {
+                    fenced: true,
+                    ..lock
+                },
+                &value,
+            );
             Ok(self.remember(self.backend.mint(&[entry]).await?))
         })
     }
@@ -129,7 +153,12 @@ impl Store for BackendStore {
             loop {
                 let error = self.backend.listen(&self.waiter, self).await;
                 debug!(target: "distlock", %error, "can't subscribe to notifications, so waiting callers poll");
-                sleep(Duration::from_millis(if error.is_transient() { 500 } else { 10_000 })).await;
+                sleep(Duration::from_millis(if error.is_transient() {
+                    500
+                } else {
+                    10_000
+                }))
+                .await;
             }
         })
     }
@@ -156,7 +185,9 @@ impl BackendStore {
             Ok((self.ask(from_ref(&lock), true).await?, wakeups))
         };
         let pause = |refusal: Refusal, mut wakeups: broadcast::Receiver<Option<String>>| async move {
-            let woken = async { while matches!(wakeups.recv().await, Ok(Some(token)) if token != lock.token) {} };
+            let woken = async {
+                while matches!(wakeups.recv().await, Ok(Some(token)) if token != lock.token) {}
+            };
             let _ = timeout(refusal.remaining.clamp(SHORTEST_PAUSE, HEARTBEAT), woken).await;
         };
         ask_until_granted(report, ask, pause, std::future::pending).await
@@ -177,23 +208,50 @@ impl BackendStore {
         in_queue: bool,
         request: &mut Request<'_>,
     ) -> Result<Acquired, StoreError> {
-        let granted = |token, contended| Acquired::Granted(Grant { fencing_token: self.remember(token), contended });
+        let granted = |token, contended| {
+            Acquired::Granted(Grant {
+                fencing_token: self.remember(token),
+                contended,
+            })
+        };
         let refused = |index, value: &str, remaining| {
-            Acquired::Refused(Refusal { index, ..Refusal::by(split(value).1, remaining) })
+            Acquired::Refused(Refusal {
+                index,
+                ..Refusal::by(split(value).1, remaining)
+            })
         };
         Ok(match self.entries(locks, &request.values).as_slice() {
             [entry] if in_queue => match self.backend.wait(*entry, &mut request.route).await? {
-                Turn::Come { fencing_token, others } => granted(fencing_token, others),
-                Turn::Waits { value, remaining, .. } => refused(0, &value, remaining),
+                Turn::Come {
+                    fencing_token,
+                    others,
+                } => granted(fencing_token, others),
+                Turn::Waits {
+                    value, remaining, ..
+                } => refused(0, &value, remaining),
             },
-            [entry] => match self.backend.acquire(*entry, request.attempt, &mut request.route).await? {
+            [entry] => match self
+                .backend
+                .acquire(*entry, request.attempt, &mut request.route)
+                .await?
+            {
                 backend::Acquired::Granted(token) => granted(token, false),
                 backend::Acquired::Held { value, remaining } => refused(0, &value, remaining),
             },
-            entries => match self.backend.acquire_all(entries, &mut request.route).await? {
+            entries => match self
+                .backend
+                .acquire_all(entries, &mut request.route)
+                .await?
+            {
                 AcquiredAll::Granted(token) => granted(token, false),
-                AcquiredAll::Held { index, value, remaining } => refused(index, &value, remaining),
-                AcquiredAll::Foreign { index, found } => return Err(StoreError::foreign(found).at(index)),
+                AcquiredAll::Held {
+                    index,
+                    value,
+                    remaining,
+                } => refused(index, &value, remaining),
+                AcquiredAll::Foreign { index, found } => {
+                    return Err(StoreError::foreign(found).at(index));
+                }
             },
         })
     }
@@ -222,7 +280,8 @@ impl BackendStore {
         Ok(Released { held, settled })
     }
 
-    /// Sends one batch to each server, concurrently. `send` gets the indices of the locks, and the locks.
+    /// Sends one batch to each server, concurrently. `send` gets the indices of the locks, and the
+    /// locks.
     async fn by_server<'a, F: Future<Output = ()>>(
         &self,
         locks: &[Lock<'a>],
@@ -230,9 +289,17 @@ impl BackendStore {
     ) {
         let mut batches = BTreeMap::<usize, (Vec<_>, Vec<_>)>::new();
         for (index, lock) in locks.iter().enumerate() {
-            batches.entry(self.backend.place(lock.key)).or_default().extend([(index, *lock)]);
+            batches
+                .entry(self.backend.place(lock.key))
+                .or_default()
+                .extend([(index, *lock)]);
         }
-        join_all(batches.into_values().map(|(indices, locks)| send(indices, locks))).await;
+        join_all(
+            batches
+                .into_values()
+                .map(|(indices, locks)| send(indices, locks)),
+        )
+        .await;
     }
 
     fn reuses_values(&self, locks: &[Lock<'_>]) -> bool {
@@ -240,16 +307,24 @@ impl BackendStore {
     }
 
     fn remember(&self, token: Option<FencingToken>) -> Option<FencingToken> {
-        self.highest_token.fetch_max(token?.get() + FencingToken::STEP - 1, Ordering::Relaxed);
+        self.highest_token
+            .fetch_max(token?.get() + FencingToken::STEP - 1, Ordering::Relaxed);
         token
     }
 
     fn values(&self, locks: &[Lock<'_>]) -> Vec<String> {
-        locks.iter().map(|lock| self.attempts.get(lock).value).collect()
+        locks
+            .iter()
+            .map(|lock| self.attempts.get(lock).value)
+            .collect()
     }
 
     fn entries<'a>(&'a self, locks: &[Lock<'a>], values: &'a [String]) -> Vec<Entry<'a>> {
-        locks.iter().zip(values).map(|(lock, value)| self.entry(lock, value)).collect()
+        locks
+            .iter()
+            .zip(values)
+            .map(|(lock, value)| self.entry(lock, value))
+            .collect()
     }
 
     fn entry<'a>(&'a self, lock: &Lock<'a>, value: &'a str) -> Entry<'a> {
@@ -257,8 +332,14 @@ impl BackendStore {
         let count = u32::try_from(FencingToken::STEP).unwrap_or(u32::MAX);
         Entry {
             kind: lock.mode,
-            returning: lock.next_try.filter(|pause| !pause.is_zero()).map(|pause| pause.saturating_add(RETRY_MARGIN)),
-            fencing: lock.fenced.then(|| Fencing { count, above: self.highest_token.load(Ordering::Relaxed) }),
+            returning: lock
+                .next_try
+                .filter(|pause| !pause.is_zero())
+                .map(|pause| pause.saturating_add(RETRY_MARGIN)),
+            fencing: lock.fenced.then(|| Fencing {
+                count,
+                above: self.highest_token.load(Ordering::Relaxed),
+            }),
             waiter: lock.waits.then_some(&self.waiter),
             lost: self.lost.get(),
             ..Entry::new(lock.key, value, lock.ttl, lock.timeout)

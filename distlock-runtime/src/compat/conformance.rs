@@ -7,7 +7,8 @@ use super::{Backend, BackendStore};
 pub async fn check_backend(backend: Arc<dyn Backend>) {
     let store = backend.__store().unwrap_or_else(|| {
         let mut store = BackendStore::new(backend.clone());
-        // A backend can't say whether it has fencing tokens. Only one that reuses values must have them.
+        // A backend can't say whether it has fencing tokens. Only one that reuses values must have
+        // them.
         store.fences = backend.reuses_values();
         Arc::new(store)
     });

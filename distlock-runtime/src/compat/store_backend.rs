@@ -1,4 +1,5 @@
-//! A [`Backend`] over a [`Store`]: `MemoryBackend`, `TestBackend`, and what `LockManager::backend` returns.
+//! A [`Backend`] over a [`Store`]: `MemoryBackend`, `TestBackend`, and what `LockManager::backend`
+//! returns.
 
 use std::fmt;
 use std::future::poll_fn;
@@ -9,11 +10,13 @@ use std::time::Duration;
 use tokio::sync::mpsc;
 
 use super::backend::{
-    Acquired, AcquiredAll, Attempt, Backend, Entry, Listener, Released, Renewed, Replies, RouteSlot, Turn, WeakLost,
-    split,
+    Acquired, AcquiredAll, Attempt, Backend, Entry, Listener, Released, Renewed, Replies,
+    RouteSlot, Turn, WeakLost, split,
 };
 use super::waiters::Waiters;
-use crate::store::{self, Answer, Boxed, Grant, Lock, LockMode, Refusal, Reply, Store, StoreError, WaitEvent};
+use crate::store::{
+    self, Answer, Boxed, Grant, Lock, LockMode, Refusal, Reply, Store, StoreError, WaitEvent,
+};
 use crate::sync::Mutex;
 use crate::{FencingToken, LockManager};
 
@@ -27,7 +30,8 @@ const PROBE: Lock<'static> = Lock::new("probe", UNKNOWN_TOKEN, Duration::from_se
 #[derive(Clone, Default)]
 pub struct StoreBackend<S> {
     pub(super) store: S,
-    /// The lock manager that owns the store, and runs its background work. `None` if only this backend uses the store.
+    /// The lock manager that owns the store, and runs its background work. `None` if only this
+    /// backend uses the store.
     manager: Option<LockManager>,
     waiters: Arc<Waiters>,
     /// The callbacks that the store has been given.
@@ -45,7 +49,12 @@ impl<S: Default> StoreBackend<S> {
 impl StoreBackend<Arc<dyn Store>> {
     pub(super) fn of(manager: &LockManager) -> Self {
         let (store, manager) = (manager.store(), Some(manager.clone()));
-        StoreBackend { store, manager, waiters: Arc::default(), registered: Arc::default() }
+        StoreBackend {
+            store,
+            manager,
+            waiters: Arc::default(),
+            registered: Arc::default(),
+        }
     }
 }
 
@@ -63,33 +72,57 @@ impl<S: Store> Backend for StoreBackend<S> {
     }
 
     fn only_exclusive(&self) -> Option<&'static str> {
-        self.store.check(&Lock { mode: LockMode::Read, ..PROBE }).err().map(|_| "this backend has only exclusive locks")
+        self.store
+            .check(&Lock {
+                mode: LockMode::Read,
+                ..PROBE
+            })
+            .err()
+            .map(|_| "this backend has only exclusive locks")
     }
 
     fn __store(&self) -> Option<Arc<dyn Store>> {
         self.manager.as_ref().map(LockManager::store)
     }
 
-    fn acquire<'a>(&'a self, entry: Entry<'a>, attempt: Attempt, _: RouteSlot<'a>) -> Reply<'a, Acquired> {
+    fn acquire<'a>(
+        &'a self,
+        entry: Entry<'a>,
+        attempt: Attempt,
+        _: RouteSlot<'a>,
+    ) -> Reply<'a, Acquired> {
         Box::pin(async move {
-            let lock = Lock { asked_before: attempt == Attempt::Repeated, ..self.lock(&entry) };
+            let lock = Lock {
+                asked_before: attempt == Attempt::Repeated,
+                ..self.lock(&entry)
+            };
             Ok(match self.ask(&[lock]).await? {
                 Ok(grant) => Acquired::Granted(grant.fencing_token),
-                Err(by) => Acquired::Held { value: self.value(by.holder), remaining: by.remaining },
+                Err(by) => Acquired::Held {
+                    value: self.value(by.holder),
+                    remaining: by.remaining,
+                },
             })
         })
     }
 
-    fn acquire_all<'a>(&'a self, entries: &'a [Entry<'a>], _: RouteSlot<'a>) -> Reply<'a, AcquiredAll> {
+    fn acquire_all<'a>(
+        &'a self,
+        entries: &'a [Entry<'a>],
+        _: RouteSlot<'a>,
+    ) -> Reply<'a, AcquiredAll> {
         Box::pin(async move {
             Ok(match self.ask(&self.locks(entries)).await {
                 Ok(Ok(grant)) => AcquiredAll::Granted(grant.fencing_token),
-                Ok(Err(by)) => {
-                    AcquiredAll::Held { index: by.index, value: self.value(by.holder), remaining: by.remaining }
-                }
-                Err(error) if error.is_foreign() => {
-                    AcquiredAll::Foreign { index: error.index(), found: error.to_string() }
-                }
+                Ok(Err(by)) => AcquiredAll::Held {
+                    index: by.index,
+                    value: self.value(by.holder),
+                    remaining: by.remaining,
+                },
+                Err(error) if error.is_foreign() => AcquiredAll::Foreign {
+                    index: error.index(),
+                    found: error.to_string(),
+                },
                 Err(error) => return Err(error),
             })
         })
@@ -100,13 +133,22 @@ impl<S: Store> Backend for StoreBackend<S> {
             let first = self.waiters.join(&entry);
             let grant = match self.ask_in_queue(self.lock(&entry)).await? {
                 Ok(grant) => grant,
-                Err(by) => return Ok(Turn::Waits { value: self.value(by.holder), remaining: by.remaining, first }),
+                Err(by) => {
+                    return Ok(Turn::Waits {
+                        value: self.value(by.holder),
+                        remaining: by.remaining,
+                        first,
+                    });
+                }
             };
             self.waiters.leave(&entry);
             if entry.kind.is_shared() {
                 self.waiters.wake_first(entry.key);
             }
-            Ok(Turn::Come { fencing_token: grant.fencing_token, others: grant.contended })
+            Ok(Turn::Come {
+                fencing_token: grant.fencing_token,
+                others: grant.contended,
+            })
         })
     }
 
@@ -118,12 +160,17 @@ impl<S: Store> Backend for StoreBackend<S> {
         Box::pin(async move {
             let mut highest = None;
             for entry in entries {
-                let Some(token) = self.store.fencing_token(self.lock(entry)).await? else { return Ok(None) };
+                let Some(token) = self.store.fencing_token(self.lock(entry)).await? else {
+                    return Ok(None);
+                };
                 highest = highest.max(Some(token));
             }
-            // The keys may be on different servers, and the later tokens of each must be above the result.
+            // The keys may be on different servers, and the later tokens of each must be above the
+            // result.
             for entry in entries.iter().filter(|_| entries.len() > 1) {
-                let Some(token) = self.store.fencing_token(self.lock(entry)).await? else { return Ok(None) };
+                let Some(token) = self.store.fencing_token(self.lock(entry)).await? else {
+                    return Ok(None);
+                };
                 if Some(token) < highest {
                     return Err(StoreError::permanent(
                         "the tokens of one key lag behind; ask for one in `acquire_all`",
@@ -146,13 +193,21 @@ impl<S: Store> Backend for StoreBackend<S> {
     }
 
     fn release<'a>(&'a self, entry: Entry<'a>) -> Reply<'a, Released> {
-        Box::pin(async move { self.release_all(&[entry]).await.pop().unwrap_or_else(no_answer) })
+        Box::pin(async move {
+            self.release_all(&[entry])
+                .await
+                .pop()
+                .unwrap_or_else(no_answer)
+        })
     }
 
     fn release_all<'a>(&'a self, entries: &'a [Entry<'a>]) -> Replies<'a, Released> {
         Box::pin(async move {
             let answers = self.batch(entries, S::release).await;
-            answers.zip(entries).map(|(answer, entry)| Ok(self.released(entry, answer?.held))).collect()
+            answers
+                .zip(entries)
+                .map(|(answer, entry)| Ok(self.released(entry, answer?.held)))
+                .collect()
         })
     }
 }
@@ -167,7 +222,8 @@ impl<S: Store> StoreBackend<S> {
         Ok(answer)
     }
 
-    /// Waits until the store's first answer. The place in the queue belongs to the token, so it outlives the future.
+    /// Waits until the store's first answer. The place in the queue belongs to the token, so it
+    /// outlives the future.
     async fn ask_in_queue(&self, lock: Lock<'_>) -> Result<Result<Grant, Refusal>, StoreError> {
         let (sender, mut answers) = mpsc::channel(1);
         let report = |event: WaitEvent<'_>| match event {
@@ -175,7 +231,9 @@ impl<S: Store> StoreBackend<S> {
             WaitEvent::Refused(refusal) => drop(sender.try_send(Ok(Err(refusal.clone())))),
             WaitEvent::Failed(error) => drop(sender.try_send(Err(error.clone()))),
         };
-        let Some(mut waiting) = self.store.wait(lock, &report) else { return self.ask(&[lock]).await };
+        let Some(mut waiting) = self.store.wait(lock, &report) else {
+            return self.ask(&[lock]).await;
+        };
         poll_fn(|context| match waiting.as_mut().poll(context) {
             Poll::Ready(answer) => Poll::Ready(answer.and_then(granted)),
             Poll::Pending => answers.try_recv().map_or(Poll::Pending, Poll::Ready),
@@ -196,7 +254,9 @@ impl<S: Store> StoreBackend<S> {
             }
         };
         send(&self.store, &self.locks(entries), &answer).await;
-        slots.into_iter().map(|slot| slot.into_inner().unwrap_or_else(no_answer))
+        slots
+            .into_iter()
+            .map(|slot| slot.into_inner().unwrap_or_else(no_answer))
     }
 
     fn released(&self, entry: &Entry<'_>, held: bool) -> Released {
@@ -204,7 +264,11 @@ impl<S: Store> StoreBackend<S> {
             return Released::NotHeld;
         }
         self.waiters.wake_first(entry.key);
-        if held { Released::Freed } else { Released::Left }
+        if held {
+            Released::Freed
+        } else {
+            Released::Left
+        }
     }
 
     fn locks<'a>(&self, entries: &[Entry<'a>]) -> Vec<Lock<'a>> {
@@ -218,11 +282,20 @@ impl<S: Store> StoreBackend<S> {
         let (token, owner) = split(entry.value);
         Lock {
             mode: entry.kind,
-            // A store that nobody else uses gets the whole value as the owner, and so returns it in a refusal.
-            owner: if self.manager.is_some() { owner } else { entry.value },
+            // A store that nobody else uses gets the whole value as the owner, and so returns it in
+            // a refusal.
+            owner: if self.manager.is_some() {
+                owner
+            } else {
+                entry.value
+            },
             timeout: entry.timeout,
             fenced: entry.fencing.is_some(),
-            waits: if entry.kind.is_shared() { entry.waiter.is_some() } else { !entry.value.ends_with('/') },
+            waits: if entry.kind.is_shared() {
+                entry.waiter.is_some()
+            } else {
+                !entry.value.ends_with('/')
+            },
             asked_before: true,
             next_try: entry.returning,
             ..Lock::new(entry.key, token, entry.ttl)
@@ -230,16 +303,24 @@ impl<S: Store> StoreBackend<S> {
     }
 
     fn value(&self, holder: String) -> String {
-        if self.manager.is_some() { format!("{UNKNOWN_TOKEN}/{holder}") } else { holder }
+        if self.manager.is_some() {
+            format!("{UNKNOWN_TOKEN}/{holder}")
+        } else {
+            holder
+        }
     }
 
-    /// Lets a `TestStore` report lost locks to a lock manager. It takes the callback at once, and has no background work.
+    /// Lets a `TestStore` report lost locks to a lock manager. It takes the callback at once, and
+    /// has no background work.
     fn register(&self, lost: &WeakLost) {
         let mut registered = self.registered.lock();
         registered.retain(|known| known.strong_count() > 0);
         if !registered.iter().any(|known| known.ptr_eq(lost)) {
             registered.push(lost.clone());
-            drop(lost.upgrade().map(|lost| self.store.run_in_background(lost)));
+            drop(
+                lost.upgrade()
+                    .map(|lost| self.store.run_in_background(lost)),
+            );
         }
     }
 }
@@ -254,7 +335,9 @@ fn granted(acquired: store::Acquired) -> Result<Result<Grant, Refusal>, StoreErr
     match acquired {
         store::Acquired::Granted(grant) => Ok(Ok(grant)),
         store::Acquired::Refused(refusal) => Ok(Err(refusal)),
-        store::Acquired::Done(_) => Err(StoreError::permanent("the store returned a result that nobody asked for")),
+        store::Acquired::Done(_) => Err(StoreError::permanent(
+            "the store returned a result that nobody asked for",
+        )),
     }
 }
 

@@ -1,4 +1,5 @@
-//! The callers that wait through one backend. The store decides who gets a lock, but doesn't show its queue.
+//! The callers that wait through one backend. The store decides who gets a lock, but doesn't show
+//! its queue.
 
 use tokio::sync::broadcast;
 
@@ -28,14 +29,23 @@ impl Waiters {
             waiter.seen = seen;
         } else {
             let manager = entry.waiter.map(str::to_owned);
-            queue.push(Waiter { key: entry.key.to_owned(), value: entry.value.to_owned(), manager, seen });
+            queue.push(Waiter {
+                key: entry.key.to_owned(),
+                value: entry.value.to_owned(),
+                manager,
+                seen,
+            });
         }
         first(&queue, entry.key).is_some_and(|waiter| waiter.is(entry))
     }
 
     /// Removes a caller, and returns whether it was waiting.
     pub(super) fn leave(&self, entry: &Entry<'_>) -> bool {
-        self.queue.lock().extract_if(.., |waiter| waiter.is(entry)).count() > 0
+        self.queue
+            .lock()
+            .extract_if(.., |waiter| waiter.is(entry))
+            .count()
+            > 0
     }
 
     pub(super) fn wake_first(&self, key: &str) {
@@ -61,7 +71,10 @@ impl Waiters {
 
 impl Default for Waiters {
     fn default() -> Waiters {
-        Waiters { queue: Mutex::default(), wakeups: broadcast::Sender::new(256) }
+        Waiters {
+            queue: Mutex::default(),
+            wakeups: broadcast::Sender::new(256),
+        }
     }
 }
 
@@ -72,5 +85,7 @@ impl Waiter {
 }
 
 fn first<'a>(queue: &'a [Waiter], key: &str) -> Option<&'a Waiter> {
-    queue.iter().find(|waiter| waiter.key == key && waiter.seen.age() <= PATIENCE)
+    queue
+        .iter()
+        .find(|waiter| waiter.key == key && waiter.seen.age() <= PATIENCE)
 }

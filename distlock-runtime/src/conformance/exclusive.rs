@@ -30,11 +30,21 @@ async fn a_lock_has_one_holder(store: Tested) {
     let (anna, ben) = (store.lock("anna"), store.lock("ben"));
     store.granted(anna).await;
     let refusal = store.refused(ben).await;
-    assert_eq!((refusal.index, refusal.holder.as_str()), (0, "anna"), "a refusal names the holder");
+    assert_eq!(
+        (refusal.index, refusal.holder.as_str()),
+        (0, "anna"),
+        "a refusal names the holder"
+    );
     let is_rest = |remaining| remaining > LONG / 2 && remaining <= LONG;
-    assert!(is_rest(refusal.remaining), "{refusal:?} must have the rest of a lease of {LONG:?}");
+    assert!(
+        is_rest(refusal.remaining),
+        "{refusal:?} must have the rest of a lease of {LONG:?}"
+    );
     store.renewed(anna).await;
-    assert!(is_rest(store.refused(ben).await.remaining), "`renew` must start the lease again, and not add to it");
+    assert!(
+        is_rest(store.refused(ben).await.remaining),
+        "`renew` must start the lease again, and not add to it"
+    );
     store.released(anna).await;
     store.granted_in_the_end(&[ben]).await;
     store.released(ben).await;
@@ -46,25 +56,38 @@ async fn a_free_lock_goes_to_one_of_many_callers(store: Tested) {
             let (store, lock) = (store.clone(), store.lock("anna"));
             tokio::spawn(async move { (lock, store.is_granted(lock).await) })
         });
-        let (callers, held): (Vec<_>, Vec<_>) = join_all(race.map(joined)).await.into_iter().unzip();
+        let (callers, held): (Vec<_>, Vec<_>) =
+            join_all(race.map(joined)).await.into_iter().unzip();
         // A store on several servers may refuse all of them.
         let holders = held.iter().filter(|held| **held).count();
-        assert!(holders < 2, "`acquire` granted the lock to {holders} callers; compare and set in one step");
+        assert!(
+            holders < 2,
+            "`acquire` granted the lock to {holders} callers; compare and set in one step"
+        );
         store.release_all(&callers, &held).await;
         store.free().await;
     }
 }
 
 async fn each_text_of_up_to_1024_bytes_is_a_key_of_its_own(store: Tested) {
-    let short =
-        ["a", "A", "ä", "ö", "🔒", "🔑", "a ", "/a", ".a", "_a", ":a"].map(|end| format!("conformance:key:{end}"));
+    let short = ["a", "A", "ä", "ö", "🔒", "🔑", "a ", "/a", ".a", "_a", ":a"]
+        .map(|end| format!("conformance:key:{end}"));
     let long = ["a", "b"].map(|end| format!("{:-<1023}{end}", "conformance:key:"));
     let keys = [&short[..], &long].concat();
-    let locks: Vec<_> = keys.iter().map(|key| Lock { key, ..store.lock("anna") }).collect();
+    let locks: Vec<_> = keys
+        .iter()
+        .map(|key| Lock {
+            key,
+            ..store.lock("anna")
+        })
+        .collect();
     for lock in &locks {
         let (key, length) = (lock.key, lock.key.len());
         let is_free = store.is_granted(*lock).await;
-        assert!(is_free, "`acquire` takes `{key:.30}` ({length} bytes) for another key; compare all bytes");
+        assert!(
+            is_free,
+            "`acquire` takes `{key:.30}` ({length} bytes) for another key; compare all bytes"
+        );
     }
     store.release_all(&locks, &vec![true; locks.len()]).await;
 }
@@ -99,7 +122,13 @@ async fn only_the_holder_renews_a_lock(store: Tested) {
 }
 
 async fn a_lock_ends_unless_it_is_renewed(store: Tested) {
-    let (anna, ben) = (Lock { ttl: SHORT, ..store.lock("anna") }, store.lock("ben"));
+    let (anna, ben) = (
+        Lock {
+            ttl: SHORT,
+            ..store.lock("anna")
+        },
+        store.lock("ben"),
+    );
     store.granted(anna).await;
     let mut begun = Instant::now();
     for _ in 0..4 {
@@ -108,7 +137,11 @@ async fn a_lock_ends_unless_it_is_renewed(store: Tested) {
         store.renewed(anna).await;
         if store.is_granted(ben).await {
             // Only a very slow machine takes a whole ttl for two requests.
-            assert!(begun.elapsed() >= SHORT, "`acquire` granted the lock {:?} after its renewal", begun.elapsed());
+            assert!(
+                begun.elapsed() >= SHORT,
+                "`acquire` granted the lock {:?} after its renewal",
+                begun.elapsed()
+            );
             break;
         }
     }
@@ -120,19 +153,31 @@ async fn a_lock_ends_unless_it_is_renewed(store: Tested) {
 
 async fn a_lease_lasts_for_its_ttl(store: Tested) {
     let (begun, ben) = (Instant::now(), store.lock("ben"));
-    store.granted(Lock { ttl: SHORT, ..store.lock("anna") }).await;
+    store
+        .granted(Lock {
+            ttl: SHORT,
+            ..store.lock("anna")
+        })
+        .await;
     granted_after_the_ttl(&store, ben, begun).await;
     store.released(ben).await;
 }
 
 /// Acquires a lock after a lease that began at `begun`, with the ttl `SHORT`.
 async fn granted_after_the_ttl(store: &Tested, lock: Lock<'_>, begun: Instant) {
-    let promised = store.attempt(&[lock]).await.err().map_or(SHORT, |refusal| begun.elapsed() + refusal.remaining);
+    let promised = store
+        .attempt(&[lock])
+        .await
+        .err()
+        .map_or(SHORT, |refusal| begun.elapsed() + refusal.remaining);
     store.granted_in_the_end(&[lock]).await;
     let lease = promised.min(begun.elapsed());
     // The clock of a server may count in milliseconds.
     let is_whole = lease + Duration::from_millis(10) > SHORT;
-    assert!(is_whole, "a lease with a ttl of {SHORT:?} ends after {lease:?}; don't round the ttl down");
+    assert!(
+        is_whole,
+        "a lease with a ttl of {SHORT:?} ends after {lease:?}; don't round the ttl down"
+    );
 }
 
 async fn a_dropped_acquire_sets_no_lock_after_its_release(store: Tested) {
@@ -144,12 +189,17 @@ async fn a_dropped_acquire_sets_no_lock_after_its_release(store: Tested) {
     sleep(Duration::from_millis(500)).await;
     let ben = store.lock("ben");
     let is_free = store.is_granted(ben).await;
-    assert!(is_free, "a dropped `acquire` set the lock after `release`; wait for it there, or answer `settled: false`");
+    assert!(
+        is_free,
+        "a dropped `acquire` set the lock after `release`; wait for it there, or answer `settled: false`"
+    );
     store.released(ben).await;
 }
 
 async fn each_of_many_locks_has_its_answer(store: Tested) {
-    let locks: Vec<_> = (0..600).map(|number| store.on(number).lock("anna")).collect();
+    let locks: Vec<_> = (0..600)
+        .map(|number| store.on(number).lock("anna"))
+        .collect();
     // One by one, a busy server would take longer than the first lease lasts.
     for chunk in locks.chunks(15) {
         join_all(chunk.iter().step_by(3).map(|lock| store.granted(*lock))).await;
@@ -168,12 +218,20 @@ async fn several_locks_are_acquired_or_none(store: Tested) {
     store.release_all(&anna, &[true; 3]).await;
 }
 
-/// Checks that a caller gets `lock` on none of three keys while ben holds the second one. Returns the caller's locks.
+/// Checks that a caller gets `lock` on none of three keys while ben holds the second one. Returns
+/// the caller's locks.
 pub(super) async fn none_if_one_is_held(store: &Tested, lock: Lock<'static>) -> [Lock<'static>; 3] {
     let (locks, ben) = (store.several(lock), store.on(2).lock("ben"));
     store.granted(ben).await;
-    let refusal = store.attempt(&locks).await.expect_err("an exclusive lock has two holders");
-    assert_eq!((refusal.index, refusal.holder.as_str()), (1, "ben"), "a refusal names the lock and its holder");
+    let refusal = store
+        .attempt(&locks)
+        .await
+        .expect_err("an exclusive lock has two holders");
+    assert_eq!(
+        (refusal.index, refusal.holder.as_str()),
+        (1, "ben"),
+        "a refusal names the lock and its holder"
+    );
     store.on(1).free().await;
     store.on(3).free().await;
     store.released(ben).await;

@@ -18,14 +18,22 @@ pub(super) fn rules(store: &Tested) -> Vec<Rule> {
 }
 
 fn fenced(store: &Tested, owner: &'static str) -> Lock<'static> {
-    Lock { fenced: true, ..store.lock(owner) }
+    Lock {
+        fenced: true,
+        ..store.lock(owner)
+    }
 }
 
 /// The fencing token of a lock, which must be a step above the last one.
 fn token(grant: Grant, last: u64) -> u64 {
-    let token = grant.fencing_token.expect("`acquire` must return a fencing token, or refuse this option in `check`");
+    let token = grant
+        .fencing_token
+        .expect("`acquire` must return a fencing token, or refuse this option in `check`");
     let (token, lowest) = (token.get(), last + FencingToken::STEP);
-    assert!(token >= lowest, "`acquire` must return a higher fencing token: at least {lowest}, and not {token}");
+    assert!(
+        token >= lowest,
+        "`acquire` must return a higher fencing token: at least {lowest}, and not {token}"
+    );
     token
 }
 
@@ -61,11 +69,24 @@ async fn only_a_holder_gets_a_later_token(store: Tested) {
     let first = token(store.granted(held).await, 0);
     if let Some(later) = implemented("fencing_token", store.fencing_token(held).await) {
         let is_higher = later.is_some_and(|later| later.get() > first);
-        assert!(is_higher, "`fencing_token` must give the holder a token above {first}, and not {later:?}");
+        assert!(
+            is_higher,
+            "`fencing_token` must give the holder a token above {first}, and not {later:?}"
+        );
     }
-    let has_none = async |lock| implemented("fencing_token", store.fencing_token(lock).await).flatten().is_none();
-    assert!(has_none(fenced(&store, "ben")).await, "`fencing_token` must return `None` if another holds the lock");
+    let has_none = async |lock| {
+        implemented("fencing_token", store.fencing_token(lock).await)
+            .flatten()
+            .is_none()
+    };
+    assert!(
+        has_none(fenced(&store, "ben")).await,
+        "`fencing_token` must return `None` if another holds the lock"
+    );
     store.released(held).await;
-    assert!(has_none(held).await, "`fencing_token` must return `None` after the release");
+    assert!(
+        has_none(held).await,
+        "`fencing_token` must return `None` after the release"
+    );
     store.free().await;
 }

@@ -34,7 +34,11 @@ pub(super) fn rules(store: &Tested) -> Vec<Rule> {
         ));
     }
     if store.has(LockMode::Permits(1)) {
-        rules.extend(rules!(store, a_call_gets_a_free_permit_and_no_other, a_shutdown_frees_permits));
+        rules.extend(rules!(
+            store,
+            a_call_gets_a_free_permit_and_no_other,
+            a_shutdown_frees_permits
+        ));
     }
     rules
 }
@@ -56,27 +60,40 @@ async fn requests(store: &Tested) -> impl Fn() -> LockRequest {
 }
 
 async fn acquired(request: LockRequest) -> LockGuard {
-    request.acquire().await.unwrap_or_else(|error| panic!("a lock manager must get a free lock, but: {error}"))
+    request
+        .acquire()
+        .await
+        .unwrap_or_else(|error| panic!("a lock manager must get a free lock, but: {error}"))
 }
 
 /// Returns the holder and the attempts that the error names.
 async fn is_busy(request: LockRequest) -> (String, u32) {
     let text = format!("{request:?}");
     match request.acquire().await {
-        Err(LockError::Busy { holder, attempts, .. }) => (holder, attempts),
+        Err(LockError::Busy {
+            holder, attempts, ..
+        }) => (holder, attempts),
         other => panic!("a held lock is busy for {text}, not {other:?}"),
     }
 }
 
 /// Checks that the lease has lasted, whatever has happened to other holders, and releases the lock.
 async fn freed(guard: LockGuard) {
-    guard.lease().ensure_held().expect("a lock manager must keep its lock until the release");
-    guard.release().await.unwrap_or_else(|error| panic!("a lock manager must release its lock, but: {error}"));
+    guard
+        .lease()
+        .ensure_held()
+        .expect("a lock manager must keep its lock until the release");
+    guard
+        .release()
+        .await
+        .unwrap_or_else(|error| panic!("a lock manager must release its lock, but: {error}"));
 }
 
 fn is_lost(result: Result<(), LockError>, expected: LostReason) {
     match result {
-        Err(LockError::Lost { reason, .. }) => assert_eq!(reason, expected, "the loss has its reason"),
+        Err(LockError::Lost { reason, .. }) => {
+            assert_eq!(reason, expected, "the loss has its reason")
+        }
         other => panic!("a function is stopped with {expected:?}, not {other:?}"),
     }
 }
@@ -85,7 +102,11 @@ async fn a_call_gets_a_free_lock_and_no_other(store: Tested) {
     let request = requests(&store).await;
     let guard = acquired(request()).await;
     let (holder, attempts) = is_busy(request().retry(1)).await;
-    assert_eq!((holder.as_str(), attempts), (OWNER, 2), "the error names the holder and the attempts");
+    assert_eq!(
+        (holder.as_str(), attempts),
+        (OWNER, 2),
+        "the error names the holder and the attempts"
+    );
     freed(guard).await;
     freed(acquired(request()).await).await;
 }
@@ -112,7 +133,11 @@ async fn a_lock_is_renewed_while_it_is_held(store: Tested) {
 }
 
 async fn a_lock_that_is_not_renewed_stops_its_function(store: Tested) {
-    let request = manager(&store).await.lock(store.key).ttl(SHORT).watchdog(false);
+    let request = manager(&store)
+        .await
+        .lock(store.key)
+        .ttl(SHORT)
+        .watchdog(false);
     is_lost(request.run(pending()).await, LostReason::Expired);
 }
 
@@ -125,13 +150,27 @@ async fn a_deleted_lock_is_noticed(store: Tested) {
 /// Releases the lock of a guard in the store, without its lock manager.
 async fn delete_and_await_the_loss(store: &Tested, guard: &LockGuard, mode: LockMode) {
     let token = guard.lease().token().to_string();
-    store.released(Lock { mode, owner: OWNER, ..Lock::new(store.key, &token, SHORT) }).await;
-    let lost = in_time(guard.lease().lost(), "a renewal notices that the lock is gone").await;
+    store
+        .released(Lock {
+            mode,
+            owner: OWNER,
+            ..Lock::new(store.key, &token, SHORT)
+        })
+        .await;
+    let lost = in_time(
+        guard.lease().lost(),
+        "a renewal notices that the lock is gone",
+    )
+    .await;
     assert_eq!(lost, LostReason::Gone, "the loss has its reason");
 }
 
 async fn max_hold_stops_the_function(store: Tested) {
-    let request = manager(&store).await.lock(store.key).ttl(SHORT).max_hold(SHORT * 2);
+    let request = manager(&store)
+        .await
+        .lock(store.key)
+        .ttl(SHORT)
+        .max_hold(SHORT * 2);
     is_lost(request.run(pending()).await, LostReason::HeldTooLong);
 }
 
@@ -148,7 +187,10 @@ async fn a_shutdown_frees_all_locks(store: Tested) {
     is_lost(call.await.expect("the call ends"), LostReason::Shutdown);
     store.free().await;
     let refused = locks.lock(key).acquire().await;
-    assert!(matches!(refused, Err(LockError::ShuttingDown)), "a closed lock manager refuses calls");
+    assert!(
+        matches!(refused, Err(LockError::ShuttingDown)),
+        "a closed lock manager refuses calls"
+    );
 }
 
 async fn readers_exclude_writers_until_all_have_released_the_lock(store: Tested) {
@@ -156,7 +198,11 @@ async fn readers_exclude_writers_until_all_have_released_the_lock(store: Tested)
     let reader = || request().mode(Mode::Read);
     let (one, other) = (acquired(reader()).await, acquired(reader()).await);
     let (holder, _) = is_busy(request().mode(Mode::Write)).await;
-    assert_eq!(holder, format!("{OWNER} and 1 other"), "the error names a holder and counts the others");
+    assert_eq!(
+        holder,
+        format!("{OWNER} and 1 other"),
+        "the error names a holder and counts the others"
+    );
     freed(one).await;
     is_busy(request()).await;
     // A dropped guard frees only its own share.
@@ -173,7 +219,10 @@ async fn a_lost_read_lock_stops_no_other_reader(store: Tested) {
     let reader = || request().mode(Mode::Read).ttl(SHORT);
     let (kept, deleted) = (acquired(reader()).await, acquired(reader()).await);
     delete_and_await_the_loss(&store, &deleted, LockMode::Read).await;
-    is_lost(reader().watchdog(false).run(pending()).await, LostReason::Expired);
+    is_lost(
+        reader().watchdog(false).run(pending()).await,
+        LostReason::Expired,
+    );
     // The other reader goes on.
     freed(kept).await;
 }
@@ -186,15 +235,34 @@ async fn a_read_lock_becomes_no_write_lock(store: Tested) {
         Ok::<(), LockError>(())
     };
     let reads = async {
-        let writer = request().mode(Mode::Write).wait(LONG * 60).run(step()).await;
-        assert!(matches!(writer, Err(LockError::UpgradeNotSupported { .. })), "an upgrade is refused: {writer:?}");
+        let writer = request()
+            .mode(Mode::Write)
+            .wait(LONG * 60)
+            .run(step())
+            .await;
+        assert!(
+            matches!(writer, Err(LockError::UpgradeNotSupported { .. })),
+            "an upgrade is refused: {writer:?}"
+        );
         request().mode(Mode::Read).run(step()).await
     };
-    let reader = in_time(request().mode(Mode::Read).run(reads), "an upgrade is refused at once").await;
+    let reader = in_time(
+        request().mode(Mode::Read).run(reads),
+        "an upgrade is refused at once",
+    )
+    .await;
     reader.expect("a reader reads inside of a reader");
     let writes = async { request().mode(Mode::Read).run(step()).await };
-    request().mode(Mode::Write).run(writes).await.expect("a reader reads inside of a writer");
-    assert_eq!(steps.load(Ordering::Relaxed), 2, "the readers ran, and the writer did not");
+    request()
+        .mode(Mode::Write)
+        .run(writes)
+        .await
+        .expect("a reader reads inside of a writer");
+    assert_eq!(
+        steps.load(Ordering::Relaxed),
+        2,
+        "the readers ran, and the writer did not"
+    );
 }
 
 async fn a_call_gets_a_free_permit_and_no_other(store: Tested) {
@@ -214,10 +282,17 @@ async fn a_shutdown_frees_permits(store: Tested) {
     let (locks, closing) = (manager(&store).await, manager(&store).await);
     let permit = |locks: &LockManager| locks.lock(store.key).permits(3);
     let kept = acquired(permit(&locks)).await;
-    let guards = [acquired(permit(&closing)).await, acquired(permit(&closing)).await];
+    let guards = [
+        acquired(permit(&closing)).await,
+        acquired(permit(&closing)).await,
+    ];
     is_busy(permit(&locks)).await;
     closing.shutdown(Duration::ZERO).await;
-    for guard in [acquired(permit(&locks)).await, acquired(permit(&locks)).await, kept] {
+    for guard in [
+        acquired(permit(&locks)).await,
+        acquired(permit(&locks)).await,
+        kept,
+    ] {
         // A shutdown frees no locks of other lock managers.
         freed(guard).await;
     }

@@ -1,4 +1,5 @@
-//! The rules for the methods that a store may leave out. Each is checked only if the store implements it.
+//! The rules for the methods that a store may leave out. Each is checked only if the store
+//! implements it.
 
 use futures_util::TryStreamExt;
 
@@ -26,23 +27,46 @@ pub(super) fn implemented<T>(method: &str, answer: Result<T, StoreError>) -> Opt
 }
 
 async fn a_ping_takes_no_lock(store: Tested) {
-    let probe = Lock { timeout: PATIENCE, ..store.lock("anna") };
+    let probe = Lock {
+        timeout: PATIENCE,
+        ..store.lock("anna")
+    };
     implemented("ping", store.ping(probe).await);
-    assert!(store.shard(probe.key).is_none_or(|shard| shard.max_in_flight > 0), "a shard must allow a request");
+    assert!(
+        store
+            .shard(probe.key)
+            .is_none_or(|shard| shard.max_in_flight > 0),
+        "a shard must allow a request"
+    );
     store.not_released(probe).await;
     store.free().await;
 }
 
 async fn status_names_the_holder(store: Tested) {
-    let held = Lock { timeout: PATIENCE, ..store.lock("anna") };
+    let held = Lock {
+        timeout: PATIENCE,
+        ..store.lock("anna")
+    };
     let owners = async || {
         let status = implemented("status", store.status(Lock { token: "", ..held }).await)?;
-        Some(status.holders.into_iter().map(|holder| holder.owner).collect::<Vec<_>>())
+        Some(
+            status
+                .holders
+                .into_iter()
+                .map(|holder| holder.owner)
+                .collect::<Vec<_>>(),
+        )
     };
     store.granted(held).await;
-    assert!(owners().await.is_none_or(|owners| owners == ["anna"]), "`status` must name the one holder");
+    assert!(
+        owners().await.is_none_or(|owners| owners == ["anna"]),
+        "`status` must name the one holder"
+    );
     store.released(held).await;
-    assert!(owners().await.is_none_or(|owners| owners.is_empty()), "`status` must name no holder of a free lock");
+    assert!(
+        owners().await.is_none_or(|owners| owners.is_empty()),
+        "`status` must name no holder of a free lock"
+    );
 }
 
 async fn a_list_has_the_held_locks(store: Tested) {
@@ -51,23 +75,39 @@ async fn a_list_has_the_held_locks(store: Tested) {
         store.granted(lock).await;
     }
     store.released(locks[1]).await;
-    if let Some(listed) = implemented("list", store.list(store.on("list:").key, PATIENCE).try_concat().await) {
+    if let Some(listed) = implemented(
+        "list",
+        store
+            .list(store.on("list:").key, PATIENCE)
+            .try_concat()
+            .await,
+    ) {
         let keys: Vec<_> = listed.iter().map(|status| status.key.as_str()).collect();
-        assert_eq!(keys, [locks[0].key], "`list` must have each held lock with the prefix once, and no other");
+        assert_eq!(
+            keys,
+            [locks[0].key],
+            "`list` must have each held lock with the prefix once, and no other"
+        );
     }
     store.released(locks[0]).await;
     store.released(locks[2]).await;
 }
 
 async fn a_revoked_lock_stays_held(store: Tested) {
-    let held = Lock { timeout: PATIENCE, ..store.lock("anna") };
+    let held = Lock {
+        timeout: PATIENCE,
+        ..store.lock("anna")
+    };
     store.granted(held).await;
     if let Some(holders) = implemented("revoke", store.revoke(Lock { token: "", ..held }).await) {
         assert_eq!(holders.len(), 1, "`revoke` must return the holder");
         store.held().await;
         let answers = store.renew_answers(&[held]).await;
         let is_revoked = matches!(&answers[0][..], [.., Err(error)] if error.is_revoked());
-        assert!(is_revoked, "`renew` must answer a revoked lock with `StoreError::revoked`");
+        assert!(
+            is_revoked,
+            "`renew` must answer a revoked lock with `StoreError::revoked`"
+        );
     }
     store.released(held).await;
 }
@@ -77,9 +117,16 @@ async fn a_migration_and_a_diagnosis_keep_locks(store: Tested) {
     store.granted(held).await;
     // The store's user may lack the right to migrate.
     if store.migrate().await.is_ok() {
-        store.migrate().await.unwrap_or_else(|error| panic!("`migrate` must work a second time, too: {error}"));
+        store
+            .migrate()
+            .await
+            .unwrap_or_else(|error| panic!("`migrate` must work a second time, too: {error}"));
     }
-    in_time(store.diagnose(PATIENCE / 10), "`diagnose` must keep to its timeout").await;
+    in_time(
+        store.diagnose(PATIENCE / 10),
+        "`diagnose` must keep to its timeout",
+    )
+    .await;
     store.held().await;
     store.released(held).await;
 }

@@ -7,8 +7,15 @@ use tokio::time::sleep;
 use super::{Rule, Tested, in_time, rules};
 use crate::store::{Acquired, Lock, Save};
 
-const ONE: Save<'static> = Save { result: r#"{"result":"one"}"#, keep: Duration::from_secs(60), late: false };
-const OTHER: Save<'static> = Save { result: r#"{"result":"other"}"#, ..ONE };
+const ONE: Save<'static> = Save {
+    result: r#"{"result":"one"}"#,
+    keep: Duration::from_secs(60),
+    late: false,
+};
+const OTHER: Save<'static> = Save {
+    result: r#"{"result":"other"}"#,
+    ..ONE
+};
 
 pub(super) fn rules(store: &Tested) -> Vec<Rule> {
     if store.check(&idempotent(store, "anna")).is_err() {
@@ -32,17 +39,28 @@ pub(super) fn rules(store: &Tested) -> Vec<Rule> {
 }
 
 fn idempotent(store: &Tested, owner: &'static str) -> Lock<'static> {
-    Lock { idempotent: true, ..store.lock(owner) }
+    Lock {
+        idempotent: true,
+        ..store.lock(owner)
+    }
 }
 
 /// The saved result of the key, and nothing if the lock is granted instead.
 async fn result(store: &Tested) -> Option<String> {
     let last = idempotent(store, "last");
-    let read = || async { store.result(last).await.expect("`result` returns what is saved") };
+    let read = || async {
+        store
+            .result(last)
+            .await
+            .expect("`result` returns what is saved")
+    };
     let known = read().await;
     match store.ask(&[last]).await {
         Acquired::Done(result) => {
-            assert!(known.is_none_or(|known| known == result), "`result` and `acquire` must return the same");
+            assert!(
+                known.is_none_or(|known| known == result),
+                "`result` and `acquire` must return the same"
+            );
             Some(result)
         }
         Acquired::Granted(_) => {
@@ -50,25 +68,41 @@ async fn result(store: &Tested) -> Option<String> {
             assert_eq!(read().await, None, "a granted key has no result");
             None
         }
-        Acquired::Refused(refusal) => panic!("the key must be free, but {} holds it", refusal.holder),
+        Acquired::Refused(refusal) => {
+            panic!("the key must be free, but {} holds it", refusal.holder)
+        }
     }
 }
 
 /// Checks the saved result of the key. `rule` says why it must be that one.
 async fn has_result(store: &Tested, expected: Option<Save<'_>>, rule: &str) {
-    assert_eq!(result(store).await.as_deref(), expected.map(|save| save.result), "{rule}");
+    assert_eq!(
+        result(store).await.as_deref(),
+        expected.map(|save| save.result),
+        "{rule}"
+    );
 }
 
 /// Lets anna acquire the lock, and release it with a result.
 async fn saved(store: &Tested, save: Save<'_>) -> Lock<'static> {
     let anna = idempotent(store, "anna");
     store.granted(anna).await;
-    store.released(Lock { save: Some(save), ..anna }).await;
+    store
+        .released(Lock {
+            save: Some(save),
+            ..anna
+        })
+        .await;
     anna
 }
 
 async fn forgotten(store: &Tested) {
-    let forget = || async { store.forget(store.lock("last")).await.expect("`forget` removes a result") };
+    let forget = || async {
+        store
+            .forget(store.lock("last"))
+            .await
+            .expect("`forget` removes a result")
+    };
     assert!(forget().await, "`forget` must say that there was a result");
     assert!(!forget().await, "`forget` must remove the result");
     has_result(store, None, "the result was forgotten").await;
@@ -88,7 +122,12 @@ async fn a_result_is_found_whoever_holds_the_lock(store: Tested) {
     let (anna, ben) = (idempotent(&store, "anna"), store.lock("ben"));
     store.granted(anna).await;
     store.refused(idempotent(&store, "cara")).await;
-    store.released(Lock { save: Some(ONE), ..anna }).await;
+    store
+        .released(Lock {
+            save: Some(ONE),
+            ..anna
+        })
+        .await;
     store.granted(ben).await;
     has_result(&store, Some(ONE), "a holder hides no result").await;
     store.renewed(ben).await;
@@ -99,21 +138,44 @@ async fn a_result_is_found_whoever_holds_the_lock(store: Tested) {
 async fn only_the_holder_saves_a_result(store: Tested) {
     let (anna, ben) = (idempotent(&store, "anna"), idempotent(&store, "ben"));
     store.granted(ben).await;
-    store.not_released(Lock { save: Some(ONE), ..anna }).await;
-    store.not_renewed(Lock { save: Some(ONE), ..anna }).await;
+    store
+        .not_released(Lock {
+            save: Some(ONE),
+            ..anna
+        })
+        .await;
+    store
+        .not_renewed(Lock {
+            save: Some(ONE),
+            ..anna
+        })
+        .await;
     store.released(ben).await;
-    has_result(&store, None, "anna doesn't hold the key, so her result must not be saved").await;
+    has_result(
+        &store,
+        None,
+        "anna doesn't hold the key, so her result must not be saved",
+    )
+    .await;
 }
 
 async fn a_repeated_release_knows_its_result(store: Tested) {
-    let anna = Lock { save: Some(ONE), ..idempotent(&store, "anna") };
+    let anna = Lock {
+        save: Some(ONE),
+        ..idempotent(&store, "anna")
+    };
     store.granted(anna).await;
     // The answer to the first one may be lost.
     for _ in 0..2 {
         store.released(anna).await;
     }
     store.renewed(anna).await;
-    store.not_released(Lock { save: Some(OTHER), ..anna }).await;
+    store
+        .not_released(Lock {
+            save: Some(OTHER),
+            ..anna
+        })
+        .await;
     has_result(&store, Some(ONE), "the first result stays").await;
     forgotten(&store).await;
 }
@@ -121,7 +183,12 @@ async fn a_repeated_release_knows_its_result(store: Tested) {
 async fn a_renewal_saves_the_result_and_keeps_the_lock(store: Tested) {
     let anna = idempotent(&store, "anna");
     store.granted(anna).await;
-    store.renewed(Lock { save: Some(ONE), ..anna }).await;
+    store
+        .renewed(Lock {
+            save: Some(ONE),
+            ..anna
+        })
+        .await;
     store.held().await;
     has_result(&store, Some(ONE), "`renew` must save the result").await;
     store.released(anna).await;
@@ -130,19 +197,39 @@ async fn a_renewal_saves_the_result_and_keeps_the_lock(store: Tested) {
 
 async fn a_late_result_is_saved_unless_somebody_came_first(store: Tested) {
     let (anna, ben) = (idempotent(&store, "anna"), idempotent(&store, "ben"));
-    let late = |save, lock| Lock { save: Some(Save { late: true, ..save }), ..lock };
+    let late = |save, lock| Lock {
+        save: Some(Save { late: true, ..save }),
+        ..lock
+    };
     store.granted(ben).await;
     store.not_renewed(late(ONE, anna)).await;
     store.released(ben).await;
-    has_result(&store, None, "ben had the key, so anna's result comes too late").await;
+    has_result(
+        &store,
+        None,
+        "ben had the key, so anna's result comes too late",
+    )
+    .await;
     store.renewed(late(ONE, anna)).await;
     store.not_renewed(late(OTHER, ben)).await;
-    has_result(&store, Some(ONE), "nobody had the key, nor has it another result").await;
+    has_result(
+        &store,
+        Some(ONE),
+        "nobody had the key, nor has it another result",
+    )
+    .await;
     forgotten(&store).await;
 }
 
 async fn a_result_is_kept_for_its_time(store: Tested) {
-    saved(&store, Save { keep: Duration::from_secs(1), ..ONE }).await;
+    saved(
+        &store,
+        Save {
+            keep: Duration::from_secs(1),
+            ..ONE
+        },
+    )
+    .await;
     let ended = async {
         while result(&store).await.is_some() {
             sleep(Duration::from_millis(50)).await;
@@ -156,9 +243,21 @@ async fn the_result_of_one_of_several_keys_is_found(store: Tested) {
     let first = saved(&store, ONE).await;
     let ben = store.lock("ben");
     store.granted(ben).await;
-    let both = [Lock { idempotent: false, key: other.key, ..first }, first];
+    let both = [
+        Lock {
+            idempotent: false,
+            key: other.key,
+            ..first
+        },
+        first,
+    ];
     let answer = store.ask(&both).await;
-    assert_eq!(answer, Acquired::Done(ONE.result.to_owned()), "`{}` has a result", store.key);
+    assert_eq!(
+        answer,
+        Acquired::Done(ONE.result.to_owned()),
+        "`{}` has a result",
+        store.key
+    );
     // What was acquired on the way is released by the store, or by distlock.
     store.release(&both, &|_, _| ()).await;
     store.released(ben).await;
@@ -166,18 +265,35 @@ async fn the_result_of_one_of_several_keys_is_found(store: Tested) {
 }
 
 async fn waiting_callers_get_the_result(store: Tested) {
-    let anna = Lock { waits: true, ..idempotent(&store, "anna") };
+    let anna = Lock {
+        waits: true,
+        ..idempotent(&store, "anna")
+    };
     store.granted(anna).await;
     let waiting = ["ben", "cara"].map(|owner| {
-        let (store, lock) = (store.clone(), Lock { waits: true, ..idempotent(&store, owner) });
+        let (store, lock) = (
+            store.clone(),
+            Lock {
+                waits: true,
+                ..idempotent(&store, owner)
+            },
+        );
         tokio::spawn(async move {
-            let answer = store.wait(lock, &|_| ()).expect("a store with a queue has one for each lock").await;
+            let answer = store
+                .wait(lock, &|_| ())
+                .expect("a store with a queue has one for each lock")
+                .await;
             store.release(&[lock], &|_, _| ()).await;
             answer
         })
     });
     sleep(Duration::from_millis(100)).await;
-    store.released(Lock { save: Some(ONE), ..anna }).await;
+    store
+        .released(Lock {
+            save: Some(ONE),
+            ..anna
+        })
+        .await;
     for waiting in waiting {
         let answer = in_time(waiting, "`wait` must end when there is a result").await;
         assert!(matches!(answer, Ok(Ok(Acquired::Done(result))) if result == ONE.result));

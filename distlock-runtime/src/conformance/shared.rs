@@ -1,4 +1,5 @@
-//! The rules for locks that several callers may hold: readers together, and a number of callers with permits.
+//! The rules for locks that several callers may hold: readers together, and a number of callers
+//! with permits.
 
 use std::time::{Duration, Instant};
 
@@ -32,7 +33,10 @@ pub(super) fn rules(store: &Tested) -> Vec<Rule> {
 
 /// The modes in which several may hold a lock here.
 fn modes(store: &Tested, permits: u32) -> Vec<LockMode> {
-    [LockMode::Read, LockMode::Permits(permits)].into_iter().filter(|mode| store.has(*mode)).collect()
+    [LockMode::Read, LockMode::Permits(permits)]
+        .into_iter()
+        .filter(|mode| store.has(*mode))
+        .collect()
 }
 
 async fn callers_share_a_lock_in_one_mode(store: Tested) {
@@ -46,8 +50,14 @@ async fn callers_share_a_lock_in_one_mode(store: Tested) {
                 store.released(ben).await;
             } else {
                 let refusal = store.refused(ben).await;
-                assert_eq!(refusal.holder, "anna", "a refusal of {second:?} names the holder for {first:?}");
-                assert!(refusal.remaining > LONG / 2, "{refusal:?} must have the rest of a lease of {LONG:?}");
+                assert_eq!(
+                    refusal.holder, "anna",
+                    "a refusal of {second:?} names the holder for {first:?}"
+                );
+                assert!(
+                    refusal.remaining > LONG / 2,
+                    "{refusal:?} must have the rest of a lease of {LONG:?}"
+                );
             }
             store.released(anna).await;
             store.free().await;
@@ -56,12 +66,24 @@ async fn callers_share_a_lock_in_one_mode(store: Tested) {
 }
 
 async fn each_holder_has_its_own_lease(store: Tested) {
-    let cases = modes(&store, 2).into_iter().flat_map(|mode| [(mode, true), (mode, false)]);
+    let cases = modes(&store, 2)
+        .into_iter()
+        .flat_map(|mode| [(mode, true), (mode, false)]);
     let mut leases = Vec::new();
     for (number, (mode, short_comes_first)) in cases.enumerate() {
         let store = store.on(number);
-        let (short, long) = (Lock { ttl: SHORT, ..store.shared(mode, "anna") }, store.shared(mode, "ben"));
-        for lock in if short_comes_first { [short, long] } else { [long, short] } {
+        let (short, long) = (
+            Lock {
+                ttl: SHORT,
+                ..store.shared(mode, "anna")
+            },
+            store.shared(mode, "ben"),
+        );
+        for lock in if short_comes_first {
+            [short, long]
+        } else {
+            [long, short]
+        } {
             store.granted(lock).await;
         }
         leases.push((store, short, long));
@@ -135,7 +157,8 @@ async fn several_shared_locks_are_acquired_or_none(store: Tested) {
 
 const NEXT_TRY: Duration = Duration::from_millis(1_500);
 
-/// Checks that a newcomer is refused for a second after a caller has announced its next try. Returns `false` if asking took longer.
+/// Checks that a newcomer is refused for a second after a caller has announced its next try.
+/// Returns `false` if asking took longer.
 async fn held_back(store: &Tested, lock: Lock<'_>, begun: Instant) -> bool {
     if store.is_granted(lock).await {
         let Lock { key, owner, .. } = lock;
@@ -154,7 +177,10 @@ async fn a_caller_that_tries_again_gets_its_turn(store: Tested) {
     for mode in modes(&store, 5) {
         let begun = Instant::now();
         while !keeps_a_turn(&store, mode).await {
-            assert!(begun.elapsed() < PATIENCE, "`acquire` must refuse newcomers until `Lock::next_try`");
+            assert!(
+                begun.elapsed() < PATIENCE,
+                "`acquire` must refuse newcomers until `Lock::next_try`"
+            );
         }
     }
 }
@@ -163,7 +189,10 @@ async fn a_caller_that_tries_again_gets_its_turn(store: Tested) {
 async fn keeps_a_turn(store: &Tested, mode: LockMode) -> bool {
     let store = store.on(fastrand::u64(..));
     let (anna, cara) = (store.shared(mode, "anna"), store.shared(mode, "cara"));
-    let writer = Lock { next_try: Some(NEXT_TRY), ..store.lock("ben") };
+    let writer = Lock {
+        next_try: Some(NEXT_TRY),
+        ..store.lock("ben")
+    };
     store.granted(anna).await;
     let begun = Instant::now();
     store.refused(writer).await;
@@ -187,7 +216,12 @@ async fn a_caller_that_gives_up_holds_others_back_for_a_moment(store: Tested) {
         store.held().await;
         store.granted(readers[1]).await;
         let begun = Instant::now();
-        store.refused(Lock { next_try: Some(NEXT_TRY), ..store.lock("eva") }).await;
+        store
+            .refused(Lock {
+                next_try: Some(NEXT_TRY),
+                ..store.lock("eva")
+            })
+            .await;
         held_back(&store, readers[2], begun).await;
         store.granted_in_the_end(&[readers[2]]).await;
         store.release_all(&readers, &[true; 3]).await;
@@ -196,15 +230,24 @@ async fn a_caller_that_gives_up_holds_others_back_for_a_moment(store: Tested) {
 }
 
 async fn a_writer_hears_of_the_last_reader(store: Tested) {
-    let (anna, ben) = (store.shared(LockMode::Read, "anna"), store.shared(LockMode::Read, "ben"));
+    let (anna, ben) = (
+        store.shared(LockMode::Read, "anna"),
+        store.shared(LockMode::Read, "ben"),
+    );
     let writer = store.lock("cara");
     store.granted(anna).await;
     store.granted(Lock { ttl: SHORT, ..ben }).await;
     let refusal = store.refused(writer).await;
-    assert!(refusal.holder.starts_with("anna") && refusal.remaining > SHORT, "{refusal:?} is about the last reader");
+    assert!(
+        refusal.holder.starts_with("anna") && refusal.remaining > SHORT,
+        "{refusal:?} is about the last reader"
+    );
     store.released(anna).await;
     let refusal = store.refused(writer).await;
-    assert!(refusal.holder == "ben" && refusal.remaining <= SHORT, "{refusal:?} is about the last reader");
+    assert!(
+        refusal.holder == "ben" && refusal.remaining <= SHORT,
+        "{refusal:?} is about the last reader"
+    );
     store.released(ben).await;
     store.free().await;
 }
@@ -222,7 +265,12 @@ async fn the_smallest_number_of_permits_counts(store: Tested) {
     store.granted(five).await;
     store.release_all(&[two[0], two[1], five], &[true; 3]).await;
     // A number counts until its holder's lease ends.
-    store.granted(Lock { ttl: SHORT, ..permit(1, "anna") }).await;
+    store
+        .granted(Lock {
+            ttl: SHORT,
+            ..permit(1, "anna")
+        })
+        .await;
     let both = [permit(5, "ben"), permit(5, "cara")];
     store.refused(both[0]).await;
     store.granted_in_the_end(&[both[0]]).await;

@@ -8,7 +8,9 @@ use futures_util::future::join_all;
 
 use super::{check, text};
 use crate::MemoryStore;
-use crate::store::{Acquired, Answer, Boxed, Lock, Released, Renewed, Store, StoreError, Unsupported};
+use crate::store::{
+    Acquired, Answer, Boxed, Lock, Released, Renewed, Store, StoreError, Unsupported,
+};
 
 #[derive(Clone, Copy, Debug)]
 enum Flaw {
@@ -35,24 +37,48 @@ const FLAWS: &[(Flaw, &str)] = &[
     (Flaw::WholeSeconds, "don't round the ttl down"),
     (Flaw::Spawns, "answer `settled: false`"),
     (Flaw::Files, "error for `conformance:key:/a`: no such file"),
-    (Flaw::ChangesKeys(|key| key.chars().take(60).collect()), "(1024 bytes) for another key"),
-    (Flaw::ChangesKeys(str::to_lowercase), "`conformance:key:A` (17 bytes) for another key"),
-    (Flaw::ChangesKeys(|key| key.replace(['/', '.', ':'], "_")), "`conformance:key:.a` (18 bytes) for another key"),
+    (
+        Flaw::ChangesKeys(|key| key.chars().take(60).collect()),
+        "(1024 bytes) for another key",
+    ),
+    (
+        Flaw::ChangesKeys(str::to_lowercase),
+        "`conformance:key:A` (17 bytes) for another key",
+    ),
+    (
+        Flaw::ChangesKeys(|key| key.replace(['/', '.', ':'], "_")),
+        "`conformance:key:.a` (18 bytes) for another key",
+    ),
     (
         Flaw::ChangesKeys(|key| key.replace(|c: char| !c.is_ascii(), "?")),
         "`conformance:key:ö` (18 bytes) for another key",
     ),
     (Flaw::NoOptions, "or refuse this option in `check`"),
-    (Flaw::RenewsAll, "must answer `Lost` for `locks[0]`, and not `Extended`"),
-    (Flaw::CantRelease, "must answer `held: false` for `locks[0]`, and not the error `no such lock`"),
+    (
+        Flaw::RenewsAll,
+        "must answer `Lost` for `locks[0]`, and not `Extended`",
+    ),
+    (
+        Flaw::CantRelease,
+        "must answer `held: false` for `locks[0]`, and not the error `no such lock`",
+    ),
     (Flaw::MigratesOnce, "`migrate` must work a second time"),
 ];
 
 #[tokio::test]
 async fn each_flaw_is_found_and_explained() {
     let checks = FLAWS.iter().map(|(flaw, expected)| async move {
-        let store = Flawed { flaw: *flaw, memory: Arc::default(), is_migrated: false.into() };
-        let found = text(tokio::spawn(check(Arc::new(store))).await.unwrap_err().into_panic());
+        let store = Flawed {
+            flaw: *flaw,
+            memory: Arc::default(),
+            is_migrated: false.into(),
+        };
+        let found = text(
+            tokio::spawn(check(Arc::new(store)))
+                .await
+                .unwrap_err()
+                .into_panic(),
+        );
         assert!(found.contains(expected), "{flaw:?}: {found}");
     });
     join_all(checks).await;
@@ -69,10 +95,21 @@ impl Flawed {
     /// The locks as this store understands them. They are few, so their texts may stay in memory.
     fn read(&self, locks: &[Lock<'_>]) -> Vec<Lock<'static>> {
         let read = |lock: &Lock<'_>| {
-            let key = if let Flaw::ChangesKeys(change) = self.flaw { change(lock.key) } else { lock.key.to_owned() };
+            let key = if let Flaw::ChangesKeys(change) = self.flaw {
+                change(lock.key)
+            } else {
+                lock.key.to_owned()
+            };
             let is_cut = matches!(self.flaw, Flaw::WholeSeconds);
-            let ttl = if is_cut { Duration::from_secs(lock.ttl.as_secs()) } else { lock.ttl };
-            Lock { owner: lock.owner.to_owned().leak(), ..Lock::new(key.leak(), lock.token.to_owned().leak(), ttl) }
+            let ttl = if is_cut {
+                Duration::from_secs(lock.ttl.as_secs())
+            } else {
+                lock.ttl
+            };
+            Lock {
+                owner: lock.owner.to_owned().leak(),
+                ..Lock::new(key.leak(), lock.token.to_owned().leak(), ttl)
+            }
         };
         locks.iter().map(read).collect()
     }
@@ -80,21 +117,37 @@ impl Flawed {
 
 impl Store for Flawed {
     fn check(&self, lock: &Lock<'_>) -> Result<(), Unsupported> {
-        let is_supported =
-            matches!(self.flaw, Flaw::NoOptions) || !(lock.mode.is_shared() || lock.fenced || lock.idempotent);
-        if is_supported { Ok(()) } else { Err(Unsupported { option: "mode", reason: String::new() }) }
+        let is_supported = matches!(self.flaw, Flaw::NoOptions)
+            || !(lock.mode.is_shared() || lock.fenced || lock.idempotent);
+        if is_supported {
+            Ok(())
+        } else {
+            Err(Unsupported {
+                option: "mode",
+                reason: String::new(),
+            })
+        }
     }
 
     fn migrate(&self) -> Boxed<'_, Result<(), StoreError>> {
-        let fails = matches!(self.flaw, Flaw::MigratesOnce) && self.is_migrated.swap(true, Ordering::Relaxed);
-        Box::pin(async move { if fails { Err(StoreError::permanent("the table exists")) } else { Ok(()) } })
+        let fails = matches!(self.flaw, Flaw::MigratesOnce)
+            && self.is_migrated.swap(true, Ordering::Relaxed);
+        Box::pin(async move {
+            if fails {
+                Err(StoreError::permanent("the table exists"))
+            } else {
+                Ok(())
+            }
+        })
     }
 
     fn acquire<'a>(&'a self, locks: &'a [Lock<'a>]) -> Boxed<'a, Result<Acquired, StoreError>> {
         Box::pin(async move {
             let (memory, locks) = (self.memory.clone(), self.read(locks));
             match self.flaw {
-                Flaw::Spawns => tokio::spawn(async move { memory.acquire(&locks).await }).await.unwrap(),
+                Flaw::Spawns => tokio::spawn(async move { memory.acquire(&locks).await })
+                    .await
+                    .unwrap(),
                 Flaw::Files if locks.iter().any(|lock| lock.key.contains('/')) => {
                     Err(StoreError::permanent("no such file"))
                 }
@@ -114,7 +167,16 @@ impl Store for Flawed {
 
     fn renew<'a>(&'a self, locks: &'a [Lock<'a>], answer: Answer<'a, Renewed>) -> Boxed<'a, ()> {
         let renews_all = matches!(self.flaw, Flaw::RenewsAll);
-        let answer = move |index, renewed| answer(index, if renews_all { Ok(Renewed::Extended) } else { renewed });
+        let answer = move |index, renewed| {
+            answer(
+                index,
+                if renews_all {
+                    Ok(Renewed::Extended)
+                } else {
+                    renewed
+                },
+            )
+        };
         Box::pin(async move { self.memory.renew(&self.read(locks), &answer).await })
     }
 

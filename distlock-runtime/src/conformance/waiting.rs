@@ -28,7 +28,10 @@ pub(super) fn rules(store: &Tested) -> Vec<Rule> {
         a_caller_that_is_not_polled_is_passed_over,
     );
     if store.has(LockMode::Read) {
-        rules.extend(rules!(store, readers_get_the_lock_together_and_writers_in_their_turn));
+        rules.extend(rules!(
+            store,
+            readers_get_the_lock_together_and_writers_in_their_turn
+        ));
     }
     if store.has(LockMode::Permits(2)) {
         rules.extend(rules!(store, each_permit_goes_to_the_next_caller));
@@ -46,15 +49,30 @@ struct Waiting {
 impl Waiting {
     /// Returns as soon as the caller was refused, and so has its place in the queue.
     async fn begin(store: &Tested, lock: Lock<'static>) -> Waiting {
-        let lock = Lock { waits: true, ..lock };
+        let lock = Lock {
+            waits: true,
+            ..lock
+        };
         let refused = Arc::new(Notify::new());
         let task = tokio::spawn(wait(store.clone(), lock, refused.clone()));
-        in_time(refused.notified(), "a waiting caller hears that the lock is held").await;
-        Waiting { store: store.clone(), lock, task }
+        in_time(
+            refused.notified(),
+            "a waiting caller hears that the lock is held",
+        )
+        .await;
+        Waiting {
+            store: store.clone(),
+            lock,
+            task,
+        }
     }
 
     async fn granted(&mut self) -> Grant {
-        in_time(joined(&mut self.task), &format!("`wait` must grant the lock to {} by now", self.lock.owner)).await
+        in_time(
+            joined(&mut self.task),
+            &format!("`wait` must grant the lock to {} by now", self.lock.owner),
+        )
+        .await
     }
 
     fn still_waits(&self) -> bool {
@@ -63,7 +81,12 @@ impl Waiting {
 
     async fn give_up(self) {
         self.task.abort();
-        assert!(self.task.await.is_err(), "{} waits for {}", self.lock.owner, self.lock.key);
+        assert!(
+            self.task.await.is_err(),
+            "{} waits for {}",
+            self.lock.owner,
+            self.lock.key
+        );
         self.store.not_released(self.lock).await;
     }
 
@@ -87,13 +110,21 @@ async fn wait(store: Tested, lock: Lock<'static>, refused: Arc<Notify>) -> Grant
         WaitEvent::Refused(_) => refused.notify_one(),
         WaitEvent::Failed(error) => panic!("`wait` reported an error for `{}`: {error}", lock.key),
     };
-    let mut waiting = store.wait(lock, &news).expect("a store with a queue has one for each lock");
+    let mut waiting = store
+        .wait(lock, &news)
+        .expect("a store with a queue has one for each lock");
     loop {
         if let Ok(acquired) = timeout(BEAT, &mut waiting).await {
-            assert!(asks.load(Ordering::Relaxed), "a store says when it asks, because the lease counts from there");
+            assert!(
+                asks.load(Ordering::Relaxed),
+                "a store says when it asks, because the lease counts from there"
+            );
             match acquired {
                 Ok(Acquired::Granted(grant)) => return grant,
-                other => panic!("`wait` must grant `{}` in the end, and not answer {other:?}", lock.key),
+                other => panic!(
+                    "`wait` must grant `{}` in the end, and not answer {other:?}",
+                    lock.key
+                ),
             }
         }
     }
@@ -102,14 +133,20 @@ async fn wait(store: Tested, lock: Lock<'static>, refused: Arc<Notify>) -> Grant
 /// Acquires a lock, and lets ben and then cara wait for it.
 async fn two_behind(store: &Tested, holder: Lock<'static>) -> (Waiting, Waiting) {
     store.granted(holder).await;
-    (Waiting::begin(store, store.lock("ben")).await, Waiting::begin(store, store.lock("cara")).await)
+    (
+        Waiting::begin(store, store.lock("ben")).await,
+        Waiting::begin(store, store.lock("cara")).await,
+    )
 }
 
 async fn waiting_callers_get_the_lock_in_their_order(store: Tested) {
     let anna = store.lock("anna");
     let (mut ben, cara) = two_behind(&store, anna).await;
     store.released(anna).await;
-    assert!(ben.granted().await.contended, "a caller hears that others wait");
+    assert!(
+        ben.granted().await.contended,
+        "a caller hears that others wait"
+    );
     assert!(cara.still_waits(), "a lock has one holder");
     store.held().await;
     ben.release().await;
@@ -125,7 +162,14 @@ async fn a_waiting_caller_can_give_up(store: Tested) {
 }
 
 async fn a_lock_that_ends_goes_to_the_first_caller(store: Tested) {
-    let (mut ben, cara) = two_behind(&store, Lock { ttl: SHORT, ..store.lock("anna") }).await;
+    let (mut ben, cara) = two_behind(
+        &store,
+        Lock {
+            ttl: SHORT,
+            ..store.lock("anna")
+        },
+    )
+    .await;
     ben.granted().await;
     assert!(cara.still_waits(), "a lock has one holder");
     ben.release().await;
@@ -133,7 +177,13 @@ async fn a_lock_that_ends_goes_to_the_first_caller(store: Tested) {
 }
 
 async fn a_caller_that_is_not_polled_is_passed_over(store: Tested) {
-    let (anna, silent) = (store.lock("anna"), Lock { waits: true, ..store.lock("ben") });
+    let (anna, silent) = (
+        store.lock("anna"),
+        Lock {
+            waits: true,
+            ..store.lock("ben")
+        },
+    );
     store.granted(anna).await;
     let refused = Notify::new();
     let news = |news: WaitEvent<'_>| {
@@ -142,7 +192,9 @@ async fn a_caller_that_is_not_polled_is_passed_over(store: Tested) {
         }
     };
     let ben = store.wait(silent, &news).expect("the store has a queue");
-    let Either::Left(((), ben)) = select(pin!(refused.notified()), ben).await else { panic!("a lock has one holder") };
+    let Either::Left(((), ben)) = select(pin!(refused.notified()), ben).await else {
+        panic!("a lock has one holder")
+    };
     let mut cara = Waiting::begin(&store, store.lock("cara")).await;
     store.released(anna).await;
     cara.granted().await;
@@ -165,7 +217,10 @@ async fn readers_get_the_lock_together_and_writers_in_their_turn(store: Tested) 
     cara.granted().await;
     store.refused(reader("finn")).await;
     ben.release().await;
-    assert!(dan.still_waits() && eva.still_waits(), "a writer waits for all readers, and later readers for the writer");
+    assert!(
+        dan.still_waits() && eva.still_waits(),
+        "a writer waits for all readers, and later readers for the writer"
+    );
     cara.release().await;
     dan.granted().await;
     assert!(eva.still_waits(), "a writer holds the lock alone");
@@ -176,7 +231,12 @@ async fn readers_get_the_lock_together_and_writers_in_their_turn(store: Tested) 
 async fn each_permit_goes_to_the_next_caller(store: Tested) {
     let permit = |owner| store.shared(LockMode::Permits(2), owner);
     let ben = permit("ben");
-    store.granted(Lock { ttl: SHORT, ..permit("anna") }).await;
+    store
+        .granted(Lock {
+            ttl: SHORT,
+            ..permit("anna")
+        })
+        .await;
     store.granted(ben).await;
     let mut cara = Waiting::begin(&store, permit("cara")).await;
     let mut dan = Waiting::begin(&store, permit("dan")).await;

@@ -19,7 +19,9 @@ impl LockError {
             LockError::Busy { .. } => ("Busy", "busy"),
             LockError::Lost { .. } => ("Lost", "lost"),
             LockError::WouldDeadlock { .. } => ("WouldDeadlock", "would_deadlock"),
-            LockError::UpgradeNotSupported { .. } => ("UpgradeNotSupported", "upgrade_not_supported"),
+            LockError::UpgradeNotSupported { .. } => {
+                ("UpgradeNotSupported", "upgrade_not_supported")
+            }
             LockError::InvalidKey { .. } => ("InvalidKey", "invalid_key"),
             LockError::InvalidOption { .. } => ("InvalidOption", "invalid_option"),
             LockError::ForeignValue { .. } => ("ForeignValue", "foreign_value"),
@@ -111,7 +113,8 @@ impl fmt::Display for LockError {
     }
 }
 
-/// Shows the kind and the sentence, for the places where Rust shows errors by `Debug`: `main`, `unwrap`, `assert`.
+/// Shows the kind and the sentence, for the places where Rust shows errors by `Debug`: `main`,
+/// `unwrap`, `assert`.
 impl fmt::Debug for LockError {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let (kind, _) = self.names();
@@ -135,21 +138,37 @@ impl fmt::Display for LostReason {
 /// By whom a lock is held, and for how long yet; or for whom it is kept.
 fn by(holder: &str, remaining: Duration) -> String {
     match holder {
-        waiting if waiting.ends_with(", which waits for it") => format!("kept for {}", OneLine(waiting)),
+        waiting if waiting.ends_with(", which waits for it") => {
+            format!("kept for {}", OneLine(waiting))
+        }
         "" => "busy, and its holder is no longer known".to_owned(),
-        _ if holder.ends_with(", whose transaction is still open") => format!("held by {}", OneLine(holder)),
-        _ => format!("held by {} for another {}", OneLine(holder), brief(remaining)),
+        _ if holder.ends_with(", whose transaction is still open") => {
+            format!("held by {}", OneLine(holder))
+        }
+        _ => format!(
+            "held by {} for another {}",
+            OneLine(holder),
+            brief(remaining)
+        ),
     }
 }
 
 /// A duration as a person would say it: `21.4s`, `512ms`.
 fn brief(duration: Duration) -> String {
     let millis = duration.as_millis();
-    if millis < 1_000 { format!("{millis}ms") } else { format!("{:.1}s", duration.as_secs_f64()) }
+    if millis < 1_000 {
+        format!("{millis}ms")
+    } else {
+        format!("{:.1}s", duration.as_secs_f64())
+    }
 }
 
 fn times(attempts: u32) -> String {
-    if attempts == 1 { "1 attempt".to_owned() } else { format!("{attempts} attempts") }
+    if attempts == 1 {
+        "1 attempt".to_owned()
+    } else {
+        format!("{attempts} attempts")
+    }
 }
 
 #[cfg(test)]
@@ -175,8 +194,15 @@ mod tests {
 
     #[test]
     fn a_lost_lock_is_not_called_transient() {
-        let error = LockError::Lost { key: "k".to_owned(), reason: LostReason::Gone, held_for: Duration::from_secs(3) };
-        assert_eq!(error.to_string(), "lock `k` was lost after 3.0s: the server no longer has our token under the key");
+        let error = LockError::Lost {
+            key: "k".to_owned(),
+            reason: LostReason::Gone,
+            held_for: Duration::from_secs(3),
+        };
+        assert_eq!(
+            error.to_string(),
+            "lock `k` was lost after 3.0s: the server no longer has our token under the key"
+        );
         assert!(error.is_lost() && !error.is_transient());
     }
 }

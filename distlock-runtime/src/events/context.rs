@@ -11,7 +11,8 @@ use super::listener::Listener;
 use crate::clock::Time;
 use crate::store::StoreError;
 
-/// Who learns what happens to the locks of a call: the log, by the call's span, and the application's listener.
+/// Who learns what happens to the locks of a call: the log, by the call's span, and the
+/// application's listener.
 pub(crate) struct CallContext {
     pub(crate) span: Span,
     pub(crate) function: Option<&'static str>,
@@ -23,7 +24,8 @@ pub(crate) struct CallContext {
     attempts: AtomicU32,
     /// Whether the store has failed since its last answer. A lock warns once.
     failing: AtomicBool,
-    /// Whether only its fingerprint keeps the call from a saved result. That is the end user's mistake, and not the program's.
+    /// Whether only its fingerprint keeps the call from a saved result. That is the end user's
+    /// mistake, and not the program's.
     other_fingerprint: AtomicBool,
 }
 
@@ -36,7 +38,10 @@ pub(crate) struct ShownKeys {
 
 impl Default for ShownKeys {
     fn default() -> ShownKeys {
-        ShownKeys { in_spans: false, in_events: true }
+        ShownKeys {
+            in_spans: false,
+            in_events: true,
+        }
     }
 }
 
@@ -53,7 +58,8 @@ impl ShownKeys {
 }
 
 impl CallContext {
-    /// The span of a call has the highest level, so that every event that a filter lets through has it as its context.
+    /// The span of a call has the highest level, so that every event that a filter lets through has
+    /// it as its context.
     pub(crate) fn of_call(
         function: Option<&'static str>,
         key: &str,
@@ -67,12 +73,24 @@ impl CallContext {
     }
 
     pub(crate) fn nobody() -> CallContext {
-        CallContext::new(Span::none(), None, None, ShownKeys::default(), Arc::default())
+        CallContext::new(
+            Span::none(),
+            None,
+            None,
+            ShownKeys::default(),
+            Arc::default(),
+        )
     }
 
     /// The same, with attempts of its own.
     pub(crate) fn for_another_lock(&self) -> CallContext {
-        CallContext::new(self.span.clone(), self.function, self.listener.clone(), self.shown, self.failures.clone())
+        CallContext::new(
+            self.span.clone(),
+            self.function,
+            self.listener.clone(),
+            self.shown,
+            self.failures.clone(),
+        )
     }
 
     fn new(
@@ -82,7 +100,11 @@ impl CallContext {
         shown: ShownKeys,
         failures: Arc<FailureLog>,
     ) -> CallContext {
-        let asked = if cfg!(feature = "metrics") || listener.is_some() { Time::now() } else { Time::default() };
+        let asked = if cfg!(feature = "metrics") || listener.is_some() {
+            Time::now()
+        } else {
+            Time::default()
+        };
         CallContext {
             span,
             function,
@@ -128,18 +150,22 @@ impl CallContext {
     }
 
     pub(super) fn warns_of_failure(&self, error: &StoreError) -> bool {
-        !self.failing.swap(true, Ordering::Relaxed) && self.failures.allows_warning(error.is_transient())
+        !self.failing.swap(true, Ordering::Relaxed)
+            && self.failures.allows_warning(error.is_transient())
     }
 
     /// The span of the part in which a call tries to get its lock.
     ///
-    /// It doesn't name its parent. A subscriber that was set after the call began doesn't know the call's span, and would panic.
+    /// It doesn't name its parent. A subscriber that was set after the call began doesn't know the
+    /// call's span, and would panic.
     pub(crate) fn acquiring(&self) -> Span {
-        self.span.in_scope(|| info_span!(target: "distlock", "acquire"))
+        self.span
+            .in_scope(|| info_span!(target: "distlock", "acquire"))
     }
 
     /// The span of the part in which a call holds its lock.
     pub(crate) fn holding(&self) -> Span {
-        self.span.in_scope(|| info_span!(target: "distlock", "hold"))
+        self.span
+            .in_scope(|| info_span!(target: "distlock", "hold"))
     }
 }

@@ -54,7 +54,11 @@ impl FailureLog {
 
     fn take_from_budget(&self) -> bool {
         let (now, mut period) = (Time::now(), self.period.lock());
-        *period = if now < period.0 { (period.0, period.1.saturating_add(1)) } else { (now.saturating_add(PERIOD), 1) };
+        *period = if now < period.0 {
+            (period.0, period.1.saturating_add(1))
+        } else {
+            (now.saturating_add(PERIOD), 1)
+        };
         period.1 <= WARNINGS
     }
 

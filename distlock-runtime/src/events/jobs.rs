@@ -13,14 +13,17 @@ pub(crate) enum Outcome {
     Skipped,
 }
 
-/// Unlike those of locks, these metrics have the key as a label. A process has only as many as it has jobs.
+/// Unlike those of locks, these metrics have the key as a label. A process has only as many as it
+/// has jobs.
 pub(crate) struct JobLog {
     key: String,
 }
 
 impl JobLog {
     pub(crate) fn new(key: &str, shown: ShownKeys) -> JobLog {
-        let log = JobLog { key: OneLine(&shown.in_event(key)).to_string() };
+        let log = JobLog {
+            key: OneLine(&shown.in_event(key)).to_string(),
+        };
         // An alert sees a counter rise only if it was there before.
         for result in ["succeeded", "failed", "skipped"] {
             log.count(result, 0);
@@ -38,8 +41,13 @@ impl JobLog {
     }
 
     pub(crate) fn clock_was_set_back(&self, seconds: u64) {
-        let problem = format!("the clock was set back by {seconds} s or more, and the job goes on from the new time");
-        self.advise(&problem, "check the clock; due times whose outcomes are still saved don't run again");
+        let problem = format!(
+            "the clock was set back by {seconds} s or more, and the job goes on from the new time"
+        );
+        self.advise(
+            &problem,
+            "check the clock; due times whose outcomes are still saved don't run again",
+        );
     }
 
     pub(crate) fn attempt_ended(&self, due: u64, date: &str, attempt: u32, outcome: &Outcome) {
@@ -62,7 +70,8 @@ impl JobLog {
 
     pub(crate) fn missed(&self, before: u64, date: &str, skipped: usize) {
         if skipped > 0 {
-            let text = "job was skipped, because a run took too long, or no replica could reach the store";
+            let text =
+                "job was skipped, because a run took too long, or no replica could reach the store";
             warn!(target: "distlock", key = self.key, before, date, skipped, "{text}");
             self.count("skipped", skipped as u64);
         }
@@ -79,7 +88,9 @@ impl JobLog {
             ("distlock_job_last_success_timestamp_seconds", ended),
             ("distlock_job_overdue_timestamp_seconds", overdue),
         ] {
-            let Some(time) = time.map(std::time::Duration::from_secs) else { continue };
+            let Some(time) = time.map(std::time::Duration::from_secs) else {
+                continue;
+            };
             super::meters::record(|| metrics::gauge!(name, "key" => self.key.clone()).set(time));
         }
     }

@@ -8,8 +8,9 @@ use tracing::warn;
 use super::contained;
 use crate::{FencingToken, LostReason, Mode};
 
-/// Describes something that happened to a lock. [`LockManagerBuilder::listener`](crate::LockManagerBuilder::listener) gets these
-/// events, and has an example.
+/// Describes something that happened to a lock.
+/// [`LockManagerBuilder::listener`](crate::LockManagerBuilder::listener) gets these events, and has
+/// an example.
 #[derive(Clone, Debug)]
 #[non_exhaustive]
 pub struct LockEvent {
@@ -17,7 +18,8 @@ pub struct LockEvent {
     pub key: String,
     /// The annotated function, with its module. `None` for calls without the attribute.
     pub function: Option<&'static str>,
-    /// Who else may hold the lock. This is [`Mode::Exclusive`] for writers, too. `None` for a lock with permits.
+    /// Who else may hold the lock. This is [`Mode::Exclusive`] for writers, too. `None` for a lock
+    /// with permits.
     pub mode: Option<Mode>,
     /// How many calls may hold the lock at the same time. `None` for a lock without permits.
     pub permits: Option<u32>,
@@ -123,14 +125,15 @@ pub enum LockEventKind {
     },
     /// distlock couldn't free a lock. It stays until its `ttl` is over.
     LeftToExpire,
-    /// An idempotent call was dropped while its function ran. The next call may repeat the work: see [`OnDrop`](crate::OnDrop).
+    /// An idempotent call was dropped while its function ran. The next call may repeat the work:
+    /// see [`OnDrop`](crate::OnDrop).
     #[non_exhaustive]
     Dropped {},
     /// A call with `at_most_once` has left its key in doubt, or has found it so.
     #[non_exhaustive]
     InDoubt {
-        /// The outcome: the call `left` the doubt, was `refused`, found it still `settling`, `recovered` a result, `failed` in `recover`, or
-        /// `reran` its function.
+        /// The outcome: the call `left` the doubt, was `refused`, found it still `settling`,
+        /// `recovered` a result, `failed` in `recover`, or `reran` its function.
         outcome: &'static str,
     },
     /// The function of an idempotent call has succeeded, but later calls won't get its result.
@@ -147,7 +150,8 @@ const MOST_WAITING: usize = 4_096;
 /// What an application does with an event.
 pub(crate) type Callback = Box<dyn Fn(&LockEvent) + Send>;
 
-/// The way to an application's listener. It has a thread of its own, which ends with the last of these.
+/// The way to an application's listener. It has a thread of its own, which ends with the last of
+/// these.
 pub(crate) struct Listener {
     events: SyncSender<LockEvent>,
     missed: AtomicU64,
@@ -156,8 +160,13 @@ pub(crate) struct Listener {
 impl Listener {
     pub(crate) fn start(hear: Callback) -> io::Result<Listener> {
         let (events, heard) = sync_channel(MOST_WAITING);
-        thread::Builder::new().name("distlock-listener".to_owned()).spawn(move || listen(&hear, &heard))?;
-        Ok(Listener { events, missed: AtomicU64::new(0) })
+        thread::Builder::new()
+            .name("distlock-listener".to_owned())
+            .spawn(move || listen(&hear, &heard))?;
+        Ok(Listener {
+            events,
+            missed: AtomicU64::new(0),
+        })
     }
 
     /// Passes an event on, unless too many wait already: no lock waits for a listener.
@@ -172,8 +181,9 @@ impl Listener {
     }
 }
 
-/// Between two looks at what has come in. Where events come one after the other, the calls that they come from need not wake this
-/// thread each time, which would cost them up to a sixth of what a lock costs.
+/// Between two looks at what has come in. Where events come one after the other, the calls that
+/// they come from need not wake this thread each time, which would cost them up to a sixth of what
+/// a lock costs.
 const BREATH: Duration = Duration::from_millis(2);
 
 /// Until nobody is left who could tell of something.

@@ -15,7 +15,9 @@ pub(super) fn count(subject: Reporter<'_>, event: &LockEventKind) {
     // Each lock counts, however many a call has.
     let locks = u32::try_from(subject.keys.len()).unwrap_or(u32::MAX);
     let count_locks = |name, labels: Vec<Label>| counter!(name, labels).increment(locks.into());
-    let time_locks = |name, time: Duration| histogram!(name, labels(subject)).record_many(time, subject.keys.len());
+    let time_locks = |name, time: Duration| {
+        histogram!(name, labels(subject)).record_many(time, subject.keys.len())
+    };
     record(|| match *event {
         // These are about a call, and are counted once.
         LockEventKind::GaveUp { reason, waited, .. } => search_ended(subject, reason, waited),
@@ -24,28 +26,46 @@ pub(super) fn count(subject: Reporter<'_>, event: &LockEventKind) {
         LockEventKind::Nested => {}
         LockEventKind::Dropped {} => count_call("distlock_calls_dropped_total", labels(subject)),
         LockEventKind::InDoubt { outcome } => count_call("distlock_doubts_total", result(outcome)),
-        LockEventKind::NotSaved { .. } => count_call("distlock_results_unsaved_total", labels(subject)),
+        LockEventKind::NotSaved { .. } => {
+            count_call("distlock_results_unsaved_total", labels(subject))
+        }
 
         LockEventKind::Acquired { .. } => gauge!("distlock_held", labels(subject)).increment(locks),
-        LockEventKind::Refused { .. } => count_locks("distlock_attempts_failed_total", result("busy")),
-        LockEventKind::Failed { .. } => count_locks("distlock_attempts_failed_total", result("store")),
+        LockEventKind::Refused { .. } => {
+            count_locks("distlock_attempts_failed_total", result("busy"))
+        }
+        LockEventKind::Failed { .. } => {
+            count_locks("distlock_attempts_failed_total", result("store"))
+        }
         LockEventKind::Renewed { late } => {
             count_locks("distlock_renewals_total", result("extended"));
             time_locks("distlock_renewal_lateness_seconds", late);
         }
-        LockEventKind::RenewalFailed { .. } => count_locks("distlock_renewals_total", result("failed")),
+        LockEventKind::RenewalFailed { .. } => {
+            count_locks("distlock_renewals_total", result("failed"))
+        }
         LockEventKind::Lost { reason, .. } => {
-            count_locks("distlock_losses_total", with(subject, "reason", word(reason)));
+            count_locks(
+                "distlock_losses_total",
+                with(subject, "reason", word(reason)),
+            );
         }
         LockEventKind::Ended { held_for } => {
             time_locks("distlock_held_seconds", held_for);
             gauge!("distlock_held", labels(subject)).decrement(locks);
         }
-        LockEventKind::ReleaseFailed { .. } => count_locks("distlock_releases_failed_total", labels(subject)),
-        LockEventKind::Reclaimed { freed } => {
-            count_locks("distlock_reclaims_total", result(if freed { "freed" } else { "nothing_there" }));
+        LockEventKind::ReleaseFailed { .. } => {
+            count_locks("distlock_releases_failed_total", labels(subject))
         }
-        LockEventKind::LeftToExpire => count_locks("distlock_reclaims_total", result("left_to_expire")),
+        LockEventKind::Reclaimed { freed } => {
+            count_locks(
+                "distlock_reclaims_total",
+                result(if freed { "freed" } else { "nothing_there" }),
+            );
+        }
+        LockEventKind::LeftToExpire => {
+            count_locks("distlock_reclaims_total", result("left_to_expire"))
+        }
     });
 }
 
@@ -67,13 +87,17 @@ pub(super) fn record(work: impl FnOnce()) {
 
 fn search_ended(subject: Reporter<'_>, result: &'static str, waited: Duration) {
     counter!("distlock_acquires_total", with(subject, "result", result)).increment(1);
-    histogram!("distlock_wait_seconds", with(subject, "result", result)).record(waited.as_secs_f64());
+    histogram!("distlock_wait_seconds", with(subject, "result", result))
+        .record(waited.as_secs_f64());
 }
 
 fn labels(subject: Reporter<'_>) -> Vec<Label> {
     let kind = subject.kind().unwrap_or("exclusive");
     let function = subject.context.function.unwrap_or("without attribute");
-    vec![Label::from_static_parts("function", function), Label::from_static_parts("kind", kind)]
+    vec![
+        Label::from_static_parts("function", function),
+        Label::from_static_parts("kind", kind),
+    ]
 }
 
 fn with(subject: Reporter<'_>, name: &'static str, value: &'static str) -> Vec<Label> {

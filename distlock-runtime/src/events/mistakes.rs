@@ -10,10 +10,12 @@ use crate::sync::Mutex;
 
 /// A function did not run. Its caller gets the error, but `or_else` may drop it.
 ///
-/// A key or an option that can't be used may come from an end user, and so again and again. The key stays out of the log. All other
-/// reasons stay, so each function says them once. A shutdown is part of every deployment, and the rest are mistakes in the program.
+/// A key or an option that can't be used may come from an end user, and so again and again. The key
+/// stays out of the log. All other reasons stay, so each function says them once. A shutdown is
+/// part of every deployment, and the rest are mistakes in the program.
 pub(crate) fn not_run(function: Option<&'static str>, error: &LockError) {
-    static TOLD: Mutex<BTreeSet<(Option<&'static str>, &'static str)>> = Mutex::new(BTreeSet::new());
+    static TOLD: Mutex<BTreeSet<(Option<&'static str>, &'static str)>> =
+        Mutex::new(BTreeSet::new());
 
     if let LockError::InvalidKey { reason, .. } | LockError::InvalidOption { reason, .. } = error {
         warn!(target: "distlock", function, kind = error.label(), reason, "function did not run");

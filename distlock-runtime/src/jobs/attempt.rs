@@ -1,4 +1,5 @@
-//! One attempt at one due time. All replicas ask for it: one runs it, and the others wait to hear its outcome or to take over.
+//! One attempt at one due time. All replicas ask for it: one runs it, and the others wait to hear
+//! its outcome or to take over.
 
 use std::future::{pending, poll_fn};
 use std::pin::pin;
@@ -17,8 +18,9 @@ use crate::options::Options;
 use crate::sync::Mutex;
 use crate::{Lease, LockError, LostReason, Release};
 
-/// For how long after a run was last seen a replica may take it over. It is well below the time for which an outcome is kept. So a replica
-/// that was paused doesn't repeat a run whose outcome has expired.
+/// For how long after a run was last seen a replica may take it over. It is well below the time for
+/// which an outcome is kept. So a replica that was paused doesn't repeat a run whose outcome has
+/// expired.
 const TAKEOVER: Duration = Duration::from_secs(30 * 60);
 
 /// The longest wait for a run that has outlasted its period.
@@ -42,14 +44,22 @@ pub(super) struct Attempt<'a> {
 impl Attempt<'_> {
     pub(super) fn new(job: &Job, due: u64, number: u32) -> Attempt<'_> {
         let next_due = job.schedule.next(due).unwrap_or(u64::MAX);
-        Attempt { job, due, number, next_due, takeover: Mutex::default(), has_run: AtomicBool::new(false) }
+        Attempt {
+            job,
+            due,
+            number,
+            next_due,
+            takeover: Mutex::default(),
+            has_run: AtomicBool::new(false),
+        }
     }
 
     pub(super) fn ran_here(&self) -> bool {
         self.has_run.load(Ordering::Relaxed)
     }
 
-    /// Returns `None` if the store was away until the next due time. The replica that runs next counts this one as skipped.
+    /// Returns `None` if the store was away until the next due time. The replica that runs next
+    /// counts this one as skipped.
     pub(super) async fn outcome<F: Future<Output = Result<(), String>>>(
         &self,
         work: &mut impl FnMut(JobRun) -> F,
@@ -76,16 +86,23 @@ impl Attempt<'_> {
         wait: Duration,
         work: &mut impl FnMut(JobRun) -> F,
     ) -> Result<Outcome, LockError> {
-        let Attempt { job, due, number, .. } = *self;
+        let Attempt {
+            job, due, number, ..
+        } = *self;
         let mut request = match number {
             1 => job.records.lock(format_args!("@{due}")),
             _ => job.records.lock(format_args!("@{due}/{number}")),
         };
-        // A run that blocks its task would keep this lock, and all replicas would wait for it. So with `max_hold`, this lock has a limit, too.
-        // It covers the wait for the job's lock, which the run before may hold for `max_hold` beyond the next due time, and then this run.
+        // A run that blocks its task would keep this lock, and all replicas would wait for it. So
+        // with `max_hold`, this lock has a limit, too. It covers the wait for the job's lock, which
+        // the run before may hold for `max_hold` beyond the next due time, and then this run.
         let mut max_wait = Options::MAX_WAIT;
         if let Some(max_hold) = job.max_hold {
-            max_wait = max_wait.min(until(self.next_due).unwrap_or_default().saturating_add(max_hold));
+            max_wait = max_wait.min(
+                until(self.next_due)
+                    .unwrap_or_default()
+                    .saturating_add(max_hold),
+            );
             request = request.max_hold(max_hold.saturating_add(max_wait + MARGIN));
         }
         // Set if this replica has decided the outcome. A shutdown then waits for the status, too.
@@ -93,17 +110,29 @@ impl Attempt<'_> {
         let asked = Time::now();
         let decide = async {
             if asked.age() > SHORTEST_WAIT && !self.time_left().is_zero() {
-                // This call has waited, so a holder may have crashed. Its other lock may take another ttl to expire.
+                // This call has waited, so a holder may have crashed. Its other lock may take
+                // another ttl to expire.
                 self.saw_run(Time::now());
             }
             let outcome = self.run_alone(max_wait, work).await?;
             decided.get_or_init(|| job.records.locks.delay_shutdown());
-            job.log.attempt_ended(due, &job.schedule.date(due), number, &outcome);
+            job.log
+                .attempt_ended(due, &job.schedule.date(due), number, &outcome);
             Ok::<_, LockError>(encode(&outcome))
         };
-        let outcome = match request.wait(wait).idempotent(job.schedule.keep(due)).name(NAME).run(decide).await {
-            // If this replica asked again, it would take over from the next one that blocks, and so on for ever.
-            Err(LockError::Lost { reason: LostReason::HeldTooLong, .. }) => held_too_long(),
+        let outcome = match request
+            .wait(wait)
+            .idempotent(job.schedule.keep(due))
+            .name(NAME)
+            .run(decide)
+            .await
+        {
+            // If this replica asked again, it would take over from the next one that blocks, and so
+            // on for ever.
+            Err(LockError::Lost {
+                reason: LostReason::HeldTooLong,
+                ..
+            }) => held_too_long(),
             saved => decode(&saved?),
         };
         if decided.get().is_some() {
@@ -112,7 +141,8 @@ impl Attempt<'_> {
         Ok(outcome)
     }
 
-    /// Runs the job under its own lock, if there is still time. An error saves nothing, so the next replica runs it.
+    /// Runs the job under its own lock, if there is still time. An error saves nothing, so the next
+    /// replica runs it.
     async fn run_alone<F: Future<Output = Result<(), String>>>(
         &self,
         max_wait: Duration,
@@ -132,15 +162,24 @@ impl Attempt<'_> {
         };
         // The outcome is saved without waiting for this release.
         let request = self.job.own_lock().release(Release::Background);
-        let call = pin!(request.wait(self.time_to_start().clamp(SHORTEST_WAIT, max_wait)).run(run));
+        let call = pin!(
+            request
+                .wait(self.time_to_start().clamp(SHORTEST_WAIT, max_wait))
+                .run(run)
+        );
         let ended = match select(pin!(outer.stopping()), call).await {
             Either::Left(((), call)) if has_lock.load(Ordering::Relaxed) => call.await,
             Either::Left(_) => Err(interruption(&outer)),
             Either::Right((ended, _)) => ended,
         };
         match ended {
-            Err(LockError::Busy { .. }) if !has_lock.load(Ordering::Relaxed) => Ok(Outcome::Skipped),
-            Err(LockError::Lost { reason: LostReason::HeldTooLong, .. }) => Ok(held_too_long()),
+            Err(LockError::Busy { .. }) if !has_lock.load(Ordering::Relaxed) => {
+                Ok(Outcome::Skipped)
+            }
+            Err(LockError::Lost {
+                reason: LostReason::HeldTooLong,
+                ..
+            }) => Ok(held_too_long()),
             ended => ended,
         }
     }
@@ -150,15 +189,20 @@ impl Attempt<'_> {
         work: &mut impl FnMut(JobRun) -> F,
     ) -> Result<Outcome, LockError> {
         let lease = current_lease()?;
-        // The requests before may have outlasted the lease, and with `OnLost::Finish` nothing has stopped them.
+        // The requests before may have outlasted the lease, and with `OnLost::Finish` nothing has
+        // stopped them.
         lease.ensure_held()?;
         self.has_run.store(true, Ordering::Relaxed);
-        let run =
-            JobRun { due: UNIX_EPOCH + Duration::from_secs(self.due), attempt: self.number, lease: lease.clone() };
+        let run = JobRun {
+            due: UNIX_EPOCH + Duration::from_secs(self.due),
+            attempt: self.number,
+            lease: lease.clone(),
+        };
         let mut work = pin!(async { work(run).await });
         let running = poll_fn(|cx| {
             self.saw_run(Time::now());
-            contained(|| work.as_mut().poll(cx)).unwrap_or_else(|panic| Poll::Ready(Err(format!("panicked: {panic}"))))
+            contained(|| work.as_mut().poll(cx))
+                .unwrap_or_else(|panic| Poll::Ready(Err(format!("panicked: {panic}"))))
         });
         // `max_hold` also stops a job with `OnLost::Finish`.
         let max_hold = async {
@@ -168,7 +212,10 @@ impl Attempt<'_> {
         };
         match select(pin!(running), pin!(max_hold)).await {
             Either::Left((Ok(()), _)) => Ok(Outcome::Succeeded { ended: now() }),
-            Either::Left((Err(error), _)) if !lease.is_stopping() => Ok(Outcome::Failed { ended: now(), error }),
+            Either::Left((Err(error), _)) if !lease.is_stopping() => Ok(Outcome::Failed {
+                ended: now(),
+                error,
+            }),
             _ => Err(interruption(&lease)),
         }
     }
@@ -181,19 +228,30 @@ impl Attempt<'_> {
         self.takeover.lock().remaining()
     }
 
-    /// For how long this due time matters: until the next one, or for as long as its run may need a takeover.
+    /// For how long this due time matters: until the next one, or for as long as its run may need a
+    /// takeover.
     fn time_left(&self) -> Duration {
-        until(self.next_due).unwrap_or_default().max(self.takeover_left())
+        until(self.next_due)
+            .unwrap_or_default()
+            .max(self.takeover_left())
     }
 
     fn time_to_start(&self) -> Duration {
-        let limit = self.job.schedule.start_within.map(|time| until(self.due.saturating_add(time.as_secs())));
-        self.time_left().min(limit.map_or(Duration::MAX, Option::unwrap_or_default))
+        let limit = self
+            .job
+            .schedule
+            .start_within
+            .map(|time| until(self.due.saturating_add(time.as_secs())));
+        self.time_left()
+            .min(limit.map_or(Duration::MAX, Option::unwrap_or_default))
     }
 }
 
 fn held_too_long() -> Outcome {
-    Outcome::Failed { ended: now(), error: "it was stopped after `max_hold`".to_owned() }
+    Outcome::Failed {
+        ended: now(),
+        error: "it was stopped after `max_hold`".to_owned(),
+    }
 }
 
 /// Each caller runs under a lock, so this doesn't fail.

@@ -1,4 +1,5 @@
-//! The due times of a cron expression in a time zone. `distlock_duration::cron` reads the expression, also for the attribute.
+//! The due times of a cron expression in a time zone. `distlock_duration::cron` reads the
+//! expression, also for the attribute.
 
 use croner::JobType;
 use jiff::Timestamp;
@@ -20,30 +21,61 @@ pub(super) struct Cron {
 impl Cron {
     pub(super) fn new(expression: &str, tz: &str) -> Result<Cron, LockError> {
         let wrong = |problem: String| invalid("cron", format!("it {}", OneLine(&problem)));
-        let distlock_duration::cron::Expression { pattern, text, warning } =
-            distlock_duration::cron::parse(expression).map_err(wrong)?;
+        let distlock_duration::cron::Expression {
+            pattern,
+            text,
+            warning,
+        } = distlock_duration::cron::parse(expression).map_err(wrong)?;
         // With the machine's database, the replicas could disagree.
-        let zone = TimeZoneDatabase::bundled().get(tz.trim()).ok().filter(|zone| !zone.is_unknown());
-        let unknown = || invalid("tz", format!("`{}` is no time zone; write one such as `Europe/Berlin`", OneLine(tz)));
+        let zone = TimeZoneDatabase::bundled()
+            .get(tz.trim())
+            .ok()
+            .filter(|zone| !zone.is_unknown());
+        let unknown = || {
+            invalid(
+                "tz",
+                format!(
+                    "`{}` is no time zone; write one such as `Europe/Berlin`",
+                    OneLine(tz)
+                ),
+            )
+        };
         let zone = zone.ok_or_else(unknown)?;
         let text = format!("{text} in {}", zone.iana_name().unwrap_or("UTC"));
-        Ok(Cron { pattern, zone, text, warning })
+        Ok(Cron {
+            pattern,
+            zone,
+            text,
+            warning,
+        })
     }
 
     pub(super) fn next(&self, time: u64) -> Option<u64> {
         let start = timestamp(time)?;
         let due = self.find_after(start, self.zone.clone())?;
-        self.end_of_missed_gap(start, due).unwrap_or(due).as_second().try_into().ok()
+        self.end_of_missed_gap(start, due)
+            .unwrap_or(due)
+            .as_second()
+            .try_into()
+            .ok()
     }
 
-    /// Returns the end of a gap before `due` in which the clocks skip a fixed time of the expression. croner misses one that ends at midnight.
+    /// Returns the end of a gap before `due` in which the clocks skip a fixed time of the
+    /// expression. croner misses one that ends at midnight.
     fn end_of_missed_gap(&self, start: Timestamp, due: Timestamp) -> Option<Timestamp> {
         let mut offset = self.zone.to_offset(start);
         let is_fixed = self.pattern.determine_job_type() == JobType::FixedTime;
-        for change in self.zone.following(start).take_while(|change| is_fixed && change.timestamp() < due) {
+        for change in self
+            .zone
+            .following(start)
+            .take_while(|change| is_fixed && change.timestamp() < due)
+        {
             let time = change.timestamp().as_second();
             let gap = i64::from(change.offset().seconds() - offset.seconds());
-            let without_change = self.find_after(Timestamp::from_second(time - 1).ok()?, TimeZone::fixed(offset))?;
+            let without_change = self.find_after(
+                Timestamp::from_second(time - 1).ok()?,
+                TimeZone::fixed(offset),
+            )?;
             if without_change.as_second() < time + gap {
                 return Some(change.timestamp());
             }
@@ -53,11 +85,18 @@ impl Cron {
     }
 
     fn find_after(&self, time: Timestamp, zone: TimeZone) -> Option<Timestamp> {
-        Some(self.pattern.find_next_occurrence(&time.to_zoned_datetime(zone), false).ok()?.timestamp())
+        Some(
+            self.pattern
+                .find_next_occurrence(&time.to_zoned_datetime(zone), false)
+                .ok()?
+                .timestamp(),
+        )
     }
 
     pub(super) fn date(&self, time: u64) -> String {
-        timestamp(time).map(|time| time.to_zoned_datetime(self.zone.clone()).to_string()).unwrap_or_default()
+        timestamp(time)
+            .map(|time| time.to_zoned_datetime(self.zone.clone()).to_string())
+            .unwrap_or_default()
     }
 }
 
@@ -72,32 +111,91 @@ mod tests {
     use crate::Schedule;
 
     fn time(text: &str) -> u64 {
-        format!("2027-{text}:00Z").parse::<Timestamp>().unwrap().as_second().unsigned_abs()
+        format!("2027-{text}:00Z")
+            .parse::<Timestamp>()
+            .unwrap()
+            .as_second()
+            .unsigned_abs()
     }
 
-    /// A replica may start at any time, also within a repeated hour, and has to find the same due times.
+    /// A replica may start at any time, also within a repeated hour, and has to find the same due
+    /// times.
     #[test]
     fn summer_time_neither_skips_nor_repeats_a_run() {
         let table = [
-            ("30 2 * * *", "Europe/Berlin", ["03-27T01:30", "03-28T01:00", "03-29T00:30"]),
-            ("30 2 * * *", "Europe/Berlin", ["10-30T00:30", "10-31T00:30", "11-01T01:30"]),
-            ("0 2,3 * * *", "Europe/Berlin", ["03-27T02:00", "03-28T01:00", "03-29T00:00"]),
-            ("0 2,14 * * *", "Europe/Berlin", ["10-30T12:00", "10-31T00:00", "10-31T13:00"]),
-            ("30 * * * *", "Europe/Berlin", ["03-27T23:30", "03-28T00:30", "03-28T01:30"]),
-            ("30 * * * *", "Europe/Berlin", ["10-31T00:30", "10-31T01:30", "10-31T02:30"]),
-            ("30 2 * * *", "America/New_York", ["03-13T07:30", "03-14T07:00", "03-15T06:30"]),
-            ("30 1 * * *", "America/New_York", ["11-06T05:30", "11-07T05:30", "11-08T06:30"]),
-            ("15 2 * * *", "Australia/Lord_Howe", ["10-01T15:45", "10-02T15:30", "10-03T15:15"]),
-            ("45 1 * * *", "Australia/Lord_Howe", ["04-02T14:45", "04-03T14:45", "04-04T15:15"]),
-            ("0 23 * * SAT", "America/Nuuk", ["03-21T01:00", "03-28T01:00", "04-04T00:00"]),
+            (
+                "30 2 * * *",
+                "Europe/Berlin",
+                ["03-27T01:30", "03-28T01:00", "03-29T00:30"],
+            ),
+            (
+                "30 2 * * *",
+                "Europe/Berlin",
+                ["10-30T00:30", "10-31T00:30", "11-01T01:30"],
+            ),
+            (
+                "0 2,3 * * *",
+                "Europe/Berlin",
+                ["03-27T02:00", "03-28T01:00", "03-29T00:00"],
+            ),
+            (
+                "0 2,14 * * *",
+                "Europe/Berlin",
+                ["10-30T12:00", "10-31T00:00", "10-31T13:00"],
+            ),
+            (
+                "30 * * * *",
+                "Europe/Berlin",
+                ["03-27T23:30", "03-28T00:30", "03-28T01:30"],
+            ),
+            (
+                "30 * * * *",
+                "Europe/Berlin",
+                ["10-31T00:30", "10-31T01:30", "10-31T02:30"],
+            ),
+            (
+                "30 2 * * *",
+                "America/New_York",
+                ["03-13T07:30", "03-14T07:00", "03-15T06:30"],
+            ),
+            (
+                "30 1 * * *",
+                "America/New_York",
+                ["11-06T05:30", "11-07T05:30", "11-08T06:30"],
+            ),
+            (
+                "15 2 * * *",
+                "Australia/Lord_Howe",
+                ["10-01T15:45", "10-02T15:30", "10-03T15:15"],
+            ),
+            (
+                "45 1 * * *",
+                "Australia/Lord_Howe",
+                ["04-02T14:45", "04-03T14:45", "04-04T15:15"],
+            ),
+            (
+                "0 23 * * SAT",
+                "America/Nuuk",
+                ["03-21T01:00", "03-28T01:00", "04-04T00:00"],
+            ),
         ];
         for (expression, tz, dues) in table {
             let schedule = Schedule::cron(expression, tz).unwrap();
             let [first, second, third] = dues.map(time);
             for now in (first..third).step_by(15 * 60) {
-                let expected = if now < second { (first, second) } else { (second, third) };
+                let expected = if now < second {
+                    (first, second)
+                } else {
+                    (second, third)
+                };
                 let found = (schedule.latest(first, now), schedule.next(now).unwrap());
-                assert_eq!(found, expected, "`{expression}` in {tz}, {} s after {}", now - first, dues[0]);
+                assert_eq!(
+                    found,
+                    expected,
+                    "`{expression}` in {tz}, {} s after {}",
+                    now - first,
+                    dues[0]
+                );
             }
         }
     }
@@ -105,8 +203,14 @@ mod tests {
     #[test]
     fn spelling_changes_no_schedule() {
         let text = |expression, tz| Schedule::cron(expression, tz).unwrap().to_string();
-        assert_eq!(text(" 0  2 * * mon\r\n", "europe/berlin\r"), text("0 2 * * MON", "Europe/Berlin"));
-        assert_eq!(Schedule::cron("@daily", "UTC").unwrap().next(1), Some(86_400));
+        assert_eq!(
+            text(" 0  2 * * mon\r\n", "europe/berlin\r"),
+            text("0 2 * * MON", "Europe/Berlin")
+        );
+        assert_eq!(
+            Schedule::cron("@daily", "UTC").unwrap().next(1),
+            Some(86_400)
+        );
     }
 
     #[test]
@@ -123,16 +227,28 @@ mod tests {
         ] {
             let schedule = Schedule::cron(expression, "UTC").unwrap();
             let found: Vec<_> = schedule.after(time("01-01T00:00")).take(3).collect();
-            assert_eq!(found, dues.map(|day| time(&format!("{day}T03:00"))), "{expression}");
+            assert_eq!(
+                found,
+                dues.map(|day| time(&format!("{day}T03:00"))),
+                "{expression}"
+            );
             assert_eq!(schedule.warning().is_some(), warns, "{expression}");
         }
     }
 
     #[test]
     fn a_date_names_its_zone() {
-        let schedule = Schedule::parse(&Schedule::cron("@daily", "Europe/Berlin").unwrap().to_string()).unwrap();
+        let schedule = Schedule::parse(
+            &Schedule::cron("@daily", "Europe/Berlin")
+                .unwrap()
+                .to_string(),
+        )
+        .unwrap();
         let due = schedule.next(time("01-01T00:00")).unwrap();
-        assert_eq!(schedule.date(due), "2027-01-02T00:00:00+01:00[Europe/Berlin]");
+        assert_eq!(
+            schedule.date(due),
+            "2027-01-02T00:00:00+01:00[Europe/Berlin]"
+        );
     }
 
     #[test]
@@ -151,14 +267,25 @@ mod tests {
             ("1h", "UTC", "`every`"),
             ("@dialy", "UTC", "`@daily`"),
             ("0 25 * * *", "UTC", "`25` as its hour; write 0 to 23"),
-            ("0 22-2 * * *", "UTC", "as its hour, and a range can't run backwards"),
-            ("0 2 * * FRI-MON", "UTC", "as its weekday, and a range can't run backwards"),
+            (
+                "0 22-2 * * *",
+                "UTC",
+                "as its hour, and a range can't run backwards",
+            ),
+            (
+                "0 2 * * FRI-MON",
+                "UTC",
+                "as its weekday, and a range can't run backwards",
+            ),
             ("0 2 * * monday", "UTC", "`SUN` to `SAT`"),
             ("0 0 30 2 *", "UTC", "matches no date"),
             ("0 2 * * *", "Berlin", "no time zone"),
         ] {
             let error = Schedule::cron(expression, tz).unwrap_err().to_string();
-            assert!(error.contains(cause) && !error.to_lowercase().contains("secret"), "{error}");
+            assert!(
+                error.contains(cause) && !error.to_lowercase().contains("secret"),
+                "{error}"
+            );
         }
     }
 }

@@ -1,11 +1,14 @@
 //! Keeps a due time from running after a later one.
 //!
-//! Each run saves its due time before it starts, under the job's lock. A run that finds a later one there is skipped.
+//! Each run saves its due time before it starts, under the job's lock. A run that finds a later one
+//! there is skipped.
 //!
-//! That later due time may be in the future of this replica's clock. Then either another replica's clock is ahead, or a clock was ahead and
-//! has been corrected. In the first case the other replica goes on running the job, so the saved time changes within a period. If it doesn't,
-//! this replica's clock counts, because the job would otherwise sleep until that time. Each process measures that period anew. So a time that
-//! is further ahead than clocks may differ counts only once this process has seen it change.
+//! That later due time may be in the future of this replica's clock. Then either another replica's
+//! clock is ahead, or a clock was ahead and has been corrected. In the first case the other replica
+//! goes on running the job, so the saved time changes within a period. If it doesn't, this
+//! replica's clock counts, because the job would otherwise sleep until that time. Each process
+//! measures that period anew. So a time that is further ahead than clocks may differ counts only
+//! once this process has seen it change.
 
 use std::time::Duration;
 
@@ -27,12 +30,25 @@ pub(super) struct FutureRun {
 }
 
 impl Job {
-    /// Saves that the run for `due` starts. Returns `false` if a later one has started. The caller holds the job's lock.
+    /// Saves that the run for `due` starts. Returns `false` if a later one has started. The caller
+    /// holds the job's lock.
     pub(super) async fn start_run(&self, due: u64) -> Result<bool, LockError> {
-        let started = self.records.read(STARTED).await?.and_then(|started| started.as_u64());
-        // Processes of an older version write only the status. One that has crashed while writing it must not hold up this run.
-        let ended = self.records.status_at_once().await.and_then(|status| number(&status, "/last/due"));
-        if started.max(ended).is_some_and(|latest| latest > due && self.run_counts(latest)) {
+        let started = self
+            .records
+            .read(STARTED)
+            .await?
+            .and_then(|started| started.as_u64());
+        // Processes of an older version write only the status. One that has crashed while writing
+        // it must not hold up this run.
+        let ended = self
+            .records
+            .status_at_once()
+            .await
+            .and_then(|status| number(&status, "/last/due"));
+        if started
+            .max(ended)
+            .is_some_and(|latest| latest > due && self.run_counts(latest))
+        {
             return Ok(false);
         }
         self.records.replace(STARTED, due.into()).await?;
@@ -42,7 +58,12 @@ impl Job {
     /// Whether the run for `due` keeps earlier due times from running.
     fn run_counts(&self, due: u64) -> bool {
         self.note_run(due);
-        due <= now() || self.future_run.lock().counts_until.is_some_and(|until| Time::now() < until)
+        due <= now()
+            || self
+                .future_run
+                .lock()
+                .counts_until
+                .is_some_and(|until| Time::now() < until)
     }
 
     /// Starts the period for which a run counts, if it is in the future and new to this process.
@@ -51,12 +72,18 @@ impl Job {
         if due > now() && run.due != due {
             let is_credible = run.due != 0 || due <= now() + SKEW.as_secs();
             let period = Duration::from_secs(self.schedule.next(due).unwrap_or(due) - due);
-            *run = FutureRun { due, counts_until: is_credible.then(|| Time::after(period + MARGIN)) };
+            *run = FutureRun {
+                due,
+                counts_until: is_credible.then(|| Time::after(period + MARGIN)),
+            };
         }
     }
 
     /// Notes that this replica has reached `due` by a clock that has since been set back.
     pub(super) fn forget_future_run(&self, due: u64) {
-        *self.future_run.lock() = FutureRun { due, counts_until: None };
+        *self.future_run.lock() = FutureRun {
+            due,
+            counts_until: None,
+        };
     }
 }

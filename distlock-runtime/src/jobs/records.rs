@@ -1,7 +1,8 @@
-//! Reads and replaces the records of a job. Each is the saved result of an idempotent call. `docs/reference/formats.md` has their format.
+//! Reads and replaces the records of a job. Each is the saved result of an idempotent call.
+//! `docs/reference/formats.md` has their format.
 //!
-//! A result is replaced in two requests: one forgets it, and one saves the new one. So the status has a copy meanwhile, and after a crash
-//! in between.
+//! A result is replaced in two requests: one forgets it, and one saves the new one. So the status
+//! has a copy meanwhile, and after a crash in between.
 
 use std::fmt::Display;
 use std::time::Duration;
@@ -30,7 +31,10 @@ pub(super) struct Records {
 impl Records {
     /// Asks for the lock on the job's key with this suffix.
     pub(super) fn lock(&self, suffix: impl Display) -> LockRequest {
-        self.locks.lock(format!("{}{suffix}", self.name)).with(|_| self.options).fencing_token(false)
+        self.locks
+            .lock(format!("{}{suffix}", self.name))
+            .with(|_| self.options)
+            .fencing_token(false)
     }
 
     /// Looks without a lock, so it needs no right to write.
@@ -55,11 +59,22 @@ impl Records {
     /// Returns `None` also if the status is being replaced, or can't be read now.
     pub(super) async fn status_at_once(&self) -> Option<Value> {
         let options = self.options.wait(Duration::ZERO).retry(0);
-        Records { locks: self.locks.clone(), name: self.name.clone(), options }.read(STATUS).await.ok()?
+        Records {
+            locks: self.locks.clone(),
+            name: self.name.clone(),
+            options,
+        }
+        .read(STATUS)
+        .await
+        .ok()?
     }
 
-    /// Replaces the status by what `change` returns for it, and returns that. The lock keeps other writers out, and readers wait for it.
-    pub(super) async fn change_status(&self, change: impl FnOnce(Value) -> Value) -> Result<Value, LockError> {
+    /// Replaces the status by what `change` returns for it, and returns that. The lock keeps other
+    /// writers out, and readers wait for it.
+    pub(super) async fn change_status(
+        &self,
+        change: impl FnOnce(Value) -> Value,
+    ) -> Result<Value, LockError> {
         let replace = async {
             self.replace(LISTED, era().into()).await?;
             let (status, copy) = match self.read(STATUS).await? {
@@ -67,7 +82,8 @@ impl Records {
                 status => (status, None),
             };
             let new = change(status.clone().or(copy.clone()).unwrap_or_default());
-            // Without a status, the copy is all that a crash has left, so it stays until the status is saved.
+            // Without a status, the copy is all that a crash has left, so it stays until the status
+            // is saved.
             if status.is_some() {
                 self.replace(COPY, new.clone()).await?;
             }
@@ -82,7 +98,8 @@ impl Records {
 
     /// Returns `None` if there is no record, or none that can be read.
     pub(super) async fn read(&self, suffix: &str) -> Result<Option<Value>, LockError> {
-        // The call's function runs only if there is no record. It then fails with `None`, so nothing is saved. The call's own errors are `Some`.
+        // The call's function runs only if there is no record. It then fails with `None`, so
+        // nothing is saved. The call's own errors are `Some`.
         match self.call(suffix, Err(None)).await {
             Ok(saved) => Ok(Some(saved)),
             Err(None | Some(LockError::UnreadableResult { .. })) => Ok(None),
@@ -100,17 +117,34 @@ impl Records {
     }
 
     async fn forget(&self, suffix: &str) -> Result<(), LockError> {
-        self.locks.forget(format!("{}{suffix}", self.name)).await.map(drop)
+        self.locks
+            .forget(format!("{}{suffix}", self.name))
+            .await
+            .map(drop)
     }
 
     /// Returns the saved record. If there is none, this returns `otherwise`, and saves an `Ok`.
-    async fn call<E: From<LockError>>(&self, suffix: &str, otherwise: Result<Value, E>) -> Result<Value, E> {
-        let request = self.lock(suffix).reentrant(true).release(Release::Confirmed);
-        Box::pin(request.idempotent(Options::MAX_KEEP).name(NAME).run(async { otherwise })).await
+    async fn call<E: From<LockError>>(
+        &self,
+        suffix: &str,
+        otherwise: Result<Value, E>,
+    ) -> Result<Value, E> {
+        let request = self
+            .lock(suffix)
+            .reentrant(true)
+            .release(Release::Confirmed);
+        Box::pin(
+            request
+                .idempotent(Options::MAX_KEEP)
+                .name(NAME)
+                .run(async { otherwise }),
+        )
+        .await
     }
 }
 
-/// The number of the present period of 100 days. A job saves its records again in each, so that they never expire while it is scheduled.
+/// The number of the present period of 100 days. A job saves its records again in each, so that
+/// they never expire while it is scheduled.
 pub(super) fn era() -> u64 {
     now() / ERA_SECS
 }

@@ -18,8 +18,15 @@ pub(super) struct Running(JobId);
 
 impl Running {
     pub(super) fn enter(job: &Job) -> Running {
-        let id = (Arc::as_ptr(&job.records.locks.store()).addr(), job.records.name.clone());
-        let count = *RUNNING.lock().entry(id.clone()).and_modify(|count| *count += 1).or_insert(1);
+        let id = (
+            Arc::as_ptr(&job.records.locks.store()).addr(),
+            job.records.name.clone(),
+        );
+        let count = *RUNNING
+            .lock()
+            .entry(id.clone())
+            .and_modify(|count| *count += 1)
+            .or_insert(1);
         if count > 1 {
             job.log.advise(
                 "another job of this process has the same key, so only one of them runs at a due time of both",
@@ -33,7 +40,8 @@ impl Running {
             );
         }
         if let Some(advice) = job.schedule.warning() {
-            job.log.advise("the cron expression may not mean what it seems to", advice);
+            job.log
+                .advise("the cron expression may not mean what it seems to", advice);
         }
         Running(id)
     }

@@ -34,34 +34,50 @@ enum Times {
 }
 
 impl Schedule {
-    /// Makes a job due at each multiple of `period` since 1970: with an hour, at each full hour of UTC. Range: whole seconds, from 1 s to
-    /// 365 days.
+    /// Makes a job due at each multiple of `period` since 1970: with an hour, at each full hour of
+    /// UTC. Range: whole seconds, from 1 s to 365 days.
     pub fn every(period: Duration) -> Schedule {
-        Schedule { times: Times::Every(period), start_within: None, attempts: 1 }
+        Schedule {
+            times: Times::Every(period),
+            start_within: None,
+            attempts: 1,
+        }
     }
 
-    /// Makes a job due at the times of a cron expression with five fields, in a time zone such as `Europe/Berlin` or `UTC`. It needs the
-    /// Cargo feature `cron`.
+    /// Makes a job due at the times of a cron expression with five fields, in a time zone such as
+    /// `Europe/Berlin` or `UTC`. It needs the Cargo feature `cron`.
     ///
-    /// A fixed time that summer time skips is due when the gap ends. One that comes twice is due the first time. An expression with `*` or a
-    /// step in its hour or minute follows real time. An expression that versions of cron read differently gets a warning when its job starts.
+    /// A fixed time that summer time skips is due when the gap ends. One that comes twice is due
+    /// the first time. An expression with `*` or a step in its hour or minute follows real time. An
+    /// expression that versions of cron read differently gets a warning when its job starts.
     ///
     /// # Errors
     ///
-    /// [`LockError::InvalidOption`] if the expression can't be read or never matches, or the time zone is unknown.
+    /// [`LockError::InvalidOption`] if the expression can't be read or never matches, or the time
+    /// zone is unknown.
     #[cfg(feature = "cron")]
     pub fn cron(expression: &str, tz: &str) -> Result<Schedule, LockError> {
-        Ok(Schedule { times: Times::Cron(Box::new(Cron::new(expression, tz)?)), start_within: None, attempts: 1 })
+        Ok(Schedule {
+            times: Times::Cron(Box::new(Cron::new(expression, tz)?)),
+            start_within: None,
+            attempts: 1,
+        })
     }
 
-    /// Skips a run that can't start within this time after it was due, from 1 s on. That also ends further attempts, and the takeover
-    /// after a crash. By default, a run may start until the next one is due.
+    /// Skips a run that can't start within this time after it was due, from 1 s on. That also ends
+    /// further attempts, and the takeover after a crash. By default, a run may start until the next
+    /// one is due.
     pub fn start_within(self, start_within: Duration) -> Schedule {
-        Schedule { start_within: Some(start_within), ..self }
+        Schedule {
+            start_within: Some(start_within),
+            ..self
+        }
     }
 
-    /// Sets how often a due time is tried, over all processes, if the job fails. Range: 1, the default, to 100. The pauses double from 10 s
-    /// on, and are shorter if the attempts wouldn't fit otherwise. Processes other than the one that has failed pause up to 5 s less, so they try first.
+    /// Sets how often a due time is tried, over all processes, if the job fails. Range: 1, the
+    /// default, to 100. The pauses double from 10 s on, and are shorter if the attempts wouldn't
+    /// fit otherwise. Processes other than the one that has failed pause up to 5 s less, so they
+    /// try first.
     pub fn attempts(self, attempts: u32) -> Schedule {
         Schedule { attempts, ..self }
     }
@@ -79,14 +95,22 @@ impl Schedule {
         if let Some((expression, tz)) = text.split_once(" in ") {
             return Schedule::cron(expression, tz).ok();
         }
-        let seconds = text.strip_prefix("every ")?.strip_suffix('s')?.parse().ok()?;
-        Some(Schedule::every(Duration::from_secs(seconds))).filter(|schedule| schedule.check().is_ok())
+        let seconds = text
+            .strip_prefix("every ")?
+            .strip_suffix('s')?
+            .parse()
+            .ok()?;
+        Some(Schedule::every(Duration::from_secs(seconds)))
+            .filter(|schedule| schedule.check().is_ok())
     }
 
     /// Writes a time as a date with the schedule's zone.
     pub(super) fn date(&self, time: u64) -> String {
         match &self.times {
-            Times::Every(_) => humantime::format_rfc3339_seconds(UNIX_EPOCH + Duration::from_secs(time)).to_string(),
+            Times::Every(_) => {
+                humantime::format_rfc3339_seconds(UNIX_EPOCH + Duration::from_secs(time))
+                    .to_string()
+            }
             #[cfg(feature = "cron")]
             Times::Cron(cron) => cron.date(time),
         }
@@ -102,17 +126,23 @@ impl Schedule {
     }
 
     pub(super) fn check(&self) -> Result<(), LockError> {
-        let is_period = |period: &Duration| (1..=Options::MAX_KEEP.as_secs()).contains(&period.as_secs());
+        let is_period =
+            |period: &Duration| (1..=Options::MAX_KEEP.as_secs()).contains(&period.as_secs());
         match (&self.times, self.start_within) {
             (Times::Every(period), _) if !is_period(period) || period.subsec_nanos() > 0 => {
-                Err(invalid("every", format!("{period:?}; it must be whole seconds, from 1 s to 365 days")))
+                Err(invalid(
+                    "every",
+                    format!("{period:?}; it must be whole seconds, from 1 s to 365 days"),
+                ))
             }
-            (_, Some(time)) if time.as_secs() == 0 => {
-                Err(invalid("start_within", format!("{time:?}; it must be at least 1 s")))
-            }
-            _ if !(1..=MOST_ATTEMPTS).contains(&self.attempts) => {
-                Err(invalid("attempts", format!("{}; there must be from 1 to {MOST_ATTEMPTS}", self.attempts)))
-            }
+            (_, Some(time)) if time.as_secs() == 0 => Err(invalid(
+                "start_within",
+                format!("{time:?}; it must be at least 1 s"),
+            )),
+            _ if !(1..=MOST_ATTEMPTS).contains(&self.attempts) => Err(invalid(
+                "attempts",
+                format!("{}; there must be from 1 to {MOST_ATTEMPTS}", self.attempts),
+            )),
             _ => Ok(()),
         }
     }
@@ -120,7 +150,9 @@ impl Schedule {
     /// The first due time after `time`.
     pub(super) fn next(&self, time: u64) -> Option<u64> {
         match &self.times {
-            Times::Every(period) => (time / period.as_secs()).checked_add(1)?.checked_mul(period.as_secs()),
+            Times::Every(period) => (time / period.as_secs())
+                .checked_add(1)?
+                .checked_mul(period.as_secs()),
             #[cfg(feature = "cron")]
             Times::Cron(cron) => cron.next(time),
         }
@@ -130,33 +162,49 @@ impl Schedule {
         successors(self.next(time), |due| self.next(*due))
     }
 
-    /// The last due time from `first` to `now`. It looks ever further back, because `first` may be long ago.
+    /// The last due time from `first` to `now`. It looks ever further back, because `first` may be
+    /// long ago.
     pub(super) fn latest(&self, first: u64, now: u64) -> u64 {
-        let spans =
-            successors(Some(64_u64), |span| span.checked_mul(2).filter(|span| span / 2 < now.saturating_sub(first)));
-        let mut found =
-            spans.filter_map(|span| self.after(now.saturating_sub(span)).take_while(|due| *due <= now).last());
+        let spans = successors(Some(64_u64), |span| {
+            span.checked_mul(2)
+                .filter(|span| span / 2 < now.saturating_sub(first))
+        });
+        let mut found = spans.filter_map(|span| {
+            self.after(now.saturating_sub(span))
+                .take_while(|due| *due <= now)
+                .last()
+        });
         found.next().unwrap_or(first).max(first)
     }
 
-    /// For how long the outcome of a run is kept: for three periods, and for the replica whose clock is last.
+    /// For how long the outcome of a run is kept: for three periods, and for the replica whose
+    /// clock is last.
     pub(super) fn keep(&self, due: u64) -> Duration {
         let periods = self.after(due).take(3).last().unwrap_or(due) - due;
         (Duration::from_secs(periods) + SKEW).min(Options::MAX_KEEP)
     }
 
-    /// The pause after a failed attempt. All pauses together take at most half of the time in which an attempt may start.
+    /// The pause after a failed attempt. All pauses together take at most half of the time in which
+    /// an attempt may start.
     ///
-    /// The fault may be that of one replica. So the others go before the one that `has_failed`, also if its clock is a little ahead.
+    /// The fault may be that of one replica. So the others go before the one that `has_failed`,
+    /// also if its clock is a little ahead.
     pub(super) fn pause_after(&self, due: u64, attempt: u32, has_failed: bool) -> Duration {
         let period = Duration::from_secs(self.next(due).unwrap_or(u64::MAX) - due);
         let longest = period.min(self.start_within.unwrap_or(period)) / (2 * self.attempts);
-        let pause = FIRST_PAUSE.saturating_mul(2_u32.saturating_pow(attempt - 1)).min(longest);
-        if has_failed { pause } else { pause.saturating_sub((pause * 3 / 4).min(FIRST_PAUSE / 2)) }
+        let pause = FIRST_PAUSE
+            .saturating_mul(2_u32.saturating_pow(attempt - 1))
+            .min(longest);
+        if has_failed {
+            pause
+        } else {
+            pause.saturating_sub((pause * 3 / 4).min(FIRST_PAUSE / 2))
+        }
     }
 }
 
-/// Names the due times. The text is saved, so that a replica can tell whether the schedule has changed.
+/// Names the due times. The text is saved, so that a replica can tell whether the schedule has
+/// changed.
 impl fmt::Display for Schedule {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match &self.times {
@@ -177,21 +225,40 @@ mod tests {
 
     #[test]
     fn periods_count_from_1970() {
-        assert_eq!([0, 59, 60, 61].map(|time| every(60).next(time)), [60, 60, 120, 120].map(Some));
+        assert_eq!(
+            [0, 59, 60, 61].map(|time| every(60).next(time)),
+            [60, 60, 120, 120].map(Some)
+        );
     }
 
     #[test]
     fn only_the_latest_due_time_is_left() {
-        for (now, expected) in [(30, 60), (60, 60), (119, 60), (120, 120), (179, 120), (1_800_000_059, 1_800_000_000)] {
+        for (now, expected) in [
+            (30, 60),
+            (60, 60),
+            (119, 60),
+            (120, 120),
+            (179, 120),
+            (1_800_000_059, 1_800_000_000),
+        ] {
             assert_eq!(every(60).latest(60, now), expected, "at {now}");
         }
     }
 
     #[test]
     fn the_pauses_double_and_fit_into_the_period() {
-        let pauses = |schedule: Schedule| [1, 2, 3].map(|attempt| schedule.pause_after(0, attempt, true).as_millis());
+        let pauses = |schedule: Schedule| {
+            [1, 2, 3].map(|attempt| schedule.pause_after(0, attempt, true).as_millis())
+        };
         assert_eq!(pauses(every(86_400).attempts(4)), [10_000, 20_000, 40_000]);
         assert_eq!(pauses(every(2).attempts(4)), [250; 3]);
-        assert_eq!(pauses(every(86_400).attempts(4).start_within(Duration::from_secs(120))), [10_000, 15_000, 15_000]);
+        assert_eq!(
+            pauses(
+                every(86_400)
+                    .attempts(4)
+                    .start_within(Duration::from_secs(120))
+            ),
+            [10_000, 15_000, 15_000]
+        );
     }
 }

@@ -24,12 +24,20 @@ pub(super) struct Releases {
 impl Releases {
     pub(super) fn send(shared: &Arc<Shared>, leftovers: Vec<Leftover>) {
         for leftover in leftovers {
-            task::spawn(Releases { shared: shared.clone(), leftover: Some(leftover) }.run());
+            task::spawn(
+                Releases {
+                    shared: shared.clone(),
+                    leftover: Some(leftover),
+                }
+                .run(),
+            );
         }
     }
 
     async fn run(mut self) {
-        let Some(_permit) = self.admit().await else { return };
+        let Some(_permit) = self.admit().await else {
+            return;
+        };
         if Box::pin(self.save_result()).await.is_continue() {
             Box::pin(self.release_locks()).await;
         }
@@ -39,8 +47,13 @@ impl Releases {
     async fn admit(&mut self) -> Option<Permit> {
         let leftover = self.leftover.as_mut()?;
         let (acquisition, time) = (leftover.acquisition.clone(), leftover.expires.remaining());
-        let lane = acquisition.result().map_or(Lane::Cleanup, |result| Lane::of_result(&result.text));
-        let admitted = self.shared.admission.admit_when_up(&acquisition.request, lane, |_| leftover.delay());
+        let lane = acquisition
+            .result()
+            .map_or(Lane::Cleanup, |result| Lane::of_result(&result.text));
+        let admitted = self
+            .shared
+            .admission
+            .admit_when_up(&acquisition.request, lane, |_| leftover.delay());
         let permit = tokio::time::timeout(time, admitted).await.ok();
         let is_reported = leftover.is_reported;
         if permit.is_none() && self.settle(Err(&StoreError::transient("the store is down"))) {
@@ -55,26 +68,37 @@ impl Releases {
 
     /// Saves the result, if there is one. Breaks if the locks are to stay.
     async fn save_result(&mut self) -> ControlFlow<()> {
-        let Some(leftover) = &mut self.leftover else { return ControlFlow::Break(()) };
+        let Some(leftover) = &mut self.leftover else {
+            return ControlFlow::Break(());
+        };
         let (store, acquisition) = (&*self.shared.store, leftover.acquisition.clone());
-        let Some(result) = acquisition.result() else { return ControlFlow::Continue(()) };
+        let Some(result) = acquisition.result() else {
+            return ControlFlow::Continue(());
+        };
         let subject = acquisition.reporter();
         let is_shutting_down = self.shared.lock().schedule.is_shutting_down;
         let is_saved = match save(store, &acquisition, None).await {
             Ok(is_saved) => is_saved,
             Err(error) => {
                 let is_refusal = renew_unsaved(store, &acquisition, &error).await;
-                let gives_up = is_refusal && (is_shutting_down || leftover.is_refused_for_a_ttl(Time::now()));
+                let gives_up =
+                    is_refusal && (is_shutting_down || leftover.is_refused_for_a_ttl(Time::now()));
                 if !gives_up {
-                    self.shared.admission.breaker.record(&acquisition.request.keys, Some(&error));
+                    self.shared
+                        .admission
+                        .breaker
+                        .record(&acquisition.request.keys, Some(&error));
                     subject.saving_failed(&error);
                     if self.settle(Err(&error)) {
                         subject.result_lost(NOT_ACCEPTED);
                     }
                     return ControlFlow::Break(());
                 }
-                // A tombstone gets one try in place of the refused result. The report says what later calls get.
-                let has_tombstone = save(store, &acquisition, Some(TOMBSTONE)).await.unwrap_or(false);
+                // A tombstone gets one try in place of the refused result. The report says what
+                // later calls get.
+                let has_tombstone = save(store, &acquisition, Some(TOMBSTONE))
+                    .await
+                    .unwrap_or(false);
                 subject.saving_refused(&error, has_tombstone);
                 true
             }
@@ -94,18 +118,26 @@ impl Releases {
         drop(retention);
         // The call may be gone.
         let _ = holder.send(is_saved);
-        self.settle(Ok(Released { held: true, settled: true }));
+        self.settle(Ok(Released {
+            held: true,
+            settled: true,
+        }));
         ControlFlow::Break(())
     }
 
     async fn release_locks(&mut self) {
-        let Some(leftover) = &self.leftover else { return };
+        let Some(leftover) = &self.leftover else {
+            return;
+        };
         let (acquisition, is_reported) = (leftover.acquisition.clone(), leftover.is_reported);
         let (store, subject) = (self.shared.store.clone(), acquisition.reporter());
         let timeout = acquisition.request.terms.command_timeout;
         let released = release(&*store, &acquisition, timeout).await;
         let answer = released.map(|outcome| outcome.released);
-        self.shared.admission.breaker.record_release(&acquisition.request.keys, answer.as_ref());
+        self.shared
+            .admission
+            .breaker
+            .record_release(&acquisition.request.keys, answer.as_ref());
         let is_given_up = self.settle(answer.as_ref().copied());
         match answer {
             _ if is_reported => {}
@@ -117,10 +149,15 @@ impl Releases {
 
     /// Ends the release, or has it repeated. Returns whether the locks are left to expire.
     fn settle(&mut self, answer: Result<Released, &StoreError>) -> bool {
-        let Some(mut leftover) = self.leftover.take() else { return false };
+        let Some(mut leftover) = self.leftover.take() else {
+            return false;
+        };
         let next = leftover.answered(answer, Time::now());
         if next == Next::LeftToExpire && answer.is_err() && !leftover.is_overdue {
-            task::spawn(release_after_outage(self.shared.clone(), leftover.acquisition.saving(None)));
+            task::spawn(release_after_outage(
+                self.shared.clone(),
+                leftover.acquisition.saving(None),
+            ));
         }
         let mut state = self.shared.lock();
         state.releasing = state.releasing.saturating_sub(1);
@@ -139,11 +176,22 @@ impl Releases {
     }
 }
 
-/// A paused server runs its pending requests when it resumes, however old they are. So an expired lock may appear only then. Neither a
-/// shutdown nor the watchdog's thread waits for this.
+/// A paused server runs its pending requests when it resumes, however old they are. So an expired
+/// lock may appear only then. Neither a shutdown nor the watchdog's thread waits for this.
 async fn release_after_outage(shared: Arc<Shared>, acquisition: Acquisition) {
-    if shared.admission.breaker.recovery(&acquisition.request.keys).await {
-        shared.release(Leftover { is_overdue: true, ..Leftover::unsettled(acquisition) }, Time::now());
+    if shared
+        .admission
+        .breaker
+        .recovery(&acquisition.request.keys)
+        .await
+    {
+        shared.release(
+            Leftover {
+                is_overdue: true,
+                ..Leftover::unsettled(acquisition)
+            },
+            Time::now(),
+        );
     }
 }
 

@@ -8,18 +8,22 @@ use crate::clock::Time;
 use crate::request::Acquisition;
 use crate::store::{Released, StoreError};
 
-/// For how long a request that had no answer may still be on its way, counted from when the store answers again.
+/// For how long a request that had no answer may still be on its way, counted from when the store
+/// answers again.
 const LONGEST_DELAY: Duration = Duration::from_secs(10);
 
 /// The pause before a release is repeated for the first time.
 pub(super) const FIRST_PAUSE: Duration = Duration::from_millis(50);
 
-/// Locks that a call has left in the store, or may have. If the call has a result, that is saved first.
+/// Locks that a call has left in the store, or may have. If the call has a result, that is saved
+/// first.
 pub(super) struct Leftover {
     pub(super) acquisition: Acquisition,
-    /// Set if only the result is left, and a call still holds the locks. It learns whether the result was saved.
+    /// Set if only the result is left, and a call still holds the locks. It learns whether the
+    /// result was saved.
     pub(super) holder: Option<(Option<Retention>, oneshot::Sender<bool>)>,
-    /// The lease of a call that has ended with a result. It is renewed until the result is saved or given up.
+    /// The lease of a call that has ended with a result. It is renewed until the result is saved or
+    /// given up.
     pub(super) lease: Option<Lease>,
     /// When the store first refused the result.
     pub(super) refused_at: Option<Time>,
@@ -59,7 +63,9 @@ impl Leftover {
     pub(super) fn new(acquisition: Acquisition) -> Leftover {
         // With a result to save, the lock is kept until that is done.
         let ttl = acquisition.request.terms.ttl;
-        let lasts = acquisition.result().map_or(ttl, |result| result.keep.max(ttl));
+        let lasts = acquisition
+            .result()
+            .map_or(ttl, |result| result.keep.max(ttl));
         let expires = Time::after(lasts);
         let streak = Streak::Unanswered(0);
         Leftover {
@@ -77,7 +83,8 @@ impl Leftover {
         }
     }
 
-    /// Notes that the result is saved or given up. What is left is a plain release, which is repeated for one ttl at most.
+    /// Notes that the result is saved or given up. What is left is a plain release, which is
+    /// repeated for one ttl at most.
     pub(super) fn forget_result(&mut self) {
         self.acquisition = self.acquisition.saving(None);
         self.expires = Time::after(self.acquisition.request.terms.ttl);
@@ -90,19 +97,25 @@ impl Leftover {
         }
     }
 
-    /// Notes a refusal of the result. Other callers are kept out for one ttl from the first refusal, as after a crash.
+    /// Notes a refusal of the result. Other callers are kept out for one ttl from the first
+    /// refusal, as after a crash.
     pub(super) fn is_refused_for_a_ttl(&mut self, now: Time) -> bool {
-        now.saturating_since(*self.refused_at.get_or_insert(now)) >= self.acquisition.request.terms.ttl
+        now.saturating_since(*self.refused_at.get_or_insert(now))
+            >= self.acquisition.request.terms.ttl
     }
 
     /// Locks that were released, while a request for them may still be on its way.
     pub(super) fn unsettled(acquisition: Acquisition) -> Leftover {
-        let mut leftover = Leftover { is_reported: true, ..Leftover::new(acquisition) };
+        let mut leftover = Leftover {
+            is_reported: true,
+            ..Leftover::new(acquisition)
+        };
         leftover.streak = leftover.store_answers(Time::now());
         leftover
     }
 
-    /// Whether the locks may be held now, as far as is known. Otherwise a request that is late may still bring them.
+    /// Whether the locks may be held now, as far as is known. Otherwise a request that is late may
+    /// still bring them.
     pub(super) fn is_urgent(&self) -> bool {
         matches!(self.streak, Streak::Unanswered(_))
     }
@@ -121,8 +134,16 @@ impl Leftover {
             (Err(_), Streak::Unsettled(_)) => Streak::Unanswered(0),
         };
         let at = now.saturating_add(self.streak.pause(self.acquisition.request.terms.ttl));
-        let until = if self.is_urgent() { self.expires } else { self.until };
-        if at > until { Next::LeftToExpire } else { Next::At(at) }
+        let until = if self.is_urgent() {
+            self.expires
+        } else {
+            self.until
+        };
+        if at > until {
+            Next::LeftToExpire
+        } else {
+            Next::At(at)
+        }
     }
 
     fn store_answers(&mut self, now: Time) -> Streak {
@@ -138,6 +159,8 @@ impl Streak {
             // The longer nothing has come, the less likely something still will.
             Streak::Unsettled(times) => (times, ttl / 4),
         };
-        FIRST_PAUSE.saturating_mul(2_u32.saturating_pow(times)).min(longest)
+        FIRST_PAUSE
+            .saturating_mul(2_u32.saturating_pow(times))
+            .min(longest)
     }
 }

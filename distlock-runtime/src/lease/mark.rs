@@ -1,7 +1,8 @@
 //! Ties the mark of an at-most-once call to its lease.
 //!
-//! A lease with a mark is extended only if the mark was written again, too. So the body can't have run for longer than one ttl after the
-//! mark's last write, and a successor can tell from the mark's age when the attempt was over.
+//! A lease with a mark is extended only if the mark was written again, too. So the body can't have
+//! run for longer than one ttl after the mark's last write, and a successor can tell from the
+//! mark's age when the attempt was over.
 
 use std::sync::{Arc, Weak};
 use std::time::Duration;
@@ -11,7 +12,8 @@ use crate::LockError;
 use crate::store::{Boxed, Renewed, StoreError};
 use crate::sync::Mutex;
 
-/// What leases and guards need of an at-most-once call. `call/at_most_once/attempt.rs` implements it.
+/// What leases and guards need of an at-most-once call. `call/at_most_once/attempt.rs` implements
+/// it.
 pub(crate) trait Mark: Send + Sync {
     /// Writes the mark again. Answers `Lost` if somebody else has replaced it.
     fn refresh(&self, timeout: Duration) -> Boxed<'_, Result<Renewed, StoreError>>;
@@ -50,6 +52,10 @@ impl Lease {
     }
 
     pub(super) fn marks(&self) -> Vec<Arc<dyn Mark>> {
-        self.0.marks.get().map(|marks| marks.lock().iter().filter_map(Weak::upgrade).collect()).unwrap_or_default()
+        self.0
+            .marks
+            .get()
+            .map(|marks| marks.lock().iter().filter_map(Weak::upgrade).collect())
+            .unwrap_or_default()
     }
 }

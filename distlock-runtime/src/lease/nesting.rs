@@ -1,4 +1,5 @@
-//! The lease of a nested call. It has no deadline of its own, and lasts while all its outer leases do.
+//! The lease of a nested call. It has no deadline of its own, and lasts while all its outer leases
+//! do.
 
 use std::sync::{Arc, Weak};
 
@@ -18,13 +19,28 @@ const PERMITS: u32 = u32::MAX >> 3;
 impl Lease {
     /// The lease of a call whose keys are held by the `outer` leases.
     pub(crate) fn nested(request: Arc<Request>, outer: Vec<Lease>) -> Lease {
-        let Some(first) = outer.first() else { return Lease::none() };
+        let Some(first) = outer.first() else {
+            return Lease::none();
+        };
         // A fencing token is valid only for the keys of its own lease.
         let has_all_keys = |lease: &&Lease| request.keys.iter().all(|key| lease.has_key(key));
-        let token =
-            outer.iter().flat_map(Lease::with_outer).filter(has_all_keys).filter_map(Lease::any_fencing_token).max();
-        let (acquired, acquisition) = (first.0.acquired, first.0.acquisition.clone().taken_over(request));
-        let lease = Lease::new(acquisition, token, outer.into(), acquired, Phase::Until(Time::FAR_FUTURE));
+        let token = outer
+            .iter()
+            .flat_map(Lease::with_outer)
+            .filter(has_all_keys)
+            .filter_map(Lease::any_fencing_token)
+            .max();
+        let (acquired, acquisition) = (
+            first.0.acquired,
+            first.0.acquisition.clone().taken_over(request),
+        );
+        let lease = Lease::new(
+            acquisition,
+            token,
+            outer.into(),
+            acquired,
+            Phase::Until(Time::FAR_FUTURE),
+        );
         for outer in &lease.0.outer {
             let mut nested = outer.0.nested.lock();
             nested.retain(|nested| nested.strong_count() > 0);
@@ -59,15 +75,23 @@ impl Lease {
 
     /// Those of [`with_outer`](Self::with_outer) that the watchdog renews. There is at least one.
     pub(crate) fn roots(&self) -> Vec<&Lease> {
-        self.with_outer().into_iter().filter(|lease| !lease.is_nested()).collect()
+        self.with_outer()
+            .into_iter()
+            .filter(|lease| !lease.is_nested())
+            .collect()
     }
 
     /// The root that holds `key`.
     pub(crate) fn root_of(&self, key: &Key) -> &Lease {
-        self.0.outer.iter().find(|outer| outer.has_key(key)).map_or(self, |outer| outer.root_of(key))
+        self.0
+            .outer
+            .iter()
+            .find(|outer| outer.has_key(key))
+            .map_or(self, |outer| outer.root_of(key))
     }
 
-    /// Sets a token that was issued for the keys of all roots. The outer calls get it too, or their later writes would be refused.
+    /// Sets a token that was issued for the keys of all roots. The outer calls get it too, or their
+    /// later writes would be refused.
     pub(crate) fn raise_fencing_token(&self, token: FencingToken) {
         for lease in self.with_outer() {
             let mut known = lease.0.fencing_token.lock();
@@ -83,11 +107,15 @@ impl Lease {
         }
     }
 
-    /// What nested calls for `key` lock among themselves, and how many permits a call takes of that. Readers have it together.
+    /// What nested calls for `key` lock among themselves, and how many permits a call takes of
+    /// that. Readers have it together.
     pub(crate) fn nested_lock(&self, key: &Key, mode: LockMode) -> Option<(&Arc<Semaphore>, u32)> {
         let keys = &self.request().keys;
         let create = |_| Arc::new(Semaphore::new(PERMITS as usize));
-        let locks = self.0.nested_locks.get_or_init(|| keys.iter().map(create).collect());
+        let locks = self
+            .0
+            .nested_locks
+            .get_or_init(|| keys.iter().map(create).collect());
         let lock = locks.get(keys.iter().position(|known| known == key)?)?;
         Some((lock, if mode == LockMode::Read { 1 } else { PERMITS }))
     }

@@ -11,13 +11,15 @@ use crate::sync::{Mutex, when};
 
 /// The releases that go on although their calls have returned.
 ///
-/// Until such a release has reached the store, the next call of this process may be refused because of its own process. That call waits for the
-/// release, and asks again.
+/// Until such a release has reached the store, the next call of this process may be refused because
+/// of its own process. That call waits for the release, and asks again.
 #[derive(Default)]
 pub(crate) struct PendingReleases {
-    /// For each key its hash and the number of the release. Two keys with one hash cost a needless request, and nothing else.
+    /// For each key its hash and the number of the release. Two keys with one hash cost a needless
+    /// request, and nothing else.
     under_way: Mutex<BTreeSet<(u64, u64)>>,
-    /// The number of the last release. It stays 0 where nobody releases in the background, and then calls look no further.
+    /// The number of the last release. It stays 0 where nobody releases in the background, and then
+    /// calls look no further.
     last: AtomicU64,
     ended: Notify,
 }
@@ -32,8 +34,14 @@ pub(super) struct PendingRelease {
 impl PendingReleases {
     pub(super) fn begin(self: &Arc<Self>, request: Arc<Request>) -> PendingRelease {
         let number = self.last.fetch_add(1, Ordering::Relaxed) + 1;
-        self.under_way.lock().extend(request.keys.iter().map(|key| (hash(key), number)));
-        PendingRelease { releases: self.clone(), request, number }
+        self.under_way
+            .lock()
+            .extend(request.keys.iter().map(|key| (hash(key), number)));
+        PendingRelease {
+            releases: self.clone(),
+            request,
+            number,
+        }
     }
 
     /// Returns the number of the last release, if one of these locks is being released.
@@ -49,7 +57,9 @@ impl PendingReleases {
 
     fn has(&self, keys: &Keys, last: u64) -> bool {
         let under_way = self.under_way.lock();
-        keys.iter().map(hash).any(|hash| under_way.range((hash, 0)..=(hash, last)).next().is_some())
+        keys.iter()
+            .map(hash)
+            .any(|hash| under_way.range((hash, 0)..=(hash, last)).next().is_some())
     }
 }
 

@@ -13,8 +13,9 @@ pub(super) enum Phase {
     Ended,
 }
 
-/// A [`Phase`] in one number, so that a lease is judged, extended and ended in one atomic step: a time in nanoseconds, or one of the
-/// marks below. The clock starts with the machine, so no real time is as small as a mark.
+/// A [`Phase`] in one number, so that a lease is judged, extended and ended in one atomic step: a
+/// time in nanoseconds, or one of the marks below. The clock starts with the machine, so no real
+/// time is as small as a mark.
 pub(super) struct AtomicPhase(AtomicU64);
 
 const GONE: u64 = 1;
@@ -33,10 +34,17 @@ impl AtomicPhase {
         Phase::decode(self.0.load(Ordering::Acquire))
     }
 
-    /// Moves on to `next`, if the present phase passes the `test`. Returns the phase that was there before.
-    pub(super) fn change_if(&self, test: impl Fn(Phase) -> bool, next: Phase) -> Result<Phase, Phase> {
+    /// Moves on to `next`, if the present phase passes the `test`. Returns the phase that was there
+    /// before.
+    pub(super) fn change_if(
+        &self,
+        test: impl Fn(Phase) -> bool,
+        next: Phase,
+    ) -> Result<Phase, Phase> {
         let change = |number| test(Phase::decode(number)).then_some(next.encode());
-        let changed = self.0.fetch_update(Ordering::AcqRel, Ordering::Acquire, change);
+        let changed = self
+            .0
+            .fetch_update(Ordering::AcqRel, Ordering::Acquire, change);
         changed.map(Phase::decode).map_err(Phase::decode)
     }
 }

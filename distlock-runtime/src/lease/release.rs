@@ -17,8 +17,14 @@ pub(crate) struct Outcome {
 }
 
 impl Outcome {
-    const ALL_FREE: Outcome =
-        Outcome { released: Released { held: true, settled: true }, lost_key: 0, is_saved: false };
+    const ALL_FREE: Outcome = Outcome {
+        released: Released {
+            held: true,
+            settled: true,
+        },
+        lost_key: 0,
+        is_saved: false,
+    };
 }
 
 struct Answers {
@@ -27,7 +33,8 @@ struct Answers {
     outcome: Result<Outcome, StoreError>,
 }
 
-/// Releases all locks of one acquisition. Returns as soon as each has its answer, also if the store has more to do.
+/// Releases all locks of one acquisition. Returns as soon as each has its answer, also if the store
+/// has more to do.
 ///
 /// # Errors
 ///
@@ -42,9 +49,14 @@ pub(crate) async fn release(
     timeout: Duration,
 ) -> Result<Outcome, StoreError> {
     let locks = acquisition.locks(timeout);
-    let answers = Mutex::new(Answers { open: locks.len(), outcome: Ok(Outcome::ALL_FREE) });
+    let answers = Mutex::new(Answers {
+        open: locks.len(),
+        outcome: Ok(Outcome::ALL_FREE),
+    });
     let answer = |key, answer| {
-        let saves = locks.get(key).is_some_and(|lock: &Lock<'_>| lock.save.is_some());
+        let saves = locks
+            .get(key)
+            .is_some_and(|lock: &Lock<'_>| lock.save.is_some());
         answers.lock().add(key, saves, answer);
     };
     let mut releasing = pin!(store.release(&locks, &answer));
@@ -57,7 +69,10 @@ pub(crate) async fn release(
         if answers.open > 0 && answers.outcome.is_ok() {
             answers.outcome = Err(StoreError::unanswered("the store left out an answer"));
         }
-        Poll::Ready(std::mem::replace(&mut answers.outcome, Ok(Outcome::ALL_FREE)))
+        Poll::Ready(std::mem::replace(
+            &mut answers.outcome,
+            Ok(Outcome::ALL_FREE),
+        ))
     })
     .await
 }

@@ -36,29 +36,57 @@ struct Renewal {
 }
 
 impl Renewals {
-    /// Sends renewals that were due at `now`. Leases with about the same time left go together, so that a short one makes no other give
-    /// up early.
+    /// Sends renewals that were due at `now`. Leases with about the same time left go together, so
+    /// that a short one makes no other give up early.
     pub(super) fn send(shared: &Arc<Shared>, mut leases: Vec<(Lease, Time)>, now: Time) {
-        let magnitude = |(lease, _): &(Lease, Time)| time_left(lease, now).as_millis().checked_ilog2();
+        let magnitude =
+            |(lease, _): &(Lease, Time)| time_left(lease, now).as_millis().checked_ilog2();
         leases.sort_by_cached_key(magnitude);
-        for batch in leases.chunk_by(|a, b| magnitude(a) == magnitude(b)).flat_map(|alike| alike.chunks(MOST_RENEWALS))
+        for batch in leases
+            .chunk_by(|a, b| magnitude(a) == magnitude(b))
+            .flat_map(|alike| alike.chunks(MOST_RENEWALS))
         {
             let renewal = |(lease, due): &(Lease, Time)| {
                 let marks = lease.marks();
                 let open = AtomicUsize::new(lease.request().keys.len() + marks.len());
-                Renewal { lease: lease.clone(), due: *due, marks, open, is_over: AtomicBool::new(false) }
+                Renewal {
+                    lease: lease.clone(),
+                    due: *due,
+                    marks,
+                    open,
+                    is_over: AtomicBool::new(false),
+                }
             };
             let batch = batch.iter().map(renewal).collect();
-            task::spawn(Renewals { shared: shared.clone(), sent: now, batch }.run());
+            task::spawn(
+                Renewals {
+                    shared: shared.clone(),
+                    sent: now,
+                    batch,
+                }
+                .run(),
+            );
         }
     }
 
     async fn run(self) {
-        let Some(first) = self.batch.first().map(|renewal| renewal.lease.request()) else { return };
-        let left = self.batch.iter().map(|renewal| time_left(&renewal.lease, self.sent)).min().unwrap_or_default();
+        let Some(first) = self.batch.first().map(|renewal| renewal.lease.request()) else {
+            return;
+        };
+        let left = self
+            .batch
+            .iter()
+            .map(|renewal| time_left(&renewal.lease, self.sent))
+            .min()
+            .unwrap_or_default();
         let command_timeout = first.terms.command_timeout;
-        // Without pings, only the timeout can end a request whose connection is dead, so it has to leave time for another try.
-        let has_pings = self.shared.store.shard(first.keys.first().as_str()).is_some();
+        // Without pings, only the timeout can end a request whose connection is dead, so it has to
+        // leave time for another try.
+        let has_pings = self
+            .shared
+            .store
+            .shard(first.keys.first().as_str())
+            .is_some();
         let timeout = if has_pings { left } else { left / 2 }.max(command_timeout);
         let mut locks: Vec<Lock<'_>> = Vec::with_capacity(self.batch.len());
         let mut places: Vec<(&Renewal, usize)> = Vec::with_capacity(self.batch.len());
@@ -73,7 +101,11 @@ impl Renewals {
             }
         };
         let renewing = pin!(async {
-            join(self.shared.store.renew(&locks, &answer), self.refresh_marks(timeout)).await;
+            join(
+                self.shared.store.renew(&locks, &answer),
+                self.refresh_marks(timeout),
+            )
+            .await;
         });
         if !has_pings {
             return renewing.await;
@@ -88,7 +120,9 @@ impl Renewals {
             }
         });
         if let Either::Right(_) = select(renewing, overtaken).await {
-            let error = StoreError::unanswered("the store has answered a later request, but not the renewal");
+            let error = StoreError::unanswered(
+                "the store has answered a later request, but not the renewal",
+            );
             for renewal in self.unanswered() {
                 self.answered(renewal, 0, Err(error.clone()));
             }
@@ -99,23 +133,34 @@ impl Renewals {
         let mut refreshes = Vec::new();
         for renewal in &self.batch {
             for mark in &renewal.marks {
-                refreshes.push(async move { self.answered(renewal, 0, mark.refresh(timeout).await) });
+                refreshes
+                    .push(async move { self.answered(renewal, 0, mark.refresh(timeout).await) });
             }
         }
         join_all(refreshes).await;
     }
 
-    /// Tells a dead connection from a slow store. A ping that times out makes the store replace its connection, and the next one that is
-    /// answered shows that the renewal is lost. If no ping fails, the store may be slow only to write, and has until `half_time`.
+    /// Tells a dead connection from a slow store. A ping that times out makes the store replace its
+    /// connection, and the next one that is answered shows that the renewal is lost. If no ping
+    /// fails, the store may be slow only to write, and has until `half_time`.
     async fn until_overtaken(&self, timeout: Duration, half_time: Duration) {
         let mut earliest = self.sent.saturating_add(half_time);
         sleep(timeout).await;
         loop {
             // The keys may be on several shards, and each needs its pings.
-            let keys: Vec<_> = self.unanswered().flat_map(|renewal| renewal.lease.request().keys.iter()).collect();
-            let Some(key) = fastrand::choice(keys) else { return pending().await };
+            let keys: Vec<_> = self
+                .unanswered()
+                .flat_map(|renewal| renewal.lease.request().keys.iter())
+                .collect();
+            let Some(key) = fastrand::choice(keys) else {
+                return pending().await;
+            };
             let sent = Time::now();
-            let lock = Lock { timeout, is_of_holder: true, ..Lock::new(key.as_str(), "", Duration::ZERO) };
+            let lock = Lock {
+                timeout,
+                is_of_holder: true,
+                ..Lock::new(key.as_str(), "", Duration::ZERO)
+            };
             let Err(error) = self.shared.store.ping(lock).await else {
                 // The renewal may need one more round trip than the ping.
                 let round_trip = sent.age().min(timeout);
@@ -128,17 +173,23 @@ impl Renewals {
     }
 
     fn unanswered(&self) -> impl Iterator<Item = &Renewal> {
-        self.batch.iter().filter(|renewal| !renewal.is_over.load(Ordering::Acquire))
+        self.batch
+            .iter()
+            .filter(|renewal| !renewal.is_over.load(Ordering::Acquire))
     }
 
-    /// Takes in the answer for one lock. A lease with several locks is extended when all of them are.
+    /// Takes in the answer for one lock. A lease with several locks is extended when all of them
+    /// are.
     fn answered(&self, renewal: &Renewal, key: usize, answer: Result<Renewed, StoreError>) {
         let (answer, reason) = match answer {
             Err(error) if error.is_revoked() => (Ok(Renewed::Lost), LostReason::Revoked),
             answer => (answer, LostReason::Gone),
         };
         if let Some(key) = renewal.lease.request().keys.iter().nth(key) {
-            self.shared.admission.breaker.record_key(key, answer.as_ref().err());
+            self.shared
+                .admission
+                .breaker
+                .record_key(key, answer.as_ref().err());
         }
         let verdict = match answer {
             Ok(Renewed::Extended) if renewal.open.fetch_sub(1, Ordering::AcqRel) > 1 => return,
@@ -158,7 +209,8 @@ impl Renewals {
             Ok(Renewed::Lost) => lease.lose(reason, key),
             _ if !first => {}
             Ok(Renewed::Extended) => match lease.remaining() {
-                // An extension that comes too late extends nothing. This is what notices the loss then.
+                // An extension that comes too late extends nothing. This is what notices the loss
+                // then.
                 Duration::ZERO => drop(lease.check()),
                 remaining => subject.renewed(now.saturating_since(renewal.due), remaining),
             },
@@ -170,14 +222,22 @@ impl Renewals {
     fn end(&self, renewal: &Renewal, answer: Answer, now: Time) -> bool {
         let first = !renewal.is_over.swap(true, Ordering::AcqRel);
         if first {
-            self.shared.add(|schedule| (schedule.answered(&renewal.lease, answer, self.sent, now), ()));
+            self.shared.add(|schedule| {
+                (
+                    schedule.answered(&renewal.lease, answer, self.sent, now),
+                    (),
+                )
+            });
         }
         first
     }
 }
 
 fn time_left(lease: &Lease, now: Time) -> Duration {
-    lease.progress().map(|progress| progress.end().saturating_since(now)).unwrap_or_default()
+    lease
+        .progress()
+        .map(|progress| progress.end().saturating_since(now))
+        .unwrap_or_default()
 }
 
 impl Drop for Renewals {

@@ -1,4 +1,5 @@
-//! Work that outlives its call keeps the locks: a blocking closure, a nested call that finishes, a result that is being saved.
+//! Work that outlives its call keeps the locks: a blocking closure, a nested call that finishes, a
+//! result that is being saved.
 
 use std::sync::{Arc, Weak};
 
@@ -19,11 +20,21 @@ pub(super) struct Retained(Mutex<Option<Box<dyn Send>>>);
 impl Lease {
     /// Returns `None` if the release has already begun.
     pub(crate) fn retain(&self) -> Option<Retention> {
-        let outer = self.0.outer.iter().map(Lease::retain).collect::<Option<_>>()?;
-        let Some(retained) = &mut *self.0.retention.lock() else { return None };
+        let outer = self
+            .0
+            .outer
+            .iter()
+            .map(Lease::retain)
+            .collect::<Option<_>>()?;
+        let Some(retained) = &mut *self.0.retention.lock() else {
+            return None;
+        };
         let own = retained.upgrade().unwrap_or_default();
         *retained = Arc::downgrade(&own);
-        Some(Retention { _own: own, _outer: outer })
+        Some(Retention {
+            _own: own,
+            _outer: outer,
+        })
     }
 
     /// Returns whether the locks may be released now. If so, nothing can retain them any more.
@@ -33,7 +44,9 @@ impl Lease {
 
     /// Does the same. If the lease is retained, the last retention drops what `guard` returns.
     pub(crate) fn seal_or_defer(&self, guard: impl FnOnce() -> Box<dyn Send>) -> bool {
-        let Some(retained) = self.seal_unless_retained() else { return true };
+        let Some(retained) = self.seal_unless_retained() else {
+            return true;
+        };
         *retained.0.lock() = Some(guard());
         false
     }

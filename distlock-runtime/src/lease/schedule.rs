@@ -7,10 +7,12 @@ use super::timing::{Answer, Duty, Progress};
 use crate::LostReason;
 use crate::clock::Time;
 
-/// How many leftovers may wait to be released. To get there, the store must be away for long, and calls must go on failing.
+/// How many leftovers may wait to be released. To get there, the store must be away for long, and
+/// calls must go on failing.
 const MOST_LEFTOVERS: usize = 65_536;
 
-/// How many leases are renewed in one request. While a server works on that, it answers nobody else.
+/// How many leases are renewed in one request. While a server works on that, it answers nobody
+/// else.
 pub(super) const MOST_RENEWALS: usize = 256;
 
 /// What the watchdog has to do, in the order of time.
@@ -56,10 +58,19 @@ impl Schedule {
         Some(progress)
     }
 
-    /// Takes in the answer to a renewal. Leases that were removed meanwhile are left alone. If an extension comes after the lease is over,
-    /// the lease leaves the schedule, and the caller has to report the loss. Returns when the next thing has to be done for the lease.
-    pub(super) fn answered(&mut self, lease: &Lease, answer: Answer, sent: Time, now: Time) -> Time {
-        let Some(mut progress) = *lease.progress() else { return Time::FAR_FUTURE };
+    /// Takes in the answer to a renewal. Leases that were removed meanwhile are left alone. If an
+    /// extension comes after the lease is over, the lease leaves the schedule, and the caller has
+    /// to report the loss. Returns when the next thing has to be done for the lease.
+    pub(super) fn answered(
+        &mut self,
+        lease: &Lease,
+        answer: Answer,
+        sent: Time,
+        now: Time,
+    ) -> Time {
+        let Some(mut progress) = *lease.progress() else {
+            return Time::FAR_FUTURE;
+        };
         let due = progress.next();
         let end = progress.end();
         progress.answered(answer, sent, now, fastrand::f64());
@@ -74,12 +85,19 @@ impl Schedule {
             return due;
         }
         self.unwatch(lease);
-        if goes_on { self.watch(lease.clone(), progress) } else { Time::FAR_FUTURE }
+        if goes_on {
+            self.watch(lease.clone(), progress)
+        } else {
+            Time::FAR_FUTURE
+        }
     }
 
     /// The lease of a lock that the store knows by `token`.
     pub(super) fn with_token(&self, token: &str) -> Option<Lease> {
-        self.leases.values().find(|lease| lease.acquisition().has_token(token)).cloned()
+        self.leases
+            .values()
+            .find(|lease| lease.acquisition().has_token(token))
+            .cloned()
     }
 
     /// Adds a leftover, and returns where it is. Hands it back if there are too many.
@@ -95,7 +113,10 @@ impl Schedule {
 
     /// Takes back the lock with this token, if it waits for the next local caller.
     pub(super) fn take_parked(&mut self, token: &str) -> Option<Leftover> {
-        let (due, _) = self.leftovers.iter().find(|(_, one)| one.is_parked && one.acquisition.has_token(token))?;
+        let (due, _) = self
+            .leftovers
+            .iter()
+            .find(|(_, one)| one.is_parked && one.acquisition.has_token(token))?;
         self.take_back(*due)
     }
 
@@ -106,16 +127,22 @@ impl Schedule {
 
     /// Takes out what has to be done at `now`.
     pub(super) fn take_due(&mut self, now: Time) -> Work {
-        let mut work = Work { now, ..Work::default() };
+        let mut work = Work {
+            now,
+            ..Work::default()
+        };
         while let Some(first) = self.leases.first_entry() {
-            // What isn't due yet may fill up four requests. Each wake-up finds the processor's caches cold, but eight are no cheaper.
+            // What isn't due yet may fill up four requests. Each wake-up finds the processor's
+            // caches cold, but eight are no cheaper.
             let is_next = first.key().0 <= now || work.renewals.len() < 4 * MOST_RENEWALS;
             let Some(mut progress) = *first.get().progress() else {
                 // Nobody watches it any more.
                 first.remove();
                 continue;
             };
-            let Some(duty) = progress.duty(now).filter(|_| is_next) else { break };
+            let Some(duty) = progress.duty(now).filter(|_| is_next) else {
+                break;
+            };
             let lease = first.remove();
             match duty {
                 Duty::GiveUp(reason) => {
@@ -124,32 +151,48 @@ impl Schedule {
                     continue;
                 }
                 Duty::Renew => {
-                    work.renewals.push((lease.clone(), progress.renewal().unwrap_or(now)));
+                    work.renewals
+                        .push((lease.clone(), progress.renewal().unwrap_or(now)));
                     progress.sent(now);
                 }
                 Duty::Await => progress.awaits(),
             }
             self.watch(lease, progress);
         }
-        let later = self.leftovers.split_off(&(now.saturating_add(Duration::from_nanos(1)), 0));
-        work.leftovers.extend(std::mem::replace(&mut self.leftovers, later).into_values());
+        let later = self
+            .leftovers
+            .split_off(&(now.saturating_add(Duration::from_nanos(1)), 0));
+        work.leftovers
+            .extend(std::mem::replace(&mut self.leftovers, later).into_values());
         work
     }
 
     /// Notes a shutdown in each lease, also in later ones. Returns the present ones.
     pub(super) fn begin_shutdown(&mut self) -> Vec<Lease> {
         self.is_shutting_down = true;
-        self.leases.values().inspect(|lease| lease.note_shutdown()).cloned().collect()
+        self.leases
+            .values()
+            .inspect(|lease| lease.note_shutdown())
+            .cloned()
+            .collect()
     }
 
     /// Removes all leases, and returns them.
     pub(super) fn take_all(&mut self) -> Vec<Lease> {
-        std::mem::take(&mut self.leases).into_values().inspect(|lease| *lease.progress() = None).collect()
+        std::mem::take(&mut self.leases)
+            .into_values()
+            .inspect(|lease| *lease.progress() = None)
+            .collect()
     }
 
     /// When there is something to do next.
     pub(super) fn next(&self) -> Time {
-        let firsts = self.leases.keys().next().into_iter().chain(self.leftovers.keys().next());
+        let firsts = self
+            .leases
+            .keys()
+            .next()
+            .into_iter()
+            .chain(self.leftovers.keys().next());
         firsts.min().map_or(Time::FAR_FUTURE, |(at, _)| *at)
     }
 
@@ -173,7 +216,14 @@ mod tests {
 
     #[test]
     fn a_lease_that_nobody_watches_keeps_no_other_one_from_being_renewed() {
-        let (now, terms) = (Time::now(), Terms { ttl: Duration::from_secs(3), watchdog: true, ..Terms::nothing() });
+        let (now, terms) = (
+            Time::now(),
+            Terms {
+                ttl: Duration::from_secs(3),
+                watchdog: true,
+                ..Terms::nothing()
+            },
+        );
         let lease = || {
             Lease::new(
                 Acquisition::new(Arc::new(Request::nothing())),
@@ -189,6 +239,12 @@ mod tests {
         }
         schedule.unwatch(&twice);
         schedule.watch(other, Progress::start(now, &terms, 1.0));
-        assert_eq!(schedule.take_due(now.saturating_add(Duration::from_secs(1))).renewals.len(), 1);
+        assert_eq!(
+            schedule
+                .take_due(now.saturating_add(Duration::from_secs(1)))
+                .renewals
+                .len(),
+            1
+        );
     }
 }

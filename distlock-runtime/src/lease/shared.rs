@@ -39,14 +39,21 @@ impl State {
 
 impl Shared {
     pub(super) fn new(store: Arc<dyn Store>, admission: Arc<Admission>) -> Shared {
-        Shared { store, admission, state: Mutex::default(), wake: Notify::new(), settled: Notify::new() }
+        Shared {
+            store,
+            admission,
+            state: Mutex::default(),
+            wake: Notify::new(),
+            settled: Notify::new(),
+        }
     }
 
     pub(super) fn lock(&self) -> MutexGuard<'_, State> {
         self.state.lock()
     }
 
-    /// What is due, and when the thread has to look again. Nothing once the lock manager is gone and all its locks are free.
+    /// What is due, and when the thread has to look again. Nothing once the lock manager is gone
+    /// and all its locks are free.
     pub(super) fn take_due(&self) -> Option<(Work, Time)> {
         let mut state = self.lock();
         if state.ending && state.is_settled() && !state.schedule.has_leftovers() {
@@ -55,14 +62,19 @@ impl Shared {
         let now = Time::now();
         let work = state.schedule.take_due(now);
         state.releasing += work.leftovers.len();
-        // Short locks are often gone by the time that the thread was to wake for them. It still wakes then: otherwise the next lock would
-        // have to wake it again at once.
-        let earlier = if state.wakes_at > now { state.wakes_at } else { Time::FAR_FUTURE };
+        // Short locks are often gone by the time that the thread was to wake for them. It still
+        // wakes then: otherwise the next lock would have to wake it again at once.
+        let earlier = if state.wakes_at > now {
+            state.wakes_at
+        } else {
+            Time::FAR_FUTURE
+        };
         state.wakes_at = state.schedule.next().min(earlier);
         Some((work, state.wakes_at))
     }
 
-    /// Changes the schedule. Wakes the thread if it would sleep past the time that `change` returns.
+    /// Changes the schedule. Wakes the thread if it would sleep past the time that `change`
+    /// returns.
     pub(super) fn add<T>(&self, change: impl FnOnce(&mut Schedule) -> (Time, T)) -> T {
         let mut state = self.lock();
         let (at, changed) = change(&mut state.schedule);
@@ -75,10 +87,14 @@ impl Shared {
         changed
     }
 
-    /// The lock with this token is lost. Stops the call that holds the lock now, or keeps the next local caller from taking it over.
+    /// The lock with this token is lost. Stops the call that holds the lock now, or keeps the next
+    /// local caller from taking it over.
     pub(super) fn lose(&self, token: &str, reason: LostReason) {
         let mut state = self.lock();
-        let (lease, parked) = (state.schedule.with_token(token), state.schedule.take_parked(token));
+        let (lease, parked) = (
+            state.schedule.with_token(token),
+            state.schedule.take_parked(token),
+        );
         drop(state);
         if let Some(lease) = lease {
             lease.lose(reason, 0);
@@ -91,7 +107,10 @@ impl Shared {
     /// Has a leftover released at `at`.
     pub(super) fn release(&self, leftover: Leftover, at: Time) {
         if let Err(leftover) = self.add(|schedule| (at, schedule.add(leftover, at))) {
-            leftover.acquisition.reporter().left_to_expire("too many locks are waiting to be freed");
+            leftover
+                .acquisition
+                .reporter()
+                .left_to_expire("too many locks are waiting to be freed");
         }
     }
 }

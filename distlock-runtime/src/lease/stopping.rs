@@ -15,21 +15,31 @@ pub(super) struct Stop {
 }
 
 impl Lease {
-    /// Waits until the work should end: the lock manager has begun to [shut down](crate::LockManager::shutdown), or the lock is lost or
-    /// released.
+    /// Waits until the work should end: the lock manager has begun to [shut
+    /// down](crate::LockManager::shutdown), or the lock is lost or released.
     ///
-    /// During a shutdown the lock stays held until the work returns, or until the deadline. So there is time to clean up.
+    /// During a shutdown the lock stays held until the work returns, or until the deadline. So
+    /// there is time to clean up.
     ///
     /// # Cancel safety
     ///
     /// You can drop the future and call this again.
     pub async fn stopping(&self) {
-        select_all(self.roots().into_iter().map(|root| Box::pin(root.own_stop()))).await;
+        select_all(
+            self.roots()
+                .into_iter()
+                .map(|root| Box::pin(root.own_stop())),
+        )
+        .await;
     }
 
     /// Returns `true` if [`stopping`](Self::stopping) would return at once.
     pub fn is_stopping(&self) -> bool {
-        self.check().is_err() || self.roots().iter().any(|root| root.0.stop.is_shutting_down.load(Ordering::SeqCst))
+        self.check().is_err()
+            || self
+                .roots()
+                .iter()
+                .any(|root| root.0.stop.is_shutting_down.load(Ordering::SeqCst))
     }
 
     async fn own_stop(&self) {

@@ -9,10 +9,14 @@ use crate::{LostReason, task};
 
 /// The loop of the watchdog's thread.
 pub(super) async fn work(shared: Arc<Shared>) {
-    task::spawn(run_in_background(shared.store.clone(), Arc::downgrade(&shared)));
+    task::spawn(run_in_background(
+        shared.store.clone(),
+        Arc::downgrade(&shared),
+    ));
     while let Some((work, wakes_at)) = shared.take_due() {
         for (lease, reason) in work.losses {
-            // A waker or a subscriber of the application may panic. In a task, that doesn't end this thread.
+            // A waker or a subscriber of the application may panic. In a task, that doesn't end
+            // this thread.
             task::spawn(async move { lease.lose(reason, 0) });
         }
         Renewals::send(&shared, work.renewals, work.now);

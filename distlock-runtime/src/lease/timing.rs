@@ -1,7 +1,7 @@
 //! The arithmetic of a lease, without a clock and without I/O.
 //!
-//! A lease counts from before the request that set it was sent, since the server may have set it at any time from then
-//! on. So the holder's deadline lies before the server's, by at least the drift.
+//! A lease counts from before the request that set it was sent, since the server may have set it at
+//! any time from then on. So the holder's deadline lies before the server's, by at least the drift.
 
 use std::time::Duration;
 
@@ -9,10 +9,12 @@ use crate::LostReason;
 use crate::clock::Time;
 use crate::options::Terms;
 
-/// The time by which a lease, set or extended by a request that was sent at `sent`, has to be given up.
+/// The time by which a lease, set or extended by a request that was sent at `sent`, has to be given
+/// up.
 ///
 /// The drift allows for clocks of different speed, by the rule of the Redlock description
-/// (<https://redis.io/docs/latest/develop/clients/patterns/distributed-locks/>): a hundredth of the ttl and 2 ms.
+/// (<https://redis.io/docs/latest/develop/clients/patterns/distributed-locks/>): a hundredth of the
+/// ttl and 2 ms.
 pub(crate) fn deadline(sent: Time, ttl: Duration) -> Time {
     let drift = (ttl / 100).saturating_add(Duration::from_millis(2));
     sent.saturating_add(ttl.saturating_sub(drift))
@@ -57,11 +59,13 @@ pub(crate) struct Progress {
 }
 
 impl Progress {
-    /// Starts with a grant that was asked for at `sent`. `spread` is a random number from 0 to 1: locks that were taken
-    /// together are renewed apart.
+    /// Starts with a grant that was asked for at `sent`. `spread` is a random number from 0 to 1:
+    /// locks that were taken together are renewed apart.
     pub(crate) fn start(sent: Time, terms: &Terms, spread: f64) -> Progress {
         let half = period(terms.ttl) / 2;
-        let first = sent.saturating_add(half).saturating_add(half.mul_f64(spread));
+        let first = sent
+            .saturating_add(half)
+            .saturating_add(half.mul_f64(spread));
         Progress {
             ttl: terms.ttl,
             deadline: deadline(sent, terms.ttl),
@@ -74,14 +78,25 @@ impl Progress {
 
     /// Goes on, but without renewals from `until` on.
     pub(crate) fn renewed_until(self, until: Time) -> Progress {
-        Progress { renewed_until: until, ..self }
+        Progress {
+            renewed_until: until,
+            ..self
+        }
     }
 
-    /// Goes on for another holder of this process, from `now` on. A renewal that was on its way answers to the earlier
-    /// one, so another one is due.
+    /// Goes on for another holder of this process, from `now` on. A renewal that was on its way
+    /// answers to the earlier one, so another one is due.
     pub(crate) fn passed_on(self, now: Time, terms: &Terms) -> Progress {
-        let renewal = terms.watchdog.then(|| self.renewal.filter(|_| !self.is_sent).unwrap_or(now));
-        Progress { longest: longest(now, terms), renewal, is_sent: false, renewed_until: Time::FAR_FUTURE, ..self }
+        let renewal = terms
+            .watchdog
+            .then(|| self.renewal.filter(|_| !self.is_sent).unwrap_or(now));
+        Progress {
+            longest: longest(now, terms),
+            renewal,
+            is_sent: false,
+            renewed_until: Time::FAR_FUTURE,
+            ..self
+        }
     }
 
     /// By when the lease has to be given up.
@@ -91,18 +106,30 @@ impl Progress {
 
     /// When there is something to do next.
     pub(crate) fn next(&self) -> Time {
-        self.renewal().map_or(self.end(), |renewal| renewal.min(self.end()))
+        self.renewal()
+            .map_or(self.end(), |renewal| renewal.min(self.end()))
     }
 
-    /// What there is to do at `now`. Renewals may be early by a head start, and are never sent for a lease that is over.
+    /// What there is to do at `now`. Renewals may be early by a head start, and are never sent for
+    /// a lease that is over.
     pub(super) fn duty(&self, now: Time) -> Option<Duty> {
         if self.end() <= now {
-            let reason = if self.longest < self.deadline { LostReason::HeldTooLong } else { LostReason::Expired };
+            let reason = if self.longest < self.deadline {
+                LostReason::HeldTooLong
+            } else {
+                LostReason::Expired
+            };
             return Some(Duty::GiveUp(reason));
         }
         let soon = now.saturating_add(head_start(self.ttl));
-        let duty = if self.is_sent { Duty::Await } else { Duty::Renew };
-        self.renewal().filter(|renewal| *renewal <= soon).map(|_| duty)
+        let duty = if self.is_sent {
+            Duty::Await
+        } else {
+            Duty::Renew
+        };
+        self.renewal()
+            .filter(|renewal| *renewal <= soon)
+            .map(|_| duty)
     }
 
     /// When the next renewal is due, if one is.
@@ -110,8 +137,8 @@ impl Progress {
         self.renewal.filter(|renewal| *renewal < self.renewed_until)
     }
 
-    /// A renewal is sent at `now`. The next one already gets the time that it has after an extension. So the usual answer doesn't move the
-    /// lease in the schedule.
+    /// A renewal is sent at `now`. The next one already gets the time that it has after an
+    /// extension. So the usual answer doesn't move the lease in the schedule.
     pub(super) fn sent(&mut self, now: Time) {
         self.is_sent = true;
         self.renewal = Some(now.saturating_add(period(self.ttl)));
@@ -136,8 +163,8 @@ impl Progress {
     }
 }
 
-/// How far ahead of its time a renewal is sent, at most, along with another one that is due. It turns thousands of single
-/// commands into a few batches.
+/// How far ahead of its time a renewal is sent, at most, along with another one that is due. It
+/// turns thousands of single commands into a few batches.
 fn head_start(ttl: Duration) -> Duration {
     (period(ttl) / 16).min(MAX_HEAD_START)
 }
@@ -147,11 +174,13 @@ fn period(ttl: Duration) -> Duration {
 }
 
 fn longest(acquired: Time, terms: &Terms) -> Time {
-    terms.max_hold.map_or(Time::FAR_FUTURE, |max_hold| acquired.saturating_add(max_hold))
+    terms.max_hold.map_or(Time::FAR_FUTURE, |max_hold| {
+        acquired.saturating_add(max_hold)
+    })
 }
 
-/// The pause after a renewal that had no answer: a thirtieth of the ttl, within bounds that spare a server in trouble and still
-/// leave time for several tries, and as much again at random.
+/// The pause after a renewal that had no answer: a thirtieth of the ttl, within bounds that spare a
+/// server in trouble and still leave time for several tries, and as much again at random.
 fn pause(ttl: Duration, spread: f64) -> Duration {
     let base = (ttl / 30).clamp(Duration::from_millis(5), Duration::from_millis(250));
     base + base.mul_f64(spread)
@@ -165,7 +194,10 @@ mod tests {
     const SENT: Time = Time::from_nanos(1_000_000_000_000);
 
     fn terms(options: Options) -> Terms {
-        options.ttl(Duration::from_secs(3)).resolve(&Defaults::default()).unwrap()
+        options
+            .ttl(Duration::from_secs(3))
+            .resolve(&Defaults::default())
+            .unwrap()
     }
 
     fn after(millis: u64) -> Time {
@@ -174,11 +206,24 @@ mod tests {
 
     #[test]
     fn the_deadline_lies_before_the_servers_by_the_drift() {
-        let table = [(100, 97), (3_000, 2_968), (30_000, 29_698), (86_400_000, 85_535_998)];
+        let table = [
+            (100, 97),
+            (3_000, 2_968),
+            (30_000, 29_698),
+            (86_400_000, 85_535_998),
+        ];
         for (ttl, expected) in table {
-            assert_eq!(deadline(SENT, Duration::from_millis(ttl)), after(expected), "ttl {ttl} ms");
+            assert_eq!(
+                deadline(SENT, Duration::from_millis(ttl)),
+                after(expected),
+                "ttl {ttl} ms"
+            );
         }
-        assert_eq!(deadline(SENT, Duration::ZERO), SENT, "a lease that can't be is over at once");
+        assert_eq!(
+            deadline(SENT, Duration::ZERO),
+            SENT,
+            "a lease that can't be is over at once"
+        );
     }
 
     #[test]
@@ -188,7 +233,11 @@ mod tests {
             let progress = Progress::start(SENT, &terms, spread);
             assert_eq!(progress.next(), after(expected));
             assert_eq!(progress.duty(after(expected)), Some(Duty::Renew));
-            assert_eq!(progress.duty(after(expected - 62)), Some(Duty::Renew), "the head start is a sixteenth");
+            assert_eq!(
+                progress.duty(after(expected - 62)),
+                Some(Duty::Renew),
+                "the head start is a sixteenth"
+            );
             assert_eq!(progress.duty(after(expected - 63)), None);
         }
     }
@@ -198,7 +247,11 @@ mod tests {
         let terms = terms(Options::new());
         let mut progress = Progress::start(SENT, &terms, 1.0);
         progress.sent(after(1_000));
-        assert_eq!(progress.next(), after(2_000), "the extension leaves it there");
+        assert_eq!(
+            progress.next(),
+            after(2_000),
+            "the extension leaves it there"
+        );
         progress.answered(Answer::Extended, after(1_000), after(1_900), 0.0);
         assert_eq!(progress.end(), after(3_968));
         assert_eq!(progress.next(), after(2_000));
@@ -219,14 +272,20 @@ mod tests {
         assert_eq!(progress.duty(after(2_100)), Some(Duty::Renew));
         progress.answered(Answer::Unknown, after(2_100), after(2_950), 0.0);
         assert_eq!(progress.next(), after(2_968));
-        assert_eq!(progress.duty(after(2_968)), Some(Duty::GiveUp(LostReason::Expired)));
+        assert_eq!(
+            progress.duty(after(2_968)),
+            Some(Duty::GiveUp(LostReason::Expired))
+        );
     }
 
     #[test]
     fn a_renewal_that_is_due_is_not_sent_for_a_lease_that_is_over() {
         let terms = terms(Options::new());
         let progress = Progress::start(SENT, &terms, 1.0);
-        assert_eq!(progress.duty(after(5_000)), Some(Duty::GiveUp(LostReason::Expired)));
+        assert_eq!(
+            progress.duty(after(5_000)),
+            Some(Duty::GiveUp(LostReason::Expired))
+        );
     }
 
     #[test]
@@ -253,6 +312,9 @@ mod tests {
         let mut progress = Progress::start(SENT, &terms, 1.0);
         progress.answered(Answer::Extended, after(3_500), after(3_500), 0.0);
         assert_eq!(progress.next(), after(4_000));
-        assert_eq!(progress.duty(after(4_000)), Some(Duty::GiveUp(LostReason::HeldTooLong)));
+        assert_eq!(
+            progress.duty(after(4_000)),
+            Some(Duty::GiveUp(LostReason::HeldTooLong))
+        );
     }
 }

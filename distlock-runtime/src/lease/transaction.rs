@@ -2,7 +2,8 @@ use std::sync::atomic::{AtomicBool, Ordering, fence};
 
 use super::Lease;
 
-/// What a transaction of the function does with its locks. Nobody says when it ends, so this counts until the end of the call.
+/// What a transaction of the function does with its locks. Nobody says when it ends, so this counts
+/// until the end of the call.
 #[derive(Default)]
 pub(super) struct Transaction {
     /// Whether it may hold on to the locks, in the database that keeps them.
@@ -15,7 +16,8 @@ impl Lease {
     #[cfg(feature = "postgres")]
     pub(crate) fn hold_in_transaction(&self) {
         self.0.transaction.holds.store(true, Ordering::Relaxed);
-        // Who calls this looks at the lease next, and the end of a call ends the lease before it looks here. One of them sees the other.
+        // Who calls this looks at the lease next, and the end of a call ends the lease before it
+        // looks here. One of them sees the other.
         fence(Ordering::SeqCst);
     }
 

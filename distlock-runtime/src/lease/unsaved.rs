@@ -43,9 +43,17 @@ impl UnsavedResults {
     pub(super) fn report(&self) {
         let all = std::mem::take(&mut *self.0.lock());
         for unsaved in all {
-            if let Some(acquisition) = unsaved.result().and(unsaved.request.upgrade()).map(Acquisition::new) {
+            if let Some(acquisition) = unsaved
+                .result()
+                .and(unsaved.request.upgrade())
+                .map(Acquisition::new)
+            {
                 let why = "the store didn't accept it before the shutdown";
-                Reporter { token: &unsaved.token, ..acquisition.reporter() }.result_lost(why);
+                Reporter {
+                    token: &unsaved.token,
+                    ..acquisition.reporter()
+                }
+                .result_lost(why);
             }
         }
     }
@@ -53,6 +61,8 @@ impl UnsavedResults {
 
 impl Unsaved {
     fn result(&self) -> Option<Arc<CallResult>> {
-        self.result.upgrade().filter(|result| !result.is_settled.load(Ordering::Acquire))
+        self.result
+            .upgrade()
+            .filter(|result| !result.is_settled.load(Ordering::Acquire))
     }
 }

@@ -16,7 +16,8 @@ use crate::call::at_most_once::Gate;
 type Definite<'a, E> = Box<dyn Fn(&E) -> bool + Send + 'a>;
 type Recover<'a, T, E> = Box<dyn FnMut() -> BoxFuture<'a, Result<Option<T>, E>> + Send + 'a>;
 
-/// Asks for a lock under which some work begins at most once, also after a crash. [`IdempotentRequest::at_most_once`] makes it.
+/// Asks for a lock under which some work begins at most once, also after a crash.
+/// [`IdempotentRequest::at_most_once`] makes it.
 ///
 /// # Examples
 ///
@@ -56,38 +57,58 @@ pub struct AtMostOnceRequest<'a, T, E> {
 }
 
 impl IdempotentRequest {
-    /// Has the store confirm a mark before the work starts. If the work then ends without a result, by a crash, a lost lock, a drop or an
-    /// `Err`, the key is in doubt: later calls fail with [`LockError::InDoubt`], and don't run.
+    /// Has the store confirm a mark before the work starts. If the work then ends without a result,
+    /// by a crash, a lost lock, a drop or an `Err`, the key is in doubt: later calls fail with
+    /// [`LockError::InDoubt`], and don't run.
     ///
     /// Set the fingerprint and the name before this.
     pub fn at_most_once<'a, T, E>(mut self) -> AtMostOnceRequest<'a, T, E> {
         self.request.options = self.request.options.at_most_once();
-        AtMostOnceRequest { request: self, definite: None, recover: None }
+        AtMostOnceRequest {
+            request: self,
+            definite: None,
+            recover: None,
+        }
     }
 }
 
 impl<'a, T, E> AtMostOnceRequest<'a, T, E> {
-    /// Sets which errors prove that the work has had no effect, such as a declined card. They leave no doubt, so the next call runs.
+    /// Sets which errors prove that the work has had no effect, such as a declined card. They leave
+    /// no doubt, so the next call runs.
     pub fn definite(self, is_definite: impl Fn(&E) -> bool + Send + 'a) -> Self {
-        AtMostOnceRequest { definite: Some(Box::new(is_definite)), ..self }
+        AtMostOnceRequest {
+            definite: Some(Box::new(is_definite)),
+            ..self
+        }
     }
 
-    /// Sets how to find out what has become of an attempt in doubt. `recover` runs under the lease, and may run several times.
+    /// Sets how to find out what has become of an attempt in doubt. `recover` runs under the lease,
+    /// and may run several times.
     ///
-    /// `Some` is saved and returned. `None` lets the work run, but only once `settle` has passed since the earlier attempt could last have been
-    /// running. Until then the call asks again within its `wait`, and then fails with a transient [`LockError::InDoubt`]. An `Err` is returned,
-    /// and keeps the doubt.
+    /// `Some` is saved and returned. `None` lets the work run, but only once `settle` has passed
+    /// since the earlier attempt could last have been running. Until then the call asks again
+    /// within its `wait`, and then fails with a transient [`LockError::InDoubt`]. An `Err` is
+    /// returned, and keeps the doubt.
     ///
-    /// `settle` is the longest time from a request until `recover` can find its effect. Range: up to 24 h.
-    pub fn recover<F>(mut self, settle: Duration, mut recover: impl FnMut() -> F + Send + 'a) -> Self
+    /// `settle` is the longest time from a request until `recover` can find its effect. Range: up
+    /// to 24 h.
+    pub fn recover<F>(
+        mut self,
+        settle: Duration,
+        mut recover: impl FnMut() -> F + Send + 'a,
+    ) -> Self
     where
         F: Future<Output = Result<Option<T>, E>> + Send + 'a,
     {
         self.request.request.options = self.request.request.options.settle(settle);
-        AtMostOnceRequest { recover: Some(Box::new(move || recover().boxed())), ..self }
+        AtMostOnceRequest {
+            recover: Some(Box::new(move || recover().boxed())),
+            ..self
+        }
     }
 
-    /// Returns the saved result of the key. If there is none and the key isn't in doubt, this runs `future`, and saves what it returns in an `Ok`.
+    /// Returns the saved result of the key. If there is none and the key isn't in doubt, this runs
+    /// `future`, and saves what it returns in an `Ok`.
     ///
     /// # Errors
     ///
@@ -95,14 +116,19 @@ impl<'a, T, E> AtMostOnceRequest<'a, T, E> {
     ///
     /// # Cancel safety
     ///
-    /// If the returned future is dropped while `future` runs, the key is in doubt. [`on_drop`](Self::on_drop) prevents that.
+    /// If the returned future is dropped while `future` runs, the key is in doubt.
+    /// [`on_drop`](Self::on_drop) prevents that.
     pub async fn run<F>(self, future: F) -> Result<T, E>
     where
         F: Future<Output = Result<T, E>>,
         T: Serialize + DeserializeOwned,
         E: From<LockError>,
     {
-        let AtMostOnceRequest { request, definite, mut recover } = self;
+        let AtMostOnceRequest {
+            request,
+            definite,
+            mut recover,
+        } = self;
         let cell = LeaseCell::default();
         let held = cell.clone();
         let gated = async move {
@@ -127,9 +153,13 @@ impl<'a, T, E> AtMostOnceRequest<'a, T, E> {
 }
 
 impl<T, E> AtMostOnceRequest<'static, T, E> {
-    /// Sets what happens to the work when the call is dropped. Default: [`OnDrop::Cancel`]. Set it last, right before `run`.
+    /// Sets what happens to the work when the call is dropped. Default: [`OnDrop::Cancel`]. Set it
+    /// last, right before `run`.
     pub fn on_drop(self, on_drop: OnDrop) -> DetachableRequest<Self> {
-        DetachableRequest { request: self, on_drop }
+        DetachableRequest {
+            request: self,
+            on_drop,
+        }
     }
 }
 
@@ -155,6 +185,8 @@ impl<T, E> DetachableRequest<AtMostOnceRequest<'static, T, E>> {
 
 impl<T, E> fmt::Debug for AtMostOnceRequest<'_, T, E> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("AtMostOnceRequest").field("request", &self.request).finish_non_exhaustive()
+        f.debug_struct("AtMostOnceRequest")
+            .field("request", &self.request)
+            .finish_non_exhaustive()
     }
 }

@@ -15,7 +15,8 @@ use crate::stores::registry::Source;
 use crate::stores::{Certificates, StoreConfig};
 use crate::{Backoff, LockError, LockManager};
 
-/// Sets up a [`LockManager`]. Say where the locks are, most often with [`url`](Self::url). Everything else has a default.
+/// Sets up a [`LockManager`]. Say where the locks are, most often with [`url`](Self::url).
+/// Everything else has a default.
 ///
 /// # Examples
 ///
@@ -78,34 +79,41 @@ impl LockManagerBuilder {
     /// | `file:///var/lib/shop/locks` | a folder, for the processes of one machine. Cargo feature `file`, on by default |
     /// | `memory://` | this process, for tests |
     ///
-    /// Every store takes `?prefix=`: it keeps the locks of services apart. With TLS, `?cacert=`, `cert` and `key` name PEM files.
+    /// Every store takes `?prefix=`: it keeps the locks of services apart. With TLS, `?cacert=`,
+    /// `cert` and `key` name PEM files.
     ///
-    /// Redis's default port is 6379, and 26379 for sentinels. The pages in `docs/stores/` have all parameters and variables. If your
-    /// sentinels have a password, write `?sentinel_password=..` before the `#`, and if they have users,
-    /// `?sentinel_user=..&sentinel_password=..`. Add `?protocol=resp2` if your Redis doesn't speak RESP3.
+    /// Redis's default port is 6379, and 26379 for sentinels. The pages in `docs/stores/` have all
+    /// parameters and variables. If your sentinels have a password, write `?sentinel_password=..`
+    /// before the `#`, and if they have users, `?sentinel_user=..&sentinel_password=..`. Add
+    /// `?protocol=resp2` if your Redis doesn't speak RESP3.
     ///
-    /// `postgres://` needs the Cargo feature `postgres`. It takes several hosts, and parameters such as `?sslmode=verify-full`. Call
-    /// [`LockManager::migrate`] to create the tables. `docs/stores/postgres.md` says more.
+    /// `postgres://` needs the Cargo feature `postgres`. It takes several hosts, and parameters
+    /// such as `?sslmode=verify-full`. Call [`LockManager::migrate`] to create the tables.
+    /// `docs/stores/postgres.md` says more.
     ///
-    /// For TLS to Redis, turn on the Cargo feature `tls` and write `rediss://`, `rediss-sentinel://` or `rediss-cluster://`. TLS needs a
-    /// rustls `CryptoProvider`. If your application has one of its own, install it before you call [`build`](Self::build).
-    /// Otherwise `build` installs `ring`.
+    /// For TLS to Redis, turn on the Cargo feature `tls` and write `rediss://`,
+    /// `rediss-sentinel://` or `rediss-cluster://`. TLS needs a rustls `CryptoProvider`. If your
+    /// application has one of its own, install it before you call [`build`](Self::build). Otherwise
+    /// `build` installs `ring`.
     pub fn url(mut self, url: impl Into<String>) -> Self {
         self.source = Some(Source::Url(url.into()));
         self
     }
 
-    /// Takes what no other method sets from the variables of the command `distlock`. So a service and its scripts share their locks.
+    /// Takes what no other method sets from the variables of the command `distlock`. So a service
+    /// and its scripts share their locks.
     ///
-    /// These are `DISTLOCK_URL`, `DISTLOCK_STORE_PREFIX`, `DISTLOCK_OWNER`, `DISTLOCK_REPLICA_ACKS`, `DISTLOCK_TIMEOUT` for both timeouts, and
-    /// the paths `DISTLOCK_CACERT`, `DISTLOCK_CERT` and `DISTLOCK_CERT_KEY`. White space and quotes around a value don't count, and an empty
-    /// one is unset. [`build`](Self::build) reads them.
+    /// These are `DISTLOCK_URL`, `DISTLOCK_STORE_PREFIX`, `DISTLOCK_OWNER`,
+    /// `DISTLOCK_REPLICA_ACKS`, `DISTLOCK_TIMEOUT` for both timeouts, and the paths
+    /// `DISTLOCK_CACERT`, `DISTLOCK_CERT` and `DISTLOCK_CERT_KEY`. White space and quotes around a
+    /// value don't count, and an empty one is unset. [`build`](Self::build) reads them.
     pub fn env(mut self) -> Self {
         self.reads_env = true;
         self
     }
 
-    /// Takes what neither another method nor [`env`](Self::env) sets from your configuration file, whatever the order of the calls.
+    /// Takes what neither another method nor [`env`](Self::env) sets from your configuration file,
+    /// whatever the order of the calls.
     ///
     /// # Examples
     ///
@@ -122,24 +130,28 @@ impl LockManagerBuilder {
         self
     }
 
-    /// Connects with the settings of a client of the `redis` crate. Use this for settings that a URL can't express.
+    /// Connects with the settings of a client of the `redis` crate. Use this for settings that a
+    /// URL can't express.
     ///
-    /// The client brings its own certificates. distlock changes some of its TCP settings, so that it notices a broken connection
-    /// early.
+    /// The client brings its own certificates. distlock changes some of its TCP settings, so that
+    /// it notices a broken connection early.
     pub fn redis_client(mut self, client: ::redis::Client) -> Self {
         self.source = Some(Source::RedisClient(Box::new(client)));
         self
     }
 
-    /// Keeps locks on several independent servers. Each has a URL of its own, such as `redis://10.0.0.1` or `rediss://10.0.0.1`.
-    /// A lock is held if a majority of them has granted it. So it survives the loss of a minority.
+    /// Keeps locks on several independent servers. Each has a URL of its own, such as
+    /// `redis://10.0.0.1` or `rediss://10.0.0.1`. A lock is held if a majority of them has granted
+    /// it. So it survives the loss of a minority.
     ///
-    /// Use from 3 to 64 servers, and an odd number of them. The servers must share nothing: they are no replicas of each other,
-    /// and no cluster. A server that comes back takes part again. If it has lost its data, keep it away for the longest `ttl`.
-    /// Otherwise it may grant a lock that somebody holds.
+    /// Use from 3 to 64 servers, and an odd number of them. The servers must share nothing: they
+    /// are no replicas of each other, and no cluster. A server that comes back takes part again. If
+    /// it has lost its data, keep it away for the longest `ttl`. Otherwise it may grant a lock that
+    /// somebody holds.
     ///
-    /// There is no queue over several servers. With `wait`, callers ask again after random pauses. [`build`](Self::build) needs a
-    /// majority, and then waits at most half a second more for the other servers.
+    /// There is no queue over several servers. With `wait`, callers ask again after random pauses.
+    /// [`build`](Self::build) needs a majority, and then waits at most half a second more for the
+    /// other servers.
     pub fn redlock<U: Into<String>>(mut self, urls: impl IntoIterator<Item = U>) -> Self {
         self.source = Some(Source::Redlock(urls.into_iter().map(Into::into).collect()));
         self
@@ -151,7 +163,8 @@ impl LockManagerBuilder {
         self
     }
 
-    /// Sets the name that others see when this process holds a lock. Default: `host/pid`. Range: 1 to 256 bytes.
+    /// Sets the name that others see when this process holds a lock. Default: `host/pid`. Range: 1
+    /// to 256 bytes.
     pub fn owner(mut self, owner: impl Into<String>) -> Self {
         self.given.owner = Some(owner.into());
         self
@@ -163,7 +176,8 @@ impl LockManagerBuilder {
         self
     }
 
-    /// Sets `wait` for locks that set neither `wait` nor `retry` themselves. Default: zero, so they don't wait. Range: up to 24 h.
+    /// Sets `wait` for locks that set neither `wait` nor `retry` themselves. Default: zero, so they
+    /// don't wait. Range: up to 24 h.
     pub fn wait(mut self, wait: Duration) -> Self {
         self.given.wait = Some(wait);
         self
@@ -187,25 +201,27 @@ impl LockManagerBuilder {
         self
     }
 
-    /// Sets how long to wait for an answer from the server. Default: 3 s. It is never more than a third of the lock's `ttl`. A renewal
-    /// waits longer, because it has the rest of its lease.
+    /// Sets how long to wait for an answer from the server. Default: 3 s. It is never more than a
+    /// third of the lock's `ttl`. A renewal waits longer, because it has the rest of its lease.
     pub fn command_timeout(mut self, timeout: Duration) -> Self {
         self.given.command_timeout = Some(timeout);
         self
     }
 
-    /// Sets how many calls may wait at the same time, for a lock or for the store. Default: 250,000. A further call that would have to wait
-    /// fails at once with [`LockError::Overloaded`]. Calls that get their lock without waiting aren't affected.
+    /// Sets how many calls may wait at the same time, for a lock or for the store. Default:
+    /// 250,000. A further call that would have to wait fails at once with
+    /// [`LockError::Overloaded`]. Calls that get their lock without waiting aren't affected.
     pub fn max_waiters(mut self, max_waiters: usize) -> Self {
         self.given.max_waiters = Some(max_waiters);
         self
     }
 
-    /// Calls `listener` for everything that happens to locks. Use it to react to events in your own code.
+    /// Calls `listener` for everything that happens to locks. Use it to react to events in your own
+    /// code.
     ///
-    /// The listener runs on a thread of its own, so no lock waits for it. While it is slow, up to 4,096 events wait. Further
-    /// events are left out, and [`LockEvent::missed`] counts them. If the listener panics, distlock logs one warning and goes on
-    /// with the next event.
+    /// The listener runs on a thread of its own, so no lock waits for it. While it is slow, up to
+    /// 4,096 events wait. Further events are left out, and [`LockEvent::missed`] counts them. If
+    /// the listener panics, distlock logs one warning and goes on with the next event.
     ///
     /// # Examples
     ///
@@ -226,8 +242,8 @@ impl LockManagerBuilder {
         self
     }
 
-    /// Sets whether the span of a call contains the key. Default: `false`. Keys are made of arguments, which may be personal
-    /// data.
+    /// Sets whether the span of a call contains the key. Default: `false`. Keys are made of
+    /// arguments, which may be personal data.
     ///
     /// For the events of the log, use [`keys_in_events`](Self::keys_in_events).
     pub fn keys_in_spans(mut self, keys_in_spans: bool) -> Self {
@@ -235,10 +251,12 @@ impl LockManagerBuilder {
         self
     }
 
-    /// Sets whether the events of the log contain the key. Default: `true`. A key such as `subscriber:<email>` is personal data.
+    /// Sets whether the events of the log contain the key. Default: `true`. A key such as
+    /// `subscriber:<email>` is personal data.
     ///
-    /// With `false`, the log shows a hash in place of the key. The hash hides the key from readers of the log, but not from
-    /// somebody who guesses keys and hashes them. A [`LockError`] still names its key.
+    /// With `false`, the log shows a hash in place of the key. The hash hides the key from readers
+    /// of the log, but not from somebody who guesses keys and hashes them. A [`LockError`] still
+    /// names its key.
     ///
     /// # Examples
     ///
@@ -259,7 +277,8 @@ impl LockManagerBuilder {
     /// # Errors
     ///
     /// - [`LockError::InvalidOption`] if an option has a value that can't be used.
-    /// - [`LockError::Store`] if the store can't be reached within the connect timeout. The text names the address and the reason.
+    /// - [`LockError::Store`] if the store can't be reached within the connect timeout. The text
+    ///   names the address and the reason.
     ///
     /// # Cancel safety
     ///
@@ -281,8 +300,9 @@ impl LockManagerBuilder {
         Ok(locks)
     }
 
-    /// Returns the lock manager at once, and connects in the background. So a service can start while its store is down. Until the store
-    /// answers, calls behave as in any outage. [`LockManager::ping`] tells when it does.
+    /// Returns the lock manager at once, and connects in the background. So a service can start
+    /// while its store is down. Until the store answers, calls behave as in any outage.
+    /// [`LockManager::ping`] tells when it does.
     ///
     /// # Errors
     ///
@@ -294,20 +314,38 @@ impl LockManagerBuilder {
     }
 
     fn open(self) -> Result<LockManager, LockError> {
-        let given = if self.reads_env { self.given.or_env()? } else { *self.given };
+        let given = if self.reads_env {
+            self.given.or_env()?
+        } else {
+            *self.given
+        };
         let config = given.or(*self.file);
         let defaults = config.defaults(self.defaults)?;
         let unset = || {
-            invalid("url", "none is set; call `.url(\"redis://host\")` on the builder, or `.env()` with DISTLOCK_URL")
+            invalid(
+                "url",
+                "none is set; call `.url(\"redis://host\")` on the builder, or `.env()` with DISTLOCK_URL",
+            )
         };
-        let source = self.source.or(config.url.clone().map(Source::Url)).ok_or_else(unset)?;
+        let source = self
+            .source
+            .or(config.url.clone().map(Source::Url))
+            .ok_or_else(unset)?;
         let owner = config.owner.clone().unwrap_or_else(default_owner);
         let store = source.open(config.store(self.store)?)?;
         check_owner(&owner)?;
-        let listener = self.listener.map(Listener::start).transpose().map_err(|error| {
-            LockError::store("start the listener's thread", StoreError::permanent(error.to_string()))
-        })?;
-        let engine = Arc::new(Engine::new(store, &owner, defaults).observed(listener, self.shown_keys));
+        let listener = self
+            .listener
+            .map(Listener::start)
+            .transpose()
+            .map_err(|error| {
+                LockError::store(
+                    "start the listener's thread",
+                    StoreError::permanent(error.to_string()),
+                )
+            })?;
+        let engine =
+            Arc::new(Engine::new(store, &owner, defaults).observed(listener, self.shown_keys));
         Ok(LockManager { engine })
     }
 }
@@ -315,7 +353,9 @@ impl LockManagerBuilder {
 impl fmt::Debug for LockManagerBuilder {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         // A URL, a client and a certificate may have a secret in them.
-        let LockManagerBuilder { given, shown_keys, .. } = self;
+        let LockManagerBuilder {
+            given, shown_keys, ..
+        } = self;
         f.debug_struct("LockManagerBuilder")
             .field("given", given)
             .field("shown_keys", shown_keys)
@@ -326,7 +366,10 @@ impl fmt::Debug for LockManagerBuilder {
 impl Config {
     fn defaults(&self, others: Defaults) -> Result<Defaults, LockError> {
         if self.max_waiters == Some(0) {
-            return Err(invalid("max_waiters", "it must be at least 1; for no limit, use `usize::MAX`"));
+            return Err(invalid(
+                "max_waiters",
+                "it must be at least 1; for no limit, use `usize::MAX`",
+            ));
         }
         check_ttl(self.ttl)?;
         check_wait("wait", self.wait)?;
@@ -349,7 +392,10 @@ impl Config {
                 "a certificate and its key belong together, and one of them is missing",
             ));
         }
-        store.certificates = Certificates { roots: self.cacert, client: self.cert.zip(self.cert_key) };
+        store.certificates = Certificates {
+            roots: self.cacert,
+            client: self.cert.zip(self.cert_key),
+        };
         store.prefix = self.prefix;
         store.schema = self.schema;
         store.connect_timeout = self.connect_timeout;
@@ -361,7 +407,10 @@ impl Config {
 
 fn check_owner(owner: &str) -> Result<(), LockError> {
     if owner.is_empty() || owner.len() > 256 || owner.chars().any(char::is_control) {
-        return Err(invalid("owner", "it must have from 1 to 256 bytes and no control characters"));
+        return Err(invalid(
+            "owner",
+            "it must have from 1 to 256 bytes and no control characters",
+        ));
     }
     Ok(())
 }

@@ -50,10 +50,12 @@ macro_rules! config {
 }
 
 config! {
-    /// The settings of a lock manager in your configuration file, for [`LockManagerBuilder::config`](crate::LockManagerBuilder::config). It
-    /// implements `Deserialize`, with the Cargo feature `idempotent`.
+    /// The settings of a lock manager in your configuration file, for
+    /// [`LockManagerBuilder::config`](crate::LockManagerBuilder::config). It implements
+    /// `Deserialize`, with the Cargo feature `idempotent`.
     ///
-    /// Each setting is optional, and means what the builder's method of that name means. An unknown name is an error.
+    /// Each setting is optional, and means what the builder's method of that name means. An unknown
+    /// name is an error.
     ///
     /// | Names | Values |
     /// |---|---|
@@ -98,7 +100,9 @@ impl Config {
 
 /// Removes what comes along from files and terminals. An empty value is unset.
 fn cleaned(value: OsString) -> Option<OsString> {
-    let value = value.into_string().map_or_else(|bytes| bytes, |text| unquoted(&text).into());
+    let value = value
+        .into_string()
+        .map_or_else(|bytes| bytes, |text| unquoted(&text).into());
     (!value.is_empty()).then_some(value)
 }
 
@@ -111,7 +115,10 @@ struct Value<'a> {
 
 impl Value<'_> {
     fn text(self) -> Result<String, String> {
-        self.value.to_str().map(str::to_owned).ok_or_else(|| "it isn't UTF-8".to_owned())
+        self.value
+            .to_str()
+            .map(str::to_owned)
+            .ok_or_else(|| "it isn't UTF-8".to_owned())
     }
 
     /// With a stray character, it would name other locks, and exclude nobody.
@@ -130,17 +137,27 @@ impl Value<'_> {
     }
 
     fn number<T: std::str::FromStr>(self) -> Result<T, String> {
-        self.text()?.parse().map_err(|_| "write a whole number that is neither negative nor huge".to_owned())
+        self.text()?
+            .parse()
+            .map_err(|_| "write a whole number that is neither negative nor huge".to_owned())
     }
 
     fn duration(self) -> Result<Duration, String> {
-        // The command takes a number for seconds, as `flock` does. In a file, it might as well mean milliseconds.
+        // The command takes a number for seconds, as `flock` does. In a file, it might as well mean
+        // milliseconds.
         let is_variable = self.origin.starts_with("DISTLOCK_");
-        let parse = if is_variable { distlock_duration::parse_or_seconds } else { distlock_duration::parse };
+        let parse = if is_variable {
+            distlock_duration::parse_or_seconds
+        } else {
+            distlock_duration::parse
+        };
         parse(&self.text()?).map_err(|problem| format!("it {problem}"))
     }
 
-    #[allow(clippy::unnecessary_wraps, reason = "it has the form of the other parsers")]
+    #[allow(
+        clippy::unnecessary_wraps,
+        reason = "it has the form of the other parsers"
+    )]
     fn file(self, option: &'static str) -> Result<Pem, String> {
         Ok(Pem::file(option, self.origin, self.value))
     }
@@ -149,9 +166,20 @@ impl Value<'_> {
 /// The URL may have a password.
 impl fmt::Debug for Config {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let Config { owner, ttl, wait, retry, .. } = self;
+        let Config {
+            owner,
+            ttl,
+            wait,
+            retry,
+            ..
+        } = self;
         let mut fields = f.debug_struct("Config");
-        fields.field("owner", owner).field("ttl", ttl).field("wait", wait).field("retry", retry).finish_non_exhaustive()
+        fields
+            .field("owner", owner)
+            .field("ttl", ttl)
+            .field("wait", wait)
+            .field("retry", retry)
+            .finish_non_exhaustive()
     }
 }
 
@@ -164,7 +192,9 @@ impl<'de> serde::Deserialize<'de> for Config {
         let mut config = Config::default();
         // The error of `Map` would quote a URL that stands in place of the table.
         let Value::Object(settings) = Value::deserialize(deserializer)? else {
-            return Err(Error::custom("the settings of distlock must be a table, with names such as `url`"));
+            return Err(Error::custom(
+                "the settings of distlock must be a table, with names such as `url`",
+            ));
         };
         for (given, value) in settings {
             let name = Config::NAMES.iter().find(|name| **name == given);

@@ -20,11 +20,13 @@ const PROBE_TTL: Duration = Duration::from_secs(20);
 const CAUSES: [&str; 3] = ["version", "tables", "replicas"];
 
 impl LockManager {
-    /// Checks whether the store is set up for locks, and says what to change: version, permissions, fencing tokens, eviction, persistence,
-    /// replicas, pooler, compaction, TLS and latency, as far as the store has them. Locks aren't safe if a finding has [`Severity::Error`].
-    /// Locks in memory always get one.
+    /// Checks whether the store is set up for locks, and says what to change: version, permissions,
+    /// fencing tokens, eviction, persistence, replicas, pooler, compaction, TLS and latency, as far
+    /// as the store has them. Locks aren't safe if a finding has [`Severity::Error`]. Locks in
+    /// memory always get one.
     ///
-    /// To test the permissions and compare two fencing tokens, this takes and frees locks whose keys begin with `distlock-doctor:`. It changes nothing else.
+    /// To test the permissions and compare two fencing tokens, this takes and frees locks whose
+    /// keys begin with `distlock-doctor:`. It changes nothing else.
     ///
     /// # Cancel safety
     ///
@@ -35,11 +37,22 @@ impl LockManager {
         if let Err(error) = store.connect().await
             && !error.is(Cause::IncompleteRights)
         {
-            return vec![Finding::error("connection", error.to_string(), "check the URL, the network and the server")];
+            return vec![Finding::error(
+                "connection",
+                error.to_string(),
+                "check the URL, the network and the server",
+            )];
         }
         let mut findings = store.diagnose(timeout).await;
-        let (key, token) = (format!("distlock-doctor:{}", task::uuid()), Token::new(false));
-        let lock = Lock { owner: &self.engine.owner, timeout, ..Lock::new(&key, token.as_str(), PROBE_TTL) };
+        let (key, token) = (
+            format!("distlock-doctor:{}", task::uuid()),
+            Token::new(false),
+        );
+        let lock = Lock {
+            owner: &self.engine.owner,
+            timeout,
+            ..Lock::new(&key, token.as_str(), PROBE_TTL)
+        };
         match cycle(store, lock, async || Ok(())).await {
             Ok(_) => {
                 findings.extend(features(store, lock).await);
@@ -47,9 +60,9 @@ impl LockManager {
             }
             // An old version, a missing table or a replica explains that, and no right is missing.
             Err(_)
-                if findings
-                    .iter()
-                    .any(|finding| CAUSES.contains(&finding.check) && finding.severity == Severity::Error) => {}
+                if findings.iter().any(|finding| {
+                    CAUSES.contains(&finding.check) && finding.severity == Severity::Error
+                }) => {}
             Err(error) => findings.push(refused(Severity::Error, "locks", &error)),
         }
         findings
@@ -58,53 +71,138 @@ impl LockManager {
 
 /// Tries each feature that the store has, each with a key of its own.
 async fn features(store: &dyn Store, lock: Lock<'_>) -> Vec<Finding> {
-    let keys = ["fenced", "shared", "result", "revoked", "queue"].map(|feature| format!("{}:{feature}", lock.key));
+    let keys = ["fenced", "shared", "result", "revoked", "queue"]
+        .map(|feature| format!("{}:{feature}", lock.key));
     let [fenced, shared, result, revoked, queue] = keys.each_ref().map(|key| Lock { key, ..lock });
-    let save = Some(Save { result: "{}", keep: PROBE_TTL, late: false });
+    let save = Some(Save {
+        result: "{}",
+        keep: PROBE_TTL,
+        late: false,
+    });
     let nothing = async || Ok(());
     let mut findings = Vec::new();
     let mut failures = Vec::new();
-    match fencing(store, Lock { fenced: true, ..fenced }).await {
+    match fencing(
+        store,
+        Lock {
+            fenced: true,
+            ..fenced
+        },
+    )
+    .await
+    {
         Ok(finding) => findings.extend(finding),
         Err(error) => failures.push(("fencing tokens", error)),
     }
     for (feature, lock) in [
-        ("readers and permits", Lock { mode: LockMode::Permits(2), ..shared }),
-        ("idempotent calls", Lock { idempotent: true, save, ..result }),
+        (
+            "readers and permits",
+            Lock {
+                mode: LockMode::Permits(2),
+                ..shared
+            },
+        ),
+        (
+            "idempotent calls",
+            Lock {
+                idempotent: true,
+                save,
+                ..result
+            },
+        ),
     ] {
         if store.check(&lock).is_ok() {
-            failures.extend(cycle(store, lock, nothing).await.err().map(|error| (feature, error)));
+            failures.extend(
+                cycle(store, lock, nothing)
+                    .await
+                    .err()
+                    .map(|error| (feature, error)),
+            );
         }
     }
-    let inspect = async || store.status(revoked).await.and(store.revoke(revoked).await).map(drop);
-    failures.extend(cycle(store, revoked, inspect).await.err().map(|error| ("`status` and `revoke`", error)));
-    failures.extend(store.list(lock.key, lock.timeout).try_next().await.err().map(|error| ("lists", error)));
-    failures.extend(wait(store, Lock { waits: true, ..queue }).await.err().map(|error| ("queues", error)));
+    let inspect = async || {
+        store
+            .status(revoked)
+            .await
+            .and(store.revoke(revoked).await)
+            .map(drop)
+    };
+    failures.extend(
+        cycle(store, revoked, inspect)
+            .await
+            .err()
+            .map(|error| ("`status` and `revoke`", error)),
+    );
+    failures.extend(
+        store
+            .list(lock.key, lock.timeout)
+            .try_next()
+            .await
+            .err()
+            .map(|error| ("lists", error)),
+    );
+    failures.extend(
+        wait(
+            store,
+            Lock {
+                waits: true,
+                ..queue
+            },
+        )
+        .await
+        .err()
+        .map(|error| ("queues", error)),
+    );
     failures.retain(|(_, error)| !error.is(Cause::NotImplemented));
     if failures.is_empty() {
-        findings.push(Finding::ok("permissions", "locks and all their features work"));
+        findings.push(Finding::ok(
+            "permissions",
+            "locks and all their features work",
+        ));
     }
-    findings.extend(failures.iter().map(|(feature, error)| refused(Severity::Warning, feature, error)));
+    findings.extend(
+        failures
+            .iter()
+            .map(|(feature, error)| refused(Severity::Warning, feature, error)),
+    );
     findings
 }
 
-/// Compares the fencing tokens of two acquisitions of one key. Returns `None` if the store has no fencing tokens.
+/// Compares the fencing tokens of two acquisitions of one key. Returns `None` if the store has no
+/// fencing tokens.
 async fn fencing(store: &dyn Store, lock: Lock<'_>) -> Result<Option<Finding>, StoreError> {
     if store.check(&lock).is_err() {
         return Ok(None);
     }
     let token = Token::new(false);
     let first = cycle(store, lock, async || Ok(())).await?;
-    let second = cycle(store, Lock { token: token.as_str(), ..lock }, async || Ok(())).await?;
+    let second = cycle(
+        store,
+        Lock {
+            token: token.as_str(),
+            ..lock
+        },
+        async || Ok(()),
+    )
+    .await?;
     let found = match first.zip(second) {
-        Some((first, second)) if second > first => return Ok(Some(Finding::ok("fencing", "fencing tokens rise"))),
-        Some((first, second)) => format!("fencing tokens don't rise: one key got {first}, and then {second}"),
+        Some((first, second)) if second > first => {
+            return Ok(Some(Finding::ok("fencing", "fencing tokens rise")));
+        }
+        Some((first, second)) => {
+            format!("fencing tokens don't rise: one key got {first}, and then {second}")
+        }
         None => "a lock was granted without its fencing token".to_owned(),
     };
-    Ok(Some(Finding::error("fencing", found, "use another store for locks with fencing tokens")))
+    Ok(Some(Finding::error(
+        "fencing",
+        found,
+        "use another store for locks with fencing tokens",
+    )))
 }
 
-/// Acquires, renews and releases a lock, and does `held` in between. A result is saved and forgotten. Returns the fencing token.
+/// Acquires, renews and releases a lock, and does `held` in between. A result is saved and
+/// forgotten. Returns the fencing token.
 async fn cycle<F: Future<Output = Result<(), StoreError>>>(
     store: &dyn Store,
     lock: Lock<'_>,
@@ -114,28 +212,42 @@ async fn cycle<F: Future<Output = Result<(), StoreError>>>(
     let worked = async {
         let fencing_token = granted(&store.acquire(&plain).await?)?;
         let failure = OnceLock::new();
-        store.renew(&plain, &|_, answer| note(&failure, answer)).await;
+        store
+            .renew(&plain, &|_, answer| note(&failure, answer))
+            .await;
         failure.into_inner().map_or(Ok(()), Err)?;
         held().await?;
         Ok(fencing_token)
     };
     let worked = worked.await;
     let released = release(store, &locks).await;
-    let forgotten = if lock.save.is_some() { store.forget(lock).await.map(drop) } else { Ok(()) };
+    let forgotten = if lock.save.is_some() {
+        store.forget(lock).await.map(drop)
+    } else {
+        Ok(())
+    };
     let fencing_token = worked?;
     released.and(forgotten).map(|()| fencing_token)
 }
 
 async fn wait(store: &dyn Store, lock: Lock<'_>) -> Result<(), StoreError> {
-    let Some(waiting) = store.wait(lock, &|_| ()) else { return Ok(()) };
+    let Some(waiting) = store.wait(lock, &|_| ()) else {
+        return Ok(());
+    };
     let late = |_| Err(StoreError::unanswered("a free lock wasn't granted in time"));
-    let waited = tokio::time::timeout(lock.timeout, waiting).await.unwrap_or_else(late);
-    waited.and_then(|acquired| granted(&acquired)).and(release(store, from_ref(&lock)).await)
+    let waited = tokio::time::timeout(lock.timeout, waiting)
+        .await
+        .unwrap_or_else(late);
+    waited
+        .and_then(|acquired| granted(&acquired))
+        .and(release(store, from_ref(&lock)).await)
 }
 
 async fn release(store: &dyn Store, locks: &[Lock<'_>]) -> Result<(), StoreError> {
     let failure = OnceLock::new();
-    store.release(locks, &|_, answer| note(&failure, answer)).await;
+    store
+        .release(locks, &|_, answer| note(&failure, answer))
+        .await;
     failure.into_inner().map_or(Ok(()), Err)
 }
 
@@ -157,7 +269,11 @@ async fn latency(store: &dyn Store, lock: Lock<'_>, command_timeout: Duration) -
     for _ in 0..PINGS {
         let begin = Time::now();
         if let Err(error) = store.ping(lock).await {
-            return Finding::warning("latency", error.to_string(), "check the network and the server's load");
+            return Finding::warning(
+                "latency",
+                error.to_string(),
+                "check the network and the server's load",
+            );
         }
         times.push(begin.age());
     }
@@ -167,11 +283,18 @@ async fn latency(store: &dyn Store, lock: Lock<'_>, command_timeout: Duration) -
     if median <= command_timeout / 4 {
         return Finding::ok("latency", found);
     }
-    let fix = format!("move the store closer, or raise `command_timeout` from {command_timeout:?}, and `ttl` with it");
+    let fix = format!(
+        "move the store closer, or raise `command_timeout` from {command_timeout:?}, and `ttl` with it"
+    );
     Finding::warning("latency", found, fix)
 }
 
 fn refused(severity: Severity, what: &str, error: &StoreError) -> Finding {
     let fix = "grant the right or change the setting that the store names; the guide to the store lists what it needs";
-    Finding::problem(severity, "permissions", format!("{what} don't work: {error}"), fix)
+    Finding::problem(
+        severity,
+        "permissions",
+        format!("{what} don't work: {error}"),
+        fix,
+    )
 }

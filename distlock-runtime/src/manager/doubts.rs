@@ -9,8 +9,8 @@ use crate::{Lease, LockError, LockManager};
 impl LockManager {
     /// Lists the keys in doubt that begin with `prefix`, the oldest first.
     ///
-    /// This looks at every key with that prefix that a call with `at_most_once` has used within its `idempotent` time. So call it from a job or
-    /// by hand, and not in each request.
+    /// This looks at every key with that prefix that a call with `at_most_once` has used within its
+    /// `idempotent` time. So call it from a job or by hand, and not in each request.
     ///
     /// # Errors
     ///
@@ -37,7 +37,8 @@ impl LockManager {
         doubts.map_err(|source| LockError::store("list the keys in doubt", source))
     }
 
-    /// Tells who has left `key` in doubt, and when. Returns `None` if the key has a result, if its call still runs, or if none has begun.
+    /// Tells who has left `key` in doubt, and when. Returns `None` if the key has a result, if its
+    /// call still runs, or if none has begun.
     ///
     /// # Errors
     ///
@@ -48,11 +49,12 @@ impl LockManager {
         doubt.map_err(|source| LockError::store(format!("read the mark of `{key}`"), source))
     }
 
-    /// Ends a doubt with the result that you have found out. Later calls get `result` as if their function had returned it in an `Ok`.
-    /// Returns `false`, and saves nothing, if the key isn't in doubt. If the work wasn't done, call [`forget`](Self::forget) instead.
+    /// Ends a doubt with the result that you have found out. Later calls get `result` as if their
+    /// function had returned it in an `Ok`. Returns `false`, and saves nothing, if the key isn't in
+    /// doubt. If the work wasn't done, call [`forget`](Self::forget) instead.
     ///
-    /// Nothing checks that `result` has the function's type. If it doesn't, calls get [`LockError::UnreadableResult`]. Call this again to
-    /// correct it.
+    /// Nothing checks that `result` has the function's type. If it doesn't, calls get
+    /// [`LockError::UnreadableResult`]. Call this again to correct it.
     ///
     /// # Errors
     ///
@@ -63,15 +65,25 @@ impl LockManager {
     /// # Cancel safety
     ///
     /// If the future is dropped, the result may be saved or not.
-    pub async fn resolve(&self, key: impl Into<String>, result: &impl Serialize) -> Result<bool, LockError> {
+    pub async fn resolve(
+        &self,
+        key: impl Into<String>,
+        result: &impl Serialize,
+    ) -> Result<bool, LockError> {
         self.lock(key)
-            .run(async { self.engine.resolve(&Lease::current().unwrap_or_else(Lease::none), result).await })
+            .run(async {
+                self.engine
+                    .resolve(&Lease::current().unwrap_or_else(Lease::none), result)
+                    .await
+            })
             .await
     }
 
-    /// Forgets the mark and the result of `key`. Returns `false`, and does nothing, if there is no mark.
+    /// Forgets the mark and the result of `key`. Returns `false`, and does nothing, if there is no
+    /// mark.
     ///
-    /// It holds the lock meanwhile, so that it removes neither the mark of a live call nor the result of the next one.
+    /// It holds the lock meanwhile, so that it removes neither the mark of a live call nor the
+    /// result of the next one.
     pub(super) async fn forget_with_mark(&self, key: &Key) -> Result<bool, LockError> {
         let failed = |source| LockError::store(format!("forget the result of `{key}`"), source);
         if !self.engine.has_mark(key).await.map_err(failed)? {
@@ -81,7 +93,13 @@ impl LockManager {
             // The mark goes first. Without its result, it would be a doubt.
             let lease = Lease::current().unwrap_or_else(Lease::none);
             // A deletion that arrives late would hit the next call's result, so a doubt gets none.
-            if self.engine.clone().clear_mark(&lease).await.map_err(failed)? {
+            if self
+                .engine
+                .clone()
+                .clear_mark(&lease)
+                .await
+                .map_err(failed)?
+            {
                 lease.ensure_held()?;
                 self.engine.forget(key).await?;
             }

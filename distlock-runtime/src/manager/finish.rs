@@ -1,4 +1,5 @@
-//! `on_drop = finish`: a call runs in its caller's task, and moves to a task of its own only if it is dropped.
+//! `on_drop = finish`: a call runs in its caller's task, and moves to a task of its own only if it
+//! is dropped.
 
 use std::marker::PhantomData;
 use std::panic::AssertUnwindSafe;
@@ -19,12 +20,24 @@ use crate::call::HeldLocks;
 use crate::{events, task};
 
 /// Lets `call` run to its end if it is dropped after its function has `started`.
-pub fn finish_on_drop<F: Future + Send + 'static>(started: Started, call: F) -> Finishing<F, F::Output> {
-    let erased = Erased { call: Some(Box::pin(call)), started, caller: None, detach: Caller::detach };
-    Finishing { erased: AssertUnwindSafe(erased), call: PhantomData }
+pub fn finish_on_drop<F: Future + Send + 'static>(
+    started: Started,
+    call: F,
+) -> Finishing<F, F::Output> {
+    let erased = Erased {
+        call: Some(Box::pin(call)),
+        started,
+        caller: None,
+        detach: Caller::detach,
+    };
+    Finishing {
+        erased: AssertUnwindSafe(erased),
+        call: PhantomData,
+    }
 }
 
-/// The future of [`finish_on_drop`]. It has no bounds, so that the compiler reports a missing one once.
+/// The future of [`finish_on_drop`]. It has no bounds, so that the compiler reports a missing one
+/// once.
 pub struct Finishing<F, T> {
     erased: AssertUnwindSafe<Erased<T>>,
     /// It is as unwind-safe as the call.
@@ -43,7 +56,8 @@ impl<F, T> Future for Finishing<F, T> {
 struct Erased<T> {
     call: Option<BoxFuture<'static, T>>,
     started: Started,
-    /// Set once the function has started. A drop happens outside of the caller's scopes, so this is captured in a poll.
+    /// Set once the function has started. A drop happens outside of the caller's scopes, so this is
+    /// captured in a poll.
     caller: Option<Caller>,
     detach: fn(Caller, BoxFuture<'static, T>),
 }
@@ -100,7 +114,13 @@ impl Caller {
     }
 
     fn spawn(self, call: BoxFuture<'static, ()>) {
-        let Caller { runtime, span, subscriber, manager, locks } = self;
+        let Caller {
+            runtime,
+            span,
+            subscriber,
+            manager,
+            locks,
+        } = self;
         let call = locks.lend_to(call);
         let call = async move {
             match manager {
@@ -122,7 +142,8 @@ impl Caller {
 pub struct Started(Arc<AtomicBool>);
 
 impl Started {
-    /// Returns two handles: one for [`finish_on_drop`], and one to [`mark`](Self::mark) the function.
+    /// Returns two handles: one for [`finish_on_drop`], and one to [`mark`](Self::mark) the
+    /// function.
     pub fn pair() -> (Started, Started) {
         let started = Started(Arc::default());
         (Started(started.0.clone()), started)
@@ -130,7 +151,10 @@ impl Started {
 
     /// Marks the future whose first poll is the start.
     pub fn mark<F>(self, body: F) -> Marked<F> {
-        Marked { body, started: self }
+        Marked {
+            body,
+            started: self,
+        }
     }
 }
 

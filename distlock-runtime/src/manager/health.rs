@@ -11,11 +11,12 @@ use crate::{LockError, LockManager, events, task};
 const SAMPLES: u32 = 16;
 
 impl LockManager {
-    /// Checks with a request that the store answers and takes writes, for a readiness probe. It takes no lock, and at most the connect timeout plus
-    /// the command timeout.
+    /// Checks with a request that the store answers and takes writes, for a readiness probe. It
+    /// takes no lock, and at most the connect timeout plus the command timeout.
     ///
-    /// A cluster needs one node that answers, and Redlock a majority. PostgreSQL needs its [tables](Self::migrate). A Redis that is out of memory,
-    /// or lacks the replicas for `replica_acks`, passes.
+    /// A cluster needs one node that answers, and Redlock a majority. PostgreSQL needs its
+    /// [tables](Self::migrate). A Redis that is out of memory, or lacks the replicas for
+    /// `replica_acks`, passes.
     ///
     /// # Errors
     ///
@@ -45,17 +46,29 @@ impl LockManager {
         let mut by_shard = BTreeMap::new();
         for number in 0..SAMPLES {
             let key = sample(number)?;
-            by_shard.insert(self.engine.store.shard(key.as_str()).map(|shard| shard.id), key);
+            by_shard.insert(
+                self.engine.store.shard(key.as_str()).map(|shard| shard.id),
+                key,
+            );
         }
-        let pings: Vec<_> = by_shard.values().map(|key| Box::pin(self.engine.admission().breaker.ping(key))).collect();
+        let pings: Vec<_> = by_shard
+            .values()
+            .map(|key| Box::pin(self.engine.admission().breaker.ping(key)))
+            .collect();
         let failed = |source| LockError::store("ping the store", source);
         select_ok(pings).await.map(drop).map_err(failed)
     }
 
     pub(super) fn connect_in_background(&self) -> Result<(), LockError> {
-        let (store, breaker, key) = (self.store(), self.engine.admission().breaker.clone(), sample(0)?);
+        let (store, breaker, key) = (
+            self.store(),
+            self.engine.admission().breaker.clone(),
+            sample(0)?,
+        );
         task::spawn_on(self.engine.watchdog.ensure_running()?, async move {
-            let Err(error) = store.connect().await else { return };
+            let Err(error) = store.connect().await else {
+                return;
+            };
             breaker.record_key(&key, Some(&error));
             events::not_connected(&error);
             // A store checks its server, and begins its upkeep, when it connects.

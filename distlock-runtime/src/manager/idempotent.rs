@@ -8,7 +8,8 @@ use crate::LockError;
 use crate::call::{LeaseCell, Prepared, Returned, by_outcome, of_prepared, run};
 use crate::request::Identity;
 
-/// Asks for a lock under which some work is done once. [`LockRequest::idempotent`] makes it. Set the other options before that.
+/// Asks for a lock under which some work is done once. [`LockRequest::idempotent`] makes it. Set
+/// the other options before that.
 #[derive(Debug)]
 #[must_use = "nothing runs until `run` is awaited"]
 pub struct IdempotentRequest {
@@ -17,8 +18,9 @@ pub struct IdempotentRequest {
 }
 
 impl LockRequest {
-    /// Makes the call idempotent: if the work succeeds, its result is kept for this time. Until then, every call with the same key gets
-    /// that result, and the work isn't done again. Range: 1 s to 365 days.
+    /// Makes the call idempotent: if the work succeeds, its result is kept for this time. Until
+    /// then, every call with the same key gets that result, and the work isn't done again. Range: 1
+    /// s to 365 days.
     ///
     /// With several keys, the result belongs to the key that is given first.
     ///
@@ -38,51 +40,77 @@ impl LockRequest {
     /// ```
     pub fn idempotent(self, keep: Duration) -> IdempotentRequest {
         let request = self.with(|options| options.idempotent(keep));
-        IdempotentRequest { request, identity: Ok(Identity::default()) }
+        IdempotentRequest {
+            request,
+            identity: Ok(Identity::default()),
+        }
     }
 }
 
 impl IdempotentRequest {
-    /// Sets what makes two calls with the same key the same request: the amount of a payment, for example. If the saved result has another
-    /// fingerprint, the call fails with [`LockError::DifferentRequest`].
+    /// Sets what makes two calls with the same key the same request: the amount of a payment, for
+    /// example. If the saved result has another fingerprint, the call fails with
+    /// [`LockError::DifferentRequest`].
     ///
-    /// The order of fields, map entries and set elements doesn't count, and a null member equals an absent one. Only a hash is stored.
+    /// The order of fields, map entries and set elements doesn't count, and a null member equals an
+    /// absent one. Only a hash is stored.
     pub fn fingerprint<T: Serialize + ?Sized>(self, of: &T) -> IdempotentRequest {
-        IdempotentRequest { identity: self.identity.and_then(|identity| identity.with_fingerprint(of)), ..self }
+        IdempotentRequest {
+            identity: self
+                .identity
+                .and_then(|identity| identity.with_fingerprint(of)),
+            ..self
+        }
     }
 
-    /// Names the work, in 1 to 1,024 bytes. Requests and annotated functions with the same name share their results. If the saved result
-    /// has another name, the call fails with [`LockError::DifferentRequest`].
+    /// Names the work, in 1 to 1,024 bytes. Requests and annotated functions with the same name
+    /// share their results. If the saved result has another name, the call fails with
+    /// [`LockError::DifferentRequest`].
     pub fn name(self, name: impl Into<String>) -> IdempotentRequest {
-        IdempotentRequest { identity: self.identity.and_then(|identity| identity.named(name.into().into())), ..self }
+        IdempotentRequest {
+            identity: self
+                .identity
+                .and_then(|identity| identity.named(name.into().into())),
+            ..self
+        }
     }
 
-    /// Sets what happens to the work when the call is dropped. Default: [`OnDrop::Cancel`]. Set it last, right before `run`.
+    /// Sets what happens to the work when the call is dropped. Default: [`OnDrop::Cancel`]. Set it
+    /// last, right before `run`.
     pub fn on_drop(self, on_drop: OnDrop) -> DetachableRequest<IdempotentRequest> {
-        DetachableRequest { request: self, on_drop }
+        DetachableRequest {
+            request: self,
+            on_drop,
+        }
     }
 
-    /// Checks the keys and options, and that the store supports them. It sends nothing, so a program can call it when it starts.
+    /// Checks the keys and options, and that the store supports them. It sends nothing, so a
+    /// program can call it when it starts.
     ///
     /// # Errors
     ///
-    /// The [`LockError::InvalidKey`] or [`LockError::InvalidOption`] that [`run`](Self::run) would return.
+    /// The [`LockError::InvalidKey`] or [`LockError::InvalidOption`] that [`run`](Self::run) would
+    /// return.
     pub fn check(self) -> Result<(), LockError> {
         self.request.prepare(self.identity?).map(drop)
     }
 
-    /// Returns the saved result of the key. If there is none, this runs `future` while the lock is held, and saves what it returns in an `Ok`.
+    /// Returns the saved result of the key. If there is none, this runs `future` while the lock is
+    /// held, and saves what it returns in an `Ok`.
     ///
-    /// An `Err` isn't saved, so the next call runs its `future`. [`at_most_once`](Self::at_most_once) prevents that.
+    /// An `Err` isn't saved, so the next call runs its `future`.
+    /// [`at_most_once`](Self::at_most_once) prevents that.
     ///
     /// # Errors
     ///
-    /// Those of [`LockRequest::run`], and [`LockError::DifferentRequest`] and [`LockError::UnreadableResult`].
+    /// Those of [`LockRequest::run`], and [`LockError::DifferentRequest`] and
+    /// [`LockError::UnreadableResult`].
     ///
     /// # Cancel safety
     ///
-    /// If the returned future is dropped, `future` is dropped, too, and the lock is freed. If `future` has ended by then, its result is saved.
-    /// Otherwise the next call repeats the work: [`on_drop`](Self::on_drop) prevents that.
+    /// If the returned future is dropped, `future` is dropped, too, and the lock is freed. If
+    /// `future` has ended by then, its result is saved. Otherwise the next call repeats the work:
+    /// [`on_drop`](Self::on_drop) prevents that.
     pub fn run<T, E, F>(self, future: F) -> impl Future<Output = Result<T, E>>
     where
         F: Future<Output = Result<T, E>>,
@@ -93,7 +121,11 @@ impl IdempotentRequest {
     }
 
     /// `lease` is where `future` finds its lease.
-    pub(super) fn run_with<T, E, F>(self, lease: Option<LeaseCell>, future: F) -> impl Future<Output = Result<T, E>>
+    pub(super) fn run_with<T, E, F>(
+        self,
+        lease: Option<LeaseCell>,
+        future: F,
+    ) -> impl Future<Output = Result<T, E>>
     where
         F: Future<Output = Result<T, E>>,
         T: Serialize + DeserializeOwned,
@@ -102,8 +134,17 @@ impl IdempotentRequest {
         let IdempotentRequest { request, identity } = self;
         let settling = by_outcome().saving(Returned::new().saving());
         let result_type = settling.result_type();
-        let prepared = identity.and_then(|identity| request.prepare(Identity { result_type, ..identity }));
-        run(of_prepared(prepared.map(|prepared| Prepared { lease, ..prepared })), future, settling)
+        let prepared = identity.and_then(|identity| {
+            request.prepare(Identity {
+                result_type,
+                ..identity
+            })
+        });
+        run(
+            of_prepared(prepared.map(|prepared| Prepared { lease, ..prepared })),
+            future,
+            settling,
+        )
     }
 }
 

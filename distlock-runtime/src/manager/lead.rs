@@ -11,23 +11,28 @@ use crate::clock::Time;
 use crate::request::Identity;
 use crate::{Lease, LockError, LostReason};
 
-/// The pause before the next campaign. It lets other candidates go first, and spares a store that refuses.
+/// The pause before the next campaign. It lets other candidates go first, and spares a store that
+/// refuses.
 const PAUSE: Duration = Duration::from_secs(1);
 
 impl LockRequest {
-    /// Campaigns for leadership, and runs `task` for each term. Of all processes that call this with the same key, one leads.
+    /// Campaigns for leadership, and runs `task` for each term. Of all processes that call this
+    /// with the same key, one leads.
     ///
-    /// This waits without a deadline, also through outages of the store. When the lock is lost or revoked, the task is stopped at its next
-    /// `.await`, and this campaigns again. With [`OnLost::Finish`](crate::OnLost::Finish), the task has to return first.
+    /// This waits without a deadline, also through outages of the store. When the lock is lost or
+    /// revoked, the task is stopped at its next `.await`, and this campaigns again. With
+    /// [`OnLost::Finish`](crate::OnLost::Finish), the task has to return first.
     ///
-    /// When the task returns, the lock goes to the next candidate at once, and this returns its output. Have the task return after
-    /// [`Lease::stopping`], so that it can clean up during a [shutdown](crate::LockManager::shutdown), also under further locks. A shutdown
-    /// that finds no task running, or has to stop it at its deadline, gives `None`.
+    /// When the task returns, the lock goes to the next candidate at once, and this returns its
+    /// output. Have the task return after [`Lease::stopping`], so that it can clean up during a
+    /// [shutdown](crate::LockManager::shutdown), also under further locks. A shutdown that finds no
+    /// task running, or has to stop it at its deadline, gives `None`.
     ///
     /// # Errors
     ///
-    /// Only those that a further campaign would repeat: [`LockError::InvalidKey`], [`LockError::InvalidOption`] (also for `wait` and
-    /// `retry`), [`LockError::ForeignValue`], and those of a nested call. Failures of the store are logged.
+    /// Only those that a further campaign would repeat: [`LockError::InvalidKey`],
+    /// [`LockError::InvalidOption`] (also for `wait` and `retry`), [`LockError::ForeignValue`], and
+    /// those of a nested call. Failures of the store are logged.
     ///
     /// # Cancel safety
     ///
@@ -52,20 +57,45 @@ impl LockRequest {
     /// leader.await??;
     /// # Ok(()) }
     /// ```
-    pub async fn lead<F: Future>(self, mut task: impl FnMut(Lease) -> F) -> Result<Option<F::Output>, LockError> {
-        let LockRequest { engine, keys, options } = self;
+    pub async fn lead<F: Future>(
+        self,
+        mut task: impl FnMut(Lease) -> F,
+    ) -> Result<Option<F::Output>, LockError> {
+        let LockRequest {
+            engine,
+            keys,
+            options,
+        } = self;
         let options = options.leading()?;
         engine.watchdog.ensure_not_forked()?;
         while !engine.is_closing() {
-            let request = LockRequest { engine: engine.clone(), keys: keys.clone(), options };
+            let request = LockRequest {
+                engine: engine.clone(),
+                keys: keys.clone(),
+                options,
+            };
             let (prepared, cell) = (request.prepare(Identity::default())?, LeaseCell::default());
-            let lease = || cell.get().map_or_else(Lease::none, |held| held.lease.clone());
-            let prepared = Prepared { lease: Some(cell.clone()), ..prepared };
-            let campaign = run(of_prepared(Ok(prepared)), async { Ok(task(lease()).await) }, by_outcome());
+            let lease = || {
+                cell.get()
+                    .map_or_else(Lease::none, |held| held.lease.clone())
+            };
+            let prepared = Prepared {
+                lease: Some(cell.clone()),
+                ..prepared
+            };
+            let campaign = run(
+                of_prepared(Ok(prepared)),
+                async { Ok(task(lease()).await) },
+                by_outcome(),
+            );
             match until_shutdown(&engine, &cell, pin!(campaign)).await {
                 // The lease outlasts the task while one of its `spawn_blocking` closures runs.
-                Ok(output) if matches!(lease().check(), Ok(()) | Err(LostReason::Released)) => return Ok(Some(output)),
-                Ok(_) | Err(LockError::Lost { .. } | LockError::Store { .. } | LockError::ShuttingDown) => {}
+                Ok(output) if matches!(lease().check(), Ok(()) | Err(LostReason::Released)) => {
+                    return Ok(Some(output));
+                }
+                Ok(_)
+                | Err(LockError::Lost { .. } | LockError::Store { .. } | LockError::ShuttingDown) =>
+                    {}
                 Err(error) if error.is_transient() => {}
                 Err(error) => return Err(error),
             }
@@ -76,7 +106,8 @@ impl LockRequest {
     }
 }
 
-/// Ends a holder's campaign when a shutdown begins, unless it has won. The shutdown would otherwise wait for it until the deadline.
+/// Ends a holder's campaign when a shutdown begins, unless it has won. The shutdown would otherwise
+/// wait for it until the deadline.
 async fn until_shutdown<T>(
     engine: &Engine,
     won: &LeaseCell,
@@ -84,7 +115,9 @@ async fn until_shutdown<T>(
 ) -> Result<T, LockError> {
     match select(campaign, pin!(engine.closing())).await {
         Either::Left((outcome, _)) => outcome,
-        Either::Right(_) if won.get().is_none() && engine.ensure_open().is_ok() => Err(LockError::ShuttingDown),
+        Either::Right(_) if won.get().is_none() && engine.ensure_open().is_ok() => {
+            Err(LockError::ShuttingDown)
+        }
         Either::Right(((), campaign)) => campaign.await,
     }
 }

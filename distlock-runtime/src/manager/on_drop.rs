@@ -6,8 +6,8 @@ use super::LockRequest;
 use super::finish::{Marked, Started, finish_on_drop};
 use crate::LockError;
 
-/// Tells what happens to a running function when its call is dropped, as after a timeout or when an HTTP client disconnects. In the
-/// attribute, write `on_drop = finish`.
+/// Tells what happens to a running function when its call is dropped, as after a timeout or when an
+/// HTTP client disconnects. In the attribute, write `on_drop = finish`.
 ///
 /// # Examples
 ///
@@ -22,15 +22,17 @@ use crate::LockError;
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum OnDrop {
-    /// Drops the function at its current `.await`, and releases the lock. An idempotent call saves nothing.
+    /// Drops the function at its current `.await`, and releases the lock. An idempotent call saves
+    /// nothing.
     #[default]
     Cancel,
-    /// Moves the function to a new task, where it runs to its end under the lock. An idempotent call saves its result.
-    /// A call that still waits for its lock is cancelled.
+    /// Moves the function to a new task, where it runs to its end under the lock. An idempotent
+    /// call saves its result. A call that still waits for its lock is cancelled.
     Finish,
 }
 
-/// A request whose work may outlive its caller, and so must be `Send` and `'static`. [`LockRequest::on_drop`] makes it.
+/// A request whose work may outlive its caller, and so must be `Send` and `'static`.
+/// [`LockRequest::on_drop`] makes it.
 #[derive(Debug)]
 #[must_use = "nothing runs until `run` is awaited"]
 pub struct DetachableRequest<R> {
@@ -39,9 +41,13 @@ pub struct DetachableRequest<R> {
 }
 
 impl LockRequest {
-    /// Sets what happens to the work when the call is dropped. Default: [`OnDrop::Cancel`]. Set it last, right before `run`.
+    /// Sets what happens to the work when the call is dropped. Default: [`OnDrop::Cancel`]. Set it
+    /// last, right before `run`.
     pub fn on_drop(self, on_drop: OnDrop) -> DetachableRequest<LockRequest> {
-        DetachableRequest { request: self, on_drop }
+        DetachableRequest {
+            request: self,
+            on_drop,
+        }
     }
 }
 
@@ -78,6 +84,9 @@ impl<R> DetachableRequest<R> {
             return Either::Left(run(self.request, Either::Left(future)));
         }
         let (started, start) = Started::pair();
-        Either::Right(finish_on_drop(started, run(self.request, Either::Right(start.mark(future)))))
+        Either::Right(finish_on_drop(
+            started,
+            run(self.request, Either::Right(start.mark(future))),
+        ))
     }
 }

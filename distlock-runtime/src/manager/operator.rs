@@ -16,7 +16,8 @@ use crate::{LockError, LockManager, events};
 const SHORTEST_TIMEOUT: Duration = Duration::from_secs(5);
 
 impl LockManager {
-    /// Tells who holds the lock on `key`, since when and for how long yet, who waits for it, and whether it has a saved result.
+    /// Tells who holds the lock on `key`, since when and for how long yet, who waits for it, and
+    /// whether it has a saved result.
     ///
     /// # Errors
     ///
@@ -41,14 +42,19 @@ impl LockManager {
     /// ```
     pub async fn status(&self, key: impl Into<String>) -> Result<LockStatus, LockError> {
         let key = Key::new(key.into())?;
-        self.engine.store.status(self.about(&key)).await.map_err(|error| failed("look at", &key, error))
+        self.engine
+            .store
+            .status(self.about(&key))
+            .await
+            .map_err(|error| failed("look at", &key, error))
     }
 
-    /// Lists the locks that are held and whose keys begin with `prefix`, each once and in no order. Keys that only have a saved result
-    /// aren't listed.
+    /// Lists the locks that are held and whose keys begin with `prefix`, each once and in no order.
+    /// Keys that only have a saved result aren't listed.
     ///
-    /// The list is read page by page, while you go through it, so the server goes on serving others. It is no snapshot: it has every lock
-    /// that is held all the time, and may have those that come or go meanwhile.
+    /// The list is read page by page, while you go through it, so the server goes on serving
+    /// others. It is no snapshot: it has every lock that is held all the time, and may have those
+    /// that come or go meanwhile.
     ///
     /// # Examples
     ///
@@ -68,24 +74,35 @@ impl LockManager {
     /// ```
     pub fn list<'a>(&'a self, prefix: &'a str) -> LockList<'a> {
         let failed = |source| LockError::store("list the locks", source);
-        let pages = self.engine.store.list(prefix, self.operator_timeout()).map_err(failed);
-        LockList(pages.map_ok(|page| stream::iter(page).map(Ok)).try_flatten().boxed())
+        let pages = self
+            .engine
+            .store
+            .list(prefix, self.operator_timeout())
+            .map_err(failed);
+        LockList(
+            pages
+                .map_ok(|page| stream::iter(page).map(Ok))
+                .try_flatten()
+                .boxed(),
+        )
     }
 
-    /// Takes the lock on `key` from all its holders, without giving it a second one. Returns these holders, or none if the lock is free.
+    /// Takes the lock on `key` from all its holders, without giving it a second one. Returns these
+    /// holders, or none if the lock is free.
     ///
     /// A holder's next renewal fails, so within a third of its `ttl` its function stops with
-    /// [`LostReason::Revoked`](crate::LostReason::Revoked). The next caller gets the lock when the holder has released it, or when its lease
-    /// has run out. This method doesn't wait for that.
+    /// [`LostReason::Revoked`](crate::LostReason::Revoked). The next caller gets the lock when the
+    /// holder has released it, or when its lease has run out. This method doesn't wait for that.
     ///
-    /// A function that finishes before that renewal succeeds, and its result is saved. If it has handed the lock to the next call of its
-    /// process, that one is stopped. A holder with an older version of distlock stops with
-    /// [`LostReason::Gone`](crate::LostReason::Gone), saves no result, and leaves its lease to run out.
+    /// A function that finishes before that renewal succeeds, and its result is saved. If it has
+    /// handed the lock to the next call of its process, that one is stopped. A holder with an older
+    /// version of distlock stops with [`LostReason::Gone`](crate::LostReason::Gone), saves no
+    /// result, and leaves its lease to run out.
     ///
     /// # Errors
     ///
-    /// Those of [`status`](Self::status). [`LockError::Store`] also if another client than distlock holds the lock, or a PostgreSQL
-    /// transaction keeps it.
+    /// Those of [`status`](Self::status). [`LockError::Store`] also if another client than distlock
+    /// holds the lock, or a PostgreSQL transaction keeps it.
     ///
     /// # Cancel safety
     ///
@@ -106,18 +123,31 @@ impl LockManager {
     /// ```
     pub async fn revoke(&self, key: impl Into<String>) -> Result<Vec<Holder>, LockError> {
         let key = Key::new(key.into())?;
-        let holders =
-            self.engine.store.revoke(self.about(&key)).await.map_err(|error| failed("revoke", &key, error))?;
-        let (revoked, others): (Vec<_>, Vec<_>) =
-            holders.into_iter().partition(|holder| holder.is_revoked && !holder.is_kept_by_transaction);
+        let holders = self
+            .engine
+            .store
+            .revoke(self.about(&key))
+            .await
+            .map_err(|error| failed("revoke", &key, error))?;
+        let (revoked, others): (Vec<_>, Vec<_>) = holders
+            .into_iter()
+            .partition(|holder| holder.is_revoked && !holder.is_kept_by_transaction);
         events::revoked(self.engine.shown_keys, &key, &revoked);
         let text = match others.first() {
             None => return Ok(revoked),
-            Some(Holder { owner, is_kept_by_transaction: true, .. }) => {
-                format!("an open transaction of {owner} keeps it; end that with `pg_terminate_backend`")
+            Some(Holder {
+                owner,
+                is_kept_by_transaction: true,
+                ..
+            }) => {
+                format!(
+                    "an open transaction of {owner} keeps it; end that with `pg_terminate_backend`"
+                )
             }
             Some(Holder { owner, .. }) => {
-                format!("its holder, {owner}, isn't distlock and wouldn't notice; stop that program")
+                format!(
+                    "its holder, {owner}, isn't distlock and wouldn't notice; stop that program"
+                )
             }
         };
         Err(failed("revoke", &key, StoreError::permanent(text)))
@@ -128,18 +158,25 @@ impl LockManager {
     }
 
     fn about<'a>(&self, key: &'a Key) -> Lock<'a> {
-        Lock { timeout: self.operator_timeout(), ..Lock::new(key.as_str(), "", Duration::ZERO) }
+        Lock {
+            timeout: self.operator_timeout(),
+            ..Lock::new(key.as_str(), "", Duration::ZERO)
+        }
     }
 }
 
 fn failed(verb: &str, key: &Key, source: StoreError) -> LockError {
     if source.is_foreign() {
-        return LockError::ForeignValue { key: key.to_string(), found: source.to_string() };
+        return LockError::ForeignValue {
+            key: key.to_string(),
+            found: source.to_string(),
+        };
     }
     LockError::store(format!("{verb} lock `{key}`"), source)
 }
 
-/// Yields the locks of [`LockManager::list`]. It is also a `Stream`. It ends after an error, and you can drop it at any time.
+/// Yields the locks of [`LockManager::list`]. It is also a `Stream`. It ends after an error, and
+/// you can drop it at any time.
 #[must_use = "nothing is read until the list is awaited"]
 pub struct LockList<'a>(BoxStream<'a, Result<LockStatus, LockError>>);
 

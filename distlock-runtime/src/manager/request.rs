@@ -4,14 +4,16 @@ use std::time::Duration;
 
 use tracing::Instrument;
 
-use crate::call::{BlockingGuard, Engine, LockGuard, Prepared, acquire_guard, by_outcome, of_prepared, run};
+use crate::call::{
+    BlockingGuard, Engine, LockGuard, Prepared, acquire_guard, by_outcome, of_prepared, run,
+};
 use crate::key::{Key, Keys};
 use crate::options::{Mode, OnLost, Options, Release};
 use crate::request::{Acquisition, Identity};
 use crate::{Backoff, LockError};
 
-/// Asks for a lock without the attribute. The options have the same names as the attribute's arguments. Options that you don't
-/// set come from the lock manager.
+/// Asks for a lock without the attribute. The options have the same names as the attribute's
+/// arguments. Options that you don't set come from the lock manager.
 ///
 /// # Examples
 ///
@@ -34,7 +36,8 @@ pub struct LockRequest {
 }
 
 impl LockRequest {
-    /// Sets how long the store keeps the lock after a crash. While the lock is held, it is renewed. Range: 100 ms to 24 h.
+    /// Sets how long the store keeps the lock after a crash. While the lock is held, it is renewed.
+    /// Range: 100 ms to 24 h.
     pub fn ttl(self, ttl: Duration) -> Self {
         self.with(|options| options.ttl(ttl))
     }
@@ -49,13 +52,15 @@ impl LockRequest {
         self.with(|options| options.backoff(backoff))
     }
 
-    /// Waits in a queue for the lock, for this time at most. Callers get the lock in the order in which they came, over all
-    /// processes. Range: up to 24 h. With zero, the call doesn't wait.
+    /// Waits in a queue for the lock, for this time at most. Callers get the lock in the order in
+    /// which they came, over all processes. Range: up to 24 h. With zero, the call doesn't wait.
     ///
-    /// If you also set [`retry`](Self::retry), the call waits no longer than this number of attempts would take.
+    /// If you also set [`retry`](Self::retry), the call waits no longer than this number of
+    /// attempts would take.
     ///
-    /// Over several independent servers ([`LockManagerBuilder::redlock`](crate::LockManagerBuilder::redlock)) there is no queue.
-    /// The call asks again after random pauses.
+    /// Over several independent servers
+    /// ([`LockManagerBuilder::redlock`](crate::LockManagerBuilder::redlock)) there is no queue. The
+    /// call asks again after random pauses.
     pub fn wait(self, wait: Duration) -> Self {
         self.with(|options| options.wait(wait))
     }
@@ -65,25 +70,29 @@ impl LockRequest {
         self.with(|options| options.fencing_token(fencing_token))
     }
 
-    /// Sets what happens if the calling function already holds the same lock. With `true`, the default, the inner call uses the lock of
-    /// the outer one. With `false`, it fails with [`LockError::WouldDeadlock`].
+    /// Sets what happens if the calling function already holds the same lock. With `true`, the
+    /// default, the inner call uses the lock of the outer one. With `false`, it fails with
+    /// [`LockError::WouldDeadlock`].
     pub fn reentrant(self, reentrant: bool) -> Self {
         self.with(|options| options.reentrant(reentrant))
     }
 
-    /// Sets whether the lock is renewed while it is held. Default: `true`. Without renewals, the work has to end within the `ttl`.
+    /// Sets whether the lock is renewed while it is held. Default: `true`. Without renewals, the
+    /// work has to end within the `ttl`.
     pub fn watchdog(self, watchdog: bool) -> Self {
         self.with(|options| options.watchdog(watchdog))
     }
 
-    /// Keeps the lock for at least this time after the work has begun, also if that fails or is dropped. The call returns without waiting
-    /// for it. With [`permits`](Self::permits) and [`wait`](Self::wait), this is a rate limit over all processes.
+    /// Keeps the lock for at least this time after the work has begun, also if that fails or is
+    /// dropped. The call returns without waiting for it. With [`permits`](Self::permits) and
+    /// [`wait`](Self::wait), this is a rate limit over all processes.
     ///
-    /// It can be at most half of the [`ttl`](Self::ttl). Without one, the lock manager's is raised as far as needed. An idempotent call can't have
-    /// it, nor can a call inside a function that holds the same key.
+    /// It can be at most half of the [`ttl`](Self::ttl). Without one, the lock manager's is raised
+    /// as far as needed. An idempotent call can't have it, nor can a call inside a function that
+    /// holds the same key.
     ///
-    /// A [shutdown](crate::LockManager::shutdown) frees the lock at its deadline, however much of this time is left. So to run work once in a
-    /// period, use `idempotent` or `schedule`.
+    /// A [shutdown](crate::LockManager::shutdown) frees the lock at its deadline, however much of
+    /// this time is left. So to run work once in a period, use `idempotent` or `schedule`.
     ///
     /// # Examples
     ///
@@ -102,7 +111,8 @@ impl LockRequest {
         self.with(|options| options.min_hold(min_hold))
     }
 
-    /// Stops the work after this time, even if it isn't finished. Default: no limit. Must not be shorter than [`ttl`](Self::ttl).
+    /// Stops the work after this time, even if it isn't finished. Default: no limit. Must not be
+    /// shorter than [`ttl`](Self::ttl).
     pub fn max_hold(self, max_hold: Duration) -> Self {
         self.with(|options| options.max_hold(max_hold))
     }
@@ -112,16 +122,19 @@ impl LockRequest {
         self.with(|options| options.on_lost(on_lost))
     }
 
-    /// Sets whether [`run`](Self::run) waits until the store has confirmed that the lock is free. Default: [`Release::Confirmed`].
+    /// Sets whether [`run`](Self::run) waits until the store has confirmed that the lock is free.
+    /// Default: [`Release::Confirmed`].
     pub fn release(self, release: Release) -> Self {
         self.with(|options| options.release(release))
     }
 
     /// Sets whether others may hold the lock at the same time. Default: [`Mode::Exclusive`].
     ///
-    /// Readers share the lock with readers only. While a writer waits for the lock, new readers have to wait, too.
+    /// Readers share the lock with readers only. While a writer waits for the lock, new readers
+    /// have to wait, too.
     ///
-    /// Not available over several independent servers ([`LockManagerBuilder::redlock`](crate::LockManagerBuilder::redlock)).
+    /// Not available over several independent servers
+    /// ([`LockManagerBuilder::redlock`](crate::LockManagerBuilder::redlock)).
     ///
     /// # Examples
     ///
@@ -141,12 +154,14 @@ impl LockRequest {
         self.with(|options| options.mode(mode))
     }
 
-    /// Sets how many calls may hold the lock at the same time, over all processes. Range: 1 to 10,000.
+    /// Sets how many calls may hold the lock at the same time, over all processes. Range: 1 to
+    /// 10,000.
     ///
-    /// While callers ask for different numbers, the smallest one counts for all of them. So you can change the number while the
-    /// service runs.
+    /// While callers ask for different numbers, the smallest one counts for all of them. So you can
+    /// change the number while the service runs.
     ///
-    /// Not available over several independent servers ([`LockManagerBuilder::redlock`](crate::LockManagerBuilder::redlock)).
+    /// Not available over several independent servers
+    /// ([`LockManagerBuilder::redlock`](crate::LockManagerBuilder::redlock)).
     ///
     /// # Examples
     ///
@@ -167,28 +182,39 @@ impl LockRequest {
 
     /// Takes the lock, and keeps it until the guard is released or dropped.
     ///
-    /// While you hold the guard, don't call a function that locks the same key. It would wait for your own guard.
+    /// While you hold the guard, don't call a function that locks the same key. It would wait for
+    /// your own guard.
     ///
     /// # Errors
     ///
     /// - [`LockError::Busy`] if somebody else holds the lock.
     /// - [`LockError::Store`] if the store can't be reached, or refuses the request.
     /// - [`LockError::WouldDeadlock`] inside a function that holds the same lock.
-    /// - [`LockError::UpgradeNotSupported`] inside a function that shares the same lock with others.
-    /// - [`LockError::InvalidKey`], [`LockError::InvalidOption`], [`LockError::ForeignValue`] and [`LockError::ShuttingDown`], as
-    ///   described there.
+    /// - [`LockError::UpgradeNotSupported`] inside a function that shares the same lock with
+    ///   others.
+    /// - [`LockError::InvalidKey`], [`LockError::InvalidOption`], [`LockError::ForeignValue`] and
+    ///   [`LockError::ShuttingDown`], as described there.
     ///
     /// # Cancel safety
     ///
-    /// If the future is dropped, nothing stays locked. A request that is on its way is undone when it arrives.
+    /// If the future is dropped, nothing stays locked. A request that is on its way is undone when
+    /// it arrives.
     pub async fn acquire(self) -> Result<LockGuard, LockError> {
-        let Prepared { engine, acquisition, .. } = self.prepare(Identity::default())?;
+        let Prepared {
+            engine,
+            acquisition,
+            ..
+        } = self.prepare(Identity::default())?;
         let context = &acquisition.request.context;
         let (call, part) = (context.span.clone(), context.acquiring());
-        acquire_guard(engine, acquisition).instrument(part).instrument(call).await
+        acquire_guard(engine, acquisition)
+            .instrument(part)
+            .instrument(call)
+            .await
     }
 
-    /// Takes the lock as [`acquire`](Self::acquire) does, from synchronous code. It needs no Tokio runtime.
+    /// Takes the lock as [`acquire`](Self::acquire) does, from synchronous code. It needs no Tokio
+    /// runtime.
     ///
     /// # Errors
     ///
@@ -205,11 +231,14 @@ impl LockRequest {
     /// # Ok::<_, distlock::LockError>(())
     /// ```
     pub fn acquire_blocking(self) -> Result<BlockingGuard, LockError> {
-        self.engine.clone().block_on(self.acquire())?.map(BlockingGuard::new)
+        self.engine
+            .clone()
+            .block_on(self.acquire())?
+            .map(BlockingGuard::new)
     }
 
-    /// Runs `future` while the lock is held, and then frees the lock. If the lock is lost, `future` is stopped at its next
-    /// `.await`. A release that fails doesn't change the result.
+    /// Runs `future` while the lock is held, and then frees the lock. If the lock is lost, `future`
+    /// is stopped at its next `.await`. A release that fails doesn't change the result.
     ///
     /// # Errors
     ///
@@ -223,7 +252,11 @@ impl LockRequest {
         F: Future<Output = Result<T, E>>,
         E: From<LockError>,
     {
-        run(of_prepared(self.prepare(Identity::default())), future, by_outcome())
+        run(
+            of_prepared(self.prepare(Identity::default())),
+            future,
+            by_outcome(),
+        )
     }
 
     pub(crate) fn with(mut self, set: impl FnOnce(Options) -> Options) -> Self {
@@ -233,13 +266,22 @@ impl LockRequest {
 
     pub(crate) fn prepare(self, identity: Identity) -> Result<Prepared, LockError> {
         let keys: Result<Vec<Key>, LockError> = self.keys.into_iter().map(Key::new).collect();
-        let request = self.engine.request(Keys::new(keys?)?, &self.options, None, identity)?;
-        Ok(Prepared { engine: self.engine, acquisition: Acquisition::new(request), lease: None })
+        let request = self
+            .engine
+            .request(Keys::new(keys?)?, &self.options, None, identity)?;
+        Ok(Prepared {
+            engine: self.engine,
+            acquisition: Acquisition::new(request),
+            lease: None,
+        })
     }
 }
 
 impl fmt::Debug for LockRequest {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("LockRequest").field("keys", &self.keys).field("options", &self.options).finish_non_exhaustive()
+        f.debug_struct("LockRequest")
+            .field("keys", &self.keys)
+            .field("options", &self.options)
+            .finish_non_exhaustive()
     }
 }

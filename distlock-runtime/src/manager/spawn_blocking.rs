@@ -14,12 +14,14 @@ use crate::{LockError, LostReason, task};
 impl Lease {
     /// Runs `work` on Tokio's blocking pool, and keeps the lock until it ends.
     ///
-    /// A thread can't be cancelled. With `tokio::task::spawn_blocking`, a dropped call frees its lock while the closure still runs. Here,
-    /// the lock stays held and renewed, also if the call is dropped or returns first. So do the locks of the functions around the call.
-    /// A `blocking` function that `work` calls can reenter all of them, and has the caller's lock manager.
+    /// A thread can't be cancelled. With `tokio::task::spawn_blocking`, a dropped call frees its
+    /// lock while the closure still runs. Here, the lock stays held and renewed, also if the call
+    /// is dropped or returns first. So do the locks of the functions around the call. A `blocking`
+    /// function that `work` calls can reenter all of them, and has the caller's lock manager.
     ///
-    /// The lock can still be lost, and `max_hold` and the deadline of a shutdown still apply. None of these stops the closure. Give
-    /// long work a clone of the lease, and call [`ensure_held`](Self::ensure_held) between its steps.
+    /// The lock can still be lost, and `max_hold` and the deadline of a shutdown still apply. None
+    /// of these stops the closure. Give long work a clone of the lease, and call
+    /// [`ensure_held`](Self::ensure_held) between its steps.
     ///
     /// # Errors
     ///
@@ -50,7 +52,10 @@ impl Lease {
     /// assert_eq!(LockManager::in_memory().scope(render(7)).await?, "invoice 7");
     /// # Ok(()) }
     /// ```
-    pub fn spawn_blocking<F, T>(&self, work: F) -> impl Future<Output = Result<T, LockError>> + Send + use<F, T>
+    pub fn spawn_blocking<F, T>(
+        &self,
+        work: F,
+    ) -> impl Future<Output = Result<T, LockError>> + Send + use<F, T>
     where
         F: FnOnce() -> T + Send + 'static,
         T: Send + 'static,
@@ -63,14 +68,24 @@ impl Lease {
         let locked = move || {
             // The closure may have waited for a thread.
             lease.ensure_held()?;
-            let _retentions = (own.ok_or_else(|| lease.lost_error(LostReason::Released))?, outer);
+            let _retentions = (
+                own.ok_or_else(|| lease.lost_error(LostReason::Released))?,
+                outer,
+            );
             Ok(locks.in_scope(|| scope::sync_scope(manager, || span.in_scope(work))))
         };
         let job = move || drop(sender.send(catch_unwind(AssertUnwindSafe(locked))));
         match Handle::try_current() {
             Ok(runtime) => drop(runtime.spawn_blocking(job)),
-            Err(_) => drop(task::start("distlock-blocking", async { drop(tokio::task::spawn_blocking(job).await) })),
+            Err(_) => drop(task::start("distlock-blocking", async {
+                drop(tokio::task::spawn_blocking(job).await)
+            })),
         }
-        async { receiver.await.map_err(|_| LockError::ShuttingDown)?.unwrap_or_else(|panic| resume_unwind(panic)) }
+        async {
+            receiver
+                .await
+                .map_err(|_| LockError::ShuttingDown)?
+                .unwrap_or_else(|panic| resume_unwind(panic))
+        }
     }
 }

@@ -6,7 +6,8 @@ use super::{OnLost, Release};
 use crate::Backoff;
 use crate::store::LockMode;
 
-/// The default. A store that is slow, as under load or on a busy disk, may need two round trips of over a second.
+/// The default. A store that is slow, as under load or on a busy disk, may need two round trips of
+/// over a second.
 pub(crate) const COMMAND_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// The manager's values for what a call does not set.
@@ -37,14 +38,18 @@ impl Default for Defaults {
 
 /// What holds for one lock: every option has its value, and every value is within its limits.
 #[derive(Clone, Copy, Debug, Default)]
-#[allow(clippy::struct_excessive_bools, reason = "each is an option of its own")]
+#[allow(
+    clippy::struct_excessive_bools,
+    reason = "each is an option of its own"
+)]
 pub(crate) struct Terms {
     pub(crate) mode: LockMode,
     pub(crate) ttl: Duration,
     pub(crate) retry: u32,
     pub(crate) backoff: Backoff,
     pub(crate) wait: Option<Duration>,
-    /// The retries that the call itself asks for. The manager's default is for those who don't wait.
+    /// The retries that the call itself asks for. The manager's default is for those who don't
+    /// wait.
     pub(crate) wait_retry: Option<u32>,
     pub(crate) fencing_token: bool,
     pub(crate) reentrant: bool,
@@ -67,24 +72,37 @@ pub(crate) struct Terms {
 impl Terms {
     /// The terms of a call that will not be made.
     pub(crate) fn nothing() -> Terms {
-        Terms { reentrant: true, ..Terms::default() }
-    }
-
-    /// For how long to wait for another call of the same task, which is as long as for anybody else.
-    pub(crate) fn nested_wait_budget(&self) -> Duration {
-        match self.wait {
-            Some(wait) => self.wait_budget(wait),
-            None => Terms { wait_retry: Some(self.retry), ..*self }.wait_budget(Duration::MAX),
+        Terms {
+            reentrant: true,
+            ..Terms::default()
         }
     }
 
-    /// How long to wait in the queue: at most for `wait`, and no longer than the attempts of `retry` would take.
+    /// For how long to wait for another call of the same task, which is as long as for anybody
+    /// else.
+    pub(crate) fn nested_wait_budget(&self) -> Duration {
+        match self.wait {
+            Some(wait) => self.wait_budget(wait),
+            None => Terms {
+                wait_retry: Some(self.retry),
+                ..*self
+            }
+            .wait_budget(Duration::MAX),
+        }
+    }
+
+    /// How long to wait in the queue: at most for `wait`, and no longer than the attempts of
+    /// `retry` would take.
     pub(crate) fn wait_budget(&self, wait: Duration) -> Duration {
-        let Some(retry) = self.wait_retry else { return wait };
+        let Some(retry) = self.wait_retry else {
+            return wait;
+        };
         let mut pauses = self.backoff.pauses();
         // By then the pauses have long reached their longest.
         let single = retry.min(1_000);
-        let sum = (0..single).map(|_| pauses.next(None)).fold(Duration::ZERO, Duration::saturating_add);
+        let sum = (0..single)
+            .map(|_| pauses.next(None))
+            .fold(Duration::ZERO, Duration::saturating_add);
         wait.min(sum.saturating_add(pauses.next(None).saturating_mul(retry - single)))
     }
 }

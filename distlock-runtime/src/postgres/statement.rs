@@ -16,9 +16,11 @@ use crate::sync::Mutex;
 use crate::text::OneLine;
 use crate::{LockError, LostReason};
 
-/// The SQL of [`hold`](super::hold) or `save`, for libraries such as Diesel. It has one parameter of type `text`.
+/// The SQL of [`hold`](super::hold) or `save`, for libraries such as Diesel. It has one parameter
+/// of type `text`.
 ///
-/// Send it within your transaction. On a pool or a bare connection it succeeds, and protects nothing.
+/// Send it within your transaction. On a pool or a bare connection it succeeds, and protects
+/// nothing.
 #[must_use = "nothing is held or saved until the statement is sent"]
 pub struct Statement {
     sql: &'static str,
@@ -30,21 +32,35 @@ pub struct Statement {
 ///
 /// # Errors
 ///
-/// [`LockError::Lost`] if the lease has ended, and [`LockError::InvalidOption`] if it is from another store than PostgreSQL.
+/// [`LockError::Lost`] if the lease has ended, and [`LockError::InvalidOption`] if it is from
+/// another store than PostgreSQL.
 pub fn hold_statement(lease: &Lease) -> Result<Statement, LockError> {
     let sql = sql("distlock_hold", lease)?;
-    Ok(Statement { sql, parameter: hold_parameter(lease), lease: lease.clone() })
+    Ok(Statement {
+        sql,
+        parameter: hold_parameter(lease),
+        lease: lease.clone(),
+    })
 }
 
-/// Returns the statement that does what [`save`](super::save) does. From now on, the call saves its result in no other way.
+/// Returns the statement that does what [`save`](super::save) does. From now on, the call saves its
+/// result in no other way.
 ///
 /// # Errors
 ///
-/// Those of [`hold_statement`], and [`LockError::InvalidOption`] if the call isn't [idempotent](crate::LockRequest::idempotent).
+/// Those of [`hold_statement`], and [`LockError::InvalidOption`] if the call isn't
+/// [idempotent](crate::LockRequest::idempotent).
 #[cfg(feature = "idempotent")]
-pub fn save_statement<T: serde::Serialize>(lease: &Lease, result: &T) -> Result<Statement, LockError> {
+pub fn save_statement<T: serde::Serialize>(
+    lease: &Lease,
+    result: &T,
+) -> Result<Statement, LockError> {
     let sql = sql("distlock_save", lease)?;
-    Ok(Statement { sql, parameter: save_parameter(lease, result)?, lease: lease.clone() })
+    Ok(Statement {
+        sql,
+        parameter: save_parameter(lease, result)?,
+        lease: lease.clone(),
+    })
 }
 
 impl Statement {
@@ -58,23 +74,41 @@ impl Statement {
         &self.parameter
     }
 
-    /// Converts your library's error for this statement. If the lock isn't held any more, this ends the lease, and returns
-    /// [`LockError::Lost`]. Any other error becomes the source of a [`LockError::Store`].
+    /// Converts your library's error for this statement. If the lock isn't held any more, this ends
+    /// the lease, and returns [`LockError::Lost`]. Any other error becomes the source of a
+    /// [`LockError::Store`].
     pub fn explain(&self, error: impl Into<Box<dyn Error + Send + Sync>>) -> LockError {
         let error = error.into();
-        // Diesel drops an SQLSTATE that it doesn't know. But no server translates the messages of our own functions.
-        let causes = successors(Some(&*error as &(dyn Error + 'static)), |error| (*error).source());
+        // Diesel drops an SQLSTATE that it doesn't know. But no server translates the messages of
+        // our own functions.
+        let causes = successors(Some(&*error as &(dyn Error + 'static)), |error| {
+            (*error).source()
+        });
         let texts: Vec<String> = causes.map(ToString::to_string).collect();
         let says = |message: &str| texts.iter().any(|text| text.contains(message));
         let mut keys = self.lease.roots().into_iter().flat_map(Lease::keys);
         if keys.any(|key| says(&format!("the lock `{key}` is not held any more"))) {
             return self.lost();
         }
-        let text = format!("the database of this transaction failed: {}", OneLine(&error.to_string()));
+        let text = format!(
+            "the database of this transaction failed: {}",
+            OneLine(&error.to_string())
+        );
         // On a server with another language, the last two count as transient.
-        let needs_fix = ["already has a result", "does not exist", "permission denied"].into_iter().any(says);
+        let needs_fix = [
+            "already has a result",
+            "does not exist",
+            "permission denied",
+        ]
+        .into_iter()
+        .any(says);
         self.failed(
-            if needs_fix { StoreError::permanent(text) } else { StoreError::transient(text) }.with_source(error),
+            if needs_fix {
+                StoreError::permanent(text)
+            } else {
+                StoreError::transient(text)
+            }
+            .with_source(error),
         )
     }
 
@@ -87,14 +121,20 @@ impl Statement {
 
     pub(super) fn failed(&self, source: StoreError) -> LockError {
         let operation = format!("hold on to lock `{}` in a transaction", self.lease.key());
-        LockError::Store { operation, attempts: 1, source }
+        LockError::Store {
+            operation,
+            attempts: 1,
+            source,
+        }
     }
 }
 
 /// The parameter has the result, which may have secrets.
 impl fmt::Debug for Statement {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("Statement").field("sql", &self.sql).finish_non_exhaustive()
+        f.debug_struct("Statement")
+            .field("sql", &self.sql)
+            .finish_non_exhaustive()
     }
 }
 
@@ -108,17 +148,22 @@ fn sql(function: &str, lease: &Lease) -> Result<&'static str, LockError> {
     })?;
     let sql = format!("SELECT \"{}\".{function}($1)", schema.replace('"', "\"\""));
     let mut texts = TEXTS.lock();
-    let text = texts.get(sql.as_str()).copied().unwrap_or_else(|| sql.leak());
+    let text = texts
+        .get(sql.as_str())
+        .copied()
+        .unwrap_or_else(|| sql.leak());
     texts.insert(text);
     Ok(text)
 }
 
-/// Returns the parameter for `SELECT distlock_hold($1)`. Prefer [`hold_statement`], which knows the schema and the errors.
+/// Returns the parameter for `SELECT distlock_hold($1)`. Prefer [`hold_statement`], which knows the
+/// schema and the errors.
 pub fn hold_parameter(lease: &Lease) -> String {
     locks(lease).to_string()
 }
 
-/// Returns the parameter for `SELECT distlock_save($1)`. Prefer [`save_statement`], which knows the schema and the errors.
+/// Returns the parameter for `SELECT distlock_save($1)`. Prefer [`save_statement`], which knows the
+/// schema and the errors.
 ///
 /// # Errors
 ///
@@ -127,13 +172,19 @@ pub fn hold_parameter(lease: &Lease) -> String {
 pub fn save_parameter<T: serde::Serialize>(lease: &Lease, result: &T) -> Result<String, LockError> {
     let request = lease.request();
     let (Some(key), Some(keep)) = (request.result_key(), request.terms.idempotent) else {
-        return Err(invalid("idempotent", "this call saves no result, because it doesn't have this option"));
+        return Err(invalid(
+            "idempotent",
+            "this call saves no result, because it doesn't have this option",
+        ));
     };
     let result = saved_text(result, lease);
     // The release has nothing to save then.
     lease.set_saved_in_transaction(true);
     let keep = u64::try_from(keep.as_millis()).unwrap_or(u64::MAX);
-    Ok(json!({ "locks": locks(lease), "key": key.as_str(), "result": result, "keep": keep }).to_string())
+    Ok(
+        json!({ "locks": locks(lease), "key": key.as_str(), "result": result, "keep": keep })
+            .to_string(),
+    )
 }
 
 /// The locks that the transaction holds on to: pairs of key and token.
@@ -141,9 +192,16 @@ fn locks(lease: &Lease) -> Value {
     let mut locks = Vec::new();
     for root in lease.roots() {
         root.hold_in_transaction();
-        locks.extend_from_slice(&root.acquisition().locks(root.request().terms.command_timeout));
+        locks.extend_from_slice(
+            &root
+                .acquisition()
+                .locks(root.request().terms.command_timeout),
+        );
     }
     // After the call, another one of this process may have its token.
     let is_held = lease.check().is_ok();
-    locks.iter().map(|lock| json!([lock.key, if is_held { lock.token } else { "" }])).collect()
+    locks
+        .iter()
+        .map(|lock| json!([lock.key, if is_held { lock.token } else { "" }]))
+        .collect()
 }

@@ -1,6 +1,7 @@
 //! Refuses a `blocking` function whose return type is a future, whatever its name is.
 //!
-//! The expansion calls `no_future(Probe::<T>::NEW.kind())`. Rust prefers the inherent `kind`, which only a future has, to that of the trait.
+//! The expansion calls `no_future(Probe::<T>::NEW.kind())`. Rust prefers the inherent `kind`, which
+//! only a future has, to that of the trait.
 
 use std::marker::PhantomData;
 

@@ -61,7 +61,8 @@ impl<E: JobError> JobOutput for Result<(), E> {
     }
 }
 
-/// The functions of a [`JobOutput`]. With the bound on `schedule` itself, the compiler would report a wrong type twice.
+/// The functions of a [`JobOutput`]. With the bound on `schedule` itself, the compiler would report
+/// a wrong type twice.
 #[derive(Debug)]
 pub struct JobFunctions<T> {
     of_run: fn(T) -> Result<(), String>,
@@ -71,10 +72,14 @@ pub struct JobFunctions<T> {
 /// Checks the return type.
 #[must_use]
 pub fn job_functions<T: JobOutput>() -> JobFunctions<T> {
-    JobFunctions { of_run: T::of_run, at_end: T::at_end }
+    JobFunctions {
+        of_run: T::of_run,
+        at_end: T::at_end,
+    }
 }
 
-/// An argument of one run. It isn't `Copy`, so a block without `move` owns it, and can still borrow `self`.
+/// An argument of one run. It isn't `Copy`, so a block without `move` owns it, and can still borrow
+/// `self`.
 #[derive(Debug)]
 pub struct Owned<T>(pub T);
 
@@ -123,7 +128,13 @@ pub fn every(period: Duration) -> Result<Schedule, LockError> {
 
 /// Runs the body at each due time. An error is logged, too, because few await the task.
 pub async fn schedule<F: Future>(
-    Call { manager, keys, options, site, .. }: Call,
+    Call {
+        manager,
+        keys,
+        options,
+        site,
+        ..
+    }: Call,
     schedule: Result<Schedule, LockError>,
     JobFunctions { of_run, at_end }: JobFunctions<F::Output>,
     mut body: impl FnMut(JobRun) -> F,
@@ -135,7 +146,13 @@ pub async fn schedule<F: Future>(
             let body = body(run);
             async move { of_run(body.await) }
         };
-        LockRequest { engine, keys, options }.schedule(schedule?, work).await
+        LockRequest {
+            engine,
+            keys,
+            options,
+        }
+        .schedule(schedule?, work)
+        .await
     };
     let report = |error: &LockError| match error {
         // That of another function may come from an end user, and is only a warning.

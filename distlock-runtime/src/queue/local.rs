@@ -14,14 +14,15 @@ use crate::lease::{Lease, Parked, Progress, WeakLease};
 use crate::store::{LockMode, Refusal, StoreError};
 use crate::sync::Mutex;
 
-/// For how long the caller at the front may do nothing. After that, nobody polls it, and the others pass it by.
+/// For how long the caller at the front may do nothing. After that, nobody polls it, and the others
+/// pass it by.
 pub(crate) const LONGEST_SILENCE: Duration = Duration::from_secs(1);
 
 /// How many callers that share a lock may be at the front together.
 const WIDTH: u32 = 64;
 
-/// How often a lock is handed over within a process before other processes get a chance. Each time takes one number of those between two
-/// fencing tokens.
+/// How often a lock is handed over within a process before other processes get a chance. Each time
+/// takes one number of those between two fencing tokens.
 const MOST_HAND_OVERS: u64 = FencingToken::STEP - 1;
 
 /// For how long a lock is handed over within a process while others may wait.
@@ -44,7 +45,8 @@ pub(crate) struct LocalQueue {
     /// The room at the front. A caller that wants the lock for itself takes all of it.
     front: Arc<Semaphore>,
     hand_over: Mutex<Option<HandOver>>,
-    /// The last result of an idempotent call, once a caller waits for one. The callers get it that wait at that moment.
+    /// The last result of an idempotent call, once a caller waits for one. The callers get it that
+    /// wait at that moment.
     result: OnceLock<watch::Sender<Arc<str>>>,
     /// Held by the caller that polls the store for a result.
     pub(crate) result_poller: tokio::sync::Mutex<()>,
@@ -101,7 +103,10 @@ impl LocalQueues {
 
     /// Joins the queue for `key`, at its end.
     pub(crate) fn join(self: &Arc<Self>, key: &Key) -> LocalWaiter {
-        let name = (Handle::try_current().ok().map(|runtime| runtime.id()), key.clone());
+        let name = (
+            Handle::try_current().ok().map(|runtime| runtime.id()),
+            key.clone(),
+        );
         let mut queues = self.by_name.lock();
         let known = queues.entry(name.clone()).or_default();
         let queue = known.upgrade().unwrap_or_else(|| {
@@ -141,7 +146,10 @@ impl LocalQueue {
     fn unregister(&self) {
         let mut queues = self.queues.by_name.lock();
         // Somebody may have begun a new one.
-        if let Some(new) = queues.remove(&self.name).filter(|known| !std::ptr::eq(known.as_ptr(), self)) {
+        if let Some(new) = queues
+            .remove(&self.name)
+            .filter(|known| !std::ptr::eq(known.as_ptr(), self))
+        {
             queues.insert(self.name.clone(), new);
         }
     }
@@ -168,7 +176,8 @@ impl LocalQueue {
 
     /// The caller at the front will do something within this time.
     pub(crate) fn expect_within(&self, time: Duration) {
-        self.due.store(Time::after(time).as_nanos(), Ordering::Relaxed);
+        self.due
+            .store(Time::after(time).as_nanos(), Ordering::Relaxed);
     }
 
     /// Whether the caller at the front hasn't done in time what it had to.
@@ -179,7 +188,9 @@ impl LocalQueue {
         }
         // A guard may be kept although its lock is lost.
         let held = self.held.lock();
-        held.as_ref().and_then(WeakLease::upgrade).is_some_and(|lease| lease.lost_for() > LONGEST_SILENCE)
+        held.as_ref()
+            .and_then(WeakLease::upgrade)
+            .is_some_and(|lease| lease.lost_for() > LONGEST_SILENCE)
     }
 
     /// The caller at the front holds the lock now. Its function may take its time.
@@ -201,7 +212,10 @@ impl LocalQueue {
 
     pub(crate) fn refused(&self, refusal: &Refusal) {
         let until = Time::after(refusal.remaining);
-        *self.heard.lock() = Heard::Refused { refusal: refusal.clone(), until };
+        *self.heard.lock() = Heard::Refused {
+            refusal: refusal.clone(),
+            until,
+        };
     }
 
     pub(crate) fn failed(&self, error: &StoreError) {
@@ -213,9 +227,15 @@ impl LocalQueue {
         Some(Ok(match &*self.heard.lock() {
             Heard::Nothing => return None,
             Heard::Failed(text) => return Some(Err(StoreError::transient(text.clone()))),
-            Heard::Refused { refusal, until } => Refusal { remaining: until.remaining(), ..refusal.clone() },
+            Heard::Refused { refusal, until } => Refusal {
+                remaining: until.remaining(),
+                ..refusal.clone()
+            },
             Heard::Ours(lease) => {
-                let remaining = lease.upgrade().map(|lease| lease.remaining()).unwrap_or_default();
+                let remaining = lease
+                    .upgrade()
+                    .map(|lease| lease.remaining())
+                    .unwrap_or_default();
                 Refusal::by(owner, remaining)
             }
         }))
@@ -255,19 +275,29 @@ impl LocalWaiter {
         }
     }
 
-    /// Waits until the caller is at the front. Callers that share the lock are there together. Returns `None` if the queue is abandoned.
+    /// Waits until the caller is at the front. Callers that share the lock are there together.
+    /// Returns `None` if the queue is abandoned.
     ///
     /// # Cancel safety
     ///
     /// If the future is dropped, the place is given up.
     pub(crate) async fn front(self, mode: LockMode) -> Option<Front> {
-        let room = self.queue.front.clone().acquire_many_owned(width(mode)).await.ok()?;
+        let room = self
+            .queue
+            .front
+            .clone()
+            .acquire_many_owned(width(mode))
+            .await
+            .ok()?;
         Some(self.at_front(room))
     }
 
     fn at_front(self, room: OwnedSemaphorePermit) -> Front {
         self.queue.expect_within(LONGEST_SILENCE);
-        Front { room, queue: self.queue.clone() }
+        Front {
+            room,
+            queue: self.queue.clone(),
+        }
     }
 }
 
@@ -293,10 +323,15 @@ impl Front {
         self.queue.hand_over.lock().take()
     }
 
-    /// Leaves a place in the store's queue to the next caller, if that can come to the front at once. Otherwise, the place is given up.
+    /// Leaves a place in the store's queue to the next caller, if that can come to the front at
+    /// once. Otherwise, the place is given up.
     pub(crate) fn leave_place(self, place: StoreWait) {
         let is_alone = self.room.num_permits() == WIDTH as usize;
-        let parked = if is_alone && self.queue.waiting() > 0 { place.park() } else { None };
+        let parked = if is_alone && self.queue.waiting() > 0 {
+            place.park()
+        } else {
+            None
+        };
         if let Some(parked) = parked {
             self.leave(HandOver::StoreWait(place, parked));
         }
@@ -318,11 +353,19 @@ impl Drop for Front {
 }
 
 impl HandOvers {
-    /// Those that follow on a grant. While others wait in other processes, only callers that are there already get the lock.
+    /// Those that follow on a grant. While others wait in other processes, only callers that are
+    /// there already get the lock.
     pub(crate) fn new(contended: bool, waiting: usize) -> HandOvers {
         let waiting = u64::try_from(waiting).unwrap_or(u64::MAX);
-        let left = if contended { waiting.min(MOST_HAND_OVERS) } else { MOST_HAND_OVERS };
-        HandOvers { until: Time::after(LONGEST_PASSING), left }
+        let left = if contended {
+            waiting.min(MOST_HAND_OVERS)
+        } else {
+            MOST_HAND_OVERS
+        };
+        HandOvers {
+            until: Time::after(LONGEST_PASSING),
+            left,
+        }
     }
 
     /// Those of the next caller. Nothing if the lock has to go back to the store.
@@ -339,7 +382,10 @@ mod tests {
     /// Otherwise, callers that come later would overtake those in the new one.
     #[test]
     fn a_queue_that_ends_late_leaves_the_new_one_where_it_is() {
-        let (queues, key) = (Arc::new(LocalQueues::default()), Key::new("order:1".to_owned()).unwrap());
+        let (queues, key) = (
+            Arc::new(LocalQueues::default()),
+            Key::new("order:1".to_owned()).unwrap(),
+        );
         let old = LocalQueue::new(queues.clone(), (None, key.clone()));
         let waiter = queues.join(&key);
         drop(old);

@@ -18,7 +18,8 @@ const NOT_ADMITTED: u64 = 0;
 
 /// A place in the store's queue, with a future that ends with the lock.
 ///
-/// When its caller gives up, the next one of this process can go on with it. If it's dropped, the store gives up the place.
+/// When its caller gives up, the next one of this process can go on with it. If it's dropped, the
+/// store gives up the place.
 pub(crate) struct StoreWait {
     // Dropped before the release is sent.
     waiting: Option<Boxed<'static, Waited>>,
@@ -43,7 +44,12 @@ impl StoreWait {
             Arc::downgrade(queue),
             asked.clone(),
         ));
-        StoreWait { waiting: Some(waiting), acquisition, asked, watchdog }
+        StoreWait {
+            waiting: Some(waiting),
+            acquisition,
+            asked,
+            watchdog,
+        }
     }
 
     /// Waits for the store's answer.
@@ -57,7 +63,14 @@ impl StoreWait {
 
     /// Whether a call that asks for the same lock can go on with this place.
     pub(crate) fn suits(&self, request: &Request) -> bool {
-        let asks_for = |terms: &Terms| (terms.mode, terms.ttl, terms.fencing_token, terms.idempotent.is_some());
+        let asks_for = |terms: &Terms| {
+            (
+                terms.mode,
+                terms.ttl,
+                terms.fencing_token,
+                terms.idempotent.is_some(),
+            )
+        };
         asks_for(&self.acquisition.request.terms) == asks_for(&request.terms)
     }
 
@@ -69,13 +82,14 @@ impl StoreWait {
         (acquisition, asked)
     }
 
-    /// Gives up the place without a release: there is nothing in the store, or somebody else takes care of it.
+    /// Gives up the place without a release: there is nothing in the store, or somebody else takes
+    /// care of it.
     pub(crate) fn forget(mut self) {
         self.waiting = None;
     }
 
-    /// Has the store give up the place if no other caller of this process takes it in time. A request that is under way may have brought the
-    /// lock by then. Nothing if that isn't possible.
+    /// Has the store give up the place if no other caller of this process takes it in time. A
+    /// request that is under way may have brought the lock by then. Nothing if that isn't possible.
     pub(super) fn park(&self) -> Option<Parked> {
         self.watchdog.park(&self.acquisition)
     }
@@ -119,13 +133,25 @@ async fn wait(
             }
         }
     };
-    let on_outage = |outage: &Outage| drop(queue.upgrade().inspect(|queue| queue.failed(&outage.error)));
+    let on_outage =
+        |outage: &Outage| drop(queue.upgrade().inspect(|queue| queue.failed(&outage.error)));
     let was_ours = queue.upgrade().is_some_and(|queue| queue.was_ours());
-    let waiting = store.wait(Lock { allows_any_order: true, was_ours, ..*locks.first()? }, &report)?;
+    let waiting = store.wait(
+        Lock {
+            allows_any_order: true,
+            was_ours,
+            ..*locks.first()?
+        },
+        &report,
+    )?;
     // From its first poll on, the store may know of the caller.
     let waiting = pin!(async {
         asked.store(NOT_ADMITTED + 1, Ordering::Release);
         waiting.await
     });
-    Some(admission.drive(request, waiting, &is_asking, on_outage).await)
+    Some(
+        admission
+            .drive(request, waiting, &is_asking, on_outage)
+            .await,
+    )
 }

@@ -20,9 +20,15 @@ pub(crate) struct Identity {
 impl Identity {
     pub(crate) fn named(self, name: Cow<'static, str>) -> Result<Identity, LockError> {
         if name.trim().is_empty() || name.len() > LONGEST_NAME {
-            return Err(invalid("name", format!("it must have 1 to {LONGEST_NAME} bytes, and not be blank")));
+            return Err(invalid(
+                "name",
+                format!("it must have 1 to {LONGEST_NAME} bytes, and not be blank"),
+            ));
         }
-        Ok(Identity { name: Some(name), ..self })
+        Ok(Identity {
+            name: Some(name),
+            ..self
+        })
     }
 }
 

@@ -1,4 +1,5 @@
-//! A payment with `recover`, against a provider that has no idempotency keys and lists a charge only after a delay.
+//! A payment with `recover`, against a provider that has no idempotency keys and lists a charge
+//! only after a delay.
 //!
 //! The wall clocks of the processes are days apart.
 
@@ -15,7 +16,8 @@ use crate::{LockError, LockManager, LockRequest, OnLost};
 
 const TTL: Duration = Duration::from_secs(3);
 
-/// The provider lists each charge within this time. It is above the ttl, or else the wait for a crashed call's lock would cover it.
+/// The provider lists each charge within this time. It is above the ttl, or else the wait for a
+/// crashed call's lock would cover it.
 const SETTLE: Duration = Duration::from_secs(5);
 
 const MARK: &str = "order%distlock.mark";
@@ -44,8 +46,12 @@ enum Answer {
     TimeoutWithoutCharge,
 }
 
-const ANSWERS: [Answer; 4] =
-    [Answer::Receipt, Answer::Declined, Answer::TimeoutAfterCharge, Answer::TimeoutWithoutCharge];
+const ANSWERS: [Answer; 4] = [
+    Answer::Receipt,
+    Answer::Declined,
+    Answer::TimeoutAfterCharge,
+    Answer::TimeoutWithoutCharge,
+];
 
 #[derive(Clone)]
 struct World {
@@ -57,20 +63,46 @@ struct World {
 impl World {
     fn new() -> World {
         let server = Server::new(Process::new(0, 0.0));
-        World { link: Link { server, lost: 0.0, late: 0.0, flaw: None, batches: None }, charges: Arc::default() }
+        World {
+            link: Link {
+                server,
+                lost: 0.0,
+                late: 0.0,
+                flaw: None,
+                batches: None,
+            },
+            charges: Arc::default(),
+        }
     }
 
     async fn request(&self) -> LockRequest {
-        LockManager::builder().store(self.link.clone()).build().await.unwrap().lock("order").ttl(TTL).wait(WAIT)
+        LockManager::builder()
+            .store(self.link.clone())
+            .build()
+            .await
+            .unwrap()
+            .lock("order")
+            .ttl(TTL)
+            .wait(WAIT)
     }
 
     async fn pay(self, work: Duration, answer: Answer) -> Result<(), PayError> {
         self.pay_by(self.request().await, work, answer).await
     }
 
-    async fn pay_by(&self, request: LockRequest, work: Duration, answer: Answer) -> Result<(), PayError> {
+    async fn pay_by(
+        &self,
+        request: LockRequest,
+        work: Duration,
+        answer: Answer,
+    ) -> Result<(), PayError> {
         let find = || async {
-            let is_listed = self.charges.lock().unwrap().iter().any(|listed| *listed <= Instant::now());
+            let is_listed = self
+                .charges
+                .lock()
+                .unwrap()
+                .iter()
+                .any(|listed| *listed <= Instant::now());
             sleep(Duration::from_millis(300)).await;
             Ok(is_listed.then_some(()))
         };
@@ -86,11 +118,18 @@ impl World {
                 _ => Err(PayError::Timeout),
             }
         };
-        let request = request.idempotent(Duration::from_secs(3_600)).at_most_once();
-        request.definite(|error| matches!(error, PayError::Declined)).recover(SETTLE, find).run(charge).await
+        let request = request
+            .idempotent(Duration::from_secs(3_600))
+            .at_most_once();
+        request
+            .definite(|error| matches!(error, PayError::Declined))
+            .recover(SETTLE, find)
+            .run(charge)
+            .await
     }
 
-    /// Makes a call in a process that crashes after some steps. Returns whether the call has ended before.
+    /// Makes a call in a process that crashes after some steps. Returns whether the call has ended
+    /// before.
     async fn pay_until_crash(&self, steps: u64, work: Duration, answer: Answer) -> bool {
         let process = Process::new(1, 0.0);
         process.crash_after(steps);
@@ -105,35 +144,59 @@ impl World {
     fn state(&self) -> String {
         let key = |key| {
             let lock = Lock::new(key, "", TTL);
-            let (holders, text) = self.link.server.step(|store| (store.holders(key), now(store.result(lock)).unwrap()));
-            (holders.len(), text.map(|text| text.split_once("\"write\"").map(|(_, end)| end.to_owned())))
+            let (holders, text) = self
+                .link
+                .server
+                .step(|store| (store.holders(key), now(store.result(lock)).unwrap()));
+            (
+                holders.len(),
+                text.map(|text| text.split_once("\"write\"").map(|(_, end)| end.to_owned())),
+            )
         };
-        format!("{:?}", (self.charges.lock().unwrap().len(), key("order"), key(MARK)))
+        format!(
+            "{:?}",
+            (self.charges.lock().unwrap().len(), key("order"), key(MARK))
+        )
     }
 
     /// A healthy process must be able to finish the payment with one call.
     async fn assert_charged_once(&self, case: &str) {
-        let world = World { link: Link { lost: 0.0, late: 0.0, ..self.link.clone() }, ..self.clone() };
-        let paid = Process::new(9, 0.0).spawn(world.pay(Duration::ZERO, Answer::Receipt)).await.unwrap();
+        let world = World {
+            link: Link {
+                lost: 0.0,
+                late: 0.0,
+                ..self.link.clone()
+            },
+            ..self.clone()
+        };
+        let paid = Process::new(9, 0.0)
+            .spawn(world.pay(Duration::ZERO, Answer::Receipt))
+            .await
+            .unwrap();
         assert!(paid.is_ok(), "{case}: {paid:?}");
         assert_eq!(self.charges.lock().unwrap().len(), 1, "{case}");
     }
 }
 
-/// The first call outlasts its `ttl`, so its mark is refreshed. The second one recovers, and may run the body.
+/// The first call outlasts its `ttl`, so its mark is refreshed. The second one recovers, and may
+/// run the body.
 #[test]
 fn a_crash_at_each_step_of_call_and_recovery_charges_once() {
     let mut states = BTreeSet::new();
     for answer in ANSWERS {
         for first in 1.. {
-            let first_call = async |world: &World| world.pay_until_crash(first, TTL + TTL / 6, answer).await;
+            let first_call =
+                async |world: &World| world.pay_until_crash(first, TTL + TTL / 6, answer).await;
             let (has_ended, state) = run(0, async || {
                 let world = World::new();
                 let ended = (first_call(&world).await, world.state());
-                world.assert_charged_once(&format!("{answer:?}, a crash after {first} steps")).await;
+                world
+                    .assert_charged_once(&format!("{answer:?}, a crash after {first} steps"))
+                    .await;
                 ended
             });
-            // Many steps change nothing outside of their process. Recovery is swept once for each state that a crash can leave.
+            // Many steps change nothing outside of their process. Recovery is swept once for each
+            // state that a crash can leave.
             let mut is_swept = !states.insert(state);
             let mut second = 0;
             while !is_swept {
@@ -141,8 +204,14 @@ fn a_crash_at_each_step_of_call_and_recovery_charges_once() {
                 is_swept = run(0, async || {
                     let world = World::new();
                     first_call(&world).await;
-                    let has_ended = world.pay_until_crash(second, Duration::ZERO, Answer::Receipt).await;
-                    world.assert_charged_once(&format!("{answer:?}, crashes after {first} and {second} steps")).await;
+                    let has_ended = world
+                        .pay_until_crash(second, Duration::ZERO, Answer::Receipt)
+                        .await;
+                    world
+                        .assert_charged_once(&format!(
+                            "{answer:?}, crashes after {first} and {second} steps"
+                        ))
+                        .await;
                     has_ended
                 });
             }
@@ -163,7 +232,9 @@ fn random_faults_charge_once() {
             (world.link.lost, world.link.late) = (0.05, 0.05);
             for name in 1..=4 {
                 let process = Process::new(name, 0.004);
-                let call = world.clone().pay(millis(5_000), fastrand::choice(ANSWERS).unwrap());
+                let call = world
+                    .clone()
+                    .pay(millis(5_000), fastrand::choice(ANSWERS).unwrap());
                 process.spawn(timeout(millis(20_000), call));
                 sleep(millis(4_000)).await;
                 match fastrand::u8(..5) {
@@ -188,7 +259,9 @@ fn a_body_that_outlives_its_lease_is_not_repeated() {
         let first = world.clone();
         Process::new(1, 0.0).spawn(async move {
             let request = first.request().await.max_hold(TTL).on_lost(OnLost::Finish);
-            first.pay_by(request, 5 * TTL, Answer::TimeoutAfterCharge).await
+            first
+                .pay_by(request, 5 * TTL, Answer::TimeoutAfterCharge)
+                .await
         });
         sleep(TTL).await;
         world.assert_charged_once("after `max_hold`").await;
@@ -197,7 +270,8 @@ fn a_body_that_outlives_its_lease_is_not_repeated() {
     });
 }
 
-/// The mark is written, the call hears that only after its lease, and the store stays away for longer still.
+/// The mark is written, the call hears that only after its lease, and the store stays away for
+/// longer still.
 #[test]
 fn an_unconfirmed_mark_is_cleared_after_the_outage() {
     run(0, async || {
@@ -206,16 +280,29 @@ fn an_unconfirmed_mark_is_cleared_after_the_outage() {
         let process = Process::new(1, 0.0);
         let call = process.spawn(first.pay(Duration::ZERO, Answer::Receipt));
         let mark = Lock::new(MARK, "", TTL);
-        while world.link.server.step(|store| now(store.result(mark))).unwrap().is_none() {
+        while world
+            .link
+            .server
+            .step(|store| now(store.result(mark)))
+            .unwrap()
+            .is_none()
+        {
             sleep(Duration::from_micros(1)).await;
         }
         process.block(2 * TTL);
         world.link.server.cut(4 * TTL);
         let stopped = call.await.unwrap();
-        assert!(matches!(stopped, Err(PayError::Lock(LockError::Lost { .. }))), "{stopped:?}");
+        assert!(
+            matches!(stopped, Err(PayError::Lock(LockError::Lost { .. }))),
+            "{stopped:?}"
+        );
         sleep(4 * TTL).await;
         let second = async move {
-            let request = world.request().await.idempotent(Duration::from_secs(3_600)).at_most_once();
+            let request = world
+                .request()
+                .await
+                .idempotent(Duration::from_secs(3_600))
+                .at_most_once();
             request.run(async { Ok::<_, LockError>(()) }).await
         };
         Process::new(2, 0.0).spawn(second).await.unwrap().unwrap();

@@ -42,10 +42,14 @@ struct Replica {
 
 impl World {
     fn new() -> World {
-        World { server: Server::new(Process::new(0, 0.0)), runs: Arc::default() }
+        World {
+            server: Server::new(Process::new(0, 0.0)),
+            runs: Arc::default(),
+        }
     }
 
-    /// Starts a replica whose clock is `ahead` by some seconds. Each run takes a step a second for `time`, and then `ends`.
+    /// Starts a replica whose clock is `ahead` by some seconds. Each run takes a step a second for
+    /// `time`, and then `ends`.
     async fn start(
         &self,
         name: usize,
@@ -56,8 +60,17 @@ impl World {
         let (schedule, time) = job;
         let process = Process::new(name, 0.000_01);
         set_clock(&process, ahead);
-        let link = Link { server: self.server.clone(), lost: 0.0, late: 0.0, flaw: None, batches: None };
-        let locks = process.spawn(async { LockManager::builder().store(link).build_lazy().unwrap() }).await.unwrap();
+        let link = Link {
+            server: self.server.clone(),
+            lost: 0.0,
+            late: 0.0,
+            flaw: None,
+            batches: None,
+        };
+        let locks = process
+            .spawn(async { LockManager::builder().store(link).build_lazy().unwrap() })
+            .await
+            .unwrap();
         let runs = self.runs.clone();
         let work = move |run| {
             let steps = take_steps(runs.clone(), run, name, time);
@@ -79,14 +92,23 @@ impl World {
 impl Replica {
     async fn shut_down(&self, deadline: Duration) {
         let locks = self.locks.clone();
-        self.process.spawn(async move { locks.shutdown(deadline).await }).await.unwrap();
+        self.process
+            .spawn(async move { locks.shutdown(deadline).await })
+            .await
+            .unwrap();
     }
 }
 
 async fn take_steps(runs: Arc<Mutex<Vec<Run>>>, run: JobRun, replica: usize, time: Duration) {
     let due = run.due.duration_since(UNIX_EPOCH + BEGINNING).unwrap();
     let (start, index) = (age(), runs.lock().unwrap().len());
-    runs.lock().unwrap().push(Run { due, attempt: run.attempt, replica, start, last_step: start });
+    runs.lock().unwrap().push(Run {
+        due,
+        attempt: run.attempt,
+        replica,
+        start,
+        last_step: start,
+    });
     while age() < start + time {
         sleep(SECOND).await;
         runs.lock().unwrap()[index].last_step = age();
@@ -95,7 +117,11 @@ async fn take_steps(runs: Arc<Mutex<Vec<Run>>>, run: JobRun, replica: usize, tim
 
 fn set_clock(process: &Arc<Process>, ahead: i64) {
     let (time, skew) = (BEGINNING + age(), Duration::from_secs(ahead.unsigned_abs()));
-    process.set_clock(if ahead < 0 { time.saturating_sub(skew) } else { time + skew });
+    process.set_clock(if ahead < 0 {
+        time.saturating_sub(skew)
+    } else {
+        time + skew
+    });
 }
 
 async fn until(time: Duration) {
@@ -109,12 +135,23 @@ const WORK: Duration = Duration::from_secs(20);
 const SKEW: i64 = 600;
 
 async fn replica(world: &World, name: usize) -> Replica {
-    world.start(name, fastrand::i64(-SKEW..SKEW), (Schedule::every(PERIOD), WORK), || Ok(())).await
+    world
+        .start(
+            name,
+            fastrand::i64(-SKEW..SKEW),
+            (Schedule::every(PERIOD), WORK),
+            || Ok(()),
+        )
+        .await
 }
 
 /// Makes one fault during a run. Returns whether it may repeat that run.
 async fn fault(world: &World, replicas: &mut [Replica], runner: usize) -> bool {
-    let index = if fastrand::bool() { runner } else { fastrand::usize(..replicas.len()) };
+    let index = if fastrand::bool() {
+        runner
+    } else {
+        fastrand::usize(..replicas.len())
+    };
     let (victim, time) = (&replicas[index], SECOND * fastrand::u32(1..120));
     match fastrand::u8(..6) {
         0 => {
@@ -170,7 +207,13 @@ fn year(seed: u64) {
             let runner = loop {
                 assert!(age() < due + HOUR, "seed {seed}: nobody ran {due:?}");
                 sleep(SECOND * fastrand::u32(1..15)).await;
-                if let Some(run) = world.runs.lock().unwrap().last().filter(|run| run.due == due) {
+                if let Some(run) = world
+                    .runs
+                    .lock()
+                    .unwrap()
+                    .last()
+                    .filter(|run| run.due == due)
+                {
                     break run.replica;
                 }
             };
@@ -183,13 +226,29 @@ fn year(seed: u64) {
 
 fn judge(runs: &[Run], may_repeat: &BTreeMap<Duration, bool>, seed: u64) {
     for pair in runs.windows(2) {
-        assert!(pair[0].last_step <= pair[1].start, "seed {seed}: an overlap in {pair:?}");
+        assert!(
+            pair[0].last_step <= pair[1].start,
+            "seed {seed}: an overlap in {pair:?}"
+        );
     }
     for (due, may_repeat) in may_repeat {
         let own: Vec<_> = runs.iter().filter(|run| run.due == *due).collect();
-        assert!(own.len() == 1 || *may_repeat, "seed {seed}: a repeat in {own:?}");
-        assert!(own.last().is_some_and(|run| run.last_step >= run.start + WORK), "seed {seed}: no end in {own:?}");
+        assert!(
+            own.len() == 1 || *may_repeat,
+            "seed {seed}: a repeat in {own:?}"
+        );
+        assert!(
+            own.last()
+                .is_some_and(|run| run.last_step >= run.start + WORK),
+            "seed {seed}: no end in {own:?}"
+        );
     }
-    assert!(runs.iter().all(|run| may_repeat.contains_key(&run.due)), "seed {seed}: a run wasn't due");
-    assert!(runs.len() > may_repeat.len(), "seed {seed}: no fault has interrupted a run");
+    assert!(
+        runs.iter().all(|run| may_repeat.contains_key(&run.due)),
+        "seed {seed}: a run wasn't due"
+    );
+    assert!(
+        runs.len() > may_repeat.len(),
+        "seed {seed}: no fault has interrupted a run"
+    );
 }

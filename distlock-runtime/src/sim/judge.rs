@@ -7,7 +7,8 @@ use crate::FencingToken;
 use crate::lease::Lease;
 use crate::store::{Lock, Store};
 
-/// Watches every step that a function takes under its locks, and remembers the first broken promise.
+/// Watches every step that a function takes under its locks, and remembers the first broken
+/// promise.
 #[derive(Default)]
 pub(super) struct Judge {
     pub(super) history: Vec<(u128, usize, String)>,
@@ -19,33 +20,60 @@ pub(super) struct Judge {
 
 impl Judge {
     pub(super) fn note(&mut self, event: impl Into<String>) {
-        self.history.push((age().as_nanos(), here().name, event.into()));
+        self.history
+            .push((age().as_nanos(), here().name, event.into()));
     }
 
     /// A function is about to take a step.
     pub(super) fn step(&mut self, lease: &Lease, link: &Link) {
         self.note(format!("step under {}", lease.token()));
         if !lease.is_held() {
-            self.found(&format!("{} works under a lease that is over", lease.token()));
+            self.found(&format!(
+                "{} works under a lease that is over",
+                lease.token()
+            ));
         }
         for key in lease.request().keys.iter() {
             let (root, key) = (lease.root_of(key), key.as_str());
             let holders = link.server.step(|store| store.holders(key));
-            if !holders.iter().any(|holder| root.acquisition().has_token(holder)) {
-                self.found(&format!("{} works on `{key}`, which the store has given to {holders:?}", lease.token()));
+            if !holders
+                .iter()
+                .any(|holder| root.acquisition().has_token(holder))
+            {
+                self.found(&format!(
+                    "{} works on `{key}`, which the store has given to {holders:?}",
+                    lease.token()
+                ));
             }
             let is_saved = |key| {
-                link.server.step(|store| now(store.result(Lock::new(key, "", Duration::ZERO)))).unwrap().is_some()
+                link.server
+                    .step(|store| now(store.result(Lock::new(key, "", Duration::ZERO))))
+                    .unwrap()
+                    .is_some()
             };
-            if lease.request().result_key().is_some_and(|result| result.as_str() == key) && is_saved(key) {
-                self.found(&format!("{} works on `{key}`, which has a saved result", lease.token()));
+            if lease
+                .request()
+                .result_key()
+                .is_some_and(|result| result.as_str() == key)
+                && is_saved(key)
+            {
+                self.found(&format!(
+                    "{} works on `{key}`, which has a saved result",
+                    lease.token()
+                ));
             }
-            let Some(token) = lease.fencing_token() else { continue };
+            let Some(token) = lease.fencing_token() else {
+                continue;
+            };
             let last = self.tokens.get(key).copied();
-            if self.fenced.insert((key.to_owned(), token)) && last.is_some_and(|last| last >= token) {
-                self.found(&format!("the fencing token of `{key}` is {token} after {last:?}"));
+            if self.fenced.insert((key.to_owned(), token)) && last.is_some_and(|last| last >= token)
+            {
+                self.found(&format!(
+                    "the fencing token of `{key}` is {token} after {last:?}"
+                ));
             }
-            self.tokens.insert(key.to_owned(), last.unwrap_or(token).max(token));
+            self.tokens
+                .insert(key.to_owned(), last.unwrap_or(token).max(token));
         }
     }
 

@@ -13,13 +13,13 @@ use self::batches::{Batches, Kind};
 use super::Process;
 use crate::FencingToken;
 use crate::store::{
-    Acquired, Answer, Boxed, Lock, LockStatus, OnWaitEvent, OwnedLock, Released, Renewed, Shard, Store, StoreError,
-    Unsupported, WaitEvent,
+    Acquired, Answer, Boxed, Lock, LockStatus, OnWaitEvent, OwnedLock, Released, Renewed, Shard,
+    Store, StoreError, Unsupported, WaitEvent,
 };
 use crate::stores::MemoryStore;
 
-/// A store that is reached over a network: requests and answers are late, or get lost. A request that is on its way arrives, whatever
-/// becomes of its sender.
+/// A store that is reached over a network: requests and answers are late, or get lost. A request
+/// that is on its way arrives, whatever becomes of its sender.
 #[derive(Clone)]
 pub(super) struct Link {
     pub(super) server: Arc<Server>,
@@ -61,7 +61,12 @@ pub(super) fn owned(locks: &[Lock<'_>]) -> Vec<OwnedLock> {
 
 impl Server {
     pub(super) fn new(process: Arc<Process>) -> Arc<Server> {
-        Arc::new(Server { process, locks: MemoryStore::new(), cut: Mutex::default(), on_their_way: Mutex::default() })
+        Arc::new(Server {
+            process,
+            locks: MemoryStore::new(),
+            cut: Mutex::default(),
+            on_their_way: Mutex::default(),
+        })
     }
 
     /// Cuts the network for some time.
@@ -70,7 +75,10 @@ impl Server {
     }
 
     fn is_cut(&self) -> bool {
-        self.cut.lock().unwrap().is_some_and(|until| Instant::now() < until)
+        self.cut
+            .lock()
+            .unwrap()
+            .is_some_and(|until| Instant::now() < until)
     }
 
     /// Does one step of the store, by the server's clock.
@@ -99,7 +107,11 @@ pub(super) fn now<T>(mut answer: Boxed<'_, T>) -> T {
 impl Link {
     fn delay(&self) -> Duration {
         let late = fastrand::f64() < self.late;
-        Duration::from_micros(fastrand::u64(if late { 1_000..900_000 } else { 100..2_000 }))
+        Duration::from_micros(fastrand::u64(if late {
+            1_000..900_000
+        } else {
+            100..2_000
+        }))
     }
 
     /// Sends a request, and waits for the answer.
@@ -110,7 +122,8 @@ impl Link {
     ) -> Result<T, StoreError> {
         let (answer, answered) = oneshot::channel();
         let (there, back) = (self.delay(), self.delay());
-        let (request_is_lost, answer_is_lost) = (fastrand::f64() < self.lost, fastrand::f64() < self.lost);
+        let (request_is_lost, answer_is_lost) =
+            (fastrand::f64() < self.lost, fastrand::f64() < self.lost);
         let server = self.server.clone();
         drop(self.server.process.spawn(async move {
             tokio::time::sleep(there).await;
@@ -142,9 +155,23 @@ impl Link {
         }
         let flaw = self.flaw;
         self.ask_in_batch(Kind::Acquisitions, timeout, move |server| {
-            let short =
-                |lock: &OwnedLock| if flaw == Some(Flaw::ShortLease) { lock.get().ttl / 2 } else { lock.get().ttl };
-            let done = request(server, locks.iter().map(|lock| Lock { ttl: short(lock), ..lock.get() }).collect());
+            let short = |lock: &OwnedLock| {
+                if flaw == Some(Flaw::ShortLease) {
+                    lock.get().ttl / 2
+                } else {
+                    lock.get().ttl
+                }
+            };
+            let done = request(
+                server,
+                locks
+                    .iter()
+                    .map(|lock| Lock {
+                        ttl: short(lock),
+                        ..lock.get()
+                    })
+                    .collect(),
+            );
             for lock in &locks {
                 server.count(lock.get().token, |count| count - 1);
             }
@@ -175,17 +202,26 @@ impl Store for Link {
 
     fn acquire<'a>(&'a self, locks: &'a [Lock<'a>]) -> Boxed<'a, Result<Acquired, StoreError>> {
         let locks = owned(locks);
-        Box::pin(
-            async move { self.ask_for(locks, |server, locks| server.step(|store| now(store.acquire(&locks)))).await? },
-        )
+        Box::pin(async move {
+            self.ask_for(locks, |server, locks| {
+                server.step(|store| now(store.acquire(&locks)))
+            })
+            .await?
+        })
     }
 
     /// Asks every now and then, as the store for Redis does.
-    fn wait<'a>(&'a self, lock: Lock<'a>, report: OnWaitEvent<'a>) -> Option<Boxed<'a, Result<Acquired, StoreError>>> {
+    fn wait<'a>(
+        &'a self,
+        lock: Lock<'a>,
+        report: OnWaitEvent<'a>,
+    ) -> Option<Boxed<'a, Result<Acquired, StoreError>>> {
         Some(Box::pin(async move {
             loop {
                 report(WaitEvent::Asking);
-                let answer = self.ask_for(owned(&[lock]), |server, locks| server.step(|store| look(store, locks[0])));
+                let answer = self.ask_for(owned(&[lock]), |server, locks| {
+                    server.step(|store| look(store, locks[0]))
+                });
                 match answer.await {
                     Ok(Acquired::Refused(refusal)) => report(WaitEvent::Refused(&refusal)),
                     Ok(acquired) => return Ok(acquired),
@@ -196,30 +232,43 @@ impl Store for Link {
         }))
     }
 
-    fn fencing_token<'a>(&'a self, lock: Lock<'a>) -> Boxed<'a, Result<Option<FencingToken>, StoreError>> {
+    fn fencing_token<'a>(
+        &'a self,
+        lock: Lock<'a>,
+    ) -> Boxed<'a, Result<Option<FencingToken>, StoreError>> {
         let owned = OwnedLock::new(&lock);
-        let request = move |server: &Server| server.step(|store| now(store.fencing_token(owned.get())));
+        let request =
+            move |server: &Server| server.step(|store| now(store.fencing_token(owned.get())));
         Box::pin(async move { self.ask(lock.timeout, request).await? })
     }
 
     fn result<'a>(&'a self, lock: Lock<'a>) -> Boxed<'a, Result<Option<String>, StoreError>> {
         let owned = OwnedLock::new(&lock);
         Box::pin(async move {
-            self.ask(lock.timeout, move |server| server.step(|store| now(store.result(owned.get())))).await?
+            self.ask(lock.timeout, move |server| {
+                server.step(|store| now(store.result(owned.get())))
+            })
+            .await?
         })
     }
 
     fn forget<'a>(&'a self, lock: Lock<'a>) -> Boxed<'a, Result<bool, StoreError>> {
         let owned = OwnedLock::new(&lock);
         Box::pin(async move {
-            self.ask(lock.timeout, move |server| server.step(|store| now(store.forget(owned.get())))).await?
+            self.ask(lock.timeout, move |server| {
+                server.step(|store| now(store.forget(owned.get())))
+            })
+            .await?
         })
     }
 
     fn status<'a>(&'a self, lock: Lock<'a>) -> Boxed<'a, Result<LockStatus, StoreError>> {
         let owned = OwnedLock::new(&lock);
         Box::pin(async move {
-            self.ask(lock.timeout, move |server| server.step(|store| now(store.status(owned.get())))).await?
+            self.ask(lock.timeout, move |server| {
+                server.step(|store| now(store.status(owned.get())))
+            })
+            .await?
         })
     }
 
@@ -232,10 +281,16 @@ impl Store for Link {
                 renewed.into_inner().unwrap().unwrap()
             };
             let (all, timeout) = (owned(locks), locks[0].timeout);
-            let answers =
-                self.ask(timeout, move |server| all.iter().map(|lock| renew(server, lock)).collect::<Vec<_>>());
+            let answers = self.ask(timeout, move |server| {
+                all.iter()
+                    .map(|lock| renew(server, lock))
+                    .collect::<Vec<_>>()
+            });
             match answers.await {
-                Ok(answers) => answers.into_iter().enumerate().for_each(|(index, renewed)| answer(index, renewed)),
+                Ok(answers) => answers
+                    .into_iter()
+                    .enumerate()
+                    .for_each(|(index, renewed)| answer(index, renewed)),
                 Err(_) if self.flaw == Some(Flaw::IgnoresFailedRenewals) => {
                     (0..locks.len()).for_each(|index| answer(index, Ok(Renewed::Extended)));
                 }
@@ -249,27 +304,60 @@ impl Store for Link {
             let flaw = self.flaw;
             let release = move |server: &Server, lock: &OwnedLock| {
                 if flaw == Some(Flaw::LeavesLocksBehind) && fastrand::bool() {
-                    return Released { held: true, settled: true };
+                    return Released {
+                        held: true,
+                        settled: true,
+                    };
                 }
                 let released = Mutex::new(None);
-                let answer = |_, answer: Result<Released, StoreError>| *released.lock().unwrap() = answer.ok();
+                let answer = |_, answer: Result<Released, StoreError>| {
+                    *released.lock().unwrap() = answer.ok()
+                };
                 let anybody = server.locks.holders(lock.get().key).pop();
                 if let (Some(Flaw::SavesForAnybody), Some(token)) = (flaw, &anybody) {
-                    server.step(|store| now(store.renew(&[Lock { token, ..lock.get() }], &|_, _| ())));
+                    server.step(|store| {
+                        now(store.renew(
+                            &[Lock {
+                                token,
+                                ..lock.get()
+                            }],
+                            &|_, _| (),
+                        ))
+                    });
                 }
                 let anybody = anybody.filter(|_| flaw == Some(Flaw::ReleasesAnybody));
                 let token = anybody.as_deref().unwrap_or(lock.get().token);
-                server.step(|store| now(store.release(&[Lock { token, ..lock.get() }], &answer)));
+                server.step(|store| {
+                    now(store.release(
+                        &[Lock {
+                            token,
+                            ..lock.get()
+                        }],
+                        &answer,
+                    ))
+                });
                 let released = released.into_inner().unwrap().unwrap();
-                Released { settled: !server.on_their_way.lock().unwrap().contains_key(lock.get().token), ..released }
+                Released {
+                    settled: !server
+                        .on_their_way
+                        .lock()
+                        .unwrap()
+                        .contains_key(lock.get().token),
+                    ..released
+                }
             };
             let (all, timeout) = (owned(locks), locks[0].timeout);
             let answers = self.ask_in_batch(Kind::Releases, timeout, move |server| {
-                all.iter().map(|lock| release(server, lock)).collect::<Vec<_>>()
+                all.iter()
+                    .map(|lock| release(server, lock))
+                    .collect::<Vec<_>>()
             });
             match answers.await {
                 Ok(answers) => {
-                    answers.into_iter().enumerate().for_each(|(index, released)| answer(index, Ok(released)));
+                    answers
+                        .into_iter()
+                        .enumerate()
+                        .for_each(|(index, released)| answer(index, Ok(released)));
                 }
                 Err(error) => (0..locks.len()).for_each(|index| answer(index, Err(error.clone()))),
             }

@@ -1,4 +1,5 @@
-//! Scripted runs of one process with an exact clock. Unless a test sets another, the ttl is 30 s and the command timeout 3 s.
+//! Scripted runs of one process with an exact clock. Unless a test sets another, the ttl is 30 s
+//! and the command timeout 3 s.
 
 mod acquiring;
 mod faulty_stores;
@@ -29,14 +30,22 @@ fn scenario(script: impl AsyncFn(LockManager, TestStore)) {
             for _ in 0..5 {
                 tokio::task::yield_now().await;
             }
-            tokio::time::timeout(ms(86_400_000), script(locks, store)).await.expect("the scenario hangs");
+            tokio::time::timeout(ms(86_400_000), script(locks, store))
+                .await
+                .expect("the scenario hangs");
         };
-        run(seed, || Process::new(0, 0.0).enter(APPLICATION, || beside(process)));
+        run(seed, || {
+            Process::new(0, 0.0).enter(APPLICATION, || beside(process))
+        });
     }
 }
 
 async fn manager(store: &TestStore) -> LockManager {
-    LockManager::builder().store(store.clone()).build().await.unwrap()
+    LockManager::builder()
+        .store(store.clone())
+        .build()
+        .await
+        .unwrap()
 }
 
 const fn ms(millis: u64) -> Duration {

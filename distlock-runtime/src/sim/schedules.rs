@@ -53,7 +53,9 @@ fn any_request(locks: &LockManager) -> LockRequest {
         2 => request.permits(2),
         _ => request.fencing_token(fastrand::bool()),
     };
-    let request = request.ttl(Duration::from_secs([1, 1, 2, 2, 2, 60][fastrand::usize(..6)]));
+    let request = request.ttl(Duration::from_secs(
+        [1, 1, 2, 2, 2, 60][fastrand::usize(..6)],
+    ));
     let request = request.release([Release::Confirmed, Release::Background][fastrand::usize(..2)]);
     if fastrand::bool() {
         request.wait(Duration::from_secs(fastrand::u64(1..20)))
@@ -63,12 +65,21 @@ fn any_request(locks: &LockManager) -> LockRequest {
 }
 
 /// Makes a call. Some are idempotent, and are made again when their result has ended.
-fn run_under(request: LockRequest, world: World, nested: Option<LockRequest>) -> Boxed<'static, Result<(), LockError>> {
+fn run_under(
+    request: LockRequest,
+    world: World,
+    nested: Option<LockRequest>,
+) -> Boxed<'static, Result<(), LockError>> {
     let on_drop = [OnDrop::Cancel, OnDrop::Cancel, OnDrop::Finish][fastrand::usize(..3)];
     if fastrand::u8(..3) > 0 {
         return Box::pin(request.on_drop(on_drop).run(work(world, nested)));
     }
-    Box::pin(request.idempotent(Duration::from_secs(fastrand::u64(1..10))).on_drop(on_drop).run(work(world, nested)))
+    Box::pin(
+        request
+            .idempotent(Duration::from_secs(fastrand::u64(1..10)))
+            .on_drop(on_drop)
+            .run(work(world, nested)),
+    )
 }
 
 /// A function that works for a while, and may call another one under the same lock.
@@ -85,12 +96,20 @@ async fn work(world: World, nested: Option<LockRequest>) -> Result<(), LockError
 
 async fn call(world: World, locks: LockManager) {
     // Batches need calls that begin at the same time.
-    let start = if world.link.batches.is_some() { fastrand::u64(..2) * 1_500 } else { fastrand::u64(..3_000) };
+    let start = if world.link.batches.is_some() {
+        fastrand::u64(..2) * 1_500
+    } else {
+        fastrand::u64(..3_000)
+    };
     tokio::time::sleep(Duration::from_millis(start)).await;
     let nested = (fastrand::u8(..4) == 0).then(|| any_request(&locks));
     let call = run_under(any_request(&locks), world.clone(), nested);
     // Some callers give up by themselves.
-    let patience = if fastrand::u8(..4) == 0 { fastrand::u64(..3_000) } else { 60_000 };
+    let patience = if fastrand::u8(..4) == 0 {
+        fastrand::u64(..3_000)
+    } else {
+        60_000
+    };
     let outcome = match tokio::time::timeout(Duration::from_millis(patience), call).await {
         Ok(Ok(())) => "done".to_owned(),
         Ok(Err(error)) => error.to_string(),
@@ -101,13 +120,25 @@ async fn call(world: World, locks: LockManager) {
 
 async fn process(world: World) {
     let (working, mut all_ended) = mpsc::channel(1);
-    let world = World { _working: Some(working), ..world };
+    let world = World {
+        _working: Some(working),
+        ..world
+    };
     let owner = format!("process {}", here().name);
-    let locks = LockManager::builder().store(world.link.clone()).owner(owner).build().await.unwrap();
-    let calls: Vec<_> = (0..5).map(|_| here().spawn(call(world.clone(), locks.clone()))).collect();
+    let locks = LockManager::builder()
+        .store(world.link.clone())
+        .owner(owner)
+        .build()
+        .await
+        .unwrap();
+    let calls: Vec<_> = (0..5)
+        .map(|_| here().spawn(call(world.clone(), locks.clone())))
+        .collect();
     if fastrand::u8(..4) == 0 {
         tokio::time::sleep(Duration::from_millis(fastrand::u64(..5_000))).await;
-        locks.shutdown(Duration::from_millis(fastrand::u64(..1_000))).await;
+        locks
+            .shutdown(Duration::from_millis(fastrand::u64(..1_000)))
+            .await;
     }
     for call in calls {
         drop(call.await);
@@ -141,10 +172,23 @@ async fn disturb(server: Arc<Server>, processes: Vec<Arc<Process>>) -> bool {
 fn simulate(seed: u64, flaw: Option<Flaw>) -> Outcome {
     run(seed, || async {
         let server = Server::new(Process::new(9, SKEW));
-        let link = Link { server, lost: 0.03, late: 0.08, flaw, batches: (seed % 2 == 1).then(Arc::default) };
-        let world = World { link, judge: Arc::default(), _working: None };
+        let link = Link {
+            server,
+            lost: 0.03,
+            late: 0.08,
+            flaw,
+            batches: (seed % 2 == 1).then(Arc::default),
+        };
+        let world = World {
+            link,
+            judge: Arc::default(),
+            _working: None,
+        };
         let processes: Vec<_> = (0..3).map(|name| Process::new(name, SKEW)).collect();
-        let all: Vec<_> = processes.iter().map(|one| one.spawn(process(world.clone()))).collect();
+        let all: Vec<_> = processes
+            .iter()
+            .map(|one| one.spawn(process(world.clone())))
+            .collect();
         let disturber = tokio::spawn(disturb(world.link.server.clone(), processes));
         let end = async {
             for one in all {
@@ -158,13 +202,25 @@ fn simulate(seed: u64, flaw: Option<Flaw>) -> Outcome {
         for key in KEYS.iter().filter(|_| !has_crashed) {
             let holders = world.link.server.step(|store| store.holders(key));
             if !holders.is_empty() {
-                let found = || world.judge().found(&format!("`{key}` was left to {holders:?}"));
+                let found = || {
+                    world
+                        .judge()
+                        .found(&format!("`{key}` was left to {holders:?}"))
+                };
                 world.link.server.process.enter(0, found);
             }
         }
-        let batched = world.link.batches.as_ref().map_or(0, |batches| batches.members.load(Ordering::Relaxed));
+        let batched = world
+            .link
+            .batches
+            .as_ref()
+            .map_or(0, |batches| batches.members.load(Ordering::Relaxed));
         let mut judge = world.judge();
-        Outcome { history: std::mem::take(&mut judge.history), fault: judge.fault.take(), batched }
+        Outcome {
+            history: std::mem::take(&mut judge.history),
+            fault: judge.fault.take(),
+            batched,
+        }
     })
 }
 
@@ -172,11 +228,19 @@ pub(super) fn from_environment(name: &str, otherwise: u64) -> u64 {
     std::env::var(name).map_or(otherwise, |value| value.parse().unwrap())
 }
 
-/// `SIM_SEED` is the first seed, and `SIM_COUNT` is how many follow. `SIM_SECONDS` bounds the time instead, with new seeds.
+/// `SIM_SEED` is the first seed, and `SIM_COUNT` is how many follow. `SIM_SECONDS` bounds the time
+/// instead, with new seeds.
 #[test]
 fn no_promise_is_broken_in_any_schedule() {
     let seconds = from_environment("SIM_SECONDS", 0);
-    let first = from_environment("SIM_SEED", if seconds > 0 { fastrand::u64(..1 << 48) } else { 0 });
+    let first = from_environment(
+        "SIM_SEED",
+        if seconds > 0 {
+            fastrand::u64(..1 << 48)
+        } else {
+            0
+        },
+    );
     let count = from_environment("SIM_COUNT", if seconds > 0 { u64::MAX } else { 300 });
     let (begin, done) = (Instant::now(), AtomicU64::new(0));
     let work = || {
@@ -193,15 +257,24 @@ fn no_promise_is_broken_in_any_schedule() {
             scope.spawn(work);
         }
     });
-    println!("{} schedules from seed {first} on, in {:?}", done.into_inner().min(count), begin.elapsed());
+    println!(
+        "{} schedules from seed {first} on, in {:?}",
+        done.into_inner().min(count),
+        begin.elapsed()
+    );
 }
 
 fn check(seed: u64) {
     let Outcome { history, fault, .. } = simulate(seed, None);
     if let Some(fault) = fault {
         let start = history.len().saturating_sub(40);
-        history.iter().skip(start).for_each(|event| println!("{event:?}"));
-        panic!("{fault}\nto repeat this: SIM_SEED={seed} SIM_COUNT=1 cargo test -p distlock-runtime --lib sim::");
+        history
+            .iter()
+            .skip(start)
+            .for_each(|event| println!("{event:?}"));
+        panic!(
+            "{fault}\nto repeat this: SIM_SEED={seed} SIM_COUNT=1 cargo test -p distlock-runtime --lib sim::"
+        );
     }
 }
 
@@ -216,9 +289,17 @@ fn a_seed_repeats_its_schedule() {
     for seed in seed..seed + from_environment("SIM_COUNT", 30) {
         let (one, other) = (simulate(seed, None), simulate(seed, None));
         if hash(&one) != hash(&other) {
-            let differs = one.history.iter().zip(&other.history).position(|(one, other)| one != other);
+            let differs = one
+                .history
+                .iter()
+                .zip(&other.history)
+                .position(|(one, other)| one != other);
             let at = differs.unwrap_or_default();
-            panic!("seed {seed}, event {at}: {:?} and {:?}", one.history.get(at), other.history.get(at));
+            panic!(
+                "seed {seed}, event {at}: {:?} and {:?}",
+                one.history.get(at),
+                other.history.get(at)
+            );
         }
     }
 }
@@ -226,7 +307,11 @@ fn a_seed_repeats_its_schedule() {
 #[test]
 fn odd_seeds_have_batches() {
     for seed in 0..20 {
-        assert_eq!(simulate(seed, None).batched > 0, seed % 2 == 1, "seed {seed}");
+        assert_eq!(
+            simulate(seed, None).batched > 0,
+            seed % 2 == 1,
+            "seed {seed}"
+        );
     }
 }
 
@@ -240,8 +325,11 @@ fn each_planted_flaw_is_found() {
         Flaw::SavesForAnybody,
     ] {
         for (first, how) in [(0, "without"), (1, "with")] {
-            let found = (first..6_000).step_by(2).find_map(|seed| Some((seed, simulate(seed, Some(flaw)).fault?)));
-            let (seed, fault) = found.unwrap_or_else(|| panic!("{flaw:?} was not found {how} batches"));
+            let found = (first..6_000)
+                .step_by(2)
+                .find_map(|seed| Some((seed, simulate(seed, Some(flaw)).fault?)));
+            let (seed, fault) =
+                found.unwrap_or_else(|| panic!("{flaw:?} was not found {how} batches"));
             println!("{flaw:?}: seed {seed}, {fault}");
         }
     }

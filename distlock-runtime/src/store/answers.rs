@@ -19,11 +19,14 @@ pub enum Acquired {
 /// A lock that was acquired.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Grant {
-    /// The fencing token, if the lock is [`fenced`](super::Lock::fenced). Make it with [`FencingToken::new`] from a counter that you keep after the
-    /// lock has ended. Each grant adds at least [`FencingToken::STEP`], also if a caller repeats its `acquire` with the same token.
+    /// The fencing token, if the lock is [`fenced`](super::Lock::fenced). Make it with
+    /// [`FencingToken::new`] from a counter that you keep after the lock has ended. Each grant adds
+    /// at least [`FencingToken::STEP`], also if a caller repeats its `acquire` with the same token.
     pub fencing_token: Option<FencingToken>,
-    /// Whether callers of other processes may wait in the store's queue. Then this process soon returns the lock to the store. Otherwise, it
-    /// passes the lock on to more of its own callers first. Only [`Store::wait`](super::Store::wait) needs this: a store without a queue answers `false`.
+    /// Whether callers of other processes may wait in the store's queue. Then this process soon
+    /// returns the lock to the store. Otherwise, it passes the lock on to more of its own callers
+    /// first. Only [`Store::wait`](super::Store::wait) needs this: a store without a queue answers
+    /// `false`.
     pub contended: bool,
 }
 
@@ -36,14 +39,20 @@ pub struct Refusal {
     pub holder: String,
     /// How long the holder's lease lasts without a renewal.
     pub remaining: Duration,
-    /// Whether a part of the attempt may still be there or on its way, so that it has to be released.
+    /// Whether a part of the attempt may still be there or on its way, so that it has to be
+    /// released.
     pub unsettled: bool,
 }
 
 impl Refusal {
     /// Names the holder of a lock. Nothing of the attempt is left.
     pub fn by(holder: impl Into<String>, remaining: Duration) -> Refusal {
-        Refusal { index: 0, holder: holder.into(), remaining, unsettled: false }
+        Refusal {
+            index: 0,
+            holder: holder.into(),
+            remaining,
+            unsettled: false,
+        }
     }
 
     /// Names one of several holders, and counts the others.
@@ -81,7 +90,8 @@ pub enum Renewed {
 pub struct Released {
     /// Whether the lock was ours until now.
     pub held: bool,
-    /// Whether nothing can bring the lock back. Otherwise, a request may still be on its way, and distlock releases the lock again after
-    /// a while. A store that can't tell says the same as for [`held`](Self::held).
+    /// Whether nothing can bring the lock back. Otherwise, a request may still be on its way, and
+    /// distlock releases the lock again after a while. A store that can't tell says the same as for
+    /// [`held`](Self::held).
     pub settled: bool,
 }

@@ -51,33 +51,36 @@ pub(crate) enum Cause {
 }
 
 impl StoreError {
-    /// Reports that the request was sent, or may have been sent, and got no answer. Examples: a timeout, a broken connection.
+    /// Reports that the request was sent, or may have been sent, and got no answer. Examples: a
+    /// timeout, a broken connection.
     pub fn unanswered(text: impl Into<String>) -> StoreError {
         StoreError::new(Kind::Unanswered, text)
     }
 
-    /// Reports that the connection was closed, perhaps before the request was sent. Example: the server had closed an idle
-    /// connection.
+    /// Reports that the connection was closed, perhaps before the request was sent. Example: the
+    /// server had closed an idle connection.
     ///
-    /// The stores of distlock then repeat a request once, at once. Otherwise, distlock treats this like [`unanswered`](Self::unanswered).
+    /// The stores of distlock then repeat a request once, at once. Otherwise, distlock treats this
+    /// like [`unanswered`](Self::unanswered).
     pub fn interrupted(text: impl Into<String>) -> StoreError {
         StoreError::new(Kind::Interrupted, text)
     }
 
-    /// Reports that the store has released locks again, and that this request got no answer. It may still be on its way, and must not hit
-    /// a later attempt. Example: the servers of a cluster had granted some of several locks.
+    /// Reports that the store has released locks again, and that this request got no answer. It may
+    /// still be on its way, and must not hit a later attempt. Example: the servers of a cluster had
+    /// granted some of several locks.
     pub fn unsettled(text: impl Into<String>) -> StoreError {
         StoreError::new(Kind::Unsettled, text)
     }
 
-    /// Reports that the request wasn't carried out, for a reason that passes. Examples: a refused connection, a server that is
-    /// busy or loading.
+    /// Reports that the request wasn't carried out, for a reason that passes. Examples: a refused
+    /// connection, a server that is busy or loading.
     pub fn transient(text: impl Into<String>) -> StoreError {
         StoreError::new(Kind::Transient, text)
     }
 
-    /// Reports that the request wasn't carried out, for a reason that somebody has to fix. Examples: a wrong password, a missing
-    /// right.
+    /// Reports that the request wasn't carried out, for a reason that somebody has to fix.
+    /// Examples: a wrong password, a missing right.
     pub fn permanent(text: impl Into<String>) -> StoreError {
         StoreError::new(Kind::Permanent, text)
     }
@@ -99,7 +102,8 @@ impl StoreError {
         self
     }
 
-    /// Adds the place of the lock that the error is about, among those that were asked for. Unless set, that is the first one.
+    /// Adds the place of the lock that the error is about, among those that were asked for. Unless
+    /// set, that is the first one.
     #[must_use]
     pub fn at(mut self, index: usize) -> StoreError {
         self.index = index;
@@ -111,13 +115,23 @@ impl StoreError {
         self.index
     }
 
-    /// A server may have written part of the text, so it is made safe for a log here, once for all who show it.
+    /// A server may have written part of the text, so it is made safe for a log here, once for all
+    /// who show it.
     fn new(kind: Kind, text: impl Into<String>) -> StoreError {
-        StoreError { kind, cause: None, text: OneLine(&text.into()).to_string(), index: 0, source: None }
+        StoreError {
+            kind,
+            cause: None,
+            text: OneLine(&text.into()).to_string(),
+            index: 0,
+            source: None,
+        }
     }
 
     pub(crate) fn because(self, cause: impl Into<Option<Cause>>) -> StoreError {
-        StoreError { cause: cause.into(), ..self }
+        StoreError {
+            cause: cause.into(),
+            ..self
+        }
     }
 
     pub(crate) fn is(&self, cause: Cause) -> bool {
@@ -126,7 +140,12 @@ impl StoreError {
 
     /// One error for the attempts at several servers. It is permanent if one of them is.
     #[cfg_attr(
-        not(any(feature = "postgres", feature = "mysql", feature = "etcd", feature = "kubernetes")),
+        not(any(
+            feature = "postgres",
+            feature = "mysql",
+            feature = "etcd",
+            feature = "kubernetes"
+        )),
         allow(dead_code)
     )]
     pub(crate) fn of_all(mut errors: Vec<StoreError>) -> StoreError {
@@ -134,14 +153,21 @@ impl StoreError {
         if let [only] = &errors[..] {
             return only.clone();
         }
-        let kind = if errors.iter().all(StoreError::is_transient) { Kind::Transient } else { Kind::Permanent };
+        let kind = if errors.iter().all(StoreError::is_transient) {
+            Kind::Transient
+        } else {
+            Kind::Permanent
+        };
         let texts: Vec<_> = errors.iter().map(|error| error.text.as_str()).collect();
         StoreError::new(kind, texts.join("; ")).because(errors.iter().find_map(|error| error.cause))
     }
 
     /// Returns `true` if the request may have been carried out.
     pub fn is_unanswered(&self) -> bool {
-        matches!(self.kind, Kind::Interrupted | Kind::Unanswered | Kind::Unsettled)
+        matches!(
+            self.kind,
+            Kind::Interrupted | Kind::Unanswered | Kind::Unsettled
+        )
     }
 
     /// Returns `true` if the connection was closed.
@@ -179,11 +205,14 @@ impl StoreError {
 
     /// The same, where the next attempt needs a new token.
     pub(crate) fn into_unsettled(self) -> StoreError {
-        StoreError { kind: Kind::Unsettled, ..self }
+        StoreError {
+            kind: Kind::Unsettled,
+            ..self
+        }
     }
 
-    /// The same, where an earlier request may have been carried out. If the key contains something that isn't a
-    /// lock, that request wasn't.
+    /// The same, where an earlier request may have been carried out. If the key contains something
+    /// that isn't a lock, that request wasn't.
     pub(crate) fn after_unanswered(mut self) -> StoreError {
         if !self.is_unanswered() && !self.is_foreign() {
             self.kind = Kind::Unanswered;

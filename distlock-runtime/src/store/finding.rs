@@ -2,11 +2,13 @@
 
 use crate::text::OneLine;
 
-/// Describes the outcome of one check of [`LockManager::diagnose`](crate::LockManager::diagnose). It contains no secret.
+/// Describes the outcome of one check of [`LockManager::diagnose`](crate::LockManager::diagnose).
+/// It contains no secret.
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct Finding {
-    /// What was checked, such as `version`, `permissions`, `fencing`, `eviction`, `persistence`, `replicas`, `pooler`, `compaction`, `tls` or `latency`.
+    /// What was checked, such as `version`, `permissions`, `fencing`, `eviction`, `persistence`,
+    /// `replicas`, `pooler`, `compaction`, `tls` or `latency`.
     pub check: &'static str,
     /// How bad it is.
     pub severity: Severity,
@@ -28,7 +30,8 @@ pub enum Severity {
     Unknown,
     /// Locks work, but a feature doesn't, or there is a risk that you may want to accept.
     Warning,
-    /// Locks or fencing tokens don't work, or a restart or a full memory can give a lock two holders.
+    /// Locks or fencing tokens don't work, or a restart or a full memory can give a lock two
+    /// holders.
     Error,
 }
 
@@ -36,7 +39,13 @@ impl Finding {
     /// Reports that all is well.
     pub fn ok(check: &'static str, found: impl Into<String>) -> Finding {
         let found = OneLine(&found.into()).to_string();
-        Finding { check, severity: Severity::Ok, server: None, found, fix: None }
+        Finding {
+            check,
+            severity: Severity::Ok,
+            server: None,
+            found,
+            fix: None,
+        }
     }
 
     /// Reports a problem, and what to change.
@@ -46,33 +55,62 @@ impl Finding {
         found: impl Into<String>,
         fix: impl Into<String>,
     ) -> Finding {
-        Finding { severity, fix: Some(fix.into()), ..Finding::ok(check, found) }
+        Finding {
+            severity,
+            fix: Some(fix.into()),
+            ..Finding::ok(check, found)
+        }
     }
 
-    pub(crate) fn unknown(check: &'static str, found: impl Into<String>, fix: impl Into<String>) -> Finding {
+    pub(crate) fn unknown(
+        check: &'static str,
+        found: impl Into<String>,
+        fix: impl Into<String>,
+    ) -> Finding {
         Finding::problem(Severity::Unknown, check, found, fix)
     }
 
-    pub(crate) fn warning(check: &'static str, found: impl Into<String>, fix: impl Into<String>) -> Finding {
+    pub(crate) fn warning(
+        check: &'static str,
+        found: impl Into<String>,
+        fix: impl Into<String>,
+    ) -> Finding {
         Finding::problem(Severity::Warning, check, found, fix)
     }
 
-    pub(crate) fn error(check: &'static str, found: impl Into<String>, fix: impl Into<String>) -> Finding {
+    pub(crate) fn error(
+        check: &'static str,
+        found: impl Into<String>,
+        fix: impl Into<String>,
+    ) -> Finding {
         Finding::problem(Severity::Error, check, found, fix)
     }
 
     /// Judges a server's version, such as `v1.34.2-gke.7`, by the oldest one that is safe.
-    #[cfg(any(feature = "mysql", feature = "etcd", feature = "zookeeper", feature = "kubernetes"))]
+    #[cfg(any(
+        feature = "mysql",
+        feature = "etcd",
+        feature = "zookeeper",
+        feature = "kubernetes"
+    ))]
     pub(crate) fn of_version(server: &str, version: &str, oldest: &str) -> Finding {
         let numbers = |version: &str| -> Vec<u32> {
-            version.trim_start_matches('v').split(['.', '-', '+']).map_while(|number| number.parse().ok()).collect()
+            version
+                .trim_start_matches('v')
+                .split(['.', '-', '+'])
+                .map_while(|number| number.parse().ok())
+                .collect()
         };
         let found = format!("{server} {version}");
         match numbers(version) {
-            unreadable if unreadable.is_empty() => {
-                Finding::unknown("version", found, format!("make sure that it is {oldest} or later"))
+            unreadable if unreadable.is_empty() => Finding::unknown(
+                "version",
+                found,
+                format!("make sure that it is {oldest} or later"),
+            ),
+            old if old < numbers(oldest) => {
+                Finding::error("version", found, format!("upgrade to {oldest} or later"))
             }
-            old if old < numbers(oldest) => Finding::error("version", found, format!("upgrade to {oldest} or later")),
             _ => Finding::ok("version", found),
         }
     }
@@ -81,25 +119,40 @@ impl Finding {
     #[cfg(any(feature = "etcd", feature = "zookeeper"))]
     pub(crate) fn of_quorum(members: usize) -> Finding {
         match members {
-            ..3 => {
-                Finding::warning("replicas", format!("{members} voting, so none may fail"), "run three or five members")
-            }
-            _ => Finding::ok("replicas", format!("{members} voting, of which {} may fail", (members - 1) / 2)),
+            ..3 => Finding::warning(
+                "replicas",
+                format!("{members} voting, so none may fail"),
+                "run three or five members",
+            ),
+            _ => Finding::ok(
+                "replicas",
+                format!("{members} voting, of which {} may fail", (members - 1) / 2),
+            ),
         }
     }
 
     /// Judges a connection. Without TLS, only one within this machine is fine.
-    pub(crate) fn of_transport<'a>(is_tls: bool, mut hosts: impl Iterator<Item = &'a str>, fix: &str) -> Finding {
+    pub(crate) fn of_transport<'a>(
+        is_tls: bool,
+        mut hosts: impl Iterator<Item = &'a str>,
+        fix: &str,
+    ) -> Finding {
         let is_local = |host: &str| {
             let address = host.trim_matches(['[', ']']).parse::<std::net::IpAddr>();
-            host == "localhost" || host.starts_with('/') || address.is_ok_and(|address| address.is_loopback())
+            host == "localhost"
+                || host.starts_with('/')
+                || address.is_ok_and(|address| address.is_loopback())
         };
         if is_tls {
             Finding::ok("tls", "the connection is encrypted")
         } else if hosts.all(is_local) {
             Finding::ok("tls", "the connection stays within this machine")
         } else {
-            Finding::warning("tls", "keys, results and the login cross the network without encryption", fix)
+            Finding::warning(
+                "tls",
+                "keys, results and the login cross the network without encryption",
+                fix,
+            )
         }
     }
 }
@@ -118,15 +171,30 @@ mod tests {
             ("3.10.0", "3.4.20", Severity::Ok),
             ("dev", "3.6", Severity::Unknown),
         ] {
-            assert_eq!(Finding::of_version("A server", version, oldest).severity, expected, "{version}");
+            assert_eq!(
+                Finding::of_version("A server", version, oldest).severity,
+                expected,
+                "{version}"
+            );
         }
     }
 
     #[test]
     fn plain_text_is_fine_only_within_the_machine() {
-        let severity = |is_tls, hosts: &[&str]| Finding::of_transport(is_tls, hosts.iter().copied(), "").severity;
-        assert_eq!(severity(false, &["localhost", "127.0.0.2", "[::1]", "/run/redis.sock"]), Severity::Ok);
-        assert_eq!(severity(false, &["localhost", "db.example"]), Severity::Warning);
+        let severity = |is_tls, hosts: &[&str]| {
+            Finding::of_transport(is_tls, hosts.iter().copied(), "").severity
+        };
+        assert_eq!(
+            severity(
+                false,
+                &["localhost", "127.0.0.2", "[::1]", "/run/redis.sock"]
+            ),
+            Severity::Ok
+        );
+        assert_eq!(
+            severity(false, &["localhost", "db.example"]),
+            Severity::Warning
+        );
         assert_eq!(severity(false, &["192.0.2.1"]), Severity::Warning);
         assert_eq!(severity(true, &["db.example"]), Severity::Ok);
     }

@@ -1,4 +1,5 @@
-//! The keys of distlock's own records. Each ends with `%distlock.` and a word, and every built-in store can list them.
+//! The keys of distlock's own records. Each ends with `%distlock.` and a word, and every built-in
+//! store can list them.
 
 /// The end of the key under which a call with `at_most_once` saves its mark.
 pub(crate) const MARK_SUFFIX: &str = "%distlock.mark";
@@ -10,5 +11,6 @@ pub(crate) fn is_mark(key: &str) -> bool {
 
 /// Whether [`Store::list_results`](super::Store::list_results) has to find this key.
 pub(crate) fn is_listed(key: &str) -> bool {
-    key.rsplit_once('%').is_some_and(|(_, end)| end.starts_with("distlock."))
+    key.rsplit_once('%')
+        .is_some_and(|(_, end)| end.starts_with("distlock."))
 }

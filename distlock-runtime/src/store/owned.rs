@@ -17,13 +17,41 @@ pub(crate) struct OwnedLock {
 
 impl OwnedLock {
     pub(crate) fn new(lock: &Lock<'_>) -> OwnedLock {
-        let (key, token, owner) = (lock.key.to_owned(), lock.token.to_owned(), lock.owner.to_owned());
-        let result = lock.save.map(|save| (save.result.to_owned(), save.keep, save.late));
-        OwnedLock { key, token, owner, result, lock: Lock { key: "", token: "", owner: "", save: None, ..*lock } }
+        let (key, token, owner) = (
+            lock.key.to_owned(),
+            lock.token.to_owned(),
+            lock.owner.to_owned(),
+        );
+        let result = lock
+            .save
+            .map(|save| (save.result.to_owned(), save.keep, save.late));
+        OwnedLock {
+            key,
+            token,
+            owner,
+            result,
+            lock: Lock {
+                key: "",
+                token: "",
+                owner: "",
+                save: None,
+                ..*lock
+            },
+        }
     }
 
     pub(crate) fn get(&self) -> Lock<'_> {
-        let save = self.result.as_ref().map(|(result, keep, late)| Save { result, keep: *keep, late: *late });
-        Lock { key: &self.key, token: &self.token, owner: &self.owner, save, ..self.lock }
+        let save = self.result.as_ref().map(|(result, keep, late)| Save {
+            result,
+            keep: *keep,
+            late: *late,
+        });
+        Lock {
+            key: &self.key,
+            token: &self.token,
+            owner: &self.owner,
+            save,
+            ..self.lock
+        }
     }
 }

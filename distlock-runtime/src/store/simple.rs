@@ -21,9 +21,11 @@ where
     })
 }
 
-/// Acquires one lock after the other, for [`Store::acquire`]. If one is refused, or can't be asked for, those before it are released.
+/// Acquires one lock after the other, for [`Store::acquire`]. If one is refused, or can't be asked
+/// for, those before it are released.
 ///
-/// The fencing token for all locks is the highest one. So the tokens of all keys have to come from one counter.
+/// The fencing token for all locks is the highest one. So the tokens of all keys have to come from
+/// one counter.
 pub fn one_by_one<'a, F>(
     store: &'a impl Store,
     locks: &'a [Lock<'a>],
@@ -45,11 +47,15 @@ where
             return match answer {
                 Ok(Acquired::Refused(refusal)) => {
                     let unsettled = refusal.unsettled || !settled;
-                    Ok(Acquired::Refused(Refusal { index, unsettled, ..refusal }))
+                    Ok(Acquired::Refused(Refusal {
+                        index,
+                        unsettled,
+                        ..refusal
+                    }))
                 }
-                Ok(Acquired::Done(_)) if !settled => {
-                    Err(StoreError::unsettled("whether the locks of a repeated call could be released isn't known"))
-                }
+                Ok(Acquired::Done(_)) if !settled => Err(StoreError::unsettled(
+                    "whether the locks of a repeated call could be released isn't known",
+                )),
                 Err(error) if !settled => Err(StoreError::unanswered(error.to_string())),
                 answer => answer,
             };

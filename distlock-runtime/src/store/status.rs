@@ -7,7 +7,8 @@ use futures_util::{Stream, TryFutureExt, stream};
 
 use super::{LockMode, StoreError};
 
-/// Describes who holds a lock and who waits for it, at one moment. Don't decide by it whether work may run: take the lock.
+/// Describes who holds a lock and who waits for it, at one moment. Don't decide by it whether work
+/// may run: take the lock.
 ///
 /// Keys and owners are texts that others have chosen. Escape them before you show them.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -17,24 +18,28 @@ pub struct LockStatus {
     pub key: String,
     /// Empty if the lock is free.
     pub holders: Vec<Holder>,
-    /// The store's queue, from its front. The calls of one process share a position if they want the lock exclusively. A call that only
-    /// retries isn't listed, nor is any on a store without a queue.
+    /// The store's queue, from its front. The calls of one process share a position if they want
+    /// the lock exclusively. A call that only retries isn't listed, nor is any on a store without a
+    /// queue.
     pub waiters: Vec<Waiter>,
     /// Set if an idempotent call has saved a result.
     pub result: Option<SavedResult>,
 }
 
-/// Describes a holder of a lock. What an older version of distlock or another client hasn't stored is `None`.
+/// Describes a holder of a lock. What an older version of distlock or another client hasn't stored
+/// is `None`.
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct Holder {
     /// `host/pid`, or the name that the process has set.
     pub owner: String,
-    /// The token of the acquisition, which the holder's log shows, too. `None` for another client than distlock.
+    /// The token of the acquisition, which the holder's log shows, too. `None` for another client
+    /// than distlock.
     pub token: Option<String>,
     /// Who may hold the lock beside it.
     pub mode: LockMode,
-    /// When the lock was acquired, by a wall clock. On Redis and PostgreSQL, a reader or a permit counts from when it began to wait.
+    /// When the lock was acquired, by a wall clock. On Redis and PostgreSQL, a reader or a permit
+    /// counts from when it began to wait.
     pub since: Option<SystemTime>,
     /// How long the lease lasts without a renewal.
     pub remaining: Option<Duration>,
@@ -60,17 +65,25 @@ pub struct Waiter {
 pub struct SavedResult {
     /// When the store deletes it. `None` if it never does.
     pub expires: Option<SystemTime>,
-    /// The same by the store's own clock. Only built-in stores set this, because `expires` of another may come from any wall clock.
+    /// The same by the store's own clock. Only built-in stores set this, because `expires` of
+    /// another may come from any wall clock.
     pub(crate) remaining: Option<Duration>,
 }
 
-/// The locks or keys that a store lists, page by page. A page may be empty. The stream ends after an error.
-pub type Pages<'a, T = LockStatus> = Pin<Box<dyn Stream<Item = Result<Vec<T>, StoreError>> + Send + 'a>>;
+/// The locks or keys that a store lists, page by page. A page may be empty. The stream ends after
+/// an error.
+pub type Pages<'a, T = LockStatus> =
+    Pin<Box<dyn Stream<Item = Result<Vec<T>, StoreError>> + Send + 'a>>;
 
 impl LockStatus {
     /// Describes a free lock, for a store. The other fields can be set afterwards.
     pub fn new(key: impl Into<String>) -> LockStatus {
-        LockStatus { key: key.into(), holders: Vec::new(), waiters: Vec::new(), result: None }
+        LockStatus {
+            key: key.into(),
+            holders: Vec::new(),
+            waiters: Vec::new(),
+            result: None,
+        }
     }
 
     /// Returns `true` if somebody holds the lock.
@@ -83,28 +96,43 @@ impl Holder {
     /// Describes a holder, for a store. The other fields can be set afterwards.
     pub fn new(owner: impl Into<String>, mode: LockMode) -> Holder {
         let (owner, token, since, remaining) = (owner.into(), None, None, None);
-        Holder { owner, token, mode, since, remaining, is_revoked: false, is_kept_by_transaction: false }
+        Holder {
+            owner,
+            token,
+            mode,
+            since,
+            remaining,
+            is_revoked: false,
+            is_kept_by_transaction: false,
+        }
     }
 }
 
 impl Waiter {
     /// Describes a waiter, for a store.
     pub fn new(owner: impl Into<String>, mode: LockMode) -> Waiter {
-        Waiter { owner: owner.into(), mode }
+        Waiter {
+            owner: owner.into(),
+            mode,
+        }
     }
 }
 
 impl SavedResult {
     pub(crate) fn lasting(remaining: Option<Duration>) -> SavedResult {
         SavedResult {
-            expires: remaining.and_then(|remaining| crate::clock::wall_time().checked_add(remaining)),
+            expires: remaining
+                .and_then(|remaining| crate::clock::wall_time().checked_add(remaining)),
             remaining,
         }
     }
 }
 
 /// Reads one page after the other. `page` also returns the cursor of the next one, if there is one.
-pub(crate) fn pages<'a, T, C: Send + 'a, F>(first: C, mut page: impl FnMut(C) -> F + Send + 'a) -> Pages<'a, T>
+pub(crate) fn pages<'a, T, C: Send + 'a, F>(
+    first: C,
+    mut page: impl FnMut(C) -> F + Send + 'a,
+) -> Pages<'a, T>
 where
     F: Future<Output = Result<(Vec<T>, Option<C>), StoreError>> + Send + 'a,
 {
@@ -118,7 +146,10 @@ where
 }
 
 /// Reads pages of locks, and leaves out the free ones.
-pub(crate) fn paged<'a, C: Send + 'a, F>(first: C, mut page: impl FnMut(C) -> F + Send + 'a) -> Pages<'a>
+pub(crate) fn paged<'a, C: Send + 'a, F>(
+    first: C,
+    mut page: impl FnMut(C) -> F + Send + 'a,
+) -> Pages<'a>
 where
     F: Future<Output = Result<(Vec<LockStatus>, Option<C>), StoreError>> + Send + 'a,
 {

@@ -15,13 +15,16 @@ use crate::store::StoreError;
 pub(crate) const PREFIX: &str = "lock:";
 pub(super) const CONNECT_TIMEOUT: Duration = Duration::from_secs(3);
 
-/// The URL and the settings for a store with a [scheme of its own](crate::LockManager::register_store).
+/// The URL and the settings for a store with a [scheme of its
+/// own](crate::LockManager::register_store).
 ///
-/// A store must refuse a prefix or a certificate that it can't use. Whoever has set one relies on it.
+/// A store must refuse a prefix or a certificate that it can't use. Whoever has set one relies on
+/// it.
 #[derive(Clone, Default)]
 pub struct StoreConfig {
     pub(super) url: String,
-    /// The `?prefix=` of the URL. Every store takes it, while only some have the builder's `prefix`.
+    /// The `?prefix=` of the URL. Every store takes it, while only some have the builder's
+    /// `prefix`.
     pub(super) url_prefix: Option<String>,
     pub(crate) prefix: Option<String>,
     pub(crate) schema: Option<String>,
@@ -34,12 +37,14 @@ pub struct StoreConfig {
 }
 
 impl StoreConfig {
-    /// Returns the URL without the parameters `prefix`, `cacert`, `cert` and `key`. It may have a password, so quote it in no error.
+    /// Returns the URL without the parameters `prefix`, `cacert`, `cert` and `key`. It may have a
+    /// password, so quote it in no error.
     pub fn url(&self) -> &str {
         &self.url
     }
 
-    /// Returns the prefix of the URL or the builder. Put it before each key, or keep the locks of each prefix apart.
+    /// Returns the prefix of the URL or the builder. Put it before each key, or keep the locks of
+    /// each prefix apart.
     pub fn prefix(&self) -> Option<&str> {
         self.url_prefix.as_deref().or(self.prefix.as_deref())
     }
@@ -49,7 +54,8 @@ impl StoreConfig {
         self.connect_timeout.unwrap_or(CONNECT_TIMEOUT)
     }
 
-    /// Asks the builder's [`credentials`](crate::LockManagerBuilder::credentials) callback, if there is one. Call it for each new connection.
+    /// Asks the builder's [`credentials`](crate::LockManagerBuilder::credentials) callback, if
+    /// there is one. Call it for each new connection.
     ///
     /// # Errors
     ///
@@ -58,7 +64,8 @@ impl StoreConfig {
         self.credentials.fetch(self.connect_timeout()).await
     }
 
-    /// Returns the certificate authorities to trust, in PEM. It reads their file again, so call it for each new connection.
+    /// Returns the certificate authorities to trust, in PEM. It reads their file again, so call it
+    /// for each new connection.
     ///
     /// # Errors
     ///
@@ -74,7 +81,11 @@ impl StoreConfig {
     /// As for [`root_certificates`](Self::root_certificates).
     #[allow(clippy::type_complexity)]
     pub fn client_certificate(&self) -> Result<Option<(Vec<u8>, Vec<u8>)>, LockError> {
-        Ok(self.certificates.read()?.client.map(|(certificate, key)| (certificate.text, key.text)))
+        Ok(self
+            .certificates
+            .read()?
+            .client
+            .map(|(certificate, key)| (certificate.text, key.text)))
     }
 
     /// The builder's `prefix`, unless that only repeats the default of Redis and etcd.
@@ -85,14 +96,26 @@ impl StoreConfig {
     /// The prefix of a store that keeps it beside its keys. It is empty if there is none.
     #[cfg(any(feature = "mysql", all(unix, feature = "file")))]
     pub(super) fn short_prefix(&self) -> Result<&str, LockError> {
-        let prefix = self.prefix().filter(|prefix| *prefix != PREFIX).unwrap_or_default();
-        if prefix.len() > 64 { Err(invalid("prefix", "it may have at most 64 bytes")) } else { Ok(prefix) }
+        let prefix = self
+            .prefix()
+            .filter(|prefix| *prefix != PREFIX)
+            .unwrap_or_default();
+        if prefix.len() > 64 {
+            Err(invalid("prefix", "it may have at most 64 bytes"))
+        } else {
+            Ok(prefix)
+        }
     }
 
     /// Adds a URL, and takes out the parameters that all stores have.
     pub(super) fn with_url(mut self, url: &str) -> Result<StoreConfig, LockError> {
-        let (url, [prefix, roots, certificate, key]) = take_parameters(url, ["prefix", "cacert", "cert", "key"])?;
-        if prefix.is_some() && self.own_prefix().is_some_and(|own| Some(own) != prefix.as_ref()) {
+        let (url, [prefix, roots, certificate, key]) =
+            take_parameters(url, ["prefix", "cacert", "cert", "key"])?;
+        if prefix.is_some()
+            && self
+                .own_prefix()
+                .is_some_and(|own| Some(own) != prefix.as_ref())
+        {
             return Err(invalid(
                 "prefix",
                 "the URL has another one than the builder, the file or `DISTLOCK_STORE_PREFIX`",
@@ -100,14 +123,20 @@ impl StoreConfig {
         }
         // It is what an unset variable leaves. Only the keys of `etcdctl lock` have no prefix.
         if prefix.as_deref() == Some("") && !url.to_ascii_lowercase().starts_with("etcd") {
-            return Err(invalid("url", "its `prefix` is empty; write one, or remove the parameter"));
+            return Err(invalid(
+                "url",
+                "its `prefix` is empty; write one, or remove the parameter",
+            ));
         }
         if let Some(path) = roots {
             self.certificates.roots = Some(Pem::file("url", "cacert", path));
         }
         match (certificate, key) {
             (Some(certificate), Some(key)) => {
-                self.certificates.client = Some((Pem::file("url", "cert", certificate), Pem::file("url", "key", key)));
+                self.certificates.client = Some((
+                    Pem::file("url", "cert", certificate),
+                    Pem::file("url", "key", key),
+                ));
             }
             (None, None) => {}
             _ => {
@@ -117,24 +146,49 @@ impl StoreConfig {
                 ));
             }
         }
-        Ok(StoreConfig { url, url_prefix: prefix, ..self })
+        Ok(StoreConfig {
+            url,
+            url_prefix: prefix,
+            ..self
+        })
     }
 
-    /// Refuses each setting that `store` neither `uses` nor `ignores`, and warns of the ignored ones.
-    pub(super) fn check(&self, store: &str, uses: &[Setting], ignores: &[Setting]) -> Result<(), LockError> {
+    /// Refuses each setting that `store` neither `uses` nor `ignores`, and warns of the ignored
+    /// ones.
+    pub(super) fn check(
+        &self,
+        store: &str,
+        uses: &[Setting],
+        ignores: &[Setting],
+    ) -> Result<(), LockError> {
         let changed = [
             self.own_prefix().map(|_| (Setting::Prefix, "prefix")),
             self.schema.as_ref().map(|_| (Setting::Schema, "schema")),
-            self.connect_timeout.map(|_| (Setting::ConnectTimeout, "connect_timeout")),
-            self.certificates.option().map(|option| (Setting::Tls, option)),
-            self.credentials.0.as_ref().map(|_| (Setting::Credentials, "credentials")),
+            self.connect_timeout
+                .map(|_| (Setting::ConnectTimeout, "connect_timeout")),
+            self.certificates
+                .option()
+                .map(|option| (Setting::Tls, option)),
+            self.credentials
+                .0
+                .as_ref()
+                .map(|_| (Setting::Credentials, "credentials")),
             self.pool_size.map(|_| (Setting::PoolSize, "pool_size")),
             (self.replica_acks > 0).then_some((Setting::ReplicaAcks, "replica_acks")),
-            self.skipped_checks.first().map(|_| (Setting::SkipCheck, "skip_check")),
+            self.skipped_checks
+                .first()
+                .map(|_| (Setting::SkipCheck, "skip_check")),
         ];
-        for (setting, option) in changed.into_iter().flatten().filter(|(setting, _)| !uses.contains(setting)) {
+        for (setting, option) in changed
+            .into_iter()
+            .flatten()
+            .filter(|(setting, _)| !uses.contains(setting))
+        {
             if !ignores.contains(&setting) {
-                return Err(invalid(option, format!("{store} doesn't have it; {}", setting.purpose())));
+                return Err(invalid(
+                    option,
+                    format!("{store} doesn't have it; {}", setting.purpose()),
+                ));
             }
             warn!(target: "distlock", "the builder's `{option}` has no effect on {store}");
         }
@@ -148,13 +202,17 @@ impl StoreConfig {
 
 impl fmt::Debug for StoreConfig {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("StoreConfig").field("prefix", &self.prefix()).finish_non_exhaustive()
+        f.debug_struct("StoreConfig")
+            .field("prefix", &self.prefix())
+            .finish_non_exhaustive()
     }
 }
 
-/// A setting of Redis that a lock manager checks when it connects. If the setting is dangerous, the log has one warning.
+/// A setting of Redis that a lock manager checks when it connects. If the setting is dangerous, the
+/// log has one warning.
 ///
-/// [`skip_check`](crate::LockManagerBuilder::skip_check) turns a check off. The first four need the right `+info`. Without it, they find nothing.
+/// [`skip_check`](crate::LockManagerBuilder::skip_check) turns a check off. The first four need the
+/// right `+info`. Without it, they find nothing.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 #[non_exhaustive]
 pub enum ServerCheck {
@@ -162,10 +220,11 @@ pub enum ServerCheck {
     Version,
     /// Whether the server is a replica, which refuses locks.
     Role,
-    /// Whether the server deletes keys when its memory is short (`maxmemory-policy`). These may be locks that are held.
+    /// Whether the server deletes keys when its memory is short (`maxmemory-policy`). These may be
+    /// locks that are held.
     Eviction,
-    /// Whether the server forgets locks that are held when it restarts (`appendonly no`). This check finds nothing while the server is
-    /// loading its data.
+    /// Whether the server forgets locks that are held when it restarts (`appendonly no`). This
+    /// check finds nothing while the server is loading its data.
     Persistence,
     /// Whether a Valkey runs without its module for Lua. Then only plain locks work.
     Scripts,
@@ -191,11 +250,15 @@ impl Setting {
             }
             Setting::Schema => "only PostgreSQL has one: use a URL that begins with `postgres://`",
             Setting::PoolSize => "only PostgreSQL has a pool of a fixed size",
-            Setting::ConnectTimeout | Setting::Credentials => "it is for stores that distlock connects to",
+            Setting::ConnectTimeout | Setting::Credentials => {
+                "it is for stores that distlock connects to"
+            }
             Setting::Tls => {
                 "it uses no TLS, and certificates are for a URL with TLS, such as `rediss://` or `postgres://`"
             }
-            Setting::ReplicaAcks => "it is for the replicas of Redis; PostgreSQL has `synchronous_standby_names`",
+            Setting::ReplicaAcks => {
+                "it is for the replicas of Redis; PostgreSQL has `synchronous_standby_names`"
+            }
             Setting::SkipCheck => "these checks are for Redis",
         }
     }

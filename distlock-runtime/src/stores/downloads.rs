@@ -1,6 +1,8 @@
-//! Bounds the bytes of saved results that are being read. Other answers on the connection queue behind these bytes.
+//! Bounds the bytes of saved results that are being read. Other answers on the connection queue
+//! behind these bytes.
 //!
-//! No answer to an acquisition contains a long result. It only says that there is one, and a second request reads it.
+//! No answer to an acquisition contains a long result. It only says that there is one, and a second
+//! request reads it.
 
 use std::pin::pin;
 use std::sync::Arc;
@@ -30,12 +32,18 @@ struct State {
 
 impl Default for Downloads {
     fn default() -> Downloads {
-        Downloads(Mutex::new(State { bytes: all_bytes(), completed: 0, failed: 0, timeout: Duration::ZERO }))
+        Downloads(Mutex::new(State {
+            bytes: all_bytes(),
+            completed: 0,
+            failed: 0,
+            timeout: Duration::ZERO,
+        }))
     }
 }
 
 impl Downloads {
-    /// Awaits `read`, once there is room for its `bytes`. Reads take turns in FIFO order. `time` is the timeout of one.
+    /// Awaits `read`, once there is room for its `bytes`. Reads take turns in FIFO order. `time` is
+    /// the timeout of one.
     pub(crate) async fn run<T>(
         &self,
         bytes: usize,
@@ -43,7 +51,13 @@ impl Downloads {
         read: impl Future<Output = Result<T, StoreError>>,
     ) -> Result<T, StoreError> {
         let _permit = loop {
-            if let Some(permit) = self.admit(u32::try_from(bytes).unwrap_or(MOST_BYTES).min(MOST_BYTES), time).await? {
+            if let Some(permit) = self
+                .admit(
+                    u32::try_from(bytes).unwrap_or(MOST_BYTES).min(MOST_BYTES),
+                    time,
+                )
+                .await?
+            {
                 break permit;
             }
         };
@@ -57,9 +71,13 @@ impl Downloads {
         answer.map_err(StoreError::nothing_done)
     }
 
-    /// Waits for as long as reads complete. If none even fails, the permits belong to futures that nobody polls. Then the queue is replaced,
-    /// and all in it get `None`.
-    async fn admit(&self, bytes: u32, time: Duration) -> Result<Option<OwnedSemaphorePermit>, StoreError> {
+    /// Waits for as long as reads complete. If none even fails, the permits belong to futures that
+    /// nobody polls. Then the queue is replaced, and all in it get `None`.
+    async fn admit(
+        &self,
+        bytes: u32,
+        time: Duration,
+    ) -> Result<Option<OwnedSemaphorePermit>, StoreError> {
         let queue = self.0.lock().bytes.clone();
         let mut turn = pin!(queue.clone().acquire_many_owned(bytes));
         loop {
@@ -97,7 +115,9 @@ mod tests {
     const SECOND: Duration = Duration::from_secs(1);
 
     async fn read(downloads: &Downloads, bytes: usize) -> Result<(), StoreError> {
-        downloads.run(bytes, 3 * SECOND, async { sleep(SECOND).map(Ok).await }).await
+        downloads
+            .run(bytes, 3 * SECOND, async { sleep(SECOND).map(Ok).await })
+            .await
     }
 
     #[tokio::test(start_paused = true)]
@@ -105,7 +125,9 @@ mod tests {
         for (bytes, seconds) in [(1 << 10, 1), (500 << 10, 10), (2 << 20, 20)] {
             let downloads = Downloads::default();
             let begin = Instant::now();
-            try_join_all((0..20).map(|_| read(&downloads, bytes))).await.unwrap();
+            try_join_all((0..20).map(|_| read(&downloads, bytes)))
+                .await
+                .unwrap();
             assert_eq!(begin.elapsed(), seconds * SECOND, "{bytes}");
         }
     }
@@ -135,8 +157,13 @@ mod tests {
     async fn the_queue_fails_with_a_silent_store() {
         let downloads = Downloads::default();
         let begin = Instant::now();
-        let silent = || async { sleep(SECOND).map(|()| Err::<(), _>(StoreError::unanswered("silent"))).await };
-        futures_util::future::join_all((0..10).map(|_| downloads.run(1 << 20, SECOND, silent()))).await;
+        let silent = || async {
+            sleep(SECOND)
+                .map(|()| Err::<(), _>(StoreError::unanswered("silent")))
+                .await
+        };
+        futures_util::future::join_all((0..10).map(|_| downloads.run(1 << 20, SECOND, silent())))
+            .await;
         assert_eq!(begin.elapsed(), 2 * SECOND);
     }
 }

@@ -59,35 +59,73 @@ struct Client {
 
 /// Makes a store. Nothing is sent before the store is used.
 pub(super) fn open(config: &StoreConfig) -> Result<Arc<dyn Store>, LockError> {
-    config.check("etcd", &[Prefix, ConnectTimeout, Tls, Credentials], &[PoolSize])?;
+    config.check(
+        "etcd",
+        &[Prefix, ConnectTimeout, Tls, Credentials],
+        &[PoolSize],
+    )?;
     let target = Arc::new(read(config)?);
-    let layout = Layout { prefix: config.prefix().unwrap_or(PREFIX).to_owned() };
-    let thread = IoThread::start("distlock-etcd").map_err(|error| LockError::no_thread("the store", &error))?;
+    let layout = Layout {
+        prefix: config.prefix().unwrap_or(PREFIX).to_owned(),
+    };
+    let thread = IoThread::start("distlock-etcd")
+        .map_err(|error| LockError::no_thread("the store", &error))?;
     let runtime = thread.runtime.clone();
     let link = link(target.clone(), layout.base(), runtime.clone());
     let (leases, last_unanswered) = Default::default();
-    let client = Arc::new(Client { target, layout: layout.clone(), link, runtime, leases, last_unanswered });
+    let client = Arc::new(Client {
+        target,
+        layout: layout.clone(),
+        link,
+        runtime,
+        leases,
+        last_unanswered,
+    });
     let [renewals, others] = std::array::from_fn(|_| {
         let (requests, queue) = mpsc::unbounded_channel();
         client.runtime.spawn(client.clone().send_queued(queue));
         requests
     });
-    let etcd = Etcd { client, layout, renewals, others, downloads: Downloads::default(), _thread: thread };
-    Ok(Arc::new(CoordinatedStore::new(etcd.client.target.to_string(), etcd)))
+    let etcd = Etcd {
+        client,
+        layout,
+        renewals,
+        others,
+        downloads: Downloads::default(),
+        _thread: thread,
+    };
+    Ok(Arc::new(CoordinatedStore::new(
+        etcd.client.target.to_string(),
+        etcd,
+    )))
 }
 
 fn read(config: &StoreConfig) -> Result<Target, LockError> {
     let url = config.url();
     let parsed = Parsed::new(url, &[])?;
     // `ETCDCTL_ENDPOINTS` has a scheme before each host.
-    let is_tls =
-        url.to_ascii_lowercase().starts_with("etcds:") || parsed.location.to_ascii_lowercase().contains("https://");
-    let hosts = parsed.location.to_ascii_lowercase().replace("https://", "").replace("http://", "").replace("/,", ",");
+    let is_tls = url.to_ascii_lowercase().starts_with("etcds:")
+        || parsed.location.to_ascii_lowercase().contains("https://");
+    let hosts = parsed
+        .location
+        .to_ascii_lowercase()
+        .replace("https://", "")
+        .replace("http://", "")
+        .replace("/,", ",");
     let hosts = hosts.trim_end_matches('/');
     if hosts.contains('/') {
-        return Err(invalid("url", "etcd takes no path; to choose where the keys are, write `?prefix=`"));
+        return Err(invalid(
+            "url",
+            "etcd takes no path; to choose where the keys are, write `?prefix=`",
+        ));
     }
-    Target::new("etcd", Host::list(hosts, PORT)?, is_tls.then_some(&["h2"]), &parsed, config)
+    Target::new(
+        "etcd",
+        Host::list(hosts, PORT)?,
+        is_tls.then_some(&["h2"]),
+        &parsed,
+        config,
+    )
 }
 
 #[cfg(test)]
@@ -98,14 +136,33 @@ mod tests {
     fn urls_are_read_as_people_paste_them() {
         for (url, expected) in [
             ("etcd://a", "etcd at a:2379 false lock:"),
-            ("etcd://a?prefix=/env=prod/", "etcd at a:2379 false /env=prod/"),
-            ("ETCDS://u:p@a:1,b/?prefix=%2Flocks/", "etcd at a:1,b:2379 true /locks/"),
-            ("etcd://http://a:1/,http://b:2", "etcd at a:1,b:2 false lock:"),
-            ("etcd://http://a:1, HTTPS://b:2?prefix=", "etcd at a:1,b:2 true "),
+            (
+                "etcd://a?prefix=/env=prod/",
+                "etcd at a:2379 false /env=prod/",
+            ),
+            (
+                "ETCDS://u:p@a:1,b/?prefix=%2Flocks/",
+                "etcd at a:1,b:2379 true /locks/",
+            ),
+            (
+                "etcd://http://a:1/,http://b:2",
+                "etcd at a:1,b:2 false lock:",
+            ),
+            (
+                "etcd://http://a:1, HTTPS://b:2?prefix=",
+                "etcd at a:1,b:2 true ",
+            ),
         ] {
             let config = StoreConfig::of(url).unwrap();
             let target = read(&config).unwrap();
-            assert_eq!(format!("{target} {} {}", target.tls.is_some(), config.prefix().unwrap_or(PREFIX)), expected);
+            assert_eq!(
+                format!(
+                    "{target} {} {}",
+                    target.tls.is_some(),
+                    config.prefix().unwrap_or(PREFIX)
+                ),
+                expected
+            );
         }
     }
 
@@ -114,14 +171,21 @@ mod tests {
         for (url, expected) in [
             ("etcd://a/locks", "`?prefix=`"),
             ("etcd://a?timeout=1", "`timeout`"),
-            ("etcds://a?cacert=/missing", "`cacert` must be a readable file, and the file `/missing` can't be read"),
+            (
+                "etcds://a?cacert=/missing",
+                "`cacert` must be a readable file, and the file `/missing` can't be read",
+            ),
             ("etcds://a?cacert=/dev/zero", "larger than 4 MiB"),
             ("etcd://a?prefix=a?cacert=b", "`prefix` is ambiguous"),
             ("etcds://a?cert=Cargo.toml", "belong together"),
             ("etcd://a?cacert=Cargo.toml", "`etcds://`"),
             ("etcds://a?cacert=Cargo.toml", "no certificate"),
         ] {
-            let error = StoreConfig::of(url).and_then(|config| read(&config)).err().unwrap().to_string();
+            let error = StoreConfig::of(url)
+                .and_then(|config| read(&config))
+                .err()
+                .unwrap()
+                .to_string();
             assert!(error.contains(expected), "{url}: {error}");
         }
     }

@@ -27,10 +27,17 @@ use crate::store::{Finding, Store, StoreError};
 
 /// Makes a store. Nothing is created before the store is used.
 pub(super) fn open(config: &StoreConfig) -> Result<Arc<dyn Store>, LockError> {
-    config.check("`file://`", &[Prefix, ConnectTimeout], &[Credentials, PoolSize, SkipCheck])?;
+    config.check(
+        "`file://`",
+        &[Prefix, ConnectTimeout],
+        &[Credentials, PoolSize, SkipCheck],
+    )?;
     let root = path(config.url())?;
     let folder = Folder::new(Tree::new(root, config.short_prefix()?));
-    Ok(Arc::new(RecordStore::new(Files(Arc::new(folder)), config.connect_timeout())?))
+    Ok(Arc::new(RecordStore::new(
+        Files(Arc::new(folder)),
+        config.connect_timeout(),
+    )?))
 }
 
 fn path(url: &str) -> Result<PathBuf, LockError> {
@@ -55,7 +62,8 @@ fn path(url: &str) -> Result<PathBuf, LockError> {
 struct Files(Arc<Folder>);
 
 impl Files {
-    /// Ends a request: it takes back the spare descriptors that it has used, and names `path` in its error.
+    /// Ends a request: it takes back the spare descriptors that it has used, and names `path` in
+    /// its error.
     fn finish<T>(&self, outcome: io::Result<T>, path: impl FnOnce(&Folder) -> PathBuf) -> Reply<T> {
         self.0.tree.keep_spares();
         outcome.map_err(|error| explain(&path(&self.0), &error))
@@ -63,12 +71,14 @@ impl Files {
 }
 
 impl Backend for Files {
-    /// The bytes of the file. Two files with the same bytes are the same state, and a step keeps no descriptor open.
+    /// The bytes of the file. Two files with the same bytes are the same state, and a step keeps no
+    /// descriptor open.
     type Version = Vec<u8>;
     /// The number of a subfolder.
     type Cursor = u8;
 
-    /// What usually stays in the page cache runs on the store's thread, since a change of threads would take longer.
+    /// What usually stays in the page cache runs on the store's thread, since a change of threads
+    /// would take longer.
     const MAY_BLOCK: bool = true;
 
     async fn connect(&self) -> Reply<()> {
@@ -80,12 +90,18 @@ impl Backend for Files {
     }
 
     async fn get(&self, key: &str) -> Reply<Found<Vec<u8>>> {
-        self.finish(self.0.get(key).await, |folder| folder.path(key))?.ok_or_else(|| damaged(&self.locate(key)))
+        self.finish(self.0.get(key).await, |folder| folder.path(key))?
+            .ok_or_else(|| damaged(&self.locate(key)))
     }
 
     async fn put_if(&self, key: &str, old: Option<Vec<u8>>, change: Change) -> Reply<bool> {
-        match self.finish(self.0.put_if(key, old.as_deref(), &change).await, |folder| folder.path(key))? {
-            Some(synced) => self.finish(synced, |folder| folder.path(key)).map_err(StoreError::after_unanswered)?,
+        match self.finish(
+            self.0.put_if(key, old.as_deref(), &change).await,
+            |folder| folder.path(key),
+        )? {
+            Some(synced) => self
+                .finish(synced, |folder| folder.path(key))
+                .map_err(StoreError::after_unanswered)?,
             None => return Ok(false),
         }
         Ok(true)
@@ -93,14 +109,35 @@ impl Backend for Files {
 
     async fn keys(&self, search: Search, from: Option<u8>) -> Reply<Page<u8>> {
         // A process that ends soon sweeps only one page.
-        let number = from.unwrap_or_else(|| if search == Search::Expired { fastrand::u8(..) } else { 0 });
-        let next = if search == Search::Expired { Some(number.wrapping_add(1)) } else { number.checked_add(1) };
-        let keys = self.0.off_thread(move |folder| folder.keys(number, search)).await;
-        Ok((self.finish(keys, |folder| folder.tree.records().join(format!("{number:02x}")))?, next))
+        let number = from.unwrap_or_else(|| {
+            if search == Search::Expired {
+                fastrand::u8(..)
+            } else {
+                0
+            }
+        });
+        let next = if search == Search::Expired {
+            Some(number.wrapping_add(1))
+        } else {
+            number.checked_add(1)
+        };
+        let keys = self
+            .0
+            .off_thread(move |folder| folder.keys(number, search))
+            .await;
+        Ok((
+            self.finish(keys, |folder| {
+                folder.tree.records().join(format!("{number:02x}"))
+            })?,
+            next,
+        ))
     }
 
     async fn diagnose(&self) -> Vec<Finding> {
-        self.0.off_thread(|folder| Ok(diagnose::diagnose(&folder.tree))).await.unwrap_or_default()
+        self.0
+            .off_thread(|folder| Ok(diagnose::diagnose(&folder.tree)))
+            .await
+            .unwrap_or_default()
     }
 
     fn locate(&self, key: &str) -> String {
@@ -116,20 +153,24 @@ impl fmt::Debug for Files {
 
 fn explain(path: &Path, error: &io::Error) -> StoreError {
     use io::ErrorKind::{
-        InvalidFilename, InvalidInput, IsADirectory, NotADirectory, PermissionDenied, QuotaExceeded,
-        ReadOnlyFilesystem, StorageFull, Unsupported,
+        InvalidFilename, InvalidInput, IsADirectory, NotADirectory, PermissionDenied,
+        QuotaExceeded, ReadOnlyFilesystem, StorageFull, Unsupported,
     };
 
     let text = format!("`{}` can't be used: {error}", path.display());
     match error.kind() {
-        StorageFull | QuotaExceeded => StoreError::transient(format!("{text}; free some space on this disk")),
+        StorageFull | QuotaExceeded => {
+            StoreError::transient(format!("{text}; free some space on this disk"))
+        }
         PermissionDenied | ReadOnlyFilesystem => StoreError::permanent(format!(
             "{text}; this user must be able to write in the folder and below it, and to enter its parents"
         )),
-        InvalidFilename | InvalidInput | IsADirectory | NotADirectory | Unsupported => StoreError::permanent(text),
-        _ if Errno::from_io_error(error) == Some(Errno::LOOP) => {
-            StoreError::permanent(format!("{text}; distlock follows no symbolic link inside its folder"))
+        InvalidFilename | InvalidInput | IsADirectory | NotADirectory | Unsupported => {
+            StoreError::permanent(text)
         }
+        _ if Errno::from_io_error(error) == Some(Errno::LOOP) => StoreError::permanent(format!(
+            "{text}; distlock follows no symbolic link inside its folder"
+        )),
         _ => StoreError::transient(text),
     }
 }

@@ -1,4 +1,5 @@
-//! Keeps exclusive locks in `coordination.k8s.io` Leases, as client-go's leader election does. A Lease with a holder is a key's only node.
+//! Keeps exclusive locks in `coordination.k8s.io` Leases, as client-go's leader election does. A
+//! Lease with a holder is a key's only node.
 
 mod service;
 mod lease;
@@ -39,10 +40,19 @@ struct Cluster {
 
 /// Makes a store. Nothing is sent before the store is used.
 pub(super) fn open(config: &StoreConfig) -> Result<Arc<dyn Store>, LockError> {
-    config.check("Kubernetes", &[ConnectTimeout, Tls, Credentials], &[PoolSize])?;
-    let cluster = read(config.clone(), Path::new(SERVICE_ACCOUNT), |name| std::env::var(name).ok())?;
+    config.check(
+        "Kubernetes",
+        &[ConnectTimeout, Tls, Credentials],
+        &[PoolSize],
+    )?;
+    let cluster = read(config.clone(), Path::new(SERVICE_ACCOUNT), |name| {
+        std::env::var(name).ok()
+    })?;
     let name = format!("{}, namespace {}", cluster.target, cluster.namespace);
-    Ok(Arc::new(CoordinatedStore::new(name, Kubernetes::new(cluster)?)))
+    Ok(Arc::new(CoordinatedStore::new(
+        name,
+        Kubernetes::new(cluster)?,
+    )))
 }
 
 /// With an explicit server, nothing of the pod is used: its token must not reach another cluster.
@@ -58,8 +68,10 @@ fn read(
             "Kubernetes takes no password; write `?token_file=`, or use the `credentials` callback",
         ));
     }
-    let (mut namespace, mut token_file) =
-        (parsed.location.trim_end_matches('/').to_owned(), parsed.parameters.get("token_file").map(PathBuf::from));
+    let (mut namespace, mut token_file) = (
+        parsed.location.trim_end_matches('/').to_owned(),
+        parsed.parameters.get("token_file").map(PathBuf::from),
+    );
     let (hosts, base_path, is_tls) = if let Some(server) = parsed.parameters.get("server") {
         explicit_server(server, &config)?
     } else {
@@ -68,10 +80,15 @@ fn read(
             let missing = || {
                 invalid(
                     "url",
-                    format!("`{}` is missing; mount the pod's service account", account.join(name).display()),
+                    format!(
+                        "`{}` is missing; mount the pod's service account",
+                        account.join(name).display()
+                    ),
                 )
             };
-            Some(account.join(name)).filter(|file| file.exists()).ok_or_else(missing)
+            Some(account.join(name))
+                .filter(|file| file.exists())
+                .ok_or_else(missing)
         };
         if token_file.is_none() && config.credentials.0.is_none() {
             token_file = Some(mounted("token")?);
@@ -80,7 +97,10 @@ fn read(
             config.certificates.roots = Some(Pem::file("url", "cacert", mounted("ca.crt")?));
         }
         if namespace.is_empty() {
-            std::fs::read_to_string(mounted("namespace")?).unwrap_or_default().trim().clone_into(&mut namespace);
+            std::fs::read_to_string(mounted("namespace")?)
+                .unwrap_or_default()
+                .trim()
+                .clone_into(&mut namespace);
         }
         (vec![host], String::new(), true)
     };
@@ -90,7 +110,13 @@ fn read(
             "write `kubernetes://<namespace>`, with lower-case letters, digits and `-`; an address goes into `?server=`",
         ));
     }
-    let target = Target::new("Kubernetes", hosts, is_tls.then_some(PROTOCOLS), &parsed, &config)?;
+    let target = Target::new(
+        "Kubernetes",
+        hosts,
+        is_tls.then_some(PROTOCOLS),
+        &parsed,
+        &config,
+    )?;
     Ok(Cluster {
         target: target.into(),
         base_path,
@@ -101,19 +127,33 @@ fn read(
 }
 
 /// Returns the hosts, the base path, and whether they have TLS.
-fn explicit_server(server: &str, config: &StoreConfig) -> Result<(Vec<Host>, String, bool), LockError> {
+fn explicit_server(
+    server: &str,
+    config: &StoreConfig,
+) -> Result<(Vec<Host>, String, bool), LockError> {
     let is_tls = !server.contains("http://");
     let location = server.replace(if is_tls { "https://" } else { "http://" }, "");
     let (hosts, path) = location.split_at(location.find('/').unwrap_or(location.len()));
     let hosts = Host::list(hosts, if is_tls { 443 } else { 80 })?;
-    if !path.chars().all(|c| c.is_ascii_alphanumeric() || "/-._~:%".contains(c)) || path.contains("//") {
-        return Err(invalid("url", "write the path of `server` once, behind the last host, and without a query"));
+    if !path
+        .chars()
+        .all(|c| c.is_ascii_alphanumeric() || "/-._~:%".contains(c))
+        || path.contains("//")
+    {
+        return Err(invalid(
+            "url",
+            "write the path of `server` once, behind the last host, and without a query",
+        ));
     }
-    let is_local = |host: &Host| host.name == "localhost" || host.name.parse().is_ok_and(|ip: IpAddr| ip.is_loopback());
+    let is_local = |host: &Host| {
+        host.name == "localhost" || host.name.parse().is_ok_and(|ip: IpAddr| ip.is_loopback())
+    };
     if !is_tls && (!hosts.iter().all(is_local) || config.certificates.option().is_some()) {
-        let exception =
-            "only a proxy on this machine, such as `kubectl proxy`, may have `http://`, without certificates";
-        return Err(invalid("url", format!("the `server` must use `https://`; {exception}")));
+        let exception = "only a proxy on this machine, such as `kubectl proxy`, may have `http://`, without certificates";
+        return Err(invalid(
+            "url",
+            format!("the `server` must use `https://`; {exception}"),
+        ));
     }
     Ok((hosts, path.trim_end_matches('/').to_owned(), is_tls))
 }
@@ -126,7 +166,10 @@ fn pod_server(variable: impl Fn(&str) -> Option<String>) -> Result<Host, LockErr
             "this process runs in no pod; start `kubectl proxy` and add `?server=http://127.0.0.1:8001`, or add `?server=https://host:6443&token_file=..&cacert=..`",
         )
     };
-    variable("KUBERNETES_SERVICE_HOST").zip(port).map(|(name, port)| Host { name, port }).ok_or_else(outside)
+    variable("KUBERNETES_SERVICE_HOST")
+        .zip(port)
+        .map(|(name, port)| Host { name, port })
+        .ok_or_else(outside)
 }
 
 #[cfg(test)]
@@ -134,9 +177,28 @@ mod tests {
     use super::*;
 
     fn described(url: &str, is_in_pod: bool) -> String {
-        let variable = |name: &str| is_in_pod.then(|| if name.ends_with("HOST") { "::1" } else { "6443" }.to_owned());
-        match read(StoreConfig::of(url).unwrap(), Path::new("/no/account"), variable) {
-            Ok(Cluster { target, base_path, namespace, token_file, .. }) => {
+        let variable = |name: &str| {
+            is_in_pod.then(|| {
+                if name.ends_with("HOST") {
+                    "::1"
+                } else {
+                    "6443"
+                }
+                .to_owned()
+            })
+        };
+        match read(
+            StoreConfig::of(url).unwrap(),
+            Path::new("/no/account"),
+            variable,
+        ) {
+            Ok(Cluster {
+                target,
+                base_path,
+                namespace,
+                token_file,
+                ..
+            }) => {
                 format!("{target}{base_path} {namespace} {token_file:?}")
             }
             Err(error) => error.to_string(),
@@ -149,22 +211,58 @@ mod tests {
             described("kubernetes://shop/?server=https://api/k8s/c-1/", true),
             "Kubernetes at api:443/k8s/c-1 shop None"
         );
-        assert_eq!(described("kubernetes://a?server=b:1&token_file=t", false), "Kubernetes at b:1 a Some(\"t\")");
+        assert_eq!(
+            described("kubernetes://a?server=b:1&token_file=t", false),
+            "Kubernetes at b:1 a Some(\"t\")"
+        );
     }
 
     #[test]
     fn a_pod_has_its_account() {
         let files = harness::certificates::Certificates::new();
-        for (name, text) in [("token", Vec::new()), ("ca.crt", files.pem("ca.pem")), ("namespace", b"shop\n".to_vec())]
-        {
+        for (name, text) in [
+            ("token", Vec::new()),
+            ("ca.crt", files.pem("ca.pem")),
+            ("namespace", b"shop\n".to_vec()),
+        ] {
             std::fs::write(files.path(name), text).unwrap();
         }
-        let variable = |name: &str| Some(if name.ends_with("HOST") { "::1" } else { "6443" }.to_owned());
-        let Cluster { target, namespace, token_file, .. } =
-            read(StoreConfig::of("kubernetes://").unwrap(), files.folder.path(), variable).unwrap();
-        assert_eq!(format!("{target} {namespace}"), "Kubernetes at [::1]:6443 shop");
+        let variable = |name: &str| {
+            Some(
+                if name.ends_with("HOST") {
+                    "::1"
+                } else {
+                    "6443"
+                }
+                .to_owned(),
+            )
+        };
+        let Cluster {
+            target,
+            namespace,
+            token_file,
+            ..
+        } = read(
+            StoreConfig::of("kubernetes://").unwrap(),
+            files.folder.path(),
+            variable,
+        )
+        .unwrap();
         assert_eq!(
-            (token_file, target.tls.as_ref().unwrap().certificates().roots.map(|pem| pem.text)),
+            format!("{target} {namespace}"),
+            "Kubernetes at [::1]:6443 shop"
+        );
+        assert_eq!(
+            (
+                token_file,
+                target
+                    .tls
+                    .as_ref()
+                    .unwrap()
+                    .certificates()
+                    .roots
+                    .map(|pem| pem.text)
+            ),
             (Some(files.path("token").into()), Some(files.pem("ca.pem")))
         );
     }
@@ -175,11 +273,19 @@ mod tests {
             ("kubernetes://shop", false, "runs in no pod"),
             ("kubernetes://shop", true, "`/no/account/token` is missing"),
             ("kubernetes://?server=a", true, "<namespace>"),
-            ("kubernetes://api.example:6443?server=a", false, "<namespace>"),
+            (
+                "kubernetes://api.example:6443?server=a",
+                false,
+                "<namespace>",
+            ),
             ("kubernetes://shop?server=http://a", false, "`https://`"),
             ("kubernetes://me:secret@shop", false, "`?token_file=`"),
         ] {
-            assert!(described(url, is_in_pod).contains(expected), "{url}: {}", described(url, is_in_pod));
+            assert!(
+                described(url, is_in_pod).contains(expected),
+                "{url}: {}",
+                described(url, is_in_pod)
+            );
         }
     }
 }

@@ -13,12 +13,13 @@ use super::record::rules::{self, Now, Record};
 use crate::FencingToken;
 use crate::clock::{Time, unix_micros};
 use crate::store::{
-    Acquired, Answer, Boxed, Finding, Holder, Lock, LockStatus, OnWaitEvent, Pages, Released, Renewed, Reply, Store,
-    Unsupported, WaitEvent, each, paged, pages,
+    Acquired, Answer, Boxed, Finding, Holder, Lock, LockStatus, OnWaitEvent, Pages, Released,
+    Renewed, Reply, Store, Unsupported, WaitEvent, each, paged, pages,
 };
 use crate::sync::Mutex;
 
-/// Keeps locks in the memory of this process, for tests and first steps. It excludes nobody in another process.
+/// Keeps locks in the memory of this process, for tests and first steps. It excludes nobody in
+/// another process.
 #[derive(Default)]
 pub struct MemoryStore {
     state: Mutex<State>,
@@ -27,7 +28,8 @@ pub struct MemoryStore {
 #[derive(Default)]
 struct State {
     records: HashMap<String, Record>,
-    /// By token. Each belongs to its waiting future: to drop a waker may drop a whole task, which must not happen under the mutex.
+    /// By token. Each belongs to its waiting future: to drop a waker may drop a whole task, which
+    /// must not happen under the mutex.
     wakers: HashMap<String, Weak<AtomicWaker>>,
     /// How many records and wakers there may be before the old ones are removed.
     room: usize,
@@ -45,18 +47,29 @@ impl MemoryStore {
     /// The tokens of those who hold a lock.
     #[cfg(any(test, feature = "test-util"))]
     pub(crate) fn holders(&self, key: &str) -> Vec<String> {
-        self.step_of_one(key, |record, _| record.holders.iter().map(|holder| holder.token.clone()).collect())
+        self.step_of_one(key, |record, _| {
+            record
+                .holders
+                .iter()
+                .map(|holder| holder.token.clone())
+                .collect()
+        })
     }
 
-    /// Looks at a lock whenever this is polled, until it's granted or has a saved result. distlock polls at least twice a second, so the
-    /// end of a holder's lease needs no timer.
+    /// Looks at a lock whenever this is polled, until it's granted or has a saved result. distlock
+    /// polls at least twice a second, so the end of a holder's lease needs no timer.
     pub(crate) async fn queue(&self, lock: Lock<'_>, report: OnWaitEvent<'_>) -> Acquired {
         let waker = Arc::new(AtomicWaker::new());
-        self.state.lock().wakers.insert(lock.token.to_owned(), Arc::downgrade(&waker));
+        self.state
+            .lock()
+            .wakers
+            .insert(lock.token.to_owned(), Arc::downgrade(&waker));
         poll_fn(|context| {
             waker.register(context.waker());
             report(WaitEvent::Asking);
-            match self.step_of_one(lock.key, |record, now| record.wait(&lock, Duration::ZERO, now)) {
+            match self.step_of_one(lock.key, |record, now| {
+                record.wait(&lock, Duration::ZERO, now)
+            }) {
                 Acquired::Refused(refusal) => {
                     report(WaitEvent::Refused(&refusal));
                     Poll::Pending
@@ -68,16 +81,30 @@ impl MemoryStore {
     }
 
     fn step_of_one<T>(&self, key: &str, rule: impl FnOnce(&mut Record, Now) -> T) -> T {
-        self.step(&[key], [Record::default()], |[record], now| rule(record, now))
+        self.step(&[key], [Record::default()], |[record], now| {
+            rule(record, now)
+        })
     }
 
-    /// Applies a rule, which nobody else sees half done. Then it wakes those who wait for that. `records` has room for each key's.
-    fn step<R: AsMut<[Record]>, T>(&self, keys: &[&str], mut records: R, rule: impl FnOnce(&mut R, Now) -> T) -> T {
+    /// Applies a rule, which nobody else sees half done. Then it wakes those who wait for that.
+    /// `records` has room for each key's.
+    fn step<R: AsMut<[Record]>, T>(
+        &self,
+        keys: &[&str],
+        mut records: R,
+        rule: impl FnOnce(&mut R, Now) -> T,
+    ) -> T {
         let mut state = self.state.lock();
-        let now = Now { time: Time::now(), unix_micros: unix_micros() };
+        let now = Now {
+            time: Time::now(),
+            unix_micros: unix_micros(),
+        };
         let mut results = Vec::new();
         for (key, record) in keys.iter().zip(records.as_mut()) {
-            *record = Record { last_token: state.last_token, ..state.records.remove(*key).unwrap_or_default() };
+            *record = Record {
+                last_token: state.last_token,
+                ..state.records.remove(*key).unwrap_or_default()
+            };
             record.prune(now);
             results.push(record.result.as_ref().map(|saved| saved.until));
         }
@@ -85,10 +112,16 @@ impl MemoryStore {
         let mut due = Vec::new();
         for ((key, record), result) in keys.iter().zip(records.as_mut()).zip(results) {
             let has_new_result = record.result.as_ref().map(|saved| saved.until) > result;
-            due.extend(record.due_waiters(has_new_result).filter_map(|token| state.wakers.get(token)?.upgrade()));
+            due.extend(
+                record
+                    .due_waiters(has_new_result)
+                    .filter_map(|token| state.wakers.get(token)?.upgrade()),
+            );
             state.last_token = record.last_token;
             if record.end() > now.time {
-                state.records.insert((*key).to_owned(), std::mem::take(record));
+                state
+                    .records
+                    .insert((*key).to_owned(), std::mem::take(record));
             }
         }
         state.sweep(now);
@@ -125,8 +158,11 @@ impl Store for MemoryStore {
     fn acquire<'a>(&'a self, locks: &'a [Lock<'a>]) -> Reply<'a, Acquired> {
         Box::pin(async move {
             let keys: Vec<_> = locks.iter().map(|lock| lock.key).collect();
-            Ok(self
-                .step(&keys, vec![Record::default(); keys.len()], |records, now| rules::acquire(records, locks, now)))
+            Ok(self.step(
+                &keys,
+                vec![Record::default(); keys.len()],
+                |records, now| rules::acquire(records, locks, now),
+            ))
         })
     }
 
@@ -135,21 +171,24 @@ impl Store for MemoryStore {
     }
 
     fn renew<'a>(&'a self, locks: &'a [Lock<'a>], answer: Answer<'a, Renewed>) -> Boxed<'a, ()> {
-        each(
-            locks,
-            answer,
-            move |lock| async move { self.step_of_one(lock.key, |record, now| record.renew(lock, now)) },
-        )
+        each(locks, answer, move |lock| async move {
+            self.step_of_one(lock.key, |record, now| record.renew(lock, now))
+        })
     }
 
     fn release<'a>(&'a self, locks: &'a [Lock<'a>], answer: Answer<'a, Released>) -> Boxed<'a, ()> {
         each(locks, answer, move |lock| async move {
-            Ok(Released { held: self.step_of_one(lock.key, |record, now| record.release(lock, now)), settled: true })
+            Ok(Released {
+                held: self.step_of_one(lock.key, |record, now| record.release(lock, now)),
+                settled: true,
+            })
         })
     }
 
     fn fencing_token<'a>(&'a self, lock: Lock<'a>) -> Reply<'a, Option<FencingToken>> {
-        Box::pin(async move { Ok(self.step_of_one(lock.key, |record, now| record.fencing_token(&lock, now))) })
+        Box::pin(async move {
+            Ok(self.step_of_one(lock.key, |record, now| record.fencing_token(&lock, now)))
+        })
     }
 
     fn result<'a>(&'a self, lock: Lock<'a>) -> Reply<'a, Option<String>> {
@@ -157,27 +196,49 @@ impl Store for MemoryStore {
     }
 
     fn forget<'a>(&'a self, lock: Lock<'a>) -> Reply<'a, bool> {
-        Box::pin(async move { Ok(self.step_of_one(lock.key, |record, _| record.result.take().is_some())) })
+        Box::pin(async move {
+            Ok(self.step_of_one(lock.key, |record, _| record.result.take().is_some()))
+        })
     }
 
     fn status<'a>(&'a self, lock: Lock<'a>) -> Reply<'a, LockStatus> {
-        Box::pin(async move { Ok(self.step_of_one(lock.key, |record, now| record.status(lock.key, now))) })
+        Box::pin(async move {
+            Ok(self.step_of_one(lock.key, |record, now| record.status(lock.key, now)))
+        })
     }
 
     fn list<'a>(&'a self, prefix: &'a str, _: Duration) -> Pages<'a> {
         paged((), move |()| async move {
-            let keys: Vec<_> =
-                self.state.lock().records.keys().filter(|key| key.starts_with(prefix)).cloned().collect();
-            let all = keys.iter().map(|key| self.step_of_one(key, |record, now| record.status(key, now)));
+            let keys: Vec<_> = self
+                .state
+                .lock()
+                .records
+                .keys()
+                .filter(|key| key.starts_with(prefix))
+                .cloned()
+                .collect();
+            let all = keys
+                .iter()
+                .map(|key| self.step_of_one(key, |record, now| record.status(key, now)));
             Ok((all.filter(LockStatus::is_held).collect(), None))
         })
     }
 
-    fn list_results<'a>(&'a self, prefix: &'a str, suffix: &'a str, _: Duration) -> Pages<'a, String> {
+    fn list_results<'a>(
+        &'a self,
+        prefix: &'a str,
+        suffix: &'a str,
+        _: Duration,
+    ) -> Pages<'a, String> {
         pages((), move |()| async move {
             let state = self.state.lock();
             Ok((
-                state.records.keys().filter(|key| key.starts_with(prefix) && key.ends_with(suffix)).cloned().collect(),
+                state
+                    .records
+                    .keys()
+                    .filter(|key| key.starts_with(prefix) && key.ends_with(suffix))
+                    .cloned()
+                    .collect(),
                 None,
             ))
         })
@@ -188,8 +249,15 @@ impl Store for MemoryStore {
     }
 
     fn diagnose(&self, _: Duration) -> Boxed<'_, Vec<Finding>> {
-        let found = "locks are kept in memory (`memory://`), which excludes nothing outside one process";
-        Box::pin(async move { vec![Finding::error("store", found, "use the URL of a shared store")] })
+        let found =
+            "locks are kept in memory (`memory://`), which excludes nothing outside one process";
+        Box::pin(async move {
+            vec![Finding::error(
+                "store",
+                found,
+                "use the URL of a shared store",
+            )]
+        })
     }
 }
 
@@ -213,8 +281,19 @@ mod tests {
     #[test]
     fn callers_without_a_runtime_get_the_lock_in_their_order() {
         let store = MemoryStore::new();
-        let acquire = |token| store.acquire(&[lock(token)]).now_or_never().unwrap().unwrap();
-        let release = |token| store.release(&[lock(token)], &|_, _| ()).now_or_never().unwrap();
+        let acquire = |token| {
+            store
+                .acquire(&[lock(token)])
+                .now_or_never()
+                .unwrap()
+                .unwrap()
+        };
+        let release = |token| {
+            store
+                .release(&[lock(token)], &|_, _| ())
+                .now_or_never()
+                .unwrap()
+        };
         assert!(matches!(acquire("holder"), Acquired::Granted(_)));
         let mut first = store.wait(lock("first"), &|_| ()).unwrap();
         let mut second = store.wait(lock("second"), &|_| ()).unwrap();

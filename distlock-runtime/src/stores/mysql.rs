@@ -25,8 +25,15 @@ use crate::store::Store;
 
 /// Makes a store. Nothing is sent before the store is used.
 pub(super) fn open(config: &StoreConfig) -> Result<Arc<dyn Store>, LockError> {
-    config.check("MySQL", &[Prefix, ConnectTimeout, Tls, Credentials], &[PoolSize])?;
+    config.check(
+        "MySQL",
+        &[Prefix, ConnectTimeout, Tls, Credentials],
+        &[PoolSize],
+    )?;
     let table = Table::new(Pool::new(url::read(config)?), config.short_prefix()?);
     // A silent server is given up after one `connect_timeout`.
-    Ok(Arc::new(RecordStore::new(table, config.connect_timeout() * MOST_ROUND_TRIPS)?))
+    Ok(Arc::new(RecordStore::new(
+        table,
+        config.connect_timeout() * MOST_ROUND_TRIPS,
+    )?))
 }

@@ -2,7 +2,12 @@
 
 // Each store uses a part of this.
 #![cfg_attr(
-    not(all(feature = "postgres", feature = "etcd", feature = "zookeeper", feature = "kubernetes")),
+    not(all(
+        feature = "postgres",
+        feature = "etcd",
+        feature = "zookeeper",
+        feature = "kubernetes"
+    )),
     allow(dead_code, unused_imports)
 )]
 

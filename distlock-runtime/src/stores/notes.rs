@@ -8,14 +8,15 @@ use crate::clock::Time;
 use crate::store::Lock;
 use crate::sync::Mutex;
 
-/// For how long after its lease a lock may matter. A request that had no answer may arrive late, and set the lock again.
+/// For how long after its lease a lock may matter. A request that had no answer may arrive late,
+/// and set the lock again.
 const LATE: Duration = Duration::from_secs(10);
 
 /// How often all notes are looked through for those that are over.
 const PERIOD: Duration = Duration::from_secs(1);
 
-/// Notes by lock. A note ends when nobody has changed it for the ttl of its lock and some seconds. So notes don't pile up, even if a lock is
-/// never released.
+/// Notes by lock. A note ends when nobody has changed it for the ttl of its lock and some seconds.
+/// So notes don't pile up, even if a lock is never released.
 pub(super) struct Notes<T> {
     /// How many notes there are. While there are none, a look costs no more than this.
     count: AtomicUsize,
@@ -30,8 +31,14 @@ struct State<T> {
 
 impl<T> Notes<T> {
     pub(super) fn new() -> Notes<T> {
-        let state = State { notes: HashMap::new(), looked_through: Time::now() };
-        Notes { count: AtomicUsize::new(0), state: Mutex::new(state) }
+        let state = State {
+            notes: HashMap::new(),
+            looked_through: Time::now(),
+        };
+        Notes {
+            count: AtomicUsize::new(0),
+            state: Mutex::new(state),
+        }
     }
 
     pub(super) fn is_empty(&self) -> bool {
@@ -42,10 +49,17 @@ impl<T> Notes<T> {
     pub(super) fn change<R>(&self, lock: &Lock<'_>, change: impl FnOnce(&mut Option<T>) -> R) -> R {
         let (now, id) = (Time::now(), [lock.token, lock.key].concat());
         let mut state = self.state.lock();
-        let mut note = state.notes.remove(&id).filter(|(_, until)| now < *until).map(|(note, _)| note);
+        let mut note = state
+            .notes
+            .remove(&id)
+            .filter(|(_, until)| now < *until)
+            .map(|(note, _)| note);
         let result = change(&mut note);
         if let Some(note) = note {
-            state.notes.insert(id, (note, now.saturating_add(lock.ttl).saturating_add(LATE)));
+            state.notes.insert(
+                id,
+                (note, now.saturating_add(lock.ttl).saturating_add(LATE)),
+            );
         }
         if now.saturating_since(state.looked_through) >= PERIOD {
             state.notes.retain(|_, (_, until)| now < *until);

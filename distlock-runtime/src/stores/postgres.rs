@@ -1,4 +1,5 @@
-//! Keeps locks in PostgreSQL. `postgres/schema.sql` has the tables, and the rules by which callers get a lock.
+//! Keeps locks in PostgreSQL. `postgres/schema.sql` has the tables, and the rules by which callers
+//! get a lock.
 
 mod store;
 mod notifications;
@@ -55,23 +56,41 @@ struct PostgresStore {
     in_doubt: Notes<()>,
 }
 
-/// Makes a store. Nothing is sent before the store is used. The builder's settings come before those of the URL.
+/// Makes a store. Nothing is sent before the store is used. The builder's settings come before
+/// those of the URL.
 pub(super) fn open(config: &StoreConfig) -> Result<Arc<dyn Store>, LockError> {
-    config.check("PostgreSQL", &[Schema, ConnectTimeout, Tls, Credentials, PoolSize], &[])?;
+    config.check(
+        "PostgreSQL",
+        &[Schema, ConnectTimeout, Tls, Credentials, PoolSize],
+        &[],
+    )?;
     let parameters = Parameters::read(config.url(), |name| std::env::var(name).ok())?;
     let prefix = config.url_prefix.as_deref();
-    let chosen = config.schema.as_deref().or(parameters.get("schema")).or(prefix);
+    let chosen = config
+        .schema
+        .as_deref()
+        .or(parameters.get("schema"))
+        .or(prefix);
     if prefix.is_some() && prefix != chosen {
-        return Err(invalid("url", "on PostgreSQL, `prefix` is the name of the schema; remove it, or `schema`"));
+        return Err(invalid(
+            "url",
+            "on PostgreSQL, `prefix` is the name of the schema; remove it, or `schema`",
+        ));
     }
     let schema = chosen.unwrap_or("public");
     let pool_size = config.pool_size.unwrap_or(2);
     if !(1..=1_000).contains(&pool_size) {
-        return Err(invalid("pool_size", format!("{pool_size}; it must be from 1 to 1,000")));
+        return Err(invalid(
+            "pool_size",
+            format!("{pool_size}; it must be from 1 to 1,000"),
+        ));
     }
     let is_odd = schema.contains('\0') || schema.contains("$$");
     if schema.is_empty() || schema.len() > 63 || is_odd {
-        return Err(invalid("schema", "it must have from 1 to 63 bytes, and no `$$`"));
+        return Err(invalid(
+            "schema",
+            "it must have from 1 to 63 bytes, and no `$$`",
+        ));
     }
     let waiters = Waiters::default();
     let target = Target::new(&parameters, config, waiters.wakeups.clone())?;

@@ -1,6 +1,8 @@
-//! A store whose state of one key is one record. A step reads the record, applies the rules, and writes it back if nobody else has.
+//! A store whose state of one key is one record. A step reads the record, applies the rules, and
+//! writes it back if nobody else has.
 //!
-//! A backend keeps the bytes, and knows nothing of locks. The memory store applies the same rules under a mutex.
+//! A backend keeps the bytes, and knows nothing of locks. The memory store applies the same rules
+//! under a mutex.
 
 pub(super) mod rules;
 pub(super) mod format;

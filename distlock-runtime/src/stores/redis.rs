@@ -1,4 +1,5 @@
-//! Keeps locks in Redis: on one server, on the primary of a service that sentinels look after, in a cluster, or on several independent servers.
+//! Keeps locks in Redis: on one server, on the primary of a service that sentinels look after, in a
+//! cluster, or on several independent servers.
 //!
 //! `redis/README.md` has a map of the files, and says what Redis contains.
 
@@ -22,7 +23,9 @@ use self::transport::connector::Target;
 use self::transport::sentinel::Service;
 pub(super) use self::urls::SCHEMES;
 use self::urls::Servers;
-use super::config::Setting::{self, ConnectTimeout, Credentials, PoolSize, Prefix, ReplicaAcks, SkipCheck};
+use super::config::Setting::{
+    self, ConnectTimeout, Credentials, PoolSize, Prefix, ReplicaAcks, SkipCheck,
+};
 use super::config::{PREFIX, StoreConfig};
 use super::net::certificates::Certificates;
 use super::net::tls::{Tls, Trust};
@@ -38,48 +41,93 @@ pub(super) fn open(config: &StoreConfig) -> Result<Arc<dyn Store>, LockError> {
     over(urls::parse(config.url())?, config)
 }
 
-pub(super) fn open_redlock(urls: &[String], config: &StoreConfig) -> Result<Arc<dyn Store>, LockError> {
+pub(super) fn open_redlock(
+    urls: &[String],
+    config: &StoreConfig,
+) -> Result<Arc<dyn Store>, LockError> {
     over(urls::redlock(urls)?, config)
 }
 
 pub(super) fn open_client(own: &Client, config: &StoreConfig) -> Result<Arc<dyn Store>, LockError> {
-    config.certificates.none_for("a client of the `redis` crate has its own certificates")?;
+    config
+        .certificates
+        .none_for("a client of the `redis` crate has its own certificates")?;
     let info = configure(own.get_connection_info().clone(), &Certificates::default())?;
-    Ok(over_one(Target::Server(Arc::new(info)), Arc::new(Setup { tls: None, ..setup(config)?.0 })))
+    Ok(over_one(
+        Target::Server(Arc::new(info)),
+        Arc::new(Setup {
+            tls: None,
+            ..setup(config)?.0
+        }),
+    ))
 }
 
 fn over(servers: Servers, config: &StoreConfig) -> Result<Arc<dyn Store>, LockError> {
     let has_tls = match &servers {
-        Servers::One(info) | Servers::Service { primary: info, .. } | Servers::Cluster { like: info, .. } => {
-            is_tls(info)
-        }
+        Servers::One(info)
+        | Servers::Service { primary: info, .. }
+        | Servers::Cluster { like: info, .. } => is_tls(info),
         Servers::Redlock(servers) => servers.iter().all(is_tls),
     };
     if !has_tls {
-        config.certificates.none_for("the URL asks for no TLS; begin it with `rediss`")?;
+        config
+            .certificates
+            .none_for("the URL asks for no TLS; begin it with `rediss`")?;
     }
     let (setup, certificates) = setup(config)?;
     let in_cluster = matches!(servers, Servers::Cluster { .. });
-    // In Redlock, a request to a slow server outlives its caller. If a batch repeated it, it could follow its own release.
+    // In Redlock, a request to a slow server outlives its caller. If a batch repeated it, it could
+    // follow its own release.
     let has_batches = !matches!(servers, Servers::Redlock(_));
-    let setup = Arc::new(Setup { has_batches, in_cluster, ..setup });
+    let setup = Arc::new(Setup {
+        has_batches,
+        in_cluster,
+        ..setup
+    });
     let configure = |info| configure(info, &certificates);
     Ok(match servers {
         Servers::One(info) => over_one(Target::Server(Arc::new(configure(info)?)), setup),
-        Servers::Service { name, sentinels, primary } => {
-            let sentinels = sentinels.into_iter().map(configure).collect::<Result<_, _>>()?;
+        Servers::Service {
+            name,
+            sentinels,
+            primary,
+        } => {
+            let sentinels = sentinels
+                .into_iter()
+                .map(configure)
+                .collect::<Result<_, _>>()?;
             let primary = configure(primary)?;
-            over_one(Target::Service(Arc::new(Service::new(name, sentinels, primary, setup.clone()))), setup)
+            over_one(
+                Target::Service(Arc::new(Service::new(
+                    name,
+                    sentinels,
+                    primary,
+                    setup.clone(),
+                ))),
+                setup,
+            )
         }
-        Servers::Cluster { seeds, like } => {
-            Arc::new(RedisStore::new(Cluster::new(seeds, configure(like)?, setup.clone()), setup))
-        }
+        Servers::Cluster { seeds, like } => Arc::new(RedisStore::new(
+            Cluster::new(seeds, configure(like)?, setup.clone()),
+            setup,
+        )),
         Servers::Redlock(_) if config.replica_acks > 0 => {
-            return Err(invalid("replica_acks", "over several servers a majority of them is what confirms a lock"));
+            return Err(invalid(
+                "replica_acks",
+                "over several servers a majority of them is what confirms a lock",
+            ));
         }
         Servers::Redlock(servers) => {
-            let server = |info| Ok(Server::new(Target::Server(Arc::new(configure(info)?)), &setup));
-            let servers = servers.into_iter().map(server).collect::<Result<_, LockError>>()?;
+            let server = |info| {
+                Ok(Server::new(
+                    Target::Server(Arc::new(configure(info)?)),
+                    &setup,
+                ))
+            };
+            let servers = servers
+                .into_iter()
+                .map(server)
+                .collect::<Result<_, LockError>>()?;
             Arc::new(Redlock::new(servers, setup))
         }
     })
@@ -91,7 +139,18 @@ fn over_one(target: Target, setup: Arc<Setup>) -> Arc<dyn Store> {
 
 /// Also returns the certificates, as their files have them now.
 fn setup(config: &StoreConfig) -> Result<(Setup, Certificates), LockError> {
-    config.check("Redis", &[Prefix, ConnectTimeout, Setting::Tls, Credentials, ReplicaAcks, SkipCheck], &[PoolSize])?;
+    config.check(
+        "Redis",
+        &[
+            Prefix,
+            ConnectTimeout,
+            Setting::Tls,
+            Credentials,
+            ReplicaAcks,
+            SkipCheck,
+        ],
+        &[PoolSize],
+    )?;
     let prefix = config.prefix().unwrap_or(PREFIX).to_owned();
     if prefix.contains(['{', '}']) {
         return Err(invalid(

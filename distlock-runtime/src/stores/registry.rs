@@ -24,7 +24,19 @@ macro_rules! with_feature {
             #[cfg(feature = $feature)]
             return super::$store::open(config);
             #[cfg(not(feature = $feature))]
-            (config, Err(invalid("url", concat!("`", $feature, "://` needs the feature `", $feature, "` of distlock"))))
+            (
+                config,
+                Err(invalid(
+                    "url",
+                    concat!(
+                        "`",
+                        $feature,
+                        "://` needs the feature `",
+                        $feature,
+                        "` of distlock"
+                    ),
+                )),
+            )
                 .1
         }
     };
@@ -33,22 +45,42 @@ macro_rules! with_feature {
 static SCHEMES: LazyLock<Mutex<BTreeMap<String, Open>>> = LazyLock::new(|| {
     let built_in: [(&[&str], Open); 8] = [
         (redis::SCHEMES, Arc::new(redis::open)),
-        (&["postgres", "postgresql"], Arc::new(with_feature!("postgres", postgres))),
-        (&["mysql", "mariadb"], Arc::new(with_feature!("mysql", mysql))),
+        (
+            &["postgres", "postgresql"],
+            Arc::new(with_feature!("postgres", postgres)),
+        ),
+        (
+            &["mysql", "mariadb"],
+            Arc::new(with_feature!("mysql", mysql)),
+        ),
         (&["etcd", "etcds"], Arc::new(with_feature!("etcd", etcd))),
-        (&["zookeeper", "zookeepers"], Arc::new(with_feature!("zookeeper", zookeeper))),
-        (&["kubernetes"], Arc::new(with_feature!("kubernetes", kubernetes))),
+        (
+            &["zookeeper", "zookeepers"],
+            Arc::new(with_feature!("zookeeper", zookeeper)),
+        ),
+        (
+            &["kubernetes"],
+            Arc::new(with_feature!("kubernetes", kubernetes)),
+        ),
         #[cfg(unix)]
         (&["file"], Arc::new(with_feature!("file", file))),
         #[cfg(not(unix))]
         (
             &["file"],
-            Arc::new(|_| Err(invalid("url", "`file://` is only for Unix; use a server, or `memory://` in tests"))),
+            Arc::new(|_| {
+                Err(invalid(
+                    "url",
+                    "`file://` is only for Unix; use a server, or `memory://` in tests",
+                ))
+            }),
         ),
         (&["memory"], Arc::new(open_memory)),
     ];
-    let all =
-        built_in.iter().flat_map(|(schemes, open)| schemes.iter().map(|scheme| ((*scheme).to_owned(), open.clone())));
+    let all = built_in.iter().flat_map(|(schemes, open)| {
+        schemes
+            .iter()
+            .map(|scheme| ((*scheme).to_owned(), open.clone()))
+    });
     Mutex::new(all.collect())
 });
 
@@ -71,7 +103,9 @@ impl Source {
             Source::Url(url) => open_url(unquoted(&url), config),
             Source::Redlock(urls) => redis::open_redlock(&urls, &config),
             Source::RedisClient(client) => redis::open_client(&client, &config),
-            Source::Store(store) => config.check("a store of your own", &[], HARMLESS).map(|()| store),
+            Source::Store(store) => config
+                .check("a store of your own", &[], HARMLESS)
+                .map(|()| store),
         }
     }
 }
@@ -81,34 +115,56 @@ pub(crate) fn register(
     open: impl Fn(&StoreConfig) -> Opened + Send + Sync + 'static,
 ) -> Result<(), LockError> {
     let scheme = scheme.to_ascii_lowercase();
-    let is_scheme = !scheme.is_empty() && scheme.chars().all(|c| c.is_ascii_alphanumeric() || "+-.".contains(c));
+    let is_scheme = !scheme.is_empty()
+        && scheme
+            .chars()
+            .all(|c| c.is_ascii_alphanumeric() || "+-.".contains(c));
     let mut schemes = SCHEMES.lock();
     if !is_scheme || schemes.contains_key(&scheme) {
-        return Err(invalid("scheme", "it must be a new name of letters, digits, `+`, `-` and `.`, without `://`"));
+        return Err(invalid(
+            "scheme",
+            "it must be a new name of letters, digits, `+`, `-` and `.`, without `://`",
+        ));
     }
     let name = format!("`{scheme}://`");
     let checked = move |config: &StoreConfig| {
-        config.check(&name, &[Prefix, ConnectTimeout, Tls, Credentials], &[PoolSize, SkipCheck])?;
-        open(&StoreConfig { certificates: config.certificates.read()?, ..config.clone() })
+        config.check(
+            &name,
+            &[Prefix, ConnectTimeout, Tls, Credentials],
+            &[PoolSize, SkipCheck],
+        )?;
+        open(&StoreConfig {
+            certificates: config.certificates.read()?,
+            ..config.clone()
+        })
     };
     schemes.insert(scheme, Arc::new(checked));
     Ok(())
 }
 
 fn open_url(url: &str, config: StoreConfig) -> Opened {
-    let scheme = url.split_once("://").map(|(scheme, _)| scheme).or(is_memory(url).then_some("memory"));
+    let scheme = url
+        .split_once("://")
+        .map(|(scheme, _)| scheme)
+        .or(is_memory(url).then_some("memory"));
     let schemes = SCHEMES.lock().clone();
     if let Some(open) = schemes.get(&scheme.unwrap_or_default().to_ascii_lowercase()) {
         return open(&config.with_url(url)?);
     }
     // The error doesn't quote the URL, because it may have a password.
-    let known: Vec<_> = schemes.keys().map(|scheme| format!("`{scheme}://`")).collect();
+    let known: Vec<_> = schemes
+        .keys()
+        .map(|scheme| format!("`{scheme}://`"))
+        .collect();
     let fix = match url.split_once(':') {
         Some(("jdbc", _)) => "remove `jdbc:`: ",
         _ if url.starts_with('/') => "write `file://` before a folder: ",
         _ => "",
     };
-    Err(invalid("url", format!("{fix}it must begin with one of {}", known.join(", "))))
+    Err(invalid(
+        "url",
+        format!("{fix}it must begin with one of {}", known.join(", ")),
+    ))
 }
 
 fn open_memory(config: &StoreConfig) -> Opened {
@@ -136,8 +192,14 @@ mod tests {
             ("zookeeper", cfg!(feature = "zookeeper")),
             ("kubernetes", cfg!(feature = "kubernetes")),
         ] {
-            let error = open_url(&format!("{feature}://host?wrong=1"), StoreConfig::default()).unwrap_err().to_string();
-            let expected = if is_on { "`wrong`".to_owned() } else { format!("needs the feature `{feature}`") };
+            let error = open_url(&format!("{feature}://host?wrong=1"), StoreConfig::default())
+                .unwrap_err()
+                .to_string();
+            let expected = if is_on {
+                "`wrong`".to_owned()
+            } else {
+                format!("needs the feature `{feature}`")
+            };
             assert!(error.contains(&expected), "{error}");
         }
     }

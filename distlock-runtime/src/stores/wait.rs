@@ -14,8 +14,8 @@ use crate::store::{Acquired, OnWaitEvent, Refusal, StoreError, WaitEvent};
 /// The pause after a transient error, in milliseconds.
 const AFTER_ERROR: std::ops::Range<u64> = 50..150;
 
-/// Asks for a lock until it is granted, or has a saved result. With a refusal, `ask` returns what `pause` needs to know. `woken` may end
-/// the pause after an error.
+/// Asks for a lock until it is granted, or has a saved result. With a refusal, `ask` returns what
+/// `pause` needs to know. `woken` may end the pause after an error.
 pub(crate) async fn ask_until_granted<H, A, P, W>(
     report: OnWaitEvent<'_>,
     ask: impl Fn() -> A,

@@ -1,4 +1,5 @@
-//! Keeps locks in ZooKeeper. A node is an ephemeral sequential znode below `<root>/<key>`, as for Curator's `InterProcessMutex`.
+//! Keeps locks in ZooKeeper. A node is an ephemeral sequential znode below `<root>/<key>`, as for
+//! Curator's `InterProcessMutex`.
 
 mod service;
 mod operator;
@@ -33,9 +34,16 @@ const SESSION_TIMEOUT: u64 = 40;
 
 /// Makes a store. Nothing is sent before the store is used.
 pub(super) fn open(config: &StoreConfig) -> Result<Arc<dyn Store>, LockError> {
-    config.check("ZooKeeper", &[ConnectTimeout, Tls, Credentials], &[PoolSize])?;
+    config.check(
+        "ZooKeeper",
+        &[ConnectTimeout, Tls, Credentials],
+        &[PoolSize],
+    )?;
     let ensemble = read(config)?;
-    Ok(Arc::new(CoordinatedStore::new(ensemble.target.to_string(), ZooKeeper::new(ensemble))))
+    Ok(Arc::new(CoordinatedStore::new(
+        ensemble.target.to_string(),
+        ZooKeeper::new(ensemble),
+    )))
 }
 
 fn read(config: &StoreConfig) -> Result<Ensemble, LockError> {
@@ -43,36 +51,69 @@ fn read(config: &StoreConfig) -> Result<Ensemble, LockError> {
     let parsed = Parsed::new(url, &["session_timeout", "auth"])?;
     let is_tls = url.to_ascii_lowercase().starts_with("zookeepers:");
     if is_tls && !cfg!(feature = "zookeeper-tls") {
-        return Err(invalid("url", "`zookeepers://` needs the feature `zookeeper-tls` of distlock"));
+        return Err(invalid(
+            "url",
+            "`zookeepers://` needs the feature `zookeeper-tls` of distlock",
+        ));
     }
-    let (hosts, root) = parsed.location.split_once('/').unwrap_or((&parsed.location, ""));
+    let (hosts, root) = parsed
+        .location
+        .split_once('/')
+        .unwrap_or((&parsed.location, ""));
     if root.contains(',') {
-        return Err(invalid("url", "write the path once, behind the last server: `h1,h2,h3/path`"));
+        return Err(invalid(
+            "url",
+            "write the path once, behind the last server: `h1,h2,h3/path`",
+        ));
     }
     let layout = match config.url_prefix.as_deref() {
         None => Layout::new(&decoded(root)?)?,
         Some(prefix) if root.is_empty() => Layout::new(prefix.trim_start_matches('/'))?,
-        Some(_) => return Err(invalid("url", "on ZooKeeper, `prefix` is the path; remove one of them")),
+        Some(_) => {
+            return Err(invalid(
+                "url",
+                "on ZooKeeper, `prefix` is the path; remove one of them",
+            ));
+        }
     };
-    let seconds = parsed.parameters.get("session_timeout").map(|text| text.trim_end_matches('s').parse().unwrap_or(0));
-    let seconds = Some(seconds.unwrap_or(SESSION_TIMEOUT)).filter(|seconds| (6..=100_000).contains(seconds));
-    let seconds = seconds.ok_or_else(|| invalid("url", "`session_timeout` must be from 6 to 100000 seconds"))?;
+    let seconds = parsed
+        .parameters
+        .get("session_timeout")
+        .map(|text| text.trim_end_matches('s').parse().unwrap_or(0));
+    let seconds =
+        Some(seconds.unwrap_or(SESSION_TIMEOUT)).filter(|seconds| (6..=100_000).contains(seconds));
+    let seconds = seconds
+        .ok_or_else(|| invalid("url", "`session_timeout` must be from 6 to 100000 seconds"))?;
     let uses_sasl = match parsed.parameters.get("auth").map(String::as_str) {
         None | Some("digest") => false,
         Some("sasl") if parsed.login.is_some() || config.credentials.0.is_some() => true,
         Some("sasl") => {
-            return Err(invalid("url", "`auth=sasl` needs `user:password@`, or the `credentials` callback"));
+            return Err(invalid(
+                "url",
+                "`auth=sasl` needs `user:password@`, or the `credentials` callback",
+            ));
         }
         Some(_) => return Err(invalid("url", "`auth` must be `digest` or `sasl`")),
     };
-    let target = Target::new("ZooKeeper", Host::list(hosts, PORT)?, is_tls.then_some(&[]), &parsed, config)?;
+    let target = Target::new(
+        "ZooKeeper",
+        Host::list(hosts, PORT)?,
+        is_tls.then_some(&[]),
+        &parsed,
+        config,
+    )?;
     if is_tls && config.certificates.roots.is_none() {
         return Err(invalid(
             "url",
             "`zookeepers://` needs the server's authority; write `?cacert=`, or call `root_certificates`",
         ));
     }
-    Ok(Ensemble::new(target, layout, Duration::from_secs(seconds), uses_sasl))
+    Ok(Ensemble::new(
+        target,
+        layout,
+        Duration::from_secs(seconds),
+        uses_sasl,
+    ))
 }
 
 #[cfg(test)]
@@ -83,7 +124,10 @@ mod tests {
     fn urls_are_connect_strings() {
         for (url, expected) in [
             ("zookeeper://a", "ZooKeeper at a:2181 /distlock 40s"),
-            ("ZooKeeper://a:1,b/shop/locks/?session_timeout=90s", "ZooKeeper at a:1,b:2181 /shop/locks 90s"),
+            (
+                "ZooKeeper://a:1,b/shop/locks/?session_timeout=90s",
+                "ZooKeeper at a:1,b:2181 /shop/locks 90s",
+            ),
             ("zookeeper://a?prefix=shop:", "a:2181 /shop: "),
             ("zookeeper://a/x?prefix=y", "remove one"),
             ("zookeeper://a/x//y", "the path"),
@@ -96,7 +140,8 @@ mod tests {
             ("zookeeper://a?cacert=Cargo.toml", "`zookeepers://`"),
         ] {
             let read = StoreConfig::of(url).and_then(|config| read(&config));
-            let text = read.map(|it| format!("{} {} {:?}", it.target, it.layout.root, it.session_timeout));
+            let text =
+                read.map(|it| format!("{} {} {:?}", it.target, it.layout.root, it.session_timeout));
             let text = text.unwrap_or_else(|error| error.to_string());
             assert!(text.contains(expected), "{url}: {text}");
         }

@@ -13,11 +13,14 @@ use crate::LockManager;
 use crate::store::{Lock, Store};
 
 impl TestStore {
-    /// Runs an idempotent call in a process of its own, and kills that at the worst moment: the function has returned, and its result isn't
-    /// saved yet. To kill it earlier, drop this future, for example with `tokio::time::timeout`.
+    /// Runs an idempotent call in a process of its own, and kills that at the worst moment: the
+    /// function has returned, and its result isn't saved yet. To kill it earlier, drop this future,
+    /// for example with `tokio::time::timeout`.
     ///
-    /// `call` runs in the [scope](LockManager::scope) of the process's lock manager, and also gets that as its argument. As in a real crash,
-    /// nothing of the call is dropped, and `on_drop = finish` doesn't help. Its locks are free at once, so the test needn't wait for their `ttl`.
+    /// `call` runs in the [scope](LockManager::scope) of the process's lock manager, and also gets
+    /// that as its argument. As in a real crash, nothing of the call is dropped, and
+    /// `on_drop = finish` doesn't help. Its locks are free at once, so the test needn't wait for
+    /// their `ttl`.
     ///
     /// # Panics
     ///
@@ -43,13 +46,19 @@ impl TestStore {
         let (has_crashed, mut crash) = watch::channel(false);
         let mut store = self.clone();
         store.has_crashed = Some(has_crashed);
-        let process = Process { owner: format!("crashed/{}", fastrand::u32(..)), store };
+        let process = Process {
+            owner: format!("crashed/{}", fastrand::u32(..)),
+            store,
+        };
         let locks = LockManager::on_store(process.store.clone(), &process.owner);
         let mut call = ManuallyDrop::new(Box::pin(locks.scope(call(locks.clone()))));
         let has_crashed = select(call.as_mut(), pin!(crash.wait_for(|has| *has).map(drop)))
             .map(|first| matches!(first, Either::Right(_)))
             .await;
-        assert!(has_crashed, "the call has ended without a result to save, so it couldn't crash before that");
+        assert!(
+            has_crashed,
+            "the call has ended without a result to save, so it couldn't crash before that"
+        );
     }
 }
 
@@ -65,10 +74,26 @@ impl Drop for Process {
             has_crashed.send_replace(true);
         }
         // Memory answers at once, in one page.
-        let Some(Some(Ok(locks))) = self.store.memory.list("", Duration::ZERO).next().now_or_never() else { return };
+        let Some(Some(Ok(locks))) = self
+            .store
+            .memory
+            .list("", Duration::ZERO)
+            .next()
+            .now_or_never()
+        else {
+            return;
+        };
         for lock in locks {
-            for holder in lock.holders.iter().filter(|holder| holder.owner == self.owner) {
-                let lock = [Lock::new(&lock.key, holder.token.as_deref().unwrap_or_default(), Duration::ZERO)];
+            for holder in lock
+                .holders
+                .iter()
+                .filter(|holder| holder.owner == self.owner)
+            {
+                let lock = [Lock::new(
+                    &lock.key,
+                    holder.token.as_deref().unwrap_or_default(),
+                    Duration::ZERO,
+                )];
                 let _ = self.store.memory.release(&lock, &|_, _| ()).now_or_never();
             }
         }

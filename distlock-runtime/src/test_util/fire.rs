@@ -8,15 +8,17 @@ use super::TestStore;
 use crate::{JobStatus, LockManager, clock};
 
 impl TestStore {
-    /// Runs the scheduled `job` with the key `key` until its next run has ended, and returns its status. Paused time jumps to the due time.
-    /// Returns `None` if the schedule ends before, as it does if it can't start.
+    /// Runs the scheduled `job` with the key `key` until its next run has ended, and returns its
+    /// status. Paused time jumps to the due time. Returns `None` if the schedule ends before, as it
+    /// does if it can't start.
     ///
-    /// `job` runs in the [scope](LockManager::scope) of a lock manager on this store, and is dropped afterwards.
+    /// `job` runs in the [scope](LockManager::scope) of a lock manager on this store, and is
+    /// dropped afterwards.
     ///
     /// # Panics
     ///
-    /// Unless the test has called [`follow_tokio_clock`](super::follow_tokio_clock). It would wait for the due time in real time. Also if
-    /// the job has another key.
+    /// Unless the test has called [`follow_tokio_clock`](super::follow_tokio_clock). It would wait
+    /// for the due time in real time. Also if the job has another key.
     ///
     /// # Examples
     ///
@@ -39,7 +41,12 @@ impl TestStore {
         );
         let locks = LockManager::on_store(self.clone(), "test");
         let mut saves = self.saves.subscribe();
-        let before = locks.job_status(key).await.ok().flatten().and_then(|status| status.last_due);
+        let before = locks
+            .job_status(key)
+            .await
+            .ok()
+            .flatten()
+            .and_then(|status| status.last_due);
         let next_run = async {
             loop {
                 saves.changed().await.ok()?;
@@ -47,7 +54,10 @@ impl TestStore {
                 // A job saves its status first.
                 assert!(!matches!(status, Ok(None)), "no job has the key `{key}`");
                 let status = status.ok().flatten();
-                if status.as_ref().is_some_and(|status| status.last_due > before) {
+                if status
+                    .as_ref()
+                    .is_some_and(|status| status.last_due > before)
+                {
                     return status;
                 }
             }

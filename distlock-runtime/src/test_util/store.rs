@@ -7,8 +7,8 @@ use tokio::sync::watch;
 
 use crate::FencingToken;
 use crate::store::{
-    Acquired, Answer, Boxed, Finding, Holder, Lock, LockStatus, Lost, OnWaitEvent, Pages, Refusal, Released, Renewed,
-    Reply, Store, StoreError, Unsupported, WaitEvent, is_mark,
+    Acquired, Answer, Boxed, Finding, Holder, Lock, LockStatus, Lost, OnWaitEvent, Pages, Refusal,
+    Released, Renewed, Reply, Store, StoreError, Unsupported, WaitEvent, is_mark,
 };
 use crate::stores::memory::MemoryStore;
 use crate::sync::Mutex;
@@ -18,7 +18,8 @@ const PAUSE: Duration = Duration::from_millis(50);
 
 /// Keeps locks in memory, and fails on demand. Clones share everything.
 ///
-/// Faults are about requests. Each attempt to acquire a lock is one, and so is each release and each batch of renewals.
+/// Faults are about requests. Each attempt to acquire a lock is one, and so is each release and
+/// each batch of renewals.
 #[derive(Clone, Debug, Default)]
 pub struct TestStore {
     pub(super) memory: Arc<MemoryStore>,
@@ -37,7 +38,8 @@ struct Faults {
     failing: u32,
     replies_dropped: u32,
     delay: Duration,
-    /// The lock managers that want to know of lost locks. Each keeps its callback for as long as it exists.
+    /// The lock managers that want to know of lost locks. Each keeps its callback for as long as it
+    /// exists.
     managers: Vec<Weak<LostFn>>,
 }
 
@@ -48,8 +50,8 @@ impl TestStore {
         TestStore::default()
     }
 
-    /// Refuses the next attempts to acquire a lock, as if `somebody-else` held it for another second. A call with `wait` or
-    /// `retry` asks again, so give `u32::MAX` to keep the lock busy.
+    /// Refuses the next attempts to acquire a lock, as if `somebody-else` held it for another
+    /// second. A call with `wait` or `retry` asks again, so give `u32::MAX` to keep the lock busy.
     pub fn refuse(&self, attempts: u32) {
         self.faults.lock().refused = attempts;
     }
@@ -59,24 +61,35 @@ impl TestStore {
         self.faults.lock().failing = requests;
     }
 
-    /// Carries out the next requests, but doesn't answer them. The caller waits for its command timeout.
+    /// Carries out the next requests, but doesn't answer them. The caller waits for its command
+    /// timeout.
     pub fn drop_replies(&self, requests: u32) {
         self.faults.lock().replies_dropped = requests;
     }
 
-    /// Delays every request from now on. One that is delayed for the command timeout is carried out, but not answered.
+    /// Delays every request from now on. One that is delayed for the command timeout is carried
+    /// out, but not answered.
     pub fn delay(&self, delay: Duration) {
         self.faults.lock().delay = delay;
     }
 
-    /// Takes the lock on `key` from all its holders. Their functions are stopped at their next `.await`. Returns whether somebody held the
-    /// lock.
+    /// Takes the lock on `key` from all its holders. Their functions are stopped at their next
+    /// `.await`. Returns whether somebody held the lock.
     pub fn lose(&self, key: &str) -> bool {
         let tokens = self.memory.holders(key);
-        let locks: Vec<_> = tokens.iter().map(|token| Lock::new(key, token, Duration::ZERO)).collect();
+        let locks: Vec<_> = tokens
+            .iter()
+            .map(|token| Lock::new(key, token, Duration::ZERO))
+            .collect();
         // Memory answers at once.
         let _ = self.memory.release(&locks, &|_, _| ()).now_or_never();
-        let managers: Vec<Lost> = self.faults.lock().managers.iter().filter_map(Weak::upgrade).collect();
+        let managers: Vec<Lost> = self
+            .faults
+            .lock()
+            .managers
+            .iter()
+            .filter_map(Weak::upgrade)
+            .collect();
         for lost in managers {
             for token in &tokens {
                 lost(token);
@@ -87,7 +100,11 @@ impl TestStore {
 
     /// Begins a request. Returns whether it will be answered.
     async fn begin(&self, timeout: Duration) -> Result<bool, StoreError> {
-        if self.has_crashed.as_ref().is_some_and(|has_crashed| *has_crashed.borrow()) {
+        if self
+            .has_crashed
+            .as_ref()
+            .is_some_and(|has_crashed| *has_crashed.borrow())
+        {
             return pending().await;
         }
         let delay = {
@@ -118,7 +135,11 @@ impl TestStore {
         Box::pin(async move {
             let is_answered = self.begin(lock.timeout).await?;
             let answer = send(&self.memory, lock).await;
-            if is_answered { answer } else { Err(unanswered(lock.timeout).await) }
+            if is_answered {
+                answer
+            } else {
+                Err(unanswered(lock.timeout).await)
+            }
         })
     }
 
@@ -129,7 +150,9 @@ impl TestStore {
         request: impl FnOnce(Answer<'a, T>) -> Boxed<'a, ()>,
     ) {
         let timeout = timeout(locks);
-        let saves = locks.iter().any(|lock| lock.save.is_some() && !is_mark(lock.key));
+        let saves = locks
+            .iter()
+            .any(|lock| lock.save.is_some() && !is_mark(lock.key));
         if let Some(has_crashed) = self.has_crashed.as_ref().filter(|_| saves) {
             has_crashed.send_replace(true);
         }
@@ -180,7 +203,11 @@ impl Store for TestStore {
                 return Ok(Acquired::Refused(somebody_else()));
             }
             let acquired = self.memory.acquire(locks).await;
-            if is_answered { acquired } else { Err(unanswered(timeout(locks)).await) }
+            if is_answered {
+                acquired
+            } else {
+                Err(unanswered(timeout(locks)).await)
+            }
         })
     }
 
@@ -232,7 +259,12 @@ impl Store for TestStore {
         self.memory.list(prefix, timeout)
     }
 
-    fn list_results<'a>(&'a self, prefix: &'a str, suffix: &'a str, timeout: Duration) -> Pages<'a, String> {
+    fn list_results<'a>(
+        &'a self,
+        prefix: &'a str,
+        suffix: &'a str,
+        timeout: Duration,
+    ) -> Pages<'a, String> {
         self.memory.list_results(prefix, suffix, timeout)
     }
 
@@ -262,7 +294,11 @@ mod tests {
     const LOCK: Lock<'static> = Lock {
         timeout: Duration::from_millis(20),
         waits: true,
-        ..Lock::new("order:42", "aaaaaaaa-aaaa-4aaa-8aaa-aaaaaaaaaaaa", Duration::from_secs(60))
+        ..Lock::new(
+            "order:42",
+            "aaaaaaaa-aaaa-4aaa-8aaa-aaaaaaaaaaaa",
+            Duration::from_secs(60),
+        )
     };
 
     fn is_granted(answer: &Result<Acquired, StoreError>) -> bool {
@@ -279,15 +315,32 @@ mod tests {
     async fn each_fault_strikes_as_often_as_it_was_told() {
         let store = TestStore::new();
         store.refuse(1);
-        assert!(matches!(store.acquire(&[LOCK]).await, Ok(Acquired::Refused(by)) if by.holder == "somebody-else"));
+        assert!(
+            matches!(store.acquire(&[LOCK]).await, Ok(Acquired::Refused(by)) if by.holder == "somebody-else")
+        );
         store.fail(1);
-        assert!(store.acquire(&[LOCK]).await.is_err_and(|error| !error.is_unanswered()));
+        assert!(
+            store
+                .acquire(&[LOCK])
+                .await
+                .is_err_and(|error| !error.is_unanswered())
+        );
         assert!(!store.lose(LOCK.key), "a failed request sets no lock");
         store.drop_replies(1);
-        assert!(store.acquire(&[LOCK]).await.is_err_and(|error| error.is_unanswered()));
+        assert!(
+            store
+                .acquire(&[LOCK])
+                .await
+                .is_err_and(|error| error.is_unanswered())
+        );
         assert!(is_granted(&store.acquire(&[LOCK]).await));
         store.delay(LOCK.timeout);
-        assert!(store.acquire(&[LOCK]).await.is_err_and(|error| error.is_unanswered()));
+        assert!(
+            store
+                .acquire(&[LOCK])
+                .await
+                .is_err_and(|error| error.is_unanswered())
+        );
     }
 
     #[tokio::test]
@@ -308,13 +361,25 @@ mod tests {
     async fn a_lost_lock_is_free_and_its_lock_manager_knows() {
         let (store, told) = (TestStore::new(), Arc::new(Mutex::new(Vec::new())));
         let tokens = told.clone();
-        let attending = store.run_in_background(Arc::new(move |token| tokens.lock().push(token.to_owned())));
+        let attending =
+            store.run_in_background(Arc::new(move |token| tokens.lock().push(token.to_owned())));
         assert!(is_granted(&store.acquire(&[LOCK]).await));
         assert!(store.lose(LOCK.key) && !store.lose(LOCK.key));
         assert_eq!(*told.lock(), [LOCK.token]);
-        assert!(is_granted(&store.acquire(&[Lock { token: "another", ..LOCK }]).await));
+        assert!(is_granted(
+            &store
+                .acquire(&[Lock {
+                    token: "another",
+                    ..LOCK
+                }])
+                .await
+        ));
         drop(attending);
         assert!(store.lose(LOCK.key));
-        assert_eq!(told.lock().len(), 1, "a lock manager that is gone isn't told");
+        assert_eq!(
+            told.lock().len(),
+            1,
+            "a lock manager that is gone isn't told"
+        );
     }
 }

@@ -1,4 +1,5 @@
-//! A payment endpoint that commits its work, its lock and its response in one transaction, with `sqlx`.
+//! A payment endpoint that commits its work, its lock and its response in one transaction, with
+//! `sqlx`.
 //!
 //! `DATABASE_URL=postgres://.. cargo run -p order-service --example transaction`
 
@@ -22,13 +23,20 @@ async fn pay(
     Json(cents): Json<i64>,
 ) -> Result<Response, Error> {
     let mut transaction = database.begin().await?;
-    // Nobody else gets the lock before this transaction ends, even if this process is paused for a minute.
+    // Nobody else gets the lock before this transaction ends, even if this process is paused for a
+    // minute.
     postgres::sqlx_hold!(&mut transaction, &lease).await?;
-    let insert = sqlx::query_scalar("INSERT INTO receipts (cents) VALUES ($1) RETURNING id").bind(cents);
+    let insert =
+        sqlx::query_scalar("INSERT INTO receipts (cents) VALUES ($1) RETURNING id").bind(cents);
     let id: i64 = insert.fetch_one(&mut *transaction).await?;
     let mut response = (StatusCode::CREATED, format!("receipt {id}")).into_response();
     // A retry gets this response. It's there if the work is.
-    postgres::sqlx_save!(&mut transaction, &lease, &SavedResponse::of(&mut response).await).await?;
+    postgres::sqlx_save!(
+        &mut transaction,
+        &lease,
+        &SavedResponse::of(&mut response).await
+    )
+    .await?;
     transaction.commit().await?;
     Ok(response)
 }
@@ -36,20 +44,40 @@ async fn pay(
 /// Sends one payment three times at once. Returns the receipts.
 pub(crate) async fn tap_three_times(url: &str) -> Result<[String; 3], Failure> {
     let database = PgPool::connect(url).await?;
-    sqlx::query("CREATE TABLE IF NOT EXISTS receipts (id bigserial, cents bigint)").execute(&database).await?;
+    sqlx::query("CREATE TABLE IF NOT EXISTS receipts (id bigserial, cents bigint)")
+        .execute(&database)
+        .await?;
     let locks = LockManager::connect(url).await?;
     locks.migrate().await?;
     // This example has no login. Your scope is the id of the authenticated customer.
     let once = IdempotencyLayer::new(locks.clone(), "api", |_| Some("anonymous".to_owned()));
-    // sqlx 0.8 leaves a transaction open if `begin()` is dropped. With `hold`, a handler that goes on does no harm.
-    let once = once.required(true).wait(Duration::from_secs(60)).on_lost(OnLost::Finish);
-    let app = Router::new().route("/payments", post(pay)).route_layer(once).with_state(database);
+    // sqlx 0.8 leaves a transaction open if `begin()` is dropped. With `hold`, a handler that goes
+    // on does no harm.
+    let once = once
+        .required(true)
+        .wait(Duration::from_secs(60))
+        .on_lost(OnLost::Finish);
+    let app = Router::new()
+        .route("/payments", post(pay))
+        .route_layer(once)
+        .with_state(database);
 
     let listener = TcpListener::bind("127.0.0.1:0").await?;
-    let request = reqwest::Client::new().post(format!("http://{}/payments", listener.local_addr()?));
+    let request =
+        reqwest::Client::new().post(format!("http://{}/payments", listener.local_addr()?));
     let request = request.header("Idempotency-Key", "8e03978e").json(&1_200);
     tokio::spawn(axum::serve(listener, app).into_future());
-    let tap = async || Ok::<_, Failure>(request.try_clone().ok_or("no copy")?.send().await?.text().await?);
+    let tap = async || {
+        Ok::<_, Failure>(
+            request
+                .try_clone()
+                .ok_or("no copy")?
+                .send()
+                .await?
+                .text()
+                .await?,
+        )
+    };
     let receipts = tokio::try_join!(tap(), tap(), tap())?;
     locks.shutdown(Duration::from_secs(5)).await;
     Ok(receipts.into())

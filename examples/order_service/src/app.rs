@@ -33,41 +33,68 @@ impl App {
         let locks = locks(&config).await?;
         let store = Store::open(&config.database).await?;
         let provider = provider::Client::new(&config.provider, config.provider_timeout)?;
-        Ok(App { config, store, locks, provider })
+        Ok(App {
+            config,
+            store,
+            locks,
+            provider,
+        })
     }
 
-    /// The longest time that a request may hold its locks. distlock leaves half of it to the function after `recover`, and that half is
-    /// enough to charge and to wait for the database. A request that takes longer hangs, and must not keep others waiting.
+    /// The longest time that a request may hold its locks. distlock leaves half of it to the
+    /// function after `recover`, and that half is enough to charge and to wait for the database. A
+    /// request that takes longer hangs, and must not keep others waiting.
     pub(crate) fn max_hold(&self) -> Duration {
-        let longest = self.config.provider_timeout.saturating_add(self.store.patience()).saturating_mul(2);
+        let longest = self
+            .config
+            .provider_timeout
+            .saturating_add(self.store.patience())
+            .saturating_mul(2);
         // distlock refuses a `max_hold` below the ttl.
         longest.max(self.config.ttl)
     }
 
     /// The longest time that a request may take, with its wait for the lock.
     pub(crate) fn longest_request(&self) -> Duration {
-        self.config.wait.saturating_add(self.max_hold()).saturating_add(self.store.patience())
+        self.config
+            .wait
+            .saturating_add(self.max_hold())
+            .saturating_add(self.store.patience())
     }
 
     /// Stops a request that hangs, for example because the database does.
-    pub(crate) async fn in_time<T>(&self, request: impl Future<Output = Result<T, Error>>) -> Result<T, Error> {
-        tokio::time::timeout(self.longest_request(), request).await.unwrap_or(Err(Error::TimedOut))
+    pub(crate) async fn in_time<T>(
+        &self,
+        request: impl Future<Output = Result<T, Error>>,
+    ) -> Result<T, Error> {
+        tokio::time::timeout(self.longest_request(), request)
+            .await
+            .unwrap_or(Err(Error::TimedOut))
     }
 }
 
-/// Checks the options of the locks when the service starts. Otherwise the first customer would find the mistake.
+/// Checks the options of the locks when the service starts. Otherwise the first customer would find
+/// the mistake.
 ///
 /// # Errors
 ///
 /// [`LockError::InvalidOption`].
 pub async fn check_lock_options(config: &ServeConfig) -> Result<(), LockError> {
-    LockManager::in_memory().lock("check").ttl(config.ttl).wait(config.wait).run(async { Ok(()) }).await
+    LockManager::in_memory()
+        .lock("check")
+        .ttl(config.ttl)
+        .wait(config.wait)
+        .run(async { Ok(()) })
+        .await
 }
 
 async fn locks(config: &ServeConfig) -> Result<LockManager, Failure> {
     let url = match &config.locks {
         Some(url) => url.clone(),
-        None => format!("file://{}", std::path::absolute("orders.db.locks")?.display()),
+        None => format!(
+            "file://{}",
+            std::path::absolute("orders.db.locks")?.display()
+        ),
     };
     let mut builder = LockManager::builder().url(url).ttl(config.ttl);
     if let Some(owner) = &config.owner {
@@ -84,7 +111,10 @@ fn warn_of_gaps(config: &ServeConfig) {
     }
     if config.settle_after() < config.longest_charge() {
         let needed = config.longest_charge();
-        tracing::warn!(?needed, "payments are settled too early: a late charge may be missed, and made again");
+        tracing::warn!(
+            ?needed,
+            "payments are settled too early: a late charge may be missed, and made again"
+        );
     }
 }
 
@@ -96,8 +126,17 @@ impl App {
         use clap::Parser as _;
 
         let database = format!("sqlite:{}", folder.path().join("orders.db").display());
-        let arguments = ["order-service", "serve", "--database", &database, "--locks", "memory://"];
-        let Role::Serve(config) = Cli::parse_from(arguments).role else { panic!("another role") };
+        let arguments = [
+            "order-service",
+            "serve",
+            "--database",
+            &database,
+            "--locks",
+            "memory://",
+        ];
+        let Role::Serve(config) = Cli::parse_from(arguments).role else {
+            panic!("another role")
+        };
         App::connect(config).await.unwrap()
     }
 }

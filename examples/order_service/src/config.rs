@@ -32,8 +32,8 @@ pub struct ServeConfig {
     /// `sqlite:FILE` or `postgres://..`.
     #[arg(long, env = "DATABASE_URL", default_value = "sqlite:orders.db")]
     pub database: String,
-    /// The store of the locks, such as `redis://127.0.0.1` or `postgres://..`. It has to keep its data over a restart. Default: the folder
-    /// `orders.db.locks`, for instances on one machine.
+    /// The store of the locks, such as `redis://127.0.0.1` or `postgres://..`. It has to keep its
+    /// data over a restart. Default: the folder `orders.db.locks`, for instances on one machine.
     #[arg(long, env = "DISTLOCK_URL")]
     pub locks: Option<String>,
     /// The payment provider.
@@ -48,11 +48,12 @@ pub struct ServeConfig {
     /// How long a request stands in line for the lock before it is told to come back.
     #[arg(long, env = "WAIT", default_value = "5s", value_parser = humantime::parse_duration)]
     pub wait: Duration,
-    /// How long the provider may take to answer. Longer than the ttl: the lease is renewed meanwhile.
+    /// How long the provider may take to answer. Longer than the ttl: the lease is renewed
+    /// meanwhile.
     #[arg(long, env = "PROVIDER_TIMEOUT", default_value = "10s", value_parser = some_time)]
     pub provider_timeout: Duration,
-    /// How long after an interrupted payment its charge may still appear in the provider's list. Until then, the order isn't charged again.
-    /// Default: twice the provider's time-out.
+    /// How long after an interrupted payment its charge may still appear in the provider's list.
+    /// Until then, the order isn't charged again. Default: twice the provider's time-out.
     #[arg(long, env = "SETTLE_AFTER", value_parser = humantime::parse_duration)]
     pub settle_after: Option<Duration>,
     /// How often the reconciliation runs, on one of all instances. `24h` means at midnight of UTC.
@@ -69,8 +70,9 @@ impl ServeConfig {
         self.settle_after.unwrap_or(self.longest_charge())
     }
 
-    /// The longest time from sending a request until the provider lists its charge. We assume that a request arrives within the
-    /// provider's time-out, and that the provider lists the charge within the same time after that.
+    /// The longest time from sending a request until the provider lists its charge. We assume that
+    /// a request arrives within the provider's time-out, and that the provider lists the charge
+    /// within the same time after that.
     pub fn longest_charge(&self) -> Duration {
         self.provider_timeout.saturating_mul(2)
     }
@@ -116,7 +118,11 @@ pub enum Protection {
 
 fn some_time(text: &str) -> Result<Duration, String> {
     let time = humantime::parse_duration(text).map_err(|why| why.to_string())?;
-    if time.is_zero() { Err("it must be more than nothing".to_owned()) } else { Ok(time) }
+    if time.is_zero() {
+        Err("it must be more than nothing".to_owned())
+    } else {
+        Ok(time)
+    }
 }
 
 fn delay(text: &str) -> Result<Delay, String> {
@@ -133,18 +139,27 @@ fn delay(text: &str) -> Result<Delay, String> {
 mod tests {
     use super::*;
 
-    /// A request may be on its way for nearly the whole time-out, and the provider then needs its own time.
+    /// A request may be on its way for nearly the whole time-out, and the provider then needs its
+    /// own time.
     #[test]
     fn a_payment_is_settled_after_two_time_outs() {
         let arguments = ["order-service", "serve", "--provider-timeout", "7s"];
-        let Role::Serve(config) = Cli::parse_from(arguments).role else { panic!("another role") };
+        let Role::Serve(config) = Cli::parse_from(arguments).role else {
+            panic!("another role")
+        };
         assert_eq!(config.settle_after(), Duration::from_secs(7 + 7));
     }
 
     #[test]
     fn a_delay_is_one_duration_or_two() {
-        assert_eq!(delay("1s"), Ok(Delay(Duration::from_secs(1)..=Duration::from_secs(1))));
-        assert_eq!(delay("100ms..3s"), Ok(Delay(Duration::from_millis(100)..=Duration::from_secs(3))));
+        assert_eq!(
+            delay("1s"),
+            Ok(Delay(Duration::from_secs(1)..=Duration::from_secs(1)))
+        );
+        assert_eq!(
+            delay("100ms..3s"),
+            Ok(Delay(Duration::from_millis(100)..=Duration::from_secs(3)))
+        );
         assert!(delay("3s..1s").is_err());
     }
 }

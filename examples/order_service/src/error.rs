@@ -17,10 +17,12 @@ pub enum Error {
     /// The lock was not to be had, or was lost.
     #[error(transparent)]
     Lock(#[from] LockError),
-    /// A later holder of the lock has been at the row: this one's lease was over without its knowing.
+    /// A later holder of the lock has been at the row: this one's lease was over without its
+    /// knowing.
     #[error("somebody who came later holds the lock; nothing was written")]
     Late,
-    /// The idempotency key was used for something else. Usually distlock notices that, and returns [`LockError::DifferentRequest`].
+    /// The idempotency key was used for something else. Usually distlock notices that, and returns
+    /// [`LockError::DifferentRequest`].
     #[error("an earlier request was a different one")]
     DifferentRequest,
     /// The provider made no charge.
@@ -69,7 +71,9 @@ impl Error {
         match self {
             Error::Lock(LockError::Busy { .. }) => "busy",
             Error::Lock(LockError::Lost { .. }) => "lost",
-            Error::Lock(LockError::DifferentRequest { .. }) | Error::DifferentRequest => "different_request",
+            Error::Lock(LockError::DifferentRequest { .. }) | Error::DifferentRequest => {
+                "different_request"
+            }
             Error::Lock(LockError::InDoubt { .. }) => "in_doubt",
             Error::Lock(_) => "lock",
             Error::Late => "late",
@@ -86,16 +90,18 @@ impl Error {
         }
     }
 
-    /// Returns the HTTP status. An `IdempotencyLayer` saves a 404, and a 409 without `Retry-After`, so only final errors get those.
+    /// Returns the HTTP status. An `IdempotencyLayer` saves a 404, and a 409 without `Retry-After`,
+    /// so only final errors get those.
     pub fn status(&self) -> StatusCode {
         match self {
             // After a lost lock, the next request finds out what was done. So that is a 503 here.
-            Error::Lock(error) if !error.is_lost() => {
-                StatusCode::from_u16(error.http_status()).unwrap_or(StatusCode::INTERNAL_SERVER_ERROR)
-            }
+            Error::Lock(error) if !error.is_lost() => StatusCode::from_u16(error.http_status())
+                .unwrap_or(StatusCode::INTERNAL_SERVER_ERROR),
             Error::NotEnough(_) => StatusCode::CONFLICT,
             Error::DifferentRequest | Error::Invalid(_) => StatusCode::UNPROCESSABLE_ENTITY,
-            Error::Lock(_) | Error::Late | Error::TimedOut | Error::Redis(_) => StatusCode::SERVICE_UNAVAILABLE,
+            Error::Lock(_) | Error::Late | Error::TimedOut | Error::Redis(_) => {
+                StatusCode::SERVICE_UNAVAILABLE
+            }
             Error::Unreadable { status, .. } => *status,
             Error::NotCharged(_) | Error::Provider(_) => StatusCode::BAD_GATEWAY,
             Error::NoAnswer(_) => StatusCode::GATEWAY_TIMEOUT,
@@ -105,14 +111,19 @@ impl Error {
         }
     }
 
-    /// What the client is told. The error's own text is for the log: it may name hosts, processes and customers.
+    /// What the client is told. The error's own text is for the log: it may name hosts, processes
+    /// and customers.
     fn message(&self) -> String {
         match self {
-            Error::Lock(LockError::Busy { .. }) => "another request is working on this; try again later".to_owned(),
+            Error::Lock(LockError::Busy { .. }) => {
+                "another request is working on this; try again later".to_owned()
+            }
             Error::Lock(LockError::InDoubt { .. }) => {
                 "an earlier payment of this order may still be charged".to_owned()
             }
-            Error::Lock(LockError::InvalidKey { .. }) => "a value in the request is empty or too long".to_owned(),
+            Error::Lock(LockError::InvalidKey { .. }) => {
+                "a value in the request is empty or too long".to_owned()
+            }
             Error::Lock(LockError::DifferentRequest { .. }) => Error::DifferentRequest.to_string(),
             Error::NoAnswer(_) => "the payment provider didn't answer".to_owned(),
             Error::Lock(_) | Error::Provider(_) | Error::Store(_) | Error::Redis(_) => {
@@ -133,7 +144,8 @@ impl Error {
     /// After what time it makes sense to ask again, where that is known.
     pub fn retry_after(&self) -> Option<Duration> {
         match self {
-            // The holder may renew its lease, so this is no promise; but if the holder has died, it is exact.
+            // The holder may renew its lease, so this is no promise; but if the holder has died, it
+            // is exact.
             Error::Lock(LockError::Busy { remaining, .. }) => Some(*remaining),
             Error::Lock(LockError::InDoubt { retry_after, .. }) => *retry_after,
             // The next request looks for the charge, which may be there already.
@@ -163,7 +175,9 @@ impl IntoResponse for Error {
         let body = json!({ "kind": self.kind(), "error": self.message() });
         let mut response = (self.status(), Json(body)).into_response();
         if let Some(after) = self.retry_after() {
-            response.headers_mut().insert(header::RETRY_AFTER, HeaderValue::from(whole_seconds(after)));
+            response
+                .headers_mut()
+                .insert(header::RETRY_AFTER, HeaderValue::from(whole_seconds(after)));
         }
         response
     }
@@ -171,7 +185,9 @@ impl IntoResponse for Error {
 
 /// Rounded up: who comes back too early comes in vain.
 fn whole_seconds(time: Duration) -> u64 {
-    u64::try_from(time.as_millis().div_ceil(1_000)).unwrap_or(u64::MAX).max(1)
+    u64::try_from(time.as_millis().div_ceil(1_000))
+        .unwrap_or(u64::MAX)
+        .max(1)
 }
 
 #[cfg(test)]
@@ -184,21 +200,45 @@ mod tests {
     async fn a_busy_file_is_503_and_a_mistake_is_500() {
         sqlx::any::install_default_drivers();
         let folder = tempfile::tempdir().unwrap();
-        let url = format!("sqlite:{}?mode=rwc", folder.path().join("orders.db").display());
+        let url = format!(
+            "sqlite:{}?mode=rwc",
+            folder.path().join("orders.db").display()
+        );
         let mut busy = AnyConnection::connect(&url).await.unwrap();
-        busy.execute(sqlx::raw_sql("BEGIN IMMEDIATE")).await.unwrap();
+        busy.execute(sqlx::raw_sql("BEGIN IMMEDIATE"))
+            .await
+            .unwrap();
         let mut other = AnyConnection::connect(&url).await.unwrap();
-        let mut status = async |sql| Error::Store(other.execute(sqlx::raw_sql(sql)).await.unwrap_err()).status();
-        let seen = [status("PRAGMA busy_timeout = 0; BEGIN IMMEDIATE").await, status("SELECT nonsense").await];
-        assert_eq!(seen, [StatusCode::SERVICE_UNAVAILABLE, StatusCode::INTERNAL_SERVER_ERROR]);
+        let mut status =
+            async |sql| Error::Store(other.execute(sqlx::raw_sql(sql)).await.unwrap_err()).status();
+        let seen = [
+            status("PRAGMA busy_timeout = 0; BEGIN IMMEDIATE").await,
+            status("SELECT nonsense").await,
+        ];
+        assert_eq!(
+            seen,
+            [
+                StatusCode::SERVICE_UNAVAILABLE,
+                StatusCode::INTERNAL_SERVER_ERROR
+            ]
+        );
     }
 
     #[tokio::test]
     async fn a_client_is_not_told_who_holds_a_lock_or_where_it_is_kept() {
-        let locks = distlock::LockManager::builder().url("memory://").owner("web-1/3121").build().await.unwrap();
+        let locks = distlock::LockManager::builder()
+            .url("memory://")
+            .owner("web-1/3121")
+            .build()
+            .await
+            .unwrap();
         let _held = locks.lock("order:42").acquire().await.unwrap();
         let busy = Error::from(locks.lock("order:42").acquire().await.unwrap_err());
-        let away = Error::from(distlock::LockManager::connect("redis://127.0.0.1:1").await.unwrap_err());
+        let away = Error::from(
+            distlock::LockManager::connect("redis://127.0.0.1:1")
+                .await
+                .unwrap_err(),
+        );
         assert!(busy.to_string().contains("web-1/3121") && away.to_string().contains("127.0.0.1"));
         assert!(!busy.message().contains("web-1") && !away.message().contains("127.0.0.1"));
     }
@@ -206,6 +246,9 @@ mod tests {
     #[test]
     fn a_pause_is_rounded_up_to_whole_seconds() {
         let rounded = |millis| whole_seconds(Duration::from_millis(millis));
-        assert_eq!([rounded(0), rounded(1), rounded(1_000), rounded(1_001)], [1, 1, 1, 2]);
+        assert_eq!(
+            [rounded(0), rounded(1), rounded(1_000), rounded(1_001)],
+            [1, 1, 1, 2]
+        );
     }
 }

@@ -1,9 +1,18 @@
-//! Orders that are paid once, however often the customer taps: distlock in front of a database and a payment provider.
+//! Orders that are paid once, however often the customer taps: distlock in front of a database and
+//! a payment provider.
 //!
-//! Begin with `pay`. `store` is the database, `service` is the HTTP around both, and `provider` is a slow and failing payment provider.
-//! `alternatives` reserves stock without a lock.
+//! Begin with `pay`. `store` is the database, `service` is the HTTP around both, and `provider` is
+//! a slow and failing payment provider. `alternatives` reserves stock without a lock.
 
-#![cfg_attr(test, allow(clippy::unwrap_used, clippy::expect_used, clippy::panic, clippy::indexing_slicing))]
+#![cfg_attr(
+    test,
+    allow(
+        clippy::unwrap_used,
+        clippy::expect_used,
+        clippy::panic,
+        clippy::indexing_slicing
+    )
+)]
 
 pub mod pay;
 pub mod store;

@@ -14,16 +14,23 @@ use crate::error::Error;
 use crate::pay::Receipt;
 
 /// For all that lasts: locks that are waited for and held, and requests.
-const BUCKETS: &[f64] = &[0.001, 0.005, 0.02, 0.1, 0.25, 0.5, 1.0, 2.5, 5.0, 10.0, 30.0];
+const BUCKETS: &[f64] = &[
+    0.001, 0.005, 0.02, 0.1, 0.25, 0.5, 1.0, 2.5, 5.0, 10.0, 30.0,
+];
 
 static METRICS: OnceLock<PrometheusHandle> = OnceLock::new();
 
 /// Starts both, for the whole process; a second call does nothing.
 pub fn start() {
-    let filter = EnvFilter::try_from_default_env().unwrap_or_else(|_| EnvFilter::new("info,sqlx=warn"));
+    let filter =
+        EnvFilter::try_from_default_env().unwrap_or_else(|_| EnvFilter::new("info,sqlx=warn"));
     // Somebody else may have set one up.
-    let _ = tracing_subscriber::fmt().with_env_filter(filter).with_writer(std::io::stderr).try_init();
-    let builder = PrometheusBuilder::new().set_buckets_for_metric(Matcher::Suffix("_seconds".to_owned()), BUCKETS);
+    let _ = tracing_subscriber::fmt()
+        .with_env_filter(filter)
+        .with_writer(std::io::stderr)
+        .try_init();
+    let builder = PrometheusBuilder::new()
+        .set_buckets_for_metric(Matcher::Suffix("_seconds".to_owned()), BUCKETS);
     match builder.and_then(PrometheusBuilder::install_recorder) {
         Ok(handle) => {
             tokio::spawn(keep_up(METRICS.get_or_init(|| handle)));
@@ -42,17 +49,28 @@ async fn keep_up(handle: &'static PrometheusHandle) {
 
 /// `GET /metrics`: those of the service and, from its feature `metrics`, those of distlock.
 pub async fn metrics() -> impl IntoResponse {
-    let text = METRICS.get().map(PrometheusHandle::render).unwrap_or_default();
+    let text = METRICS
+        .get()
+        .map(PrometheusHandle::render)
+        .unwrap_or_default();
     ([("content-type", "text/plain; version=0.0.4")], text)
 }
 
 /// Counts requests by route and status. By route, not by path: there would be one for each order.
 pub async fn count(request: Request, next: Next) -> Response {
-    let route = request.extensions().get::<MatchedPath>().map_or("none", MatchedPath::as_str).to_owned();
+    let route = request
+        .extensions()
+        .get::<MatchedPath>()
+        .map_or("none", MatchedPath::as_str)
+        .to_owned();
     let method = request.method().to_string();
     let begin = Instant::now();
     let response = next.run(request).await;
-    let labels = [("route", route), ("method", method), ("status", response.status().as_u16().to_string())];
+    let labels = [
+        ("route", route),
+        ("method", method),
+        ("status", response.status().as_u16().to_string()),
+    ];
     counter!("http_requests_total", &labels).increment(1);
     histogram!("http_request_seconds", &labels).record(begin.elapsed().as_secs_f64());
     response

@@ -1,7 +1,8 @@
 //! Paying an order once, with a provider that has no idempotency keys. This is the part to copy.
 //!
-//! distlock marks the order in its store before the charge begins. If that attempt ends without a receipt, the order is in doubt: the
-//! next call asks the provider for the charge, and charges only when it is certain that there is none.
+//! distlock marks the order in its store before the charge begins. If that attempt ends without a
+//! receipt, the order is in doubt: the next call asks the provider for the charge, and charges only
+//! when it is certain that there is none.
 
 use std::sync::Arc;
 
@@ -21,7 +22,8 @@ pub struct Receipt {
     pub charge: String,
 }
 
-/// Pays an order. However often a customer asks, and on however many devices, the card is charged once.
+/// Pays an order. However often a customer asks, and on however many devices, the card is charged
+/// once.
 ///
 /// # Errors
 ///
@@ -29,7 +31,8 @@ pub struct Receipt {
 ///
 /// # Cancel safety
 ///
-/// If the future is dropped, as when the customer hangs up, a charge that has begun goes on and saves its receipt.
+/// If the future is dropped, as when the customer hangs up, a charge that has begun goes on and
+/// saves its receipt.
 pub async fn pay(app: Arc<App>, order: String, amount: i64) -> Result<Receipt, Error> {
     // These checks come before the lock, so that their errors leave no doubt.
     let stored = app.store.order(&order).await?;
@@ -43,7 +46,8 @@ pub async fn pay(app: Arc<App>, order: String, amount: i64) -> Result<Receipt, E
     }
 }
 
-// A doubt expires with `idempotent`, too. A week gives the nightly reconciliation several chances to settle it.
+// A doubt expires with `idempotent`, too. A week gives the nightly reconciliation several chances
+// to settle it.
 #[distributed_lock(
     key = "order:<order>",
     name = "pay",
@@ -56,7 +60,11 @@ pub async fn pay(app: Arc<App>, order: String, amount: i64) -> Result<Receipt, E
     max_hold = app.max_hold(),
     manager = app.locks
 )]
-pub(crate) async fn charge_once(app: Arc<App>, order: String, amount: i64) -> Result<Receipt, Error> {
+pub(crate) async fn charge_once(
+    app: Arc<App>,
+    order: String,
+    amount: i64,
+) -> Result<Receipt, Error> {
     charge(&app, &order, amount).await
 }
 
@@ -69,7 +77,8 @@ pub(crate) async fn charge(app: &App, order: &str, amount: i64) -> Result<Receip
     }
 }
 
-/// Looks for the charge of an interrupted attempt. If there is one, this does the rest of that attempt's work.
+/// Looks for the charge of an interrupted attempt. If there is one, this does the rest of that
+/// attempt's work.
 async fn find_charge(app: &App, order: &str) -> Result<Option<Receipt>, Error> {
     match app.provider.charges_for(order).await?.into_iter().next() {
         Some(found) => Ok(Some(save_receipt(app, order, found.charge).await?)),
@@ -79,11 +88,15 @@ async fn find_charge(app: &App, order: &str) -> Result<Option<Receipt>, Error> {
 
 async fn save_receipt(app: &App, order: &str, charge: String) -> Result<Receipt, Error> {
     app.store.save_paid(order, &charge).await?;
-    Ok(Receipt { order: order.to_owned(), charge })
+    Ok(Receipt {
+        order: order.to_owned(),
+        charge,
+    })
 }
 
-/// Ends the doubt about an order, and never charges. It has the key, the name and the `recover` of `charge_once`. So distlock decides
-/// when it is certain that there is no charge, and then the body's definite error clears the doubt.
+/// Ends the doubt about an order, and never charges. It has the key, the name and the `recover` of
+/// `charge_once`. So distlock decides when it is certain that there is no charge, and then the
+/// body's definite error clears the doubt.
 #[distributed_lock(
     key = "order:<order>",
     name = "pay",
@@ -95,5 +108,7 @@ async fn save_receipt(app: &App, order: &str, charge: String) -> Result<Receipt,
     manager = app.locks
 )]
 pub(crate) async fn settle(app: &App, order: &str) -> Result<Receipt, Error> {
-    Err(Error::NotCharged("the interrupted payment is not in its list".to_owned()))
+    Err(Error::NotCharged(
+        "the interrupted payment is not in its list".to_owned(),
+    ))
 }

@@ -1,7 +1,9 @@
-//! The payment provider: a process of its own, slow and not reliable, and without idempotency. Asked twice it charges twice.
+//! The payment provider: a process of its own, slow and not reliable, and without idempotency.
+//! Asked twice it charges twice.
 //!
-//! Its contract: `POST /charge` is answered by 200 with `{"charge": ".."}` where it was charged, and by an error status with
-//! `{"charged": false}` where it was not and will not be. Any other answer is not its own, and says nothing of the charge.
+//! Its contract: `POST /charge` is answered by 200 with `{"charge": ".."}` where it was charged,
+//! and by an error status with `{"charged": false}` where it was not and will not be. Any other
+//! answer is not its own, and says nothing of the charge.
 
 mod client;
 
@@ -72,27 +74,49 @@ pub async fn serve(config: ProviderConfig) -> Result<(), Failure> {
         .route("/charge", post(charge))
         .route("/charges", get(charges))
         .route("/under-way", get(under_way))
-        .with_state(Arc::new(Provider { config, books: Mutex::default() }));
+        .with_state(Arc::new(Provider {
+            config,
+            books: Mutex::default(),
+        }));
     Ok(axum::serve(listener, router).await?)
 }
 
-/// The request goes on when its caller has hung up or died, as it does at a real provider: hence the task.
-async fn charge(State(provider): State<Arc<Provider>>, Json(wanted): Json<Wanted>) -> (StatusCode, Json<Value>) {
+/// The request goes on when its caller has hung up or died, as it does at a real provider: hence
+/// the task.
+async fn charge(
+    State(provider): State<Arc<Provider>>,
+    Json(wanted): Json<Wanted>,
+) -> (StatusCode, Json<Value>) {
     let at_work = tokio::spawn(async move { provider.charge(wanted).await });
     match at_work.await {
         Ok(Some(charge)) => (StatusCode::OK, Json(json!({ "charge": charge }))),
-        Ok(None) => (StatusCode::INTERNAL_SERVER_ERROR, Json(json!({ "charged": false }))),
+        Ok(None) => (
+            StatusCode::INTERNAL_SERVER_ERROR,
+            Json(json!({ "charged": false })),
+        ),
         // It panicked, and nobody knows how far it came.
-        Err(_) => (StatusCode::INTERNAL_SERVER_ERROR, Json(json!({ "error": "a mistake of ours" }))),
+        Err(_) => (
+            StatusCode::INTERNAL_SERVER_ERROR,
+            Json(json!({ "error": "a mistake of ours" })),
+        ),
     }
 }
 
-async fn charges(State(provider): State<Arc<Provider>>, Query(filter): Query<Filter>) -> Json<Vec<Charge>> {
-    let is_wanted = |charge: &&Charge| filter.order.as_ref().is_none_or(|order| *order == charge.order);
+async fn charges(
+    State(provider): State<Arc<Provider>>,
+    Query(filter): Query<Filter>,
+) -> Json<Vec<Charge>> {
+    let is_wanted = |charge: &&Charge| {
+        filter
+            .order
+            .as_ref()
+            .is_none_or(|order| *order == charge.order)
+    };
     Json(provider.with_books(|books| books.charges.iter().filter(is_wanted).cloned().collect()))
 }
 
-/// A real provider wouldn't tell. The tests wait for a payment to be here, to break something in the middle of it.
+/// A real provider wouldn't tell. The tests wait for a payment to be here, to break something in
+/// the middle of it.
 async fn under_way(State(provider): State<Arc<Provider>>) -> Json<BTreeMap<String, usize>> {
     Json(provider.with_books(|books| books.under_way.clone()))
 }
@@ -104,13 +128,21 @@ impl Provider {
         self.with_books(|books| *books.under_way.entry(order.clone()).or_default() += 1);
         tokio::time::sleep(self.delay()).await;
         let fails = fastrand::f64() < self.config.failure_rate;
-        let at_ms = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default().as_millis();
+        let at_ms = SystemTime::now()
+            .duration_since(UNIX_EPOCH)
+            .unwrap_or_default()
+            .as_millis();
         let charge = uuid::Uuid::new_v4().to_string();
         self.with_books(|books| {
             books.leave(&order);
             if !fails {
                 let at_ms = u64::try_from(at_ms).unwrap_or(u64::MAX);
-                books.charges.push(Charge { charge: charge.clone(), order, amount, at_ms });
+                books.charges.push(Charge {
+                    charge: charge.clone(),
+                    order,
+                    amount,
+                    at_ms,
+                });
             }
         });
         if fails {

@@ -31,7 +31,8 @@ pub struct Report {
 }
 
 impl Report {
-    /// Only where somebody else is at it: that the locks can't be asked, or this one was lost, leaves the job undone.
+    /// Only where somebody else is at it: that the locks can't be asked, or this one was lost,
+    /// leaves the job undone.
     fn skipped_if_busy(why: LockError) -> Result<Report, Error> {
         if !matches!(why, LockError::Busy { .. }) {
             return Err(why.into());
@@ -41,11 +42,13 @@ impl Report {
     }
 }
 
-/// Compares the orders with the provider's charges, and settles the payments in doubt. `POST /reconcile` calls this, too.
+/// Compares the orders with the provider's charges, and settles the payments in doubt.
+/// `POST /reconcile` calls this, too.
 ///
 /// # Errors
 ///
-/// Those of the lock, the database and the provider. That somebody else has the lock is none: then it is skipped.
+/// Those of the lock, the database and the provider. That somebody else has the lock is none: then
+/// it is skipped.
 #[distributed_lock(
     key = "reconcile",
     global,
@@ -54,12 +57,17 @@ impl Report {
     manager = app.locks
 )]
 pub async fn reconcile(app: &App) -> Result<Report, Error> {
-    let mut report = Report { ran: true, ..Report::default() };
+    let mut report = Report {
+        ran: true,
+        ..Report::default()
+    };
     // Before the charges are listed: an order that is paid in between would have none on the list.
     let paid = app.store.paid_orders().await?;
     report.compare(paid, app.provider.charges().await?);
     for doubt in app.locks.doubts("order:").await? {
-        let Some(order) = doubt.key.strip_prefix("order:") else { continue };
+        let Some(order) = doubt.key.strip_prefix("order:") else {
+            continue;
+        };
         match pay::settle(app, order).await {
             Ok(_) | Err(Error::NotCharged(_)) => report.settled += 1,
             Err(why) => {

@@ -29,8 +29,9 @@ const AFTER_THE_LAST_PAYMENT: Duration = Duration::from_secs(5);
 
 /// Serves until the process is told to end. Prints `listening on http://..` first.
 ///
-/// Told to end, it takes no more connections, lets the payments that are under way finish for as long as the provider may take,
-/// and answers those that wait for a lock with 503. Some seconds later it ends whoever is still connected.
+/// Told to end, it takes no more connections, lets the payments that are under way finish for as
+/// long as the provider may take, and answers those that wait for a lock with 503. Some seconds
+/// later it ends whoever is still connected.
 ///
 /// # Errors
 ///
@@ -56,9 +57,14 @@ pub async fn serve(config: ServeConfig) -> Result<(), Failure> {
     }
     drop(tell);
     // A client that sends half of a request would hold it up for ever.
-    let patience = app.config.provider_timeout.saturating_add(AFTER_THE_LAST_PAYMENT);
-    let (outcome, ()) =
-        tokio::join!(tokio::time::timeout(patience, server), app.locks.shutdown(app.config.provider_timeout));
+    let patience = app
+        .config
+        .provider_timeout
+        .saturating_add(AFTER_THE_LAST_PAYMENT);
+    let (outcome, ()) = tokio::join!(
+        tokio::time::timeout(patience, server),
+        app.locks.shutdown(app.config.provider_timeout)
+    );
     let Ok(outcome) = outcome else {
         tracing::warn!("somebody is still connected");
         return Ok(());
@@ -70,7 +76,10 @@ pub async fn serve(config: ServeConfig) -> Result<(), Failure> {
 pub fn router(app: Arc<App>) -> Router {
     // This service has no login. Yours returns the id of the authenticated customer.
     let once = IdempotencyLayer::new(app.locks.clone(), "api", |_| Some("anonymous".to_owned()));
-    let once = once.required(true).wait(app.config.wait).max_hold(app.longest_request());
+    let once = once
+        .required(true)
+        .wait(app.config.wait)
+        .max_hold(app.longest_request());
     let pay = match app.config.protection {
         Protection::DeviceKey => post(handlers::pay).route_layer(once.clone()),
         _ => post(handlers::pay),
@@ -97,7 +106,9 @@ pub fn router(app: Arc<App>) -> Router {
 
 /// Also of one that sends its body too slowly.
 async fn in_time(State(app): State<Arc<App>>, request: Request, next: Next) -> Response {
-    app.in_time(async { Ok(next.run(request).await) }).await.unwrap_or_else(IntoResponse::into_response)
+    app.in_time(async { Ok(next.run(request).await) })
+        .await
+        .unwrap_or_else(IntoResponse::into_response)
 }
 
 /// SIGINT from a terminal, SIGTERM from whatever runs services.

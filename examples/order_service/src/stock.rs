@@ -1,4 +1,5 @@
-//! Stock that is reserved under a lock. [`alternatives`](crate::alternatives) shows how to do it without one.
+//! Stock that is reserved under a lock. [`alternatives`](crate::alternatives) shows how to do it
+//! without one.
 
 use distlock::{FencingToken, distributed_lock};
 use sqlx::Row;
@@ -31,7 +32,8 @@ pub async fn reserve(app: &App, sku: &str, count: i64) -> Result<i64, Error> {
     Ok(left)
 }
 
-/// Sets how many pieces there are. This takes the same lock, so it never comes between what a reservation reads and what it writes.
+/// Sets how many pieces there are. This takes the same lock, so it never comes between what a
+/// reservation reads and what it writes.
 ///
 /// # Errors
 ///
@@ -51,7 +53,8 @@ pub async fn set(app: &App, sku: &str, count: i64) -> Result<(), Error> {
 }
 
 impl Store {
-    /// Sets how many pieces there are, and raises the fence. So a reservation that comes too late can't undo it.
+    /// Sets how many pieces there are, and raises the fence. So a reservation that comes too late
+    /// can't undo it.
     ///
     /// # Errors
     ///
@@ -60,7 +63,10 @@ impl Store {
         let upsert = "INSERT INTO stock (sku, fence, count) VALUES ($1, $2, $3)
                       ON CONFLICT (sku) DO UPDATE SET count = excluded.count, version = stock.version + 1, fence = $2
                       WHERE stock.fence <= $2";
-        let upsert = sqlx::query(upsert).bind(sku).bind(i64::from(token)).bind(count);
+        let upsert = sqlx::query(upsert)
+            .bind(sku)
+            .bind(i64::from(token))
+            .bind(count);
         taken(upsert.execute(&self.pool).await?.rows_affected())
     }
 
@@ -71,18 +77,27 @@ impl Store {
     /// [`Error::NotFound`] if there is no such stock.
     pub async fn stock(&self, sku: &str) -> Result<i64, Error> {
         let select = sqlx::query_scalar("SELECT count FROM stock WHERE sku = $1").bind(sku);
-        select.fetch_optional(&self.pool).await?.ok_or(Error::NotFound("stock"))
+        select
+            .fetch_optional(&self.pool)
+            .await?
+            .ok_or(Error::NotFound("stock"))
     }
 
-    /// Reads how many pieces there are, as the holder of the lock, and saves the fencing token in the same statement. So this reads all
-    /// that earlier holders have written, and the database refuses what they would write from now on.
+    /// Reads how many pieces there are, as the holder of the lock, and saves the fencing token in
+    /// the same statement. So this reads all that earlier holders have written, and the database
+    /// refuses what they would write from now on.
     ///
     /// # Errors
     ///
-    /// [`Error::Late`] if a later holder has already used the stock, [`Error::NotFound`] if there is no such stock.
+    /// [`Error::Late`] if a later holder has already used the stock, [`Error::NotFound`] if there
+    /// is no such stock.
     pub async fn enter_stock(&self, sku: &str, token: FencingToken) -> Result<i64, Error> {
         let update = "UPDATE stock SET fence = $2 WHERE sku = $1 AND fence <= $2 RETURNING count";
-        let rows = sqlx::query(update).bind(sku).bind(i64::from(token)).fetch_all(&self.pool).await?;
+        let rows = sqlx::query(update)
+            .bind(sku)
+            .bind(i64::from(token))
+            .fetch_all(&self.pool)
+            .await?;
         match rows.first() {
             Some(row) => Ok(row.try_get(0)?),
             None => self.stock(sku).await.and(Err(Error::Late)),
@@ -94,9 +109,17 @@ impl Store {
     /// # Errors
     ///
     /// [`Error::Late`] if a later holder has already used the stock.
-    pub async fn write_stock(&self, sku: &str, count: i64, token: FencingToken) -> Result<(), Error> {
+    pub async fn write_stock(
+        &self,
+        sku: &str,
+        count: i64,
+        token: FencingToken,
+    ) -> Result<(), Error> {
         let update = "UPDATE stock SET count = $3 WHERE sku = $1 AND fence <= $2";
-        let update = sqlx::query(update).bind(sku).bind(i64::from(token)).bind(count);
+        let update = sqlx::query(update)
+            .bind(sku)
+            .bind(i64::from(token))
+            .bind(count);
         taken(update.execute(&self.pool).await?.rows_affected())
     }
 }

@@ -25,8 +25,9 @@ enum Kind {
 }
 
 impl Kind {
-    /// How long a statement may wait for its turn: on `SQLite` long enough for a hundred requests that write into one file. Elsewhere
-    /// nobody has to wait long, and who does had better be told that the database is away.
+    /// How long a statement may wait for its turn: on `SQLite` long enough for a hundred requests
+    /// that write into one file. Elsewhere nobody has to wait long, and who does had better be told
+    /// that the database is away.
     fn patience(self) -> Duration {
         Duration::from_secs(match self {
             Kind::Sqlite => 30,
@@ -43,13 +44,19 @@ impl Store {
     /// Where the database is not to be had.
     pub async fn open(url: &str) -> sqlx::Result<Store> {
         sqlx::any::install_default_drivers();
-        let kind = if url.starts_with("sqlite:") { Kind::Sqlite } else { Kind::Postgres };
+        let kind = if url.starts_with("sqlite:") {
+            Kind::Sqlite
+        } else {
+            Kind::Postgres
+        };
         let url = match kind {
             // Makes the file if it is missing.
             Kind::Sqlite if !url.contains('?') => format!("{url}?mode=rwc"),
             _ => url.to_owned(),
         };
-        let options = AnyPoolOptions::new().max_connections(8).acquire_timeout(kind.patience());
+        let options = AnyPoolOptions::new()
+            .max_connections(8)
+            .acquire_timeout(kind.patience());
         let options = options.after_connect(move |connection, _| {
             Box::pin(async move {
                 if kind == Kind::Sqlite {
@@ -59,7 +66,10 @@ impl Store {
                 Ok(())
             })
         });
-        let store = Store { pool: options.connect(&url).await?, kind };
+        let store = Store {
+            pool: options.connect(&url).await?,
+            kind,
+        };
         store.make_tables().await?;
         Ok(store)
     }
@@ -69,21 +79,27 @@ impl Store {
         let mut transaction = match self.kind {
             Kind::Sqlite => {
                 // Readers don't hold up the writer then. It can't be set inside of a transaction.
-                sqlx::raw_sql("PRAGMA journal_mode = WAL").execute(&self.pool).await?;
+                sqlx::raw_sql("PRAGMA journal_mode = WAL")
+                    .execute(&self.pool)
+                    .await?;
                 self.pool.begin_with("BEGIN IMMEDIATE").await?
             }
             Kind::Postgres => {
                 let mut transaction = self.pool.begin().await?;
-                sqlx::raw_sql("SELECT pg_advisory_xact_lock(7203)").execute(&mut *transaction).await?;
+                sqlx::raw_sql("SELECT pg_advisory_xact_lock(7203)")
+                    .execute(&mut *transaction)
+                    .await?;
                 transaction
             }
         };
-        sqlx::raw_sql(include_str!("schema.sql")).execute(&mut *transaction).await?;
+        sqlx::raw_sql(include_str!("schema.sql"))
+            .execute(&mut *transaction)
+            .await?;
         transaction.commit().await
     }
 
-    /// Begins a transaction that reads and then writes: on `SQLite` it has to say so from the start, or it would find at its
-    /// first write that somebody else was faster.
+    /// Begins a transaction that reads and then writes: on `SQLite` it has to say so from the
+    /// start, or it would find at its first write that somebody else was faster.
     pub(crate) async fn begin(&self) -> sqlx::Result<sqlx::Transaction<'static, sqlx::Any>> {
         match self.kind {
             Kind::Sqlite => self.pool.begin_with("BEGIN IMMEDIATE").await,
@@ -91,7 +107,8 @@ impl Store {
         }
     }
 
-    /// What locks the rows of a `SELECT` until the transaction ends. On `SQLite` the transaction has locked all of them.
+    /// What locks the rows of a `SELECT` until the transaction ends. On `SQLite` the transaction
+    /// has locked all of them.
     pub(crate) fn for_update(&self) -> &'static str {
         match self.kind {
             Kind::Sqlite => "",
@@ -111,7 +128,10 @@ impl Store {
     /// Where there is none soon.
     pub async fn ping(&self) -> sqlx::Result<()> {
         let ping = sqlx::query("SELECT 1").execute(&self.pool);
-        tokio::time::timeout(Duration::from_secs(2), ping).await.map_err(|_| sqlx::Error::PoolTimedOut)?.map(drop)
+        tokio::time::timeout(Duration::from_secs(2), ping)
+            .await
+            .map_err(|_| sqlx::Error::PoolTimedOut)?
+            .map(drop)
     }
 }
 
@@ -130,13 +150,17 @@ pub(crate) fn is_away(why: &sqlx::Error) -> bool {
     }
 }
 
-/// Postgres has codes of five characters, by class: 08 for connections that failed, 40 for what was rolled back for the sake of
-/// others, 53 for too little of something, 57 for an operator who ends it. `SQLite` has numbers: in the lowest byte, 5 is busy and 6
-/// is locked.
+/// Postgres has codes of five characters, by class: 08 for connections that failed, 40 for what was
+/// rolled back for the sake of others, 53 for too little of something, 57 for an operator who ends
+/// it. `SQLite` has numbers: in the lowest byte, 5 is busy and 6 is locked.
 fn says_away(code: &str) -> bool {
     match code.len() {
-        5 => ["08", "40", "53", "57"].iter().any(|class| code.starts_with(class)),
-        _ => code.parse::<u32>().is_ok_and(|code| matches!(code & 0xff, 5 | 6)),
+        5 => ["08", "40", "53", "57"]
+            .iter()
+            .any(|class| code.starts_with(class)),
+        _ => code
+            .parse::<u32>()
+            .is_ok_and(|code| matches!(code & 0xff, 5 | 6)),
     }
 }
 
@@ -149,7 +173,10 @@ mod tests {
         let shutdown_crash_start_connection_too_many_and_deadlock =
             ["57P01", "57P02", "57P03", "08006", "53300", "40P01"];
         let busy_busy_snapshot_and_locked = ["5", "517", "6"];
-        for code in shutdown_crash_start_connection_too_many_and_deadlock.iter().chain(&busy_busy_snapshot_and_locked) {
+        for code in shutdown_crash_start_connection_too_many_and_deadlock
+            .iter()
+            .chain(&busy_busy_snapshot_and_locked)
+        {
             assert!(says_away(code), "{code}");
         }
         for code in ["23505", "22021", "42P01", "1", "19", "2067"] {

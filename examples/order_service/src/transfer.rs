@@ -1,6 +1,7 @@
 //! A transfer between two accounts. It locks both.
 //!
-//! Inside one database, a transaction that locks both rows would do. You need the locks if the accounts are in two databases.
+//! Inside one database, a transaction that locks both rows would do. You need the locks if the
+//! accounts are in two databases.
 
 use distlock::{FencingToken, Lease, distributed_lock};
 use serde::{Deserialize, Serialize};
@@ -21,13 +22,15 @@ pub struct Transfer {
     pub amount: i64,
 }
 
-/// Moves money, once for each `key`, which the `IdempotencyLayer` makes of the request's header. The customer may want to send the same
-/// amount again, so nothing but this key says whether two requests are one transfer.
+/// Moves money, once for each `key`, which the `IdempotencyLayer` makes of the request's header.
+/// The customer may want to send the same amount again, so nothing but this key says whether two
+/// requests are one transfer.
 ///
 /// # Errors
 ///
-/// [`Error::NotEnough`], [`Error::NotFound`], [`Error::DifferentRequest`], and those of the lock and the database. After a lost lock, the
-/// money may have been moved. The same request with the same key may be sent again after every error.
+/// [`Error::NotEnough`], [`Error::NotFound`], [`Error::DifferentRequest`], and those of the lock
+/// and the database. After a lost lock, the money may have been moved. The same request with the
+/// same key may be sent again after every error.
 #[distributed_lock(
     keys = ["account:<transfer.from>", "account:<transfer.to>"],
     wait = app.config.wait,
@@ -38,7 +41,9 @@ pub struct Transfer {
 )]
 pub async fn transfer(app: &App, key: &str, transfer: &Transfer) -> Result<(), Error> {
     if transfer.from == transfer.to || transfer.amount <= 0 {
-        return Err(Error::Invalid("a transfer has two accounts and a positive amount"));
+        return Err(Error::Invalid(
+            "a transfer has two accounts and a positive amount",
+        ));
     }
     // An earlier call may have moved the money, and crashed before distlock could save that.
     match app.store.transfer(key).await? {
@@ -58,8 +63,13 @@ async fn move_money(
     let Transfer { from, to, amount } = transfer;
     let from_balance = app.store.enter_account(from, token).await?;
     let to_balance = app.store.enter_account(to, token).await?;
-    let left = from_balance.checked_sub(*amount).filter(|left| *left >= 0).ok_or(Error::NotEnough("money"))?;
-    let sum = to_balance.checked_add(*amount).ok_or(Error::Invalid("no account holds so much"))?;
+    let left = from_balance
+        .checked_sub(*amount)
+        .filter(|left| *left >= 0)
+        .ok_or(Error::NotEnough("money"))?;
+    let sum = to_balance
+        .checked_add(*amount)
+        .ok_or(Error::Invalid("no account holds so much"))?;
 
     let mut transaction = app.store.pool.begin().await?;
     write_balance(&mut transaction, from, left, token).await?;
@@ -90,10 +100,18 @@ pub async fn write_balance(
 /// # Errors
 ///
 /// [`Error::Late`] if another call has already made the transfer.
-pub async fn save_transfer(connection: &mut AnyConnection, key: &str, transfer: &Transfer) -> Result<(), Error> {
+pub async fn save_transfer(
+    connection: &mut AnyConnection,
+    key: &str,
+    transfer: &Transfer,
+) -> Result<(), Error> {
     let insert = "INSERT INTO transfers (key, sender, receiver, amount) VALUES ($1, $2, $3, $4)
                   ON CONFLICT (key) DO NOTHING";
-    let insert = sqlx::query(insert).bind(key).bind(&transfer.from).bind(&transfer.to).bind(transfer.amount);
+    let insert = sqlx::query(insert)
+        .bind(key)
+        .bind(&transfer.from)
+        .bind(&transfer.to)
+        .bind(transfer.amount);
     taken(insert.execute(connection).await?.rows_affected())
 }
 
@@ -104,8 +122,11 @@ impl Store {
     ///
     /// Those of the database.
     pub async fn transfer(&self, key: &str) -> sqlx::Result<Option<Transfer>> {
-        let select = sqlx::query("SELECT sender, receiver, amount FROM transfers WHERE key = $1").bind(key);
-        let Some(row) = select.fetch_optional(&self.pool).await? else { return Ok(None) };
+        let select =
+            sqlx::query("SELECT sender, receiver, amount FROM transfers WHERE key = $1").bind(key);
+        let Some(row) = select.fetch_optional(&self.pool).await? else {
+            return Ok(None);
+        };
         Ok(Some(Transfer {
             from: row.try_get("sender")?,
             to: row.try_get("receiver")?,
@@ -120,7 +141,9 @@ impl Store {
     /// Those of the database.
     pub async fn add_account(&self, balance: i64) -> sqlx::Result<String> {
         let id = uuid::Uuid::new_v4().to_string();
-        let insert = sqlx::query("INSERT INTO accounts (id, balance) VALUES ($1, $2)").bind(&id).bind(balance);
+        let insert = sqlx::query("INSERT INTO accounts (id, balance) VALUES ($1, $2)")
+            .bind(&id)
+            .bind(balance);
         insert.execute(&self.pool).await?;
         Ok(id)
     }
@@ -132,17 +155,26 @@ impl Store {
     /// [`Error::NotFound`] if there is no such account.
     pub async fn balance(&self, id: &str) -> Result<i64, Error> {
         let select = sqlx::query_scalar("SELECT balance FROM accounts WHERE id = $1").bind(id);
-        select.fetch_optional(&self.pool).await?.ok_or(Error::NotFound("account"))
+        select
+            .fetch_optional(&self.pool)
+            .await?
+            .ok_or(Error::NotFound("account"))
     }
 
     /// Reads an account's balance as the holder of its lock: see [`Store::enter_stock`].
     ///
     /// # Errors
     ///
-    /// [`Error::Late`] if a later holder has already used the account, [`Error::NotFound`] if there is no such account.
+    /// [`Error::Late`] if a later holder has already used the account, [`Error::NotFound`] if there
+    /// is no such account.
     pub async fn enter_account(&self, id: &str, token: FencingToken) -> Result<i64, Error> {
-        let update = "UPDATE accounts SET fence = $2 WHERE id = $1 AND fence <= $2 RETURNING balance";
-        let rows = sqlx::query(update).bind(id).bind(i64::from(token)).fetch_all(&self.pool).await?;
+        let update =
+            "UPDATE accounts SET fence = $2 WHERE id = $1 AND fence <= $2 RETURNING balance";
+        let rows = sqlx::query(update)
+            .bind(id)
+            .bind(i64::from(token))
+            .fetch_all(&self.pool)
+            .await?;
         match rows.first() {
             Some(row) => Ok(row.try_get(0)?),
             None => self.balance(id).await.and(Err(Error::Late)),
@@ -154,17 +186,34 @@ impl Store {
 mod tests {
     use super::*;
 
-    /// distlock looks at the lease before each poll of a function. This is about what comes after, in the same poll.
+    /// distlock looks at the lease before each poll of a function. This is about what comes after,
+    /// in the same poll.
     #[tokio::test]
     async fn money_is_not_moved_under_a_lease_that_is_over() {
         let folder = tempfile::tempdir().unwrap();
         let app = App::in_folder(&folder).await;
-        let (from, to) = (app.store.add_account(10).await.unwrap(), app.store.add_account(0).await.unwrap());
-        let guard = app.locks.lock("over").fencing_token(true).acquire().await.unwrap();
-        let (lease, token) = (guard.lease().clone(), guard.lease().fencing_token().unwrap());
+        let (from, to) = (
+            app.store.add_account(10).await.unwrap(),
+            app.store.add_account(0).await.unwrap(),
+        );
+        let guard = app
+            .locks
+            .lock("over")
+            .fencing_token(true)
+            .acquire()
+            .await
+            .unwrap();
+        let (lease, token) = (
+            guard.lease().clone(),
+            guard.lease().fencing_token().unwrap(),
+        );
         guard.release().await.unwrap();
 
-        let transfer = Transfer { from, to, amount: 1 };
+        let transfer = Transfer {
+            from,
+            to,
+            amount: 1,
+        };
         let outcome = move_money(&app, "key", &transfer, &lease, token).await;
         assert!(matches!(outcome, Err(Error::Lock(_))), "{outcome:?}");
         assert_eq!(app.store.balance(&transfer.to).await.unwrap(), 0);
@@ -175,8 +224,15 @@ mod tests {
     async fn money_is_moved_once_even_if_distlock_has_forgotten_it() {
         let folder = tempfile::tempdir().unwrap();
         let app = App::in_folder(&folder).await;
-        let (from, to) = (app.store.add_account(10).await.unwrap(), app.store.add_account(0).await.unwrap());
-        let first = Transfer { from, to, amount: 10 };
+        let (from, to) = (
+            app.store.add_account(10).await.unwrap(),
+            app.store.add_account(0).await.unwrap(),
+        );
+        let first = Transfer {
+            from,
+            to,
+            amount: 10,
+        };
         for _ in 0..2 {
             transfer(&app, "key", &first).await.unwrap();
         }

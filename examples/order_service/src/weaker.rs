@@ -1,4 +1,5 @@
-//! Payments with less protection than [`pay`](crate::pay::pay). The drill compares them. Don't copy them.
+//! Payments with less protection than [`pay`](crate::pay::pay). The drill compares them. Don't copy
+//! them.
 
 use std::sync::Arc;
 
@@ -44,7 +45,10 @@ async fn once(app: &App, order: &str, amount: i64) -> Result<Receipt, Error> {
 
 async fn charge_if_open(app: &App, order: &str, amount: i64) -> Result<Receipt, Error> {
     match app.store.order(order).await?.charge {
-        Some(charge) => Ok(Receipt { order: order.to_owned(), charge }),
+        Some(charge) => Ok(Receipt {
+            order: order.to_owned(),
+            charge,
+        }),
         None => charge(app, order, amount).await,
     }
 }

@@ -23,7 +23,8 @@ const PATIENCE: Duration = Duration::from_secs(60);
 
 /// Panels that are right to stay empty where a test can't be sure of what they show.
 const MAY_BE_EMPTY: &[&str] = &[
-    // Whether something is left behind, and whether a release goes unanswered, is a matter of a moment.
+    // Whether something is left behind, and whether a release goes unanswered, is a matter of a
+    // moment.
     "Reclaims, and releases without an answer",
 ];
 
@@ -33,20 +34,29 @@ struct Process(Child);
 impl Process {
     fn start(command: &mut Command) -> Process {
         let program = command.get_program().to_owned();
-        Process(
-            command
-                .spawn()
-                .unwrap_or_else(|why| panic!("{}: {why}; `cargo xtask full` installs it", program.display())),
-        )
+        Process(command.spawn().unwrap_or_else(|why| {
+            panic!(
+                "{}: {why}; `cargo xtask full` installs it",
+                program.display()
+            )
+        }))
     }
 
     /// Starts the service or its provider, and returns where it listens.
     fn of_ours(arguments: &[&str]) -> (Process, String) {
         let mut command = Command::new(env!("CARGO_BIN_EXE_order-service"));
-        let mut process = Process::start(command.args(arguments).stdout(Stdio::piped()).stderr(Stdio::null()));
+        let mut process = Process::start(
+            command
+                .args(arguments)
+                .stdout(Stdio::piped())
+                .stderr(Stdio::null()),
+        );
         let mut lines = BufReader::new(process.0.stdout.take().unwrap()).lines();
         let line = lines.next().expect("it ended before it listened").unwrap();
-        let address = line.strip_prefix("listening on ").unwrap_or_else(|| panic!("unexpected: {line}")).to_owned();
+        let address = line
+            .strip_prefix("listening on ")
+            .unwrap_or_else(|| panic!("unexpected: {line}"))
+            .to_owned();
         // What it says later has to go somewhere.
         std::thread::spawn(move || lines.for_each(drop));
         (process, address)
@@ -69,11 +79,19 @@ struct Service {
 }
 
 impl Service {
-    /// A charge takes longer than the lease, so that there are renewals; and nobody waits long for a lock, so that it is found busy.
+    /// A charge takes longer than the lease, so that there are renewals; and nobody waits long for
+    /// a lock, so that it is found busy.
     async fn start(folder: &Path) -> Service {
         let redis = Server::start().await;
-        let (provider, provider_address) =
-            Process::of_ours(&["provider", "--listen", "127.0.0.1:0", "--delay", "2s", "--failure-rate", "0"]);
+        let (provider, provider_address) = Process::of_ours(&[
+            "provider",
+            "--listen",
+            "127.0.0.1:0",
+            "--delay",
+            "2s",
+            "--failure-rate",
+            "0",
+        ]);
         let database = format!("sqlite:{}", folder.join("orders.db").display());
         let (service, address) = Process::of_ours(&[
             "serve",
@@ -90,19 +108,35 @@ impl Service {
             "--wait",
             "100ms",
         ]);
-        Service { redis, address, client: Client::new(), _others: [provider, service] }
+        Service {
+            redis,
+            address,
+            client: Client::new(),
+            _others: [provider, service],
+        }
     }
 
     async fn create_order(&self) -> String {
         let url = format!("{}/orders", self.address);
-        let order = self.client.post(url).json(&json!({ "amount": 1_200 })).send().await.unwrap();
+        let order = self
+            .client
+            .post(url)
+            .json(&json!({ "amount": 1_200 }))
+            .send()
+            .await
+            .unwrap();
         let order: Value = order.error_for_status().unwrap().json().await.unwrap();
         order["id"].as_str().unwrap().to_owned()
     }
 
     async fn pay(&self, order: &str) -> u16 {
         let url = format!("{}/orders/{order}/pay", self.address);
-        let paid = self.client.post(url).json(&json!({ "amount": 1_200 })).send().await;
+        let paid = self
+            .client
+            .post(url)
+            .json(&json!({ "amount": 1_200 }))
+            .send()
+            .await;
         paid.unwrap().status().as_u16()
     }
 
@@ -112,7 +146,11 @@ impl Service {
         let (one, other) = tokio::join!(self.pay(&order), self.pay(&order));
         let mut both = [one, other];
         both.sort_unstable();
-        assert_eq!(both, [200, 409], "one pays, and the other finds the order busy");
+        assert_eq!(
+            both,
+            [200, 409],
+            "one pays, and the other finds the order busy"
+        );
     }
 
     /// A payment that loses its lock, since Redis stands still.
@@ -120,7 +158,10 @@ impl Service {
         let order = self.create_order().await;
         let payment = self.pay(&order);
         let outage = async {
-            eventually("the payment holds its lock", async || self.held().await >= 1.0).await;
+            eventually("the payment holds its lock", async || {
+                self.held().await >= 1.0
+            })
+            .await;
             self.redis.freeze();
         };
         let (status, ()) = tokio::join!(payment, outage);
@@ -132,10 +173,18 @@ impl Service {
 
     /// What `/metrics` says of locks that are held.
     async fn held(&self) -> f64 {
-        let metrics = self.client.get(format!("{}/metrics", self.address)).send().await.unwrap();
+        let metrics = self
+            .client
+            .get(format!("{}/metrics", self.address))
+            .send()
+            .await
+            .unwrap();
         let metrics = metrics.text().await.unwrap();
-        let held = metrics.lines().filter(|line| line.starts_with("distlock_held{"));
-        held.filter_map(|line| line.rsplit(' ').next()?.parse::<f64>().ok()).sum()
+        let held = metrics
+            .lines()
+            .filter(|line| line.starts_with("distlock_held{"));
+        held.filter_map(|line| line.rsplit(' ').next()?.parse::<f64>().ok())
+            .sum()
     }
 }
 
@@ -161,27 +210,54 @@ impl Prometheus {
         let listen = format!("127.0.0.1:{}", free_port());
         let mut command = Command::new("prometheus");
         command.arg(format!("--config.file={}", file.display()));
-        command.arg(format!("--storage.tsdb.path={}", folder.join("tsdb").display()));
-        command.arg(format!("--web.listen-address={listen}")).arg("--log.level=error");
+        command.arg(format!(
+            "--storage.tsdb.path={}",
+            folder.join("tsdb").display()
+        ));
+        command
+            .arg(format!("--web.listen-address={listen}"))
+            .arg("--log.level=error");
         let process = Process::start(&mut command);
-        let prometheus = Prometheus { address: format!("http://{listen}"), client: Client::new(), _process: process };
-        eventually("Prometheus has scraped the service", async || prometheus.has_data("up == 1").await.is_ok()).await;
+        let prometheus = Prometheus {
+            address: format!("http://{listen}"),
+            client: Client::new(),
+            _process: process,
+        };
+        eventually("Prometheus has scraped the service", async || {
+            prometheus.has_data("up == 1").await.is_ok()
+        })
+        .await;
         prometheus
     }
 
     async fn get(&self, path: &str, query: &[(&str, &str)]) -> Result<Value, String> {
         let url = format!("{}/api/v1/{path}", self.address);
-        let answer = self.client.get(url).query(query).send().await.map_err(|error| error.to_string())?;
+        let answer = self
+            .client
+            .get(url)
+            .query(query)
+            .send()
+            .await
+            .map_err(|error| error.to_string())?;
         let answer: Value = answer.json().await.map_err(|error| error.to_string())?;
-        if answer["status"] == "success" { Ok(answer["data"].clone()) } else { Err(answer.to_string()) }
+        if answer["status"] == "success" {
+            Ok(answer["data"].clone())
+        } else {
+            Err(answer.to_string())
+        }
     }
 
     /// Whether there is a value that is a number; the quotient of nothing by nothing is none.
     async fn has_data(&self, query: &str) -> Result<(), String> {
         let data = self.get("query", &[("query", query)]).await?;
         let values = data["result"].as_array().ok_or("no result")?.iter();
-        let mut numbers = values.filter_map(|series| series["value"][1].as_str()).filter(|value| *value != "NaN");
-        numbers.next().map(|_| ()).ok_or_else(|| format!("no data: {data}"))
+        let mut numbers = values
+            .filter_map(|series| series["value"][1].as_str())
+            .filter(|value| *value != "NaN");
+        numbers
+            .next()
+            .map(|_| ())
+            .ok_or_else(|| format!("no data: {data}"))
     }
 }
 
@@ -193,7 +269,10 @@ async fn each_query_of_the_dashboard_is_answered_by_a_real_prometheus() {
     // A rate needs a counter that is there, and grows.
     service.pay_twice().await;
     eventually("the first payment is scraped", async || {
-        prometheus.has_data(r#"distlock_acquires_total{result="acquired"}"#).await.is_ok()
+        prometheus
+            .has_data(r#"distlock_acquires_total{result="acquired"}"#)
+            .await
+            .is_ok()
     })
     .await;
     service.pay_twice().await;
@@ -222,48 +301,90 @@ async fn each_query_of_the_dashboard_is_answered_by_a_real_prometheus() {
     assert!(rules.len() >= 4, "{rules:?}");
     assert!(rules.iter().all(|rule| rule["health"] == "ok"), "{rules:?}");
     let lost = r#"ALERTS{alertname="DistlockLockLost",reason="expired",alertstate="firing"}"#;
-    eventually("the lost lock is told", async || prometheus.has_data(lost).await.is_ok()).await;
+    eventually("the lost lock is told", async || {
+        prometheus.has_data(lost).await.is_ok()
+    })
+    .await;
     let left = r#"distlock_doubts_total{function="order_service::pay::charge_once",result="left"}"#;
-    eventually("the doubt of the lost lock is counted", async || prometheus.has_data(left).await.is_ok()).await;
+    eventually("the doubt of the lost lock is counted", async || {
+        prometheus.has_data(left).await.is_ok()
+    })
+    .await;
 }
 
 #[test]
 fn the_alert_rules_pass_their_tests() {
-    for arguments in
-        [["check", "rules", "alerts.yml"], ["test", "rules", "alerts_test.yml"], ["check", "config", "prometheus.yml"]]
-    {
+    for arguments in [
+        ["check", "rules", "alerts.yml"],
+        ["test", "rules", "alerts_test.yml"],
+        ["check", "config", "prometheus.yml"],
+    ] {
         let mut promtool = Command::new("promtool");
-        let output = promtool.args(arguments).current_dir(observability("prometheus")).output();
-        let output = output.unwrap_or_else(|why| panic!("promtool: {why}; `cargo xtask full` installs it"));
+        let output = promtool
+            .args(arguments)
+            .current_dir(observability("prometheus"))
+            .output();
+        let output =
+            output.unwrap_or_else(|why| panic!("promtool: {why}; `cargo xtask full` installs it"));
         let said = [output.stdout, output.stderr].concat();
-        assert!(output.status.success(), "promtool {arguments:?}: {}", String::from_utf8_lossy(&said));
+        assert!(
+            output.status.success(),
+            "promtool {arguments:?}: {}",
+            String::from_utf8_lossy(&said)
+        );
     }
 }
 
-/// All queries of the dashboard with the panels that ask them, as Grafana would send them with everything chosen.
+/// All queries of the dashboard with the panels that ask them, as Grafana would send them with
+/// everything chosen.
 fn queries() -> Vec<(String, String)> {
     let dashboard = std::fs::read_to_string(observability("grafana/distlock.json")).unwrap();
     let dashboard: Value = serde_json::from_str(&dashboard).unwrap();
-    let panels = dashboard["panels"].as_array().unwrap().iter().filter(|panel| panel["type"] != "row");
+    let panels = dashboard["panels"]
+        .as_array()
+        .unwrap()
+        .iter()
+        .filter(|panel| panel["type"] != "row");
     let queries: Vec<_> = panels
         .flat_map(|panel| {
             let title = panel["title"].as_str().unwrap();
             let targets = panel["targets"].as_array().unwrap().iter();
-            targets.map(move |target| (title.to_owned(), filled_in(target["expr"].as_str().unwrap())))
+            targets.map(move |target| {
+                (
+                    title.to_owned(),
+                    filled_in(target["expr"].as_str().unwrap()),
+                )
+            })
         })
         .collect();
-    assert!(queries.len() > 10, "the dashboard has lost its queries: {queries:?}");
+    assert!(
+        queries.len() > 10,
+        "the dashboard has lost its queries: {queries:?}"
+    );
     queries
 }
 
 fn filled_in(expression: &str) -> String {
-    let values =
-        [("$__rate_interval", "1m"), ("$__range", "30m"), ("$job", ".*"), ("$function", ".*"), ("$kind", ".*")];
-    let filled = values.into_iter().fold(expression.to_owned(), |text, (name, value)| text.replace(name, value));
+    let values = [
+        ("$__rate_interval", "1m"),
+        ("$__range", "30m"),
+        ("$job", ".*"),
+        ("$function", ".*"),
+        ("$kind", ".*"),
+    ];
+    let filled = values
+        .into_iter()
+        .fold(expression.to_owned(), |text, (name, value)| {
+            text.replace(name, value)
+        });
     assert!(!filled.contains('$'), "an unknown variable in `{filled}`");
     filled
 }
 
 fn observability(path: &str) -> PathBuf {
-    Path::new(env!("CARGO_MANIFEST_DIR")).join("../../docs/observability").join(path).canonicalize().unwrap()
+    Path::new(env!("CARGO_MANIFEST_DIR"))
+        .join("../../docs/observability")
+        .join(path)
+        .canonicalize()
+        .unwrap()
 }

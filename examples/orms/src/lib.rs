@@ -1,4 +1,5 @@
-//! Each module pays an order once. It writes a receipt, and saves its result, in one transaction that holds the lock.
+//! Each module pays an order once. It writes a receipt, and saves its result, in one transaction
+//! that holds the lock.
 
 pub mod with_diesel;
 pub mod with_sea_orm;

@@ -11,7 +11,10 @@ use crate::Error;
 pub async fn pay(mut connection: AsyncPgConnection, id: i64) -> Result<String, Error> {
     let work = async |transaction: &mut AsyncPgConnection| {
         send(transaction, postgres::hold_statement(&lease)?).await?;
-        sql_query("INSERT INTO receipts VALUES ($1)").bind::<BigInt, _>(id).execute(transaction).await?;
+        sql_query("INSERT INTO receipts VALUES ($1)")
+            .bind::<BigInt, _>(id)
+            .execute(transaction)
+            .await?;
         let receipt = format!("receipt for order {id}");
         send(transaction, postgres::save_statement(&lease, &receipt)?).await?;
         Ok(receipt)
@@ -20,7 +23,14 @@ pub async fn pay(mut connection: AsyncPgConnection, id: i64) -> Result<String, E
 }
 
 /// Diesel has no type for a transaction. Outside of one, the statement would protect nothing.
-async fn send(transaction: &mut AsyncPgConnection, statement: postgres::Statement) -> Result<(), LockError> {
+async fn send(
+    transaction: &mut AsyncPgConnection,
+    statement: postgres::Statement,
+) -> Result<(), LockError> {
     let query = sql_query(statement.sql()).bind::<Text, _>(statement.parameter());
-    query.execute(transaction).await.map(drop).map_err(|error| statement.explain(error))
+    query
+        .execute(transaction)
+        .await
+        .map(drop)
+        .map_err(|error| statement.explain(error))
 }

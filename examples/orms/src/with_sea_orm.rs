@@ -1,7 +1,10 @@
 //! With `SeaORM`.
 
 use distlock::{LockError, distributed_lock, postgres};
-use sea_orm::{ConnectionTrait, DatabaseConnection, DatabaseTransaction, DbBackend, Statement, TransactionTrait};
+use sea_orm::{
+    ConnectionTrait, DatabaseConnection, DatabaseTransaction, DbBackend, Statement,
+    TransactionTrait,
+};
 
 use crate::Error;
 
@@ -9,7 +12,11 @@ use crate::Error;
 pub async fn pay(database: DatabaseConnection, id: i64) -> Result<String, Error> {
     let transaction = database.begin().await?;
     send(&transaction, postgres::hold_statement(&lease)?).await?;
-    let insert = Statement::from_sql_and_values(DbBackend::Postgres, "INSERT INTO receipts VALUES ($1)", [id.into()]);
+    let insert = Statement::from_sql_and_values(
+        DbBackend::Postgres,
+        "INSERT INTO receipts VALUES ($1)",
+        [id.into()],
+    );
     transaction.execute_raw(insert).await?;
     let receipt = format!("receipt for order {id}");
     send(&transaction, postgres::save_statement(&lease, &receipt)?).await?;
@@ -18,7 +25,18 @@ pub async fn pay(database: DatabaseConnection, id: i64) -> Result<String, Error>
 }
 
 /// Takes only a transaction. On the pool, the statement would protect nothing.
-async fn send(transaction: &DatabaseTransaction, statement: postgres::Statement) -> Result<(), LockError> {
-    let query = Statement::from_sql_and_values(DbBackend::Postgres, statement.sql(), [statement.parameter().into()]);
-    transaction.execute_raw(query).await.map(drop).map_err(|error| statement.explain(error))
+async fn send(
+    transaction: &DatabaseTransaction,
+    statement: postgres::Statement,
+) -> Result<(), LockError> {
+    let query = Statement::from_sql_and_values(
+        DbBackend::Postgres,
+        statement.sql(),
+        [statement.parameter().into()],
+    );
+    transaction
+        .execute_raw(query)
+        .await
+        .map(drop)
+        .map_err(|error| statement.explain(error))
 }

@@ -11,12 +11,14 @@ const LONG: Duration = Duration::from_mins(1);
 
 #[tokio::test]
 async fn diesel() {
-    check(async |url, id| with_diesel::pay(AsyncPgConnection::establish(url).await?, id).await).await;
+    check(async |url, id| with_diesel::pay(AsyncPgConnection::establish(url).await?, id).await)
+        .await;
 }
 
 #[tokio::test]
 async fn sea_orm() {
-    check(async |url, id| with_sea_orm::pay(sea_orm::Database::connect(url).await?, id).await).await;
+    check(async |url, id| with_sea_orm::pay(sea_orm::Database::connect(url).await?, id).await)
+        .await;
 }
 
 #[tokio::test]
@@ -27,11 +29,20 @@ async fn sqlx() {
 async fn check(pay: impl AsyncFn(&str, i64) -> Result<String, Error>) {
     let database = Database::create().await;
     let url = database.url();
-    let locks = LockManager::builder().url(&url).ttl(10 * LONG).command_timeout(LONG).build().await.unwrap();
+    let locks = LockManager::builder()
+        .url(&url)
+        .ttl(10 * LONG)
+        .command_timeout(LONG)
+        .build()
+        .await
+        .unwrap();
     locks.migrate().await.unwrap();
     database.run("CREATE TABLE receipts (id bigint)").await;
     for _ in 0..2 {
-        assert_eq!(locks.scope(pay(&url, 1)).await.unwrap(), "receipt for order 1");
+        assert_eq!(
+            locks.scope(pay(&url, 1)).await.unwrap(),
+            "receipt for order 1"
+        );
     }
     // The inner call reenters a lock that only the database knows to be gone.
     let late = locks.lock("order:2").run(async {
@@ -39,6 +50,9 @@ async fn check(pay: impl AsyncFn(&str, i64) -> Result<String, Error>) {
         pay(&url, 2).await
     });
     let error = locks.scope(late).await.unwrap_err();
-    assert!(error.downcast_ref().is_some_and(LockError::is_lost), "{error}");
+    assert!(
+        error.downcast_ref().is_some_and(LockError::is_lost),
+        "{error}"
+    );
     assert_eq!(database.query("SELECT FROM receipts").await.len(), 1);
 }

@@ -27,7 +27,10 @@ pub(super) const KEEP: Duration = Duration::from_secs(86_400);
 const DECLINED: LockError = LockError::AlreadyInstalled;
 
 pub(super) fn once(request: LockRequest) -> AtMostOnceRequest<'static, u32, LockError> {
-    request.idempotent(KEEP).at_most_once().definite(|error| matches!(error, LockError::AlreadyInstalled))
+    request
+        .idempotent(KEEP)
+        .at_most_once()
+        .definite(|error| matches!(error, LockError::AlreadyInstalled))
 }
 
 pub(super) fn charge(request: LockRequest, work: Work<'static>) -> Work<'static> {
@@ -50,7 +53,11 @@ pub(super) async fn leave_in_doubt(request: LockRequest) {
 /// Returns who has left the key in doubt.
 async fn doubted(request: LockRequest) -> String {
     match charge(request, must_not_run()).await {
-        Err(LockError::InDoubt { owner, retry_after: None, .. }) => owner,
+        Err(LockError::InDoubt {
+            owner,
+            retry_after: None,
+            ..
+        }) => owner,
         other => panic!("not in doubt, but {other:?}"),
     }
 }
@@ -60,21 +67,45 @@ async fn mark(cx: &Context) -> serde_json::Value {
     let mut lock = distlock::store::Lock::new("k%distlock.mark", "", TTL);
     lock.timeout = LONG;
     let text = cx.other.store().result(lock).await.unwrap();
-    text.map(|text| serde_json::from_str(&text).unwrap()).unwrap_or_default()
+    text.map(|text| serde_json::from_str(&text).unwrap())
+        .unwrap_or_default()
 }
 
-fn recover(request: LockRequest, settle: Duration, found: Option<u32>, work: Work<'static>) -> Work<'static> {
-    once(request).recover(settle, move || async move { Ok(found) }).run(work).boxed()
+fn recover(
+    request: LockRequest,
+    settle: Duration,
+    found: Option<u32>,
+    work: Work<'static>,
+) -> Work<'static> {
+    once(request)
+        .recover(settle, move || async move { Ok(found) })
+        .run(work)
+        .boxed()
 }
 
 async fn duplicate_gets_the_result(cx: &Context) {
     let first = Call::of(|work| charge(cx.locks.lock("k").wait(LONG), work)).await;
-    assert_eq!(mark(cx).await["state"], "running", "the mark comes before the body");
-    let [local, remote] =
-        [&cx.locks, &cx.other].map(|locks| tokio::spawn(charge(locks.lock("k").wait(LONG), must_not_run())));
-    assert!(charge(cx.other.lock("k"), must_not_run()).await.unwrap_err().is_busy());
+    assert_eq!(
+        mark(cx).await["state"],
+        "running",
+        "the mark comes before the body"
+    );
+    let [local, remote] = [&cx.locks, &cx.other]
+        .map(|locks| tokio::spawn(charge(locks.lock("k").wait(LONG), must_not_run())));
+    assert!(
+        charge(cx.other.lock("k"), must_not_run())
+            .await
+            .unwrap_err()
+            .is_busy()
+    );
     assert_eq!(first.finish().await.unwrap(), 7);
-    assert_eq!([local.await.unwrap().unwrap(), remote.await.unwrap().unwrap()], [7, 7]);
+    assert_eq!(
+        [
+            local.await.unwrap().unwrap(),
+            remote.await.unwrap().unwrap()
+        ],
+        [7, 7]
+    );
 }
 
 async fn every_other_end_leaves_a_doubt(cx: &Context) {
@@ -83,14 +114,27 @@ async fn every_other_end_leaves_a_doubt(cx: &Context) {
 
     // This panic prints nothing, so it can't be taken for a failure.
     let panics = async { std::panic::resume_unwind(Box::new(())) }.boxed();
-    assert!(tokio::spawn(charge(cx.locks.lock("panic"), panics)).await.unwrap_err().is_panic());
+    assert!(
+        tokio::spawn(charge(cx.locks.lock("panic"), panics))
+            .await
+            .unwrap_err()
+            .is_panic()
+    );
     let body = Body::default();
-    poll_until(charge(cx.locks.lock("drop"), body.returns(1)), body.started()).await;
+    poll_until(
+        charge(cx.locks.lock("drop"), body.returns(1)),
+        body.started(),
+    )
+    .await;
     let stopped = cx.manager().await;
     let call = Call::of(|work| charge(stopped.lock("shutdown"), work)).await;
     stopped.shutdown(Duration::ZERO).await;
     assert_eq!(lost(call.ended().await), LostReason::Shutdown);
-    let held_too_long = charge(cx.locks.lock("max_hold").max_hold(SHORT_TTL), pending().boxed()).await;
+    let held_too_long = charge(
+        cx.locks.lock("max_hold").max_hold(SHORT_TTL),
+        pending().boxed(),
+    )
+    .await;
     assert_eq!(lost(held_too_long), LostReason::HeldTooLong);
     for key in ["panic", "drop", "shutdown", "max_hold"] {
         doubted(cx.other.lock(key).wait(LONG)).await;
@@ -99,21 +143,47 @@ async fn every_other_end_leaves_a_doubt(cx: &Context) {
 
 /// To the store, a holder whose lock has expired has crashed.
 async fn crash_leaves_a_doubt(cx: &Context) {
-    let first =
-        Call::of(|work| charge(cx.locks.lock_all(["k", "a"]), work.map(|_| Err(LockError::NotInstalled)).boxed()))
-            .await;
+    let first = Call::of(|work| {
+        charge(
+            cx.locks.lock_all(["k", "a"]),
+            work.map(|_| Err(LockError::NotInstalled)).boxed(),
+        )
+    })
+    .await;
     cx.expire("k").await;
     cx.expire("a").await;
-    assert_eq!(doubted(cx.other.lock_all(["k", "a"]).wait(LONG)).await, "ours");
-    let early = recover(cx.other.lock_all(["k", "a"]), Duration::ZERO, None, must_not_run()).await.unwrap_err();
-    let LockError::InDoubt { retry_after: Some(left), .. } = early else { panic!("{early:?}") };
-    assert!(left > TTL / 2 && early.is_transient(), "the first attempt may run until its lease ends: {early}");
+    assert_eq!(
+        doubted(cx.other.lock_all(["k", "a"]).wait(LONG)).await,
+        "ours"
+    );
+    let early = recover(
+        cx.other.lock_all(["k", "a"]),
+        Duration::ZERO,
+        None,
+        must_not_run(),
+    )
+    .await
+    .unwrap_err();
+    let LockError::InDoubt {
+        retry_after: Some(left),
+        ..
+    } = early
+    else {
+        panic!("{early:?}")
+    };
+    assert!(
+        left > TTL / 2 && early.is_transient(),
+        "the first attempt may run until its lease ends: {early}"
+    );
     first.finish().await.unwrap_err();
 }
 
 async fn definite_error_leaves_no_doubt(cx: &Context) {
     for locks in [&cx.locks, &cx.other, &cx.locks] {
-        assert!(matches!(charge(locks.lock("k"), fails(DECLINED)).await, Err(LockError::AlreadyInstalled)));
+        assert!(matches!(
+            charge(locks.lock("k"), fails(DECLINED)).await,
+            Err(LockError::AlreadyInstalled)
+        ));
     }
     assert_eq!(charge(cx.other.lock("k"), returns(2)).await.unwrap(), 2);
 }
@@ -122,18 +192,45 @@ async fn definite_error_leaves_no_doubt(cx: &Context) {
 async fn unstarted_body_leaves_no_doubt(cx: &Context) {
     let (locks, spy) = cx.spied().await;
     spy.inject(Fault::HoldAnswersTo("renew"));
-    poll_until(charge(locks.lock("k"), must_not_run()), until("the mark", async || mark(cx).await.is_object())).await;
+    poll_until(
+        charge(locks.lock("k"), must_not_run()),
+        until("the mark", async || mark(cx).await.is_object()),
+    )
+    .await;
     spy.heal();
-    assert_eq!(charge(cx.other.lock("k").wait(LONG), returns(2)).await.unwrap(), 2);
+    assert_eq!(
+        charge(cx.other.lock("k").wait(LONG), returns(2))
+            .await
+            .unwrap(),
+        2
+    );
 }
 
 async fn recovered_result_is_saved(cx: &Context) {
-    assert_eq!(recover(cx.locks.lock("new"), TTL, Some(1), returns(2)).await.unwrap(), 2, "only a doubt is recovered");
+    assert_eq!(
+        recover(cx.locks.lock("new"), TTL, Some(1), returns(2))
+            .await
+            .unwrap(),
+        2,
+        "only a doubt is recovered"
+    );
     leave_in_doubt(cx.locks.lock("k")).await;
     let failing = once(cx.other.lock("k")).recover(Duration::ZERO, || async { Err(DECLINED) });
-    assert!(matches!(failing.run(must_not_run()).await, Err(LockError::AlreadyInstalled)));
-    assert_eq!(doubted(cx.other.lock("k")).await, "ours", "a definite error of `recover` proves nothing");
-    assert_eq!(recover(cx.other.lock("k"), TTL, Some(5), must_not_run()).await.unwrap(), 5);
+    assert!(matches!(
+        failing.run(must_not_run()).await,
+        Err(LockError::AlreadyInstalled)
+    ));
+    assert_eq!(
+        doubted(cx.other.lock("k")).await,
+        "ours",
+        "a definite error of `recover` proves nothing"
+    );
+    assert_eq!(
+        recover(cx.other.lock("k"), TTL, Some(5), must_not_run())
+            .await
+            .unwrap(),
+        5
+    );
     assert_eq!(charge(cx.locks.lock("k"), must_not_run()).await.unwrap(), 5);
 }
 
@@ -146,19 +243,39 @@ async fn body_runs_again_after_settle(cx: &Context) {
         *last_question.lock().unwrap() = Instant::now();
         Ok(None)
     };
-    let request = cx.other.lock("k").wait(LONG).idempotent(KEEP).at_most_once().recover(SETTLE, ask);
-    assert!(matches!(request.run(fails(LockError::NotInstalled)).await, Err(LockError::NotInstalled)));
-    assert!(*last_question.lock().unwrap() >= begin + SETTLE, "only a `None` from after `settle` counts");
+    let request = cx
+        .other
+        .lock("k")
+        .wait(LONG)
+        .idempotent(KEEP)
+        .at_most_once()
+        .recover(SETTLE, ask);
+    assert!(matches!(
+        request.run(fails(LockError::NotInstalled)).await,
+        Err(LockError::NotInstalled)
+    ));
+    assert!(
+        *last_question.lock().unwrap() >= begin + SETTLE,
+        "only a `None` from after `settle` counts"
+    );
     assert_eq!(doubted(cx.locks.lock("k")).await, "other");
 }
 
 /// Each caller is a new process, which has never seen the mark.
 async fn store_tells_the_age_of_a_mark(cx: &Context) {
     leave_in_doubt(cx.locks.lock("k")).await;
-    // Kubernetes has no clock that could tell it, so there one process has to see the mark for that long.
-    let is_told = cx.fixture.address("").is_none_or(|(url, _)| !url.starts_with("kubernetes"));
+    // Kubernetes has no clock that could tell it, so there one process has to see the mark for that
+    // long.
+    let is_told = cx
+        .fixture
+        .address("")
+        .is_none_or(|(url, _)| !url.starts_with("kubernetes"));
     until("the end of `settle`", async || {
-        let locks = if is_told { cx.manager().await } else { cx.other.clone() };
+        let locks = if is_told {
+            cx.manager().await
+        } else {
+            cx.other.clone()
+        };
         let outcome = recover(locks.lock("k"), Duration::from_secs(1), None, returns(2)).await;
         if outcome.is_err() {
             // Each try connects anew.
@@ -171,7 +288,10 @@ async fn store_tells_the_age_of_a_mark(cx: &Context) {
 
 async fn renewal_refreshes_the_mark(cx: &Context) {
     let first = Call::of(|work| charge(cx.locks.lock("k").ttl(SHORT_TTL), work)).await;
-    until("two refreshes", async || mark(cx).await["write"].as_u64() >= Some(2)).await;
+    until("two refreshes", async || {
+        mark(cx).await["write"].as_u64() >= Some(2)
+    })
+    .await;
     assert_eq!(first.finish().await.unwrap(), 7);
 }
 
@@ -187,13 +307,17 @@ async fn other_fingerprint_is_refused_in_doubt(_: &Context) {
     }
 
     assert!(matches!(pay(1, 100).await, Err(LockError::NotInstalled)));
-    assert!(matches!(pay(1, 200).await, Err(LockError::DifferentRequest { .. })));
+    assert!(matches!(
+        pay(1, 200).await,
+        Err(LockError::DifferentRequest { .. })
+    ));
     assert_eq!(pay(1, 100).await.unwrap(), 5);
 }
 
 /// The first call clears its mark only after an operator has let a second one begin.
 async fn late_end_spares_the_successor(cx: &Context) {
-    let first = Call::of(|work| charge(cx.locks.lock("k"), work.map(|_| Err(DECLINED)).boxed())).await;
+    let first =
+        Call::of(|work| charge(cx.locks.lock("k"), work.map(|_| Err(DECLINED)).boxed())).await;
     cx.expire("k").await;
     until("the lock", async || cx.other.forget("k").await.is_ok()).await;
     leave_in_doubt(cx.other.lock("k")).await;
@@ -203,14 +327,22 @@ async fn late_end_spares_the_successor(cx: &Context) {
 
 /// The mark of such a call is kept for longer than its result.
 async fn short_result_leaves_no_mark(cx: &Context) {
-    let pay = |value| cx.locks.lock("k").idempotent(Duration::from_secs(1)).at_most_once().run(returns(value));
+    let pay = |value| {
+        cx.locks
+            .lock("k")
+            .idempotent(Duration::from_secs(1))
+            .at_most_once()
+            .run(returns(value))
+    };
     assert_eq!(pay(1).await.unwrap(), 1);
     until("the second run", async || pay(2).await.unwrap() == 2).await;
 }
 
 async fn nested_attempts_are_told_apart(cx: &Context) {
     under(cx.locks.lock("k"), async {
-        charge(cx.locks.lock("k"), fails(DECLINED)).await.unwrap_err();
+        charge(cx.locks.lock("k"), fails(DECLINED))
+            .await
+            .unwrap_err();
         leave_in_doubt(cx.locks.lock("k")).await;
         assert_eq!(doubted(cx.locks.lock("k")).await, "ours");
     })

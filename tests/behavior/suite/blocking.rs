@@ -23,13 +23,20 @@ fn locked(locks: &LockManager, work: &mut dyn FnMut(&Lease) -> Outcome) -> Outco
 /// Runs `work` on a thread that knows nothing of Tokio.
 async fn on_plain_thread<T: Send + 'static>(work: impl FnOnce() -> T + Send + 'static) -> T {
     let thread = std::thread::spawn(work);
-    tokio::task::spawn_blocking(|| thread.join().unwrap()).await.unwrap()
+    tokio::task::spawn_blocking(|| thread.join().unwrap())
+        .await
+        .unwrap()
 }
 
 async fn excludes_async_calls_from_any_thread(cx: &Context) {
-    for mut runtime in [None, Some(Builder::new_current_thread()), Some(Builder::new_multi_thread())] {
+    for mut runtime in [
+        None,
+        Some(Builder::new_current_thread()),
+        Some(Builder::new_multi_thread()),
+    ] {
         let (builder, holder) = (cx.builder(), hold(cx.other.lock("k").wait(LONG)).await);
-        let (other, lease, has_runtime) = (cx.other.clone(), holder.lease().clone(), runtime.is_some());
+        let (other, lease, has_runtime) =
+            (cx.other.clone(), holder.lease().clone(), runtime.is_some());
         let (is_refused, was_refused) = oneshot::channel();
         let work = move || {
             let locks = builder.build_blocking().unwrap();
@@ -37,7 +44,11 @@ async fn excludes_async_calls_from_any_thread(cx: &Context) {
             is_refused.send(()).unwrap();
             let mut body = |_: &Lease| {
                 assert!(!lease.is_held(), "two bodies at once");
-                assert_eq!(Handle::try_current().is_ok(), has_runtime, "the body sees only its caller's runtime");
+                assert_eq!(
+                    Handle::try_current().is_ok(),
+                    has_runtime,
+                    "the body sees only its caller's runtime"
+                );
                 assert!(other.lock("k").acquire_blocking().unwrap_err().is_busy());
                 Ok(7)
             };
@@ -46,7 +57,10 @@ async fn excludes_async_calls_from_any_thread(cx: &Context) {
         };
         let caller = on_plain_thread(move || match &mut runtime {
             // This runtime has neither I/O nor timers.
-            Some(runtime) => runtime.build().unwrap().block_on(async { tokio::spawn(async { work() }).await.unwrap() }),
+            Some(runtime) => runtime
+                .build()
+                .unwrap()
+                .block_on(async { tokio::spawn(async { work() }).await.unwrap() }),
             None => work(),
         });
         tokio::join!(caller, async {
@@ -80,12 +94,22 @@ async fn lease_is_renewed_and_a_loss_is_returned(cx: &Context) {
 async fn drop_and_panic_wait_for_the_release(cx: &Context) {
     let (locks, other) = (cx.locks.clone(), cx.other.clone());
     on_plain_thread(move || {
-        let is_free = || other.lock("k").acquire_blocking().and_then(BlockingGuard::release).unwrap();
+        let is_free = || {
+            other
+                .lock("k")
+                .acquire_blocking()
+                .and_then(BlockingGuard::release)
+                .unwrap()
+        };
         for _ in 0..5 {
             drop(locks.lock("k").wait(LONG).acquire_blocking().unwrap());
             is_free();
         }
-        let panics = || locked(&locks, &mut |_| std::panic::resume_unwind(Box::new("in the body")));
+        let panics = || {
+            locked(&locks, &mut |_| {
+                std::panic::resume_unwind(Box::new("in the body"))
+            })
+        };
         let panic = std::panic::catch_unwind(std::panic::AssertUnwindSafe(panics)).unwrap_err();
         assert_eq!(panic.downcast_ref(), Some(&"in the body"));
         is_free();
@@ -99,8 +123,20 @@ async fn result_is_shared_with_async_calls(cx: &Context) {
         Ok(value)
     }
     let locks = cx.locks.clone();
-    assert_eq!(on_plain_thread(move || [1, 2].map(|value| charge(&locks, value).unwrap())).await, [1, 1]);
-    assert_eq!(cx.other.lock("k").idempotent(TTL).name("pay").run(returns(3)).await.unwrap(), 1);
+    assert_eq!(
+        on_plain_thread(move || [1, 2].map(|value| charge(&locks, value).unwrap())).await,
+        [1, 1]
+    );
+    assert_eq!(
+        cx.other
+            .lock("k")
+            .idempotent(TTL)
+            .name("pay")
+            .run(returns(3))
+            .await
+            .unwrap(),
+        1
+    );
 }
 
 async fn reenters_and_gets_fencing_tokens(cx: &Context) {
@@ -111,13 +147,23 @@ async fn reenters_and_gets_fencing_tokens(cx: &Context) {
     let locks = cx.locks.clone();
     let first = on_plain_thread(move || {
         let first = token_of(&locks).unwrap();
-        locked(&locks, &mut |_| token_of(&locks).map(|nested| u32::from(nested > first)))
-            .map(|is_higher| (first, is_higher))
+        locked(&locks, &mut |_| {
+            token_of(&locks).map(|nested| u32::from(nested > first))
+        })
+        .map(|is_higher| (first, is_higher))
     });
     let (first, is_higher) = first.await.unwrap();
     assert_eq!(is_higher, 1);
     let (locks, guard) = (cx.locks.clone(), hold(cx.locks.lock("k").wait(LONG)).await);
-    assert!(guard.lease().spawn_blocking(move || token_of(&locks)).await.unwrap().unwrap() > first);
+    assert!(
+        guard
+            .lease()
+            .spawn_blocking(move || token_of(&locks))
+            .await
+            .unwrap()
+            .unwrap()
+            > first
+    );
 }
 
 async fn shutdown_waits_for_the_body(cx: &Context) {
@@ -130,11 +176,18 @@ async fn shutdown_waits_for_the_body(cx: &Context) {
             while lease.stopping().now_or_never().is_none() {
                 std::thread::sleep(Duration::from_millis(5));
             }
-            locks.lock("further").acquire_blocking()?.release().map(|()| 7)
+            locks
+                .lock("further")
+                .acquire_blocking()?
+                .release()
+                .map(|()| 7)
         };
         assert_eq!(locked(&locks, &mut body).unwrap(), 7);
         shutdown.unwrap().join().unwrap();
-        assert!(matches!(locked(&locks, &mut |_| Ok(1)), Err(LockError::ShuttingDown)));
+        assert!(matches!(
+            locked(&locks, &mut |_| Ok(1)),
+            Err(LockError::ShuttingDown)
+        ));
     })
     .await;
 }

@@ -39,19 +39,31 @@ async fn plain_call(locks: &LockManager) {
     under(locks.lock("plain"), yield_now()).await;
 }
 
-/// Makes an idempotent call whose result has half a megabyte. Only the first call of a key returns `letter`.
+/// Makes an idempotent call whose result has half a megabyte. Only the first call of a key returns
+/// `letter`.
 async fn long_call(locks: &LockManager, key: usize, letter: &str) -> String {
     let work = async { Ok::<_, LockError>(letter.repeat(500_000)) };
-    locks.lock(key.to_string()).idempotent(TTL).run(work).boxed().await.unwrap()
+    locks
+        .lock(key.to_string())
+        .idempotent(TTL)
+        .run(work)
+        .boxed()
+        .await
+        .unwrap()
 }
 
-/// Each call stalls after some polls, for longer than its ttl. Then it ends, or stalls for good after one more poll.
+/// Each call stalls after some polls, for longer than its ttl. Then it ends, or stalls for good
+/// after one more poll.
 async fn stalled_calls_leave_nothing(cx: &Context) {
     let unconnected = cx.builder().build_lazy().unwrap();
     let stall = async |(locks, name, polls, ends): (&LockManager, &str, usize, bool)| {
         let key = format!("{name}-{polls}-{ends}");
         let request = locks.lock(&key).ttl(SECOND);
-        let call = if cx.has(Capability::Results) { pay(request, returns(7)) } else { request.run(returns(7)).boxed() };
+        let call = if cx.has(Capability::Results) {
+            pay(request, returns(7))
+        } else {
+            request.run(returns(7)).boxed()
+        };
         let mut call = call.map(drop).fuse();
         for _ in 0..polls {
             let _ = poll_fn(|waker| Poll::Ready(call.poll_unpin(waker))).await;
@@ -66,36 +78,54 @@ async fn stalled_calls_leave_nothing(cx: &Context) {
         (&mut call).now_or_never();
         // The last request has time to arrive.
         sleep(SECOND / 2).await;
-        until(&format!("`{key}` to be free"), async || !cx.other.status(&key).await.unwrap().is_held()).await;
+        until(&format!("`{key}` to be free"), async || {
+            !cx.other.status(&key).await.unwrap().is_held()
+        })
+        .await;
     };
-    let calls = [(&cx.locks, "connected"), (&unconnected, "unconnected")].into_iter().flat_map(|(locks, name)| {
-        [(1, true), (1, false), (2, true), (2, false)].map(|(polls, ends)| (locks, name, polls, ends))
-    });
+    let calls = [(&cx.locks, "connected"), (&unconnected, "unconnected")]
+        .into_iter()
+        .flat_map(|(locks, name)| {
+            [(1, true), (1, false), (2, true), (2, false)]
+                .map(|(polls, ends)| (locks, name, polls, ends))
+        });
     beside(cx, join_all(calls.map(stall)).map(drop)).await;
     unconnected.shutdown(LONG).await;
 }
 
-/// The answers of the replays don't fit into the buffers of a socket, and the new key may be in the same batch.
+/// The answers of the replays don't fit into the buffers of a socket, and the new key may be in the
+/// same batch.
 async fn blocked_runtime_keeps_no_key(cx: &Context) {
     let (is_blocked, blocked) = oneshot::channel();
     let (unblock, unblocked) = mpsc::channel::<()>();
     let locks = cx.locks.clone();
     let thread = std::thread::spawn(move || {
-        tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap().block_on(async {
-            let calls = || join_all((0..16).map(|key| long_call(&locks, key, "a")));
-            calls().await;
-            let new_key = locks.lock("new").ttl(SECOND).watchdog(false).acquire();
-            // The requests have time to go out. On a slow machine they may not, and then the test proves less.
-            let mut calls = Box::pin(futures_util::future::join(calls(), new_key));
-            let _ = timeout(Duration::from_millis(2), &mut calls).await;
-            is_blocked.send(()).unwrap();
-            unblocked.recv().unwrap_err();
-        });
+        tokio::runtime::Builder::new_current_thread()
+            .enable_all()
+            .build()
+            .unwrap()
+            .block_on(async {
+                let calls = || join_all((0..16).map(|key| long_call(&locks, key, "a")));
+                calls().await;
+                let new_key = locks.lock("new").ttl(SECOND).watchdog(false).acquire();
+                // The requests have time to go out. On a slow machine they may not, and then the
+                // test proves less.
+                let mut calls = Box::pin(futures_util::future::join(calls(), new_key));
+                let _ = timeout(Duration::from_millis(2), &mut calls).await;
+                is_blocked.send(()).unwrap();
+                unblocked.recv().unwrap_err();
+            });
     });
     blocked.await.unwrap();
-    beside(cx, under(cx.other.lock("new").wait(LONG), plain_call(&cx.other))).await;
+    beside(
+        cx,
+        under(cx.other.lock("new").wait(LONG), plain_call(&cx.other)),
+    )
+    .await;
     drop(unblock);
-    tokio::task::spawn_blocking(|| thread.join().unwrap()).await.unwrap();
+    tokio::task::spawn_blocking(|| thread.join().unwrap())
+        .await
+        .unwrap();
 }
 
 /// All results together take longer than a ttl, on their way there and back.
@@ -108,7 +138,10 @@ async fn long_results_over_a_slow_link(cx: &Context) {
     let proxies = cx.servers().proxies();
     for (way, letter) in [(Way::Requests, "a"), (Way::Replies, "b")] {
         // A cluster spreads the keys over its nodes, and other stores use one server at a time.
-        let is_sharded = cx.fixture.address("").is_some_and(|(url, _)| url.starts_with("redis-cluster"));
+        let is_sharded = cx
+            .fixture
+            .address("")
+            .is_some_and(|(url, _)| url.starts_with("redis-cluster"));
         for proxy in &proxies {
             proxy.throttle(way, if is_sharded { 1_000_000 } else { 3_000_000 });
         }
@@ -120,9 +153,16 @@ async fn long_results_over_a_slow_link(cx: &Context) {
         let other_call = async {
             until("the first result", async || ended.get() > 0).await;
             plain_call(&cx.locks).await;
-            assert!(ended.get() < CALLS - 4, "{way:?}: a plain call has waited for {} results", ended.get());
+            assert!(
+                ended.get() < CALLS - 4,
+                "{way:?}: a plain call has waited for {} results",
+                ended.get()
+            );
         };
-        beside(cx, async { drop(tokio::join!(join_all((0..CALLS).map(call)), other_call)) }).await;
+        beside(cx, async {
+            drop(tokio::join!(join_all((0..CALLS).map(call)), other_call))
+        })
+        .await;
     }
 }
 
@@ -132,7 +172,10 @@ async fn many_different_times(cx: &Context) {
     }
     let call = |number: u32| {
         let request = cx.locks.lock(number.to_string()).ttl(TTL + number * SECOND);
-        request.idempotent((86_400 + 3_600 * number) * SECOND).run(returns(number)).boxed()
+        request
+            .idempotent((86_400 + 3_600 * number) * SECOND)
+            .run(returns(number))
+            .boxed()
     };
     let calls = async {
         let (outcomes, ()) = tokio::join!(join_all((0..200).map(call)), plain_call(&cx.locks));
@@ -141,14 +184,18 @@ async fn many_different_times(cx: &Context) {
     beside(cx, calls).await;
 }
 
-/// Calls ask for the blocked key again and again: alone, together with a bystander's key, and until they are cancelled.
+/// Calls ask for the blocked key again and again: alone, together with a bystander's key, and until
+/// they are cancelled.
 async fn blocked_key(cx: &Context) {
     let holder = hold(cx.other.lock("z")).await;
     let blocker = cx.servers().block(&cx.namespace, "z").await;
     let impatient = cx.impatient().await;
     let ask = async |locks: &LockManager, keys: &[&str], time| {
         loop {
-            assert!(!matches!(timeout(time, locks.lock_all(keys.iter().copied()).acquire()).await, Ok(Ok(_))));
+            assert!(!matches!(
+                timeout(time, locks.lock_all(keys.iter().copied()).acquire()).await,
+                Ok(Ok(_))
+            ));
             // This keeps the load down.
             sleep(SECOND / 20).await;
         }
@@ -168,23 +215,34 @@ async fn blocked_key(cx: &Context) {
     beside(cx, poll_until(asking, bystander)).await;
     let limit = 3 * 5 * cx.servers().proxies().len();
     let is_within_limit = async || cx.servers().connections().await <= limit;
-    until("at most 5 connections of each lock manager to each server", is_within_limit).await;
+    until(
+        "at most 5 connections of each lock manager to each server",
+        is_within_limit,
+    )
+    .await;
     drop(blocker);
     holder.release().await.unwrap();
 }
 
-/// The answers take 1.2 s. A renewal outlasts even a short command timeout, and the calls that time out beside it.
+/// The answers take 1.2 s. A renewal outlasts even a short command timeout, and the calls that time
+/// out beside it.
 async fn slow_store_is_not_down(cx: &Context) {
     const LEADER_TTL: Duration = Duration::from_secs(15);
     let (url, prefix) = cx.fixture.address(&cx.namespace).unwrap();
-    let defaults = || prefix.iter().fold(LockManager::builder().url(&url), distlock::LockManagerBuilder::prefix);
+    let defaults = || {
+        prefix.iter().fold(
+            LockManager::builder().url(&url),
+            distlock::LockManagerBuilder::prefix,
+        )
+    };
     let connect = async || loop {
         // A slow machine adds to the delay, so each step may need several tries.
         if let Ok(locks) = defaults().build().await {
             return locks;
         }
     };
-    let lead = async |locks: &LockManager, key| hold(locks.lock(key).ttl(LEADER_TTL).wait(LONG)).await;
+    let lead =
+        async |locks: &LockManager, key| hold(locks.lock(key).ttl(LEADER_TTL).wait(LONG)).await;
     let locks = connect().await;
     let impatient = cx.impatient().await;
     let mut leaders: Vec<LockGuard> = vec![lead(&impatient, "impatient".to_owned()).await];
@@ -198,7 +256,15 @@ async fn slow_store_is_not_down(cx: &Context) {
     }
     let call = async |locks: &LockManager| {
         let key = || uuid::Uuid::new_v4().to_string();
-        until("a call", async || locks.lock(key()).ttl(LEADER_TTL).run(returns(7)).await.is_ok()).await;
+        until("a call", async || {
+            locks
+                .lock(key())
+                .ttl(LEADER_TTL)
+                .run(returns(7))
+                .await
+                .is_ok()
+        })
+        .await;
     };
     let new_process = async {
         let locks = connect().await;

@@ -33,7 +33,8 @@ async fn before_first_poll(cx: &Context) {
     assert_eq!(spy.requests(), [""; 0]);
 }
 
-/// Drops a call after some steps, and returns whether it has ended before. A poll is a step, and so is the wake-up after it.
+/// Drops a call after some steps, and returns whether it has ended before. A poll is a step, and so
+/// is the wake-up after it.
 async fn drop_after(steps: usize, mut call: Work<'_>) -> bool {
     let mut left = steps;
     poll_fn(|context| {
@@ -43,7 +44,9 @@ async fn drop_after(steps: usize, mut call: Work<'_>) -> bool {
             outcome.unwrap();
             return Poll::Ready(true);
         }
-        let Some(rest) = left.checked_sub(2) else { return Poll::Ready(false) };
+        let Some(rest) = left.checked_sub(2) else {
+            return Poll::Ready(false);
+        };
         left = rest;
         Poll::Pending
     })
@@ -51,12 +54,18 @@ async fn drop_after(steps: usize, mut call: Work<'_>) -> bool {
 }
 
 async fn at_every_await(cx: &Context) {
-    let by_hand = |request: LockRequest| async { request.acquire().await?.release().await.map(|()| 1) }.boxed();
+    let by_hand = |request: LockRequest| {
+        async { request.acquire().await?.release().await.map(|()| 1) }.boxed()
+    };
     for steps in 1.. {
         let mut have_ended = drop_after(steps, annotated(steps.to_string()).boxed()).await;
         for mode in cx.modes().into_iter().skip(1) {
             let lock = |name| mode.of(cx.locks.lock(format!("{steps}:{mode:?}:{name}")));
-            for call in [lock("run").run(returns(1)).boxed(), by_hand(lock("try")), by_hand(lock("wait").wait(LONG))] {
+            for call in [
+                lock("run").run(returns(1)).boxed(),
+                by_hand(lock("try")),
+                by_hand(lock("wait").wait(LONG)),
+            ] {
                 have_ended &= drop_after(steps, call).await;
             }
         }
@@ -68,18 +77,29 @@ async fn at_every_await(cx: &Context) {
 
 async fn while_the_holder_releases(cx: &Context) {
     let case = async |mode: Mode, count: usize, turn: usize| {
-        let held = if mode.is_shared() || !cx.has(Capability::Shared) { Write } else { Read };
+        let held = if mode.is_shared() || !cx.has(Capability::Shared) {
+            Write
+        } else {
+            Read
+        };
         for steps in 1..=8 {
             let keys = ["b", "a", "c"].map(|key| format!("{mode:?}:{count}:{turn}:{steps}:{key}"));
             let holder = hold(held.of(cx.other.lock(&keys[0]))).await;
-            let call = wait_or_retry(mode.of(cx.locks.lock_all(&keys[..count])), turn).run(returns(1));
+            let call =
+                wait_or_retry(mode.of(cx.locks.lock_all(&keys[..count])), turn).run(returns(1));
             let call = start(drop_after(steps, call.boxed()).boxed()).await;
             holder.release().await.unwrap();
             call.await.unwrap();
         }
     };
     for mode in cx.modes().into_iter().skip(1) {
-        join_all([case(mode, 1, 0), case(mode, 1, 1), case(mode, 3, 0), case(mode, 3, 1)]).await;
+        join_all([
+            case(mode, 1, 0),
+            case(mode, 1, 1),
+            case(mode, 3, 0),
+            case(mode, 3, 1),
+        ])
+        .await;
     }
 }
 
@@ -88,7 +108,13 @@ async fn writer_behind_a_reader(cx: &Context) {
     let slow = distlock::Backoff::new(Duration::from_millis(2), TTL).unwrap();
     for (steps, turn) in (1..=5).flat_map(|steps| [(steps, 0), (steps, 1)]) {
         assert!(
-            !drop_after(steps, wait_or_retry(cx.locks.lock("k").backoff(slow), turn).run(returns(1)).boxed()).await
+            !drop_after(
+                steps,
+                wait_or_retry(cx.locks.lock("k").backoff(slow), turn)
+                    .run(returns(1))
+                    .boxed()
+            )
+            .await
         );
     }
     cx.locks.shutdown(LONG).await;
@@ -99,8 +125,11 @@ async fn writer_behind_a_reader(cx: &Context) {
 
 async fn before_the_grant_arrives(cx: &Context) {
     let (locks, spy) = cx.spied().await;
-    for request in [locks.lock("a"), locks.lock_all(["a", "b"]).retry(u32::MAX), locks.lock_all(["a", "b"]).wait(LONG)]
-    {
+    for request in [
+        locks.lock("a"),
+        locks.lock_all(["a", "b"]).retry(u32::MAX),
+        locks.lock_all(["a", "b"]).wait(LONG),
+    ] {
         spy.inject(Fault::HoldAnswers);
         poll_until(request.acquire(), cx.until_holders("a", 1)).await;
         spy.heal();
@@ -112,7 +141,11 @@ async fn many_calls_at_once(cx: &Context) {
     let mut calls = tokio::task::JoinSet::new();
     for (turn, mode) in cx.modes().into_iter().cycle().take(48).enumerate() {
         let locks = [&cx.locks, &cx.other][turn / 4 % 2];
-        calls.spawn(wait_or_retry(mode.of(locks.lock("k")), turn % 3).run(returns(1)).boxed());
+        calls.spawn(
+            wait_or_retry(mode.of(locks.lock("k")), turn % 3)
+                .run(returns(1))
+                .boxed(),
+        );
     }
     // Then some calls have ended, some hold the lock, and some wait.
     for _ in 0..6 {
@@ -123,7 +156,8 @@ async fn many_calls_at_once(cx: &Context) {
 
 async fn with_an_unpolled_successor(cx: &Context) {
     let (locks, spy) = cx.spied().await;
-    let [mut first, mut second] = [1, 2].map(|value| locks.lock("k").wait(LONG).run(returns(value)).boxed());
+    let [mut first, mut second] =
+        [1, 2].map(|value| locks.lock("k").wait(LONG).run(returns(value)).boxed());
     spy.inject(Fault::HoldAnswers);
     poll_until(&mut first, cx.until_holders("k", 1)).await;
     poll_until(&mut second, async {}).await;
@@ -137,15 +171,34 @@ async fn unpolled_waiter_is_overtaken(cx: &Context) {
     let (stalled, spy) = cx.spied().await;
     let case = async |key: String, mode: Mode, locks: &LockManager, wait: Duration| {
         let holder = hold(cx.other.lock(&key)).await;
-        let mut stuck = mode.of(stalled.lock(&key)).wait(LONG).run(returns(1)).boxed();
+        let mut stuck = mode
+            .of(stalled.lock(&key))
+            .wait(LONG)
+            .run(returns(1))
+            .boxed();
         poll_until(&mut stuck, spy.until_queued(&key)).await;
         holder.release().await.unwrap();
-        let next = if mode == Write && cx.has(Capability::Shared) { Read } else { Write };
-        until("the next waiter", async || next.of(locks.lock(&key)).wait(wait).run(returns(2)).await.is_ok()).await;
+        let next = if mode == Write && cx.has(Capability::Shared) {
+            Read
+        } else {
+            Write
+        };
+        until("the next waiter", async || {
+            next.of(locks.lock(&key))
+                .wait(wait)
+                .run(returns(2))
+                .await
+                .is_ok()
+        })
+        .await;
         stuck.await.unwrap();
     };
-    let remote = cx.modes().into_iter().map(|mode| case(format!("{mode:?}"), mode, &cx.other, TTL));
-    let local = [TTL, Duration::from_millis(300)].map(|wait| case(format!("{wait:?}"), Plain, &stalled, wait));
+    let remote = cx
+        .modes()
+        .into_iter()
+        .map(|mode| case(format!("{mode:?}"), mode, &cx.other, TTL));
+    let local = [TTL, Duration::from_millis(300)]
+        .map(|wait| case(format!("{wait:?}"), Plain, &stalled, wait));
     join_all(remote.chain(local)).await;
 }
 
@@ -153,7 +206,13 @@ async fn unpolled_call_frees_its_first_key(cx: &Context) {
     let _holder = hold(cx.other.lock("b")).await;
     // A slow machine may need several tries to get this far within the wait.
     until("a call to stall with its first key", async || {
-        let mut call = cx.locks.lock_all(["a", "b"]).ttl(SHORT_TTL / 8).wait(SHORT_TTL / 8).acquire().boxed();
+        let mut call = cx
+            .locks
+            .lock_all(["a", "b"])
+            .ttl(SHORT_TTL / 8)
+            .wait(SHORT_TTL / 8)
+            .acquire()
+            .boxed();
         tokio::select! {
             _ = &mut call => return false,
             () = cx.until_holders("a", 1) => {}

@@ -17,36 +17,55 @@ tests![
     migrate_and_doctor(Url)
 ];
 
-/// Cargo doesn't build another package's binary for a test, so the suite asks for it. Only Cargo knows whether it is up to date.
+/// Cargo doesn't build another package's binary for a test, so the suite asks for it. Only Cargo
+/// knows whether it is up to date.
 pub(crate) static BINARY: LazyLock<String> = LazyLock::new(|| {
     let mut build = std::process::Command::new(env!("CARGO"));
-    // With a test among the targets, the features are those of `cargo xtask test`, so nothing is built twice.
+    // With a test among the targets, the features are those of `cargo xtask test`, so nothing is
+    // built twice.
     build.args(
         "build --workspace --all-features --bin distlock --test behavior --message-format json-render-diagnostics"
             .split(' '),
     );
     // These describe this test. Build scripts watch them, so they would rebuild the dependencies.
-    let is_ours = |name: &String| name.starts_with("CARGO_PKG_") || name.starts_with("CARGO_MANIFEST_");
-    for name in std::env::vars_os().filter_map(|(name, _)| name.into_string().ok()).filter(is_ours) {
+    let is_ours =
+        |name: &String| name.starts_with("CARGO_PKG_") || name.starts_with("CARGO_MANIFEST_");
+    for name in std::env::vars_os()
+        .filter_map(|(name, _)| name.into_string().ok())
+        .filter(is_ours)
+    {
         build.env_remove(name);
     }
     let Output { status, stdout, .. } = build.stderr(Stdio::inherit()).output().unwrap();
     assert!(status.success(), "the command can't be built");
-    let mut messages = serde_json::Deserializer::from_slice(&stdout).into_iter::<Value>().flatten();
-    let binary = messages.find(|message| message["target"]["name"] == "distlock" && message["executable"].is_string());
+    let mut messages = serde_json::Deserializer::from_slice(&stdout)
+        .into_iter::<Value>()
+        .flatten();
+    let binary = messages.find(|message| {
+        message["target"]["name"] == "distlock" && message["executable"].is_string()
+    });
     binary.unwrap()["executable"].as_str().unwrap().to_owned()
 });
 
 fn distlock(cx: &Context, line: &str) -> Command {
     let (url, prefix) = cx.fixture.address(&cx.namespace).unwrap();
     let mut command = Command::new(&*BINARY);
-    command.env("DISTLOCK_URL", url).envs(prefix.map(|prefix| ("DISTLOCK_STORE_PREFIX", prefix)));
-    command.args(["--owner", "command", "--timeout", "60s"]).args(line.split(' ')).kill_on_drop(true);
+    command
+        .env("DISTLOCK_URL", url)
+        .envs(prefix.map(|prefix| ("DISTLOCK_STORE_PREFIX", prefix)));
+    command
+        .args(["--owner", "command", "--timeout", "60s"])
+        .args(line.split(' '))
+        .kill_on_drop(true);
     command
 }
 
 async fn output(cx: &Context, line: &str, code: i32) -> String {
-    let Output { status, stdout, stderr } = distlock(cx, line).output().await.unwrap();
+    let Output {
+        status,
+        stdout,
+        stderr,
+    } = distlock(cx, line).output().await.unwrap();
     let text = String::from_utf8([stdout, stderr].concat()).unwrap();
     assert_eq!(status.code(), Some(code), "`{line}`: {text}");
     text
@@ -54,7 +73,14 @@ async fn output(cx: &Context, line: &str, code: i32) -> String {
 
 async fn json(cx: &Context, line: &str) -> Value {
     // Warnings follow, from standard error.
-    serde_json::from_str(output(cx, &format!("--json {line}"), 0).await.lines().next().unwrap()).unwrap()
+    serde_json::from_str(
+        output(cx, &format!("--json {line}"), 0)
+            .await
+            .lines()
+            .next()
+            .unwrap(),
+    )
+    .unwrap()
 }
 
 /// Starts a command that runs until its input ends. Returns it with its fencing token.
@@ -66,7 +92,11 @@ async fn running(cx: &Context, options: &str) -> (Child, String) {
         .stdout(Stdio::piped())
         .stderr(Stdio::piped());
     let mut child = command.spawn().unwrap();
-    let token = BufReader::new(child.stdout.as_mut().unwrap()).lines().next_line().await.unwrap();
+    let token = BufReader::new(child.stdout.as_mut().unwrap())
+        .lines()
+        .next_line()
+        .await
+        .unwrap();
     (child, token.expect("the command has started"))
 }
 
@@ -76,8 +106,15 @@ async fn run_show_and_revoke(cx: &Context) {
         Ok(token.get())
     }
     let guard = hold(cx.locks.lock("order:42")).await;
-    assert!(output(cx, "run order:42 -- true", 75).await.contains("held by ours"));
-    let ((mut child, token), ()) = tokio::join!(running(cx, "order:42 --ttl 8s --wait 60"), async { drop(guard) });
+    assert!(
+        output(cx, "run order:42 -- true", 75)
+            .await
+            .contains("held by ours")
+    );
+    let ((mut child, token), ()) =
+        tokio::join!(running(cx, "order:42 --ttl 8s --wait 60"), async {
+            drop(guard)
+        });
     let _input = child.stdin.take();
     assert_eq!(refused(cx.locks.lock("order:42")).await, "command");
 
@@ -86,25 +123,53 @@ async fn run_show_and_revoke(cx: &Context) {
         [&holder["owner"], &holder["mode"], &holder["revoked"]],
         [&json!("command"), &json!("exclusive"), &json!(false)]
     );
-    assert!(output(cx, "show order:42", 0).await.contains(holder["token"].as_str().unwrap()));
+    assert!(
+        output(cx, "show order:42", 0)
+            .await
+            .contains(holder["token"].as_str().unwrap())
+    );
 
-    assert!(output(cx, "revoke order:42", 0).await.contains("is revoked"));
+    assert!(
+        output(cx, "revoke order:42", 0)
+            .await
+            .contains("is revoked")
+    );
     let Output { status, stderr, .. } = child.wait_with_output().await.unwrap();
     let said = String::from_utf8(stderr).unwrap();
-    assert!(status.code() == Some(76) && said.lines().count() == 1 && said.contains("revoked"), "{status}: {said}");
+    assert!(
+        status.code() == Some(76) && said.lines().count() == 1 && said.contains("revoked"),
+        "{status}: {said}"
+    );
     assert!(annotated(42).await.unwrap() > token.parse().unwrap());
     output(cx, "revoke order:42", 1).await;
 }
 
 async fn run_once_and_forget(cx: &Context) {
     output(cx, "run k --idempotent 1h -- false", 1).await;
-    assert_eq!(output(cx, "run k --idempotent 1h -- echo first", 0).await, "first\n");
-    assert!(output(cx, "run k --idempotent 1h -- false", 0).await.contains("didn't run"));
+    assert_eq!(
+        output(cx, "run k --idempotent 1h -- echo first", 0).await,
+        "first\n"
+    );
+    assert!(
+        output(cx, "run k --idempotent 1h -- false", 0)
+            .await
+            .contains("didn't run")
+    );
     assert_eq!(json(cx, "forget k").await["forgotten"], true);
     output(cx, "forget k", 1).await;
 
-    cx.locks.lock("k").idempotent(TTL).name("pay").run(returns(424_242)).await.unwrap();
-    assert!(output(cx, "run k --idempotent 1h -- true", 125).await.contains("another request"));
+    cx.locks
+        .lock("k")
+        .idempotent(TTL)
+        .name("pay")
+        .run(returns(424_242))
+        .await
+        .unwrap();
+    assert!(
+        output(cx, "run k --idempotent 1h -- true", 125)
+            .await
+            .contains("another request")
+    );
     assert!(!output(cx, "show k", 0).await.contains("424242"));
     assert!(output(cx, "show k --result", 0).await.contains("424242"));
 }
@@ -114,38 +179,73 @@ async fn permits(cx: &Context) {
     let (child, token) = running(cx, "k --permits 2").await;
     assert_eq!(token, "");
     output(cx, "run k --permits 2 -- true", 75).await;
-    assert_eq!(output(cx, "list", 0).await.matches("permit of 2").count(), 2);
+    assert_eq!(
+        output(cx, "list", 0).await.matches("permit of 2").count(),
+        2
+    );
     assert!(child.wait_with_output().await.unwrap().status.success());
 }
 
 async fn migrate_and_doctor(cx: &Context) {
-    assert_eq!(json(cx, "migrate").await["schema"].as_str(), cx.locks.store().schema().as_deref());
+    assert_eq!(
+        json(cx, "migrate").await["schema"].as_str(),
+        cx.locks.store().schema().as_deref()
+    );
     let Output { status, stdout, .. } = distlock(cx, "doctor --json").output().await.unwrap();
     let report: Value = serde_json::from_slice(&stdout).unwrap();
     let findings = report["findings"].as_array().unwrap();
     assert!(
-        findings.iter().any(|finding| finding["check"] == "permissions" && finding["severity"] == "ok"),
+        findings
+            .iter()
+            .any(|finding| finding["check"] == "permissions" && finding["severity"] == "ok"),
         "{report}"
     );
-    assert_eq!(status.success(), findings.iter().all(|finding| finding["severity"] != "error"), "{report}");
+    assert_eq!(
+        status.success(),
+        findings
+            .iter()
+            .all(|finding| finding["severity"] != "error"),
+        "{report}"
+    );
 }
 
 async fn run_at_most_once(cx: &Context) {
-    let run = |program: &str| format!("run job --idempotent 1h --at-most-once --definite 2,3 -- {program}");
+    let run = |program: &str| {
+        format!("run job --idempotent 1h --at-most-once --definite 2,3 -- {program}")
+    };
     output(cx, &run("/no/such/program"), 127).await;
     output(cx, &run("ls /no/such/file"), 2).await;
-    assert!(output(cx, &run("false"), 1).await.contains("its key is in doubt"));
+    assert!(
+        output(cx, &run("false"), 1)
+            .await
+            .contains("its key is in doubt")
+    );
     let refused = output(cx, &run("echo again"), 77).await;
-    assert!(refused.contains("command began its work") && refused.contains("distlock resolve"), "{refused}");
+    assert!(
+        refused.contains("command began its work") && refused.contains("distlock resolve"),
+        "{refused}"
+    );
     assert_eq!(json(cx, "list --in-doubt").await[0]["key"], "job");
     assert_eq!(json(cx, "show job").await["doubt"]["name"], "distlock run");
 
     output(cx, "forget job --in-doubt", 0).await;
     output(cx, "resolve job null", 1).await;
     output(cx, &run("false"), 1).await;
-    assert!(output(cx, "resolve job receipt", 2).await.contains("isn't JSON"));
+    assert!(
+        output(cx, "resolve job receipt", 2)
+            .await
+            .contains("isn't JSON")
+    );
     output(cx, "resolve job null", 0).await;
-    assert!(output(cx, "forget job --in-doubt", 1).await.contains("nothing was deleted"));
+    assert!(
+        output(cx, "forget job --in-doubt", 1)
+            .await
+            .contains("nothing was deleted")
+    );
     assert!(output(cx, &run("false"), 0).await.contains("is done"));
-    assert!(output(cx, "list --in-doubt", 0).await.starts_with("no keys are in doubt\n"));
+    assert!(
+        output(cx, "list --in-doubt", 0)
+            .await
+            .starts_with("no keys are in doubt\n")
+    );
 }

@@ -4,7 +4,9 @@ use super::idempotent::replay;
 use super::*;
 use crate::spy::Spy;
 
-tests![idle_waiters_send_nothing_and_miss_nothing(Servers, Queue, Shared, Results)];
+tests![idle_waiters_send_nothing_and_miss_nothing(
+    Servers, Queue, Shared, Results
+)];
 
 /// Returns when no waiter, or none for a key, has asked for some time.
 async fn until_idle(spy: &Spy, key: Option<&str>, millis: u64) {
@@ -21,13 +23,21 @@ async fn until_idle(spy: &Spy, key: Option<&str>, millis: u64) {
 async fn idle_waiters_send_nothing_and_miss_nothing(cx: &Context) {
     let (locks, spy) = cx.spied().await;
     let (mut holders, mut waiters) = (Vec::new(), Vec::new());
-    let modes = [(Read, Write), (Plain, Plain), (Write, Read), (Permits(1), Permits(1))];
+    let modes = [
+        (Read, Write),
+        (Plain, Plain),
+        (Write, Read),
+        (Permits(1), Permits(1)),
+    ];
     for (key, (held, wanted)) in modes.repeat(7).into_iter().enumerate() {
         holders.push(hold(held.of(cx.other.lock(key.to_string()))).await);
         waiters.push(waiter(wanted.of(locks.lock(key.to_string()))).await);
     }
     let outer = Body::default();
-    let nested = outer.returns(1).then(|_| pay(cx.other.lock("paid"), returns(7))).then(|_| pending::<Outcome>());
+    let nested = outer
+        .returns(1)
+        .then(|_| pay(cx.other.lock("paid"), returns(7)))
+        .then(|_| pending::<Outcome>());
     poll_until(cx.other.lock("paid").run(nested), async {
         outer.started().await;
         let retry = start(replay(locks.lock("paid").wait(LONG))).await;
@@ -40,7 +50,10 @@ async fn idle_waiters_send_nothing_and_miss_nothing(cx: &Context) {
     let keeps_readers_out = async || {
         // On Redis and PostgreSQL, no place lasts for so long without a heartbeat.
         until_idle(&spy, Some("0"), 5_500).await;
-        Read.of(cx.other.lock("0")).acquire().await.is_err_and(|error| error.to_string().contains("which waits"))
+        Read.of(cx.other.lock("0"))
+            .acquire()
+            .await
+            .is_err_and(|error| error.to_string().contains("which waits"))
     };
     until("the idle writer to keep its place", keeps_readers_out).await;
 

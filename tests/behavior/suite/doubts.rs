@@ -12,13 +12,22 @@ tests![
 ];
 
 async fn listed(cx: &Context, prefix: &str) -> Vec<String> {
-    let mut keys: Vec<_> = cx.other.doubts(prefix).await.unwrap().into_iter().map(|doubt| doubt.key).collect();
+    let mut keys: Vec<_> = cx
+        .other
+        .doubts(prefix)
+        .await
+        .unwrap()
+        .into_iter()
+        .map(|doubt| doubt.key)
+        .collect();
     keys.sort();
     keys
 }
 
 async fn only_doubts_are_listed(cx: &Context) {
-    charge(cx.locks.lock("order:paid"), returns(1)).await.unwrap();
+    charge(cx.locks.lock("order:paid"), returns(1))
+        .await
+        .unwrap();
     pay(cx.locks.lock("order:plain"), returns(1)).await.unwrap();
     let live = Call::of(|work| charge(cx.locks.lock("order:live"), work)).await;
     for key in ["order:1", "order:2", "order:forgotten", "refund:1"] {
@@ -27,7 +36,11 @@ async fn only_doubts_are_listed(cx: &Context) {
     assert!(cx.other.forget("order:forgotten").await.unwrap());
     let _refund = hold(cx.locks.lock("order:2")).await;
     assert_eq!(listed(cx, "order:").await, ["order:1", "order:2"]);
-    assert_eq!(cx.other.list("").into_vec().await.unwrap().len(), 2, "a mark is no lock");
+    assert_eq!(
+        cx.other.list("").into_vec().await.unwrap().len(),
+        2,
+        "a mark is no lock"
+    );
     let doubt = cx.other.doubt("order:1").await.unwrap().unwrap();
     assert_eq!(doubt.owner, "ours");
     assert!(doubt.expires.unwrap() > doubt.since + KEEP / 2);
@@ -37,7 +50,12 @@ async fn only_doubts_are_listed(cx: &Context) {
 
 async fn any_key_is_listed(cx: &Context) {
     let long = "ä".repeat(511);
-    let mut keys = vec![format!("{long}a"), format!("{long}b"), "/".repeat(300), "50%off {a} *?".to_owned()];
+    let mut keys = vec![
+        format!("{long}a"),
+        format!("{long}b"),
+        "/".repeat(300),
+        "50%off {a} *?".to_owned(),
+    ];
     for key in &keys {
         leave_in_doubt(cx.locks.lock(key)).await;
     }
@@ -53,18 +71,33 @@ async fn resolve_saves_a_result(cx: &Context) {
         Err(LockError::NotInstalled)
     }
 
-    assert!(!cx.other.resolve("order:1", &5).await.unwrap(), "nothing has begun");
+    assert!(
+        !cx.other.resolve("order:1", &5).await.unwrap(),
+        "nothing has begun"
+    );
     pay(1, 100).await.unwrap_err();
     assert!(cx.other.resolve("order:1", &"a typo").await.unwrap());
-    assert!(matches!(pay(1, 100).await, Err(LockError::UnreadableResult { .. })));
+    assert!(matches!(
+        pay(1, 100).await,
+        Err(LockError::UnreadableResult { .. })
+    ));
     assert!(cx.other.resolve("order:1", &5).await.unwrap());
     assert_eq!(pay(1, 100).await.unwrap(), 5);
-    assert!(matches!(pay(1, 200).await, Err(LockError::DifferentRequest { .. })));
+    assert!(matches!(
+        pay(1, 200).await,
+        Err(LockError::DifferentRequest { .. })
+    ));
     assert!(listed(cx, "").await.is_empty());
 
     charge(cx.locks.lock("paid"), returns(1)).await.unwrap();
-    assert!(!cx.other.resolve("paid", &5).await.unwrap(), "a function's own result stays");
-    assert_eq!(charge(cx.locks.lock("paid"), must_not_run()).await.unwrap(), 1);
+    assert!(
+        !cx.other.resolve("paid", &5).await.unwrap(),
+        "a function's own result stays"
+    );
+    assert_eq!(
+        charge(cx.locks.lock("paid"), must_not_run()).await.unwrap(),
+        1
+    );
 }
 
 async fn forget_spares_a_live_call(cx: &Context) {
@@ -73,7 +106,11 @@ async fn forget_spares_a_live_call(cx: &Context) {
     assert!(cx.other.resolve("k", &5).await.unwrap_err().is_busy());
     live.finish().await.unwrap();
     assert!(cx.other.forget("k").await.unwrap());
-    assert_eq!(charge(cx.locks.lock("k"), returns(2)).await.unwrap(), 2, "the mark goes with the result");
+    assert_eq!(
+        charge(cx.locks.lock("k"), returns(2)).await.unwrap(),
+        2,
+        "the mark goes with the result"
+    );
 }
 
 /// Otherwise a late deletion could hit the result of the next call.
@@ -81,7 +118,10 @@ async fn forget_deletes_under_the_lock(cx: &Context) {
     let (locks, spy) = cx.spied().await;
     leave_in_doubt(cx.locks.lock("k")).await;
     assert!(locks.forget("k").await.unwrap());
-    assert!(!spy.requests().contains(&"forget"), "a doubt has no result to delete");
+    assert!(
+        !spy.requests().contains(&"forget"),
+        "a doubt has no result to delete"
+    );
     charge(cx.locks.lock("k"), returns(1)).await.unwrap();
     spy.inject(Fault::HoldAnswersTo("forget"));
     let forgetting = tokio::spawn(async move { locks.forget("k").await });

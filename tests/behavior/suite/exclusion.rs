@@ -14,10 +14,23 @@ async fn race_has_one_winner(cx: &Context) {
     for first in Mode::ALL {
         for second in Mode::ALL {
             let key = format!("{first:?}:{second:?}");
-            let outcomes =
-                join_all([first.of(cx.locks.lock(&key)), second.of(cx.other.lock(&key))].map(LockRequest::acquire));
+            let outcomes = join_all(
+                [
+                    first.of(cx.locks.lock(&key)),
+                    second.of(cx.other.lock(&key)),
+                ]
+                .map(LockRequest::acquire),
+            );
             let winners = outcomes.await.iter().flatten().count();
-            assert_eq!(winners, if first == second && first.is_shared() { 2 } else { 1 }, "{key}");
+            assert_eq!(
+                winners,
+                if first == second && first.is_shared() {
+                    2
+                } else {
+                    1
+                },
+                "{key}"
+            );
         }
     }
 }
@@ -30,7 +43,11 @@ async fn under_contention(cx: &Context) {
             let request = mode.of([&cx.locks, &cx.other][number / 4 % 2].lock("k"));
             under(wait_or_retry(request, number + turn), async {
                 let others = inside.borrow().clone();
-                let limit = if mode == Read { usize::MAX } else { usize::from(mode.is_shared()) };
+                let limit = if mode == Read {
+                    usize::MAX
+                } else {
+                    usize::from(mode.is_shared())
+                };
                 assert!(
                     others.len() <= limit && others.iter().all(|other| *other == mode),
                     "{mode:?} beside {others:?}"
@@ -43,7 +60,15 @@ async fn under_contention(cx: &Context) {
             .await;
         }
     };
-    join_all(cx.modes().into_iter().cycle().take(12).enumerate().map(|(number, mode)| caller(number, mode))).await;
+    join_all(
+        cx.modes()
+            .into_iter()
+            .cycle()
+            .take(12)
+            .enumerate()
+            .map(|(number, mode)| caller(number, mode)),
+    )
+    .await;
 }
 
 /// Repeats a short wait until it names the holder. A slow store may not answer within it.
@@ -52,7 +77,15 @@ pub(super) async fn times_out(request: impl Fn() -> LockRequest, owner: &str) {
     until("a wait that names the holder", async || {
         let begin = Instant::now();
         let error = request().wait(wait).acquire().await.unwrap_err();
-        let LockError::Busy { holder, remaining, waited, .. } = error else { return false };
+        let LockError::Busy {
+            holder,
+            remaining,
+            waited,
+            ..
+        } = error
+        else {
+            return false;
+        };
         assert!(wait <= waited && waited <= begin.elapsed(), "{waited:?}");
         holder == owner && remaining > LONG
     })
@@ -66,14 +99,28 @@ async fn timeout_names_the_holder(cx: &Context) {
     times_out(|| cx.locks.lock("k"), "other").await;
     drop(holder);
     let _first = first.await.unwrap();
-    let error = cx.locks.lock("k").wait(Duration::from_millis(300)).acquire().await.unwrap_err();
-    assert!(error.is_busy() && error.to_string().contains("ours"), "{error}");
+    let error = cx
+        .locks
+        .lock("k")
+        .wait(Duration::from_millis(300))
+        .acquire()
+        .await
+        .unwrap_err();
+    assert!(
+        error.is_busy() && error.to_string().contains("ours"),
+        "{error}"
+    );
 }
 
 async fn late_poll_is_busy(cx: &Context) {
     let _holder = hold(cx.other.lock("k")).await;
     until("a call to hear of the holder", async || {
-        let mut call = cx.locks.lock("k").wait(Duration::from_millis(200)).acquire().boxed();
+        let mut call = cx
+            .locks
+            .lock("k")
+            .wait(Duration::from_millis(200))
+            .acquire()
+            .boxed();
         if call.as_mut().now_or_never().is_some() {
             return false;
         }
@@ -87,6 +134,16 @@ async fn late_poll_is_busy(cx: &Context) {
 async fn retry_or_wait_ends_first(cx: &Context) {
     let _holder = hold(cx.other.lock("k")).await;
     // The backoff limits the wait then, and a slow store may not answer within it.
-    until("a refusal", async || cx.locks.lock("k").wait(TTL).retry(1).acquire().await.unwrap_err().is_busy()).await;
+    until("a refusal", async || {
+        cx.locks
+            .lock("k")
+            .wait(TTL)
+            .retry(1)
+            .acquire()
+            .await
+            .unwrap_err()
+            .is_busy()
+    })
+    .await;
     times_out(|| cx.locks.lock("k").retry(u32::MAX), "other").await;
 }

@@ -1,4 +1,5 @@
-//! Neither readers nor writers starve. A caller that retries reserves a shared lock for about a second.
+//! Neither readers nor writers starve. A caller that retries reserves a shared lock for about a
+//! second.
 
 use distlock::Backoff;
 
@@ -24,7 +25,8 @@ async fn readers_do_not_starve_writers(cx: &Context) {
         let key = format!("{mode:?}:{turn}");
         let reader = || mode.of(cx.other.lock(&key));
         let mut current = hold(reader()).await;
-        // Each reader stays until the next one is in. So the lock is never free, unless newcomers are refused.
+        // Each reader stays until the next one is in. So the lock is never free, unless newcomers
+        // are refused.
         let relay = async {
             loop {
                 current = if let Ok(next) = reader().acquire().await {
@@ -39,7 +41,13 @@ async fn readers_do_not_starve_writers(cx: &Context) {
         };
         poll_until(relay, hold(wait_or_retry(cx.locks.lock(&key), turn))).await;
     };
-    join_all([case(Read, 0), case(Read, 1), case(Permits(9), 0), case(Permits(9), 1)]).await;
+    join_all([
+        case(Read, 0),
+        case(Read, 1),
+        case(Permits(9), 0),
+        case(Permits(9), 1),
+    ])
+    .await;
 }
 
 async fn retrying_writer_does_not_starve_readers(cx: &Context) {
@@ -57,22 +65,29 @@ async fn retrying_writer_does_not_starve_readers(cx: &Context) {
 async fn retrying_call_blocks_no_free_key(cx: &Context) {
     let reader = |key| Read.of(cx.other.lock(key));
     let _kept = hold(reader("b")).await;
-    poll_until(cx.locks.lock_all(["a", "b"]).retry(u32::MAX).acquire(), async {
-        // Some stores take the free key for the moment of an attempt.
-        until("the free key during a reservation", async || {
-            is_reserved(reader("b")).await
-                && cx.other.lock("a").run(returns(1)).await.is_ok()
-                && is_reserved(reader("b")).await
-        })
-        .await;
-        drop(hold(reader("a").retry(u32::MAX)).await);
-    })
+    poll_until(
+        cx.locks.lock_all(["a", "b"]).retry(u32::MAX).acquire(),
+        async {
+            // Some stores take the free key for the moment of an attempt.
+            until("the free key during a reservation", async || {
+                is_reserved(reader("b")).await
+                    && cx.other.lock("a").run(returns(1)).await.is_ok()
+                    && is_reserved(reader("b")).await
+            })
+            .await;
+            drop(hold(reader("a").retry(u32::MAX)).await);
+        },
+    )
     .await;
 }
 
-/// Has a request refused once, and drops it in a pause that would outlast the test. Returns whether its reservation was seen.
+/// Has a request refused once, and drops it in a pause that would outlast the test. Returns whether
+/// its reservation was seen.
 async fn reserve(request: LockRequest, newcomer: impl Fn() -> LockRequest) -> bool {
-    let call = request.retry(1).backoff(Backoff::new(TTL, TTL).unwrap()).acquire();
+    let call = request
+        .retry(1)
+        .backoff(Backoff::new(TTL, TTL).unwrap())
+        .acquire();
     tokio::select! {
         _ = tokio::time::timeout(SHORT_TTL, call) => false,
         () = until("a reservation", async || is_reserved(newcomer()).await) => true,
@@ -92,11 +107,15 @@ async fn reservation_admits_only_writers_and_expires(cx: &Context) {
     drop(hold(lock(Write)).await);
     let _reader = hold(Read.of(cx.other.lock("unused"))).await;
     let newcomer = || Read.of(cx.other.lock("unused"));
-    until("a reservation", async || reserve(cx.locks.lock_all(["a", "unused"]), newcomer).await).await;
+    until("a reservation", async || {
+        reserve(cx.locks.lock_all(["a", "unused"]), newcomer).await
+    })
+    .await;
     drop(hold(newcomer().wait(LONG)).await);
 }
 
-/// The waiter is refused because of the reservation. So the caller that has it must not wait for the queue.
+/// The waiter is refused because of the reservation. So the caller that has it must not wait for
+/// the queue.
 async fn reservation_overtakes_the_queue(cx: &Context) {
     for (key, held, retries) in [("a", Read, Permits(5)), ("b", Permits(5), Read)] {
         let newcomer = || held.of(cx.other.lock(key));
@@ -105,7 +124,10 @@ async fn reservation_overtakes_the_queue(cx: &Context) {
             let holder = hold(newcomer().wait(LONG)).await;
             reserve(retries.of(cx.locks.lock(key)), newcomer).await;
             let waiting = waiter(newcomer()).await;
-            until("a waiter", async || waiting.is_finished() || cx.count(key, Entry::Waiter).await == 1).await;
+            until("a waiter", async || {
+                waiting.is_finished() || cx.count(key, Entry::Waiter).await == 1
+            })
+            .await;
             holder.release().await.unwrap();
             let is_first = retries.of(cx.locks.lock(key)).run(returns(1)).await.is_ok();
             drop(waiting.await.unwrap());
@@ -116,8 +138,14 @@ async fn reservation_overtakes_the_queue(cx: &Context) {
 }
 
 async fn waiter_leaves_no_reservation(cx: &Context) {
-    for request in [cx.locks.lock("k").fencing_token(true), cx.locks.lock_all(["k", "l"])] {
-        let (reader, writer) = (hold(Read.of(cx.other.lock("k"))).await, waiter(request).await);
+    for request in [
+        cx.locks.lock("k").fencing_token(true),
+        cx.locks.lock_all(["k", "l"]),
+    ] {
+        let (reader, writer) = (
+            hold(Read.of(cx.other.lock("k"))).await,
+            waiter(request).await,
+        );
         cx.until_waiters("k", 1).await;
         refused(Read.of(cx.other.lock("k"))).await;
         drop(reader);

@@ -27,7 +27,10 @@ fn token(guard: &LockGuard) -> u64 {
 
 #[track_caller]
 fn assert_rising(tokens: &[u64]) {
-    assert!(tokens.is_sorted_by(|earlier, later| earlier < later), "{tokens:?}");
+    assert!(
+        tokens.is_sorted_by(|earlier, later| earlier < later),
+        "{tokens:?}"
+    );
 }
 
 async fn after_release_and_expiry(cx: &Context) {
@@ -50,8 +53,13 @@ async fn under_contention(cx: &Context) {
     let tokens = RefCell::new(Vec::new());
     let caller = async |number: usize| {
         for _ in 0..10 {
-            let guard =
-                hold(wait_or_retry([&cx.locks, &cx.other][number / 3].lock("k").fencing_token(true), number % 3)).await;
+            let guard = hold(wait_or_retry(
+                [&cx.locks, &cx.other][number / 3]
+                    .lock("k")
+                    .fencing_token(true),
+                number % 3,
+            ))
+            .await;
             tokens.borrow_mut().push(token(&guard));
             yield_now().await;
             guard.release().await.unwrap();
@@ -63,11 +71,19 @@ async fn under_contention(cx: &Context) {
 
 async fn after_local_hand_over(cx: &Context) {
     for keys in [&["k"][..], &["k", "l"]] {
-        let first = hold(cx.locks.lock_all(keys.to_vec()).wait(LONG).fencing_token(true)).await;
+        let first = hold(
+            cx.locks
+                .lock_all(keys.to_vec())
+                .wait(LONG)
+                .fencing_token(true),
+        )
+        .await;
         let mut tokens = vec![token(&first)];
         // The second caller has no token of its own, but its nested call needs one.
-        let mut second = under(cx.locks.lock("k").wait(LONG), async { tokens.push(token_of(&cx.locks, &["k"]).await) })
-            .boxed_local();
+        let mut second = under(cx.locks.lock("k").wait(LONG), async {
+            tokens.push(token_of(&cx.locks, &["k"]).await)
+        })
+        .boxed_local();
         poll_until(&mut second, yield_now()).await;
         let third = waiter(cx.locks.lock("k").fencing_token(true)).await;
         first.release().await.unwrap();
@@ -91,7 +107,10 @@ async fn hand_over_hides_an_unrequested_token(cx: &Context) {
 async fn nested_call_has_the_outer_token(cx: &Context) {
     #[distributed_lock(key = "k", global, fencing_token = token)]
     async fn outer(locks: &LockManager) -> Result<(), LockError> {
-        assert_eq!([token_of(locks, &["k"]).await, token_of(locks, &["k"]).await], [token.get(); 2]);
+        assert_eq!(
+            [token_of(locks, &["k"]).await, token_of(locks, &["k"]).await],
+            [token.get(); 2]
+        );
         Ok(())
     }
     outer(&cx.locks).await.unwrap();
@@ -99,14 +118,27 @@ async fn nested_call_has_the_outer_token(cx: &Context) {
 
 async fn lease_is_that_of_the_last_attempt(cx: &Context) {
     let (locks, spy) = cx.spied().await;
-    for (turn, keys) in [&["a"][..], &["a"], &["a", "b"], &["a", "b"]].into_iter().enumerate() {
+    for (turn, keys) in [&["a"][..], &["a"], &["a", "b"], &["a", "b"]]
+        .into_iter()
+        .enumerate()
+    {
         let holder = hold(cx.other.lock("a").fencing_token(true).wait(LONG)).await;
         let (last, before) = (token(&holder), spy.requests().len());
-        let call = tokio::spawn(hold(wait_or_retry(locks.lock_all(keys.to_vec()).fencing_token(true), turn)));
-        until("a refusal", async || spy.requests().len() > before + 1 || cx.count("a", Entry::Waiter).await > 0).await;
+        let call = tokio::spawn(hold(wait_or_retry(
+            locks.lock_all(keys.to_vec()).fencing_token(true),
+            turn,
+        )));
+        until("a refusal", async || {
+            spy.requests().len() > before + 1 || cx.count("a", Entry::Waiter).await > 0
+        })
+        .await;
         drop(holder);
         let guard = call.await.unwrap();
-        assert!(token(&guard) > last && guard.lease().remaining() > LONG && guard.lease().token().len() == 36);
+        assert!(
+            token(&guard) > last
+                && guard.lease().remaining() > LONG
+                && guard.lease().token().len() == 36
+        );
         guard.release().await.unwrap();
     }
 }
@@ -116,10 +148,18 @@ async fn above_the_counter_of_every_key(cx: &Context) {
     let mut tokens = vec![token_of(&cx.locks, &["b"]).await];
     for turn in 0..2 {
         let ahead = tokens.last().unwrap() + 3_600_000_000;
-        cx.servers().set_last_fencing_token(&cx.namespace, "b", ahead).await;
+        cx.servers()
+            .set_last_fencing_token(&cx.namespace, "b", ahead)
+            .await;
         tokens.push(ahead);
 
-        tokens.push(token(&hold(wait_or_retry(cx.locks.lock_all(["a", "b", "c"]).fencing_token(true), turn)).await));
+        tokens.push(token(
+            &hold(wait_or_retry(
+                cx.locks.lock_all(["a", "b", "c"]).fencing_token(true),
+                turn,
+            ))
+            .await,
+        ));
 
         tokens.push(token_of(&cx.manager().await, &["a"]).await);
     }

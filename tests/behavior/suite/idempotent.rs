@@ -40,15 +40,22 @@ async fn replay_is_one_request(cx: &Context) {
 }
 
 async fn failure_is_not_saved(cx: &Context) {
-    let failed = pay(cx.locks.lock("k"), async { Err(LockError::NotInstalled) }.boxed()).await;
+    let failed = pay(
+        cx.locks.lock("k"),
+        async { Err(LockError::NotInstalled) }.boxed(),
+    )
+    .await;
     assert!(matches!(failed, Err(LockError::NotInstalled)));
     assert_eq!(pay(cx.locks.lock("k"), returns(2)).await.unwrap(), 2);
 }
 
 async fn waiters_get_the_result(cx: &Context) {
     let first = Call::idempotent(cx.locks.lock("k").wait(LONG)).await;
-    let mut calls: Vec<_> =
-        [&cx.locks, &cx.other].repeat(20).iter().map(|locks| tokio::spawn(replay(locks.lock("k").wait(TTL)))).collect();
+    let mut calls: Vec<_> = [&cx.locks, &cx.other]
+        .repeat(20)
+        .iter()
+        .map(|locks| tokio::spawn(replay(locks.lock("k").wait(TTL))))
+        .collect();
     calls.push(tokio::spawn(replay(cx.other.lock("k").retry(u32::MAX))));
     cx.until_waiters("k", 1).await;
     assert!(replay(cx.other.lock("k")).await.unwrap_err().is_busy());
@@ -66,10 +73,14 @@ async fn replay_overtakes_a_plain_call(cx: &Context) {
         (&["transfer", "account"], &cx.locks, &cx.other),
     ];
     for (keys, payer, refunder) in cases {
-        let (request, shared) = (|locks: &LockManager| locks.lock_all(keys.to_vec()), *keys.last().unwrap());
+        let (request, shared) = (
+            |locks: &LockManager| locks.lock_all(keys.to_vec()),
+            *keys.last().unwrap(),
+        );
         let first = Call::idempotent(request(payer).wait(LONG)).await;
         let refund = waiter(refunder.lock(shared)).await;
-        cx.until_waiters(shared, usize::from(!std::ptr::eq(payer, refunder))).await;
+        cx.until_waiters(shared, usize::from(!std::ptr::eq(payer, refunder)))
+            .await;
         let second = start(replay(request(&cx.locks).wait(TTL))).await;
         first.finish().await.unwrap();
         let _refund = refund.await.unwrap();
@@ -92,7 +103,11 @@ async fn waiter_gets_a_nested_result(cx: &Context) {
 /// Keeps the local queue busy, until each caller gets another result than 1.
 async fn replay_until_rerun(cx: &Context) {
     let caller = async |_| {
-        while pay(cx.locks.lock("k").wait(LONG), returns(2)).await.unwrap() == 1 {
+        while pay(cx.locks.lock("k").wait(LONG), returns(2))
+            .await
+            .unwrap()
+            == 1
+        {
             yield_now().await;
         }
     };
@@ -101,15 +116,25 @@ async fn replay_until_rerun(cx: &Context) {
 
 async fn result_expires_under_load(cx: &Context) {
     let (begin, keep) = (Instant::now(), Duration::from_secs(1));
-    let first =
-        Call::of(|work| cx.locks.lock("k").wait(LONG).idempotent(keep).run(work.map(|_| Ok(1)).boxed()).boxed()).await;
-    tokio::join!(replay_until_rerun(cx), first.finish()).1.unwrap();
+    let first = Call::of(|work| {
+        cx.locks
+            .lock("k")
+            .wait(LONG)
+            .idempotent(keep)
+            .run(work.map(|_| Ok(1)).boxed())
+            .boxed()
+    })
+    .await;
+    tokio::join!(replay_until_rerun(cx), first.finish())
+        .1
+        .unwrap();
     assert!(begin.elapsed() >= keep);
 }
 
 async fn forget_under_load(cx: &Context) {
     assert!(!cx.locks.forget("k").await.unwrap());
-    let first = Call::of(|work| pay(cx.locks.lock("k").wait(LONG), work.map(|_| Ok(1)).boxed())).await;
+    let first =
+        Call::of(|work| pay(cx.locks.lock("k").wait(LONG), work.map(|_| Ok(1)).boxed())).await;
     tokio::join!(replay_until_rerun(cx), async {
         first.finish().await.unwrap();
         assert!(cx.locks.forget("k").await.unwrap());
@@ -119,19 +144,40 @@ async fn forget_under_load(cx: &Context) {
 async fn forget_any_key(cx: &Context) {
     for (shop, id) in [("s", "50%off"), ("a:b", "{c}"), ("ä\n", "\0")] {
         charge(shop, id, "card").await.unwrap();
-        assert!(cx.other.forget(key!("order:<shop>:{id.trim_end()}").unwrap()).await.unwrap(), "{shop:?} {id:?}");
+        assert!(
+            cx.other
+                .forget(key!("order:<shop>:{id.trim_end()}").unwrap())
+                .await
+                .unwrap(),
+            "{shop:?} {id:?}"
+        );
         charge(shop, id, "other").await.unwrap();
     }
 }
 
 async fn unreadable_result_is_an_error(cx: &Context) {
-    cx.locks.lock("text").idempotent(TTL).run(async { Ok::<_, LockError>("a text".to_owned()) }).await.unwrap();
+    cx.locks
+        .lock("text")
+        .idempotent(TTL)
+        .run(async { Ok::<_, LockError>("a text".to_owned()) })
+        .await
+        .unwrap();
     let mut lock = Lock::new("foreign", "00000000-0000-4000-8000-000000000000", TTL);
-    (lock.save, lock.timeout) = (Some(Save { result: "no record", keep: TTL, late: true }), LONG);
+    (lock.save, lock.timeout) = (
+        Some(Save {
+            result: "no record",
+            keep: TTL,
+            late: true,
+        }),
+        LONG,
+    );
     cx.locks.store().renew(&[lock], &|_, _| ()).await;
     for key in ["text", "foreign"] {
         let outcome = replay(cx.locks.lock(key)).await;
-        assert!(matches!(outcome, Err(LockError::UnreadableResult { .. })), "{outcome:?}");
+        assert!(
+            matches!(outcome, Err(LockError::UnreadableResult { .. })),
+            "{outcome:?}"
+        );
     }
 }
 
@@ -146,15 +192,35 @@ async fn fingerprint_is_hashed(cx: &Context) {
         serde_json::from_str::<serde_json::Value>(&record).unwrap()["fingerprint"].take()
     };
     let card = "4242424242424242";
-    assert_ne!(stored("1", card).await, stored("2", card).await, "the hash has a salt");
+    assert_ne!(
+        stored("1", card).await,
+        stored("2", card).await,
+        "the hash has a salt"
+    );
     stored("3", &card.repeat(10_000)).await;
     assert!(!format!("{:?}", cx.locks.lock("k").idempotent(TTL).fingerprint(card)).contains(card));
 }
 
 async fn replays_are_tracked(cx: &Context) {
-    assert!(matches!(track_replay(charge("s", "1", "card")).await, (Ok(()), false)));
-    assert!(matches!(track_replay(track_replay(charge("s", "1", "card"))).await, ((Ok(()), true), true)));
-    assert!(matches!(track_replay(charge("s", "1", "other")).await, (Err(LockError::DifferentRequest { .. }), false)));
-    let outer = cx.locks.lock("outer").idempotent(TTL).run(charge("s", "1", "card"));
-    assert!(matches!(track_replay(outer).await, (Ok(()), false)), "the outer function has run");
+    assert!(matches!(
+        track_replay(charge("s", "1", "card")).await,
+        (Ok(()), false)
+    ));
+    assert!(matches!(
+        track_replay(track_replay(charge("s", "1", "card"))).await,
+        ((Ok(()), true), true)
+    ));
+    assert!(matches!(
+        track_replay(charge("s", "1", "other")).await,
+        (Err(LockError::DifferentRequest { .. }), false)
+    ));
+    let outer = cx
+        .locks
+        .lock("outer")
+        .idempotent(TTL)
+        .run(charge("s", "1", "card"));
+    assert!(
+        matches!(track_replay(outer).await, (Ok(()), false)),
+        "the outer function has run"
+    );
 }

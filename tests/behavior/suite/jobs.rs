@@ -19,40 +19,81 @@ tests![
 const SECOND: Duration = Duration::from_secs(1);
 
 fn has_jobs(cx: &Context) -> bool {
-    cx.fixture.address("").is_none_or(|(url, _)| !url.starts_with("redlock"))
+    cx.fixture
+        .address("")
+        .is_none_or(|(url, _)| !url.starts_with("redlock"))
 }
 
 /// One is killed during a run, and one is shut down during a run.
 async fn three_replicas_run_each_due_time_once(cx: &Context) {
     if !has_jobs(cx) {
-        let refused = cx.locks.lock("job").schedule(Schedule::every(SECOND), |_| pending::<Result<(), String>>()).await;
-        return assert!(refused.unwrap_err().to_string().contains("has to save the outcome"));
+        let refused = cx
+            .locks
+            .lock("job")
+            .schedule(Schedule::every(SECOND), |_| pending::<Result<(), String>>())
+            .await;
+        return assert!(
+            refused
+                .unwrap_err()
+                .to_string()
+                .contains("has to save the outcome")
+        );
     }
     let (url, prefix) = cx.fixture.address(&cx.namespace).unwrap();
     let folder = tempfile::tempdir().unwrap();
-    let arguments = [url.as_str(), prefix.as_deref().unwrap_or_default(), folder.path().to_str().unwrap()];
+    let arguments = [
+        url.as_str(),
+        prefix.as_deref().unwrap_or_default(),
+        folder.path().to_str().unwrap(),
+    ];
     let replicas = join_all((0..3).map(|_| Child::spawn("replica", &arguments))).await;
-    let all = |event| replicas.iter().flat_map(|replica| events(replica, event)).collect::<Vec<_>>();
+    let all = |event| {
+        replicas
+            .iter()
+            .flat_map(|replica| events(replica, event))
+            .collect::<Vec<_>>()
+    };
     let mut interrupted = Vec::new();
     for fault in [Child::kill, Child::end_input] {
-        let hangs = |replica: &&Child| events(replica, "@hangs").iter().any(|(due, _)| !interrupted.contains(due));
-        until("a run that hangs", async || replicas.iter().any(|replica| hangs(&replica))).await;
+        let hangs = |replica: &&Child| {
+            events(replica, "@hangs")
+                .iter()
+                .any(|(due, _)| !interrupted.contains(due))
+        };
+        until("a run that hangs", async || {
+            replicas.iter().any(|replica| hangs(&replica))
+        })
+        .await;
         let victim = replicas.iter().find(hangs).unwrap();
         let (due, _) = *events(victim, "@hangs").last().unwrap();
         fault(victim);
         victim.wait().await;
         interrupted.push(due);
-        until("the takeover", async || all("@ends").iter().any(|(ended, _)| *ended == due)).await;
+        until("the takeover", async || {
+            all("@ends").iter().any(|(ended, _)| *ended == due)
+        })
+        .await;
     }
     replicas.iter().for_each(Child::end_input);
     join_all(replicas.iter().map(Child::wait)).await;
     let mut ends = all("@ends");
     ends.sort_unstable();
-    assert!(ends.windows(2).all(|pair| pair[0].0 < pair[1].0), "a due time ran twice: {ends:?}");
+    assert!(
+        ends.windows(2).all(|pair| pair[0].0 < pair[1].0),
+        "a due time ran twice: {ends:?}"
+    );
     for (due, end) in ends {
-        let start = all("@starts").into_iter().filter(|run| run.0 == due).map(|run| run.1).max().unwrap();
+        let start = all("@starts")
+            .into_iter()
+            .filter(|run| run.0 == due)
+            .map(|run| run.1)
+            .max()
+            .unwrap();
         let is_apart = |(_, other): &(u128, u128)| *other <= start || *other >= end;
-        assert!(due % 2 == 0 && start >= due * 1_000_000 && all("@starts").iter().all(is_apart), "at {due}");
+        assert!(
+            due % 2 == 0 && start >= due * 1_000_000 && all("@starts").iter().all(is_apart),
+            "at {due}"
+        );
     }
 }
 
@@ -68,14 +109,22 @@ fn events(replica: &Child, event: &str) -> Vec<(u128, u128)> {
 /// The role of a child process. It shuts down when its input ends.
 #[tokio::main(flavor = "current_thread")]
 pub(crate) async fn replica(arguments: &[String]) {
-    /// The third and the sixth due time hang in the first process that runs them. Each due time leaves a file.
+    /// The third and the sixth due time hang in the first process that runs them. Each due time
+    /// leaves a file.
     #[scheduled(key = "job", every = "2s", ttl = "8s", due = due, manager = locks)]
     async fn job(locks: &LockManager, folder: &Path) {
         let due = due.duration_since(UNIX_EPOCH).unwrap().as_secs();
-        let note = |event| emit(event, format!("{due} {}", UNIX_EPOCH.elapsed().unwrap().as_micros()));
+        let note = |event| {
+            emit(
+                event,
+                format!("{due} {}", UNIX_EPOCH.elapsed().unwrap().as_micros()),
+            )
+        };
         note("starts");
         let count = std::fs::read_dir(folder).unwrap().count();
-        if std::fs::File::create_new(folder.join(due.to_string())).is_ok() && [2, 5].contains(&count) {
+        if std::fs::File::create_new(folder.join(due.to_string())).is_ok()
+            && [2, 5].contains(&count)
+        {
             note("hangs");
             pending::<()>().await;
         }
@@ -83,11 +132,19 @@ pub(crate) async fn replica(arguments: &[String]) {
         sleep(SECOND / 5).await;
         note("ends");
     }
-    let [url, prefix, folder] = arguments else { panic!("{arguments:?}") };
+    let [url, prefix, folder] = arguments else {
+        panic!("{arguments:?}")
+    };
     let prefix = Some(prefix.as_str()).filter(|prefix| !prefix.is_empty());
-    let locks = connect_to(url, prefix).command_timeout(LONG).build().await.unwrap();
+    let locks = connect_to(url, prefix)
+        .command_timeout(LONG)
+        .build()
+        .await
+        .unwrap();
     let shutdown = async {
-        tokio::task::spawn_blocking(|| std::io::stdin().lines().count()).await.unwrap();
+        tokio::task::spawn_blocking(|| std::io::stdin().lines().count())
+            .await
+            .unwrap();
         locks.shutdown(SECOND).await;
     };
     tokio::join!(job(&locks, Path::new(folder)), shutdown);
@@ -97,12 +154,22 @@ async fn a_failed_run_is_recorded(cx: &Context) {
     if !has_jobs(cx) {
         return assert_eq!(cx.locks.job_status("job").await.unwrap(), None);
     }
-    let job = cx.locks.lock("job").schedule(Schedule::every(SECOND), |_| async { Err("x".repeat(2_000_000)) });
+    let job = cx
+        .locks
+        .lock("job")
+        .schedule(Schedule::every(SECOND), |_| async {
+            Err("x".repeat(2_000_000))
+        });
     let has_failed = async || {
         let status = cx.other.job_status("job").await.ok().flatten();
-        status.is_some_and(|status| status.last_error == Some("x".repeat(500)) && status.schedule == "every 1s")
+        status.is_some_and(|status| {
+            status.last_error == Some("x".repeat(500)) && status.schedule == "every 1s"
+        })
     };
-    let (ended, ()) = tokio::join!(job, until("a failed run", has_failed).then(|()| cx.locks.shutdown(LONG)));
+    let (ended, ()) = tokio::join!(
+        job,
+        until("a failed run", has_failed).then(|()| cx.locks.shutdown(LONG))
+    );
     ended.unwrap();
 }
 
@@ -113,12 +180,25 @@ async fn jobs_are_listed(cx: &Context) {
     let yearly = Schedule::every(365 * 86_400 * SECOND);
     let long = format!("report:{}", "ä".repeat(200));
     let keys = ["other", "report:a/b", &long];
-    let jobs = join_all(keys.map(|key| cx.locks.lock(key).schedule(yearly.clone(), |_| async { Err("none") })));
+    let jobs = join_all(keys.map(|key| {
+        cx.locks
+            .lock(key)
+            .schedule(yearly.clone(), |_| async { Err("none") })
+    }));
     let check = async {
-        until("all jobs", async || cx.other.jobs("").await.unwrap().len() == keys.len()).await;
+        until("all jobs", async || {
+            cx.other.jobs("").await.unwrap().len() == keys.len()
+        })
+        .await;
         let listed = cx.other.jobs("report:").await.unwrap();
-        assert_eq!(listed.iter().map(|job| &job.key).collect::<Vec<_>>(), keys[1..]);
-        assert_eq!(listed[0].next_due, yearly.next_due(std::time::SystemTime::now()));
+        assert_eq!(
+            listed.iter().map(|job| &job.key).collect::<Vec<_>>(),
+            keys[1..]
+        );
+        assert_eq!(
+            listed[0].next_due,
+            yearly.next_due(std::time::SystemTime::now())
+        );
         cx.locks.shutdown(LONG).await;
     };
     tokio::join!(jobs, check);

@@ -25,7 +25,14 @@ async fn blocked_runtime_keeps_its_result(cx: &Context) {
     // This blocks the only thread of the test's runtime for longer than the lease.
     std::thread::sleep(SHORT_TTL * 3 / 2);
     assert_eq!(first.ended().await.unwrap(), 7);
-    assert_eq!(tokio::task::spawn_blocking(|| rival.join()).await.unwrap().unwrap().unwrap(), 7);
+    assert_eq!(
+        tokio::task::spawn_blocking(|| rival.join())
+            .await
+            .unwrap()
+            .unwrap()
+            .unwrap(),
+        7
+    );
 }
 
 async fn result_is_saved_after_a_loss(cx: &Context) {
@@ -38,7 +45,12 @@ async fn result_is_saved_after_a_loss(cx: &Context) {
         Lease::current().unwrap().lost().await;
         Ok(8)
     };
-    let request = cx.locks.lock("noticed").ttl(SHORT_TTL).watchdog(false).on_lost(OnLost::Finish);
+    let request = cx
+        .locks
+        .lock("noticed")
+        .ttl(SHORT_TTL)
+        .watchdog(false)
+        .on_lost(OnLost::Finish);
     assert_eq!(pay(request, outlasts_its_lease.boxed()).await.unwrap(), 8);
     cx.until_saved("noticed").await;
     assert_eq!(replay(cx.other.lock("noticed")).await.unwrap(), 8);
@@ -47,20 +59,31 @@ async fn result_is_saved_after_a_loss(cx: &Context) {
 async fn late_result_yields_to_a_rival(cx: &Context) {
     let first = Call::idempotent(cx.locks.lock("k")).await;
     cx.expire("k").await;
-    let rival = Call::of(|work| pay(cx.other.lock("k").wait(LONG), work.map(|_| Ok(8)).boxed())).await;
+    let rival =
+        Call::of(|work| pay(cx.other.lock("k").wait(LONG), work.map(|_| Ok(8)).boxed())).await;
     lost(first.finish().await);
     assert_eq!(rival.finish().await.unwrap(), 8);
     assert_eq!(replay(cx.locks.lock("k")).await.unwrap(), 8);
 }
 
-/// A save can need several round trips, and so more than its timeout, while renewals still get through.
+/// A save can need several round trips, and so more than its timeout, while renewals still get
+/// through.
 async fn slow_link_keeps_the_result(cx: &Context) {
-    // On MySQL, a renewal takes several round trips and queues behind the save. `docs/guarantees.md` states that limit.
-    let is_mysql = cx.fixture.address(&cx.namespace).is_some_and(|(url, _)| url.starts_with("mysql"));
-    let delay = if is_mysql { SHORT_TTL / 50 } else { SHORT_TTL * 3 / 25 };
+    // On MySQL, a renewal takes several round trips and queues behind the save.
+    // `docs/guarantees.md` states that limit.
+    let is_mysql = cx
+        .fixture
+        .address(&cx.namespace)
+        .is_some_and(|(url, _)| url.starts_with("mysql"));
+    let delay = if is_mysql {
+        SHORT_TTL / 50
+    } else {
+        SHORT_TTL * 3 / 25
+    };
     let first = Call::idempotent(cx.locks.lock("k").ttl(SHORT_TTL)).await;
     let rival = start(replay(cx.other.lock("k").wait(LONG))).await;
-    cx.until_waiters("k", usize::from(cx.has(Capability::Queue))).await;
+    cx.until_waiters("k", usize::from(cx.has(Capability::Queue)))
+        .await;
     for proxy in cx.servers().proxies() {
         proxy.delay(Way::Requests, delay);
         proxy.delay(Way::Replies, delay);

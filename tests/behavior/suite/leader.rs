@@ -33,10 +33,17 @@ async fn one_of_five_leads_through_faults(cx: &Context) {
     }
     candidates.iter().for_each(Child::end_input);
     let ended = join_all(candidates.iter().map(Child::wait)).await;
-    assert_eq!(ended.iter().filter(|ended| ended.status.success()).count(), 4, "all end well but the killed one");
+    assert_eq!(
+        ended.iter().filter(|ended| ended.status.success()).count(),
+        4,
+        "all end well but the killed one"
+    );
     let mut terms: Vec<_> = candidates.iter().flat_map(terms).collect();
     terms.sort_by_key(|term| term.token);
-    assert!(terms.windows(2).all(|pair| pair[0].until < pair[1].from), "two leases were valid at once: {terms:?}");
+    assert!(
+        terms.windows(2).all(|pair| pair[0].until < pair[1].from),
+        "two leases were valid at once: {terms:?}"
+    );
 }
 
 /// Waits for a term whose fencing token is above `token`.
@@ -47,7 +54,10 @@ async fn next_leader(candidates: &[Child], token: u128) -> (&Child, u128) {
             .flat_map(|one| terms(one).into_iter().map(move |term| (one, term.token)))
             .max_by_key(|led| led.1)
     };
-    until("the next leader", async || latest().is_some_and(|(_, latest)| latest > token)).await;
+    until("the next leader", async || {
+        latest().is_some_and(|(_, latest)| latest > token)
+    })
+    .await;
     latest().unwrap()
 }
 
@@ -63,9 +73,18 @@ fn terms(candidate: &Child) -> Vec<Term> {
     let mut terms: Vec<Term> = Vec::new();
     for line in candidate.output().lines() {
         let mut words = line.split(' ');
-        let (event, numbers) = (words.next(), words.filter_map(|word| word.parse().ok()).collect::<Vec<_>>());
+        let (event, numbers) = (
+            words.next(),
+            words
+                .filter_map(|word| word.parse().ok())
+                .collect::<Vec<_>>(),
+        );
         match (event, &numbers[..], terms.last_mut()) {
-            (Some("@leads"), &[token, from], _) => terms.push(Term { token, from, until: from }),
+            (Some("@leads"), &[token, from], _) => terms.push(Term {
+                token,
+                from,
+                until: from,
+            }),
             (Some("@valid"), &[until], Some(term)) => term.until = term.until.max(until),
             (Some("@stopped"), &[at], Some(term)) => term.until = term.until.min(at),
             _ => {}
@@ -87,19 +106,32 @@ pub(crate) async fn candidate(arguments: &[String]) {
             emit("stopped", micros());
         }
     }
-    let builder = connect_to(&arguments[0], Some(arguments[1].as_str()).filter(|prefix| !prefix.is_empty()));
+    let builder = connect_to(
+        &arguments[0],
+        Some(arguments[1].as_str()).filter(|prefix| !prefix.is_empty()),
+    );
     let locks = builder.command_timeout(LONG).build().await.unwrap();
-    let leading = locks.lock("leader").ttl(SHORT_TTL / 2).fencing_token(true).lead(|lease| async move {
-        let _stopped = Stopped;
-        emit("leads", format!("{} {}", lease.fencing_token().unwrap(), micros()));
-        // The clock is read before the check, so that a pause in between only shortens the term.
-        while let (now, false) = (micros(), lease.is_stopping()) {
-            emit("valid", now + lease.remaining().as_micros());
-            drop(tokio::time::timeout(Duration::from_millis(100), lease.stopping()).await);
-        }
-    });
+    let leading = locks
+        .lock("leader")
+        .ttl(SHORT_TTL / 2)
+        .fencing_token(true)
+        .lead(|lease| async move {
+            let _stopped = Stopped;
+            emit(
+                "leads",
+                format!("{} {}", lease.fencing_token().unwrap(), micros()),
+            );
+            // The clock is read before the check, so that a pause in between only shortens the
+            // term.
+            while let (now, false) = (micros(), lease.is_stopping()) {
+                emit("valid", now + lease.remaining().as_micros());
+                drop(tokio::time::timeout(Duration::from_millis(100), lease.stopping()).await);
+            }
+        });
     let shutdown = async {
-        tokio::task::spawn_blocking(|| std::io::stdin().lines().count()).await.unwrap();
+        tokio::task::spawn_blocking(|| std::io::stdin().lines().count())
+            .await
+            .unwrap();
         locks.shutdown(LONG).await;
     };
     tokio::join!(leading, shutdown).0.unwrap();

@@ -16,20 +16,33 @@ async fn renewal_stops_the_body(cx: &Context) {
     let case = async |mode: Mode, has_successor: bool| {
         let key = format!("{mode:?}:{has_successor}");
         let request = || mode.of(cx.locks.lock(&key)).ttl(SHORT_TTL).wait(LONG);
-        let calls = join_all((0..=usize::from(mode.is_shared())).map(|_| Call::start(request()))).await;
+        let calls =
+            join_all((0..=usize::from(mode.is_shared())).map(|_| Call::start(request()))).await;
         cx.expire(&key).await;
-        let successor = if has_successor { Some(hold(cx.other.lock(&key)).await) } else { None };
+        let successor = if has_successor {
+            Some(hold(cx.other.lock(&key)).await)
+        } else {
+            None
+        };
         for call in calls {
             assert_eq!(lost(call.ended().await), LostReason::Gone, "{key}");
         }
         assert_eq!(cx.holders(&key).await, usize::from(has_successor), "{key}");
         if let Some(successor) = successor {
             let busy = cx.other.lock(&key).acquire().await;
-            assert!(matches!(busy, Err(LockError::Busy { remaining, .. }) if remaining > SHORT_TTL), "{busy:?}");
+            assert!(
+                matches!(busy, Err(LockError::Busy { remaining, .. }) if remaining > SHORT_TTL),
+                "{busy:?}"
+            );
             successor.release().await.unwrap();
         }
     };
-    join_all(cx.modes().into_iter().flat_map(|mode| [case(mode, false), case(mode, true)])).await;
+    join_all(
+        cx.modes()
+            .into_iter()
+            .flat_map(|mode| [case(mode, false), case(mode, true)]),
+    )
+    .await;
 }
 
 async fn annotated_function_stops_or_finishes(cx: &Context) {
@@ -58,7 +71,10 @@ async fn one_lost_key_frees_the_rest(cx: &Context) {
         let next = waiter(mode.of(cx.other.lock(&keys[2]))).await;
         cx.expire(&keys[1]).await;
         let outcome = call.ended().await;
-        assert!(matches!(&outcome, Err(LockError::Lost { key, .. }) if *key == keys[1]), "{outcome:?}");
+        assert!(
+            matches!(&outcome, Err(LockError::Lost { key, .. }) if *key == keys[1]),
+            "{outcome:?}"
+        );
         tokio::join!(spy.until_released(&keys[0]), spy.until_released(&keys[2]));
         next.await.unwrap().release().await.unwrap();
     };
@@ -68,12 +84,18 @@ async fn one_lost_key_frees_the_rest(cx: &Context) {
 async fn nested_body_stops(cx: &Context) {
     let case = async |outer: Mode, inner: Mode| {
         let key = format!("{outer:?}:{inner:?}");
-        under(outer.of(cx.locks.lock(&key)).ttl(SHORT_TTL).on_lost(OnLost::Finish), async {
-            let nested = || inner.of(cx.locks.lock(&key));
-            lost(tokio::join!(nested().run(pending().boxed() as Work<'_>), cx.expire(&key)).0);
-            // No body begins under a lock that is known to be lost.
-            lost(nested().on_lost(OnLost::Finish).run(returns(1)).await);
-        })
+        under(
+            outer
+                .of(cx.locks.lock(&key))
+                .ttl(SHORT_TTL)
+                .on_lost(OnLost::Finish),
+            async {
+                let nested = || inner.of(cx.locks.lock(&key));
+                lost(tokio::join!(nested().run(pending().boxed() as Work<'_>), cx.expire(&key)).0);
+                // No body begins under a lock that is known to be lost.
+                lost(nested().on_lost(OnLost::Finish).run(returns(1)).await);
+            },
+        )
         .await;
     };
     let moved = async {
@@ -87,21 +109,32 @@ async fn nested_body_stops(cx: &Context) {
         });
         lost(call.await);
     };
-    let pairs =
-        [(Plain, Plain), (Write, Read), (Read, Read)].into_iter().filter(|(_, inner)| cx.modes().contains(inner));
-    tokio::join!(join_all(pairs.map(|(outer, inner)| case(outer, inner))), moved);
+    let pairs = [(Plain, Plain), (Write, Read), (Read, Read)]
+        .into_iter()
+        .filter(|(_, inner)| cx.modes().contains(inner));
+    tokio::join!(
+        join_all(pairs.map(|(outer, inner)| case(outer, inner))),
+        moved
+    );
 }
 
 async fn release_reports_the_loss(cx: &Context) {
     for mode in cx.modes() {
         let end = async |on_lost, outcome: Outcome| {
             let work = cx.expire("k").map(|()| outcome);
-            mode.of(cx.locks.lock("k")).wait(LONG).on_lost(on_lost).run(work).await
+            mode.of(cx.locks.lock("k"))
+                .wait(LONG)
+                .on_lost(on_lost)
+                .run(work)
+                .await
         };
         assert_eq!(lost(end(OnLost::Cancel, Ok(7)).await), LostReason::Gone);
         assert_eq!(end(OnLost::Finish, Ok(7)).await.unwrap(), 7);
         let failed = end(OnLost::Cancel, Err(LockError::NotInstalled)).await;
-        assert!(matches!(failed, Err(LockError::NotInstalled)), "the body's own error stays: {failed:?}");
+        assert!(
+            matches!(failed, Err(LockError::NotInstalled)),
+            "the body's own error stays: {failed:?}"
+        );
     }
 }
 
@@ -119,14 +152,33 @@ async fn release_spares_the_successor(cx: &Context) {
 }
 
 async fn expired_holder_spares_the_successor(cx: &Context) {
-    let lock = |key| cx.locks.lock(key).ttl(SHORT_TTL / 4).watchdog(false).wait(LONG).on_lost(OnLost::Finish);
-    let (released, dropped, kept) = (hold(lock("a")).await, hold(lock("b")).await, hold(lock("kept")).await);
+    let lock = |key| {
+        cx.locks
+            .lock(key)
+            .ttl(SHORT_TTL / 4)
+            .watchdog(false)
+            .wait(LONG)
+            .on_lost(OnLost::Finish)
+    };
+    let (released, dropped, kept) = (
+        hold(lock("a")).await,
+        hold(lock("b")).await,
+        hold(lock("kept")).await,
+    );
     let succeeds = Call::start(lock("c")).await;
-    let fails = Call::of(|work| lock("d").run(work.map(|_| Err(LockError::NotInstalled)).boxed()).boxed()).await;
+    let fails = Call::of(|work| {
+        lock("d")
+            .run(work.map(|_| Err(LockError::NotInstalled)).boxed())
+            .boxed()
+    })
+    .await;
     let successor = hold(cx.other.lock_all(["a", "b", "c", "d"]).wait(LONG)).await;
     assert!(!released.lease().is_held());
     let error = released.release().await.unwrap_err();
-    assert!(error.is_lost() && !error.is_busy() && error.to_string().contains("`a` was lost"), "{error}");
+    assert!(
+        error.is_lost() && !error.is_busy() && error.to_string().contains("`a` was lost"),
+        "{error}"
+    );
     assert_eq!(succeeds.finish().await.unwrap(), 7);
     assert!(matches!(fails.finish().await, Err(LockError::NotInstalled)));
     // The guard of a lost lock blocks no caller of its own lock manager.

@@ -2,18 +2,32 @@
 
 use super::*;
 
-tests![all_are_held, busy_key_leaves_the_others_free, opposite_orders_do_not_deadlock, lost_answer_is_retried];
+tests![
+    all_are_held,
+    busy_key_leaves_the_others_free,
+    opposite_orders_do_not_deadlock,
+    lost_answer_is_retried
+];
 
 async fn holders(cx: &Context) -> Vec<usize> {
     join_all(["a", "b", "c"].map(|key| cx.holders(key))).await
 }
 
 async fn all_are_held(cx: &Context) {
-    for (mode, turn) in cx.modes().into_iter().flat_map(|mode| [(mode, 0), (mode, 1)]) {
-        let all = |locks: &LockManager| wait_or_retry(mode.of(locks.lock_all(["c", "a", "b", "a"])), turn);
+    for (mode, turn) in cx
+        .modes()
+        .into_iter()
+        .flat_map(|mode| [(mode, 0), (mode, 1)])
+    {
+        let all = |locks: &LockManager| {
+            wait_or_retry(mode.of(locks.lock_all(["c", "a", "b", "a"])), turn)
+        };
         under(all(&cx.locks), async {
             if mode.is_shared() {
-                under(all(&cx.other), async { assert_eq!(holders(cx).await, [2; 3]) }).await;
+                under(all(&cx.other), async {
+                    assert_eq!(holders(cx).await, [2; 3])
+                })
+                .await;
             }
             assert_eq!(holders(cx).await, [1; 3]);
         })
@@ -23,14 +37,32 @@ async fn all_are_held(cx: &Context) {
 }
 
 async fn busy_key_leaves_the_others_free(cx: &Context) {
-    let pairs =
-        cx.modes().into_iter().map(|mode| (Write, mode)).chain(cx.has(Capability::Shared).then_some((Read, Write)));
+    let pairs = cx
+        .modes()
+        .into_iter()
+        .map(|mode| (Write, mode))
+        .chain(cx.has(Capability::Shared).then_some((Read, Write)));
     for (held, mode) in pairs {
         let guard = hold(held.of(cx.other.lock("b")).wait(LONG)).await;
-        let outcome = mode.of(cx.locks.lock_all(["a", "b", "c"])).retry(2).acquire().await;
-        let Err(LockError::Busy { key, holder, attempts, .. }) = outcome else { panic!("{outcome:?}") };
+        let outcome = mode
+            .of(cx.locks.lock_all(["a", "b", "c"]))
+            .retry(2)
+            .acquire()
+            .await;
+        let Err(LockError::Busy {
+            key,
+            holder,
+            attempts,
+            ..
+        }) = outcome
+        else {
+            panic!("{outcome:?}")
+        };
         assert_eq!((key.as_str(), holder.as_str(), attempts), ("b", "other", 3));
-        until("the others to be free", async || cx.entries().await == [(key.clone(), Entry::Holder)]).await;
+        until("the others to be free", async || {
+            cx.entries().await == [(key.clone(), Entry::Holder)]
+        })
+        .await;
         guard.release().await.unwrap();
     }
 }
@@ -45,8 +77,14 @@ async fn opposite_orders_do_not_deadlock(cx: &Context) {
             transfer("x", "y").boxed(),
             transfer("x", "x").boxed(),
             cx.other.scope(transfer("y", "x")).boxed(),
-            mode.of(cx.locks.lock_all(["y", "x"])).wait(LONG).run(returns(1)).boxed(),
-            mode.of(cx.other.lock_all(["z", "x", "y"])).wait(LONG).run(returns(1)).boxed(),
+            mode.of(cx.locks.lock_all(["y", "x"]))
+                .wait(LONG)
+                .run(returns(1))
+                .boxed(),
+            mode.of(cx.other.lock_all(["z", "x", "y"]))
+                .wait(LONG)
+                .run(returns(1))
+                .boxed(),
         ];
         futures_util::future::try_join_all(calls).await.unwrap();
     }
@@ -56,7 +94,9 @@ async fn lost_answer_is_retried(cx: &Context) {
     let (locks, spy) = cx.spied().await;
     for turn in 0..2 {
         spy.inject(Fault::DropNextAnswer);
-        under(wait_or_retry(locks.lock_all(["a", "b"]), turn), async { assert_eq!(holders(cx).await, [1, 1, 0]) })
-            .await;
+        under(wait_or_retry(locks.lock_all(["a", "b"]), turn), async {
+            assert_eq!(holders(cx).await, [1, 1, 0])
+        })
+        .await;
     }
 }

@@ -18,7 +18,14 @@ tests![
 async fn recurse(depth: u32) -> Result<Lease, LockError> {
     if depth > 0 {
         let inner = Box::pin(recurse(depth - 1)).await?;
-        assert!(!inner.is_held() && inner.ensure_held().unwrap_err().to_string().contains("released"));
+        assert!(
+            !inner.is_held()
+                && inner
+                    .ensure_held()
+                    .unwrap_err()
+                    .to_string()
+                    .contains("released")
+        );
     }
     assert!(lease.is_held() && lease.remaining() > LONG);
     Ok(lease)
@@ -46,20 +53,46 @@ async fn modes_are_decided_locally(cx: &Context) {
         under(outer.of(locks.lock("k")), async {
             let before = spy.requests();
             for inner in cx.modes() {
-                let (lock, case) = (|| inner.of(locks.lock("k")), format!("{inner:?} in {outer:?}"));
-                let refusal = if outer.is_shared() && !inner.is_shared() { "upgrade" } else { "deadlock" };
-                let expected = if !outer.is_shared() || inner == outer { "passes" } else { refusal };
+                let (lock, case) = (
+                    || inner.of(locks.lock("k")),
+                    format!("{inner:?} in {outer:?}"),
+                );
+                let refusal = if outer.is_shared() && !inner.is_shared() {
+                    "upgrade"
+                } else {
+                    "deadlock"
+                };
+                let expected = if !outer.is_shared() || inner == outer {
+                    "passes"
+                } else {
+                    refusal
+                };
                 for request in [lock(), lock().wait(TTL), lock().retry(u32::MAX)] {
                     assert_eq!(verdict(request.run(returns(1)).await), expected, "{case}");
                 }
-                assert_eq!(verdict(lock().wait(TTL).reentrant(false).run(returns(1)).await), refusal, "{case}");
-                assert_eq!(verdict(lock().wait(TTL).acquire().await), refusal, "a guard for {case}");
+                assert_eq!(
+                    verdict(lock().wait(TTL).reentrant(false).run(returns(1)).await),
+                    refusal,
+                    "{case}"
+                );
+                assert_eq!(
+                    verdict(lock().wait(TTL).acquire().await),
+                    refusal,
+                    "a guard for {case}"
+                );
             }
             if outer.is_shared() {
-                for request in [locks.lock_all(["a", "k"]), locks.lock_all(["k", "z"]).wait(TTL)] {
+                for request in [
+                    locks.lock_all(["a", "k"]),
+                    locks.lock_all(["k", "z"]).wait(TTL),
+                ] {
                     assert_eq!(verdict(request.run(returns(1)).await), "upgrade");
                 }
-                assert_ne!(verdict(locks.lock("k").permits(1).run(returns(1)).await), "passes", "a smaller limit");
+                assert_ne!(
+                    verdict(locks.lock("k").permits(1).run(returns(1)).await),
+                    "passes",
+                    "a smaller limit"
+                );
             }
             assert_eq!(spy.requests(), before);
         })
@@ -73,7 +106,10 @@ async fn non_reentrant_attribute(cx: &Context) {
         Ok(1)
     }
     under(cx.locks.lock("k"), async {
-        assert_eq!([once("k").await, once("l").await].map(verdict), ["deadlock", "passes"]);
+        assert_eq!(
+            [once("k").await, once("l").await].map(verdict),
+            ["deadlock", "passes"]
+        );
     })
     .await;
 }
@@ -97,7 +133,10 @@ async fn concurrent_upgrades_both_fail(cx: &Context) {
     }
     // A reader between two writers causes no deadlock.
     let reader = Read.of(cx.locks.lock("k")).run(write("k").boxed());
-    assert_ne!(verdict(cx.locks.lock("k").run(reader.boxed()).await), "deadlock");
+    assert_ne!(
+        verdict(cx.locks.lock("k").run(reader.boxed()).await),
+        "deadlock"
+    );
 }
 
 async fn reader_overtakes_waiting_writer(cx: &Context) {
@@ -105,7 +144,10 @@ async fn reader_overtakes_waiting_writer(cx: &Context) {
     under(Read.of(cx.locks.lock("k")), async {
         writer = Some(waiter(cx.other.lock("k")).await);
         cx.until_waiters("k", 1).await;
-        under(Read.of(cx.locks.lock("k")), async { assert_eq!(cx.holders("k").await, 1) }).await;
+        under(Read.of(cx.locks.lock("k")), async {
+            assert_eq!(cx.holders("k").await, 1)
+        })
+        .await;
     })
     .await;
     drop(writer.unwrap().await.unwrap());
@@ -121,14 +163,18 @@ async fn siblings_exclude_each_other(cx: &Context) {
     under(cx.locks.lock("k"), async {
         join_all((0..3).map(|_| under(cx.locks.lock("k").wait(LONG), work()))).await;
         let outcomes = join_all([1, 2].map(|value| cx.locks.lock("k").run(returns(value)))).await;
-        assert!(matches!(outcomes[..], [Ok(1), Err(LockError::Busy { .. })]), "{outcomes:?}");
+        assert!(
+            matches!(outcomes[..], [Ok(1), Err(LockError::Busy { .. })]),
+            "{outcomes:?}"
+        );
     })
     .await;
 }
 
 async fn shared_siblings_both_end(cx: &Context) {
     for (outer, inner) in [(Read, Read), (Write, Read), (Permits(2), Permits(2))] {
-        let siblings = join_all((0..2).map(|_| under(inner.of(cx.locks.lock("k")).wait(LONG), yield_now())));
+        let siblings =
+            join_all((0..2).map(|_| under(inner.of(cx.locks.lock("k")).wait(LONG), yield_now())));
         under(outer.of(cx.locks.lock("k")), siblings.map(drop)).await;
     }
 }
@@ -139,9 +185,22 @@ async fn tasks_and_managers_do_not_inherit(cx: &Context) {
         let call = |locks: &LockManager| locks.lock(&key).run(returns(1)).boxed();
         under(mode.of(cx.locks.lock(&key)), async {
             assert!(call(&cx.other).await.unwrap_err().is_busy());
-            assert!(tokio::spawn(call(&cx.locks)).await.unwrap().unwrap_err().is_busy());
+            assert!(
+                tokio::spawn(call(&cx.locks))
+                    .await
+                    .unwrap()
+                    .unwrap_err()
+                    .is_busy()
+            );
             let local = tokio::task::LocalSet::new();
-            assert!(local.run_until(local.spawn_local(call(&cx.locks))).await.unwrap().unwrap_err().is_busy());
+            assert!(
+                local
+                    .run_until(local.spawn_local(call(&cx.locks)))
+                    .await
+                    .unwrap()
+                    .unwrap_err()
+                    .is_busy()
+            );
             if mode.is_shared() {
                 let _second = waiter(mode.of(cx.locks.lock(&key))).await.await.unwrap();
                 assert_eq!(cx.holders(&key).await, 2);
@@ -154,8 +213,13 @@ async fn tasks_and_managers_do_not_inherit(cx: &Context) {
 async fn stops_with_the_outer_call(cx: &Context) {
     let body = Body::default();
     let forbidden = |_| -> Outcome { panic!("a step without the lock") };
-    let [mut running, mut queued] =
-        [(); 2].map(|()| cx.locks.lock("k").wait(LONG).run(body.returns(1).map(forbidden).boxed()).boxed());
+    let [mut running, mut queued] = [(); 2].map(|()| {
+        cx.locks
+            .lock("k")
+            .wait(LONG)
+            .run(body.returns(1).map(forbidden).boxed())
+            .boxed()
+    });
     under(cx.locks.lock("k"), async {
         poll_until(&mut running, body.started()).await;
         poll_until(&mut queued, yield_now()).await;

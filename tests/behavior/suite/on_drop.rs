@@ -31,8 +31,20 @@ async fn finish_saves_the_result(cx: &Context) {
 async fn waiting_call_is_cancelled(cx: &Context) {
     let (_holder, (sender, mut receiver)) = (hold(cx.other.lock("k")).await, oneshot::channel());
     let work = async move { Ok::<_, LockError>(sender.send(())) };
-    assert!(cx.locks.lock("k").wait(LONG).on_drop(OnDrop::Finish).run(work).now_or_never().is_none());
-    assert_eq!(receiver.try_recv(), Err(oneshot::error::TryRecvError::Closed), "the work is dropped with its call");
+    assert!(
+        cx.locks
+            .lock("k")
+            .wait(LONG)
+            .on_drop(OnDrop::Finish)
+            .run(work)
+            .now_or_never()
+            .is_none()
+    );
+    assert_eq!(
+        receiver.try_recv(),
+        Err(oneshot::error::TryRecvError::Closed),
+        "the work is dropped with its call"
+    );
 }
 
 async fn nested_call_keeps_the_outer_locks(cx: &Context) {
@@ -46,7 +58,11 @@ async fn nested_call_keeps_the_outer_locks(cx: &Context) {
 
 async fn outer_call_does_not_wait(cx: &Context) {
     let body = Body::default();
-    under(cx.locks.lock("k"), poll_until(charge("k", body.returns(1)), body.started())).await;
+    under(
+        cx.locks.lock("k"),
+        poll_until(charge("k", body.returns(1)), body.started()),
+    )
+    .await;
     assert_eq!(cx.holders("k").await, 1);
     body.finish();
     assert_eq!(charge("k", returns(2)).await.unwrap(), 1);
@@ -55,10 +71,22 @@ async fn outer_call_does_not_wait(cx: &Context) {
 async fn shutdown_waits(cx: &Context) {
     let body = Body::default();
     // The dropped call may still take further locks.
-    poll_until(charge("k", body.returns(1).then(|_| charge("ledger", returns(7))).boxed()), body.started()).await;
+    poll_until(
+        charge(
+            "k",
+            body.returns(1)
+                .then(|_| charge("ledger", returns(7)))
+                .boxed(),
+        ),
+        body.started(),
+    )
+    .await;
     let mut shutdown = cx.locks.shutdown(LONG).boxed();
     poll_until(&mut shutdown, yield_now()).await;
-    assert!(matches!(charge("new", returns(1)).await, Err(LockError::ShuttingDown)));
+    assert!(matches!(
+        charge("new", returns(1)).await,
+        Err(LockError::ShuttingDown)
+    ));
     body.finish();
     shutdown.await;
     assert_eq!(cx.holders("k").await, 0);
@@ -68,7 +96,14 @@ async fn shutdown_waits(cx: &Context) {
 /// The closure gives up in the end, because a runtime waits for it also after a failed assertion.
 fn block(lease: &Lease, work: Work<'static>) -> Work<'static> {
     let runtime = tokio::runtime::Handle::current();
-    lease.spawn_blocking(move || runtime.block_on(tokio::time::timeout(LONG, work)).unwrap().unwrap()).boxed()
+    lease
+        .spawn_blocking(move || {
+            runtime
+                .block_on(tokio::time::timeout(LONG, work))
+                .unwrap()
+                .unwrap()
+        })
+        .boxed()
 }
 
 async fn closure_keeps_the_locks(cx: &Context) {
@@ -92,7 +127,10 @@ async fn closure_takes_locks_during_a_shutdown(cx: &Context) {
     let guard = hold(cx.locks.lock("k")).await;
     let mut shutdown = cx.locks.shutdown(LONG).boxed();
     poll_until(&mut shutdown, yield_now()).await;
-    let closure = block(guard.lease(), cx.locks.lock("further").run(returns(7)).boxed());
+    let closure = block(
+        guard.lease(),
+        cx.locks.lock("further").run(returns(7)).boxed(),
+    );
     drop(guard);
     assert_eq!(closure.await.unwrap(), 7);
     shutdown.await;

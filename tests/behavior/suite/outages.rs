@@ -25,10 +25,16 @@ async fn acquire_fails_closed(cx: &Context) {
     for outage in Outage::ALL {
         let held = hold(locks.lock("held").wait(LONG)).await;
         cx.servers().begin(outage).await;
-        let (acquired, released) = (locks.lock("k").wait(SHORT_TTL / 8).acquire(), held.release());
+        let (acquired, released) = (
+            locks.lock("k").wait(SHORT_TTL / 8).acquire(),
+            held.release(),
+        );
         let outcomes = tokio::join!(acquired, released);
         assert!(
-            matches!(outcomes, (Err(LockError::Store { .. }), Err(LockError::Store { .. }))),
+            matches!(
+                outcomes,
+                (Err(LockError::Store { .. }), Err(LockError::Store { .. }))
+            ),
             "{outage:?}: {outcomes:?}"
         );
         cx.servers().end(outage).await;
@@ -49,15 +55,20 @@ async fn body_stops_before_its_successor_starts(cx: &Context) {
 
 async fn silent_connections_are_replaced_together(cx: &Context) {
     let locks = cx.impatient().await;
-    // A slow machine may time out on new connections, too. A pool that replaces one at a time never succeeds.
-    until("a call with fewer attempts than silent connections", async || {
-        // This fills a connection pool.
-        join_all((0..30).map(|key| under(locks.lock(key.to_string()).wait(LONG), yield_now()))).await;
-        for proxy in cx.servers().proxies() {
-            proxy.forget();
-        }
-        locks.lock("k").retry(7).acquire().await.is_ok()
-    })
+    // A slow machine may time out on new connections, too. A pool that replaces one at a time never
+    // succeeds.
+    until(
+        "a call with fewer attempts than silent connections",
+        async || {
+            // This fills a connection pool.
+            join_all((0..30).map(|key| under(locks.lock(key.to_string()).wait(LONG), yield_now())))
+                .await;
+            for proxy in cx.servers().proxies() {
+                proxy.forget();
+            }
+            locks.lock("k").retry(7).acquire().await.is_ok()
+        },
+    )
     .await;
 }
 
@@ -65,7 +76,12 @@ async fn silent_connections_are_replaced_together(cx: &Context) {
 async fn until_down(locks: &LockManager) {
     let is_down = |error: LockError| error.is_transient() && error.to_string().contains("is down");
     until("the outage to be known", async || {
-        locks.lock("k").acquire().now_or_never().and_then(Result::err).is_some_and(is_down)
+        locks
+            .lock("k")
+            .acquire()
+            .now_or_never()
+            .and_then(Result::err)
+            .is_some_and(is_down)
     })
     .await;
 }
@@ -95,9 +111,15 @@ async fn lazy_start_during_an_outage(cx: &Context) {
 }
 
 async fn restart_keeps_locks_and_tokens(cx: &Context) {
-    let (guard, before) = (hold(cx.locks.lock("held")).await, token_of(&cx.locks, &["k"]).await);
+    let (guard, before) = (
+        hold(cx.locks.lock("held")).await,
+        token_of(&cx.locks, &["k"]).await,
+    );
     // A release returns with a quorum. The snapshot of a slower server would bring its value back.
-    until("the release", async || cx.entries().await.iter().all(|(key, _)| key != "k")).await;
+    until("the release", async || {
+        cx.entries().await.iter().all(|(key, _)| key != "k")
+    })
+    .await;
     cx.servers().restart().await;
     assert!(token_of(&cx.other, &["k"]).await > before);
     assert_eq!(refused(cx.other.lock("held").retry(3)).await, "ours");
@@ -114,9 +136,18 @@ async fn result_is_saved_afterwards(cx: &Context) {
         cx.servers().end(outage).await;
         assert_eq!(replay(request(&cx.other)).await.unwrap(), 7, "{outage:?}");
     }
-    until("the releases", async || cx.entries().await.iter().all(|(_, entry)| *entry == Entry::Result)).await;
+    until("the releases", async || {
+        cx.entries()
+            .await
+            .iter()
+            .all(|(_, entry)| *entry == Entry::Result)
+    })
+    .await;
     cx.servers().restart().await;
-    assert_eq!(replay(cx.other.lock("Refusal").wait(LONG)).await.unwrap(), 7);
+    assert_eq!(
+        replay(cx.other.lock("Refusal").wait(LONG)).await.unwrap(),
+        7
+    );
 }
 
 /// A customer taps "pay" twice, and the outage outlasts the lease.
@@ -142,7 +173,10 @@ async fn result_outlasts_the_ttl(cx: &Context) {
     cx.servers().begin(Outage::Silence).await;
     assert_eq!(plain.finish().await.unwrap(), 7);
     lost(nested.finish().await);
-    until("the locks to expire", async || cx.entries().await.is_empty()).await;
+    until("the locks to expire", async || {
+        cx.entries().await.is_empty()
+    })
+    .await;
     cx.servers().end(Outage::Silence).await;
     for key in ["plain", "nested"] {
         cx.until_saved(key).await;
@@ -150,7 +184,8 @@ async fn result_outlasts_the_ttl(cx: &Context) {
     }
 }
 
-/// The release fails only after the lease has ended, as in a paused process. Others may have done the work meanwhile.
+/// The release fails only after the lease has ended, as in a paused process. Others may have done
+/// the work meanwhile.
 async fn paused_process_does_not_return_its_result(cx: &Context) {
     let (locks, spy) = cx.spied().await;
     let call = Call::idempotent(locks.lock("k").ttl(SHORT_TTL)).await;
@@ -168,11 +203,25 @@ async fn paused_process_does_not_return_its_result(cx: &Context) {
 async fn lock_and_shutdown_wait_for_the_save(cx: &Context) {
     let (locks, spy) = cx.spied().await;
     let call = Call::idempotent(locks.lock("k")).await;
-    let expiring = Call::of(|work| locks.lock("expiring").idempotent(Duration::from_secs(1)).run(work).boxed()).await;
+    let expiring = Call::of(|work| {
+        locks
+            .lock("expiring")
+            .idempotent(Duration::from_secs(1))
+            .run(work)
+            .boxed()
+    })
+    .await;
     spy.inject(Fault::DropRequests);
-    assert_eq!([call.finish().await.unwrap(), expiring.finish().await.unwrap()], [7, 7]);
+    assert_eq!(
+        [
+            call.finish().await.unwrap(),
+            expiring.finish().await.unwrap()
+        ],
+        [7, 7]
+    );
     let mut shutdown = locks.shutdown(LONG).boxed();
-    // This outlasts the second result, and the two seconds that a shutdown waits for a plain release.
+    // This outlasts the second result, and the two seconds that a shutdown waits for a plain
+    // release.
     poll_until(&mut shutdown, sleep(Duration::from_millis(2_500))).await;
     assert!(replay(cx.other.lock("k")).await.unwrap_err().is_busy());
     spy.heal();

@@ -22,10 +22,21 @@ tests![
 /// Asserts that waiters get the lock in their order, in groups of these sizes.
 async fn assert_served(mut waiters: Vec<JoinHandle<LockGuard>>, groups: &[usize]) {
     for (group, size) in groups.iter().enumerate() {
-        let served = || waiters.iter().map(JoinHandle::is_finished).collect::<Vec<_>>();
-        until("the next group", async || !served()[..*size].contains(&false) || served()[*size..].contains(&true))
-            .await;
-        assert!(!served()[*size..].contains(&true), "group {group} was overtaken: {:?}", served());
+        let served = || {
+            waiters
+                .iter()
+                .map(JoinHandle::is_finished)
+                .collect::<Vec<_>>()
+        };
+        until("the next group", async || {
+            !served()[..*size].contains(&false) || served()[*size..].contains(&true)
+        })
+        .await;
+        assert!(
+            !served()[*size..].contains(&true),
+            "group {group} was overtaken: {:?}",
+            served()
+        );
         for waiter in waiters.drain(..*size) {
             waiter.await.unwrap().release().await.unwrap();
         }
@@ -35,7 +46,10 @@ async fn assert_served(mut waiters: Vec<JoinHandle<LockGuard>>, groups: &[usize]
 /// Queues a waiter for each mode, each from another lock manager.
 async fn enqueue(cx: &Context, modes: &[Mode]) -> Vec<JoinHandle<LockGuard>> {
     let mut waiters = Vec::new();
-    for (mode, locks) in modes.iter().zip(join_all(modes.iter().map(|_| cx.manager())).await) {
+    for (mode, locks) in modes
+        .iter()
+        .zip(join_all(modes.iter().map(|_| cx.manager())).await)
+    {
         waiters.push(waiter(mode.of(locks.lock("k"))).await);
         cx.until_waiters("k", waiters.len()).await;
     }
@@ -52,7 +66,21 @@ async fn enqueue_locally(cx: &Context, modes: &[Mode]) -> Vec<JoinHandle<LockGua
 
 async fn fifo_across_modes(cx: &Context) {
     let holder = hold(cx.other.lock("k")).await;
-    let waiters = enqueue(cx, &[Read, Write, Read, Read, Plain, Permits(2), Permits(2), Read, Write]).await;
+    let waiters = enqueue(
+        cx,
+        &[
+            Read,
+            Write,
+            Read,
+            Read,
+            Plain,
+            Permits(2),
+            Permits(2),
+            Read,
+            Write,
+        ],
+    )
+    .await;
     drop(holder);
     assert_served(waiters, &[1, 1, 2, 1, 2, 1, 1]).await;
 }
@@ -74,15 +102,22 @@ async fn stalled_waiter_keeps_its_position(cx: &Context) {
 }
 
 async fn local_fifo(cx: &Context) {
-    let (holder, waiters) = (hold(cx.other.lock("k")).await, enqueue_locally(cx, &[Plain; 40]).await);
+    let (holder, waiters) = (
+        hold(cx.other.lock("k")).await,
+        enqueue_locally(cx, &[Plain; 40]).await,
+    );
     // The store sees one waiter for all.
-    cx.until_waiters("k", usize::from(cx.has(Capability::Queue))).await;
+    cx.until_waiters("k", usize::from(cx.has(Capability::Queue)))
+        .await;
     drop(holder);
     assert_served(waiters, &[1; 40]).await;
 }
 
 async fn long_hold_is_not_handed_over(cx: &Context) {
-    let (first, next) = (hold(cx.locks.lock("k").wait(LONG)).await, waiter(cx.locks.lock("k")).await);
+    let (first, next) = (
+        hold(cx.locks.lock("k").wait(LONG)).await,
+        waiter(cx.locks.lock("k")).await,
+    );
     let token = first.lease().token().to_owned();
     // A process hands a lock over for 250 ms. Then other processes get their turn.
     sleep(Duration::from_millis(300)).await;
@@ -99,32 +134,50 @@ async fn local_fifo_across_modes(cx: &Context) {
 }
 
 async fn local_readers_enter_together(cx: &Context) {
-    let (holder, readers) = (hold(cx.other.lock("k")).await, enqueue_locally(cx, &[Read; 5]).await);
+    let (holder, readers) = (
+        hold(cx.other.lock("k")).await,
+        enqueue_locally(cx, &[Read; 5]).await,
+    );
     cx.until_waiters("k", 5).await;
     let writer = waiter(cx.other.lock("k")).await;
     cx.until_waiters("k", 6).await;
     drop(holder);
-    let readers: Vec<_> = join_all(readers).await.into_iter().map(Result::unwrap).collect();
+    let readers: Vec<_> = join_all(readers)
+        .await
+        .into_iter()
+        .map(Result::unwrap)
+        .collect();
     let late = waiter(Read.of(cx.locks.lock("k"))).await;
     cx.until_waiters("k", 2).await;
-    assert_eq!(refused(Read.of(cx.locks.lock("k"))).await, "other, which waits for it");
+    assert_eq!(
+        refused(Read.of(cx.locks.lock("k"))).await,
+        "other, which waits for it"
+    );
     drop(readers);
     assert_served(vec![writer, late], &[1, 1]).await;
 }
 
 async fn release_fills_all_permits(cx: &Context) {
-    let (holder, together, running) = (hold(cx.other.lock("k")).await, Barrier::new(3), Cell::new(0));
+    let (holder, together, running) = (
+        hold(cx.other.lock("k")).await,
+        Barrier::new(3),
+        Cell::new(0),
+    );
     let work = async || {
         assert!(running.replace(running.get() + 1) < 3, "a fourth holder");
         together.wait().await;
-        // On etcd and ZooKeeper, a caller that loses a race has a holder's node until its next request.
+        // On etcd and ZooKeeper, a caller that loses a race has a holder's node until its next
+        // request.
         cx.until_holders("k", 3).await;
         together.wait().await;
         running.set(running.get() - 1);
     };
-    let calls =
-        [&cx.locks, &cx.other].repeat(3).into_iter().map(|locks| under(locks.lock("k").permits(3).wait(LONG), work()));
-    let release = until("a queue", async || cx.count("k", Entry::Waiter).await > 0).map(|()| drop(holder));
+    let calls = [&cx.locks, &cx.other]
+        .repeat(3)
+        .into_iter()
+        .map(|locks| under(locks.lock("k").permits(3).wait(LONG), work()));
+    let release =
+        until("a queue", async || cx.count("k", Entry::Waiter).await > 0).map(|()| drop(holder));
     tokio::join!(join_all(calls), release);
 }
 
@@ -154,8 +207,16 @@ async fn timeout_leaves_the_queue(cx: &Context) {
 async fn shutdown_leaves_the_queue(cx: &Context) {
     let _holder = hold(cx.other.lock("k")).await;
     let waiters = join_all((0..3).map(|_| cx.locks.lock("k").wait(TTL).acquire()));
-    let (outcomes, ()) = tokio::join!(waiters, cx.until_waiters("k", 1).then(|()| cx.locks.shutdown(LONG)));
-    assert!(outcomes.iter().all(|outcome| matches!(outcome, Err(LockError::ShuttingDown))), "{outcomes:?}");
+    let (outcomes, ()) = tokio::join!(
+        waiters,
+        cx.until_waiters("k", 1).then(|()| cx.locks.shutdown(LONG))
+    );
+    assert!(
+        outcomes
+            .iter()
+            .all(|outcome| matches!(outcome, Err(LockError::ShuttingDown))),
+        "{outcomes:?}"
+    );
     assert_eq!(cx.count("k", Entry::Waiter).await, 0);
 }
 
@@ -163,7 +224,10 @@ async fn local_waiter_inherits_the_position(cx: &Context) {
     let holder = hold(cx.other.lock("k")).await;
     let first = tokio::spawn(refused(cx.locks.lock("k").wait(SHORT_TTL / 2)));
     cx.until_waiters("k", 1).await;
-    let waiters = vec![waiter(cx.locks.lock("k")).await, waiter(cx.other.lock("k")).await];
+    let waiters = vec![
+        waiter(cx.locks.lock("k")).await,
+        waiter(cx.other.lock("k")).await,
+    ];
     cx.until_waiters("k", 2).await;
     first.await.unwrap();
     drop(holder);

@@ -15,7 +15,10 @@ tests![
 async fn added_keys_are_held_for_the_nested_call(cx: &Context) {
     let holders = || join_all(["a", "b", "c"].map(|key| cx.holders(key)));
     under(cx.locks.lock("b"), async {
-        under(cx.locks.lock_all(["a", "b", "c"]), async { assert_eq!(holders().await, [1, 1, 1]) }).await;
+        under(cx.locks.lock_all(["a", "b", "c"]), async {
+            assert_eq!(holders().await, [1, 1, 1])
+        })
+        .await;
         assert_eq!(holders().await, [0, 1, 0]);
     })
     .await;
@@ -25,7 +28,10 @@ async fn busy_added_key_keeps_the_outer_lock(cx: &Context) {
     let _holder = hold(cx.other.lock("a")).await;
     under(cx.locks.lock("b"), async {
         let nested = cx.locks.lock_all(["a", "b"]).run(returns(1)).await;
-        assert!(matches!(&nested, Err(LockError::Busy { key, .. }) if key == "a"), "{nested:?}");
+        assert!(
+            matches!(&nested, Err(LockError::Busy { key, .. }) if key == "a"),
+            "{nested:?}"
+        );
         assert_eq!(cx.holders("b").await, 1);
     })
     .await;
@@ -33,8 +39,13 @@ async fn busy_added_key_keeps_the_outer_lock(cx: &Context) {
 
 async fn keys_of_two_outer_calls(cx: &Context) {
     let mut token = 0;
-    under(cx.locks.lock("a"), under(cx.locks.lock("b"), async { token = token_of(&cx.locks, &["a", "b"]).await }))
-        .await;
+    under(
+        cx.locks.lock("a"),
+        under(cx.locks.lock("b"), async {
+            token = token_of(&cx.locks, &["a", "b"]).await
+        }),
+    )
+    .await;
     assert!(token_of(&cx.other, &["a"]).await > token);
 }
 
@@ -58,7 +69,10 @@ async fn lost_lock_gets_no_token(cx: &Context) {
     under(cx.locks.lock("k").on_lost(OnLost::Finish), async {
         cx.expire("k").await;
         let _successor = hold(cx.other.lock("k").wait(LONG)).await;
-        assert_eq!(lost(cx.locks.lock("k").fencing_token(true).run(returns(1)).await), LostReason::Gone);
+        assert_eq!(
+            lost(cx.locks.lock("k").fencing_token(true).run(returns(1)).await),
+            LostReason::Gone
+        );
     })
     .await;
 }
@@ -67,7 +81,12 @@ async fn result_under_held_or_added_key(cx: &Context) {
     for keys in [["held", "added"], ["added", "held"]] {
         under(cx.locks.lock("held").wait(LONG), async {
             for receipt in [1, 2] {
-                assert_eq!(pay(cx.locks.lock_all(keys), returns(receipt)).await.unwrap(), 1);
+                assert_eq!(
+                    pay(cx.locks.lock_all(keys), returns(receipt))
+                        .await
+                        .unwrap(),
+                    1
+                );
             }
         })
         .await;

@@ -47,7 +47,10 @@ async fn leave_by(exit: u32) -> Outcome {
 async fn once_on_every_exit(cx: &Context) {
     let (locks, spy) = cx.spied().await;
     for exit in 1..=7 {
-        assert_eq!(locks.scope(leave_by(exit)).await.ok(), (exit != 2 && exit != 3).then_some(exit));
+        assert_eq!(
+            locks.scope(leave_by(exit)).await.ok(),
+            (exit != 2 && exit != 3).then_some(exit)
+        );
         assert_eq!(spy.requests(), ["acquire", "release"].repeat(exit as usize));
         assert_eq!(cx.holders(&format!("exit:{exit}")).await, 0);
     }
@@ -77,7 +80,10 @@ async fn panic_at(place: &str) -> Outcome {
 async fn on_panic(cx: &Context) {
     // The second round shows that nothing is poisoned.
     for place in ["start", "await", "nested", "end"].repeat(2) {
-        let panic = tokio::spawn(cx.locks.scope(panic_at(place))).await.unwrap_err().into_panic();
+        let panic = tokio::spawn(cx.locks.scope(panic_at(place)))
+            .await
+            .unwrap_err()
+            .into_panic();
         assert_eq!(panic.downcast_ref(), Some(&"on purpose"), "{place}");
         cx.until_holders(place, 0).await;
     }
@@ -85,7 +91,8 @@ async fn on_panic(cx: &Context) {
 
 async fn panic_drops_the_whole_body(cx: &Context) {
     let body = Body::default();
-    let both = futures_util::future::join(body.returns(1), async { drop(Bomb) }).map(|(outcome, ())| outcome);
+    let both = futures_util::future::join(body.returns(1), async { drop(Bomb) })
+        .map(|(outcome, ())| outcome);
     let mut call = cx.locks.lock("k").run(both.boxed()).boxed();
     assert!(AssertUnwindSafe(&mut call).catch_unwind().await.is_err() && !body.is_running());
     cx.until_holders("k", 0).await;
@@ -96,10 +103,24 @@ async fn shutdown_lets_bodies_finish(cx: &Context) {
         let retrying = start(cx.locks.lock("k").retry(u32::MAX).run(returns(1)).boxed()).await;
         let locks = cx.locks.clone();
         tokio::spawn(async move { locks.shutdown(LONG).await });
-        assert!(matches!(retrying.await.unwrap(), Err(LockError::ShuttingDown)));
-        assert!(matches!(tokio::spawn(cx.locks.lock("new").acquire()).await.unwrap(), Err(LockError::ShuttingDown)));
-        assert_eq!(cx.locks.lock("k").run(returns(7)).await.unwrap(), 7, "a reentrant call still runs");
-        assert_eq!(cx.locks.lock("new").run(returns(8)).await.unwrap(), 8, "a holder takes further locks");
+        assert!(matches!(
+            retrying.await.unwrap(),
+            Err(LockError::ShuttingDown)
+        ));
+        assert!(matches!(
+            tokio::spawn(cx.locks.lock("new").acquire()).await.unwrap(),
+            Err(LockError::ShuttingDown)
+        ));
+        assert_eq!(
+            cx.locks.lock("k").run(returns(7)).await.unwrap(),
+            7,
+            "a reentrant call still runs"
+        );
+        assert_eq!(
+            cx.locks.lock("new").run(returns(8)).await.unwrap(),
+            8,
+            "a holder takes further locks"
+        );
     })
     .await;
 }
@@ -130,7 +151,10 @@ async fn shutdown_frees_only_its_own_locks(cx: &Context) {
     cx.locks.shutdown(Duration::ZERO).await;
     for (call, mode) in calls.into_iter().zip(cx.modes()) {
         assert_eq!(lost(call.ended().await), LostReason::Shutdown);
-        assert_eq!(cx.holders(&format!("{mode:?}")).await, usize::from(mode.is_shared()));
+        assert_eq!(
+            cx.holders(&format!("{mode:?}")).await,
+            usize::from(mode.is_shared())
+        );
     }
     for guard in kept {
         guard.release().await.unwrap();

@@ -2,19 +2,29 @@
 
 use super::*;
 
-tests![every_lease_outlasts_its_ttl, writer_follows_last_expired_reader(Shared), multi_key_lease_starts_with_last_key];
+tests![
+    every_lease_outlasts_its_ttl,
+    writer_follows_last_expired_reader(Shared),
+    multi_key_lease_starts_with_last_key
+];
 
 async fn every_lease_outlasts_its_ttl(cx: &Context) {
     let lock = |key: &str| cx.locks.lock(key).ttl(SHORT_TTL).wait(LONG);
     let (first, next) = (hold(lock("passed")).await, waiter(lock("passed")).await);
     first.release().await.unwrap();
-    let mut guards = vec![next.await.unwrap(), hold(cx.locks.lock_all(["a", "b"]).ttl(SHORT_TTL)).await];
+    let mut guards = vec![
+        next.await.unwrap(),
+        hold(cx.locks.lock_all(["a", "b"]).ttl(SHORT_TTL)).await,
+    ];
     let mut writers = Vec::new();
     for (turn, mode) in cx.modes().into_iter().enumerate() {
         guards.push(hold(mode.of(lock(&turn.to_string()))).await);
         // A writer holds back newcomers, and must not hold back renewals.
         let backoff = distlock::Backoff::new(SHORT_TTL / 20, SHORT_TTL / 20).unwrap();
-        writers.push(tokio::spawn(hold(wait_or_retry(cx.other.lock(turn.to_string()).backoff(backoff), turn))));
+        writers.push(tokio::spawn(hold(wait_or_retry(
+            cx.other.lock(turn.to_string()).backoff(backoff),
+            turn,
+        ))));
     }
     // Only renewals keep the locks for so long.
     sleep(SHORT_TTL).await;
@@ -28,8 +38,18 @@ async fn every_lease_outlasts_its_ttl(cx: &Context) {
 }
 
 async fn writer_follows_last_expired_reader(cx: &Context) {
-    let reader = |ttl| hold(Read.of(cx.locks.lock("k")).ttl(ttl).watchdog(false).wait(LONG));
-    let (longest, dead) = (reader(TTL).await, [reader(SHORT_TTL / 4).await, reader(SHORT_TTL / 8).await]);
+    let reader = |ttl| {
+        hold(
+            Read.of(cx.locks.lock("k"))
+                .ttl(ttl)
+                .watchdog(false)
+                .wait(LONG),
+        )
+    };
+    let (longest, dead) = (
+        reader(TTL).await,
+        [reader(SHORT_TTL / 4).await, reader(SHORT_TTL / 8).await],
+    );
     longest.release().await.unwrap();
     let _writer = hold(cx.other.lock("k").wait(LONG)).await;
     for guard in dead {
@@ -41,10 +61,21 @@ async fn writer_follows_last_expired_reader(cx: &Context) {
 async fn multi_key_lease_starts_with_last_key(cx: &Context) {
     let case = async |keys: [&str; 2], watchdog| {
         let (holder, (locks, spy)) = (hold(cx.other.lock(keys[1])).await, cx.spied().await);
-        let call = waiter(locks.lock_all(keys).ttl(SHORT_TTL).watchdog(watchdog).max_hold(SHORT_TTL)).await;
+        let call = waiter(
+            locks
+                .lock_all(keys)
+                .ttl(SHORT_TTL)
+                .watchdog(watchdog)
+                .max_hold(SHORT_TTL),
+        )
+        .await;
         // Before it queues, a call may take the first key and give it back.
-        cx.until_waiters(keys[1], usize::from(cx.has(Capability::Queue))).await;
-        until("the requests for single keys", async || spy.requests().len() > 2).await;
+        cx.until_waiters(keys[1], usize::from(cx.has(Capability::Queue)))
+            .await;
+        until("the requests for single keys", async || {
+            spy.requests().len() > 2
+        })
+        .await;
         cx.until_holders(keys[0], 1).await;
         let rival = waiter(cx.other.lock(keys[0])).await;
         // The first key outlasts its ttl and `max_hold`.

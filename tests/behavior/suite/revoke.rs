@@ -15,12 +15,19 @@ async fn holders_stop_before_the_next_begins(cx: &Context) {
     let case = async |mode: Mode| {
         let key = format!("{mode:?}");
         let request = || mode.of(cx.locks.lock(&key)).ttl(SHORT_TTL).wait(LONG);
-        let calls = join_all((0..=usize::from(mode.is_shared())).map(|_| Call::start(request()))).await;
+        let calls =
+            join_all((0..=usize::from(mode.is_shared())).map(|_| Call::start(request()))).await;
         let next = waiter(cx.other.lock(&key)).await;
         let revoked = cx.other.revoke(&key).await.unwrap();
-        assert!(revoked.len() == calls.len() && revoked.iter().all(|holder| holder.owner == "ours"), "{revoked:?}");
+        assert!(
+            revoked.len() == calls.len() && revoked.iter().all(|holder| holder.owner == "ours"),
+            "{revoked:?}"
+        );
         let next = next.await.unwrap();
-        assert!(calls.iter().all(|call| !call.body.is_running()), "{key} has two holders");
+        assert!(
+            calls.iter().all(|call| !call.body.is_running()),
+            "{key} has two holders"
+        );
         for call in calls {
             assert_eq!(lost(call.ended().await), LostReason::Revoked, "{key}");
         }
@@ -59,7 +66,10 @@ async fn unreleased_lease_runs_out(cx: &Context) {
         let end = Instant::now() + guard.lease().remaining();
         cx.other.revoke(&key).await.unwrap();
         let next = hold(cx.other.lock(&key).wait(LONG)).await;
-        assert!(Instant::now() >= end && !guard.lease().is_held(), "{key} was free before the end of its lease");
+        assert!(
+            Instant::now() >= end && !guard.lease().is_held(),
+            "{key} was free before the end of its lease"
+        );
         drop(guard);
         next.release().await.unwrap();
     };
@@ -73,7 +83,9 @@ async fn finished_work_is_saved(cx: &Context) {
     assert_eq!(call.finish().await.unwrap(), 7);
     under(cx.locks.lock("nested"), async {
         cx.other.revoke("nested").await.unwrap();
-        pay(cx.locks.lock("nested").fencing_token(true), returns(7)).await.unwrap();
+        pay(cx.locks.lock("nested").fencing_token(true), returns(7))
+            .await
+            .unwrap();
         assert!(cx.other.status("nested").await.unwrap().holders[0].is_revoked);
     })
     .await;
@@ -103,25 +115,48 @@ async fn follows_a_local_hand_over(cx: &Context) {
     .await;
 }
 
-/// 200 revocations. Each key has three callers in two processes, and a holder stays until it is stopped.
+/// 200 revocations. Each key has three callers in two processes, and a holder stays until it is
+/// stopped.
 async fn never_overlaps_under_contention(cx: &Context) {
-    let backoff = distlock::Backoff::new(Duration::from_millis(200), Duration::from_millis(400)).unwrap();
+    let backoff =
+        distlock::Backoff::new(Duration::from_millis(200), Duration::from_millis(400)).unwrap();
     let case = async |number: usize| {
-        let (key, last, revocations) = (format!("k{number}"), RefCell::new(None::<Lease>), Cell::new(0));
+        let (key, last, revocations) = (
+            format!("k{number}"),
+            RefCell::new(None::<Lease>),
+            Cell::new(0),
+        );
         let term = async || {
             let lease = Lease::current().unwrap();
             let before = last.replace(Some(lease));
-            assert!(before.is_none_or(|before| !before.is_held()), "{key} has two holders");
+            assert!(
+                before.is_none_or(|before| !before.is_held()),
+                "{key} has two holders"
+            );
             revocations.set(revocations.get() + cx.other.revoke(&key).await?.len());
             pending::<Outcome>().await
         };
         let call = async |locks: &LockManager| {
             while revocations.get() < 40 {
-                let work = async { if revocations.get() < 40 { term().await } else { Ok(0) } };
-                let outcome =
-                    locks.lock(&key).ttl(SHORT_TTL / 4).backoff(backoff).wait(LONG).run(work.boxed_local()).await;
+                let work = async {
+                    if revocations.get() < 40 {
+                        term().await
+                    } else {
+                        Ok(0)
+                    }
+                };
+                let outcome = locks
+                    .lock(&key)
+                    .ttl(SHORT_TTL / 4)
+                    .backoff(backoff)
+                    .wait(LONG)
+                    .run(work.boxed_local())
+                    .await;
                 assert!(
-                    outcome.as_ref().err().is_none_or(|error| error.is_lost() || error.is_transient()),
+                    outcome
+                        .as_ref()
+                        .err()
+                        .is_none_or(|error| error.is_lost() || error.is_transient()),
                     "{outcome:?}"
                 );
             }

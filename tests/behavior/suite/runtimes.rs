@@ -18,16 +18,29 @@ tests![
 
 /// Runs work on a new runtime, which ends with it.
 async fn on_new_runtime<T: Send + 'static>(work: impl Future<Output = T> + Send + 'static) -> T {
-    let run = || Builder::new_multi_thread().worker_threads(2).enable_all().build().unwrap().block_on(work);
+    let run = || {
+        Builder::new_multi_thread()
+            .worker_threads(2)
+            .enable_all()
+            .build()
+            .unwrap()
+            .block_on(work)
+    };
     tokio::task::spawn_blocking(run).await.unwrap()
 }
 
 async fn lease_outlives_ended_and_blocked_runtimes(cx: &Context) {
     let guard = on_new_runtime(hold(cx.locks.lock("ended").ttl(SHORT_TTL))).await;
     // This blocks the only thread of the test's runtime for longer than both leases.
-    under(cx.locks.lock("blocked").ttl(SHORT_TTL), async { std::thread::sleep(SHORT_TTL) }).await;
+    under(cx.locks.lock("blocked").ttl(SHORT_TTL), async {
+        std::thread::sleep(SHORT_TTL)
+    })
+    .await;
     assert!(guard.lease().is_held());
-    assert_eq!([cx.holders("ended").await, cx.holders("blocked").await], [1, 0]);
+    assert_eq!(
+        [cx.holders("ended").await, cx.holders("blocked").await],
+        [1, 0]
+    );
 }
 
 async fn guard_is_dropped_without_a_runtime(cx: &Context) {
@@ -38,7 +51,9 @@ async fn guard_is_dropped_without_a_runtime(cx: &Context) {
 }
 
 async fn ended_runtime_releases_its_locks(cx: &Context) {
-    let calls: Vec<_> = (0..5).map(|key| Call::start(cx.locks.lock(key.to_string()))).collect();
+    let calls: Vec<_> = (0..5)
+        .map(|key| Call::start(cx.locks.lock(key.to_string())))
+        .collect();
     on_new_runtime(join_all(calls)).await;
     drop(hold(cx.locks.lock("1").wait(LONG)).await);
 }
@@ -62,7 +77,10 @@ async fn manager_outlives_its_runtime(cx: &Context) {
 async fn threads_do_not_own_locks(cx: &Context) {
     #[distributed_lock(key = "k", global, retry = 4294967295, backoff = "5ms..20ms")]
     async fn work(is_inside: Arc<AtomicBool>, nested: LockRequest) -> Outcome {
-        assert!(!is_inside.swap(true, Ordering::SeqCst), "two bodies at once");
+        assert!(
+            !is_inside.swap(true, Ordering::SeqCst),
+            "two bodies at once"
+        );
         for _ in 0..100 {
             yield_now().await;
         }
@@ -70,23 +88,36 @@ async fn threads_do_not_own_locks(cx: &Context) {
         nested.run(returns(1)).await
     }
     let is_inside = Arc::new(AtomicBool::new(false));
-    let calls: Vec<_> = (0..8).map(|_| cx.locks.scope(work(is_inside.clone(), cx.locks.lock("k"))).boxed()).collect();
-    let tasks: Vec<_> =
-        calls.into_iter().map(|call| async { tokio::spawn(call).await.unwrap().unwrap() }.boxed()).collect();
+    let calls: Vec<_> = (0..8)
+        .map(|_| {
+            cx.locks
+                .scope(work(is_inside.clone(), cx.locks.lock("k")))
+                .boxed()
+        })
+        .collect();
+    let tasks: Vec<_> = calls
+        .into_iter()
+        .map(|call| async { tokio::spawn(call).await.unwrap().unwrap() }.boxed())
+        .collect();
     on_new_runtime(join_all(tasks)).await;
 }
 
 async fn blocked_waiter_is_overtaken(cx: &Context) {
     let ((locks, spy), holder) = (cx.spied().await, hold(cx.other.lock("k")).await);
-    let ((blocks, is_blocked), (unblock, unblocked)) = (oneshot::channel(), std::sync::mpsc::channel());
+    let ((blocks, is_blocked), (unblock, unblocked)) =
+        (oneshot::channel(), std::sync::mpsc::channel());
     let mut call = locks.lock("k").wait(LONG).run(returns(1)).boxed();
     let stuck = tokio::task::spawn_blocking(move || {
-        Builder::new_current_thread().enable_all().build().unwrap().block_on(async {
-            poll_until(&mut call, spy.until_queued("k")).await;
-            blocks.send(()).unwrap();
-            unblocked.recv().unwrap();
-            call.await
-        })
+        Builder::new_current_thread()
+            .enable_all()
+            .build()
+            .unwrap()
+            .block_on(async {
+                poll_until(&mut call, spy.until_queued("k")).await;
+                blocks.send(()).unwrap();
+                unblocked.recv().unwrap();
+                call.await
+            })
     });
     is_blocked.await.unwrap();
     let next = waiter(locks.lock("k")).await;

@@ -50,18 +50,35 @@ async fn annotated(cx: &Context) {
     async fn report(from: u32, to: u32, permits: u32, work: Work<'static>) -> Outcome {
         work.await
     }
-    let calls =
-        join_all([&cx.locks, &cx.other].map(|locks| Call::of(|work| locks.scope(report(1, 2, 2, work)).boxed()))).await;
+    let calls = join_all(
+        [&cx.locks, &cx.other]
+            .map(|locks| Call::of(|work| locks.scope(report(1, 2, 2, work)).boxed())),
+    )
+    .await;
     for key in ["account:1", "account:2", "geocoder"] {
         assert_eq!(cx.holders(key).await, 2, "{key}");
         refused(cx.other.lock(key)).await;
     }
     for permits in [2, 3, 10_000] {
-        assert!(report(1, 2, permits, pending().boxed()).await.unwrap_err().is_busy());
+        assert!(
+            report(1, 2, permits, pending().boxed())
+                .await
+                .unwrap_err()
+                .is_busy()
+        );
     }
     for permits in [0, 10_001] {
         let error = report(1, 2, permits, pending().boxed()).await.unwrap_err();
-        assert!(matches!(error, LockError::InvalidOption { option: "permits", .. }), "{error}");
+        assert!(
+            matches!(
+                error,
+                LockError::InvalidOption {
+                    option: "permits",
+                    ..
+                }
+            ),
+            "{error}"
+        );
         assert!(error.to_string().contains("from 1 to 10000"), "{error}");
     }
     for call in calls {

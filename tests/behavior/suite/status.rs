@@ -29,24 +29,53 @@ fn stored(mode: Mode) -> LockMode {
 
 async fn holders_and_waiters(cx: &Context) {
     let case = async |mode: Mode| {
-        let (key, count, before) =
-            (format!("{mode:?}"), 1 + usize::from(mode.is_shared()), SystemTime::now() - ROUNDING);
-        assert_eq!(cx.other.status(&key).await.unwrap(), distlock::LockStatus::new(&key));
+        let (key, count, before) = (
+            format!("{mode:?}"),
+            1 + usize::from(mode.is_shared()),
+            SystemTime::now() - ROUNDING,
+        );
+        assert_eq!(
+            cx.other.status(&key).await.unwrap(),
+            distlock::LockStatus::new(&key)
+        );
         let guards = join_all((0..count).map(|_| hold(mode.of(cx.locks.lock(&key))))).await;
         let next = waiter(cx.other.lock(&key)).await;
         if cx.has(Capability::Queue) {
             cx.until_waiters(&key, 1).await;
         }
-        let waiters =
-            if cx.has(Capability::Queue) { vec![distlock::Waiter::new("other", LockMode::Exclusive)] } else { vec![] };
-        until("the waiter", async || cx.other.status(&key).await.unwrap().waiters == waiters).await;
+        let waiters = if cx.has(Capability::Queue) {
+            vec![distlock::Waiter::new("other", LockMode::Exclusive)]
+        } else {
+            vec![]
+        };
+        until("the waiter", async || {
+            cx.other.status(&key).await.unwrap().waiters == waiters
+        })
+        .await;
         let status = cx.other.status(&key).await.unwrap();
-        let tokens: BTreeSet<_> = status.holders.iter().map(|holder| holder.token.as_deref().unwrap()).collect();
-        assert_eq!(tokens, guards.iter().map(|guard| guard.lease().token()).collect(), "{status:?}");
+        let tokens: BTreeSet<_> = status
+            .holders
+            .iter()
+            .map(|holder| holder.token.as_deref().unwrap())
+            .collect();
+        assert_eq!(
+            tokens,
+            guards.iter().map(|guard| guard.lease().token()).collect(),
+            "{status:?}"
+        );
         for holder in &status.holders {
-            assert_eq!((holder.owner.as_str(), holder.mode, holder.is_revoked), ("ours", stored(mode), false));
-            assert!((before..SystemTime::now() + ROUNDING).contains(&holder.since.unwrap()), "{holder:?}");
-            assert!((TTL / 2..=TTL + ROUNDING).contains(&holder.remaining.unwrap()), "{holder:?}");
+            assert_eq!(
+                (holder.owner.as_str(), holder.mode, holder.is_revoked),
+                ("ours", stored(mode), false)
+            );
+            assert!(
+                (before..SystemTime::now() + ROUNDING).contains(&holder.since.unwrap()),
+                "{holder:?}"
+            );
+            assert!(
+                (TTL / 2..=TTL + ROUNDING).contains(&holder.remaining.unwrap()),
+                "{holder:?}"
+            );
         }
         assert_eq!(status.result, None);
         drop(guards);
@@ -60,19 +89,31 @@ async fn since_is_the_grant(cx: &Context) {
     let case = async |turn| {
         let key = format!("k{turn}");
         let first = hold(cx.other.lock(&key)).await;
-        let next = start(hold(wait_or_retry(cx.locks.lock(&key).ttl(SHORT_TTL), turn)).boxed()).await;
-        // The request that brings the lock may be sent before the release, but not at the beginning of the wait.
+        let next =
+            start(hold(wait_or_retry(cx.locks.lock(&key).ttl(SHORT_TTL), turn)).boxed()).await;
+        // The request that brings the lock may be sent before the release, but not at the beginning
+        // of the wait.
         let early = SystemTime::now() + Duration::from_millis(100);
         // The wait has to be long enough to tell its beginning from its end.
         sleep(Duration::from_millis(1_500)).await;
         first.release().await.unwrap();
         let guard = next.await.unwrap();
-        let since = async || cx.other.status(&key).await.unwrap().holders[0].since.unwrap();
+        let since = async || {
+            cx.other.status(&key).await.unwrap().holders[0]
+                .since
+                .unwrap()
+        };
         let granted = since().await;
         assert!(granted > early, "{:?} early", early.duration_since(granted));
         let mut least = guard.lease().remaining();
-        until("a renewal", async || std::mem::replace(&mut least, guard.lease().remaining()) < least).await;
-        assert!(since().await.max(granted).duration_since(granted).unwrap() < ROUNDING, "a renewal has changed it");
+        until("a renewal", async || {
+            std::mem::replace(&mut least, guard.lease().remaining()) < least
+        })
+        .await;
+        assert!(
+            since().await.max(granted).duration_since(granted).unwrap() < ROUNDING,
+            "a renewal has changed it"
+        );
     };
     join_all([0, 1].map(case)).await;
 }
@@ -80,28 +121,74 @@ async fn since_is_the_grant(cx: &Context) {
 async fn saved_result(cx: &Context) {
     let before = SystemTime::now();
     pay(cx.locks.lock("k"), returns(1)).await.unwrap();
-    let expires = cx.other.status("k").await.unwrap().result.unwrap().expires.unwrap();
+    let expires = cx
+        .other
+        .status("k")
+        .await
+        .unwrap()
+        .result
+        .unwrap()
+        .expires
+        .unwrap();
     // etcd counts whole seconds, and adds some so that results can share a lease.
-    assert!((before + TTL - Duration::from_secs(2)..SystemTime::now() + TTL + LONG).contains(&expires), "{expires:?}");
-    assert_eq!(cx.other.list("").into_vec().await.unwrap(), [], "only held locks are listed");
+    assert!(
+        (before + TTL - Duration::from_secs(2)..SystemTime::now() + TTL + LONG).contains(&expires),
+        "{expires:?}"
+    );
+    assert_eq!(
+        cx.other.list("").into_vec().await.unwrap(),
+        [],
+        "only held locks are listed"
+    );
     let _guard = hold(cx.locks.lock("k")).await;
-    assert!(cx.other.list("").into_vec().await.unwrap()[0].result.is_some());
+    assert!(
+        cx.other.list("").into_vec().await.unwrap()[0]
+            .result
+            .is_some()
+    );
 }
 
 async fn keys(locks: &LockManager, prefix: &str) -> Vec<String> {
-    let mut keys: Vec<_> = locks.list(prefix).into_vec().await.unwrap().into_iter().map(|lock| lock.key).collect();
+    let mut keys: Vec<_> = locks
+        .list(prefix)
+        .into_vec()
+        .await
+        .unwrap()
+        .into_iter()
+        .map(|lock| lock.key)
+        .collect();
     keys.sort();
     keys
 }
 
 async fn list_takes_a_prefix_literally(cx: &Context) {
     let long = "ä".repeat(300);
-    let mut all =
-        ["a", "a*", "a*b", "a%b", "a_b", "a/b", "a[b]", "a\\", "a}:line", "A", "%results/x", ".a", "z\n'", &long];
+    let mut all = [
+        "a",
+        "a*",
+        "a*b",
+        "a%b",
+        "a_b",
+        "a/b",
+        "a[b]",
+        "a\\",
+        "a}:line",
+        "A",
+        "%results/x",
+        ".a",
+        "z\n'",
+        &long,
+    ];
     all.sort_unstable();
     let guard = hold(cx.locks.lock_all(all)).await;
-    for prefix in ["", "a", "a*", "a%", "a_", "a/", "a[", "a\\", "a}", "%", "ä", "?", "b", &long] {
-        let expected: Vec<_> = all.iter().copied().filter(|key| key.starts_with(prefix)).collect();
+    for prefix in [
+        "", "a", "a*", "a%", "a_", "a/", "a[", "a\\", "a}", "%", "ä", "?", "b", &long,
+    ] {
+        let expected: Vec<_> = all
+            .iter()
+            .copied()
+            .filter(|key| key.starts_with(prefix))
+            .collect();
         assert_eq!(keys(&cx.other, prefix).await, expected, "`{prefix}`");
     }
     guard.release().await.unwrap();
@@ -110,13 +197,20 @@ async fn list_takes_a_prefix_literally(cx: &Context) {
 
 async fn list_has_every_page(cx: &Context) {
     // Kubernetes is slow, and has no queue. Its pages have 500 locks, and the largest have 2,000.
-    let count = if cx.has(Capability::Queue) { 2_100 } else { 520 };
+    let count = if cx.has(Capability::Queue) {
+        2_100
+    } else {
+        520
+    };
     let all: Vec<_> = (0..count).map(|number| format!("k{number:04}")).collect();
     let mut guards = Vec::new();
     for chunk in all.chunks(50) {
         guards.push(hold(cx.locks.lock_all(chunk)).await);
     }
-    assert!(keys(&cx.other, "k").await == all, "a key is missing or repeated");
+    assert!(
+        keys(&cx.other, "k").await == all,
+        "a key is missing or repeated"
+    );
     for guard in guards {
         guard.release().await.unwrap();
     }
@@ -125,15 +219,50 @@ async fn list_has_every_page(cx: &Context) {
 /// The servers of the tests don't wait for the disk, and some stand behind a pooler.
 async fn doctor_leaves_nothing(cx: &Context) {
     let findings = cx.locks.diagnose().await;
-    let is_fine = |check| findings.iter().any(|finding| finding.check == check && finding.severity == Severity::Ok);
-    assert!(is_fine("permissions") && is_fine("latency"), "{findings:#?}");
-    assert_eq!(is_fine("version") && is_fine("tls"), cx.has(Capability::Servers), "{findings:#?}");
-    assert_eq!(is_fine("fencing"), cx.has(Capability::Fencing), "{findings:#?}");
-    assert_eq!(findings.iter().any(|finding| finding.check == "store"), !cx.has(Capability::Url), "{findings:#?}");
-    let is_expected = |check| ["store", "file system", "persistence", "pooler", "compaction"].contains(&check);
+    let is_fine = |check| {
+        findings
+            .iter()
+            .any(|finding| finding.check == check && finding.severity == Severity::Ok)
+    };
     assert!(
-        findings.iter().all(|finding| finding.severity == Severity::Ok || is_expected(finding.check)),
+        is_fine("permissions") && is_fine("latency"),
         "{findings:#?}"
     );
-    assert!(cx.entries().await.iter().all(|(_, entry)| *entry != Entry::Result));
+    assert_eq!(
+        is_fine("version") && is_fine("tls"),
+        cx.has(Capability::Servers),
+        "{findings:#?}"
+    );
+    assert_eq!(
+        is_fine("fencing"),
+        cx.has(Capability::Fencing),
+        "{findings:#?}"
+    );
+    assert_eq!(
+        findings.iter().any(|finding| finding.check == "store"),
+        !cx.has(Capability::Url),
+        "{findings:#?}"
+    );
+    let is_expected = |check| {
+        [
+            "store",
+            "file system",
+            "persistence",
+            "pooler",
+            "compaction",
+        ]
+        .contains(&check)
+    };
+    assert!(
+        findings
+            .iter()
+            .all(|finding| finding.severity == Severity::Ok || is_expected(finding.check)),
+        "{findings:#?}"
+    );
+    assert!(
+        cx.entries()
+            .await
+            .iter()
+            .all(|(_, entry)| *entry != Entry::Result)
+    );
 }

@@ -4,7 +4,13 @@ use distlock::store::Lock;
 
 use super::*;
 
-tests![conformance, capabilities, invalid_keys_send_nothing, invalid_options_send_nothing, panic_in_key_sends_nothing];
+tests![
+    conformance,
+    capabilities,
+    invalid_keys_send_nothing,
+    invalid_options_send_nothing,
+    panic_in_key_sends_nothing
+];
 
 async fn conformance(cx: &Context) {
     distlock::conformance::check(cx.locks.store()).await;
@@ -20,36 +26,83 @@ async fn conformance(cx: &Context) {
 /// A wrong declaration would skip tests silently.
 async fn capabilities(cx: &Context) {
     for wait in [false, true] {
-        let lock = |key| if wait { cx.locks.lock_all([key, "second"]).wait(LONG) } else { cx.locks.lock(key) };
+        let lock = |key| {
+            if wait {
+                cx.locks.lock_all([key, "second"]).wait(LONG)
+            } else {
+                cx.locks.lock(key)
+            }
+        };
         let outcomes = [
-            (Capability::Shared, "mode", Read.of(lock("a")).run(returns(1)).await),
-            (Capability::Shared, "permits", lock("b").permits(2).run(returns(1)).await),
-            (Capability::Fencing, "fencing_token", lock("c").fencing_token(true).run(returns(1)).await),
-            (Capability::Results, "idempotent", pay(cx.locks.lock("d"), returns(1)).await),
+            (
+                Capability::Shared,
+                "mode",
+                Read.of(lock("a")).run(returns(1)).await,
+            ),
+            (
+                Capability::Shared,
+                "permits",
+                lock("b").permits(2).run(returns(1)).await,
+            ),
+            (
+                Capability::Fencing,
+                "fencing_token",
+                lock("c").fencing_token(true).run(returns(1)).await,
+            ),
+            (
+                Capability::Results,
+                "idempotent",
+                pay(cx.locks.lock("d"), returns(1)).await,
+            ),
         ];
         for (capability, name, outcome) in outcomes {
-            let is_refused = matches!(outcome, Err(LockError::InvalidOption { option, .. }) if option == name);
+            let is_refused =
+                matches!(outcome, Err(LockError::InvalidOption { option, .. }) if option == name);
             assert!(outcome.is_ok() || is_refused, "{capability:?}: {outcome:?}");
             assert_declared(cx, capability, outcome.is_ok());
         }
     }
-    assert_declared(cx, Capability::Queue, cx.locks.store().wait(Lock::new("k", "", TTL), &|_| ()).is_some());
+    assert_declared(
+        cx,
+        Capability::Queue,
+        cx.locks
+            .store()
+            .wait(Lock::new("k", "", TTL), &|_| ())
+            .is_some(),
+    );
     assert_declared(cx, Capability::Servers, cx.fixture.servers().is_some());
-    assert_declared(cx, Capability::Url, cx.fixture.address(&cx.namespace).is_some());
+    assert_declared(
+        cx,
+        Capability::Url,
+        cx.fixture.address(&cx.namespace).is_some(),
+    );
 }
 
 fn assert_declared(cx: &Context, capability: Capability, has_it: bool) {
     let fact = if has_it { "has" } else { "lacks" };
-    assert!(cx.has(capability) == has_it, "the store {fact} `{capability:?}`; correct its line in `stores()`");
+    assert!(
+        cx.has(capability) == has_it,
+        "the store {fact} `{capability:?}`; correct its line in `stores()`"
+    );
 }
 
 async fn invalid_keys_send_nothing(cx: &Context) {
     let (locks, spy) = cx.spied().await;
     for key in [String::new(), "k".repeat(1_025)] {
-        assert!(locks.lock(key).acquire().await.unwrap_err().is_invalid_key());
+        assert!(
+            locks
+                .lock(key)
+                .acquire()
+                .await
+                .unwrap_err()
+                .is_invalid_key()
+        );
     }
     let error = locks.lock_all([""; 0]).acquire().await.unwrap_err();
-    assert!(error.is_invalid_key() && error.to_string().contains("no keys"), "{error}");
+    assert!(
+        error.is_invalid_key() && error.to_string().contains("no keys"),
+        "{error}"
+    );
     assert_eq!(spy.requests(), [""; 0]);
     locks.lock("k".repeat(1_024)).run(returns(1)).await.unwrap();
 }
@@ -85,7 +138,11 @@ async fn panic_in_key_sends_nothing(cx: &Context) {
         Ok(1)
     }
     let (locks, spy) = cx.spied().await;
-    let call = tokio::spawn(locks.scope(locked(|| std::panic::resume_unwind(Box::new("in the key")))));
-    assert_eq!(call.await.unwrap_err().into_panic().downcast_ref(), Some(&"in the key"));
+    let call =
+        tokio::spawn(locks.scope(locked(|| std::panic::resume_unwind(Box::new("in the key")))));
+    assert_eq!(
+        call.await.unwrap_err().into_panic().downcast_ref(),
+        Some(&"in the key")
+    );
     assert_eq!(spy.requests(), [""; 0]);
 }

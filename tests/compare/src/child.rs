@@ -19,7 +19,8 @@ use crate::{Failure, cpu};
 /// The first argument of a process that is a party.
 pub(crate) const ROLE: &str = "--party";
 
-/// The longest that an answer may take. A round takes seconds at most, and so does taking all locks.
+/// The longest that an answer may take. A round takes seconds at most, and so does taking all
+/// locks.
 const PATIENCE: Duration = Duration::from_mins(1);
 
 /// A server that ends with this program.
@@ -34,17 +35,36 @@ impl Server {
     fn start(side: Option<Side>, certificates: Option<&Certificates>) -> Result<Server, Failure> {
         let port = free_port().to_string();
         let mut command = tied::tied("redis-server");
-        command.args(["--port", &port, "--bind", "127.0.0.1", "--save", "", "--appendonly", "no"]);
+        command.args([
+            "--port",
+            &port,
+            "--bind",
+            "127.0.0.1",
+            "--save",
+            "",
+            "--appendonly",
+            "no",
+        ]);
         let tls_url = certificates.map(|files| {
             let port = free_port().to_string();
             command.args(["--tls-port", &port, "--tls-auth-clients", "no"]);
-            command.args(["--tls-cert-file", &files.path("cert.pem"), "--tls-key-file", &files.path("key.pem")]);
+            command.args([
+                "--tls-cert-file",
+                &files.path("cert.pem"),
+                "--tls-key-file",
+                &files.path("key.pem"),
+            ]);
             format!("rediss://127.0.0.1:{port}")
         });
         command.stdout(Stdio::null()).stderr(Stdio::null());
-        let process = cores::on(side, || command.spawn())?
-            .map_err(|why| format!("redis-server can't be started: {why} (`cargo xtask needs` installs it)"))?;
-        let server = Server { url: format!("redis://127.0.0.1:{port}"), tls_url, process };
+        let process = cores::on(side, || command.spawn())?.map_err(|why| {
+            format!("redis-server can't be started: {why} (`cargo xtask needs` installs it)")
+        })?;
+        let server = Server {
+            url: format!("redis://127.0.0.1:{port}"),
+            tls_url,
+            process,
+        };
         let begin = Instant::now();
         while server.connection().is_err() {
             if begin.elapsed() > Duration::from_secs(10) {
@@ -115,16 +135,29 @@ impl Child {
         for server in &servers {
             urls.push(match setting.delay {
                 Some(delay) => {
-                    format!("redis://{}", forwarder::before(server.url.replace("redis://", ""), Effect::Delay(delay)))
+                    format!(
+                        "redis://{}",
+                        forwarder::before(server.url.replace("redis://", ""), Effect::Delay(delay))
+                    )
                 }
                 None => server.tls_url.as_ref().unwrap_or(&server.url).clone(),
             });
         }
         let database = setting.database.then(Database::start).transpose()?;
         urls.extend(database.iter().map(Database::url));
-        let start = |_| cores::on(side(Side::Client), || Process::start(contender, &urls, certificates.as_ref()))?;
+        let start = |_| {
+            cores::on(side(Side::Client), || {
+                Process::start(contender, &urls, certificates.as_ref())
+            })?
+        };
         let processes = (0..=setting.fellows).map(start).collect::<Result<_, _>>()?;
-        Ok(Child { processes, servers, database, _certificates: certificates, calls: 1 })
+        Ok(Child {
+            processes,
+            servers,
+            database,
+            _certificates: certificates,
+            calls: 1,
+        })
     }
 
     /// Has it do something, and returns its answer.
@@ -135,20 +168,29 @@ impl Child {
 
     /// Has it and its fellows do something at the same time.
     pub(crate) fn ask_all(&mut self, line: &str) -> Result<Vec<String>, Failure> {
-        self.processes.iter_mut().for_each(|process| process.say(line));
+        self.processes
+            .iter_mut()
+            .for_each(|process| process.say(line));
         self.processes.iter().map(Process::answer).collect()
     }
 
     /// The peak of its process's resident memory.
     pub(crate) fn megabytes(&self) -> Result<f64, Failure> {
-        let status = std::fs::read_to_string(format!("/proc/{}/status", self.processes[0].handle.id()))?;
-        let peak = status.split_once("VmHWM:").and_then(|(_, rest)| rest.split_whitespace().next());
+        let status =
+            std::fs::read_to_string(format!("/proc/{}/status", self.processes[0].handle.id()))?;
+        let peak = status
+            .split_once("VmHWM:")
+            .and_then(|(_, rest)| rest.split_whitespace().next());
         Ok(peak.ok_or("the process has no `VmHWM`")?.parse::<f64>()? * 1024.0 / 1e6)
     }
 
     /// The microseconds of processor time of all its servers so far.
     pub(crate) fn server_cpu(&self) -> Result<f64, Failure> {
-        self.servers.iter().map(Server::cpu).chain(self.database.iter().map(Database::cpu)).sum()
+        self.servers
+            .iter()
+            .map(Server::cpu)
+            .chain(self.database.iter().map(Database::cpu))
+            .sum()
     }
 }
 
@@ -159,17 +201,34 @@ struct Process {
 }
 
 impl Process {
-    fn start(contender: &Contender, urls: &[String], certificates: Option<&Certificates>) -> Result<Process, Failure> {
+    fn start(
+        contender: &Contender,
+        urls: &[String],
+        certificates: Option<&Certificates>,
+    ) -> Result<Process, Failure> {
         let mut command = tied::tied(std::env::current_exe()?);
-        command.args([ROLE, contender.name]).args(urls).stdin(Stdio::piped()).stdout(Stdio::piped());
+        command
+            .args([ROLE, contender.name])
+            .args(urls)
+            .stdin(Stdio::piped())
+            .stdout(Stdio::piped());
         command.envs(certificates.map(|files| ("SSL_CERT_FILE", files.path("ca.pem"))));
         let mut handle = command.spawn()?;
         let input = handle.stdin.take().expect("it is piped");
         let output = BufReader::new(handle.stdout.take().expect("it is piped"));
         // Read on a thread of its own, so that one can wait for a line no longer than one wants to.
         let (sender, answers) = channel();
-        std::thread::spawn(move || output.lines().map_while(Result::ok).try_for_each(|line| sender.send(line)));
-        let process = Process { handle, input, answers };
+        std::thread::spawn(move || {
+            output
+                .lines()
+                .map_while(Result::ok)
+                .try_for_each(|line| sender.send(line))
+        });
+        let process = Process {
+            handle,
+            input,
+            answers,
+        };
         process.answer()?;
         Ok(process)
     }
@@ -180,7 +239,10 @@ impl Process {
     }
 
     fn answer(&self) -> Result<String, Failure> {
-        let answer = self.answers.recv_timeout(PATIENCE).map_err(|why| format!("no answer: {why}"))?;
+        let answer = self
+            .answers
+            .recv_timeout(PATIENCE)
+            .map_err(|why| format!("no answer: {why}"))?;
         match answer.strip_prefix("can't: ") {
             Some(why) => Err(why.into()),
             None => Ok(answer),

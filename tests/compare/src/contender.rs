@@ -13,7 +13,8 @@ use crate::peers::postgres_by_hand::PostgresByHand;
 use crate::peers::rslock::Rslock;
 use crate::peers::sqlx::Sqlx;
 use crate::workloads::Workload::{
-    self, Apart, AtMostOnce, Contended, Frozen, Held, Idempotent, Network, Postgres, PostgresHeld, Redlock, Shared, Tls,
+    self, Apart, AtMostOnce, Contended, Frozen, Held, Idempotent, Network, Postgres, PostgresHeld,
+    Redlock, Shared, Tls,
 };
 
 pub(crate) struct Contender {
@@ -27,8 +28,12 @@ pub(crate) struct Contender {
 
 /// In each workload, the others are compared with the first one that takes part.
 const BY_HAND: &[Contender] = &[
-    Contender::new("hand-written, `TCP_NODELAY`", &[Network], |urls| serve(ByHand::connect(&urls[0], true))),
-    Contender::new("hand-written, idempotent", &[Idempotent], |urls| serve(IdempotentByHand::connect(&urls[0]))),
+    Contender::new("hand-written, `TCP_NODELAY`", &[Network], |urls| {
+        serve(ByHand::connect(&urls[0], true))
+    }),
+    Contender::new("hand-written, idempotent", &[Idempotent], |urls| {
+        serve(IdempotentByHand::connect(&urls[0]))
+    }),
     Contender::new("hand-written, in steps", &[AtMostOnce], |urls| {
         serve(AtMostOnceByHand::connect(&urls[0], Begin::InSteps));
     }),
@@ -37,7 +42,18 @@ const BY_HAND: &[Contender] = &[
     }),
     Contender::new(
         "hand-written",
-        &[Shared, Apart, Network, Tls, Contended, Held, Redlock, Frozen, Postgres, PostgresHeld],
+        &[
+            Shared,
+            Apart,
+            Network,
+            Tls,
+            Contended,
+            Held,
+            Redlock,
+            Frozen,
+            Postgres,
+            PostgresHeld,
+        ],
         |urls| match urls {
             [url] if url.starts_with("postgres") => serve(PostgresByHand::connect(url)),
             [url] => serve(ByHand::connect(url, false)),
@@ -47,18 +63,39 @@ const BY_HAND: &[Contender] = &[
 ];
 
 pub(crate) const LIBRARIES: &[Contender] = &[
-    Contender::new("rslock", &[Shared, Contended, Held, Redlock, Frozen], |urls| serve(Rslock::connect(urls))),
-    Contender::new("async-redis-lock", &[Shared, Contended, Held], |urls| serve(AsyncRedisLock::connect(&urls[0]))),
-    Contender::new("distkit", &[Shared, Contended, Held], |urls| serve(Distkit::connect(&urls[0]))),
+    Contender::new(
+        "rslock",
+        &[Shared, Contended, Held, Redlock, Frozen],
+        |urls| serve(Rslock::connect(urls)),
+    ),
+    Contender::new("async-redis-lock", &[Shared, Contended, Held], |urls| {
+        serve(AsyncRedisLock::connect(&urls[0]))
+    }),
+    Contender::new("distkit", &[Shared, Contended, Held], |urls| {
+        serve(Distkit::connect(&urls[0]))
+    }),
     // It doesn't wait: `acquire` fails at once if the lock is held.
-    Contender::new("distributed-lock", &[Shared, Held, Redlock, Frozen], |urls| serve(DistributedLock::connect(urls))),
+    Contender::new(
+        "distributed-lock",
+        &[Shared, Held, Redlock, Frozen],
+        |urls| serve(DistributedLock::connect(urls)),
+    ),
     // Each lock takes a connection while it is held, so 1,000 locks are too many.
     Contender::new("sqlx", &[Postgres], |urls| serve(Sqlx::connect(&urls[0]))),
 ];
 
 impl Contender {
-    pub(crate) const fn new(name: &'static str, workloads: &'static [Workload], serve: fn(&[String])) -> Contender {
-        Contender { name, workloads, serve, choose_if: None }
+    pub(crate) const fn new(
+        name: &'static str,
+        workloads: &'static [Workload],
+        serve: fn(&[String]),
+    ) -> Contender {
+        Contender {
+            name,
+            workloads,
+            serve,
+            choose_if: None,
+        }
     }
 
     pub(crate) fn all() -> impl Iterator<Item = &'static Contender> {

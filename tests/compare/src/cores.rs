@@ -1,7 +1,8 @@
 //! Which processors a process runs on.
 //!
-//! One task and its server do nothing at the same time. Whether the kernel lets them share a processor, where a message wakes
-//! nobody who sleeps, halves their times or doubles them, and it changes its mind between two rounds.
+//! One task and its server do nothing at the same time. Whether the kernel lets them share a
+//! processor, where a message wakes nobody who sleeps, halves their times or doubles them, and it
+//! changes its mind between two rounds.
 
 use rustix::thread::{CpuSet, sched_getaffinity, sched_setaffinity};
 

@@ -14,12 +14,16 @@ pub(crate) fn of_process(id: u32) -> Result<f64, Failure> {
 pub(crate) fn of_family(id: u32) -> Result<f64, Failure> {
     let running = std::fs::read_to_string(format!("/proc/{id}/task/{id}/children"))?;
     // The time of a child that has ended since then counts, too.
-    let running = running.split_whitespace().filter_map(|child| of_process(child.parse().ok()?).ok()).sum::<f64>();
+    let running = running
+        .split_whitespace()
+        .filter_map(|child| of_process(child.parse().ok()?).ok())
+        .sum::<f64>();
     let ended = ticks_of_ended_children(&std::fs::read_to_string(format!("/proc/{id}/stat"))?)?;
     Ok(of_process(id)? + running + ended as f64 * 1e6 / clock_ticks_per_second() as f64)
 }
 
-/// `cutime` and `cstime` in `/proc/<id>/stat`. The name of the program comes before them, and may contain spaces.
+/// `cutime` and `cstime` in `/proc/<id>/stat`. The name of the program comes before them, and may
+/// contain spaces.
 fn ticks_of_ended_children(stat: &str) -> Result<u64, Failure> {
     let fields = stat.rsplit_once(") ").map_or("", |(_, fields)| fields);
     let times = fields.split(' ').skip(13).take(2).map(str::parse::<u64>);

@@ -15,7 +15,10 @@ impl Database {
     pub(crate) fn start() -> Result<Database, Failure> {
         // A commit waits for the disk, as in production.
         let server = runtime().block_on(Postgres::options().setting("fsync", "on").start());
-        let process = number(&server, "SELECT split_part(pg_read_file('postmaster.pid'), E'\\n', 1)")?;
+        let process = number(
+            &server,
+            "SELECT split_part(pg_read_file('postmaster.pid'), E'\\n', 1)",
+        )?;
         Ok(Database { server, process })
     }
 
@@ -27,8 +30,15 @@ impl Database {
     pub(crate) fn locks(&self) -> Result<u32, Failure> {
         // Hand-written code and distlock have a table each.
         let table = "SELECT count(*) FROM pg_class WHERE relname = 'distlock_locks'";
-        let table = if number(&self.server, table)? == 1 { "distlock_locks" } else { "locks" };
-        number(&self.server, &format!("SELECT count(*) FROM {table} WHERE expires > clock_timestamp()"))
+        let table = if number(&self.server, table)? == 1 {
+            "distlock_locks"
+        } else {
+            "locks"
+        };
+        number(
+            &self.server,
+            &format!("SELECT count(*) FROM {table} WHERE expires > clock_timestamp()"),
+        )
     }
 
     /// The microseconds of processor time of all its processes so far.
@@ -39,6 +49,9 @@ impl Database {
 
 fn number(server: &Postgres, sql: &str) -> Result<u32, Failure> {
     let rows = runtime().block_on(server.query(sql));
-    let value = rows.first().and_then(|row| row.first()?.as_deref()).ok_or("there is no row")?;
+    let value = rows
+        .first()
+        .and_then(|row| row.first()?.as_deref())
+        .ok_or("there is no row")?;
     Ok(value.parse()?)
 }

@@ -1,8 +1,9 @@
 //! A TCP forwarder before a server. It delays packets, or counts requests.
 //!
-//! `tc netem` would be the real delay, but many kernels come without it, and it takes the rights of root. What is delayed
-//! here are packets in a queue: each goes on at its own time, so that no bandwidth is lost. Each direction then has two threads,
-//! whose sleeps end to the microsecond; tokio's timers count milliseconds.
+//! `tc netem` would be the real delay, but many kernels come without it, and it takes the rights of
+//! root. What is delayed here are packets in a queue: each goes on at its own time, so that no
+//! bandwidth is lost. Each direction then has two threads, whose sleeps end to the microsecond;
+//! tokio's timers count milliseconds.
 
 use std::io::{Read, Write};
 use std::net::{Shutdown, TcpListener, TcpStream};
@@ -71,7 +72,9 @@ fn delayed(
     delay: Duration,
 ) -> impl Iterator<Item = Vec<u8>> {
     let (sender, queue) = channel();
-    std::thread::spawn(move || packets.try_for_each(|packet| sender.send((Instant::now() + delay, packet))));
+    std::thread::spawn(move || {
+        packets.try_for_each(|packet| sender.send((Instant::now() + delay, packet)))
+    });
     // The kernel may let a sleep last 50 us longer unless it is told not to.
     let _ = rustix::thread::set_current_timer_slack(NonZeroU64::new(1));
     queue.into_iter().map(|(due, packet)| {
@@ -80,11 +83,20 @@ fn delayed(
     })
 }
 
-fn counted(packets: impl Iterator<Item = Vec<u8>>, mark: &'static [u8]) -> impl Iterator<Item = Vec<u8>> {
+fn counted(
+    packets: impl Iterator<Item = Vec<u8>>,
+    mark: &'static [u8],
+) -> impl Iterator<Item = Vec<u8>> {
     let mut unsearched = Vec::new();
     packets.inspect(move |packet| {
         unsearched.extend_from_slice(packet);
-        REQUESTS.fetch_add(unsearched.windows(mark.len()).filter(|window| *window == mark).count(), Ordering::Relaxed);
+        REQUESTS.fetch_add(
+            unsearched
+                .windows(mark.len())
+                .filter(|window| *window == mark)
+                .count(),
+            Ordering::Relaxed,
+        );
         unsearched.drain(..unsearched.len().saturating_sub(mark.len() - 1));
     })
 }

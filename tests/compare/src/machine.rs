@@ -13,13 +13,36 @@ pub(crate) fn platform() -> String {
     let cores = std::thread::available_parallelism().map_or(0, usize::from);
     [
         format!("- date: {}", output("date", &["-u", "+%Y-%m-%d %H:%M UTC"])),
-        format!("- machine: {}, {cores} cores, {}", model(&cpu), output("uname", &["-sr"])),
-        format!("- Redis: {}", version_after("v=", &output("redis-server", &["--version"]))),
-        format!("- PostgreSQL: {}", version_after("(PostgreSQL) ", &output("psql", &["--version"]))),
-        format!("- etcd: {}", version_after("etcd Version: ", &output("etcd", &["--version"]).replace('\n', " "))),
+        format!(
+            "- machine: {}, {cores} cores, {}",
+            model(&cpu),
+            output("uname", &["-sr"])
+        ),
+        format!(
+            "- Redis: {}",
+            version_after("v=", &output("redis-server", &["--version"]))
+        ),
+        format!(
+            "- PostgreSQL: {}",
+            version_after("(PostgreSQL) ", &output("psql", &["--version"]))
+        ),
+        format!(
+            "- etcd: {}",
+            version_after(
+                "etcd Version: ",
+                &output("etcd", &["--version"]).replace('\n', " ")
+            )
+        ),
         format!(
             "- ZooKeeper: {}",
-            output("dpkg-query", &["--show", "--showformat=${source:Upstream-Version}", "libzookeeper-java"])
+            output(
+                "dpkg-query",
+                &[
+                    "--show",
+                    "--showformat=${source:Upstream-Version}",
+                    "libzookeeper-java"
+                ]
+            )
         ),
         format!("- Rust: {}", output("rustc", &["--version"])),
     ]
@@ -30,37 +53,60 @@ pub(crate) fn platform() -> String {
 pub(crate) fn description() -> String {
     let mut lines = vec![
         platform(),
-        format!("- redis (the crate, also for hand-written code): {}", of_package("redis")),
-        format!("- tokio-postgres (also for hand-written code): {}", of_package("tokio-postgres")),
+        format!(
+            "- redis (the crate, also for hand-written code): {}",
+            of_package("redis")
+        ),
+        format!(
+            "- tokio-postgres (also for hand-written code): {}",
+            of_package("tokio-postgres")
+        ),
         format!("- distlock: {}", of_package("distlock")),
     ];
-    lines.extend(LIBRARIES.iter().map(|contender| format!("- {}: {}", contender.name, version(contender))));
+    lines.extend(
+        LIBRARIES
+            .iter()
+            .map(|contender| format!("- {}: {}", contender.name, version(contender))),
+    );
     lines.join("\n")
 }
 
 fn version(contender: &Contender) -> &'static str {
-    of_package(if contender.name == "distributed-lock" { "distributed-lock-redis" } else { contender.name })
+    of_package(if contender.name == "distributed-lock" {
+        "distributed-lock-redis"
+    } else {
+        contender.name
+    })
 }
 
 /// The version of a package in the lock file; of several the last.
 fn of_package(name: &str) -> &'static str {
-    let entry = LOCK_FILE.rsplit_once(&format!("\nname = \"{name}\"\nversion = \"")).map(|(_, rest)| rest);
-    entry.and_then(|rest| rest.split('"').next()).unwrap_or("unknown")
+    let entry = LOCK_FILE
+        .rsplit_once(&format!("\nname = \"{name}\"\nversion = \""))
+        .map(|(_, rest)| rest);
+    entry
+        .and_then(|rest| rest.split('"').next())
+        .unwrap_or("unknown")
 }
 
 fn model(cpuinfo: &str) -> &str {
     let line = cpuinfo.lines().find(|line| line.starts_with("model name"));
-    line.and_then(|line| line.split_once(": ")).map_or("unknown processor", |(_, model)| model.trim())
+    line.and_then(|line| line.split_once(": "))
+        .map_or("unknown processor", |(_, model)| model.trim())
 }
 
 /// Of `Redis server v=7.0.15 sha=..`, for example.
 fn version_after<'a>(mark: &str, text: &'a str) -> &'a str {
-    text.split_once(mark).and_then(|(_, rest)| rest.split(' ').next()).unwrap_or("unknown")
+    text.split_once(mark)
+        .and_then(|(_, rest)| rest.split(' ').next())
+        .unwrap_or("unknown")
 }
 
 fn output(program: &str, arguments: &[&str]) -> String {
     let output = Command::new(program).args(arguments).output();
-    output.map_or("unknown".to_owned(), |output| String::from_utf8_lossy(&output.stdout).trim().to_owned())
+    output.map_or("unknown".to_owned(), |output| {
+        String::from_utf8_lossy(&output.stdout).trim().to_owned()
+    })
 }
 
 #[cfg(test)]
@@ -76,14 +122,29 @@ mod tests {
 
     #[test]
     fn programs_tell_their_versions() {
-        assert_eq!(version_after("v=", "Redis server v=7.0.15 sha=00000000:0 malloc=jemalloc-5.3.0 bits=64"), "7.0.15");
-        assert_eq!(version_after("(PostgreSQL) ", "psql (PostgreSQL) 15.18 (Debian 15.18-0+deb12u1)"), "15.18");
+        assert_eq!(
+            version_after(
+                "v=",
+                "Redis server v=7.0.15 sha=00000000:0 malloc=jemalloc-5.3.0 bits=64"
+            ),
+            "7.0.15"
+        );
+        assert_eq!(
+            version_after(
+                "(PostgreSQL) ",
+                "psql (PostgreSQL) 15.18 (Debian 15.18-0+deb12u1)"
+            ),
+            "15.18"
+        );
         assert_eq!(version_after("v=", ""), "unknown");
     }
 
     #[test]
     fn the_processor_has_a_name() {
-        assert_eq!(model("processor\t: 0\nmodel name\t: AMD EPYC\n"), "AMD EPYC");
+        assert_eq!(
+            model("processor\t: 0\nmodel name\t: AMD EPYC\n"),
+            "AMD EPYC"
+        );
         assert_eq!(model(""), "unknown processor");
     }
 }

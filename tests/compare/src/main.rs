@@ -1,7 +1,9 @@
-//! `cargo xtask compare`: distlock, hand-written code and other locks on Redis and Postgres, measured in one run on one machine.
+//! `cargo xtask compare`: distlock, hand-written code and other locks on Redis and Postgres,
+//! measured in one run on one machine.
 //!
-//! Every contender has a process of its own and, for each workload, fresh servers of its own; in every round all take turns,
-//! and the ratio to the hand-written code is made within the round. `--help` says how long it takes.
+//! Every contender has a process of its own and, for each workload, fresh servers of its own; in
+//! every round all take turns, and the ratio to the hand-written code is made within the round.
+//! `--help` says how long it takes.
 
 mod options;
 mod contender;
@@ -83,7 +85,11 @@ fn run(options: &Options) -> Result<(), Failure> {
     if sections.is_empty() {
         return Ok(());
     }
-    let command = if options.quick { "cargo xtask compare --quick" } else { "cargo xtask compare" };
+    let command = if options.quick {
+        "cargo xtask compare --quick"
+    } else {
+        "cargo xtask compare"
+    };
     let tables: Vec<_> = sections.iter().map(Section::to_markdown).collect();
     let page = format!(
         "# Comparison with other locks\n\n![The speed of distlock beside hand-written code](comparison.svg)\n\n{}\n## Method\n\n{ABOUT}\n\n`{command}` wrote this page:\n\n{}\n\n{}",

@@ -25,7 +25,11 @@ pub(crate) struct Options {
 impl Options {
     /// `None` when the help is asked for.
     pub(crate) fn parse(arguments: &[String]) -> Result<Option<Options>, String> {
-        let mut options = Options { quick: false, only: Vec::new(), write: false };
+        let mut options = Options {
+            quick: false,
+            only: Vec::new(),
+            write: false,
+        };
         let mut arguments = arguments.iter();
         while let Some(argument) = arguments.next() {
             match argument.as_str() {
@@ -33,7 +37,9 @@ impl Options {
                 "--write" => options.write = true,
                 "--only" => {
                     let name = arguments.next().ok_or("`--only` needs a workload")?;
-                    let is_workload = Workload::ALL.iter().any(|workload| workload.name() == *name);
+                    let is_workload = Workload::ALL
+                        .iter()
+                        .any(|workload| workload.name() == *name);
                     if !is_workload && !scenarios().any(|scenario| scenario.name == name) {
                         return Err(format!("there is no workload `{name}`\n\n{HELP}"));
                     }
@@ -47,7 +53,10 @@ impl Options {
     }
 
     pub(crate) fn workloads(&self) -> impl Iterator<Item = Workload> {
-        Workload::ALL.iter().copied().filter(|workload| self.only.is_empty() || self.only.contains(&workload.name()))
+        Workload::ALL
+            .iter()
+            .copied()
+            .filter(|workload| self.only.is_empty() || self.only.contains(&workload.name()))
     }
 
     /// Scenarios have no quick form.
@@ -82,7 +91,10 @@ mod tests {
     #[test]
     fn only_may_be_repeated() {
         let options = parse("--only redlock --only held").unwrap().unwrap();
-        assert_eq!(options.workloads().collect::<Vec<_>>(), [Workload::Held, Workload::Redlock]);
+        assert_eq!(
+            options.workloads().collect::<Vec<_>>(),
+            [Workload::Held, Workload::Redlock]
+        );
     }
 
     #[test]

@@ -1,4 +1,5 @@
-//! A contender in a process of its own, which nothing disturbs that the others do in the background.
+//! A contender in a process of its own, which nothing disturbs that the others do in the
+//! background.
 //!
 //! The process prints `ready`, and then answers each line with one line:
 //!
@@ -33,14 +34,22 @@ const SECTION: Duration = Duration::from_millis(1);
 pub(crate) fn serve<P: Peer>(connect: impl Future<Output = P>) {
     // As `#[tokio::main]` makes it.
     let runtime = Runtime::new().unwrap();
-    let mut party = Party { peer: runtime.block_on(connect), runtime, holding: None };
+    let mut party = Party {
+        peer: runtime.block_on(connect),
+        runtime,
+        holding: None,
+    };
     answer("ready");
     // What a contender fails with is told in the answer.
     std::panic::set_hook(Box::new(|_| {}));
     for line in std::io::stdin().lock().lines() {
         let line = line.unwrap();
         let words: Vec<&str> = line.split(' ').collect();
-        answer(&party.answer_to(&words).unwrap_or_else(|why| format!("can't: {}", reason(why))));
+        answer(
+            &party
+                .answer_to(&words)
+                .unwrap_or_else(|why| format!("can't: {}", reason(why))),
+        );
     }
     // Nobody waits for what goes on in the background.
     std::process::exit(0);
@@ -48,7 +57,9 @@ pub(crate) fn serve<P: Peer>(connect: impl Future<Output = P>) {
 
 fn answer(line: &str) {
     let mut stdout = std::io::stdout().lock();
-    writeln!(stdout, "{line}").and_then(|()| stdout.flush()).unwrap();
+    writeln!(stdout, "{line}")
+        .and_then(|()| stdout.flush())
+        .unwrap();
 }
 
 struct Party<P> {
@@ -68,13 +79,23 @@ impl<P: Peer> Party<P> {
                     calls.latencies
                 })?;
                 let nanos = begin.elapsed().as_nanos();
-                format!("{nanos} {}", quantile(&sorted(latencies.concat()), 0.99).unwrap_or(f64::NAN))
+                format!(
+                    "{nanos} {}",
+                    quantile(&sorted(latencies.concat()), 0.99).unwrap_or(f64::NAN)
+                )
             }
             ["turns", tasks, millis, key] => {
                 let end = Instant::now() + Duration::from_millis(number(millis) as u64);
                 let (taken, key) = (Arc::<AtomicBool>::default(), (*key).to_owned());
-                let waits = self.each(number(tasks), move |peer, _| turns(peer, key.clone(), taken.clone(), end))?;
-                waits.concat().iter().map(|wait| format!("{wait:.0}")).collect::<Vec<_>>().join(" ")
+                let waits = self.each(number(tasks), move |peer, _| {
+                    turns(peer, key.clone(), taken.clone(), end)
+                })?;
+                waits
+                    .concat()
+                    .iter()
+                    .map(|wait| format!("{wait:.0}"))
+                    .collect::<Vec<_>>()
+                    .join(" ")
             }
             ["hold", count] => self.hold(number(count)),
             ["cpu"] => {
@@ -98,15 +119,25 @@ impl<P: Peer> Party<P> {
     }
 
     /// Has each task do something, at the same time.
-    fn each<T: Send + 'static, F>(&self, tasks: usize, work: impl Fn(P, usize) -> F) -> Result<Vec<T>, JoinError>
+    fn each<T: Send + 'static, F>(
+        &self,
+        tasks: usize,
+        work: impl Fn(P, usize) -> F,
+    ) -> Result<Vec<T>, JoinError>
     where
         F: Future<Output = T> + Send + 'static,
     {
-        let tasks: Vec<_> = (0..tasks).map(|task| self.runtime.spawn(work(self.peer.clone(), task))).collect();
-        tasks.into_iter().map(|task| self.runtime.block_on(task)).collect()
+        let tasks: Vec<_> = (0..tasks)
+            .map(|task| self.runtime.spawn(work(self.peer.clone(), task)))
+            .collect();
+        tasks
+            .into_iter()
+            .map(|task| self.runtime.block_on(task))
+            .collect()
     }
 
-    /// A hundred more every 10 ms, so that renewals are not all due at once; that would favour those who batch them.
+    /// A hundred more every 10 ms, so that renewals are not all due at once; that would favour
+    /// those who batch them.
     fn hold(&mut self, count: usize) -> String {
         let (stay, end) = Stay::begin();
         let mut holders = Vec::new();
@@ -157,6 +188,9 @@ fn number(word: &str) -> usize {
 /// What a task panicked with.
 fn reason(why: JoinError) -> String {
     let panic = why.into_panic();
-    let text = panic.downcast_ref::<String>().map(String::as_str).or(panic.downcast_ref::<&str>().copied());
+    let text = panic
+        .downcast_ref::<String>()
+        .map(String::as_str)
+        .or(panic.downcast_ref::<&str>().copied());
     text.unwrap_or("without a reason").to_owned()
 }

@@ -28,19 +28,34 @@ pub(crate) struct Case {
 impl Case {
     /// What the contender cost, round by round.
     fn rounds(&self, contender: &Contender) -> Result<&[Vec<f64>], &str> {
-        let found = self.measured.iter().find(|(who, _)| who.name == contender.name);
+        let found = self
+            .measured
+            .iter()
+            .find(|(who, _)| who.name == contender.name);
         let (_, rounds) = found.ok_or("is not measured")?;
         rounds.as_deref().map_err(String::as_str)
     }
 
-    /// How fast a contender was, compared with the first one in the same rounds: 2 is twice as fast.
+    /// How fast a contender was, compared with the first one in the same rounds: 2 is twice as
+    /// fast.
     pub(crate) fn speed(&self, contender: &Contender) -> Option<Spread> {
-        let costs = |of| Some(self.rounds(of).ok()?.iter().map(|round| round[0]).collect::<Vec<_>>());
+        let costs = |of| {
+            Some(
+                self.rounds(of)
+                    .ok()?
+                    .iter()
+                    .map(|round| round[0])
+                    .collect::<Vec<_>>(),
+            )
+        };
         Spread::of_ratios(&costs(self.measured.first()?.0)?, &costs(contender)?)
     }
 
     fn figure(&self, contender: &Contender, at: usize, shown: Shown) -> Option<f64> {
-        quantile(&sorted(self.rounds(contender).ok()?.iter().map(|round| round[at])), shown)
+        quantile(
+            &sorted(self.rounds(contender).ok()?.iter().map(|round| round[at])),
+            shown,
+        )
     }
 }
 
@@ -51,24 +66,42 @@ impl Section {
         measured.find_map(|(who, rounds)| {
             let is_other = LIBRARIES.iter().any(|library| library.name == who.name);
             let why = rounds.as_ref().err().filter(|_| !is_other)?;
-            Some(format!("{} fails in `{}`, so nothing is written: {why}", who.name, self.workload.name()))
+            Some(format!(
+                "{} fails in `{}`, so nothing is written: {why}",
+                who.name,
+                self.workload.name()
+            ))
         })
     }
 
     pub(crate) fn to_markdown(&self) -> String {
         // Three cases are too wide for one table.
-        let tables: Vec<_> =
-            self.cases.chunks(if self.cases.len() > 2 { 1 } else { 2 }).map(|cases| self.table(cases)).collect();
-        format!("## {}\n\n{}\n\n{}", self.title, self.about, tables.join("\n"))
+        let tables: Vec<_> = self
+            .cases
+            .chunks(if self.cases.len() > 2 { 1 } else { 2 })
+            .map(|cases| self.table(cases))
+            .collect();
+        format!(
+            "## {}\n\n{}\n\n{}",
+            self.title,
+            self.about,
+            tables.join("\n")
+        )
     }
 
     fn table(&self, cases: &[Case]) -> String {
         let figures = self.figures.iter().map(|(name, _)| (*name).to_owned());
-        let columns = cases.iter().flat_map(|case| std::iter::once(case.name.clone()).chain(figures.clone()));
+        let columns = cases
+            .iter()
+            .flat_map(|case| std::iter::once(case.name.clone()).chain(figures.clone()));
         let mut lines = vec![std::iter::once(String::new()).chain(columns).collect()];
         for contender in Contender::of(self.workload) {
             let cells = cases.iter().flat_map(|case| self.cells(case, contender));
-            lines.push(std::iter::once(contender.name.to_owned()).chain(cells).collect());
+            lines.push(
+                std::iter::once(contender.name.to_owned())
+                    .chain(cells)
+                    .collect(),
+            );
         }
         table(&lines)
     }
@@ -78,32 +111,68 @@ impl Section {
             (Err(why), _) => format!("fails: {why}"),
             (_, Some(Spread { median, .. })) if median < 0.1 => format!("**{median:.3}**"),
             // Such as the hand-written code itself.
-            (_, Some(Spread { median, low, high })) if high - low < 0.005 => format!("**{median:.2}**"),
-            (_, Some(Spread { median, low, high })) => format!("**{median:.2}** ({low:.2} to {high:.2})"),
+            (_, Some(Spread { median, low, high })) if high - low < 0.005 => {
+                format!("**{median:.2}**")
+            }
+            (_, Some(Spread { median, low, high })) => {
+                format!("**{median:.2}** ({low:.2} to {high:.2})")
+            }
             _ => String::new(),
         };
-        let figures = self.figures.iter().enumerate().map(|(at, (_, shown))| case.figure(contender, at, *shown));
+        let figures = self
+            .figures
+            .iter()
+            .enumerate()
+            .map(|(at, (_, shown))| case.figure(contender, at, *shown));
         std::iter::once(first)
-            .chain(figures.map(|figure| figure.filter(|figure| !figure.is_nan()).map_or(String::new(), digits)))
+            .chain(figures.map(|figure| {
+                figure
+                    .filter(|figure| !figure.is_nan())
+                    .map_or(String::new(), digits)
+            }))
             .collect()
     }
 }
 
 /// Three digits, and all of larger numbers.
 fn digits(value: f64) -> String {
-    let digits = if value == 0.0 || value >= 100.0 { 0 } else { 1 + usize::from(value < 10.0) };
+    let digits = if value == 0.0 || value >= 100.0 {
+        0
+    } else {
+        1 + usize::from(value < 10.0)
+    };
     format!("{value:.digits$}")
 }
 
-/// The first line is the head. The columns can be read in a terminal, too: the first one to the left, those of figures to the right.
+/// The first line is the head. The columns can be read in a terminal, too: the first one to the
+/// left, those of figures to the right.
 pub(crate) fn table(lines: &[Vec<String>]) -> String {
-    let width = |column: usize| lines.iter().map(|line| line[column].chars().count()).max().unwrap_or(0);
+    let width = |column: usize| {
+        lines
+            .iter()
+            .map(|line| line[column].chars().count())
+            .max()
+            .unwrap_or(0)
+    };
     let widths: Vec<usize> = (0..lines[0].len()).map(width).collect();
     let row = |line: &Vec<String>| {
-        let figures = line.iter().zip(&widths).skip(1).map(|(cell, width)| format!(" {cell:>width$} |"));
-        format!("| {:<width$} |{}\n", line[0], figures.collect::<String>(), width = widths[0])
+        let figures = line
+            .iter()
+            .zip(&widths)
+            .skip(1)
+            .map(|(cell, width)| format!(" {cell:>width$} |"));
+        format!(
+            "| {:<width$} |{}\n",
+            line[0],
+            figures.collect::<String>(),
+            width = widths[0]
+        )
     };
-    let rule = widths.iter().skip(1).map(|width| "-".repeat(width + 1) + ":|").collect::<String>();
+    let rule = widths
+        .iter()
+        .skip(1)
+        .map(|width| "-".repeat(width + 1) + ":|")
+        .collect::<String>();
     let rule = format!("|{}|{rule}\n", "-".repeat(widths[0] + 2));
     row(&lines[0]) + &rule + &lines[1..].iter().map(row).collect::<String>()
 }
@@ -114,12 +183,19 @@ mod tests {
 
     #[test]
     fn a_table_has_columns_and_a_rule() {
-        let lines = [["", "1 task"], ["distlock", "9.5"]].map(|line| line.map(str::to_owned).to_vec());
-        assert_eq!(table(&lines), "|          | 1 task |\n|----------|-------:|\n| distlock |    9.5 |\n");
+        let lines =
+            [["", "1 task"], ["distlock", "9.5"]].map(|line| line.map(str::to_owned).to_vec());
+        assert_eq!(
+            table(&lines),
+            "|          | 1 task |\n|----------|-------:|\n| distlock |    9.5 |\n"
+        );
     }
 
     #[test]
     fn a_figure_has_three_digits() {
-        assert_eq!([0.0, 0.123, 12.34, 1234.5].map(digits), ["0", "0.12", "12.3", "1234"]);
+        assert_eq!(
+            [0.0, 0.123, 12.34, 1234.5].map(digits),
+            ["0", "0.12", "12.3", "1234"]
+        );
     }
 }

@@ -1,4 +1,5 @@
-//! distlock under outages, overload and crowds of waiters, and beside the locks of etcd and ZooKeeper. Each case has its own process and server.
+//! distlock under outages, overload and crowds of waiters, and beside the locks of etcd and
+//! ZooKeeper. Each case has its own process and server.
 
 mod builds;
 mod cleaning;
@@ -38,12 +39,34 @@ const PAGES: [(&str, &str, &[Scenario]); 6] = [
     (
         "resilience.md",
         RESILIENCE,
-        &[outage::SCENARIO, overload::SCENARIO, waiters::SCENARIO, poolers::SCENARIO, cleaning::SCENARIO],
+        &[
+            outage::SCENARIO,
+            overload::SCENARIO,
+            waiters::SCENARIO,
+            poolers::SCENARIO,
+            cleaning::SCENARIO,
+        ],
     ),
-    ("recipes.md", recipes::ABOUT, &[recipes::FREE, recipes::SOME_HELD, recipes::HELD]),
-    ("operations.md", operations::ABOUT, &[operations::LISTS, operations::LEADERS]),
-    ("records.md", "# Files and MySQL", &[records::FREE, records::HOT, records::GROWTH]),
-    ("options.md", "# Options on a local Redis", &[round_trip::SCENARIO, rate_limit::SCENARIO]),
+    (
+        "recipes.md",
+        recipes::ABOUT,
+        &[recipes::FREE, recipes::SOME_HELD, recipes::HELD],
+    ),
+    (
+        "operations.md",
+        operations::ABOUT,
+        &[operations::LISTS, operations::LEADERS],
+    ),
+    (
+        "records.md",
+        "# Files and MySQL",
+        &[records::FREE, records::HOT, records::GROWTH],
+    ),
+    (
+        "options.md",
+        "# Options on a local Redis",
+        &[round_trip::SCENARIO, rate_limit::SCENARIO],
+    ),
     ("builds.md", "# The cost of a build", &[builds::SCENARIO]),
 ];
 
@@ -63,13 +86,28 @@ pub(crate) struct Scenario {
 
 pub(crate) fn run(options: &Options) -> Result<(), Failure> {
     PAGES.iter().try_for_each(|(file, about, scenarios)| {
-        let chosen: Vec<_> = scenarios.iter().filter(|scenario| options.has(scenario)).collect();
-        if chosen.is_empty() { Ok(()) } else { run_page(options, file, about, &chosen) }
+        let chosen: Vec<_> = scenarios
+            .iter()
+            .filter(|scenario| options.has(scenario))
+            .collect();
+        if chosen.is_empty() {
+            Ok(())
+        } else {
+            run_page(options, file, about, &chosen)
+        }
     })
 }
 
-fn run_page(options: &Options, file: &str, about: &str, scenarios: &[&Scenario]) -> Result<(), Failure> {
-    let mut page = format!("{about}\n\n`cargo xtask compare` wrote this page:\n\n{}\n", machine::platform());
+fn run_page(
+    options: &Options,
+    file: &str,
+    about: &str,
+    scenarios: &[&Scenario],
+) -> Result<(), Failure> {
+    let mut page = format!(
+        "{about}\n\n`cargo xtask compare` wrote this page:\n\n{}\n",
+        machine::platform()
+    );
     for scenario in scenarios {
         let mut lines = vec![row("", scenario.columns.iter().copied())];
         for case in scenario.cases {
@@ -79,11 +117,21 @@ fn run_page(options: &Options, file: &str, about: &str, scenarios: &[&Scenario])
                 .stderr(Stdio::inherit())
                 .output()?;
             if !output.status.success() {
-                return Err(format!("`{}` fails for {case}, so nothing is written", scenario.name).into());
+                return Err(format!(
+                    "`{}` fails for {case}, so nothing is written",
+                    scenario.name
+                )
+                .into());
             }
             lines.push(row(case, String::from_utf8(output.stdout)?.split('|')));
         }
-        write!(page, "\n## {}\n\n{}\n\n{}", scenario.title, scenario.about, table(&lines))?;
+        write!(
+            page,
+            "\n## {}\n\n{}\n\n{}",
+            scenario.title,
+            scenario.about,
+            table(&lines)
+        )?;
     }
     print!("{page}");
     if options.writes() {
@@ -93,11 +141,16 @@ fn run_page(options: &Options, file: &str, about: &str, scenarios: &[&Scenario])
 }
 
 fn row<'a>(name: &'a str, cells: impl Iterator<Item = &'a str>) -> Vec<String> {
-    std::iter::once(name).chain(cells).map(|cell| cell.trim().to_owned()).collect()
+    std::iter::once(name)
+        .chain(cells)
+        .map(|cell| cell.trim().to_owned())
+        .collect()
 }
 
 #[tokio::main]
 pub(crate) async fn play(name: &str, case: &str) {
-    let scenario = scenarios().find(|scenario| scenario.name == name).expect("a known scenario");
+    let scenario = scenarios()
+        .find(|scenario| scenario.name == name)
+        .expect("a known scenario");
     println!("{}", (scenario.run)(case).await);
 }

@@ -7,10 +7,12 @@ use crate::child::{Child, Setting};
 use crate::contender::Contender;
 use crate::workloads::Workload;
 
-/// What each contender cost in each round, or why there is nothing. The first figure of a round is the one that is compared.
+/// What each contender cost in each round, or why there is nothing. The first figure of a round is
+/// the one that is compared.
 pub(crate) type Measured = Vec<(&'static Contender, Result<Vec<Vec<f64>>, String>)>;
 
-/// Has each contender get ready, and then measures it once in every round. The order changes: none always follows the same other.
+/// Has each contender get ready, and then measures it once in every round. The order changes: none
+/// always follows the same other.
 pub(crate) fn measure(
     workload: Workload,
     setting: Setting,
@@ -19,7 +21,8 @@ pub(crate) fn measure(
     measure: impl Fn(&mut Child) -> Result<Vec<f64>, Failure>,
 ) -> Measured {
     let start = |contender| {
-        let child = Child::start(contender, setting).and_then(|mut child| prepare(&mut child).map(|()| child));
+        let child = Child::start(contender, setting)
+            .and_then(|mut child| prepare(&mut child).map(|()| child));
         (contender, child.map(|child| (child, Vec::new())))
     };
     let mut all: Vec<_> = Contender::of(workload).map(start).collect();
@@ -28,16 +31,23 @@ pub(crate) fn measure(
         let mut order: Vec<_> = all.iter_mut().collect();
         random.shuffle(&mut order);
         for (_, measured) in order {
-            let Ok((child, values)) = measured else { continue };
+            let Ok((child, values)) = measured else {
+                continue;
+            };
             match measure(child) {
                 Ok(value) => values.push(value),
                 Err(why) => *measured = Err(why),
             }
         }
     }
-    let outcome =
-        |measured: Result<(Child, _), Failure>| measured.map(|(_, values)| values).map_err(|why| why.to_string());
-    all.into_iter().map(|(contender, measured)| (contender, outcome(measured))).collect()
+    let outcome = |measured: Result<(Child, _), Failure>| {
+        measured
+            .map(|(_, values)| values)
+            .map_err(|why| why.to_string())
+    };
+    all.into_iter()
+        .map(|(contender, measured)| (contender, outcome(measured)))
+        .collect()
 }
 
 /// Finds out how many calls of each task fill a round, which warms everything up, too.
@@ -46,7 +56,8 @@ pub(crate) fn calibrate(child: &mut Child, tasks: usize, round: Duration) -> Res
     child.ask(&format!("calls {tasks} 1"))?;
     child.calls = 1;
     loop {
-        // One try may be slow by chance, as when it opens a connection. The rounds would then have a few cold calls.
+        // One try may be slow by chance, as when it opens a connection. The rounds would then have
+        // a few cold calls.
         let mut took = Duration::MAX;
         for _ in 0..2 {
             let begin = Instant::now();
@@ -62,9 +73,14 @@ pub(crate) fn calibrate(child: &mut Child, tasks: usize, round: Duration) -> Res
 }
 
 /// From a try that took at least a quarter of a round.
-#[allow(clippy::cast_possible_truncation, clippy::cast_sign_loss, reason = "a count, not negative")]
+#[allow(
+    clippy::cast_possible_truncation,
+    clippy::cast_sign_loss,
+    reason = "a count, not negative"
+)]
 fn enough(calls: usize, took: Duration, round: Duration) -> Option<usize> {
-    (took >= round / 4).then(|| (calls as f64 * round.as_secs_f64() / took.as_secs_f64()).max(1.0) as usize)
+    (took >= round / 4)
+        .then(|| (calls as f64 * round.as_secs_f64() / took.as_secs_f64()).max(1.0) as usize)
 }
 
 #[cfg(test)]

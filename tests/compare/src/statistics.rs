@@ -15,12 +15,22 @@ impl Spread {
     pub(crate) fn of(values: impl IntoIterator<Item = f64>) -> Option<Spread> {
         let values = sorted(values);
         let at = |part| quantile(&values, part);
-        Some(Spread { median: at(0.5)?, low: at(0.25)?, high: at(0.75)? })
+        Some(Spread {
+            median: at(0.5)?,
+            low: at(0.25)?,
+            high: at(0.75)?,
+        })
     }
 
     /// Of ratios, round by round: the machine's moods hit both sides of a round.
     pub(crate) fn of_ratios(above: &[f64], below: &[f64]) -> Option<Spread> {
-        Spread::of(above.iter().zip(below).filter(|(_, below)| **below > 0.0).map(|(above, below)| above / below))
+        Spread::of(
+            above
+                .iter()
+                .zip(below)
+                .filter(|(_, below)| **below > 0.0)
+                .map(|(above, below)| above / below),
+        )
     }
 }
 
@@ -30,11 +40,19 @@ pub(crate) fn sorted(values: impl IntoIterator<Item = f64>) -> Vec<f64> {
     values
 }
 
-/// The value that this part of the sorted values doesn't exceed; between two of them it is interpolated.
-#[allow(clippy::cast_possible_truncation, clippy::cast_sign_loss, reason = "an index, not negative")]
+/// The value that this part of the sorted values doesn't exceed; between two of them it is
+/// interpolated.
+#[allow(
+    clippy::cast_possible_truncation,
+    clippy::cast_sign_loss,
+    reason = "an index, not negative"
+)]
 pub(crate) fn quantile(sorted: &[f64], part: f64) -> Option<f64> {
     let at = sorted.len().checked_sub(1)? as f64 * part.clamp(0.0, 1.0);
-    let (below, above) = (*sorted.get(at.floor() as usize)?, *sorted.get(at.ceil() as usize)?);
+    let (below, above) = (
+        *sorted.get(at.floor() as usize)?,
+        *sorted.get(at.ceil() as usize)?,
+    );
     Some(below + (above - below) * at.fract())
 }
 
@@ -50,21 +68,49 @@ mod tests {
 
     #[test]
     fn one_value_is_its_own_spread() {
-        assert_eq!(Spread::of([3.0]), Some(Spread { median: 3.0, low: 3.0, high: 3.0 }));
+        assert_eq!(
+            Spread::of([3.0]),
+            Some(Spread {
+                median: 3.0,
+                low: 3.0,
+                high: 3.0
+            })
+        );
     }
 
     #[test]
     fn the_middle_half_lies_between_the_quartiles() {
         let spread = Spread::of([5.0, 1.0, 4.0, 2.0, 3.0]).unwrap();
-        assert_eq!(spread, Spread { median: 3.0, low: 2.0, high: 4.0 });
-        assert_eq!(Spread::of([1.0, 2.0]), Some(Spread { median: 1.5, low: 1.25, high: 1.75 }));
+        assert_eq!(
+            spread,
+            Spread {
+                median: 3.0,
+                low: 2.0,
+                high: 4.0
+            }
+        );
+        assert_eq!(
+            Spread::of([1.0, 2.0]),
+            Some(Spread {
+                median: 1.5,
+                low: 1.25,
+                high: 1.75
+            })
+        );
     }
 
     #[test]
     fn ratios_are_made_within_a_round() {
         // The second round was twice as slow for both.
         let spread = Spread::of_ratios(&[1.0, 2.0], &[2.0, 4.0]).unwrap();
-        assert_eq!(spread, Spread { median: 0.5, low: 0.5, high: 0.5 });
+        assert_eq!(
+            spread,
+            Spread {
+                median: 0.5,
+                low: 0.5,
+                high: 0.5
+            }
+        );
     }
 
     #[test]
@@ -74,6 +120,12 @@ mod tests {
 
     #[test]
     fn the_ends_are_the_smallest_and_the_largest() {
-        assert_eq!((quantile(&[1.0, 2.0, 9.0], 0.0), quantile(&[1.0, 2.0, 9.0], 1.0)), (Some(1.0), Some(9.0)));
+        assert_eq!(
+            (
+                quantile(&[1.0, 2.0, 9.0], 0.0),
+                quantile(&[1.0, 2.0, 9.0], 1.0)
+            ),
+            (Some(1.0), Some(9.0))
+        );
     }
 }

@@ -4,7 +4,8 @@ use crate::contender::Contender;
 use crate::peers::distlock::MODES;
 use crate::report::{Case, Section};
 use crate::workloads::Workload::{
-    self, Apart, Contended, Frozen, Held, Idempotent, Network, Postgres, PostgresHeld, Redlock, Shared, Stores,
+    self, Apart, Contended, Frozen, Held, Idempotent, Network, Postgres, PostgresHeld, Redlock,
+    Shared, Stores,
 };
 
 const HEAD: &str = "\
@@ -23,14 +24,31 @@ The average is the geometric mean. The first three rows cover the same cases, wh
 const LOSSES: &str = "Readers, permits, two keys and idempotent calls on PostgreSQL are compared with a plain lock, which does less. With one \
 task, sqlx's advisory lock beats every lock that waits for the disk.";
 
-/// Where each mode of `choose_if` has a row. Only one of them is measured over TLS, so those cases would distort the ranking.
+/// Where each mode of `choose_if` has a row. Only one of them is measured over TLS, so those cases
+/// would distort the ranking.
 const FREE: &[Workload] = &[Shared, Idempotent, Apart, Network];
 
 const OTHERS: [(&str, &str, &[Workload]); 5] = [
-    ("distlock, `wait`, a contended lock", "many calls want the same lock", &[Contended]),
-    ("distlock, renewals (processor time)", "calls take longer than `ttl`", &[Held]),
-    ("distlock, `redlock://`", "locks must outlast the loss of a server", &[Redlock, Frozen]),
-    ("distlock, `postgres://`", "you have PostgreSQL, and no Redis", &[Postgres]),
+    (
+        "distlock, `wait`, a contended lock",
+        "many calls want the same lock",
+        &[Contended],
+    ),
+    (
+        "distlock, renewals (processor time)",
+        "calls take longer than `ttl`",
+        &[Held],
+    ),
+    (
+        "distlock, `redlock://`",
+        "locks must outlast the loss of a server",
+        &[Redlock, Frozen],
+    ),
+    (
+        "distlock, `postgres://`",
+        "you have PostgreSQL, and no Redis",
+        &[Postgres],
+    ),
     (
         "distlock, `postgres://`, renewals (processor time)",
         "the same, with calls that take longer than `ttl`",
@@ -40,15 +58,23 @@ const OTHERS: [(&str, &str, &[Workload]); 5] = [
 
 pub(crate) fn summary(sections: &[Section]) -> String {
     let modes = Contender::all().filter_map(|mode| Some((mode, mode.name, mode.choose_if?, FREE)));
-    let others = OTHERS.into_iter().filter_map(|(name, choose_if, workloads)| {
-        // The first mode of distlock that is measured there.
-        let mode = Contender::of(workloads[0]).find(|contender| contender.name.starts_with("distlock"))?;
-        Some((mode, name, choose_if, workloads))
-    });
+    let others = OTHERS
+        .into_iter()
+        .filter_map(|(name, choose_if, workloads)| {
+            // The first mode of distlock that is measured there.
+            let mode = Contender::of(workloads[0])
+                .find(|contender| contender.name.starts_with("distlock"))?;
+            Some((mode, name, choose_if, workloads))
+        });
     let row = |(mode, name, choose_if, workloads): (&Contender, _, _, &[Workload])| {
-        let sections = sections.iter().filter(|section| workloads.contains(&section.workload));
-        let (average, slowest, place) = standing(sections.flat_map(|section| speeds(section, mode)).collect())?;
-        Some(format!("| {name} | {choose_if} | **{average:.2}** | {slowest:.2}: {place} |\n"))
+        let sections = sections
+            .iter()
+            .filter(|section| workloads.contains(&section.workload));
+        let (average, slowest, place) =
+            standing(sections.flat_map(|section| speeds(section, mode)).collect())?;
+        Some(format!(
+            "| {name} | {choose_if} | **{average:.2}** | {slowest:.2}: {place} |\n"
+        ))
     };
     HEAD.to_owned() + &modes.chain(others).filter_map(row).collect::<String>() + &losses(sections)
 }
@@ -61,7 +87,10 @@ fn losses(sections: &[Section]) -> String {
         speeds.retain(|(speed, _)| *speed < 0.9);
         let count = speeds.len();
         let (_, slowest, place) = standing(speeds)?;
-        Some(format!("| {} | {count} | {slowest:.2}: {place} |\n", mode.name))
+        Some(format!(
+            "| {} | {count} | {slowest:.2}: {place} |\n",
+            mode.name
+        ))
     };
     let rows: String = MODES.iter().filter_map(loss).collect();
     format!(
@@ -79,8 +108,11 @@ fn speeds(section: &Section, mode: &Contender) -> Vec<(f64, String)> {
 
 /// The geometric mean, and the smallest with its place.
 fn standing(speeds: Vec<(f64, String)>) -> Option<(f64, f64, String)> {
-    let average = (speeds.iter().map(|(speed, _)| speed.ln()).sum::<f64>() / speeds.len() as f64).exp();
-    let (slowest, place) = speeds.into_iter().min_by(|(one, _), (other, _)| one.total_cmp(other))?;
+    let average =
+        (speeds.iter().map(|(speed, _)| speed.ln()).sum::<f64>() / speeds.len() as f64).exp();
+    let (slowest, place) = speeds
+        .into_iter()
+        .min_by(|(one, _), (other, _)| one.total_cmp(other))?;
     Some((average, slowest, place))
 }
 

@@ -1,4 +1,5 @@
-//! Limits the memory that one input may take. libFuzzer's `-malloc_limit_mb` works only with a sanitizer.
+//! Limits the memory that one input may take. libFuzzer's `-malloc_limit_mb` works only with a
+//! sanitizer.
 
 use std::alloc::{GlobalAlloc, Layout, System};
 use std::cell::Cell;
@@ -14,7 +15,10 @@ pub fn with_memory_limit<T: AsRef<[u8]> + ?Sized>(input: &T, check: impl FnOnce(
     check(input);
     let peak = PEAK.get();
     let length = input.as_ref().len();
-    assert!(peak <= (1 << 20) + (length << 10), "an input of {length} bytes takes {peak} bytes of memory");
+    assert!(
+        peak <= (1 << 20) + (length << 10),
+        "an input of {length} bytes takes {peak} bytes of memory"
+    );
 }
 
 thread_local! {

@@ -1,7 +1,8 @@
 //! Admission control: a test or a heavy server starts when the processors have room for it.
 //!
-//! Some tests wait for seconds and others compute, so no fixed number of threads is right. With too many, a server that several
-//! tests share gets a twentieth of a core, and misses the renewals of all of them.
+//! Some tests wait for seconds and others compute, so no fixed number of threads is right. With too
+//! many, a server that several tests share gets a twentieth of a core, and misses the renewals of
+//! all of them.
 
 use std::num::NonZero;
 use std::sync::Mutex;
@@ -63,5 +64,10 @@ fn has_room() -> bool {
 
 /// Only Linux tells.
 fn runnable_threads() -> Option<usize> {
-    std::fs::read_to_string("/proc/loadavg").ok()?.split([' ', '/']).nth(3)?.parse().ok()
+    std::fs::read_to_string("/proc/loadavg")
+        .ok()?
+        .split([' ', '/'])
+        .nth(3)?
+        .parse()
+        .ok()
 }

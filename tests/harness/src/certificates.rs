@@ -4,21 +4,31 @@ use std::process::Command;
 
 use tempfile::TempDir;
 
-/// `ca.pem`; `cert.pem` and `key.pem` of a server on this machine; `client.pem` and `client.key`; and the self-signed `stranger.pem`
-/// and `stranger.key`.
+/// `ca.pem`; `cert.pem` and `key.pem` of a server on this machine; `client.pem` and `client.key`;
+/// and the self-signed `stranger.pem` and `stranger.key`.
 pub struct Certificates {
     pub folder: TempDir,
 }
 
 impl Certificates {
     pub fn new() -> Certificates {
-        let files = Certificates { folder: tempfile::tempdir().unwrap() };
+        let files = Certificates {
+            folder: tempfile::tempdir().unwrap(),
+        };
         let key = "-newkey ec -pkeyopt ec_paramgen_curve:prime256v1 -nodes -days 2";
-        files.openssl(&format!("req -x509 {key} -subj /CN=authority -keyout ca.key -out ca.pem"));
+        files.openssl(&format!(
+            "req -x509 {key} -subj /CN=authority -keyout ca.key -out ca.pem"
+        ));
         let signed = "-CA ca.pem -CAkey ca.key -addext basicConstraints=critical,CA:FALSE -addext subjectAltName=DNS:localhost,IP:127.0.0.1";
-        files.openssl(&format!("req -x509 {key} {signed} -subj /CN=localhost -keyout key.pem -out cert.pem"));
-        files.openssl(&format!("req -x509 {key} {signed} -subj /CN=client -keyout client.key -out client.pem"));
-        files.openssl(&format!("req -x509 {key} -subj /CN=stranger -keyout stranger.key -out stranger.pem"));
+        files.openssl(&format!(
+            "req -x509 {key} {signed} -subj /CN=localhost -keyout key.pem -out cert.pem"
+        ));
+        files.openssl(&format!(
+            "req -x509 {key} {signed} -subj /CN=client -keyout client.key -out client.pem"
+        ));
+        files.openssl(&format!(
+            "req -x509 {key} -subj /CN=stranger -keyout stranger.key -out stranger.pem"
+        ));
         files
     }
 
@@ -31,7 +41,15 @@ impl Certificates {
     }
 
     pub fn openssl(&self, line: &str) {
-        let output = Command::new("openssl").args(line.split(' ')).current_dir(self.folder.path()).output().unwrap();
-        assert!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr));
+        let output = Command::new("openssl")
+            .args(line.split(' '))
+            .current_dir(self.folder.path())
+            .output()
+            .unwrap();
+        assert!(
+            output.status.success(),
+            "{}",
+            String::from_utf8_lossy(&output.stderr)
+        );
     }
 }

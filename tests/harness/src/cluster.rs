@@ -8,8 +8,8 @@ use crate::server::{Options, Server, free_port};
 
 const SLOTS: usize = 16_384;
 
-/// A running cluster. The first nodes were the primaries at the start, each followed by one of the others, if there are so
-/// many.
+/// A running cluster. The first nodes were the primaries at the start, each followed by one of the
+/// others, if there are so many.
 pub struct Cluster {
     pub nodes: Vec<Server>,
     primaries: usize,
@@ -37,12 +37,18 @@ impl Cluster {
             buses.extend(bus);
         }
         let buses = by_sender(buses, &nodes).await;
-        let cluster = Self { nodes, primaries, buses };
+        let cluster = Self {
+            nodes,
+            primaries,
+            buses,
+        };
         for (at, node) in cluster.nodes.iter().enumerate() {
-            node.say(cmd("CLUSTER").arg("SET-CONFIG-EPOCH").arg(at + 1)).await;
+            node.say(cmd("CLUSTER").arg("SET-CONFIG-EPOCH").arg(at + 1))
+                .await;
             if at < primaries {
                 let (first, last) = slots_of(at, primaries);
-                node.say(cmd("CLUSTER").arg("ADDSLOTSRANGE").arg(first).arg(last)).await;
+                node.say(cmd("CLUSTER").arg("ADDSLOTSRANGE").arg(first).arg(last))
+                    .await;
             }
             cluster.meet(node).await;
         }
@@ -57,7 +63,13 @@ impl Cluster {
     pub async fn add(&mut self) -> &Server {
         self.nodes.push(node(Server::options()).await.0);
         let added = self.nodes.last().unwrap();
-        added.say(cmd("CLUSTER").arg("SET-CONFIG-EPOCH").arg(100 + self.nodes.len())).await;
+        added
+            .say(
+                cmd("CLUSTER")
+                    .arg("SET-CONFIG-EPOCH")
+                    .arg(100 + self.nodes.len()),
+            )
+            .await;
         self.meet(added).await;
         self.is_whole().await;
         self.nodes.last().unwrap()
@@ -66,9 +78,24 @@ impl Cluster {
     /// Has a node join.
     pub async fn meet(&self, node: &Server) {
         let first = &self.nodes[0];
-        let name = if first.link().is_some() { "cluster-announce-bus-port" } else { "cluster-port" };
-        let bus: String = first.ask::<Vec<String>>(cmd("CONFIG").arg("GET").arg(name)).await.pop().unwrap();
-        node.say(cmd("CLUSTER").arg("MEET").arg("127.0.0.1").arg(first.port).arg(bus)).await;
+        let name = if first.link().is_some() {
+            "cluster-announce-bus-port"
+        } else {
+            "cluster-port"
+        };
+        let bus: String = first
+            .ask::<Vec<String>>(cmd("CONFIG").arg("GET").arg(name))
+            .await
+            .pop()
+            .unwrap();
+        node.say(
+            cmd("CLUSTER")
+                .arg("MEET")
+                .arg("127.0.0.1")
+                .arg(first.port)
+                .arg(bus),
+        )
+        .await;
     }
 
     /// Waits until all nodes know each other and all slots.
@@ -87,25 +114,38 @@ impl Cluster {
     async fn follows(&self, replica: usize, primary: usize) {
         let (replica, id) = (&self.nodes[replica], self.nodes[primary].id().await);
         // Whether a node is known to another is a matter of gossip.
-        let accepts = || async { replica.query::<()>(cmd("CLUSTER").arg("REPLICATE").arg(&id)).await.is_ok() };
+        let accepts = || async {
+            replica
+                .query::<()>(cmd("CLUSTER").arg("REPLICATE").arg(&id))
+                .await
+                .is_ok()
+        };
         eventually("a node to know the one to follow", accepts).await;
-        let follows = || async { replica.info("replication").await.unwrap().contains("master_link_status:up\r") };
+        let follows = || async {
+            replica
+                .info("replication")
+                .await
+                .unwrap()
+                .contains("master_link_status:up\r")
+        };
         eventually("the replica to follow", follows).await;
-        // Replication begins with the replica's first acknowledgement, up to a second after the sync. This write leaves no key.
+        // Replication begins with the replica's first acknowledgement, up to a second after the
+        // sync. This write leaves no key.
         self.nodes[primary].say(&cmd("FLUSHALL")).await;
         replica.catch_up_with(&self.nodes[primary]).await;
         for node in &self.nodes {
             let (own, link) = (replica.id().await, format!("slave {id}"));
             let knows = || async {
                 let all: String = node.ask(cmd("CLUSTER").arg("NODES")).await;
-                all.lines().any(|line| line.starts_with(&own) && line.contains(&link))
+                all.lines()
+                    .any(|line| line.starts_with(&own) && line.contains(&link))
             };
             eventually("a node to know of the replica", knows).await;
         }
     }
 
-    /// Cuts one node off from all others, on the bus and where it replicates: nothing passes any more. Clients still reach it if their
-    /// link was split off. Only where nodes are linked.
+    /// Cuts one node off from all others, on the bus and where it replicates: nothing passes any
+    /// more. Clients still reach it if their link was split off. Only where nodes are linked.
     pub fn cut_off(&self, node: usize) {
         self.ways_of(node).for_each(Proxy::blackhole);
     }
@@ -117,7 +157,11 @@ impl Cluster {
 
     fn ways_of(&self, node: usize) -> impl Iterator<Item = &Proxy> {
         let from_it = self.buses.iter().map(move |bus| &bus.ways[node]);
-        self.buses[node].ways.iter().chain(from_it).chain(self.nodes[node].link())
+        self.buses[node]
+            .ways
+            .iter()
+            .chain(from_it)
+            .chain(self.nodes[node].link())
     }
 
     /// A URL with all nodes.
@@ -128,7 +172,9 @@ impl Cluster {
 
     /// The slot of a lock.
     pub async fn slot(&self, key: &str) -> u16 {
-        self.nodes[0].ask(cmd("CLUSTER").arg("KEYSLOT").arg(format!("lock:{{{key}}}"))).await
+        self.nodes[0]
+            .ask(cmd("CLUSTER").arg("KEYSLOT").arg(format!("lock:{{{key}}}")))
+            .await
     }
 
     /// The primary, of those at the start, that has had the slot of a lock.
@@ -158,17 +204,33 @@ impl Cluster {
 
     /// Begins to move a slot: what is not there is asked for at the other node from now on.
     pub async fn begin_move(&self, slot: u16, from: &Server, to: &Server) {
-        let set = |state: &str, id: &str| cmd("CLUSTER").arg("SETSLOT").arg(slot).arg(state).arg(id).clone();
+        let set = |state: &str, id: &str| {
+            cmd("CLUSTER")
+                .arg("SETSLOT")
+                .arg(slot)
+                .arg(state)
+                .arg(id)
+                .clone()
+        };
         to.say(&set("IMPORTING", &from.id().await)).await;
         from.say(&set("MIGRATING", &to.id().await)).await;
     }
 
     /// Moves the keys that are there.
     pub async fn move_keys(&self, slot: u16, from: &Server, to: &Server) {
-        let keys: Vec<String> = from.ask(cmd("CLUSTER").arg("GETKEYSINSLOT").arg(slot).arg(1000)).await;
+        let keys: Vec<String> = from
+            .ask(cmd("CLUSTER").arg("GETKEYSINSLOT").arg(slot).arg(1000))
+            .await;
         if !keys.is_empty() {
             let mut migrate = cmd("MIGRATE");
-            migrate.arg("127.0.0.1").arg(to.port).arg("").arg(0).arg(5000).arg("KEYS").arg(keys);
+            migrate
+                .arg("127.0.0.1")
+                .arg(to.port)
+                .arg("")
+                .arg(0)
+                .arg(5000)
+                .arg("KEYS")
+                .arg(keys);
             from.say(&migrate).await;
         }
     }
@@ -178,19 +240,26 @@ impl Cluster {
         let id = to.id().await;
         // The new owner first, so that there is one at any time.
         for node in [to, from] {
-            node.say(cmd("CLUSTER").arg("SETSLOT").arg(slot).arg("NODE").arg(&id)).await;
+            node.say(cmd("CLUSTER").arg("SETSLOT").arg(slot).arg("NODE").arg(&id))
+                .await;
         }
         self.has_one_epoch().await;
     }
 
-    /// Waits until all nodes have heard of the latest move. One that takes a slot back before that may give itself the epoch that the
-    /// other has, who then settles the tie by a higher one, and has the slot again.
+    /// Waits until all nodes have heard of the latest move. One that takes a slot back before that
+    /// may give itself the epoch that the other has, who then settles the tie by a higher one, and
+    /// has the slot again.
     async fn has_one_epoch(&self) {
         let agreed = || async {
             let mut epochs = Vec::new();
             for node in &self.nodes {
-                let info: String = node.query(cmd("CLUSTER").arg("INFO")).await.unwrap_or_default();
-                let epoch = info.lines().find_map(|line| line.strip_prefix("cluster_current_epoch:"));
+                let info: String = node
+                    .query(cmd("CLUSTER").arg("INFO"))
+                    .await
+                    .unwrap_or_default();
+                let epoch = info
+                    .lines()
+                    .find_map(|line| line.strip_prefix("cluster_current_epoch:"));
                 epochs.extend(epoch.map(str::to_owned));
             }
             epochs.windows(2).all(|pair| pair[0] == pair[1])
@@ -204,7 +273,8 @@ impl Cluster {
         self.end_move(slot, from, to).await;
     }
 
-    /// Gives all slots that a primary has had from the start to another one. The keys in them are lost.
+    /// Gives all slots that a primary has had from the start to another one. The keys in them are
+    /// lost.
     pub async fn hand_over_slots(&self, from: usize, to: usize) {
         let slots = |what: &str| {
             let (first, last) = slots_of(from, self.primaries);
@@ -218,8 +288,8 @@ impl Cluster {
         self.nodes[to].say(&slots("ADDSLOTSRANGE")).await;
     }
 
-    /// Has nodes take each other for dead after two seconds of silence. Before, it is fifteen: a node that shares two cores
-    /// with a dozen tests may be silent for long.
+    /// Has nodes take each other for dead after two seconds of silence. Before, it is fifteen: a
+    /// node that shares two cores with a dozen tests may be silent for long.
     pub async fn be_impatient(&self) {
         for node in &self.nodes {
             node.config("cluster-node-timeout", "2000").await;
@@ -235,7 +305,9 @@ impl Cluster {
 
     /// Waits until a primary's replica has all its writes so far.
     pub async fn replicated(&self, primary: usize) {
-        self.nodes[self.primaries + primary].catch_up_with(&self.nodes[primary]).await;
+        self.nodes[self.primaries + primary]
+            .catch_up_with(&self.nodes[primary])
+            .await;
     }
 
     pub async fn dbsize(&self) -> u64 {
@@ -249,19 +321,27 @@ impl Cluster {
 
 /// The first and the last slot that a primary has from the start.
 fn slots_of(primary: usize, primaries: usize) -> (usize, usize) {
-    (primary * SLOTS / primaries, (primary + 1) * SLOTS / primaries - 1)
+    (
+        primary * SLOTS / primaries,
+        (primary + 1) * SLOTS / primaries - 1,
+    )
 }
 
 /// A node, and where it is linked the way to its bus.
 async fn node(options: Options) -> (Server, Option<Proxy>) {
     let bus = free_port();
-    let options = options.directive("cluster-enabled", "yes").directive("cluster-port", &bus.to_string());
+    let options = options
+        .directive("cluster-enabled", "yes")
+        .directive("cluster-port", &bus.to_string());
     let options = options.directive("repl-diskless-sync-delay", "0");
     if !options.linked {
         return (options.start().await, None);
     }
     let way = Proxy::start_before(format!("127.0.0.1:{bus}"), free_port()).await;
-    let options = options.directive("cluster-announce-bus-port", way.address().split(':').next_back().unwrap());
+    let options = options.directive(
+        "cluster-announce-bus-port",
+        way.address().split(':').next_back().unwrap(),
+    );
     (options.start().await, Some(way))
 }
 
@@ -271,7 +351,10 @@ async fn by_sender(buses: Vec<Proxy>, nodes: &[Server]) -> Vec<Bus> {
     for node in nodes {
         ids.push(node.id().await);
     }
-    let bus = |proxy: Proxy| Bus { ways: ids.iter().map(|id| proxy.split(id)).collect(), _proxy: proxy };
+    let bus = |proxy: Proxy| Bus {
+        ways: ids.iter().map(|id| proxy.split(id)).collect(),
+        _proxy: proxy,
+    };
     buses.into_iter().map(bus).collect()
 }
 

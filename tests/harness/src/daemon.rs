@@ -19,8 +19,17 @@ pub struct Daemon {
 }
 
 impl Daemon {
-    pub async fn start(program: impl Into<PathBuf>, arguments: Vec<String>, log: PathBuf) -> Daemon {
-        let daemon = Daemon { program: program.into(), arguments, log, process: Mutex::default() };
+    pub async fn start(
+        program: impl Into<PathBuf>,
+        arguments: Vec<String>,
+        log: PathBuf,
+    ) -> Daemon {
+        let daemon = Daemon {
+            program: program.into(),
+            arguments,
+            log,
+            process: Mutex::default(),
+        };
         daemon.relaunch().await;
         daemon
     }
@@ -28,15 +37,28 @@ impl Daemon {
     /// Kills the process, if it runs, and starts it with its data. It may not answer yet.
     pub async fn relaunch(&self) {
         self.kill();
-        let log = File::options().create(true).append(true).open(&self.log).unwrap();
+        let log = File::options()
+            .create(true)
+            .append(true)
+            .open(&self.log)
+            .unwrap();
         let mut command = tied::tied(&self.program);
-        command.args(&self.arguments).stdin(Stdio::null()).stdout(log.try_clone().unwrap()).stderr(log);
+        command
+            .args(&self.arguments)
+            .stdin(Stdio::null())
+            .stdout(log.try_clone().unwrap())
+            .stderr(log);
         let process = tied::spawn(command).await;
         *self.process.lock().unwrap() = Some(process);
     }
 
     pub fn kill(&self) {
-        self.process.lock().unwrap().take().iter_mut().for_each(tied::end);
+        self.process
+            .lock()
+            .unwrap()
+            .take()
+            .iter_mut()
+            .for_each(tied::end);
     }
 
     pub fn freeze(&self) {
@@ -55,9 +77,18 @@ impl Daemon {
     pub async fn until<F: Future<Output = bool>>(&self, mut is_ready: impl FnMut() -> F) {
         let begin = Instant::now();
         while !is_ready().await {
-            let runs =
-                self.process.lock().unwrap().as_mut().is_some_and(|process| process.try_wait().unwrap().is_none());
-            assert!(runs && begin.elapsed() < START, "{} isn't ready:\n{}", self.program.display(), self.log());
+            let runs = self
+                .process
+                .lock()
+                .unwrap()
+                .as_mut()
+                .is_some_and(|process| process.try_wait().unwrap().is_none());
+            assert!(
+                runs && begin.elapsed() < START,
+                "{} isn't ready:\n{}",
+                self.program.display(),
+                self.log()
+            );
             // The pause between two polls.
             tokio::time::sleep(Duration::from_millis(100)).await;
         }

@@ -26,9 +26,11 @@ pub struct Options {
     pub members: usize,
     /// Whether members can be isolated.
     pub has_links: bool,
-    /// After how many milliseconds of silence a leader is replaced. With a short time, a slow machine causes elections.
+    /// After how many milliseconds of silence a leader is replaced. With a short time, a slow
+    /// machine causes elections.
     pub election_timeout: u32,
-    /// Whether a write waits for the disk. Without that, only a crash of the machine loses anything, and a busy disk stalls no test.
+    /// Whether a write waits for the disk. Without that, only a crash of the machine loses
+    /// anything, and a busy disk stalls no test.
     pub is_durable: bool,
     /// Further flags. `{client}` is the plain URL of the member.
     pub flags: String,
@@ -36,33 +38,58 @@ pub struct Options {
 
 impl Default for Options {
     fn default() -> Options {
-        Options { members: 3, has_links: false, election_timeout: 1_000, is_durable: false, flags: String::new() }
+        Options {
+            members: 3,
+            has_links: false,
+            election_timeout: 1_000,
+            is_durable: false,
+            flags: String::new(),
+        }
     }
 }
 
 impl Options {
     pub fn single(flags: &str) -> Options {
-        Options { members: 1, flags: flags.to_owned(), ..Options::default() }
+        Options {
+            members: 1,
+            flags: flags.to_owned(),
+            ..Options::default()
+        }
     }
 
     pub async fn start(self) -> Etcd {
-        let (folder, address) = (tempfile::tempdir().unwrap(), |_| format!("127.0.0.1:{}", free_port()));
-        let [addresses, peers]: [Vec<_>; 2] = [(); 2].map(|()| (0..self.members).map(address).collect());
+        let (folder, address) = (tempfile::tempdir().unwrap(), |_| {
+            format!("127.0.0.1:{}", free_port())
+        });
+        let [addresses, peers]: [Vec<_>; 2] =
+            [(); 2].map(|()| (0..self.members).map(address).collect());
         let mut listeners = Vec::new();
         for peer in peers.iter().filter(|_| self.has_links) {
             listeners.push(Proxy::start_before(peer.clone(), free_port()).await);
         }
-        let announced = if self.has_links { listeners.iter().map(Proxy::address).collect() } else { peers.clone() };
+        let announced = if self.has_links {
+            listeners.iter().map(Proxy::address).collect()
+        } else {
+            peers.clone()
+        };
         // A member names its own address in each request to another one.
-        let pairs = (0..listeners.len()).flat_map(|to| (0..self.members).map(move |from| [from, to]));
-        let links =
-            pairs.filter(|[from, to]| from != to).map(|[from, to]| ([from, to], listeners[to].split(&announced[from])));
+        let pairs =
+            (0..listeners.len()).flat_map(|to| (0..self.members).map(move |from| [from, to]));
+        let links = pairs
+            .filter(|[from, to]| from != to)
+            .map(|[from, to]| ([from, to], listeners[to].split(&announced[from])));
         let links = links.collect();
-        let cluster: Vec<_> =
-            announced.iter().enumerate().map(|(index, peer)| format!("m{index}=http://{peer}")).collect();
+        let cluster: Vec<_> = announced
+            .iter()
+            .enumerate()
+            .map(|(index, peer)| format!("m{index}=http://{peer}"))
+            .collect();
         let mut members = Vec::new();
         for (index, client) in addresses.iter().enumerate() {
-            let (data, election) = (folder.path().join(format!("m{index}")), self.election_timeout);
+            let (data, election) = (
+                folder.path().join(format!("m{index}")),
+                self.election_timeout,
+            );
             let line = format!(
                 "--name m{index} --data-dir {} --listen-client-urls http://{client} --advertise-client-urls http://{client} \
                  --listen-peer-urls http://{} --initial-advertise-peer-urls http://{} --initial-cluster {} --pre-vote \
@@ -78,9 +105,18 @@ impl Options {
             let program = std::env::var("DISTLOCK_ETCD").unwrap_or_else(|_| "etcd".to_owned());
             members.push(Daemon::start(program, words(&line), data.with_extension("log")).await);
         }
-        let quorum = Quorum { members, addresses, links, status: (STATUS, leads), folder };
+        let quorum = Quorum {
+            members,
+            addresses,
+            links,
+            status: (STATUS, leads),
+            folder,
+        };
         quorum.ready().await;
-        Etcd { quorum, _listeners: listeners }
+        Etcd {
+            quorum,
+            _listeners: listeners,
+        }
     }
 }
 
@@ -88,11 +124,19 @@ const STATUS: &str = "POST /v3/maintenance/status HTTP/1.0\r\nContent-Length: 2\
 
 fn leads(answer: &str) -> Option<bool> {
     let status = body(answer)?;
-    status.get("leader").map(|leader| *leader == status["header"]["member_id"])
+    status
+        .get("leader")
+        .map(|leader| *leader == status["header"]["member_id"])
 }
 
 fn body(answer: &str) -> Option<Value> {
-    serde_json::from_str(answer.split_once("\r\n\r\n").filter(|(head, _)| head.contains(" 200 "))?.1).ok()
+    serde_json::from_str(
+        answer
+            .split_once("\r\n\r\n")
+            .filter(|(head, _)| head.contains(" 200 "))?
+            .1,
+    )
+    .ok()
 }
 
 impl Etcd {
@@ -103,11 +147,17 @@ impl Etcd {
     /// Sends a request to the JSON gateway, until a member answers it.
     pub async fn post(&self, path: &str, request: &Value) -> Value {
         let request = request.to_string();
-        let request = format!("POST /v3/{path} HTTP/1.0\r\nContent-Length: {}\r\n\r\n{request}", request.len());
+        let request = format!(
+            "POST /v3/{path} HTTP/1.0\r\nContent-Length: {}\r\n\r\n{request}",
+            request.len()
+        );
         let answered = async {
             loop {
                 let address = fastrand::choice(&self.addresses).unwrap();
-                if let Some(answer) = exchange(address, &request).await.and_then(|answer| body(&answer)) {
+                if let Some(answer) = exchange(address, &request)
+                    .await
+                    .and_then(|answer| body(&answer))
+                {
                     return answer;
                 }
                 // The pause before the next member is asked.
@@ -120,24 +170,50 @@ impl Etcd {
     /// The keys that begin with a text, with their values.
     pub async fn list(&self, prefix: &str) -> Vec<(String, Vec<u8>)> {
         let end = [prefix.as_bytes(), &[0xff]].concat();
-        let answer = self.post("kv/range", &json!({ "key": encode(prefix), "range_end": encode(end) })).await;
-        let decode = |text: &Value| BASE64_STANDARD.decode(text.as_str().unwrap_or_default()).unwrap();
+        let answer = self
+            .post(
+                "kv/range",
+                &json!({ "key": encode(prefix), "range_end": encode(end) }),
+            )
+            .await;
+        let decode = |text: &Value| {
+            BASE64_STANDARD
+                .decode(text.as_str().unwrap_or_default())
+                .unwrap()
+        };
         let found = answer["kvs"].as_array().into_iter().flatten();
-        found.map(|found| (String::from_utf8(decode(&found["key"])).unwrap(), decode(&found["value"]))).collect()
+        found
+            .map(|found| {
+                (
+                    String::from_utf8(decode(&found["key"])).unwrap(),
+                    decode(&found["value"]),
+                )
+            })
+            .collect()
     }
 
     pub async fn put(&self, key: &str, value: &str) {
-        self.post("kv/put", &json!({ "key": encode(key), "value": encode(value) })).await;
+        self.post(
+            "kv/put",
+            &json!({ "key": encode(key), "value": encode(value) }),
+        )
+        .await;
     }
 
     pub async fn delete(&self, key: &str) {
-        self.post("kv/deleterange", &json!({ "key": encode(key) })).await;
+        self.post("kv/deleterange", &json!({ "key": encode(key) }))
+            .await;
     }
 
     pub fn etcdctl(&self, line: &str) -> Command {
         let mut command = tied::tied("etcdctl");
         command
-            .args(["--endpoints", &self.addresses.join(","), "--command-timeout=60s", "--dial-timeout=60s"])
+            .args([
+                "--endpoints",
+                &self.addresses.join(","),
+                "--command-timeout=60s",
+                "--dial-timeout=60s",
+            ])
             .args(words(line));
         command
     }

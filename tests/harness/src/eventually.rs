@@ -21,7 +21,10 @@ where
 {
     let begin = Instant::now();
     while !check().await {
-        assert!(begin.elapsed() < bound, "after {bound:?}, still waiting for: {what}");
+        assert!(
+            begin.elapsed() < bound,
+            "after {bound:?}, still waiting for: {what}"
+        );
         // The pause grows, so that a long wait costs little CPU.
         tokio::time::sleep((begin.elapsed() / 4).min(Duration::from_millis(100))).await;
     }

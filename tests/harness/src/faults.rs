@@ -18,10 +18,12 @@ impl Server {
         tied::cont(&self.process.lock().unwrap());
     }
 
-    /// From now on until [`Self::end_busy`], the server answers BUSY to everything: a script that doesn't end.
+    /// From now on until [`Self::end_busy`], the server answers BUSY to everything: a script that
+    /// doesn't end.
     pub async fn busy(&self) {
         self.config("busy-reply-threshold", "50").await;
-        // Its answer comes when it is killed, and is an error then; the connection may give up before.
+        // Its answer comes when it is killed, and is an error then; the connection may give up
+        // before.
         let endless = cmd("EVAL").arg("while true do end").arg(0).clone();
         runtime().spawn(query_at::<()>(self.url(), endless));
         eventually("BUSY", || self.answers("BUSY")).await;
@@ -32,15 +34,23 @@ impl Server {
         eventually("the end of BUSY", || self.answers_well()).await;
     }
 
-    /// From now on until [`Self::end_loading`] (or for about ten seconds), the server answers LOADING to everything: it
-    /// reads its data again, slowed down. The locks that it had survive, and keys that make it last are added to them.
+    /// From now on until [`Self::end_loading`] (or for about ten seconds), the server answers
+    /// LOADING to everything: it reads its data again, slowed down. The locks that it had survive,
+    /// and keys that make it last are added to them.
     pub async fn loading(&self) {
-        // 20,000 keys of half a millisecond; the server looks at its connections every 1,024 bytes, about 40 keys.
-        self.query::<()>(cmd("DEBUG").arg("POPULATE").arg(20_000).arg("loading")).await.unwrap();
-        self.config("loading-process-events-interval-bytes", "1024").await;
+        // 20,000 keys of half a millisecond; the server looks at its connections every 1,024 bytes,
+        // about 40 keys.
+        self.query::<()>(cmd("DEBUG").arg("POPULATE").arg(20_000).arg("loading"))
+            .await
+            .unwrap();
+        self.config("loading-process-events-interval-bytes", "1024")
+            .await;
         self.config("key-load-delay", "500").await;
         // Its answer comes when all is read; the connection may give up before.
-        runtime().spawn(query_at::<()>(self.url(), cmd("DEBUG").arg("RELOAD").clone()));
+        runtime().spawn(query_at::<()>(
+            self.url(),
+            cmd("DEBUG").arg("RELOAD").clone(),
+        ));
         eventually("LOADING", || self.answers("LOADING")).await;
     }
 
@@ -49,7 +59,8 @@ impl Server {
         eventually("the end of LOADING", || self.answers_well()).await;
     }
 
-    /// From now on until [`Self::end_misconf`], the server refuses writes since its last save failed.
+    /// From now on until [`Self::end_misconf`], the server refuses writes since its last save
+    /// failed.
     pub async fn misconf(&self) {
         self.config("save", "3600 1").await;
         // A folder where the save would put its file makes the save fail, also for root.
@@ -64,11 +75,15 @@ impl Server {
 
     /// Makes the server a replica (of nobody): its connections stay open and writes get READONLY.
     pub async fn readonly(&self) {
-        self.query::<()>(cmd("REPLICAOF").arg("127.0.0.1").arg(1)).await.unwrap();
+        self.query::<()>(cmd("REPLICAOF").arg("127.0.0.1").arg(1))
+            .await
+            .unwrap();
     }
 
     pub async fn writable(&self) {
-        self.query::<()>(cmd("REPLICAOF").arg("NO").arg("ONE")).await.unwrap();
+        self.query::<()>(cmd("REPLICAOF").arg("NO").arg("ONE"))
+            .await
+            .unwrap();
     }
 
     pub async fn flush_scripts(&self) {
@@ -77,12 +92,16 @@ impl Server {
 
     /// Closes all connections of a type: `normal`, `pubsub`.
     pub async fn kill_clients(&self, kind: &str) -> u64 {
-        self.query(cmd("CLIENT").arg("KILL").arg("TYPE").arg(kind)).await.unwrap()
+        self.query(cmd("CLIENT").arg("KILL").arg("TYPE").arg(kind))
+            .await
+            .unwrap()
     }
 
     /// `CONFIG SET`.
     pub async fn config(&self, name: &str, value: &str) {
-        self.query::<()>(cmd("CONFIG").arg("SET").arg(name).arg(value)).await.unwrap();
+        self.query::<()>(cmd("CONFIG").arg("SET").arg(name).arg(value))
+            .await
+            .unwrap();
     }
 
     /// Whether a harmless command is refused with this error code.

@@ -13,7 +13,11 @@ impl Folder {
     /// It is in memory where that is possible, so that no test waits for the disk.
     #[allow(clippy::new_without_default, reason = "it creates a folder")]
     pub fn new() -> Folder {
-        Folder(tempfile::tempdir_in("/dev/shm").or_else(|_| tempfile::tempdir()).unwrap())
+        Folder(
+            tempfile::tempdir_in("/dev/shm")
+                .or_else(|_| tempfile::tempdir())
+                .unwrap(),
+        )
     }
 
     pub fn on_disk() -> Folder {
@@ -32,7 +36,12 @@ impl Folder {
     /// All files in the subfolders of `below`, which is a folder in the root.
     pub fn files(&self, below: &str) -> Vec<PathBuf> {
         let list = |folder: &Path| {
-            fs::read_dir(folder).into_iter().flatten().flatten().map(|entry| entry.path()).collect::<Vec<_>>()
+            fs::read_dir(folder)
+                .into_iter()
+                .flatten()
+                .flatten()
+                .map(|entry| entry.path())
+                .collect::<Vec<_>>()
         };
         list(&self.root().join(below))
             .iter()
@@ -41,14 +50,24 @@ impl Folder {
             .collect()
     }
 
-    /// Each holder, waiter and result with its key, as `holds`, `waits` or `result`. A waiter that has expired is `waited`.
+    /// Each holder, waiter and result with its key, as `holds`, `waits` or `result`. A waiter that
+    /// has expired is `waited`.
     pub fn entries(&self, below: &str) -> Vec<(String, &'static str)> {
-        let records = self.files(below).into_iter().filter(|path| path.extension().is_none());
+        let records = self
+            .files(below)
+            .into_iter()
+            .filter(|path| path.extension().is_none());
         let mut entries = Vec::new();
         for text in records.filter_map(|path| fs::read_to_string(path).ok()) {
             let (head, record) = text.split_once('\n').unwrap();
-            let key = percent_decode_str(head.rsplit(' ').next().unwrap()).decode_utf8().unwrap();
-            entries.extend(kinds(record).into_iter().map(|kind| (key.to_string(), kind)));
+            let key = percent_decode_str(head.rsplit(' ').next().unwrap())
+                .decode_utf8()
+                .unwrap();
+            entries.extend(
+                kinds(record)
+                    .into_iter()
+                    .map(|kind| (key.to_string(), kind)),
+            );
         }
         entries
     }

@@ -1,6 +1,7 @@
 //! Forwards methods of `distlock::store::Store`, for tests that wrap a store.
 
-/// In an `impl Store`, `forward_store!(inner: check, ping)` forwards these methods to the field `inner`.
+/// In an `impl Store`, `forward_store!(inner: check, ping)` forwards these methods to the field
+/// `inner`.
 ///
 /// The caller imports the types of their signatures, because this crate doesn't depend on distlock.
 #[macro_export]

@@ -1,11 +1,14 @@
-//! The log of holders: one file that all processes append to, so that a checker can find overlapping holders.
+//! The log of holders: one file that all processes append to, so that a checker can find
+//! overlapping holders.
 //!
-//! Each line is one write to a file opened with `O_APPEND`, so lines are never mixed, and carries a `CLOCK_MONOTONIC`
-//! stamp, which is the same clock for all processes of a machine. A body writes `start` as its first step, `step` at
-//! each further one, and `end` when it is dropped. Behind that stand its token, what it is ([`Kind`]) and its key.
+//! Each line is one write to a file opened with `O_APPEND`, so lines are never mixed, and carries a
+//! `CLOCK_MONOTONIC` stamp, which is the same clock for all processes of a machine. A body writes
+//! `start` as its first step, `step` at each further one, and `end` when it is dropped. Behind that
+//! stand its token, what it is ([`Kind`]) and its key.
 //!
-//! A body holds its key from its first to its last step. `end` doesn't count: a paused process drops its body only when it
-//! resumes, long after another has the lock, which is right as long as the body does nothing in between.
+//! A body holds its key from its first to its last step. `end` doesn't count: a paused process
+//! drops its body only when it resumes, long after another has the lock, which is right as long as
+//! the body does nothing in between.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -41,11 +44,15 @@ pub enum Kind {
 impl Kind {
     /// Whether all of these may hold a key at once.
     pub fn go_together(kinds: &[Kind]) -> bool {
-        kinds.len() < 2 || kinds.iter().all(|kind| *kind == Kind::Reader) || Kind::have_permits(kinds)
+        kinds.len() < 2
+            || kinds.iter().all(|kind| *kind == Kind::Reader)
+            || Kind::have_permits(kinds)
     }
 
     fn have_permits(kinds: &[Kind]) -> bool {
-        kinds.iter().all(|kind| matches!(kind, Kind::Permits(permits) if *permits >= kinds.len()))
+        kinds
+            .iter()
+            .all(|kind| matches!(kind, Kind::Permits(permits) if *permits >= kinds.len()))
     }
 }
 
@@ -63,7 +70,11 @@ impl FromStr for Kind {
     type Err = String;
 
     fn from_str(text: &str) -> Result<Kind, String> {
-        match (text, text.strip_prefix('p').and_then(|permits| permits.parse().ok())) {
+        match (
+            text,
+            text.strip_prefix('p')
+                .and_then(|permits| permits.parse().ok()),
+        ) {
             ("x", _) => Ok(Kind::Exclusive),
             ("r", _) => Ok(Kind::Reader),
             (_, Some(permits)) => Ok(Kind::Permits(permits)),
@@ -83,9 +94,25 @@ impl Log {
     /// Says that the caller holds `key` from now on, under a token that nobody else has.
     pub fn start_as(&self, kind: Kind, key: &str, token: &str) -> Holder {
         let stamp = now();
-        let file = OpenOptions::new().append(true).create(true).open(&self.0).unwrap();
-        let holder = Holder { file, kind, key: key.to_owned(), token: token.to_owned() };
-        holder.write(stamp, if interrupted(stamp) { "interrupted" } else { "start" });
+        let file = OpenOptions::new()
+            .append(true)
+            .create(true)
+            .open(&self.0)
+            .unwrap();
+        let holder = Holder {
+            file,
+            kind,
+            key: key.to_owned(),
+            token: token.to_owned(),
+        };
+        holder.write(
+            stamp,
+            if interrupted(stamp) {
+                "interrupted"
+            } else {
+                "start"
+            },
+        );
         holder
     }
 }
@@ -99,7 +126,8 @@ pub struct Holder {
 }
 
 impl Holder {
-    /// Says that the body does something now. Returns whether that counts: not if the process was interrupted in the middle of it.
+    /// Says that the body does something now. Returns whether that counts: not if the process was
+    /// interrupted in the middle of it.
     pub fn step(&self) -> bool {
         // First the stamp: what delays the write doesn't delay the act.
         let stamp = now();
@@ -124,14 +152,17 @@ thread_local! {
     static POLL_BEGAN: std::cell::Cell<Option<u64>> = const { std::cell::Cell::new(None) };
 }
 
-/// Longer than any step takes from the poll of a call to the stamp, shorter than any pause that a test makes, and less
-/// than the drift that a lease of half a second allows for.
+/// Longer than any step takes from the poll of a call to the stamp, shorter than any pause that a
+/// test makes, and less than the drift that a lease of half a second allows for.
 const INTERRUPTION: Duration = Duration::from_millis(5);
 
-/// Whether the process was stopped in the middle of this very poll, between the look at the lease and the act. No lease
-/// can guard against that (it is what fencing tokens are for), so such a step doesn't count.
+/// Whether the process was stopped in the middle of this very poll, between the look at the lease
+/// and the act. No lease can guard against that (it is what fencing tokens are for), so such a step
+/// doesn't count.
 fn interrupted(stamp: u64) -> bool {
-    POLL_BEGAN.get().is_some_and(|began| Duration::from_nanos(stamp - began) > INTERRUPTION)
+    POLL_BEGAN
+        .get()
+        .is_some_and(|began| Duration::from_nanos(stamp - began) > INTERRUPTION)
 }
 
 /// Whether the process was stopped between the poll of the call and now.
@@ -139,7 +170,8 @@ pub fn is_interrupted() -> bool {
     interrupted(now())
 }
 
-/// Goes around a locked call in a process that is stopped now and then: notes when each poll of the call began.
+/// Goes around a locked call in a process that is stopped now and then: notes when each poll of the
+/// call began.
 pub struct NotingPolls<F>(Pin<Box<F>>);
 
 impl<F: Future> NotingPolls<F> {
@@ -202,7 +234,10 @@ pub fn holds(log: &str) -> Vec<Hold> {
         }
     }
     // One that never did anything that counts held nothing.
-    let mut holds: Vec<Hold> = holds.into_values().filter(|hold| hold.from <= hold.to).collect();
+    let mut holds: Vec<Hold> = holds
+        .into_values()
+        .filter(|hold| hold.from <= hold.to)
+        .collect();
     holds.sort_by_key(|hold| hold.from);
     holds
 }
@@ -215,18 +250,29 @@ mod tests {
     fn a_hold_lasts_from_its_start_to_its_last_step() {
         let log = "6 start b x k\n3 step a x k\n1 start a x k\n7 interrupted a x k\n8 end a x k\n9 interrupted c x k\n";
         let holds = holds(log);
-        let found: Vec<_> = holds.iter().map(|hold| (&*hold.token, hold.from, hold.to, hold.interrupted)).collect();
+        let found: Vec<_> = holds
+            .iter()
+            .map(|hold| (&*hold.token, hold.from, hold.to, hold.interrupted))
+            .collect();
         assert_eq!(found, [("a", 1, 3, 1), ("b", 6, 6, 0)]);
     }
 
     #[test]
     fn only_readers_or_the_smallest_number_of_permits_go_together() {
-        let go_together =
-            |kinds: &str| Kind::go_together(&kinds.split(' ').map(|kind| kind.parse().unwrap()).collect::<Vec<_>>());
+        let go_together = |kinds: &str| {
+            Kind::go_together(
+                &kinds
+                    .split(' ')
+                    .map(|kind| kind.parse().unwrap())
+                    .collect::<Vec<_>>(),
+            )
+        };
         for kinds in ["x", "r r", "p2 p2", "p3 p3 p3"] {
             assert!(go_together(kinds), "{kinds}");
         }
-        for kinds in ["x x", "r x", "x r", "r p9", "p9 r", "p9 x", "x p9", "p3 p2 p3"] {
+        for kinds in [
+            "x x", "r x", "x r", "r p9", "p9 r", "p9 x", "x p9", "p3 p2 p3",
+        ] {
             assert!(!go_together(kinds), "{kinds}");
         }
     }

@@ -12,7 +12,8 @@ use crate::server::Server;
 impl Server {
     /// Sends one command over a connection of its own.
     ///
-    /// A fresh one each time, so that no fault that a test makes (a restart, `CLIENT KILL`) reaches what it looks with.
+    /// A fresh one each time, so that no fault that a test makes (a restart, `CLIENT KILL`) reaches
+    /// what it looks with.
     pub async fn query<T>(&self, command: &Cmd) -> RedisResult<T>
     where
         T: FromRedisValue + Send + 'static,
@@ -27,13 +28,17 @@ impl Server {
 
     /// Sets a string key, without an expiry.
     pub async fn set(&self, key: &str, value: &str) {
-        self.query::<()>(cmd("SET").arg(key).arg(value)).await.unwrap();
+        self.query::<()>(cmd("SET").arg(key).arg(value))
+            .await
+            .unwrap();
     }
 
     /// Sets a string key that expires, as a lock held by somebody else does.
     pub async fn set_for(&self, key: &str, value: &str, ttl: Duration) {
         let ttl = u64::try_from(ttl.as_millis()).unwrap();
-        self.query::<()>(cmd("SET").arg(key).arg(value).arg("PX").arg(ttl)).await.unwrap();
+        self.query::<()>(cmd("SET").arg(key).arg(value).arg("PX").arg(ttl))
+            .await
+            .unwrap();
     }
 
     /// Deletes a key; says whether it was there.
@@ -63,14 +68,20 @@ impl Server {
         self.query(cmd("INFO").arg(section)).await.ok()
     }
 
-    /// Waits until this replica has all writes of its primary so far. `WAIT` would cover only the writes of its own connection.
+    /// Waits until this replica has all writes of its primary so far. `WAIT` would cover only the
+    /// writes of its own connection.
     pub(crate) async fn catch_up_with(&self, primary: &Server) {
         let offset = async |server: &Server, name: &str| {
             let info = server.info("replication").await.unwrap();
-            info.lines().find_map(|line| line.strip_prefix(name)?.trim().parse::<u64>().ok()).unwrap()
+            info.lines()
+                .find_map(|line| line.strip_prefix(name)?.trim().parse::<u64>().ok())
+                .unwrap()
         };
         let written = offset(primary, "master_repl_offset:").await;
-        eventually("a replica to catch up", || async { offset(self, "slave_repl_offset:").await >= written }).await;
+        eventually("a replica to catch up", || async {
+            offset(self, "slave_repl_offset:").await >= written
+        })
+        .await;
     }
 
     /// How often each command was called, by its name in lower case.
@@ -82,7 +93,9 @@ impl Server {
     /// Connections made so far, ours included.
     pub async fn connections_received(&self) -> u64 {
         let stats = self.info("stats").await.unwrap();
-        let count = stats.lines().find_map(|line| line.strip_prefix("total_connections_received:"));
+        let count = stats
+            .lines()
+            .find_map(|line| line.strip_prefix("total_connections_received:"));
         count.unwrap().parse().unwrap()
     }
 }
@@ -92,10 +105,14 @@ pub async fn query_at<T>(url: String, command: Cmd) -> RedisResult<T>
 where
     T: FromRedisValue + Send + 'static,
 {
-    let config = AsyncConnectionConfig::new().set_connection_timeout(Some(SOON)).set_response_timeout(Some(SOON));
+    let config = AsyncConnectionConfig::new()
+        .set_connection_timeout(Some(SOON))
+        .set_response_timeout(Some(SOON));
     on_runtime(async move {
         let client = Client::open(url)?;
-        let mut connection = client.get_multiplexed_async_connection_with_config(&config).await?;
+        let mut connection = client
+            .get_multiplexed_async_connection_with_config(&config)
+            .await?;
         command.query_async(&mut connection).await
     })
     .await

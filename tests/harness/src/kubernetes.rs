@@ -28,8 +28,16 @@ pub struct Kubernetes {
 }
 
 pub fn program(name: &str) -> PathBuf {
-    let package = if name == "kubectl" { "client" } else { "server" };
-    format!("{}/../../target/tools/kubernetes-{package}-1.34/bin/{name}", env!("CARGO_MANIFEST_DIR")).into()
+    let package = if name == "kubectl" {
+        "client"
+    } else {
+        "server"
+    };
+    format!(
+        "{}/../../target/tools/kubernetes-{package}-1.34/bin/{name}",
+        env!("CARGO_MANIFEST_DIR")
+    )
+    .into()
 }
 
 pub fn is_missing() -> bool {
@@ -44,8 +52,11 @@ impl Kubernetes {
     pub async fn start_on(etcd: Etcd) -> Kubernetes {
         let _turn = heavy_start().await;
         let (files, port) = (Certificates::new(), free_port());
-        fs::write(files.path("users.csv"), format!("{ADMIN_TOKEN},admin,1,system:masters\n{APP_TOKEN},app,2\n"))
-            .unwrap();
+        fs::write(
+            files.path("users.csv"),
+            format!("{ADMIN_TOKEN},admin,1,system:masters\n{APP_TOKEN},app,2\n"),
+        )
+        .unwrap();
         fs::write(files.path("token"), format!("{APP_TOKEN}\n")).unwrap();
         let [users, certificate, key, authority] =
             ["users.csv", "cert.pem", "key.pem", "ca.pem"].map(|name| files.path(name));
@@ -58,16 +69,32 @@ impl Kubernetes {
              --service-account-signing-key-file={key} --storage-media-type=application/json",
             etcd.addresses.join(",http://")
         );
-        let server = Daemon::start(program("kube-apiserver"), words(&line), files.path("server.log").into()).await;
-        let kubernetes = Kubernetes { server, address: format!("127.0.0.1:{port}"), files, etcd };
+        let server = Daemon::start(
+            program("kube-apiserver"),
+            words(&line),
+            files.path("server.log").into(),
+        )
+        .await;
+        let kubernetes = Kubernetes {
+            server,
+            address: format!("127.0.0.1:{port}"),
+            files,
+            etcd,
+        };
         kubernetes.ready().await;
         kubernetes
     }
 
     pub async fn ready(&self) {
-        let has_namespace = || async { self.request("GET", "/api/v1/namespaces/default", None).await.is_some() };
+        let has_namespace = || async {
+            self.request("GET", "/api/v1/namespaces/default", None)
+                .await
+                .is_some()
+        };
         self.server
-            .until(|| async { self.request("GET", "/readyz", None).await.is_some() && has_namespace().await })
+            .until(|| async {
+                self.request("GET", "/readyz", None).await.is_some() && has_namespace().await
+            })
             .await;
     }
 
@@ -79,29 +106,48 @@ impl Kubernetes {
     /// The URL for `app`, by way of some address.
     pub fn url_at(&self, namespace: &str, address: &str) -> String {
         let [token, authority] = ["token", "ca.pem"].map(|name| self.files.path(name));
-        format!("kubernetes://{namespace}?server=https://{address}&token_file={token}&cacert={authority}")
+        format!(
+            "kubernetes://{namespace}?server=https://{address}&token_file={token}&cacert={authority}"
+        )
     }
 
     pub fn url(&self, namespace: &str) -> String {
         self.url_at(namespace, &self.address)
     }
 
-    /// Creates a namespace in which `app`, the service account `app` and the certificate `client` may lock.
+    /// Creates a namespace in which `app`, the service account `app` and the certificate `client`
+    /// may lock.
     pub async fn create_namespace(&self, name: &str) {
-        let (named, rbac) =
-            (json!({ "name": "distlock" }), format!("/apis/rbac.authorization.k8s.io/v1/namespaces/{name}"));
-        self.create("/api/v1/namespaces", json!({ "metadata": { "name": name } })).await;
+        let (named, rbac) = (
+            json!({ "name": "distlock" }),
+            format!("/apis/rbac.authorization.k8s.io/v1/namespaces/{name}"),
+        );
+        self.create(
+            "/api/v1/namespaces",
+            json!({ "metadata": { "name": name } }),
+        )
+        .await;
         let rule = json!({ "apiGroups": ["coordination.k8s.io"], "resources": ["leases"], "verbs": VERBS });
-        self.create(&format!("{rbac}/roles"), json!({ "metadata": named, "rules": [rule] })).await;
+        self.create(
+            &format!("{rbac}/roles"),
+            json!({ "metadata": named, "rules": [rule] }),
+        )
+        .await;
         let account = json!({ "kind": "ServiceAccount", "name": "app", "namespace": name });
         let subjects = json!([{ "kind": "User", "name": "app" }, { "kind": "User", "name": "client" }, account]);
-        let binding =
-            json!({ "metadata": named, "roleRef": { "kind": "Role", "name": "distlock" }, "subjects": subjects });
+        let binding = json!({ "metadata": named, "roleRef": { "kind": "Role", "name": "distlock" }, "subjects": subjects });
         self.create(&format!("{rbac}/rolebindings"), binding).await;
         let asked = json!({ "namespace": name, "verb": "get", "group": "coordination.k8s.io", "resource": "leases" });
         let review = json!({ "spec": { "user": "app", "resourceAttributes": asked } });
-        let reviewed = || self.create("/apis/authorization.k8s.io/v1/subjectaccessreviews", review.clone());
-        self.server.until(|| async { reviewed().await["status"]["allowed"] == true }).await;
+        let reviewed = || {
+            self.create(
+                "/apis/authorization.k8s.io/v1/subjectaccessreviews",
+                review.clone(),
+            )
+        };
+        self.server
+            .until(|| async { reviewed().await["status"]["allowed"] == true })
+            .await;
     }
 
     pub async fn create(&self, path: &str, object: Value) -> Value {
@@ -112,14 +158,20 @@ impl Kubernetes {
 
     /// Sends a request as the administrator. Returns `None` if it fails.
     pub async fn request(&self, method: &str, path: &str, body: Option<Value>) -> Option<Value> {
-        self.curl(method, path, body).await.map(|answer| serde_json::from_slice(&answer).unwrap_or_default())
+        self.curl(method, path, body)
+            .await
+            .map(|answer| serde_json::from_slice(&answer).unwrap_or_default())
     }
 
     /// The sum of the server's metrics whose lines contain all these texts.
     pub async fn count(&self, texts: &[&str]) -> u64 {
         let metrics = String::from_utf8(self.curl("GET", "/metrics", None).await.unwrap()).unwrap();
-        let lines = metrics.lines().filter(|line| texts.iter().all(|text| line.contains(text)));
-        lines.filter_map(|line| line.rsplit(' ').next()?.parse::<u64>().ok()).sum()
+        let lines = metrics
+            .lines()
+            .filter(|line| texts.iter().all(|text| line.contains(text)));
+        lines
+            .filter_map(|line| line.rsplit(' ').next()?.parse::<u64>().ok())
+            .sum()
     }
 
     async fn curl(&self, method: &str, path: &str, body: Option<Value>) -> Option<Vec<u8>> {
@@ -136,16 +188,31 @@ impl Kubernetes {
             "-X",
             method,
         ]);
-        curl.args(["--oauth2-bearer", ADMIN_TOKEN, &format!("https://{}{path}", self.address)]);
-        curl.args(body.into_iter().flat_map(|body| ["--json".to_owned(), body.to_string()]));
-        let output = tokio::task::spawn_blocking(move || curl.output().unwrap()).await.unwrap();
+        curl.args([
+            "--oauth2-bearer",
+            ADMIN_TOKEN,
+            &format!("https://{}{path}", self.address),
+        ]);
+        curl.args(
+            body.into_iter()
+                .flat_map(|body| ["--json".to_owned(), body.to_string()]),
+        );
+        let output = tokio::task::spawn_blocking(move || curl.output().unwrap())
+            .await
+            .unwrap();
         output.status.success().then_some(output.stdout)
     }
 
     /// The Leases of a namespace, as etcd has them.
     pub async fn leases(&self, namespace: &str) -> Vec<Value> {
-        let leases = self.etcd.list(&format!("/registry/leases/{namespace}/")).await;
-        leases.iter().map(|(_, lease)| serde_json::from_slice(lease).unwrap()).collect()
+        let leases = self
+            .etcd
+            .list(&format!("/registry/leases/{namespace}/"))
+            .await;
+        leases
+            .iter()
+            .map(|(_, lease)| serde_json::from_slice(lease).unwrap())
+            .collect()
     }
 }
 

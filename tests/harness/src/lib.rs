@@ -1,7 +1,8 @@
-//! Starts real servers and client processes, breaks them and the links between them, and watches what happens.
+//! Starts real servers and client processes, breaks them and the links between them, and watches
+//! what happens.
 //!
-//! Everything that a test starts ends with it: on drop, also when the test panics, and by the kernel's hand when the
-//! test process itself is killed (see [`tied`]).
+//! Everything that a test starts ends with it: on drop, also when the test panics, and by the
+//! kernel's hand when the test process itself is killed (see [`tied`]).
 
 pub mod runtime;
 pub mod admission;

@@ -10,7 +10,8 @@ use crate::eventually::eventually;
 use crate::runtime::{on_runtime, runtime};
 use crate::server::Server;
 
-/// Collects the lines until it is dropped. Commands that a script runs are lines of their own, marked ` lua] `.
+/// Collects the lines until it is dropped. Commands that a script runs are lines of their own,
+/// marked ` lua] `.
 pub struct Monitor<'a> {
     server: &'a Server,
     lines: Arc<Mutex<Vec<String>>>,
@@ -21,8 +22,15 @@ impl Server {
     /// Collects from now on what the server is asked. Not for servers with a password.
     pub async fn monitor(&self) -> Monitor<'_> {
         let lines = Arc::new(Mutex::new(Vec::new()));
-        let reader = runtime().spawn(collect(on_runtime(open(self.address())).await, lines.clone()));
-        Monitor { server: self, lines, reader }
+        let reader = runtime().spawn(collect(
+            on_runtime(open(self.address())).await,
+            lines.clone(),
+        ));
+        Monitor {
+            server: self,
+            lines,
+            reader,
+        }
     }
 }
 
@@ -47,17 +55,31 @@ async fn collect(stream: BufReader<TcpStream>, sink: Arc<Mutex<Vec<String>>>) {
 impl Monitor<'_> {
     /// The lines so far that contain all of these texts, in any case of letters.
     ///
-    /// All that the server was asked before this call is there: it waits for a command of its own to come by.
+    /// All that the server was asked before this call is there: it waits for a command of its own
+    /// to come by.
     pub async fn lines_with(&self, texts: &[&str]) -> Vec<String> {
         let mark = uuid::Uuid::new_v4().to_string();
-        self.server.query::<String>(redis::cmd("ECHO").arg(&mark)).await.unwrap();
+        self.server
+            .query::<String>(redis::cmd("ECHO").arg(&mark))
+            .await
+            .unwrap();
         eventually("MONITOR to catch up", || async {
-            self.lines.lock().unwrap().iter().any(|line| line.contains(&mark))
+            self.lines
+                .lock()
+                .unwrap()
+                .iter()
+                .any(|line| line.contains(&mark))
         })
         .await;
         let wanted: Vec<String> = texts.iter().map(|text| text.to_lowercase()).collect();
         let matches = |line: &String| wanted.iter().all(|text| line.to_lowercase().contains(text));
-        self.lines.lock().unwrap().iter().filter(|line| matches(line)).cloned().collect()
+        self.lines
+            .lock()
+            .unwrap()
+            .iter()
+            .filter(|line| matches(line))
+            .cloned()
+            .collect()
     }
 
     /// How many of the lines so far contain all of these texts.

@@ -22,38 +22,72 @@ pub struct Mysql {
 impl Mysql {
     /// Its data are in memory where that is possible, so that no test waits for the disk.
     pub async fn start(flags: &str) -> Mysql {
-        Mysql::start_in(tempfile::tempdir_in("/dev/shm").or_else(|_| tempfile::tempdir()).unwrap(), flags).await
+        Mysql::start_in(
+            tempfile::tempdir_in("/dev/shm")
+                .or_else(|_| tempfile::tempdir())
+                .unwrap(),
+            flags,
+        )
+        .await
     }
 
     pub async fn on_disk() -> Mysql {
-        Mysql::start_in(tempfile::tempdir().unwrap(), "--innodb-buffer-pool-size=256M").await
+        Mysql::start_in(
+            tempfile::tempdir().unwrap(),
+            "--innodb-buffer-pool-size=256M",
+        )
+        .await
     }
 
     async fn start_in(folder: TempDir, flags: &str) -> Mysql {
         let (path, port) = (folder.path().display(), free_port());
-        let user = if rustix::process::geteuid().is_root() { "--user=root" } else { "" };
-        let common = format!("--no-defaults --datadir={path}/data --tmpdir={path} {user} --innodb-use-native-aio=0");
+        let user = if rustix::process::geteuid().is_root() {
+            "--user=root"
+        } else {
+            ""
+        };
+        let common = format!(
+            "--no-defaults --datadir={path}/data --tmpdir={path} {user} --innodb-use-native-aio=0"
+        );
         let (program, installer, install, own) = match std::env::var("DISTLOCK_MYSQLD") {
-            Ok(mysqld) => (mysqld.clone(), mysqld, "--initialize-insecure", "--mysqlx=0"),
+            Ok(mysqld) => (
+                mysqld.clone(),
+                mysqld,
+                "--initialize-insecure",
+                "--mysqlx=0",
+            ),
             Err(_) => (
-                ["/usr/sbin/mariadbd", "mariadbd"].into_iter().find(|name| runs(name)).unwrap().to_owned(),
+                ["/usr/sbin/mariadbd", "mariadbd"]
+                    .into_iter()
+                    .find(|name| runs(name))
+                    .unwrap()
+                    .to_owned(),
                 "mariadb-install-db".to_owned(),
                 "--auth-root-authentication-method=normal --skip-test-db --skip-name-resolve --innodb-log-file-size=32M",
                 "--innodb-log-file-size=32M",
             ),
         };
         let mut command = Command::new(&installer);
-        command.args(words(&format!("{common} {install}"))).stdin(Stdio::null());
-        let output = tokio::task::spawn_blocking(move || command.output()).await.unwrap();
-        let output =
-            output.unwrap_or_else(|error| panic!("`{installer}` can't be started: {error}; check DISTLOCK_MYSQLD"));
+        command
+            .args(words(&format!("{common} {install}")))
+            .stdin(Stdio::null());
+        let output = tokio::task::spawn_blocking(move || command.output())
+            .await
+            .unwrap();
+        let output = output.unwrap_or_else(|error| {
+            panic!("`{installer}` can't be started: {error}; check DISTLOCK_MYSQLD")
+        });
         assert!(output.status.success(), "{output:?}");
         let line = format!(
             "{common} {own} --bind-address=127.0.0.1 --port={port} --socket={path}/socket --skip-name-resolve \
              --performance-schema=0 --default-time-zone=+05:30 {flags}"
         );
         let daemon = Daemon::start(program, words(&line), folder.path().join("log")).await;
-        let server = Mysql { daemon, port, folder };
+        let server = Mysql {
+            daemon,
+            port,
+            folder,
+        };
         server.ready().await;
         server.run("CREATE DATABASE shop; CREATE USER app IDENTIFIED BY 'secret'; GRANT ALL ON shop.* TO app").await;
         server
@@ -76,7 +110,9 @@ impl Mysql {
     }
 
     async fn ready(&self) {
-        self.daemon.until(async || self.connect().await.is_ok()).await;
+        self.daemon
+            .until(async || self.connect().await.is_ok())
+            .await;
     }
 
     /// Kills the server, and starts it with its data.
@@ -86,7 +122,12 @@ impl Mysql {
     }
 
     async fn connect(&self) -> mysql_async::Result<Conn> {
-        Conn::new(OptsBuilder::default().socket(Some(self.socket())).user(Some("root"))).await
+        Conn::new(
+            OptsBuilder::default()
+                .socket(Some(self.socket()))
+                .user(Some("root")),
+        )
+        .await
     }
 
     /// Runs statements as the superuser. Its locks last until the session is dropped.
@@ -97,12 +138,23 @@ impl Mysql {
     }
 
     pub async fn query(&self, sql: &str) -> Vec<Vec<String>> {
-        let rows: Vec<Row> = soon(sql, self.connect().await.unwrap().query(sql)).await.unwrap();
-        rows.into_iter().map(|row| row.unwrap().into_iter().map(mysql_async::from_value).collect()).collect()
+        let rows: Vec<Row> = soon(sql, self.connect().await.unwrap().query(sql))
+            .await
+            .unwrap();
+        rows.into_iter()
+            .map(|row| {
+                row.unwrap()
+                    .into_iter()
+                    .map(mysql_async::from_value)
+                    .collect()
+            })
+            .collect()
     }
 
     pub async fn sessions(&self) -> Vec<String> {
-        self.query("SELECT id FROM information_schema.processlist WHERE user = 'app'").await.concat()
+        self.query("SELECT id FROM information_schema.processlist WHERE user = 'app'")
+            .await
+            .concat()
     }
 
     pub async fn disconnect(&self) {
@@ -115,9 +167,18 @@ impl Mysql {
 
     /// The same as [`Folder::entries`](crate::folder::Folder::entries).
     pub async fn entries(&self, prefix: &str) -> Vec<(String, &'static str)> {
-        let rows =
-            self.query(&format!("SELECT name, record FROM shop.distlock_records WHERE prefix = '{prefix}'")).await;
-        rows.iter().flat_map(|row| kinds(&row[1]).into_iter().map(|kind| (row[0].clone(), kind))).collect()
+        let rows = self
+            .query(&format!(
+                "SELECT name, record FROM shop.distlock_records WHERE prefix = '{prefix}'"
+            ))
+            .await;
+        rows.iter()
+            .flat_map(|row| {
+                kinds(&row[1])
+                    .into_iter()
+                    .map(|kind| (row[0].clone(), kind))
+            })
+            .collect()
     }
 }
 

@@ -1,6 +1,7 @@
 //! Real PostgreSQL servers on free ports of the loopback interface.
 //!
-//! Most tests take a [`Database`] of their own on a server that all share. A test that breaks the server starts a [`Postgres`].
+//! Most tests take a [`Database`] of their own on a server that all share. A test that breaks the
+//! server starts a [`Postgres`].
 
 mod database;
 mod faults;
@@ -76,7 +77,8 @@ impl Options {
     /// Lets the test set the server's clock: [`Postgres::clock`].
     pub fn own_clock(mut self) -> Self {
         self.has_own_clock = true;
-        // The server looks at its clock in a signal handler when it looks for a deadlock. With this clock, that may crash it.
+        // The server looks at its clock in a signal handler when it looks for a deadlock. With this
+        // clock, that may crash it.
         self.setting("deadlock_timeout", "10s")
     }
 
@@ -87,7 +89,9 @@ impl Options {
         let password = self.password.clone();
         let server = self.start_in(folder).await;
         if let Some(password) = password {
-            server.run(&format!("ALTER ROLE postgres PASSWORD '{password}'")).await;
+            server
+                .run(&format!("ALTER ROLE postgres PASSWORD '{password}'"))
+                .await;
         }
         server
     }
@@ -95,26 +99,48 @@ impl Options {
     /// Starts a server with the data of a folder.
     async fn start_in(self, folder: Folder) -> Postgres {
         folder.write("pg_hba.conf", self.who_may_connect().as_bytes());
-        for (name, text) in ["server.crt", "server.key"].iter().zip(self.tls.iter().flatten()) {
+        for (name, text) in ["server.crt", "server.key"]
+            .iter()
+            .zip(self.tls.iter().flatten())
+        {
             folder.write(&format!("data/{name}"), text);
         }
         let clock = self.has_own_clock.then(FakeClock::new);
-        let mut server = Postgres { port: 0, options: self, clock, process: Mutex::default(), folder };
-        // Another program may take the port between our look and the server's. Five times in a row is another fault.
+        let mut server = Postgres {
+            port: 0,
+            options: self,
+            clock,
+            process: Mutex::default(),
+            folder,
+        };
+        // Another program may take the port between our look and the server's. Five times in a row
+        // is another fault.
         for _ in 0..5 {
             server.port = free_port();
             if server.launch().await {
                 return server;
             }
-            eprintln!("postgres ended at once on port {}: {}", server.port, server.log());
+            eprintln!(
+                "postgres ended at once on port {}: {}",
+                server.port,
+                server.log()
+            );
         }
         panic!("postgres ended at once, five times; its log is above");
     }
 
     /// The harness itself comes over the socket file, whatever the options say.
     fn who_may_connect(&self) -> String {
-        let kind = if self.tls.is_some() { "hostssl" } else { "host" };
-        let method = if self.password.is_some() { "scram-sha-256" } else { "trust" };
+        let kind = if self.tls.is_some() {
+            "hostssl"
+        } else {
+            "host"
+        };
+        let method = if self.password.is_some() {
+            "scram-sha-256"
+        } else {
+            "trust"
+        };
         format!("local all,replication all trust\n{kind} all all 127.0.0.1/32 {method}\n")
     }
 }
@@ -142,7 +168,12 @@ impl Postgres {
 
     /// The same over another address: that of a proxy.
     pub fn url_at(&self, address: &str) -> String {
-        let password = self.options.password.as_ref().map(|password| format!(":{password}")).unwrap_or_default();
+        let password = self
+            .options
+            .password
+            .as_ref()
+            .map(|password| format!(":{password}"))
+            .unwrap_or_default();
         format!("postgres://postgres{password}@{address}/postgres")
     }
 
@@ -156,20 +187,40 @@ impl Postgres {
         self.folder.read("log")
     }
 
-    /// Starts the server's processes, and waits until it answers. Returns `false` when it ended instead.
+    /// Starts the server's processes, and waits until it answers. Returns `false` when it ended
+    /// instead.
     async fn launch(&self) -> bool {
         let folder = self.folder.path();
-        // The clock is for the server alone. For root, `setpriv` would create its files in shared memory, and keep the server out.
+        // The clock is for the server alone. For root, `setpriv` would create its files in shared
+        // memory, and keep the server out.
         let mut command = tied::tied_as_postgres("/usr/bin/env");
         let clock = self.clock.iter().flat_map(FakeClock::environment);
         command.args(clock.map(|(name, value)| format!("{name}={value}")));
-        command.arg(program("postgres")).arg("-D").arg(folder.join("data"));
-        command.args(["-p", &self.port.to_string(), "-k"]).arg(folder);
-        command.arg("-c").arg(format!("hba_file={}", folder.join("pg_hba.conf").display()));
-        let settings = SETTINGS.iter().map(|[name, value]| format!("{name}={value}"));
-        let settings = settings.chain(self.options.settings.iter().map(|[name, value]| format!("{name}={value}")));
+        command
+            .arg(program("postgres"))
+            .arg("-D")
+            .arg(folder.join("data"));
+        command
+            .args(["-p", &self.port.to_string(), "-k"])
+            .arg(folder);
+        command
+            .arg("-c")
+            .arg(format!("hba_file={}", folder.join("pg_hba.conf").display()));
+        let settings = SETTINGS
+            .iter()
+            .map(|[name, value]| format!("{name}={value}"));
+        let settings = settings.chain(
+            self.options
+                .settings
+                .iter()
+                .map(|[name, value]| format!("{name}={value}")),
+        );
         command.args(settings.flat_map(|setting| ["-c".to_owned(), setting]));
-        command.current_dir(folder).stdin(Stdio::null()).stdout(Stdio::null()).stderr(self.folder.log("log"));
+        command
+            .current_dir(folder)
+            .stdin(Stdio::null())
+            .stdout(Stdio::null())
+            .stderr(self.folder.log("log"));
         let process = tied::spawn(command).await;
         *self.process.lock().unwrap() = Some(process);
         self.comes_up().await
@@ -178,11 +229,21 @@ impl Postgres {
     async fn comes_up(&self) -> bool {
         let begin = Instant::now();
         while !self.answers().await {
-            let has_ended = self.process.lock().unwrap().as_mut().is_none_or(|it| it.try_wait().unwrap().is_some());
+            let has_ended = self
+                .process
+                .lock()
+                .unwrap()
+                .as_mut()
+                .is_none_or(|it| it.try_wait().unwrap().is_some());
             if has_ended {
                 return false;
             }
-            assert!(begin.elapsed() < SOON, "no answer from postgres on port {}: {}", self.port, self.log());
+            assert!(
+                begin.elapsed() < SOON,
+                "no answer from postgres on port {}: {}",
+                self.port,
+                self.log()
+            );
             // The pause between two looks.
             tokio::time::sleep(Duration::from_millis(5)).await;
         }

@@ -1,8 +1,9 @@
 //! Client processes: real ones, that can be stopped, continued and killed.
 //!
-//! A child is the same program once more, with a role in its environment: see [`role`]. A test binary is made to run the one test
-//! [`ENTRY`], which does nothing without a role; any other program looks for its role first, and for arguments later. So a role
-//! is an ordinary function of the tests, and nothing else has to be built.
+//! A child is the same program once more, with a role in its environment: see [`role`]. A test
+//! binary is made to run the one test [`ENTRY`], which does nothing without a role; any other
+//! program looks for its role first, and for arguments later. So a role is an ordinary function of
+//! the tests, and nothing else has to be built.
 
 use std::io::{BufRead, BufReader, Read, Write};
 use std::process::{ExitStatus, Stdio};
@@ -47,15 +48,25 @@ impl Child {
     pub async fn spawn_with(role: &str, arguments: &[&str], environment: &[(&str, &str)]) -> Self {
         let mut command = tied::tied(std::env::current_exe().unwrap());
         command.args(["--exact", ENTRY, "--nocapture", "--test-threads=1"]);
-        command.env(ROLE, role).env(ARGUMENTS, arguments.join(&SEPARATOR.to_string()));
+        command
+            .env(ROLE, role)
+            .env(ARGUMENTS, arguments.join(&SEPARATOR.to_string()));
         command.envs(environment.iter().copied());
-        command.stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::piped());
+        command
+            .stdin(Stdio::piped())
+            .stdout(Stdio::piped())
+            .stderr(Stdio::piped());
         let mut process = tied::spawn(command).await;
         let output = Arc::new(Mutex::new(String::new()));
         let (sender, events) = mpsc::unbounded_channel();
         collect(process.stdout.take().unwrap(), output.clone(), Some(sender));
         collect(process.stderr.take().unwrap(), output.clone(), None);
-        Self { role: role.to_owned(), process: Mutex::new(process), events: events.into(), output }
+        Self {
+            role: role.to_owned(),
+            process: Mutex::new(process),
+            events: events.into(),
+            output,
+        }
     }
 
     pub fn id(&self) -> u32 {
@@ -68,8 +79,13 @@ impl Child {
         let mut events = self.events.lock().await;
         loop {
             let event = tokio::time::timeout(SOON, events.recv()).await;
-            let Some(event) = event.unwrap_or_else(|_| panic!("after {SOON:?}, still waiting for: {what}")) else {
-                panic!("{what}: the child has ended; it printed:\n{}", self.output());
+            let Some(event) =
+                event.unwrap_or_else(|_| panic!("after {SOON:?}, still waiting for: {what}"))
+            else {
+                panic!(
+                    "{what}: the child has ended; it printed:\n{}",
+                    self.output()
+                );
             };
             let (this, rest) = event.split_once(' ').unwrap_or((&event, ""));
             if this == name {
@@ -111,9 +127,17 @@ impl Child {
             // Taken in a statement of its own, so that the lock isn't held while we wait.
             let ended = self.process.lock().unwrap().try_wait().unwrap();
             if let Some(status) = ended {
-                return Ended { status, output: self.output() };
+                return Ended {
+                    status,
+                    output: self.output(),
+                };
             }
-            assert!(begin.elapsed() < SOON, "child `{}` doesn't end; it printed:\n{}", self.role, self.output());
+            assert!(
+                begin.elapsed() < SOON,
+                "child `{}` doesn't end; it printed:\n{}",
+                self.role,
+                self.output()
+            );
             // The pause between two looks.
             tokio::time::sleep(Duration::from_millis(2)).await;
         }
@@ -153,15 +177,22 @@ fn collect(
 
 /// In a child: tells the test of an event.
 pub fn emit(name: &str, rest: impl std::fmt::Display) {
-    // One write for the line, past libtest's capture; stdout is a pipe that the test reads to its end.
+    // One write for the line, past libtest's capture; stdout is a pipe that the test reads to its
+    // end.
     let line = format!("{EVENT}{name} {rest}\n");
     let mut stdout = std::io::stdout().lock();
-    stdout.write_all(line.as_bytes()).and_then(|()| stdout.flush()).unwrap();
+    stdout
+        .write_all(line.as_bytes())
+        .and_then(|()| stdout.flush())
+        .unwrap();
 }
 
 /// In a child: its role and the arguments. Nothing in a process that nobody spawned here.
 pub fn role() -> Option<(String, Vec<String>)> {
     let role = std::env::var(ROLE).ok()?;
     let arguments = std::env::var(ARGUMENTS).unwrap();
-    Some((role, arguments.split(SEPARATOR).map(str::to_owned).collect()))
+    Some((
+        role,
+        arguments.split(SEPARATOR).map(str::to_owned).collect(),
+    ))
 }

@@ -15,7 +15,8 @@ pub struct Quorum {
     pub addresses: Vec<String>,
     /// The links between two members, if they can be cut.
     pub(crate) links: Vec<([usize; 2], Proxy)>,
-    /// A request in plain text, and whether its answer is that of a leader. `None` if the member doesn't serve.
+    /// A request in plain text, and whether its answer is that of a leader. `None` if the member
+    /// doesn't serve.
     pub(crate) status: (&'static str, fn(&str) -> Option<bool>),
     pub folder: TempDir,
 }
@@ -24,7 +25,9 @@ impl Quorum {
     /// Waits until each member serves clients.
     pub async fn ready(&self) {
         for (index, member) in self.members.iter().enumerate() {
-            member.until(|| async move { self.leads(index).await.is_some() }).await;
+            member
+                .until(|| async move { self.leads(index).await.is_some() })
+                .await;
         }
     }
 
@@ -63,8 +66,14 @@ impl Quorum {
 
     /// Cuts a member off from the others, and not from its clients.
     pub fn isolate(&self, member: usize) {
-        assert!(!self.links.is_empty(), "these servers were started without links");
-        self.links.iter().filter(|(ends, _)| ends.contains(&member)).for_each(|(_, link)| link.blackhole());
+        assert!(
+            !self.links.is_empty(),
+            "these servers were started without links"
+        );
+        self.links
+            .iter()
+            .filter(|(ends, _)| ends.contains(&member))
+            .for_each(|(_, link)| link.blackhole());
     }
 
     pub fn rejoin(&self) {
@@ -73,7 +82,14 @@ impl Quorum {
 
     async fn leads(&self, member: usize) -> Option<bool> {
         let (request, read) = self.status;
-        read(&tokio::time::timeout(Duration::from_secs(2), exchange(&self.addresses[member], request)).await.ok()??)
+        read(
+            &tokio::time::timeout(
+                Duration::from_secs(2),
+                exchange(&self.addresses[member], request),
+            )
+            .await
+            .ok()??,
+        )
     }
 }
 

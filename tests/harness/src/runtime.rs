@@ -1,7 +1,7 @@
 //! The harness's own runtime.
 //!
-//! Tests block, end and starve their own runtimes. What must go on meanwhile (proxies, monitors, the ends of faults)
-//! runs on this one, which lives as long as the test process.
+//! Tests block, end and starve their own runtimes. What must go on meanwhile (proxies, monitors,
+//! the ends of faults) runs on this one, which lives as long as the test process.
 
 use std::future::Future;
 use std::sync::LazyLock;
@@ -9,7 +9,12 @@ use std::sync::LazyLock;
 use tokio::runtime::{Builder, Runtime};
 
 static RUNTIME: LazyLock<Runtime> = LazyLock::new(|| {
-    Builder::new_multi_thread().worker_threads(2).thread_name("harness").enable_all().build().unwrap()
+    Builder::new_multi_thread()
+        .worker_threads(2)
+        .thread_name("harness")
+        .enable_all()
+        .build()
+        .unwrap()
 });
 
 /// The runtime, for what has to be spawned on it or made in its context.

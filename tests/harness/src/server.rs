@@ -1,7 +1,8 @@
 //! A real `redis-server` on a free port of the loopback interface.
 //!
-//! It is started here and not by `redis-server-wrapper` (whose fault proxy we do use): that crate's servers are daemons,
-//! which outlive a test process that is killed, and stopping one takes half a second.
+//! It is started here and not by `redis-server-wrapper` (whose fault proxy we do use): that crate's
+//! servers are daemons, which outlive a test process that is killed, and stopping one takes half a
+//! second.
 
 use std::net::TcpListener;
 use std::path::Path;
@@ -54,14 +55,19 @@ impl Options {
 
     /// Starts a Valkey 9 in place of a Redis 7.
     pub fn valkey(mut self) -> Self {
-        self.program =
-            Some(concat!(env!("CARGO_MANIFEST_DIR"), "/../../target/tools/valkey-server-9.1/bin/valkey-server"));
+        self.program = Some(concat!(
+            env!("CARGO_MANIFEST_DIR"),
+            "/../../target/tools/valkey-server-9.1/bin/valkey-server"
+        ));
         self
     }
 
     /// Starts a Redis 8 in place of a Redis 7. `cargo xtask needs` installs it, and Valkey.
     pub fn redis_8(mut self) -> Self {
-        self.program = Some(concat!(env!("CARGO_MANIFEST_DIR"), "/../../target/tools/redis-server-8/bin/redis-server"));
+        self.program = Some(concat!(
+            env!("CARGO_MANIFEST_DIR"),
+            "/../../target/tools/redis-server-8/bin/redis-server"
+        ));
         self
     }
 
@@ -77,7 +83,8 @@ impl Options {
         self
     }
 
-    /// Has the server tell everybody (clients, sentinels, replicas) the address of a proxy in front of it: [`Server::link`].
+    /// Has the server tell everybody (clients, sentinels, replicas) the address of a proxy in front
+    /// of it: [`Server::link`].
     pub fn linked(mut self) -> Self {
         self.linked = true;
         self
@@ -86,7 +93,9 @@ impl Options {
     fn announces(self, port: u16) -> Self {
         let port = port.to_string();
         let ports = ["replica-announce-port", "cluster-announce-port"];
-        let options = ports.iter().fold(self, |options, name| options.directive(name, &port));
+        let options = ports
+            .iter()
+            .fold(self, |options, name| options.directive(name, &port));
         options.directive("replica-announce-ip", "127.0.0.1")
     }
 
@@ -94,8 +103,8 @@ impl Options {
     pub fn clock(mut self, clock: &FakeClock) -> Self {
         for (name, mut value) in clock.environment() {
             if name == "LD_PRELOAD" {
-                // With jemalloc, which Redis uses, libfaketime hangs before `main`: each waits for the other. So this `malloc`
-                // takes its place.
+                // With jemalloc, which Redis uses, libfaketime hangs before `main`: each waits for
+                // the other. So this `malloc` takes its place.
                 value.push_str(":libc.so.6");
             }
             self.environment.push((name, value));
@@ -111,51 +120,84 @@ impl Options {
 
     /// Starts a server with these options.
     pub async fn start(self) -> Server {
-        // Somebody may take the port between our look and the server's. Five times in a row is another fault.
+        // Somebody may take the port between our look and the server's. Five times in a row is
+        // another fault.
         for _ in 0..5 {
-            let folder = tempfile::Builder::new().prefix("distlock-it-").tempdir().unwrap();
+            let folder = tempfile::Builder::new()
+                .prefix("distlock-it-")
+                .tempdir()
+                .unwrap();
             let port = free_port();
             let link = self.linked.then(free_port);
             let clock = self.has_own_clock.then(FakeClock::new);
             let options = link.into_iter().fold(self.clone(), Self::announces);
             let options = clock.iter().fold(options, Self::clock);
             let process = Mutex::new(options.launch(folder.path(), port).await);
-            let mut server = Server { port, folder, process, options, link: None, clock };
+            let mut server = Server {
+                port,
+                folder,
+                process,
+                options,
+                link: None,
+                clock,
+            };
             if server.comes_up().await {
                 if let Some(link) = link {
                     server.link = Some(Proxy::start_on(link, &server).await);
                 }
                 return server;
             }
-            eprintln!("redis-server ended at once on port {port}: {}", server.log());
+            eprintln!(
+                "redis-server ended at once on port {port}: {}",
+                server.log()
+            );
         }
         panic!("redis-server ended at once, five times; its log is above");
     }
 
     /// Whether the server's program is missing.
     pub fn is_missing(&self) -> bool {
-        self.program.map_or_else(|| tied::on_path("redis-server").is_none(), |program| !Path::new(program).exists())
+        self.program.map_or_else(
+            || tied::on_path("redis-server").is_none(),
+            |program| !Path::new(program).exists(),
+        )
     }
 
     async fn launch(&self, folder: &Path, port: u16) -> Child {
         let mut command = tied::tied(self.program.unwrap_or("redis-server"));
         command.args(["--port", &port.to_string(), "--bind", "127.0.0.1"]);
-        command.args(["--save", "", "--appendonly", "no", "--enable-debug-command", "yes"]);
-        command.arg("--dir").arg(folder).arg("--logfile").arg(folder.join("log"));
+        command.args([
+            "--save",
+            "",
+            "--appendonly",
+            "no",
+            "--enable-debug-command",
+            "yes",
+        ]);
+        command
+            .arg("--dir")
+            .arg(folder)
+            .arg("--logfile")
+            .arg(folder.join("log"));
         if self.unix_socket {
             command.arg("--unixsocket").arg(folder.join(SOCKET));
         }
         for [name, value] in &self.directives {
             command.arg(format!("--{name}"));
             // Redis takes each word of these as an argument of its own.
-            command.args(if ["user", "replicaof", "rename-command"].contains(&name.as_str()) {
-                value.split(' ').collect()
-            } else {
-                vec![value.as_str()]
-            });
+            command.args(
+                if ["user", "replicaof", "rename-command"].contains(&name.as_str()) {
+                    value.split(' ').collect()
+                } else {
+                    vec![value.as_str()]
+                },
+            );
         }
         command.envs(self.environment.iter().map(|(name, value)| (name, value)));
-        command.stdin(Stdio::null()).stdout(Stdio::null()).stderr(Stdio::null());
+        command
+            .stdin(Stdio::null())
+            .stdout(Stdio::null())
+            .stderr(Stdio::null());
         tied::spawn(command).await
     }
 }
@@ -188,7 +230,9 @@ impl Server {
 
     /// The address that it tells others.
     pub fn announced(&self) -> String {
-        self.link.as_ref().map_or_else(|| self.address(), Proxy::address)
+        self.link
+            .as_ref()
+            .map_or_else(|| self.address(), Proxy::address)
     }
 
     /// The URL of database 0, as the user `default`.
@@ -198,7 +242,12 @@ impl Server {
 
     /// The same over another address: that of a proxy.
     pub fn url_at(&self, address: &str) -> String {
-        let password = self.options.password.as_ref().map(|password| format!(":{password}@")).unwrap_or_default();
+        let password = self
+            .options
+            .password
+            .as_ref()
+            .map(|password| format!(":{password}@"))
+            .unwrap_or_default();
         format!("redis://{password}{address}")
     }
 
@@ -212,7 +261,8 @@ impl Server {
         tied::end(&mut self.process.lock().unwrap());
     }
 
-    /// Starts the server again on its port, after [`Self::kill`] or instead of it; what it had in memory is lost.
+    /// Starts the server again on its port, after [`Self::kill`] or instead of it; what it had in
+    /// memory is lost.
     pub async fn restart(&self) {
         self.kill();
         // From a `SAVE` before: a restart with nothing means nothing.
@@ -227,7 +277,8 @@ impl Server {
         self.relaunch().await;
     }
 
-    /// Ends the server in order: it takes nothing any more, saves, and is gone. [`Self::relaunch`] brings it back with all that it had.
+    /// Ends the server in order: it takes nothing any more, saves, and is gone. [`Self::relaunch`]
+    /// brings it back with all that it had.
     pub async fn shut_down(&self) {
         // The answer is the end of the connection.
         let _ = self.query::<()>(redis::cmd("SHUTDOWN").arg("SAVE")).await;
@@ -239,7 +290,12 @@ impl Server {
     pub async fn relaunch(&self) {
         let process = self.options.launch(self.folder.path(), self.port).await;
         *self.process.lock().unwrap() = process;
-        assert!(self.comes_up().await, "the server doesn't come up again on port {}: {}", self.port, self.log());
+        assert!(
+            self.comes_up().await,
+            "the server doesn't come up again on port {}: {}",
+            self.port,
+            self.log()
+        );
     }
 
     /// Waits until this very process answers on the port; `false` when it ended instead.
@@ -250,10 +306,19 @@ impl Server {
             if self.process.lock().unwrap().try_wait().unwrap().is_some() {
                 return false;
             }
-            if self.info("server").await.is_some_and(|info| info.contains(&format!("process_id:{id}\r"))) {
+            if self
+                .info("server")
+                .await
+                .is_some_and(|info| info.contains(&format!("process_id:{id}\r")))
+            {
                 return true;
             }
-            assert!(begin.elapsed() < SOON, "no answer from redis-server on port {}: {}", self.port, self.log());
+            assert!(
+                begin.elapsed() < SOON,
+                "no answer from redis-server on port {}: {}",
+                self.port,
+                self.log()
+            );
             // The pause between two looks.
             tokio::time::sleep(Duration::from_millis(2)).await;
         }
@@ -261,7 +326,8 @@ impl Server {
 
     /// What the server wrote to its log, for messages.
     pub fn log(&self) -> String {
-        std::fs::read_to_string(self.folder.path().join("log")).unwrap_or_else(|why| why.to_string())
+        std::fs::read_to_string(self.folder.path().join("log"))
+            .unwrap_or_else(|why| why.to_string())
     }
 }
 
@@ -271,16 +337,18 @@ impl Drop for Server {
     }
 }
 
-/// A port that nobody listens on, and that no server or proxy of this process had before. Clients of ended tests still release locks and save
-/// results at the old ports.
+/// A port that nobody listens on, and that no server or proxy of this process had before. Clients
+/// of ended tests still release locks and save results at the old ports.
 ///
-/// From below the range of ephemeral ports (32768 and up): there, an outgoing connection could take the port of a server
-/// that is being restarted, and a client that tries to reach a dead server could connect to itself.
+/// From below the range of ephemeral ports (32768 and up): there, an outgoing connection could take
+/// the port of a server that is being restarted, and a client that tries to reach a dead server
+/// could connect to itself.
 pub fn free_port() -> u16 {
     static NEXT: AtomicU16 = AtomicU16::new(0);
     loop {
         // Test processes that run side by side begin far from each other.
-        let offset = std::process::id() % 20_000 * 12_361 + u32::from(NEXT.fetch_add(1, Ordering::Relaxed));
+        let offset =
+            std::process::id() % 20_000 * 12_361 + u32::from(NEXT.fetch_add(1, Ordering::Relaxed));
         let port = 12_000 + u16::try_from(offset % 20_000).unwrap();
         if TcpListener::bind(("127.0.0.1", port)).is_ok() {
             return port;

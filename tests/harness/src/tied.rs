@@ -9,16 +9,19 @@ use crate::runtime::on_runtime;
 
 /// A command whose process the kernel kills when the test process ends, however that ends.
 ///
-/// `setpriv` (util-linux, on every Debian) sets the parent-death signal and then becomes the program, so the process
-/// id is the program's. Setting it from here would take `unsafe` code between fork and exec. Without `setpriv` only the
-/// drop of what owns the process ends it.
+/// `setpriv` (util-linux, on every Debian) sets the parent-death signal and then becomes the
+/// program, so the process id is the program's. Setting it from here would take `unsafe` code
+/// between fork and exec. Without `setpriv` only the drop of what owns the process ends it.
 pub fn tied(program: impl AsRef<Path>) -> Command {
     with_privileges(&["--pdeathsig", "KILL"], program.as_ref())
 }
 
 /// The same for a program that refuses to run as root: then it runs as the user `postgres`.
 pub fn tied_as_postgres(program: impl AsRef<Path>) -> Command {
-    with_privileges(&[as_postgres(), &["--pdeathsig", "KILL"]].concat(), program.as_ref())
+    with_privileges(
+        &[as_postgres(), &["--pdeathsig", "KILL"]].concat(),
+        program.as_ref(),
+    )
 }
 
 /// The same for a program that cleans up after the end of the test process.
@@ -27,7 +30,17 @@ pub fn untied_as_postgres(program: impl AsRef<Path>) -> Command {
 }
 
 fn as_postgres() -> &'static [&'static str] {
-    if geteuid().is_root() { &["--reuid", "postgres", "--regid", "postgres", "--clear-groups"] } else { &[] }
+    if geteuid().is_root() {
+        &[
+            "--reuid",
+            "postgres",
+            "--regid",
+            "postgres",
+            "--clear-groups",
+        ]
+    } else {
+        &[]
+    }
 }
 
 fn with_privileges(arguments: &[&str], program: &Path) -> Command {
@@ -40,15 +53,19 @@ fn with_privileges(arguments: &[&str], program: &Path) -> Command {
 }
 
 pub(crate) fn on_path(name: &str) -> Option<PathBuf> {
-    std::env::split_paths(&std::env::var_os("PATH")?).find_map(|folder| folder.join(name).canonicalize().ok())
+    std::env::split_paths(&std::env::var_os("PATH")?)
+        .find_map(|folder| folder.join(name).canonicalize().ok())
 }
 
-/// Starts the process from a thread that lives as long as the test process: the kernel sends the parent-death signal
-/// when the *thread* that forked ends, and libtest gives each test a thread of its own.
+/// Starts the process from a thread that lives as long as the test process: the kernel sends the
+/// parent-death signal when the *thread* that forked ends, and libtest gives each test a thread of
+/// its own.
 pub async fn spawn(mut command: Command) -> Child {
     on_runtime(async move {
         let what = format!("{command:?}");
-        command.spawn().unwrap_or_else(|why| panic!("can't start {what}: {why} (`cargo xtask needs` installs it)"))
+        command.spawn().unwrap_or_else(|why| {
+            panic!("can't start {what}: {why} (`cargo xtask needs` installs it)")
+        })
     })
     .await
 }
@@ -57,20 +74,26 @@ pub async fn spawn(mut command: Command) -> Child {
 ///
 /// The signal alone wakes only one thread, and until that one gets a processor the others go on.
 pub fn stop(process: &Child) {
-    kill_process(id(process), Signal::STOP).expect("the process is there, since we haven't waited for it yet");
+    kill_process(id(process), Signal::STOP)
+        .expect("the process is there, since we haven't waited for it yet");
     waitid(WaitId::Pid(id(process)), WaitIdOptions::STOPPED).expect("a child of ours");
 }
 
 /// Lets a stopped process go on.
 pub fn cont(process: &Child) {
-    kill_process(id(process), Signal::CONT).expect("the process is there, since we haven't waited for it yet");
+    kill_process(id(process), Signal::CONT)
+        .expect("the process is there, since we haven't waited for it yet");
 }
 
 fn id(process: &Child) -> Pid {
-    i32::try_from(process.id()).ok().and_then(Pid::from_raw).expect("a process id")
+    i32::try_from(process.id())
+        .ok()
+        .and_then(Pid::from_raw)
+        .expect("a process id")
 }
 
-/// Kills a process and waits for its end, which SIGKILL makes a matter of milliseconds, also for a stopped process.
+/// Kills a process and waits for its end, which SIGKILL makes a matter of milliseconds, also for a
+/// stopped process.
 pub fn end(process: &mut Child) {
     // An error says that it has ended already.
     let _ = process.kill();

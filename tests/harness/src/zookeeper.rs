@@ -38,19 +38,30 @@ pub struct Options {
 
 impl Default for Options {
     fn default() -> Options {
-        Options { members: 3, has_links: false, config: String::new(), flags: String::new() }
+        Options {
+            members: 3,
+            has_links: false,
+            config: String::new(),
+            flags: String::new(),
+        }
     }
 }
 
 impl Options {
     pub fn single(config: &str) -> Options {
-        Options { members: 1, config: config.to_owned(), ..Options::default() }
+        Options {
+            members: 1,
+            config: config.to_owned(),
+            ..Options::default()
+        }
     }
 
     pub async fn start(self) -> ZooKeeper {
         let _turn = heavy_start().await;
         let folder = tempfile::tempdir().unwrap();
-        let ports: Vec<[u16; 3]> = (0..self.members).map(|_| [(); 3].map(|()| free_port())).collect();
+        let ports: Vec<[u16; 3]> = (0..self.members)
+            .map(|_| [(); 3].map(|()| free_port()))
+            .collect();
         let (mut members, mut links) = (Vec::new(), Vec::new());
         for (index, [client, ..]) in ports.iter().enumerate() {
             let data = folder.path().join(format!("m{index}"));
@@ -62,7 +73,9 @@ impl Options {
                 data.display(),
                 self.config
             );
-            for (other, [_, quorum, election]) in ports.iter().enumerate().filter(|_| self.members > 1) {
+            for (other, [_, quorum, election]) in
+                ports.iter().enumerate().filter(|_| self.members > 1)
+            {
                 let mut address = format!("127.0.0.1:{quorum}");
                 if self.has_links && other != index {
                     let link = Proxy::start_before(address, free_port()).await;
@@ -76,23 +89,46 @@ impl Options {
             let line = format!(
                 "{JAVA} {} -cp {} org.apache.zookeeper.server.quorum.QuorumPeerMain {}",
                 self.flags,
-                class_path(&["netty-codec", "netty-resolver", "netty-transport-native-unix-common"]),
+                class_path(&[
+                    "netty-codec",
+                    "netty-resolver",
+                    "netty-transport-native-unix-common"
+                ]),
                 file.display()
             );
             members.push(Daemon::start("java", words(&line), data.with_extension("log")).await);
         }
-        let addresses = ports.iter().map(|[client, ..]| format!("127.0.0.1:{client}")).collect();
-        let leads = |answer: &str| answer.contains("Mode: ").then(|| !answer.contains("Mode: follower"));
-        let quorum = Quorum { members, addresses, links, status: ("srvr", leads), folder };
+        let addresses = ports
+            .iter()
+            .map(|[client, ..]| format!("127.0.0.1:{client}"))
+            .collect();
+        let leads = |answer: &str| {
+            answer
+                .contains("Mode: ")
+                .then(|| !answer.contains("Mode: follower"))
+        };
+        let quorum = Quorum {
+            members,
+            addresses,
+            links,
+            status: ("srvr", leads),
+            folder,
+        };
         quorum.ready().await;
-        ZooKeeper { quorum, client: Mutex::default() }
+        ZooKeeper {
+            quorum,
+            client: Mutex::default(),
+        }
     }
 }
 
 /// ZooKeeper's jar, and these.
 pub fn class_path(jars: &[&str]) -> String {
-    let jars: Vec<_> =
-        ["zookeeper", "slf4j-simple"].iter().chain(jars).map(|jar| format!("/usr/share/java/{jar}.jar")).collect();
+    let jars: Vec<_> = ["zookeeper", "slf4j-simple"]
+        .iter()
+        .chain(jars)
+        .map(|jar| format!("/usr/share/java/{jar}.jar"))
+        .collect();
     jars.join(":")
 }
 
@@ -107,12 +143,15 @@ impl ZooKeeper {
         let synced = async {
             loop {
                 if let Some(client) = cached.take()
-                    && tokio::time::timeout(Duration::from_secs(5), client.sync("/")).await == Ok(Ok(()))
+                    && tokio::time::timeout(Duration::from_secs(5), client.sync("/")).await
+                        == Ok(Ok(()))
                 {
                     return cached.insert(client).clone();
                 }
-                let (hosts, connector) =
-                    (self.addresses.join(","), Client::connector().with_session_timeout(Duration::from_secs(40)));
+                let (hosts, connector) = (
+                    self.addresses.join(","),
+                    Client::connector().with_session_timeout(Duration::from_secs(40)),
+                );
                 *cached = on_runtime(async move { connector.connect(&hosts).await.ok() }).await;
             }
         };
@@ -134,12 +173,18 @@ async fn leaves(client: &Client, root: &str) -> Result<Vec<(String, Vec<u8>, Sta
     while !level.is_empty() {
         let paths = std::mem::take(&mut level);
         // The client sends each request at once.
-        let requests: Vec<_> =
-            paths.iter().map(|path| (path, client.get_data(path), client.list_children(path))).collect();
+        let requests: Vec<_> = paths
+            .iter()
+            .map(|path| (path, client.get_data(path), client.list_children(path)))
+            .collect();
         for (path, data, children) in requests {
             match (data.await, children.await) {
-                (Ok((data, stat)), Ok(children)) if children.is_empty() => found.push((path.clone(), data, stat)),
-                (Ok(_), Ok(children)) => level.extend(children.iter().map(|child| format!("{path}/{child}"))),
+                (Ok((data, stat)), Ok(children)) if children.is_empty() => {
+                    found.push((path.clone(), data, stat))
+                }
+                (Ok(_), Ok(children)) => {
+                    level.extend(children.iter().map(|child| format!("{path}/{child}")))
+                }
                 (Err(Error::NoNode), _) | (_, Err(Error::NoNode)) => {}
                 (Err(error), _) | (_, Err(error)) => return Err(error),
             }

@@ -53,7 +53,9 @@ async fn recover_borrows_what_the_body_owns() {
 
     #[allow(clippy::unused_async)]
     async fn take(order: &mut Order, lease: &Lease) -> Result<Option<String>, LockError> {
-        lease.ensure_held().map(|()| Some(std::mem::take(&mut order.0)))
+        lease
+            .ensure_held()
+            .map(|()| Some(std::mem::take(&mut order.0)))
     }
 
     assert_recovers(async || owned(order()).await).await;
@@ -105,8 +107,12 @@ fn a_blocking_function_recovers_without_a_runtime() {
     }
 
     let folder = tempfile::tempdir().unwrap();
-    let locks = LockManager::connect_blocking(format!("file://{}", folder.path().display())).unwrap();
-    assert!(matches!(pay(&locks, Err(PayError::Timeout)), Err(PayError::Timeout)));
+    let locks =
+        LockManager::connect_blocking(format!("file://{}", folder.path().display())).unwrap();
+    assert!(matches!(
+        pay(&locks, Err(PayError::Timeout)),
+        Err(PayError::Timeout)
+    ));
     assert_eq!(pay(&locks, Ok("second".to_owned())).unwrap(), "second");
 }
 
@@ -127,13 +133,24 @@ async fn definite_takes_alternatives_and_a_guard() {
 
     let calls = async {
         alternatives(PayError::Declined).await.unwrap_err();
-        alternatives(LockError::NotInstalled.into()).await.unwrap_err();
-        assert!(matches!(alternatives(PayError::Timeout).await, Err(PayError::Timeout)));
-        assert!(matches!(alternatives(PayError::Timeout).await, Err(PayError::Lock(LockError::InDoubt { .. }))));
+        alternatives(LockError::NotInstalled.into())
+            .await
+            .unwrap_err();
+        assert!(matches!(
+            alternatives(PayError::Timeout).await,
+            Err(PayError::Timeout)
+        ));
+        assert!(matches!(
+            alternatives(PayError::Timeout).await,
+            Err(PayError::Lock(LockError::InDoubt { .. }))
+        ));
     };
     LockManager::in_memory().scope(calls).await;
     let calls = async { [guard(402).await, guard(504).await, guard(402).await] };
-    assert_eq!(LockManager::in_memory().scope(calls).await, [Err(402), Err(504), Err(0)]);
+    assert_eq!(
+        LockManager::in_memory().scope(calls).await,
+        [Err(402), Err(504), Err(0)]
+    );
 }
 
 #[tokio::test]

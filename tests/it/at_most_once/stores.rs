@@ -2,7 +2,9 @@
 
 use std::time::{Duration, UNIX_EPOCH};
 
-use distlock::store::{Acquired, Answer, Boxed, Lock, Released, Renewed, Save, Store, StoreError, Unsupported};
+use distlock::store::{
+    Acquired, Answer, Boxed, Lock, Released, Renewed, Save, Store, StoreError, Unsupported,
+};
 use distlock::test_util::follow_tokio_clock;
 use distlock::{LockError, LockManager, MemoryStore, distributed_lock};
 use tokio::time::sleep;
@@ -46,34 +48,58 @@ impl Store for Minimal {
 
 async fn pay(locks: &LockManager, returned: Result<u32, PayError>) -> Result<u32, PayError> {
     let request = locks.lock("k").idempotent(DAY).at_most_once();
-    request.recover(20 * SECOND, || async { Ok(None) }).run(async { returned }).await
+    request
+        .recover(20 * SECOND, || async { Ok(None) })
+        .run(async { returned })
+        .await
 }
 
 #[tokio::test(start_paused = true)]
 async fn without_status_settle_counts_from_the_first_look() {
     follow_tokio_clock(UNIX_EPOCH);
-    let locks = LockManager::builder().store(Minimal::default()).build().await.unwrap();
+    let locks = LockManager::builder()
+        .store(Minimal::default())
+        .build()
+        .await
+        .unwrap();
     pay(&locks, Err(PayError::Timeout)).await.unwrap_err();
     for _ in 0..2 {
         sleep(19 * SECOND).await;
-        assert!(matches!(pay(&locks, Ok(1)).await, Err(PayError::Lock(error)) if error.is_transient()));
+        assert!(
+            matches!(pay(&locks, Ok(1)).await, Err(PayError::Lock(error)) if error.is_transient())
+        );
     }
     sleep(SECOND).await;
     assert_eq!(pay(&locks, Ok(1)).await.unwrap(), 1);
-    assert!(locks.doubts("").await.unwrap_err().to_string().contains("`Store::list_results`"));
+    assert!(
+        locks
+            .doubts("")
+            .await
+            .unwrap_err()
+            .to_string()
+            .contains("`Store::list_results`")
+    );
 }
 
 #[tokio::test(start_paused = true)]
 async fn a_store_that_replaces_no_result_fails_closed() {
     follow_tokio_clock(UNIX_EPOCH);
-    let store = Minimal { keeps_first_result: true, ..Minimal::default() };
+    let store = Minimal {
+        keeps_first_result: true,
+        ..Minimal::default()
+    };
     let locks = LockManager::builder().store(store).build().await.unwrap();
     pay(&locks, Err(PayError::Timeout)).await.unwrap_err();
     sleep(SECOND).await;
     pay(&locks, Ok(1)).await.unwrap_err();
     sleep(60 * SECOND).await;
-    let Err(PayError::Lock(error)) = pay(&locks, Ok(1)).await else { panic!("the function runs without its mark") };
-    assert!(!error.is_transient() && error.to_string().contains("`Store::release`"), "{error}");
+    let Err(PayError::Lock(error)) = pay(&locks, Ok(1)).await else {
+        panic!("the function runs without its mark")
+    };
+    assert!(
+        !error.is_transient() && error.to_string().contains("`Store::release`"),
+        "{error}"
+    );
 }
 
 /// Later versions have to read these texts.
@@ -86,14 +112,33 @@ async fn marks_of_format_1_are_read() {
 
     const ENDED: &str = r#"{"mark":1,"token":"6d0f8fad-d9cb-469f-a165-70867728950e","attempt":0,"owner":"web-1/3121","since":1798233849000,"ttl":5000,"keep":86400000,"fingerprint":"db7e43ce398a8d8c3893625fbc69d39f0ed427472b8777e293126e62d8c3db85","format":2,"function":"shop::pay","name":"pay","write":1,"state":"ended"}"#;
     let locks = LockManager::in_memory();
-    for (key, result) in [("order:1", ENDED), ("order:2", r#"{"mark":1,"state":"cleared"}"#), ("order:3", "damaged")] {
+    for (key, result) in [
+        ("order:1", ENDED),
+        ("order:2", r#"{"mark":1,"state":"cleared"}"#),
+        ("order:3", "damaged"),
+    ] {
         let key = format!("{key}%distlock.mark");
         let mut lock = Lock::new(&key, "", SECOND);
-        lock.save = Some(Save { result, keep: DAY, late: true });
+        lock.save = Some(Save {
+            result,
+            keep: DAY,
+            late: true,
+        });
         locks.store().renew(&[lock], &|_, _| ()).await;
     }
-    let Err(LockError::InDoubt { owner, since, .. }) = locks.scope(pay(1, 1200)).await else { panic!() };
-    assert_eq!((&*owner, since), ("web-1/3121", UNIX_EPOCH + Duration::from_secs(1_798_233_849)));
+    let Err(LockError::InDoubt { owner, since, .. }) = locks.scope(pay(1, 1200)).await else {
+        panic!()
+    };
+    assert_eq!(
+        (&*owner, since),
+        (
+            "web-1/3121",
+            UNIX_EPOCH + Duration::from_secs(1_798_233_849)
+        )
+    );
     assert_eq!(locks.scope(pay(2, 1200)).await.unwrap(), 1200);
-    assert!(matches!(locks.scope(pay(3, 1200)).await, Err(LockError::InDoubt { .. })));
+    assert!(matches!(
+        locks.scope(pay(3, 1200)).await,
+        Err(LockError::InDoubt { .. })
+    ));
 }

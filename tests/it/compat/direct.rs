@@ -3,7 +3,8 @@
 use std::sync::Mutex;
 
 use distlock::backend::{
-    Acquired, Attempt, Backend, CLAIM, Entry, FORGET, Fencing, Kind, Listener, MemoryBackend, PATIENCE, Released, Turn,
+    Acquired, Attempt, Backend, CLAIM, Entry, FORGET, Fencing, Kind, Listener, MemoryBackend,
+    PATIENCE, Released, Turn,
 };
 use distlock::{LockManager, Mode};
 use futures_util::FutureExt;
@@ -21,42 +22,77 @@ fn entry(value: &str) -> Entry<'_> {
 
 async fn held_by_anna() -> MemoryBackend {
     let backend = MemoryBackend::new();
-    assert_eq!(backend.acquire(entry(ANNA), Attempt::First, &mut None).await.unwrap(), Acquired::Granted(None));
+    assert_eq!(
+        backend
+            .acquire(entry(ANNA), Attempt::First, &mut None)
+            .await
+            .unwrap(),
+        Acquired::Granted(None)
+    );
     backend
 }
 
 #[test]
 fn queue_times_keep_their_values() {
-    assert_eq!([PATIENCE, CLAIM, FORGET].map(|time| time.as_millis()), [1_000, 1_000, 10_000]);
+    assert_eq!(
+        [PATIENCE, CLAIM, FORGET].map(|time| time.as_millis()),
+        [1_000, 1_000, 10_000]
+    );
 }
 
 #[tokio::test]
 async fn refusal_has_the_holders_value() {
-    let answer = held_by_anna().await.acquire(entry(BEN).returning_within(HOUR), Attempt::First, &mut None).await;
-    assert!(matches!(&answer, Ok(Acquired::Held { value, .. }) if value == ANNA), "{answer:?}");
+    let answer = held_by_anna()
+        .await
+        .acquire(entry(BEN).returning_within(HOUR), Attempt::First, &mut None)
+        .await;
+    assert!(
+        matches!(&answer, Ok(Acquired::Held { value, .. }) if value == ANNA),
+        "{answer:?}"
+    );
 }
 
 #[tokio::test]
 async fn only_the_holder_mints() {
     let backend = held_by_anna().await;
-    assert!(backend.mint(&[entry(ANNA).with_fencing(Fencing::ONE)]).await.unwrap().is_some());
-    assert!(backend.mint(&[entry(BEN).with_fencing(Fencing::ONE)]).await.unwrap().is_none());
+    assert!(
+        backend
+            .mint(&[entry(ANNA).with_fencing(Fencing::ONE)])
+            .await
+            .unwrap()
+            .is_some()
+    );
+    assert!(
+        backend
+            .mint(&[entry(BEN).with_fencing(Fencing::ONE)])
+            .await
+            .unwrap()
+            .is_none()
+    );
 }
 
 #[tokio::test]
 async fn token_of_several_keys_is_between_those_of_each() {
     let backend = MemoryBackend::new();
-    let entries = ["a", "b"].map(|key| Entry::new(key, ANNA, HOUR, HOUR).with_fencing(Fencing::ONE));
+    let entries =
+        ["a", "b"].map(|key| Entry::new(key, ANNA, HOUR, HOUR).with_fencing(Fencing::ONE));
     backend.acquire_all(&entries, &mut None).await.unwrap();
     let mint = async |entries| backend.mint(entries).await.unwrap().unwrap();
-    let tokens = [mint(&entries[1..]).await, mint(&entries).await, mint(&entries[..1]).await];
+    let tokens = [
+        mint(&entries[1..]).await,
+        mint(&entries).await,
+        mint(&entries[..1]).await,
+    ];
     assert!(tokens[0] < tokens[1] && tokens[1] < tokens[2], "{tokens:?}");
 }
 
 #[tokio::test]
 async fn waiter_leaves_the_queue_once() {
     let (backend, ben) = (held_by_anna().await, entry(BEN).with_waiter(MANAGER));
-    assert!(matches!(backend.wait(ben, &mut None).await, Ok(Turn::Waits { first: true, .. })));
+    assert!(matches!(
+        backend.wait(ben, &mut None).await,
+        Ok(Turn::Waits { first: true, .. })
+    ));
     assert_eq!(backend.release(ben).await.unwrap(), Released::Left);
     assert_eq!(backend.release(ben).await.unwrap(), Released::NotHeld);
 }
@@ -79,7 +115,10 @@ async fn release_notifies_the_first_waiter() {
     let (backend, notifications) = (held_by_anna().await, Notifications::default());
     let mut listening = Backend::listen(&backend, MANAGER, &notifications);
     assert!((&mut listening).now_or_never().is_none());
-    backend.wait(entry(BEN).with_waiter(MANAGER), &mut None).await.unwrap();
+    backend
+        .wait(entry(BEN).with_waiter(MANAGER), &mut None)
+        .await
+        .unwrap();
     backend.release(entry(ANNA)).await.unwrap();
     assert!(listening.now_or_never().is_none());
     assert_eq!(*notifications.0.lock().unwrap(), ["connected", &BEN[..36]]);
@@ -89,10 +128,25 @@ async fn release_notifies_the_first_waiter() {
 #[tokio::test]
 async fn backend_of_a_manager_releases_its_locks_by_value() {
     let server = Server::start().await;
-    let locks = LockManager::builder().url(server.url()).owner("anna").build().await.unwrap();
-    for (mode, kind, end) in [(Mode::Exclusive, Kind::Exclusive, "/"), (Mode::Read, Kind::Read, "")] {
+    let locks = LockManager::builder()
+        .url(server.url())
+        .owner("anna")
+        .build()
+        .await
+        .unwrap();
+    for (mode, kind, end) in [
+        (Mode::Exclusive, Kind::Exclusive, "/"),
+        (Mode::Read, Kind::Read, ""),
+    ] {
         let guard = locks.lock("k").mode(mode).acquire().await.unwrap();
         let value = format!("{}/anna{end}", guard.lease().token());
-        assert_eq!(locks.backend().release(entry(&value).with_kind(kind)).await.unwrap(), Released::Freed);
+        assert_eq!(
+            locks
+                .backend()
+                .release(entry(&value).with_kind(kind))
+                .await
+                .unwrap(),
+            Released::Freed
+        );
     }
 }

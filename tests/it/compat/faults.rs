@@ -3,7 +3,9 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use distlock::backend::{Attempt, Backend, BackendError, BoxFuture, Entry, MemoryBackend, Released, Route};
+use distlock::backend::{
+    Attempt, Backend, BackendError, BoxFuture, Entry, MemoryBackend, Released, Route,
+};
 use distlock::test_util::TestBackend;
 use distlock::{LockManager, LostReason};
 use harness::eventually::{eventually, soon};
@@ -18,11 +20,24 @@ use super::{HOUR, Wrapper, manager};
 #[case(BackendError::passing("loading"), 1, true)]
 #[case(BackendError::lasting("wrong password"), 1, false)]
 #[tokio::test]
-async fn error_kind_decides_on_retries(#[case] error: BackendError, #[case] retry: u32, #[case] succeeds: bool) {
+async fn error_kind_decides_on_retries(
+    #[case] error: BackendError,
+    #[case] retry: u32,
+    #[case] succeeds: bool,
+) {
     let (backend, is_passing) = (Wrapper::around(MemoryBackend::new()), error.is_passing());
     backend.state().error = Some(error);
-    let error = manager(backend).await.lock("k").retry(retry).acquire().await.err();
-    assert_eq!(error.map(|error| error.is_transient()), (!succeeds).then_some(is_passing));
+    let error = manager(backend)
+        .await
+        .lock("k")
+        .retry(retry)
+        .acquire()
+        .await
+        .err();
+    assert_eq!(
+        error.map(|error| error.is_transient()),
+        (!succeeds).then_some(is_passing)
+    );
 }
 
 #[tokio::test]
@@ -31,10 +46,23 @@ async fn request_that_arrives_after_its_release_is_undone() {
     let locks = manager(backend.clone()).await;
     backend.state().error = Some(BackendError::unanswered("timeout"));
     locks.lock("k").acquire().await.unwrap_err();
-    eventually("the release to be repeated", async || backend.state().releases >= 2).await;
+    eventually("the release to be repeated", async || {
+        backend.state().releases >= 2
+    })
+    .await;
     let value = backend.state().values[0].clone();
-    backend.acquire(Entry::new("k", &value, HOUR, HOUR), Attempt::First, &mut None).await.unwrap();
-    eventually("the lock to be free", async || locks.lock("k").acquire().await.is_ok()).await;
+    backend
+        .acquire(
+            Entry::new("k", &value, HOUR, HOUR),
+            Attempt::First,
+            &mut None,
+        )
+        .await
+        .unwrap();
+    eventually("the lock to be free", async || {
+        locks.lock("k").acquire().await.is_ok()
+    })
+    .await;
 }
 
 #[derive(Default)]
@@ -49,7 +77,10 @@ impl Route for Connection {
 
 #[tokio::test]
 async fn unanswered_request_is_released_over_its_route() {
-    let (backend, connection) = (Wrapper::around(MemoryBackend::new()), Arc::new(Connection::default()));
+    let (backend, connection) = (
+        Wrapper::around(MemoryBackend::new()),
+        Arc::new(Connection::default()),
+    );
     backend.state().error = Some(BackendError::unanswered("timeout"));
     backend.state().route = Some(connection.clone());
     let locks = manager(backend).await;
@@ -65,7 +96,9 @@ async fn unanswered_request_is_released_over_its_route() {
 #[tokio::test]
 async fn test_backend_fails_on_demand(#[case] fault: fn(&TestBackend), #[case] text: &str) {
     let backend = TestBackend::new();
-    let builder = LockManager::builder().backend(backend.clone()).command_timeout(Duration::from_millis(50));
+    let builder = LockManager::builder()
+        .backend(backend.clone())
+        .command_timeout(Duration::from_millis(50));
     let locks = builder.build().await.unwrap();
     fault(&backend);
     let error = locks.lock("k").acquire().await.unwrap_err();

@@ -14,13 +14,25 @@ use super::{HOUR, Map, Wrapper, manager};
 
 #[rstest]
 #[tokio::test]
-async fn lock_excludes_until_released(#[values(Map::default(), MemoryBackend::new())] inner: impl Backend) {
+async fn lock_excludes_until_released(
+    #[values(Map::default(), MemoryBackend::new())] inner: impl Backend,
+) {
     let locks = manager(Wrapper::around(inner)).await;
     let guard = locks.lock("b").acquire().await.unwrap();
     let error = locks.lock_all(["a", "b"]).acquire().await.unwrap_err();
-    assert!(matches!(&error, LockError::Busy { key, holder, .. } if key == "b" && holder == "anna"), "{error}");
+    assert!(
+        matches!(&error, LockError::Busy { key, holder, .. } if key == "b" && holder == "anna"),
+        "{error}"
+    );
     guard.release().await.unwrap();
-    locks.lock_all(["a", "b"]).acquire().await.unwrap().release().await.unwrap();
+    locks
+        .lock_all(["a", "b"])
+        .acquire()
+        .await
+        .unwrap()
+        .release()
+        .await
+        .unwrap();
 }
 
 #[rstest]
@@ -30,28 +42,51 @@ async fn waiter_gets_released_locks(
     #[values(vec!["b"], vec!["a", "b"])] keys: Vec<&str>,
 ) {
     let backend = Wrapper::around(inner);
-    let (one, other) = (manager(backend.clone()).await, manager(backend.clone()).await);
+    let (one, other) = (
+        manager(backend.clone()).await,
+        manager(backend.clone()).await,
+    );
     let guard = one.lock("b").acquire().await.unwrap();
     let waiter = tokio::spawn(other.lock_all(keys).wait(HOUR).acquire());
-    eventually("the waiter to ask again", async || backend.state().waits >= 3).await;
+    eventually("the waiter to ask again", async || {
+        backend.state().waits >= 3
+    })
+    .await;
     assert!(!waiter.is_finished());
     guard.release().await.unwrap();
-    soon("the lock", waiter).await.unwrap().unwrap().release().await.unwrap();
+    soon("the lock", waiter)
+        .await
+        .unwrap()
+        .unwrap()
+        .release()
+        .await
+        .unwrap();
 }
 
 #[rstest]
 #[tokio::test]
-async fn renewals_outlast_the_ttl(#[values(Map::default(), MemoryBackend::new())] inner: impl Backend) {
+async fn renewals_outlast_the_ttl(
+    #[values(Map::default(), MemoryBackend::new())] inner: impl Backend,
+) {
     let backend = Wrapper::around(inner);
     let locks = manager(backend.clone()).await;
-    let guard = locks.lock("k").ttl(crate::calls::SHORT).acquire().await.unwrap();
+    let guard = locks
+        .lock("k")
+        .ttl(crate::calls::SHORT)
+        .acquire()
+        .await
+        .unwrap();
     eventually("five renewals", async || backend.state().renewals >= 5).await;
     assert!(locks.lock("k").acquire().await.unwrap_err().is_busy());
     guard.release().await.unwrap();
 }
 
 #[distributed_lock(key = "order:<id>", manager = locks, wait = "1h", fencing_token = token)]
-async fn record_token(locks: &LockManager, id: u32, tokens: &Mutex<Vec<FencingToken>>) -> Result<(), LockError> {
+async fn record_token(
+    locks: &LockManager,
+    id: u32,
+    tokens: &Mutex<Vec<FencingToken>>,
+) -> Result<(), LockError> {
     tokio::task::yield_now().await;
     tokens.lock().unwrap().push(token);
     Ok(())
@@ -62,17 +97,34 @@ async fn record_token(locks: &LockManager, id: u32, tokens: &Mutex<Vec<FencingTo
 async fn fencing_tokens_rise(#[values(Map::default(), MemoryBackend::new())] inner: impl Backend) {
     let (backend, tokens) = (Wrapper::around(inner), Mutex::default());
     let managers = [manager(backend.clone()).await, manager(backend).await];
-    let calls = managers.iter().cycle().take(28).map(|locks| record_token(locks, 1, &tokens));
-    soon("all calls", join_all(calls)).await.into_iter().for_each(Result::unwrap);
+    let calls = managers
+        .iter()
+        .cycle()
+        .take(28)
+        .map(|locks| record_token(locks, 1, &tokens));
+    soon("all calls", join_all(calls))
+        .await
+        .into_iter()
+        .for_each(Result::unwrap);
     let tokens = tokens.into_inner().unwrap();
-    assert!(tokens.is_sorted_by(|earlier, later| earlier < later), "{tokens:?}");
+    assert!(
+        tokens.is_sorted_by(|earlier, later| earlier < later),
+        "{tokens:?}"
+    );
 }
 
 #[tokio::test]
 async fn nested_call_mints_a_fencing_token() {
-    let (locks, tokens) = (manager(Wrapper::around(MemoryBackend::new())).await, Mutex::default());
+    let (locks, tokens) = (
+        manager(Wrapper::around(MemoryBackend::new())).await,
+        Mutex::default(),
+    );
     record_token(&locks, 1, &tokens).await.unwrap();
-    locks.lock("order:1").run(record_token(&locks, 1, &tokens)).await.unwrap();
+    locks
+        .lock("order:1")
+        .run(record_token(&locks, 1, &tokens))
+        .await
+        .unwrap();
     let tokens = tokens.into_inner().unwrap();
     assert!(tokens[0] < tokens[1], "{tokens:?}");
 }
@@ -90,29 +142,63 @@ async fn exclusive_backend_refuses_shared_locks() {
 #[case(false, 1)]
 #[case(true, 4)]
 #[tokio::test]
-async fn retries_reuse_values_only_where_allowed(#[case] fresh_values: bool, #[case] distinct: usize) {
-    let backend = Wrapper::around(Map { fresh_values, ..Map::default() });
+async fn retries_reuse_values_only_where_allowed(
+    #[case] fresh_values: bool,
+    #[case] distinct: usize,
+) {
+    let backend = Wrapper::around(Map {
+        fresh_values,
+        ..Map::default()
+    });
     let locks = manager(backend.clone()).await;
     let _guard = locks.lock("k").acquire().await.unwrap();
     backend.state().values.clear();
     backend.state().error = Some(BackendError::unanswered("timeout"));
-    assert!(locks.lock("k").retry(3).acquire().await.unwrap_err().is_busy());
-    assert_eq!(backend.state().values.iter().collect::<HashSet<_>>().len(), distinct);
+    assert!(
+        locks
+            .lock("k")
+            .retry(3)
+            .acquire()
+            .await
+            .unwrap_err()
+            .is_busy()
+    );
+    assert_eq!(
+        backend.state().values.iter().collect::<HashSet<_>>().len(),
+        distinct
+    );
 }
 
 #[tokio::test]
 async fn managers_share_a_backend() {
     let one = LockManager::in_memory();
     let _guard = one.lock("k").acquire().await.unwrap();
-    assert!(manager(one.backend()).await.lock("k").acquire().await.unwrap_err().is_busy());
+    assert!(
+        manager(one.backend())
+            .await
+            .lock("k")
+            .acquire()
+            .await
+            .unwrap_err()
+            .is_busy()
+    );
 }
 
 #[tokio::test]
 async fn nested_call_is_reported_as_passed() {
     let (sender, kinds) = std::sync::mpsc::channel();
-    let builder = LockManager::builder().url("memory://").listener(move |event| drop(sender.send(event.kind.clone())));
+    let builder = LockManager::builder()
+        .url("memory://")
+        .listener(move |event| drop(sender.send(event.kind.clone())));
     let locks = builder.build().await.unwrap();
-    locks.lock("order:1").run(record_token(&locks, 1, &Mutex::default())).await.unwrap();
+    locks
+        .lock("order:1")
+        .run(record_token(&locks, 1, &Mutex::default()))
+        .await
+        .unwrap();
     let passed = discriminant(&LockEventKind::Passed);
-    eventually("the event", async || kinds.try_iter().any(|kind| discriminant(&kind) == passed)).await;
+    eventually("the event", async || {
+        kinds.try_iter().any(|kind| discriminant(&kind) == passed)
+    })
+    .await;
 }

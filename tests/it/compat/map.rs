@@ -6,7 +6,9 @@ use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::Instant;
 
 use distlock::FencingToken;
-use distlock::backend::{Acquired, Attempt, Backend, BackendError, BoxFuture, Entry, Released, Renewed, Route};
+use distlock::backend::{
+    Acquired, Attempt, Backend, BackendError, BoxFuture, Entry, Released, Renewed, Route,
+};
 
 #[derive(Debug, Default)]
 pub(super) struct Map {
@@ -25,15 +27,27 @@ impl Map {
     }
 
     fn set_end(&self, entry: &Entry<'_>, end: Instant) -> bool {
-        self.live().get_mut(entry.key).filter(|lock| lock.0 == entry.value).map(|lock| lock.1 = end).is_some()
+        self.live()
+            .get_mut(entry.key)
+            .filter(|lock| lock.0 == entry.value)
+            .map(|lock| lock.1 = end)
+            .is_some()
     }
 
     fn delete(&self, entry: &Entry<'_>) -> Released {
-        if self.set_end(entry, Instant::now()) { Released::Freed } else { Released::NotHeld }
+        if self.set_end(entry, Instant::now()) {
+            Released::Freed
+        } else {
+            Released::NotHeld
+        }
     }
 
     fn extend(&self, entry: &Entry<'_>) -> Renewed {
-        if self.set_end(entry, Instant::now() + entry.ttl) { Renewed::Extended } else { Renewed::NotHeld }
+        if self.set_end(entry, Instant::now() + entry.ttl) {
+            Renewed::Extended
+        } else {
+            Renewed::NotHeld
+        }
     }
 }
 
@@ -58,10 +72,20 @@ impl Backend for Map {
                 && (attempt == Attempt::First || value != entry.value)
                 && !self.overwrites
             {
-                return Ok(Acquired::Held { value: value.clone(), remaining: *end - Instant::now() });
+                return Ok(Acquired::Held {
+                    value: value.clone(),
+                    remaining: *end - Instant::now(),
+                });
             }
-            locks.insert(entry.key.to_owned(), (entry.value.to_owned(), Instant::now() + entry.ttl));
-            let token = entry.fencing.map(|fencing| self.tokens.fetch_add(fencing.count.into(), Ordering::SeqCst) + 1);
+            locks.insert(
+                entry.key.to_owned(),
+                (entry.value.to_owned(), Instant::now() + entry.ttl),
+            );
+            let token = entry.fencing.map(|fencing| {
+                self.tokens
+                    .fetch_add(fencing.count.into(), Ordering::SeqCst)
+                    + 1
+            });
             Ok(Acquired::Granted(token.and_then(FencingToken::new)))
         })
     }
@@ -70,11 +94,17 @@ impl Backend for Map {
         Box::pin(async move { Ok(self.delete(&entry)) })
     }
 
-    fn renew<'a>(&'a self, entries: &'a [Entry<'a>]) -> BoxFuture<'a, Vec<Result<Renewed, BackendError>>> {
+    fn renew<'a>(
+        &'a self,
+        entries: &'a [Entry<'a>],
+    ) -> BoxFuture<'a, Vec<Result<Renewed, BackendError>>> {
         Box::pin(async move { entries.iter().map(|entry| Ok(self.extend(entry))).collect() })
     }
 
-    fn release_all<'a>(&'a self, entries: &'a [Entry<'a>]) -> BoxFuture<'a, Vec<Result<Released, BackendError>>> {
+    fn release_all<'a>(
+        &'a self,
+        entries: &'a [Entry<'a>],
+    ) -> BoxFuture<'a, Vec<Result<Released, BackendError>>> {
         Box::pin(async move { entries.iter().map(|entry| Ok(self.delete(entry))).collect() })
     }
 }

@@ -5,7 +5,8 @@ use std::sync::{Arc, Mutex, MutexGuard};
 
 use distlock::FencingToken;
 use distlock::backend::{
-    Acquired, AcquiredAll, Attempt, Backend, BackendError, BoxFuture, Entry, Listener, Released, Renewed, Route, Turn,
+    Acquired, AcquiredAll, Attempt, Backend, BackendError, BoxFuture, Entry, Listener, Released,
+    Renewed, Route, Turn,
 };
 
 pub(super) struct Wrapper {
@@ -27,7 +28,10 @@ pub(super) struct State {
 
 impl Wrapper {
     pub(super) fn around(inner: impl Backend) -> Arc<Wrapper> {
-        Arc::new(Wrapper { inner: Box::new(inner), state: Mutex::default() })
+        Arc::new(Wrapper {
+            inner: Box::new(inner),
+            state: Mutex::default(),
+        })
     }
 
     pub(super) fn state(&self) -> MutexGuard<'_, State> {
@@ -90,7 +94,11 @@ impl Backend for Wrapper {
         self.inner.wait(entry, route)
     }
 
-    fn listen<'a>(&'a self, waiter: &'a str, listener: &'a dyn Listener) -> BoxFuture<'a, BackendError> {
+    fn listen<'a>(
+        &'a self,
+        waiter: &'a str,
+        listener: &'a dyn Listener,
+    ) -> BoxFuture<'a, BackendError> {
         self.inner.listen(waiter, listener)
     }
 
@@ -102,7 +110,10 @@ impl Backend for Wrapper {
         self.inner.acquire_all(entries, route)
     }
 
-    fn mint<'a>(&'a self, entries: &'a [Entry<'a>]) -> BoxFuture<'a, Result<Option<FencingToken>, BackendError>> {
+    fn mint<'a>(
+        &'a self,
+        entries: &'a [Entry<'a>],
+    ) -> BoxFuture<'a, Result<Option<FencingToken>, BackendError>> {
         self.inner.mint(entries)
     }
 
@@ -111,12 +122,18 @@ impl Backend for Wrapper {
         self.inner.release(entry)
     }
 
-    fn renew<'a>(&'a self, entries: &'a [Entry<'a>]) -> BoxFuture<'a, Vec<Result<Renewed, BackendError>>> {
+    fn renew<'a>(
+        &'a self,
+        entries: &'a [Entry<'a>],
+    ) -> BoxFuture<'a, Vec<Result<Renewed, BackendError>>> {
         self.state().renewals += 1;
         self.inner.renew(entries)
     }
 
-    fn release_all<'a>(&'a self, entries: &'a [Entry<'a>]) -> BoxFuture<'a, Vec<Result<Released, BackendError>>> {
+    fn release_all<'a>(
+        &'a self,
+        entries: &'a [Entry<'a>],
+    ) -> BoxFuture<'a, Vec<Result<Released, BackendError>>> {
         self.state().releases += 1;
         self.inner.release_all(entries)
     }

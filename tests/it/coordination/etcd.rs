@@ -17,12 +17,18 @@ async fn single() -> (Etcd, LockManager) {
 
 async fn run(etcd: &Etcd, line: &str) {
     let mut command = etcd.etcdctl(line);
-    let output = tokio::task::spawn_blocking(move || command.output().unwrap()).await.unwrap();
+    let output = tokio::task::spawn_blocking(move || command.output().unwrap())
+        .await
+        .unwrap();
     assert!(output.status.success(), "{line}: {output:?}");
 }
 
 async fn revision(etcd: &Etcd) -> u64 {
-    etcd.post("maintenance/status", &json!({})).await["header"]["revision"].as_str().unwrap().parse().unwrap()
+    etcd.post("maintenance/status", &json!({})).await["header"]["revision"]
+        .as_str()
+        .unwrap()
+        .parse()
+        .unwrap()
 }
 
 #[tokio::test]
@@ -37,7 +43,11 @@ async fn etcdctl_lock_is_excluded() {
 #[tokio::test]
 async fn nested_names_are_separate_locks() {
     let (_etcd, locks) = single().await;
-    let _guards = (hold(locks.lock("a/b")).await, hold(locks.lock("a")).await, hold(locks.lock("a%2Fb")).await);
+    let _guards = (
+        hold(locks.lock("a/b")).await,
+        hold(locks.lock("a")).await,
+        hold(locks.lock("a%2Fb")).await,
+    );
     release(hold(locks.lock("%tokens").fencing_token(true)).await).await;
 }
 
@@ -45,7 +55,10 @@ async fn nested_names_are_separate_locks() {
 async fn tokens_and_silent_holders() {
     let (etcd, locks) = single().await;
     tokens_are_above_the_time(&locks).await;
-    a_silent_holder_is_evicted_after_its_ttl(&etcd.addresses[0], |address| format!("etcd://{address}")).await;
+    a_silent_holder_is_evicted_after_its_ttl(&etcd.addresses[0], |address| {
+        format!("etcd://{address}")
+    })
+    .await;
 }
 
 #[tokio::test]
@@ -61,8 +74,15 @@ async fn a_frozen_member_is_passed_over() {
     silent.blackhole();
     // Each lock manager begins at a random member.
     for _ in 0..8 {
-        release(hold(connect(format!("etcd://{},{}", silent.address(), etcd.addresses[0])).await.lock("k")).await)
-            .await;
+        release(
+            hold(
+                connect(format!("etcd://{},{}", silent.address(), etcd.addresses[0]))
+                    .await
+                    .lock("k"),
+            )
+            .await,
+        )
+        .await;
     }
 }
 
@@ -70,7 +90,10 @@ async fn a_frozen_member_is_passed_over() {
 async fn a_compaction_hides_no_release() {
     let (etcd, locks) = single().await;
     let proxy = Proxy::start_before(etcd.addresses[0].clone(), free_port()).await;
-    let (guard, other) = (hold(locks.lock("k")).await, connect(format!("etcd://{}", proxy.address())).await);
+    let (guard, other) = (
+        hold(locks.lock("k")).await,
+        connect(format!("etcd://{}", proxy.address())).await,
+    );
     let waiter = tokio::spawn(hold(other.lock("k").wait(LONG)));
     eventually("the waiter", async || etcd.list("lock:k/").await.len() == 2).await;
     proxy.refuse().await;
@@ -91,7 +114,13 @@ async fn concurrent_calls_share_transactions_and_leases() {
     let winners = join_all((0..50).map(|_| locks.lock("one").acquire())).await;
     assert_eq!(winners.iter().flatten().count(), 1);
     assert!(revision(&etcd).await - before < 128);
-    assert!(etcd.post("lease/leases", &json!({})).await["leases"].as_array().unwrap().len() < 20);
+    assert!(
+        etcd.post("lease/leases", &json!({})).await["leases"]
+            .as_array()
+            .unwrap()
+            .len()
+            < 20
+    );
 }
 
 /// For a user other than root, a current etcd checks the rights to all keys of a lease at each put.
@@ -99,13 +128,29 @@ async fn concurrent_calls_share_transactions_and_leases() {
 async fn with_a_login_a_lease_has_few_keys() {
     let etcd = Options::single("").start().await;
     let locks = connect(format!("etcd://app:password@{}", etcd.addresses[0])).await;
-    let _guard = hold(locks.lock_all((0..256).map(|key| key.to_string())).ttl(FOR_EVER)).await;
+    let _guard = hold(
+        locks
+            .lock_all((0..256).map(|key| key.to_string()))
+            .ttl(FOR_EVER),
+    )
+    .await;
     let mut sizes = Vec::new();
-    for lease in etcd.post("lease/leases", &json!({})).await["leases"].as_array().unwrap() {
-        let lease = etcd.post("lease/timetolive", &json!({ "ID": lease["ID"], "keys": true })).await;
+    for lease in etcd.post("lease/leases", &json!({})).await["leases"]
+        .as_array()
+        .unwrap()
+    {
+        let lease = etcd
+            .post(
+                "lease/timetolive",
+                &json!({ "ID": lease["ID"], "keys": true }),
+            )
+            .await;
         sizes.push(lease["keys"].as_array().map_or(0, Vec::len));
     }
-    assert!(sizes.iter().sum::<usize>() >= 256 && sizes.iter().all(|keys| *keys <= 50), "{sizes:?}");
+    assert!(
+        sizes.iter().sum::<usize>() >= 256 && sizes.iter().all(|keys| *keys <= 50),
+        "{sizes:?}"
+    );
 }
 
 #[tokio::test]
@@ -116,9 +161,14 @@ async fn a_request_that_the_server_has_not_looked_at_is_sent_again() {
     }
     /// Resets the stream whose frame has the key, with the code `REFUSED_STREAM`.
     fn refuse(frames: &[u8]) -> Vec<u8> {
-        let (frame, rest) = frames.split_at(9 + usize::from(u16::from_be_bytes([frames[1], frames[2]])));
+        let (frame, rest) =
+            frames.split_at(9 + usize::from(u16::from_be_bytes([frames[1], frames[2]])));
         let has_the_key = frame.windows(7).any(|text| text == b"crossed");
-        if has_the_key { vec![0, 0, 4, 3, 0, 0, 0, 0, frame[8], 0, 0, 0, 7] } else { refuse(rest) }
+        if has_the_key {
+            vec![0, 0, 4, 3, 0, 0, 0, 0, frame[8], 0, 0, 0, 7]
+        } else {
+            refuse(rest)
+        }
     }
     let etcd = Options::single("").start().await;
     let proxy = Proxy::start_before(etcd.addresses[0].clone(), free_port()).await;
@@ -135,8 +185,17 @@ async fn a_request_that_the_server_has_not_looked_at_is_sent_again() {
 async fn a_damaged_base_fails_fenced_calls_and_frees_their_keys() {
     let (etcd, locks) = single().await;
     etcd.put("lock:%tokens", "damaged").await;
-    let error = locks.lock("k").fencing_token(true).wait(FOR_EVER).acquire().await.unwrap_err();
-    assert!(!error.is_transient() && error.to_string().contains("restore or delete it"), "{error}");
+    let error = locks
+        .lock("k")
+        .fencing_token(true)
+        .wait(FOR_EVER)
+        .acquire()
+        .await
+        .unwrap_err();
+    assert!(
+        !error.is_transient() && error.to_string().contains("restore or delete it"),
+        "{error}"
+    );
     assert_eq!(etcd.list("lock:k/").await, []);
 }
 
@@ -146,8 +205,16 @@ async fn watches_leave_streams_for_transactions() {
     let locks = connect(etcd.url()).await;
     let keys = || (0..20).map(|key| key.to_string());
     let guard = hold(locks.lock_all(keys())).await;
-    let waiters: Vec<_> = keys().map(|key| tokio::spawn(hold(locks.lock(key).wait(LONG)))).collect();
-    let nodes = async || etcd.list("lock:").await.iter().filter(|(name, _)| name.contains("/distlock.")).count();
+    let waiters: Vec<_> = keys()
+        .map(|key| tokio::spawn(hold(locks.lock(key).wait(LONG))))
+        .collect();
+    let nodes = async || {
+        etcd.list("lock:")
+            .await
+            .iter()
+            .filter(|(name, _)| name.contains("/distlock."))
+            .count()
+    };
     eventually("the waiters", async || nodes().await == 40).await;
     release(guard).await;
     assert!(join_all(waiters).await.iter().all(Result::is_ok));
@@ -157,11 +224,20 @@ async fn watches_leave_streams_for_transactions() {
 async fn a_revoked_lease_ends_only_its_locks() {
     let (etcd, locks) = single().await;
     let guard = hold(locks.lock("k").ttl(FOR_EVER)).await;
-    for lease in etcd.post("lease/leases", &json!({})).await["leases"].as_array().unwrap() {
+    for lease in etcd.post("lease/leases", &json!({})).await["leases"]
+        .as_array()
+        .unwrap()
+    {
         etcd.post("lease/revoke", lease).await;
     }
     release(hold(locks.lock("next").ttl(FOR_EVER)).await).await;
-    assert!(matches!(guard.release().await, Err(LockError::Lost { reason: LostReason::Gone, .. })));
+    assert!(matches!(
+        guard.release().await,
+        Err(LockError::Lost {
+            reason: LostReason::Gone,
+            ..
+        })
+    ));
 }
 
 #[tokio::test]
@@ -180,48 +256,97 @@ async fn the_longest_result_is_saved() {
 async fn a_result_is_revoked_after_its_hours(#[values((600, 2), (7_200, 4))] case: (u64, u32)) {
     let (seconds, hours) = case;
     let (etcd, locks) = single().await;
-    eventually("the first hour", async || etcd.list("lock:%hour").await.len() == 2).await;
-    locks.lock("k").idempotent(Duration::from_secs(seconds)).run(async { Ok::<_, LockError>(1) }).await.unwrap();
+    eventually("the first hour", async || {
+        etcd.list("lock:%hour").await.len() == 2
+    })
+    .await;
+    locks
+        .lock("k")
+        .idempotent(Duration::from_secs(seconds))
+        .run(async { Ok::<_, LockError>(1) })
+        .await
+        .unwrap();
     for hour in 1..=hours {
         assert_eq!(etcd.list("lock:%results/").await.len(), 1, "in hour {hour}");
         etcd.delete("lock:%hour").await;
         let _starting = connect(etcd.url()).await;
-        eventually("the next hour", async || etcd.list("lock:%hour").await.len() == 2).await;
+        eventually("the next hour", async || {
+            etcd.list("lock:%hour").await.len() == 2
+        })
+        .await;
         if hour == hours {
-            eventually("the revocation", async || etcd.list("lock:%results/").await.is_empty()).await;
+            eventually("the revocation", async || {
+                etcd.list("lock:%results/").await.is_empty()
+            })
+            .await;
         }
     }
 }
 
 #[tokio::test]
 async fn a_full_quota_names_compaction_and_allows_releases() {
-    let etcd = Options::single("--quota-backend-bytes 300000").start().await;
+    let etcd = Options::single("--quota-backend-bytes 300000")
+        .start()
+        .await;
     let locks = connect(etcd.url()).await;
     let guard = hold(locks.lock("held").ttl(FOR_EVER)).await;
-    etcd.etcdctl("put filler").arg("x".repeat(100_000)).output().unwrap();
+    etcd.etcdctl("put filler")
+        .arg("x".repeat(100_000))
+        .output()
+        .unwrap();
     eventually("the alarm", async || {
-        etcd.etcdctl("put filler").arg("x".repeat(100_000)).output().unwrap();
+        etcd.etcdctl("put filler")
+            .arg("x".repeat(100_000))
+            .output()
+            .unwrap();
         locks.ping().await.is_err()
     })
     .await;
     let (refused, released) = tokio::join!(locks.lock("k").wait(LONG).acquire(), guard.release());
     let error = refused.unwrap_err();
-    assert!(!error.is_transient() && error.to_string().contains("--auto-compaction-retention"), "{error}");
+    assert!(
+        !error.is_transient() && error.to_string().contains("--auto-compaction-retention"),
+        "{error}"
+    );
     released.unwrap();
 }
 
 #[tokio::test]
 async fn logins_expire_and_rotate() {
     let (etcd, anonymous) = single().await;
-    for line in ["user add root:root", "user add app:first", "role add locks", "user grant-role app locks"] {
+    for line in [
+        "user add root:root",
+        "user add app:first",
+        "role add locks",
+        "user grant-role app locks",
+    ] {
         run(&etcd, line).await;
     }
-    run(&etcd, "role grant-permission locks --prefix readwrite lock:").await;
+    run(
+        &etcd,
+        "role grant-permission locks --prefix readwrite lock:",
+    )
+    .await;
     run(&etcd, "auth enable").await;
     let url = |login: &str| format!("etcd://{login}@{}", etcd.addresses[0]);
-    assert!(anonymous.ping().await.unwrap_err().to_string().contains("a user and a password"));
-    is_refused(builder(url(&format!("app:{SECRET}"))), "authentication failed").await;
-    is_refused(builder(url("app:first")).prefix("other:"), "`readwrite` on the prefix").await;
+    assert!(
+        anonymous
+            .ping()
+            .await
+            .unwrap_err()
+            .to_string()
+            .contains("a user and a password")
+    );
+    is_refused(
+        builder(url(&format!("app:{SECRET}"))),
+        "authentication failed",
+    )
+    .await;
+    is_refused(
+        builder(url("app:first")).prefix("other:"),
+        "`readwrite` on the prefix",
+    )
+    .await;
 
     let (password, current) = tokio::sync::watch::channel("first");
     let locks = builder(url("app"))
@@ -232,11 +357,20 @@ async fn logins_expire_and_rotate() {
     let guard = hold(locks.lock("k").fencing_token(true)).await;
     password.send_replace("second");
     // This also ends the user's tokens.
-    for line in ["user delete app", "user add app:second", "user grant-role app locks"] {
+    for line in [
+        "user delete app",
+        "user add app:second",
+        "user grant-role app locks",
+    ] {
         run(&etcd, &format!("--user root:root {line}")).await;
     }
     let waiter = tokio::spawn(async move {
-        locks.lock("k").wait(LONG).idempotent(2 * 3_600 * TIMEOUT).run(async { Ok::<_, LockError>(1) }).await
+        locks
+            .lock("k")
+            .wait(LONG)
+            .idempotent(2 * 3_600 * TIMEOUT)
+            .run(async { Ok::<_, LockError>(1) })
+            .await
     });
     release(guard).await;
     waiter.await.unwrap().unwrap();
@@ -245,20 +379,34 @@ async fn logins_expire_and_rotate() {
 #[tokio::test]
 async fn tls_verifies_both_sides() {
     let (files, port) = (Certificates::new(), free_port());
-    let [authority, certificate, key, client, client_key, stranger] =
-        ["ca.pem", "cert.pem", "key.pem", "client.pem", "client.key", "stranger.pem"].map(|name| files.path(name));
+    let [authority, certificate, key, client, client_key, stranger] = [
+        "ca.pem",
+        "cert.pem",
+        "key.pem",
+        "client.pem",
+        "client.key",
+        "stranger.pem",
+    ]
+    .map(|name| files.path(name));
     let flags = format!(
         "--listen-client-urls {{client}},https://127.0.0.1:{port} --cert-file {certificate} --key-file {key} --trusted-ca-file {authority} --client-cert-auth"
     );
     let _etcd = Options::single(&flags).start().await;
     let url = |parameters: &str| format!("etcds://127.0.0.1:{port}?{parameters}");
-    let locks = connect(url(&format!("cacert={authority}&cert={client}&key={client_key}"))).await;
+    let locks = connect(url(&format!(
+        "cacert={authority}&cert={client}&key={client_key}"
+    )))
+    .await;
     release(hold(locks.lock("k")).await).await;
     let with_pem = builder(url(""))
         .root_certificates(files.pem("ca.pem"))
         .client_certificate(files.pem("client.pem"), files.pem("client.key"));
     with_pem.build().await.unwrap();
     is_refused(builder(url(&format!("cacert={stranger}"))), "certificate").await;
-    is_refused(builder(url(&format!("cacert={authority}"))), "client certificate").await;
+    is_refused(
+        builder(url(&format!("cacert={authority}"))),
+        "client certificate",
+    )
+    .await;
     is_refused(builder(format!("etcd://127.0.0.1:{port}")), "expects TLS").await;
 }

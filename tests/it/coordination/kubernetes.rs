@@ -18,7 +18,8 @@ async fn on_one_server() {
         the_scheduler_is_excluded(&cluster, &locks),
         Box::pin(kubectl_proxy_brings_a_kubeconfig(&cluster, &locks)),
         a_new_process_takes_over_by_the_servers_clock(&cluster),
-        a_silent_holder_is_evicted_after_its_ttl(&cluster.address, |address| cluster.url_at("shop", address)),
+        a_silent_holder_is_evicted_after_its_ttl(&cluster.address, |address| cluster
+            .url_at("shop", address)),
         tokens_are_above_the_time(&locks),
         a_renewal_in_flight_keeps_its_node(&locks),
         logins_rotate_and_refusals_name_their_fix(&cluster),
@@ -32,7 +33,11 @@ async fn on_one_server() {
 }
 
 async fn lease(cluster: &Kubernetes, namespace: &str, name: &str) -> Option<Value> {
-    cluster.leases(namespace).await.into_iter().find(|lease| lease["metadata"]["name"] == name)
+    cluster
+        .leases(namespace)
+        .await
+        .into_iter()
+        .find(|lease| lease["metadata"]["name"] == name)
 }
 
 /// Each rule has its verbs, and the names of its Leases if it isn't for all.
@@ -58,14 +63,30 @@ fn write_kubeconfig(cluster: &Kubernetes) {
 async fn kubectl_proxy_brings_a_kubeconfig(cluster: &Kubernetes, locks: &LockManager) {
     let port = free_port();
     let mut command = tied::tied(program("kubectl"));
-    command.args(["--kubeconfig", &cluster.files.path("kubeconfig"), "--cache-dir", &cluster.files.path("cache")]);
-    command.args(words(&format!("proxy --address=127.0.0.1 --port={port} --api-prefix=/clusters/it/")));
+    command.args([
+        "--kubeconfig",
+        &cluster.files.path("kubeconfig"),
+        "--cache-dir",
+        &cluster.files.path("cache"),
+    ]);
+    command.args(words(&format!(
+        "proxy --address=127.0.0.1 --port={port} --api-prefix=/clusters/it/"
+    )));
     let mut proxy = Peer::start(command).await;
     proxy.until_it_prints("Starting to serve").await;
-    let laptop = connect(format!("kubernetes://shop?server=http://127.0.0.1:{port}/clusters/it")).await;
+    let laptop = connect(format!(
+        "kubernetes://shop?server=http://127.0.0.1:{port}/clusters/it"
+    ))
+    .await;
     let guard = hold(locks.lock("proxied")).await;
-    assert_eq!(holder(&laptop, "proxied").await, holder(locks, "proxied").await);
-    let (next, ()) = tokio::join!(hold(laptop.lock("proxied").ttl(SHORT).wait(LONG)), release(guard));
+    assert_eq!(
+        holder(&laptop, "proxied").await,
+        holder(locks, "proxied").await
+    );
+    let (next, ()) = tokio::join!(
+        hold(laptop.lock("proxied").ttl(SHORT).wait(LONG)),
+        release(guard)
+    );
     // Only renewals keep the lock for so long.
     tokio::time::sleep(2 * SHORT).await;
     release(next).await;
@@ -88,9 +109,18 @@ async fn the_scheduler_is_excluded(cluster: &Kubernetes, locks: &LockManager) {
     scheduler.until_it_prints("uccessfully acquired").await;
 
     // Its own duration counts, and its renewals.
-    let error = locks.lock("job").ttl(SHORT / 2).wait(2 * SHORT).acquire().await.unwrap_err();
+    let error = locks
+        .lock("job")
+        .ttl(SHORT / 2)
+        .wait(2 * SHORT)
+        .acquire()
+        .await
+        .unwrap_err();
     let identity = lease(cluster, "shop", "job").await.unwrap()["spec"]["holderIdentity"].take();
-    assert!(matches!(&error, LockError::Busy { holder, .. } if identity == **holder), "{error}");
+    assert!(
+        matches!(&error, LockError::Busy { holder, .. } if identity == **holder),
+        "{error}"
+    );
     drop(scheduler);
     release(hold(locks.lock("job").wait(LONG)).await).await;
     assert_eq!(
@@ -100,97 +130,179 @@ async fn the_scheduler_is_excluded(cluster: &Kubernetes, locks: &LockManager) {
     );
 }
 
-/// A cron job has observed nothing, and makes one attempt. The holder's `renewTime` alone ends no Lease.
+/// A cron job has observed nothing, and makes one attempt. The holder's `renewTime` alone ends no
+/// Lease.
 async fn a_new_process_takes_over_by_the_servers_clock(cluster: &Kubernetes) {
     cluster.create_namespace("jobs").await;
     let crashed = async |name: &str, seconds: u32, labels: Value| {
         let spec = json!({ "holderIdentity": "crashed", "leaseDurationSeconds": seconds, "renewTime": "2001-01-01T00:00:00.000000Z" });
         cluster
-            .create(&leases_path("jobs"), json!({ "metadata": { "name": name, "labels": labels }, "spec": spec }))
+            .create(
+                &leases_path("jobs"),
+                json!({ "metadata": { "name": name, "labels": labels }, "spec": spec }),
+            )
             .await;
     };
     let ours = json!({ "app.kubernetes.io/managed-by": "distlock" });
-    for (name, seconds, labels) in
-        [("left", 1, &ours), ("held", 600, &ours), ("foreign", 1, &json!({})), ("nightly", 1, &json!({}))]
-    {
+    for (name, seconds, labels) in [
+        ("left", 1, &ours),
+        ("held", 600, &ours),
+        ("foreign", 1, &json!({})),
+        ("nightly", 1, &json!({})),
+    ] {
         crashed(name, seconds, labels.clone()).await;
     }
     for (name, year) in [("old-outcome", 2001), ("outcome", 2999)] {
         let annotations = json!({ "distlock/result": "{}", "distlock/expires": format!("{year}-01-01T00:00:00Z") });
         let metadata = json!({ "name": name, "labels": ours, "annotations": annotations });
-        cluster.create(&leases_path("jobs"), json!({ "metadata": metadata, "spec": {} })).await;
+        cluster
+            .create(
+                &leases_path("jobs"),
+                json!({ "metadata": metadata, "spec": {} }),
+            )
+            .await;
     }
-    let gets = async |key| connect(cluster.url("jobs")).await.lock(key).acquire().await.is_ok();
+    let gets = async |key| {
+        connect(cluster.url("jobs"))
+            .await
+            .lock(key)
+            .acquire()
+            .await
+            .is_ok()
+    };
     eventually("a takeover", async || gets("nightly").await).await;
     assert!(!gets("held").await);
     // A lock manager sweeps when it starts, and spares a Lease in the second of its end.
     let is_swept = async || {
         let _sweeps = connect(cluster.url("jobs")).await;
         tokio::time::sleep(Duration::from_millis(500)).await; // The sweep runs in the background.
-        lease(cluster, "jobs", "left").await.is_none() && lease(cluster, "jobs", "old-outcome").await.is_none()
+        lease(cluster, "jobs", "left").await.is_none()
+            && lease(cluster, "jobs", "old-outcome").await.is_none()
     };
     eventually("the sweep", is_swept).await;
     for name in ["held", "foreign", "outcome"] {
-        assert!(lease(cluster, "jobs", name).await.is_some(), "`{name}` was swept");
+        assert!(
+            lease(cluster, "jobs", name).await.is_some(),
+            "`{name}` was swept"
+        );
     }
 }
 
 async fn logins_rotate_and_refusals_name_their_fix(cluster: &Kubernetes) {
-    let (accounts, file) = ("/api/v1/namespaces/shop/serviceaccounts", cluster.files.path("account-token"));
+    let (accounts, file) = (
+        "/api/v1/namespaces/shop/serviceaccounts",
+        cluster.files.path("account-token"),
+    );
     let new_token = async || {
-        cluster.request("DELETE", &format!("{accounts}/app"), None).await;
-        cluster.create(accounts, json!({ "metadata": { "name": "app" } })).await;
-        let issued = cluster.create(&format!("{accounts}/app/token"), json!({ "spec": {} })).await;
+        cluster
+            .request("DELETE", &format!("{accounts}/app"), None)
+            .await;
+        cluster
+            .create(accounts, json!({ "metadata": { "name": "app" } }))
+            .await;
+        let issued = cluster
+            .create(&format!("{accounts}/app/token"), json!({ "spec": {} }))
+            .await;
         std::fs::write(&file, issued["status"]["token"].as_str().unwrap()).unwrap();
     };
     let url = |namespace: &str, login: String| {
-        format!("kubernetes://{namespace}?server={}&cacert={}&{login}", cluster.address, cluster.files.path("ca.pem"))
+        format!(
+            "kubernetes://{namespace}?server={}&cacert={}&{login}",
+            cluster.address,
+            cluster.files.path("ca.pem")
+        )
     };
     new_token().await;
     let locks = connect(url("shop", format!("token_file={file}"))).await;
     std::fs::write(&file, SECRET).unwrap();
     is_refused(builder(url("shop", format!("token_file={file}"))), "401").await;
-    cluster.request("DELETE", &format!("{accounts}/app"), None).await;
-    eventually("the old token to fail", async || locks.ping().await.is_err()).await;
+    cluster
+        .request("DELETE", &format!("{accounts}/app"), None)
+        .await;
+    eventually("the old token to fail", async || {
+        locks.ping().await.is_err()
+    })
+    .await;
     // Each 401 ends the connection that they share.
     for refused in join_all((0..16).map(|_| locks.status("k"))).await {
-        assert!(refused.as_ref().is_err_and(|error| error.to_string().contains("401")), "{refused:?}");
+        assert!(
+            refused
+                .as_ref()
+                .is_err_and(|error| error.to_string().contains("401")),
+            "{refused:?}"
+        );
     }
     new_token().await;
     eventually("the new token to work", async || locks.ping().await.is_ok()).await;
 
     let [certificate, key] = ["client.pem", "client.key"].map(|name| cluster.files.path(name));
-    release(hold(connect(url("shop", format!("cert={certificate}&key={key}"))).await.lock("by-certificate")).await)
-        .await;
+    release(
+        hold(
+            connect(url("shop", format!("cert={certificate}&key={key}")))
+                .await
+                .lock("by-certificate"),
+        )
+        .await,
+    )
+    .await;
     is_refused(builder(cluster.url("default")), "a Role must grant").await;
     cluster.create_namespace("weak").await;
-    set_role(cluster, "weak", &[(&["get", "list", "create", "update", "delete"], &[])]).await;
+    set_role(
+        cluster,
+        "weak",
+        &[(&["get", "list", "create", "update", "delete"], &[])],
+    )
+    .await;
     let lacks_patch = async || {
-        builder(cluster.url("weak")).build().await.is_err_and(|error| error.to_string().contains("cannot patch"))
+        builder(cluster.url("weak"))
+            .build()
+            .await
+            .is_err_and(|error| error.to_string().contains("cannot patch"))
     };
     eventually("the missing right to show", lacks_patch).await;
     std::fs::write(&file, ADMIN_TOKEN).unwrap();
-    is_refused(builder(url("missing", format!("token_file={file}"))), "\"missing\" not found").await;
+    is_refused(
+        builder(url("missing", format!("token_file={file}"))),
+        "\"missing\" not found",
+    )
+    .await;
 }
 
 async fn a_deleted_lease_stays_deleted(cluster: &Kubernetes, locks: &LockManager) {
     let guard = hold(locks.lock("deleted").ttl(SHORT)).await;
-    cluster.request("DELETE", &format!("{}/deleted", leases_path("shop")), None).await.unwrap();
+    cluster
+        .request("DELETE", &format!("{}/deleted", leases_path("shop")), None)
+        .await
+        .unwrap();
     soon("the loss", guard.lease().lost()).await;
     assert_eq!(lease(cluster, "shop", "deleted").await, None);
 }
 
 async fn odd_leases_do_not_block_their_key(cluster: &Kubernetes, locks: &LockManager) {
     let guard = hold(locks.lock("finalized").ttl(FOR_EVER)).await;
-    let mut finalized = cluster.request("GET", &format!("{}/finalized", leases_path("shop")), None).await.unwrap();
+    let mut finalized = cluster
+        .request("GET", &format!("{}/finalized", leases_path("shop")), None)
+        .await
+        .unwrap();
     finalized["metadata"]["finalizers"] = json!(["example.com/backup"]);
-    cluster.request("PUT", &format!("{}/finalized", leases_path("shop")), Some(finalized)).await.unwrap();
+    cluster
+        .request(
+            "PUT",
+            &format!("{}/finalized", leases_path("shop")),
+            Some(finalized),
+        )
+        .await
+        .unwrap();
     release(guard).await;
     release(hold(locks.lock("finalized")).await).await;
     let found = lease(cluster, "shop", "finalized").await.unwrap();
-    assert!(found["metadata"]["deletionTimestamp"].is_null() && found["spec"]["leaseTransitions"] == 1, "{found}");
+    assert!(
+        found["metadata"]["deletionTimestamp"].is_null() && found["spec"]["leaseTransitions"] == 1,
+        "{found}"
+    );
 
-    let endless = json!({ "metadata": { "name": "endless" }, "spec": { "holderIdentity": "gone" } });
+    let endless =
+        json!({ "metadata": { "name": "endless" }, "spec": { "holderIdentity": "gone" } });
     cluster.create(&leases_path("shop"), endless).await;
     assert_eq!(holder(locks, "endless").await, "gone");
     release(hold(locks.lock("endless").wait(LONG)).await).await;
@@ -198,32 +310,63 @@ async fn odd_leases_do_not_block_their_key(cluster: &Kubernetes, locks: &LockMan
 
 async fn a_role_may_name_its_leases(cluster: &Kubernetes) {
     cluster.create_namespace("named").await;
-    set_role(cluster, "named", &[(&["create"], &[]), (&["get", "patch", "delete"], &["job"])]).await;
+    set_role(
+        cluster,
+        "named",
+        &[(&["create"], &[]), (&["get", "patch", "delete"], &["job"])],
+    )
+    .await;
     let before = connect(cluster.url("named")).await;
-    eventually("the Role to apply", async || before.status("other").await.is_err()).await;
+    eventually("the Role to apply", async || {
+        before.status("other").await.is_err()
+    })
+    .await;
     let locks = connect(cluster.url("named")).await;
     release(hold(locks.lock("job")).await).await;
-    let error = locks.lock("job").fencing_token(true).acquire().await.unwrap_err();
-    assert!(error.to_string().contains("need the Lease `distlock-tokens`"), "{error}");
+    let error = locks
+        .lock("job")
+        .fencing_token(true)
+        .acquire()
+        .await
+        .unwrap_err();
+    assert!(
+        error
+            .to_string()
+            .contains("need the Lease `distlock-tokens`"),
+        "{error}"
+    );
     let error = locks.lock("other").acquire().await.unwrap_err();
     assert!(error.to_string().contains("the Lease `other`"), "{error}");
     assert_eq!(lease(cluster, "named", "other").await, None);
 }
 
-/// Some clusters have the time in nanoseconds as their `resourceVersion`. After a restart, etcd goes on from its last compaction.
+/// Some clusters have the time in nanoseconds as their `resourceVersion`. After a restart, etcd
+/// goes on from its last compaction.
 #[tokio::test]
 async fn tokens_rise_with_versions_of_19_digits() {
     const REVISION: u64 = 1_768_821_682_186_527_019;
     let cluster = Kubernetes::start().await;
     cluster.create_namespace("shop").await;
-    let (one, other) = (connect(cluster.url("shop")).await, connect(cluster.url("shop")).await);
+    let (one, other) = (
+        connect(cluster.url("shop")).await,
+        connect(cluster.url("shop")).await,
+    );
     let mut last = token(&one).await;
 
     cluster.server.kill();
-    cluster.etcd.post("kv/compaction", &json!({ "revision": 2, "physical": true })).await;
-    let (file, mark) = (cluster.etcd.folder.path().join("m0/member/snap/db"), b"finishedCompactRev");
+    cluster
+        .etcd
+        .post("kv/compaction", &json!({ "revision": 2, "physical": true }))
+        .await;
+    let (file, mark) = (
+        cluster.etcd.folder.path().join("m0/member/snap/db"),
+        b"finishedCompactRev",
+    );
     let has_mark = |data: &[u8]| data.windows(mark.len()).any(|text| text == mark);
-    eventually("the compaction on the disk", async || has_mark(&std::fs::read(&file).unwrap())).await;
+    eventually("the compaction on the disk", async || {
+        has_mark(&std::fs::read(&file).unwrap())
+    })
+    .await;
     cluster.etcd.members[0].kill();
     let mut data = std::fs::read(&file).unwrap();
     for at in 0..data.len() {
@@ -239,8 +382,21 @@ async fn tokens_rise_with_versions_of_19_digits() {
         let next = token(locks).await;
         assert!(next > std::mem::replace(&mut last, next));
     }
-    let tokens = cluster.request("GET", &format!("{}/distlock-tokens", leases_path("shop")), None).await.unwrap();
-    assert_eq!(tokens["metadata"]["resourceVersion"].as_str().unwrap().len(), 19);
+    let tokens = cluster
+        .request(
+            "GET",
+            &format!("{}/distlock-tokens", leases_path("shop")),
+            None,
+        )
+        .await
+        .unwrap();
+    assert_eq!(
+        tokens["metadata"]["resourceVersion"]
+            .as_str()
+            .unwrap()
+            .len(),
+        19
+    );
     join_all((0..32).map(|key| hold(one.lock(format!("key-{key}")).fencing_token(true)))).await;
     tokens_are_above_the_time(&one).await;
 }

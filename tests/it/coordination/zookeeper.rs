@@ -21,16 +21,27 @@ async fn single() -> (ZooKeeper, LockManager) {
 }
 
 async fn nodes(server: &ZooKeeper, key: &str) -> usize {
-    server.list(&format!("/distlock/{key}")).await.iter().filter(|(path, ..)| path.contains("-lock-")).count()
+    server
+        .list(&format!("/distlock/{key}"))
+        .await
+        .iter()
+        .filter(|(path, ..)| path.contains("-lock-"))
+        .count()
 }
 
 #[tokio::test]
 async fn curators_mutex_is_excluded() {
     let (server, locks) = single().await;
     let mut peer = tied::tied("java");
-    let jars = class_path(&["curator-client", "curator-framework", "curator-recipes", "guava"]);
+    let jars = class_path(&[
+        "curator-client",
+        "curator-framework",
+        "curator-recipes",
+        "guava",
+    ]);
     let source = concat!(env!("CARGO_MANIFEST_DIR"), "/it/coordination/Curator.java");
-    peer.args(words(JAVA)).args(["-cp", &jars, source, &server.addresses[0], "/distlock/job"]);
+    peer.args(words(JAVA))
+        .args(["-cp", &jars, source, &server.addresses[0], "/distlock/job"]);
     excludes_both_ways(&locks, peer, async || nodes(&server, "job").await).await;
 }
 
@@ -46,30 +57,65 @@ async fn tokens_and_silent_holders() {
 
 #[tokio::test]
 async fn a_failover_loses_nothing() {
-    let ensemble = Options { config: "maxSessionTimeout=600000".to_owned(), ..Options::default() }.start().await;
-    locks_survive_each_member(&ensemble, &format!("{}?session_timeout=600", ensemble.url())).await;
+    let ensemble = Options {
+        config: "maxSessionTimeout=600000".to_owned(),
+        ..Options::default()
+    }
+    .start()
+    .await;
+    locks_survive_each_member(
+        &ensemble,
+        &format!("{}?session_timeout=600", ensemble.url()),
+    )
+    .await;
 }
 
 #[tokio::test]
 async fn limits_are_errors_that_name_their_fix() {
     let server = Options::single("").start().await;
     let locks = connect(server.url()).await;
-    let error = locks.lock("k").ttl(36 * TIMEOUT).acquire().await.unwrap_err();
+    let error = locks
+        .lock("k")
+        .ttl(36 * TIMEOUT)
+        .acquire()
+        .await
+        .unwrap_err();
     assert!(
         matches!(&error, LockError::InvalidOption { option: "ttl", reason, .. } if reason.contains("session_timeout")),
         "{error}"
     );
     let asks_for_more = connect(format!("{}?session_timeout=100", server.url())).await;
-    let error = asks_for_more.lock("k").ttl(LONG).wait(LONG).acquire().await.unwrap_err();
-    assert!(!error.is_transient() && error.to_string().contains("maxSessionTimeout"), "{error}");
+    let error = asks_for_more
+        .lock("k")
+        .ttl(LONG)
+        .wait(LONG)
+        .acquire()
+        .await
+        .unwrap_err();
+    assert!(
+        !error.is_transient() && error.to_string().contains("maxSessionTimeout"),
+        "{error}"
+    );
 
     let longest = "r".repeat((512 << 10) - 2);
     pay(&locks, "fits", longest.clone()).await.unwrap();
     assert!(pay(&locks, "fits", String::new()).await.unwrap() == longest);
     pay(&locks, "too long", longest + "r").await.unwrap();
-    assert!(matches!(pay(&locks, "too long", String::new()).await, Err(LockError::UnreadableResult { .. })));
+    assert!(matches!(
+        pay(&locks, "too long", String::new()).await,
+        Err(LockError::UnreadableResult { .. })
+    ));
 
-    for key in ["..", ".", "a/b", "a", "\u{1f512}", "\0", "%results", "zookeeper"] {
+    for key in [
+        "..",
+        ".",
+        "a/b",
+        "a",
+        "\u{1f512}",
+        "\0",
+        "%results",
+        "zookeeper",
+    ] {
         assert_eq!(pay(&locks, key, key.to_owned()).await.unwrap(), key);
         drop(hold(locks.lock(key)).await);
     }
@@ -78,7 +124,11 @@ async fn limits_are_errors_that_name_their_fix() {
 #[tokio::test]
 async fn a_session_stays_within_one_packet() {
     let (server, locks) = single().await;
-    let call = |call: usize| locks.lock_all((0..256).map(move |key| format!("{call:03}{key:-<197}"))).acquire();
+    let call = |call: usize| {
+        locks
+            .lock_all((0..256).map(move |key| format!("{call:03}{key:-<197}")))
+            .acquire()
+    };
     let mut guards = Vec::new();
     let error = loop {
         match call(guards.len()).await {
@@ -86,7 +136,11 @@ async fn a_session_stays_within_one_packet() {
             Err(error) => break error,
         }
     };
-    assert!(guards.len() == 7 && error.to_string().contains("one ZooKeeper session"), "{}: {error}", guards.len());
+    assert!(
+        guards.len() == 7 && error.to_string().contains("one ZooKeeper session"),
+        "{}: {error}",
+        guards.len()
+    );
     release(guards.pop().unwrap()).await;
     drop(call(99).await.unwrap());
     drop(server);
@@ -102,27 +156,56 @@ async fn a_lost_answer_leaves_no_second_node() {
     assert_eq!(nodes(&server, "retried").await, 1);
     release(guard).await;
     proxy.arm("-lock-", 0, Trip::LoseReply(TIMEOUT));
-    assert!(locks.lock("given-up").acquire().await.unwrap_err().is_transient());
+    assert!(
+        locks
+            .lock("given-up")
+            .acquire()
+            .await
+            .unwrap_err()
+            .is_transient()
+    );
     locks.shutdown(LONG).await;
-    eventually("the release", async || nodes(&server, "given-up").await == 0).await;
+    eventually("the release", async || {
+        nodes(&server, "given-up").await == 0
+    })
+    .await;
 }
 
 /// The ttl outlasts the test, and there is no renewal that would notice.
 #[tokio::test]
 async fn the_end_of_a_session_stops_its_functions() {
     let server = Options::single("maxSessionTimeout=900000").start().await;
-    // A ZooKeeper that is still loading its data leaves connections open and silent, so only the timeout ends such an attempt.
+    // A ZooKeeper that is still loading its data leaves connections open and silent, so only the
+    // timeout ends such an attempt.
     let url = format!("{}?session_timeout=900", server.url());
-    let locks = builder(url).connect_timeout(LONG / 6).build().await.unwrap();
-    let call = |key| locks.lock(key).ttl(FOR_EVER).run(pending::<Result<(), LockError>>());
+    let locks = builder(url)
+        .connect_timeout(LONG / 6)
+        .build()
+        .await
+        .unwrap();
+    let call = |key| {
+        locks
+            .lock(key)
+            .ttl(FOR_EVER)
+            .run(pending::<Result<(), LockError>>())
+    };
     let calls = [tokio::spawn(call("a")), tokio::spawn(call("b"))];
-    eventually("both locks", async || nodes(&server, "a").await + nodes(&server, "b").await == 2).await;
+    eventually("both locks", async || {
+        nodes(&server, "a").await + nodes(&server, "b").await == 2
+    })
+    .await;
     // A server without its data knows no session. It refuses clients that have seen later writes.
     server.members[0].kill();
     std::fs::remove_dir_all(server.folder.path().join("m0/version-2")).unwrap();
     server.restart().await;
     for call in calls {
-        assert!(matches!(soon("the loss", call).await.unwrap(), Err(LockError::Lost { reason: LostReason::Gone, .. })));
+        assert!(matches!(
+            soon("the loss", call).await.unwrap(),
+            Err(LockError::Lost {
+                reason: LostReason::Gone,
+                ..
+            })
+        ));
     }
     release(hold(locks.lock("a").wait(LONG)).await).await;
 }
@@ -130,11 +213,21 @@ async fn the_end_of_a_session_stops_its_functions() {
 #[tokio::test]
 async fn expired_results_are_deleted() {
     let (server, locks) = single().await;
-    let save = |key: usize, keep| locks.lock(key.to_string()).idempotent(keep).run(async { Ok::<_, LockError>(1) });
+    let save = |key: usize, keep| {
+        locks
+            .lock(key.to_string())
+            .idempotent(keep)
+            .run(async { Ok::<_, LockError>(1) })
+    };
     let saves = (0..1_000).map(|key| save(key, if key % 2 == 0 { TIMEOUT } else { FOR_EVER }));
     futures_util::future::try_join_all(saves).await.unwrap();
     let count = async |keep: &str| {
-        server.list("/distlock/%results").await.iter().filter(|(_, data, _)| data.starts_with(keep.as_bytes())).count()
+        server
+            .list("/distlock/%results")
+            .await
+            .iter()
+            .filter(|(_, data, _)| data.starts_with(keep.as_bytes()))
+            .count()
     };
     // Each lock manager begins with a random folder.
     let mut managers = Vec::new();
@@ -154,16 +247,33 @@ async fn a_login_protects_the_nodes() {
         "Server { org.apache.zookeeper.server.auth.DigestLoginModule required user_app=\"right\"; };",
     )
     .unwrap();
-    let options = Options::single("authProvider.1=org.apache.zookeeper.server.auth.SASLAuthenticationProvider");
-    let server =
-        Options { flags: format!("-Djava.security.auth.login.config={}", jaas.display()), ..options }.start().await;
-    for (auth, wrong_password) in [("digest", "not authorized"), ("sasl", "authentication failed")] {
-        let url = |password| format!("zookeeper://app:{password}@{}/shop/{auth}?auth={auth}", server.addresses[0]);
+    let options = Options::single(
+        "authProvider.1=org.apache.zookeeper.server.auth.SASLAuthenticationProvider",
+    );
+    let server = Options {
+        flags: format!("-Djava.security.auth.login.config={}", jaas.display()),
+        ..options
+    }
+    .start()
+    .await;
+    for (auth, wrong_password) in [
+        ("digest", "not authorized"),
+        ("sasl", "authentication failed"),
+    ] {
+        let url = |password| {
+            format!(
+                "zookeeper://app:{password}@{}/shop/{auth}?auth={auth}",
+                server.addresses[0]
+            )
+        };
         let locks = connect(url("right")).await;
         pay(&locks, "k", String::new()).await.unwrap();
         let _guard = hold(locks.lock("k").fencing_token(true)).await;
         let stranger: Client = server.client().await;
-        assert_eq!(stranger.list_children(&format!("/shop/{auth}/k")).await, Err(Error::NoAuth));
+        assert_eq!(
+            stranger.list_children(&format!("/shop/{auth}/k")).await,
+            Err(Error::NoAuth)
+        );
         is_refused(builder(url(SECRET)), wrong_password).await;
     }
 }
@@ -171,19 +281,38 @@ async fn a_login_protects_the_nodes() {
 #[tokio::test]
 async fn tls_verifies_both_sides() {
     let (files, port) = (Certificates::new(), free_port());
-    std::fs::write(files.path("server.pem"), [files.pem("key.pem"), files.pem("cert.pem")].concat()).unwrap();
-    let [authority, own, client, key, stranger] =
-        ["ca.pem", "server.pem", "client.pem", "client.key", "stranger.pem"].map(|name| files.path(name));
+    std::fs::write(
+        files.path("server.pem"),
+        [files.pem("key.pem"), files.pem("cert.pem")].concat(),
+    )
+    .unwrap();
+    let [authority, own, client, key, stranger] = [
+        "ca.pem",
+        "server.pem",
+        "client.pem",
+        "client.key",
+        "stranger.pem",
+    ]
+    .map(|name| files.path(name));
     let config = format!(
         "secureClientPort={port}\nsecureClientPortAddress=127.0.0.1\nserverCnxnFactory=org.apache.zookeeper.server.NettyServerCnxnFactory\n\
          ssl.keyStore.location={own}\nssl.trustStore.location={authority}\nssl.hostnameVerification=false"
     );
     let _server = Options::single(&config).start().await;
-    eventually("the port with TLS", async || std::net::TcpStream::connect(("127.0.0.1", port)).is_ok()).await;
+    eventually("the port with TLS", async || {
+        std::net::TcpStream::connect(("127.0.0.1", port)).is_ok()
+    })
+    .await;
     let url = |parameters: String| builder(format!("zookeepers://127.0.0.1:{port}?{parameters}"));
-    let locks = url(format!("cacert={authority}&cert={client}&key={key}")).build().await.unwrap();
+    let locks = url(format!("cacert={authority}&cert={client}&key={key}"))
+        .build()
+        .await
+        .unwrap();
     release(hold(locks.lock("k")).await).await;
-    for wrong in [format!("cacert={stranger}&cert={client}&key={key}"), format!("cacert={authority}")] {
+    for wrong in [
+        format!("cacert={stranger}&cert={client}&key={key}"),
+        format!("cacert={authority}"),
+    ] {
         is_refused(url(wrong), "certificate").await;
     }
 }
@@ -192,11 +321,22 @@ async fn tls_verifies_both_sides() {
 #[tokio::test]
 async fn only_own_parents_are_deleted() {
     let flags = "-Dznode.container.checkIntervalMs=3600000".to_owned();
-    let server = Options { flags, ..Options::single("") }.start().await;
-    let (locks, client) = (connect(format!("{}/fleet", server.url())).await, server.client().await);
+    let server = Options {
+        flags,
+        ..Options::single("")
+    }
+    .start()
+    .await;
+    let (locks, client) = (
+        connect(format!("{}/fleet", server.url())).await,
+        server.client().await,
+    );
     let theirs = [("bus", "line 7"), ("empty", ""), ("alike", "distlocK")];
     for (key, data) in theirs {
-        client.create(&format!("/fleet/{key}"), data.as_bytes(), &PERSISTENT).await.unwrap();
+        client
+            .create(&format!("/fleet/{key}"), data.as_bytes(), &PERSISTENT)
+            .await
+            .unwrap();
     }
     for key in ["bus", "empty", "alike", "ours"] {
         let reader = || hold(locks.lock(key).mode(distlock::Mode::Read));
@@ -204,14 +344,25 @@ async fn only_own_parents_are_deleted() {
             release(guard).await;
         }
         // A nested call saves its result while the lock stays.
-        locks.lock(key).run(pay(&locks, key, String::new())).await.unwrap();
+        locks
+            .lock(key)
+            .run(pay(&locks, key, String::new()))
+            .await
+            .unwrap();
         let readers = [reader().await, reader().await];
         futures_util::future::join_all(readers.map(release)).await;
     }
-    eventually("our parent to go", async || client.check_stat("/fleet/ours").await == Ok(None)).await;
+    eventually("our parent to go", async || {
+        client.check_stat("/fleet/ours").await == Ok(None)
+    })
+    .await;
     for (key, data) in theirs {
         let (found, stat) = client.get_data(&format!("/fleet/{key}")).await.unwrap();
-        assert_eq!((found.as_slice(), stat.version, stat.num_children), (data.as_bytes(), 0, 0), "{key}");
+        assert_eq!(
+            (found.as_slice(), stat.version, stat.num_children),
+            (data.as_bytes(), 0, 0),
+            "{key}"
+        );
     }
 }
 
@@ -220,7 +371,10 @@ async fn a_tenant_needs_rights_only_on_its_subtree() {
     let server = Options::single("").start().await;
     let client = server.client().await;
     client.create("/shop", &[], &PERSISTENT).await.unwrap();
-    client.set_acl("/", &Acls::anyone_read(), None).await.unwrap();
+    client
+        .set_acl("/", &Acls::anyone_read(), None)
+        .await
+        .unwrap();
     for root in ["shop/locks", "shop/team/locks", "shop"] {
         release(hold(connect(format!("{}/{root}", server.url())).await.lock("k")).await).await;
     }
@@ -228,11 +382,26 @@ async fn a_tenant_needs_rights_only_on_its_subtree() {
 
 #[tokio::test]
 async fn local_sessions_name_their_fix() {
-    let ensemble = Options { config: "localSessionsEnabled=true".to_owned(), ..Options::default() }.start().await;
+    let ensemble = Options {
+        config: "localSessionsEnabled=true".to_owned(),
+        ..Options::default()
+    }
+    .start()
+    .await;
     for address in &ensemble.addresses {
-        let call =
-            async { builder(format!("zookeeper://{address}")).build().await?.lock("k").wait(LONG).acquire().await };
+        let call = async {
+            builder(format!("zookeeper://{address}"))
+                .build()
+                .await?
+                .lock("k")
+                .wait(LONG)
+                .acquire()
+                .await
+        };
         let error = call.await.unwrap_err();
-        assert!(!error.is_transient() && error.to_string().contains("localSessionsUpgradingEnabled"), "{error}");
+        assert!(
+            !error.is_transient() && error.to_string().contains("localSessionsUpgradingEnabled"),
+            "{error}"
+        );
     }
 }

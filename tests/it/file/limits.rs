@@ -10,17 +10,31 @@ use crate::calls::SHORT;
 /// A role: makes many calls with few descriptors, and then holds locks without any.
 #[tokio::main(flavor = "current_thread")]
 pub(crate) async fn work_within_limits(arguments: &[&str]) {
-    setrlimit(Resource::Nofile, Rlimit { current: Some(256), ..getrlimit(Resource::Nofile) }).unwrap();
+    setrlimit(
+        Resource::Nofile,
+        Rlimit {
+            current: Some(256),
+            ..getrlimit(Resource::Nofile)
+        },
+    )
+    .unwrap();
     umask(Mode::from_raw_mode(0o777));
     let locks = connect(arguments[0]).await;
     for (calls, keys) in [(64, 4), (64, 4), (1, 256), (1, 256)] {
-        let call = |call| locks.lock_all((0..keys).map(|key| format!("{call}:{key}"))).fencing_token(true);
-        try_join_all((0..calls).map(|number| call(number).run(async { Ok::<_, LockError>(()) }))).await.unwrap();
+        let call = |call| {
+            locks
+                .lock_all((0..keys).map(|key| format!("{call}:{key}")))
+                .fencing_token(true)
+        };
+        try_join_all((0..calls).map(|number| call(number).run(async { Ok::<_, LockError>(()) })))
+            .await
+            .unwrap();
     }
     let plain = hold(locks.lock("plain").ttl(SHORT)).await;
     let fenced = hold(locks.lock("fenced").ttl(SHORT).fencing_token(true)).await;
     let mut files = Vec::new();
-    // Only renewals keep the locks for so long. Meanwhile, the application takes each descriptor that is free.
+    // Only renewals keep the locks for so long. Meanwhile, the application takes each descriptor
+    // that is free.
     for _ in 0..12 {
         files.extend(std::iter::from_fn(|| File::open("/").ok()));
         tokio::time::sleep(SHORT / 10).await;
@@ -32,10 +46,13 @@ pub(crate) async fn work_within_limits(arguments: &[&str]) {
 #[tokio::test]
 async fn neither_few_descriptors_nor_a_umask_fail_a_call() {
     let folder = Folder::new();
-    let ended = Child::spawn("file: work within limits", &[&(folder.url() + "/below")]).await.wait().await;
+    let ended = Child::spawn("file: work within limits", &[&(folder.url() + "/below")])
+        .await
+        .wait()
+        .await;
     assert!(ended.status.success(), "{}", ended.output);
     let (root, file) = (folder.root(), folder.files("below").remove(0));
-    let modes =
-        [&root, &root.join("below"), file.parent().unwrap(), &file].map(|path| path.metadata().unwrap().mode() & 0o777);
+    let modes = [&root, &root.join("below"), file.parent().unwrap(), &file]
+        .map(|path| path.metadata().unwrap().mode() & 0o777);
     assert_eq!(modes, [0o755, 0o700, 0o700, 0o600]);
 }

@@ -12,18 +12,34 @@ pub(super) async fn exclusive_lock_excludes_every_mode(Fixture { locks, .. }: &F
         assert_held(locks.lock(key).permits(3).acquire().await);
         assert_held(locks.lock_all(["free", key]).acquire().await);
         let idempotent = locks.lock(key).idempotent(DAY).run(async { Ok(()) }).await;
-        assert!(idempotent.as_ref().is_err_and(LockError::is_busy), "{idempotent:?}");
+        assert!(
+            idempotent.as_ref().is_err_and(LockError::is_busy),
+            "{idempotent:?}"
+        );
     }
 }
 
 pub(super) async fn readers_admit_only_readers(Fixture { locks, .. }: &Fixture) {
-    locks.lock("held:readers").mode(Mode::Read).acquire().await.unwrap().release().await.unwrap();
+    locks
+        .lock("held:readers")
+        .mode(Mode::Read)
+        .acquire()
+        .await
+        .unwrap()
+        .release()
+        .await
+        .unwrap();
     assert_held(locks.lock("held:readers").acquire().await);
     assert_held(locks.lock("held:readers").permits(3).acquire().await);
 }
 
 pub(super) async fn held_permits_count(Fixture { locks, .. }: &Fixture) {
-    let third = locks.lock("held:permits").permits(3).acquire().await.unwrap();
+    let third = locks
+        .lock("held:permits")
+        .permits(3)
+        .acquire()
+        .await
+        .unwrap();
     // The limit of the holders also applies to a caller with a higher one.
     for permits in [3, 4] {
         let fourth = locks.lock("held:permits").permits(permits).acquire().await;
@@ -37,8 +53,10 @@ pub(super) async fn held_permits_count(Fixture { locks, .. }: &Fixture) {
 pub(super) async fn old_holders_are_listed(Fixture { locks, .. }: &Fixture) {
     let mut found = locks.list("held:").into_vec().await.unwrap();
     found.sort_by(|a, b| a.key.cmp(&b.key));
-    let shapes: Vec<_> =
-        found.iter().map(|lock| (lock.key.as_str(), lock.holders.len(), lock.holders[0].mode)).collect();
+    let shapes: Vec<_> = found
+        .iter()
+        .map(|lock| (lock.key.as_str(), lock.holders.len(), lock.holders[0].mode))
+        .collect();
     let expected = [
         ("held:50%}off", 1, LockMode::Exclusive),
         ("held:exclusive", 1, LockMode::Exclusive),
@@ -47,22 +65,40 @@ pub(super) async fn old_holders_are_listed(Fixture { locks, .. }: &Fixture) {
     ];
     assert_eq!(shapes, expected);
     for holder in found.iter().flat_map(|lock| &lock.holders) {
-        assert!(holder.owner == "shop-1" && holder.token.is_some() && holder.remaining > Some(DAY), "{holder:?}");
-        assert!(holder.since.is_none() || !holder.mode.is_shared(), "{holder:?}");
+        assert!(
+            holder.owner == "shop-1" && holder.token.is_some() && holder.remaining > Some(DAY),
+            "{holder:?}"
+        );
+        assert!(
+            holder.since.is_none() || !holder.mode.is_shared(),
+            "{holder:?}"
+        );
     }
 }
 
 pub(super) async fn revoked_holders_still_exclude(fixture: &Fixture) {
     for lock in fixture.locks.list("held:").into_vec().await.unwrap() {
-        assert_eq!(fixture.locks.revoke(&lock.key).await.unwrap().len(), lock.holders.len());
+        assert_eq!(
+            fixture.locks.revoke(&lock.key).await.unwrap().len(),
+            lock.holders.len()
+        );
     }
     exclusive_lock_excludes_every_mode(fixture).await;
     readers_admit_only_readers(fixture).await;
     held_permits_count(fixture).await;
 }
 
-pub(super) async fn fencing_tokens_keep_rising(Fixture { locks, last_fence, .. }: &Fixture) {
-    let guard = locks.lock("fenced").fencing_token(true).acquire().await.unwrap();
+pub(super) async fn fencing_tokens_keep_rising(
+    Fixture {
+        locks, last_fence, ..
+    }: &Fixture,
+) {
+    let guard = locks
+        .lock("fenced")
+        .fencing_token(true)
+        .acquire()
+        .await
+        .unwrap();
     let token = guard.lease().fencing_token().unwrap().get();
     // The old process may have used the next 15 tokens for its local queue.
     assert!(token >= last_fence + 16, "{token} follows {last_fence}");
@@ -72,5 +108,8 @@ pub(super) async fn fencing_tokens_keep_rising(Fixture { locks, last_fence, .. }
 #[track_caller]
 fn assert_held(answer: Result<LockGuard, LockError>) {
     let error = answer.unwrap_err();
-    assert!(matches!(&error, LockError::Busy { holder, .. } if holder.contains("shop-1")), "{error:?}");
+    assert!(
+        matches!(&error, LockError::Busy { holder, .. } if holder.contains("shop-1")),
+        "{error:?}"
+    );
 }

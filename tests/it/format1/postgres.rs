@@ -36,8 +36,12 @@ mod migrated {
 async fn an_old_holder_cannot_renew_a_revoked_lock() {
     let (Fixture { locks, .. }, database) = load().await;
     for key in ["held:exclusive", "held:readers", "held:permits"] {
-        let token = locks.status(key).await.unwrap().holders[0].token.clone().unwrap();
-        let renew = format!("SELECT distlock_renew('{{{key}}}', '{{{token}}}', '{{600000}}', true)");
+        let token = locks.status(key).await.unwrap().holders[0]
+            .token
+            .clone()
+            .unwrap();
+        let renew =
+            format!("SELECT distlock_renew('{{{key}}}', '{{{token}}}', '{{600000}}', true)");
         assert_eq!(database.query(&renew).await.len(), 1);
         locks.revoke(key).await.unwrap();
         assert_eq!(database.query(&renew).await.len(), 0, "{key}");
@@ -46,7 +50,13 @@ async fn an_old_holder_cannot_renew_a_revoked_lock() {
 
 async fn transaction_record_replays(Fixture { url, .. }: &Fixture) {
     let runs = Runs::default();
-    assert_eq!(shop::bill(1, 1200, url, &runs).await.unwrap(), Receipt { order: 1, cents: 1200 });
+    assert_eq!(
+        shop::bill(1, 1200, url, &runs).await.unwrap(),
+        Receipt {
+            order: 1,
+            cents: 1200
+        }
+    );
     assert_refused(shop::bill(1, 1201, url, &runs).await);
     assert_eq!(runs.count(), 0, "the function ran again");
 }
@@ -54,7 +64,13 @@ async fn transaction_record_replays(Fixture { url, .. }: &Fixture) {
 async fn transaction_saves_a_new_record(Fixture { url, .. }: &Fixture) {
     let runs = Runs::default();
     for _ in 0..2 {
-        assert_eq!(shop::bill(2, 700, url, &runs).await.unwrap(), Receipt { order: 2, cents: 700 });
+        assert_eq!(
+            shop::bill(2, 700, url, &runs).await.unwrap(),
+            Receipt {
+                order: 2,
+                cents: 700
+            }
+        );
     }
     assert_eq!(runs.count(), 1);
 }
@@ -65,8 +81,13 @@ async fn new_lock_is_renewed(Fixture { locks, .. }: &Fixture) {
     lock.timeout = HOUR;
     store.acquire(&[lock]).await.unwrap();
     let renewed = OnceLock::new();
-    store.renew(&[lock], &|_, answer| renewed.set(answer).unwrap()).await;
-    assert!(matches!(renewed.get(), Some(Ok(Renewed::Extended))), "{renewed:?}");
+    store
+        .renew(&[lock], &|_, answer| renewed.set(answer).unwrap())
+        .await;
+    assert!(
+        matches!(renewed.get(), Some(Ok(Renewed::Extended))),
+        "{renewed:?}"
+    );
 }
 
 async fn load_and_migrate() -> (Fixture, Database) {
@@ -85,8 +106,17 @@ async fn load() -> (Fixture, Database) {
          UPDATE public.distlock_callers SET {expires};
          UPDATE public.distlock_results SET {expires};"
     );
-    client.batch_execute(&[SCHEMA, ROWS, &rebase].concat()).await.unwrap();
-    let row = client.query_one("SELECT fence FROM public.distlock_locks WHERE key = 'fenced'", &[]).await.unwrap();
+    client
+        .batch_execute(&[SCHEMA, ROWS, &rebase].concat())
+        .await
+        .unwrap();
+    let row = client
+        .query_one(
+            "SELECT fence FROM public.distlock_locks WHERE key = 'fenced'",
+            &[],
+        )
+        .await
+        .unwrap();
     let last_fence = row.get::<_, i64>(0).try_into().unwrap();
     (Fixture::connect(database.url(), last_fence).await, database)
 }

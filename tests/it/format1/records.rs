@@ -15,11 +15,20 @@ pub(super) async fn attribute_records_replay(_: &Fixture) {
 
 async fn attribute_calls(runs: &Runs) {
     shop::ship(1, runs).await.unwrap();
-    assert_eq!(shop::pay(1, 1200, runs).await.unwrap(), Receipt { order: 1, cents: 1200 });
+    assert_eq!(
+        shop::pay(1, 1200, runs).await.unwrap(),
+        Receipt {
+            order: 1,
+            cents: 1200
+        }
+    );
     // With their quotes, these are the longest verbatim fingerprint and the shortest hashed one.
     assert_eq!(shop::note(1, &"a".repeat(98), runs).await.unwrap(), 98);
     assert_eq!(shop::note(2, &"a".repeat(99), runs).await.unwrap(), 99);
-    assert_eq!(shop::check_out(1, &Cart::short(), runs).await.unwrap(), 1200);
+    assert_eq!(
+        shop::check_out(1, &Cart::short(), runs).await.unwrap(),
+        1200
+    );
     assert_eq!(shop::check_out(2, &Cart::long(), runs).await.unwrap(), 1200);
     assert_eq!(shop::transfer(2, 1, 500, runs).await.unwrap(), 500);
     assert_eq!(Ledger(runs).book(1).await.unwrap(), 1);
@@ -38,20 +47,37 @@ async fn request_calls(locks: &LockManager, runs: &Runs) {
     let requests = [
         locks.lock("job:plain").idempotent(DAY),
         locks.lock("job:number").idempotent(DAY).fingerprint(&1200),
-        locks.lock("job:none").idempotent(DAY).fingerprint(&None::<u32>),
-        locks.lock("job:short").idempotent(DAY).fingerprint(&Cart::short()),
-        locks.lock("job:long").idempotent(DAY).fingerprint(&Cart::long()),
+        locks
+            .lock("job:none")
+            .idempotent(DAY)
+            .fingerprint(&None::<u32>),
+        locks
+            .lock("job:short")
+            .idempotent(DAY)
+            .fingerprint(&Cart::short()),
+        locks
+            .lock("job:long")
+            .idempotent(DAY)
+            .fingerprint(&Cart::long()),
         locks.lock_all(["job:c", "job:b", "job:a"]).idempotent(DAY),
         locks.lock("job:50%}off").idempotent(DAY),
     ];
     for (index, request) in requests.into_iter().enumerate() {
-        assert_eq!(request.run(async { runs.add(Ok::<_, LockError>(index)) }).await.unwrap(), index);
+        assert_eq!(
+            request
+                .run(async { runs.add(Ok::<_, LockError>(index)) })
+                .await
+                .unwrap(),
+            index
+        );
     }
 }
 
 pub(super) async fn error_record_replays_its_error(_: &Fixture) {
     let answer = shop::count_stock(1, &Runs::default()).await;
-    let Err(LockError::UnreadableResult { reason, .. }) = answer else { panic!("{answer:?}") };
+    let Err(LockError::UnreadableResult { reason, .. }) = answer else {
+        panic!("{answer:?}")
+    };
     assert!(reason.contains("key must be a string"), "{reason}");
 }
 
@@ -63,7 +89,14 @@ pub(super) async fn other_fingerprints_are_refused(Fixture { locks, .. }: &Fixtu
     assert_refused(shop::check_out(1, &Cart::short().with_coupon(), runs).await);
     assert_refused(shop::check_out(2, &Cart::long().with_coupon(), runs).await);
     assert_refused(shop::transfer(2, 1, 501, runs).await);
-    for key in ["job:plain", "job:number", "job:none", "job:short", "job:long", "job:50%}off"] {
+    for key in [
+        "job:plain",
+        "job:number",
+        "job:none",
+        "job:short",
+        "job:long",
+        "job:50%}off",
+    ] {
         assert_refused(run(locks.lock(key).idempotent(DAY).fingerprint(&1201)).await);
     }
     for key in ["job:number", "job:none", "job:short", "job:long"] {
@@ -75,7 +108,14 @@ pub(super) async fn other_functions_are_refused(Fixture { locks, .. }: &Fixture)
     let runs = &Runs::default();
     assert_refused(shop::recall(1, runs).await);
     assert_refused(shop::handle(1, "another type", runs).await);
-    for key in ["parcel:1", "entry:1", "event:1", "label:1", "shelf:1", "coupon:50%25}off"] {
+    for key in [
+        "parcel:1",
+        "entry:1",
+        "event:1",
+        "label:1",
+        "shelf:1",
+        "coupon:50%25}off",
+    ] {
         assert_refused(run(locks.lock(key).idempotent(DAY)).await);
     }
 }
@@ -89,9 +129,18 @@ pub(super) async fn other_keys_are_refused(Fixture { locks, .. }: &Fixture) {
 
 pub(super) async fn forgotten_record_is_replaced(Fixture { locks, .. }: &Fixture) {
     let runs = Runs::default();
-    assert!(locks.forget("order:1").await.unwrap(), "the record wasn't found");
+    assert!(
+        locks.forget("order:1").await.unwrap(),
+        "the record wasn't found"
+    );
     for _ in 0..2 {
-        assert_eq!(shop::pay(1, 700, &runs).await.unwrap(), Receipt { order: 1, cents: 700 });
+        assert_eq!(
+            shop::pay(1, 700, &runs).await.unwrap(),
+            Receipt {
+                order: 1,
+                cents: 700
+            }
+        );
     }
     assert_eq!(runs.count(), 1);
 }
@@ -103,5 +152,8 @@ async fn run(request: IdempotentRequest) -> Result<usize, LockError> {
 #[track_caller]
 pub(super) fn assert_refused<T: Debug>(answer: Result<T, LockError>) {
     let error = answer.unwrap_err();
-    assert!(matches!(error, LockError::DifferentRequest { .. }), "{error:?}");
+    assert!(
+        matches!(error, LockError::DifferentRequest { .. }),
+        "{error:?}"
+    );
 }

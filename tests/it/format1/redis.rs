@@ -14,10 +14,20 @@ async fn an_old_holder_cannot_renew_a_revoked_lock() {
     let (Fixture { locks, .. }, server) = load().await;
     let value = server.get("lock:{held:exclusive}").await.unwrap();
     let script = include_str!("../../fixtures/format-1/renew.lua");
-    let renew = cmd("EVAL").arg((script, 1, "lock:{held:exclusive}", value, 600_000)).clone();
-    let share = cmd("ZSCORE").arg(("lock:{held:readers}", "r:3e66f4cf-6a3d-4a1a-a74c-73aec316493c/shop-1")).clone();
+    let renew = cmd("EVAL")
+        .arg((script, 1, "lock:{held:exclusive}", value, 600_000))
+        .clone();
+    let share = cmd("ZSCORE")
+        .arg((
+            "lock:{held:readers}",
+            "r:3e66f4cf-6a3d-4a1a-a74c-73aec316493c/shop-1",
+        ))
+        .clone();
     let holds = async || {
-        (server.query::<bool>(&renew).await.unwrap(), server.query::<Option<f64>>(&share).await.unwrap().is_some())
+        (
+            server.query::<bool>(&renew).await.unwrap(),
+            server.query::<Option<f64>>(&share).await.unwrap().is_some(),
+        )
     };
     assert_eq!(holds().await, (true, true));
     for key in ["held:exclusive", "held:readers"] {
@@ -32,17 +42,33 @@ async fn load() -> (Fixture, Server) {
     let add = |number: &str, shift: i64| number.parse::<i64>().unwrap() + shift;
     for line in DUMP.lines() {
         let columns: Vec<&str> = line.split('\t').collect();
-        let [key, expires, content @ ..] = &columns[..] else { panic!("malformed line: {line}") };
+        let [key, expires, content @ ..] = &columns[..] else {
+            panic!("malformed line: {line}")
+        };
         let write = match content {
-            ["string", micros] if key.ends_with(":fence") => cmd("SET").arg(key).arg(add(micros, shift * 1000)).clone(),
+            ["string", micros] if key.ends_with(":fence") => {
+                cmd("SET").arg(key).arg(add(micros, shift * 1000)).clone()
+            }
             ["string", value] => cmd("SET").arg(key).arg(value).clone(),
-            ["zset", count, counter] if counter.starts_with('#') => cmd("ZADD").arg((key, count, counter)).clone(),
-            ["zset", expires, holder] => cmd("ZADD").arg((key, add(expires, shift), holder)).clone(),
+            ["zset", count, counter] if counter.starts_with('#') => {
+                cmd("ZADD").arg((key, count, counter)).clone()
+            }
+            ["zset", expires, holder] => {
+                cmd("ZADD").arg((key, add(expires, shift), holder)).clone()
+            }
             _ => panic!("malformed line: {line}"),
         };
         server.query::<()>(&write).await.unwrap();
-        server.query::<()>(cmd("PEXPIREAT").arg(key).arg(add(expires, shift))).await.unwrap();
+        server
+            .query::<()>(cmd("PEXPIREAT").arg(key).arg(add(expires, shift)))
+            .await
+            .unwrap();
     }
-    let last_fence = server.get("lock:{fenced}:fence").await.unwrap().parse().unwrap();
+    let last_fence = server
+        .get("lock:{fenced}:fence")
+        .await
+        .unwrap()
+        .parse()
+        .unwrap();
     (Fixture::connect(server.url(), last_fence).await, server)
 }

@@ -1,4 +1,5 @@
-//! The application that wrote the records. They contain the paths of its functions and types, so don't move or rename any.
+//! The application that wrote the records. They contain the paths of its functions and types, so
+//! don't move or rename any.
 
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicU32, Ordering};
@@ -45,16 +46,33 @@ struct Address {
 impl Cart {
     /// Has less than 100 bytes of JSON, so its record has it verbatim.
     pub(super) fn short() -> Cart {
-        Cart { total: 1200, coupon: None, weight: 0.1, address: Address { zip: 8001, city: "Zürich".to_owned() } }
+        Cart {
+            total: 1200,
+            coupon: None,
+            weight: 0.1,
+            address: Address {
+                zip: 8001,
+                city: "Zürich".to_owned(),
+            },
+        }
     }
 
     /// Has more than 100 bytes of JSON, so its record has a hash.
     pub(super) fn long() -> Cart {
-        Cart { address: Address { zip: 8001, city: "Zürich".repeat(20) }, ..Cart::short() }
+        Cart {
+            address: Address {
+                zip: 8001,
+                city: "Zürich".repeat(20),
+            },
+            ..Cart::short()
+        }
     }
 
     pub(super) fn with_coupon(self) -> Cart {
-        Cart { coupon: Some("SALE".to_owned()), ..self }
+        Cart {
+            coupon: Some("SALE".to_owned()),
+            ..self
+        }
     }
 }
 
@@ -85,7 +103,12 @@ pub(super) async fn check_out(id: u32, cart: &Cart, runs: &Runs) -> Result<u32, 
 }
 
 #[distributed_lock(keys = ["account:<from>", "account:<to>"], idempotent = "24h", fingerprint = cents)]
-pub(super) async fn transfer(from: u32, to: u32, cents: u32, runs: &Runs) -> Result<u32, LockError> {
+pub(super) async fn transfer(
+    from: u32,
+    to: u32,
+    cents: u32,
+    runs: &Runs,
+) -> Result<u32, LockError> {
     runs.add(Ok(cents))
 }
 
@@ -110,7 +133,10 @@ pub(super) async fn label(id: u32, runs: &Runs) -> String {
 
 /// The result can't be saved, because the keys of a JSON object are strings.
 #[distributed_lock(key = "shelf:<id>", idempotent = "24h")]
-pub(super) async fn count_stock(id: u32, runs: &Runs) -> Result<BTreeMap<(u32, u32), u32>, LockError> {
+pub(super) async fn count_stock(
+    id: u32,
+    runs: &Runs,
+) -> Result<BTreeMap<(u32, u32), u32>, LockError> {
     runs.add(Ok(BTreeMap::from([((1, 2), 3)])))
 }
 
@@ -121,7 +147,12 @@ pub(super) async fn redeem(code: &str, runs: &Runs) -> Result<String, LockError>
 
 #[cfg(feature = "postgres")]
 #[distributed_lock(key = "invoice:<order>", idempotent = "24h", fingerprint = cents, lease = lease)]
-pub(super) async fn bill(order: u32, cents: u32, url: &str, runs: &Runs) -> Result<Receipt, LockError> {
+pub(super) async fn bill(
+    order: u32,
+    cents: u32,
+    url: &str,
+    runs: &Runs,
+) -> Result<Receipt, LockError> {
     let mut client = crate::postgres::client(url).await;
     let transaction = client.transaction().await.unwrap();
     let receipt = runs.add(Receipt { order, cents });

@@ -8,28 +8,47 @@ use super::Process;
 async fn only_a_refusal_lets_the_handler_run_again() {
     let process = Process::start("http: serve", "memory://").await;
     for (status, runs) in [(422, "2"), (429, "2"), (402, "1"), (408, "1"), (502, "1")] {
-        let (line, key) = (format!("POST /once?status={status}"), format!("key-{status}"));
+        let (line, key) = (
+            format!("POST /once?status={status}"),
+            format!("key-{status}"),
+        );
         assert_eq!(process.send(&line, &key, &key).await.status, status);
         let retry = process.send(&line, &key, &key).await;
         match status {
             408 | 502 => retry.assert_is(500, "in-doubt"),
             _ => assert_eq!(retry.status, status),
         }
-        assert_eq!(process.get(&format!("/runs/{key}")).await, runs, "after {status}");
+        assert_eq!(
+            process.get(&format!("/runs/{key}")).await,
+            runs,
+            "after {status}"
+        );
     }
-    process.send("POST /once?status=502", "key-502", "another body").await.assert_is(422, "key-reused");
+    process
+        .send("POST /once?status=502", "key-502", "another body")
+        .await
+        .assert_is(422, "key-reused");
 }
 
 #[tokio::test]
 async fn a_retry_after_a_crash_is_in_doubt() {
     let folder = tempfile::tempdir().unwrap();
     let url = format!("file://{}", folder.path().display());
-    let [first, second] = [Process::start("http: serve", &url).await, Process::start("http: serve", &url).await];
+    let [first, second] = [
+        Process::start("http: serve", &url).await,
+        Process::start("http: serve", &url).await,
+    ];
     let kill = async {
-        eventually("the handler", async || first.get("/runs/order").await == "1").await;
+        eventually("the handler", async || {
+            first.get("/runs/order").await == "1"
+        })
+        .await;
         first.child.kill();
     };
     tokio::join!(first.send("POST /once?gate=true", "k", "order"), kill);
-    second.send("POST /once?gate=true", "k", "order").await.assert_is(500, "in-doubt");
+    second
+        .send("POST /once?gate=true", "k", "order")
+        .await
+        .assert_is(500, "in-doubt");
     assert_eq!(second.get("/runs/order").await, "0");
 }

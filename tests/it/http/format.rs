@@ -12,20 +12,35 @@ use tower::{Layer, ServiceExt, service_fn};
 
 use crate::fixture::connect;
 
-/// Each line has a key in Redis and its record. They are those of the keys `receipt`, `stream` and `newer`.
+/// Each line has a key in Redis and its record. They are those of the keys `receipt`, `stream` and
+/// `newer`.
 const RECORDS: &str = include_str!("../../fixtures/http-1/redis.tsv");
 
 type Parts = (StatusCode, HeaderMap, Bytes);
 
 /// Sends customer 42's request to a handler that returns `response`.
-async fn send(locks: &LockManager, key: &str, response: impl Fn() -> Response<Body> + Clone + Send + 'static) -> Parts {
+async fn send(
+    locks: &LockManager,
+    key: &str,
+    response: impl Fn() -> Response<Body> + Clone + Send + 'static,
+) -> Parts {
     let layer = IdempotencyLayer::new(locks.clone(), "api", |_| Some("42".to_owned()));
-    let service = layer.layer(service_fn(move |_| std::future::ready(Ok::<_, Infallible>(response()))));
-    let request =
-        Request::post("/payments?v=2").header("idempotency-key", key).header("content-type", "application/json");
-    let (head, body) =
-        service.oneshot(request.body(Body::from(r#"{"cents":1200}"#)).unwrap()).await.unwrap().into_parts();
-    (head.status, head.headers, to_bytes(body, usize::MAX).await.unwrap())
+    let service = layer.layer(service_fn(move |_| {
+        std::future::ready(Ok::<_, Infallible>(response()))
+    }));
+    let request = Request::post("/payments?v=2")
+        .header("idempotency-key", key)
+        .header("content-type", "application/json");
+    let (head, body) = service
+        .oneshot(request.body(Body::from(r#"{"cents":1200}"#)).unwrap())
+        .await
+        .unwrap()
+        .into_parts();
+    (
+        head.status,
+        head.headers,
+        to_bytes(body, usize::MAX).await.unwrap(),
+    )
 }
 
 fn response((status, headers, body): Parts) -> Response<Body> {
@@ -35,9 +50,22 @@ fn response((status, headers, body): Parts) -> Response<Body> {
 }
 
 fn receipt() -> Parts {
-    let headers = [("location", &b"/payments/7"[..]), ("link", b"<b>"), ("link", b"<caf\xe9>")];
-    let headers = headers.map(|(name, value)| (name.parse().unwrap(), HeaderValue::from_bytes(value).unwrap()));
-    (StatusCode::CREATED, headers.into_iter().collect(), Bytes::from_static(b"receipt\0\xff"))
+    let headers = [
+        ("location", &b"/payments/7"[..]),
+        ("link", b"<b>"),
+        ("link", b"<caf\xe9>"),
+    ];
+    let headers = headers.map(|(name, value)| {
+        (
+            name.parse().unwrap(),
+            HeaderValue::from_bytes(value).unwrap(),
+        )
+    });
+    (
+        StatusCode::CREATED,
+        headers.into_iter().collect(),
+        Bytes::from_static(b"receipt\0\xff"),
+    )
 }
 
 fn replayed((status, mut headers, body): Parts) -> Parts {
@@ -49,25 +77,43 @@ fn replayed((status, mut headers, body): Parts) -> Parts {
 #[tokio::test]
 async fn format_1_is_replayed() {
     let server = Server::start().await;
-    let mut redis = redis::Client::open(server.url()).unwrap().get_connection().unwrap();
+    let mut redis = redis::Client::open(server.url())
+        .unwrap()
+        .get_connection()
+        .unwrap();
     for line in RECORDS.lines() {
-        redis::cmd("SET").arg(line.split('\t').collect::<Vec<_>>()).exec(&mut redis).unwrap();
+        redis::cmd("SET")
+            .arg(line.split('\t').collect::<Vec<_>>())
+            .exec(&mut redis)
+            .unwrap();
     }
     let locks = connect(&server.url()).await;
     let retry = async |key| send(&locks, key, || panic!("the handler ran again")).await;
     assert_eq!(retry("receipt").await, replayed(receipt()));
     for key in ["stream", "newer"] {
         let (status, _, body) = retry(key).await;
-        assert!(status == 500 && String::from_utf8_lossy(&body).contains("response-not-saved"), "{key}: {body:?}");
+        assert!(
+            status == 500 && String::from_utf8_lossy(&body).contains("response-not-saved"),
+            "{key}: {body:?}"
+        );
     }
 }
 
 #[tokio::test]
 async fn format_1_is_written() {
-    let stream = Response::new(Body::from_stream(stream::iter([Ok::<_, Infallible>("receipt")])));
-    for (mut response, line) in [response(receipt()), stream].into_iter().zip(RECORDS.lines()) {
-        let record: serde_json::Value = serde_json::from_str(line.split_once('\t').unwrap().1).unwrap();
-        assert_eq!(serde_json::to_value(SavedResponse::of(&mut response).await).unwrap(), record["result"]);
+    let stream = Response::new(Body::from_stream(stream::iter([Ok::<_, Infallible>(
+        "receipt",
+    )])));
+    for (mut response, line) in [response(receipt()), stream]
+        .into_iter()
+        .zip(RECORDS.lines())
+    {
+        let record: serde_json::Value =
+            serde_json::from_str(line.split_once('\t').unwrap().1).unwrap();
+        assert_eq!(
+            serde_json::to_value(SavedResponse::of(&mut response).await).unwrap(),
+            record["result"]
+        );
     }
 }
 
@@ -78,19 +124,48 @@ async fn any_response_is_replayed_without_cookies_and_the_headers_of_its_connect
         let (mut all, mut saved) = (HeaderMap::new(), HeaderMap::new());
         all.insert("connection", HeaderValue::from_static("close, X-Hop"));
         for _ in 0..random.usize(..12) {
-            let names = ["link", "etag", "x-id", "content-encoding", "set-cookie", "date", "upgrade", "x-hop"];
-            let bytes: Vec<u8> = (0..random.usize(..20)).map(|_| random.u8(32..)).filter(|byte| *byte != 127).collect();
-            let (index, value) = (random.usize(..names.len()), HeaderValue::try_from(bytes).unwrap());
+            let names = [
+                "link",
+                "etag",
+                "x-id",
+                "content-encoding",
+                "set-cookie",
+                "date",
+                "upgrade",
+                "x-hop",
+            ];
+            let bytes: Vec<u8> = (0..random.usize(..20))
+                .map(|_| random.u8(32..))
+                .filter(|byte| *byte != 127)
+                .collect();
+            let (index, value) = (
+                random.usize(..names.len()),
+                HeaderValue::try_from(bytes).unwrap(),
+            );
             all.append(names[index], value.clone());
             if index < 4 {
                 saved.append(names[index], value);
             }
         }
-        let length = if key == "0" { 256 << 10 } else { random.usize(..300) };
+        let length = if key == "0" {
+            256 << 10
+        } else {
+            random.usize(..300)
+        };
         let body: Bytes = (0..length).map(|_| random.u8(..)).collect();
-        let first = (StatusCode::from_u16(random.u16(200..400)).unwrap(), all, body);
+        let first = (
+            StatusCode::from_u16(random.u16(200..400)).unwrap(),
+            all,
+            body,
+        );
         let copy = first.clone();
-        assert_eq!(send(&locks, &key, move || response(copy.clone())).await, first);
-        assert_eq!(send(&locks, &key, || panic!("the handler ran again")).await, replayed((first.0, saved, first.2)));
+        assert_eq!(
+            send(&locks, &key, move || response(copy.clone())).await,
+            first
+        );
+        assert_eq!(
+            send(&locks, &key, || panic!("the handler ran again")).await,
+            replayed((first.0, saved, first.2))
+        );
     }
 }

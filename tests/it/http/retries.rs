@@ -26,13 +26,22 @@ async fn on_postgres() {
 }
 
 async fn each_payment_is_charged_once(store: &Fixture) {
-    let processes = [Process::start("http: serve", &store.url).await, Process::start("http: serve", &store.url).await];
-    let customers = stream::iter(0..PAYMENTS).map(|payment| impatient_customer(payment, &processes));
-    let abandoned =
-        customers.buffer_unordered(25).filter(|replies| std::future::ready(has_no_first(replies))).count().await;
+    let processes = [
+        Process::start("http: serve", &store.url).await,
+        Process::start("http: serve", &store.url).await,
+    ];
+    let customers =
+        stream::iter(0..PAYMENTS).map(|payment| impatient_customer(payment, &processes));
+    let abandoned = customers
+        .buffer_unordered(25)
+        .filter(|replies| std::future::ready(has_no_first(replies)))
+        .count()
+        .await;
     let runs = join_all(processes.iter().map(|process| process.get("/runs/payment"))).await;
     let charges: u64 = runs.iter().map(|count| count.parse::<u64>().unwrap()).sum();
-    println!("{PAYMENTS} payments, {charges} charges, {abandoned} of them for a client that had hung up");
+    println!(
+        "{PAYMENTS} payments, {charges} charges, {abandoned} of them for a client that had hung up"
+    );
     assert_eq!(charges, PAYMENTS);
     assert!(abandoned > 0, "no client hung up during a charge");
 }
@@ -41,16 +50,26 @@ fn has_no_first(replies: &[Reply]) -> bool {
     replies.iter().all(|reply| reply.has("idempotent-replayed"))
 }
 
-/// Sends up to four duplicates that hang up at random moments, and two that retry. Returns the receipts, which must be equal.
+/// Sends up to four duplicates that hang up at random moments, and two that retry. Returns the
+/// receipts, which must be equal.
 async fn impatient_customer(payment: u64, processes: &[Process; 2]) -> Vec<Reply> {
     let mut random = fastrand::Rng::with_seed(payment);
-    let (line, key) =
-        (["POST /pay?millis=100", "POST /wait?millis=100"][random.usize(..2)], format!("payment-{payment}"));
+    let (line, key) = (
+        ["POST /pay?millis=100", "POST /wait?millis=100"][random.usize(..2)],
+        format!("payment-{payment}"),
+    );
     let impatient = (0..random.u8(1..=4)).map(|_| {
-        timeout(Duration::from_millis(random.u64(..150)), processes[random.usize(..2)].send(line, &key, &key))
+        timeout(
+            Duration::from_millis(random.u64(..150)),
+            processes[random.usize(..2)].send(line, &key, &key),
+        )
     });
-    let mut replies: Vec<_> =
-        join_all(impatient).await.into_iter().flatten().filter(|reply| reply.status != 409).collect();
+    let mut replies: Vec<_> = join_all(impatient)
+        .await
+        .into_iter()
+        .flatten()
+        .filter(|reply| reply.status != 409)
+        .collect();
     let patient = async |process: &Process| loop {
         match process.send(line, &key, &key).await {
             reply if reply.status == 409 => sleep(Duration::from_millis(30)).await, // The client's backoff.
@@ -58,8 +77,16 @@ async fn impatient_customer(payment: u64, processes: &[Process; 2]) -> Vec<Reply
         }
     };
     replies.extend(join_all(processes.iter().map(patient)).await);
-    assert!(replies.iter().all(|reply| reply.status == 201 && reply.saved() == replies[0].saved()), "{replies:?}");
-    assert!(replies[0].body.starts_with(&format!("{key} ")), "{replies:?}");
+    assert!(
+        replies
+            .iter()
+            .all(|reply| reply.status == 201 && reply.saved() == replies[0].saved()),
+        "{replies:?}"
+    );
+    assert!(
+        replies[0].body.starts_with(&format!("{key} ")),
+        "{replies:?}"
+    );
     replies
 }
 
@@ -70,8 +97,13 @@ async fn curl_gets_the_response_that_a_proxy_has_dropped() {
     let process = Process::start("http: serve", &store.url).await;
     let proxy = Proxy::start_before(process.address.clone(), free_port()).await;
     proxy.arm("POST", 0, Trip::LoseReply(Duration::ZERO));
-    let output = curl(&format!("http://{}/pay", proxy.address())).await.unwrap();
-    assert!(output.starts_with("HTTP/1.1 201") && output.contains("idempotent-replayed: true"), "{output}");
+    let output = curl(&format!("http://{}/pay", proxy.address()))
+        .await
+        .unwrap();
+    assert!(
+        output.starts_with("HTTP/1.1 201") && output.contains("idempotent-replayed: true"),
+        "{output}"
+    );
     assert_eq!(process.get("/runs/by-curl").await, "1");
 }
 
@@ -83,16 +115,34 @@ async fn curl_goes_on_after_a_409() {
     let url = format!("http://{}/pay?millis=2000", process.address);
     let (one, other) = tokio::join!(curl(&url), curl(&url));
     let outputs = [one.unwrap(), other.unwrap()];
-    assert!(outputs.iter().all(|output| output.contains("HTTP/1.1 201")), "{outputs:?}");
+    assert!(
+        outputs.iter().all(|output| output.contains("HTTP/1.1 201")),
+        "{outputs:?}"
+    );
     assert_eq!(process.get("/runs/by-curl").await, "1");
 }
 
 /// Runs curl with the options of the payments guide.
 fn curl(url: &str) -> tokio::task::JoinHandle<String> {
     let guide = include_str!("../../../docs/guides/payments.md");
-    let options = guide.lines().find_map(|line| line.strip_prefix("curl ")?.split_once(" localhost")).unwrap().0;
+    let options = guide
+        .lines()
+        .find_map(|line| line.strip_prefix("curl ")?.split_once(" localhost"))
+        .unwrap()
+        .0;
     let mut curl = std::process::Command::new("curl");
-    curl.args(["--disable", "--noproxy", "*", "--silent"]).args(options.split(' '));
-    curl.args(["--header", "Idempotency-Key: 8e03978e", "--header", "Customer: 1", "--data", "by-curl", url]);
-    tokio::task::spawn_blocking(move || String::from_utf8_lossy(&curl.output().unwrap().stdout).into_owned())
+    curl.args(["--disable", "--noproxy", "*", "--silent"])
+        .args(options.split(' '));
+    curl.args([
+        "--header",
+        "Idempotency-Key: 8e03978e",
+        "--header",
+        "Customer: 1",
+        "--data",
+        "by-curl",
+        url,
+    ]);
+    tokio::task::spawn_blocking(move || {
+        String::from_utf8_lossy(&curl.output().unwrap().stdout).into_owned()
+    })
 }

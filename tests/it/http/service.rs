@@ -42,15 +42,21 @@ struct Orders {
 }
 
 pub(super) fn layer(locks: &LockManager) -> IdempotencyLayer {
-    let customer = |head: &Parts| Some(String::from_utf8_lossy(head.headers.get("customer")?.as_bytes()).into_owned());
-    IdempotencyLayer::new(locks.clone(), "api", customer).max_request(LIMIT).max_response(LIMIT)
+    let customer = |head: &Parts| {
+        Some(String::from_utf8_lossy(head.headers.get("customer")?.as_bytes()).into_owned())
+    };
+    IdempotencyLayer::new(locks.clone(), "api", customer)
+        .max_request(LIMIT)
+        .max_response(LIMIT)
 }
 
 pub(super) async fn listen(app: Router) {
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     emit("listening", listener.local_addr().unwrap());
     tokio::spawn(axum::serve(listener, app).into_future());
-    tokio::task::spawn_blocking(|| std::io::stdin().lines().count()).await.unwrap();
+    tokio::task::spawn_blocking(|| std::io::stdin().lines().count())
+        .await
+        .unwrap();
 }
 
 #[tokio::main(flavor = "current_thread")]
@@ -64,24 +70,52 @@ pub(crate) async fn serve(arguments: &[&str]) {
         ("/refund", once.clone()),
         ("/required", once.clone().required(true)),
         ("/wait", once.clone().wait(LONG)),
-        ("/short", once.clone().max_hold(Duration::from_secs(1)).wait(LONG)),
-        ("/custom", once.clone().fingerprint(|_, body| body.to_ascii_lowercase()).save_if(|_| true)),
-        ("/once", once.clone().at_most_once(true).max_hold(Duration::from_secs(4)).wait(LONG)),
+        (
+            "/short",
+            once.clone().max_hold(Duration::from_secs(1)).wait(LONG),
+        ),
+        (
+            "/custom",
+            once.clone()
+                .fingerprint(|_, body| body.to_ascii_lowercase())
+                .save_if(|_| true),
+        ),
+        (
+            "/once",
+            once.clone()
+                .at_most_once(true)
+                .max_hold(Duration::from_secs(4))
+                .wait(LONG),
+        ),
         ("/wrong", once.keep(Duration::ZERO)),
         ("/crowded", layer(&crowded).wait(LONG)),
     ];
     let runs = async |Path(text): Path<String>| {
-        RUNS.lock().unwrap().iter().filter(|body| body.contains(&text)).count().to_string()
+        RUNS.lock()
+            .unwrap()
+            .iter()
+            .filter(|body| body.contains(&text))
+            .count()
+            .to_string()
     };
     let warnings = async |Path(text): Path<String>| {
-        [Level::WARN, Level::ERROR].map(|level| events::seen_with(level, &text)).concat().concat()
+        [Level::WARN, Level::ERROR]
+            .map(|level| events::seen_with(level, &text))
+            .concat()
+            .concat()
     };
     let app = Router::new()
         .route("/runs/{text}", get(runs))
         .route("/open", get(async || GATE.add_permits(1)))
         .route("/warnings/{text}", get(warnings))
-        .route("/shutdown", get(async move || locks.shutdown(Duration::ZERO).await));
-    listen(layers.into_iter().fold(app, |app, (path, layer)| app.route(path, any(pay).layer(layer)))).await;
+        .route(
+            "/shutdown",
+            get(async move || locks.shutdown(Duration::ZERO).await),
+        );
+    listen(layers.into_iter().fold(app, |app, (path, layer)| {
+        app.route(path, any(pay).layer(layer))
+    }))
+    .await;
 }
 
 async fn pay(Query(orders): Query<Orders>, body: String) -> Response {
@@ -102,7 +136,10 @@ async fn pay(Query(orders): Query<Orders>, body: String) -> Response {
     if orders.retry_after {
         response = response.header("retry-after", 1);
     }
-    let body =
-        if orders.stream { Body::from_stream(stream::iter([Ok::<_, Infallible>(receipt)])) } else { receipt.into() };
+    let body = if orders.stream {
+        Body::from_stream(stream::iter([Ok::<_, Infallible>(receipt)]))
+    } else {
+        receipt.into()
+    };
     response.body(body).unwrap()
 }

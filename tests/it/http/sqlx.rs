@@ -1,4 +1,5 @@
-//! With sqlx, the work and its result exist both, or neither: inside the layer, and on the transaction of a function's caller.
+//! With sqlx, the work and its result exist both, or neither: inside the layer, and on the
+//! transaction of a function's caller.
 
 use std::future::pending;
 
@@ -24,7 +25,14 @@ use super::service::{layer, listen};
 use crate::events;
 use crate::fixture::{LONG, builder, connect};
 
-const STEPS: [&str; 6] = ["begun", "held", "written", "saved", "committed", "rolled-back"];
+const STEPS: [&str; 6] = [
+    "begun",
+    "held",
+    "written",
+    "saved",
+    "committed",
+    "rolled-back",
+];
 
 /// The body of a request names a step, and the header `Hangs` makes the handler stop there.
 #[derive(Clone)]
@@ -41,12 +49,20 @@ impl Payment {
         }
     }
 
-    async fn write(&self, transaction: &mut Transaction<'_, Postgres>, lease: &Lease) -> Result<String, LockError> {
+    async fn write(
+        &self,
+        transaction: &mut Transaction<'_, Postgres>,
+        lease: &Lease,
+    ) -> Result<String, LockError> {
         self.reached("begun").await;
         sqlx_hold!(transaction, lease).await?;
         self.reached("held").await;
         let receipt = uuid::Uuid::new_v4().to_string();
-        sqlx::query("INSERT INTO receipts VALUES ($1)").bind(&receipt).execute(&mut **transaction).await.unwrap();
+        sqlx::query("INSERT INTO receipts VALUES ($1)")
+            .bind(&receipt)
+            .execute(&mut **transaction)
+            .await
+            .unwrap();
         self.reached("written").await;
         Ok(receipt)
     }
@@ -62,7 +78,10 @@ impl Payment {
 }
 
 fn payment(head: &Parts, step: String) -> Payment {
-    Payment { step, hangs: head.headers.contains_key("hangs") }
+    Payment {
+        step,
+        hangs: head.headers.contains_key("hangs"),
+    }
 }
 
 async fn in_layer(
@@ -74,14 +93,23 @@ async fn in_layer(
     let (payment, mut transaction) = (payment(&head, step), pool.begin().await.unwrap());
     let receipt = payment.write(&mut transaction, &lease).await.unwrap();
     let mut response = (StatusCode::CREATED, [("set-cookie", "a=b")], receipt).into_response();
-    sqlx_save!(&mut transaction, &lease, &SavedResponse::of(&mut response).await).await.unwrap();
+    sqlx_save!(
+        &mut transaction,
+        &lease,
+        &SavedResponse::of(&mut response).await
+    )
+    .await
+    .unwrap();
     payment.end(transaction).await;
     response
 }
 
 async fn as_caller(State(pool): State<PgPool>, head: Parts, step: String) -> (StatusCode, String) {
     #[distributed_lock(key = "order:<payment.step>", wait = LONG, idempotent = "24h", lease = lease)]
-    async fn pay(transaction: &mut Transaction<'_, Postgres>, payment: &Payment) -> Result<String, LockError> {
+    async fn pay(
+        transaction: &mut Transaction<'_, Postgres>,
+        payment: &Payment,
+    ) -> Result<String, LockError> {
         let receipt = payment.write(transaction, &lease).await?;
         sqlx_save!(transaction, &lease, &receipt).await?;
         Ok(receipt)
@@ -96,8 +124,14 @@ async fn as_caller(State(pool): State<PgPool>, head: Parts, step: String) -> (St
 pub(crate) async fn serve(arguments: &[&str]) {
     let locks = connect(arguments[0]).await;
     locks.install().unwrap();
-    let app = Router::new().route("/layer", post(in_layer)).route_layer(layer(&locks).wait(LONG));
-    listen(app.route("/caller", post(as_caller)).with_state(PgPool::connect(arguments[0]).await.unwrap())).await;
+    let app = Router::new()
+        .route("/layer", post(in_layer))
+        .route_layer(layer(&locks).wait(LONG));
+    listen(
+        app.route("/caller", post(as_caller))
+            .with_state(PgPool::connect(arguments[0]).await.unwrap()),
+    )
+    .await;
 }
 
 #[rstest]
@@ -109,7 +143,11 @@ async fn work_and_result_survive_together(#[values("POST /layer", "POST /caller"
     let count = async |table: &str| database.query(&format!("SELECT FROM {table}")).await.len();
     for (done, step) in STEPS.into_iter().enumerate() {
         let victim = Process::start("http: serve with sqlx", &database.url()).await;
-        let headers = [&*format!("Idempotency-Key: {step}"), "Customer: 1", "Hangs: yes"];
+        let headers = [
+            &*format!("Idempotency-Key: {step}"),
+            "Customer: 1",
+            "Hangs: yes",
+        ];
         let kill = async {
             if step != "rolled-back" {
                 victim.child.event("hangs").await;
@@ -118,59 +156,116 @@ async fn work_and_result_survive_together(#[values("POST /layer", "POST /caller"
         };
         tokio::join!(victim.send_with(line, &headers, step), kill);
         let expected = done + usize::from(step == "committed");
-        assert_eq!((count("receipts").await, count("distlock_results").await), (expected, expected), "{step}");
+        assert_eq!(
+            (count("receipts").await, count("distlock_results").await),
+            (expected, expected),
+            "{step}"
+        );
 
-        database.run("UPDATE distlock_locks SET expires = now() WHERE expires > now()").await;
-        let (retry, again) = (survivor.send(line, step, step).await, survivor.send(line, step, step).await);
+        database
+            .run("UPDATE distlock_locks SET expires = now() WHERE expires > now()")
+            .await;
+        let (retry, again) = (
+            survivor.send(line, step, step).await,
+            survivor.send(line, step, step).await,
+        );
         assert!(
             retry.status == 201 && retry.saved() == again.saved() && !again.has("set-cookie"),
             "{retry:?}, {again:?}"
         );
-        assert_eq!(count(&format!("receipts WHERE receipt = '{}'", retry.body)).await, 1, "{step}");
-        assert_eq!((count("receipts").await, count("distlock_results").await), (done + 1, done + 1), "{step}");
+        assert_eq!(
+            count(&format!("receipts WHERE receipt = '{}'", retry.body)).await,
+            1,
+            "{step}"
+        );
+        assert_eq!(
+            (count("receipts").await, count("distlock_results").await),
+            (done + 1, done + 1),
+            "{step}"
+        );
     }
 }
 
 #[tokio::test]
 async fn errors_are_those_of_a_lock() {
     let database = Database::create().await;
-    let locks = builder(database.url()).schema("Bil\"ling").build().await.unwrap();
+    let locks = builder(database.url())
+        .schema("Bil\"ling")
+        .build()
+        .await
+        .unwrap();
     locks.migrate().await.unwrap();
     let pool = PgPool::connect(&database.url()).await.unwrap();
     let hold = async |lease: &Lease| sqlx_hold!(&mut pool.begin().await.unwrap(), lease).await;
 
     let guard = locks.lock("order:42").acquire().await.unwrap();
     hold(guard.lease()).await.unwrap();
-    database.run(r#"DELETE FROM "Bil""ling".distlock_locks"#).await;
+    database
+        .run(r#"DELETE FROM "Bil""ling".distlock_locks"#)
+        .await;
     assert!(hold(guard.lease()).await.unwrap_err().is_lost() && !guard.lease().is_held());
 
-    let in_memory = LockManager::in_memory().lock("order:42").acquire().await.unwrap();
-    assert!(hold(in_memory.lease()).await.unwrap_err().to_string().contains("aren't in PostgreSQL"));
+    let in_memory = LockManager::in_memory()
+        .lock("order:42")
+        .acquire()
+        .await
+        .unwrap();
+    assert!(
+        hold(in_memory.lease())
+            .await
+            .unwrap_err()
+            .to_string()
+            .contains("aren't in PostgreSQL")
+    );
 
     // The message of this error has the key.
-    let twice = locks.lock("the lock `x` is not held any more").idempotent(LONG).run(async {
-        let (lease, mut transaction) = (Lease::current().unwrap(), pool.begin().await.unwrap());
-        sqlx_save!(&mut transaction, &lease, &1).await?;
-        sqlx_save!(&mut transaction, &lease, &2).await.map(|()| 2)
-    });
+    let twice = locks
+        .lock("the lock `x` is not held any more")
+        .idempotent(LONG)
+        .run(async {
+            let (lease, mut transaction) = (Lease::current().unwrap(), pool.begin().await.unwrap());
+            sqlx_save!(&mut transaction, &lease, &1).await?;
+            sqlx_save!(&mut transaction, &lease, &2).await.map(|()| 2)
+        });
     let error = twice.await.unwrap_err();
-    assert!(error.to_string().contains("already has a result") && !error.is_transient() && !error.is_lost(), "{error}");
+    assert!(
+        error.to_string().contains("already has a result")
+            && !error.is_transient()
+            && !error.is_lost(),
+        "{error}"
+    );
 }
 
 #[tokio::test]
 async fn a_handler_that_saves_no_response_runs_once_and_is_told_so() {
     async fn pay(State(pool): State<PgPool>, Extension(lease): Extension<Lease>) {
         let mut transaction = pool.begin().await.unwrap();
-        sqlx_save!(&mut transaction, &lease, &"receipt").await.unwrap();
+        sqlx_save!(&mut transaction, &lease, &"receipt")
+            .await
+            .unwrap();
         transaction.commit().await.unwrap();
     }
     events::listen();
     let database = Database::create().await;
-    let app = Router::new().route("/", post(pay)).route_layer(layer(&connect(&database.url()).await));
+    let app = Router::new()
+        .route("/", post(pay))
+        .route_layer(layer(&connect(&database.url()).await));
     let app = app.with_state(PgPool::connect(&database.url()).await.unwrap());
     for expected in [200, 500] {
-        let request = Request::post("/").header("idempotency-key", "k").header("customer", "1");
-        assert_eq!(app.clone().oneshot(request.body(Body::empty()).unwrap()).await.unwrap().status(), expected);
+        let request = Request::post("/")
+            .header("idempotency-key", "k")
+            .header("customer", "1");
+        assert_eq!(
+            app.clone()
+                .oneshot(request.body(Body::empty()).unwrap())
+                .await
+                .unwrap()
+                .status(),
+            expected
+        );
     }
-    assert_eq!(events::seen_with(Level::ERROR, "expected a `SavedResponse`").len(), 1);
+    assert_eq!(
+        events::seen_with(Level::ERROR, "expected a `SavedResponse`").len(),
+        1
+    );
 }

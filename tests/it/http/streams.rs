@@ -21,15 +21,37 @@ use crate::fixture::LONG;
 const LIMIT: usize = 10;
 
 fn layer() -> IdempotencyLayer {
-    IdempotencyLayer::new(LockManager::in_memory(), "api", |_| Some("42".to_owned())).max_response(LIMIT).wait(LONG)
+    IdempotencyLayer::new(LockManager::in_memory(), "api", |_| Some("42".to_owned()))
+        .max_response(LIMIT)
+        .wait(LONG)
 }
 
 /// The handler returns `response`. Without one, it must not run.
-async fn send(layer: &IdempotencyLayer, method: Method, response: Option<Response<Body>>) -> Response<Body> {
+async fn send(
+    layer: &IdempotencyLayer,
+    method: Method,
+    response: Option<Response<Body>>,
+) -> Response<Body> {
     let response = Arc::new(Mutex::new(response));
-    let handler = move |_| ready(Ok::<_, Infallible>(response.lock().unwrap().take().expect("the handler ran again")));
-    let request = Request::builder().method(method).header("idempotency-key", "k").body(Body::empty()).unwrap();
-    layer.layer(service_fn(handler)).oneshot(request).await.unwrap()
+    let handler = move |_| {
+        ready(Ok::<_, Infallible>(
+            response
+                .lock()
+                .unwrap()
+                .take()
+                .expect("the handler ran again"),
+        ))
+    };
+    let request = Request::builder()
+        .method(method)
+        .header("idempotency-key", "k")
+        .body(Body::empty())
+        .unwrap();
+    layer
+        .layer(service_fn(handler))
+        .oneshot(request)
+        .await
+        .unwrap()
 }
 
 async fn first(layer: &IdempotencyLayer, response: Response<Body>) -> Response<Body> {
@@ -42,13 +64,20 @@ async fn retry(layer: &IdempotencyLayer) -> (u16, String) {
 
 async fn read(response: Response<Body>) -> (u16, String) {
     let (head, body) = response.into_parts();
-    (head.status.as_u16(), String::from_utf8(to_bytes(body, usize::MAX).await.unwrap().into()).unwrap())
+    (
+        head.status.as_u16(),
+        String::from_utf8(to_bytes(body, usize::MAX).await.unwrap().into()).unwrap(),
+    )
 }
 
 /// A body of unknown length. It ends when the sender is dropped.
 fn channel() -> (UnboundedSender<&'static str>, Body) {
     let (chunks, mut received) = unbounded_channel();
-    let stream = stream::poll_fn(move |cx| received.poll_recv(cx).map(|chunk| chunk.map(Ok::<_, Infallible>)));
+    let stream = stream::poll_fn(move |cx| {
+        received
+            .poll_recv(cx)
+            .map(|chunk| chunk.map(Ok::<_, Infallible>))
+    });
     (chunks, Body::from_stream(stream))
 }
 
@@ -63,9 +92,15 @@ fn streamed(chunks: &[&'static str]) -> Body {
 #[tokio::test]
 async fn a_stream_within_the_limit_is_replayed() {
     for (head, chunks) in [
-        (Response::builder().header("content-length", 7), &["rec", "eipt"][..]),
+        (
+            Response::builder().header("content-length", 7),
+            &["rec", "eipt"][..],
+        ),
         (Response::builder().status(204), &[]),
-        (Response::builder().header("content-encoding", "gzip"), &["01234", "56789"]),
+        (
+            Response::builder().header("content-encoding", "gzip"),
+            &["01234", "56789"],
+        ),
     ] {
         let layer = layer();
         let first = read(first(&layer, head.body(streamed(chunks)).unwrap()).await).await;
@@ -76,7 +111,12 @@ async fn a_stream_within_the_limit_is_replayed() {
 
 #[tokio::test]
 async fn a_stream_that_is_cut_off_is_not_replayed() {
-    let (layer, cut) = (layer(), Response::builder().header("content-length", 7).body(streamed(&["rec"])));
+    let (layer, cut) = (
+        layer(),
+        Response::builder()
+            .header("content-length", 7)
+            .body(streamed(&["rec"])),
+    );
     assert_eq!(first(&layer, cut.unwrap()).await.status(), 500);
     assert!(retry(&layer).await.1.contains("response-not-saved"));
 }
@@ -86,7 +126,10 @@ async fn a_slow_stream_is_passed_on_at_once_and_outlives_its_client() {
     let (layer, (chunks, body)) = (layer(), channel());
     let mut body = first(&layer, Response::new(body)).await.into_body();
     chunks.send("rec").unwrap();
-    assert_eq!(body.frame().await.unwrap().unwrap().into_data().unwrap(), "rec");
+    assert_eq!(
+        body.frame().await.unwrap().unwrap().into_data().unwrap(),
+        "rec"
+    );
     drop(body);
     chunks.send("eipt").expect("the body goes on");
     drop(chunks);
@@ -96,16 +139,29 @@ async fn a_slow_stream_is_passed_on_at_once_and_outlives_its_client() {
 #[tokio::test]
 async fn a_stream_that_is_not_saved_is_not_called_processed() {
     let (layer_of_long, layer_of_events) = (layer(), layer());
-    let long = first(&layer_of_long, Response::new(streamed(&["01234", "567890", "rest"]))).await;
+    let long = first(
+        &layer_of_long,
+        Response::new(streamed(&["01234", "567890", "rest"])),
+    )
+    .await;
     assert_eq!(read(long).await.1, "01234567890rest");
     let (_chunks, body) = channel();
     drop(
-        first(&layer_of_events, Response::builder().header("content-type", "text/event-stream").body(body).unwrap())
-            .await,
+        first(
+            &layer_of_events,
+            Response::builder()
+                .header("content-type", "text/event-stream")
+                .body(body)
+                .unwrap(),
+        )
+        .await,
     );
     for layer in [layer_of_long, layer_of_events] {
         let (status, problem) = retry(&layer).await;
-        assert!(status == 500 && problem.contains("may have been processed"), "{problem}");
+        assert!(
+            status == 500 && problem.contains("may have been processed"),
+            "{problem}"
+        );
     }
 }
 
@@ -128,10 +184,19 @@ async fn a_client_that_does_not_read_delays_no_retry() {
 
 #[tokio::test]
 async fn the_first_response_keeps_its_trailers() {
-    let trailers = HeaderMap::from_iter([("checksum".parse().unwrap(), HeaderValue::from_static("7"))]);
+    let trailers =
+        HeaderMap::from_iter([("checksum".parse().unwrap(), HeaderValue::from_static("7"))]);
     for body in [Body::from("receipt"), streamed(&["receipt"])] {
-        let (layer, body) = (layer(), Body::new(body.with_trailers(ready(Some(Ok(trailers.clone()))))));
-        let collected = first(&layer, Response::new(body)).await.into_body().collect().await.unwrap();
+        let (layer, body) = (
+            layer(),
+            Body::new(body.with_trailers(ready(Some(Ok(trailers.clone()))))),
+        );
+        let collected = first(&layer, Response::new(body))
+            .await
+            .into_body()
+            .collect()
+            .await
+            .unwrap();
         assert_eq!(collected.trailers(), Some(&trailers));
         assert_eq!(collected.to_bytes(), Bytes::from("receipt"));
         assert_eq!(retry(&layer).await.1, "receipt");
@@ -141,8 +206,17 @@ async fn the_first_response_keeps_its_trailers() {
 #[tokio::test]
 async fn only_the_chosen_methods_are_protected() {
     let layer = layer().methods([Method::PUT]);
-    for (method, handled, expected) in [(Method::PUT, "a", "a"), (Method::PUT, "b", "a"), (Method::POST, "c", "c")] {
-        assert_eq!(read(send(&layer, method, Some(Response::new(handled.into()))).await).await.1, expected);
+    for (method, handled, expected) in [
+        (Method::PUT, "a", "a"),
+        (Method::PUT, "b", "a"),
+        (Method::POST, "c", "c"),
+    ] {
+        assert_eq!(
+            read(send(&layer, method, Some(Response::new(handled.into()))).await)
+                .await
+                .1,
+            expected
+        );
     }
 }
 

@@ -7,7 +7,11 @@ use serde::{Deserialize, Deserializer, Serialize, Serializer};
 use super::*;
 
 async fn on(store: &TestStore) -> LockManager {
-    LockManager::builder().store(store.clone()).build().await.unwrap()
+    LockManager::builder()
+        .store(store.clone())
+        .build()
+        .await
+        .unwrap()
 }
 
 #[tokio::test]
@@ -18,7 +22,13 @@ async fn a_result_is_saved_after_a_loss_if_nobody_came_first() {
         store.lose("k");
         Ok::<_, LockError>(7)
     });
-    assert!(matches!(lost.await, Err(LockError::Lost { reason: LostReason::Gone, .. })));
+    assert!(matches!(
+        lost.await,
+        Err(LockError::Lost {
+            reason: LostReason::Gone,
+            ..
+        })
+    ));
     assert_eq!(pay(locks.lock("k"), &Work::default()).await.unwrap(), 7);
 }
 
@@ -56,10 +66,27 @@ async fn a_nested_result_is_saved_after_a_loss_if_nobody_came_first() {
 async fn a_nested_call_needs_a_key_of_its_own_if_the_outer_one_saves_a_result() {
     let (locks, work) = (LockManager::in_memory(), Work::default());
     let nested = async { locks.lock("k").run(pay(locks.lock("k"), &work)).await };
-    let error = locks.lock("k").idempotent(DAY).run(nested).await.unwrap_err();
-    assert!(matches!(&error, LockError::InvalidOption { option: "idempotent", .. }), "{error}");
+    let error = locks
+        .lock("k")
+        .idempotent(DAY)
+        .run(nested)
+        .await
+        .unwrap_err();
+    assert!(
+        matches!(
+            &error,
+            LockError::InvalidOption {
+                option: "idempotent",
+                ..
+            }
+        ),
+        "{error}"
+    );
     let nested = pay(locks.lock("another"), &work);
-    assert_eq!(locks.lock("k").idempotent(DAY).run(nested).await.unwrap(), 1);
+    assert_eq!(
+        locks.lock("k").idempotent(DAY).run(nested).await.unwrap(),
+        1
+    );
 }
 
 /// A value that can't be written, or not be read.
@@ -84,7 +111,11 @@ impl<'de> Deserialize<'de> for Bad {
 #[tokio::test]
 async fn a_result_that_can_not_be_saved_is_returned_once_and_the_work_is_not_done_again() {
     let locks = LockManager::in_memory();
-    for (bad, why) in [("fails", "it has no form"), ("panics", "panicked"), ("large", "2097154 bytes")] {
+    for (bad, why) in [
+        ("fails", "it has no form"),
+        ("panics", "panicked"),
+        ("large", "2097154 bytes"),
+    ] {
         let runs = AtomicU32::new(0);
         let run = || {
             locks.lock(bad).idempotent(DAY).run(async {
@@ -92,9 +123,16 @@ async fn a_result_that_can_not_be_saved_is_returned_once_and_the_work_is_not_don
                 Ok::<_, LockError>(Bad(bad))
             })
         };
-        assert_eq!(run().await.ok().unwrap().0, bad, "the caller gets its result");
+        assert_eq!(
+            run().await.ok().unwrap().0,
+            bad,
+            "the caller gets its result"
+        );
         let error = run().await.err().unwrap();
-        assert!(matches!(&error, LockError::UnreadableResult { .. }) && error.to_string().contains(why), "{error}");
+        assert!(
+            matches!(&error, LockError::UnreadableResult { .. }) && error.to_string().contains(why),
+            "{error}"
+        );
         assert_eq!(runs.into_inner(), 1);
     }
 }
@@ -106,7 +144,16 @@ async fn a_time_that_is_too_short_is_refused() {
         Ok(())
     }
     let error = LockManager::in_memory().scope(never()).await.unwrap_err();
-    assert!(matches!(error, LockError::InvalidOption { option: "idempotent", .. }), "{error}");
+    assert!(
+        matches!(
+            error,
+            LockError::InvalidOption {
+                option: "idempotent",
+                ..
+            }
+        ),
+        "{error}"
+    );
 }
 
 #[tokio::test]
@@ -121,7 +168,15 @@ async fn a_panic_while_a_result_is_read_is_an_error() {
     }
 
     let locks = LockManager::in_memory();
-    let call = || locks.lock("k").idempotent(DAY).run(async { Ok::<_, LockError>(Panics) });
+    let call = || {
+        locks
+            .lock("k")
+            .idempotent(DAY)
+            .run(async { Ok::<_, LockError>(Panics) })
+    };
     call().await.unwrap();
-    assert!(matches!(call().await, Err(LockError::UnreadableResult { .. })));
+    assert!(matches!(
+        call().await,
+        Err(LockError::UnreadableResult { .. })
+    ));
 }

@@ -14,7 +14,10 @@ async fn is_another_request<T: Debug>(
     let locks = LockManager::in_memory();
     locks.scope(first).await.unwrap();
     let answer = locks.scope(second).await;
-    assert!(matches!(answer, Err(LockError::DifferentRequest { .. })), "{answer:?}");
+    assert!(
+        matches!(answer, Err(LockError::DifferentRequest { .. })),
+        "{answer:?}"
+    );
 }
 
 /// What handles an event: two functions of one name, in two types.
@@ -50,12 +53,20 @@ mod handlers {
 
 #[tokio::test]
 async fn a_method_of_the_same_name_on_another_type_gets_no_result() {
-    is_another_request(handlers::SendReceipt.handle(1), handlers::BookRevenue.handle(1)).await;
+    is_another_request(
+        handlers::SendReceipt.handle(1),
+        handlers::BookRevenue.handle(1),
+    )
+    .await;
 }
 
 #[tokio::test]
 async fn a_function_of_the_same_name_in_another_module_gets_no_result() {
-    is_another_request(handlers::elsewhere::handle(1), handlers::BookRevenue.handle(1)).await;
+    is_another_request(
+        handlers::elsewhere::handle(1),
+        handlers::BookRevenue.handle(1),
+    )
+    .await;
 }
 
 #[distributed_lock(keys = items.iter().map(|item| format!("item:{item}")), idempotent = "24h")]
@@ -76,17 +87,37 @@ async fn several_keys_get_no_result_of_the_first_alone() {
 #[tokio::test]
 async fn a_call_without_a_fingerprint_gets_no_result_of_one_with_it() {
     let locks = LockManager::in_memory();
-    locks.lock("k").idempotent(DAY).fingerprint(&100).run(async { Ok::<_, LockError>(100) }).await.unwrap();
-    let other = locks.lock("k").idempotent(DAY).run(async { Ok::<_, LockError>(200) }).await;
-    assert!(matches!(other, Err(LockError::DifferentRequest { .. })), "{other:?}");
+    locks
+        .lock("k")
+        .idempotent(DAY)
+        .fingerprint(&100)
+        .run(async { Ok::<_, LockError>(100) })
+        .await
+        .unwrap();
+    let other = locks
+        .lock("k")
+        .idempotent(DAY)
+        .run(async { Ok::<_, LockError>(200) })
+        .await;
+    assert!(
+        matches!(other, Err(LockError::DifferentRequest { .. })),
+        "{other:?}"
+    );
 }
 
 #[tokio::test]
 async fn work_without_a_function_gets_no_result_of_one() {
     let locks = LockManager::in_memory();
     locks.scope(handlers::elsewhere::handle(1)).await.unwrap();
-    let refunded: Result<(), LockError> = locks.lock("event:1").idempotent(DAY).run(async { Ok(()) }).await;
-    assert!(matches!(refunded, Err(LockError::DifferentRequest { .. })), "{refunded:?}");
+    let refunded: Result<(), LockError> = locks
+        .lock("event:1")
+        .idempotent(DAY)
+        .run(async { Ok(()) })
+        .await;
+    assert!(
+        matches!(refunded, Err(LockError::DifferentRequest { .. })),
+        "{refunded:?}"
+    );
 }
 
 /// What is done with an event, for each kind of it.
@@ -127,7 +158,11 @@ mod generic {
 #[tokio::test]
 async fn a_method_of_a_generic_type_gets_no_result_of_another_type() {
     use generic::{Charge, Refund, Worker};
-    is_another_request(Worker::<Charge>(PhantomData).handle(1), Worker::<Refund>(PhantomData).handle(1)).await;
+    is_another_request(
+        Worker::<Charge>(PhantomData).handle(1),
+        Worker::<Refund>(PhantomData).handle(1),
+    )
+    .await;
 }
 
 #[tokio::test]
@@ -142,5 +177,9 @@ async fn a_generic_function_gets_no_result_of_another_type() {
 #[tokio::test]
 async fn a_provided_method_of_a_trait_gets_no_result_of_another_type() {
     use generic::Handler;
-    is_another_request(generic::SendReceipt.handle(1), generic::BookRevenue.handle(1)).await;
+    is_another_request(
+        generic::SendReceipt.handle(1),
+        generic::BookRevenue.handle(1),
+    )
+    .await;
 }

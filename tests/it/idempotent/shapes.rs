@@ -22,12 +22,18 @@ struct Shop {
 
 impl Shop {
     fn open() -> Shop {
-        Shop { locks: LockManager::in_memory(), work: Work::default() }
+        Shop {
+            locks: LockManager::in_memory(),
+            work: Work::default(),
+        }
     }
 
     #[distributed_lock(key = "order:<id>", idempotent = "24h", fingerprint = cents, manager = self.locks)]
     async fn pay(&self, id: u32, cents: i64) -> Result<Receipt, LockError> {
-        Ok(Receipt { number: self.work.clone().once_more().await?, cents: Some(cents) })
+        Ok(Receipt {
+            number: self.work.clone().once_more().await?,
+            cents: Some(cents),
+        })
     }
 
     #[distributed_lock(key = "report:<day>", idempotent = DAY, manager = self.locks)]
@@ -92,10 +98,19 @@ impl Till for Shop {
 async fn a_fingerprint_tells_requests_apart() {
     let shop = Shop::open();
     let paid = shop.pay(1, 1200).await.unwrap();
-    assert_eq!(paid, Receipt { number: 1, cents: Some(1200) });
+    assert_eq!(
+        paid,
+        Receipt {
+            number: 1,
+            cents: Some(1200)
+        }
+    );
     assert_eq!(shop.pay(1, 1200).await.unwrap(), paid);
     let error = shop.pay(1, 1300).await.unwrap_err();
-    assert!(matches!(error, LockError::DifferentRequest { .. }), "{error}");
+    assert!(
+        matches!(error, LockError::DifferentRequest { .. }),
+        "{error}"
+    );
     assert_eq!(shop.pay(2, 1300).await.unwrap().number, 2);
 }
 
@@ -124,11 +139,20 @@ async fn a_failure_is_not_saved_if_there_is_an_or_else() {
 #[tokio::test]
 async fn of_several_keys_the_first_one_names_the_work() {
     let shop = Shop::open();
-    assert_eq!((shop.transfer(1, 8, 9).await.unwrap(), shop.transfer(1, 8, 9).await.unwrap()), (1, 1));
+    assert_eq!(
+        (
+            shop.transfer(1, 8, 9).await.unwrap(),
+            shop.transfer(1, 8, 9).await.unwrap()
+        ),
+        (1, 1)
+    );
     assert_eq!(shop.transfer(2, 8, 9).await.unwrap(), 2);
     for (from, to) in [(8, 7), (9, 8)] {
         let error = shop.transfer(1, from, to).await.unwrap_err();
-        assert!(matches!(&error, LockError::DifferentRequest { key, .. } if key == "transfer:1"), "{error}");
+        assert!(
+            matches!(&error, LockError::DifferentRequest { key, .. } if key == "transfer:1"),
+            "{error}"
+        );
     }
     assert!(shop.locks.forget("transfer:1").await.unwrap());
     // The result of a transfer is there, whoever works on one of the accounts.
@@ -139,10 +163,25 @@ async fn of_several_keys_the_first_one_names_the_work() {
 #[tokio::test]
 async fn functions_that_return_a_future_are_idempotent_too() {
     let shop = Shop::open();
-    assert_eq!((shop.boxed(1).await.unwrap(), shop.boxed(1).await.unwrap()), (1, 1));
-    assert_eq!((shop.opaque(1).await.unwrap(), shop.opaque(1).await.unwrap()), (2, 2));
-    assert_eq!((shop.take(1).await.unwrap(), shop.take(1).await.unwrap()), (3, 3));
-    assert_eq!((shop.invoice(5, 1).await.unwrap(), shop.invoice(6, 1).await.unwrap()), (4, 4));
+    assert_eq!(
+        (shop.boxed(1).await.unwrap(), shop.boxed(1).await.unwrap()),
+        (1, 1)
+    );
+    assert_eq!(
+        (shop.opaque(1).await.unwrap(), shop.opaque(1).await.unwrap()),
+        (2, 2)
+    );
+    assert_eq!(
+        (shop.take(1).await.unwrap(), shop.take(1).await.unwrap()),
+        (3, 3)
+    );
+    assert_eq!(
+        (
+            shop.invoice(5, 1).await.unwrap(),
+            shop.invoice(6, 1).await.unwrap()
+        ),
+        (4, 4)
+    );
 }
 
 /// Functions of the same result, which are easily confused.
@@ -178,7 +217,18 @@ async fn a_field_may_be_added_to_a_result() {
         number: u32,
     }
     let locks = LockManager::in_memory();
-    locks.lock("k").idempotent(DAY).run(async { Ok::<_, LockError>(Before { number: 7 }) }).await.unwrap();
+    locks
+        .lock("k")
+        .idempotent(DAY)
+        .run(async { Ok::<_, LockError>(Before { number: 7 }) })
+        .await
+        .unwrap();
     let unused = async { Err::<Receipt, _>(LockError::NotInstalled) };
-    assert_eq!(locks.lock("k").idempotent(DAY).run(unused).await.unwrap(), Receipt { number: 7, cents: None });
+    assert_eq!(
+        locks.lock("k").idempotent(DAY).run(unused).await.unwrap(),
+        Receipt {
+            number: 7,
+            cents: None
+        }
+    );
 }

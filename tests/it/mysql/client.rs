@@ -17,7 +17,8 @@ use crate::fixture::LONG;
 
 const WITHOUT_TLS: &str = "--loose-tls-version= --loose-skip-ssl";
 
-/// Returns the URL of a proxy that lets `change` edit each packet of a client. That also gets the packet's sequence number.
+/// Returns the URL of a proxy that lets `change` edit each packet of a client. That also gets the
+/// packet's sequence number.
 async fn editing(server: &Mysql, change: impl Fn(u8, &mut [u8]) + Send + Sync + 'static) -> String {
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let url = server.url_at(&listener.local_addr().unwrap().to_string()) + "?ssl-mode=DISABLED";
@@ -25,7 +26,8 @@ async fn editing(server: &Mysql, change: impl Fn(u8, &mut [u8]) + Send + Sync + 
     tokio::spawn(async move {
         loop {
             let (mut requests, mut to_client) = listener.accept().await.unwrap().0.into_split();
-            let (mut replies, mut to_server) = TcpStream::connect(&address).await.unwrap().into_split();
+            let (mut replies, mut to_server) =
+                TcpStream::connect(&address).await.unwrap().into_split();
             tokio::spawn(async move { tokio::io::copy(&mut replies, &mut to_client).await });
             let change = change.clone();
             tokio::spawn(async move {
@@ -33,7 +35,9 @@ async fn editing(server: &Mysql, change: impl Fn(u8, &mut [u8]) + Send + Sync + 
                     let mut packet = vec![0; header as usize & 0xFF_FFFF];
                     requests.read_exact(&mut packet).await?;
                     change(header.to_le_bytes()[3], &mut packet);
-                    to_server.write_all(&[&header.to_le_bytes(), &packet[..]].concat()).await?;
+                    to_server
+                        .write_all(&[&header.to_le_bytes(), &packet[..]].concat())
+                        .await?;
                 }
                 std::io::Result::Ok(())
             });
@@ -44,7 +48,9 @@ async fn editing(server: &Mysql, change: impl Fn(u8, &mut [u8]) + Send + Sync + 
 
 /// Replaces a text by one of the same length. Returns whether it was there.
 fn replace(packet: &mut [u8], old: &str, new: &str) -> bool {
-    let places: Vec<_> = (0..packet.len()).filter(|at| packet[*at..].starts_with(old.as_bytes())).collect();
+    let places: Vec<_> = (0..packet.len())
+        .filter(|at| packet[*at..].starts_with(old.as_bytes()))
+        .collect();
     for at in &places {
         packet[*at..][..new.len()].copy_from_slice(new.as_bytes());
     }
@@ -52,7 +58,11 @@ fn replace(packet: &mut [u8], old: &str, new: &str) -> bool {
 }
 
 async fn status(server: &Mysql, name: &str) -> u64 {
-    server.query(&format!("SHOW GLOBAL STATUS LIKE '{name}'")).await[0][1].parse().unwrap()
+    server
+        .query(&format!("SHOW GLOBAL STATUS LIKE '{name}'"))
+        .await[0][1]
+        .parse()
+        .unwrap()
 }
 
 #[tokio::test]
@@ -62,19 +72,34 @@ async fn a_host_that_takes_writes_beside_the_primary_is_never_used() {
     drop((connect(&primary.url()).await, connect(&replica.url()).await));
     let slow = Proxy::start_before(primary.address(), free_port()).await;
     slow.delay(Way::Replies, TIMEOUT / 2);
-    let locks = builder(primary.url_at(&format!("{},{}", slow.address(), replica.address()))).build().await.unwrap();
+    let locks = builder(primary.url_at(&format!("{},{}", slow.address(), replica.address())))
+        .build()
+        .await
+        .unwrap();
     slow.pass();
     pay(&locks, "order", 1).await.unwrap();
     assert_eq!(primary.entries("").await, [("order".to_owned(), "result")]);
 
     let findings = locks.diagnose().await;
     let names_it = |finding: &distlock::Finding| finding.found.contains(&replica.address());
-    assert!(findings.iter().any(|finding| finding.severity == Severity::Error && names_it(finding)), "{findings:?}");
-    assert_eq!(events::seen_with(Level::WARN, &format!("{} took writes", replica.address())).len(), 1);
+    assert!(
+        findings
+            .iter()
+            .any(|finding| finding.severity == Severity::Error && names_it(finding)),
+        "{findings:?}"
+    );
+    assert_eq!(
+        events::seen_with(Level::WARN, &format!("{} took writes", replica.address())).len(),
+        1
+    );
 
     primary.run("SET GLOBAL read_only = 1").await;
     eventually("the refusal", async || {
-        pay(&locks, "order", 2).await.unwrap_err().to_string().contains("won't fail over")
+        pay(&locks, "order", 2)
+            .await
+            .unwrap_err()
+            .to_string()
+            .contains("won't fail over")
     })
     .await;
     assert_eq!(replica.entries("").await, []);
@@ -86,10 +111,15 @@ async fn a_process_on_the_second_host_stops_while_the_first_takes_writes() {
     first.run("SET GLOBAL read_only = 1").await;
     let locks = connect(&first.url_at(&format!("{},{}", first.address(), second.address()))).await;
     for is_read_only in [false, true] {
-        first.run(&format!("SET GLOBAL read_only = {is_read_only}")).await;
+        first
+            .run(&format!("SET GLOBAL read_only = {is_read_only}"))
+            .await;
         // This asks the hosts at once.
         locks.diagnose().await;
-        eventually("the survey", async || locks.status("k").await.is_ok() == is_read_only).await;
+        eventually("the survey", async || {
+            locks.status("k").await.is_ok() == is_read_only
+        })
+        .await;
     }
 }
 
@@ -97,7 +127,8 @@ async fn a_process_on_the_second_host_stops_while_the_first_takes_writes() {
 async fn a_primary_that_refuses_the_login_is_not_passed_over() {
     let (primary, replica) = tokio::join!(Mysql::start(""), Mysql::start(""));
     primary.run("ALTER USER app IDENTIFIED BY 'rotated'").await;
-    let error = refusal(primary.url_at(&format!("{},{}", primary.address(), replica.address()))).await;
+    let error =
+        refusal(primary.url_at(&format!("{},{}", primary.address(), replica.address()))).await;
     assert!(error.contains("Access denied"), "{error}");
 }
 
@@ -105,16 +136,37 @@ async fn a_primary_that_refuses_the_login_is_not_passed_over() {
 async fn a_proxy_or_an_old_server_gives_no_lock_two_holders() {
     const CLIENT_FOUND_ROWS: u8 = 2;
     let server = Mysql::start("").await;
-    let url = editing(&server, |number, login| login[0] |= if number == 1 { CLIENT_FOUND_ROWS } else { 0 }).await;
+    let url = editing(&server, |number, login| {
+        login[0] |= if number == 1 { CLIENT_FOUND_ROWS } else { 0 }
+    })
+    .await;
     let managers = join_all([&url; 4].map(|url| connect(url))).await;
     for key in 0..20 {
-        let outcomes = join_all(managers.iter().map(|locks| locks.lock(key.to_string()).acquire())).await;
+        let outcomes = join_all(
+            managers
+                .iter()
+                .map(|locks| locks.lock(key.to_string()).acquire()),
+        )
+        .await;
         assert_eq!(outcomes.iter().flatten().count(), 1, "{outcomes:?}");
     }
 
-    let old = editing(&server, |_, query| _ = replace(query, "SKIP LOCKED", "SKIP_LOCKED")).await;
-    assert!(refusal(old.clone()).await.contains("needs MySQL 8.0.22 or MariaDB 10.6"));
-    builder(old).build_lazy().unwrap().lock("k").acquire().await.unwrap_err();
+    let old = editing(&server, |_, query| {
+        _ = replace(query, "SKIP LOCKED", "SKIP_LOCKED")
+    })
+    .await;
+    assert!(
+        refusal(old.clone())
+            .await
+            .contains("needs MySQL 8.0.22 or MariaDB 10.6")
+    );
+    builder(old)
+        .build_lazy()
+        .unwrap()
+        .lock("k")
+        .acquire()
+        .await
+        .unwrap_err();
 }
 
 #[tokio::test]
@@ -125,8 +177,18 @@ async fn a_free_key_takes_two_round_trips_unless_the_clock_has_jumped() {
     let shared = state.clone();
     let url = editing(&server, move |_, query| {
         // This is the key `key`.
-        shared.0.fetch_add(replace(query, "x'6b6579'", "x'6b6579'").into(), SeqCst);
-        replace(query, "1970-01-01", if shared.1.load(SeqCst) { "1969-01-01" } else { "1970-01-01" });
+        shared
+            .0
+            .fetch_add(replace(query, "x'6b6579'", "x'6b6579'").into(), SeqCst);
+        replace(
+            query,
+            "1970-01-01",
+            if shared.1.load(SeqCst) {
+                "1969-01-01"
+            } else {
+                "1970-01-01"
+            },
+        );
     })
     .await;
     let (locks, other) = (connect(&url).await, connect(&url).await);
@@ -142,7 +204,12 @@ async fn a_free_key_takes_two_round_trips_unless_the_clock_has_jumped() {
             requests.store(0, SeqCst);
             let request = locks.lock("key").idempotent(LONG);
             let work = async { Ok::<_, distlock::LockError>(1) };
-            if is_at_most_once { request.at_most_once().run(work).await } else { request.run(work).await }.unwrap();
+            if is_at_most_once {
+                request.at_most_once().run(work).await
+            } else {
+                request.run(work).await
+            }
+            .unwrap();
             let count = requests.load(SeqCst);
             locks.forget("key").await.unwrap();
             count == round_trips
@@ -159,30 +226,69 @@ async fn a_free_key_takes_two_round_trips_unless_the_clock_has_jumped() {
 async fn no_connection_is_aborted_and_a_refused_login_is_followed_by_a_pause() {
     let server = Mysql::start(WITHOUT_TLS).await;
     // The connections of the test itself say no goodbye, so this counts the lines about our user.
-    let aborted = || server.log().lines().filter(|line| line.contains("Aborted") && line.contains("'app'")).count();
+    let aborted = || {
+        server
+            .log()
+            .lines()
+            .filter(|line| line.contains("Aborted") && line.contains("'app'"))
+            .count()
+    };
     let before = status(&server, "Aborted_connects").await;
     for _ in 0..5 {
         let locks = connect(&server.url()).await;
-        try_join_all((0..9).map(async |key| pay(&locks, &key.to_string(), 1).await)).await.unwrap();
+        try_join_all((0..9).map(async |key| pay(&locks, &key.to_string(), 1).await))
+            .await
+            .unwrap();
         locks.shutdown(LONG).await;
-        eventually("the end of the sessions", async || server.sessions().await.is_empty()).await;
+        eventually("the end of the sessions", async || {
+            server.sessions().await.is_empty()
+        })
+        .await;
     }
-    assert_eq!((status(&server, "Aborted_connects").await, aborted()), (before, 0), "{}", server.log());
+    assert_eq!(
+        (status(&server, "Aborted_connects").await, aborted()),
+        (before, 0),
+        "{}",
+        server.log()
+    );
 
-    let (locks, begin) = (builder(server.url().replace("secret", "old")).build_lazy().unwrap(), Instant::now());
+    let (locks, begin) = (
+        builder(server.url().replace("secret", "old"))
+            .build_lazy()
+            .unwrap(),
+        Instant::now(),
+    );
     for _ in 0..50 {
-        assert!(locks.lock("k").acquire().await.unwrap_err().to_string().contains("Access denied"));
+        assert!(
+            locks
+                .lock("k")
+                .acquire()
+                .await
+                .unwrap_err()
+                .to_string()
+                .contains("Access denied")
+        );
     }
     // A refused login counts once. An aborted handshake before it would count, too.
     let refused = status(&server, "Aborted_connects").await - before;
-    assert!((1..=begin.elapsed().as_secs() + 1).contains(&refused), "{refused}");
+    assert!(
+        (1..=begin.elapsed().as_secs() + 1).contains(&refused),
+        "{refused}"
+    );
 }
 
 #[tokio::test]
 async fn calls_queue_at_the_connection_limit() {
     let server = Mysql::start("").await;
-    server.run("ALTER USER app WITH MAX_USER_CONNECTIONS 1").await;
-    server.run(concat!("USE shop;", include_str!("../../../distlock-runtime/src/stores/mysql/table.sql"))).await;
+    server
+        .run("ALTER USER app WITH MAX_USER_CONNECTIONS 1")
+        .await;
+    server
+        .run(concat!(
+            "USE shop;",
+            include_str!("../../../distlock-runtime/src/stores/mysql/table.sql")
+        ))
+        .await;
     let locks = connect(&server.url()).await;
     let task = async |task| {
         for call in 0..10 {
@@ -195,8 +301,11 @@ async fn calls_queue_at_the_connection_limit() {
 #[tokio::test]
 async fn an_uncommitted_row_fails_no_call_for_another_key() {
     let server = Mysql::start("").await;
-    pay(&connect(&server.url()).await, "deleted", 1).await.unwrap();
-    let inserted = "INSERT INTO shop.distlock_records VALUES ('', 'inserted', 1, 0, 0, 'record 1\\n')";
+    pay(&connect(&server.url()).await, "deleted", 1)
+        .await
+        .unwrap();
+    let inserted =
+        "INSERT INTO shop.distlock_records VALUES ('', 'inserted', 1, 0, 0, 'record 1\\n')";
     let _session = server
         .run(&format!("BEGIN; {inserted}; DELETE FROM shop.distlock_records WHERE prefix = '' AND name = 'deleted'"))
         .await;
@@ -205,16 +314,20 @@ async fn an_uncommitted_row_fails_no_call_for_another_key() {
     let counted = inserts.clone();
     let url = editing(&server, move |_, query| {
         let query = String::from_utf8_lossy(query);
-        let is_stuck = ["x'696e736572746564'", "x'64656c65746564'"].iter().any(|name| query.contains(name));
+        let is_stuck = ["x'696e736572746564'", "x'64656c65746564'"]
+            .iter()
+            .any(|name| query.contains(name));
         if is_stuck && query.contains("INSERT") {
-            counted[usize::from(query.contains("COMMITTED") || query.contains("; COMMIT"))].fetch_add(1, SeqCst);
+            counted[usize::from(query.contains("COMMITTED") || query.contains("; COMMIT"))]
+                .fetch_add(1, SeqCst);
         }
     })
     .await;
     for round in 0..5 {
         // A new lock manager has seen neither row.
         let locks = connect(&url).await;
-        let others = try_join_all((0..20).map(|key| locks.lock(format!("{round}:{key}")).acquire()));
+        let others =
+            try_join_all((0..20).map(|key| locks.lock(format!("{round}:{key}")).acquire()));
         let stuck = join_all(["inserted", "deleted"].map(|key| locks.lock(key).acquire()));
         tokio::select! {
             biased;
@@ -224,5 +337,8 @@ async fn an_uncommitted_row_fails_no_call_for_another_key() {
     }
     let waits = status(&server, "Innodb_row_lock_waits").await;
     let [alone, in_batch] = inserts.each_ref().map(|count| count.load(SeqCst) as u64);
-    assert!(in_batch > 0 && waits <= alone, "{waits} waits for {alone} lone inserts and {in_batch} batches");
+    assert!(
+        in_batch > 0 && waits <= alone,
+        "{waits} waits for {alone} lone inserts and {in_batch} batches"
+    );
 }

@@ -36,11 +36,16 @@ impl Recorder for Broken {
     }
 }
 
-/// In a process of its own, since there is one recorder for the whole process, the watchdog's thread included.
+/// In a process of its own, since there is one recorder for the whole process, the watchdog's
+/// thread included.
 pub(crate) fn lock_with_a_broken_recorder(arguments: &[&str]) {
     let recorder = Broken::default();
     metrics::set_global_recorder(recorder.clone()).unwrap();
-    let runtime = tokio::runtime::Builder::new_multi_thread().worker_threads(2).enable_all().build().unwrap();
+    let runtime = tokio::runtime::Builder::new_multi_thread()
+        .worker_threads(2)
+        .enable_all()
+        .build()
+        .unwrap();
     runtime.block_on(async {
         let locks = crate::fixture::connect(arguments[0]).await;
         let guard = locks.lock("k").ttl(SHORT).acquire().await.unwrap();
@@ -49,12 +54,23 @@ pub(crate) fn lock_with_a_broken_recorder(arguments: &[&str]) {
         assert!(locks.lock("k").acquire().await.unwrap_err().is_busy());
         // For a ttl, in which the watchdog renews, and has something to tell.
         tokio::time::sleep(SHORT).await;
-        assert!(recorder.0.load(Ordering::Relaxed) > told + 3, "it was not told of renewals");
+        assert!(
+            recorder.0.load(Ordering::Relaxed) > told + 3,
+            "it was not told of renewals"
+        );
         guard.lease().ensure_held().unwrap();
         guard.release().await.unwrap();
         // What is dropped is freed by the watchdog.
         drop(locks.lock("k").acquire().await.unwrap());
-        locks.lock("k").wait(Duration::from_secs(60)).acquire().await.unwrap().release().await.unwrap();
+        locks
+            .lock("k")
+            .wait(Duration::from_secs(60))
+            .acquire()
+            .await
+            .unwrap()
+            .release()
+            .await
+            .unwrap();
         locks.shutdown(Duration::from_secs(60)).await;
     });
     println!("@done");

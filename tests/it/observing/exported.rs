@@ -16,18 +16,30 @@ const KEY: &str = "exported:4711";
 
 #[distributed_lock(key = "exported:<id>", wait = "60s")]
 async fn exported(id: u32) -> Result<u32, LockError> {
-    async { tokio::task::yield_now().await }.instrument(info_span!("work")).await;
+    async { tokio::task::yield_now().await }
+        .instrument(info_span!("work"))
+        .await;
     Ok(id)
 }
 
-/// Calls the function within a span, while somebody else holds its lock at first; returns what was exported.
+/// Calls the function within a span, while somebody else holds its lock at first; returns what was
+/// exported.
 fn spans_of_a_call(without_keys: bool, keys_in_spans: bool) -> Vec<SpanData> {
-    let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
+    let runtime = tokio::runtime::Builder::new_current_thread()
+        .enable_all()
+        .build()
+        .unwrap();
     subscribers_are_asked();
     let exporter = InMemorySpanExporter::default();
-    let provider = SdkTracerProvider::builder().with_simple_exporter(exporter.clone()).build();
-    let filter = filter_fn(move |metadata| !without_keys || metadata.is_span() || metadata.target() != "distlock");
-    let layer = tracing_opentelemetry::layer().with_tracer(provider.tracer("it")).with_filter(filter);
+    let provider = SdkTracerProvider::builder()
+        .with_simple_exporter(exporter.clone())
+        .build();
+    let filter = filter_fn(move |metadata| {
+        !without_keys || metadata.is_span() || metadata.target() != "distlock"
+    });
+    let layer = tracing_opentelemetry::layer()
+        .with_tracer(provider.tracer("it"))
+        .with_filter(filter);
     tracing::subscriber::with_default(tracing_subscriber::registry().with(layer), || {
         runtime.block_on(call(keys_in_spans));
     });
@@ -36,9 +48,18 @@ fn spans_of_a_call(without_keys: bool, keys_in_spans: bool) -> Vec<SpanData> {
 }
 
 async fn call(keys_in_spans: bool) {
-    let locks = LockManager::builder().url("memory://").keys_in_spans(keys_in_spans).build().await.unwrap();
+    let locks = LockManager::builder()
+        .url("memory://")
+        .keys_in_spans(keys_in_spans)
+        .build()
+        .await
+        .unwrap();
     let guard = locks.lock(KEY).acquire().await.unwrap();
-    let call = tokio::spawn(locks.scope(exported(4_711)).instrument(info_span!("request")));
+    let call = tokio::spawn(
+        locks
+            .scope(exported(4_711))
+            .instrument(info_span!("request")),
+    );
     tokio::task::yield_now().await;
     // So long the call waits at least, which its trace has to show.
     tokio::time::sleep(WAITED).await;
@@ -49,7 +70,9 @@ async fn call(keys_in_spans: bool) {
 const WAITED: Duration = Duration::from_millis(50);
 
 fn one<'a>(spans: &'a [SpanData], name: &str, parent: SpanId) -> &'a SpanData {
-    let mut found = spans.iter().filter(|span| span.name == name && span.parent_span_id == parent);
+    let mut found = spans
+        .iter()
+        .filter(|span| span.name == name && span.parent_span_id == parent);
     match (found.next(), found.next()) {
         (Some(span), None) => span,
         _ => panic!("not one `{name}` below {parent}: {spans:#?}"),
@@ -66,11 +89,27 @@ fn a_trace_has_the_call_in_its_request_and_the_body_in_what_is_held() {
     let work = one(&spans, "work", hold.span_context.span_id());
 
     let lasted = |span: &SpanData| span.end_time.duration_since(span.start_time).unwrap();
-    assert!(lasted(acquire) >= WAITED, "the call waited for longer than its trace says: {acquire:#?}");
-    assert!(acquire.end_time <= hold.start_time, "it held before it had: {acquire:#?} {hold:#?}");
-    assert!(hold.start_time <= work.start_time && work.end_time <= hold.end_time, "{hold:#?} {work:#?}");
-    let function = call.attributes.iter().find(|attribute| attribute.key.as_str() == "function").unwrap();
-    assert_eq!(function.value, Value::from("it::observing::exported::exported"));
+    assert!(
+        lasted(acquire) >= WAITED,
+        "the call waited for longer than its trace says: {acquire:#?}"
+    );
+    assert!(
+        acquire.end_time <= hold.start_time,
+        "it held before it had: {acquire:#?} {hold:#?}"
+    );
+    assert!(
+        hold.start_time <= work.start_time && work.end_time <= hold.end_time,
+        "{hold:#?} {work:#?}"
+    );
+    let function = call
+        .attributes
+        .iter()
+        .find(|attribute| attribute.key.as_str() == "function")
+        .unwrap();
+    assert_eq!(
+        function.value,
+        Value::from("it::observing::exported::exported")
+    );
     assert_eq!(call.status, Status::Unset);
 }
 
@@ -81,5 +120,8 @@ fn no_argument_is_exported_where_events_are_left_out() {
     assert!(format!("{:?}", spans_of_a_call(true, true)).contains(KEY));
     // Else the assertion above would prove nothing.
     let with = format!("{:?}", spans_of_a_call(false, false));
-    assert!(with.contains(KEY), "the events of the call are missing: {with}");
+    assert!(
+        with.contains(KEY),
+        "the events of the call are missing: {with}"
+    );
 }

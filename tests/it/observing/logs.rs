@@ -21,53 +21,103 @@ async fn a_call_is_logged_in_the_span_of_its_function() {
     let body = Body::default();
     tokio::spawn(LockManager::in_memory().scope(watched(body.clone())));
     let acquired = tells("logs:call", "acquired", Level::DEBUG).await;
-    assert_eq!(["attempt", "kind", "permits"].map(|name| &acquired.fields[name]), ["1", "permit", "2"]);
-    for event in [&acquired, &tells("logs:call", "renewed", Level::DEBUG).await] {
+    assert_eq!(
+        ["attempt", "kind", "permits"].map(|name| &acquired.fields[name]),
+        ["1", "permit", "2"]
+    );
+    for event in [
+        &acquired,
+        &tells("logs:call", "renewed", Level::DEBUG).await,
+    ] {
         assert!(event.span["function"].ends_with("::watched"), "{event:?}");
     }
     body.finish();
-    assert_eq!(tells("logs:call", "released", Level::DEBUG).await.fields["token"], acquired.fields["token"]);
+    assert_eq!(
+        tells("logs:call", "released", Level::DEBUG).await.fields["token"],
+        acquired.fields["token"]
+    );
 }
 
 #[tokio::test]
 async fn a_shutdown_of_a_leader_is_no_error() {
     listen();
     let locks = LockManager::in_memory();
-    let tidy = locks.lock("logs:tidy leader").lead(|lease| async move { lease.stopping().await });
-    let deaf = locks.lock("logs:deaf leader").lead(|_| std::future::pending::<()>());
+    let tidy = locks
+        .lock("logs:tidy leader")
+        .lead(|lease| async move { lease.stopping().await });
+    let deaf = locks
+        .lock("logs:deaf leader")
+        .lead(|_| std::future::pending::<()>());
     let (tidy, deaf, ()) = tokio::join!(tidy, deaf, locks.shutdown(SHORT));
     assert_eq!((tidy.unwrap(), deaf.unwrap()), (Some(()), None));
     assert!(told("logs:tidy leader", "lost").is_empty());
-    assert!(told("logs:deaf leader", "lost").iter().map(|seen| seen.level).eq([Level::WARN]));
+    assert!(
+        told("logs:deaf leader", "lost")
+            .iter()
+            .map(|seen| seen.level)
+            .eq([Level::WARN])
+    );
 }
 
 #[tokio::test]
 async fn only_the_last_refusal_is_a_warning() {
     listen();
-    let locks = LockManager::builder().store(TestStore::new()).owner("ours").build().await.unwrap();
+    let locks = LockManager::builder()
+        .store(TestStore::new())
+        .owner("ours")
+        .build()
+        .await
+        .unwrap();
     let _reader = hold(locks.lock("logs:held").mode(Mode::Read)).await;
     assert_eq!(told("logs:held", "acquired")[0].fields["kind"], "read");
-    locks.lock("logs:held").retry(2).backoff(brisk()).acquire().await.unwrap_err();
+    locks
+        .lock("logs:held")
+        .retry(2)
+        .backoff(brisk())
+        .acquire()
+        .await
+        .unwrap_err();
     let refused = told("logs:held", "refused");
-    let levels: Vec<_> = refused.iter().map(|seen| (seen.fields["attempt"].as_str(), seen.level)).collect();
-    assert_eq!(levels, [("1", Level::DEBUG), ("2", Level::DEBUG), ("3", Level::WARN)]);
-    assert!(refused.iter().all(|seen| seen.fields["holder"] == "ours"), "{refused:?}");
+    let levels: Vec<_> = refused
+        .iter()
+        .map(|seen| (seen.fields["attempt"].as_str(), seen.level))
+        .collect();
+    assert_eq!(
+        levels,
+        [("1", Level::DEBUG), ("2", Level::DEBUG), ("3", Level::WARN)]
+    );
+    assert!(
+        refused.iter().all(|seen| seen.fields["holder"] == "ours"),
+        "{refused:?}"
+    );
 }
 
 #[tokio::test]
 async fn failed_renewals_are_one_warning_and_the_loss_is_one_error() {
     listen();
     let store = TestStore::new();
-    let locks = LockManager::builder().store(store.clone()).build().await.unwrap();
+    let locks = LockManager::builder()
+        .store(store.clone())
+        .build()
+        .await
+        .unwrap();
     let call = Call::holding(&locks, "logs:outage", SHORT).await;
     store.fail(u32::MAX);
     assert_eq!(call.ended().await.unwrap_err().lost(), LostReason::Expired);
     let failures = told("logs:outage", "unknown");
     assert!(
-        failures.len() > 1 && failures.iter().filter(|seen| seen.level == Level::WARN).count() == 1,
+        failures.len() > 1
+            && failures
+                .iter()
+                .filter(|seen| seen.level == Level::WARN)
+                .count()
+                == 1,
         "{failures:?}"
     );
-    assert_eq!(tells("logs:outage", "lost", Level::ERROR).await.fields["reason"], "Expired");
+    assert_eq!(
+        tells("logs:outage", "lost", Level::ERROR).await.fields["reason"],
+        "Expired"
+    );
     assert_eq!(told("logs:outage", "lost").len(), 1);
 }
 
@@ -76,7 +126,10 @@ struct Panics;
 
 impl<S: tracing::Subscriber> tracing_subscriber::Layer<S> for Panics {
     fn on_event(&self, event: &tracing::Event<'_>, _: tracing_subscriber::layer::Context<'_, S>) {
-        assert!(!format!("{event:?}").contains("lock acquired"), "broken pipe");
+        assert!(
+            !format!("{event:?}").contains("lock acquired"),
+            "broken pipe"
+        );
     }
 }
 
@@ -86,7 +139,12 @@ async fn a_panicking_subscriber_leaves_no_renewed_lock() {
     crate::calls::subscribers_are_asked();
     let locks = LockManager::in_memory();
     let logging = tracing::subscriber::set_default(tracing_subscriber::registry().with(Panics));
-    assert!(tokio::spawn(hold(locks.lock("k").ttl(SHORT))).await.unwrap_err().is_panic());
+    assert!(
+        tokio::spawn(hold(locks.lock("k").ttl(SHORT)))
+            .await
+            .unwrap_err()
+            .is_panic()
+    );
     drop(logging);
     drop(hold(locks.lock("k")).await);
 }
@@ -98,28 +156,49 @@ async fn an_outage_takes_a_few_lines() {
     let server = Server::start().await;
     let locks = connect(&server.url()).await;
     server.kill();
-    let warnings =
-        |text: &str| seen_with(Level::WARN, &server.address()).iter().filter(|line| line.contains(text)).count();
+    let warnings = |text: &str| {
+        seen_with(Level::WARN, &server.address())
+            .iter()
+            .filter(|line| line.contains(text))
+            .count()
+    };
     eventually("a count of the failures", async || {
         join_all((0..20).map(|_| locks.lock("logs:down").acquire())).await;
         warnings("still down") > 0
     })
     .await;
-    assert!(warnings("calls wait for it") == 1 && warnings("") < 30, "{} lines", warnings(""));
+    assert!(
+        warnings("calls wait for it") == 1 && warnings("") < 30,
+        "{} lines",
+        warnings("")
+    );
     server.relaunch().await;
-    eventually("the end to be logged", async || !seen_with(Level::INFO, &server.address()).is_empty()).await;
+    eventually("the end to be logged", async || {
+        !seen_with(Level::INFO, &server.address()).is_empty()
+    })
+    .await;
 }
 
 #[tokio::test]
 async fn a_shutdown_names_the_results_that_it_leaves_unsaved() {
     listen();
     let store = TestStore::new();
-    let locks = LockManager::builder().store(store.clone()).ttl(FOR_EVER).build().await.unwrap();
+    let locks = LockManager::builder()
+        .store(store.clone())
+        .ttl(FOR_EVER)
+        .build()
+        .await
+        .unwrap();
     let work = async {
         store.fail(u32::MAX);
         Ok::<_, LockError>(())
     };
-    locks.lock("logs:unsaved").idempotent(FOR_EVER).run(work).await.unwrap();
+    locks
+        .lock("logs:unsaved")
+        .idempotent(FOR_EVER)
+        .run(work)
+        .await
+        .unwrap();
     locks.shutdown(std::time::Duration::ZERO).await;
     assert!(matches!(&told("logs:unsaved", "not saved")[..], [only] if only.level == Level::ERROR));
 }

@@ -14,8 +14,8 @@ use crate::fixture::LONG;
 /// Of a metric: the function, its name, and its result.
 type Series = (String, String, String);
 
-/// What a recorder for the whole process has said so far, added up. Each look at it takes out what there is, so that tests that run
-/// at the same time put together what they find.
+/// What a recorder for the whole process has said so far, added up. Each look at it takes out what
+/// there is, so that tests that run at the same time put together what they find.
 static SAID: LazyLock<(Snapshotter, Mutex<HashMap<Series, f64>>)> = LazyLock::new(|| {
     let recorder = DebuggingRecorder::new();
     let snapshotter = recorder.snapshotter();
@@ -37,10 +37,18 @@ impl Said {
         let mut said = said.lock().unwrap();
         for (key, _, _, value) in snapshotter.snapshot().into_vec() {
             let (_, key) = key.into_parts();
-            let label =
-                |name: &str| key.labels().find(|label| label.key() == name).map(|label| label.value().to_owned());
-            assert!(key.labels().all(|label| !label.value().contains("gauged:")), "no key in a label: {key:?}");
-            let Some(function) = label("function").or(label("key")).filter(|_| key.name().starts_with("distlock"))
+            let label = |name: &str| {
+                key.labels()
+                    .find(|label| label.key() == name)
+                    .map(|label| label.value().to_owned())
+            };
+            assert!(
+                key.labels().all(|label| !label.value().contains("gauged:")),
+                "no key in a label: {key:?}"
+            );
+            let Some(function) = label("function")
+                .or(label("key"))
+                .filter(|_| key.name().starts_with("distlock"))
             else {
                 continue;
             };
@@ -50,29 +58,52 @@ impl Said {
                 DebugValue::Gauge(value) => value.into_inner(),
                 DebugValue::Histogram(values) => values.len() as f64,
             };
-            let series = (function, key.name().to_owned(), label("result").unwrap_or_default());
+            let series = (
+                function,
+                key.name().to_owned(),
+                label("result").unwrap_or_default(),
+            );
             *said.entry(series).or_default() += value;
         }
-        let of_it = said.iter().filter(|((name, ..), _)| name.ends_with(function));
-        Said(of_it.map(|((_, name, result), value)| ((name.clone(), result.clone()), *value)).collect())
+        let of_it = said
+            .iter()
+            .filter(|((name, ..), _)| name.ends_with(function));
+        Said(
+            of_it
+                .map(|((_, name, result), value)| ((name.clone(), result.clone()), *value))
+                .collect(),
+        )
     }
 
     /// How searches ended, and how many did so: as counted, and as timed.
     fn searches(&self) -> Vec<(&str, u64)> {
         let of = |name: &str| {
             let counts = self.0.iter().filter(|((found, _), _)| found == name);
-            #[allow(clippy::cast_possible_truncation, clippy::cast_sign_loss, reason = "small whole numbers")]
-            let mut counts: Vec<_> = counts.map(|((_, result), count)| (result.as_str(), *count as u64)).collect();
+            #[allow(
+                clippy::cast_possible_truncation,
+                clippy::cast_sign_loss,
+                reason = "small whole numbers"
+            )]
+            let mut counts: Vec<_> = counts
+                .map(|((_, result), count)| (result.as_str(), *count as u64))
+                .collect();
             counts.sort_unstable();
             counts
         };
         let searches = of("distlock_acquires_total");
-        assert_eq!(searches, of("distlock_wait_seconds"), "not all that is counted is timed");
+        assert_eq!(
+            searches,
+            of("distlock_wait_seconds"),
+            "not all that is counted is timed"
+        );
         searches
     }
 
     fn value(&self, name: &str, result: &str) -> f64 {
-        self.0.get(&(name.to_owned(), result.to_owned())).copied().unwrap_or_default()
+        self.0
+            .get(&(name.to_owned(), result.to_owned()))
+            .copied()
+            .unwrap_or_default()
     }
 }
 
@@ -88,9 +119,21 @@ async fn meters_count_by_function_and_never_by_key() {
     let about = || Said::about("observing::metered::metered");
     let body = Body::default();
     let long = tokio::spawn(locks.scope(metered(1, body.clone())));
-    eventually("the lock to be held", async || about().value("distlock_held", "") > 0.5).await;
-    assert!(locks.scope(metered(1, body.clone())).await.unwrap_err().is_busy());
-    eventually("a renewal", async || about().value("distlock_renewals_total", "extended") > 0.5).await;
+    eventually("the lock to be held", async || {
+        about().value("distlock_held", "") > 0.5
+    })
+    .await;
+    assert!(
+        locks
+            .scope(metered(1, body.clone()))
+            .await
+            .unwrap_err()
+            .is_busy()
+    );
+    eventually("a renewal", async || {
+        about().value("distlock_renewals_total", "extended") > 0.5
+    })
+    .await;
     body.finish();
     locks.scope(metered(2, body)).await.unwrap();
     long.await.unwrap().unwrap();
@@ -102,7 +145,10 @@ async fn meters_count_by_function_and_never_by_key() {
     assert!((count("distlock_held_seconds", "") - 2.0).abs() < 0.1);
     assert!(count("distlock_renewals_total", "extended") > 0.5);
     assert!(count("distlock_renewal_lateness_seconds", "") > 0.5);
-    assert!(count("distlock_held", "").abs() < 0.1, "nothing is held any more");
+    assert!(
+        count("distlock_held", "").abs() < 0.1,
+        "nothing is held any more"
+    );
 }
 
 #[distributed_lock(keys = ["gauged:a", "gauged:b", "gauged:c"], global, wait = time)]
@@ -126,7 +172,10 @@ async fn a_call_for_several_locks_is_one_search_and_as_many_locks() {
         assert!(refused.unwrap_err().is_busy());
     }
     guard.release().await.unwrap();
-    locks.scope(metered_group(Duration::from_secs(60))).await.unwrap();
+    locks
+        .scope(metered_group(Duration::from_secs(60)))
+        .await
+        .unwrap();
     let group = Said::about("observing::metered::metered_group");
     let within = Said::about("observing::metered::metered_within");
     assert_eq!(group.searches(), [("acquired", 1), ("busy", 2)]);
@@ -171,28 +220,34 @@ async fn dropped_calls_and_unsaved_results_are_counted() {
     locks.scope(unsavable()).await.unwrap();
     let said = Said::about("unsavable");
     assert_eq!(
-        (said.value("distlock_calls_dropped_total", ""), said.value("distlock_results_unsaved_total", "")),
+        (
+            said.value("distlock_calls_dropped_total", ""),
+            said.value("distlock_results_unsaved_total", "")
+        ),
         (1.0, 1.0)
     );
 }
 
-/// The first run outlasts two periods. So one later due time is skipped, or more on a slow machine, but never its own.
+/// The first run outlasts two periods. So one later due time is skipped, or more on a slow machine,
+/// but never its own.
 #[tokio::test]
 async fn each_due_time_of_a_job_is_counted_once() {
     Said::begin();
     let (locks, dues) = (LockManager::in_memory(), Mutex::new(Vec::new()));
     let replica = || {
-        locks.lock("counted-job").schedule(Schedule::every(Duration::from_secs(1)), |run| {
-            dues.lock().unwrap().push(run.due);
-            let is_first = dues.lock().unwrap().len() == 1;
-            async move {
-                if !is_first {
-                    return Ok(());
+        locks
+            .lock("counted-job")
+            .schedule(Schedule::every(Duration::from_secs(1)), |run| {
+                dues.lock().unwrap().push(run.due);
+                let is_first = dues.lock().unwrap().len() == 1;
+                async move {
+                    if !is_first {
+                        return Ok(());
+                    }
+                    tokio::time::sleep(Duration::from_millis(2_500)).await; // This is the work.
+                    Err("no paper")
                 }
-                tokio::time::sleep(Duration::from_millis(2_500)).await; // This is the work.
-                Err("no paper")
-            }
-        })
+            })
     };
     let count = |result| Said::about("counted-job").value("distlock_job_runs_total", result);
     let shutdown = async {
@@ -203,6 +258,16 @@ async fn each_due_time_of_a_job_is_counted_once() {
     first.and(second).unwrap();
     let dues = dues.into_inner().unwrap();
     let runs = f64::from(u32::try_from(dues.len()).unwrap());
-    let skipped = dues.last().unwrap().duration_since(dues[0]).unwrap().as_secs_f64() + 1.0 - runs;
-    assert_eq!(["failed", "succeeded", "skipped"].map(count).to_vec(), [1.0, runs - 1.0, skipped]);
+    let skipped = dues
+        .last()
+        .unwrap()
+        .duration_since(dues[0])
+        .unwrap()
+        .as_secs_f64()
+        + 1.0
+        - runs;
+    assert_eq!(
+        ["failed", "succeeded", "skipped"].map(count).to_vec(),
+        [1.0, runs - 1.0, skipped]
+    );
 }

@@ -17,7 +17,11 @@ use crate::calls::hold;
 use crate::fixture::LONG;
 
 async fn number(database: &Database, sql: &str) -> usize {
-    database.query(sql).await[0][0].as_ref().unwrap().parse().unwrap()
+    database.query(sql).await[0][0]
+        .as_ref()
+        .unwrap()
+        .parse()
+        .unwrap()
 }
 
 async fn cycle(locks: &LockManager, key: &str) -> Result<(), LockError> {
@@ -25,26 +29,48 @@ async fn cycle(locks: &LockManager, key: &str) -> Result<(), LockError> {
 }
 
 async fn others_succeed(locks: &LockManager) {
-    try_join_all((0..50).map(async |key| cycle(locks, &key.to_string()).await)).await.unwrap();
+    try_join_all((0..50).map(async |key| cycle(locks, &key.to_string()).await))
+        .await
+        .unwrap();
 }
 
 #[tokio::test]
 async fn calls_share_transactions_and_five_connections() {
     let database = Database::create().await;
     let locks = locks(&database.url()).await;
-    let (_held, _waiter) = (hold(locks.lock("k")).await, tokio::spawn(locks.lock("k").wait(LONG).acquire()));
-    let pay =
-        |id: usize, paid| locks.lock(id.to_string()).idempotent(LONG).run(async move { Ok::<_, LockError>(paid) });
+    let (_held, _waiter) = (
+        hold(locks.lock("k")).await,
+        tokio::spawn(locks.lock("k").wait(LONG).acquire()),
+    );
+    let pay = |id: usize, paid| {
+        locks
+            .lock(id.to_string())
+            .idempotent(LONG)
+            .run(async move { Ok::<_, LockError>(paid) })
+    };
     try_join_all((0..200).map(|id| pay(id, id))).await.unwrap();
     assert!(
-        try_join_all((0..200).map(|id| pay(id, 0))).await.unwrap().into_iter().eq(0..200),
+        try_join_all((0..200).map(|id| pay(id, 0)))
+            .await
+            .unwrap()
+            .into_iter()
+            .eq(0..200),
         "each has its own result"
     );
     let _readers =
-        try_join_all((0..200).map(|id| locks.lock(format!("r{id}")).mode(Mode::Read).acquire())).await.unwrap();
+        try_join_all((0..200).map(|id| locks.lock(format!("r{id}")).mode(Mode::Read).acquire()))
+            .await
+            .unwrap();
     for table in ["locks", "results", "callers"] {
-        let transactions = number(&database, &format!("SELECT count(DISTINCT xmin::text) FROM distlock_{table}")).await;
-        assert!(transactions < 40, "{transactions} transactions wrote the {table}");
+        let transactions = number(
+            &database,
+            &format!("SELECT count(DISTINCT xmin::text) FROM distlock_{table}"),
+        )
+        .await;
+        assert!(
+            transactions < 40,
+            "{transactions} transactions wrote the {table}"
+        );
     }
     let ours = "SELECT count(*) FROM pg_stat_activity WHERE datname = current_database() AND application_name LIKE 'distlock%'";
     assert!((2..=5).contains(&number(&database, ours).await));
@@ -53,14 +79,24 @@ async fn calls_share_transactions_and_five_connections() {
 #[tokio::test]
 async fn a_key_has_one_winner() {
     let database = Database::create().await;
-    let (locks, tokens) = (locks(&database.url()).await, (0..40).map(|token| token.to_string()).collect::<Vec<_>>());
+    let (locks, tokens) = (
+        locks(&database.url()).await,
+        (0..40).map(|token| token.to_string()).collect::<Vec<_>>(),
+    );
     let store = locks.store();
     let acquire = async |(index, token): (usize, &String)| {
         let mut lock = Lock::new(if index == 0 { "first" } else { "k" }, token, LONG);
         lock.timeout = LONG;
         matches!(store.acquire(&[lock]).await.unwrap(), Acquired::Granted(_))
     };
-    assert_eq!(join_all(tokens.iter().enumerate().map(acquire)).await.into_iter().filter(|won| *won).count(), 2);
+    assert_eq!(
+        join_all(tokens.iter().enumerate().map(acquire))
+            .await
+            .into_iter()
+            .filter(|won| *won)
+            .count(),
+        2
+    );
 }
 
 /// Asks for a key in each of these modes, in one batch. Returns how many got it.
@@ -81,8 +117,20 @@ async fn shares_in_a_batch_keep_to_their_limit_and_mode() {
     let database = Database::create().await;
     let store = locks(&database.url()).await.store();
     assert_eq!(winners(&*store, "permits", &[Permits(5); 3]).await, 3);
-    assert_eq!(winners(&*store, "permits", &[Permits(9), Permits(5), Read, Permits(9)]).await, 2);
-    assert_eq!(winners(&*store, "permits", &[Permits(9); 3]).await, 0, "the lowest limit of the holders counts");
+    assert_eq!(
+        winners(
+            &*store,
+            "permits",
+            &[Permits(9), Permits(5), Read, Permits(9)]
+        )
+        .await,
+        2
+    );
+    assert_eq!(
+        winners(&*store, "permits", &[Permits(9); 3]).await,
+        0,
+        "the lowest limit of the holders counts"
+    );
     assert_eq!(winners(&*store, "crowd", &[Permits(5); 40]).await, 5);
     assert_eq!(winners(&*store, "mixed", &[Read, Permits(5)]).await, 1);
     assert_eq!(winners(&*store, "written", &[Exclusive]).await, 1);
@@ -94,12 +142,19 @@ async fn readers_in_a_batch_let_a_waiting_writer_go_first() {
     let database = Database::create().await;
     let (locks, other) = (locks(&database.url()).await, locks(&database.url()).await);
     let readers =
-        try_join_all((0..9).map(|_| locks.lock("k").mode(Mode::Read).ttl(10 * LONG).acquire())).await.unwrap();
+        try_join_all((0..9).map(|_| locks.lock("k").mode(Mode::Read).ttl(10 * LONG).acquire()))
+            .await
+            .unwrap();
     let writer = tokio::spawn(other.lock("k").wait(LONG).acquire());
     let waiters = "SELECT count(*) FROM distlock_callers WHERE state = 'waits'";
-    eventually("the writer to wait", async || number(&database, waiters).await == 1).await;
+    eventually("the writer to wait", async || {
+        number(&database, waiters).await == 1
+    })
+    .await;
     assert_eq!(winners(&*locks.store(), "k", &[Read; 3]).await, 0);
-    try_join_all(readers.into_iter().map(distlock::LockGuard::release)).await.unwrap();
+    try_join_all(readers.into_iter().map(distlock::LockGuard::release))
+        .await
+        .unwrap();
     writer.await.unwrap().unwrap().release().await.unwrap();
 }
 
@@ -110,11 +165,19 @@ async fn a_batch_of_releases_leaves_the_share_that_a_transaction_holds() {
     let read = |key| locks.lock(key).mode(Mode::Read).ttl(10 * LONG).acquire();
     let readers = try_join_all(["first", "k", "k"].map(read)).await.unwrap();
     let pair = format!(r#"[["k", "{}"]]"#, readers[2].lease().token());
-    operator.batch_execute(&format!("BEGIN; SELECT distlock_hold('{pair}')")).await.unwrap();
-    try_join_all(readers.into_iter().map(distlock::LockGuard::release)).await.unwrap();
+    operator
+        .batch_execute(&format!("BEGIN; SELECT distlock_hold('{pair}')"))
+        .await
+        .unwrap();
+    try_join_all(readers.into_iter().map(distlock::LockGuard::release))
+        .await
+        .unwrap();
     assert!(cycle(&locks, "k").await.unwrap_err().is_busy());
     operator.batch_execute("COMMIT").await.unwrap();
-    eventually("the writer to get the lock", async || cycle(&locks, "k").await.is_ok()).await;
+    eventually("the writer to get the lock", async || {
+        cycle(&locks, "k").await.is_ok()
+    })
+    .await;
 }
 
 #[tokio::test]
@@ -126,35 +189,61 @@ async fn a_batch_of_releases_frees_only_what_is_held() {
         lock.timeout = LONG;
         lock
     });
-    assert!(matches!(store.acquire(&all).await.unwrap(), Acquired::Granted(_)));
+    assert!(matches!(
+        store.acquire(&all).await.unwrap(),
+        Acquired::Granted(_)
+    ));
     for (key, change) in [
         ("taken", "token = 'other'"),
         ("expired", "expires = now() - interval '1 s'"),
         ("waited", "has_callers = true"),
         ("revoked", "token = 't.revoked'"),
     ] {
-        database.run(&format!("UPDATE distlock_locks SET {change} WHERE key = '{key}'")).await;
+        database
+            .run(&format!(
+                "UPDATE distlock_locks SET {change} WHERE key = '{key}'"
+            ))
+            .await;
     }
     let release = async |lock| {
         let held = Mutex::new(None);
-        store.release(&[lock], &|_, released| *held.lock().unwrap() = Some(released.unwrap().held)).await;
+        store
+            .release(&[lock], &|_, released| {
+                *held.lock().unwrap() = Some(released.unwrap().held)
+            })
+            .await;
         held.into_inner().unwrap().unwrap()
     };
-    assert_eq!(join_all(all.map(release)).await, [true, true, false, false, true, true]);
-    let transactions = "SELECT count(DISTINCT xmin::text) FROM distlock_locks WHERE key IN ('ours', 'waited')";
-    assert_eq!(number(&database, transactions).await, 1, "the members of a batch that fails are sent alone");
+    assert_eq!(
+        join_all(all.map(release)).await,
+        [true, true, false, false, true, true]
+    );
+    let transactions =
+        "SELECT count(DISTINCT xmin::text) FROM distlock_locks WHERE key IN ('ours', 'waited')";
+    assert_eq!(
+        number(&database, transactions).await,
+        1,
+        "the members of a batch that fails are sent alone"
+    );
     // A release that has looked for waiters clears `has_callers`.
-    let left = database.query("SELECT key FROM distlock_locks WHERE expires > now() OR has_callers").await;
+    let left = database
+        .query("SELECT key FROM distlock_locks WHERE expires > now() OR has_callers")
+        .await;
     assert_eq!(left, [[Some("taken".to_owned())]]);
 }
 
-/// The batch reads the holders, and then waits for the row. It may give up and be repeated, which has the same outcome.
+/// The batch reads the holders, and then waits for the row. It may give up and be repeated, which
+/// has the same outcome.
 #[tokio::test]
 async fn a_batch_counts_a_permit_that_is_granted_while_it_waits() {
     let database = Database::create().await;
-    let (store, operator) = (locks(&database.url()).await.store(), client(&database.url()).await);
+    let (store, operator) = (
+        locks(&database.url()).await.store(),
+        client(&database.url()).await,
+    );
     assert_eq!(winners(&*store, "k", &[Permits(3)]).await, 1);
-    let grant = "BEGIN; SELECT distlock_acquire_or_queue('{k}', '{t}', 'other', 3, 600000, '{}', false, 0)";
+    let grant =
+        "BEGIN; SELECT distlock_acquire_or_queue('{k}', '{t}', 'other', 3, 600000, '{}', false, 0)";
     operator.batch_execute(grant).await.unwrap();
     let acquire = async |key, token| {
         let mut lock = Lock::new(key, token, 10 * LONG);
@@ -166,7 +255,14 @@ async fn a_batch_counts_a_permit_that_is_granted_while_it_waits() {
         operator.batch_execute("COMMIT").await.unwrap();
     };
     tokio::join!(biased; acquire("first", "a"), acquire("k", "b"), acquire("k", "c"), commit);
-    assert!(number(&database, "SELECT count(*) FROM distlock_callers WHERE key = 'k'").await <= 3);
+    assert!(
+        number(
+            &database,
+            "SELECT count(*) FROM distlock_callers WHERE key = 'k'"
+        )
+        .await
+            <= 3
+    );
 }
 
 #[tokio::test]
@@ -175,7 +271,10 @@ async fn more_blocked_members_than_connections_stop_no_others() {
     let (locks, operator) = (locks(&database.url()).await, client(&database.url()).await);
     let blocked = || try_join_all(["a", "b", "c", "d", "e", "f"].map(|key| cycle(&locks, key)));
     blocked().await.unwrap();
-    operator.batch_execute("BEGIN; UPDATE distlock_locks SET owner = ''").await.unwrap();
+    operator
+        .batch_execute("BEGIN; UPDATE distlock_locks SET owner = ''")
+        .await
+        .unwrap();
     let others = async {
         others_succeed(&locks).await;
         operator.batch_execute("COMMIT").await.unwrap();
@@ -187,9 +286,18 @@ async fn more_blocked_members_than_connections_stop_no_others() {
 async fn a_failing_member_fails_alone() {
     let database = Database::create().await;
     let locks = locks(&database.url()).await;
-    database.run("ALTER TABLE distlock_locks ADD CONSTRAINT no_bad_key CHECK (key <> 'bad')").await;
-    let (first, bad, ()) = tokio::join!(biased; cycle(&locks, "first"), cycle(&locks, "bad"), others_succeed(&locks));
-    assert!(first.is_ok() && bad.as_ref().is_err_and(|error| error.to_string().contains("no_bad_key")), "{bad:?}");
+    database
+        .run("ALTER TABLE distlock_locks ADD CONSTRAINT no_bad_key CHECK (key <> 'bad')")
+        .await;
+    let (first, bad, ()) =
+        tokio::join!(biased; cycle(&locks, "first"), cycle(&locks, "bad"), others_succeed(&locks));
+    assert!(
+        first.is_ok()
+            && bad
+                .as_ref()
+                .is_err_and(|error| error.to_string().contains("no_bad_key")),
+        "{bad:?}"
+    );
 }
 
 #[tokio::test]
@@ -197,10 +305,14 @@ async fn cancelled_members_leave_nothing_behind() {
     let database = Database::create().await;
     let locks = locks(&database.url()).await;
     let mut cancelled =
-        join_all((0..9).map(|key| locks.lock(format!("c{key}")).ttl(10 * LONG).acquire())).boxed_local();
+        join_all((0..9).map(|key| locks.lock(format!("c{key}")).ttl(10 * LONG).acquire()))
+            .boxed_local();
     assert!((&mut cancelled).now_or_never().is_none());
     tokio::join!(biased; others_succeed(&locks), async { drop(cancelled) });
-    eventually("no lock to be held", async || locks.list("").into_vec().await.unwrap().is_empty()).await;
+    eventually("no lock to be held", async || {
+        locks.list("").into_vec().await.unwrap().is_empty()
+    })
+    .await;
 }
 
 #[tokio::test]
@@ -217,35 +329,76 @@ async fn a_grant_beside_a_refusal_waits_for_the_disk() {
         )
         .await;
     let _writer = hold(other.lock("c").ttl(Duration::from_secs(600))).await;
-    let guards = join_all(["a", "b", "c"].map(|key| locks.lock(key).mode(Mode::Read).acquire())).await;
-    assert_eq!(guards.iter().map(Result::is_ok).collect::<Vec<_>>(), [true, true, false]);
-    assert_eq!(number(&database, "SELECT count(*) FROM commits WHERE synchronous = 'on'").await, 2);
+    let guards =
+        join_all(["a", "b", "c"].map(|key| locks.lock(key).mode(Mode::Read).acquire())).await;
+    assert_eq!(
+        guards.iter().map(Result::is_ok).collect::<Vec<_>>(),
+        [true, true, false]
+    );
+    assert_eq!(
+        number(
+            &database,
+            "SELECT count(*) FROM commits WHERE synchronous = 'on'"
+        )
+        .await,
+        2
+    );
 }
 
 #[tokio::test]
 async fn a_locked_row_fails_only_its_own_renewal() {
     let database = Database::create().await;
-    let (store, operator) = (locks(&database.url()).await.store(), client(&database.url()).await);
+    let (store, operator) = (
+        locks(&database.url()).await.store(),
+        client(&database.url()).await,
+    );
     let lock = |key, mode| {
         let mut lock = Lock::new(key, key, 10 * LONG);
         (lock.mode, lock.timeout) = (mode, Duration::from_secs(10));
         lock
     };
-    let all = [lock("a", Exclusive), lock("b", Exclusive), lock("c", Read), lock("d", Read), lock("gone", Exclusive)];
+    let all = [
+        lock("a", Exclusive),
+        lock("b", Exclusive),
+        lock("c", Read),
+        lock("d", Read),
+        lock("gone", Exclusive),
+    ];
     for lock in &all[..4] {
-        assert!(matches!(store.acquire(&[*lock]).await.unwrap(), Acquired::Granted(_)));
+        assert!(matches!(
+            store.acquire(&[*lock]).await.unwrap(),
+            Acquired::Granted(_)
+        ));
     }
     // A reader's renewal doesn't need the row of its lock.
-    let rows =
-        "distlock_locks WHERE key IN ('a', 'd') FOR UPDATE; SELECT FROM distlock_callers WHERE key = 'c' FOR UPDATE";
-    operator.batch_execute(&format!("BEGIN; SELECT FROM {rows}")).await.unwrap();
+    let rows = "distlock_locks WHERE key IN ('a', 'd') FOR UPDATE; SELECT FROM distlock_callers WHERE key = 'c' FOR UPDATE";
+    operator
+        .batch_execute(&format!("BEGIN; SELECT FROM {rows}"))
+        .await
+        .unwrap();
     let answers = Mutex::new(BTreeMap::new());
-    let is_blocked =
-        |error: StoreError| error.is_transient() && error.to_string().contains("another transaction has locked");
+    let is_blocked = |error: StoreError| {
+        error.is_transient() && error.to_string().contains("another transaction has locked")
+    };
     let answer = |index, renewed: Result<_, _>| {
-        assert!(answers.lock().unwrap().insert(index, renewed.map_err(is_blocked)).is_none());
+        assert!(
+            answers
+                .lock()
+                .unwrap()
+                .insert(index, renewed.map_err(is_blocked))
+                .is_none()
+        );
     };
     store.renew(&all, &answer).await;
     let answers: Vec<_> = answers.into_inner().unwrap().into_values().collect();
-    assert_eq!(answers, [Err(true), Ok(Renewed::Extended), Err(true), Ok(Renewed::Extended), Ok(Renewed::Lost)]);
+    assert_eq!(
+        answers,
+        [
+            Err(true),
+            Ok(Renewed::Extended),
+            Err(true),
+            Ok(Renewed::Extended),
+            Ok(Renewed::Lost)
+        ]
+    );
 }

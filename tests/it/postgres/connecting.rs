@@ -13,7 +13,10 @@ use crate::fixture::builder;
 #[rstest]
 #[case("postgres://localhost:port/", "`port` must be")]
 #[case("postgres://localhost/?sslmode=always", "`sslmode` must be")]
-#[case("postgres://localhost/?sslrootcert=/no/such/file", "`sslrootcert` must be a readable file")]
+#[case(
+    "postgres://localhost/?sslrootcert=/no/such/file",
+    "`sslrootcert` must be a readable file"
+)]
 #[case("postgres://localhost/?sslcert=/etc/hostname", "belong together")]
 #[case("postgres://localhost/?colour=green", "colour")]
 #[case("postgres://localhost/?currentSchema=shop", "`schema=`")]
@@ -21,7 +24,10 @@ use crate::fixture::builder;
 #[tokio::test]
 async fn a_url_with_a_mistake_is_refused(#[case] url: &str, #[case] expected: &str) {
     let error = builder(url).build().await.unwrap_err();
-    assert!(matches!(error, LockError::InvalidOption { option: "url", .. }), "{error}");
+    assert!(
+        matches!(error, LockError::InvalidOption { option: "url", .. }),
+        "{error}"
+    );
     assert!(error.to_string().contains(expected), "{error}");
 }
 
@@ -31,12 +37,17 @@ async fn settings_of_redis_are_refused() {
     for (option, builder) in [
         ("prefix", postgres().prefix("orders:")),
         ("replica_acks", postgres().replica_acks(1)),
-        ("skip_check", postgres().skip_check(ServerCheck::Persistence)),
+        (
+            "skip_check",
+            postgres().skip_check(ServerCheck::Persistence),
+        ),
         ("schema", builder("redis://localhost").schema("orders")),
         ("schema", builder("postgres://localhost").schema("")),
     ] {
         match builder.build().await.unwrap_err() {
-            LockError::InvalidOption { option: refused, .. } => assert_eq!(refused, option),
+            LockError::InvalidOption {
+                option: refused, ..
+            } => assert_eq!(refused, option),
             other => panic!("{other}"),
         }
     }
@@ -46,7 +57,8 @@ async fn settings_of_redis_are_refused() {
 async fn parameters_of_other_clients_are_known() {
     let database = Database::create().await;
     let url = database.url().replace("postgres://", "postgresql://");
-    let url = format!("{url}?sslmode=prefer&application_name=shop&connect_timeout=5&keepalives_idle=10");
+    let url =
+        format!("{url}?sslmode=prefer&application_name=shop&connect_timeout=5&keepalives_idle=10");
     let locks = locks(&url).await;
     let guard = locks.lock("order:42").acquire().await.unwrap();
     let named = "SELECT FROM pg_stat_activity WHERE application_name = 'shop'";
@@ -57,8 +69,13 @@ async fn parameters_of_other_clients_are_known() {
 #[tokio::test]
 async fn a_wrong_password_and_a_missing_database_are_errors_that_somebody_has_to_fix() {
     let server = Postgres::options().password("secret").start().await;
-    let url = |password: &str, name: &str| format!("postgres://postgres:{password}@{}/{name}", server.address());
-    for (url, expected) in [(url("wrong", "postgres"), "password"), (url("secret", "shop"), "shop")] {
+    let url = |password: &str, name: &str| {
+        format!("postgres://postgres:{password}@{}/{name}", server.address())
+    };
+    for (url, expected) in [
+        (url("wrong", "postgres"), "password"),
+        (url("secret", "shop"), "shop"),
+    ] {
         let error = builder(url).build().await.unwrap_err();
         assert!(!error.is_transient(), "{error}");
         assert!(error.to_string().contains(expected), "{error}");
@@ -70,24 +87,42 @@ async fn a_wrong_password_and_a_missing_database_are_errors_that_somebody_has_to
 #[tokio::test]
 async fn nobody_listens() {
     let error = builder("postgres://127.0.0.1:1").build().await.unwrap_err();
-    assert!(error.is_transient() && error.to_string().contains("127.0.0.1:1"), "{error}");
+    assert!(
+        error.is_transient() && error.to_string().contains("127.0.0.1:1"),
+        "{error}"
+    );
 }
 
 /// Other connections of a session may have stricter settings.
 #[tokio::test]
 async fn a_stricter_isolation_level_of_the_database_is_no_trouble() {
     let database = Database::create().await;
-    let name = database.query("SELECT current_database()").await[0][0].clone().unwrap();
-    database.run(&format!("ALTER DATABASE {name} SET default_transaction_isolation = 'serializable'")).await;
+    let name = database.query("SELECT current_database()").await[0][0]
+        .clone()
+        .unwrap();
+    database
+        .run(&format!(
+            "ALTER DATABASE {name} SET default_transaction_isolation = 'serializable'"
+        ))
+        .await;
     let (locks, elsewhere) = (locks(&database.url()).await, locks(&database.url()).await);
     let tasks = (0..50).map(|i| {
         let locks = if i % 2 == 0 { &locks } else { &elsewhere };
-        tokio::spawn(locks.lock("order:42").wait(crate::calls::FOR_EVER).run(async { Ok::<_, LockError>(()) }))
+        tokio::spawn(
+            locks
+                .lock("order:42")
+                .wait(crate::calls::FOR_EVER)
+                .run(async { Ok::<_, LockError>(()) }),
+        )
     });
     for task in tasks.collect::<Vec<_>>() {
         task.await.unwrap().unwrap();
     }
-    let error = builder(database.pooled_url()).build().await.unwrap_err().to_string();
+    let error = builder(database.pooled_url())
+        .build()
+        .await
+        .unwrap_err()
+        .to_string();
     assert!(error.contains("read committed"), "{error}");
 }
 
@@ -95,46 +130,91 @@ async fn a_stricter_isolation_level_of_the_database_is_no_trouble() {
 async fn certificates_are_checked_as_far_as_the_url_asks() {
     let files = tempfile::tempdir().unwrap();
     let openssl = |arguments: &str| {
-        let done = Command::new("openssl").args(arguments.split(' ')).current_dir(files.path()).output().unwrap();
+        let done = Command::new("openssl")
+            .args(arguments.split(' '))
+            .current_dir(files.path())
+            .output()
+            .unwrap();
         assert!(done.status.success(), "{done:?}");
     };
     let key = "-newkey ec -pkeyopt ec_paramgen_curve:prime256v1 -nodes -days 2";
-    openssl(&format!("req -x509 {key} -subj /CN=authority -keyout ca.key -out ca.pem"));
-    openssl(&format!("req -x509 {key} -subj /CN=stranger -keyout stranger.key -out stranger.pem"));
+    openssl(&format!(
+        "req -x509 {key} -subj /CN=authority -keyout ca.key -out ca.pem"
+    ));
+    openssl(&format!(
+        "req -x509 {key} -subj /CN=stranger -keyout stranger.key -out stranger.pem"
+    ));
     openssl(&format!(
         "req -x509 {key} -CA ca.pem -CAkey ca.key -addext basicConstraints=critical,CA:FALSE \
          -addext subjectAltName=DNS:localhost -subj /CN=localhost -keyout key.pem -out cert.pem"
     ));
     let read = |name: &str| std::fs::read(files.path().join(name)).unwrap();
     let server = Postgres::options().tls(&read("cert.pem"), &read("key.pem"));
-    // This level is refused behind a pooler. So each connection also shows that the server is recognised through TLS.
-    let server = server.setting("default_transaction_isolation", "serializable").start().await;
+    // This level is refused behind a pooler. So each connection also shows that the server is
+    // recognised through TLS.
+    let server = server
+        .setting("default_transaction_isolation", "serializable")
+        .start()
+        .await;
     let port = server.address().rsplit_once(':').unwrap().1.to_owned();
-    let (known, stranger) = (files.path().join("ca.pem"), files.path().join("stranger.pem"));
+    let (known, stranger) = (
+        files.path().join("ca.pem"),
+        files.path().join("stranger.pem"),
+    );
     for (host, parameters, is_trusted) in [
         ("127.0.0.1", "sslmode=require".to_owned(), true),
-        ("127.0.0.1", format!("sslmode=verify-ca&sslrootcert={}", known.display()), true),
-        ("127.0.0.1", format!("sslmode=verify-full&sslrootcert={}", known.display()), false),
         (
-            "localhost",
-            format!("sslmode=verify-full&sslrootcert={}", known.display().to_string().replace('/', "%2F")),
+            "127.0.0.1",
+            format!("sslmode=verify-ca&sslrootcert={}", known.display()),
             true,
         ),
-        ("localhost", format!("sslmode=verify-ca&sslrootcert={}", stranger.display()), false),
-        ("localhost", format!("hostaddr=127.0.0.1&sslmode=verify-full&sslrootcert={}", known.display()), true),
+        (
+            "127.0.0.1",
+            format!("sslmode=verify-full&sslrootcert={}", known.display()),
+            false,
+        ),
+        (
+            "localhost",
+            format!(
+                "sslmode=verify-full&sslrootcert={}",
+                known.display().to_string().replace('/', "%2F")
+            ),
+            true,
+        ),
+        (
+            "localhost",
+            format!("sslmode=verify-ca&sslrootcert={}", stranger.display()),
+            false,
+        ),
+        (
+            "localhost",
+            format!(
+                "hostaddr=127.0.0.1&sslmode=verify-full&sslrootcert={}",
+                known.display()
+            ),
+            true,
+        ),
         ("localhost", "sslmode=verify-full".to_owned(), false),
     ] {
         let url = format!("postgres://postgres@{host}:{port}/?{parameters}");
         let connected = builder(&url).build().await;
         assert_eq!(connected.is_ok(), is_trusted, "{url}: {connected:?}");
         if let Err(error) = connected {
-            assert!(!error.is_transient() && error.to_string().contains("certificate"), "{error}");
+            assert!(
+                !error.is_transient() && error.to_string().contains("certificate"),
+                "{error}"
+            );
         }
     }
     // A rotated file counts for the next connection.
     let rotated = files.path().join("rotated.pem");
     std::fs::copy(&known, &rotated).unwrap();
-    let manager = locks(&format!("{}?sslrootcert={}", server.url(), rotated.display())).await;
+    let manager = locks(&format!(
+        "{}?sslrootcert={}",
+        server.url(),
+        rotated.display()
+    ))
+    .await;
     std::fs::copy(&stranger, &rotated).unwrap();
     server.restart().await;
     let error = manager.lock("k").retry(5).acquire().await.unwrap_err();
@@ -144,7 +224,11 @@ async fn certificates_are_checked_as_far_as_the_url_asks() {
     assert!(plain.build().await.is_err(), "the server has no TLS");
     // The builder takes certificates, too.
     let url = format!("postgres://postgres@localhost:{port}/?sslmode=verify-full");
-    builder(url).root_certificates(read("ca.pem")).build().await.unwrap();
+    builder(url)
+        .root_certificates(read("ca.pem"))
+        .build()
+        .await
+        .unwrap();
 }
 
 #[tokio::test]
@@ -153,21 +237,41 @@ async fn a_pasted_url_logs_in_and_enforces_tls() {
     let url = server.url().replace("postgres:/", "PostgreSQL:/");
     locks(&format!(" '{url}?schema=shop&connection_limit=5'\r\n")).await;
     server.run("SELECT FROM shop.distlock_locks").await;
-    let error = builder(format!("{url}?sslmode=require")).build().await.unwrap_err();
-    assert!(!error.is_transient() && error.to_string().contains("TLS"), "{error}");
-    let folder = server.query("SHOW unix_socket_directories").await.remove(0).remove(0).unwrap();
+    let error = builder(format!("{url}?sslmode=require"))
+        .build()
+        .await
+        .unwrap_err();
+    assert!(
+        !error.is_transient() && error.to_string().contains("TLS"),
+        "{error}"
+    );
+    let folder = server
+        .query("SHOW unix_socket_directories")
+        .await
+        .remove(0)
+        .remove(0)
+        .unwrap();
     locks(&format!("{url}?host={folder}&sslmode=require")).await;
 }
 
 #[tokio::test]
 async fn a_read_only_host_is_skipped_and_all_errors_are_shown() {
-    let first = Postgres::options().setting("default_transaction_read_only", "on").start().await;
+    let first = Postgres::options()
+        .setting("default_transaction_read_only", "on")
+        .start()
+        .await;
     let second = Postgres::options().password("secret").start().await;
     let url = second.url_at(&format!("{},{}", first.address(), second.address()));
     drop(locks(&url).await.lock("k").acquire().await.unwrap());
-    let error = builder(url.replace("secret", "wrong")).build().await.unwrap_err();
+    let error = builder(url.replace("secret", "wrong"))
+        .build()
+        .await
+        .unwrap_err();
     assert!(
-        !error.is_transient() && ["read-only", "password"].iter().all(|part| error.to_string().contains(part)),
+        !error.is_transient()
+            && ["read-only", "password"]
+                .iter()
+                .all(|part| error.to_string().contains(part)),
         "{error}"
     );
 }
@@ -177,39 +281,77 @@ async fn a_read_only_host_is_skipped_and_all_errors_are_shown() {
 pub(crate) async fn from_env(_: &[&str]) {
     emit(
         "outcome",
-        distlock::LockManager::from_env().await.map_or_else(|error| error.to_string(), |_| "success".to_owned()),
+        distlock::LockManager::from_env()
+            .await
+            .map_or_else(|error| error.to_string(), |_| "success".to_owned()),
     );
 }
 
 #[tokio::test]
 async fn the_environment_is_read() {
     let server = Postgres::options().password("secret").start().await;
-    let url = format!("postgres://postgres@{}?connect_timeout=60", server.address());
-    for (url, mode, expected) in [("", "", "`DISTLOCK_URL`"), (&url, "", "success"), (&url, "require", "TLS")] {
-        let environment = [("DISTLOCK_URL", url), ("PGPASSWORD", "secret"), ("PGSSLMODE", mode)];
-        let outcome = Child::spawn_with("postgres: from env", &[], &environment).await.event("outcome").await;
+    let url = format!(
+        "postgres://postgres@{}?connect_timeout=60",
+        server.address()
+    );
+    for (url, mode, expected) in [
+        ("", "", "`DISTLOCK_URL`"),
+        (&url, "", "success"),
+        (&url, "require", "TLS"),
+    ] {
+        let environment = [
+            ("DISTLOCK_URL", url),
+            ("PGPASSWORD", "secret"),
+            ("PGSSLMODE", mode),
+        ];
+        let outcome = Child::spawn_with("postgres: from env", &[], &environment)
+            .await
+            .event("outcome")
+            .await;
         assert!(outcome.contains(expected), "{outcome}");
     }
 }
 
 #[rstest]
 #[case("req -x509 -key key.pem -subj /CN=localhost -out cert.pem", "CA:FALSE")]
-#[case("x509 -new -key key.pem -subj /CN=localhost -out cert.pem", "X.509 version 1")]
+#[case(
+    "x509 -new -key key.pem -subj /CN=localhost -out cert.pem",
+    "X.509 version 1"
+)]
 #[tokio::test]
-async fn a_certificate_that_only_openssl_accepts_is_explained(#[case] issue: &str, #[case] expected: &str) {
+async fn a_certificate_that_only_openssl_accepts_is_explained(
+    #[case] issue: &str,
+    #[case] expected: &str,
+) {
     let files = tempfile::tempdir().unwrap();
     let openssl = |arguments: &str| {
-        Command::new("openssl").args(arguments.split(' ')).current_dir(files.path()).output().unwrap()
+        Command::new("openssl")
+            .args(arguments.split(' '))
+            .current_dir(files.path())
+            .output()
+            .unwrap()
     };
     openssl("ecparam -genkey -name prime256v1 -out key.pem");
     // From OpenSSL 3.2 on, version 1 needs an option, which older ones don't know.
     if !expected.contains("version 1")
-        || !openssl("req -x509v1 -config /dev/null -key key.pem -subj /CN=localhost -out cert.pem").status.success()
+        || !openssl("req -x509v1 -config /dev/null -key key.pem -subj /CN=localhost -out cert.pem")
+            .status
+            .success()
     {
         assert!(openssl(issue).status.success());
     }
     let read = |name: &str| std::fs::read(files.path().join(name)).unwrap();
-    let server = Postgres::options().tls(&read("cert.pem"), &read("key.pem")).start().await;
-    let error = builder(server.url()).root_certificates(read("cert.pem")).build().await.unwrap_err();
-    assert!(!error.is_transient() && error.to_string().contains(expected), "{error}");
+    let server = Postgres::options()
+        .tls(&read("cert.pem"), &read("key.pem"))
+        .start()
+        .await;
+    let error = builder(server.url())
+        .root_certificates(read("cert.pem"))
+        .build()
+        .await
+        .unwrap_err();
+    assert!(
+        !error.is_transient() && error.to_string().contains(expected),
+        "{error}"
+    );
 }

@@ -20,13 +20,25 @@ async fn a_request_that_comes_too_late_locks_nothing() {
     let locks = impatient(&server.url()).await;
     let elsewhere = super::locks(&server.url()).await;
     server.freeze();
-    let given_up = locks.lock("order:42").ttl(FOR_EVER).acquire().await.unwrap_err();
+    let given_up = locks
+        .lock("order:42")
+        .ttl(FOR_EVER)
+        .acquire()
+        .await
+        .unwrap_err();
     assert!(given_up.is_transient(), "{given_up}");
     server.thaw();
     cycle(&elsewhere, "order:42").await;
     // It stays free.
     tokio::time::sleep(Duration::from_millis(500)).await;
-    elsewhere.lock("order:42").acquire().await.unwrap().release().await.unwrap();
+    elsewhere
+        .lock("order:42")
+        .acquire()
+        .await
+        .unwrap()
+        .release()
+        .await
+        .unwrap();
 }
 
 /// The answer is lost, at the first request, at a renewal and at the release.
@@ -61,17 +73,35 @@ async fn locks_survive_a_failover_to_a_synchronous_standby() {
     let primary = Postgres::start().await;
     let setup = locks(&primary.url()).await;
     let standby = primary.standby(true).await;
-    let url = format!("postgres://postgres@{},{}/postgres", primary.address(), standby.address());
-    let (locks, elsewhere) = (builder(&url).build().await.unwrap(), builder(&url).build().await.unwrap());
+    let url = format!(
+        "postgres://postgres@{},{}/postgres",
+        primary.address(),
+        standby.address()
+    );
+    let (locks, elsewhere) = (
+        builder(&url).build().await.unwrap(),
+        builder(&url).build().await.unwrap(),
+    );
     let call = Call::holding(&locks, "order:42", FOR_EVER).await;
     let waiting = tokio::spawn(elsewhere.lock("order:42").wait(FOR_EVER).acquire());
     primary.kill();
     standby.promote().await;
-    let still_held = || async { elsewhere.lock("order:42").acquire().await.is_err_and(|error| error.is_busy()) };
+    let still_held = || async {
+        elsewhere
+            .lock("order:42")
+            .acquire()
+            .await
+            .is_err_and(|error| error.is_busy())
+    };
     eventually("the new primary to answer", still_held).await;
     assert!(!waiting.is_finished(), "the lock is held");
     call.finished().await.unwrap();
-    drop(soon("the waiting caller to get the lock", waiting).await.unwrap().unwrap());
+    drop(
+        soon("the waiting caller to get the lock", waiting)
+            .await
+            .unwrap()
+            .unwrap(),
+    );
     drop(setup);
 }
 
@@ -101,17 +131,25 @@ async fn fencing_tokens_rise_though_the_clock_is_set_back() {
 #[case::late(Trip::Late(Duration::from_millis(1_500)))]
 #[case::cut_and_late(Trip::ResetThenLate(Duration::from_millis(500)))]
 #[tokio::test]
-async fn a_waiting_call_whose_first_request_had_no_answer_gets_its_lock_and_leaves_none(#[case] trip: Trip) {
+async fn a_waiting_call_whose_first_request_had_no_answer_gets_its_lock_and_leaves_none(
+    #[case] trip: Trip,
+) {
     let server = Postgres::start().await;
     let proxy = Proxy::before_postgres(&server).await;
-    let (locks, elsewhere) = (impatient(&server.url_at(&proxy.address())).await, locks(&server.url()).await);
+    let (locks, elsewhere) = (
+        impatient(&server.url_at(&proxy.address())).await,
+        locks(&server.url()).await,
+    );
     for (times, idempotent) in [(1, false), (2, true)] {
         let key = format!("key-{times}");
         proxy.arm(&key, 0, trip);
         let request = locks.lock(&key).ttl(FOR_EVER).wait(FOR_EVER);
         let call = async {
             if idempotent {
-                request.idempotent(FOR_EVER).run(async { Ok::<_, LockError>(()) }).await
+                request
+                    .idempotent(FOR_EVER)
+                    .run(async { Ok::<_, LockError>(()) })
+                    .await
             } else {
                 request.run(async { Ok::<_, LockError>(()) }).await
             }
@@ -125,7 +163,12 @@ async fn a_waiting_call_whose_first_request_had_no_answer_gets_its_lock_and_leav
 }
 
 #[distributed_lock(keys = ["account:<from>", "account:<to>"], idempotent = "24h", manager = locks)]
-async fn transfer(locks: &LockManager, from: u32, to: u32, runs: &AtomicUsize) -> Result<usize, LockError> {
+async fn transfer(
+    locks: &LockManager,
+    from: u32,
+    to: u32,
+    runs: &AtomicUsize,
+) -> Result<usize, LockError> {
     Ok(runs.fetch_add(1, Ordering::SeqCst))
 }
 
@@ -134,7 +177,10 @@ async fn the_result_of_a_call_with_several_keys_survives_a_crash() {
     let server = Postgres::start().await;
     let (locks, runs) = (locks(&server.url()).await, AtomicUsize::new(0));
     for number in 0..3 {
-        assert_eq!(transfer(&locks, number, 100 + number, &runs).await.unwrap(), number as usize);
+        assert_eq!(
+            transfer(&locks, number, 100 + number, &runs).await.unwrap(),
+            number as usize
+        );
         server.kill();
         server.restart().await;
         let answers = || async { transfer(&locks, number, 100 + number, &runs).await.is_ok() };
@@ -149,7 +195,14 @@ async fn a_clock_that_jumps_there_and_back_makes_no_two_holders() {
     let (locks, elsewhere) = (locks(&server.url()).await, locks(&server.url()).await);
     let writer = locks.lock("prices").ttl(SHORT).acquire().await.unwrap();
     server.clock().unwrap().jump_to(3600);
-    let reader = elsewhere.lock("prices").ttl(SHORT).mode(Mode::Read).retry(100).acquire().await.unwrap();
+    let reader = elsewhere
+        .lock("prices")
+        .ttl(SHORT)
+        .mode(Mode::Read)
+        .retry(100)
+        .acquire()
+        .await
+        .unwrap();
     server.clock().unwrap().jump_to(0);
     soon("the writer to lose its lock", writer.lease().lost()).await;
     drop(reader);
@@ -161,7 +214,8 @@ async fn all_calls_give_up_in_time_while_the_server_is_frozen() {
     let server = Postgres::start().await;
     let locks = impatient(&server.url()).await;
     server.freeze();
-    let calls = (0..200).map(|number| tokio::spawn(locks.lock(format!("order:{number}")).acquire()));
+    let calls =
+        (0..200).map(|number| tokio::spawn(locks.lock(format!("order:{number}")).acquire()));
     for call in calls.collect::<Vec<_>>() {
         let error = soon("a call to give up", call).await.unwrap().unwrap_err();
         assert!(error.is_transient(), "{error}");
@@ -181,6 +235,9 @@ async fn an_answer_that_a_pooler_loses_leaves_no_lock() {
     drop(locks.lock("order:42").acquire().await);
     proxy.tripped(1).await;
     cycle(&locks, "order:42").await;
-    let error = builder(url.replace("postgres@", "nobody@")).build().await.unwrap_err();
+    let error = builder(url.replace("postgres@", "nobody@"))
+        .build()
+        .await
+        .unwrap_err();
     assert!(!error.is_transient(), "{error}");
 }

@@ -12,7 +12,9 @@ use crate::calls::{FOR_EVER, cycle, hold};
 use crate::fixture::{LONG, impatient};
 
 #[rstest]
-#[case::locked_row("BEGIN; SELECT FROM distlock_locks FOR UPDATE; SELECT FROM distlock_results FOR UPDATE")]
+#[case::locked_row(
+    "BEGIN; SELECT FROM distlock_locks FOR UPDATE; SELECT FROM distlock_results FOR UPDATE"
+)]
 #[case::locked_table("BEGIN; LOCK distlock_locks, distlock_results")]
 #[case::slow_trigger(
     // The trigger outlasts the test.
@@ -21,19 +23,49 @@ use crate::fixture::{LONG, impatient};
      CREATE TRIGGER slow BEFORE DELETE ON distlock_results EXECUTE FUNCTION slow()"
 )]
 #[tokio::test]
-async fn each_statement_ends_on_the_server(#[case] obstacle: &str, #[values(false, true)] is_pooled: bool) {
+async fn each_statement_ends_on_the_server(
+    #[case] obstacle: &str,
+    #[values(false, true)] is_pooled: bool,
+) {
     let database = Database::create().await;
-    let locks = impatient(&if is_pooled { database.pooled_url() } else { database.url() }).await;
-    locks.lock("paid").wait(LONG).idempotent(FOR_EVER).run(async { Ok::<_, LockError>(()) }).await.unwrap();
+    let locks = impatient(&if is_pooled {
+        database.pooled_url()
+    } else {
+        database.url()
+    })
+    .await;
+    locks
+        .lock("paid")
+        .wait(LONG)
+        .idempotent(FOR_EVER)
+        .run(async { Ok::<_, LockError>(()) })
+        .await
+        .unwrap();
     let guard = hold(locks.lock("held").wait(LONG)).await;
     let operator = client(&database.url()).await;
     operator.batch_execute(obstacle).await.unwrap();
-    let (several, forgotten, revoked) =
-        tokio::join!(locks.lock_all(["new", "paid"]).acquire(), locks.forget("paid"), locks.revoke("held"));
-    let errors = [several.err(), forgotten.err(), revoked.err(), guard.release().await.err()];
-    assert!(errors.iter().all(|error| error.as_ref().is_some_and(LockError::is_transient)), "{errors:?}");
+    let (several, forgotten, revoked) = tokio::join!(
+        locks.lock_all(["new", "paid"]).acquire(),
+        locks.forget("paid"),
+        locks.revoke("held")
+    );
+    let errors = [
+        several.err(),
+        forgotten.err(),
+        revoked.err(),
+        guard.release().await.err(),
+    ];
+    assert!(
+        errors
+            .iter()
+            .all(|error| error.as_ref().is_some_and(LockError::is_transient)),
+        "{errors:?}"
+    );
     let old = "SELECT FROM pg_stat_activity WHERE datname = current_database() AND state = 'active' AND query_start < now() - interval '1 s'";
-    eventually("the statements to end", async || database.query(old).await.is_empty()).await;
+    eventually("the statements to end", async || {
+        database.query(old).await.is_empty()
+    })
+    .await;
 }
 
 #[tokio::test]
@@ -45,7 +77,10 @@ async fn commits_that_wait_for_a_standby_do_not_pile_up() {
         locks.lock(key.to_string()).acquire().await.unwrap_err();
     }
     let ours = "SELECT FROM pg_stat_activity WHERE application_name = 'distlock'";
-    eventually("at most 5 backends", async || primary.query(ours).await.len() <= 5).await;
+    eventually("at most 5 backends", async || {
+        primary.query(ours).await.len() <= 5
+    })
+    .await;
 }
 
 /// The server writes its answers into full buffers, and commits only afterwards.
@@ -53,17 +88,25 @@ async fn commits_that_wait_for_a_standby_do_not_pile_up() {
 async fn a_client_that_does_not_read_keeps_no_row() {
     let server = Postgres::start().await;
     let proxy = Proxy::before_postgres(&server).await;
-    let (deaf, other) = (locks(&server.url_at(&proxy.address())).await, locks(&server.url()).await);
+    let (deaf, other) = (
+        locks(&server.url_at(&proxy.address())).await,
+        locks(&server.url()).await,
+    );
     let pay = |key: u32| {
-        deaf.lock(key.to_string()).idempotent(FOR_EVER).run(async { Ok::<_, LockError>("r".repeat(900_000)) })
+        deaf.lock(key.to_string())
+            .idempotent(FOR_EVER)
+            .run(async { Ok::<_, LockError>("r".repeat(900_000)) })
     };
-    // The batch isn't sent at all if its connection has yet to prepare the statement, so this may take several tries.
+    // The batch isn't sent at all if its connection has yet to prepare the statement, so this may
+    // take several tries.
     let commits = async || {
         join_all((0..16).map(pay)).await;
         let key = uuid::Uuid::new_v4().to_string();
         proxy.hold(Way::Replies);
         let new = deaf.lock(key.clone()).ttl(FOR_EVER).acquire();
-        let committed = eventually("the commit", async || other.status(&key).await.unwrap().is_held());
+        let committed = eventually("the commit", async || {
+            other.status(&key).await.unwrap().is_held()
+        });
         let is_committed = tokio::select! {
             _ = futures_util::future::join(join_all((0..16).map(pay)), new) => panic!("the answers were held back"),
             committed = tokio::time::timeout(LONG / 12, committed) => committed.is_ok(),

@@ -15,10 +15,22 @@ const OLD_FUNCTION: &str = "COMMENT ON TABLE distlock_locks IS 'distlock 0';
 async fn a_missing_table_is_an_error_that_says_what_to_do() {
     let database = Database::create().await;
     let locks = builder(database.url()).build().await.unwrap();
-    let error = locks.lock("order:42").acquire().await.unwrap_err().to_string();
+    let error = locks
+        .lock("order:42")
+        .acquire()
+        .await
+        .unwrap_err()
+        .to_string();
     assert!(error.contains("call `LockManager::migrate`"), "{error}");
     locks.migrate().await.unwrap();
-    locks.lock("order:42").acquire().await.unwrap().release().await.unwrap();
+    locks
+        .lock("order:42")
+        .acquire()
+        .await
+        .unwrap()
+        .release()
+        .await
+        .unwrap();
 }
 
 #[tokio::test]
@@ -28,7 +40,15 @@ async fn many_processes_may_create_the_tables_at_the_same_time() {
     let start = async || {
         let locks = builder(&url).schema("our locks").build().await.unwrap();
         locks.migrate().await.unwrap();
-        locks.lock("order:42").retry(100).acquire().await.unwrap().release().await.unwrap();
+        locks
+            .lock("order:42")
+            .retry(100)
+            .acquire()
+            .await
+            .unwrap()
+            .release()
+            .await
+            .unwrap();
     };
     join_all((0..8).map(|_| start())).await;
 }
@@ -39,10 +59,25 @@ async fn services_with_schemas_of_their_own_share_no_locks() {
     let mut guards = Vec::new();
     for schema in ["orders", "Say \"hi\"", "public"] {
         // Those who keep migrations of their own run the same SQL.
-        client(&database.url()).await.batch_execute(&postgres::migration(schema)).await.unwrap();
-        let locks = builder(database.url()).schema(schema).build().await.unwrap();
+        client(&database.url())
+            .await
+            .batch_execute(&postgres::migration(schema))
+            .await
+            .unwrap();
+        let locks = builder(database.url())
+            .schema(schema)
+            .build()
+            .await
+            .unwrap();
         guards.push(locks.lock("order:42").acquire().await.unwrap());
-        assert!(locks.lock("order:42").acquire().await.unwrap_err().is_busy());
+        assert!(
+            locks
+                .lock("order:42")
+                .acquire()
+                .await
+                .unwrap_err()
+                .is_busy()
+        );
     }
 }
 
@@ -52,33 +87,77 @@ async fn a_user_without_rights_hears_which_ones_are_needed() {
     super::locks(&database.url()).await;
     let role = format!("weak_{}", fastrand::u64(..));
     database.run(&format!("CREATE ROLE {role} LOGIN")).await;
-    let weak = builder(database.url().replace("postgres@", &format!("{role}@"))).build().await.unwrap();
-    let error = weak.lock("order:42").acquire().await.unwrap_err().to_string();
-    assert!(error.contains("SELECT, INSERT, UPDATE and DELETE"), "{error}");
-    database.run(&format!("GRANT SELECT ON ALL TABLES IN SCHEMA public TO {role}")).await;
-    assert!(weak.ping().await.unwrap_err().to_string().contains("lacks a right"));
+    let weak = builder(database.url().replace("postgres@", &format!("{role}@")))
+        .build()
+        .await
+        .unwrap();
+    let error = weak
+        .lock("order:42")
+        .acquire()
+        .await
+        .unwrap_err()
+        .to_string();
+    assert!(
+        error.contains("SELECT, INSERT, UPDATE and DELETE"),
+        "{error}"
+    );
+    database
+        .run(&format!(
+            "GRANT SELECT ON ALL TABLES IN SCHEMA public TO {role}"
+        ))
+        .await;
+    assert!(
+        weak.ping()
+            .await
+            .unwrap_err()
+            .to_string()
+            .contains("lacks a right")
+    );
     // A call could now run, and not save its result.
-    database.run(&format!("GRANT ALL ON distlock_locks, distlock_callers TO {role}")).await;
-    let error = builder(database.url().replace("postgres@", &format!("{role}@"))).build().await.unwrap_err();
-    assert!(error.to_string().contains("INSERT on distlock_results"), "{error}");
+    database
+        .run(&format!(
+            "GRANT ALL ON distlock_locks, distlock_callers TO {role}"
+        ))
+        .await;
+    let error = builder(database.url().replace("postgres@", &format!("{role}@")))
+        .build()
+        .await
+        .unwrap_err();
+    assert!(
+        error.to_string().contains("INSERT on distlock_results"),
+        "{error}"
+    );
     database
         .run(&format!(
             "GRANT SELECT, INSERT, UPDATE, DELETE ON distlock_locks, distlock_callers, distlock_results TO {role}"
         ))
         .await;
     weak.migrate().await.unwrap();
-    weak.lock("order:42").acquire().await.unwrap().release().await.unwrap();
+    weak.lock("order:42")
+        .acquire()
+        .await
+        .unwrap()
+        .release()
+        .await
+        .unwrap();
 }
 
-/// Older processes clean with this function. Rows of finished locks don't pile up, and their fencing tokens are never given again.
+/// Older processes clean with this function. Rows of finished locks don't pile up, and their
+/// fencing tokens are never given again.
 #[tokio::test]
 async fn old_rows_are_removed_and_fencing_tokens_go_on() {
     let database = Database::create().await;
     let locks = super::locks(&database.url()).await;
     let first = fencing_token(&locks).await;
     database.run("SELECT distlock_clean()").await;
-    assert_eq!(database.query("SELECT FROM distlock_locks").await.len(), 1, "it may matter for an hour");
-    database.run("UPDATE distlock_locks SET fence = fence - 3601::bigint * 1000000").await;
+    assert_eq!(
+        database.query("SELECT FROM distlock_locks").await.len(),
+        1,
+        "it may matter for an hour"
+    );
+    database
+        .run("UPDATE distlock_locks SET fence = fence - 3601::bigint * 1000000")
+        .await;
     database.run("SELECT distlock_clean()").await;
     assert_eq!(database.query("SELECT FROM distlock_locks").await.len(), 0);
     assert!(fencing_token(&locks).await > first);
@@ -90,8 +169,13 @@ async fn neither_a_migration_nor_the_cleaning_waits_for_transactions() {
     let database = Database::create().await;
     let locks = super::locks(&database.url()).await;
     let other = client(&database.url()).await;
-    database.run("INSERT INTO distlock_results VALUES ('order:42', 'old', '-infinity')").await;
-    other.batch_execute("BEGIN; SELECT distlock_save_result('order:42', 'new', 60000)").await.unwrap();
+    database
+        .run("INSERT INTO distlock_results VALUES ('order:42', 'old', '-infinity')")
+        .await;
+    other
+        .batch_execute("BEGIN; SELECT distlock_save_result('order:42', 'new', 60000)")
+        .await
+        .unwrap();
     // As if the tables were those of another version.
     database.run(OLD_FUNCTION).await;
     soon("the migration", locks.migrate()).await.unwrap();
@@ -99,12 +183,15 @@ async fn neither_a_migration_nor_the_cleaning_waits_for_transactions() {
     other.batch_execute("COMMIT").await.unwrap();
 }
 
-/// A session keeps its plans. One that reads a whole table would be slow as soon as the table has grown.
+/// A session keeps its plans. One that reads a whole table would be slow as soon as the table has
+/// grown.
 #[tokio::test]
 async fn rows_are_found_by_index_also_while_the_tables_are_small() {
     let database = Database::create().await;
     database.run(&postgres::migration("public")).await;
-    database.run("INSERT INTO distlock_locks (key) VALUES ('order:42')").await;
+    database
+        .run("INSERT INTO distlock_locks (key) VALUES ('order:42')")
+        .await;
     database.run("VACUUM ANALYZE").await;
     // What lock managers ask for, in one session.
     let rounds = "DO $$ DECLARE k text; BEGIN FOR i IN 1..50 LOOP
@@ -121,15 +208,27 @@ async fn rows_are_found_by_index_also_while_the_tables_are_small() {
         PERFORM distlock_release(k, 'reader', NULL, NULL, false);
         PERFORM distlock_result(k);
     END LOOP; END $$";
-    client(&database.url()).await.batch_execute(rounds).await.unwrap();
+    client(&database.url())
+        .await
+        .batch_execute(rounds)
+        .await
+        .unwrap();
     let scans = async |kind| {
-        let rows = database.query(&format!("SELECT sum({kind}) FROM pg_stat_user_tables")).await;
+        let rows = database
+            .query(&format!("SELECT sum({kind}) FROM pg_stat_user_tables"))
+            .await;
         rows[0][0].as_ref().unwrap().parse::<u32>().unwrap()
     };
     // A session counts its scans when it ends.
-    eventually("the scans to be counted", async || scans("idx_scan").await >= 500).await;
+    eventually("the scans to be counted", async || {
+        scans("idx_scan").await >= 500
+    })
+    .await;
     let whole = scans("seq_scan").await;
-    assert!(whole < 10, "{whole} scans of whole tables; creating them takes a few");
+    assert!(
+        whole < 10,
+        "{whole} scans of whole tables; creating them takes a few"
+    );
 }
 
 /// Lists the functions, columns, constraints and the version.
@@ -145,7 +244,10 @@ async fn definitions(database: &Database) -> harness::postgres::Rows {
 async fn a_damaged_schema_is_repaired_and_keeps_its_locks() {
     let database = Database::create().await;
     database.run(&postgres::migration("public")).await;
-    let (locks, intact) = (super::locks(&database.url()).await, definitions(&database).await);
+    let (locks, intact) = (
+        super::locks(&database.url()).await,
+        definitions(&database).await,
+    );
     for damage in [
         OLD_FUNCTION,
         "DROP TABLE distlock_results, distlock_callers",
@@ -158,11 +260,21 @@ async fn a_damaged_schema_is_repaired_and_keeps_its_locks() {
         database.run(damage).await;
         locks.migrate().await.unwrap();
         assert_eq!(definitions(&database).await, intact, "{damage}");
-        assert!(locks.lock("k").acquire().await.unwrap_err().is_busy(), "{damage}");
+        assert!(
+            locks.lock("k").acquire().await.unwrap_err().is_busy(),
+            "{damage}"
+        );
         guard.release().await.unwrap();
     }
     database.run("DROP SCHEMA public CASCADE").await;
-    assert!(locks.ping().await.unwrap_err().to_string().contains("`LockManager::migrate`"));
+    assert!(
+        locks
+            .ping()
+            .await
+            .unwrap_err()
+            .to_string()
+            .contains("`LockManager::migrate`")
+    );
     locks.migrate().await.unwrap();
     assert_eq!(definitions(&database).await, intact);
 }
@@ -171,17 +283,28 @@ async fn a_damaged_schema_is_repaired_and_keeps_its_locks() {
 async fn an_added_column_becomes_optional() {
     let database = Database::create().await;
     let locks = super::locks(&database.url()).await;
-    database.run(r#"ALTER TABLE distlock_locks ADD "Tenant id" int NOT NULL"#).await;
+    database
+        .run(r#"ALTER TABLE distlock_locks ADD "Tenant id" int NOT NULL"#)
+        .await;
     locks.lock("k").acquire().await.unwrap_err();
     locks.migrate().await.unwrap();
-    locks.lock("k").acquire().await.unwrap().release().await.unwrap();
+    locks
+        .lock("k")
+        .acquire()
+        .await
+        .unwrap()
+        .release()
+        .await
+        .unwrap();
 }
 
 #[tokio::test]
 async fn a_newer_schema_stays() {
     let database = Database::create().await;
     let locks = super::locks(&database.url()).await;
-    database.run(&OLD_FUNCTION.replace("distlock 0", "distlock 999")).await;
+    database
+        .run(&OLD_FUNCTION.replace("distlock 0", "distlock 999"))
+        .await;
     let newer = definitions(&database).await;
     locks.migrate().await.unwrap();
     assert_eq!(definitions(&database).await, newer);
@@ -191,11 +314,40 @@ async fn a_newer_schema_stays() {
 async fn a_failed_migration_names_its_fix() {
     let database = Database::create().await;
     let role = format!("weak_{}", fastrand::u64(..));
-    database.run(&format!("CREATE ROLE {role} LOGIN; REVOKE CREATE ON SCHEMA public FROM PUBLIC")).await;
-    let weak = builder(database.url().replace("postgres@", &format!("{role}@"))).build().await.unwrap();
-    assert!(weak.migrate().await.unwrap_err().to_string().contains("CREATE on the schema"));
-    database.run("CREATE TABLE distlock_results (key int)").await;
-    assert!(weak.migrate().await.unwrap_err().to_string().contains("`distlock_results.key` has the type integer"));
-    database.run("ALTER TABLE distlock_results ALTER key TYPE text, ADD expires timestamptz").await;
-    assert!(weak.migrate().await.unwrap_err().to_string().contains("follows a missing column"));
+    database
+        .run(&format!(
+            "CREATE ROLE {role} LOGIN; REVOKE CREATE ON SCHEMA public FROM PUBLIC"
+        ))
+        .await;
+    let weak = builder(database.url().replace("postgres@", &format!("{role}@")))
+        .build()
+        .await
+        .unwrap();
+    assert!(
+        weak.migrate()
+            .await
+            .unwrap_err()
+            .to_string()
+            .contains("CREATE on the schema")
+    );
+    database
+        .run("CREATE TABLE distlock_results (key int)")
+        .await;
+    assert!(
+        weak.migrate()
+            .await
+            .unwrap_err()
+            .to_string()
+            .contains("`distlock_results.key` has the type integer")
+    );
+    database
+        .run("ALTER TABLE distlock_results ALTER key TYPE text, ADD expires timestamptz")
+        .await;
+    assert!(
+        weak.migrate()
+            .await
+            .unwrap_err()
+            .to_string()
+            .contains("follows a missing column")
+    );
 }

@@ -1,4 +1,5 @@
-//! Payments whose order, receipt and saved result commit together, in processes that are killed at any moment.
+//! Payments whose order, receipt and saved result commit together, in processes that are killed at
+//! any moment.
 
 use std::time::Instant;
 
@@ -13,8 +14,8 @@ use crate::fixture::builder;
 
 const ORDERS: i64 = 200;
 const KILLS: i64 = 40;
-/// The orders that were paid more than once, or whose receipt or saved result doesn't fit. It is one statement, since the server may
-/// still commit what a killed process has sent.
+/// The orders that were paid more than once, or whose receipt or saved result doesn't fit. It is
+/// one statement, since the server may still commit what a killed process has sent.
 const WRONG: &str =
     "SELECT FROM orders WHERE charged > 1 OR charged <> (SELECT count(*) FROM receipts WHERE receipts.id = orders.id)
     OR charged <> (SELECT count(*) FROM distlock_results WHERE key = 'order:' || orders.id)";
@@ -23,8 +24,17 @@ const WRONG: &str =
 async fn pay(locks: &LockManager, client: &mut Client, id: i64) -> Result<i64, LockError> {
     let transaction = client.transaction().await.unwrap();
     postgres::hold(&transaction, &lease).await?;
-    transaction.execute("UPDATE orders SET charged = charged + 1 WHERE id = $1", &[&id]).await.unwrap();
-    transaction.execute("INSERT INTO receipts VALUES ($1)", &[&id]).await.unwrap();
+    transaction
+        .execute(
+            "UPDATE orders SET charged = charged + 1 WHERE id = $1",
+            &[&id],
+        )
+        .await
+        .unwrap();
+    transaction
+        .execute("INSERT INTO receipts VALUES ($1)", &[&id])
+        .await
+        .unwrap();
     postgres::save(&transaction, &lease, &id).await?;
     transaction.commit().await.unwrap();
     Ok(id)
@@ -33,7 +43,9 @@ async fn pay(locks: &LockManager, client: &mut Client, id: i64) -> Result<i64, L
 /// A role: pays one order after the other. Arguments: the URL, and the first order.
 #[tokio::main(flavor = "current_thread")]
 pub(crate) async fn pay_orders(arguments: &[&str]) {
-    let [url, first] = arguments[..] else { panic!("{arguments:?}") };
+    let [url, first] = arguments[..] else {
+        panic!("{arguments:?}")
+    };
     let (locks, mut client) = (builder(url).build().await.unwrap(), client(url).await);
     emit("starts", "");
     for id in first.parse().unwrap()..=ORDERS {
@@ -48,12 +60,20 @@ async fn no_order_is_paid_twice_though_processes_are_killed() {
     database
         .run("CREATE TABLE orders (id bigint PRIMARY KEY, charged integer); CREATE TABLE receipts (id bigint)")
         .await;
-    database.run(&format!("INSERT INTO orders SELECT id, 0 FROM generate_series(1, {ORDERS}) id")).await;
+    database
+        .run(&format!(
+            "INSERT INTO orders SELECT id, 0 FROM generate_series(1, {ORDERS}) id"
+        ))
+        .await;
     let (locks, url) = (locks(&database.url()).await, database.url());
     // Each process pays an order, and is killed at a random moment while it pays the next ones.
     let mut random = fastrand::Rng::with_seed(1);
     for kill in (0..KILLS).rev() {
-        let child = Child::spawn("postgres: pay orders", &[&url, &(1 + kill * ORDERS / KILLS).to_string()]).await;
+        let child = Child::spawn(
+            "postgres: pay orders",
+            &[&url, &(1 + kill * ORDERS / KILLS).to_string()],
+        )
+        .await;
         child.event("starts").await;
         let start = Instant::now();
         child.event("paid").await;
@@ -63,12 +83,23 @@ async fn no_order_is_paid_twice_though_processes_are_killed() {
     let count = async |sql: &str| database.query(sql).await.len();
     let locked = count("SELECT FROM distlock_locks WHERE expires > '-infinity'").await;
     assert!(locked > 0, "no process was killed while it paid");
-    assert_eq!(count(WRONG).await, 0, "an order was paid twice, or its receipt or result is missing");
+    assert_eq!(
+        count(WRONG).await,
+        0,
+        "an order was paid twice, or its receipt or result is missing"
+    );
 
     let mut client = client(&url).await;
     for id in 1..=ORDERS {
         assert_eq!(pay(&locks, &mut client, id).await.unwrap(), id);
     }
-    assert_eq!(count("SELECT FROM orders WHERE charged = 1").await, usize::try_from(ORDERS).unwrap());
-    assert_eq!(count(WRONG).await, 0, "an order was paid twice, or its receipt or result is missing");
+    assert_eq!(
+        count("SELECT FROM orders WHERE charged = 1").await,
+        usize::try_from(ORDERS).unwrap()
+    );
+    assert_eq!(
+        count(WRONG).await,
+        0,
+        "an order was paid twice, or its receipt or result is missing"
+    );
 }

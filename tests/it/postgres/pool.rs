@@ -19,15 +19,29 @@ async fn limited(database: &Database, limit: i32) -> (String, String) {
             "CREATE ROLE {role} LOGIN CONNECTION LIMIT {limit}; GRANT ALL ON ALL TABLES IN SCHEMA public TO {role}"
         ))
         .await;
-    (database.url().replace("postgres@", &format!("{role}@")), role)
+    (
+        database.url().replace("postgres@", &format!("{role}@")),
+        role,
+    )
 }
 
 async fn connections(database: &Database, role: &str) -> usize {
-    database.query(&format!("SELECT FROM pg_stat_activity WHERE usename = '{role}'")).await.len()
+    database
+        .query(&format!(
+            "SELECT FROM pg_stat_activity WHERE usename = '{role}'"
+        ))
+        .await
+        .len()
 }
 
 async fn burst(locks: &LockManager) {
-    try_join_all((0..100).map(|key| locks.lock(key.to_string()).run(async { Ok::<_, LockError>(()) }))).await.unwrap();
+    try_join_all((0..100).map(|key| {
+        locks
+            .lock(key.to_string())
+            .run(async { Ok::<_, LockError>(()) })
+    }))
+    .await
+    .unwrap();
 }
 
 #[tokio::test]
@@ -37,10 +51,16 @@ async fn the_pool_keeps_its_size_and_shrinks() {
     let locks = builder(&url).pool_size(3).build().await.unwrap();
     burst(&locks).await;
     assert!((3..=5).contains(&connections(&database, &role).await));
-    eventually("idle connections to close", async || connections(&database, &role).await == 2).await;
+    eventually("idle connections to close", async || {
+        connections(&database, &role).await == 2
+    })
+    .await;
     assert!(matches!(
         builder(url).pool_size(0).build_lazy(),
-        Err(LockError::InvalidOption { option: "pool_size", .. })
+        Err(LockError::InvalidOption {
+            option: "pool_size",
+            ..
+        })
     ));
 }
 
@@ -51,8 +71,14 @@ async fn calls_share_the_connections_that_the_server_allows() {
     for _ in 0..3 {
         burst(&locks).await;
     }
-    let error = builder(limited(&database, 0).await.0).build().await.unwrap_err();
-    assert!(error.is_transient() && error.to_string().contains("`pool_size`"), "{error}");
+    let error = builder(limited(&database, 0).await.0)
+        .build()
+        .await
+        .unwrap_err();
+    assert!(
+        error.is_transient() && error.to_string().contains("`pool_size`"),
+        "{error}"
+    );
 }
 
 #[tokio::test]
@@ -62,10 +88,15 @@ async fn calls_give_a_connection_up_for_the_watchdog() {
     let locks = builder(url).pool_size(4).build().await.unwrap();
     let guard = hold(locks.lock("k")).await;
     burst(&locks).await;
-    database.run(&format!("ALTER ROLE {role} CONNECTION LIMIT 3")).await;
-    let of_watchdog =
-        format!("SELECT pid FROM pg_stat_activity WHERE usename = '{role}' ORDER BY backend_start OFFSET 1 LIMIT 1");
-    database.run(&format!("SELECT pg_terminate_backend(({of_watchdog}))")).await;
+    database
+        .run(&format!("ALTER ROLE {role} CONNECTION LIMIT 3"))
+        .await;
+    let of_watchdog = format!(
+        "SELECT pid FROM pg_stat_activity WHERE usename = '{role}' ORDER BY backend_start OFFSET 1 LIMIT 1"
+    );
+    database
+        .run(&format!("SELECT pg_terminate_backend(({of_watchdog}))"))
+        .await;
     drop(guard);
     // The bursts keep the other connections from timing out.
     eventually("the watchdog's release", async || {
@@ -79,21 +110,40 @@ async fn calls_give_a_connection_up_for_the_watchdog() {
 #[tokio::test]
 async fn blocked_releases_leave_a_connection_for_renewals(#[values(-1, 8)] limit: i32) {
     let database = Database::create().await;
-    let (locks, other) = (locks(&limited(&database, limit).await.0).await, client(&database.url()).await);
-    let blocked = try_join_all((0..15).map(|key| locks.lock(key.to_string()).acquire())).await.unwrap();
-    other.batch_execute("BEGIN; SELECT FROM distlock_locks FOR UPDATE").await.unwrap();
+    let (locks, other) = (
+        locks(&limited(&database, limit).await.0).await,
+        client(&database.url()).await,
+    );
+    let blocked = try_join_all((0..15).map(|key| locks.lock(key.to_string()).acquire()))
+        .await
+        .unwrap();
+    other
+        .batch_execute("BEGIN; SELECT FROM distlock_locks FOR UPDATE")
+        .await
+        .unwrap();
     drop(blocked);
     let guard = hold(locks.lock("k").ttl(SHORT)).await;
-    tokio::time::timeout(SHORT, guard.lease().lost()).await.unwrap_err();
+    tokio::time::timeout(SHORT, guard.lease().lost())
+        .await
+        .unwrap_err();
 }
 
 #[tokio::test]
 async fn a_forwarder_is_no_pooler() {
-    let server = Postgres::options().setting("default_transaction_isolation", "serializable").start().await;
+    let server = Postgres::options()
+        .setting("default_transaction_isolation", "serializable")
+        .start()
+        .await;
     let proxy = Proxy::before_postgres(&server).await;
     let locks = locks(&server.url_at(&proxy.address())).await;
     cycle(&locks, "k").await;
-    let (_held, _waiter) = (hold(locks.lock("k")).await, tokio::spawn(locks.lock("k").wait(LONG).acquire()));
+    let (_held, _waiter) = (
+        hold(locks.lock("k")).await,
+        tokio::spawn(locks.lock("k").wait(LONG).acquire()),
+    );
     let listeners = "SELECT FROM pg_stat_activity WHERE query = 'LISTEN distlock'";
-    eventually("a listener", async || !server.query(listeners).await.is_empty()).await;
+    eventually("a listener", async || {
+        !server.query(listeners).await.is_empty()
+    })
+    .await;
 }

@@ -13,9 +13,18 @@ use crate::calls::SHORT;
 
 /// Pays in a transaction, and ends that as told.
 #[distributed_lock(key = "order:<id>", wait = "30s", idempotent = "24h", lease = lease, manager = locks)]
-async fn pay(locks: &LockManager, client: &mut Client, id: u32, receipt: &str, end: &str) -> Result<String, LockError> {
+async fn pay(
+    locks: &LockManager,
+    client: &mut Client,
+    id: u32,
+    receipt: &str,
+    end: &str,
+) -> Result<String, LockError> {
     let transaction = client.transaction().await.unwrap();
-    transaction.execute("INSERT INTO receipts VALUES ($1)", &[&receipt]).await.unwrap();
+    transaction
+        .execute("INSERT INTO receipts VALUES ($1)", &[&receipt])
+        .await
+        .unwrap();
     postgres::save(&transaction, &lease, &receipt).await?;
     transaction.batch_execute(end).await.unwrap();
     Ok(receipt.to_owned())
@@ -31,19 +40,50 @@ async fn shop() -> (Database, LockManager, Client) {
 #[tokio::test]
 async fn work_and_result_commit_together() {
     let (database, locks, mut client) = shop().await;
-    assert_eq!(pay(&locks, &mut client, 42, "first", "COMMIT").await.unwrap(), "first");
-    assert_eq!(pay(&locks, &mut client, 42, "second", "COMMIT").await.unwrap(), "first");
-    assert_eq!(database.query("SELECT receipt FROM receipts").await.len(), 1);
+    assert_eq!(
+        pay(&locks, &mut client, 42, "first", "COMMIT")
+            .await
+            .unwrap(),
+        "first"
+    );
+    assert_eq!(
+        pay(&locks, &mut client, 42, "second", "COMMIT")
+            .await
+            .unwrap(),
+        "first"
+    );
+    assert_eq!(
+        database.query("SELECT receipt FROM receipts").await.len(),
+        1
+    );
     assert!(locks.forget("order:42").await.unwrap());
-    assert_eq!(pay(&locks, &mut client, 42, "third", "COMMIT").await.unwrap(), "third");
+    assert_eq!(
+        pay(&locks, &mut client, 42, "third", "COMMIT")
+            .await
+            .unwrap(),
+        "third"
+    );
 }
 
 #[tokio::test]
 async fn after_a_rollback_the_function_runs_again() {
     let (database, locks, mut client) = shop().await;
-    assert_eq!(pay(&locks, &mut client, 42, "first", "ROLLBACK").await.unwrap(), "first");
-    assert_eq!(pay(&locks, &mut client, 42, "second", "COMMIT").await.unwrap(), "second");
-    assert_eq!(database.query("SELECT receipt FROM receipts").await, [[Some("second".to_owned())]]);
+    assert_eq!(
+        pay(&locks, &mut client, 42, "first", "ROLLBACK")
+            .await
+            .unwrap(),
+        "first"
+    );
+    assert_eq!(
+        pay(&locks, &mut client, 42, "second", "COMMIT")
+            .await
+            .unwrap(),
+        "second"
+    );
+    assert_eq!(
+        database.query("SELECT receipt FROM receipts").await,
+        [[Some("second".to_owned())]]
+    );
 }
 
 #[tokio::test]
@@ -61,7 +101,13 @@ async fn a_failure_after_the_save_is_reported_as_a_doubt() {
         postgres::save(&transaction, &Lease::current().unwrap(), &7).await?;
         Err::<u32, _>(LockError::NotInstalled)
     };
-    locks.lock("k").idempotent(Duration::from_secs(86_400)).at_most_once().run(rolls_back).await.unwrap_err();
+    locks
+        .lock("k")
+        .idempotent(Duration::from_secs(86_400))
+        .at_most_once()
+        .run(rolls_back)
+        .await
+        .unwrap_err();
     assert_eq!(soon("the event", outcomes.recv()).await, Some("left"));
     assert!(locks.doubt("k").await.unwrap().is_some());
 }
@@ -70,22 +116,37 @@ async fn a_failure_after_the_save_is_reported_as_a_doubt() {
 #[tokio::test]
 async fn a_result_that_comes_at_the_last_moment_is_found() {
     let (database, locks, mut client) = shop().await;
-    pay(&locks, &mut client, 42, "first", "COMMIT").await.unwrap();
-    database.run("UPDATE distlock_results SET expires = '-infinity'").await;
+    pay(&locks, &mut client, 42, "first", "COMMIT")
+        .await
+        .unwrap();
+    database
+        .run("UPDATE distlock_results SET expires = '-infinity'")
+        .await;
     let other = super::client(&database.url()).await;
-    other.batch_execute("BEGIN; LOCK TABLE distlock_locks").await.unwrap();
+    other
+        .batch_execute("BEGIN; LOCK TABLE distlock_locks")
+        .await
+        .unwrap();
     let comes_back = async {
-        let blocked = "SELECT FROM pg_locks WHERE relation = 'distlock_locks'::regclass AND NOT granted";
+        let blocked =
+            "SELECT FROM pg_locks WHERE relation = 'distlock_locks'::regclass AND NOT granted";
         let waits = || async { !database.query(blocked).await.is_empty() };
         eventually("the call to wait for the table", waits).await;
-        other.batch_execute("UPDATE distlock_results SET expires = 'infinity'; COMMIT").await.unwrap();
+        other
+            .batch_execute("UPDATE distlock_results SET expires = 'infinity'; COMMIT")
+            .await
+            .unwrap();
     };
     let (second, ()) = tokio::join!(pay(&locks, &mut client, 42, "second", "COMMIT"), comes_back);
     assert_eq!(second.unwrap(), "first");
-    assert_eq!(database.query("SELECT receipt FROM receipts").await.len(), 1);
+    assert_eq!(
+        database.query("SELECT receipt FROM receipts").await.len(),
+        1
+    );
 }
 
-/// Another process sees the result as soon as the transaction commits, although the function still runs.
+/// Another process sees the result as soon as the transaction commits, although the function still
+/// runs.
 #[tokio::test]
 async fn waiting_callers_get_the_result_of_the_transaction() {
     #[distributed_lock(key = "order:<id>", idempotent = "24h", lease = lease, manager = locks)]
@@ -120,8 +181,12 @@ async fn waiting_callers_get_the_result_of_the_transaction() {
         _ = first => panic!("it never ends"),
         second = soon("the result", second) => second,
     };
-    // Another function has another identity, so it doesn't get the result, but it doesn't run either.
-    assert!(matches!(second, Err(LockError::DifferentRequest { .. })), "{second:?}");
+    // Another function has another identity, so it doesn't get the result, but it doesn't run
+    // either.
+    assert!(
+        matches!(second, Err(LockError::DifferentRequest { .. })),
+        "{second:?}"
+    );
 }
 
 #[tokio::test]
@@ -129,8 +194,19 @@ async fn a_call_that_is_not_idempotent_saves_nothing() {
     let (_database, locks, mut client) = shop().await;
     let guard = locks.lock("order:42").acquire().await.unwrap();
     let transaction = client.transaction().await.unwrap();
-    let error = postgres::save(&transaction, guard.lease(), &"receipt").await.unwrap_err();
-    assert!(matches!(error, LockError::InvalidOption { option: "idempotent", .. }), "{error}");
+    let error = postgres::save(&transaction, guard.lease(), &"receipt")
+        .await
+        .unwrap_err();
+    assert!(
+        matches!(
+            error,
+            LockError::InvalidOption {
+                option: "idempotent",
+                ..
+            }
+        ),
+        "{error}"
+    );
 }
 
 /// A transaction may see the lease as it was at its first statement.
@@ -147,7 +223,12 @@ async fn a_transaction_may_take_longer_than_the_lease(#[case] level: IsolationLe
         id: u32,
         level: IsolationLevel,
     ) -> Result<String, LockError> {
-        let transaction = client.build_transaction().isolation_level(level).start().await.unwrap();
+        let transaction = client
+            .build_transaction()
+            .isolation_level(level)
+            .start()
+            .await
+            .unwrap();
         postgres::hold(&transaction, &lease).await?;
         // The work.
         tokio::time::sleep(SHORT).await;
@@ -156,5 +237,8 @@ async fn a_transaction_may_take_longer_than_the_lease(#[case] level: IsolationLe
         Ok("receipt".to_owned())
     }
     let (_database, locks, mut client) = shop().await;
-    assert_eq!(work(&locks, &mut client, 42, level).await.unwrap(), "receipt");
+    assert_eq!(
+        work(&locks, &mut client, 42, level).await.unwrap(),
+        "receipt"
+    );
 }

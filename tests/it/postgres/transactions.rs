@@ -16,17 +16,38 @@ const LONG: Duration = Duration::from_secs(60);
 /// The lease ends in the store, as it does while a process is paused.
 #[rstest]
 #[tokio::test]
-async fn an_expired_lock_lasts_until_its_transaction_ends(#[values("COMMIT", "ROLLBACK")] end: &str) {
+async fn an_expired_lock_lasts_until_its_transaction_ends(
+    #[values("COMMIT", "ROLLBACK")] end: &str,
+) {
     let database = Database::create().await;
     let (locks, mut client) = (locks(&database.url()).await, client(&database.url()).await);
-    let (held, _plain) = (locks.lock("held").acquire().await.unwrap(), locks.lock("plain").acquire().await.unwrap());
+    let (held, _plain) = (
+        locks.lock("held").acquire().await.unwrap(),
+        locks.lock("plain").acquire().await.unwrap(),
+    );
     let transaction = client.transaction().await.unwrap();
     postgres::hold(&transaction, held.lease()).await.unwrap();
-    database.run("UPDATE distlock_locks SET expires = now()").await;
-    drop(locks.lock("plain").acquire().await.expect("only `hold` keeps a lock"));
-    for request in [locks.lock("held"), locks.lock("held").wait(Duration::from_secs(3))] {
+    database
+        .run("UPDATE distlock_locks SET expires = now()")
+        .await;
+    drop(
+        locks
+            .lock("plain")
+            .acquire()
+            .await
+            .expect("only `hold` keeps a lock"),
+    );
+    for request in [
+        locks.lock("held"),
+        locks.lock("held").wait(Duration::from_secs(3)),
+    ] {
         let refused = request.acquire().await.unwrap_err();
-        assert!(refused.to_string().contains("whose transaction is still open"), "{refused}");
+        assert!(
+            refused
+                .to_string()
+                .contains("whose transaction is still open"),
+            "{refused}"
+        );
     }
     let second = tokio::spawn(locks.lock("held").wait(LONG).acquire());
     transaction.batch_execute(end).await.unwrap();
@@ -42,14 +63,35 @@ async fn a_transaction_fails_if_somebody_else_got_the_lock(#[case] level: Isolat
     let database = Database::create().await;
     let (locks, mut client) = (locks(&database.url()).await, client(&database.url()).await);
     for mode in [Mode::Exclusive, Mode::Read] {
-        let first = locks.lock("order:42").mode(mode).ttl(LONG).acquire().await.unwrap();
-        let transaction = client.build_transaction().isolation_level(level).start().await.unwrap();
+        let first = locks
+            .lock("order:42")
+            .mode(mode)
+            .ttl(LONG)
+            .acquire()
+            .await
+            .unwrap();
+        let transaction = client
+            .build_transaction()
+            .isolation_level(level)
+            .start()
+            .await
+            .unwrap();
         // A transaction may see the data as it was at its first statement.
-        transaction.query("SELECT FROM distlock_locks", &[]).await.unwrap();
-        database.run("UPDATE distlock_locks SET expires = '-infinity'; DELETE FROM distlock_callers").await;
+        transaction
+            .query("SELECT FROM distlock_locks", &[])
+            .await
+            .unwrap();
+        database
+            .run("UPDATE distlock_locks SET expires = '-infinity'; DELETE FROM distlock_callers")
+            .await;
         let second = locks.lock("order:42").acquire().await.unwrap();
-        let error = postgres::hold(&transaction, first.lease()).await.unwrap_err();
-        assert!(error.is_lost() || !matches!(level, IsolationLevel::ReadCommitted), "{error}");
+        let error = postgres::hold(&transaction, first.lease())
+            .await
+            .unwrap_err();
+        assert!(
+            error.is_lost() || !matches!(level, IsolationLevel::ReadCommitted),
+            "{error}"
+        );
         let committed = transaction.batch_execute("SELECT 1").await;
         assert!(committed.is_err(), "the transaction must have failed");
         transaction.rollback().await.unwrap();
@@ -60,24 +102,59 @@ async fn a_transaction_fails_if_somebody_else_got_the_lock(#[case] level: Isolat
 
 #[rstest]
 #[tokio::test]
-async fn a_revocation_waits_for_no_transaction_and_ends_none(#[values(Mode::Exclusive, Mode::Read)] mode: Mode) {
+async fn a_revocation_waits_for_no_transaction_and_ends_none(
+    #[values(Mode::Exclusive, Mode::Read)] mode: Mode,
+) {
     let database = Database::create().await;
     let (locks, mut client) = (locks(&database.url()).await, client(&database.url()).await);
-    let guard = locks.lock("k").mode(mode).ttl(10 * LONG).acquire().await.unwrap();
+    let guard = locks
+        .lock("k")
+        .mode(mode)
+        .ttl(10 * LONG)
+        .acquire()
+        .await
+        .unwrap();
     let transaction = client.transaction().await.unwrap();
     postgres::hold(&transaction, guard.lease()).await.unwrap();
-    assert_eq!(soon("the revocation", locks.revoke("k")).await.unwrap().len(), 1);
+    assert_eq!(
+        soon("the revocation", locks.revoke("k"))
+            .await
+            .unwrap()
+            .len(),
+        1
+    );
     guard.release().await.unwrap();
     assert!(locks.lock("k").acquire().await.unwrap_err().is_busy());
     let listed = locks.list("").into_vec().await.unwrap();
-    assert!(matches!(&listed[0].holders[..], [holder] if holder.is_kept_by_transaction), "{listed:?}");
-    assert!(locks.revoke("k").await.unwrap_err().to_string().contains("pg_terminate_backend"));
+    assert!(
+        matches!(&listed[0].holders[..], [holder] if holder.is_kept_by_transaction),
+        "{listed:?}"
+    );
+    assert!(
+        locks
+            .revoke("k")
+            .await
+            .unwrap_err()
+            .to_string()
+            .contains("pg_terminate_backend")
+    );
     transaction.commit().await.unwrap();
     assert_eq!(locks.list("").into_vec().await.unwrap(), []);
 
-    let guard = locks.lock("k").mode(mode).ttl(10 * LONG).acquire().await.unwrap();
+    let guard = locks
+        .lock("k")
+        .mode(mode)
+        .ttl(10 * LONG)
+        .acquire()
+        .await
+        .unwrap();
     locks.revoke("k").await.unwrap();
-    assert!(postgres::hold(&client.transaction().await.unwrap(), guard.lease()).await.unwrap_err().is_lost());
+    assert!(
+        postgres::hold(&client.transaction().await.unwrap(), guard.lease())
+            .await
+            .unwrap_err()
+            .is_lost()
+    );
 }
 
 #[tokio::test]
@@ -87,8 +164,19 @@ async fn a_lost_lock_is_noticed_by_the_statement() {
     let guard = locks.lock("order:42").ttl(LONG).acquire().await.unwrap();
     database.run("DELETE FROM distlock_locks").await;
     let transaction = client.transaction().await.unwrap();
-    let error = postgres::hold(&transaction, guard.lease()).await.unwrap_err();
-    assert!(matches!(error, LockError::Lost { reason: LostReason::Gone, .. }), "{error}");
+    let error = postgres::hold(&transaction, guard.lease())
+        .await
+        .unwrap_err();
+    assert!(
+        matches!(
+            error,
+            LockError::Lost {
+                reason: LostReason::Gone,
+                ..
+            }
+        ),
+        "{error}"
+    );
     assert!(!guard.lease().is_held(), "the lease ends with the loss");
 }
 
@@ -97,7 +185,9 @@ async fn a_lost_lock_is_noticed_by_the_statement() {
 #[case::reader(|locks: &LockManager| locks.lock("prices").mode(Mode::Read))]
 #[case::permit(|locks: &LockManager| locks.lock("prices").permits(3))]
 #[tokio::test]
-async fn a_shared_lock_is_kept_by_a_transaction(#[case] request: fn(&LockManager) -> distlock::LockRequest) {
+async fn a_shared_lock_is_kept_by_a_transaction(
+    #[case] request: fn(&LockManager) -> distlock::LockRequest,
+) {
     let database = Database::create().await;
     let (locks, mut client) = (locks(&database.url()).await, client(&database.url()).await);
     let reader = request(&locks).acquire().await.unwrap();
@@ -107,10 +197,16 @@ async fn a_shared_lock_is_kept_by_a_transaction(#[case] request: fn(&LockManager
     assert!(locks.lock("prices").acquire().await.unwrap_err().is_busy());
     let writer = tokio::spawn(locks.lock("prices").wait(LONG).acquire());
     transaction.commit().await.unwrap();
-    drop(soon("the writer to get the lock", writer).await.unwrap().unwrap());
+    drop(
+        soon("the writer to get the lock", writer)
+            .await
+            .unwrap()
+            .unwrap(),
+    );
 }
 
-/// Within a process, a lock goes from one caller to the next without a request. The store would not know of an open transaction then.
+/// Within a process, a lock goes from one caller to the next without a request. The store would not
+/// know of an open transaction then.
 #[tokio::test]
 async fn callers_of_the_same_process_wait_for_the_transaction_too() {
     let database = Database::create().await;
@@ -125,7 +221,12 @@ async fn callers_of_the_same_process_wait_for_the_transaction_too() {
     tokio::time::sleep(Duration::from_millis(300)).await;
     assert!(!second.is_finished(), "the transaction is still open");
     transaction.commit().await.unwrap();
-    drop(soon("the second caller to get the lock", second).await.unwrap().unwrap());
+    drop(
+        soon("the second caller to get the lock", second)
+            .await
+            .unwrap()
+            .unwrap(),
+    );
 }
 
 /// The next call of this process may have its token.
@@ -138,9 +239,17 @@ async fn a_task_that_outlives_its_call_holds_nothing() {
     let next = tokio::spawn(locks.lock("order:42").wait(LONG).acquire());
     tokio::task::yield_now().await;
     guard.release().await.unwrap();
-    let next = soon("the next caller to get the lock", next).await.unwrap().unwrap();
+    let next = soon("the next caller to get the lock", next)
+        .await
+        .unwrap()
+        .unwrap();
     let transaction = client.transaction().await.unwrap();
-    let held = transaction.query("SELECT distlock_hold($1)", &[&postgres::hold_parameter(&lease)]).await;
+    let held = transaction
+        .query(
+            "SELECT distlock_hold($1)",
+            &[&postgres::hold_parameter(&lease)],
+        )
+        .await;
     assert_eq!(held.unwrap_err().code().unwrap().code(), "DL001");
     next.release().await.unwrap();
 }
@@ -150,7 +259,11 @@ async fn a_task_that_outlives_its_call_holds_nothing() {
 async fn a_transaction_finds_the_lock_in_its_schema() {
     let database = Database::create().await;
     locks(&database.url()).await;
-    let locks = builder(database.url()).schema("billing").build().await.unwrap();
+    let locks = builder(database.url())
+        .schema("billing")
+        .build()
+        .await
+        .unwrap();
     locks.migrate().await.unwrap();
     let guard = locks.lock("order:42").acquire().await.unwrap();
     let mut client = client(&database.url()).await;

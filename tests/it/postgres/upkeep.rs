@@ -26,7 +26,10 @@ async fn littered() -> Database {
 async fn until_left(database: &Database, expected: &str) {
     let left = "SELECT string_agg(key, ' ' ORDER BY key) FROM (SELECT key FROM distlock_locks
         UNION ALL SELECT key FROM distlock_results UNION ALL SELECT key FROM distlock_callers) rows";
-    eventually("the cleaning", async || database.query(left).await[0][0].as_deref() == Some(expected)).await;
+    eventually("the cleaning", async || {
+        database.query(left).await[0][0].as_deref() == Some(expected)
+    })
+    .await;
 }
 
 /// Raises an error for each statement that deletes more than `most` rows.
@@ -71,7 +74,9 @@ async fn a_failed_cleaning_is_a_warning() {
     limit_deletes(&database, 0, "disk_full").await;
     let _locks = locks(&database.url()).await;
     eventually("the warning", async || {
-        seen_with(Level::WARN, "refused with disk_full").concat().contains("expired rows")
+        seen_with(Level::WARN, "refused with disk_full")
+            .concat()
+            .contains("expired rows")
     })
     .await;
 }
@@ -84,7 +89,9 @@ async fn a_search_path_is_reported_and_moves_nothing() {
     builder(&url).schema("public").build().await.unwrap();
     assert!(seen_with(Level::WARN, "tenant_one").is_empty());
     locks(&url).await;
-    assert!(matches!(&seen_with(Level::WARN, "tenant_one")[..], [only] if only.contains(".schema()")));
+    assert!(
+        matches!(&seen_with(Level::WARN, "tenant_one")[..], [only] if only.contains(".schema()"))
+    );
     database.run("SELECT FROM public.distlock_locks").await;
 }
 
@@ -92,13 +99,27 @@ async fn a_search_path_is_reported_and_moves_nothing() {
 async fn results_that_public_roles_can_read_are_reported() {
     listen();
     let database = Database::create().await;
-    database.run("CREATE ROLE anon; ALTER DEFAULT PRIVILEGES GRANT SELECT ON TABLES TO anon").await;
-    database.run("CREATE SCHEMA served_api; GRANT USAGE ON SCHEMA served_api TO anon").await;
+    database
+        .run("CREATE ROLE anon; ALTER DEFAULT PRIVILEGES GRANT SELECT ON TABLES TO anon")
+        .await;
+    database
+        .run("CREATE SCHEMA served_api; GRANT USAGE ON SCHEMA served_api TO anon")
+        .await;
     for (schema, warnings) in [("served_api", 1), ("not_served", 0)] {
-        builder(database.url()).schema(schema).build().await.unwrap().migrate().await.unwrap();
+        builder(database.url())
+            .schema(schema)
+            .build()
+            .await
+            .unwrap()
+            .migrate()
+            .await
+            .unwrap();
         let seen = seen_with(Level::WARN, schema);
         assert!(
-            seen.len() == warnings && seen.iter().all(|line| line.contains("anon") && line.contains(".schema()")),
+            seen.len() == warnings
+                && seen
+                    .iter()
+                    .all(|line| line.contains("anon") && line.contains(".schema()")),
             "{seen:?}"
         );
     }
@@ -108,10 +129,18 @@ async fn results_that_public_roles_can_read_are_reported() {
 async fn an_unlogged_table_is_reported() {
     listen();
     let database = Database::create().await;
-    let locks = builder(database.url()).schema("volatile").build().await.unwrap();
+    let locks = builder(database.url())
+        .schema("volatile")
+        .build()
+        .await
+        .unwrap();
     locks.migrate().await.unwrap();
     assert!(seen_with(Level::WARN, "volatile").is_empty());
-    database.run("ALTER TABLE volatile.distlock_results SET UNLOGGED").await;
+    database
+        .run("ALTER TABLE volatile.distlock_results SET UNLOGGED")
+        .await;
     locks.migrate().await.unwrap();
-    assert!(matches!(&seen_with(Level::WARN, "volatile")[..], [only] if only.contains("SET LOGGED")));
+    assert!(
+        matches!(&seen_with(Level::WARN, "volatile")[..], [only] if only.contains("SET LOGGED"))
+    );
 }

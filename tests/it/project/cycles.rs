@@ -8,10 +8,18 @@ type Module = Vec<String>;
 
 #[test]
 fn no_file_is_part_of_an_import_cycle() {
-    for folder in ["src", "distlock-runtime/src", "distlock-macros/src", "distlock-cli/src"] {
+    for folder in [
+        "src",
+        "distlock-runtime/src",
+        "distlock-macros/src",
+        "distlock-cli/src",
+    ] {
         let files = files(&[folder], "rs");
         let sources = files.iter().map(|file| (module(file), file.code()));
-        none_of(&format!("modules of {folder} in a cycle"), in_cycles(&sources.collect()));
+        none_of(
+            &format!("modules of {folder} in a cycle"),
+            in_cycles(&sources.collect()),
+        );
     }
 }
 
@@ -24,18 +32,26 @@ fn a_cycle_of_three_files_is_found() {
         ("b", "use self::inner::Type;"),
         ("c", "use crate::a::Type;"),
     ];
-    let sources = sources.map(|(module, code)| (module.split("::").map(str::to_owned).collect(), code));
+    let sources =
+        sources.map(|(module, code)| (module.split("::").map(str::to_owned).collect(), code));
     assert_eq!(in_cycles(&sources.into()), ["a", "b::inner", "b::other"]);
 }
 
 fn module(file: &File) -> Module {
     let path = file.path.with_extension("");
-    let parts = path.iter().rev().take_while(|part| *part != "src").map(|part| part.to_str().unwrap().to_owned());
+    let parts = path
+        .iter()
+        .rev()
+        .take_while(|part| *part != "src")
+        .map(|part| part.to_str().unwrap().to_owned());
     parts.collect::<Vec<_>>().into_iter().rev().collect()
 }
 
 fn in_cycles(sources: &BTreeMap<Module, &str>) -> Vec<String> {
-    let imports: BTreeMap<_, _> = sources.keys().map(|module| (module, imported(module, sources))).collect();
+    let imports: BTreeMap<_, _> = sources
+        .keys()
+        .map(|module| (module, imported(module, sources)))
+        .collect();
     let reaches_itself = |module: &&Module| {
         let mut seen = BTreeSet::new();
         let mut next = imports[module].clone();
@@ -46,21 +62,34 @@ fn in_cycles(sources: &BTreeMap<Module, &str>) -> Vec<String> {
         }
         seen.contains(module)
     };
-    sources.keys().filter(reaches_itself).map(|module| module.join("::")).collect()
+    sources
+        .keys()
+        .filter(reaches_itself)
+        .map(|module| module.join("::"))
+        .collect()
 }
 
 /// The files that the `use` declarations of a module name.
 fn imported<'a>(module: &Module, sources: &'a BTreeMap<Module, &str>) -> Vec<&'a Module> {
-    let declarations = sources[module].split(';').filter_map(|statement| Some(statement.rsplit_once("use ")?.1));
+    let declarations = sources[module]
+        .split(';')
+        .filter_map(|statement| Some(statement.rsplit_once("use ")?.1));
     let paths = declarations.flat_map(|tree| {
         let (stem, names) = tree.split_once('{').unwrap_or(("", tree));
-        names.split([',', '}']).map(move |name| format!("{stem}{}", name.trim()))
+        names
+            .split([',', '}'])
+            .map(move |name| format!("{stem}{}", name.trim()))
     });
     let files = paths.filter_map(|path| {
         let path = absolute(module, &path)?;
-        sources.keys().filter(|known| path.starts_with(known)).max_by_key(|known| known.len())
+        sources
+            .keys()
+            .filter(|known| path.starts_with(known))
+            .max_by_key(|known| known.len())
     });
-    files.filter(|file| !file.starts_with(module) && !module.starts_with(file)).collect()
+    files
+        .filter(|file| !file.starts_with(module) && !module.starts_with(file))
+        .collect()
 }
 
 /// Returns `None` for a path into another crate.

@@ -10,25 +10,39 @@ pub(crate) struct File {
 impl File {
     /// The text without its unit tests.
     pub(crate) fn code(&self) -> &str {
-        &self.text[..self.text.find("#[cfg(test)]\nmod tests {").unwrap_or(self.text.len())]
+        &self.text[..self
+            .text
+            .find("#[cfg(test)]\nmod tests {")
+            .unwrap_or(self.text.len())]
     }
 
     pub(crate) fn at(&self, line: usize) -> String {
-        format!("{}:{line}", self.path.strip_prefix(root()).unwrap().display())
+        format!(
+            "{}:{line}",
+            self.path.strip_prefix(root()).unwrap().display()
+        )
     }
 }
 
 pub(crate) fn files(folders: &[&str], extension: &str) -> Vec<File> {
     let paths = folders.iter().flat_map(|folder| walk(root().join(folder)));
     let paths = paths.filter(|path| path.extension().is_some_and(|found| found == extension));
-    paths.map(|path| File { text: std::fs::read_to_string(&path).unwrap(), path }).collect()
+    paths
+        .map(|path| File {
+            text: std::fs::read_to_string(&path).unwrap(),
+            path,
+        })
+        .collect()
 }
 
 fn walk(path: PathBuf) -> Vec<PathBuf> {
     if path.is_file() {
         return vec![path];
     }
-    std::fs::read_dir(path).unwrap().flat_map(|entry| walk(entry.unwrap().path())).collect()
+    std::fs::read_dir(path)
+        .unwrap()
+        .flat_map(|entry| walk(entry.unwrap().path()))
+        .collect()
 }
 
 fn root() -> &'static Path {

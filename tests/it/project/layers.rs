@@ -4,7 +4,8 @@ use std::path::Path;
 
 use super::files::{File, files, none_of};
 
-/// From the top down. A layer may import only what stands below it. So there is no circle among them.
+/// From the top down. A layer may import only what stands below it. So there is no circle among
+/// them.
 const LAYERS: &[&str] = &[
     "private",
     "postgres",
@@ -21,11 +22,13 @@ const LAYERS: &[&str] = &[
 ];
 
 /// What everybody may import, from the top down, too.
-const GROUND: &[&str] =
-    &["options", "backoff", "key", "error", "store", "text", "fence", "token", "gauge", "task", "clock", "sync"];
+const GROUND: &[&str] = &[
+    "options", "backoff", "key", "error", "store", "text", "fence", "token", "gauge", "task",
+    "clock", "sync",
+];
 
-/// What only some layers may name. The simulation puts something in their place, so that it can repeat a run exactly. It has no real store,
-/// and no listener.
+/// What only some layers may name. The simulation puts something in their place, so that it can
+/// repeat a run exactly. It has no real store, and no listener.
 const SEAMS: &[(&str, &[&str])] = &[
     ("Instant::now", &["clock"]),
     ("SystemTime::now", &["clock"]),
@@ -44,10 +47,15 @@ fn each_layer_imports_only_what_stands_below_it() {
     let files = files(&["distlock-runtime/src"], "rs");
     let exports = &files.iter().find(|file| layer(file) == "lib").unwrap().text;
     let mut wrong = Vec::new();
-    for file in files.iter().filter(|file| layer(file) != "lib" && !OUTSIDE.contains(&layer(file))) {
+    for file in files
+        .iter()
+        .filter(|file| layer(file) != "lib" && !OUTSIDE.contains(&layer(file)))
+    {
         let from = layer(file);
         for (line, number) in code(file) {
-            let imported = imports(line).into_iter().map(|name| layer_of(name, exports));
+            let imported = imports(line)
+                .into_iter()
+                .map(|name| layer_of(name, exports));
             let bad = imported.filter(|to| *to != from && !may_import(from, to));
             wrong.extend(bad.map(|to| format!("{}: `{from}` imports `{to}`", file.at(number))));
         }
@@ -59,10 +67,17 @@ fn each_layer_imports_only_what_stands_below_it() {
 fn only_the_seams_have_time_threads_and_chance() {
     let mut wrong = Vec::new();
     let is_simulated = |file: &&File| layer(file) != "stores" && !OUTSIDE.contains(&layer(file));
-    for file in files(&["distlock-runtime/src"], "rs").iter().filter(is_simulated) {
+    for file in files(&["distlock-runtime/src"], "rs")
+        .iter()
+        .filter(is_simulated)
+    {
         for (line, number) in code(file) {
-            let bad = SEAMS.iter().filter(|(name, layers)| line.contains(name) && !layers.contains(&layer(file)));
-            wrong.extend(bad.map(|(name, layers)| format!("{}: `{name}` belongs to {layers:?}", file.at(number))));
+            let bad = SEAMS
+                .iter()
+                .filter(|(name, layers)| line.contains(name) && !layers.contains(&layer(file)));
+            wrong.extend(bad.map(|(name, layers)| {
+                format!("{}: `{name}` belongs to {layers:?}", file.at(number))
+            }));
         }
     }
     none_of("what a simulation can't repeat", wrong);
@@ -83,13 +98,21 @@ fn may_import(from: &str, to: &str) -> bool {
 
 /// The first folder or file below `src`.
 fn layer(file: &File) -> &str {
-    let path = file.path.iter().skip_while(|part| *part != "src").nth(1).unwrap();
+    let path = file
+        .path
+        .iter()
+        .skip_while(|part| *part != "src")
+        .nth(1)
+        .unwrap();
     Path::new(path).file_stem().unwrap().to_str().unwrap()
 }
 
 /// The lines of a file, with their numbers, without comments and unit tests.
 fn code(file: &File) -> impl Iterator<Item = (&str, usize)> {
-    file.code().lines().zip(1..).filter(|(line, _)| !line.trim_start().starts_with("//"))
+    file.code()
+        .lines()
+        .zip(1..)
+        .filter(|(line, _)| !line.trim_start().starts_with("//"))
 }
 
 /// The names that follow on `crate::` in a line.
@@ -99,14 +122,27 @@ fn imports(line: &str) -> Vec<&str> {
         Some(list) => list.split([',', '}']).collect(),
         None => vec![rest],
     });
-    let name = |text: &'_ str| text.find(|c: char| !c.is_alphanumeric() && c != '_').unwrap_or(text.len());
-    names.map(str::trim).map(|text| &text[..name(text)]).filter(|name| !name.is_empty()).collect()
+    let name = |text: &'_ str| {
+        text.find(|c: char| !c.is_alphanumeric() && c != '_')
+            .unwrap_or(text.len())
+    };
+    names
+        .map(str::trim)
+        .map(|text| &text[..name(text)])
+        .filter(|name| !name.is_empty())
+        .collect()
 }
 
 /// The layer that a name is from: `lib.rs` exports types under their bare names.
 fn layer_of<'a>(name: &'a str, exports: &'a str) -> &'a str {
-    let exported = exports.lines().filter_map(|line| line.strip_prefix("pub use ")?.split_once("::"));
-    let mut from = exported.filter(|(_, names)| names.split([',', '{', '}', ';', ' ']).any(|known| known == name));
+    let exported = exports
+        .lines()
+        .filter_map(|line| line.strip_prefix("pub use ")?.split_once("::"));
+    let mut from = exported.filter(|(_, names)| {
+        names
+            .split([',', '{', '}', ';', ' '])
+            .any(|known| known == name)
+    });
     from.next().map_or(name, |(layer, _)| layer)
 }
 
@@ -115,11 +151,22 @@ mod tests {
 
     #[test]
     fn an_import_may_lead_only_downwards() {
-        assert_eq!(imports("use crate::{LostReason, task};"), ["LostReason", "task"]);
+        assert_eq!(
+            imports("use crate::{LostReason, task};"),
+            ["LostReason", "task"]
+        );
         assert_eq!(imports("use crate::store::Store;"), ["store"]);
         assert_eq!(layer_of("Lease", "pub use lease::Lease;"), "lease");
-        assert!(may_import("call", "lease") && may_import("stores", "store") && may_import("manager", "stores"));
-        assert!(!may_import("lease", "call") && !may_import("stores", "events") && !may_import("store", "options"));
+        assert!(
+            may_import("call", "lease")
+                && may_import("stores", "store")
+                && may_import("manager", "stores")
+        );
+        assert!(
+            !may_import("lease", "call")
+                && !may_import("stores", "events")
+                && !may_import("store", "options")
+        );
         assert!(!may_import("call", "stores") && !may_import("error", "lease"));
     }
 }

@@ -12,7 +12,13 @@ use crate::fixture::LONG;
 
 /// Whether a call with this fingerprint gets the saved result.
 async fn replays(locks: &LockManager, fingerprint: impl Serialize) -> bool {
-    match locks.lock("k").idempotent(LONG).fingerprint(&fingerprint).run(async { Ok(2) }).await {
+    match locks
+        .lock("k")
+        .idempotent(LONG)
+        .fingerprint(&fingerprint)
+        .run(async { Ok(2) })
+        .await
+    {
         Ok(1) => true,
         Err(LockError::DifferentRequest { .. }) => false,
         other => panic!("{other:?}"),
@@ -21,20 +27,35 @@ async fn replays(locks: &LockManager, fingerprint: impl Serialize) -> bool {
 
 async fn are_equal(locks: &LockManager, first: impl Serialize, retry: impl Serialize) -> bool {
     locks.forget("k").await.unwrap();
-    locks.lock("k").idempotent(LONG).fingerprint(&first).run(async { Ok::<_, LockError>(1) }).await.unwrap();
+    locks
+        .lock("k")
+        .idempotent(LONG)
+        .fingerprint(&first)
+        .run(async { Ok::<_, LockError>(1) })
+        .await
+        .unwrap();
     replays(locks, retry).await
 }
 
-/// Has no null members. The texts imitate JSON's punctuation, and are few, so that many values are nearly equal.
+/// Has no null members. The texts imitate JSON's punctuation, and are few, so that many values are
+/// nearly equal.
 fn generate(random: &mut Rng, depth: u8) -> Value {
-    let text =
-        |random: &mut Rng| random.choice(["a", "b", "", "1", "null", ",", "\",\"", "a\":\"b"]).unwrap().to_owned();
+    let text = |random: &mut Rng| {
+        random
+            .choice(["a", "b", "", "1", "null", ",", "\",\"", "a\":\"b"])
+            .unwrap()
+            .to_owned()
+    };
     match random.u8(..if depth == 0 { 4 } else { 8 }) {
         0 => Value::Null,
         1 => random.bool().into(),
-        2 => random.choice([json!(1), json!(-1), json!(11), json!(1.5), json!(u64::MAX)]).unwrap(),
+        2 => random
+            .choice([json!(1), json!(-1), json!(11), json!(1.5), json!(u64::MAX)])
+            .unwrap(),
         3 => text(random).into(),
-        4 => (0..random.u8(..3)).map(|_| generate(random, depth - 1)).collect(),
+        4 => (0..random.u8(..3))
+            .map(|_| generate(random, depth - 1))
+            .collect(),
         _ => {
             let members = (0..random.u8(..5)).map(|_| (text(random), generate(random, depth - 1)));
             members.filter(|(_, value)| !value.is_null()).collect()
@@ -42,16 +63,24 @@ fn generate(random: &mut Rng, depth: u8) -> Value {
     }
 }
 
-/// Writes the members of each object in a random order, as `preserve_order` may, and adds a null one.
+/// Writes the members of each object in a random order, as `preserve_order` may, and adds a null
+/// one.
 struct Permuted<'a>(&'a Value, u64);
 
 impl Serialize for Permuted<'_> {
     fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
         match self.0 {
-            Value::Array(values) => serializer.collect_seq(values.iter().map(|value| Permuted(value, self.1))),
+            Value::Array(values) => {
+                serializer.collect_seq(values.iter().map(|value| Permuted(value, self.1)))
+            }
             Value::Object(members) => {
-                let members = members.iter().map(|(key, value)| (key.as_str(), value)).chain([("new", &Value::Null)]);
-                let mut members: Vec<_> = members.map(|(key, value)| (key, Permuted(value, self.1 + 1))).collect();
+                let members = members
+                    .iter()
+                    .map(|(key, value)| (key.as_str(), value))
+                    .chain([("new", &Value::Null)]);
+                let mut members: Vec<_> = members
+                    .map(|(key, value)| (key, Permuted(value, self.1 + 1)))
+                    .collect();
                 Rng::with_seed(self.1).shuffle(&mut members);
                 serializer.collect_map(members)
             }
@@ -65,7 +94,10 @@ async fn permuted_maps_have_one_fingerprint() {
     let locks = LockManager::in_memory();
     for seed in 0..500 {
         let value = generate(&mut Rng::with_seed(seed), 3);
-        assert!(are_equal(&locks, &value, Permuted(&value, seed)).await, "{value}");
+        assert!(
+            are_equal(&locks, &value, Permuted(&value, seed)).await,
+            "{value}"
+        );
     }
 }
 
@@ -75,7 +107,11 @@ async fn different_values_have_different_fingerprints() {
     let values: Vec<Value> = (0..70).map(|_| generate(&mut random, 2)).collect();
     for (index, one) in values.iter().enumerate() {
         for other in &values[..index] {
-            assert_eq!(are_equal(&locks, one, other).await, one == other, "{one} and {other}");
+            assert_eq!(
+                are_equal(&locks, one, other).await,
+                one == other,
+                "{one} and {other}"
+            );
         }
     }
 }
@@ -95,11 +131,24 @@ async fn rust_types_compare_by_value() {
         cents: u16,
     }
     let locks = &LockManager::in_memory();
-    let hashed = || ((0..50).collect::<HashSet<u8>>(), (0..50).zip(0..).collect::<HashMap<u8, u8>>());
+    let hashed = || {
+        (
+            (0..50).collect::<HashSet<u8>>(),
+            (0..50).zip(0..).collect::<HashMap<u8, u8>>(),
+        )
+    };
     assert!(are_equal(locks, hashed(), hashed()).await);
     assert!(
-        are_equal(locks, Charge { note: None, currency: "EUR", cents: 5 }, json!({"cents": 5.0, "currency": "EUR"}))
-            .await
+        are_equal(
+            locks,
+            Charge {
+                note: None,
+                currency: "EUR",
+                cents: 5
+            },
+            json!({"cents": 5.0, "currency": "EUR"})
+        )
+        .await
     );
     assert!(!are_equal(locks, vec![1, 2], vec![2, 1]).await);
     assert!(!are_equal(locks, (None::<u8>, 1), (1, None::<u8>)).await);
@@ -112,9 +161,21 @@ async fn rust_types_compare_by_value() {
 #[tokio::test]
 async fn the_hash_of_format_2_never_changes() {
     let hash = "9ed8e7b427681bef4a6142624098ce4606ce994a27d5b67e0e58f656eae3c11e";
-    let locks = with_record(&json!({"format": 2, "fingerprint": hash, "token": "t", "result": 1}).to_string()).await;
-    let (object, map) = (json!({"b": "é", "a": [1.0, 0.5, null], "c": null}), BTreeMap::from([(9, false), (10, true)]));
-    assert!(replays(&locks, (Method::Card(None), object, map, HashSet::from(["y", "x"]))).await);
+    let locks = with_record(
+        &json!({"format": 2, "fingerprint": hash, "token": "t", "result": 1}).to_string(),
+    )
+    .await;
+    let (object, map) = (
+        json!({"b": "é", "a": [1.0, 0.5, null], "c": null}),
+        BTreeMap::from([(9, false), (10, true)]),
+    );
+    assert!(
+        replays(
+            &locks,
+            (Method::Card(None), object, map, HashSet::from(["y", "x"]))
+        )
+        .await
+    );
 }
 
 #[tokio::test]

@@ -26,7 +26,10 @@ impl Shop<'_> {
 
 /// Whether `call` replays a record with these members, or is refused.
 async fn replays(members: &str, call: impl Future<Output = Result<u32, LockError>>) -> bool {
-    let record = format!(r#"{{{},"result":7}}"#, members.replace("HERE", module_path!()));
+    let record = format!(
+        r#"{{{},"result":7}}"#,
+        members.replace("HERE", module_path!())
+    );
     match with_record(&record).await.scope(call).await {
         Ok(7) => true,
         Err(LockError::DifferentRequest { .. }) => false,
@@ -42,9 +45,21 @@ async fn only_the_name_counts() {
         assert_eq!(named("pay", 2_u16).await.unwrap(), 1);
         assert_eq!(moved().await.unwrap(), 1);
         let request = locks.lock("k").idempotent(LONG).name("pay");
-        assert_eq!(request.run(async { Ok::<u32, LockError>(3) }).await.unwrap(), 1);
-        assert!(matches!(named("refund", 4_u8).await, Err(LockError::DifferentRequest { .. })));
-        assert!(matches!(named(" ", 5_u8).await, Err(LockError::InvalidOption { option: "name", .. })));
+        assert_eq!(
+            request
+                .run(async { Ok::<u32, LockError>(3) })
+                .await
+                .unwrap(),
+            1
+        );
+        assert!(matches!(
+            named("refund", 4_u8).await,
+            Err(LockError::DifferentRequest { .. })
+        ));
+        assert!(matches!(
+            named(" ", 5_u8).await,
+            Err(LockError::InvalidOption { option: "name", .. })
+        ));
     };
     locks.scope(calls).await;
 }
@@ -52,20 +67,44 @@ async fn only_the_name_counts() {
 #[tokio::test]
 async fn a_name_can_be_added_in_a_rolling_deployment() {
     assert!(replays(r#""function":"HERE::moved""#, moved()).await);
-    assert!(replays(r#""format":2,"name":"pay","function":"HERE::Shop<'_>::unnamed""#, Shop(&0).unnamed()).await);
+    assert!(
+        replays(
+            r#""format":2,"name":"pay","function":"HERE::Shop<'_>::unnamed""#,
+            Shop(&0).unnamed()
+        )
+        .await
+    );
     assert!(!replays(r#""function":"HERE::refund""#, moved()).await);
-    assert!(!replays(r#""format":2,"name":"pay","function":"HERE::moved""#, Shop(&0).unnamed()).await);
+    assert!(
+        !replays(
+            r#""format":2,"name":"pay","function":"HERE::moved""#,
+            Shop(&0).unnamed()
+        )
+        .await
+    );
 }
 
 #[tokio::test]
 async fn the_old_path_serves_as_a_name() {
     assert!(replays(r#""function":"orders::pay""#, named("orders::pay", 0_u8)).await);
-    assert!(replays(r#""format":2,"name":"HERE::Shop::unnamed","function":"new::pay""#, Shop(&0).unnamed()).await);
+    assert!(
+        replays(
+            r#""format":2,"name":"HERE::Shop::unnamed","function":"new::pay""#,
+            Shop(&0).unnamed()
+        )
+        .await
+    );
     assert!(!replays(r#""function":"orders::pay""#, named("pay", 0_u8)).await);
 }
 
 #[tokio::test]
 async fn the_compiler_version_does_not_count() {
     assert!(replays(r#""function":"HERE::Shop::unnamed""#, Shop(&0).unnamed()).await);
-    assert!(replays(r#""function":"HERE::Shop<'_>::unnamed""#, Shop(&0).unnamed()).await);
+    assert!(
+        replays(
+            r#""function":"HERE::Shop<'_>::unnamed""#,
+            Shop(&0).unnamed()
+        )
+        .await
+    );
 }

@@ -11,9 +11,17 @@ use crate::events::{listen, tells};
 use crate::fixture::{LONG, connect};
 use crate::redis::redis_key;
 
-async fn pay(locks: &LockManager, key: &str, work: impl Future<Output = &str>) -> Result<String, LockError> {
+async fn pay(
+    locks: &LockManager,
+    key: &str,
+    work: impl Future<Output = &str>,
+) -> Result<String, LockError> {
     listen();
-    let request = locks.lock(key).ttl(Duration::from_secs(6)).wait(LONG).idempotent(FOR_EVER);
+    let request = locks
+        .lock(key)
+        .ttl(Duration::from_secs(6))
+        .wait(LONG)
+        .idempotent(FOR_EVER);
     request.run(async { Ok(work.await.to_owned()) }).await
 }
 
@@ -22,13 +30,24 @@ async fn the_lock_is_given_up_and_that_is_reported() {
     let (server, key) = (Server::start().await, "refused:acl");
     let locks = connect(&server.url()).await;
     let revoke = async {
-        let only_the_lock = ["SETUSER", "default", "resetkeys", &format!("~{}", redis_key(key))];
-        server.query::<()>(redis::cmd("ACL").arg(&only_the_lock)).await.unwrap();
+        let only_the_lock = [
+            "SETUSER",
+            "default",
+            "resetkeys",
+            &format!("~{}", redis_key(key)),
+        ];
+        server
+            .query::<()>(redis::cmd("ACL").arg(&only_the_lock))
+            .await
+            .unwrap();
         "receipt"
     };
     assert_eq!(pay(&locks, key, revoke).await.unwrap(), "receipt");
     let report = &tells(key, "not saved", Level::ERROR).await.fields["message"];
-    assert!(report.contains("lacks the right") && report.contains("runs the function again"), "{report}");
+    assert!(
+        report.contains("lacks the right") && report.contains("runs the function again"),
+        "{report}"
+    );
     crate::redis::is_freed(&server, key).await;
 }
 
@@ -38,7 +57,10 @@ mod postgres {
 
     async fn refusing() -> (harness::postgres::Database, LockManager, LockManager) {
         let database = harness::postgres::Database::create().await;
-        let (locks, other) = (connect(&database.url()).await, connect(&database.url()).await);
+        let (locks, other) = (
+            connect(&database.url()).await,
+            connect(&database.url()).await,
+        );
         database.run("ALTER TABLE distlock_results ADD CONSTRAINT picky CHECK (result NOT LIKE '%first%')").await;
         (database, locks, other)
     }
@@ -48,14 +70,22 @@ mod postgres {
         let (_database, locks, other) = refusing().await;
         assert_eq!(pay(&locks, "k", async { "first" }).await.unwrap(), "first");
         let retry = pay(&other, "k", async { "second" }).await;
-        assert!(matches!(retry, Err(LockError::UnreadableResult { .. })), "{retry:?}");
+        assert!(
+            matches!(retry, Err(LockError::UnreadableResult { .. })),
+            "{retry:?}"
+        );
         drop(other.lock("k").wait(LONG).acquire().await.unwrap());
     }
 
     #[tokio::test]
     async fn a_shutdown_saves_the_tombstone_at_once() {
         let (_database, locks, other) = refusing().await;
-        locks.lock("k").idempotent(FOR_EVER).run(async { Ok::<_, LockError>("first".to_owned()) }).await.unwrap();
+        locks
+            .lock("k")
+            .idempotent(FOR_EVER)
+            .run(async { Ok::<_, LockError>("first".to_owned()) })
+            .await
+            .unwrap();
         locks.shutdown(LONG).await;
         assert!(crate::records::stored(&other, "k").await["error"].is_string());
     }
@@ -64,9 +94,16 @@ mod postgres {
     async fn a_fix_within_the_ttl_saves_the_result() {
         let ((database, locks, other), key) = (refusing().await, "refused:fixed");
         listen();
-        locks.lock(key).idempotent(FOR_EVER).run(async { Ok::<_, LockError>("first".to_owned()) }).await.unwrap();
+        locks
+            .lock(key)
+            .idempotent(FOR_EVER)
+            .run(async { Ok::<_, LockError>("first".to_owned()) })
+            .await
+            .unwrap();
         tells(key, "not saved yet", Level::DEBUG).await;
-        database.run("ALTER TABLE distlock_results DROP CONSTRAINT picky").await;
+        database
+            .run("ALTER TABLE distlock_results DROP CONSTRAINT picky")
+            .await;
         assert_eq!(pay(&other, key, async { "second" }).await.unwrap(), "first");
     }
 }

@@ -44,27 +44,54 @@ enum Tree {
 fn generate(random: &mut Rng, depth: u8) -> Tree {
     let bits = random.u64(..);
     match random.u8(..if depth == 0 { 6 } else { 10 }) {
-        0 => Tree::Float(random.choice([f64::from_bits(bits), -0.0, 0.1, f64::NAN]).unwrap()),
+        0 => Tree::Float(
+            random
+                .choice([f64::from_bits(bits), -0.0, 0.1, f64::NAN])
+                .unwrap(),
+        ),
         1 => Tree::Optional(
-            random.choice([None, Some(0.1), Some(f32::INFINITY)]).unwrap(),
+            random
+                .choice([None, Some(0.1), Some(f32::INFINITY)])
+                .unwrap(),
             (bits % 4 == 1).then_some(()),
         ),
         2 => Tree::Integer(random.i128(..)),
-        3 => Tree::Untagged(random.choice([State::Pending { id: 1 }, State::Paid { id: 1, cents: 2 }]).unwrap()),
-        4 => Tree::Tagged(Tagged::Lines { by_number: (0..random.u8(..2)).zip(0..).collect() }),
+        3 => Tree::Untagged(
+            random
+                .choice([State::Pending { id: 1 }, State::Paid { id: 1, cents: 2 }])
+                .unwrap(),
+        ),
+        4 => Tree::Tagged(Tagged::Lines {
+            by_number: (0..random.u8(..2)).zip(0..).collect(),
+        }),
         5 => Tree::Set((0..random.u8(..9)).collect()),
-        6 | 7 => {
-            Tree::Map((0..random.u8(..4)).map(|_| (random.char(..).into(), generate(random, depth - 1))).collect())
-        }
-        _ => Tree::List { items: (0..random.u8(..4)).map(|_| generate(random, depth - 1)).collect() },
+        6 | 7 => Tree::Map(
+            (0..random.u8(..4))
+                .map(|_| (random.char(..).into(), generate(random, depth - 1)))
+                .collect(),
+        ),
+        _ => Tree::List {
+            items: (0..random.u8(..4))
+                .map(|_| generate(random, depth - 1))
+                .collect(),
+        },
     }
 }
 
-/// Returns `true` if the value replays equal, and `false` if it is reported. Fails on anything else.
-async fn replays<T: Clone + Debug + PartialEq + Serialize + DeserializeOwned>(locks: &LockManager, value: T) -> bool {
+/// Returns `true` if the value replays equal, and `false` if it is reported. Fails on anything
+/// else.
+async fn replays<T: Clone + Debug + PartialEq + Serialize + DeserializeOwned>(
+    locks: &LockManager,
+    value: T,
+) -> bool {
     listen();
     let key = uuid::Uuid::new_v4().to_string();
-    let call = |value: Option<T>| locks.lock(&key).idempotent(LONG).run(async { Ok(value.expect("it ran again")) });
+    let call = |value: Option<T>| {
+        locks
+            .lock(&key)
+            .idempotent(LONG)
+            .run(async { Ok(value.expect("it ran again")) })
+    };
     call(Some(value.clone())).await.unwrap();
     let is_reported = !told(&key, "not saved").is_empty();
     match call(None).await {
@@ -79,12 +106,15 @@ async fn exactly_the_values_that_change_are_reported() {
     let (locks, mut survivors) = (LockManager::in_memory(), 0);
     for seed in 0..300 {
         let value = generate(&mut Rng::with_seed(seed), 2);
-        let survives =
-            serde_json::from_str::<Tree>(&serde_json::to_string(&value).unwrap()).is_ok_and(|read| read == value);
+        let survives = serde_json::from_str::<Tree>(&serde_json::to_string(&value).unwrap())
+            .is_ok_and(|read| read == value);
         assert_eq!(replays(&locks, value).await, survives, "seed {seed}");
         survivors += u32::from(survives);
     }
-    assert!((75..225).contains(&survivors), "both outcomes must be frequent: {survivors}");
+    assert!(
+        (75..225).contains(&survivors),
+        "both outcomes must be frequent: {survivors}"
+    );
 }
 
 #[tokio::test]
@@ -93,7 +123,13 @@ async fn the_variant_of_a_result_counts_unless_it_is_a_cow() {
     assert!(!replays(&locks, State::Refunded { id: 1 }).await);
     assert!(replays(&locks, State::Pending { id: 1 }).await);
     assert!(replays(&locks, Cow::Borrowed("receipt")).await);
-    assert!(replays(&locks, serde_json::json!({"a": [1, -1, 1.0, null], "b": null})).await);
+    assert!(
+        replays(
+            &locks,
+            serde_json::json!({"a": [1, -1, 1.0, null], "b": null})
+        )
+        .await
+    );
 }
 
 #[tokio::test]
@@ -117,7 +153,10 @@ mod postgres {
 
     #[distlock::distributed_lock(key = "k", global, idempotent = "1h", lease = lease, manager = store.locks)]
     async fn pay(store: &Fixture) -> Result<State, LockError> {
-        let (mut client, paid) = (crate::postgres::client(&store.url).await, State::Paid { id: 1, cents: 2 });
+        let (mut client, paid) = (
+            crate::postgres::client(&store.url).await,
+            State::Paid { id: 1, cents: 2 },
+        );
         let transaction = client.transaction().await.unwrap();
         distlock::postgres::save(&transaction, &lease, &paid).await?;
         transaction.commit().await.unwrap();
@@ -128,7 +167,14 @@ mod postgres {
     async fn a_result_in_a_transaction_is_checked_too() {
         let store = Fixture::postgres().await;
         pay(&store).await.unwrap();
-        assert!(matches!(pay(&store).await, Err(LockError::UnreadableResult { .. })));
-        assert_eq!(crate::records::stored(&store.locks, "k").await["result"]["cents"], 2, "the operator can read it");
+        assert!(matches!(
+            pay(&store).await,
+            Err(LockError::UnreadableResult { .. })
+        ));
+        assert_eq!(
+            crate::records::stored(&store.locks, "k").await["result"]["cents"],
+            2,
+            "the operator can read it"
+        );
     }
 }

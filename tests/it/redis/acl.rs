@@ -11,14 +11,24 @@ pub(crate) fn documented_acl() -> String {
 fn documented_acl_with(right: &str) -> String {
     let text = include_str!("../../../docs/stores/redis.md");
     let mut users = text.lines().filter_map(|line| line.strip_prefix("user "));
-    users.find(|rights| rights.contains(right)).unwrap().to_owned()
+    users
+        .find(|rights| rights.contains(right))
+        .unwrap()
+        .to_owned()
 }
 
 /// The same as [`documented_acl`] without one of its words.
 fn without(right: &str) -> String {
     let rights = documented_acl();
-    assert!(rights.split(' ').any(|word| word == right), "`{right}` is none of: {rights}");
-    rights.split(' ').filter(|word| *word != right).collect::<Vec<_>>().join(" ")
+    assert!(
+        rights.split(' ').any(|word| word == right),
+        "`{right}` is none of: {rights}"
+    );
+    rights
+        .split(' ')
+        .filter(|word| *word != right)
+        .collect::<Vec<_>>()
+        .join(" ")
 }
 
 pub(super) fn url(server: &Server) -> String {
@@ -27,7 +37,10 @@ pub(super) fn url(server: &Server) -> String {
 
 /// Uses every feature on a key of `server`, and asserts that only the optional `INFO` was refused.
 async fn does_everything(server: &Server, key: &str, builder: impl Fn() -> LockManagerBuilder) {
-    let (manager, other) = (builder().build().await.unwrap(), builder().build().await.unwrap());
+    let (manager, other) = (
+        builder().build().await.unwrap(),
+        builder().build().await.unwrap(),
+    );
     for (mode, rival) in [(Plain, Read), (Read, Permits(1)), (Permits(2), Plain)] {
         let guard = hold(mode.lock(&manager, key).ttl(SHORT)).await;
         is_refused(rival.lock(&other, key).retry(1)).await;
@@ -38,15 +51,28 @@ async fn does_everything(server: &Server, key: &str, builder: impl Fn() -> LockM
         drop(hold(mode.of(manager.lock_all([key, "l"]))).await);
     }
     token_of(manager.lock_all([key, "l"]).wait(LONG)).await;
-    manager.lock(key).wait(LONG).run(pay(manager.lock(key).fencing_token(true), 1)).await.unwrap();
+    manager
+        .lock(key)
+        .wait(LONG)
+        .run(pay(manager.lock(key).fencing_token(true), 1))
+        .await
+        .unwrap();
     assert!(manager.forget(key).await.unwrap());
-    let log: Vec<std::collections::HashMap<String, redis::Value>> = server.query(cmd("ACL").arg("LOG")).await.unwrap();
-    assert!(log.iter().all(|entry| entry["object"] == redis::Value::BulkString(b"info".to_vec())), "{log:?}");
+    let log: Vec<std::collections::HashMap<String, redis::Value>> =
+        server.query(cmd("ACL").arg("LOG")).await.unwrap();
+    assert!(
+        log.iter()
+            .all(|entry| entry["object"] == redis::Value::BulkString(b"info".to_vec())),
+        "{log:?}"
+    );
 }
 
 async fn assert_named(url: &str, rule: &str) {
     let error = builder(url).build().await.unwrap_err();
-    assert!(!error.is_transient() && error.to_string().contains(rule), "{error}");
+    assert!(
+        !error.is_transient() && error.to_string().contains(rule),
+        "{error}"
+    );
 }
 
 fn set_rule(user: &str, rule: &str) -> redis::Cmd {
@@ -56,7 +82,10 @@ fn set_rule(user: &str, rule: &str) -> redis::Cmd {
 #[tokio::test]
 async fn rules_for_one_server() {
     let servers = followed(1, Server::options().user(&documented_acl())).await;
-    does_everything(&servers[0], "k", || builder(url(&servers[0])).replica_acks(1)).await;
+    does_everything(&servers[0], "k", || {
+        builder(url(&servers[0])).replica_acks(1)
+    })
+    .await;
     assert_named(&format!("{}/3", url(&servers[0])), "'select'").await;
 }
 
@@ -64,16 +93,29 @@ async fn rules_for_one_server() {
 async fn rules_for_sentinels() {
     let rights = documented_acl_with("+role");
     let asker = "asker on >password -@all +sentinel|get-master-addr-by-name +sentinel|master";
-    let passwords = Passwords { user: Some(asker), ..Passwords::default() };
+    let passwords = Passwords {
+        user: Some(asker),
+        ..Passwords::default()
+    };
     let guarded = Guarded::start_with(0, Server::options().user(&rights), passwords).await;
     let query = "?sentinel_user=asker&sentinel_password=password";
-    let url = format!("redis-sentinel://locks:password@{}{query}#{SERVICE}", guarded.hosts());
+    let url = format!(
+        "redis-sentinel://locks:password@{}{query}#{SERVICE}",
+        guarded.hosts()
+    );
     does_everything(guarded.primary(), "k", || builder(&url)).await;
-    guarded.primary().query::<()>(&set_rule("locks", "-role")).await.unwrap();
+    guarded
+        .primary()
+        .query::<()>(&set_rule("locks", "-role"))
+        .await
+        .unwrap();
     assert_named(&url, "'role'").await;
     for command in ["sentinel|master", "sentinel|get-master-addr-by-name"] {
         for sentinel in &guarded.sentinels {
-            sentinel.query::<()>(&set_rule("asker", &format!("-{command}"))).await.unwrap();
+            sentinel
+                .query::<()>(&set_rule("asker", &format!("-{command}")))
+                .await
+                .unwrap();
         }
         assert_named(&url, command).await;
     }
@@ -81,15 +123,29 @@ async fn rules_for_sentinels() {
 
 #[tokio::test]
 async fn rules_for_a_cluster() {
-    let cluster = Cluster::start_with(3, 0, Server::options().user(&documented_acl_with("cluster|nodes"))).await;
-    let (key, from, to) = (cluster.key_at(0).await, &cluster.nodes[0], &cluster.nodes[1]);
+    let cluster = Cluster::start_with(
+        3,
+        0,
+        Server::options().user(&documented_acl_with("cluster|nodes")),
+    )
+    .await;
+    let (key, from, to) = (
+        cluster.key_at(0).await,
+        &cluster.nodes[0],
+        &cluster.nodes[1],
+    );
     let url = format!("redis-cluster://locks:password@{}", from.address());
     does_everything(from, &key, || builder(&url)).await;
     to.query::<()>(&set_rule("locks", "-asking")).await.unwrap();
     cluster.begin_move(cluster.slot(&key).await, from, to).await;
     let error = connect(&url).await.lock(&key).acquire().await.unwrap_err();
-    assert!(!error.is_transient() && error.to_string().contains("'asking'"), "{error}");
-    from.query::<()>(&set_rule("locks", "-cluster|nodes")).await.unwrap();
+    assert!(
+        !error.is_transient() && error.to_string().contains("'asking'"),
+        "{error}"
+    );
+    from.query::<()>(&set_rule("locks", "-cluster|nodes"))
+        .await
+        .unwrap();
     assert_named(&url, "cluster|nodes").await;
 }
 
@@ -111,12 +167,19 @@ async fn needing(right: &str, server: &Server, manager: &LockManager) -> LockErr
         "+time" => lock().fencing_token(true).acquire().await.unwrap_err(),
         "+scan" => manager.list("").into_vec().await.unwrap_err(),
         // Those of locks that several may hold.
-        "+exists" => lock().mode(distlock::Mode::Read).acquire().await.unwrap_err(),
+        "+exists" => lock()
+            .mode(distlock::Mode::Read)
+            .acquire()
+            .await
+            .unwrap_err(),
         // Those of a caller that has waited.
         "+zrem" | "+zcard" => {
             held().await;
             let waiter = tokio::spawn(lock().wait(LONG).acquire());
-            eventually("the waiter", async || waiter.is_finished() || server.exists(&queue_of("k")).await).await;
+            eventually("the waiter", async || {
+                waiter.is_finished() || server.exists(&queue_of("k")).await
+            })
+            .await;
             server.del(&redis_key("k")).await;
             waiter.await.unwrap().unwrap_err()
         }
@@ -131,9 +194,20 @@ async fn needing(right: &str, server: &Server, manager: &LockManager) -> LockErr
 #[tokio::test]
 async fn each_missing_rule_is_named() {
     let rights = documented_acl();
-    let begin = rights.split(' ').position(|word| word == "resetkeys").unwrap() + 1;
-    let words: Vec<&str> = rights.split(' ').skip(begin).filter(|word| *word != "-@all").collect();
-    assert!(words.len() >= 18 && FOR_CALLS.iter().all(|right| words.contains(right)), "{words:?}");
+    let begin = rights
+        .split(' ')
+        .position(|word| word == "resetkeys")
+        .unwrap()
+        + 1;
+    let words: Vec<&str> = rights
+        .split(' ')
+        .skip(begin)
+        .filter(|word| *word != "-@all")
+        .collect();
+    assert!(
+        words.len() >= 18 && FOR_CALLS.iter().all(|right| words.contains(right)),
+        "{words:?}"
+    );
     for right in words.into_iter().filter(|word| !FOR_CALLS.contains(word)) {
         let server = Server::options().user(&without(right)).start().await;
         let builder = || builder(url(&server)).replica_acks(u32::from(right == "+wait"));
@@ -152,7 +226,10 @@ async fn each_missing_rule_is_named() {
         // What can't be released without the right is another matter.
         if !["+get", "+del", "+eval", "+evalsha"].contains(&right) {
             let left = server.get(&redis_key("k")).await;
-            assert!(left.is_none_or(|value| value == ANOTHER), "{right}: something was left behind");
+            assert!(
+                left.is_none_or(|value| value == ANOTHER),
+                "{right}: something was left behind"
+            );
         }
     }
 }
@@ -162,11 +239,17 @@ async fn a_forbidden_renewal_is_logged() {
     events::listen();
     let server = Server::options().user(&documented_acl()).start().await;
     let manager = connect(&url(&server)).await;
-    server.query::<()>(&set_rule("locks", "-pexpire")).await.unwrap();
+    server
+        .query::<()>(&set_rule("locks", "-pexpire"))
+        .await
+        .unwrap();
     let call = Call::holding(&manager, "rights:renewed", SHORT).await;
     assert_eq!(call.ended().await.unwrap_err().lost(), LostReason::Expired);
     let warnings = events::seen_with(Level::WARN, &server.address());
-    assert!(warnings.iter().any(|text| text.contains("`+pexpire`")), "{warnings:?}");
+    assert!(
+        warnings.iter().any(|text| text.contains("`+pexpire`")),
+        "{warnings:?}"
+    );
 }
 
 /// Nobody is called for its turn then, and yet the turn is found.
@@ -180,12 +263,22 @@ async fn waiters_poll_without_pub_sub() {
         let waiting = tokio::spawn(waiter.lock("k").wait(FOR_EVER).acquire());
         let command = right.trim_start_matches('+');
         let told = async || {
-            let named = |text: &String| text.contains(&format!("'{command}'")) || text.contains(&format!("`{right}`"));
-            events::seen_with(Level::WARN, &server.address()).iter().any(named)
+            let named = |text: &String| {
+                text.contains(&format!("'{command}'")) || text.contains(&format!("`{right}`"))
+            };
+            events::seen_with(Level::WARN, &server.address())
+                .iter()
+                .any(named)
         };
         eventually(&format!("a warning about {right}"), told).await;
         guard.release().await.unwrap();
-        soon("the waiter", waiting).await.unwrap().unwrap().release().await.unwrap();
+        soon("the waiter", waiting)
+            .await
+            .unwrap()
+            .unwrap()
+            .release()
+            .await
+            .unwrap();
     }
 }
 
@@ -196,33 +289,70 @@ async fn a_missing_key_pattern_is_named() {
     let manager = connect(&url(&server)).await;
     for error in [
         manager.lock("k").acquire().await.unwrap_err(),
-        manager.lock("k").fencing_token(true).acquire().await.unwrap_err(),
+        manager
+            .lock("k")
+            .fencing_token(true)
+            .acquire()
+            .await
+            .unwrap_err(),
         manager.lock("k").wait(LONG).acquire().await.unwrap_err(),
         manager.lock_all(["k", "l"]).acquire().await.unwrap_err(),
     ] {
-        assert!(!error.is_transient() && error.to_string().contains("`~lock:*`"), "{error}");
+        assert!(
+            !error.is_transient() && error.to_string().contains("`~lock:*`"),
+            "{error}"
+        );
     }
-    let other = builder(url(&server)).prefix("other:").build().await.unwrap();
-    other.lock("k").retry(1).backoff(brisk()).acquire().await.unwrap().release().await.unwrap();
+    let other = builder(url(&server))
+        .prefix("other:")
+        .build()
+        .await
+        .unwrap();
+    other
+        .lock("k")
+        .retry(1)
+        .backoff(brisk())
+        .acquire()
+        .await
+        .unwrap()
+        .release()
+        .await
+        .unwrap();
 }
 
 /// A script that fails halfway keeps what it has written.
 #[tokio::test]
 async fn no_missing_rule_leaves_a_key_without_expiry() {
-    for rule in documented_acl().split(' ').filter(|word| word.starts_with('+')) {
+    for rule in documented_acl()
+        .split(' ')
+        .filter(|word| word.starts_with('+'))
+    {
         let server = Server::options().user(&without(rule)).start().await;
         let (manager, mut outcomes) = (builder(url(&server)).build_lazy().unwrap(), Vec::new());
-        for (key, mode) in [("r", Read), ("p", Permits(3)), ("r", Read), ("p", Permits(2))] {
+        for (key, mode) in [
+            ("r", Read),
+            ("p", Permits(3)),
+            ("r", Read),
+            ("p", Permits(2)),
+        ] {
             outcomes.push(mode.lock(&manager, key).acquire().await);
         }
         for mode in Mode::ALL {
             let requests = ["r", "p", "free"].into_iter().flat_map(|key| {
-                [manager.lock(key).retry(1), manager.lock(key).wait(TIMEOUT / 10), manager.lock_all([key, "other"])]
+                [
+                    manager.lock(key).retry(1),
+                    manager.lock(key).wait(TIMEOUT / 10),
+                    manager.lock_all([key, "other"]),
+                ]
             });
             join_all(requests.map(|request| mode.of(request).acquire())).await;
         }
         for name in server.keys().await {
-            assert_ne!(server.pttl(&name).await, -1, "`{name}` never expires without {rule}");
+            assert_ne!(
+                server.pttl(&name).await,
+                -1,
+                "`{name}` never expires without {rule}"
+            );
         }
     }
 }

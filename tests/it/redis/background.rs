@@ -28,17 +28,31 @@ async fn a_call_returns_before_the_answer_to_its_release() {
     async fn annotated(body: impl Future<Output = Result<(), Failure>>) -> Result<(), Failure> {
         body.await
     }
-    for (way, default) in [Release::Confirmed, Release::Confirmed, Release::Background].into_iter().enumerate() {
+    for (way, default) in [Release::Confirmed, Release::Confirmed, Release::Background]
+        .into_iter()
+        .enumerate()
+    {
         let server = Server::start().await;
-        let manager = builder(server.url()).command_timeout(FOR_EVER).release(default).build().await.unwrap();
+        let manager = builder(server.url())
+            .command_timeout(FOR_EVER)
+            .release(default)
+            .build()
+            .await
+            .unwrap();
         let body = async {
             server.freeze();
             Ok(())
         };
         match way {
-            0 => soon("the attribute", manager.scope(annotated(body))).await.unwrap(),
-            1 => soon("the request", request(&manager).run(body)).await.unwrap(),
-            _ => soon("the default", manager.lock("k").run(body)).await.unwrap(),
+            0 => soon("the attribute", manager.scope(annotated(body)))
+                .await
+                .unwrap(),
+            1 => soon("the request", request(&manager).run(body))
+                .await
+                .unwrap(),
+            _ => soon("the default", manager.lock("k").run(body))
+                .await
+                .unwrap(),
         }
     }
 }
@@ -49,7 +63,10 @@ async fn the_next_call_gets_the_lock() {
     let server = Server::start().await;
     let manager = connect(&server.url()).await;
     for round in 0..200 {
-        request(&manager).run(done()).await.unwrap_or_else(|error| panic!("call {round}: {error:?}"));
+        request(&manager)
+            .run(done())
+            .await
+            .unwrap_or_else(|error| panic!("call {round}: {error:?}"));
     }
     manager.shutdown(FOR_EVER).await;
     assert_eq!(server.dbsize().await, 0);
@@ -66,21 +83,35 @@ async fn call_elsewhere(manager: &LockManager) -> Runtime {
         });
         runtime
     };
-    tokio::task::spawn_blocking(|| std::thread::spawn(call).join().unwrap()).await.unwrap()
+    tokio::task::spawn_blocking(|| std::thread::spawn(call).join().unwrap())
+        .await
+        .unwrap()
 }
 
-/// A lock that a call on another runtime is still releasing. Each runtime has a connection of its own.
+/// A lock that a call on another runtime is still releasing. Each runtime has a connection of its
+/// own.
 async fn releasing_late() -> (Server, Proxy, LockManager, Runtime) {
     let server = Server::start().await;
     let link = Proxy::start(&server).await;
     let manager = connect(&link.url()).await;
-    let other = Builder::new_multi_thread().worker_threads(1).enable_all().build().unwrap();
+    let other = Builder::new_multi_thread()
+        .worker_threads(1)
+        .enable_all()
+        .build()
+        .unwrap();
     let theirs = manager.clone();
-    other.spawn(async move { warm_up(&theirs).await }).await.unwrap();
+    other
+        .spawn(async move { warm_up(&theirs).await })
+        .await
+        .unwrap();
     warm_up(&manager).await;
 
     delay_release(&link);
-    other.spawn(request(&manager).run(done())).await.unwrap().unwrap();
+    other
+        .spawn(request(&manager).run(done()))
+        .await
+        .unwrap()
+        .unwrap();
     link.tripped(1).await;
     (server, link, manager, other)
 }
@@ -93,7 +124,13 @@ async fn releasing_late() -> (Server, Proxy, LockManager, Runtime) {
 async fn a_late_release_refuses_no_local_call(#[case] waits: bool, #[case] delay: Duration) {
     let (_server, link, manager, other) = releasing_late().await;
     link.arm(&redis_key("k"), 0, Trip::LateReply(delay));
-    let outcome = if waits { request(&manager).wait(LONG) } else { request(&manager) }.run(done()).await;
+    let outcome = if waits {
+        request(&manager).wait(LONG)
+    } else {
+        request(&manager)
+    }
+    .run(done())
+    .await;
     other.shutdown_background();
     outcome.unwrap();
 }
@@ -103,8 +140,18 @@ async fn another_holder_is_still_refused() {
     let server = Server::start().await;
     let manager = connect(&server.url()).await;
     request(&manager).run(done()).await.unwrap();
-    let _held = connect(&server.url()).await.lock("k").wait(FOR_EVER).acquire().await.unwrap();
-    assert!(soon("the refusal", request(&manager).run(done())).await.is_err());
+    let _held = connect(&server.url())
+        .await
+        .lock("k")
+        .wait(FOR_EVER)
+        .acquire()
+        .await
+        .unwrap();
+    assert!(
+        soon("the refusal", request(&manager).run(done()))
+            .await
+            .is_err()
+    );
 }
 
 #[tokio::test]
@@ -123,7 +170,10 @@ async fn a_loss_at_the_release_is_reported() {
         done().await
     };
     request(&manager).run(body).await.unwrap();
-    eventually("the report", async || *lost.lock().unwrap() == [LostReason::Gone]).await;
+    eventually("the report", async || {
+        *lost.lock().unwrap() == [LostReason::Gone]
+    })
+    .await;
 }
 
 #[tokio::test]
@@ -135,7 +185,10 @@ async fn a_shutdown_waits_for_the_release() {
     delay_release(&link);
     request(&manager).run(done()).await.unwrap();
     soon("the shutdown", manager.shutdown(FOR_EVER)).await;
-    assert!(!server.exists(&redis_key("k")).await, "the lock was still held after the shutdown");
+    assert!(
+        !server.exists(&redis_key("k")).await,
+        "the lock was still held after the shutdown"
+    );
 }
 
 #[tokio::test]
@@ -143,7 +196,14 @@ async fn an_ended_runtime_leaves_no_lock() {
     let server = Server::start().await;
     let manager = connect(&server.url()).await;
     call_elsewhere(&manager).await.shutdown_background();
-    manager.lock("k").acquire().await.expect("the lock was left behind").release().await.unwrap();
+    manager
+        .lock("k")
+        .acquire()
+        .await
+        .expect("the lock was left behind")
+        .release()
+        .await
+        .unwrap();
 }
 
 /// As in a synchronous program that has a `block_on` for each call.
@@ -164,6 +224,13 @@ async fn an_idempotent_call_waits_for_its_save() {
     let manager = connect(&link.url()).await;
     warm_up(&manager).await;
     delay_release(&link);
-    request(&manager).idempotent(FOR_EVER).run(done()).await.unwrap();
-    assert!(server.exists("lock:{k}:result").await, "the call returned before its result was saved");
+    request(&manager)
+        .idempotent(FOR_EVER)
+        .run(done())
+        .await
+        .unwrap();
+    assert!(
+        server.exists("lock:{k}:result").await,
+        "the call returned before its result was saved"
+    );
 }

@@ -5,22 +5,36 @@ use futures_util::future::try_join_all;
 use super::*;
 
 async fn pay(manager: &LockManager, key: &str, amount: usize) -> Result<usize, LockError> {
-    manager.lock(key).idempotent(LONG).run(async { Ok(amount) }).await
+    manager
+        .lock(key)
+        .idempotent(LONG)
+        .run(async { Ok(amount) })
+        .await
 }
 
 /// Pays 100 new orders, and returns how many scripts that took.
 async fn pay_all(server: &Server, manager: &LockManager, name: &str) -> u64 {
-    let scripts =
-        async || server.calls().await.iter().filter(|(name, _)| name.starts_with("eval")).map(|(_, n)| n).sum::<u64>();
+    let scripts = async || {
+        server
+            .calls()
+            .await
+            .iter()
+            .filter(|(name, _)| name.starts_with("eval"))
+            .map(|(_, n)| n)
+            .sum::<u64>()
+    };
     let pay_each = |factor: usize| {
-        try_join_all(
-            (0..100).map(move |id: usize| async move { pay(manager, &format!("{name}:{id}"), id * factor).await }),
-        )
+        try_join_all((0..100).map(move |id: usize| async move {
+            pay(manager, &format!("{name}:{id}"), id * factor).await
+        }))
     };
     let before = scripts().await;
     pay_each(1).await.unwrap();
     let count = scripts().await - before;
-    assert!(pay_each(2).await.unwrap().into_iter().eq(0..100), "each has its own result");
+    assert!(
+        pay_each(2).await.unwrap().into_iter().eq(0..100),
+        "each has its own result"
+    );
     count
 }
 
@@ -29,7 +43,10 @@ async fn calls_share_scripts_also_after_the_server_has_forgotten_them() {
     let server = Server::start().await;
     let manager = connect(&server.url()).await;
     assert!(pay_all(&server, &manager, "first").await < 50);
-    server.query::<()>(cmd("SCRIPT").arg("FLUSH")).await.unwrap();
+    server
+        .query::<()>(cmd("SCRIPT").arg("FLUSH"))
+        .await
+        .unwrap();
     pay_all(&server, &manager, "second").await;
     assert!(pay_all(&server, &manager, "third").await < 50);
 }
@@ -47,11 +64,20 @@ async fn permits_are_counted_within_a_batch() {
 #[case::for_the_whole_batch("lock:{o*", "permission")]
 #[tokio::test]
 async fn a_failing_member_fails_alone(#[case] pattern: &str, #[case] said: &str) {
-    let server = Server::options().user(&format!("locks on >password ~{pattern} &* +@all")).start().await;
+    let server = Server::options()
+        .user(&format!("locks on >password ~{pattern} &* +@all"))
+        .start()
+        .await;
     let manager = connect(&format!("redis://locks:password@{}", server.address())).await;
-    server.query::<()>(cmd("RPUSH").arg(redis_key("bad") + ":result").arg("v")).await.unwrap();
-    let outcomes = join_all(["one", "other", "bad", "onward"].map(|key| pay(&manager, key, 7))).await;
-    let [Ok(7), Ok(7), Err(error), Ok(7)] = &outcomes[..] else { panic!("{outcomes:?}") };
+    server
+        .query::<()>(cmd("RPUSH").arg(redis_key("bad") + ":result").arg("v"))
+        .await
+        .unwrap();
+    let outcomes =
+        join_all(["one", "other", "bad", "onward"].map(|key| pay(&manager, key, 7))).await;
+    let [Ok(7), Ok(7), Err(error), Ok(7)] = &outcomes[..] else {
+        panic!("{outcomes:?}")
+    };
     assert!(error.to_string().contains(said), "{error}");
 }
 
@@ -59,7 +85,15 @@ async fn a_failing_member_fails_alone(#[case] pattern: &str, #[case] said: &str)
 #[tokio::test]
 async fn a_server_that_is_not_known_to_be_standalone_gets_no_batches() {
     let server = Server::start().await;
-    assert!(pay_all(&server, &connect(&format!("{}?protocol=resp2", server.url())).await, "order").await >= 200);
+    assert!(
+        pay_all(
+            &server,
+            &connect(&format!("{}?protocol=resp2", server.url())).await,
+            "order"
+        )
+        .await
+            >= 200
+    );
 }
 
 #[tokio::test]
@@ -68,8 +102,17 @@ async fn a_member_takes_no_lock_of_another() {
     let manager = connect(&server.url()).await;
     server.set_for(&redis_key("held"), ANOTHER, FOR_EVER).await;
     let outcomes = join_all(["first", "a", "held", "b"].map(|key| pay(&manager, key, 7))).await;
-    assert!(matches!(&outcomes[..], [Ok(7), Ok(7), Err(LockError::Busy { .. }), Ok(7)]), "{outcomes:?}");
-    assert_eq!(server.get(&redis_key("held")).await.as_deref(), Some(ANOTHER));
+    assert!(
+        matches!(
+            &outcomes[..],
+            [Ok(7), Ok(7), Err(LockError::Busy { .. }), Ok(7)]
+        ),
+        "{outcomes:?}"
+    );
+    assert_eq!(
+        server.get(&redis_key("held")).await.as_deref(),
+        Some(ANOTHER)
+    );
 }
 
 #[tokio::test]

@@ -11,13 +11,22 @@ fn sound() -> Options {
 
 /// What was said about a server when somebody connected.
 fn warnings(server: &Server) -> Vec<String> {
-    events::seen_with(Level::WARN, &server.address()).into_iter().filter(|text| text.contains("\"check\"")).collect()
+    events::seen_with(Level::WARN, &server.address())
+        .into_iter()
+        .filter(|text| text.contains("\"check\""))
+        .collect()
 }
 
 pub(crate) fn once(server: &Server, check: ServerCheck, part: &str) {
     let warnings = warnings(server);
-    let about: Vec<_> = warnings.iter().filter(|text| text.contains(&format!("{check:?}"))).collect();
-    assert!(about.len() == 1 && about[0].contains(part), "{check:?}, {part}: {warnings:?}");
+    let about: Vec<_> = warnings
+        .iter()
+        .filter(|text| text.contains(&format!("{check:?}")))
+        .collect();
+    assert!(
+        about.len() == 1 && about[0].contains(part),
+        "{check:?}, {part}: {warnings:?}"
+    );
 }
 
 #[tokio::test]
@@ -31,15 +40,25 @@ async fn a_sound_server_has_no_warning() {
 #[tokio::test]
 async fn each_risk_is_logged() {
     events::listen();
-    let any = sound().directive("maxmemory-policy", "allkeys-lru").start().await;
+    let any = sound()
+        .directive("maxmemory-policy", "allkeys-lru")
+        .start()
+        .await;
     connect(&any.url()).await;
     once(&any, ServerCheck::Eviction, "maxmemory-policy");
-    let expiring = sound().directive("maxmemory-policy", "volatile-ttl").start().await;
+    let expiring = sound()
+        .directive("maxmemory-policy", "volatile-ttl")
+        .start()
+        .await;
     connect(&expiring.url()).await;
     once(&expiring, ServerCheck::Eviction, "volatile-ttl");
     let forgetful = Server::start().await;
     connect(&forgetful.url()).await;
-    once(&forgetful, ServerCheck::Persistence, "two callers can hold the same lock");
+    once(
+        &forgetful,
+        ServerCheck::Persistence,
+        "two callers can hold the same lock",
+    );
     let replica = sound().start().await;
     replica.readonly().await;
     connect(&replica.url()).await;
@@ -60,17 +79,37 @@ async fn skipped_checks_log_nothing() {
     server.readonly().await;
     let builder = || builder(server.url());
     let build = async |builder: LockManagerBuilder| builder.build().await.unwrap();
-    let without = builder().skip_check(ServerCheck::Persistence).skip_check(ServerCheck::Role);
+    let without = builder()
+        .skip_check(ServerCheck::Persistence)
+        .skip_check(ServerCheck::Role);
     build(without).await;
     assert_eq!(warnings(&server).len(), 1);
     once(&server, ServerCheck::Eviction, "allkeys-lfu");
-    let checks = [ServerCheck::Version, ServerCheck::Role, ServerCheck::Eviction, ServerCheck::Persistence];
+    let checks = [
+        ServerCheck::Version,
+        ServerCheck::Role,
+        ServerCheck::Eviction,
+        ServerCheck::Persistence,
+    ];
     let before = server.calls().await["info"];
-    build(checks.into_iter().fold(builder(), LockManagerBuilder::skip_check)).await;
+    build(
+        checks
+            .into_iter()
+            .fold(builder(), LockManagerBuilder::skip_check),
+    )
+    .await;
     // Our own look at the calls is one, too.
-    assert_eq!(server.calls().await["info"], before + 1, "who looks for nothing need not ask");
+    assert_eq!(
+        server.calls().await["info"],
+        before + 1,
+        "who looks for nothing need not ask"
+    );
     build(builder()).await;
-    assert_eq!(warnings(&server).len(), 1 + 3, "another manager tells it again");
+    assert_eq!(
+        warnings(&server).len(),
+        1 + 3,
+        "another manager tells it again"
+    );
 }
 
 #[tokio::test]
@@ -80,13 +119,27 @@ async fn a_reconnect_logs_only_new_risks() {
     let manager = connect(&server.url()).await;
     for _ in 0..5 {
         server.kill_clients("normal").await;
-        manager.lock("k").acquire().await.unwrap().release().await.unwrap();
+        manager
+            .lock("k")
+            .acquire()
+            .await
+            .unwrap()
+            .release()
+            .await
+            .unwrap();
     }
     once(&server, ServerCheck::Persistence, "appendonly");
     // What is new is told: so it is looked at each time.
     server.config("maxmemory-policy", "volatile-lru").await;
     server.kill_clients("normal").await;
-    manager.lock("k").acquire().await.unwrap().release().await.unwrap();
+    manager
+        .lock("k")
+        .acquire()
+        .await
+        .unwrap()
+        .release()
+        .await
+        .unwrap();
     eventually("the other warning", async || warnings(&server).len() == 2).await;
     once(&server, ServerCheck::Persistence, "appendonly");
     once(&server, ServerCheck::Eviction, "volatile-lru");
@@ -98,7 +151,14 @@ async fn a_forbidden_info_is_no_error() {
     let server = all_at_once().user(&acl::documented_acl()).start().await;
     let builder = builder(format!("redis://locks:password@{}", server.address()));
     let manager = builder.build().await.unwrap();
-    manager.lock("k").acquire().await.unwrap().release().await.unwrap();
+    manager
+        .lock("k")
+        .acquire()
+        .await
+        .unwrap()
+        .release()
+        .await
+        .unwrap();
     assert_eq!(warnings(&server), Vec::<String>::new());
     let told = events::seen_with(Level::DEBUG, &server.address());
     let says = |text: &&String| text.contains("not inspected") && text.contains("'info'");

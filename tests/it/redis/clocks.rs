@@ -9,9 +9,15 @@ use super::*;
 #[tokio::main(flavor = "current_thread")]
 pub(crate) async fn hold_all_modes(arguments: &[&str]) {
     let manager = connect(arguments[0]).await;
-    let guards = join_all(Mode::ALL.map(|mode| hold(mode.lock(&manager, &format!("{mode:?}")).ttl(SHORT)))).await;
+    let guards =
+        join_all(Mode::ALL.map(|mode| hold(mode.lock(&manager, &format!("{mode:?}")).ttl(SHORT))))
+            .await;
     for _ in std::io::stdin().lines() {
-        assert!(guards.iter().all(|guard| guard.lease().is_held() && guard.lease().remaining() <= SHORT));
+        assert!(
+            guards
+                .iter()
+                .all(|guard| guard.lease().is_held() && guard.lease().remaining() <= SHORT)
+        );
         emit("time", std::time::UNIX_EPOCH.elapsed().unwrap().as_secs());
     }
 }
@@ -20,17 +26,28 @@ pub(crate) async fn hold_all_modes(arguments: &[&str]) {
 async fn a_client_clock_changes_no_lease() {
     let (server, clock) = (Server::start().await, FakeClock::new());
     let environment = clock.environment();
-    let environment: Vec<_> = environment.iter().map(|(name, value)| (*name, value.as_str())).collect();
+    let environment: Vec<_> = environment
+        .iter()
+        .map(|(name, value)| (*name, value.as_str()))
+        .collect();
     let child = Child::spawn_with("clocks: hold", &[&server.url()], &environment).await;
     for offset in [-3_600, 3_600, 0] {
         clock.jump_to(offset);
         child.say("");
         let theirs: i64 = child.event("time").await.parse().unwrap();
-        assert!((theirs - offset).abs_diff(time(&server).await / 1_000) < 600, "the clock didn't jump");
-        join_all(Mode::ALL.map(|mode| format!("{mode:?}")).iter().map(async |key| {
-            until_renewed(&server, key).await;
-            assert!(server.pttl(&redis_key(key)).await < 60_000);
-        }))
+        assert!(
+            (theirs - offset).abs_diff(time(&server).await / 1_000) < 600,
+            "the clock didn't jump"
+        );
+        join_all(
+            Mode::ALL
+                .map(|mode| format!("{mode:?}"))
+                .iter()
+                .map(async |key| {
+                    until_renewed(&server, key).await;
+                    assert!(server.pttl(&redis_key(key)).await < 60_000);
+                }),
+        )
         .await;
     }
 }
@@ -43,9 +60,17 @@ async fn a_renewal_follows_a_server_clock_that_was_set_back() {
     for (hours, mode) in (1..).zip([LockMode::Exclusive, LockMode::Read, LockMode::Permits(2)]) {
         let mut lock = Lock::new("k", "00000000-0000-4000-8000-000000000000", SHORT);
         (lock.mode, lock.timeout) = (mode, LONG);
-        assert!(matches!(manager.store().acquire(&[lock]).await.unwrap(), Acquired::Granted(_)));
+        assert!(matches!(
+            manager.store().acquire(&[lock]).await.unwrap(),
+            Acquired::Granted(_)
+        ));
         clock.jump_to(-3_600 * hours);
-        manager.store().renew(&[lock], &|_, answer| assert_eq!(answer.unwrap(), Renewed::Extended, "{mode:?}")).await;
+        manager
+            .store()
+            .renew(&[lock], &|_, answer| {
+                assert_eq!(answer.unwrap(), Renewed::Extended, "{mode:?}")
+            })
+            .await;
         // By the old clock, it would last for an hour.
         cycle(&manager, "k").await;
     }
@@ -54,9 +79,15 @@ async fn a_renewal_follows_a_server_clock_that_was_set_back() {
 /// A script sets expiries by the running clock, and judges them by the time at which it began.
 #[tokio::test]
 async fn a_clock_that_is_set_back_during_a_script_leaves_no_endless_key() {
-    const SHARES: &str = include_str!("../../../distlock-runtime/src/stores/redis/protocol/scripts/parts/shares.lua");
+    const SHARES: &str = include_str!(
+        "../../../distlock-runtime/src/stores/redis/protocol/scripts/parts/shares.lua"
+    );
     let clock = FakeClock::new();
-    let server = Server::options().clock(&clock).directive("lua-time-limit", "1").start().await;
+    let server = Server::options()
+        .clock(&clock)
+        .directive("lua-time-limit", "1")
+        .start()
+        .await;
     let script = format!(
         "{SHARES}
         local begin = milliseconds()
@@ -66,7 +97,12 @@ async fn a_clock_that_is_set_back_during_a_script_leaves_no_endless_key() {
         return redis.call('PTTL', 'k')"
     );
     let (eval, ping) = (cmd("EVAL").arg(script).arg(0).clone(), cmd("PING"));
-    let is_busy = async || server.query::<()>(&ping).await.is_err_and(|error| error.code() == Some("BUSY"));
+    let is_busy = async || {
+        server
+            .query::<()>(&ping)
+            .await
+            .is_err_and(|error| error.code() == Some("BUSY"))
+    };
     let (remaining, ()) = tokio::join!(server.query::<i64>(&eval), async {
         eventually("the script to run", is_busy).await;
         clock.jump_to(-3_600);

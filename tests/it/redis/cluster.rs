@@ -10,7 +10,12 @@ use super::*;
 
 /// A cluster whose other nodes go on while one is down.
 async fn partial(replicas: usize) -> Cluster {
-    Cluster::start_with(3, replicas, Server::options().directive("cluster-require-full-coverage", "no")).await
+    Cluster::start_with(
+        3,
+        replicas,
+        Server::options().directive("cluster-require-full-coverage", "no"),
+    )
+    .await
 }
 
 /// One key on each primary.
@@ -22,7 +27,11 @@ async fn spread(cluster: &Cluster) -> Vec<String> {
 async fn any_node_leads_to_the_others() {
     let cluster = Cluster::start(3, 1).await;
     for (seed, query) in [(0, ""), (3, "?protocol=resp2")] {
-        let manager = connect(&format!("redis-cluster://{}{query}", cluster.nodes[seed].address())).await;
+        let manager = connect(&format!(
+            "redis-cluster://{}{query}",
+            cluster.nodes[seed].address()
+        ))
+        .await;
         for home in 0..3 {
             let key = cluster.key_at(home).await;
             let guard = manager.lock(&key).acquire().await.unwrap();
@@ -35,19 +44,33 @@ async fn any_node_leads_to_the_others() {
 #[tokio::test]
 async fn a_dead_or_plain_seed_is_named() {
     let server = Server::start().await;
-    let error = async || builder(format!("redis-cluster://{}", server.address())).build().await.unwrap_err();
-    let plain = error().await;
-    assert!(!plain.is_transient() && plain.to_string().contains("cluster support disabled"), "{plain}");
-    server.freeze();
-    assert!(
-        soon("the timeout", LockManager::connect(format!("redis-cluster://{}", server.address())))
+    let error = async || {
+        builder(format!("redis-cluster://{}", server.address()))
+            .build()
             .await
             .unwrap_err()
-            .is_transient()
+    };
+    let plain = error().await;
+    assert!(
+        !plain.is_transient() && plain.to_string().contains("cluster support disabled"),
+        "{plain}"
+    );
+    server.freeze();
+    assert!(
+        soon(
+            "the timeout",
+            LockManager::connect(format!("redis-cluster://{}", server.address()))
+        )
+        .await
+        .unwrap_err()
+        .is_transient()
     );
     server.kill();
     let dead = error().await;
-    assert!(dead.is_transient() && dead.to_string().contains(&server.address()), "{dead}");
+    assert!(
+        dead.is_transient() && dead.to_string().contains(&server.address()),
+        "{dead}"
+    );
 }
 
 /// A manager subscribes on one node, and the lock may be on any.
@@ -66,16 +89,25 @@ async fn notifications_cross_nodes() {
         let mut heard = client.get_async_pubsub().await.unwrap();
         heard.subscribe(channel).await.unwrap();
         guard.release().await.unwrap();
-        let message = soon("the notification", heard.on_message().next()).await.unwrap();
+        let message = soon("the notification", heard.on_message().next())
+            .await
+            .unwrap();
         let next = waiting.await.unwrap().unwrap();
-        assert!(message.get_payload::<String>().unwrap().starts_with(&format!("{}--", next.lease().token())));
+        assert!(
+            message
+                .get_payload::<String>()
+                .unwrap()
+                .starts_with(&format!("{}--", next.lease().token()))
+        );
         next.release().await.unwrap();
     }
 }
 
 #[rstest]
 #[tokio::test]
-async fn the_subscription_leaves_a_node_that_is(#[values("dead", "frozen", "without slots")] fault: &str) {
+async fn the_subscription_leaves_a_node_that_is(
+    #[values("dead", "frozen", "without slots")] fault: &str,
+) {
     let cluster = partial(0).await;
     let manager = impatient(&cluster.url()).await;
     let _guard = hold(manager.lock("k")).await;
@@ -89,11 +121,17 @@ async fn the_subscription_leaves_a_node_that_is(#[values("dead", "frozen", "with
     assert_eq!(subscription(&cluster, &[node]).await.1, channel);
 }
 
-/// Waits until the only manager that waits has subscribed on one of the nodes, and returns which and to what.
+/// Waits until the only manager that waits has subscribed on one of the nodes, and returns which
+/// and to what.
 async fn subscription(cluster: &Cluster, except: &[usize]) -> (usize, String) {
     let found = async {
         loop {
-            for (at, node) in cluster.nodes.iter().enumerate().filter(|(at, _)| !except.contains(at)) {
+            for (at, node) in cluster
+                .nodes
+                .iter()
+                .enumerate()
+                .filter(|(at, _)| !except.contains(at))
+            {
                 if let [channel] = channels(node).await.as_slice() {
                     return (at, channel.clone());
                 }
@@ -107,17 +145,36 @@ async fn subscription(cluster: &Cluster, except: &[usize]) -> (usize, String) {
 /// Behind a translation of addresses, say, where the address that a node has cannot be reached.
 #[tokio::test]
 async fn announced_host_names_are_used() {
-    let options =
-        Server::options().directive("cluster-enabled", "yes").directive("cluster-port", &free_port().to_string());
-    let options =
-        options.directive("cluster-announce-ip", "127.0.0.9").directive("cluster-announce-hostname", "localhost");
-    let node = options.directive("cluster-preferred-endpoint-type", "hostname").start().await;
-    node.query::<()>(cmd("CLUSTER").arg("ADDSLOTSRANGE").arg(0).arg(16_383)).await.unwrap();
-    let whole =
-        || async { node.query::<String>(cmd("CLUSTER").arg("INFO")).await.unwrap().contains("cluster_state:ok\r") };
+    let options = Server::options()
+        .directive("cluster-enabled", "yes")
+        .directive("cluster-port", &free_port().to_string());
+    let options = options
+        .directive("cluster-announce-ip", "127.0.0.9")
+        .directive("cluster-announce-hostname", "localhost");
+    let node = options
+        .directive("cluster-preferred-endpoint-type", "hostname")
+        .start()
+        .await;
+    node.query::<()>(cmd("CLUSTER").arg("ADDSLOTSRANGE").arg(0).arg(16_383))
+        .await
+        .unwrap();
+    let whole = || async {
+        node.query::<String>(cmd("CLUSTER").arg("INFO"))
+            .await
+            .unwrap()
+            .contains("cluster_state:ok\r")
+    };
     eventually("the cluster of one node", whole).await;
     let manager = connect(&format!("redis-cluster://{}", node.address())).await;
-    manager.lock("k").wait(FOR_EVER).acquire().await.unwrap().release().await.unwrap();
+    manager
+        .lock("k")
+        .wait(FOR_EVER)
+        .acquire()
+        .await
+        .unwrap()
+        .release()
+        .await
+        .unwrap();
 }
 
 #[tokio::test]
@@ -125,9 +182,24 @@ async fn a_node_that_is_down_stops_no_other() {
     let cluster = partial(0).await;
     let (keys, locks) = (spread(&cluster).await, connect(&cluster.url()).await);
     cluster.nodes[0].kill();
-    let is_down = async || locks.lock(&keys[0]).acquire().await.unwrap_err().to_string().contains("is down");
+    let is_down = async || {
+        locks
+            .lock(&keys[0])
+            .acquire()
+            .await
+            .unwrap_err()
+            .to_string()
+            .contains("is down")
+    };
     eventually("the outage to be known", is_down).await;
-    locks.lock_all(&keys[1..]).acquire().await.unwrap().release().await.unwrap();
+    locks
+        .lock_all(&keys[1..])
+        .acquire()
+        .await
+        .unwrap()
+        .release()
+        .await
+        .unwrap();
     locks.ping().await.unwrap();
     assert!(is_down().await);
 }

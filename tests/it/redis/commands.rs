@@ -14,27 +14,57 @@ async fn each_retry_is_one_request() {
         let body = Body::default();
         let request = manager.lock(&key).retry(retry).backoff(brisk());
         let outcome: Result<(), Failure> = request.run(body.clone().future(Ok(()))).await;
-        let Err(Failure::Lock(error)) = outcome else { panic!("{outcome:?}") };
+        let Err(Failure::Lock(error)) = outcome else {
+            panic!("{outcome:?}")
+        };
         says_who_holds(&error, &key, retry + 1);
         assert_eq!(body.starts(), 0, "the body ran without its lock");
         let mut tries = asked(&monitor, &key).await;
-        // Ours, which made the key, and the questions of a refused caller, who has it and for how long.
-        let asks =
-            |line: &str| ["\"get\"", "\"getrange\"", "\"pttl\""].iter().any(|name| line.to_lowercase().contains(name));
+        // Ours, which made the key, and the questions of a refused caller, who has it and for how
+        // long.
+        let asks = |line: &str| {
+            ["\"get\"", "\"getrange\"", "\"pttl\""]
+                .iter()
+                .any(|name| line.to_lowercase().contains(name))
+        };
         tries.retain(|line| !line.contains(ANOTHER) && !asks(line));
-        assert_eq!(tries.len(), usize::try_from(retry + 1).unwrap(), "retry = {retry}: {tries:#?}");
+        assert_eq!(
+            tries.len(),
+            usize::try_from(retry + 1).unwrap(),
+            "retry = {retry}: {tries:#?}"
+        );
         assert_eq!(server.get(&redis_key(&key)).await.as_deref(), Some(ANOTHER));
     }
 }
 
 fn says_who_holds(error: &LockError, held: &str, tries: u32) {
-    let LockError::Busy { key, holder, remaining, attempts, .. } = error else { panic!("{error:?}") };
-    assert_eq!((key.as_str(), holder.as_str(), *attempts), (held, "another-host/1", tries));
-    assert!(*remaining > FOR_EVER / 2 && *remaining <= FOR_EVER, "{remaining:?}");
+    let LockError::Busy {
+        key,
+        holder,
+        remaining,
+        attempts,
+        ..
+    } = error
+    else {
+        panic!("{error:?}")
+    };
+    assert_eq!(
+        (key.as_str(), holder.as_str(), *attempts),
+        (held, "another-host/1", tries)
+    );
+    assert!(
+        *remaining > FOR_EVER / 2 && *remaining <= FOR_EVER,
+        "{remaining:?}"
+    );
 
     assert!(error.is_busy() && error.is_transient());
     let text = error.to_string();
-    assert!(text.starts_with(&format!("lock `{held}` is held by another-host/1 for another ")), "{text}");
+    assert!(
+        text.starts_with(&format!(
+            "lock `{held}` is held by another-host/1 for another "
+        )),
+        "{text}"
+    );
 }
 
 #[tokio::test]
@@ -55,12 +85,27 @@ async fn a_key_expires_after_its_ttl() {
     let manager = connect(&server.url()).await;
     for millis in [600_001, 5_400_000, 86_400_000_i64] {
         let before = time(&server).await;
-        let guard = hold(manager.lock("k").ttl(Duration::from_millis(millis.unsigned_abs()))).await;
-        let expiry: i64 = server.query(cmd("PEXPIRETIME").arg(redis_key("k"))).await.unwrap();
-        assert!((before..=time(&server).await).contains(&(expiry - millis)), "{millis}");
+        let guard = hold(
+            manager
+                .lock("k")
+                .ttl(Duration::from_millis(millis.unsigned_abs())),
+        )
+        .await;
+        let expiry: i64 = server
+            .query(cmd("PEXPIRETIME").arg(redis_key("k")))
+            .await
+            .unwrap();
+        assert!(
+            (before..=time(&server).await).contains(&(expiry - millis)),
+            "{millis}"
+        );
         guard.release().await.unwrap();
     }
-    assert_eq!(server.keys().await, [""; 0], "nobody asked for a fencing token");
+    assert_eq!(
+        server.keys().await,
+        [""; 0],
+        "nobody asked for a fencing token"
+    );
 }
 
 #[tokio::test]
@@ -69,17 +114,40 @@ async fn a_refused_multi_key_call_writes_nothing() {
     let manager = connect(&server.url()).await;
     server.set_for(&redis_key("b"), ANOTHER, FOR_EVER).await;
     let monitor = server.monitor().await;
-    let outcome = manager.lock_all(["a", "b", "c"]).retry(2).backoff(brisk()).acquire().await;
-    let Err(LockError::Busy { key, holder, attempts, .. }) = outcome else { panic!("{outcome:?}") };
-    assert_eq!((key.as_str(), holder.as_str(), attempts), ("b", "another-host/1", 3));
+    let outcome = manager
+        .lock_all(["a", "b", "c"])
+        .retry(2)
+        .backoff(brisk())
+        .acquire()
+        .await;
+    let Err(LockError::Busy {
+        key,
+        holder,
+        attempts,
+        ..
+    }) = outcome
+    else {
+        panic!("{outcome:?}")
+    };
+    assert_eq!(
+        (key.as_str(), holder.as_str(), attempts),
+        ("b", "another-host/1", 3)
+    );
     assert_eq!(server.keys().await, [redis_key("b")]);
     let sent = monitor.lines_with(&[]).await;
-    assert!(!sent.iter().any(|line| line.to_lowercase().contains("\"set\"")), "nothing was set: {sent:#?}");
+    assert!(
+        !sent
+            .iter()
+            .any(|line| line.to_lowercase().contains("\"set\"")),
+        "nothing was set: {sent:#?}"
+    );
 }
 
 /// Keys that would be one lock, or another lock's helper, if they stood on the server as they are.
-const ODD: &[&str] =
-    &["a", "a}", "a%7D", "a%", "a%25", "{a}", "{a", "}", "{}", "a}:queue", "a:b", "a\r\nb", "a\0b", "ä", " "];
+const ODD: &[&str] = &[
+    "a", "a}", "a%7D", "a%", "a%25", "{a}", "{a", "}", "{}", "a}:queue", "a:b", "a\r\nb", "a\0b",
+    "ä", " ",
+];
 
 #[tokio::test]
 async fn keys_are_escaped_into_one_hash_tag() {
@@ -87,14 +155,32 @@ async fn keys_are_escaped_into_one_hash_tag() {
     let manager = connect(&server.url()).await;
     let mut guards = Vec::new();
     for key in ODD {
-        guards.push(manager.lock(*key).acquire().await.unwrap_or_else(|why| panic!("{key:?}: {why}")));
-        assert!(manager.lock(*key).acquire().await.is_err_and(|error| error.is_busy()), "{key:?} is not locked");
+        guards.push(
+            manager
+                .lock(*key)
+                .acquire()
+                .await
+                .unwrap_or_else(|why| panic!("{key:?}: {why}")),
+        );
+        assert!(
+            manager
+                .lock(*key)
+                .acquire()
+                .await
+                .is_err_and(|error| error.is_busy()),
+            "{key:?} is not locked"
+        );
     }
     let names = server.keys().await;
     assert_eq!(names.len(), ODD.len(), "{names:?}");
     for name in &names {
-        let tag = name.strip_prefix("lock:{").and_then(|rest| rest.strip_suffix('}'));
-        assert!(tag.is_some_and(|tag| !tag.is_empty() && !tag.contains('}')), "{name:?}");
+        let tag = name
+            .strip_prefix("lock:{")
+            .and_then(|rest| rest.strip_suffix('}'));
+        assert!(
+            tag.is_some_and(|tag| !tag.is_empty() && !tag.contains('}')),
+            "{name:?}"
+        );
     }
     for guard in guards {
         guard.release().await.unwrap();
@@ -110,13 +196,21 @@ async fn concurrent_commands_share_a_write() {
     let reads = || statistic(&server, "total_reads_processed");
     let before = reads().await;
     let calls = tokio::spawn(async move {
-        let calls: Vec<_> = (0..CALLS).map(|id| tokio::spawn(locks.lock(format!("k{id}")).acquire())).collect();
+        let calls: Vec<_> = (0..CALLS)
+            .map(|id| tokio::spawn(locks.lock(format!("k{id}")).acquire()))
+            .collect();
         join_all(calls).await
     });
     let guards = calls.await.unwrap();
     let reads = reads().await - before;
-    assert!(guards.iter().all(|guard| matches!(guard, Ok(Ok(_)))), "{guards:?}");
-    assert!(reads < CALLS / 2, "the server has read {reads} times for {CALLS} commands");
+    assert!(
+        guards.iter().all(|guard| matches!(guard, Ok(Ok(_)))),
+        "{guards:?}"
+    );
+    assert!(
+        reads < CALLS / 2,
+        "the server has read {reads} times for {CALLS} commands"
+    );
 }
 
 #[tokio::test]
@@ -125,7 +219,13 @@ async fn flushed_scripts_are_sent_again() {
     let manager = connect(&acl::url(&server)).await;
     for mode in Mode::ALL {
         server.flush_scripts().await;
-        let guard = mode.lock(&manager, "k").ttl(SHORT).wait(LONG).acquire().await.unwrap();
+        let guard = mode
+            .lock(&manager, "k")
+            .ttl(SHORT)
+            .wait(LONG)
+            .acquire()
+            .await
+            .unwrap();
         server.flush_scripts().await;
         until_renewed(&server, "k").await;
         server.flush_scripts().await;

@@ -5,7 +5,12 @@ use super::*;
 #[tokio::test]
 async fn a_unix_socket_works() {
     let server = Server::options().unix_socket().start().await;
-    let _guard = connect(&server.unix_url()).await.lock("k").acquire().await.unwrap();
+    let _guard = connect(&server.unix_url())
+        .await
+        .lock("k")
+        .acquire()
+        .await
+        .unwrap();
     assert_eq!(server.keys().await, ["lock:{k}"]);
 }
 
@@ -30,29 +35,61 @@ async fn invalid_urls_are_refused_without_their_password() {
     ];
     for url in urls {
         let error = builder(url).build().await.expect_err(url);
-        assert!(matches!(error, LockError::InvalidOption { option: "url", .. }), "{url}: {error:?}");
+        assert!(
+            matches!(error, LockError::InvalidOption { option: "url", .. }),
+            "{url}: {error:?}"
+        );
         let text = format!("{error} {error:?}");
-        assert!(!text.contains("secret"), "{url}: the password is in the text: {text}");
+        assert!(
+            !text.contains("secret"),
+            "{url}: the password is in the text: {text}"
+        );
     }
 }
 
 /// The text says why a server can't be reached.
 #[tokio::test]
 async fn a_bad_address_names_its_cause() {
-    let error = builder("redis+unix:///no/such/socket").build().await.unwrap_err().to_string();
-    assert!(!error.contains("refused the connection"), "nobody refused: {error}");
-    let error = builder("redis://no-such-host.invalid").build().await.unwrap_err().to_string();
-    assert!(error.contains("lookup") || error.contains("resolve") || error.contains("not known"), "no reason: {error}");
+    let error = builder("redis+unix:///no/such/socket")
+        .build()
+        .await
+        .unwrap_err()
+        .to_string();
+    assert!(
+        !error.contains("refused the connection"),
+        "nobody refused: {error}"
+    );
+    let error = builder("redis://no-such-host.invalid")
+        .build()
+        .await
+        .unwrap_err()
+        .to_string();
+    assert!(
+        error.contains("lookup") || error.contains("resolve") || error.contains("not known"),
+        "no reason: {error}"
+    );
 }
 
 #[tokio::test]
 async fn maxclients_is_named() {
     let server = Server::start().await;
-    let mut only = redis::Client::open(server.url()).unwrap().get_multiplexed_async_connection().await.unwrap();
-    let limit = cmd("CONFIG").arg("SET").arg("maxclients").arg(1).query_async::<()>(&mut only).await;
+    let mut only = redis::Client::open(server.url())
+        .unwrap()
+        .get_multiplexed_async_connection()
+        .await
+        .unwrap();
+    let limit = cmd("CONFIG")
+        .arg("SET")
+        .arg("maxclients")
+        .arg(1)
+        .query_async::<()>(&mut only)
+        .await;
     limit.unwrap();
     let error = builder(server.url()).build().await.unwrap_err().to_string();
-    assert!(error.contains("max number of clients") || error.contains("`maxclients`"), "{error}");
+    assert!(
+        error.contains("max number of clients") || error.contains("`maxclients`"),
+        "{error}"
+    );
 }
 
 #[cfg(feature = "tls")]
@@ -60,20 +97,33 @@ async fn maxclients_is_named() {
 async fn tls_to_a_plain_server_is_named() {
     let server = Server::start().await;
     let builder = builder(server.url().replace("redis://", "rediss://"));
-    let error = builder.connect_timeout(Duration::from_millis(300)).build().await.unwrap_err().to_string();
-    assert!(error.contains("(TLS)") && error.contains("this port has no TLS"), "{error}");
+    let error = builder
+        .connect_timeout(Duration::from_millis(300))
+        .build()
+        .await
+        .unwrap_err()
+        .to_string();
+    assert!(
+        error.contains("(TLS)") && error.contains("this port has no TLS"),
+        "{error}"
+    );
 }
 
 #[tokio::test]
 async fn a_frozen_or_dead_server_is_named() {
     let server = Server::start().await;
     server.freeze();
-    let frozen = soon("the connect timeout", LockManager::connect(server.url())).await.unwrap_err();
+    let frozen = soon("the connect timeout", LockManager::connect(server.url()))
+        .await
+        .unwrap_err();
     server.kill();
     let dead = builder(server.url()).build().await.unwrap_err();
     assert!(dead.to_string().contains("refused"), "{dead}");
     for error in [frozen, dead] {
-        assert!(error.is_transient() && error.to_string().contains(&server.address()), "{error}");
+        assert!(
+            error.is_transient() && error.to_string().contains(&server.address()),
+            "{error}"
+        );
     }
 }
 
@@ -81,17 +131,35 @@ async fn a_frozen_or_dead_server_is_named() {
 async fn a_wrong_password_is_permanent() {
     let server = Server::start().await;
     let manager = connect(&server.url()).await;
-    let mut admin = redis::Client::open(server.url()).unwrap().get_connection().unwrap();
-    cmd("CONFIG").arg(&["SET", "requirepass", "new"]).exec(&mut admin).unwrap();
-    cmd("CLIENT").arg(&["KILL", "TYPE", "normal"]).exec(&mut admin).unwrap();
-    let changed = soon("the call", manager.lock("k").retry(u32::MAX).acquire()).await.unwrap_err();
-    let wrong = builder(format!("redis://:wrong@{}", server.address())).build().await.unwrap_err();
+    let mut admin = redis::Client::open(server.url())
+        .unwrap()
+        .get_connection()
+        .unwrap();
+    cmd("CONFIG")
+        .arg(&["SET", "requirepass", "new"])
+        .exec(&mut admin)
+        .unwrap();
+    cmd("CLIENT")
+        .arg(&["KILL", "TYPE", "normal"])
+        .exec(&mut admin)
+        .unwrap();
+    let changed = soon("the call", manager.lock("k").retry(u32::MAX).acquire())
+        .await
+        .unwrap_err();
+    let wrong = builder(format!("redis://:wrong@{}", server.address()))
+        .build()
+        .await
+        .unwrap_err();
     for (error, code) in [(changed, "NOAUTH"), (wrong, "WRONGPASS")] {
-        assert!(!error.is_transient() && error.to_string().contains(code), "{error}");
+        assert!(
+            !error.is_transient() && error.to_string().contains(code),
+            "{error}"
+        );
     }
 }
 
-/// The request that meets a closed connection is in doubt, which keeps the watchdog alive for ten seconds.
+/// The request that meets a closed connection is in doubt, which keeps the watchdog alive for ten
+/// seconds.
 #[tokio::test]
 async fn a_dropped_manager_closes_its_connections() {
     let server = Server::start().await;
@@ -100,11 +168,25 @@ async fn a_dropped_manager_closes_its_connections() {
         server.kill_clients("normal").await;
         cycle(&manager, "k").await;
     }
-    eventually("only our own connection", async || statistic(&server, "connected_clients").await == 1).await;
+    eventually("only our own connection", async || {
+        statistic(&server, "connected_clients").await == 1
+    })
+    .await;
 }
 
 #[tokio::test]
 async fn a_pasted_url_logs_in() {
-    let server = Server::options().user("app on >a/b?c#d@e ~* +@all").start().await;
-    cycle(&connect(&format!("\"Valkey://app:a/b?c#d@e@{}?family=0\"\n", server.address())).await, "k").await;
+    let server = Server::options()
+        .user("app on >a/b?c#d@e ~* +@all")
+        .start()
+        .await;
+    cycle(
+        &connect(&format!(
+            "\"Valkey://app:a/b?c#d@e@{}?family=0\"\n",
+            server.address()
+        ))
+        .await,
+        "k",
+    )
+    .await;
 }

@@ -14,7 +14,12 @@ impl Contenders {
     pub(super) async fn start(url: &str, key: &str) -> Contenders {
         let (turns, mut tasks) = (Arc::new(AtomicUsize::new(0)), tokio::task::JoinSet::new());
         for waits in [true, false] {
-            tasks.spawn(contend(impatient(url).await, key.to_owned(), waits, turns.clone()));
+            tasks.spawn(contend(
+                impatient(url).await,
+                key.to_owned(),
+                waits,
+                turns.clone(),
+            ));
         }
         Contenders { turns, tasks }
     }
@@ -26,14 +31,21 @@ impl Contenders {
     pub(super) async fn take_turns(&mut self, count: usize) {
         let before = self.turns();
         eventually("further turns", async || self.turns() >= before + count).await;
-        assert!(self.tasks.try_join_next().is_none(), "a contender has panicked");
+        assert!(
+            self.tasks.try_join_next().is_none(),
+            "a contender has panicked"
+        );
     }
 }
 
 async fn contend(manager: LockManager, key: String, waits: bool, turns: Arc<AtomicUsize>) {
     loop {
         let request = manager.lock(&key).ttl(SHORT);
-        let request = if waits { request.wait(LONG) } else { request.retry(u32::MAX) };
+        let request = if waits {
+            request.wait(LONG)
+        } else {
+            request.retry(u32::MAX)
+        };
         let call = request.run(async {
             let turn = turns.fetch_add(1, Ordering::SeqCst) + 1;
             // The other caller asks meanwhile.

@@ -30,7 +30,12 @@ impl Step {
             _ => Ask::Release,
         };
         let keys = *random.choice(&[(0, 1), (0, 2), (1, 2)]).unwrap();
-        Step { ask, caller: random.usize(0..9), keys, asked_before: random.bool() }
+        Step {
+            ask,
+            caller: random.usize(0..9),
+            keys,
+            asked_before: random.bool(),
+        }
     }
 
     async fn answer(self, store: &dyn Store, keys: &[String]) -> String {
@@ -38,7 +43,8 @@ impl Step {
         let locks = keys[self.keys.0..self.keys.1].iter().map(|key| {
             // No lease ends within a walk.
             let mut lock = Lock::new(key, &token, Duration::from_secs(600));
-            (lock.mode, lock.asked_before, lock.timeout) = (mode(self.caller), self.asked_before, LONG);
+            (lock.mode, lock.asked_before, lock.timeout) =
+                (mode(self.caller), self.asked_before, LONG);
             lock
         });
         let locks: Vec<Lock<'_>> = locks.collect();
@@ -50,13 +56,21 @@ impl Step {
             },
             Ask::Renew => {
                 let answers = Answers::default();
-                store.renew(&locks, &|index, renewed| answers.add(index, renewed.unwrap() == Renewed::Extended)).await;
+                store
+                    .renew(&locks, &|index, renewed| {
+                        answers.add(index, renewed.unwrap() == Renewed::Extended)
+                    })
+                    .await;
                 answers.text()
             }
             Ask::Release => {
                 let answers = Answers::default();
                 let held = |released: Released| released.held;
-                store.release(&locks, &|index, released| answers.add(index, held(released.unwrap()))).await;
+                store
+                    .release(&locks, &|index, released| {
+                        answers.add(index, held(released.unwrap()))
+                    })
+                    .await;
                 answers.text()
             }
         }
@@ -90,13 +104,22 @@ impl Answers {
 }
 
 async fn walk(server: &dyn Store, memory: &dyn Store, seed: u64) {
-    let (mut random, keys) = (fastrand::Rng::with_seed(seed), ["a", "b"].map(|key| format!("{key}:{seed}")));
+    let (mut random, keys) = (
+        fastrand::Rng::with_seed(seed),
+        ["a", "b"].map(|key| format!("{key}:{seed}")),
+    );
     let mut done = Vec::new();
     for _ in 0..STEPS {
         let step = Step::random(&mut random);
-        let (theirs, ours) = (step.answer(server, &keys).await, step.answer(memory, &keys).await);
+        let (theirs, ours) = (
+            step.answer(server, &keys).await,
+            step.answer(memory, &keys).await,
+        );
         let before = done.join("\n  ");
-        assert_eq!(theirs, ours, "Redis and memory differ. seed {seed}, after\n  {before}\n{step:?}");
+        assert_eq!(
+            theirs, ours,
+            "Redis and memory differ. seed {seed}, after\n  {before}\n{step:?}"
+        );
         done.push(format!("{step:?}: {ours}"));
     }
 }

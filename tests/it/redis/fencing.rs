@@ -26,17 +26,38 @@ async fn a_corrupt_counter_is_named_and_kept() {
     let hour = 60 * 60 * 1_000;
     assert!((hour - 60_000..=hour).contains(&server.pttl(&fence).await));
     let days_ahead = (hours_ahead() + 2 * 24 * 60 * 60 * 1_000_000).to_string();
-    for garbage in ["", "abc", "1.5", "-1", "nan", "inf", "9007199254740993", &days_ahead, "1e300"] {
+    for garbage in [
+        "",
+        "abc",
+        "1.5",
+        "-1",
+        "nan",
+        "inf",
+        "9007199254740993",
+        &days_ahead,
+        "1e300",
+    ] {
         server.set(&fence, garbage).await;
         for wait in [None, Some(LONG)] {
             let request = manager.lock("k").fencing_token(true);
-            let request = if let Some(wait) = wait { request.wait(wait) } else { request };
+            let request = if let Some(wait) = wait {
+                request.wait(wait)
+            } else {
+                request
+            };
             let error = request.acquire().await.unwrap_err();
             let told = error.to_string();
-            assert!(!error.is_transient() && told.contains(&fence) && told.contains("delete"), "{garbage:?}: {told}");
+            assert!(
+                !error.is_transient() && told.contains(&fence) && told.contains("delete"),
+                "{garbage:?}: {told}"
+            );
         }
     }
-    assert_eq!(server.get(&fence).await.as_deref(), Some("1e300"), "it was left as it is");
+    assert_eq!(
+        server.get(&fence).await.as_deref(),
+        Some("1e300"),
+        "it was left as it is"
+    );
     is_freed(&server, "k").await;
 }
 
@@ -46,13 +67,29 @@ async fn a_corrupt_counter_affects_no_other_key() {
     let server = Server::start().await;
     let (manager, another) = (connect(&server.url()).await, connect(&server.url()).await);
 
-    for wrong in [9_007_199_253_999_990, hours_ahead() + 2 * 24 * 60 * 60 * 1_000_000] {
-        server.set(&format!("{}:fence", redis_key("666")), &wrong.to_string()).await;
+    for wrong in [
+        9_007_199_253_999_990,
+        hours_ahead() + 2 * 24 * 60 * 60 * 1_000_000,
+    ] {
+        server
+            .set(&format!("{}:fence", redis_key("666")), &wrong.to_string())
+            .await;
         for manager in [&manager, &another] {
             let before = token_of(manager.lock("1")).await;
-            assert!(manager.lock("666").fencing_token(true).acquire().await.is_err(), "{wrong} passes for a token");
+            assert!(
+                manager
+                    .lock("666")
+                    .fencing_token(true)
+                    .acquire()
+                    .await
+                    .is_err(),
+                "{wrong} passes for a token"
+            );
             let after = token_of(manager.lock("1")).await;
-            assert!(before < after && after < hours_ahead(), "{after} after {before}, and elsewhere stands {wrong}");
+            assert!(
+                before < after && after < hours_ahead(),
+                "{after} after {before}, and elsewhere stands {wrong}"
+            );
         }
     }
 }
@@ -61,10 +98,18 @@ async fn a_corrupt_counter_affects_no_other_key() {
 async fn a_fenced_write_refuses_older_tokens() {
     let server = Server::start().await;
     let manager = connect(&server.url()).await;
-    let (first, second) = (token_of(manager.lock("k")).await, token_of(manager.lock("k")).await);
+    let (first, second) = (
+        token_of(manager.lock("k")).await,
+        token_of(manager.lock("k")).await,
+    );
     let set = async |value: &str, token: u64| {
         let mut call = cmd("EVAL");
-        call.arg(FencingToken::REDIS_SET).arg(2).arg("v").arg("v:fence").arg(value).arg(token);
+        call.arg(FencingToken::REDIS_SET)
+            .arg(2)
+            .arg("v")
+            .arg("v:fence")
+            .arg(value)
+            .arg(token);
         server.query::<u8>(&call).await.unwrap() == 1
     };
     assert!(set("one", first).await && set("one again", first).await);
@@ -88,9 +133,14 @@ async fn a_process_remembers_the_tokens_of_local_hand_overs() {
 async fn a_nested_call_raises_the_lagging_counter() {
     for (ahead, behind) in [("a", "b"), ("b", "a")] {
         let (server, last) = (Server::start().await, hours_ahead());
-        server.set(&format!("{}:fence", redis_key(ahead)), &last.to_string()).await;
+        server
+            .set(&format!("{}:fence", redis_key(ahead)), &last.to_string())
+            .await;
         let manager = connect(&server.url()).await;
-        let token = manager.scope(manager.lock("b").run(nested_token())).await.unwrap();
+        let token = manager
+            .scope(manager.lock("b").run(nested_token()))
+            .await
+            .unwrap();
         assert!(last < token && token < token_of(connect(&server.url()).await.lock(behind)).await);
     }
 }

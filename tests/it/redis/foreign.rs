@@ -8,7 +8,8 @@ async fn dump(server: &Server, name: &str) -> Vec<u8> {
     server.query(cmd("DUMP").arg(name)).await.unwrap()
 }
 
-/// Fails unless all kinds of locks are refused as in use for something else, which is left as it is.
+/// Fails unless all kinds of locks are refused as in use for something else, which is left as it
+/// is.
 async fn is_left_alone(server: &Server, what: &str, make: &[Cmd]) {
     let manager = connect(&server.url()).await;
     let name = redis_key("k");
@@ -17,8 +18,14 @@ async fn is_left_alone(server: &Server, what: &str, make: &[Cmd]) {
         server.query::<redis::Value>(command).await.unwrap();
     }
     let (before, expiry) = (dump(server, &name).await, server.pttl(&name).await);
-    for error in [manager.status("k").await.unwrap_err(), manager.revoke("k").await.unwrap_err()] {
-        assert!(matches!(error, LockError::ForeignValue { .. }), "{what}: {error:?}");
+    for error in [
+        manager.status("k").await.unwrap_err(),
+        manager.revoke("k").await.unwrap_err(),
+    ] {
+        assert!(
+            matches!(error, LockError::ForeignValue { .. }),
+            "{what}: {error:?}"
+        );
     }
     assert_eq!(manager.list("").into_vec().await.unwrap(), [], "{what}");
     for mode in Mode::ALL {
@@ -30,18 +37,42 @@ async fn is_left_alone(server: &Server, what: &str, make: &[Cmd]) {
                 _ => mode.lock(&manager, "k").wait(LONG),
             };
             let outcome = soon("the call", request.acquire()).await;
-            let Err(error) = outcome else { panic!("{what}, {mode:?}: it was locked") };
-            assert!(matches!(&error, LockError::ForeignValue { key, .. } if key == "k"), "{what}, {mode:?}: {error:?}");
-            assert_eq!(dump(server, &name).await, before, "{what}, {mode:?}: it was changed");
+            let Err(error) = outcome else {
+                panic!("{what}, {mode:?}: it was locked")
+            };
+            assert!(
+                matches!(&error, LockError::ForeignValue { key, .. } if key == "k"),
+                "{what}, {mode:?}: {error:?}"
+            );
+            assert_eq!(
+                dump(server, &name).await,
+                before,
+                "{what}, {mode:?}: it was changed"
+            );
             let outcome = mode.of(manager.lock_all(["a", "k"])).acquire().await;
             assert!(
                 matches!(&outcome, Err(LockError::ForeignValue { key, .. }) if key == "k"),
                 "{what}, several of {mode:?}: {outcome:?}"
             );
-            assert_eq!(dump(server, &name).await, before, "{what}, several of {mode:?}: it was changed");
+            assert_eq!(
+                dump(server, &name).await,
+                before,
+                "{what}, several of {mode:?}: it was changed"
+            );
             let now = server.pttl(&name).await;
-            assert!(if expiry == -1 { now == -1 } else { now > 0 && now <= expiry }, "{what}: {expiry} to {now}");
-            assert_eq!(server.keys().await, std::slice::from_ref(&name), "{what}, {mode:?}");
+            assert!(
+                if expiry == -1 {
+                    now == -1
+                } else {
+                    now > 0 && now <= expiry
+                },
+                "{what}: {expiry} to {now}"
+            );
+            assert_eq!(
+                server.keys().await,
+                std::slice::from_ref(&name),
+                "{what}, {mode:?}"
+            );
         }
     }
 }
@@ -55,31 +86,62 @@ async fn other_types_are_named_and_kept() {
     let server = Server::start().await;
     let name = redis_key("k");
     let data = [
-        ("a hash", cmd("HSET").arg(&name).arg("field").arg("v").clone()),
+        (
+            "a hash",
+            cmd("HSET").arg(&name).arg("field").arg("v").clone(),
+        ),
         ("a list", cmd("RPUSH").arg(&name).arg("v").clone()),
         ("a set", cmd("SADD").arg(&name).arg("r:v").clone()),
-        ("a stream", cmd("XADD").arg(&name).arg("*").arg("field").arg("v").clone()),
+        (
+            "a stream",
+            cmd("XADD")
+                .arg(&name)
+                .arg("*")
+                .arg("field")
+                .arg("v")
+                .clone(),
+        ),
     ];
     for (what, make) in data {
         is_left_alone(&server, what, std::slice::from_ref(&make)).await;
         is_left_alone(&server, &format!("{what} that expires"), &[make, expire()]).await;
     }
-    is_left_alone(&server, "a string", &[cmd("SET").arg(&name).arg("a cached page").clone()]).await;
+    is_left_alone(
+        &server,
+        "a string",
+        &[cmd("SET").arg(&name).arg("a cached page").clone()],
+    )
+    .await;
 }
 
 #[tokio::test]
 async fn other_sorted_sets_are_kept() {
     let server = Server::start().await;
     let soon_to_be = time(&server).await + 300_000;
-    let set = |member: &str, score: i64| cmd("ZADD").arg(redis_key("k")).arg(score).arg(member).clone();
+    let set = |member: &str, score: i64| {
+        cmd("ZADD")
+            .arg(redis_key("k"))
+            .arg(score)
+            .arg(member)
+            .clone()
+    };
     let share = format!("r:{ANOTHER}");
-    for (what, score) in [("long ago", 1), ("a time to come", soon_to_be), ("a huge score", 2_000_000_000_000_000)] {
+    for (what, score) in [
+        ("long ago", 1),
+        ("a time to come", soon_to_be),
+        ("a huge score", 2_000_000_000_000_000),
+    ] {
         let members = ["alice", "red", "r", "p", "parrot", "#", "#tag", &share];
         // A share that expires some time is one of ours.
         for member in &members[..if score > soon_to_be { 8 } else { 7 }] {
             let what = format!("a sorted set with `{member}` and {what}");
             is_left_alone(&server, &what, &[set(member, score)]).await;
-            is_left_alone(&server, &format!("{what}, which expires"), &[set(member, score), expire()]).await;
+            is_left_alone(
+                &server,
+                &format!("{what}, which expires"),
+                &[set(member, score), expire()],
+            )
+            .await;
         }
     }
 }
@@ -94,15 +156,33 @@ async fn hand_written_locks_exclude_all_modes() {
         let mut set = cmd("SET");
         set.arg(&name).arg(ANOTHER).arg("NX").arg("PX").arg(600_000);
         let server = &server;
-        async move { server.query::<Option<String>>(&set).await.unwrap().is_some() }
+        async move {
+            server
+                .query::<Option<String>>(&set)
+                .await
+                .unwrap()
+                .is_some()
+        }
     };
     for mode in Mode::ALL {
         assert!(by_hand().await);
         let error = mode.lock(&manager, "k").acquire().await.unwrap_err();
-        let LockError::Busy { holder, remaining, .. } = &error else { panic!("{mode:?}: {error:?}") };
+        let LockError::Busy {
+            holder, remaining, ..
+        } = &error
+        else {
+            panic!("{mode:?}: {error:?}")
+        };
         assert_eq!(holder, "another-host/1", "{mode:?}");
-        assert!(*remaining > Duration::from_secs(500) && *remaining <= FOR_EVER, "{mode:?}: {remaining:?}");
-        assert_eq!(server.get(&name).await.as_deref(), Some(ANOTHER), "{mode:?}");
+        assert!(
+            *remaining > Duration::from_secs(500) && *remaining <= FOR_EVER,
+            "{mode:?}: {remaining:?}"
+        );
+        assert_eq!(
+            server.get(&name).await.as_deref(),
+            Some(ANOTHER),
+            "{mode:?}"
+        );
         server.del(&name).await;
 
         let guard = mode.lock(&manager, "k").acquire().await.unwrap();
@@ -119,13 +199,28 @@ async fn hand_written_locks_exclude_all_modes() {
 async fn a_foreign_queue_or_reservation_blocks_no_release() {
     let server = Server::start().await;
     let manager = owned(&server, "ours").await;
-    let data: [&[&str]; 5] = [&["RPUSH", "v"], &["SET", "v"], &["HSET", "f", "v"], &["SADD", "v"], &["ZADD", "5", "v"]];
+    let data: [&[&str]; 5] = [
+        &["RPUSH", "v"],
+        &["SET", "v"],
+        &["HSET", "f", "v"],
+        &["SADD", "v"],
+        &["ZADD", "5", "v"],
+    ];
     for name in [reservation_of("k"), queue_of("k")] {
-        for (mode, data) in Mode::ALL.into_iter().flat_map(|mode| data.iter().map(move |data| (mode, data))) {
+        for (mode, data) in Mode::ALL
+            .into_iter()
+            .flat_map(|mode| data.iter().map(move |data| (mode, data)))
+        {
             let guard = mode.lock(&manager, "k").acquire().await.unwrap();
-            server.query::<redis::Value>(cmd(data[0]).arg(&name).arg(&data[1..])).await.unwrap();
+            server
+                .query::<redis::Value>(cmd(data[0]).arg(&name).arg(&data[1..]))
+                .await
+                .unwrap();
             soon("the release", guard.release()).await.unwrap();
-            assert!(!server.exists(&redis_key("k")).await, "{mode:?} with something else under {name}");
+            assert!(
+                !server.exists(&redis_key("k")).await,
+                "{mode:?} with something else under {name}"
+            );
             // Whether the next one gets in or not: it is told at once, and leaves that alone.
             match soon("the next one", mode.lock(&manager, "k").acquire()).await {
                 Ok(guard) => soon("its release", guard.release()).await.unwrap(),
@@ -137,20 +232,37 @@ async fn a_foreign_queue_or_reservation_blocks_no_release() {
     }
 }
 
-/// A writer that came back finds something else in place of its reservation: before it has the lock, or when it has.
+/// A writer that came back finds something else in place of its reservation: before it has the
+/// lock, or when it has.
 #[tokio::test]
 async fn a_replaced_reservation_blocks_no_writer() {
     let server = Server::start().await;
-    let (reader, writer) = (owned(&server, "reader").await, owned(&server, "writer").await);
+    let (reader, writer) = (
+        owned(&server, "reader").await,
+        owned(&server, "writer").await,
+    );
     for holds in [false, true] {
         let guard = Read.lock(&reader, "k").acquire().await.unwrap();
         let pause = Duration::from_millis(500);
         let request = Plain.lock(&writer, "k").retry(u32::MAX);
-        let call = tokio::spawn(request.backoff(Backoff::new(pause, pause).unwrap()).acquire());
-        eventually("the reservation", || async { server.exists(&reservation_of("k")).await }).await;
+        let call = tokio::spawn(
+            request
+                .backoff(Backoff::new(pause, pause).unwrap())
+                .acquire(),
+        );
+        eventually("the reservation", || async {
+            server.exists(&reservation_of("k")).await
+        })
+        .await;
         let replace = async || {
-            server.query::<()>(cmd("RPUSH").arg("list").arg("v")).await.unwrap();
-            server.query::<()>(cmd("RENAME").arg("list").arg(reservation_of("k"))).await.unwrap();
+            server
+                .query::<()>(cmd("RPUSH").arg("list").arg("v"))
+                .await
+                .unwrap();
+            server
+                .query::<()>(cmd("RENAME").arg("list").arg(reservation_of("k")))
+                .await
+                .unwrap();
         };
         if !holds {
             replace().await;
@@ -176,9 +288,24 @@ async fn long_values_are_not_transferred() {
     let soon_to_be = time(&server).await + 300_000;
     let data = [
         cmd("SET").arg(&name).arg(&long).clone(),
-        cmd("SET").arg(&name).arg(format!("{ANOTHER}{long}")).arg("PX").arg(600_000).clone(),
-        cmd("ZADD").arg(&name).arg(soon_to_be).arg(format!("r:{ANOTHER}{long}")).clone(),
-        cmd("ZADD").arg(&name).arg(soon_to_be).arg(format!("p1:{ANOTHER}{long}")).arg(1e15).arg("#1").clone(),
+        cmd("SET")
+            .arg(&name)
+            .arg(format!("{ANOTHER}{long}"))
+            .arg("PX")
+            .arg(600_000)
+            .clone(),
+        cmd("ZADD")
+            .arg(&name)
+            .arg(soon_to_be)
+            .arg(format!("r:{ANOTHER}{long}"))
+            .clone(),
+        cmd("ZADD")
+            .arg(&name)
+            .arg(soon_to_be)
+            .arg(format!("p1:{ANOTHER}{long}"))
+            .arg(1e15)
+            .arg("#1")
+            .clone(),
     ];
     for make in data {
         server.del(&name).await;
@@ -191,7 +318,11 @@ async fn long_values_are_not_transferred() {
                 mode.of(manager.lock_all(["k", "another"])),
             ] {
                 let error = request.acquire().await.unwrap_err();
-                assert!(error.to_string().len() < 1_000, "{}", error.to_string().len());
+                assert!(
+                    error.to_string().len() < 1_000,
+                    "{}",
+                    error.to_string().len()
+                );
             }
         }
         let sent = sent().await - before;
@@ -208,12 +339,23 @@ async fn an_endless_share_causes_no_busy_polling() {
     for (mode, share) in [(Read, "r"), (Permits(1), "p1")] {
         let guard = mode.lock(&manager, "k").acquire().await.unwrap();
         let share = format!("{share}:{ANOTHER}");
-        server.query::<()>(cmd("ZADD").arg(redis_key("k")).arg("+inf").arg(&share)).await.unwrap();
+        server
+            .query::<()>(cmd("ZADD").arg(redis_key("k")).arg("+inf").arg(&share))
+            .await
+            .unwrap();
         let monitor = server.monitor().await;
-        let outcome = Plain.lock(&manager, "k").wait(Duration::from_secs(2)).acquire().await;
+        let outcome = Plain
+            .lock(&manager, "k")
+            .wait(Duration::from_secs(2))
+            .acquire()
+            .await;
         assert!(outcome.unwrap_err().is_transient());
         let asked = asked(&monitor, "k").await;
-        assert!(asked.len() < 20, "asked {} times in two seconds", asked.len());
+        assert!(
+            asked.len() < 20,
+            "asked {} times in two seconds",
+            asked.len()
+        );
         guard.release().await.unwrap();
         server.del(&redis_key("k")).await;
     }
@@ -224,13 +366,24 @@ async fn an_endless_share_causes_no_busy_polling() {
 async fn a_release_keeps_a_foreign_value() {
     let server = Server::start().await;
     let manager = connect(&server.url()).await;
-    for theirs in
-        ["theirs", "0f8fad5b-d9cb-469f-a165-70867728950e/other/31/", "0f8fad5b-d9cb-469f-a165-70867728950e/other/31/+"]
-    {
+    for theirs in [
+        "theirs",
+        "0f8fad5b-d9cb-469f-a165-70867728950e/other/31/",
+        "0f8fad5b-d9cb-469f-a165-70867728950e/other/31/+",
+    ] {
         let guard = manager.lock("k").acquire().await.unwrap();
         server.set_for(&redis_key("k"), theirs, FOR_EVER).await;
         let error = guard.release().await.unwrap_err();
-        assert!(matches!(error, LockError::Lost { reason: LostReason::Gone, .. }), "{error:?}");
+        assert!(
+            matches!(
+                error,
+                LockError::Lost {
+                    reason: LostReason::Gone,
+                    ..
+                }
+            ),
+            "{error:?}"
+        );
         let value: String = server.query(cmd("GET").arg(redis_key("k"))).await.unwrap();
         assert_eq!(value, theirs);
         server.del(&redis_key("k")).await;
@@ -254,9 +407,25 @@ async fn a_foreign_value_fails_all_local_waiters() {
 async fn the_lock_of_another_program_is_shown_and_not_revoked() {
     let server = Server::start().await;
     let manager = connect(&server.url()).await;
-    server.query::<()>(cmd("SET").arg((redis_key("k"), "a-python-script", "EX", 600))).await.unwrap();
+    server
+        .query::<()>(cmd("SET").arg((redis_key("k"), "a-python-script", "EX", 600)))
+        .await
+        .unwrap();
     let holder = manager.status("k").await.unwrap().holders.remove(0);
-    assert_eq!((holder.owner.as_str(), holder.token, holder.since), ("a-python-script", None, None));
-    assert!(manager.revoke("k").await.unwrap_err().to_string().contains("isn't distlock"));
-    assert_eq!(server.get(&redis_key("k")).await.unwrap(), "a-python-script");
+    assert_eq!(
+        (holder.owner.as_str(), holder.token, holder.since),
+        ("a-python-script", None, None)
+    );
+    assert!(
+        manager
+            .revoke("k")
+            .await
+            .unwrap_err()
+            .to_string()
+            .contains("isn't distlock")
+    );
+    assert_eq!(
+        server.get(&redis_key("k")).await.unwrap(),
+        "a-python-script"
+    );
 }

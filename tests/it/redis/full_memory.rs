@@ -4,13 +4,24 @@ use super::*;
 
 #[rstest]
 #[tokio::test]
-async fn locks_are_renewed_and_handed_over(#[values(Plain, Read, Permits(1))] mode: Mode, #[values(0, 1)] acks: u32) {
+async fn locks_are_renewed_and_handed_over(
+    #[values(Plain, Read, Permits(1))] mode: Mode,
+    #[values(0, 1)] acks: u32,
+) {
     let servers = followed(acks as usize, Server::options()).await;
     let server = &servers[0];
-    let holder = builder(server.url()).replica_acks(acks).build().await.unwrap();
+    let holder = builder(server.url())
+        .replica_acks(acks)
+        .build()
+        .await
+        .unwrap();
     let guard = hold(mode.of(holder.lock_all(["k", "l"])).ttl(SHORT)).await;
     let next = if mode == Plain { Read } else { Plain };
-    let waiter = tokio::spawn(next.lock(&connect(&server.url()).await, "k").wait(LONG).acquire());
+    let waiter = tokio::spawn(
+        next.lock(&connect(&server.url()).await, "k")
+            .wait(LONG)
+            .acquire(),
+    );
     until_waiters(server, "k", 1).await;
     server.config("maxmemory", "1").await;
     until_renewed(server, "k").await;
@@ -31,14 +42,21 @@ async fn a_shared_lock_is_granted_whole_or_not_at_all() {
         for (key, before) in [("k", 2), ("free", 0)] {
             for waits in [false, true] {
                 let request = mode.lock(&manager, key);
-                let request = if waits { request.wait(2 * TIMEOUT) } else { request };
+                let request = if waits {
+                    request.wait(2 * TIMEOUT)
+                } else {
+                    request
+                };
                 match request.acquire().await {
                     Ok(guard) => {
                         assert_eq!(shares(&server, key).await.len(), before + 1);
                         assert!(server.pttl(&redis_key(key)).await > 0, "it never expires");
                         guard.release().await.unwrap();
                     }
-                    Err(error) => assert!(error.to_string().contains("OOM"), "{mode:?}, waits: {waits}: {error}"),
+                    Err(error) => assert!(
+                        error.to_string().contains("OOM"),
+                        "{mode:?}, waits: {waits}: {error}"
+                    ),
                 }
                 assert_eq!(shares(&server, key).await.len(), before);
             }

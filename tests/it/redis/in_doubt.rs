@@ -6,9 +6,17 @@ use super::*;
 #[tokio::test]
 async fn a_retry_recognises_its_own_lock() {
     let (server, link, manager) = proxied().await;
-    let cases = [Plain, Read, Permits(1)].into_iter().flat_map(|mode| [(mode, false), (mode, true)]);
+    let cases = [Plain, Read, Permits(1)]
+        .into_iter()
+        .flat_map(|mode| [(mode, false), (mode, true)]);
     for (round, (mode, waits)) in (1..).zip(cases) {
-        let request = |key| if waits { mode.lock(&manager, key).wait(LONG) } else { mode.lock(&manager, key) };
+        let request = |key| {
+            if waits {
+                mode.lock(&manager, key).wait(LONG)
+            } else {
+                mode.lock(&manager, key)
+            }
+        };
         release(hold(request("loads the script")).await).await;
         let key = format!("key-{round}");
         link.arm(&key, 0, Trip::LoseReply(Duration::ZERO));
@@ -35,7 +43,10 @@ async fn no_lock_is_left(#[case] trip: Trip, #[values(Plain, Read)] mode: Mode) 
     drop(mode.lock(&manager, "k").acquire().await);
     link.tripped(1).await;
     let write = if mode == Plain { "\"set\"" } else { "\"zadd\"" };
-    eventually("the request to arrive", async || monitor.count(&["{k}", write]).await > 0).await;
+    eventually("the request to arrive", async || {
+        monitor.count(&["{k}", write]).await > 0
+    })
+    .await;
     nothing_is_left(&server).await;
 }
 
@@ -52,7 +63,8 @@ async fn two_requests_in_doubt_are_both_undone() {
     nothing_is_left(&server).await;
 }
 
-/// The waiter's release overtakes its heartbeat, and finds a position in the queue or a lock that was handed over.
+/// The waiter's release overtakes its heartbeat, and finds a position in the queue or a lock that
+/// was handed over.
 #[rstest]
 #[tokio::test]
 async fn a_late_heartbeat_is_undone(#[values(false, true)] is_handed_over: bool) {
@@ -77,7 +89,14 @@ async fn a_late_heartbeat_is_undone(#[values(false, true)] is_handed_over: bool)
 async fn a_late_request_does_not_shorten_the_next_lease() {
     let (server, link, manager) = proxied().await;
     link.arm("{k}", 0, Trip::Late(TIMEOUT));
-    drop(manager.lock("k").ttl(Duration::from_millis(200)).wait(Duration::from_millis(1)).acquire().await);
+    drop(
+        manager
+            .lock("k")
+            .ttl(Duration::from_millis(200))
+            .wait(Duration::from_millis(1))
+            .acquire()
+            .await,
+    );
     let _guard = manager.lock("k").wait(LONG).acquire().await.unwrap();
     link.delivered().await;
     assert!(server.pttl(&redis_key("k")).await > 10_000);
@@ -89,14 +108,23 @@ async fn a_result_with_a_late_reply_is_returned() {
     let (_server, link, manager) = proxied().await;
     let pay = |key, trip| {
         let link = &link;
-        manager.lock(key).ttl(10 * TIMEOUT).idempotent(LONG).run(async move {
-            if let Some(trip) = trip {
-                link.arm("{k}", 0, trip);
-            }
-            Ok::<u32, LockError>(7)
-        })
+        manager
+            .lock(key)
+            .ttl(10 * TIMEOUT)
+            .idempotent(LONG)
+            .run(async move {
+                if let Some(trip) = trip {
+                    link.arm("{k}", 0, trip);
+                }
+                Ok::<u32, LockError>(7)
+            })
     };
     pay("loads the scripts", None).await.unwrap();
-    assert_eq!(pay("k", Some(Trip::LateReply(TIMEOUT * 3 / 2))).await.unwrap(), 7);
+    assert_eq!(
+        pay("k", Some(Trip::LateReply(TIMEOUT * 3 / 2)))
+            .await
+            .unwrap(),
+        7
+    );
     link.tripped(1).await;
 }

@@ -23,11 +23,14 @@ pub(super) fn result_of(key: &str) -> String {
 
 /// A fencing token of a server whose clock is some hours ahead.
 pub(crate) fn hours_ahead() -> u64 {
-    let now = std::time::SystemTime::now().duration_since(std::time::UNIX_EPOCH).unwrap();
+    let now = std::time::SystemTime::now()
+        .duration_since(std::time::UNIX_EPOCH)
+        .unwrap();
     u64::try_from((now + Duration::from_secs(6 * 60 * 60)).as_micros()).unwrap()
 }
 
-/// What a server was asked about a lock: the commands that came over the wire, and not those that a script ran.
+/// What a server was asked about a lock: the commands that came over the wire, and not those that a
+/// script ran.
 pub(crate) async fn asked(monitor: &Monitor<'_>, key: &str) -> Vec<String> {
     let mut lines = monitor.lines_with(&[&redis_key(key)]).await;
     lines.retain(|line| !line.contains(" lua]"));
@@ -37,13 +40,19 @@ pub(crate) async fn asked(monitor: &Monitor<'_>, key: &str) -> Vec<String> {
 /// Waits until nothing stands under the lock's key.
 pub(crate) async fn is_freed(server: &Server, key: &str) {
     let name = redis_key(key);
-    eventually(&format!("`{name}` to be freed"), || async { !server.exists(&name).await }).await;
+    eventually(&format!("`{name}` to be freed"), || async {
+        !server.exists(&name).await
+    })
+    .await;
 }
 
 /// Waits until a lock's expiry moves. Fails if the lock is gone.
 pub(super) async fn until_renewed(server: &Server, key: &str) {
     let expiry = async || {
-        let expiry: i64 = server.query(cmd("PEXPIRETIME").arg(redis_key(key))).await.unwrap();
+        let expiry: i64 = server
+            .query(cmd("PEXPIRETIME").arg(redis_key(key)))
+            .await
+            .unwrap();
         assert!(expiry > 0, "`{key}` is gone, or never expires: {expiry}");
         expiry
     };
@@ -53,17 +62,35 @@ pub(super) async fn until_renewed(server: &Server, key: &str) {
 
 pub(super) async fn until_waiters(server: &Server, key: &str, count: u64) {
     let length = cmd("ZCOUNT").arg(queue_of(key)).arg(0).arg("+inf").clone();
-    eventually(&format!("{count} waiters"), async || server.query::<u64>(&length).await.unwrap() == count).await;
+    eventually(&format!("{count} waiters"), async || {
+        server.query::<u64>(&length).await.unwrap() == count
+    })
+    .await;
 }
 
 /// Waits until only fencing counters are left.
 pub(super) async fn nothing_is_left(server: &Server) {
-    eventually("an empty server", async || server.keys().await.iter().all(|key| key.ends_with(":fence"))).await;
+    eventually("an empty server", async || {
+        server
+            .keys()
+            .await
+            .iter()
+            .all(|key| key.ends_with(":fence"))
+    })
+    .await;
 }
 
 /// The unexpired holders of a shared lock. Scores from 1e15 count permits.
 pub(super) async fn shares(server: &Server, key: &str) -> Vec<String> {
-    server.query(cmd("ZRANGEBYSCORE").arg(redis_key(key)).arg(time(server).await).arg("(1e15")).await.unwrap()
+    server
+        .query(
+            cmd("ZRANGEBYSCORE")
+                .arg(redis_key(key))
+                .arg(time(server).await)
+                .arg("(1e15"),
+        )
+        .await
+        .unwrap()
 }
 
 /// The server's clock, in milliseconds.
@@ -75,9 +102,14 @@ pub(super) async fn time(server: &Server) -> i64 {
 /// A number from `INFO`.
 pub(super) async fn statistic(server: &Server, name: &str) -> u64 {
     let info = server.info("default").await.unwrap();
-    info.lines().find_map(|line| line.strip_prefix(name)?.strip_prefix(':')?.parse().ok()).unwrap()
+    info.lines()
+        .find_map(|line| line.strip_prefix(name)?.strip_prefix(':')?.parse().ok())
+        .unwrap()
 }
 
 pub(super) async fn channels(server: &Server) -> Vec<String> {
-    server.query(cmd("PUBSUB").arg("CHANNELS").arg("lock:*")).await.unwrap()
+    server
+        .query(cmd("PUBSUB").arg("CHANNELS").arg("lock:*"))
+        .await
+        .unwrap()
 }

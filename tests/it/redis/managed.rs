@@ -11,16 +11,37 @@ async fn several_keys_work_behind_a_sharded_endpoint() {
     let both = fenced(&["a", "b"]).acquire().await.unwrap();
     for other in ["c", "d", "e", "f"] {
         assert!(fenced(&["b", other]).acquire().await.unwrap_err().is_busy());
-        fenced(&[other]).acquire().await.unwrap().release().await.unwrap();
+        fenced(&[other])
+            .acquire()
+            .await
+            .unwrap()
+            .release()
+            .await
+            .unwrap();
     }
-    let (token, waiter) = (both.lease().fencing_token(), tokio::spawn(fenced(&["a", "c"]).wait(LONG).acquire()));
+    let (token, waiter) = (
+        both.lease().fencing_token(),
+        tokio::spawn(fenced(&["a", "c"]).wait(LONG).acquire()),
+    );
     both.release().await.unwrap();
     assert!(waiter.await.unwrap().unwrap().lease().fencing_token() > token);
 }
 
 #[tokio::test]
 async fn a_command_that_scripts_lack_is_named() {
-    let server = Server::options().directive("rename-command TIME", "CLOCK").start().await;
-    let error = connect(&server.url()).await.lock("k").fencing_token(true).acquire().await.unwrap_err();
-    assert!(!error.is_transient() && error.to_string().contains("`TIME`"), "{error}");
+    let server = Server::options()
+        .directive("rename-command TIME", "CLOCK")
+        .start()
+        .await;
+    let error = connect(&server.url())
+        .await
+        .lock("k")
+        .fencing_token(true)
+        .acquire()
+        .await
+        .unwrap_err();
+    assert!(
+        !error.is_transient() && error.to_string().contains("`TIME`"),
+        "{error}"
+    );
 }

@@ -5,9 +5,14 @@ use super::*;
 /// How often clients have called a command, and how often the server has refused it.
 async fn calls(server: &Server, command: &str) -> (u64, u64) {
     let stats = server.info("commandstats").await.unwrap();
-    let line = stats.lines().find(|line| line.starts_with(&format!("cmdstat_{command}:"))).unwrap_or_default();
+    let line = stats
+        .lines()
+        .find(|line| line.starts_with(&format!("cmdstat_{command}:")))
+        .unwrap_or_default();
     let field = |name: &str| {
-        let value = line.split([':', ',']).find_map(|field| field.strip_prefix(name));
+        let value = line
+            .split([':', ','])
+            .find_map(|field| field.strip_prefix(name));
         value.map_or(0, |value| value.parse().unwrap())
     };
     (field("calls="), field("rejected_calls="))
@@ -16,8 +21,23 @@ async fn calls(server: &Server, command: &str) -> (u64, u64) {
 async fn take_and_free(server: &Server, url: &str) {
     let locks = connect(url).await;
     for _ in 0..3 {
-        locks.lock("k").acquire().await.unwrap().release().await.unwrap();
-        locks.lock("k").wait(LONG).acquire().await.unwrap().release().await.unwrap();
+        locks
+            .lock("k")
+            .acquire()
+            .await
+            .unwrap()
+            .release()
+            .await
+            .unwrap();
+        locks
+            .lock("k")
+            .wait(LONG)
+            .acquire()
+            .await
+            .unwrap()
+            .release()
+            .await
+            .unwrap();
     }
     assert_eq!(server.get(&redis_key("k")).await, None);
 }
@@ -27,7 +47,10 @@ async fn take_and_free(server: &Server, url: &str) {
 #[case::redis_8(Options::default().redis_8())]
 #[tokio::test]
 async fn a_missing_key_pattern_is_named(#[case] options: Options) {
-    let server = options.user("locks on >password ~other:* &* +@all").start().await;
+    let server = options
+        .user("locks on >password ~other:* &* +@all")
+        .start()
+        .await;
     let locks = connect(&format!("redis://locks:password@{}", server.address())).await;
     let error = locks.lock("k").acquire().await.unwrap_err().to_string();
     assert!(error.contains("`~lock:*`"), "{error}");
@@ -41,7 +64,11 @@ async fn a_free_lock_needs_no_script(#[case] options: Options, #[case] command: 
     let server = options.start().await;
     take_and_free(&server, &server.url()).await;
     assert_eq!(calls(&server, command).await, (6, 0));
-    assert_eq!(calls(&server, "evalsha").await, (1, 0), "only `connect` sends one, to check the right to it");
+    assert_eq!(
+        calls(&server, "evalsha").await,
+        (1, 0),
+        "only `connect` sends one, to check the right to it"
+    );
 }
 
 /// A proxy may close a connection over which it gets a command that it doesn't know.
@@ -54,15 +81,32 @@ async fn resp2_sends_no_hello() {
 
 #[tokio::test]
 async fn a_forbidden_command_falls_back_to_the_script() {
-    let user = Options::default().valkey().user("locks on >password ~* &* +@all -delifeq");
+    let user = Options::default()
+        .valkey()
+        .user("locks on >password ~* &* +@all -delifeq");
     let server = user.start().await;
-    take_and_free(&server, &format!("redis://locks:password@{}", server.address())).await;
-    assert_eq!(calls(&server, "delifeq").await, (0, 1), "it is given up after one refusal");
+    take_and_free(
+        &server,
+        &format!("redis://locks:password@{}", server.address()),
+    )
+    .await;
+    assert_eq!(
+        calls(&server, "delifeq").await,
+        (0, 1),
+        "it is given up after one refusal"
+    );
 }
 
 async fn without_lua() -> Server {
-    let server = Server::options().valkey().directive("enable-module-command", "yes").start().await;
-    server.query::<()>(cmd("MODULE").arg("UNLOAD").arg("lua")).await.unwrap();
+    let server = Server::options()
+        .valkey()
+        .directive("enable-module-command", "yes")
+        .start()
+        .await;
+    server
+        .query::<()>(cmd("MODULE").arg("UNLOAD").arg("lua"))
+        .await
+        .unwrap();
     server
 }
 
@@ -71,7 +115,11 @@ async fn missing_lua_is_logged() {
     events::listen();
     let server = without_lua().await;
     connect(&server.url()).await;
-    checks::once(&server, distlock::ServerCheck::Scripts, "load its module for Lua");
+    checks::once(
+        &server,
+        distlock::ServerCheck::Scripts,
+        "load its module for Lua",
+    );
 }
 
 #[tokio::test]
@@ -86,7 +134,10 @@ async fn plain_locks_work_without_lua() {
     call.finished().await.unwrap();
     let guard = soon("the call with retry", retries).await.unwrap().unwrap();
     let error = locks.lock("k").wait(LONG).acquire().await.unwrap_err();
-    assert!(!error.is_transient() && error.to_string().contains("Lua"), "{error}");
+    assert!(
+        !error.is_transient() && error.to_string().contains("Lua"),
+        "{error}"
+    );
     guard.release().await.unwrap();
 }
 
@@ -98,8 +149,14 @@ async fn a_late_request_is_undone_without_lua() {
     let locks = builder.build().await.unwrap();
     link.arm(&redis_key("k"), 0, Trip::Late(TIMEOUT * 3 / 2));
     drop(locks.lock("k").acquire().await);
-    eventually("the late request", async || calls(&server, "set").await.0 > 0).await;
-    eventually("its release", async || !server.exists(&redis_key("k")).await).await;
+    eventually("the late request", async || {
+        calls(&server, "set").await.0 > 0
+    })
+    .await;
+    eventually("its release", async || {
+        !server.exists(&redis_key("k")).await
+    })
+    .await;
 }
 
 #[tokio::test]

@@ -13,7 +13,13 @@ async fn dead_waiters_are_skipped_and_expire() {
     let manager = connect(&server.url()).await;
     let guard = hold(manager.lock("k")).await;
     for _ in 0..5 {
-        tokio::spawn(connect(&link.url()).await.lock("k").wait(FOR_EVER).acquire());
+        tokio::spawn(
+            connect(&link.url())
+                .await
+                .lock("k")
+                .wait(FOR_EVER)
+                .acquire(),
+        );
     }
     until_waiters(&server, "k", 5).await;
     link.blackhole();
@@ -36,7 +42,15 @@ async fn readers_overtake_a_dead_writer() {
 }
 
 async fn enqueue(server: &Server, score: &str, place: &str) {
-    server.query::<()>(cmd("ZADD").arg(format!("{}:line", redis_key("k"))).arg(score).arg(place)).await.unwrap();
+    server
+        .query::<()>(
+            cmd("ZADD")
+                .arg(format!("{}:line", redis_key("k")))
+                .arg(score)
+                .arg(place),
+        )
+        .await
+        .unwrap();
 }
 
 #[tokio::test]
@@ -48,16 +62,30 @@ async fn malformed_entries_are_skipped() {
         let (seconds, _): (i64, i64) = server.query(&cmd("TIME")).await.unwrap();
         for place in places {
             // As if it were alive.
-            let score = if place.starts_with('s') { -1_000 * seconds - 900 } else { 5 };
+            let score = if place.starts_with('s') {
+                -1_000 * seconds - 900
+            } else {
+                5
+            };
             enqueue(&server, &score.to_string(), place).await;
         }
         let waiting = tokio::spawn(waiter.lock("k").wait(LONG).acquire());
         eventually("the waiter to ask", || async {
-            server.query::<u64>(cmd("ZCARD").arg(format!("{}:line", redis_key("k")))).await.unwrap() >= 3
+            server
+                .query::<u64>(cmd("ZCARD").arg(format!("{}:line", redis_key("k"))))
+                .await
+                .unwrap()
+                >= 3
         })
         .await;
         guard.release().await.unwrap();
-        soon("the waiter", waiting).await.unwrap().unwrap().release().await.unwrap();
+        soon("the waiter", waiting)
+            .await
+            .unwrap()
+            .unwrap()
+            .release()
+            .await
+            .unwrap();
         server.del(&format!("{}:line", redis_key("k"))).await;
     }
 }
@@ -67,8 +95,15 @@ async fn malformed_entries_are_skipped() {
 async fn waiters_survive(#[values("closed connections", "a restart without data")] fault: &str) {
     let server = Server::start().await;
     let guard = hold(connect(&server.url()).await.lock("k")).await;
-    let waiters = [waiter(&connect(&server.url()).await), waiter(&connect(&server.url()).await)];
-    let subscribed = || eventually("the subscriptions", async || channels(&server).await.len() == 2);
+    let waiters = [
+        waiter(&connect(&server.url()).await),
+        waiter(&connect(&server.url()).await),
+    ];
+    let subscribed = || {
+        eventually("the subscriptions", async || {
+            channels(&server).await.len() == 2
+        })
+    };
     subscribed().await;
     if fault == "closed connections" {
         server.kill_clients("pubsub").await;

@@ -10,7 +10,11 @@ async fn a_closed_idle_connection_costs_no_request(
     #[values(0, 1)] acks: u32,
 ) {
     let servers = followed(acks as usize, Server::options()).await;
-    let manager = builder(format!("{}{query}", servers[0].url())).replica_acks(acks).build().await.unwrap();
+    let manager = builder(format!("{}{query}", servers[0].url()))
+        .replica_acks(acks)
+        .build()
+        .await
+        .unwrap();
     for _ in 0..3 {
         assert!(servers[0].kill_clients("normal").await > 0);
         let guard = manager.lock("k").acquire().await.unwrap();
@@ -24,7 +28,11 @@ async fn a_closed_idle_connection_costs_no_request(
 async fn a_stuck_handshake_costs_no_lease() {
     let server = Server::start().await;
     let link = Proxy::start(&server).await;
-    let manager = builder(link.url()).command_timeout(TIMEOUT).build().await.unwrap();
+    let manager = builder(link.url())
+        .command_timeout(TIMEOUT)
+        .build()
+        .await
+        .unwrap();
     let _guard = hold(manager.lock("k").ttl(2 * SHORT)).await;
     link.arm("hello", 0, Trip::Silence);
     link.reset();
@@ -38,7 +46,10 @@ async fn cancelled_calls_do_not_cancel_a_reconnect() {
     link.reset();
     eventually("a call over a new connection", async || {
         link.arm("hello", 0, Trip::Late(TIMEOUT * 3 / 5));
-        matches!(tokio::time::timeout(TIMEOUT * 2 / 5, manager.lock("k").acquire()).await, Ok(Ok(_)))
+        matches!(
+            tokio::time::timeout(TIMEOUT * 2 / 5, manager.lock("k").acquire()).await,
+            Ok(Ok(_))
+        )
     })
     .await;
 }
@@ -50,14 +61,27 @@ async fn one_failed_connect_does_not_use_up_all_retries() {
     link.arm("hello", 0, Trip::Reset);
     link.reset();
     let backoff = Backoff::new(Duration::from_millis(4), Duration::from_millis(4)).unwrap();
-    drop(manager.lock("k").retry(3).backoff(backoff).acquire().await.unwrap());
+    drop(
+        manager
+            .lock("k")
+            .retry(3)
+            .backoff(backoff)
+            .acquire()
+            .await
+            .unwrap(),
+    );
 }
 
 #[tokio::test]
 async fn a_release_does_not_wait_for_the_connect_timeout() {
     let server = Server::start().await;
     let link = Proxy::start(&server).await;
-    let manager = builder(link.url()).connect_timeout(FOR_EVER).command_timeout(TIMEOUT).build().await.unwrap();
+    let manager = builder(link.url())
+        .connect_timeout(FOR_EVER)
+        .command_timeout(TIMEOUT)
+        .build()
+        .await
+        .unwrap();
     let call = Call::holding_to_return(&manager, "k", FOR_EVER, Ok(7)).await;
     link.blackhole();
     link.reset();
@@ -98,23 +122,38 @@ async fn a_demoted_server_gets_no_connection_storm() {
     let made = server.connections_received().await - before;
     let seconds = begin.elapsed().as_secs() + 1;
     // A server that refuses is asked at most every 25 ms.
-    assert!(made < 40 * seconds, "{made} connections in {seconds} s, for {calls} calls of 4 attempts");
+    assert!(
+        made < 40 * seconds,
+        "{made} connections in {seconds} s, for {calls} calls of 4 attempts"
+    );
 }
 
 #[tokio::test]
 async fn restarts_keep_the_login_and_the_database() {
-    let server = Server::options().user(&format!("{} +select", acl::documented_acl())).start().await;
+    let server = Server::options()
+        .user(&format!("{} +select", acl::documented_acl()))
+        .start()
+        .await;
     let manager = connect(&format!("{}/3", acl::url(&server))).await;
     for _ in 0..3 {
         server.restart().await;
         let _guards = join_all((0..50).map(|key| hold(manager.lock(key.to_string())))).await;
-        assert!(server.connections_received().await < 25, "the calls share a connection");
-        assert!(server.info("keyspace").await.unwrap().contains("db3:keys=50,"));
+        assert!(
+            server.connections_received().await < 25,
+            "the calls share a connection"
+        );
+        assert!(
+            server
+                .info("keyspace")
+                .await
+                .unwrap()
+                .contains("db3:keys=50,")
+        );
     }
 }
 
-/// A failover as a managed Redis makes it: the primary becomes a replica with its connections open, and the name leads to
-/// the replica that was promoted, which has the lock.
+/// A failover as a managed Redis makes it: the primary becomes a replica with its connections open,
+/// and the name leads to the replica that was promoted, which has the lock.
 #[tokio::test]
 async fn a_lease_follows_a_dns_failover() {
     let (old, new) = (Server::start().await, Server::start().await);
@@ -126,8 +165,17 @@ async fn a_lease_follows_a_dns_failover() {
     name.lead_to(&new);
     old.readonly().await;
     until_renewed(&new, "k").await;
-    let guard = manager.lock("another").retry(100).backoff(brisk()).acquire().await.unwrap();
-    assert!(new.exists(&redis_key("another")).await, "a lock was taken elsewhere");
+    let guard = manager
+        .lock("another")
+        .retry(100)
+        .backoff(brisk())
+        .acquire()
+        .await
+        .unwrap();
+    assert!(
+        new.exists(&redis_key("another")).await,
+        "a lock was taken elsewhere"
+    );
     guard.release().await.unwrap();
     call.finished().await.unwrap();
     assert!(!new.exists(&redis_key("k")).await);

@@ -21,7 +21,10 @@ enum Fault {
 impl Five {
     async fn start() -> Five {
         let servers = join_all((0..5).map(|_| Server::start())).await;
-        Five { links: join_all(servers.iter().map(Proxy::start)).await, servers }
+        Five {
+            links: join_all(servers.iter().map(Proxy::start)).await,
+            servers,
+        }
     }
 
     fn fail(&self, fault: Fault, count: usize) {
@@ -46,20 +49,35 @@ impl Five {
 }
 
 async fn over(links: &[Proxy]) -> LockManager {
-    patient().redlock(links.iter().map(Proxy::url)).build().await.unwrap()
+    patient()
+        .redlock(links.iter().map(Proxy::url))
+        .build()
+        .await
+        .unwrap()
 }
 
 /// Which servers have a lock.
 async fn places(servers: &[Server], key: &str) -> Vec<bool> {
-    join_all(servers.iter().map(async |server| server.exists(&redis_key(key)).await)).await
+    join_all(
+        servers
+            .iter()
+            .map(async |server| server.exists(&redis_key(key)).await),
+    )
+    .await
 }
 
 async fn until_on_all(servers: &[Server], key: &str) {
-    eventually("all to have it", || async { places(servers, key).await.iter().all(|stands| *stands) }).await;
+    eventually("all to have it", || async {
+        places(servers, key).await.iter().all(|stands| *stands)
+    })
+    .await;
 }
 
 async fn is_free(servers: &[Server], key: &str) {
-    eventually("nothing to be left", || async { !places(servers, key).await.contains(&true) }).await;
+    eventually("nothing to be left", || async {
+        !places(servers, key).await.contains(&true)
+    })
+    .await;
 }
 
 /// The timeouts outlast the test, so nobody waits for the minority.
@@ -69,8 +87,12 @@ async fn a_failed_minority_costs_only_its_votes(
     #[values(Fault::Dead, Fault::Frozen, Fault::LostAnswers)] fault: Fault,
 ) {
     let five = Five::start().await;
-    let builder =
-        || patient().redlock(five.links.iter().map(Proxy::url)).connect_timeout(FOR_EVER).command_timeout(FOR_EVER);
+    let builder = || {
+        patient()
+            .redlock(five.links.iter().map(Proxy::url))
+            .connect_timeout(FOR_EVER)
+            .command_timeout(FOR_EVER)
+    };
     let manager = builder().ttl(10 * FOR_EVER).build().await.unwrap();
     let guard = hold(manager.lock("held").ttl(SHORT)).await;
     until_on_all(&five.servers, "held").await;
@@ -91,12 +113,23 @@ async fn a_failed_majority_grants_and_keeps_nothing(
     #[values(Fault::Dead, Fault::Frozen, Fault::LostAnswers)] fault: Fault,
 ) {
     let five = Five::start().await;
-    let hosts = five.links.iter().map(Proxy::address).collect::<Vec<_>>().join(",");
+    let hosts = five
+        .links
+        .iter()
+        .map(Proxy::address)
+        .collect::<Vec<_>>()
+        .join(",");
     let manager = impatient(&format!("redlock://{hosts}/0")).await;
-    let (held, ending) = (Call::holding(&manager, "held", SHORT).await, hold(manager.lock("ending")).await);
+    let (held, ending) = (
+        Call::holding(&manager, "held", SHORT).await,
+        hold(manager.lock("ending")).await,
+    );
     five.fail(fault, 3);
     let error = manager.lock("k").retry(1).acquire().await.unwrap_err();
-    assert!(error.is_transient() && error.to_string().contains("of 5 servers 3 are needed"), "{error}");
+    assert!(
+        error.is_transient() && error.to_string().contains("of 5 servers 3 are needed"),
+        "{error}"
+    );
     assert!(ending.release().await.unwrap_err().is_transient());
     assert_eq!(held.ended().await.unwrap_err().lost(), LostReason::Expired);
     five.recover(fault, 3).await;
@@ -122,12 +155,19 @@ async fn four_servers_need_three_votes_and_warn() {
     events::listen();
     let five = Five::start().await;
     let manager = over(&five.links[..4]).await;
-    assert!(events::seen_with(Level::WARN, "4").concat().contains(r#""servers": "4""#));
+    assert!(
+        events::seen_with(Level::WARN, "4")
+            .concat()
+            .contains(r#""servers": "4""#)
+    );
     five.fail(Fault::Dead, 1);
     cycle(&manager, "k").await;
     five.fail(Fault::Dead, 2);
     let error = manager.lock("k").acquire().await.unwrap_err();
-    assert!(error.is_transient() && error.to_string().contains("of 4 servers 3 are needed"), "{error}");
+    assert!(
+        error.is_transient() && error.to_string().contains("of 4 servers 3 are needed"),
+        "{error}"
+    );
 }
 
 #[tokio::test]
@@ -138,22 +178,51 @@ async fn a_lost_lock_is_released_on_the_minority() {
     for server in &five.servers[..3] {
         server.set_for(&redis_key("k"), ANOTHER, FOR_EVER).await;
     }
-    assert_eq!(soon("the loss", guard.lease().lost()).await, LostReason::Gone);
+    assert_eq!(
+        soon("the loss", guard.lease().lost()).await,
+        LostReason::Gone
+    );
     drop(guard);
-    eventually("the release", async || five.servers[4].calls().await.contains_key("del")).await;
+    eventually("the release", async || {
+        five.servers[4].calls().await.contains_key("del")
+    })
+    .await;
 }
 
 #[tokio::test]
 async fn too_few_or_duplicate_servers_are_refused() {
     let refused = async |urls: &[&str]| {
-        let error = patient().redlock(urls.iter().copied()).build().await.unwrap_err();
-        assert!(matches!(error, LockError::InvalidOption { .. }), "{error:?}");
+        let error = patient()
+            .redlock(urls.iter().copied())
+            .build()
+            .await
+            .unwrap_err();
+        assert!(
+            matches!(error, LockError::InvalidOption { .. }),
+            "{error:?}"
+        );
         error.to_string()
     };
     assert!(refused(&[]).await.contains("at least three"));
-    assert!(refused(&["redis://a", "redis://b"]).await.contains("at least three"));
-    assert!(refused(&["redis://a", "redis://b", "redis://a"]).await.contains("stands there twice"));
-    assert!(refused(&["redis://a", "redis://b", "redis://A"]).await.contains("stands there twice"));
-    let error = builder("redlock://a,b").build().await.unwrap_err().to_string();
+    assert!(
+        refused(&["redis://a", "redis://b"])
+            .await
+            .contains("at least three")
+    );
+    assert!(
+        refused(&["redis://a", "redis://b", "redis://a"])
+            .await
+            .contains("stands there twice")
+    );
+    assert!(
+        refused(&["redis://a", "redis://b", "redis://A"])
+            .await
+            .contains("stands there twice")
+    );
+    let error = builder("redlock://a,b")
+        .build()
+        .await
+        .unwrap_err()
+        .to_string();
     assert!(error.contains("at least three"), "{error}");
 }

@@ -30,20 +30,34 @@ async fn a_failed_renewal_is_retried(#[case] trip: Trip) {
 async fn a_batch_is_one_script_with_a_ttl_and_an_answer_per_lock() {
     let server = Server::start().await;
     let manager = connect(&server.url()).await;
-    let (mut guards, longer) = tokio::join!(take(&manager, "k", SHORT), take(&manager, "l", SHORT + SHORT / 100));
+    let (mut guards, longer) = tokio::join!(
+        take(&manager, "k", SHORT),
+        take(&manager, "l", SHORT + SHORT / 100)
+    );
     let monitor = server.monitor().await;
     server.del(&redis_key("k0")).await;
     server.del(&redis_key("k1")).await;
-    server.query::<()>(cmd("HSET").arg(redis_key("k1")).arg("field").arg("value")).await.unwrap();
+    server
+        .query::<()>(cmd("HSET").arg(redis_key("k1")).arg("field").arg("value"))
+        .await
+        .unwrap();
     for guard in guards.drain(..2) {
-        assert_eq!(soon("the loss", guard.lease().lost()).await, LostReason::Gone);
+        assert_eq!(
+            soon("the loss", guard.lease().lost()).await,
+            LostReason::Gone
+        );
     }
     guards.extend(longer);
     assert_renewed(&guards).await;
     assert!(monitor.count(&["evalsha"]).await * 2 < monitor.count(&["\"pexpire\""]).await);
     for guard in &guards {
-        let renewals = monitor.lines_with(&["\"pexpire\"", &redis_key(guard.lease().key())]).await;
-        assert!(renewals[0].contains(&format!("\"{}\"", guard.ttl().as_millis())), "{renewals:?}");
+        let renewals = monitor
+            .lines_with(&["\"pexpire\"", &redis_key(guard.lease().key())])
+            .await;
+        assert!(
+            renewals[0].contains(&format!("\"{}\"", guard.ttl().as_millis())),
+            "{renewals:?}"
+        );
     }
 }
 
@@ -61,8 +75,12 @@ async fn a_blocking_closure_keeps_its_lock_renewed() {
 async fn a_forbidden_key_does_not_fail_its_batch() {
     let server = Server::start().await;
     let manager = connect(&server.url()).await;
-    let (_forbidden, guards) = tokio::join!(take(&manager, "other", SHORT), take(&manager, "k", SHORT));
-    server.query::<()>(cmd("ACL").arg(&["SETUSER", "default", "resetkeys", "~lock:{k*"])).await.unwrap();
+    let (_forbidden, guards) =
+        tokio::join!(take(&manager, "other", SHORT), take(&manager, "k", SHORT));
+    server
+        .query::<()>(cmd("ACL").arg(&["SETUSER", "default", "resetkeys", "~lock:{k*"]))
+        .await
+        .unwrap();
     assert_renewed(&guards).await;
 }
 
@@ -70,10 +88,22 @@ async fn a_forbidden_key_does_not_fail_its_batch() {
 async fn a_forbidden_command_is_no_loss() {
     let server = Server::start().await;
     let guards = take(&connect(&server.url()).await, "k", SHORT).await;
-    server.query::<()>(cmd("ACL").arg(&["SETUSER", "default", "-get"])).await.unwrap();
-    let refused = async || !server.query::<Vec<redis::Value>>(cmd("ACL").arg("LOG")).await.unwrap().is_empty();
+    server
+        .query::<()>(cmd("ACL").arg(&["SETUSER", "default", "-get"]))
+        .await
+        .unwrap();
+    let refused = async || {
+        !server
+            .query::<Vec<redis::Value>>(cmd("ACL").arg("LOG"))
+            .await
+            .unwrap()
+            .is_empty()
+    };
     eventually("a refused renewal", refused).await;
-    server.query::<()>(cmd("ACL").arg(&["SETUSER", "default", "+get"])).await.unwrap();
+    server
+        .query::<()>(cmd("ACL").arg(&["SETUSER", "default", "+get"]))
+        .await
+        .unwrap();
     assert_renewed(&guards).await;
 }
 
@@ -88,10 +118,16 @@ async fn crossslot_splits_the_batch() {
 async fn a_restart_without_data_loses_all_locks() {
     let server = Server::start().await;
     let manager = connect(&server.url()).await;
-    let guards = join_all(Mode::ALL.map(|mode| hold(mode.lock(&manager, &format!("{mode:?}")).ttl(2 * SHORT)))).await;
+    let guards = join_all(
+        Mode::ALL.map(|mode| hold(mode.lock(&manager, &format!("{mode:?}")).ttl(2 * SHORT))),
+    )
+    .await;
     server.restart().await;
     for guard in &guards {
-        assert_eq!(soon("the loss", guard.lease().lost()).await, LostReason::Gone);
+        assert_eq!(
+            soon("the loss", guard.lease().lost()).await,
+            LostReason::Gone
+        );
     }
     assert_eq!(server.dbsize().await, 0, "a lost lock was taken again");
 }

@@ -3,7 +3,11 @@
 use super::*;
 
 async fn with_a_replica() -> (Server, Server) {
-    let [primary, replica] = followed(1, Server::options()).await.try_into().ok().unwrap();
+    let [primary, replica] = followed(1, Server::options())
+        .await
+        .try_into()
+        .ok()
+        .unwrap();
     (primary, replica)
 }
 
@@ -20,14 +24,27 @@ async fn waits(server: &Server) -> u64 {
 fn passes_and_says(error: &LockError, parts: &[&str]) {
     let text = error.to_string();
     assert!(error.is_transient(), "it passes: {text}");
-    assert!(parts.iter().all(|part| text.contains(part)), "{parts:?}? {text}");
+    assert!(
+        parts.iter().all(|part| text.contains(part)),
+        "{parts:?}? {text}"
+    );
 }
 
 /// Returns when the primary waits for its replica, as it goes on doing.
-async fn stuck(primary: &Server, manager: &LockManager, key: &str) -> JoinHandle<Result<(), LockError>> {
+async fn stuck(
+    primary: &Server,
+    manager: &LockManager,
+    key: &str,
+) -> JoinHandle<Result<(), LockError>> {
     let request = manager.lock(key);
     let call = tokio::spawn(async move { request.acquire().await?.release().await });
-    let blocked = || async { primary.info("clients").await.unwrap().contains("blocked_clients:1\r") };
+    let blocked = || async {
+        primary
+            .info("clients")
+            .await
+            .unwrap()
+            .contains("blocked_clients:1\r")
+    };
     eventually("the server to wait", blocked).await;
     call
 }
@@ -39,7 +56,11 @@ async fn locks_and_results_are_on_the_replica() {
     assert_eq!(waits(&primary).await, 0, "nobody asked for it");
     let manager = acks(&primary.url(), 1).build().await.unwrap();
     for (count, mode) in (1..).zip(Mode::ALL) {
-        let guard = mode.of(manager.lock_all(["a", "b", "c"])).acquire().await.unwrap();
+        let guard = mode
+            .of(manager.lock_all(["a", "b", "c"]))
+            .acquire()
+            .await
+            .unwrap();
         assert_eq!((waits(&primary).await, replica.dbsize().await), (count, 3));
         guard.release().await.unwrap();
     }
@@ -52,14 +73,35 @@ async fn locks_and_results_are_on_the_replica() {
 #[case::dead(Server::kill, 1, "0 of 1 replicas")]
 #[case::too_few(Server::thaw, 2, "1 of 2 replicas")]
 #[tokio::test]
-async fn an_unconfirmed_lock_is_released(#[case] fault: fn(&Server), #[case] needed: u32, #[case] text: &str) {
+async fn an_unconfirmed_lock_is_released(
+    #[case] fault: fn(&Server),
+    #[case] needed: u32,
+    #[case] text: &str,
+) {
     let (primary, replica) = with_a_replica().await;
-    let manager = acks(&primary.url(), needed).command_timeout(TIMEOUT).build().await.unwrap();
+    let manager = acks(&primary.url(), needed)
+        .command_timeout(TIMEOUT)
+        .build()
+        .await
+        .unwrap();
     fault(&replica);
     // A slow primary doesn't say in time how many replicas have answered.
-    eventually(text, async || manager.lock("k").acquire().await.unwrap_err().to_string().contains(text)).await;
+    eventually(text, async || {
+        manager
+            .lock("k")
+            .acquire()
+            .await
+            .unwrap_err()
+            .to_string()
+            .contains(text)
+    })
+    .await;
     let reader = hold(Read.lock(&connect(&primary.url()).await, "r")).await;
-    for request in [manager.lock_all(["a", "b"]), manager.lock("w").wait(2 * TIMEOUT), Read.lock(&manager, "r")] {
+    for request in [
+        manager.lock_all(["a", "b"]),
+        manager.lock("w").wait(2 * TIMEOUT),
+        Read.lock(&manager, "r"),
+    ] {
         passes_and_says(&request.acquire().await.unwrap_err(), &[]);
     }
     reader.release().await.unwrap();
@@ -69,7 +111,11 @@ async fn an_unconfirmed_lock_is_released(#[case] fault: fn(&Server), #[case] nee
 #[tokio::test]
 async fn a_pending_wait_blocks_no_other_request() {
     let (primary, replica) = with_a_replica().await;
-    let manager = acks(&primary.url(), 1).command_timeout(LONG).build().await.unwrap();
+    let manager = acks(&primary.url(), 1)
+        .command_timeout(LONG)
+        .build()
+        .await
+        .unwrap();
     let call = Call::holding(&manager, "renewed", SHORT).await;
     let released = manager.lock("released").acquire().await.unwrap();
     replica.freeze();
@@ -87,7 +133,11 @@ async fn a_pending_wait_blocks_no_other_request() {
 #[tokio::test]
 async fn a_cancelled_call_leaves_no_lock() {
     let (primary, replica) = with_a_replica().await;
-    let manager = acks(&primary.url(), 1).command_timeout(LONG).build().await.unwrap();
+    let manager = acks(&primary.url(), 1)
+        .command_timeout(LONG)
+        .build()
+        .await
+        .unwrap();
     warm_up(&manager).await;
     replica.freeze();
     let call = stuck(&primary, &manager, "k").await;
@@ -102,9 +152,23 @@ async fn a_lost_confirmation_is_retried() {
     let link = Proxy::start(&primary).await;
     let manager = acks(&link.url(), 1).build().await.unwrap();
     for trip in [Trip::LoseReply(Duration::ZERO), Trip::Reset] {
-        manager.lock("k").acquire().await.unwrap().release().await.unwrap();
+        manager
+            .lock("k")
+            .acquire()
+            .await
+            .unwrap()
+            .release()
+            .await
+            .unwrap();
         link.arm("WAIT", 0, trip);
-        manager.lock("k").acquire().await.unwrap().release().await.unwrap();
+        manager
+            .lock("k")
+            .acquire()
+            .await
+            .unwrap()
+            .release()
+            .await
+            .unwrap();
         is_freed(&primary, "k").await;
     }
 }
@@ -112,7 +176,11 @@ async fn a_lost_confirmation_is_retried() {
 #[tokio::test]
 async fn a_handed_over_lock_is_confirmed() {
     let (primary, replica) = with_a_replica().await;
-    let manager = || acks(&primary.url(), 1).command_timeout(Duration::from_secs(1)).build();
+    let manager = || {
+        acks(&primary.url(), 1)
+            .command_timeout(Duration::from_secs(1))
+            .build()
+    };
     let (holder, waiter) = (manager().await.unwrap(), manager().await.unwrap());
     let held = hold(holder.lock("k")).await;
     let waiting = tokio::spawn(waiter.lock("k").wait(LONG).acquire());
@@ -120,7 +188,10 @@ async fn a_handed_over_lock_is_confirmed() {
     replica.freeze();
     let before = waits(&primary).await;
     drop(held);
-    eventually("two turns in vain", || async { waits(&primary).await >= before + 2 }).await;
+    eventually("two turns in vain", || async {
+        waits(&primary).await >= before + 2
+    })
+    .await;
     assert!(!waiting.is_finished());
     replica.thaw();
     let guard = soon("the waiter", waiting).await.unwrap().unwrap();
@@ -133,7 +204,11 @@ async fn a_handed_over_lock_is_confirmed() {
 #[tokio::test]
 async fn concurrent_locks_share_a_confirmation() {
     let (primary, replica) = with_a_replica().await;
-    let manager = acks(&primary.url(), 1).command_timeout(LONG).build().await.unwrap();
+    let manager = acks(&primary.url(), 1)
+        .command_timeout(LONG)
+        .build()
+        .await
+        .unwrap();
     replica.freeze();
     let first = stuck(&primary, &manager, "first").await;
     let before = waits(&primary).await;
@@ -143,7 +218,10 @@ async fn concurrent_locks_share_a_confirmation() {
             tokio::spawn(async move { request.acquire().await })
         })
         .collect();
-    eventually("all to be granted", || async { primary.dbsize().await == 101 }).await;
+    eventually("all to be granted", || async {
+        primary.dbsize().await == 101
+    })
+    .await;
     // One of them is given up, and nobody waits for it.
     many[50].abort();
     replica.thaw();
@@ -163,7 +241,13 @@ async fn concurrent_locks_share_a_confirmation() {
 #[tokio::test]
 async fn an_unconfirmed_result_keeps_its_lock_and_is_not_replayed() {
     let (primary, replica) = with_a_replica().await;
-    let manager = async || acks(&primary.url(), 1).command_timeout(TIMEOUT).build().await.unwrap();
+    let manager = async || {
+        acks(&primary.url(), 1)
+            .command_timeout(TIMEOUT)
+            .build()
+            .await
+            .unwrap()
+    };
     let (locks, other) = (manager().await, manager().await);
     let paid = locks.lock("k").wait(LONG).idempotent(FOR_EVER).run(async {
         replica.freeze();
@@ -171,7 +255,10 @@ async fn an_unconfirmed_result_keeps_its_lock_and_is_not_replayed() {
     });
     assert_eq!(paid.await.unwrap(), 7);
     eventually("the result", async || primary.exists(&result_of("k")).await).await;
-    passes_and_says(&pay(other.lock("k"), 8).await.unwrap_err(), &[&primary.address()]);
+    passes_and_says(
+        &pay(other.lock("k"), 8).await.unwrap_err(),
+        &[&primary.address()],
+    );
     assert!(primary.exists(&redis_key("k")).await);
     replica.thaw();
     assert_eq!(pay(other.lock("k").wait(LONG), 8).await.unwrap(), 7);
@@ -185,7 +272,13 @@ async fn confirmed_locks_and_results_survive_a_failover() {
     let manager = acks(&guarded.url(), 1).build().await.unwrap();
     let _guard = hold(manager.lock("k")).await;
     pay(manager.lock("paid"), 1).await.unwrap();
-    assert!(guarded.fall(Fall::Killed).await.exists(&redis_key("k")).await);
+    assert!(
+        guarded
+            .fall(Fall::Killed)
+            .await
+            .exists(&redis_key("k"))
+            .await
+    );
     assert_eq!(pay(manager.lock("paid").wait(LONG), 2).await.unwrap(), 1);
 }
 
@@ -197,10 +290,24 @@ async fn conformance() {
 
 #[tokio::test]
 async fn other_stores_refuse_the_setting() {
-    let builders = [acks("memory://", 1), LockManager::builder().store(MemoryStore::new()).replica_acks(1)];
+    let builders = [
+        acks("memory://", 1),
+        LockManager::builder()
+            .store(MemoryStore::new())
+            .replica_acks(1),
+    ];
     for builder in builders {
         let error = builder.build().await.unwrap_err();
-        assert!(matches!(error, LockError::InvalidOption { option: "replica_acks", .. }), "{error:?}");
+        assert!(
+            matches!(
+                error,
+                LockError::InvalidOption {
+                    option: "replica_acks",
+                    ..
+                }
+            ),
+            "{error:?}"
+        );
     }
     acks("memory://", 0).build().await.unwrap();
 }

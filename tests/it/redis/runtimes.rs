@@ -18,7 +18,12 @@ async fn a_call_on_an_ended_runtime_blocks_nobody() {
     let manager = connect(&server.url()).await;
     let request = manager.lock("k");
     on_thread(|| {
-        let handle = Builder::new_current_thread().enable_all().build().unwrap().handle().clone();
+        let handle = Builder::new_current_thread()
+            .enable_all()
+            .build()
+            .unwrap()
+            .handle()
+            .clone();
         let _inside = handle.enter();
         assert!(!matches!(request.acquire().now_or_never(), Some(Ok(_))));
     })
@@ -33,7 +38,11 @@ async fn a_call_dropped_on_an_idle_runtime_is_released() {
         let idle = Builder::new_current_thread().enable_all().build().unwrap();
         link.arm("{k}", 0, Trip::LateReply(FOR_EVER));
         idle.block_on(
-            futures_util::future::select(Box::pin(hold(manager.lock("k"))), Box::pin(link.tripped(1))).map(drop),
+            futures_util::future::select(
+                Box::pin(hold(manager.lock("k"))),
+                Box::pin(link.tripped(1)),
+            )
+            .map(drop),
         );
         (idle, link)
     })
@@ -49,7 +58,11 @@ async fn concurrent_first_calls_share_a_connection() {
     let manager = connect(&link.url()).await;
     for _ in 0..20 {
         let (before, barrier) = (link.connections(), Arc::new(std::sync::Barrier::new(8)));
-        let runtime = Builder::new_multi_thread().worker_threads(8).enable_all().build().unwrap();
+        let runtime = Builder::new_multi_thread()
+            .worker_threads(8)
+            .enable_all()
+            .build()
+            .unwrap();
         let calls = (0..8).map(|key| {
             let (request, barrier) = (manager.lock(key.to_string()), barrier.clone());
             runtime.spawn(async move {
@@ -59,7 +72,10 @@ async fn concurrent_first_calls_share_a_connection() {
         });
         let outcomes = join_all(calls).await;
         runtime.shutdown_background();
-        assert!(outcomes.iter().all(|outcome| matches!(outcome, Ok(Ok(())))), "{outcomes:?}");
+        assert!(
+            outcomes.iter().all(|outcome| matches!(outcome, Ok(Ok(())))),
+            "{outcomes:?}"
+        );
         assert_eq!(link.connections(), before + 1);
     }
 }
@@ -71,7 +87,11 @@ async fn ended_runtimes_leave_no_connection_or_lock() {
     for round in 0..200 {
         let theirs = manager.clone();
         on_thread(move || {
-            let runtime = Builder::new_multi_thread().worker_threads(2).enable_all().build().unwrap();
+            let runtime = Builder::new_multi_thread()
+                .worker_threads(2)
+                .enable_all()
+                .build()
+                .unwrap();
             for number in 0..4 {
                 let request = theirs.lock(format!("{round}/{number}"));
                 runtime.spawn(async move { drop(request.acquire().await) });
@@ -81,7 +101,9 @@ async fn ended_runtimes_leave_no_connection_or_lock() {
         .await;
     }
 
-    eventually("all but three connections to be closed", async || statistic(&server, "connected_clients").await <= 3)
-        .await;
+    eventually("all but three connections to be closed", async || {
+        statistic(&server, "connected_clients").await <= 3
+    })
+    .await;
     eventually("all keys to be freed", async || server.dbsize().await == 0).await;
 }

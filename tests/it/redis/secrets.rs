@@ -40,14 +40,23 @@ fn brief(url: &str) -> LockManagerBuilder {
 async fn fails(what: &str, url: &str) -> String {
     let builder = brief(url);
     shows_nothing(what, &builder);
-    let text = all_of(&builder.build().await.err().unwrap_or_else(|| panic!("{what}: it connects")));
+    let text = all_of(
+        &builder
+            .build()
+            .await
+            .err()
+            .unwrap_or_else(|| panic!("{what}: it connects")),
+    );
     is_kept(what, &text);
     text
 }
 
 /// One with a user who has that password and all rights.
 async fn server() -> Server {
-    Server::options().user(&format!("holder on >{PASSWORD} ~* &* +@all")).start().await
+    Server::options()
+        .user(&format!("holder on >{PASSWORD} ~* &* +@all"))
+        .start()
+        .await
 }
 
 /// Something that answers in no protocol of Redis.
@@ -56,7 +65,9 @@ async fn stranger() -> String {
     let address = listener.local_addr().unwrap().to_string();
     tokio::spawn(async move {
         while let Ok((mut client, _)) = listener.accept().await {
-            tokio::spawn(async move { client.write_all(b"HTTP/1.1 400 Bad Request\r\n\r\n").await });
+            tokio::spawn(
+                async move { client.write_all(b"HTTP/1.1 400 Bad Request\r\n\r\n").await },
+            );
         }
     });
     address
@@ -72,7 +83,10 @@ async fn a_leak_would_be_noticed() {
 
 fn nothing_was_told() {
     let leaks = events::leaks();
-    let leaks: Vec<_> = leaks.iter().filter(|leak| !leak.contains("this is")).collect();
+    let leaks: Vec<_> = leaks
+        .iter()
+        .filter(|leak| !leak.contains("this is"))
+        .collect();
     assert!(leaks.is_empty(), "the log has a password: {leaks:?}");
 }
 
@@ -83,18 +97,58 @@ async fn in_connection_errors() {
     let (at, closed) = (server.address(), free_port());
     let frozen = Server::start().await;
     frozen.freeze();
-    let told = fails("a wrong password", &format!("redis://holder:{ENCODED}x@{at}")).await;
+    let told = fails(
+        "a wrong password",
+        &format!("redis://holder:{ENCODED}x@{at}"),
+    )
+    .await;
     assert!(told.contains("WRONGPASS"), "{told}");
-    fails("a user that there is not", &format!("redis://nobody:{ENCODED}@{at}")).await;
-    fails("no such database", &format!("redis://holder:{ENCODED}@{at}/99")).await;
-    fails("a refused connection", &format!("redis://u:{ENCODED}@127.0.0.1:{closed}")).await;
-    fails("a silent server", &format!("redis://u:{ENCODED}@{}", frozen.address())).await;
-    fails("a name that nobody has", &format!("redis://u:{ENCODED}@no-such-host.invalid")).await;
-    fails("no server of Redis", &format!("redis://u:{ENCODED}@{}", stranger().await)).await;
-    fails("no socket", &format!("redis+unix:///no/such/socket?pass={ENCODED}")).await;
-    fails("no sentinel", &format!("redis-sentinel://u:{ENCODED}@127.0.0.1:{closed}#s")).await;
+    fails(
+        "a user that there is not",
+        &format!("redis://nobody:{ENCODED}@{at}"),
+    )
+    .await;
+    fails(
+        "no such database",
+        &format!("redis://holder:{ENCODED}@{at}/99"),
+    )
+    .await;
+    fails(
+        "a refused connection",
+        &format!("redis://u:{ENCODED}@127.0.0.1:{closed}"),
+    )
+    .await;
+    fails(
+        "a silent server",
+        &format!("redis://u:{ENCODED}@{}", frozen.address()),
+    )
+    .await;
+    fails(
+        "a name that nobody has",
+        &format!("redis://u:{ENCODED}@no-such-host.invalid"),
+    )
+    .await;
+    fails(
+        "no server of Redis",
+        &format!("redis://u:{ENCODED}@{}", stranger().await),
+    )
+    .await;
+    fails(
+        "no socket",
+        &format!("redis+unix:///no/such/socket?pass={ENCODED}"),
+    )
+    .await;
+    fails(
+        "no sentinel",
+        &format!("redis-sentinel://u:{ENCODED}@127.0.0.1:{closed}#s"),
+    )
+    .await;
     let sentinel = format!("?sentinel_user=u&sentinel_password={ENCODED}");
-    fails("a server for a sentinel", &format!("redis-sentinel://u:{ENCODED}@{at}{sentinel}#s")).await;
+    fails(
+        "a server for a sentinel",
+        &format!("redis-sentinel://u:{ENCODED}@{at}{sentinel}#s"),
+    )
+    .await;
     #[cfg(feature = "tls")]
     fails("no TLS", &format!("rediss://u:{ENCODED}@{at}")).await;
     nothing_was_told();
@@ -110,7 +164,11 @@ async fn in_an_echoed_hello() {
     for url in [
         format!("redis://holder:{ENCODED}@{at}"),
         format!("redis-cluster://holder:{ENCODED}@{at}"),
-        format!("redlock://holder:{ENCODED}@{at},127.0.0.1:{},127.0.0.1:{}", free_port(), free_port()),
+        format!(
+            "redlock://holder:{ENCODED}@{at},127.0.0.1:{},127.0.0.1:{}",
+            free_port(),
+            free_port()
+        ),
     ] {
         let told = fails(&url, &url).await;
         assert!(told.contains("?protocol=resp2"), "what to do? {told}");
@@ -122,7 +180,9 @@ async fn in_an_echoed_hello() {
 #[tokio::test]
 async fn in_invalid_urls() {
     events::listen();
-    for password in [PASSWORD, ENCODED, "s3cr3t", "s3cr3t@", "@s3cr3t", "s3cr3t%", "[s3cr3t]"] {
+    for password in [
+        PASSWORD, ENCODED, "s3cr3t", "s3cr3t@", "@s3cr3t", "s3cr3t%", "[s3cr3t]",
+    ] {
         for url in [
             format!("http://u:{password}@h"),
             format!("u:{password}@h"),
@@ -135,7 +195,9 @@ async fn in_invalid_urls() {
             format!("memory://{password}"),
             format!("redis-sentinel://u:{password}@h"),
             format!("redis-sentinel://u:{password}@h,h#s"),
-            format!("redis-sentinel://u:{password}@h?sentinel_password={password}&sentinel_password=x#s"),
+            format!(
+                "redis-sentinel://u:{password}@h?sentinel_password={password}&sentinel_password=x#s"
+            ),
             format!("redis-sentinel://h?sentinel_pass={password}#s"),
             format!("redis-sentinel://h#s?sentinel_password={password}"),
         ] {
@@ -156,24 +218,63 @@ async fn in_later_errors() {
     let server = server().await;
     let manager = connect(&format!("redis://holder:{ENCODED}@{}", server.address())).await;
     let guard = manager.lock("k").acquire().await.unwrap();
-    shows_nothing("a manager and what it gives", &(&manager, &guard, guard.lease(), manager.lock("k")));
+    shows_nothing(
+        "a manager and what it gives",
+        &(&manager, &guard, guard.lease(), manager.lock("k")),
+    );
     shows_nothing("a store", &manager.store());
     let mut errors = vec![manager.lock("k").retry(1).acquire().await.unwrap_err()];
-    server.query::<()>(cmd("LPUSH").arg(redis_key("list")).arg(1)).await.unwrap();
+    server
+        .query::<()>(cmd("LPUSH").arg(redis_key("list")).arg(1))
+        .await
+        .unwrap();
     errors.push(manager.lock("list").retry(1).acquire().await.unwrap_err());
     let call = Call::holding(&manager, "lost", SHORT).await;
-    server.query::<()>(cmd("ACL").arg("SETUSER").arg("holder").arg("-evalsha")).await.unwrap();
-    errors.push(manager.lock("l").fencing_token(true).acquire().await.unwrap_err());
+    server
+        .query::<()>(cmd("ACL").arg("SETUSER").arg("holder").arg("-evalsha"))
+        .await
+        .unwrap();
+    errors.push(
+        manager
+            .lock("l")
+            .fencing_token(true)
+            .acquire()
+            .await
+            .unwrap_err(),
+    );
     server.kill();
     errors.push(manager.lock("l").retry(2).acquire().await.unwrap_err());
-    errors.push(manager.lock("l").wait(Duration::from_millis(200)).acquire().await.unwrap_err());
-    errors.push(manager.lock_all(["l", "m"]).fencing_token(true).acquire().await.unwrap_err());
+    errors.push(
+        manager
+            .lock("l")
+            .wait(Duration::from_millis(200))
+            .acquire()
+            .await
+            .unwrap_err(),
+    );
+    errors.push(
+        manager
+            .lock_all(["l", "m"])
+            .fencing_token(true)
+            .acquire()
+            .await
+            .unwrap_err(),
+    );
     errors.push(guard.release().await.unwrap_err());
     let lost = call.ended().await.unwrap_err();
     shows_nothing("a loss", &lost);
     server.restart().await;
-    server.query::<()>(cmd("ACL").arg("SETUSER").arg("holder").arg("resetpass")).await.unwrap();
-    let refused = async || manager.lock("k").acquire().await.is_err_and(|error| !error.is_transient());
+    server
+        .query::<()>(cmd("ACL").arg("SETUSER").arg("holder").arg("resetpass"))
+        .await
+        .unwrap();
+    let refused = async || {
+        manager
+            .lock("k")
+            .acquire()
+            .await
+            .is_err_and(|error| !error.is_transient())
+    };
     eventually("the password to be refused", refused).await;
     errors.push(manager.lock("k").acquire().await.unwrap_err());
     for error in errors {
@@ -187,18 +288,38 @@ async fn in_later_errors() {
 async fn behind_sentinels() {
     events::listen();
     // In a configuration of Redis a number sign would begin a comment.
-    let passwords = Passwords { servers: Some("server-s3cr3t"), sentinels: Some("sentinel-s3cr3t"), user: None };
-    let options = Server::options().password("server-s3cr3t").directive("masterauth", "server-s3cr3t");
+    let passwords = Passwords {
+        servers: Some("server-s3cr3t"),
+        sentinels: Some("sentinel-s3cr3t"),
+        user: None,
+    };
+    let options = Server::options()
+        .password("server-s3cr3t")
+        .directive("masterauth", "server-s3cr3t");
     let guarded = Guarded::start_with(0, options, passwords).await;
     let url = |server: &str, sentinel: &str| {
-        format!("redis-sentinel://:{server}@{}?sentinel_password={sentinel}#{SERVICE}", guarded.hosts())
+        format!(
+            "redis-sentinel://:{server}@{}?sentinel_password={sentinel}#{SERVICE}",
+            guarded.hosts()
+        )
     };
     let manager = connect(&url("server%2Ds3cr3t", "sentinel%2Ds3cr3t")).await;
     shows_nothing("a manager", &(&manager, manager.store()));
-    for wrong in [url("server-s3cr3t", "wrong-s3cr3t"), url("wrong-s3cr3t", "sentinel-s3cr3t")] {
-        assert!(fails("a wrong password", &wrong).await.contains("WRONGPASS"));
+    for wrong in [
+        url("server-s3cr3t", "wrong-s3cr3t"),
+        url("wrong-s3cr3t", "sentinel-s3cr3t"),
+    ] {
+        assert!(
+            fails("a wrong password", &wrong)
+                .await
+                .contains("WRONGPASS")
+        );
     }
-    assert!(fails("no password", &guarded.url()).await.contains("NOAUTH"));
+    assert!(
+        fails("no password", &guarded.url())
+            .await
+            .contains("NOAUTH")
+    );
 
     for sentinel in &guarded.sentinels {
         sentinel.kill();
@@ -215,12 +336,21 @@ async fn with_redlock() {
         servers.push(options.clone().start().await);
     }
     let hosts: Vec<String> = servers.iter().map(Server::address).collect();
-    let urls = hosts.iter().map(|host| format!("redis://locker:geheim@{host}"));
+    let urls = hosts
+        .iter()
+        .map(|host| format!("redis://locker:geheim@{host}"));
     let redlock = patient().redlock(urls);
     let mut texts = vec![format!("{redlock:?}")];
     let manager = redlock.build().await.unwrap();
     texts.push(format!("{manager:?} {:?}", manager.store()));
-    manager.lock("k").acquire().await.unwrap().release().await.unwrap();
+    manager
+        .lock("k")
+        .acquire()
+        .await
+        .unwrap()
+        .release()
+        .await
+        .unwrap();
     servers.iter().for_each(Server::kill);
     let error = manager.lock("k").acquire().await.unwrap_err();
     texts.extend([error.to_string(), format!("{error:?}")]);
@@ -237,7 +367,10 @@ async fn with_redlock() {
         format!("redlock://locker:ge#geheim@{list}"),
         format!("redlock://locker:geheim@{},:1,b", hosts[0]),
     ] {
-        let error = builder(url).connect_timeout(Duration::from_millis(300)).build().await;
+        let error = builder(url)
+            .connect_timeout(Duration::from_millis(300))
+            .build()
+            .await;
         let error = error.unwrap_err();
         texts.extend([error.to_string(), format!("{error:?}")]);
     }

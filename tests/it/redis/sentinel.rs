@@ -8,14 +8,22 @@ use super::*;
 
 async fn locks_on(server: &Server, url: &str) {
     let guard = hold(impatient(url).await.lock("k")).await;
-    assert!(server.exists(&redis_key("k")).await, "the lock is on another server");
+    assert!(
+        server.exists(&redis_key("k")).await,
+        "the lock is on another server"
+    );
     release(guard).await;
 }
 
-/// A primary with a replica. The sentinels can't demote it, so it still takes writes after a failover.
+/// A primary with a replica. The sentinels can't demote it, so it still takes writes after a
+/// failover.
 async fn with_stubborn_primary() -> Guarded {
     let guarded = Guarded::start(1).await;
-    guarded.primary().query::<()>(cmd("ACL").arg(&["SETUSER", "default", "-slaveof", "-replicaof"])).await.unwrap();
+    guarded
+        .primary()
+        .query::<()>(cmd("ACL").arg(&["SETUSER", "default", "-slaveof", "-replicaof"]))
+        .await
+        .unwrap();
     guarded
 }
 
@@ -31,11 +39,21 @@ async fn until_moved(manager: &LockManager, successor: &Server) {
 #[tokio::test]
 async fn errors_name_the_primary() {
     let guarded = Guarded::start(0).await;
-    let manager = connect(&format!("redis-sentinel://{}/3?protocol=resp2#{SERVICE}", guarded.hosts())).await;
+    let manager = connect(&format!(
+        "redis-sentinel://{}/3?protocol=resp2#{SERVICE}",
+        guarded.hosts()
+    ))
+    .await;
     guarded.primary().config("maxmemory", "1").await;
     let error = manager.lock("k").acquire().await.unwrap_err().to_string();
-    assert!(error.contains("OOM") && error.contains(&guarded.primary().address()), "{error}");
-    assert!(error.contains("sentinels") && error.contains(SERVICE), "{error}");
+    assert!(
+        error.contains("OOM") && error.contains(&guarded.primary().address()),
+        "{error}"
+    );
+    assert!(
+        error.contains("sentinels") && error.contains(SERVICE),
+        "{error}"
+    );
 }
 
 #[tokio::test]
@@ -62,12 +80,22 @@ async fn a_known_primary_works_without_sentinels() {
     // Longer than the lease and than all that the manager waits for.
     sleep(SHORT).await;
     guard.lease().ensure_held().unwrap();
-    manager.lock("l").acquire().await.unwrap().release().await.unwrap();
+    manager
+        .lock("l")
+        .acquire()
+        .await
+        .unwrap()
+        .release()
+        .await
+        .unwrap();
     guard.release().await.unwrap();
     let error = builder(guarded.url()).build().await.unwrap_err();
     assert!(error.is_transient(), "{error}");
     for sentinel in &guarded.sentinels {
-        assert!(error.to_string().contains(&sentinel.address()), "not told of each: {error}");
+        assert!(
+            error.to_string().contains(&sentinel.address()),
+            "not told of each: {error}"
+        );
     }
 }
 
@@ -76,7 +104,11 @@ async fn a_wrong_sentinel_is_outvoted() {
     let guarded = Guarded::start(0).await;
     let other = Server::start().await;
     let wrong = Sentinel::start(&other, &Passwords::default()).await;
-    let url = format!("redis-sentinel://{},{}#{SERVICE}", wrong.address(), guarded.hosts());
+    let url = format!(
+        "redis-sentinel://{},{}#{SERVICE}",
+        wrong.address(),
+        guarded.hosts()
+    );
     for _ in 0..5 {
         locks_on(guarded.primary(), &url).await;
     }
@@ -107,7 +139,10 @@ async fn a_stale_sentinel_is_ignored() {
     guarded.sentinels[0].kill();
     guarded.sentinels[1].kill();
     locks_on(successor, &url).await;
-    assert!(guarded.primary().is_primary().await, "it was made a replica: then this test can't fail");
+    assert!(
+        guarded.primary().is_primary().await,
+        "it was made a replica: then this test can't fail"
+    );
     // Only the one that is behind is left. The manager knows better than that; a new one could not.
     for sentinel in &guarded.sentinels {
         sentinel.kill();
@@ -118,7 +153,10 @@ async fn a_stale_sentinel_is_ignored() {
     assert!(error.is_transient(), "{error}");
     let error = request().await.unwrap_err().to_string();
     assert!(error.contains("out of date"), "{error}");
-    assert!(!guarded.primary().exists(&redis_key("l")).await, "the old primary was written to");
+    assert!(
+        !guarded.primary().exists(&redis_key("l")).await,
+        "the old primary was written to"
+    );
 }
 
 #[tokio::test]
@@ -126,11 +164,25 @@ async fn an_unknown_service_is_permanent() {
     let guarded = Guarded::start(0).await;
     let url = format!("redis-sentinel://{}#other", guarded.hosts());
     let error = builder(&url).build().await.unwrap_err();
-    assert!(matches!(error, LockError::Store { .. }) && !error.is_transient(), "{error:?}");
+    assert!(
+        matches!(error, LockError::Store { .. }) && !error.is_transient(),
+        "{error:?}"
+    );
     let text = error.to_string();
-    assert!(text.contains("`other`") && text.contains("does not know"), "{text}");
+    assert!(
+        text.contains("`other`") && text.contains("does not know"),
+        "{text}"
+    );
     // Servers are no sentinels.
-    let error = builder(format!("redis-sentinel://{}#other", guarded.primary().address())).build().await;
+    let error = builder(format!(
+        "redis-sentinel://{}#other",
+        guarded.primary().address()
+    ))
+    .build()
+    .await;
     let error = error.unwrap_err();
-    assert!(!error.is_transient() && error.to_string().to_lowercase().contains("sentinel"), "{error}");
+    assert!(
+        !error.is_transient() && error.to_string().to_lowercase().contains("sentinel"),
+        "{error}"
+    );
 }

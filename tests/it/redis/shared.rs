@@ -7,7 +7,11 @@ async fn the_key_lives_as_long_as_its_longest_lease() {
     let server = Server::start().await;
     let manager = connect(&server.url()).await;
     let reader = |ttl| hold(Read.lock(&manager, "k").ttl(ttl));
-    let (_before, longest, _after) = (reader(FOR_EVER).await, reader(2 * FOR_EVER).await, reader(FOR_EVER).await);
+    let (_before, longest, _after) = (
+        reader(FOR_EVER).await,
+        reader(2 * FOR_EVER).await,
+        reader(FOR_EVER).await,
+    );
     assert!((601_000..1_201_000).contains(&server.pttl(&redis_key("k")).await));
     longest.release().await.unwrap();
     assert!((1..601_000).contains(&server.pttl(&redis_key("k")).await));
@@ -19,10 +23,24 @@ async fn the_key_lives_as_long_as_its_longest_lease() {
 async fn a_renewal_revives_no_expired_holder(#[values(Read, Permits(2))] mode: Mode) {
     let server = Server::start().await;
     let manager = owned(&server, "ours").await;
-    let (kept, expired) = (hold(mode.lock(&manager, "k")).await, hold(mode.lock(&manager, "k").ttl(SHORT)).await);
+    let (kept, expired) = (
+        hold(mode.lock(&manager, "k")).await,
+        hold(mode.lock(&manager, "k").ttl(SHORT)).await,
+    );
     let members = shares(&server, "k").await;
-    server.query::<()>(cmd("ZADD").arg(redis_key("k")).arg(time(&server).await - 1).arg(&members[0])).await.unwrap();
-    assert_eq!(soon("the loss", expired.lease().lost()).await, LostReason::Gone);
+    server
+        .query::<()>(
+            cmd("ZADD")
+                .arg(redis_key("k"))
+                .arg(time(&server).await - 1)
+                .arg(&members[0]),
+        )
+        .await
+        .unwrap();
+    assert_eq!(
+        soon("the loss", expired.lease().lost()).await,
+        LostReason::Gone
+    );
     assert_eq!(shares(&server, "k").await, members[1..]);
     assert_eq!(is_refused(manager.lock("k")).await, "ours");
     kept.release().await.unwrap();
@@ -42,13 +60,20 @@ async fn expired_permits_are_removed() {
                   redis.call('ZADD', KEYS[1], ARGV[2], 'p10000:99999999-0000-4000-8000-000000000000/living') \
                   redis.call('ZADD', KEYS[1], 1e15 + 10000, '#10000') return redis.call('PEXPIRE', KEYS[1], 600000)";
     let mut make = cmd("EVAL");
-    make.arg(script).arg(1).arg(redis_key("k")).arg(ghost).arg(living);
+    make.arg(script)
+        .arg(1)
+        .arg(redis_key("k"))
+        .arg(ghost)
+        .arg(living);
     server.query::<()>(&make).await.unwrap();
 
     assert_eq!(is_refused(Plain.lock(&manager, "k")).await, "living");
     let guard = Permits(2).lock(&manager, "k").acquire().await.unwrap();
     is_refused(Permits(2).lock(&manager, "k")).await;
-    let left: u64 = server.query(cmd("ZCARD").arg(redis_key("k"))).await.unwrap();
+    let left: u64 = server
+        .query(cmd("ZCARD").arg(redis_key("k")))
+        .await
+        .unwrap();
     assert_eq!(left, 4, "two shares, and a counter for each number");
     guard.release().await.unwrap();
 }
@@ -59,8 +84,16 @@ async fn a_refusal_names_a_smaller_limit() {
     let (one, other) = (owned(&server, "one").await, owned(&server, "other").await);
     let guard = Permits(1).lock(&one, "k").acquire().await.unwrap();
     for mode in [Permits(1), Permits(2), Read, Plain] {
-        let expected = if mode == Permits(2) { "one, who asked for permits = 1" } else { "one" };
-        assert_eq!(is_refused(mode.lock(&other, "k")).await, expected, "{mode:?}");
+        let expected = if mode == Permits(2) {
+            "one, who asked for permits = 1"
+        } else {
+            "one"
+        };
+        assert_eq!(
+            is_refused(mode.lock(&other, "k")).await,
+            expected,
+            "{mode:?}"
+        );
     }
     guard.release().await.unwrap();
     assert_eq!(server.keys().await, [""; 0]);
@@ -70,14 +103,24 @@ async fn a_refusal_names_a_smaller_limit() {
 #[tokio::test]
 async fn owners_may_contain_separators() {
     let server = Server::start().await;
-    for owner in ["r:a/b", "p3:x", "#7", "a:b:c", "100% {k} and 4 others", "[^:]*%d"] {
+    for owner in [
+        "r:a/b",
+        "p3:x",
+        "#7",
+        "a:b:c",
+        "100% {k} and 4 others",
+        "[^:]*%d",
+    ] {
         let (manager, other) = (owned(&server, owner).await, owned(&server, "other").await);
         for mode in [Read, Permits(2)] {
             let first = mode.lock(&manager, "k").acquire().await.unwrap();
             assert_eq!(is_refused(Plain.lock(&other, "k")).await, owner);
             let second = mode.lock(&manager, "k").acquire().await.unwrap();
             assert_eq!(shares(&server, "k").await.len(), 2);
-            assert_eq!(is_refused(other.lock("k")).await, format!("{owner} and 1 other"));
+            assert_eq!(
+                is_refused(other.lock("k")).await,
+                format!("{owner} and 1 other")
+            );
             first.release().await.unwrap();
             second.release().await.unwrap();
             assert_eq!(server.keys().await, [""; 0]);
@@ -91,10 +134,16 @@ async fn reservations_cover_all_keys_and_expire_soon() {
     let server = Server::start().await;
     let manager = connect(&server.url()).await;
     let (_reader, monitor) = (hold(Read.lock(&manager, "b")).await, server.monitor().await);
-    let request = manager.lock_all(["a", "b", "c"]).retry(1).backoff(Backoff::new(FOR_EVER, FOR_EVER).unwrap());
+    let request = manager
+        .lock_all(["a", "b", "c"])
+        .retry(1)
+        .backoff(Backoff::new(FOR_EVER, FOR_EVER).unwrap());
     tokio::spawn(request.acquire());
     for name in ["a", "b", "c"].map(reservation_of) {
-        eventually("the reservation", async || monitor.count(&["\"set\"", &name]).await > 0).await;
+        eventually("the reservation", async || {
+            monitor.count(&["\"set\"", &name]).await > 0
+        })
+        .await;
         let left = server.pttl(&name).await;
         assert!(left != -1 && left <= 2_250, "{left} ms");
     }

@@ -32,20 +32,31 @@ async fn granted(store: &dyn Store, lock: Lock<'_>) {
 /// Returns the answers in the order of the locks.
 async fn released(store: &dyn Store, locks: &[Lock<'_>]) -> Vec<Released> {
     let answers = Mutex::new(Vec::new());
-    store.release(locks, &|index, answer| answers.lock().unwrap().push((index, answer.unwrap()))).await;
+    store
+        .release(locks, &|index, answer| {
+            answers.lock().unwrap().push((index, answer.unwrap()))
+        })
+        .await;
     in_order(answers, locks.len())
 }
 
 async fn renewed(store: &dyn Store, locks: &[Lock<'_>]) -> Vec<Renewed> {
     let answers = Mutex::new(Vec::new());
-    store.renew(locks, &|index, answer| answers.lock().unwrap().push((index, answer.unwrap()))).await;
+    store
+        .renew(locks, &|index, answer| {
+            answers.lock().unwrap().push((index, answer.unwrap()))
+        })
+        .await;
     in_order(answers, locks.len())
 }
 
 fn in_order<T>(answers: Mutex<Vec<(usize, T)>>, count: usize) -> Vec<T> {
     let mut answers = answers.into_inner().unwrap();
     answers.sort_by_key(|(index, _)| *index);
-    assert!(answers.iter().map(|(index, _)| *index).eq(0..count), "each lock must have one answer");
+    assert!(
+        answers.iter().map(|(index, _)| *index).eq(0..count),
+        "each lock must have one answer"
+    );
     answers.into_iter().map(|(_, answer)| answer).collect()
 }
 
@@ -54,8 +65,17 @@ async fn an_uncontended_lock_costs_two_requests() {
     let (server, _link, manager) = proxied().await;
     let before = server.calls().await;
     granted(&manager.store(), lock("k", OURS)).await;
-    assert_eq!(server.get(&redis_key("k")).await.unwrap(), format!("{OURS}/test/"));
-    assert_eq!(released(&manager.store(), &[lock("k", OURS)]).await, [Released { held: true, settled: true }]);
+    assert_eq!(
+        server.get(&redis_key("k")).await.unwrap(),
+        format!("{OURS}/test/")
+    );
+    assert_eq!(
+        released(&manager.store(), &[lock("k", OURS)]).await,
+        [Released {
+            held: true,
+            settled: true
+        }]
+    );
     let after = server.calls().await;
     let more = |name: &str| after.get(name).unwrap_or(&0) - before.get(name).unwrap_or(&0);
     assert_eq!(["set", "evalsha", "eval", "pttl"].map(more), [1, 1, 0, 0]);
@@ -70,14 +90,29 @@ async fn a_batch_of_mixed_modes_has_an_answer_per_lock() {
     let mut locks = Vec::new();
     for (number, key) in keys.iter().enumerate() {
         let mut lock = lock(key, if is_ours[number] { OURS } else { THEIRS });
-        lock.mode = if number.is_multiple_of(4) { LockMode::Read } else { LockMode::Exclusive };
+        lock.mode = if number.is_multiple_of(4) {
+            LockMode::Read
+        } else {
+            LockMode::Exclusive
+        };
         granted(&store, lock).await;
         lock.token = OURS;
         locks.push(lock);
     }
-    let extended: Vec<_> = renewed(&store, &locks).await.iter().map(|answer| *answer == Renewed::Extended).collect();
+    let extended: Vec<_> = renewed(&store, &locks)
+        .await
+        .iter()
+        .map(|answer| *answer == Renewed::Extended)
+        .collect();
     assert_eq!(extended, is_ours);
-    assert_eq!(released(&store, &locks).await.iter().map(|answer| answer.held).collect::<Vec<_>>(), is_ours);
+    assert_eq!(
+        released(&store, &locks)
+            .await
+            .iter()
+            .map(|answer| answer.held)
+            .collect::<Vec<_>>(),
+        is_ours
+    );
     assert_eq!(server.dbsize().await, 7);
 }
 
@@ -89,7 +124,11 @@ async fn a_lost_answer_is_not_forgotten_over_another_failure() {
     gone.kill();
     link.lead_to(&gone);
     link.arm("{k}", 0, Trip::LoseReply(Duration::ZERO));
-    let error = manager.store().acquire(&[lock("k", OURS)]).await.unwrap_err();
+    let error = manager
+        .store()
+        .acquire(&[lock("k", OURS)])
+        .await
+        .unwrap_err();
     assert!(server.exists(&redis_key("k")).await);
     assert!(error.is_unanswered(), "{error}");
 }
@@ -100,7 +139,9 @@ async fn a_release_behind_a_dropped_request_is_settled() {
     let store = manager.store();
     for locks in [&[lock("a", OURS)][..], &[lock("b", OURS), lock("c", OURS)]] {
         link.hold(Way::Requests);
-        tokio::time::timeout(TIMEOUT / 5, store.acquire(locks)).await.unwrap_err();
+        tokio::time::timeout(TIMEOUT / 5, store.acquire(locks))
+            .await
+            .unwrap_err();
         let (answers, ()) = tokio::join!(released(&store, locks), async { link.pass() });
         assert!(answers.iter().all(|answer| answer.settled));
         assert_eq!(server.dbsize().await, 0);
@@ -117,10 +158,17 @@ async fn a_release_does_not_wait_for_a_silent_connection() {
     patient.timeout = FOR_EVER;
     granted(&store, patient).await;
     let answers = tokio::time::timeout(4 * TIMEOUT, released(&store, &[patient])).await;
-    assert_eq!(answers.expect("the release waits"), [Released { held: true, settled: false }]);
+    assert_eq!(
+        answers.expect("the release waits"),
+        [Released {
+            held: true,
+            settled: false
+        }]
+    );
 }
 
-/// The server still gets what goes over the old connection. A release that went there first would take the lock from the other one.
+/// The server still gets what goes over the old connection. A release that went there first would
+/// take the lock from the other one.
 #[tokio::test]
 async fn a_connection_without_answers_costs_no_lock() {
     let (server, link, manager) = proxied().await;
@@ -149,7 +197,10 @@ async fn a_waiter_reports_requests_refusals_and_failures() {
         });
     };
     let reported = async |what: &str| {
-        eventually(what, async || events.lock().unwrap().iter().any(|event| event == what)).await;
+        eventually(what, async || {
+            events.lock().unwrap().iter().any(|event| event == what)
+        })
+        .await;
     };
     let release = async {
         reported("test").await;
@@ -160,28 +211,42 @@ async fn a_waiter_reports_requests_refusals_and_failures() {
     };
     let wait = store.wait(waiting(OURS), &report).unwrap();
     let (answer, ()) = soon("the lock", async { tokio::join!(wait, release) }).await;
-    assert!(matches!(&answer, Ok(Acquired::Granted(grant)) if !grant.contended), "nobody else waits: {answer:?}");
+    assert!(
+        matches!(&answer, Ok(Acquired::Granted(grant)) if !grant.contended),
+        "nobody else waits: {answer:?}"
+    );
     let events = events.into_inner().unwrap();
-    assert!(events[..2] == ["Asking", "test"] && events.last().unwrap() == "Asking", "{events:?}");
+    assert!(
+        events[..2] == ["Asking", "test"] && events.last().unwrap() == "Asking",
+        "{events:?}"
+    );
 }
 
 #[tokio::test]
 async fn an_unanswered_redlock_vote_does_not_block_the_next_attempt() {
     let servers = join_all((0..3).map(|_| Server::start())).await;
     let links = join_all(servers.iter().map(Proxy::start)).await;
-    let manager = patient().redlock(links.iter().map(Proxy::url)).build().await.unwrap();
+    let manager = patient()
+        .redlock(links.iter().map(Proxy::url))
+        .build()
+        .await
+        .unwrap();
     let store = manager.store();
     let locks = [lock("k", OURS)];
     warm_up(&manager).await;
     join_all(servers.iter().map(nothing_is_left)).await;
     links[0].refuse().await;
-    // The server sets the value. Its answer and its connection are lost, and so is the repeated request.
+    // The server sets the value. Its answer and its connection are lost, and so is the repeated
+    // request.
     links[1].hold(Way::Replies);
     assert!(store.acquire(&[hasty()]).await.unwrap_err().is_unanswered());
     assert!(servers[1].exists(&redis_key("k")).await);
     links[1].reset();
     links[1].pass();
-    eventually("a grant", async || matches!(store.acquire(&locks).await, Ok(Acquired::Granted(_)))).await;
+    eventually("a grant", async || {
+        matches!(store.acquire(&locks).await, Ok(Acquired::Granted(_)))
+    })
+    .await;
     assert_eq!(renewed(&store, &locks).await, [Renewed::Extended]);
     links[0].accept().await;
     assert!(released(&store, &locks).await[0].held);

@@ -36,7 +36,13 @@ async fn secure_with(clients: &str, options: Options) -> Secure {
         .directive("tls-auth-clients", clients);
     let server = options.start().await;
     let authority = files.pem("ca.pem");
-    Secure { server, url: format!("rediss://localhost:{port}"), port, authority, files }
+    Secure {
+        server,
+        url: format!("rediss://localhost:{port}"),
+        port,
+        authority,
+        files,
+    }
 }
 
 impl Secure {
@@ -57,20 +63,32 @@ impl Secure {
             "tls-cert-file cert.pem\ntls-key-file key.pem\ntls-ca-cert-file ca.pem\ntls-auth-clients {clients}\ntls-replication yes"
         );
         let monitor = format!("sentinel monitor secured 127.0.0.1 {} 1", self.port);
-        std::fs::write(&file, format!("port 0\ntls-port {port}\n{tls}\nlogfile sentinel.log\n{monitor}\n")).unwrap();
+        std::fs::write(
+            &file,
+            format!("port 0\ntls-port {port}\n{tls}\nlogfile sentinel.log\n{monitor}\n"),
+        )
+        .unwrap();
         let mut command = tied::tied("redis-server");
         command.arg(&file).arg("--sentinel").current_dir(folder);
         let sentinel = Ended(tied::spawn(command).await);
-        eventually("the sentinel to listen", || async { std::net::TcpStream::connect(("127.0.0.1", port)).is_ok() })
-            .await;
-        (sentinel, format!("rediss-sentinel://localhost:{port}#secured"))
+        eventually("the sentinel to listen", || async {
+            std::net::TcpStream::connect(("127.0.0.1", port)).is_ok()
+        })
+        .await;
+        (
+            sentinel,
+            format!("rediss-sentinel://localhost:{port}#secured"),
+        )
     }
 }
 
 #[tokio::test]
 async fn a_redis_client_brings_its_own_authority() {
     let secure = secure().await;
-    let certificates = TlsCertificates { client_tls: None, root_cert: Some(secure.authority.clone()) };
+    let certificates = TlsCertificates {
+        client_tls: None,
+        root_cert: Some(secure.authority.clone()),
+    };
     let client = Client::build_with_tls(secure.url.as_str(), certificates).unwrap();
     let manager = patient().redis_client(client).build().await.unwrap();
     let guard = manager.lock("k").acquire().await.unwrap();
@@ -81,7 +99,15 @@ async fn a_redis_client_brings_its_own_authority() {
 /// A role: takes a lock and frees it, trusting whom the environment says.
 #[tokio::main(flavor = "current_thread")]
 pub(crate) async fn lock_once(arguments: &[&str]) {
-    connect(arguments[0]).await.lock("k").acquire().await.unwrap().release().await.unwrap();
+    connect(arguments[0])
+        .await
+        .lock("k")
+        .acquire()
+        .await
+        .unwrap()
+        .release()
+        .await
+        .unwrap();
     emit("done", "");
 }
 
@@ -92,39 +118,69 @@ async fn the_system_authorities_are_trusted() {
     let (sentinel, url) = secure.sentinel("no").await;
     let authority = secure.files.folder.path().join("ca.pem");
     let environment = [("SSL_CERT_FILE", authority.to_str().unwrap())];
-    Child::spawn_with("tls: lock once", &[&url], &environment).await.event("done").await;
-    assert!(secure.server.calls().await.contains_key("role"), "the server was not asked for its role");
+    Child::spawn_with("tls: lock once", &[&url], &environment)
+        .await
+        .event("done")
+        .await;
+    assert!(
+        secure.server.calls().await.contains_key("role"),
+        "the server was not asked for its role"
+    );
     drop(sentinel);
 }
 
 /// Connects, and takes and frees a lock.
 async fn locks(builder: LockManagerBuilder) -> Result<(), LockError> {
-    builder.build().await?.lock("k").acquire().await?.release().await
+    builder
+        .build()
+        .await?
+        .lock("k")
+        .acquire()
+        .await?
+        .release()
+        .await
 }
 
 /// Requires an error that does not pass, about certificates and with the address.
 fn is_not_trusted(error: &LockError, says: &str) {
     let text = error.to_string();
     assert!(!error.is_transient(), "somebody has to mend it: {text}");
-    assert!(text.contains("localhost") && text.contains(says) && text.contains("_certificate"), "{says}? {text}");
+    assert!(
+        text.contains("localhost") && text.contains(says) && text.contains("_certificate"),
+        "{says}? {text}"
+    );
 }
 
-/// Requires that a server which does not accept us is told as that. Where the library misses what the server says of it,
-/// which is a race, the error is a passing one.
+/// Requires that a server which does not accept us is told as that. Where the library misses what
+/// the server says of it, which is a race, the error is a passing one.
 fn is_not_accepted(error: &LockError) {
     let text = error.to_string();
-    assert!(text.contains("localhost") && text.contains("`client_certificate`"), "{text}");
+    assert!(
+        text.contains("localhost") && text.contains("`client_certificate`"),
+        "{text}"
+    );
 }
 
 #[tokio::test]
 async fn only_the_given_authorities_are_trusted() {
     let secure = secure().await;
     locks(secure.builder()).await.unwrap();
-    let error = locks(secure.builder().root_certificates(secure.pem("stranger.pem"))).await.unwrap_err();
+    let error = locks(
+        secure
+            .builder()
+            .root_certificates(secure.pem("stranger.pem")),
+    )
+    .await
+    .unwrap_err();
     is_not_trusted(&error, "UnknownIssuer");
-    is_not_trusted(&locks(builder(&secure.url)).await.unwrap_err(), "UnknownIssuer");
+    is_not_trusted(
+        &locks(builder(&secure.url)).await.unwrap_err(),
+        "UnknownIssuer",
+    );
     let both = [secure.pem("stranger.pem"), secure.pem("ca.pem")].concat();
-    locks(secure.builder().root_certificates(both)).await.unwrap();
+    locks(secure.builder().root_certificates(both))
+        .await
+        .unwrap();
 }
 
 #[tokio::test]
@@ -134,12 +190,34 @@ async fn all_connections_use_tls() {
     let (holder, waiter) = (manager().await.unwrap(), manager().await.unwrap());
     let call = Call::holding(&holder, "k", SHORT).await;
     until_renewed(&secure.server, "k").await;
-    let waiting = tokio::spawn(waiter.lock("k").wait(FOR_EVER).fencing_token(true).acquire());
-    eventually("the subscription", async || channels(&secure.server).await.len() == 1).await;
+    let waiting = tokio::spawn(
+        waiter
+            .lock("k")
+            .wait(FOR_EVER)
+            .fencing_token(true)
+            .acquire(),
+    );
+    eventually("the subscription", async || {
+        channels(&secure.server).await.len() == 1
+    })
+    .await;
     assert!(secure.server.kill_clients("normal").await > 0);
     call.finished().await.unwrap();
-    soon("the waiter", waiting).await.unwrap().unwrap().release().await.unwrap();
-    let error = locks(secure.builder().replica_acks(1).command_timeout(3 * TIMEOUT)).await.unwrap_err();
+    soon("the waiter", waiting)
+        .await
+        .unwrap()
+        .unwrap()
+        .release()
+        .await
+        .unwrap();
+    let error = locks(
+        secure
+            .builder()
+            .replica_acks(1)
+            .command_timeout(3 * TIMEOUT),
+    )
+    .await
+    .unwrap_err();
     assert!(error.to_string().contains("replicas"), "{error}");
 }
 
@@ -147,9 +225,17 @@ async fn all_connections_use_tls() {
 async fn a_client_certificate_is_sent() {
     let secure = secure_for("yes").await;
     is_not_accepted(&locks(secure.builder()).await.unwrap_err());
-    let stranger = secure.builder().client_certificate(secure.pem("stranger.pem"), secure.pem("stranger.key"));
+    let stranger = secure
+        .builder()
+        .client_certificate(secure.pem("stranger.pem"), secure.pem("stranger.key"));
     is_not_accepted(&locks(stranger).await.unwrap_err());
-    locks(secure.builder().client_certificate(secure.pem("client.pem"), secure.pem("client.key"))).await.unwrap();
+    locks(
+        secure
+            .builder()
+            .client_certificate(secure.pem("client.pem"), secure.pem("client.key")),
+    )
+    .await
+    .unwrap();
 }
 
 #[tokio::test]
@@ -159,25 +245,47 @@ async fn sentinels() {
     let builder = || secure.builder().url(url.as_str());
     is_not_accepted(&locks(builder()).await.unwrap_err());
     let known = || builder().client_certificate(secure.pem("client.pem"), secure.pem("client.key"));
-    is_not_trusted(&locks(known().root_certificates(secure.pem("stranger.pem"))).await.unwrap_err(), "UnknownIssuer");
+    is_not_trusted(
+        &locks(known().root_certificates(secure.pem("stranger.pem")))
+            .await
+            .unwrap_err(),
+        "UnknownIssuer",
+    );
     locks(known()).await.unwrap();
 }
 
 /// Nodes tell a client that comes over TLS the ports for that.
 #[tokio::test]
 async fn cluster() {
-    let options = Server::options().directive("cluster-enabled", "yes").directive("tls-cluster", "yes");
-    let secure = secure_with("yes", options.directive("cluster-port", &free_port().to_string())).await;
-    secure.server.query::<()>(cmd("CLUSTER").arg("ADDSLOTSRANGE").arg(0).arg(16_383)).await.unwrap();
+    let options = Server::options()
+        .directive("cluster-enabled", "yes")
+        .directive("tls-cluster", "yes");
+    let secure = secure_with(
+        "yes",
+        options.directive("cluster-port", &free_port().to_string()),
+    )
+    .await;
+    secure
+        .server
+        .query::<()>(cmd("CLUSTER").arg("ADDSLOTSRANGE").arg(0).arg(16_383))
+        .await
+        .unwrap();
     let whole = || async {
-        let info: String = secure.server.query(cmd("CLUSTER").arg("INFO")).await.unwrap();
+        let info: String = secure
+            .server
+            .query(cmd("CLUSTER").arg("INFO"))
+            .await
+            .unwrap();
         info.contains("cluster_state:ok\r")
     };
     eventually("the cluster of one node", whole).await;
     let url = secure.url.replace("rediss://", "rediss-cluster://");
     let builder = || builder(url.as_str()).root_certificates(secure.authority.clone());
-    let manager =
-        builder().client_certificate(secure.pem("client.pem"), secure.pem("client.key")).build().await.unwrap();
+    let manager = builder()
+        .client_certificate(secure.pem("client.pem"), secure.pem("client.key"))
+        .build()
+        .await
+        .unwrap();
     let held = manager.lock("k").acquire().await.unwrap();
     let waiting = tokio::spawn(manager.lock("k").wait(FOR_EVER).acquire());
     held.release().await.unwrap();
@@ -196,10 +304,22 @@ async fn redlock() {
         urls.push(other.url.clone());
         others.push(other);
     }
-    let all: Vec<u8> = [&first].into_iter().chain(&others).flat_map(|secure| secure.authority.clone()).collect();
-    let manager = patient().redlock(urls).root_certificates(all).build().await.unwrap();
+    let all: Vec<u8> = [&first]
+        .into_iter()
+        .chain(&others)
+        .flat_map(|secure| secure.authority.clone())
+        .collect();
+    let manager = patient()
+        .redlock(urls)
+        .root_certificates(all)
+        .build()
+        .await
+        .unwrap();
     let guard = manager.lock("k").acquire().await.unwrap();
-    eventually("the lock", async || others[0].server.keys().await == ["lock:{k}"]).await;
+    eventually("the lock", async || {
+        others[0].server.keys().await == ["lock:{k}"]
+    })
+    .await;
     guard.release().await.unwrap();
 }
 
@@ -208,32 +328,93 @@ async fn invalid_certificates_are_refused() {
     let secure = secure().await;
     let (certificate, key) = (secure.pem("client.pem"), secure.pem("client.key"));
     let half = key[..key.len() / 2].to_vec();
-    let client = |certificate: &[u8], key: &[u8]| secure.builder().client_certificate(certificate, key);
+    let client =
+        |certificate: &[u8], key: &[u8]| secure.builder().client_certificate(certificate, key);
     let cases = [
-        (secure.builder().root_certificates(""), "root_certificates", "no certificate"),
-        (secure.builder().root_certificates(key.clone()), "root_certificates", "no certificate"),
-        (secure.builder().root_certificates(certificate[..200].to_vec()), "root_certificates", "damaged"),
+        (
+            secure.builder().root_certificates(""),
+            "root_certificates",
+            "no certificate",
+        ),
+        (
+            secure.builder().root_certificates(key.clone()),
+            "root_certificates",
+            "no certificate",
+        ),
+        (
+            secure
+                .builder()
+                .root_certificates(certificate[..200].to_vec()),
+            "root_certificates",
+            "damaged",
+        ),
         (client(b"", &key), "client_certificate", "no certificate"),
         (client(&certificate, b""), "client_certificate", "key"),
         (client(&certificate, &half), "client_certificate", "key"),
-        (client(&certificate, &certificate), "client_certificate", "key"),
-        (client(&certificate, &secure.pem("stranger.key")), "client_certificate", "together"),
-        (secure.builder().url("redis://localhost"), "root_certificates", "no TLS"),
-        (secure.builder().url("redis+unix:///socket"), "root_certificates", "no TLS"),
-        (secure.builder().url("redis-sentinel://localhost#s"), "root_certificates", "no TLS"),
-        (secure.builder().url("memory://"), "root_certificates", "no TLS"),
-        (secure.builder().store(MemoryStore::new()), "root_certificates", "no TLS"),
-        (secure.builder().redis_client(Client::open(secure.url.as_str()).unwrap()), "root_certificates", "its own"),
-        (builder("redis://h").client_certificate("", ""), "client_certificate", "no TLS"),
+        (
+            client(&certificate, &certificate),
+            "client_certificate",
+            "key",
+        ),
+        (
+            client(&certificate, &secure.pem("stranger.key")),
+            "client_certificate",
+            "together",
+        ),
+        (
+            secure.builder().url("redis://localhost"),
+            "root_certificates",
+            "no TLS",
+        ),
+        (
+            secure.builder().url("redis+unix:///socket"),
+            "root_certificates",
+            "no TLS",
+        ),
+        (
+            secure.builder().url("redis-sentinel://localhost#s"),
+            "root_certificates",
+            "no TLS",
+        ),
+        (
+            secure.builder().url("memory://"),
+            "root_certificates",
+            "no TLS",
+        ),
+        (
+            secure.builder().store(MemoryStore::new()),
+            "root_certificates",
+            "no TLS",
+        ),
+        (
+            secure
+                .builder()
+                .redis_client(Client::open(secure.url.as_str()).unwrap()),
+            "root_certificates",
+            "its own",
+        ),
+        (
+            builder("redis://h").client_certificate("", ""),
+            "client_certificate",
+            "no TLS",
+        ),
     ];
     let secret = String::from_utf8(key).unwrap();
     for (builder, named, told) in cases {
         let debug = format!("{builder:?}");
         let error = builder.build().await.unwrap_err();
-        let LockError::InvalidOption { option, reason, .. } = &error else { panic!("{told}: {error:?}") };
-        assert!(*option == named && reason.contains(told), "{named}: {told}? {error}");
+        let LockError::InvalidOption { option, reason, .. } = &error else {
+            panic!("{told}: {error:?}")
+        };
+        assert!(
+            *option == named && reason.contains(told),
+            "{named}: {told}? {error}"
+        );
         for line in secret.lines().filter(|line| !line.starts_with("--")) {
-            assert!(!format!("{debug} {error:?}").contains(line), "the private key is in the text");
+            assert!(
+                !format!("{debug} {error:?}").contains(line),
+                "the private key is in the text"
+            );
         }
     }
 }
@@ -256,7 +437,14 @@ async fn the_files_of_a_url_may_have_a_bom_and_are_rotated() {
     let url = format!("{}?cacert={file}", secure.url);
     let locks = builder(&url).build_lazy().unwrap();
     assert!(locks.ping().await.is_err());
-    std::fs::write(&file, [bom, &secure.pem("stranger.pem"), bom, &secure.authority].concat()).unwrap();
-    eventually("the new authority to count", async || locks.ping().await.is_ok()).await;
+    std::fs::write(
+        &file,
+        [bom, &secure.pem("stranger.pem"), bom, &secure.authority].concat(),
+    )
+    .unwrap();
+    eventually("the new authority to count", async || {
+        locks.ping().await.is_ok()
+    })
+    .await;
     crate::config::prefixes_are_apart(&url).await;
 }

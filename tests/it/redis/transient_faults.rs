@@ -17,13 +17,22 @@ async fn calls_and_leases_outlast(#[values("BUSY", "LOADING", "MISCONF", "READON
         _ => server.readonly().await,
     }
     let error = manager.lock("k").retry(1).acquire().await.unwrap_err();
-    assert!(matches!(error, LockError::Store { attempts: 2, .. }) && error.is_transient(), "{error:?}");
+    assert!(
+        matches!(error, LockError::Store { attempts: 2, .. }) && error.is_transient(),
+        "{error:?}"
+    );
     assert!(error.to_string().contains("`k`"), "{error}");
     assert_eq!(ending.finished().await.unwrap(), 7);
     let retrying = tokio::spawn(manager.lock("k").retry(u32::MAX).acquire());
-    let is_down = || events::seen_with(Level::WARN, &server.address()).concat().contains("the store is down");
-    eventually("the outage, and a failed renewal", async || is_down() && !events::told(code, "unknown").is_empty())
-        .await;
+    let is_down = || {
+        events::seen_with(Level::WARN, &server.address())
+            .concat()
+            .contains("the store is down")
+    };
+    eventually("the outage, and a failed renewal", async || {
+        is_down() && !events::told(code, "unknown").is_empty()
+    })
+    .await;
     match code {
         "BUSY" => server.end_busy().await,
         "LOADING" => server.end_loading().await,

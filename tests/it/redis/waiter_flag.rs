@@ -7,13 +7,18 @@ async fn value(server: &Server, key: &str) -> String {
 }
 
 async fn until_flagged(server: &Server, key: &str) {
-    eventually("the waiter flag", async || value(server, key).await.ends_with("/+")).await;
+    eventually("the waiter flag", async || {
+        value(server, key).await.ends_with("/+")
+    })
+    .await;
 }
 
 /// One key is renewed alone, and two in a batch.
 #[rstest]
 #[tokio::test]
-async fn flagged_locks_are_renewed_and_handed_over(#[values(&["k"][..], &["k", "l"][..])] keys: &[&str]) {
+async fn flagged_locks_are_renewed_and_handed_over(
+    #[values(&["k"][..], &["k", "l"][..])] keys: &[&str],
+) {
     let server = Server::start().await;
     let (holder, waiter) = (owned(&server, "holder").await, connect(&server.url()).await);
     // A release skips a waiter that a slow machine has kept silent.
@@ -22,7 +27,11 @@ async fn flagged_locks_are_renewed_and_handed_over(#[values(&["k"][..], &["k", "
         assert!(value(&server, "k").await.ends_with('/'));
         let waiting = tokio::spawn(waiter.lock("k").wait(LONG).acquire());
         until_flagged(&server, "k").await;
-        assert_eq!(is_refused(waiter.lock("k")).await, "holder", "the name omits the flag");
+        assert_eq!(
+            is_refused(waiter.lock("k")).await,
+            "holder",
+            "the name omits the flag"
+        );
         until_renewed(&server, "k").await;
         let monitor = server.monitor().await;
         guard.release().await.unwrap();
@@ -39,7 +48,10 @@ async fn a_retry_recognises_its_flagged_lock() {
     let (holder, waiter) = (connect(&link.url()).await, connect(&server.url()).await);
     link.arm(&redis_key("k"), 0, Trip::LoseReply(Duration::from_secs(1)));
     let tries = tokio::spawn(holder.lock("k").retry(10).acquire());
-    eventually("the lock to be set", || async { server.exists(&redis_key("k")).await }).await;
+    eventually("the lock to be set", || async {
+        server.exists(&redis_key("k")).await
+    })
+    .await;
     let waits = tokio::spawn(waiter.lock("k").wait(LONG).acquire());
     let guard = tries.await.unwrap().unwrap();
     until_flagged(&server, "k").await;
@@ -47,21 +59,35 @@ async fn a_retry_recognises_its_flagged_lock() {
     waits.await.unwrap().unwrap().release().await.unwrap();
 }
 
-/// A program in another language sets `<token>/<owner>`, and compares with that when it gives the lock back.
+/// A program in another language sets `<token>/<owner>`, and compares with that when it gives the
+/// lock back.
 #[tokio::test]
 async fn a_hand_written_lock_gets_no_flag() {
     let server = Server::start().await;
     let manager = connect(&server.url()).await;
     let theirs = "0f8fad5b-d9cb-469f-a165-70867728950e/python/31";
-    server.query::<()>(cmd("SET").arg(redis_key("k")).arg(theirs).arg("PX").arg(60_000)).await.unwrap();
+    server
+        .query::<()>(
+            cmd("SET")
+                .arg(redis_key("k"))
+                .arg(theirs)
+                .arg("PX")
+                .arg(60_000),
+        )
+        .await
+        .unwrap();
     let waits = tokio::spawn(manager.lock("k").wait(LONG).acquire());
     until_waiters(&server, "k", 1).await;
     assert_eq!(value(&server, "k").await, theirs);
-    server.query::<()>(cmd("DEL").arg(redis_key("k"))).await.unwrap();
+    server
+        .query::<()>(cmd("DEL").arg(redis_key("k")))
+        .await
+        .unwrap();
     waits.await.unwrap().unwrap().release().await.unwrap();
 }
 
-/// One that takes a lock between the end of a lease and the next sign of life of who waits does not keep it from that.
+/// One that takes a lock between the end of a lease and the next sign of life of who waits does not
+/// keep it from that.
 #[tokio::test]
 async fn newcomers_do_not_starve_a_waiter() {
     let server = Server::start().await;
@@ -69,7 +95,10 @@ async fn newcomers_do_not_starve_a_waiter() {
     let guard = holder.lock("k").acquire().await.unwrap();
     let waits = tokio::spawn(waiter.lock("k").wait(LONG).acquire());
     until_flagged(&server, "k").await;
-    server.query::<()>(cmd("DEL").arg(redis_key("k"))).await.unwrap();
+    server
+        .query::<()>(cmd("DEL").arg(redis_key("k")))
+        .await
+        .unwrap();
     let barger = tokio::spawn(async move {
         loop {
             if let Ok(guard) = holder.lock("k").acquire().await {

@@ -76,5 +76,9 @@ impl Backend for Folder {
 }
 
 fn holders_and_waiters(entries: Vec<(String, &str)>) -> Vec<String> {
-    entries.into_iter().filter(|(_, kind)| ["holds", "waits"].contains(kind)).map(|(key, _)| key).collect()
+    entries
+        .into_iter()
+        .filter(|(_, kind)| ["holds", "waits"].contains(kind))
+        .map(|(key, _)| key)
+        .collect()
 }

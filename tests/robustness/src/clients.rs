@@ -30,13 +30,30 @@ pub(crate) struct Client {
 }
 
 impl Clients {
-    pub(crate) async fn start(world: &World, many: usize, seed: u64, folder: PathBuf, plant: Option<Plant>) -> Clients {
-        let mut clients = Clients { all: Vec::new(), folder, seed, plant, count: 0.into() };
+    pub(crate) async fn start(
+        world: &World,
+        many: usize,
+        seed: u64,
+        folder: PathBuf,
+        plant: Option<Plant>,
+    ) -> Clients {
+        let mut clients = Clients {
+            all: Vec::new(),
+            folder,
+            seed,
+            plant,
+            count: 0.into(),
+        };
         for _ in 0..many {
             let links = world.links().await;
             let clock = world.has_clock_faults.then(FakeClock::new);
             let (number, child) = clients.spawn(world, &links, clock.as_ref()).await;
-            clients.all.push(Client { number, child, links, clock });
+            clients.all.push(Client {
+                number,
+                child,
+                links,
+                clock,
+            });
         }
         for client in &clients.all {
             client.child.event("works").await;
@@ -47,11 +64,18 @@ impl Clients {
     /// Kills a client, and starts another one in its place.
     pub(crate) async fn replace(&mut self, world: &World, at: usize) {
         self.all[at].child.kill();
-        let (number, child) = self.spawn(world, &self.all[at].links, self.all[at].clock.as_ref()).await;
+        let (number, child) = self
+            .spawn(world, &self.all[at].links, self.all[at].clock.as_ref())
+            .await;
         (self.all[at].number, self.all[at].child) = (number, child);
     }
 
-    async fn spawn(&self, world: &World, links: &[Proxy], clock: Option<&FakeClock>) -> (u64, Child) {
+    async fn spawn(
+        &self,
+        world: &World,
+        links: &[Proxy],
+        clock: Option<&FakeClock>,
+    ) -> (u64, Child) {
         let number = self.count.fetch_add(1, Ordering::Relaxed);
         // Before PostgreSQL, only a client without a proxy prepares its statements.
         let is_direct = world.topology == Topology::Postgres && number % 5 == 4;
@@ -70,7 +94,14 @@ impl Clients {
         let arguments = orders.to_arguments();
         let arguments: Vec<&str> = arguments.iter().map(String::as_str).collect();
         let clock = clock.map(FakeClock::environment);
-        let environment: Vec<_> = clock.iter().flatten().map(|(name, value)| (*name, value.as_str())).collect();
-        (number, Child::spawn_with("client", &arguments, &environment).await)
+        let environment: Vec<_> = clock
+            .iter()
+            .flatten()
+            .map(|(name, value)| (*name, value.as_str()))
+            .collect();
+        (
+            number,
+            Child::spawn_with("client", &arguments, &environment).await,
+        )
     }
 }

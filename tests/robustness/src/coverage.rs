@@ -5,7 +5,9 @@ use std::fmt;
 
 use harness::holders::{Hold, Kind};
 
-use crate::client::calls::{CHARGING, Call, EXCLUSIVE, PAYING, PERMITS, PERMITTED, POSTING, READERS_AND_WRITERS};
+use crate::client::calls::{
+    CHARGING, Call, EXCLUSIVE, PAYING, PERMITS, PERMITTED, POSTING, READERS_AND_WRITERS,
+};
 use crate::client::job::JOB;
 use crate::history::{Event, What, leased};
 use crate::settings::Topology;
@@ -14,7 +16,8 @@ use crate::settings::Topology;
 #[derive(Debug)]
 pub(crate) struct Coverage(BTreeMap<String, usize>);
 
-/// Of a kind of lock: what is called for it. Where fewer of these calls get their locks than this, they need not come to everything.
+/// Of a kind of lock: what is called for it. Where fewer of these calls get their locks than this,
+/// they need not come to everything.
 const KINDS: [(&[Call], usize); 6] = [
     (&EXCLUSIVE, 200),
     (&READERS_AND_WRITERS, 100),
@@ -24,8 +27,16 @@ const KINDS: [(&[Call], usize); 6] = [
     (&POSTING, 0),
 ];
 /// What happens often enough for any run.
-const ALWAYS: [&str; 3] = ["counted under a lock alone", "dropped before a grant", "granted Blocking"];
-const ALWAYS_WHERE_SHARED: [&str; 3] = ["all permits given", "a reader beside a reader", "a response replayed"];
+const ALWAYS: [&str; 3] = [
+    "counted under a lock alone",
+    "dropped before a grant",
+    "granted Blocking",
+];
+const ALWAYS_WHERE_SHARED: [&str; 3] = [
+    "all permits given",
+    "a reader beside a reader",
+    "a response replayed",
+];
 const ALWAYS_WITH_JOBS: [&str; 2] = ["a due time finished", "an outcome of a job saved"];
 
 /// And what does not: with how many grants of which of [`KINDS`] it is to be expected.
@@ -52,11 +63,23 @@ impl Coverage {
     pub(crate) fn of(events: &[Event], holds: &[Hold], topology: Topology) -> Coverage {
         let only_exclusive = topology.has_only_exclusive_locks();
         let of_jobs = ALWAYS_WITH_JOBS.iter().filter(|_| topology.has_jobs());
-        let kinds = if only_exclusive { &KINDS[..1] } else { &KINDS[..] };
+        let kinds = if only_exclusive {
+            &KINDS[..1]
+        } else {
+            &KINDS[..]
+        };
         let grants = kinds.iter().flat_map(|(calls, _)| names(calls));
         let of_shared = ALWAYS_WHERE_SHARED.iter().filter(|_| !only_exclusive);
-        let rare = RARE.iter().filter(|(_, kind, _)| *kind == 0 || !only_exclusive).map(|(what, ..)| what);
-        let others = ALWAYS.iter().chain(rare).chain(of_shared).chain(of_jobs).map(|what| (*what).to_owned());
+        let rare = RARE
+            .iter()
+            .filter(|(_, kind, _)| *kind == 0 || !only_exclusive)
+            .map(|(what, ..)| what);
+        let others = ALWAYS
+            .iter()
+            .chain(rare)
+            .chain(of_shared)
+            .chain(of_jobs)
+            .map(|what| (*what).to_owned());
         let mut seen = Coverage(grants.chain(others).map(|what| (what, 0)).collect());
         seen.calls(events, holds);
         seen.holds(events, holds);
@@ -65,17 +88,30 @@ impl Coverage {
 
     /// What did not happen at all, and should have with so many calls.
     pub(crate) fn missing(&self) -> Vec<&str> {
-        self.0.iter().filter(|(what, count)| **count == 0 && self.is_due(what)).map(|(what, _)| &**what).collect()
+        self.0
+            .iter()
+            .filter(|(what, count)| **count == 0 && self.is_due(what))
+            .map(|(what, _)| &**what)
+            .collect()
     }
 
     fn is_due(&self, what: &str) -> bool {
         if ALWAYS.contains(&what) {
             return true;
         }
-        let rare = RARE.iter().find(|(rare, ..)| *rare == what).map(|(_, kind, many)| (names(KINDS[*kind].0), *many));
+        let rare = RARE
+            .iter()
+            .find(|(rare, ..)| *rare == what)
+            .map(|(_, kind, many)| (names(KINDS[*kind].0), *many));
         let mut of_kinds = KINDS.iter().map(|(calls, many)| (names(calls), *many));
         let of_what = rare.or_else(|| of_kinds.find(|(names, _)| names.contains(what)));
-        of_what.is_none_or(|(names, many)| names.iter().filter_map(|name| self.0.get(name)).sum::<usize>() >= many)
+        of_what.is_none_or(|(names, many)| {
+            names
+                .iter()
+                .filter_map(|name| self.0.get(name))
+                .sum::<usize>()
+                >= many
+        })
     }
 
     fn count(&mut self, what: &str) {
@@ -89,13 +125,25 @@ impl Coverage {
             match &event.what {
                 What::Call(what) => {
                     let (name, key) = what.split_once(' ').unwrap_or((what, ""));
-                    if name.starts_with("Write") && held(holds, &format!("rw:{key}"), Kind::Reader, event.at) >= 2 {
+                    if name.starts_with("Write")
+                        && held(holds, &format!("rw:{key}"), Kind::Reader, event.at) >= 2
+                    {
                         self.count("a writer waits beside two readers");
                     }
-                    current.insert(&event.who, Current { name, key, grants: 0, has_asked: false });
+                    current.insert(
+                        &event.who,
+                        Current {
+                            name,
+                            key,
+                            grants: 0,
+                            has_asked: false,
+                        },
+                    );
                 }
                 What::Grant { .. } => {
-                    let Some(call) = current.get_mut(&*event.who) else { continue };
+                    let Some(call) = current.get_mut(&*event.who) else {
+                        continue;
+                    };
                     call.grants += 1;
                     if call.has_asked {
                         self.count("run again after `settle`");
@@ -105,7 +153,9 @@ impl Coverage {
                     }
                 }
                 What::Asked(is_found) => {
-                    let Some(call) = current.get_mut(&*event.who) else { continue };
+                    let Some(call) = current.get_mut(&*event.who) else {
+                        continue;
+                    };
                     call.has_asked = true;
                     if *is_found {
                         self.count("an effect recovered");
@@ -113,7 +163,9 @@ impl Coverage {
                 }
                 What::Replayed => self.count("a response replayed"),
                 What::Finished(_) => self.count("a due time finished"),
-                What::Saved { key, .. } if key.starts_with(JOB) => self.count("an outcome of a job saved"),
+                What::Saved { key, .. } if key.starts_with(JOB) => {
+                    self.count("an outcome of a job saved")
+                }
                 What::Counted(_) => self.count("counted under a lock alone"),
                 What::Got { key, .. } => {
                     let receipts = receipts.entry(key).or_default();
@@ -123,7 +175,9 @@ impl Coverage {
                     }
                 }
                 What::Done(how) => {
-                    let Some(call) = current.remove(&*event.who) else { continue };
+                    let Some(call) = current.remove(&*event.who) else {
+                        continue;
+                    };
                     self.end(&call, how, holds, event.at);
                 }
                 _ => {}
@@ -138,7 +192,12 @@ impl Coverage {
             "doubt" => self.count("refused in doubt"),
             "dropped" if call.grants == 0 => self.count("dropped before a grant"),
             "busy" if call.name.starts_with("Permit") => {
-                let given = held(holds, &format!("p:{}", call.key), Kind::Permits(permits), at);
+                let given = held(
+                    holds,
+                    &format!("p:{}", call.key),
+                    Kind::Permits(permits),
+                    at,
+                );
                 if given >= permits {
                     self.count("refused a permit at the limit");
                 }
@@ -163,8 +222,12 @@ impl Coverage {
             }
             let before = last.insert((client(hold), &hold.key), hold);
             if let (Some(before), Some(leased)) = (before, leased.get(&*hold.token)) {
-                // It goes by a lease that was asked for before another task of its process had begun to hold.
-                if worker(before) != worker(hold) && before.to <= hold.from && leased.since <= before.from {
+                // It goes by a lease that was asked for before another task of its process had
+                // begun to hold.
+                if worker(before) != worker(hold)
+                    && before.to <= hold.from
+                    && leased.since <= before.from
+                {
                     self.count("passed on within a process");
                 }
             }
@@ -174,7 +237,11 @@ impl Coverage {
 
 impl fmt::Display for Coverage {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let counts: Vec<_> = self.0.iter().map(|(what, count)| format!("{what} {count}")).collect();
+        let counts: Vec<_> = self
+            .0
+            .iter()
+            .map(|(what, count)| format!("{what} {count}"))
+            .collect();
         f.write_str(&counts.join(", "))
     }
 }
@@ -185,19 +252,34 @@ fn granted(call: &str) -> String {
 
 /// A call may be there twice.
 fn names(calls: &[Call]) -> BTreeSet<String> {
-    calls.iter().map(|call| granted(&format!("{call:?}"))).collect()
+    calls
+        .iter()
+        .map(|call| granted(&format!("{call:?}")))
+        .collect()
 }
 
 /// How many bodies have to begin for a call to have done what it is there for.
 fn needed(call: &str) -> usize {
-    let with_inner =
-        [Call::Nested, Call::Siblings, Call::WriteNested, Call::PermitNested].map(|call| format!("{call:?}"));
-    if with_inner.iter().any(|name| name == call) { 3 } else { 1 }
+    let with_inner = [
+        Call::Nested,
+        Call::Siblings,
+        Call::WriteNested,
+        Call::PermitNested,
+    ]
+    .map(|call| format!("{call:?}"));
+    if with_inner.iter().any(|name| name == call) {
+        3
+    } else {
+        1
+    }
 }
 
 /// How many of a kind had a key then.
 fn held(holds: &[Hold], key: &str, kind: Kind, at: u64) -> usize {
-    holds.iter().filter(|hold| hold.kind == kind && hold.key == key && (hold.from..=hold.to).contains(&at)).count()
+    holds
+        .iter()
+        .filter(|hold| hold.kind == kind && hold.key == key && (hold.from..=hold.to).contains(&at))
+        .count()
 }
 
 fn worker(hold: &Hold) -> &str {
@@ -224,23 +306,43 @@ mod tests {
         let missing = |calls: usize, topology| {
             let calls = "1 0.1 call Tried 1\n1 0.1 grant a 1\n1 0.1 done ok\n".repeat(calls);
             let coverage = Coverage::of(&read(&calls), &[], topology);
-            coverage.missing().into_iter().map(str::to_owned).collect::<Vec<_>>()
+            coverage
+                .missing()
+                .into_iter()
+                .map(str::to_owned)
+                .collect::<Vec<_>>()
         };
-        assert_eq!([missing(1, Topology::Single).len(), missing(1, Topology::Redlock).len()], [9, 3]);
+        assert_eq!(
+            [
+                missing(1, Topology::Single).len(),
+                missing(1, Topology::Redlock).len()
+            ],
+            [9, 3]
+        );
         let many = missing(KINDS[0].1, Topology::Single);
-        assert!(many.contains(&"granted Guarded".to_owned()) && !many.contains(&"granted ReadTried".to_owned()));
+        assert!(
+            many.contains(&"granted Guarded".to_owned())
+                && !many.contains(&"granted ReadTried".to_owned())
+        );
     }
 
     #[test]
     fn no_run_may_lack_jobs_requests_or_blocking_calls() {
         for (what, journal) in [
-            ("granted Blocking", "1 0.1 call Blocking 1\n2 0.1 grant a 1\n"),
+            (
+                "granted Blocking",
+                "1 0.1 call Blocking 1\n2 0.1 grant a 1\n",
+            ),
             ("granted Posted", "1 0.8 call Posted 1\n2 0.8 grant a -\n"),
             ("a response replayed", "1 0.8 replayed\n"),
             ("a due time finished", "1 0.job finished job:0@7\n"),
             ("an outcome of a job saved", "1 0 saved job:0@7 t\n"),
         ] {
-            let is_missing = |journal| Coverage::of(&read(journal), &[], Topology::Single).missing().contains(&what);
+            let is_missing = |journal| {
+                Coverage::of(&read(journal), &[], Topology::Single)
+                    .missing()
+                    .contains(&what)
+            };
             assert!(is_missing("") && !is_missing(journal), "{what}");
         }
     }
@@ -249,7 +351,10 @@ mod tests {
     fn a_nested_call_counts_when_its_outer_body_goes_on() {
         let journal = "1 0.1 call Nested 1\n2 0.1 grant a 1\n3 0.1 grant b 1\n";
         assert_eq!(seen("granted Nested", journal, ""), 0);
-        assert_eq!(seen("granted Nested", &format!("{journal}4 0.1 grant c 1\n"), ""), 1);
+        assert_eq!(
+            seen("granted Nested", &format!("{journal}4 0.1 grant c 1\n"), ""),
+            1
+        );
     }
 
     #[test]
@@ -257,23 +362,39 @@ mod tests {
         let journal = "1 0.1 call PermitTried 0\n20 0.1 done busy\n";
         let two = "10 start a p3 p:0\n10 start b p3 p:0\n30 step a p3 p:0\n30 step b p3 p:0\n";
         let three = format!("{two}11 start c p3 p:0\n30 step c p3 p:0\n");
-        let both = |log| (seen("all permits given", journal, log), seen("refused a permit at the limit", journal, log));
+        let both = |log| {
+            (
+                seen("all permits given", journal, log),
+                seen("refused a permit at the limit", journal, log),
+            )
+        };
         assert_eq!((both(two), both(&three)), ((0, 0), (1, 1)));
     }
 
     #[test]
     fn a_writer_that_waits_counts_beside_two_readers() {
         let log = "10 start a r rw:0\n12 start b r rw:0\n30 step a r rw:0\n30 step b r rw:0\n";
-        let waiting = |at| seen("a writer waits beside two readers", &format!("{at} 0.1 call WriteTried 0\n"), log);
+        let waiting = |at| {
+            seen(
+                "a writer waits beside two readers",
+                &format!("{at} 0.1 call WriteTried 0\n"),
+                log,
+            )
+        };
         assert_eq!((waiting(11), waiting(13)), (0, 1));
         assert_eq!(seen("a reader beside a reader", "", log), 1);
     }
 
     #[test]
     fn a_lock_is_passed_on_with_a_lease_from_before_its_last_holder() {
-        let log = "900000000 start 0.1/a x k\n900000010 step 0.1/a x k\n900000020 start 0.2/b x k\n";
-        let journal =
-            |asked| format!("900000020 0.2 grant 0.2/b 1\n900000021 0.2 believes t {}\n", asked + 790_000_000);
+        let log =
+            "900000000 start 0.1/a x k\n900000010 step 0.1/a x k\n900000020 start 0.2/b x k\n";
+        let journal = |asked| {
+            format!(
+                "900000020 0.2 grant 0.2/b 1\n900000021 0.2 believes t {}\n",
+                asked + 790_000_000
+            )
+        };
         let passed_on = |asked| seen("passed on within a process", &journal(asked), log);
         assert_eq!((passed_on(899_999_999), passed_on(900_000_015)), (1, 0));
     }

@@ -31,9 +31,11 @@ pub(crate) enum What {
         token: String,
         until: u64,
     },
-    /// All locks on the server were looked at, not before this. What stood there follows, with the same stamp.
+    /// All locks on the server were looked at, not before this. What stood there follows, with the
+    /// same stamp.
     Looked(u64),
-    /// The same by `LockManager::list`. That is no snapshot, and the times that it tells may come from a client's wall clock.
+    /// The same by `LockManager::list`. That is no snapshot, and the times that it tells may come
+    /// from a client's wall clock.
     Listed(u64),
     /// What stood under a key, whose it was, and until when it stands at most.
     Stands {
@@ -69,7 +71,8 @@ pub(crate) enum What {
         key: String,
         token: String,
     },
-    /// A lock of an order is released without a result. If the call had one, that is saved or rejected by now.
+    /// A lock of an order is released without a result. If the call had one, that is saved or
+    /// rejected by now.
     Settled {
         token: String,
     },
@@ -83,13 +86,15 @@ pub(crate) enum What {
         key: String,
         token: String,
     },
-    /// The body of an at-most-once call has had its effect. The call began at `since`, and the body at `marked`.
+    /// The body of an at-most-once call has had its effect. The call began at `since`, and the body
+    /// at `marked`.
     Effect {
         key: String,
         since: u64,
         marked: u64,
     },
-    /// The effect with that stamp was written only now. At `settled`, `settle` had passed after its lease.
+    /// The effect with that stamp was written only now. At `settled`, `settle` had passed after its
+    /// lease.
     Paused {
         effect: u64,
         settled: u64,
@@ -127,7 +132,11 @@ fn event(line: &str) -> Event {
     let parsed = (|| {
         let (stamp, rest) = line.split_once(' ')?;
         let (who, rest) = rest.split_once(' ')?;
-        Some(Event { at: stamp.parse().ok()?, who: who.to_owned(), what: what(rest)? })
+        Some(Event {
+            at: stamp.parse().ok()?,
+            who: who.to_owned(),
+            what: what(rest)?,
+        })
     })();
     parsed.unwrap_or_else(|| panic!("not a line of a journal: `{line}`"))
 }
@@ -138,10 +147,14 @@ fn what(text: &str) -> Option<What> {
     Some(match word {
         "call" => What::Call(rest.to_owned()),
         "acquired" => What::Acquired(rest.to_owned()),
-        "grant" => {
-            What::Grant { holder: words.next()?.to_owned(), fence: words.next().and_then(|fence| fence.parse().ok()) }
-        }
-        "believes" => What::Believes { token: words.next()?.to_owned(), until: words.next()?.parse().ok()? },
+        "grant" => What::Grant {
+            holder: words.next()?.to_owned(),
+            fence: words.next().and_then(|fence| fence.parse().ok()),
+        },
+        "believes" => What::Believes {
+            token: words.next()?.to_owned(),
+            until: words.next()?.parse().ok()?,
+        },
         "looked" => What::Looked(rest.parse().ok()?),
         "listed" => What::Listed(rest.parse().ok()?),
         "stands" => What::Stands {
@@ -151,7 +164,10 @@ fn what(text: &str) -> Option<What> {
             until: words.next()?.parse().ok()?,
         },
         "endless" => What::Endless(rest.to_owned()),
-        "late" => What::Late { key: words.next()?.to_owned(), by: Duration::from_nanos(words.next()?.parse().ok()?) },
+        "late" => What::Late {
+            key: words.next()?.to_owned(),
+            by: Duration::from_nanos(words.next()?.parse().ok()?),
+        },
         "done" => What::Done(rest.to_owned()),
         "write" => What::Write {
             register: words.next()?.to_owned(),
@@ -159,23 +175,41 @@ fn what(text: &str) -> Option<What> {
             value: words.next()?.parse().ok()?,
         },
         "wrote" => What::Wrote(rest == "1"),
-        "read" => What::Read { register: words.next()?.to_owned() },
+        "read" => What::Read {
+            register: words.next()?.to_owned(),
+        },
         "was" => What::Was(rest.parse().ok()?),
-        "saved" => What::Saved { key: words.next()?.to_owned(), token: words.next()?.to_owned() },
-        "settled" => What::Settled { token: rest.to_owned() },
-        "slow" => What::SlowRelease { token: words.next()?.to_owned(), began: words.next()?.parse().ok()? },
-        "got" => What::Got { key: words.next()?.to_owned(), token: words.next()?.to_owned() },
+        "saved" => What::Saved {
+            key: words.next()?.to_owned(),
+            token: words.next()?.to_owned(),
+        },
+        "settled" => What::Settled {
+            token: rest.to_owned(),
+        },
+        "slow" => What::SlowRelease {
+            token: words.next()?.to_owned(),
+            began: words.next()?.parse().ok()?,
+        },
+        "got" => What::Got {
+            key: words.next()?.to_owned(),
+            token: words.next()?.to_owned(),
+        },
         "effect" => What::Effect {
             key: words.next()?.to_owned(),
             since: words.next()?.parse().ok()?,
             marked: words.next()?.parse().ok()?,
         },
-        "paused" => What::Paused { effect: words.next()?.parse().ok()?, settled: words.next()?.parse().ok()? },
+        "paused" => What::Paused {
+            effect: words.next()?.parse().ok()?,
+            settled: words.next()?.parse().ok()?,
+        },
         "asked" => What::Asked(rest == "1"),
         "replayed" => What::Replayed,
         "began" => What::Began(rest.to_owned()),
         "finished" => What::Finished(rest.to_owned()),
-        "count" => What::Count { counter: words.next()?.to_owned() },
+        "count" => What::Count {
+            counter: words.next()?.to_owned(),
+        },
         "counted" => What::Counted(rest.parse().ok()?),
         "fault" => What::Fault(rest.to_owned()),
         "lost" => What::Lost(Loss::read(rest)?),
@@ -188,9 +222,9 @@ fn what(text: &str) -> Option<What> {
 /// The lease of a holder, as its body saw it.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct Leased {
-    /// When its lock was asked for, as the lease tells, which counts from that: its grant may have been on its way for a while when its
-    /// body began. For one that was passed on within its process, or passes under another, it is the request by which the lease was
-    /// last made longer.
+    /// When its lock was asked for, as the lease tells, which counts from that: its grant may have
+    /// been on its way for a while when its body began. For one that was passed on within its
+    /// process, or passes under another, it is the request by which the lease was last made longer.
     pub(crate) since: u64,
     /// That of its acquisition.
     pub(crate) token: String,
@@ -200,13 +234,16 @@ pub(crate) struct Leased {
     pub(crate) beliefs: Vec<(u64, u64)>,
 }
 
-/// The leases of all holders, by their names in the log of holders. None for one that began when its lease had ended.
+/// The leases of all holders, by their names in the log of holders. None for one that began when
+/// its lease had ended.
 pub(crate) fn leased(events: &[Event]) -> BTreeMap<&str, Leased> {
     let mut current: BTreeMap<&str, (Vec<&str>, bool)> = BTreeMap::new();
     let (mut leased, mut unwatched) = (BTreeMap::<&str, Leased>::new(), BTreeSet::new());
     for event in events {
         match &event.what {
-            What::Call(what) if what.starts_with("Unwatched ") => drop(unwatched.insert(&*event.who)),
+            What::Call(what) if what.starts_with("Unwatched ") => {
+                drop(unwatched.insert(&*event.who))
+            }
             What::Call(_) => drop(unwatched.remove(&*event.who)),
             What::Grant { holder, .. } => {
                 let (holders, has_begun) = current.entry(&event.who).or_default();
@@ -216,7 +253,9 @@ pub(crate) fn leased(events: &[Event]) -> BTreeMap<&str, Leased> {
                 holders.push(holder);
             }
             What::Believes { token, until } => {
-                let Some((holders, has_begun)) = current.get_mut(&*event.who) else { continue };
+                let Some((holders, has_begun)) = current.get_mut(&*event.who) else {
+                    continue;
+                };
                 *has_begun = true;
                 for holder in holders {
                     let leased = leased.entry(holder).or_insert_with(|| Leased {
@@ -252,9 +291,14 @@ mod tests {
 
     #[test]
     fn a_journal_is_read_in_the_order_of_its_stamps() {
-        let events = read("5 0.1 done ok\n1 0.1 call exclusive x:1\n3 0.1 grant x:1 17\n4 0.1 grant x:2 -\n");
+        let events = read(
+            "5 0.1 done ok\n1 0.1 call exclusive x:1\n3 0.1 grant x:1 17\n4 0.1 grant x:2 -\n",
+        );
         let what: Vec<_> = events.into_iter().map(|event| event.what).collect();
-        let grant = |holder: &str, fence| What::Grant { holder: holder.to_owned(), fence };
+        let grant = |holder: &str, fence| What::Grant {
+            holder: holder.to_owned(),
+            fence,
+        };
         assert_eq!(
             what,
             [
@@ -277,13 +321,24 @@ mod tests {
             is_renewed: true,
             beliefs: vec![(900_000_001, 1_600_000_000), (900_000_002, 1_900_000_000)],
         };
-        assert_eq!(leased(&events), BTreeMap::from([("a", lease.clone()), ("b", lease)]));
+        assert_eq!(
+            leased(&events),
+            BTreeMap::from([("a", lease.clone()), ("b", lease)])
+        );
     }
 
     #[test]
     fn what_is_nested_has_a_lease_of_its_own_from_then_on() {
-        let events = read("1 0.1 grant a 1\n2 0.1 believes t 900000000\n3 0.1 grant b 1\n4 0.1 believes t 900000000\n");
-        let begins = |holder| leased(&events)[holder].beliefs.iter().map(|(at, _)| *at).collect::<Vec<_>>();
+        let events = read(
+            "1 0.1 grant a 1\n2 0.1 believes t 900000000\n3 0.1 grant b 1\n4 0.1 believes t 900000000\n",
+        );
+        let begins = |holder| {
+            leased(&events)[holder]
+                .beliefs
+                .iter()
+                .map(|(at, _)| *at)
+                .collect::<Vec<_>>()
+        };
         assert_eq!((begins("a"), begins("b")), (vec![2], vec![4]));
     }
 

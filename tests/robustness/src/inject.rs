@@ -1,4 +1,5 @@
-//! Making things fail, one after the other, and mending them. How long a fault lasts is part of the plan.
+//! Making things fail, one after the other, and mending them. How long a fault lasts is part of the
+//! plan.
 
 use std::time::{Duration, Instant};
 
@@ -20,8 +21,16 @@ use crate::settings::Topology;
 use crate::world::World;
 
 /// The faults of clients and of their ways to the servers.
-pub(crate) async fn break_clients(world: &World, clients: &mut Clients, faults: &[Fault], until: Instant) -> usize {
-    one_by_one(world, faults, until, async |fault| of_client(world, clients, fault).await).await
+pub(crate) async fn break_clients(
+    world: &World,
+    clients: &mut Clients,
+    faults: &[Fault],
+    until: Instant,
+) -> usize {
+    one_by_one(world, faults, until, async |fault| {
+        of_client(world, clients, fault).await
+    })
+    .await
 }
 
 /// Makes faults until it is time to end, and says how many. What makes one tells who was hit.
@@ -42,9 +51,16 @@ async fn one_by_one(
         let from = now();
         let who = strike(fault).await;
         // Who was killed does not come back.
-        let to = if fault.kind == FaultKind::Kill { u64::MAX } else { now() };
+        let to = if fault.kind == FaultKind::Kill {
+            u64::MAX
+        } else {
+            now()
+        };
         world.note(&Broken { who, from, to }.line());
-        world.note(&format!("fault end of {:?} of {}", fault.kind, fault.victim));
+        world.note(&format!(
+            "fault end of {:?} of {}",
+            fault.kind, fault.victim
+        ));
         made += 1;
     }
     made
@@ -61,14 +77,21 @@ async fn of_client(world: &World, clients: &mut Clients, fault: &Fault) -> Strin
         }
         FaultKind::Kill => clients.replace(world, fault.victim).await,
         FaultKind::StepClient(seconds) => {
-            let clock = client.clock.as_ref().expect("a run with clock faults has clocks");
+            let clock = client
+                .clock
+                .as_ref()
+                .expect("a run with clock faults has clocks");
             clock.jump_to(seconds);
             sleep(fault.lasts).await;
             clock.jump_to(0);
         }
         kind => {
             let is_shared = client.links.is_empty();
-            let links = if is_shared { world.shared(fault.victim) } else { &client.links };
+            let links = if is_shared {
+                world.shared(fault.victim)
+            } else {
+                &client.links
+            };
             break_links(links, kind, fault.lasts, world.in_requests()).await;
             links.iter().for_each(Proxy::pass);
             if is_shared {
@@ -92,8 +115,12 @@ async fn break_links(links: &[Proxy], kind: FaultKind, lasts: Duration, request:
             sleep(ttl()).await;
         }
         FaultKind::LostReplies => links.iter().for_each(|link| link.hold(Way::Replies)),
-        FaultKind::LateReply => links.iter().for_each(|link| link.arm(request, 0, Trip::LateReply(ttl()))),
-        FaultKind::LateRequest => links.iter().for_each(|link| link.arm(request, 0, Trip::Late(ttl()))),
+        FaultKind::LateReply => links
+            .iter()
+            .for_each(|link| link.arm(request, 0, Trip::LateReply(ttl()))),
+        FaultKind::LateRequest => links
+            .iter()
+            .for_each(|link| link.arm(request, 0, Trip::Late(ttl()))),
         FaultKind::Refuse => {
             for link in links {
                 link.refuse().await;
@@ -123,7 +150,11 @@ fn slow(links: &[Proxy], millis: u64) {
 pub(crate) async fn break_servers(world: &World, faults: &[Fault], until: Instant) -> usize {
     one_by_one(world, faults, until, async |fault| {
         of_server(world, fault).await;
-        if world.topology == Topology::Postgres { POSTGRES.to_owned() } else { SERVER.to_owned() }
+        if world.topology == Topology::Postgres {
+            POSTGRES.to_owned()
+        } else {
+            SERVER.to_owned()
+        }
     })
     .await
 }
@@ -133,7 +164,9 @@ async fn of_server(world: &World, fault: &Fault) {
         return backend.strike(world, fault).await;
     }
     let primaries = world.primaries().await;
-    let Some(server) = primaries.get(fault.victim % primaries.len().max(1)) else { return };
+    let Some(server) = primaries.get(fault.victim % primaries.len().max(1)) else {
+        return;
+    };
     let (keys, from) = (world.locks_of(server).await, now());
     strike(world, server, fault).await;
     world.answers(server).await;
@@ -149,7 +182,9 @@ async fn strike(world: &World, server: &Server, fault: &Fault) {
         FaultKind::Freeze | FaultKind::Crash | FaultKind::Failover | FaultKind::Isolate => {
             replace(world, server, fault).await;
         }
-        FaultKind::Restart | FaultKind::RestartWithData | FaultKind::ShutDown => restart(world, server, fault).await,
+        FaultKind::Restart | FaultKind::RestartWithData | FaultKind::ShutDown => {
+            restart(world, server, fault).await
+        }
         FaultKind::Flush => {
             let (keys, from) = (world.locks_of(server).await, now());
             let _ = server.query::<()>(&cmd("FLUSHALL")).await;
@@ -157,11 +192,25 @@ async fn strike(world: &World, server: &Server, fault: &Fault) {
         }
         FaultKind::StepServer(seconds) => {
             let keys = world.locks_of(server).await;
-            step(world, server.clock().expect("each has its own"), keys, fault, seconds).await;
+            step(
+                world,
+                server.clock().expect("each has its own"),
+                keys,
+                fault,
+                seconds,
+            )
+            .await;
         }
         FaultKind::MoveSlot => world.move_slot(fault.victim, fault.lasts).await,
         FaultKind::FreezeSentinels(many) => {
-            let frozen = || world.sentinels().iter().cycle().skip(fault.victim).take(many);
+            let frozen = || {
+                world
+                    .sentinels()
+                    .iter()
+                    .cycle()
+                    .skip(fault.victim)
+                    .take(many)
+            };
             frozen().for_each(|sentinel| sentinel.freeze());
             sleep(fault.lasts).await;
             frozen().for_each(|sentinel| sentinel.thaw());
@@ -181,16 +230,33 @@ async fn strike(world: &World, server: &Server, fault: &Fault) {
     }
 }
 
-/// Writes down that a server has forgotten, at some moment between the first two times, and answers since the third.
+/// Writes down that a server has forgotten, at some moment between the first two times, and answers
+/// since the third.
 fn lost(world: &World, why: &str, keys: Vec<String>, [from, to, back]: [u64; 3]) {
-    world.journal.note_at(from, "-", &Loss { why: why.to_owned(), from, to, back, keys }.line());
+    world.journal.note_at(
+        from,
+        "-",
+        &Loss {
+            why: why.to_owned(),
+            from,
+            to,
+            back,
+            keys,
+        }
+        .line(),
+    );
 }
 
-/// What may make another server the primary. What the old one has granted and not passed on is lost then.
+/// What may make another server the primary. What the old one has granted and not passed on is lost
+/// then.
 async fn replace(world: &World, server: &Server, fault: &Fault) {
     let has_replicas = world.has_replicas();
     // Long enough to be taken for dead, more often than not.
-    let lasts = if has_replicas { fault.lasts * 4 } else { fault.lasts };
+    let lasts = if has_replicas {
+        fault.lasts * 4
+    } else {
+        fault.lasts
+    };
     let (keys, from) = (world.locks_of(server).await, now());
     match fault.kind {
         FaultKind::Freeze => {
@@ -200,7 +266,8 @@ async fn replace(world: &World, server: &Server, fault: &Fault) {
         }
         FaultKind::Crash => {
             server.kill();
-            // What is asked for from now on is granted by the successor, and stays: nobody goes back to the one that has forgotten.
+            // What is asked for from now on is granted by the successor, and stays: nobody goes
+            // back to the one that has forgotten.
             let to = now();
             world.is_replaced(server).await;
             lost(world, world.failover(), keys, [from, to, now()]);
@@ -246,7 +313,8 @@ async fn restart(world: &World, server: &Server, fault: &Fault) {
         return server.restart().await;
     }
     let (keys, from) = (world.locks_of(server).await, now());
-    let is_saved = fault.kind == FaultKind::RestartWithData && server.query::<()>(&cmd("SAVE")).await.is_ok();
+    let is_saved =
+        fault.kind == FaultKind::RestartWithData && server.query::<()>(&cmd("SAVE")).await.is_ok();
     server.kill();
     // Nothing is granted before it is back.
     let to = now();
@@ -257,23 +325,41 @@ async fn restart(world: &World, server: &Server, fault: &Fault) {
         server.restart().await;
     }
     if world.topology == Topology::Sentinel {
-        // As its configuration would say, which sentinels rewrite: it was the primary when it was killed.
-        let _ = server.query::<()>(cmd("REPLICAOF").arg("NO").arg("ONE")).await;
+        // As its configuration would say, which sentinels rewrite: it was the primary when it was
+        // killed.
+        let _ = server
+            .query::<()>(cmd("REPLICAOF").arg("NO").arg("ONE"))
+            .await;
     }
     let back = now();
     world.settles().await;
     if server.is_primary().await {
-        lost(world, if is_saved { SAVED } else { "restart" }, keys, [from, to, back]);
+        lost(
+            world,
+            if is_saved { SAVED } else { "restart" },
+            keys,
+            [from, to, back],
+        );
     } else {
         // One has forgotten, and then another one took its place.
         lost(world, "restart and failover", keys, [from, now(), now()]);
     }
 }
 
-/// Sets the clock of a server with these keys, for some time. Leases end when it goes forward, there or back, and only what was granted
-/// before that.
-pub(crate) async fn step(world: &World, clock: &FakeClock, keys: Vec<String>, fault: &Fault, seconds: i64) {
-    let why = if world.topology == Topology::Redlock { STEP_OF_ONE } else { STEP };
+/// Sets the clock of a server with these keys, for some time. Leases end when it goes forward,
+/// there or back, and only what was granted before that.
+pub(crate) async fn step(
+    world: &World,
+    clock: &FakeClock,
+    keys: Vec<String>,
+    fault: &Fault,
+    seconds: i64,
+) {
+    let why = if world.topology == Topology::Redlock {
+        STEP_OF_ONE
+    } else {
+        STEP
+    };
     let begin = now();
     for (to, is_forward) in [(seconds, seconds > 0), (0, seconds < 0)] {
         let from = now();
@@ -290,10 +376,15 @@ pub(crate) async fn step(world: &World, clock: &FakeClock, keys: Vec<String>, fa
     }
     // To a clock that was set back, the tokens from before that are ahead.
     let by = Duration::from_secs(seconds.unsigned_abs());
-    let [from, to] = if seconds > 0 { [begin, now()] } else { [begin.saturating_sub(nanos(by)), begin] };
+    let [from, to] = if seconds > 0 {
+        [begin, now()]
+    } else {
+        [begin.saturating_sub(nanos(by)), begin]
+    };
     world.note(&Ahead { from, to, by }.line());
     if world.topology == Topology::Redlock {
-        // Fencing tokens are ahead by so much. They rise as long as clocks agree, or nobody forgets: no data is lost until then.
+        // Fencing tokens are ahead by so much. They rise as long as clocks agree, or nobody
+        // forgets: no data is lost until then.
         sleep(fault.lasts + by).await;
     }
 }

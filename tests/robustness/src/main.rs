@@ -1,9 +1,11 @@
-//! Tries to break the promises at random. Client processes run annotated functions of all kinds against a real topology, while clients,
-//! servers and links fail by a plan that is drawn from a seed. All that was done is written down with stamps of one clock, and then
-//! compared with what is promised: `check` says what that is.
+//! Tries to break the promises at random. Client processes run annotated functions of all kinds
+//! against a real topology, while clients, servers and links fail by a plan that is drawn from a
+//! seed. All that was done is written down with stamps of one clock, and then compared with what is
+//! promised: `check` says what that is.
 //!
-//! `cargo xtask robustness`, from the root; `-- --help` tells what can be set. A violation is printed as a short timeline.
-//! With `--plant` the clients' store has a fault, and the run fails unless it is found.
+//! `cargo xtask robustness`, from the root; `-- --help` tells what can be set. A violation is
+//! printed as a short timeline. With `--plant` the clients' store has a fault, and the run fails
+//! unless it is found.
 
 mod settings;
 mod run;
@@ -35,6 +37,11 @@ fn main() -> ExitCode {
         client::play(&arguments);
         return ExitCode::SUCCESS;
     }
-    let runtime = tokio::runtime::Builder::new_multi_thread().worker_threads(2).enable_all().build();
-    runtime.expect("a runtime").block_on(run::run(&Settings::parse()))
+    let runtime = tokio::runtime::Builder::new_multi_thread()
+        .worker_threads(2)
+        .enable_all()
+        .build();
+    runtime
+        .expect("a runtime")
+        .block_on(run::run(&Settings::parse()))
 }

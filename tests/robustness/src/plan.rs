@@ -79,7 +79,8 @@ pub(crate) enum FaultKind {
     StepServer(i64),
     /// The primary is replaced by command.
     Failover,
-    /// The primary is cut off from its replicas, and from the sentinels or other nodes, and not from the clients.
+    /// The primary is cut off from its replicas, and from the sentinels or other nodes, and not
+    /// from the clients.
     Isolate,
     /// The leader and a follower are killed, or stand still.
     LoseQuorum,
@@ -92,15 +93,19 @@ pub(crate) enum FaultKind {
 }
 
 impl FaultKind {
-    /// Whether another server may take the place of the one that is hit, by what is meant by this; or it loses nothing by that.
+    /// Whether another server may take the place of the one that is hit, by what is meant by this;
+    /// or it loses nothing by that.
     pub(crate) fn may_replace(self) -> bool {
         use FaultKind::{Crash, Failover, Freeze, Isolate, Restart, RestartWithData, ShutDown};
-        matches!(self, Freeze | Crash | Failover | Isolate | Restart | RestartWithData | ShutDown)
+        matches!(
+            self,
+            Freeze | Crash | Failover | Isolate | Restart | RestartWithData | ShutDown
+        )
     }
 }
 
-/// Those that have most to do with leases come more often. The last one is not for a way that is shared: the listener is not for
-/// clients alone there.
+/// Those that have most to do with leases come more often. The last one is not for a way that is
+/// shared: the listener is not for clients alone there.
 const OF_LINKS: [FaultKind; 10] = [
     FaultKind::BlackHole,
     FaultKind::BlackHole,
@@ -120,16 +125,28 @@ impl Plan {
         let mut random = Rng::with_seed(seed);
         // Each takes a quarter of a second at least.
         let many = usize::try_from(time.as_millis() / 250).unwrap_or(usize::MAX) + 1;
-        let of_clients = (0..many).map(|_| of_client(&mut random, topology, clients)).collect();
+        let of_clients = (0..many)
+            .map(|_| of_client(&mut random, topology, clients))
+            .collect();
         let many = if topology == Topology::File { 0 } else { many };
-        let of_servers = (0..many).map(|_| of_server(&mut random, topology)).collect();
-        Plan { of_clients, of_servers }
+        let of_servers = (0..many)
+            .map(|_| of_server(&mut random, topology))
+            .collect();
+        Plan {
+            of_clients,
+            of_servers,
+        }
     }
 
     /// Removes the faults that need libfaketime. The next fault takes the place of each.
     pub(crate) fn remove_clock_faults(&mut self) {
         for faults in [&mut self.of_clients, &mut self.of_servers] {
-            faults.retain(|fault| !matches!(fault.kind, FaultKind::StepClient(_) | FaultKind::StepServer(_)));
+            faults.retain(|fault| {
+                !matches!(
+                    fault.kind,
+                    FaultKind::StepClient(_) | FaultKind::StepServer(_)
+                )
+            });
         }
     }
 }
@@ -153,23 +170,51 @@ fn of_client(random: &mut Rng, topology: Topology, clients: usize) -> Fault {
     let after = scaled_millis(random.u64(20..400));
     // From a fifth of the ttl to twice that.
     let lasts = ttl().mul_f64(0.2 + 1.8 * random.f64());
-    Fault { after, victim: random.usize(..clients), lasts, kind }
+    Fault {
+        after,
+        victim: random.usize(..clients),
+        lasts,
+        kind,
+    }
 }
 
 fn of_server(random: &mut Rng, topology: Topology) -> Fault {
-    let rights: &[&str] = if topology == Topology::Postgres { &rights::TAKEN_ON_POSTGRES } else { &rights::TAKEN };
+    let rights: &[&str] = if topology == Topology::Postgres {
+        &rights::TAKEN_ON_POSTGRES
+    } else {
+        &rights::TAKEN
+    };
     let forbidden = FaultKind::Forbid(rights[random.usize(..rights.len())]);
     let harmless: &[FaultKind] = match topology {
-        Topology::Postgres => &[FaultKind::LockTable, FaultKind::Disconnect, FaultKind::Vacuum, forbidden],
-        Topology::Mysql => {
-            &[FaultKind::LockTable, FaultKind::Disconnect, FaultKind::Vacuum, FaultKind::Forbid("INSERT")]
-        }
+        Topology::Postgres => &[
+            FaultKind::LockTable,
+            FaultKind::Disconnect,
+            FaultKind::Vacuum,
+            forbidden,
+        ],
+        Topology::Mysql => &[
+            FaultKind::LockTable,
+            FaultKind::Disconnect,
+            FaultKind::Vacuum,
+            FaultKind::Forbid("INSERT"),
+        ],
         _ if topology.has_consensus() => &[],
-        _ => &[FaultKind::Pause, FaultKind::Disconnect, FaultKind::ForgetScripts, FaultKind::OutOfMemory, forbidden],
+        _ => &[
+            FaultKind::Pause,
+            FaultKind::Disconnect,
+            FaultKind::ForgetScripts,
+            FaultKind::OutOfMemory,
+            forbidden,
+        ],
     };
     let more = of_topology(topology);
     let at = random.usize(..harmless.len() + more.len());
-    let kind = harmless.iter().chain(more).nth(at).copied().unwrap_or(FaultKind::Pause);
+    let kind = harmless
+        .iter()
+        .chain(more)
+        .nth(at)
+        .copied()
+        .unwrap_or(FaultKind::Pause);
     // These need more time until all is well again.
     let pace = if topology.has_consensus() {
         4
@@ -179,7 +224,12 @@ fn of_server(random: &mut Rng, topology: Topology) -> Fault {
     let after = scaled_millis(random.u64(200..1_500)) * pace;
     let lasts = ttl().mul_f64(0.1 + 1.4 * random.f64());
     // As many as there are locks of all kinds.
-    Fault { after, victim: random.usize(..15), lasts, kind }
+    Fault {
+        after,
+        victim: random.usize(..15),
+        lasts,
+        kind,
+    }
 }
 
 /// What a server of each topology goes through, beside what all do.
@@ -237,11 +287,18 @@ fn of_topology(topology: Topology) -> &'static [FaultKind] {
             FaultKind::StepServer(5),
             FaultKind::StepServer(-5),
         ],
-        Topology::Mysql => &[FaultKind::Freeze, FaultKind::RestartWithData, FaultKind::RestartWithData],
+        Topology::Mysql => &[
+            FaultKind::Freeze,
+            FaultKind::RestartWithData,
+            FaultKind::RestartWithData,
+        ],
         Topology::File => &[],
-        Topology::Etcd | Topology::Zookeeper => {
-            &[FaultKind::Freeze, FaultKind::RestartWithData, FaultKind::Isolate, FaultKind::LoseQuorum]
-        }
+        Topology::Etcd | Topology::Zookeeper => &[
+            FaultKind::Freeze,
+            FaultKind::RestartWithData,
+            FaultKind::Isolate,
+            FaultKind::LoseQuorum,
+        ],
         // The last two hit the API server, and the others its etcd.
         Topology::Kubernetes => &[
             FaultKind::Freeze,
@@ -256,7 +313,13 @@ fn of_topology(topology: Topology) -> &'static [FaultKind] {
 
 impl fmt::Display for Fault {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "{:?} of {} for {} ms", self.kind, self.victim, self.lasts.as_millis())
+        write!(
+            f,
+            "{:?} of {} for {} ms",
+            self.kind,
+            self.victim,
+            self.lasts.as_millis()
+        )
     }
 }
 
@@ -266,7 +329,12 @@ mod tests {
 
     #[test]
     fn a_seed_says_it_all() {
-        let plan = |seed| format!("{:?}", Plan::of(seed, Topology::Single, 5, Duration::from_secs(60)));
+        let plan = |seed| {
+            format!(
+                "{:?}",
+                Plan::of(seed, Topology::Single, 5, Duration::from_secs(60))
+            )
+        };
         assert_eq!(plan(7), plan(7));
         assert_ne!(plan(7), plan(8));
     }
@@ -286,7 +354,12 @@ mod tests {
             let plan = Plan::of(1, topology, 5, Duration::from_secs(600));
             let kinds = plan.of_clients.iter().chain(&plan.of_servers);
             // By name, without the figures.
-            let name = |fault: &Fault| format!("{:?}", fault.kind).split('(').next().map(str::to_owned);
+            let name = |fault: &Fault| {
+                format!("{:?}", fault.kind)
+                    .split('(')
+                    .next()
+                    .map(str::to_owned)
+            };
             let kinds: std::collections::BTreeSet<_> = kinds.map(name).collect();
             assert_eq!(kinds.len(), count, "{topology:?}: {kinds:?}");
         }

@@ -23,9 +23,11 @@ pub(crate) struct Report {
     /// Whether each violation and each timeout is a missed time limit during such a stall.
     pub(crate) stalls_explain_failures: bool,
     pub(crate) checked: Checked,
-    /// What was wrong in the end, however slow the machine is: complaints of clients, and entries in the store.
+    /// What was wrong in the end, however slow the machine is: complaints of clients, and entries
+    /// in the store.
     pub(crate) leftovers: Vec<String>,
-    /// What didn't happen in time in the end: a lock wasn't free, a charge didn't finish, or a client kept tasks, threads or files.
+    /// What didn't happen in time in the end: a lock wasn't free, a charge didn't finish, or a
+    /// client kept tasks, threads or files.
     pub(crate) timeouts: Vec<String>,
 }
 
@@ -40,23 +42,34 @@ pub(crate) enum Verdict {
     Broken,
 }
 
-/// At most one in so many locks may be excused by a slow release or a slow change of a mark. A stall of the machine delays only the
-/// few releases in flight. A fault in the release hits the same share of the locks at any time scale.
+/// At most one in so many locks may be excused by a slow release or a slow change of a mark. A
+/// stall of the machine delays only the few releases in flight. A fault in the release hits the
+/// same share of the locks at any time scale.
 const LOCKS_PER_SLOW_RELEASE: usize = 100;
 
 impl Report {
-    /// A planted fault has to be found by what it can break, and not by anything that was left by chance.
+    /// A planted fault has to be found by what it can break, and not by anything that was left by
+    /// chance.
     pub(crate) fn verdict(&self, plant: Option<Plant>) -> Verdict {
         let violations = &self.checked.violations;
-        let is_found = |plant: Plant| violations.iter().any(|violation| plant.breaks().contains(&violation.promise));
+        let is_found = |plant: Plant| {
+            violations
+                .iter()
+                .any(|violation| plant.breaks().contains(&violation.promise))
+        };
         let is_good = plant.map_or(self.has_no_failure(), is_found);
         let limit = self.max_exempt();
         if limit == 0.0 && self.checked.exempt.is_above(limit) {
             return Verdict::Broken;
         }
         if !is_good {
-            let is_slow = plant.is_none() && self.stalls_explain_failures && self.leftovers.is_empty();
-            return if is_slow { Verdict::TooSlow } else { Verdict::Broken };
+            let is_slow =
+                plant.is_none() && self.stalls_explain_failures && self.leftovers.is_empty();
+            return if is_slow {
+                Verdict::TooSlow
+            } else {
+                Verdict::Broken
+            };
         }
         if self.has_too_many_slow_releases() {
             Verdict::TooSlow
@@ -76,13 +89,23 @@ impl Report {
         let checked = &self.checked;
         let mut reasons = Vec::new();
         if let Some(first) = checked.violations.first() {
-            reasons.push(format!("{} violations ({})", checked.violations.len(), first.what));
+            reasons.push(format!(
+                "{} violations ({})",
+                checked.violations.len(),
+                first.what
+            ));
         }
         if let Some(first) = self.timeouts.first() {
-            reasons.push(format!("{} timeouts in the end ({first})", self.timeouts.len()));
+            reasons.push(format!(
+                "{} timeouts in the end ({first})",
+                self.timeouts.len()
+            ));
         }
         if self.has_too_many_slow_releases() {
-            reasons.push(format!("{} slow releases among {} locks", checked.slow, checked.seen));
+            reasons.push(format!(
+                "{} slow releases among {} locks",
+                checked.slow, checked.seen
+            ));
         }
         let missing = self.missing();
         if !missing.is_empty() {
@@ -98,14 +121,23 @@ impl Report {
             ("operations on registers", self.checked.operations >= 20),
             ("faults", self.faults >= 3),
             ("locks seen in the store", self.checked.seen >= 20),
-            ("time without a loss", !self.checked.exempt.is_above(self.max_exempt())),
+            (
+                "time without a loss",
+                !self.checked.exempt.is_above(self.max_exempt()),
+            ),
         ];
-        let unmet = minimums.into_iter().filter(|(_, is_met)| !is_met).map(|(what, _)| what);
-        unmet.chain(self.coverage().missing()).map(str::to_owned).collect()
+        let unmet = minimums
+            .into_iter()
+            .filter(|(_, is_met)| !is_met)
+            .map(|(what, _)| what);
+        unmet
+            .chain(self.coverage().missing())
+            .map(str::to_owned)
+            .collect()
     }
 
-    /// The largest share of the time that may be exempt from the check for two holders, and of the pairs of fencing tokens. It is 0
-    /// where no fault may lose a lock.
+    /// The largest share of the time that may be exempt from the check for two holders, and of the
+    /// pairs of fencing tokens. It is 0 where no fault may lose a lock.
     fn max_exempt(&self) -> f64 {
         match self.topology {
             // A failover takes many seconds, and concerns all keys.
@@ -121,14 +153,22 @@ impl Report {
 
     /// Returns what the run has left out or excused, as lines that begin with `NOTE `.
     pub(crate) fn notes(&self) -> Vec<String> {
-        let Exempt { time, pairs: (exempt, pairs) } = self.checked.exempt;
+        let Exempt {
+            time,
+            pairs: (exempt, pairs),
+        } = self.checked.exempt;
         let mut notes = vec![format!(
             "exempt from the check for two holders: {:.0} % of the time, {exempt} of {pairs} pairs of tokens (limit {:.0} %)",
             time * 100.0,
             self.max_exempt() * 100.0
         )];
-        let excuses: Vec<_> =
-            self.checked.excuses.0.iter().map(|(excuse, count)| format!("{count} {excuse}")).collect();
+        let excuses: Vec<_> = self
+            .checked
+            .excuses
+            .0
+            .iter()
+            .map(|(excuse, count)| format!("{count} {excuse}"))
+            .collect();
         if !excuses.is_empty() {
             notes.push(format!("excused: {}", excuses.join("; ")));
         }
@@ -142,12 +182,23 @@ impl Report {
         if !self.has_clock_faults {
             notes.push("clock faults were left out".to_owned());
         }
-        notes.iter().map(|note| format!("NOTE {}: {note}", self.topology.name())).collect()
+        notes
+            .iter()
+            .map(|note| format!("NOTE {}: {note}", self.topology.name()))
+            .collect()
     }
 
     fn holds_during_faults(&self) -> usize {
-        let last = self.checked.events.iter().rfind(|event| matches!(event.what, What::Fault(_)));
-        self.checked.holds.iter().filter(|hold| last.is_none_or(|last| hold.from <= last.at)).count()
+        let last = self
+            .checked
+            .events
+            .iter()
+            .rfind(|event| matches!(event.what, What::Fault(_)));
+        self.checked
+            .holds
+            .iter()
+            .filter(|hold| last.is_none_or(|last| hold.from <= last.at))
+            .count()
     }
 
     fn has_too_many_slow_releases(&self) -> bool {
@@ -163,7 +214,9 @@ impl Report {
         let mut ends = BTreeMap::new();
         for event in &self.checked.events {
             if let What::Done(how) = &event.what {
-                *ends.entry(how.split(' ').next().unwrap_or_default()).or_default() += 1;
+                *ends
+                    .entry(how.split(' ').next().unwrap_or_default())
+                    .or_default() += 1;
             }
         }
         ends
@@ -173,8 +226,16 @@ impl Report {
 impl fmt::Display for Report {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let checked = &self.checked;
-        let calls = checked.events.iter().filter(|event| matches!(event.what, What::Call(_))).count();
-        let ends: Vec<_> = self.ends().into_iter().map(|(how, count)| format!("{how} {count}")).collect();
+        let calls = checked
+            .events
+            .iter()
+            .filter(|event| matches!(event.what, What::Call(_)))
+            .count();
+        let ends: Vec<_> = self
+            .ends()
+            .into_iter()
+            .map(|(how, count)| format!("{how} {count}"))
+            .collect();
         writeln!(
             f,
             "{} (seed {}, replica_acks {}): {} faults, {calls} calls: {}",
@@ -194,11 +255,24 @@ impl fmt::Display for Report {
             checked.lost,
             checked.saved
         )?;
-        write!(f, "\n  {} locks seen in the store, {} of them excused as slow", checked.seen, checked.slow)?;
-        write!(f, "\n  {} keys with an effect of an at-most-once call", checked.effects.keys)?;
+        write!(
+            f,
+            "\n  {} locks seen in the store, {} of them excused as slow",
+            checked.seen, checked.slow
+        )?;
+        write!(
+            f,
+            "\n  {} keys with an effect of an at-most-once call",
+            checked.effects.keys
+        )?;
         for (excuse, keys) in &checked.effects.excused {
             let keys: Vec<_> = keys.iter().map(String::as_str).collect();
-            write!(f, "\n    {} repeats excused by {excuse}: {}", keys.len(), keys.join(" "))?;
+            write!(
+                f,
+                "\n    {} repeats excused by {excuse}: {}",
+                keys.len(),
+                keys.join(" ")
+            )?;
         }
         write!(f, "\n  {}", self.coverage())?;
         for reason in self.shortcomings() {
@@ -240,12 +314,16 @@ mod tests {
     #[test]
     fn too_little_is_no_broken_promise() {
         assert_eq!(verdict("", "", &[], None), Verdict::TooLittle);
-        assert_eq!(verdict("5 0.1 late x:1 7000000\n", "", &[], None), Verdict::Broken);
+        assert_eq!(
+            verdict("5 0.1 late x:1 7000000\n", "", &[], None),
+            Verdict::Broken
+        );
         assert_eq!(verdict("", "", &["a key"], None), Verdict::Broken);
         assert!(Verdict::Broken > Verdict::TooLittle && Verdict::TooLittle > Verdict::Good);
     }
 
-    /// A run with enough of everything else. The watcher sees `needed` locks during their call, and `slow` ones twice after it.
+    /// A run with enough of everything else. The watcher sees `needed` locks during their call, and
+    /// `slow` ones twice after it.
     fn with_locks(needed: usize, slow: usize) -> Report {
         let mut journal = [
             "1 7.1 call Tried 1",
@@ -257,14 +335,23 @@ mod tests {
         ]
         .map(str::to_owned)
         .to_vec();
-        for (at, locks) in [(10, 0..needed), (600_000_000, needed..needed + slow), (610_000_000, needed..needed + slow)]
-        {
+        for (at, locks) in [
+            (10, 0..needed),
+            (600_000_000, needed..needed + slow),
+            (610_000_000, needed..needed + slow),
+        ] {
             journal.push(format!("{at} - looked {at}"));
-            journal
-                .extend(locks.map(|token| format!("{at} 7 slow {token} 2\n{at} - stands x:1 {token} client-7 {at}")));
+            journal.extend(locks.map(|token| {
+                format!("{at} 7 slow {token} 2\n{at} - stands x:1 {token} client-7 {at}")
+            }));
         }
-        let holders: Vec<_> = (0..20).map(|key| format!("1 start 7.1/{key} x {key}")).collect();
-        let checked = Checked { operations: 20, ..check(&journal.join("\n"), &holders.join("\n")) };
+        let holders: Vec<_> = (0..20)
+            .map(|key| format!("1 start 7.1/{key} x {key}"))
+            .collect();
+        let checked = Checked {
+            operations: 20,
+            ..check(&journal.join("\n"), &holders.join("\n"))
+        };
         Report {
             topology: Topology::Redlock,
             seed: 1,
@@ -283,12 +370,19 @@ mod tests {
     fn slow_releases_are_counted_and_bounded() {
         assert_eq!(with_locks(99, 1).verdict(None), Verdict::Good);
         assert_eq!(with_locks(98, 2).verdict(None), Verdict::TooSlow);
-        assert!(with_locks(98, 2).to_string().contains("100 locks seen in the store, 2 of them excused"));
+        assert!(
+            with_locks(98, 2)
+                .to_string()
+                .contains("100 locks seen in the store, 2 of them excused")
+        );
     }
 
     #[test]
     fn a_violation_during_a_stall_is_no_success() {
-        let mut report = Report { stalls_explain_failures: true, ..with_locks(100, 0) };
+        let mut report = Report {
+            stalls_explain_failures: true,
+            ..with_locks(100, 0)
+        };
         report.checked.violations = check("5 0.1 late x:1 7000000\n", "").violations;
         assert_eq!(report.verdict(None), Verdict::TooSlow);
         assert!(report.shortcomings()[0].starts_with("1 violations (0.1 has done something"));
@@ -298,33 +392,57 @@ mod tests {
 
     #[test]
     fn a_timeout_in_the_end_is_final_without_a_stall() {
-        let report = Report { timeouts: vec!["a task".to_owned()], ..with_locks(100, 0) };
+        let report = Report {
+            timeouts: vec!["a task".to_owned()],
+            ..with_locks(100, 0)
+        };
         assert_eq!(report.verdict(None), Verdict::Broken);
-        assert_eq!(Report { stalls_explain_failures: true, ..report }.verdict(None), Verdict::TooSlow);
+        assert_eq!(
+            Report {
+                stalls_explain_failures: true,
+                ..report
+            }
+            .verdict(None),
+            Verdict::TooSlow
+        );
     }
 
     #[test]
     fn a_good_run_notes_its_excuses() {
         assert!(
-            with_locks(99, 1).to_string().contains("\nNOTE redlock: excused: 1 leftover locks with a slow release")
+            with_locks(99, 1)
+                .to_string()
+                .contains("\nNOTE redlock: excused: 1 leftover locks with a slow release")
         );
     }
 
     #[test]
     fn each_setup_limits_the_exempt_share() {
         let verdict = |time, has_clock_faults| {
-            let mut report = Report { has_clock_faults, ..with_locks(100, 0) };
+            let mut report = Report {
+                has_clock_faults,
+                ..with_locks(100, 0)
+            };
             report.checked.exempt.time = time;
             report.verdict(None)
         };
-        assert_eq!([verdict(0.2, true), verdict(0.3, true)], [Verdict::Good, Verdict::TooLittle]);
-        assert_eq!([verdict(0.0, false), verdict(0.01, false)], [Verdict::Good, Verdict::Broken]);
+        assert_eq!(
+            [verdict(0.2, true), verdict(0.3, true)],
+            [Verdict::Good, Verdict::TooLittle]
+        );
+        assert_eq!(
+            [verdict(0.0, false), verdict(0.01, false)],
+            [Verdict::Good, Verdict::Broken]
+        );
     }
 
     #[test]
     fn holds_after_the_last_fault_prove_nothing() {
         let mut report = with_locks(100, 0);
-        report.checked.events.splice(..0, crate::history::read("0 - fault no more"));
+        report
+            .checked
+            .events
+            .splice(..0, crate::history::read("0 - fault no more"));
         assert_eq!(report.verdict(None), Verdict::TooLittle);
     }
 
@@ -339,6 +457,9 @@ mod tests {
         let plant = Some(Plant::ShortLease);
         // Found, but in a run that proves nothing.
         assert_eq!(verdict("", two, &[], plant), Verdict::TooLittle);
-        assert_eq!(verdict("5 0.1 late x:1 7000000\n", "", &["a key"], plant), Verdict::Broken);
+        assert_eq!(
+            verdict("5 0.1 late x:1 7000000\n", "", &["a key"], plant),
+            Verdict::Broken
+        );
     }
 }

@@ -31,7 +31,8 @@ const SLACK: Duration = Duration::from_secs(5);
 const LARGEST_STEP: Duration = Duration::from_secs(5);
 /// For how long a server remembers who waited, and what a writer that tries again has left.
 const FORGET: Duration = Duration::from_secs(20);
-/// For how long the clients go on after the last fault. Where they share their links, faults excuse nearly every leftover lock before that.
+/// For how long the clients go on after the last fault. Where they share their links, faults excuse
+/// nearly every leftover lock before that.
 const FAULT_FREE: Duration = Duration::from_secs(3);
 /// By which factor a run in which too little happened is made longer at most.
 const MAX_LENGTH: u32 = 4;
@@ -57,18 +58,34 @@ pub(crate) async fn run(settings: &Settings) -> ExitCode {
     let worst = verdicts.into_iter().max().unwrap_or(Verdict::TooLittle);
     match (settings.plant, worst) {
         (Some(plant), Verdict::Good) => println!("the planted fault `{}` was found", plant.name()),
-        (Some(plant), Verdict::Broken) => println!("NOT FOUND: the planted fault `{}`", plant.name()),
+        (Some(plant), Verdict::Broken) => {
+            println!("NOT FOUND: the planted fault `{}`", plant.name())
+        }
         (None, Verdict::Good) => println!("all promises were kept"),
         (None, Verdict::Broken) => println!("NOT ALL PROMISES WERE KEPT; again with --seed {seed}"),
-        (_, Verdict::TooSlow) => println!("TOO SLOW even with the longest lease; again with --seed {seed}"),
-        (_, Verdict::TooLittle) => println!("TOO LITTLE HAPPENED to prove anything; try more --minutes"),
+        (_, Verdict::TooSlow) => {
+            println!("TOO SLOW even with the longest lease; again with --seed {seed}")
+        }
+        (_, Verdict::TooLittle) => {
+            println!("TOO LITTLE HAPPENED to prove anything; try more --minutes")
+        }
     }
-    if worst == Verdict::Good { ExitCode::SUCCESS } else { ExitCode::FAILURE }
+    if worst == Verdict::Good {
+        ExitCode::SUCCESS
+    } else {
+        ExitCode::FAILURE
+    }
 }
 
-/// Runs one topology, and repeats it with a longer lease if the machine was too slow, or for longer if too little happened. A
-/// violation that no stall explains is final, and so is a planted fault that wasn't found.
-async fn repeat_until_conclusive(settings: &Settings, topology: Topology, seed: u64, time: Duration) -> Report {
+/// Runs one topology, and repeats it with a longer lease if the machine was too slow, or for longer
+/// if too little happened. A violation that no stall explains is final, and so is a planted fault
+/// that wasn't found.
+async fn repeat_until_conclusive(
+    settings: &Settings,
+    topology: Topology,
+    seed: u64,
+    time: Duration,
+) -> Report {
     scale::set(settings.time_scale);
     let mut length = 1;
     let mut repeats = 0;
@@ -78,7 +95,11 @@ async fn repeat_until_conclusive(settings: &Settings, topology: Topology, seed: 
         // A few stalls don't keep calls from happening.
         let is_starved = report.stalled > scaled(time * length) / 10;
         let is_slow = verdict == Verdict::TooSlow || verdict == Verdict::TooLittle && is_starved;
-        let next_scale = if is_slow { (2 * scale::get()).min(MAX_SCALE) } else { scale::get() };
+        let next_scale = if is_slow {
+            (2 * scale::get()).min(MAX_SCALE)
+        } else {
+            scale::get()
+        };
         if next_scale == scale::get() {
             if verdict != Verdict::TooLittle || length == MAX_LENGTH {
                 return report;
@@ -107,14 +128,24 @@ fn tell(report: &Report) {
 }
 
 async fn one(settings: &Settings, topology: Topology, seed: u64, time: Duration) -> Report {
-    let folder = tempfile::Builder::new().prefix("distlock-robustness-").tempdir().expect("a folder");
+    let folder = tempfile::Builder::new()
+        .prefix("distlock-robustness-")
+        .tempdir()
+        .expect("a folder");
     std::fs::create_dir(folder.path().join("effects")).expect("a folder");
     let world = World::start(topology, folder.path(), seed, !settings.no_clock_faults).await;
     let mut plan = Plan::of(seed, topology, settings.clients, time);
     if settings.no_clock_faults {
         plan.remove_clock_faults();
     }
-    let mut clients = Clients::start(&world, settings.clients, seed, folder.path().to_owned(), settings.plant).await;
+    let mut clients = Clients::start(
+        &world,
+        settings.clients,
+        seed,
+        folder.path().to_owned(),
+        settings.plant,
+    )
+    .await;
     let until = Instant::now() + scaled(time);
     let probe = StallProbe::start();
     let broken = async {
@@ -138,29 +169,43 @@ async fn one(settings: &Settings, topology: Topology, seed: u64, time: Duration)
     let end_of_waits = now();
     journal_effects(folder.path()).expect("the effects can be read");
     let left = world.leftovers(FORGET + ttl() + scaled(SLACK)).await;
-    leftovers.extend((!left.is_empty()).then(|| format!("left on the servers: {}", left.join(", "))));
+    leftovers
+        .extend((!left.is_empty()).then(|| format!("left on the servers: {}", left.join(", "))));
     let read = |name: &str| std::fs::read_to_string(folder.path().join(name)).unwrap_or_default();
     let (journal, holders) = (read("journal"), read("holders"));
     let checked = check(&journal, &holders);
-    let explain_violations = checked.violations.is_empty() || passes_with_stalls(&journal, &holders, &stalls);
-    // These limits are many seconds long, so only a machine that stalls for a tenth of that time explains a miss.
-    let stalled_in_the_end: u64 =
-        stalls.iter().map(|stall| stall.to.saturating_sub(stall.from.max(end_of_faults))).sum();
-    let explain_timeouts = timeouts.is_empty() || stalled_in_the_end > (end_of_waits - end_of_faults) / 10;
+    let explain_violations =
+        checked.violations.is_empty() || passes_with_stalls(&journal, &holders, &stalls);
+    // These limits are many seconds long, so only a machine that stalls for a tenth of that time
+    // explains a miss.
+    let stalled_in_the_end: u64 = stalls
+        .iter()
+        .map(|stall| stall.to.saturating_sub(stall.from.max(end_of_faults)))
+        .sum();
+    let explain_timeouts =
+        timeouts.is_empty() || stalled_in_the_end > (end_of_waits - end_of_faults) / 10;
     let report = Report {
         topology,
         seed,
         acks: world.acks,
         has_clock_faults: world.has_clock_faults,
         faults: of_clients + of_servers,
-        stalled: stalls.iter().map(|stall| Duration::from_nanos(stall.to - stall.from)).sum(),
+        stalled: stalls
+            .iter()
+            .map(|stall| Duration::from_nanos(stall.to - stall.from))
+            .sum(),
         stalls_explain_failures: explain_violations && explain_timeouts,
         checked,
         leftovers,
         timeouts,
     };
     if let Some(keep) = settings.keeps(report.has_no_failure()) {
-        let violations: Vec<_> = report.checked.violations.iter().map(|violation| violation.what.as_str()).collect();
+        let violations: Vec<_> = report
+            .checked
+            .violations
+            .iter()
+            .map(|violation| violation.what.as_str())
+            .collect();
         let _ = std::fs::write(folder.path().join("violations"), violations.join("\n"));
         copy(folder.path(), &keep, &world);
         println!("what was written down is kept in {}", keep.display());
@@ -168,7 +213,8 @@ async fn one(settings: &Settings, topology: Topology, seed: u64, time: Duration)
     report
 }
 
-/// Has all clients end. Returns their complaints and crashes, and what they have not given back in time.
+/// Has all clients end. Returns their complaints and crashes, and what they have not given back in
+/// time.
 async fn stopped(clients: Clients) -> (Vec<String>, Vec<String>) {
     for client in &clients.all {
         client.child.end_input();
@@ -192,14 +238,20 @@ async fn stopped(clients: Clients) -> (Vec<String>, Vec<String>) {
 
 /// The locks that a newcomer can't have within one ttl after the end of all faults.
 async fn not_free(world: &World) -> Vec<String> {
-    let locks = LockManager::builder().url(world.login_url(&[])).ttl(scaled_millis(3_000)).build().await;
+    let locks = LockManager::builder()
+        .url(world.login_url(&[]))
+        .ttl(scaled_millis(3_000))
+        .build()
+        .await;
     let locks = match locks {
         Ok(locks) => locks,
         Err(why) => return vec![format!("nobody can connect any more: {why}")],
     };
     let patience = ttl() + scaled(SLACK) + LARGEST_STEP;
     let mut held = Vec::new();
-    let keys = ["x", "rw", "p"].iter().flat_map(|kind| (0..KEYS).map(move |key| format!("{kind}:{key}")));
+    let keys = ["x", "rw", "p"]
+        .iter()
+        .flat_map(|kind| (0..KEYS).map(move |key| format!("{kind}:{key}")));
     for key in keys.chain([JOB.to_owned()]) {
         match locks.lock(&key).wait(patience).acquire().await {
             Ok(guard) => drop(guard.release().await),
@@ -210,13 +262,25 @@ async fn not_free(world: &World) -> Vec<String> {
     held
 }
 
-/// Finishes each charge with `recover` that a client has called, and returns why some can't be finished.
+/// Finishes each charge with `recover` that a client has called, and returns why some can't be
+/// finished.
 async fn unfinished(world: &World, folder: &Path) -> Vec<String> {
     let events = read(&std::fs::read_to_string(folder.join("journal")).unwrap_or_default());
-    let number =
-        |what: What| if let What::Call(call) = what { call.strip_prefix("Charged ")?.parse().ok() } else { None };
-    let numbers: BTreeSet<u32> = events.into_iter().filter_map(|event| number(event.what)).collect();
-    let numbers: Vec<u32> = numbers.into_iter().filter(|number| has_recover(*number)).collect();
+    let number = |what: What| {
+        if let What::Call(call) = what {
+            call.strip_prefix("Charged ")?.parse().ok()
+        } else {
+            None
+        }
+    };
+    let numbers: BTreeSet<u32> = events
+        .into_iter()
+        .filter_map(|event| number(event.what))
+        .collect();
+    let numbers: Vec<u32> = numbers
+        .into_iter()
+        .filter(|number| has_recover(*number))
+        .collect();
     let locks = match LockManager::connect(world.login_url(&[])).await {
         Ok(locks) => locks,
         Err(why) => return vec![format!("nobody can connect any more: {why}")],
@@ -225,9 +289,24 @@ async fn unfinished(world: &World, folder: &Path) -> Vec<String> {
     for numbers in numbers.chunks(FINISHERS) {
         let calls = numbers.iter().map(|&number| {
             let (locks, folder) = (locks.clone(), folder.to_owned());
-            async move { finish(&locks, &folder, number, FORGET + LARGEST_STEP + scaled(SLACK)).await }
+            async move {
+                finish(
+                    &locks,
+                    &folder,
+                    number,
+                    FORGET + LARGEST_STEP + scaled(SLACK),
+                )
+                .await
+            }
         });
-        failures.extend(calls.collect::<JoinSet<_>>().join_all().await.into_iter().filter_map(Result::err));
+        failures.extend(
+            calls
+                .collect::<JoinSet<_>>()
+                .join_all()
+                .await
+                .into_iter()
+                .filter_map(Result::err),
+        );
         // Each failure takes long.
         if !failures.is_empty() {
             break;
@@ -239,7 +318,9 @@ async fn unfinished(world: &World, folder: &Path) -> Vec<String> {
 
 /// Appends the effects of all keys to the journal.
 fn journal_effects(folder: &Path) -> std::io::Result<()> {
-    let mut journal = std::fs::OpenOptions::new().append(true).open(folder.join("journal"))?;
+    let mut journal = std::fs::OpenOptions::new()
+        .append(true)
+        .open(folder.join("journal"))?;
     for file in std::fs::read_dir(folder.join("effects"))? {
         journal.write_all(&std::fs::read(file?.path())?)?;
     }
@@ -255,10 +336,19 @@ fn copy(from: &Path, to: &Path, world: &World) {
     for server in world.servers() {
         let _ = std::fs::write(to(&format!("server-{}", server.announced())), server.log());
     }
-    for (number, log) in world.backend().map(Backend::logs).unwrap_or_default().iter().enumerate() {
+    for (number, log) in world
+        .backend()
+        .map(Backend::logs)
+        .unwrap_or_default()
+        .iter()
+        .enumerate()
+    {
         let _ = std::fs::write(to(&format!("server-{number}")), log);
     }
     for sentinel in world.sentinels() {
-        let _ = std::fs::write(to(&format!("sentinel-{}", sentinel.address())), sentinel.log());
+        let _ = std::fs::write(
+            to(&format!("sentinel-{}", sentinel.address())),
+            sentinel.log(),
+        );
     }
 }

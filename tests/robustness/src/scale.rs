@@ -1,7 +1,9 @@
-//! The time scale: the factor by which the lease, the calls, the faults and the time limits of the checks are all stretched.
+//! The time scale: the factor by which the lease, the calls, the faults and the time limits of the
+//! checks are all stretched.
 //!
-//! A slow machine then makes the same calls and faults, in more time. The durations in this package are those of the scale 1.
-//! A process has one scale at a time. The runner sets it before each attempt, and passes it to its clients.
+//! A slow machine then makes the same calls and faults, in more time. The durations in this package
+//! are those of the scale 1. A process has one scale at a time. The runner sets it before each
+//! attempt, and passes it to its clients.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU32, Ordering};
@@ -14,7 +16,8 @@ use rustix::time::{ClockId, clock_gettime};
 use crate::history::nanos;
 use crate::loss::{Broken, CLIENTS};
 
-/// With a larger scale, a call could outlast the minute for which the harness waits for a client to end.
+/// With a larger scale, a call could outlast the minute for which the harness waits for a client to
+/// end.
 pub(crate) const MAX_SCALE: u32 = 8;
 
 static SCALE: AtomicU32 = AtomicU32::new(1);
@@ -39,17 +42,19 @@ pub(crate) fn scaled_nanos(nanos: u64) -> u64 {
     nanos * u64::from(get())
 }
 
-/// A thread that measures when the machine is too slow for the scale. It uses neither distlock nor a store, so these can't
-/// blame the machine for a delay of their own.
+/// A thread that measures when the machine is too slow for the scale. It uses neither distlock nor
+/// a store, so these can't blame the machine for a delay of their own.
 pub(crate) struct StallProbe {
     stop: Arc<AtomicBool>,
     thread: JoinHandle<Vec<Broken>>,
 }
 
-/// A longer delay of the probe is a stall. It is the smallest slack that a check gives to the machine.
+/// A longer delay of the probe is a stall. It is the smallest slack that a check gives to the
+/// machine.
 const MAX_DELAY: Duration = Duration::from_millis(50);
 const PAUSE: Duration = Duration::from_millis(20);
-/// The scheduler prefers a thread that only sleeps. So after every so many pauses, the probe also needs a processor for a while.
+/// The scheduler prefers a thread that only sleeps. So after every so many pauses, the probe also
+/// needs a processor for a while.
 const PAUSES_PER_WORK: u32 = 40;
 const WORK: Duration = Duration::from_millis(20);
 
@@ -57,7 +62,10 @@ impl StallProbe {
     pub(crate) fn start() -> StallProbe {
         let stop = Arc::new(AtomicBool::new(false));
         let stopped = stop.clone();
-        StallProbe { stop, thread: thread::spawn(move || measure(&stopped)) }
+        StallProbe {
+            stop,
+            thread: thread::spawn(move || measure(&stopped)),
+        }
     }
 
     /// Returns each stall, as a fault of all clients.
@@ -69,7 +77,10 @@ impl StallProbe {
 
 fn measure(stop: &AtomicBool) -> Vec<Broken> {
     let mut stalls = Vec::new();
-    for round in (0..PAUSES_PER_WORK).cycle().take_while(|_| !stop.load(Ordering::Relaxed)) {
+    for round in (0..PAUSES_PER_WORK)
+        .cycle()
+        .take_while(|_| !stop.load(Ordering::Relaxed))
+    {
         let work = if round == 0 { WORK } else { Duration::ZERO };
         let from = now();
         thread::sleep(PAUSE);
@@ -77,12 +88,18 @@ fn measure(stop: &AtomicBool) -> Vec<Broken> {
         while processor_time() < end {}
         let to = now();
         if to - from > nanos(PAUSE + work + scaled(MAX_DELAY)) {
-            stalls.push(Broken { who: CLIENTS.to_owned(), from, to });
+            stalls.push(Broken {
+                who: CLIENTS.to_owned(),
+                from,
+                to,
+            });
         }
     }
     stalls
 }
 
 fn processor_time() -> Duration {
-    clock_gettime(ClockId::ThreadCPUTime).try_into().expect("a time isn't negative")
+    clock_gettime(ClockId::ThreadCPUTime)
+        .try_into()
+        .expect("a time isn't negative")
 }

@@ -18,13 +18,15 @@ pub(crate) struct Settings {
     /// What the plan is drawn from; without it each run has another.
     #[arg(long)]
     pub(crate) seed: Option<u64>,
-    /// Where the locks are: single, sentinel, cluster, redlock, postgres, mysql, etcd, zookeeper, kubernetes or file. `all` divides the time among those of this build.
+    /// Where the locks are: single, sentinel, cluster, redlock, postgres, mysql, etcd, zookeeper,
+    /// kubernetes or file. `all` divides the time among those of this build.
     #[arg(long, default_value = "all", value_parser = choice)]
     topology: Choice,
     /// How many client processes there are, with up to ten tasks each.
     #[arg(long, default_value_t = 5, value_parser = clients)]
     pub(crate) clients: usize,
-    /// The factor by which the lease of 800 ms and all other times are stretched at first. A run on a slow machine raises it by itself.
+    /// The factor by which the lease of 800 ms and all other times are stretched at first. A run on
+    /// a slow machine raises it by itself.
     #[arg(long, default_value_t = 1, value_parser = clap::value_parser!(u32).range(1..=i64::from(MAX_SCALE)))]
     pub(crate) time_scale: u32,
     /// Leaves out the faults that set a clock, so that the run needs no libfaketime.
@@ -33,7 +35,8 @@ pub(crate) struct Settings {
     /// A fault to put between the library and its store. The run then fails unless it is found.
     #[arg(long, value_enum)]
     pub(crate) plant: Option<Plant>,
-    /// Keeps the journal and the logs in this folder. Without it, only a failed run keeps them, in `target/robustness.failed`.
+    /// Keeps the journal and the logs in this folder. Without it, only a failed run keeps them, in
+    /// `target/robustness.failed`.
     #[arg(long)]
     pub(crate) keep: Option<PathBuf>,
 }
@@ -41,13 +44,21 @@ pub(crate) struct Settings {
 /// A minute over all topologies is little already; more than a day is a mistake.
 fn minutes(text: &str) -> Result<f64, String> {
     let minutes = text.parse().map_err(|_| "not a number".to_owned())?;
-    if (0.1..=1440.0).contains(&minutes) { Ok(minutes) } else { Err("from 0.1 to 1440".to_owned()) }
+    if (0.1..=1440.0).contains(&minutes) {
+        Ok(minutes)
+    } else {
+        Err("from 0.1 to 1440".to_owned())
+    }
 }
 
 /// Each is a process of its own.
 fn clients(text: &str) -> Result<usize, String> {
     let clients = text.parse().map_err(|_| "not a number".to_owned())?;
-    if (2..=50).contains(&clients) { Ok(clients) } else { Err("from 2 to 50".to_owned()) }
+    if (2..=50).contains(&clients) {
+        Ok(clients)
+    } else {
+        Err("from 2 to 50".to_owned())
+    }
 }
 
 #[derive(Clone, Copy, Debug)]
@@ -62,7 +73,10 @@ fn choice(text: &str) -> Result<Choice, String> {
     }
     let topology = Topology::from_str(text, true)?;
     if !topology.is_built() {
-        return Err(format!("this build lacks that store; build with `--features {}`", topology.name()));
+        return Err(format!(
+            "this build lacks that store; build with `--features {}`",
+            topology.name()
+        ));
     }
     Ok(Choice::One(topology))
 }
@@ -164,14 +178,18 @@ impl Topology {
 
     /// Whether a quorum has each write, so that no fault excuses a forgotten lock.
     pub(crate) fn has_consensus(self) -> bool {
-        matches!(self, Topology::Etcd | Topology::Zookeeper | Topology::Kubernetes)
+        matches!(
+            self,
+            Topology::Etcd | Topology::Zookeeper | Topology::Kubernetes
+        )
     }
 }
 
 impl Settings {
     /// Where the journal of a run is kept, if it is.
     pub(crate) fn keeps(&self, is_good: bool) -> Option<PathBuf> {
-        let of_failed = || (!is_good && self.plant.is_none()).then(|| "target/robustness.failed".into());
+        let of_failed =
+            || (!is_good && self.plant.is_none()).then(|| "target/robustness.failed".into());
         self.keep.clone().or_else(of_failed)
     }
 
@@ -181,10 +199,18 @@ impl Settings {
             Choice::One(topology) => vec![topology],
             // What is planted is found on one server, if anywhere.
             Choice::All if self.plant.is_some() => vec![Topology::Single],
-            Choice::All => Topology::value_variants().iter().copied().filter(|topology| topology.is_built()).collect(),
+            Choice::All => Topology::value_variants()
+                .iter()
+                .copied()
+                .filter(|topology| topology.is_built())
+                .collect(),
         };
-        let each = Duration::from_secs_f64(self.minutes * 60.0) / u32::try_from(topologies.len()).unwrap_or(1);
-        topologies.into_iter().map(|topology| (topology, each)).collect()
+        let each = Duration::from_secs_f64(self.minutes * 60.0)
+            / u32::try_from(topologies.len()).unwrap_or(1);
+        topologies
+            .into_iter()
+            .map(|topology| (topology, each))
+            .collect()
     }
 }
 
@@ -199,10 +225,16 @@ mod tests {
     #[test]
     fn what_makes_no_sense_is_refused() {
         for wrong in ["-1", "0", "nan", "inf", "1e30", "1e9", "much"] {
-            assert!(parsed(&[&format!("--minutes={wrong}")]).is_none(), "{wrong}");
+            assert!(
+                parsed(&[&format!("--minutes={wrong}")]).is_none(),
+                "{wrong}"
+            );
         }
         for wrong in ["-1", "0", "1", "1000000"] {
-            assert!(parsed(&[&format!("--clients={wrong}")]).is_none(), "{wrong}");
+            assert!(
+                parsed(&[&format!("--clients={wrong}")]).is_none(),
+                "{wrong}"
+            );
         }
         assert!(parsed(&["--minutes", "0.7", "--clients", "3"]).is_some());
     }
@@ -210,14 +242,20 @@ mod tests {
     #[test]
     fn a_topology_needs_its_feature() {
         let refusal = choice("etcd").err();
-        assert_eq!(refusal.is_some_and(|text| text.contains("--features etcd")), !cfg!(feature = "etcd"));
+        assert_eq!(
+            refusal.is_some_and(|text| text.contains("--features etcd")),
+            !cfg!(feature = "etcd")
+        );
         assert!(choice("cluster").is_ok() && choice("file").is_ok());
     }
 
     #[test]
     fn only_a_failed_run_is_kept() {
         let settings = parsed(&[]).expect("the defaults");
-        assert_eq!((settings.keeps(true), settings.keeps(false)), (None, Some("target/robustness.failed".into())));
+        assert_eq!(
+            (settings.keeps(true), settings.keeps(false)),
+            (None, Some("target/robustness.failed".into()))
+        );
         let planted = parsed(&["--plant", "short-lease"]).expect("a fault");
         assert_eq!(planted.keeps(false), None);
     }

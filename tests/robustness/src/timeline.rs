@@ -23,21 +23,36 @@ struct Scene<'a> {
 
 impl<'a> Scene<'a> {
     fn of(violation: &Violation, checked: &'a Checked) -> Scene<'a> {
-        let (from, to) =
-            (violation.at.saturating_sub(scaled_nanos(AROUND)), violation.at.saturating_add(scaled_nanos(AROUND)));
-        let holds = checked.holds.iter().filter(|hold| hold.key == violation.key && hold.to >= from && hold.from <= to);
+        let (from, to) = (
+            violation.at.saturating_sub(scaled_nanos(AROUND)),
+            violation.at.saturating_add(scaled_nanos(AROUND)),
+        );
+        let holds = checked
+            .holds
+            .iter()
+            .filter(|hold| hold.key == violation.key && hold.to >= from && hold.from <= to);
         let holds: Vec<&Hold> = holds.collect();
         let is_part = |event: &&Event| match &event.what {
             What::Fault(_) | What::Lost(_) => true,
-            What::Late { key, .. } | What::Saved { key, .. } | What::Got { key, .. } | What::Effect { key, .. } => {
-                *key == violation.key
-            }
+            What::Late { key, .. }
+            | What::Saved { key, .. }
+            | What::Got { key, .. }
+            | What::Effect { key, .. } => *key == violation.key,
             What::Began(key) | What::Finished(key) => *key == violation.key,
             What::Grant { holder, .. } => holds.iter().any(|hold| hold.token == *holder),
             _ => false,
         };
-        let shown = checked.events.iter().filter(|event| (from..=to).contains(&event.at)).filter(is_part);
-        Scene { from, to, events: shown.collect(), holds }
+        let shown = checked
+            .events
+            .iter()
+            .filter(|event| (from..=to).contains(&event.at))
+            .filter(is_part);
+        Scene {
+            from,
+            to,
+            events: shown.collect(),
+            holds,
+        }
     }
 
     fn seconds(&self, at: u64) -> f64 {
@@ -47,15 +62,24 @@ impl<'a> Scene<'a> {
     }
 }
 
-/// Returns the timeline: one line for each beginning and end of a holder, and for each thing that failed.
+/// Returns the timeline: one line for each beginning and end of a holder, and for each thing that
+/// failed.
 pub(crate) fn told(violation: &Violation, checked: &Checked) -> String {
     let scene = Scene::of(violation, checked);
     let mut lines: Vec<(u64, String)> = Vec::new();
     for hold in &scene.holds {
-        lines.push((hold.from, format!("{} holds `{}` ({})", hold.token, hold.key, hold.kind)));
+        lines.push((
+            hold.from,
+            format!("{} holds `{}` ({})", hold.token, hold.key, hold.kind),
+        ));
         lines.push((hold.to, format!("{} has done its last step", hold.token)));
     }
-    lines.extend(scene.events.iter().filter_map(|event| Some((event.at, line(event)?))));
+    lines.extend(
+        scene
+            .events
+            .iter()
+            .filter_map(|event| Some((event.at, line(event)?))),
+    );
     lines.sort();
     let mut text = format!("VIOLATION: {}\n", violation.what);
     for (at, line) in lines {
@@ -73,11 +97,20 @@ fn line(event: &Event) -> Option<String> {
             let within = Duration::from_nanos(to - from);
             format!("a server has forgotten what it granted, now or within {within:?}: {why}")
         }
-        What::Grant { holder, fence: Some(fence) } => format!("{holder} has the fencing token {fence}"),
+        What::Grant {
+            holder,
+            fence: Some(fence),
+        } => format!("{holder} has the fencing token {fence}"),
         What::Late { by, .. } => format!("{} is {by:?} late", event.who),
-        What::SlowRelease { token, .. } => format!("client {} has ended a slow release of {token}", event.who),
-        What::Settled { token } => format!("client {} has no result of {token} left to save", event.who),
-        What::Saved { token, .. } => format!("client {} has saved the result of {token}", event.who),
+        What::SlowRelease { token, .. } => {
+            format!("client {} has ended a slow release of {token}", event.who)
+        }
+        What::Settled { token } => {
+            format!("client {} has no result of {token} left to save", event.who)
+        }
+        What::Saved { token, .. } => {
+            format!("client {} has saved the result of {token}", event.who)
+        }
         What::Effect { .. } => format!("{} has its effect", event.who),
         What::Began(_) => format!("{} begins its run", event.who),
         What::Finished(_) => format!("{} finishes its run", event.who),
@@ -98,7 +131,11 @@ mod tests {
         let checked = check(journal, holders);
         let violation = checked.violations.first().expect("an overlap");
         let text = told(violation, &checked);
-        for part in ["VIOLATION: 0.2/2/k (x) held `k` beside 0.1/1/k (x)", "0.100 s  0.1/1/k holds", "Stop of 1"] {
+        for part in [
+            "VIOLATION: 0.2/2/k (x) held `k` beside 0.1/1/k (x)",
+            "0.100 s  0.1/1/k holds",
+            "Stop of 1",
+        ] {
             assert!(text.contains(part), "there is no {part} in {text}");
         }
     }

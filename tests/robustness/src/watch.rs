@@ -1,4 +1,5 @@
-//! Looks at all that stands on the server all the time, and writes down what the locks are, and until when they stand.
+//! Looks at all that stands on the server all the time, and writes down what the locks are, and
+//! until when they stand.
 
 use std::time::Duration;
 
@@ -18,11 +19,12 @@ pub(crate) const PAUSE: Duration = Duration::from_millis(10);
 /// Between two lists, each of which takes many requests.
 pub(crate) const LIST_PAUSE: Duration = Duration::from_millis(100);
 
-/// The longest expiry that anything has, of fencing tokens: an hour, and what the server's clock may be set back by, from five seconds
-/// ahead to five behind.
+/// The longest expiry that anything has, of fencing tokens: an hour, and what the server's clock
+/// may be set back by, from five seconds ahead to five behind.
 const LONGEST: i64 = (60 * 60 + 11) * 1_000;
 
-/// What stands in Redis at one moment: the time, and for each name its expiry and what it has: one value, or members and scores.
+/// What stands in Redis at one moment: the time, and for each name its expiry and what it has: one
+/// value, or members and scores.
 const LOOK: &str = "
     local time, all = redis.call('TIME'), {}
     -- There may be thousands of saved results. One is of interest only if it has no expiry.
@@ -47,7 +49,8 @@ const LOOK: &str = "
 /// A name on the server, its expiry in milliseconds, and what it has.
 pub(crate) type Entry = (String, i64, Vec<String>);
 
-/// Never ends. A single server is read directly: that gives a snapshot with all its names, and doesn't rely on distlock.
+/// Never ends. A single server is read directly: that gives a snapshot with all its names, and
+/// doesn't rely on distlock.
 pub(crate) async fn watch(world: &World) {
     loop {
         // The connection ends with the server.
@@ -63,7 +66,11 @@ pub(crate) async fn watch(world: &World) {
 }
 
 pub(crate) async fn list_locks(world: &World) -> Result<(), LockError> {
-    let manager = LockManager::builder().url(world.url(&[])).ttl(ttl()).build().await?;
+    let manager = LockManager::builder()
+        .url(world.url(&[]))
+        .ttl(ttl())
+        .build()
+        .await?;
     loop {
         let sent = now();
         // A list fails during some faults. The manager reconnects by itself.
@@ -74,7 +81,11 @@ pub(crate) async fn list_locks(world: &World) -> Result<(), LockError> {
                 for holder in &lock.holders {
                     let token = holder.token.as_deref().unwrap_or_default();
                     let until = now + nanos(holder.remaining.unwrap_or_default());
-                    world.journal.note_at(now, "-", &stands(&lock.key, token, &holder.owner, until));
+                    world.journal.note_at(
+                        now,
+                        "-",
+                        &stands(&lock.key, token, &holder.owner, until),
+                    );
                 }
             }
         }
@@ -82,16 +93,26 @@ pub(crate) async fn list_locks(world: &World) -> Result<(), LockError> {
     }
 }
 
-/// The journal's line for a holder. An unknown owner may have any name, and must not break the line.
+/// The journal's line for a holder. An unknown owner may have any name, and must not break the
+/// line.
 fn stands(key: &str, token: &str, owner: &str, until: u64) -> String {
-    format!("stands {key} {token} {} {until}", owner.replace(char::is_whitespace, "_"))
+    format!(
+        "stands {key} {token} {} {until}",
+        owner.replace(char::is_whitespace, "_")
+    )
 }
 
 async fn look_into_redis(world: &World, url: &str) -> redis::RedisResult<()> {
-    let mut connection = redis::Client::open(url)?.get_multiplexed_async_connection().await?;
+    let mut connection = redis::Client::open(url)?
+        .get_multiplexed_async_connection()
+        .await?;
     loop {
         let sent = now();
-        let (time, entries): (i64, Vec<Entry>) = cmd("EVAL").arg(LOOK).arg(0).query_async(&mut connection).await?;
+        let (time, entries): (i64, Vec<Entry>) = cmd("EVAL")
+            .arg(LOOK)
+            .arg(0)
+            .query_async(&mut connection)
+            .await?;
         note(world, sent, time, &entries);
         sleep(scaled(PAUSE)).await;
     }
@@ -113,15 +134,27 @@ fn lines((name, millis, has): &Entry, time: i64, now: u64) -> Vec<String> {
     if !(0..=LONGEST).contains(millis) {
         lines.push(format!("endless {name} ({millis} ms)"));
     }
-    let Some(key) = name.strip_prefix("lock:{").and_then(|name| name.strip_suffix('}')) else { return lines };
+    let Some(key) = name
+        .strip_prefix("lock:{")
+        .and_then(|name| name.strip_suffix('}'))
+    else {
+        return lines;
+    };
     // The key of a mark has a percent sign, which Redis names escape.
     let key = &key.replace("%25", "%");
-    let until = |millis: i64| now.saturating_add(nanos(Duration::from_millis(u64::try_from(millis + 1).unwrap_or(0))));
+    let until = |millis: i64| {
+        now.saturating_add(nanos(Duration::from_millis(
+            u64::try_from(millis + 1).unwrap_or(0),
+        )))
+    };
     let forever = |millis: i64| if millis < 0 { u64::MAX } else { until(millis) };
     let mut add = |value: &str, until: u64| {
         // What follows the second slash says whether others wait.
         let mut parts = value.split('/');
-        let (head, owner) = (parts.next().unwrap_or_default(), parts.next().unwrap_or_default());
+        let (head, owner) = (
+            parts.next().unwrap_or_default(),
+            parts.next().unwrap_or_default(),
+        );
         // On Redis, the time of the request follows the token.
         let token = head.split_once("--").map_or(head, |(token, _)| token);
         lines.push(stands(key, token, owner, until));
@@ -147,41 +180,79 @@ mod tests {
     use super::*;
 
     fn told(name: &str, millis: i64, has: &[&str]) -> Vec<String> {
-        lines(&(name.to_owned(), millis, has.iter().map(|part| (*part).to_owned()).collect()), 1_000, 5_000_000)
+        lines(
+            &(
+                name.to_owned(),
+                millis,
+                has.iter().map(|part| (*part).to_owned()).collect(),
+            ),
+            1_000,
+            5_000_000,
+        )
     }
 
     #[test]
     fn a_lock_stands_with_its_token_and_its_owner_whatever_sign_it_has() {
-        for value in ["t/client-7", "t/client-7/", "t/client-7/+", "t--17/client-7/"] {
-            assert_eq!(told("lock:{x:1}", 100, &[value]), ["stands x:1 t client-7 106000000"]);
+        for value in [
+            "t/client-7",
+            "t/client-7/",
+            "t/client-7/+",
+            "t--17/client-7/",
+        ] {
+            assert_eq!(
+                told("lock:{x:1}", 100, &[value]),
+                ["stands x:1 t client-7 106000000"]
+            );
         }
     }
 
     #[test]
     fn a_lock_with_a_foreign_value_is_journaled() {
         assert_eq!(told("lock:{x:1}", 100, &["t"]), ["stands x:1 t  106000000"]);
-        assert_eq!(told("lock:{x:1}", 100, &["t/a b"]), ["stands x:1 t a_b 106000000"]);
+        assert_eq!(
+            told("lock:{x:1}", 100, &["t/a b"]),
+            ["stands x:1 t a_b 106000000"]
+        );
     }
 
     #[test]
     fn the_key_of_a_mark_is_unescaped() {
         let lines = told("lock:{charge:1%25distlock.mark}", 100, &["t/client-7"]);
-        assert_eq!(lines, ["stands charge:1%distlock.mark t client-7 106000000"]);
+        assert_eq!(
+            lines,
+            ["stands charge:1%distlock.mark t client-7 106000000"]
+        );
     }
 
     #[test]
     fn of_several_shares_each_has_its_own_end() {
-        let has = ["r:t/client-7", "1099", "p3:u/client-8", "1049", "#3", "1000000000000003"];
-        let lines = ["stands rw:1 t client-7 105000000", "stands rw:1 u client-8 55000000"];
+        let has = [
+            "r:t/client-7",
+            "1099",
+            "p3:u/client-8",
+            "1049",
+            "#3",
+            "1000000000000003",
+        ];
+        let lines = [
+            "stands rw:1 t client-7 105000000",
+            "stands rw:1 u client-8 55000000",
+        ];
         assert_eq!(told("lock:{rw:1}", 100, &has), lines);
     }
 
     #[test]
     fn whatever_has_no_end_is_told_of() {
-        assert_eq!(told("lock:{x:1}:fence", -1, &["7"]), ["endless lock:{x:1}:fence (-1 ms)"]);
+        assert_eq!(
+            told("lock:{x:1}:fence", -1, &["7"]),
+            ["endless lock:{x:1}:fence (-1 ms)"]
+        );
         assert_eq!(told("lock:{x:1}:line", 2 * LONGEST, &["a", "1"]).len(), 1);
         assert!(told("lock:{x:1}:fence", LONGEST, &["7"]).is_empty());
-        let lines = ["endless lock:{x:1} (-1 ms)".to_owned(), format!("stands x:1 t client-7 {}", u64::MAX)];
+        let lines = [
+            "endless lock:{x:1} (-1 ms)".to_owned(),
+            format!("stands x:1 t client-7 {}", u64::MAX),
+        ];
         assert_eq!(told("lock:{x:1}", -1, &["t/client-7"]), lines);
     }
 }

@@ -19,12 +19,12 @@ use crate::rights;
 use crate::scale::scaled;
 use crate::settings::Topology;
 
-/// After a fault, servers that agree again on who does what: sentinels look at a server that is not what they take it for for up to
-/// half a minute.
+/// After a fault, servers that agree again on who does what: sentinels look at a server that is not
+/// what they take it for for up to half a minute.
 const SETTLED: Duration = Duration::from_secs(90);
 
-/// How long a client takes at most to leave a primary that was replaced: a second and a half, as documented, and as long as it is
-/// stopped meanwhile.
+/// How long a client takes at most to leave a primary that was replaced: a second and a half, as
+/// documented, and as long as it is stopped meanwhile.
 const HEARD: Duration = Duration::from_secs(4);
 
 /// How many independent servers there are under Redlock.
@@ -36,9 +36,10 @@ pub(crate) struct World {
     pub(crate) topology: Topology,
     pub(crate) journal: Journal,
     pub(crate) store: Server,
-    /// The ways of all clients, where they are told the addresses of servers. There each server announces a proxy. Replicas and
-    /// sentinels come by it, too, and are told apart by the user's name, so that either can be cut off alone ([`Server::link`] is the
-    /// others' way). The bus of a cluster has proxies of its own.
+    /// The ways of all clients, where they are told the addresses of servers. There each server
+    /// announces a proxy. Replicas and sentinels come by it, too, and are told apart by the user's
+    /// name, so that either can be cut off alone ([`Server::link`] is the others' way). The bus of
+    /// a cluster has proxies of its own.
     shared: Vec<Proxy>,
     /// How many replicas have to confirm a lock: a part of the seed.
     pub(crate) acks: u32,
@@ -55,26 +56,42 @@ enum Servers {
 }
 
 impl World {
-    pub(crate) async fn start(topology: Topology, folder: &Path, seed: u64, has_clock_faults: bool) -> World {
+    pub(crate) async fn start(
+        topology: Topology,
+        folder: &Path,
+        seed: u64,
+        has_clock_faults: bool,
+    ) -> World {
         let options = Server::options().user(rights::rules(topology));
-        let options = if has_clock_faults { options.own_clock() } else { options };
+        let options = if has_clock_faults {
+            options.own_clock()
+        } else {
+            options
+        };
         let mut acks = 0;
         let servers = match topology {
             Topology::Single | Topology::Redlock => {
                 let mut servers = Vec::new();
-                for _ in 0..if topology == Topology::Single { 1 } else { SERVERS } {
+                for _ in 0..if topology == Topology::Single {
+                    1
+                } else {
+                    SERVERS
+                } {
                     servers.push(options.clone().start().await);
                 }
                 Servers::Plain(servers)
             }
             Topology::Sentinel => {
                 acks = [0, 1, 2][usize::try_from(seed % 3).unwrap_or_default()];
-                Servers::Guarded(Guarded::start_with(2, options.linked(), Passwords::default()).await)
+                Servers::Guarded(
+                    Guarded::start_with(2, options.linked(), Passwords::default()).await,
+                )
             }
             Topology::Cluster => {
                 acks = u32::from(!seed.is_multiple_of(3));
-                // Set for good, so that a restarted node has it, too. With the default of 15 s it denies a replica its second vote
-                // for half a minute. By then the replica's data count as too old.
+                // Set for good, so that a restarted node has it, too. With the default of 15 s it
+                // denies a replica its second vote for half a minute. By then the replica's data
+                // count as too old.
                 let options = options.linked().directive("cluster-node-timeout", "2000");
                 Servers::Cluster(Cluster::start_with(PRIMARIES, PRIMARIES, options).await)
             }
@@ -102,7 +119,11 @@ impl World {
             Servers::Guarded(guarded) => guarded.servers.len() - 1,
             Servers::Cluster(_) => 1,
         };
-        if replicas > 0 && self.acks as usize == replicas { CONFIRMED_FAILOVER } else { "failover" }
+        if replicas > 0 && self.acks as usize == replicas {
+            CONFIRMED_FAILOVER
+        } else {
+            "failover"
+        }
     }
 
     pub(crate) fn has_replicas(&self) -> bool {
@@ -118,7 +139,11 @@ impl World {
 
     /// The store, unless it is Redis.
     pub(crate) fn backend(&self) -> Option<&dyn Backend> {
-        if let Servers::Other(backend) = &self.servers { Some(&**backend) } else { None }
+        if let Servers::Other(backend) = &self.servers {
+            Some(&**backend)
+        } else {
+            None
+        }
     }
 
     /// All Redis servers with locks.
@@ -133,10 +158,15 @@ impl World {
 
     /// Those of the ways that all clients share that are hit together: all, or one.
     pub(crate) fn shared(&self, victim: usize) -> &[Proxy] {
-        if victim == 0 { &self.shared } else { std::slice::from_ref(&self.shared[victim % self.shared.len()]) }
+        if victim == 0 {
+            &self.shared
+        } else {
+            std::slice::from_ref(&self.shared[victim % self.shared.len()])
+        }
     }
 
-    /// The ways of one client to the servers, each of which can fail. None where all clients share them.
+    /// The ways of one client to the servers, each of which can fail. None where all clients share
+    /// them.
     pub(crate) async fn links(&self) -> Vec<Proxy> {
         let mut links = Vec::new();
         match &self.servers {
@@ -158,10 +188,17 @@ impl World {
     /// The URL of the locks, over such ways, or over none.
     pub(crate) fn url(&self, links: &[Proxy]) -> String {
         let plain = || self.servers().iter().map(Server::url).collect::<Vec<_>>();
-        let urls = if links.is_empty() { plain() } else { links.iter().map(Proxy::url).collect() };
+        let urls = if links.is_empty() {
+            plain()
+        } else {
+            links.iter().map(Proxy::url).collect()
+        };
         match &self.servers {
             Servers::Plain(_) if self.topology == Topology::Redlock => {
-                let hosts: Vec<_> = urls.iter().filter_map(|url| url.strip_prefix("redis://")).collect();
+                let hosts: Vec<_> = urls
+                    .iter()
+                    .filter_map(|url| url.strip_prefix("redis://"))
+                    .collect();
                 format!("redlock://{}", hosts.join(","))
             }
             Servers::Plain(_) => urls[0].clone(),
@@ -171,8 +208,11 @@ impl World {
                 format!("redis-cluster://{}", hosts.join(","))
             }
             Servers::Other(backend) => {
-                let hosts =
-                    if links.is_empty() { backend.addresses() } else { links.iter().map(Proxy::address).collect() };
+                let hosts = if links.is_empty() {
+                    backend.addresses()
+                } else {
+                    links.iter().map(Proxy::address).collect()
+                };
                 backend.url(&hosts.join(","))
             }
         }
@@ -180,7 +220,9 @@ impl World {
 
     /// The same for the clients' user.
     pub(crate) fn login_url(&self, links: &[Proxy]) -> String {
-        if self.topology.has_consensus() || matches!(self.topology, Topology::File | Topology::Mysql) {
+        if self.topology.has_consensus()
+            || matches!(self.topology, Topology::File | Topology::Mysql)
+        {
             self.url(links)
         } else {
             rights::logged_in(&self.url(links))
@@ -218,9 +260,16 @@ impl World {
     pub(crate) async fn locks_of(&self, server: &Server) -> Vec<String> {
         let mut locks = Vec::new();
         if let Servers::Cluster(_) = &self.servers {
-            for key in ["x", "rw", "p"].iter().flat_map(|kind| (0..KEYS).map(move |key| format!("{kind}:{key}"))) {
+            for key in ["x", "rw", "p"]
+                .iter()
+                .flat_map(|kind| (0..KEYS).map(move |key| format!("{kind}:{key}")))
+            {
                 // Who does not have the slot says who has it.
-                if server.query::<bool>(cmd("EXISTS").arg(format!("lock:{{{key}}}"))).await.is_ok() {
+                if server
+                    .query::<bool>(cmd("EXISTS").arg(format!("lock:{{{key}}}")))
+                    .await
+                    .is_ok()
+                {
                     locks.push(key);
                 }
             }
@@ -235,7 +284,9 @@ impl World {
             Servers::Guarded(guarded) => {
                 let failover = cmd("SENTINEL").arg("FAILOVER").arg(SERVICE).clone();
                 // It refuses while one is under way, or where it knows of no sound replica.
-                let _ = guarded.sentinels[victim % guarded.sentinels.len()].query::<()>(&failover).await;
+                let _ = guarded.sentinels[victim % guarded.sentinels.len()]
+                    .query::<()>(&failover)
+                    .await;
             }
             Servers::Cluster(cluster) => {
                 let mut failover = cmd("CLUSTER");
@@ -244,10 +295,18 @@ impl World {
                     // As if the primary were dead: it is not asked for what it has granted last.
                     failover.arg("FORCE");
                 }
-                let id = primary.query::<String>(cmd("CLUSTER").arg("MYID")).await.unwrap_or_default();
+                let id = primary
+                    .query::<String>(cmd("CLUSTER").arg("MYID"))
+                    .await
+                    .unwrap_or_default();
                 for node in &cluster.nodes {
-                    let nodes = node.query::<String>(cmd("CLUSTER").arg("NODES")).await.unwrap_or_default();
-                    let is_replica = nodes.lines().any(|line| line.contains(&format!("myself,slave {id} ")));
+                    let nodes = node
+                        .query::<String>(cmd("CLUSTER").arg("NODES"))
+                        .await
+                        .unwrap_or_default();
+                    let is_replica = nodes
+                        .lines()
+                        .any(|line| line.contains(&format!("myself,slave {id} ")));
                     if is_replica && node.query::<()>(&failover).await.is_ok() {
                         return;
                     }
@@ -256,31 +315,47 @@ impl World {
         }
     }
 
-    /// Waits until another server has taken the place of a primary, and everybody can know it: until then clients are led to this one, if
-    /// it answers.
+    /// Waits until another server has taken the place of a primary, and everybody can know it:
+    /// until then clients are led to this one, if it answers.
     pub(crate) async fn is_replaced(&self, primary: &Server) {
         let is_replaced = async || {
             let mut names = Vec::new();
             for sentinel in self.sentinels() {
                 names.extend(sentinel.named().await);
             }
-            let has_all = self.topology != Topology::Cluster || self.primaries().await.len() == PRIMARIES;
-            has_all && names.len() == self.sentinels().len() && !names.contains(&primary.announced())
+            let has_all =
+                self.topology != Topology::Cluster || self.primaries().await.len() == PRIMARIES;
+            has_all
+                && names.len() == self.sentinels().len()
+                && !names.contains(&primary.announced())
         };
         within(SETTLED, "a successor", is_replaced).await;
     }
 
-    /// Cuts a primary off from its replicas, and from sentinels or other nodes, and not from clients; or mends that.
+    /// Cuts a primary off from its replicas, and from sentinels or other nodes, and not from
+    /// clients; or mends that.
     pub(crate) fn isolate(&self, primary: &Server, is_cut_off: bool) {
         match &self.servers {
             Servers::Plain(_) | Servers::Other(_) => {}
             Servers::Guarded(_) => {
-                let change = if is_cut_off { Proxy::blackhole } else { Proxy::pass };
+                let change = if is_cut_off {
+                    Proxy::blackhole
+                } else {
+                    Proxy::pass
+                };
                 primary.link().into_iter().for_each(change);
             }
             Servers::Cluster(cluster) => {
-                let change = if is_cut_off { Cluster::cut_off } else { Cluster::join_again };
-                if let Some(node) = cluster.nodes.iter().position(|node| node.address() == primary.address()) {
+                let change = if is_cut_off {
+                    Cluster::cut_off
+                } else {
+                    Cluster::join_again
+                };
+                if let Some(node) = cluster
+                    .nodes
+                    .iter()
+                    .position(|node| node.address() == primary.address())
+                {
                     change(cluster, node);
                 }
             }
@@ -291,7 +366,9 @@ impl World {
     pub(crate) async fn is_left(&self, primary: &Server) {
         self.is_replaced(primary).await;
         let is_empty = async || {
-            let clients = primary.query::<String>(cmd("CLIENT").arg("LIST").arg("TYPE").arg("normal")).await;
+            let clients = primary
+                .query::<String>(cmd("CLIENT").arg("LIST").arg("TYPE").arg("normal"))
+                .await;
             clients.is_ok_and(|clients| !clients.contains(&format!("user={} ", rights::USER)))
         };
         // How long clients may take to hear of it.
@@ -301,9 +378,12 @@ impl World {
         }
     }
 
-    /// Moves the slot of one of the locks to another primary, or that of the order that is to be paid next.
+    /// Moves the slot of one of the locks to another primary, or that of the order that is to be
+    /// paid next.
     pub(crate) async fn move_slot(&self, victim: usize, lasts: Duration) {
-        let (Servers::Cluster(cluster), primaries) = (&self.servers, self.primaries().await) else { return };
+        let (Servers::Cluster(cluster), primaries) = (&self.servers, self.primaries().await) else {
+            return;
+        };
         let lock = match victim % 4 {
             3 => format!("order:{}", current_order() + 1),
             _ => format!("{}:{}", ["x", "rw", "p"][victim % 3], victim / 3),
@@ -311,7 +391,11 @@ impl World {
         let slot = cluster.slot(&lock).await;
         for (at, from) in primaries.iter().enumerate() {
             // Who does not have the slot says who has it.
-            if from.query::<bool>(cmd("EXISTS").arg(format!("lock:{{{lock}}}"))).await.is_err() {
+            if from
+                .query::<bool>(cmd("EXISTS").arg(format!("lock:{{{lock}}}")))
+                .await
+                .is_err()
+            {
                 continue;
             }
             let to = primaries[(at + 1) % primaries.len()];
@@ -331,9 +415,13 @@ impl World {
             Servers::Guarded(guarded) => {
                 let settled = || async {
                     let primaries = self.primaries().await;
-                    let [primary] = primaries[..] else { return false };
+                    let [primary] = primaries[..] else {
+                        return false;
+                    };
                     for sentinel in &guarded.sentinels {
-                        if sentinel.named().await != Some(primary.announced()) || !sentinel.is_calm().await {
+                        if sentinel.named().await != Some(primary.announced())
+                            || !sentinel.is_calm().await
+                        {
                             return false;
                         }
                     }
@@ -345,9 +433,14 @@ impl World {
             Servers::Cluster(cluster) => {
                 let settled = || async {
                     for node in &cluster.nodes {
-                        let info = node.query::<String>(cmd("CLUSTER").arg("INFO")).await.unwrap_or_default();
+                        let info = node
+                            .query::<String>(cmd("CLUSTER").arg("INFO"))
+                            .await
+                            .unwrap_or_default();
                         let links = node.info("replication").await.unwrap_or_default();
-                        if !info.contains("cluster_state:ok\r") || links.contains("master_link_status:down") {
+                        if !info.contains("cluster_state:ok\r")
+                            || links.contains("master_link_status:down")
+                        {
                             return false;
                         }
                     }
@@ -368,8 +461,13 @@ impl World {
             if let Some(backend) = self.backend() {
                 left.extend(backend.entries().await);
             }
-            // The last fencing tokens, the saved results and the tokens of those who have left are kept for longer.
-            left.retain(|name| ![":fence", ":result", ":left"].iter().any(|kept| name.ends_with(kept)));
+            // The last fencing tokens, the saved results and the tokens of those who have left are
+            // kept for longer.
+            left.retain(|name| {
+                ![":fence", ":result", ":left"]
+                    .iter()
+                    .any(|kept| name.ends_with(kept))
+            });
             left
         };
         let begin = std::time::Instant::now();
@@ -384,6 +482,9 @@ impl World {
 
     /// Has the servers answer again before anything else is asked of them.
     pub(crate) async fn answers(&self, server: &Server) {
-        within(SETTLED, "a server to answer", || async { server.info("server").await.is_some() }).await;
+        within(SETTLED, "a server to answer", || async {
+            server.info("server").await.is_some()
+        })
+        .await;
     }
 }

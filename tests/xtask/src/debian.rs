@@ -11,11 +11,16 @@ pub(crate) fn install(packages: &[&str]) -> Result<(), String> {
         return Ok(());
     }
     if !runs("apt-get", "--version") {
-        return Err(format!("there is no apt-get here; install {} by hand", packages.join(", ")));
+        return Err(format!(
+            "there is no apt-get here; install {} by hand",
+            packages.join(", ")
+        ));
     }
     let before = services();
     succeed(&mut as_root(&["apt-get", "update"]))?;
-    let installed = succeed(as_root(&["apt-get", "install", "--yes", "--no-install-recommends"]).args(packages));
+    let installed = succeed(
+        as_root(&["apt-get", "install", "--yes", "--no-install-recommends"]).args(packages),
+    );
     // A dependency may add a service too, and so may an installation that fails halfway.
     for file in services().difference(&before) {
         let name = &*file.file_name().unwrap_or_default().to_string_lossy();
@@ -35,16 +40,30 @@ pub(crate) fn install(packages: &[&str]) -> Result<(), String> {
     installed
 }
 
-/// The init scripts and systemd's units. A template, with `@` in its name, runs only through another unit.
+/// The init scripts and systemd's units. A template, with `@` in its name, runs only through
+/// another unit.
 fn services() -> BTreeSet<PathBuf> {
-    let entries = ["/etc/init.d", "/lib/systemd/system"].into_iter().flat_map(std::fs::read_dir).flatten().flatten();
-    entries.map(|entry| entry.path()).filter(|path| path.is_file() && !path.to_string_lossy().contains('@')).collect()
+    let entries = ["/etc/init.d", "/lib/systemd/system"]
+        .into_iter()
+        .flat_map(std::fs::read_dir)
+        .flatten()
+        .flatten();
+    entries
+        .map(|entry| entry.path())
+        .filter(|path| path.is_file() && !path.to_string_lossy().contains('@'))
+        .collect()
 }
 
 /// `env` stands behind `sudo`, since sudo drops the variables of its caller.
 fn as_root(words: &[&str]) -> Command {
-    let is_root = Command::new("id").arg("-u").output().is_ok_and(|id| id.stdout.trim_ascii() == b"0");
+    let is_root = Command::new("id")
+        .arg("-u")
+        .output()
+        .is_ok_and(|id| id.stdout.trim_ascii() == b"0");
     let mut command = Command::new(if is_root { "env" } else { "sudo" });
-    command.args((!is_root).then_some("env")).arg("DEBIAN_FRONTEND=noninteractive").args(words);
+    command
+        .args((!is_root).then_some("env"))
+        .arg("DEBIAN_FRONTEND=noninteractive")
+        .args(words);
     command
 }

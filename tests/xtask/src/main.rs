@@ -1,4 +1,5 @@
-//! The project's own chores. CI runs `cargo xtask test` and `cargo xtask test all`, so that a green run here is a green run there.
+//! The project's own chores. CI runs `cargo xtask test` and `cargo xtask test all`, so that a green
+//! run here is a green run there.
 
 mod debian;
 mod needs;
@@ -53,9 +54,14 @@ fn main() -> ExitCode {
         ["plant"] => plant::all(""),
         ["plant", text] => plant::all(text),
         ["needs"] => needs::install(STORES),
-        ["robustness", options @ ..] => needs::install(STORES).and_then(|()| steps::robustness(options)),
+        ["robustness", options @ ..] => {
+            needs::install(STORES).and_then(|()| steps::robustness(options))
+        }
         ["compare", options @ ..] => steps::compare(options),
-        _ => Err(format!("unknown command `{}`\n\n{HELP}", arguments.join(" "))),
+        _ => Err(format!(
+            "unknown command `{}`\n\n{HELP}",
+            arguments.join(" ")
+        )),
     };
     match outcome {
         Ok(()) => ExitCode::SUCCESS,

@@ -8,19 +8,35 @@ use self::Source::{Cargo, Conda, Debian};
 use crate::debian;
 use crate::run::{TARGET, cargo, runs, succeed};
 
-pub(crate) const STORES: &[&str] = &["redis", "postgres", "mysql", "etcd", "zookeeper", "kubernetes"];
+pub(crate) const STORES: &[&str] = &[
+    "redis",
+    "postgres",
+    "mysql",
+    "etcd",
+    "zookeeper",
+    "kubernetes",
+];
 
 pub(crate) const OLDEST_RUST: &str = env!("CARGO_PKG_RUST_VERSION");
 
 /// conda-forge has no standard library for macOS in the oldest version.
 pub(crate) const MACOS_RUST: &str = "1.94";
 
-const WITH_FILE: &[&str] = &["file", "redis", "postgres", "mysql", "etcd", "zookeeper", "kubernetes"];
+const WITH_FILE: &[&str] = &[
+    "file",
+    "redis",
+    "postgres",
+    "mysql",
+    "etcd",
+    "zookeeper",
+    "kubernetes",
+];
 
 enum Source {
     /// A check whether the machine has the program, from wherever.
     Debian(fn() -> bool),
-    /// A version that Debian doesn't have, and a program of the package. It stays under `target/tools`.
+    /// A version that Debian doesn't have, and a program of the package. It stays under
+    /// `target/tools`.
     Conda(&'static str, &'static str),
     /// The version of a program that cargo builds and installs.
     Cargo(&'static str),
@@ -31,38 +47,119 @@ type Need = (&'static str, &'static [&'static str], Source);
 
 const NEEDS: &[Need] = &[
     // On every store, the random faults move clocks, and the locks guard counters in a Redis.
-    ("redis-server", WITH_FILE, Debian(|| runs("redis-server", "--version"))),
-    ("redis-server", &["quick"], Debian(|| runs("redis-server", "--version"))),
-    ("libfaketime", WITH_FILE, Debian(|| is_below("/usr/lib", "faketime/libfaketime.so.1"))),
+    (
+        "redis-server",
+        WITH_FILE,
+        Debian(|| runs("redis-server", "--version")),
+    ),
+    (
+        "redis-server",
+        &["quick"],
+        Debian(|| runs("redis-server", "--version")),
+    ),
+    (
+        "libfaketime",
+        WITH_FILE,
+        Debian(|| is_below("/usr/lib", "faketime/libfaketime.so.1")),
+    ),
     ("openssl", STORES, Debian(|| runs("openssl", "version"))),
-    ("curl", &["redis", "kubernetes"], Debian(|| runs("curl", "--version"))),
+    (
+        "curl",
+        &["redis", "kubernetes"],
+        Debian(|| runs("curl", "--version")),
+    ),
     ("valkey-server", &["redis"], Conda("9.1", "valkey-server")),
     ("redis-server", &["redis"], Conda("8", "redis-server")),
-    ("postgresql", &["postgres"], Debian(|| runs("initdb", "-V") || is_below("/usr/lib/postgresql", "bin/initdb"))),
-    ("pgbouncer", &["postgres"], Debian(|| runs("pgbouncer", "-V") || exists("/usr/sbin/pgbouncer"))),
-    ("mariadb-server-core", &["mysql"], Debian(|| runs("mariadbd", "-V") || exists("/usr/sbin/mariadbd"))),
-    ("mariadb-client-core", &["mysql"], Debian(|| runs("my_print_defaults", "-V"))),
-    ("etcd-server", &["etcd", "kubernetes"], Debian(|| runs("etcd", "--version"))),
-    ("etcd-client", &["etcd"], Debian(|| runs("etcdctl", "version"))),
-    ("libzookeeper-java", &["zookeeper"], Debian(|| exists("/usr/share/java/zookeeper.jar"))),
-    ("libcurator-recipes-java", &["zookeeper"], Debian(|| exists("/usr/share/java/curator-recipes.jar"))),
-    ("default-jdk-headless", &["zookeeper"], Debian(|| runs("javac", "--version"))),
-    ("kubernetes-server", &["kubernetes"], Conda("1.34", "kube-apiserver")),
-    ("kubernetes-client", &["kubernetes"], Conda("1.34", "kubectl")),
-    ("protobuf-compiler", &["compare"], Debian(|| runs("protoc", "--version"))),
-    ("libprotobuf-dev", &["compare"], Debian(|| exists("/usr/include/google/protobuf/descriptor.proto"))),
-    ("prometheus", &["full"], Debian(|| runs("prometheus", "--version") && runs("promtool", "--version"))),
+    (
+        "postgresql",
+        &["postgres"],
+        Debian(|| runs("initdb", "-V") || is_below("/usr/lib/postgresql", "bin/initdb")),
+    ),
+    (
+        "pgbouncer",
+        &["postgres"],
+        Debian(|| runs("pgbouncer", "-V") || exists("/usr/sbin/pgbouncer")),
+    ),
+    (
+        "mariadb-server-core",
+        &["mysql"],
+        Debian(|| runs("mariadbd", "-V") || exists("/usr/sbin/mariadbd")),
+    ),
+    (
+        "mariadb-client-core",
+        &["mysql"],
+        Debian(|| runs("my_print_defaults", "-V")),
+    ),
+    (
+        "etcd-server",
+        &["etcd", "kubernetes"],
+        Debian(|| runs("etcd", "--version")),
+    ),
+    (
+        "etcd-client",
+        &["etcd"],
+        Debian(|| runs("etcdctl", "version")),
+    ),
+    (
+        "libzookeeper-java",
+        &["zookeeper"],
+        Debian(|| exists("/usr/share/java/zookeeper.jar")),
+    ),
+    (
+        "libcurator-recipes-java",
+        &["zookeeper"],
+        Debian(|| exists("/usr/share/java/curator-recipes.jar")),
+    ),
+    (
+        "default-jdk-headless",
+        &["zookeeper"],
+        Debian(|| runs("javac", "--version")),
+    ),
+    (
+        "kubernetes-server",
+        &["kubernetes"],
+        Conda("1.34", "kube-apiserver"),
+    ),
+    (
+        "kubernetes-client",
+        &["kubernetes"],
+        Conda("1.34", "kubectl"),
+    ),
+    (
+        "protobuf-compiler",
+        &["compare"],
+        Debian(|| runs("protoc", "--version")),
+    ),
+    (
+        "libprotobuf-dev",
+        &["compare"],
+        Debian(|| exists("/usr/include/google/protobuf/descriptor.proto")),
+    ),
+    (
+        "prometheus",
+        &["full"],
+        Debian(|| runs("prometheus", "--version") && runs("promtool", "--version")),
+    ),
     ("mysql-server", &["full"], Conda("9", "mysqld")),
     ("lychee", &["lints"], Conda("0.23", "lychee")),
     ("cargo-deny", &["lints"], Conda("0.19", "cargo-deny")),
     ("actionlint", &["lints"], Conda("1.7", "actionlint")),
-    ("rust rust-std-x86_64-pc-windows-msvc", &["promises"], Conda(OLDEST_RUST, "rustc")),
-    ("rust rust-std-aarch64-apple-darwin", &["promises"], Conda(MACOS_RUST, "rustc")),
+    (
+        "rust rust-std-x86_64-pc-windows-msvc",
+        &["promises"],
+        Conda(OLDEST_RUST, "rustc"),
+    ),
+    (
+        "rust rust-std-aarch64-apple-darwin",
+        &["promises"],
+        Conda(MACOS_RUST, "rustc"),
+    ),
     // This version reads the JSON of the oldest rustdoc.
     ("cargo-semver-checks", &["promises"], Cargo("0.44.0")),
 ];
 
-/// Installs what these stores or commands need. Without `micromamba`, it leaves out the servers from conda-forge, except with `CI=true`.
+/// Installs what these stores or commands need. Without `micromamba`, it leaves out the servers
+/// from conda-forge, except with `CI=true`.
 pub(crate) fn install(users: &[&str]) -> Result<(), String> {
     let is_ci = std::env::var("CI").is_ok_and(|ci| ci == "true");
     let mut wanted = missing(users);
@@ -70,7 +167,10 @@ pub(crate) fn install(users: &[&str]) -> Result<(), String> {
         wanted.retain(|(_, users, source)| {
             is_ci || !matches!(source, Conda(..)) || !users.iter().any(|user| STORES.contains(user))
         });
-        if wanted.iter().any(|(.., source)| matches!(source, Conda(..))) {
+        if wanted
+            .iter()
+            .any(|(.., source)| matches!(source, Conda(..)))
+        {
             return Err(
                 "the lint tools, the older compilers and some servers come from conda-forge; install micromamba"
                     .to_owned(),
@@ -84,26 +184,57 @@ pub(crate) fn install(users: &[&str]) -> Result<(), String> {
     if !is_ci && stdin().is_terminal() {
         ask()?;
     }
-    let of_debian = wanted.iter().filter(|(.., source)| matches!(source, Debian(_)));
+    let of_debian = wanted
+        .iter()
+        .filter(|(.., source)| matches!(source, Debian(_)));
     debian::install(&of_debian.map(|(package, ..)| *package).collect::<Vec<_>>())?;
     for (package, _, source) in &wanted {
         match source {
             Debian(_) => {}
             Conda(version, _) => {
-                let create =
-                    ["create", "--quiet", "--yes", "--override-channels", "--channel", "conda-forge", "--prefix"];
+                let create = [
+                    "create",
+                    "--quiet",
+                    "--yes",
+                    "--override-channels",
+                    "--channel",
+                    "conda-forge",
+                    "--prefix",
+                ];
                 let names = package.split(' ').map(|name| format!("{name}={version}"));
-                succeed(Command::new("micromamba").args(create).arg(prefix(package, version)).args(names))?;
+                succeed(
+                    Command::new("micromamba")
+                        .args(create)
+                        .arg(prefix(package, version))
+                        .args(names),
+                )?;
             }
             // An optimized build would take longer than all runs of the program.
             Cargo(version) => {
-                let install = ["install", "--locked", "--debug", "--config=profile.dev.package.'*'.opt-level=0"];
-                succeed(cargo().args(install).args(["--version", version, package, "--root"]).arg(cache(version)))?;
+                let install = [
+                    "install",
+                    "--locked",
+                    "--debug",
+                    "--config=profile.dev.package.'*'.opt-level=0",
+                ];
+                succeed(
+                    cargo()
+                        .args(install)
+                        .args(["--version", version, package, "--root"])
+                        .arg(cache(version)),
+                )?;
             }
         }
     }
     wanted.retain(|need| !is_there(need));
-    if wanted.is_empty() { Ok(()) } else { Err(format!("still missing after the installation:\n{}", list(&wanted))) }
+    if wanted.is_empty() {
+        Ok(())
+    } else {
+        Err(format!(
+            "still missing after the installation:\n{}",
+            list(&wanted)
+        ))
+    }
 }
 
 pub(crate) fn is_missing(user: &str) -> bool {
@@ -111,7 +242,10 @@ pub(crate) fn is_missing(user: &str) -> bool {
 }
 
 fn missing(users: &[&str]) -> Vec<&'static Need> {
-    NEEDS.iter().filter(|need| need.1.iter().any(|user| users.contains(user)) && !is_there(need)).collect()
+    NEEDS
+        .iter()
+        .filter(|need| need.1.iter().any(|user| users.contains(user)) && !is_there(need))
+        .collect()
 }
 
 fn is_there((package, _, source): &Need) -> bool {
@@ -125,8 +259,12 @@ fn is_there((package, _, source): &Need) -> bool {
 fn list(needs: &[&Need]) -> String {
     let line = |(package, _, source): &&Need| match source {
         Debian(_) => format!("  {package}, with apt-get as root"),
-        Conda(version, _) => format!("  {package} {version}, with micromamba from conda-forge into target/tools"),
-        Cargo(version) => format!("  {package} {version}, with cargo install into ~/.cache/distlock"),
+        Conda(version, _) => {
+            format!("  {package} {version}, with micromamba from conda-forge into target/tools")
+        }
+        Cargo(version) => {
+            format!("  {package} {version}, with cargo install into ~/.cache/distlock")
+        }
     };
     needs.iter().map(line).collect::<Vec<_>>().join("\n")
 }
@@ -142,7 +280,9 @@ fn ask() -> Result<(), String> {
 /// Returns the path of a program from conda-forge or cargo. Any other name is left to the PATH.
 pub(crate) fn program(name: &str) -> PathBuf {
     let path = |(package, _, source): &Need| match source {
-        Conda(version, program) if *program == name => Some(prefix(package, version).join("bin").join(name)),
+        Conda(version, program) if *program == name => {
+            Some(prefix(package, version).join("bin").join(name))
+        }
         Cargo(version) if *package == name => Some(cache(version).join("bin").join(name)),
         _ => None,
     };
@@ -157,7 +297,10 @@ pub(crate) fn prefix(packages: &str, version: &str) -> PathBuf {
 
 /// Returns the folder of a program that cargo builds. That takes minutes, so all clones share it.
 fn cache(version: &str) -> PathBuf {
-    std::env::home_dir().unwrap_or_else(|| TARGET.into()).join(".cache/distlock").join(version)
+    std::env::home_dir()
+        .unwrap_or_else(|| TARGET.into())
+        .join(".cache/distlock")
+        .join(version)
 }
 
 fn exists(path: &str) -> bool {
@@ -166,6 +309,12 @@ fn exists(path: &str) -> bool {
 
 /// Debian names some folders after the architecture or the version.
 fn is_below(folder: &str, file: &str) -> bool {
-    let folders = std::fs::read_dir(folder).into_iter().flatten().flatten().map(|entry| entry.path());
-    folders.chain([folder.into()]).any(|folder| folder.join(file).exists())
+    let folders = std::fs::read_dir(folder)
+        .into_iter()
+        .flatten()
+        .flatten()
+        .map(|entry| entry.path());
+    folders
+        .chain([folder.into()])
+        .any(|folder| folder.join(file).exists())
 }

@@ -1,4 +1,5 @@
-//! Mutation testing: plants one fault at a time in a copy of the repository, and requires a named test to fail.
+//! Mutation testing: plants one fault at a time in a copy of the repository, and requires a named
+//! test to fail.
 
 use std::path::Path;
 use std::process::Command;
@@ -7,7 +8,8 @@ use std::{fs, io};
 use crate::needs::{self, STORES};
 use crate::run::{ROOT, TARGET, captured, command, succeed};
 
-/// Blocks of four lines: a file, its text, the faulty text, and the arguments of `cargo test` that select the test.
+/// Blocks of four lines: a file, its text, the faulty text, and the arguments of `cargo test` that
+/// select the test.
 const FAULTS: &str = include_str!("faults.txt");
 
 /// Plants each fault whose block contains `filter`. Fails if any of them isn't found.
@@ -18,15 +20,23 @@ pub(crate) fn all(filter: &str) -> Result<(), String> {
         return Err(format!("no fault contains `{filter}`"));
     }
     // The other faults are found by tests that need at most a Redis.
-    let needs_all = faults.iter().any(|[.., test]| test.contains("--all-features"));
+    let needs_all = faults
+        .iter()
+        .any(|[.., test]| test.contains("--all-features"));
     needs::install(if needs_all { STORES } else { &["quick"] })?;
     let copy = Path::new(TARGET).join("planted");
     mirror(Path::new(ROOT), &copy).map_err(|why| format!("can't copy the repository: {why}"))?;
     // The harness finds the servers from conda-forge below the copy's own folder.
     let tools = copy.join("target/tools");
     if tools.symlink_metadata().is_err() {
-        fs::create_dir_all(copy.join("target")).map_err(|why| format!("{}: {why}", copy.display()))?;
-        succeed(Command::new("ln").arg("-s").arg(Path::new(TARGET).join("tools")).arg(tools))?;
+        fs::create_dir_all(copy.join("target"))
+            .map_err(|why| format!("{}: {why}", copy.display()))?;
+        succeed(
+            Command::new("ln")
+                .arg("-s")
+                .arg(Path::new(TARGET).join("tools"))
+                .arg(tools),
+        )?;
     }
     for [.., test] in &faults {
         expect(&copy, test, "ok")?;
@@ -39,25 +49,43 @@ pub(crate) fn all(filter: &str) -> Result<(), String> {
         write(&code.replace(text, faulty))?;
         let found = expect(&copy, test, "FAILED");
         write(&code)?;
-        println!("{}: `{faulty}` in {file}, by {test}", if found.is_ok() { "found" } else { "MISSED" });
+        println!(
+            "{}: `{faulty}` in {file}, by {test}",
+            if found.is_ok() { "found" } else { "MISSED" }
+        );
         missed.extend(found.err());
     }
-    println!("{} of {} faults were found", faults.len() - missed.len(), faults.len());
-    if missed.is_empty() { Ok(()) } else { Err(missed.join("\n")) }
+    println!(
+        "{} of {} faults were found",
+        faults.len() - missed.len(),
+        faults.len()
+    );
+    if missed.is_empty() {
+        Ok(())
+    } else {
+        Err(missed.join("\n"))
+    }
 }
 
 fn faults() -> Result<Vec<[&'static str; 4]>, String> {
     let read = |block: &'static str| {
-        block.lines().collect::<Vec<_>>().try_into().map_err(|_| format!("not four lines: {block}"))
+        block
+            .lines()
+            .collect::<Vec<_>>()
+            .try_into()
+            .map_err(|_| format!("not four lines: {block}"))
     };
     FAULTS.split("\n\n").map(read).collect()
 }
 
 /// A build error, an ignored test or one that doesn't exist has neither outcome.
 fn expect(copy: &Path, selection: &str, outcome: &str) -> Result<(), String> {
-    let (target, test) = selection.rsplit_once(' ').ok_or_else(|| format!("`{selection}` names no test program"))?;
-    let line =
-        format!("CARGO_INCREMENTAL=1 BEHAVIOR_SAMPLE=false cargo test --target-dir target {target} -- --exact {test}");
+    let (target, test) = selection
+        .rsplit_once(' ')
+        .ok_or_else(|| format!("`{selection}` names no test program"))?;
+    let line = format!(
+        "CARGO_INCREMENTAL=1 BEHAVIOR_SAMPLE=false cargo test --target-dir target {target} -- --exact {test}"
+    );
     let (_, output) = captured(command(&line).current_dir(copy))?;
     if output.contains(&format!("test {test} ... {outcome}")) {
         Ok(())
@@ -70,7 +98,11 @@ fn expect(copy: &Path, selection: &str, outcome: &str) -> Result<(), String> {
 fn mirror(from: &Path, to: &Path) -> io::Result<()> {
     if from.is_file() {
         let content = fs::read(from)?;
-        return if fs::read(to).is_ok_and(|old| old == content) { Ok(()) } else { fs::write(to, content) };
+        return if fs::read(to).is_ok_and(|old| old == content) {
+            Ok(())
+        } else {
+            fs::write(to, content)
+        };
     }
     fs::create_dir_all(to)?;
     for entry in fs::read_dir(from)? {
@@ -86,7 +118,11 @@ fn mirror(from: &Path, to: &Path) -> io::Result<()> {
 fn each_fault_has_one_place() -> Result<(), Box<dyn std::error::Error>> {
     for [file, text, ..] in faults()? {
         let code = fs::read_to_string(format!("{ROOT}/{file}"))?;
-        assert_eq!(code.matches(text).count(), 1, "`{text}` in {file}; update faults.txt");
+        assert_eq!(
+            code.matches(text).count(),
+            1,
+            "`{text}` in {file}; update faults.txt"
+        );
     }
     Ok(())
 }

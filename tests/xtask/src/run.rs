@@ -11,21 +11,27 @@ use crate::needs;
 pub(crate) const ROOT: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../..");
 pub(crate) const TARGET: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../../target");
 
-/// A name, and a command as a shell would have it: variables, then `cargo`, a program that cargo has built, or a tool of `needs`.
+/// A name, and a command as a shell would have it: variables, then `cargo`, a program that cargo
+/// has built, or a tool of `needs`.
 pub(crate) type Step<'a> = (&'a str, &'a str);
 
 /// Runs steps in their order, on this terminal.
 pub(crate) fn in_order(steps: &[Step<'_>]) -> Result<(), String> {
     steps.iter().try_for_each(|(name, line)| {
         // A list of tests is too long to show.
-        println!("==> {name}: {}", line.split(" --exact ").next().unwrap_or(line));
+        println!(
+            "==> {name}: {}",
+            line.split(" --exact ").next().unwrap_or(line)
+        );
         timed(name, || succeed(&mut command(line)))
     })
 }
 
 /// Runs steps in their order, at a low priority.
 pub(crate) fn in_background(steps: &[Step<'_>]) -> Result<(), String> {
-    steps.iter().try_for_each(|(name, line)| timed(name, || quietly(&mut command_with(Some("nice"), line))))
+    steps
+        .iter()
+        .try_for_each(|(name, line)| timed(name, || quietly(&mut command_with(Some("nice"), line))))
 }
 
 pub(crate) fn side_by_side(
@@ -37,22 +43,42 @@ pub(crate) fn side_by_side(
 
 pub(crate) fn at_once(steps: &[Step<'_>]) -> Result<(), String> {
     let run = |(name, line): Step<'_>| timed(name, || quietly(&mut command(line)));
-    thread::scope(|scope| join(steps.iter().map(|step| scope.spawn(|| run(*step))).collect()))
+    thread::scope(|scope| {
+        join(
+            steps
+                .iter()
+                .map(|step| scope.spawn(|| run(*step)))
+                .collect(),
+        )
+    })
 }
 
 fn join(threads: Vec<ScopedJoinHandle<'_, Result<(), String>>>) -> Result<(), String> {
-    let errors =
-        threads.into_iter().filter_map(|thread| thread.join().unwrap_or_else(|panic| resume_unwind(panic)).err());
-    errors.reduce(|one, other| format!("{one}\n{other}")).map_or(Ok(()), Err)
+    let errors = threads.into_iter().filter_map(|thread| {
+        thread
+            .join()
+            .unwrap_or_else(|panic| resume_unwind(panic))
+            .err()
+    });
+    errors
+        .reduce(|one, other| format!("{one}\n{other}"))
+        .map_or(Ok(()), Err)
 }
 
-/// Shows a command's output only if it fails. Otherwise it shows the lines that begin with `NOTE`, such as repeats and excuses.
+/// Shows a command's output only if it fails. Otherwise it shows the lines that begin with `NOTE`,
+/// such as repeats and excuses.
 pub(crate) fn quietly(command: &mut Command) -> Result<(), String> {
     let (is_success, output) = captured(command)?;
     if !is_success {
         return Err(format!("{command:?}\n{output}"));
     }
-    print!("{}", output.split_inclusive('\n').filter(|line| line.starts_with("NOTE ")).collect::<String>());
+    print!(
+        "{}",
+        output
+            .split_inclusive('\n')
+            .filter(|line| line.starts_with("NOTE "))
+            .collect::<String>()
+    );
     Ok(())
 }
 
@@ -61,19 +87,32 @@ pub(crate) fn succeed(command: &mut Command) -> Result<(), String> {
     match command.status() {
         Ok(status) if status.success() => Ok(()),
         Ok(status) => Err(format!("{}: {status}", command.get_program().display())),
-        Err(why) => Err(format!("{} can't be started: {why}", command.get_program().display())),
+        Err(why) => Err(format!(
+            "{} can't be started: {why}",
+            command.get_program().display()
+        )),
     }
 }
 
 pub(crate) fn runs(program: &str, argument: &str) -> bool {
-    Command::new(program).arg(argument).output().is_ok_and(|output| output.status.success())
+    Command::new(program)
+        .arg(argument)
+        .output()
+        .is_ok_and(|output| output.status.success())
 }
 
 /// Returns whether a command succeeded, and all that it printed.
 pub(crate) fn captured(command: &mut Command) -> Result<(bool, String), String> {
-    let output =
-        command.output().map_err(|why| format!("{} can't be started: {why}", command.get_program().display()))?;
-    Ok((output.status.success(), String::from_utf8_lossy(&[output.stderr, output.stdout].concat()).into_owned()))
+    let output = command.output().map_err(|why| {
+        format!(
+            "{} can't be started: {why}",
+            command.get_program().display()
+        )
+    })?;
+    Ok((
+        output.status.success(),
+        String::from_utf8_lossy(&[output.stderr, output.stdout].concat()).into_owned(),
+    ))
 }
 
 pub(crate) fn timed(name: &str, work: impl FnOnce() -> Result<(), String>) -> Result<(), String> {
@@ -116,13 +155,20 @@ fn cargo_program() -> PathBuf {
     std::env::var_os("CARGO").map_or_else(|| "cargo".into(), PathBuf::from)
 }
 
-/// Cargo's variables describe xtask itself. Build scripts watch them, so they would rebuild what a plain `cargo test` has built.
+/// Cargo's variables describe xtask itself. Build scripts watch them, so they would rebuild what a
+/// plain `cargo test` has built.
 fn without_own_variables(program: PathBuf) -> Command {
     let mut command = Command::new(program);
     // A first build is quicker and far smaller without incremental compilation.
-    command.env("CARGO_INCREMENTAL", std::env::var_os("CARGO_INCREMENTAL").unwrap_or_else(|| "0".into()));
+    command.env(
+        "CARGO_INCREMENTAL",
+        std::env::var_os("CARGO_INCREMENTAL").unwrap_or_else(|| "0".into()),
+    );
     for (name, _) in std::env::vars_os() {
-        if ["CARGO_PKG_", "CARGO_MANIFEST_"].iter().any(|prefix| name.to_string_lossy().starts_with(prefix)) {
+        if ["CARGO_PKG_", "CARGO_MANIFEST_"]
+            .iter()
+            .any(|prefix| name.to_string_lossy().starts_with(prefix))
+        {
             command.env_remove(name);
         }
     }
@@ -131,5 +177,8 @@ fn without_own_variables(program: PathBuf) -> Command {
 
 /// The folder of the programs that cargo builds, this one among them.
 fn built() -> PathBuf {
-    std::env::current_exe().ok().and_then(|this| this.parent().map(Path::to_owned)).unwrap_or_default()
+    std::env::current_exe()
+        .ok()
+        .and_then(|this| this.parent().map(Path::to_owned))
+        .unwrap_or_default()
 }

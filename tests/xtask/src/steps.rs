@@ -4,18 +4,21 @@ use std::collections::BTreeMap;
 
 use crate::needs::STORES;
 use crate::run::{
-    Step, TARGET, at_once, captured, cargo, command, in_background, in_order, side_by_side, succeed, timed,
+    Step, TARGET, at_once, captured, cargo, command, in_background, in_order, side_by_side,
+    succeed, timed,
 };
 use crate::{needs, plant, promises};
 
-/// The same packages and features, so that nothing is built twice. A step with other features belongs in `FULL`.
+/// The same packages and features, so that nothing is built twice. A step with other features
+/// belongs in `FULL`.
 macro_rules! cargo {
     ($($variable:literal ;)? $command:ident $arguments:literal) => {
         concat!($($variable, " ",)? "cargo ", stringify!($command), " --workspace --all-features ", $arguments)
     };
 }
 
-/// The tests of the quick tier. The skipped ones compare the messages of the pinned compiler, or need the repository's history.
+/// The tests of the quick tier. The skipped ones compare the messages of the pinned compiler, or
+/// need the repository's history.
 const QUICK: &str = "cargo test --quiet --no-fail-fast --tests --test macro_parity -- \
                      --skip messages::every_mistake --skip errors::errors_are_at --skip suggestions::no_template \
                      --skip lints::the_lints_are --skip released::old_programs";
@@ -34,24 +37,51 @@ This was the quick tier. It left out:
 
 const LINTS: &[Step<'_>] = &[
     ("formatting", "cargo fmt --all --check"),
-    ("formatting of the comparison", "cargo fmt --all --manifest-path tests/compare/Cargo.toml --check"),
-    ("formatting of the fuzz targets", "cargo fmt --manifest-path tests/fuzz/Cargo.toml --check"),
-    ("formatting of the ORM examples", "cargo fmt --manifest-path examples/orms/Cargo.toml --check"),
+    (
+        "formatting of the comparison",
+        "cargo fmt --all --manifest-path tests/compare/Cargo.toml --check",
+    ),
+    (
+        "formatting of the fuzz targets",
+        "cargo fmt --manifest-path tests/fuzz/Cargo.toml --check",
+    ),
+    (
+        "formatting of the ORM examples",
+        "cargo fmt --manifest-path examples/orms/Cargo.toml --check",
+    ),
     ("clippy", cargo!(clippy "--all-targets -- --deny warnings")),
     (
         "links",
         "lychee --offline --include-fragments --no-progress *.md docs distlock-*/**/*.md examples/**/*.md tests/*/*.md",
     ),
-    ("licences and sources", "cargo-deny --workspace --all-features check licenses sources"),
+    (
+        "licences and sources",
+        "cargo-deny --workspace --all-features check licenses sources",
+    ),
     ("workflow", "actionlint"),
 ];
 
 const FULL: &[Step<'_>] = &[
-    ("documentation", cargo!("RUSTDOCFLAGS=-Dwarnings"; doc "--no-deps")),
-    ("clippy without default features", "cargo clippy --package distlock --no-default-features -- --deny warnings"),
-    ("clippy with default features", "cargo clippy --all-targets -- --deny warnings"),
-    ("advisories", "cargo-deny --workspace --all-features check advisories"),
-    ("simulated schedules", cargo!("SIM_COUNT=3000"; test "--lib -- sim::schedules::no_promise")),
+    (
+        "documentation",
+        cargo!("RUSTDOCFLAGS=-Dwarnings"; doc "--no-deps"),
+    ),
+    (
+        "clippy without default features",
+        "cargo clippy --package distlock --no-default-features -- --deny warnings",
+    ),
+    (
+        "clippy with default features",
+        "cargo clippy --all-targets -- --deny warnings",
+    ),
+    (
+        "advisories",
+        "cargo-deny --workspace --all-features check advisories",
+    ),
+    (
+        "simulated schedules",
+        cargo!("SIM_COUNT=3000"; test "--lib -- sim::schedules::no_promise"),
+    ),
     (
         "fuzz targets",
         "RUSTFLAGS=--cfg=fuzzing cargo clippy --manifest-path tests/fuzz/Cargo.toml --no-default-features -- --deny warnings",
@@ -65,51 +95,109 @@ const FULL: &[Step<'_>] = &[
         "clippy on the comparison",
         "cargo clippy --manifest-path tests/compare/Cargo.toml --target-dir target --workspace --all-targets -- --deny warnings",
     ),
-    ("tests of the comparison", "cargo test --manifest-path tests/compare/Cargo.toml --target-dir target"),
+    (
+        "tests of the comparison",
+        "cargo test --manifest-path tests/compare/Cargo.toml --target-dir target",
+    ),
     (
         "clippy on the ORM examples",
         "cargo clippy --manifest-path examples/orms/Cargo.toml --target-dir target --all-targets -- --deny warnings",
     ),
-    ("ORM examples", "cargo test --manifest-path examples/orms/Cargo.toml --target-dir target"),
-    ("kills on files", cargo!("FILE_KILLS=500"; test "--test it -- file::a_kill")),
+    (
+        "ORM examples",
+        "cargo test --manifest-path examples/orms/Cargo.toml --target-dir target",
+    ),
+    (
+        "kills on files",
+        cargo!("FILE_KILLS=500"; test "--test it -- file::a_kill"),
+    ),
     ("load", cargo!(test "--test load -- --test-threads 1")),
-    ("ten years of a job", cargo!("SIM_COUNT=10"; test "--lib -- sim::jobs::five_replicas")),
+    (
+        "ten years of a job",
+        cargo!("SIM_COUNT=10"; test "--lib -- sim::jobs::five_replicas"),
+    ),
     ("drill", "examples/drill --quick"),
-    ("faulty store: release", "distlock-robustness --plant release-without-check"),
-    ("faulty store: lease", "distlock-robustness --plant short-lease"),
-    ("faulty store: renewal", "distlock-robustness --plant renewal-error-ignored"),
-    ("faulty store: prefix", "distlock-robustness --plant other-prefix"),
-    ("faulty store: mark", "distlock-robustness --plant mark-not-read"),
-    ("faulty store: result", "distlock-robustness --plant save-without-check --minutes 2"),
+    (
+        "faulty store: release",
+        "distlock-robustness --plant release-without-check",
+    ),
+    (
+        "faulty store: lease",
+        "distlock-robustness --plant short-lease",
+    ),
+    (
+        "faulty store: renewal",
+        "distlock-robustness --plant renewal-error-ignored",
+    ),
+    (
+        "faulty store: prefix",
+        "distlock-robustness --plant other-prefix",
+    ),
+    (
+        "faulty store: mark",
+        "distlock-robustness --plant mark-not-read",
+    ),
+    (
+        "faulty store: result",
+        "distlock-robustness --plant save-without-check --minutes 2",
+    ),
 ];
 
 /// `full` lints each of these features alone.
-const FEATURES: &[&str] = &["file", "tower", "postgres", "mysql", "etcd", "zookeeper", "kubernetes"];
+const FEATURES: &[&str] = &[
+    "file",
+    "tower",
+    "postgres",
+    "mysql",
+    "etcd",
+    "zookeeper",
+    "kubernetes",
+];
 
 const REDIS_TOPOLOGIES: &[&str] = &["single", "sentinel", "cluster", "redlock"];
 
 /// Two run at a time, so each one that needs much of the processor stands beside a light one.
-const TOPOLOGIES: &[&str] =
-    &["single", "etcd", "sentinel", "postgres", "cluster", "mysql", "redlock", "kubernetes", "file", "zookeeper"];
+const TOPOLOGIES: &[&str] = &[
+    "single",
+    "etcd",
+    "sentinel",
+    "postgres",
+    "cluster",
+    "mysql",
+    "redlock",
+    "kubernetes",
+    "file",
+    "zookeeper",
+];
 
 const FIXED_SEED: &str = "--minutes 0.25 --seed 1";
 
 /// Runs the default members with their default features.
 pub(crate) fn quick() -> Result<(), String> {
     needs::install(&["quick"])?;
-    in_order(&[("build", "cargo build --bins --tests --test macro_parity"), ("tests", QUICK)])?;
-    at_once(&[("random faults", "distlock-robustness --topology single --no-clock-faults --minutes 0.25 --seed 1")])
+    in_order(&[
+        ("build", "cargo build --bins --tests --test macro_parity"),
+        ("tests", QUICK),
+    ])?;
+    at_once(&[(
+        "random faults",
+        "distlock-robustness --topology single --no-clock-faults --minutes 0.25 --seed 1",
+    )])
 }
 
 pub(crate) fn report_left_out() {
     println!("\n{LEFT_OUT}");
 }
 
-/// Runs all that CI checks beyond the quick tier. The checks compute, while the tests on real servers mostly wait.
+/// Runs all that CI checks beyond the quick tier. The checks compute, while the tests on real
+/// servers mostly wait.
 pub(crate) fn all() -> Result<(), String> {
     needs::install(&[STORES, &["lints", "promises"]].concat())?;
     let tests = build_stores(true)?;
-    side_by_side(|| test_stores(&tests), || promises::all().and_then(|()| in_background(LINTS)))?;
+    side_by_side(
+        || test_stores(&tests),
+        || promises::all().and_then(|()| in_background(LINTS)),
+    )?;
     // The random faults have leases of 800 ms, and a compiler beside them would cause repeats.
     random_faults(TOPOLOGIES, FIXED_SEED)
 }
@@ -124,26 +212,40 @@ pub(crate) fn part(part: &str) -> Result<(), String> {
         }
         "lints" => needs::install(&[part]).and_then(|()| in_order(LINTS)),
         "promises" => needs::install(&[part]).and_then(|()| promises::all()),
-        _ => Err(format!("unknown part `{part}`; there are stores, lints and promises")),
+        _ => Err(format!(
+            "unknown part `{part}`; there are stores, lints and promises"
+        )),
     }
 }
 
-/// Builds the workspace with all features. Returns the command for the tests that the quick tier doesn't have.
+/// Builds the workspace with all features. Returns the command for the tests that the quick tier
+/// doesn't have.
 fn build_stores(is_sample: bool) -> Result<String, String> {
     let mut quick = list(QUICK)?;
     quick.retain(|name, _| !DEPEND_ON_FEATURES.contains(&name.as_str()));
-    in_order(&[("build", cargo!(build "--bins --examples --tests --test macro_parity"))])?;
+    in_order(&[(
+        "build",
+        cargo!(build "--bins --examples --tests --test macro_parity"),
+    )])?;
     let run = cargo!(test "--quiet --no-fail-fast --tests --test macro_parity --");
     let run = format!("BEHAVIOR_SAMPLE={is_sample} {run}");
     let wanted = remaining(list(&skip_missing(run.clone(), STORES))?, &quick);
     // The behaviour suite takes only one filter, but any number of tests to skip.
-    let skipped = list(&run)?.into_iter().filter(|(name, count)| *count > 0 && !wanted.contains(name));
-    Ok(skipped.fold(format!("{run} --exact"), |line, (name, _)| format!("{line} --skip {name}")))
+    let skipped = list(&run)?
+        .into_iter()
+        .filter(|(name, count)| *count > 0 && !wanted.contains(name));
+    Ok(skipped.fold(format!("{run} --exact"), |line, (name, _)| {
+        format!("{line} --skip {name}")
+    }))
 }
 
 fn test_stores(tests: &str) -> Result<(), String> {
-    // Clippy takes the build folder later, and a further call of cargo waits for that. So the doc tests come first.
-    in_order(&[("documentation tests", cargo!(test "--quiet --doc")), ("tests", tests)])?;
+    // Clippy takes the build folder later, and a further call of cargo waits for that. So the doc
+    // tests come first.
+    in_order(&[
+        ("documentation tests", cargo!(test "--quiet --doc")),
+        ("tests", tests),
+    ])?;
     at_once(&[("quickstart", "examples/quickstart")])?;
     report_missing(STORES);
     Ok(())
@@ -154,10 +256,14 @@ type Tests = BTreeMap<String, usize>;
 
 /// Returns the tests that a command would run.
 fn list(tests: &str) -> Result<Tests, String> {
-    let names = |flags: &str| match captured(&mut command(&format!("{tests} --list --format terse{flags}")))? {
-        (true, output) => {
-            Ok(output.lines().filter_map(|line| line.strip_suffix(": test")).map(str::to_owned).collect())
-        }
+    let names = |flags: &str| match captured(&mut command(&format!(
+        "{tests} --list --format terse{flags}"
+    )))? {
+        (true, output) => Ok(output
+            .lines()
+            .filter_map(|line| line.strip_suffix(": test"))
+            .map(str::to_owned)
+            .collect()),
         (false, output) => Err::<Vec<_>, _>(format!("the tests can't be listed:\n{output}")),
     };
     let mut found = Tests::new();
@@ -172,31 +278,66 @@ fn list(tests: &str) -> Result<Tests, String> {
 
 /// A name that several programs have stays, unless all of them are `done`.
 fn remaining(all: Tests, done: &Tests) -> Vec<String> {
-    all.into_iter().filter(|(name, count)| count > done.get(name).unwrap_or(&0)).map(|(name, _)| name).collect()
+    all.into_iter()
+        .filter(|(name, count)| count > done.get(name).unwrap_or(&0))
+        .map(|(name, _)| name)
+        .collect()
 }
 
-/// Runs the tests of one store, with only its features. In `it`, the tests of Redis are those that name no other store.
+/// Runs the tests of one store, with only its features. In `it`, the tests of Redis are those that
+/// name no other store.
 pub(crate) fn store(store: &str) -> Result<(), String> {
     let (features, it, topologies): (&str, &str, &[&str]) = match store {
-        // Without features, `it` has only the tests that need no server. The simulation takes the place of random faults.
-        "memory" => return in_order(&[("tests", "cargo test --quiet --no-fail-fast --tests -- --skip redis::")]),
+        // Without features, `it` has only the tests that need no server. The simulation takes the
+        // place of random faults.
+        "memory" => {
+            return in_order(&[(
+                "tests",
+                "cargo test --quiet --no-fail-fast --tests -- --skip redis::",
+            )]);
+        }
         "file" => ("", "file::", &[store]),
-        "redis" => ("redis,tls,new-servers", "--skip project::", REDIS_TOPOLOGIES),
+        "redis" => (
+            "redis,tls,new-servers",
+            "--skip project::",
+            REDIS_TOPOLOGIES,
+        ),
         "mysql" => (store, store, &[store]),
         "postgres" => (store, "postgres http::sqlx::", &[store]),
         "etcd" | "zookeeper" | "kubernetes" => (store, "coordination::", &[store]),
-        _ => return Err(format!("unknown store `{store}`; there are memory, file, {}", STORES.join(", "))),
+        _ => {
+            return Err(format!(
+                "unknown store `{store}`; there are memory, file, {}",
+                STORES.join(", ")
+            ));
+        }
     };
     needs::install(&[store])?;
     if store == "kubernetes" && needs::is_missing(store) {
-        return Err("the API server of Kubernetes comes from conda-forge; install micromamba".to_owned());
+        return Err(
+            "the API server of Kubernetes comes from conda-forge; install micromamba".to_owned(),
+        );
     }
     let test = format!("cargo test --quiet --features={features}");
     in_order(&[
-        ("build", &format!("cargo build --features={features} --test behavior --test it --bin distlock-robustness")),
-        ("unit tests", &format!("cargo test --features={features} --lib -- --quiet stores::{store}::")),
-        ("behaviour suite", &format!("BEHAVIOR_STORE={store} {test} --test behavior")),
-        ("tests", &skip_missing(format!("{test} --test it -- {it}"), &[store])),
+        (
+            "build",
+            &format!(
+                "cargo build --features={features} --test behavior --test it --bin distlock-robustness"
+            ),
+        ),
+        (
+            "unit tests",
+            &format!("cargo test --features={features} --lib -- --quiet stores::{store}::"),
+        ),
+        (
+            "behaviour suite",
+            &format!("BEHAVIOR_STORE={store} {test} --test behavior"),
+        ),
+        (
+            "tests",
+            &skip_missing(format!("{test} --test it -- {it}"), &[store]),
+        ),
     ])?;
     random_faults(topologies, FIXED_SEED)?;
     report_missing(&[store]);
@@ -204,11 +345,15 @@ pub(crate) fn store(store: &str) -> Result<(), String> {
 }
 
 /// The stores with servers from conda-forge, their tests in `it` that need those, and the servers.
-const OF_CONDA: [[&str; 3]; 2] =
-    [["redis", "redis::native::", "Valkey 9 and Redis 8"], ["kubernetes", "coordination::kubernetes::", "Kubernetes"]];
+const OF_CONDA: [[&str; 3]; 2] = [
+    ["redis", "redis::native::", "Valkey 9 and Redis 8"],
+    ["kubernetes", "coordination::kubernetes::", "Kubernetes"],
+];
 
 fn missing(stores: &[&str]) -> impl Iterator<Item = [&'static str; 3]> {
-    OF_CONDA.into_iter().filter(|[store, ..]| stores.contains(store) && needs::is_missing(store))
+    OF_CONDA
+        .into_iter()
+        .filter(|[store, ..]| stores.contains(store) && needs::is_missing(store))
 }
 
 /// The behaviour suite lists such tests as ignored by itself.
@@ -217,17 +362,25 @@ fn skip_missing(line: String, stores: &[&str]) -> String {
 }
 
 fn report_missing(stores: &[&str]) {
-    missing(stores).for_each(|[.., servers]| println!("NOT RUN without micromamba: the tests on {servers}"));
+    missing(stores)
+        .for_each(|[.., servers]| println!("NOT RUN without micromamba: the tests on {servers}"));
 }
 
 /// Runs two topologies at a time. More would starve each other on two cores.
 fn random_faults(topologies: &[&str], options: &str) -> Result<(), String> {
     let step = |topology| {
-        (format!("random faults: {topology}"), format!("distlock-robustness --topology {topology} {options}"))
+        (
+            format!("random faults: {topology}"),
+            format!("distlock-robustness --topology {topology} {options}"),
+        )
     };
-    let is_installed = |topology: &&&str| **topology != "kubernetes" || !needs::is_missing(topology);
+    let is_installed =
+        |topology: &&&str| **topology != "kubernetes" || !needs::is_missing(topology);
     let steps: Vec<_> = topologies.iter().filter(is_installed).map(step).collect();
-    let steps: Vec<_> = steps.iter().map(|(name, line)| (name.as_str(), line.as_str())).collect();
+    let steps: Vec<_> = steps
+        .iter()
+        .map(|(name, line)| (name.as_str(), line.as_str()))
+        .collect();
     steps.chunks(2).try_for_each(at_once)
 }
 
@@ -236,7 +389,10 @@ pub(crate) fn new_seeds() -> Result<(), String> {
     needs::install(STORES)?;
     in_order(&[
         ("build", cargo!(build "--bin distlock-robustness")),
-        ("simulation", cargo!("SIM_SECONDS=60"; test "--lib -- sim::schedules::no_promise --nocapture")),
+        (
+            "simulation",
+            cargo!("SIM_SECONDS=60"; test "--lib -- sim::schedules::no_promise --nocapture"),
+        ),
     ])?;
     report_missing(&["kubernetes"]);
     random_faults(TOPOLOGIES, "--minutes 3")
@@ -250,11 +406,19 @@ pub(crate) fn full() -> Result<(), String> {
     promises::all()?;
     new_seeds()?;
     let mysqld = format!("DISTLOCK_MYSQLD={}", needs::program("mysqld").display());
-    in_order(&[("MySQL", &format!("{mysqld} {}", cargo!(test "--quiet --test behavior --test it -- mysql")))])?;
+    in_order(&[(
+        "MySQL",
+        &format!(
+            "{mysqld} {}",
+            cargo!(test "--quiet --test behavior --test it -- mysql")
+        ),
+    )])?;
     timed("the oldest redis", promises::oldest_redis)?;
     timed("planted faults", || plant::all(""))?;
     for feature in FEATURES {
-        let line = format!("cargo clippy -p distlock --no-default-features --features {feature} -- --deny warnings");
+        let line = format!(
+            "cargo clippy -p distlock --no-default-features --features {feature} -- --deny warnings"
+        );
         in_order(&[(&format!("`{feature}` alone"), &line)])?;
     }
     in_order(FULL)
@@ -270,13 +434,36 @@ pub(crate) fn robustness(options: &[&str]) -> Result<(), String> {
 pub(crate) fn compare(options: &[&str]) -> Result<(), String> {
     const MANIFEST: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../compare/Cargo.toml");
     needs::install(&[STORES, &["compare"]].concat())?;
-    succeed(cargo().args(["run", "--release", "--manifest-path", MANIFEST, "--target-dir", TARGET, "--"]).args(options))
+    succeed(
+        cargo()
+            .args([
+                "run",
+                "--release",
+                "--manifest-path",
+                MANIFEST,
+                "--target-dir",
+                TARGET,
+                "--",
+            ])
+            .args(options),
+    )
 }
 
 #[test]
 fn only_tests_that_have_run_everywhere_are_left_out() {
-    let tests = |counts: &[(&str, usize)]| counts.iter().map(|(name, count)| ((*name).to_owned(), *count)).collect();
-    let all = tests(&[("done", 1), ("ignored", 0), ("ignored_before", 1), ("new", 1), ("twice", 2)]);
+    let tests = |counts: &[(&str, usize)]| {
+        counts
+            .iter()
+            .map(|(name, count)| ((*name).to_owned(), *count))
+            .collect()
+    };
+    let all = tests(&[
+        ("done", 1),
+        ("ignored", 0),
+        ("ignored_before", 1),
+        ("new", 1),
+        ("twice", 2),
+    ]);
     let done = tests(&[("done", 1), ("ignored_before", 0), ("twice", 1)]);
     assert_eq!(remaining(all, &done), ["ignored_before", "new", "twice"]);
 }

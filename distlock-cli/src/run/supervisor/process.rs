@@ -18,33 +18,45 @@ use super::{Report, STOP, Start, now, receive};
 use crate::failure::{FAILED, USAGE, note};
 use crate::run::descendants::{Descendants, ROUND};
 
-/// A timer stops while the machine is suspended, and a daemon leaves its group without a signal. So the supervisor looks this often.
+/// A timer stops while the machine is suspended, and a daemon leaves its group without a signal. So
+/// the supervisor looks this often.
 const TICK: Duration = Duration::from_millis(250);
 
 pub(crate) fn main() -> ExitCode {
-    let Some(mut socket) = std::env::args_os().nth(2).and_then(|number| inherited(number.to_str()?.parse().ok()?))
+    let Some(mut socket) = std::env::args_os()
+        .nth(2)
+        .and_then(|number| inherited(number.to_str()?.parse().ok()?))
     else {
         return ExitCode::from(USAGE);
     };
-    // The parent-death signal of the command is tied to the thread that starts it, so that has to be this one.
-    let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
+    // The parent-death signal of the command is tied to the thread that starts it, so that has to
+    // be this one.
+    let runtime = tokio::runtime::Builder::new_current_thread()
+        .enable_all()
+        .build();
     let report = runtime.and_then(|runtime| runtime.block_on(supervise(&socket)));
-    let report = report.unwrap_or_else(|error| Report::Failed(FAILED, format!("the supervisor can't start: {error}")));
+    let report = report.unwrap_or_else(|error| {
+        Report::Failed(FAILED, format!("the supervisor can't start: {error}"))
+    });
     let _ = socket.write_all(report.encode().as_bytes());
     ExitCode::SUCCESS
 }
 
 /// Takes the socket, and keeps it from the command.
 fn inherited(number: i32) -> Option<UnixStream> {
-    // SAFETY: `fcntl` fails unless the descriptor is open, and nothing else in this process knows of it.
-    unsafe { (libc::fcntl(number, libc::F_SETFD, libc::FD_CLOEXEC) == 0).then(|| UnixStream::from_raw_fd(number)) }
+    // SAFETY: `fcntl` fails unless the descriptor is open, and nothing else in this process knows
+    // of it.
+    unsafe {
+        (libc::fcntl(number, libc::F_SETFD, libc::FD_CLOEXEC) == 0)
+            .then(|| UnixStream::from_raw_fd(number))
+    }
 }
 
 async fn supervise(socket: &UnixStream) -> io::Result<Report> {
     let start = Start::read(socket)?;
     if start.has_own_group {
-        // The witness has to miss a signal to the group of `distlock`, as the command does. And in a new session, a read from
-        // the terminal doesn't stop the command.
+        // The witness has to miss a signal to the group of `distlock`, as the command does. And in
+        // a new session, a read from the terminal doesn't stop the command.
         setsid()?;
     }
     let mut orders = Orders::new(socket, start.deadline)?;
@@ -63,8 +75,9 @@ async fn supervise(socket: &UnixStream) -> io::Result<Report> {
         Ok(program) => program,
         Err(report) => return Ok(report),
     };
-    // The command may share the group of `distlock`, and no signal to that group reaches a process in another session. Another group
-    // wouldn't do: the kernel would take this process for a shell, and let Ctrl-Z stop a command that nobody can continue.
+    // The command may share the group of `distlock`, and no signal to that group reaches a process
+    // in another session. Another group wouldn't do: the kernel would take this process for a
+    // shell, and let Ctrl-Z stop a command that nobody can continue.
     let _ = setsid();
     Ok(tokio::select! {
         report = watch(&program, &mut orders, &mut children) => report,
@@ -79,7 +92,8 @@ async fn watch(program: &Program, orders: &mut Orders, children: &mut unix::Sign
             program.stop();
         }
         if let Some(status) = program.status() {
-            // SIGKILL to the whole group may end the command before the socket of `distlock` is closed.
+            // SIGKILL to the whole group may end the command before the socket of `distlock` is
+            // closed.
             if ExitStatus::from_raw(status).signal() == Some(libc::SIGKILL) {
                 kill(program).await;
             }
@@ -95,7 +109,8 @@ async fn watch(program: &Program, orders: &mut Orders, children: &mut unix::Sign
     Report::Killed
 }
 
-/// A process may fork while it is being listed, so this repeats. A process that isn't listed, or is another user's, can only be waited for.
+/// A process may fork while it is being listed, so this repeats. A process that isn't listed, or is
+/// another user's, can only be waited for.
 async fn kill(program: &Program) {
     loop {
         let must_repeat = program.kill();
@@ -119,23 +134,33 @@ impl Orders {
     fn new(socket: &UnixStream, deadline: Duration) -> io::Result<Orders> {
         socket.set_nonblocking(true)?;
         let readiness = tokio::net::UnixStream::from_std(socket.try_clone()?)?;
-        Ok(Orders { socket: socket.try_clone()?, readiness, deadline, must_stop: false })
+        Ok(Orders {
+            socket: socket.try_clone()?,
+            readiness,
+            deadline,
+            must_stop: false,
+        })
     }
 
     async fn arrival(&self) {
         let _ = self.readiness.readable().await;
         // This error clears the readiness.
-        let _ = self.readiness.try_io::<()>(Interest::READABLE, || Err(ErrorKind::WouldBlock.into()));
+        let _ = self
+            .readiness
+            .try_io::<()>(Interest::READABLE, || Err(ErrorKind::WouldBlock.into()));
     }
 
-    /// Reads what has arrived first, so a late supervisor acts on the last deadline. It is overdue also if `distlock` is gone.
+    /// Reads what has arrived first, so a late supervisor acts on the last deadline. It is overdue
+    /// also if `distlock` is gone.
     fn is_overdue(&mut self) -> bool {
         let time = now();
         loop {
             match receive(&self.socket) {
                 Ok(STOP) => self.must_stop = true,
                 Ok(nanos) => self.deadline = Duration::from_nanos(nanos),
-                Err(error) => return error.kind() != ErrorKind::WouldBlock || time >= self.deadline,
+                Err(error) => {
+                    return error.kind() != ErrorKind::WouldBlock || time >= self.deadline;
+                }
             }
         }
     }

@@ -1,8 +1,10 @@
-//! Forwards signals so that the command gets each one once. Many programs take a second SIGINT or SIGTERM as the order to abort.
+//! Forwards signals so that the command gets each one once. Many programs take a second SIGINT or
+//! SIGTERM as the order to abort.
 //!
-//! A signal doesn't tell whether it was sent to `distlock` alone, or also to the command, as by a terminal, `kill %1`, `timeout` or
-//! systemd. So a witness stands beside the command, with the same parent and group, and reports the signals that it gets. The witness is
-//! a shell, because `kill $(pidof distlock)` would reach another process of this program.
+//! A signal doesn't tell whether it was sent to `distlock` alone, or also to the command, as by a
+//! terminal, `kill %1`, `timeout` or systemd. So a witness stands beside the command, with the same
+//! parent and group, and reports the signals that it gets. The witness is a shell, because
+//! `kill $(pidof distlock)` would reach another process of this program.
 
 use std::collections::HashMap;
 use std::convert::Infallible;
@@ -19,8 +21,10 @@ use tokio::time::timeout;
 use super::program::{Program, Shell};
 use crate::run::signals::{FORWARDED, Signals};
 
-/// Prints the number of each signal, and repeats each line. A signal interrupts `read`, so only a closed output ends the loop.
-const WITNESS: &str = r#"for s; do trap "echo $s" "$s"; done; while read -r line; echo "$line"; do :; done"#;
+/// Prints the number of each signal, and repeats each line. A signal interrupts `read`, so only a
+/// closed output ends the loop.
+const WITNESS: &str =
+    r#"for s; do trap "echo $s" "$s"; done; while read -r line; echo "$line"; do :; done"#;
 
 /// The time that a sender gets to reach the other processes.
 const SETTLE: Duration = Duration::from_millis(100);
@@ -43,7 +47,8 @@ impl Relay {
     }
 
     pub(super) async fn forward_to(&mut self, program: &Program) -> Infallible {
-        // These signals may have come before the command existed. One at its very start is better repeated than lost.
+        // These signals may have come before the command existed. One at its very start is better
+        // repeated than lost.
         self.witness.catch_up().await;
         self.witness.seen.clear();
         loop {
@@ -86,9 +91,21 @@ impl Witness {
         socket.set_nonblocking(true)?;
         let lines = BufReader::new(UnixStream::from_std(socket)?).lines();
         let mut shell = Command::new("/bin/sh");
-        shell.args(["-c", WITNESS, "witness"]).args(FORWARDED.map(|signal| signal.as_raw().to_string())).env_clear();
-        shell.stdin(OwnedFd::from(theirs.try_clone()?)).stdout(OwnedFd::from(theirs)).stderr(Stdio::null());
-        Ok((Witness { lines, seen: HashMap::new() }, shell.spawn().ok().map(Shell)))
+        shell
+            .args(["-c", WITNESS, "witness"])
+            .args(FORWARDED.map(|signal| signal.as_raw().to_string()))
+            .env_clear();
+        shell
+            .stdin(OwnedFd::from(theirs.try_clone()?))
+            .stdout(OwnedFd::from(theirs))
+            .stderr(Stdio::null());
+        Ok((
+            Witness {
+                lines,
+                seen: HashMap::new(),
+            },
+            shell.spawn().ok().map(Shell),
+        ))
     }
 
     /// Reads the reports of all signals that the witness has got by now.
@@ -100,11 +117,14 @@ impl Witness {
     /// Returns `None` if the witness is gone.
     async fn next_line(&mut self) -> Option<String> {
         let line = self.lines.next_line().await.ok()??;
-        self.seen.extend(line.parse().ok().map(|signal| (signal, Instant::now())));
+        self.seen
+            .extend(line.parse().ok().map(|signal| (signal, Instant::now())));
         Some(line)
     }
 
     fn has_seen(&self, signal: Signal, around: Instant) -> bool {
-        self.seen.get(&signal.as_raw()).is_some_and(|seen| around.saturating_duration_since(*seen) < SAME)
+        self.seen
+            .get(&signal.as_raw())
+            .is_some_and(|seen| around.saturating_duration_since(*seen) < SAME)
     }
 }

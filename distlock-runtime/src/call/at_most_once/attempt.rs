@@ -45,10 +45,15 @@ impl Attempt {
     pub(crate) fn attach(guard: &mut LockGuard) -> Option<Arc<Attempt>> {
         let lease = guard.lease();
         let request = lease.request();
-        let key = request.result_key().filter(|_| request.terms.at_most_once)?;
+        let key = request
+            .result_key()
+            .filter(|_| request.terms.at_most_once)?;
         let root = lease.root_of(key);
         let locks = root.acquisition().locks(Duration::ZERO);
-        let token = locks.iter().find(|lock| lock.key == key.as_str()).map_or("", |lock| lock.token);
+        let token = locks
+            .iter()
+            .find(|lock| lock.key == key.as_str())
+            .map_or("", |lock| lock.token);
         let attempt = Arc::new(Attempt {
             lease: lease.clone(),
             slot: Slot::of(guard.engine().clone(), request),
@@ -57,18 +62,28 @@ impl Attempt {
             found: Mutex::default(),
             refusal: Mutex::default(),
         });
-        // Each renewal from now on refreshes the mark. The mark's first write covers the renewals that were sent before.
+        // Each renewal from now on refreshes the mark. The mark's first write covers the renewals
+        // that were sent before.
         root.add_mark(Arc::downgrade(&attempt) as Weak<dyn Mark>);
         guard.mark = Some(attempt.clone());
         Some(attempt)
     }
 
-    /// Writes the mark of this attempt. If an earlier attempt has left one, this returns that instead, unless it is the `settled` one.
-    pub(super) async fn write_mark(&self, settled: Option<&str>) -> Result<Option<StoredMark>, StoreError> {
+    /// Writes the mark of this attempt. If an earlier attempt has left one, this returns that
+    /// instead, unless it is the `settled` one.
+    pub(super) async fn write_mark(
+        &self,
+        settled: Option<&str>,
+    ) -> Result<Option<StoredMark>, StoreError> {
         let found = self.found.lock().clone().filter(|_| settled.is_none());
         let before = self.enter(Phase::NoEffect);
         if before == Phase::Unmarked && settled.is_none() {
-            if found.is_none() && self.slot.create(self.mark.text(true), self.mark.keep).await? {
+            if found.is_none()
+                && self
+                    .slot
+                    .create(self.mark.text(true), self.mark.keep)
+                    .await?
+            {
                 return Ok(None);
             }
             if let Some(earlier) = self.slot.read().await? {
@@ -76,13 +91,19 @@ impl Attempt {
             }
         }
         // A mark with a longer time than its text says only seems younger, which is safe.
-        let keep = found.as_ref().map_or(self.mark.keep, |found| found.keep.max(self.mark.keep));
+        let keep = found
+            .as_ref()
+            .map_or(self.mark.keep, |found| found.keep.max(self.mark.keep));
         let mut earlier = None;
         let replace = |stored: Option<&str>| {
             if let (None, Some(found)) = (stored, found) {
-                // The lost mark may have been newer than the one that this call has seen, so `settle` begins again.
+                // The lost mark may have been newer than the one that this call has seen, so
+                // `settle` begins again.
                 self.slot.engine.seen_marks.lock().remove(&found.text);
-                self.report("left", "the store has lost the key's mark, so it is written again");
+                self.report(
+                    "left",
+                    "the store has lost the key's mark, so it is written again",
+                );
                 return Some(earlier.insert(found).text.clone());
             }
             let other = stored.filter(|text| !self.mark.is(text) && Some(*text) != settled);
@@ -112,7 +133,8 @@ impl Attempt {
         let _ = events::contained(|| self.lease.reporter().doubt(outcome, text));
     }
 
-    /// Clears the mark if the attempt had no effect or its result is saved. Otherwise it notes the end, from which `settle` counts.
+    /// Clears the mark if the attempt had no effect or its result is saved. Otherwise it notes the
+    /// end, from which `settle` counts.
     async fn write_end(&self) -> Result<(), StoreError> {
         let request = self.lease.request();
         let timeout = self.slot.timeout();
@@ -121,7 +143,8 @@ impl Attempt {
         let is_saved = !had_no_effect && self.slot.engine.store.result(key).await?.is_some();
         let end = |stored: Option<&str>| {
             let is_ours = stored.is_none_or(|text| self.mark.is(text));
-            let is_recovered = is_saved && stored == self.found.lock().as_ref().map(|found| &*found.text);
+            let is_recovered =
+                is_saved && stored == self.found.lock().as_ref().map(|found| &*found.text);
             if is_recovered || is_ours && (had_no_effect || is_saved) {
                 Some(CLEARED.to_owned())
             } else {
@@ -138,7 +161,9 @@ impl Attempt {
         let engine = &self.slot.engine;
         let mut pause = Duration::from_millis(10);
         loop {
-            let Err(error) = self.write_end().await else { return true };
+            let Err(error) = self.write_end().await else {
+                return true;
+            };
             if !error.is_transient() {
                 self.report(
                     "left",
@@ -169,15 +194,22 @@ impl Mark for Attempt {
                 let phase = self.phase();
                 let is_ours = stored.map_or(phase == Phase::Running, |text| self.mark.is(text));
                 is_replaced = phase == Phase::Running && !is_ours;
-                (is_ours && matches!(phase, Phase::NoEffect | Phase::Running)).then(|| self.mark.text(true))
+                (is_ours && matches!(phase, Phase::NoEffect | Phase::Running))
+                    .then(|| self.mark.text(true))
             };
             self.slot.swap(timeout, self.mark.keep, rewrite).await?;
-            Ok(if is_replaced { Renewed::Lost } else { Renewed::Extended })
+            Ok(if is_replaced {
+                Renewed::Lost
+            } else {
+                Renewed::Extended
+            })
         })
     }
 
     fn outlive_lease(self: Arc<Self>) {
-        let Ok(runtime) = self.slot.engine.watchdog.ensure_running().cloned() else { return };
+        let Ok(runtime) = self.slot.engine.watchdog.ensure_running().cloned() else {
+            return;
+        };
         task::spawn_on(&runtime, async move {
             // Most bodies are cancelled within this pause, and then nothing is sent.
             let mut pause = Duration::from_millis(10);
@@ -188,7 +220,12 @@ impl Mark for Attempt {
                 {
                     return;
                 }
-                pause = self.lease.root_of(self.lease.request().keys.given_first()).terms().ttl / 3;
+                pause = self
+                    .lease
+                    .root_of(self.lease.request().keys.given_first())
+                    .terms()
+                    .ttl
+                    / 3;
             }
         });
     }
@@ -205,7 +242,11 @@ impl Mark for Attempt {
         let expires_first = Some(self.mark.keep) == self.lease.terms().idempotent;
         match (self.phase(), has_result) {
             (Phase::Running, true) => {
-                self.enter(if expires_first { Phase::Closed } else { Phase::Ended });
+                self.enter(if expires_first {
+                    Phase::Closed
+                } else {
+                    Phase::Ended
+                });
             }
             (Phase::Running, false) => {
                 self.enter(Phase::Ended);
@@ -216,7 +257,10 @@ impl Mark for Attempt {
             }
             (Phase::Unmarked, true) => {
                 self.enter(Phase::Ended);
-                self.report("recovered", "the key was in doubt, and `recover` has found the result");
+                self.report(
+                    "recovered",
+                    "the key was in doubt, and `recover` has found the result",
+                );
             }
             (Phase::Unmarked, false) if !self.is_refused() => {
                 self.report("failed", "`recover` has failed, so the key stays in doubt");
@@ -235,15 +279,25 @@ impl Mark for Attempt {
 
     fn close_in_background(self: Arc<Self>, guard: Box<dyn Send>) {
         let watchdog = &self.slot.engine.watchdog;
-        let Ok(runtime) = watchdog.ensure_running().cloned() else { return };
+        let Ok(runtime) = watchdog.ensure_running().cloned() else {
+            return;
+        };
         // An outer call must not release the key before, either. These are dropped in their order.
-        let outer: Vec<_> = self.lease.roots().into_iter().filter_map(Lease::retain).collect();
+        let outer: Vec<_> = self
+            .lease
+            .roots()
+            .into_iter()
+            .filter_map(Lease::retain)
+            .collect();
         let locks = (guard, outer, watchdog.expect_release());
         task::spawn_on(&runtime, async move {
             let start = Time::now();
-            let is_over = self.close_until(start.saturating_add(self.lease.remaining())).await;
+            let is_over = self
+                .close_until(start.saturating_add(self.lease.remaining()))
+                .await;
             drop(locks);
-            // A mark that stays running only delays a recovery. One that isn't cleared is a false doubt.
+            // A mark that stays running only delays a recovery. One that isn't cleared is a false
+            // doubt.
             if !is_over && self.phase() == Phase::NoEffect {
                 self.close_until(start.saturating_add(self.mark.keep)).await;
             }

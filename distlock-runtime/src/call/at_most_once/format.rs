@@ -21,13 +21,20 @@ const MAX_WHOLE_KEY_BYTES: usize = 900;
 
 pub(super) fn mark_key(key: &str) -> Key {
     let start = cut(key);
-    let hash = if start == key { String::new() } else { hex(&Sha256::digest(key)) };
+    let hash = if start == key {
+        String::new()
+    } else {
+        hex(&Sha256::digest(key))
+    };
     Key::new([start, &hash, MARK_SUFFIX].concat()).unwrap_or_else(|_| Key::nothing())
 }
 
 /// Returns the part of a key that the key of its mark begins with.
 pub(super) fn cut(key: &str) -> &str {
-    (0..=MAX_WHOLE_KEY_BYTES).rev().find_map(|end| key.get(..end.min(key.len()))).unwrap_or_default()
+    (0..=MAX_WHOLE_KEY_BYTES)
+        .rev()
+        .find_map(|end| key.get(..end.min(key.len())))
+        .unwrap_or_default()
 }
 
 /// The mark of one attempt of this process.
@@ -49,20 +56,37 @@ impl OwnMark {
         let mut head = Vec::with_capacity(384);
         member(&mut head, "mark", Some(1));
         member(&mut head, "token", Some(token));
-        member(&mut head, "attempt", Some(ATTEMPTS.fetch_add(1, Ordering::Relaxed)));
-        member(&mut head, "key", Some(key).filter(|key| key.len() > MAX_WHOLE_KEY_BYTES));
+        member(
+            &mut head,
+            "attempt",
+            Some(ATTEMPTS.fetch_add(1, Ordering::Relaxed)),
+        );
+        member(
+            &mut head,
+            "key",
+            Some(key).filter(|key| key.len() > MAX_WHOLE_KEY_BYTES),
+        );
         member(&mut head, "owner", Some(&*request.owner));
         member(&mut head, "since", Some(unix_millis()));
         member(&mut head, "ttl", Some(ttl.as_millis()));
         member(&mut head, "keep", Some(keep.as_millis()));
         identity_members(&mut head, request, token);
-        OwnMark { head: String::from_utf8(head).unwrap_or_default(), keep, writes: AtomicU64::new(0) }
+        OwnMark {
+            head: String::from_utf8(head).unwrap_or_default(),
+            keep,
+            writes: AtomicU64::new(0),
+        }
     }
 
-    /// Returns the text of the next write. No two are equal, so a comparison of texts notices each write.
+    /// Returns the text of the next write. No two are equal, so a comparison of texts notices each
+    /// write.
     pub(super) fn text(&self, is_running: bool) -> String {
         let state = if is_running { "running" } else { "ended" };
-        format!(r#"{},"write":{},"state":"{state}"}}"#, self.head, self.writes.fetch_add(1, Ordering::Relaxed))
+        format!(
+            r#"{},"write":{},"state":"{state}"}}"#,
+            self.head,
+            self.writes.fetch_add(1, Ordering::Relaxed)
+        )
     }
 
     pub(super) fn is(&self, text: &str) -> bool {
@@ -72,15 +96,21 @@ impl OwnMark {
 
 /// Returns for how long a mark is kept.
 ///
-/// With the time of `idempotent`, the mark expires before the result, and needs no clean-up. But it also has to outlast the lock of a
-/// crashed call and `settle`. So a short `idempotent` gets that time on top, and then a successful call clears its mark.
+/// With the time of `idempotent`, the mark expires before the result, and needs no clean-up. But it
+/// also has to outlast the lock of a crashed call and `settle`. So a short `idempotent` gets that
+/// time on top, and then a successful call clears its mark.
 fn keep(request: &Request, ttl: Duration) -> Duration {
     let keep = request.terms.idempotent.unwrap_or_default();
     let margin = ttl + request.terms.settle.unwrap_or_default();
-    if keep >= 10 * margin { keep } else { keep + margin }
+    if keep >= 10 * margin {
+        keep
+    } else {
+        keep + margin
+    }
 }
 
-/// A mark that was read. A member that can't be read gets the value that keeps the doubt for longest.
+/// A mark that was read. A member that can't be read gets the value that keeps the doubt for
+/// longest.
 #[derive(Clone)]
 pub(super) struct StoredMark {
     pub(super) text: String,
@@ -111,9 +141,15 @@ impl StoredMark {
             key: get(record, "key"),
             owner: get(record, "owner").unwrap_or_else(|| "an unknown process".to_owned()),
             name: get(record, "name").or_else(|| get(record, "function")),
-            since: get(record, "since").and_then(from_unix_millis).unwrap_or(UNIX_EPOCH),
+            since: get(record, "since")
+                .and_then(from_unix_millis)
+                .unwrap_or(UNIX_EPOCH),
             keep: millis("keep").unwrap_or_default(),
-            runs_for: if has_ended { Duration::ZERO } else { millis("ttl").unwrap_or(Options::MAX_TTL) },
+            runs_for: if has_ended {
+                Duration::ZERO
+            } else {
+                millis("ttl").unwrap_or(Options::MAX_TTL)
+            },
             text,
         })
     }

@@ -9,36 +9,71 @@ use crate::LockError;
 use crate::call::saved::{Plain, Record, to_json};
 use crate::request::{Identity, Request};
 
-/// Reads `text` as a result record. If it replays, an operator's result in its place has to replay, too.
+/// Reads `text` as a result record. If it replays, an operator's result in its place has to replay,
+/// too.
 pub fn result(text: &str) {
-    let named = Identity { name: Some("pay".into()), ..Identity::default() };
-    let unnamed = Identity { function: Some("shop::pay<&str>"), ..Identity::default() };
-    for identity in [named, unnamed.with_fingerprint(&json!({"cents": 5})).unwrap_or_default()] {
-        let request = Request { identity, ..Request::nothing() };
+    let named = Identity {
+        name: Some("pay".into()),
+        ..Identity::default()
+    };
+    let unnamed = Identity {
+        function: Some("shop::pay<&str>"),
+        ..Identity::default()
+    };
+    for identity in [
+        named,
+        unnamed
+            .with_fingerprint(&json!({"cents": 5}))
+            .unwrap_or_default(),
+    ] {
+        let request = Request {
+            identity,
+            ..Request::nothing()
+        };
         if let Ok(value) = replay(text, &request) {
             assert_resolves(text, &request, &value);
         }
     }
 }
 
-/// Reads `text` as a mark. Then checks the round trip of a mark that has `text` as its token, owner, name and fingerprint.
+/// Reads `text` as a mark. Then checks the round trip of a mark that has `text` as its token,
+/// owner, name and fingerprint.
 pub fn mark(text: &str) {
-    assert_eq!(StoredMark::parse(text.to_owned()).is_none(), text == CLEARED, "a damaged mark must count as a doubt");
+    assert_eq!(
+        StoredMark::parse(text.to_owned()).is_none(),
+        text == CLEARED,
+        "a damaged mark must count as a doubt"
+    );
 
     let value = serde_json::from_str(text).unwrap_or_else(|_| Value::from(text));
-    let identity = Identity { name: Some(text.to_owned().into()), ..Identity::default() };
-    let Ok(identity) = identity.with_fingerprint(&value) else { return };
-    let request = Request { identity, owner: text.into(), ..Request::nothing() };
+    let identity = Identity {
+        name: Some(text.to_owned().into()),
+        ..Identity::default()
+    };
+    let Ok(identity) = identity.with_fingerprint(&value) else {
+        return;
+    };
+    let request = Request {
+        identity,
+        owner: text.into(),
+        ..Request::nothing()
+    };
     let ttl = Duration::from_secs(5);
     let written = OwnMark::new(&request, text, ttl).text(true);
-    let read = StoredMark::parse(written.clone()).map(|mark| (mark.token, mark.owner, mark.name, mark.runs_for));
-    assert_eq!(read, Some((text.to_owned(), text.to_owned(), Some(text.to_owned()), ttl)));
+    let read = StoredMark::parse(written.clone())
+        .map(|mark| (mark.token, mark.owner, mark.name, mark.runs_for));
+    assert_eq!(
+        read,
+        Some((text.to_owned(), text.to_owned(), Some(text.to_owned()), ttl))
+    );
     assert_resolves(&written, &request, &value);
 }
 
 fn assert_resolves(text: &str, request: &Request, value: &Value) {
-    let resolved = to_json(value, usize::MAX).and_then(|json| Ok(Record::parse(text)?.resolved(&json)));
-    let replayed = resolved.and_then(|record| replay(&record, request).map_err(|error| error.to_string()));
+    let resolved =
+        to_json(value, usize::MAX).and_then(|json| Ok(Record::parse(text)?.resolved(&json)));
+    let replayed =
+        resolved.and_then(|record| replay(&record, request).map_err(|error| error.to_string()));
     assert_eq!(replayed.as_ref(), Ok(value));
 }
 

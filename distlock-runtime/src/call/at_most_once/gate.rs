@@ -1,6 +1,7 @@
 //! Decides whether the body of an at-most-once call may start.
 //!
-//! The gate stands inside the call's future, before the body, because `recover` borrows the function's parameters:
+//! The gate stands inside the call's future, before the body, because `recover` borrows the
+//! function's parameters:
 //!
 //! ```text
 //! while gate.needs_recovery().await {
@@ -39,25 +40,36 @@ pub struct Gate {
 
 struct Question {
     mark: StoredMark,
-    /// What was left of `settle` before `recover` began. Only if this is zero does its `None` prove that nothing has happened.
+    /// What was left of `settle` before `recover` began. Only if this is zero does its `None` prove
+    /// that nothing has happened.
     left: Duration,
     at: Time,
 }
 
 impl Gate {
     pub(crate) fn new(attempt: Option<Arc<Attempt>>, is_blocking: bool) -> Gate {
-        Gate { attempt, is_blocking, asked: None }
+        Gate {
+            attempt,
+            is_blocking,
+            asked: None,
+        }
     }
 
-    /// Returns `false` once the store has confirmed the mark, and `true` if the caller has to ask `recover` and then call this again.
+    /// Returns `false` once the store has confirmed the mark, and `true` if the caller has to ask
+    /// `recover` and then call this again.
     ///
-    /// If the body must not start, this never returns. The call then drops it, and ends with the error.
+    /// If the body must not start, this never returns. The call then drops it, and ends with the
+    /// error.
     pub fn needs_recovery(&mut self) -> BoxFuture<'_, bool> {
         Box::pin(async {
-            let Some(attempt) = &self.attempt else { return pending().await };
+            let Some(attempt) = &self.attempt else {
+                return pending().await;
+            };
             let deciding = decide(attempt, self.asked.take());
             let decided = if self.is_blocking {
-                Box::pin(attempt.slot.engine.with_io(deciding)).await.and_then(|decided| decided)
+                Box::pin(attempt.slot.engine.with_io(deciding))
+                    .await
+                    .and_then(|decided| decided)
             } else {
                 deciding.await
             };
@@ -80,8 +92,12 @@ impl Gate {
     }
 }
 
-/// Returns `None` if the body may start. `answered` is the last question, to which `recover` has found nothing.
-async fn decide(attempt: &Attempt, answered: Option<Question>) -> Result<Option<Question>, LockError> {
+/// Returns `None` if the body may start. `answered` is the last question, to which `recover` has
+/// found nothing.
+async fn decide(
+    attempt: &Attempt,
+    answered: Option<Question>,
+) -> Result<Option<Question>, LockError> {
     let settled = match answered {
         Some(question) if question.left.is_zero() => Some(question.mark.text),
         Some(question) => Box::pin(pause(attempt, &question)).await.map(|()| None)?,
@@ -93,7 +109,8 @@ async fn decide(attempt: &Attempt, answered: Option<Question>) -> Result<Option<
     if let Some(mark) = earlier {
         return Box::pin(question(attempt, mark)).await.map(Some);
     }
-    // After the loss of the lease, only the mark of a running attempt is refreshed. So this comes before the log, which may be slow.
+    // After the loss of the lease, only the mark of a running attempt is refreshed. So this comes
+    // before the log, which may be slow.
     attempt.enter(Phase::Running);
     if settled.is_some() {
         attempt
@@ -102,22 +119,36 @@ async fn decide(attempt: &Attempt, answered: Option<Question>) -> Result<Option<
     Ok(None)
 }
 
-/// Prepares the question to `recover`. Fails if the call has none, or if the mark belongs to another request.
+/// Prepares the question to `recover`. Fails if the call has none, or if the mark belongs to
+/// another request.
 async fn question(attempt: &Attempt, mark: StoredMark) -> Result<Question, LockError> {
     let request = attempt.lease.request();
     let difference = Record::parse(&mark.text).and_then(|record| record.difference(request));
     if let Ok(Some(reason)) = difference {
-        attempt.report("refused", "the key is in doubt, and belongs to another request; the function didn't run");
+        attempt.report(
+            "refused",
+            "the key is in doubt, and belongs to another request; the function didn't run",
+        );
         let reason = format!("there is no result yet, but an attempt in doubt, and {reason}");
-        return Err(LockError::DifferentRequest { key: attempt.lease.key().to_owned(), reason });
+        return Err(LockError::DifferentRequest {
+            key: attempt.lease.key().to_owned(),
+            reason,
+        });
     }
     let (Some(settle), Ok(None)) = (request.terms.settle, difference) else {
-        attempt.report("refused", "the key is in doubt, so the function didn't run; `resolve` or `forget` the key");
+        attempt.report(
+            "refused",
+            "the key is in doubt, so the function didn't run; `resolve` or `forget` the key",
+        );
         return Err(in_doubt(attempt, &mark, None));
     };
     let age = with_retries(attempt, || attempt.slot.age(&mark)).await?;
     attempt.lease.ensure_held()?;
-    Ok(Question { left: (mark.runs_for + settle).saturating_sub(age), mark, at: Time::now() })
+    Ok(Question {
+        left: (mark.runs_for + settle).saturating_sub(age),
+        mark,
+        at: Time::now(),
+    })
 }
 
 /// Waits until `recover` is to be asked again. Fails if the call's `wait` is over before `settle`.
@@ -126,28 +157,54 @@ async fn pause(attempt: &Attempt, Question { mark, left, at }: &Question) -> Res
     let settled = at.saturating_add(*left);
     let deadline = deadline(attempt);
     if now < settled && now >= deadline {
-        attempt.report("settling", "the key is in doubt, and `settle` hasn't passed yet; the function didn't run");
+        attempt.report(
+            "settling",
+            "the key is in doubt, and `settle` hasn't passed yet; the function didn't run",
+        );
         return Err(in_doubt(attempt, mark, Some(settled.saturating_since(now))));
     }
     let engine = &attempt.slot.engine;
-    let until = settled.min(deadline).min(now.saturating_add(RECOVERY_PAUSE));
-    let is_stopped = engine.until(until, select(pin!(engine.closing()), pin!(attempt.lease.lost()))).await?.is_some();
+    let until = settled
+        .min(deadline)
+        .min(now.saturating_add(RECOVERY_PAUSE));
+    let is_stopped = engine
+        .until(
+            until,
+            select(pin!(engine.closing()), pin!(attempt.lease.lost())),
+        )
+        .await?
+        .is_some();
     attempt.lease.ensure_held()?;
-    if is_stopped { Err(LockError::ShuttingDown) } else { Ok(()) }
+    if is_stopped {
+        Err(LockError::ShuttingDown)
+    } else {
+        Ok(())
+    }
 }
 
-/// Returns the end of the call's `wait`. If its hold is limited, the call leaves at least half of that to the body.
+/// Returns the end of the call's `wait`. If its hold is limited, the call leaves at least half of
+/// that to the body.
 fn deadline(attempt: &Attempt) -> Time {
     let request = attempt.lease.request();
     let terms = &request.terms;
-    let end_of_wait =
-        request.context.asked.saturating_add(terms.wait.map_or(Duration::ZERO, |wait| terms.wait_budget(wait)));
-    let limit = if terms.watchdog { terms.max_hold } else { Some(terms.ttl) };
-    let spare = limit.map_or(Duration::MAX, |limit| (limit / 2).saturating_sub(attempt.lease.held_for()));
+    let end_of_wait = request.context.asked.saturating_add(
+        terms
+            .wait
+            .map_or(Duration::ZERO, |wait| terms.wait_budget(wait)),
+    );
+    let limit = if terms.watchdog {
+        terms.max_hold
+    } else {
+        Some(terms.ttl)
+    };
+    let spare = limit.map_or(Duration::MAX, |limit| {
+        (limit / 2).saturating_sub(attempt.lease.held_for())
+    });
     end_of_wait.min(Time::after(spare))
 }
 
-/// Repeats a request after a transient error, within the call's `wait`, and for at least one command timeout.
+/// Repeats a request after a transient error, within the call's `wait`, and for at least one
+/// command timeout.
 async fn with_retries<T, F: Future<Output = Result<T, StoreError>>>(
     attempt: &Attempt,
     request: impl Fn() -> F,
@@ -165,7 +222,11 @@ async fn with_retries<T, F: Future<Output = Result<T, StoreError>>>(
         let until = deadline(attempt).max(start.saturating_add(slot.timeout()));
         if !source.is_transient() || Time::now() >= until {
             let operation = format!("mark the start of `{}`", attempt.lease.key());
-            return Err(LockError::Store { operation, attempts, source });
+            return Err(LockError::Store {
+                operation,
+                attempts,
+                source,
+            });
         }
         Box::pin(slot.engine.pause_after(&source, &slot.request, until)).await?;
         attempt.lease.ensure_held()?;

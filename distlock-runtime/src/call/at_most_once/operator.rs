@@ -42,40 +42,109 @@ pub struct Doubt {
 }
 
 impl Engine {
-    pub(crate) async fn doubts(&self, prefix: &str, timeout: Duration) -> Result<Vec<Doubt>, StoreError> {
-        let marks = self.store.list_marks(cut(prefix), timeout).map_ok(|page| stream::iter(page).map(Ok)).try_flatten();
+    pub(crate) async fn doubts(
+        &self,
+        prefix: &str,
+        timeout: Duration,
+    ) -> Result<Vec<Doubt>, StoreError> {
+        let marks = self
+            .store
+            .list_marks(cut(prefix), timeout)
+            .map_ok(|page| stream::iter(page).map(Ok))
+            .try_flatten();
         let found = marks.map_ok(|mark: String| async move { self.doubt_at(&mark, timeout).await });
-        let found = found.try_buffer_unordered(CONCURRENCY).try_filter_map(|doubt| std::future::ready(Ok(doubt)));
+        let found = found
+            .try_buffer_unordered(CONCURRENCY)
+            .try_filter_map(|doubt| std::future::ready(Ok(doubt)));
         let mut doubts: Vec<Doubt> = found.try_collect().await?;
         doubts.retain(|doubt| doubt.key.starts_with(prefix));
         doubts.sort_by(|a, b| (a.since, &a.key).cmp(&(b.since, &b.key)));
         Ok(doubts)
     }
 
-    pub(crate) async fn doubt(&self, key: &Key, timeout: Duration) -> Result<Option<Doubt>, StoreError> {
-        self.doubt_at(mark_key(key.as_str()).as_str(), timeout).await
+    pub(crate) async fn doubt(
+        &self,
+        key: &Key,
+        timeout: Duration,
+    ) -> Result<Option<Doubt>, StoreError> {
+        self.doubt_at(mark_key(key.as_str()).as_str(), timeout)
+            .await
     }
 
-    async fn doubt_at(&self, mark_key: &str, timeout: Duration) -> Result<Option<Doubt>, StoreError> {
-        let Some(mark) = self.mark_at(mark_key, timeout).await? else { return Ok(None) };
-        let key = mark.key.as_deref().or(mark_key.strip_suffix(MARK_SUFFIX)).unwrap_or_default().to_owned();
+    async fn doubt_at(
+        &self,
+        mark_key: &str,
+        timeout: Duration,
+    ) -> Result<Option<Doubt>, StoreError> {
+        let Some(mark) = self.mark_at(mark_key, timeout).await? else {
+            return Ok(None);
+        };
+        let key = mark
+            .key
+            .as_deref()
+            .or(mark_key.strip_suffix(MARK_SUFFIX))
+            .unwrap_or_default()
+            .to_owned();
         let status = self.store.status(about(&key, timeout)).await?;
-        if status.result.is_some() || status.holders.iter().any(|holder| holder.token.as_ref() == Some(&mark.token)) {
+        if status.result.is_some()
+            || status
+                .holders
+                .iter()
+                .any(|holder| holder.token.as_ref() == Some(&mark.token))
+        {
             return Ok(None);
         }
-        let expires = self.store.status(about(mark_key, timeout)).await?.result.and_then(|result| result.expires);
+        let expires = self
+            .store
+            .status(about(mark_key, timeout))
+            .await?
+            .result
+            .and_then(|result| result.expires);
         // The attempt may have cleared its mark and released its lock since the first read.
-        let mark = self.mark_at(mark_key, timeout).await?.filter(|again| again.token == mark.token);
-        Ok(mark.map(|StoredMark { owner, since, token, name, .. }| Doubt { key, owner, since, token, name, expires }))
+        let mark = self
+            .mark_at(mark_key, timeout)
+            .await?
+            .filter(|again| again.token == mark.token);
+        Ok(mark.map(
+            |StoredMark {
+                 owner,
+                 since,
+                 token,
+                 name,
+                 ..
+             }| Doubt {
+                key,
+                owner,
+                since,
+                token,
+                name,
+                expires,
+            },
+        ))
     }
 
-    async fn mark_at(&self, mark_key: &str, timeout: Duration) -> Result<Option<StoredMark>, StoreError> {
-        Ok(self.store.result(about(mark_key, timeout)).await?.and_then(StoredMark::parse))
+    async fn mark_at(
+        &self,
+        mark_key: &str,
+        timeout: Duration,
+    ) -> Result<Option<StoredMark>, StoreError> {
+        Ok(self
+            .store
+            .result(about(mark_key, timeout))
+            .await?
+            .and_then(StoredMark::parse))
     }
 
-    /// Returns `false` also if the store refuses the read. Then it has no results, or this user has no right to marks.
+    /// Returns `false` also if the store refuses the read. Then it has no results, or this user has
+    /// no right to marks.
     pub(crate) async fn has_mark(&self, key: &Key) -> Result<bool, StoreError> {
-        match self.mark_at(mark_key(key.as_str()).as_str(), self.defaults.command_timeout).await {
+        match self
+            .mark_at(
+                mark_key(key.as_str()).as_str(),
+                self.defaults.command_timeout,
+            )
+            .await
+        {
             Err(error) if !error.is_transient() => Ok(false),
             mark => Ok(mark?.is_some()),
         }
@@ -86,24 +155,41 @@ impl Engine {
         let slot = Slot::of(self, lease.request());
         // If this process was paused, the mark may be that of a new holder.
         let clear = |stored: Option<&str>| {
-            (stored.is_some_and(|text| text != CLEARED) && lease.is_held()).then(|| CLEARED.to_owned())
+            (stored.is_some_and(|text| text != CLEARED) && lease.is_held())
+                .then(|| CLEARED.to_owned())
         };
         slot.swap(slot.timeout(), Duration::ZERO, clear).await?;
-        Ok(slot.engine.store.result(about(lease.key(), slot.timeout())).await?.is_some())
+        Ok(slot
+            .engine
+            .store
+            .result(about(lease.key(), slot.timeout()))
+            .await?
+            .is_some())
     }
 
-    /// Saves `result` for the key that `lease` holds, as its attempt would have. Returns `false` if there is no doubt to resolve.
+    /// Saves `result` for the key that `lease` holds, as its attempt would have. Returns `false` if
+    /// there is no doubt to resolve.
     ///
     /// The mark stays, so that a mistake can be corrected.
-    pub(crate) async fn resolve(&self, lease: &Lease, result: &impl Serialize) -> Result<bool, LockError> {
+    pub(crate) async fn resolve(
+        &self,
+        lease: &Lease,
+        result: &impl Serialize,
+    ) -> Result<bool, LockError> {
         let request = lease.request();
         let key = request.keys.given_first();
         let timeout = request.terms.command_timeout;
-        let result = to_json(result, request.longest_result).map_err(|why| invalid("result", why))?;
+        let result =
+            to_json(result, request.longest_result).map_err(|why| invalid("result", why))?;
         let resolving = async {
-            let Some(mark) = self.mark_at(mark_key(key.as_str()).as_str(), timeout).await? else { return Ok(false) };
-            let record =
-                Record::parse(&mark.text).map_err(|_| StoreError::permanent("the key's mark can't be read"))?;
+            let Some(mark) = self
+                .mark_at(mark_key(key.as_str()).as_str(), timeout)
+                .await?
+            else {
+                return Ok(false);
+            };
+            let record = Record::parse(&mark.text)
+                .map_err(|_| StoreError::permanent("the key's mark can't be read"))?;
             if let Some(saved) = self.store.result(about(key.as_str(), timeout)).await? {
                 if Record::parse(&saved).and_then(|saved| saved.get("resolved")) != Ok(Some(true)) {
                     return Ok(false);
@@ -112,17 +198,29 @@ impl Engine {
             }
             let keep = mark.keep.clamp(Options::MIN_KEEP, Options::MAX_KEEP);
             let saved = CallResult::new(key.clone(), record.resolved(&result), keep);
-            let is_saved = save(&*self.store, &lease.root_of(key).acquisition().saving(Some(saved)), None).await?;
+            let is_saved = save(
+                &*self.store,
+                &lease.root_of(key).acquisition().saving(Some(saved)),
+                None,
+            )
+            .await?;
             if is_saved {
                 Ok(true)
             } else {
-                Err(StoreError::transient("the lock was lost before the result was saved"))
+                Err(StoreError::transient(
+                    "the lock was lost before the result was saved",
+                ))
             }
         };
-        resolving.await.map_err(|source| LockError::store(format!("resolve `{key}`"), source))
+        resolving
+            .await
+            .map_err(|source| LockError::store(format!("resolve `{key}`"), source))
     }
 }
 
 fn about(key: &str, timeout: Duration) -> Lock<'_> {
-    Lock { timeout, ..Lock::new(key, "", Duration::ZERO) }
+    Lock {
+        timeout,
+        ..Lock::new(key, "", Duration::ZERO)
+    }
 }

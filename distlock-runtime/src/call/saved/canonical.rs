@@ -1,7 +1,7 @@
 //! Encodes a value so that equal values give equal bytes.
 //!
-//! `serde_json::Value` can't serve: its order depends on a Cargo feature, it has one `null` for NaN, infinity, `None` and `Some(())`,
-//! and it can't tell a set from a list.
+//! `serde_json::Value` can't serve: its order depends on a Cargo feature, it has one `null` for
+//! NaN, infinity, `None` and `Some(())`, and it can't tell a set from a list.
 
 mod serializer;
 
@@ -19,14 +19,19 @@ const DEEPEST: usize = 128;
 
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(super) enum Form {
-    /// JSON with sorted members and sets, and without null members. Records depend on it, so it must never change.
+    /// JSON with sorted members and sets, and without null members. Records depend on it, so it
+    /// must never change.
     Fingerprint,
-    /// Also has nulls, each `Some`, and the names of types. All sequences are sorted, since any of them may come from a hash table.
+    /// Also has nulls, each `Some`, and the names of types. All sequences are sorted, since any of
+    /// them may come from a hash table.
     Exact,
 }
 
 pub(super) fn encode<T: Serialize + ?Sized>(value: &T, form: Form) -> Result<Vec<u8>> {
-    let mut encoder = Encoder { out: Vec::with_capacity(256), form };
+    let mut encoder = Encoder {
+        out: Vec::with_capacity(256),
+        form,
+    };
     value.serialize(&mut encoder)?;
     Ok(encoder.out)
 }
@@ -44,22 +49,37 @@ impl Encoder {
 
     /// Adds what JSON doesn't show.
     fn tag(&mut self, name: &str) -> &mut Encoder {
-        if self.form == Form::Exact { self.push(name).push(" ") } else { self }
+        if self.form == Form::Exact {
+            self.push(name).push(" ")
+        } else {
+            self
+        }
     }
 
     fn scalar(&mut self, value: impl Serialize) -> Result<()> {
         serde_json::to_writer(&mut self.out, &value)
     }
 
-    /// `Display` writes 1.0 as 1 and uses no exponent, whose notation differs between versions of `serde_json`.
+    /// `Display` writes 1.0 as 1 and uses no exponent, whose notation differs between versions of
+    /// `serde_json`.
     fn float<F: Display + Default + PartialEq>(&mut self, value: F) -> Result<()> {
-        let without_negative_zero = if value == F::default() { F::default() } else { value };
+        let without_negative_zero = if value == F::default() {
+            F::default()
+        } else {
+            value
+        };
         write!(self.out, "{without_negative_zero}").map_err(Error::io)
     }
 
     fn begin(&mut self, open: &str, close: &'static str, is_sorted: bool) -> Entries<'_> {
         let start = self.push(open).out.len();
-        Entries { encoder: self, close, start, entry: start, to_sort: is_sorted.then(Vec::new) }
+        Entries {
+            encoder: self,
+            close,
+            start,
+            entry: start,
+            to_sort: is_sorted.then(Vec::new),
+        }
     }
 
     /// Encodes JSON text like the value that it stands for.
@@ -107,7 +127,9 @@ struct Entries<'a> {
 
 impl Entries<'_> {
     fn element<T: Serialize + ?Sized>(&mut self, value: &T) -> Result<()> {
-        value.serialize(&mut *self.encoder).map(|()| self.end_entry())
+        value
+            .serialize(&mut *self.encoder)
+            .map(|()| self.end_entry())
     }
 
     fn key<T: Serialize + ?Sized>(&mut self, key: &T) -> Result<()> {
@@ -124,7 +146,8 @@ impl Entries<'_> {
     fn member(&mut self, write_value: impl FnOnce(&mut Encoder) -> Result<()>) -> Result<()> {
         let value = self.encoder.out.len();
         write_value(self.encoder)?;
-        if self.encoder.form == Form::Fingerprint && self.encoder.out.get(value..) == Some(b"null") {
+        if self.encoder.form == Form::Fingerprint && self.encoder.out.get(value..) == Some(b"null")
+        {
             self.encoder.out.truncate(self.entry);
         } else {
             self.end_entry();
@@ -144,7 +167,10 @@ impl Entries<'_> {
         let out = &mut self.encoder.out;
         if let Some(entries) = self.to_sort.filter(|entries| entries.len() > 1) {
             let unsorted = out.split_off(self.start);
-            let mut entries: Vec<&[u8]> = entries.into_iter().filter_map(|entry| unsorted.get(entry)).collect();
+            let mut entries: Vec<&[u8]> = entries
+                .into_iter()
+                .filter_map(|entry| unsorted.get(entry))
+                .collect();
             entries.sort_unstable();
             for entry in entries {
                 out.extend_from_slice(entry);
@@ -167,7 +193,10 @@ mod tests {
     #[test]
     fn raw_json_is_canonical() {
         let json = r#"{ "b": [2.0, null, 1e2, "\u0041"], "c": null, "a": 100000000000000000001 }"#;
-        assert_eq!(of_raw(json), r#"{"a":100000000000000000001,"b":[2,null,100,"A"]}"#);
+        assert_eq!(
+            of_raw(json),
+            r#"{"a":100000000000000000001,"b":[2,null,100,"A"]}"#
+        );
     }
 
     #[test]

@@ -14,10 +14,16 @@ use crate::request::{Fingerprint, Identity};
 const LONGEST_IN_CLEAR: usize = 100;
 
 impl Identity {
-    pub(crate) fn with_fingerprint<T: Serialize + ?Sized>(self, of: &T) -> Result<Identity, LockError> {
-        let fingerprint =
-            Fingerprint::of(of).map_err(|error| invalid("fingerprint", format!("{error}; it must become JSON")))?;
-        Ok(Identity { fingerprint: Some(Box::new(fingerprint)), ..self })
+    pub(crate) fn with_fingerprint<T: Serialize + ?Sized>(
+        self,
+        of: &T,
+    ) -> Result<Identity, LockError> {
+        let fingerprint = Fingerprint::of(of)
+            .map_err(|error| invalid("fingerprint", format!("{error}; it must become JSON")))?;
+        Ok(Identity {
+            fingerprint: Some(Box::new(fingerprint)),
+            ..self
+        })
     }
 }
 
@@ -25,14 +31,24 @@ impl Fingerprint {
     fn of<T: Serialize + ?Sized>(value: &T) -> serde_json::Result<Fingerprint> {
         let mut in_format_1 = serde_json::to_string(value)?;
         if in_format_1.len() > LONGEST_IN_CLEAR {
-            in_format_1 = format!("\"{}\"", Uuid::new_v5(&Uuid::NAMESPACE_OID, in_format_1.as_bytes()));
+            in_format_1 = format!(
+                "\"{}\"",
+                Uuid::new_v5(&Uuid::NAMESPACE_OID, in_format_1.as_bytes())
+            );
         }
-        Ok(Fingerprint { digest: digest(value)?, in_format_1 })
+        Ok(Fingerprint {
+            digest: digest(value)?,
+            in_format_1,
+        })
     }
 
-    /// What the record with this token stores. With the salt, nobody sees that two records have the same card.
+    /// What the record with this token stores. With the salt, nobody sees that two records have the
+    /// same card.
     pub(super) fn salted(&self, token: &str) -> String {
-        hex(&Sha256::new().chain_update(token).chain_update(self.digest).finalize())
+        hex(&Sha256::new()
+            .chain_update(token)
+            .chain_update(self.digest)
+            .finalize())
     }
 
     /// A fingerprint in clear also matches in another order. A hashed one can't.

@@ -4,10 +4,16 @@ use crate::request::Identity;
 
 /// Compares a call with the `name` and the `function` of a record.
 ///
-/// Two names decide by themselves. Otherwise the paths do, so that a name can be added in a rolling deployment. A name may also be the path
-/// that the function had before it moved.
-pub(super) fn is_same_function(call: &Identity, name: Option<&str>, function: Option<&str>) -> bool {
-    let is_same = |one: Option<&str>, other: Option<&str>| one == other || one.map(normalize) == other.map(normalize);
+/// Two names decide by themselves. Otherwise the paths do, so that a name can be added in a rolling
+/// deployment. A name may also be the path that the function had before it moved.
+pub(super) fn is_same_function(
+    call: &Identity,
+    name: Option<&str>,
+    function: Option<&str>,
+) -> bool {
+    let is_same = |one: Option<&str>, other: Option<&str>| {
+        one == other || one.map(normalize) == other.map(normalize)
+    };
     match (call.name.as_deref(), name) {
         (Some(ours), Some(theirs)) => ours == theirs,
         _ if is_same(call.function, function) => true,
@@ -17,10 +23,17 @@ pub(super) fn is_same_function(call: &Identity, name: Option<&str>, function: Op
     }
 }
 
-/// Removes from a `type_name` what depends on the compiler's version: lifetimes, and the private modules of the standard library.
+/// Removes from a `type_name` what depends on the compiler's version: lifetimes, and the private
+/// modules of the standard library.
 fn normalize(path: &str) -> String {
-    let path = path.replace("'_, ", "").replace("&'_ ", "&").replace(" + '_", "").replace("<'_>", "").replace("<>", "");
-    let ends_path = |character: char| !character.is_alphanumeric() && !matches!(character, '_' | ':');
+    let path = path
+        .replace("'_, ", "")
+        .replace("&'_ ", "&")
+        .replace(" + '_", "")
+        .replace("<'_>", "")
+        .replace("<>", "");
+    let ends_path =
+        |character: char| !character.is_alphanumeric() && !matches!(character, '_' | ':');
     let public = |part: &str| match part.split("::").collect::<Vec<_>>().as_slice() {
         ["std" | "core" | "alloc", module, .., item] => format!("std::{module}::{item}"),
         _ => part.to_owned(),
@@ -39,7 +52,10 @@ mod tests {
             ("n::S::p", "n::S<'_>::p"),
             ("n::W<&str, 3>::p", "n::W<'_, &str, 3>::p"),
             ("<n::S as n::Tr>::f", "<n::S<'_> as n::Tr<'_>>::f"),
-            ("n::m::<impl n::Tr for n::S>::g", "n::m::<impl n::Tr<'_> for n::S<'_>>::g"),
+            (
+                "n::m::<impl n::Tr for n::S>::g",
+                "n::m::<impl n::Tr<'_> for n::S<'_>>::g",
+            ),
             ("n::g<fn(&u8, n::S)>", "n::g<fn(&'_ u8, n::S<'_>)>"),
             ("n::g<dyn n::Tr<>>", "n::g<dyn n::Tr<'_>>"),
         ];
@@ -50,8 +66,14 @@ mod tests {
 
     #[test]
     fn moves_within_the_standard_library_do_not_count() {
-        assert_eq!(normalize("f<std::sync::mutex::Mutex<u8>>"), normalize("f<std::sync::poison::mutex::Mutex<u8>>"));
-        assert_eq!(normalize("f<std::net::ip::IpAddr>"), normalize("f<core::net::ip_addr::IpAddr>"));
+        assert_eq!(
+            normalize("f<std::sync::mutex::Mutex<u8>>"),
+            normalize("f<std::sync::poison::mutex::Mutex<u8>>")
+        );
+        assert_eq!(
+            normalize("f<std::net::ip::IpAddr>"),
+            normalize("f<core::net::ip_addr::IpAddr>")
+        );
     }
 
     #[test]

@@ -17,13 +17,19 @@ use crate::text::OneLine;
 
 const FORMAT: u32 = 2;
 
-/// Returns the record to save. If the value can't be replayed, the record says why: the work is done all the same.
+/// Returns the record to save. If the value can't be replayed, the record says why: the work is
+/// done all the same.
 pub(crate) fn write<T: Serialize>(value: &T, lease: &Lease) -> String {
     let (request, token) = (lease.request(), lease.token());
     let identity = &request.identity;
     let (error, result) = match to_json(value, request.longest_result) {
         // A result that fails the check stays in the record, for the operator.
-        Ok(json) => (identity.result_type.and_then(|known| known.check(value, json.get()).err()), Some(json)),
+        Ok(json) => (
+            identity
+                .result_type
+                .and_then(|known| known.check(value, json.get()).err()),
+            Some(json),
+        ),
         Err(why) => (Some(why), None),
     };
     let error = error.map(|why| OneLine(&why).to_string());
@@ -43,18 +49,30 @@ pub(crate) fn write<T: Serialize>(value: &T, lease: &Lease) -> String {
 /// Adds the members that tell a call from others with the same key. `token` salts the fingerprint.
 pub(crate) fn identity_members(record: &mut Vec<u8>, request: &Request, token: &str) {
     let identity = &request.identity;
-    member(record, "fingerprint", identity.fingerprint.as_ref().map(|fingerprint| fingerprint.salted(token)));
+    member(
+        record,
+        "fingerprint",
+        identity
+            .fingerprint
+            .as_ref()
+            .map(|fingerprint| fingerprint.salted(token)),
+    );
     member(record, "format", Some(FORMAT));
     member(record, "function", identity.function);
-    member(record, "keys", Some(keys(request)).filter(|keys| !keys.is_empty()));
+    member(
+        record,
+        "keys",
+        Some(keys(request)).filter(|keys| !keys.is_empty()),
+    );
     member(record, "name", identity.name.as_deref());
 }
 
 pub(crate) fn to_json<T: Serialize>(value: &T, longest: usize) -> Result<Box<RawValue>, String> {
     match catch_unwind(AssertUnwindSafe(|| to_raw_value(value))) {
-        Ok(Ok(json)) if json.get().len() > longest => {
-            Err(format!("it has {} bytes as JSON, and at most {longest} can be saved", json.get().len()))
-        }
+        Ok(Ok(json)) if json.get().len() > longest => Err(format!(
+            "it has {} bytes as JSON, and at most {longest} can be saved",
+            json.get().len()
+        )),
         Ok(Ok(json)) => Ok(json),
         Ok(Err(error)) => Err(format!("it can't be written as JSON: {error}")),
         Err(_) => Err("it can't be written as JSON: its `Serialize` panicked".to_owned()),
@@ -93,7 +111,9 @@ pub(crate) struct Record<'a>(BTreeMap<&'a str, &'a RawValue>);
 
 impl Record<'_> {
     pub(crate) fn parse(text: &str) -> Result<Record<'_>, String> {
-        serde_json::from_str(text).map(Record).map_err(|error| error.to_string())
+        serde_json::from_str(text)
+            .map(Record)
+            .map_err(|error| error.to_string())
     }
 
     /// Returns the record that the same call would have saved for `result`.
@@ -112,41 +132,54 @@ impl Record<'_> {
     pub(crate) fn difference(&self, request: &Request) -> Result<Option<String>, String> {
         let format = self.get("format")?.unwrap_or(1);
         if format > FORMAT {
-            return Err(format!("it has format {format}, which needs a newer version of distlock"));
+            return Err(format!(
+                "it has format {format}, which needs a newer version of distlock"
+            ));
         }
         let (name, function) = (self.get::<String>("name")?, self.get::<String>("function")?);
-        Ok(if !is_same_function(&request.identity, name.as_deref(), function.as_deref()) {
-            Some(match (name, function) {
-                (Some(name), _) => format!("its name is {name:?}"),
-                (_, Some(path)) => {
-                    format!("its function is {path:?}; if that was renamed, give this path as `name`")
-                }
-                _ => "its function is unknown".into(),
-            })
-        } else if self.get::<Vec<String>>("keys")?.unwrap_or_default() != keys(request) {
-            Some("it has other further keys".into())
-        } else if !self.has_fingerprint_of(request, format)? {
-            request.context.note_other_fingerprint();
-            Some("it has another fingerprint".into())
-        } else {
-            None
-        })
+        Ok(
+            if !is_same_function(&request.identity, name.as_deref(), function.as_deref()) {
+                Some(match (name, function) {
+                    (Some(name), _) => format!("its name is {name:?}"),
+                    (_, Some(path)) => {
+                        format!(
+                            "its function is {path:?}; if that was renamed, give this path as `name`"
+                        )
+                    }
+                    _ => "its function is unknown".into(),
+                })
+            } else if self.get::<Vec<String>>("keys")?.unwrap_or_default() != keys(request) {
+                Some("it has other further keys".into())
+            } else if !self.has_fingerprint_of(request, format)? {
+                request.context.note_other_fingerprint();
+                Some("it has another fingerprint".into())
+            } else {
+                None
+            },
+        )
     }
 
     fn has_fingerprint_of(&self, request: &Request, format: u32) -> Result<bool, String> {
-        Ok(match (self.0.get("fingerprint"), &request.identity.fingerprint) {
-            (Some(theirs), Some(ours)) if format == 1 => ours.matches_format_1(theirs),
-            (Some(_), Some(ours)) => {
-                self.get::<String>("fingerprint")? == self.get::<String>("token")?.map(|token| ours.salted(&token))
-            }
-            (theirs, ours) => theirs.is_none() && ours.is_none(),
-        })
+        Ok(
+            match (self.0.get("fingerprint"), &request.identity.fingerprint) {
+                (Some(theirs), Some(ours)) if format == 1 => ours.matches_format_1(theirs),
+                (Some(_), Some(ours)) => {
+                    self.get::<String>("fingerprint")?
+                        == self
+                            .get::<String>("token")?
+                            .map(|token| ours.salted(&token))
+                }
+                (theirs, ours) => theirs.is_none() && ours.is_none(),
+            },
+        )
     }
 
     fn result<T: DeserializeOwned>(&self) -> Result<T, String> {
         match self.get("error")? {
             Some(why) => Err(why),
-            None => self.get("result")?.ok_or_else(|| "it is missing".to_owned()),
+            None => self
+                .get("result")?
+                .ok_or_else(|| "it is missing".to_owned()),
         }
     }
 

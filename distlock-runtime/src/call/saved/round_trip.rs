@@ -16,34 +16,55 @@ const CHANGES: &str = "it changes when it is read back from JSON; look for an un
 
 impl ResultType {
     pub(super) fn of<T: Serialize + DeserializeOwned>() -> ResultType {
-        ResultType { name: type_name::<T>, read_back: |json| exact_form(&parse::<T>(json)?) }
+        ResultType {
+            name: type_name::<T>,
+            read_back: |json| exact_form(&parse::<T>(json)?),
+        }
     }
 
     /// Fails if `json` wouldn't replay as `value`.
     pub(super) fn check<T: Serialize>(self, value: &T, json: &str) -> Result<(), String> {
-        let replayed = (self.read_back)(json).map_err(|why| format!("it can't be read back from JSON: {why}"))?;
-        // A transaction may save another type than the function returns, such as a `&str` for a `String`.
+        let replayed = (self.read_back)(json)
+            .map_err(|why| format!("it can't be read back from JSON: {why}"))?;
+        // A transaction may save another type than the function returns, such as a `&str` for a
+        // `String`.
         if (self.name)() != type_name::<T>() || replayed == exact_form(value)? {
             return Ok(());
         }
-        // A `Serialize` with a nonce or the current time differs each time, so a difference proves nothing.
+        // A `Serialize` with a nonce or the current time differs each time, so a difference proves
+        // nothing.
         let is_deterministic = (self.read_back)(json)? == replayed;
-        if is_deterministic { Err(CHANGES.to_owned()) } else { Ok(()) }
+        if is_deterministic {
+            Err(CHANGES.to_owned())
+        } else {
+            Ok(())
+        }
     }
 }
 
 pub(super) fn parse<T: DeserializeOwned>(json: &str) -> Result<T, String> {
-    let parsed = catch_unwind(|| serde_json::from_str(json)).map_err(|_| "its `Deserialize` panicked")?;
+    let parsed =
+        catch_unwind(|| serde_json::from_str(json)).map_err(|_| "its `Deserialize` panicked")?;
     parsed.map_err(|error| error.to_string())
 }
 
 /// Results need no `PartialEq`, so they are compared by all that `Serialize` shows of them.
 fn exact_form<T: Serialize>(value: &T) -> Result<Vec<u8>, String> {
-    let form = catch_unwind(AssertUnwindSafe(|| encode(value, Form::Exact))).map_err(|_| "its `Serialize` panicked")?;
+    let form = catch_unwind(AssertUnwindSafe(|| encode(value, Form::Exact)))
+        .map_err(|_| "its `Serialize` panicked")?;
     let mut form = form.map_err(|error| error.to_string())?;
-    // `Serialize` doesn't show the variant of an untagged enum. The variant of a `Cow` isn't part of its value.
-    if !type_name::<T>().split('<').next().is_some_and(|path| path.ends_with("::Cow")) {
-        form.extend(BuildHasherDefault::<DefaultHasher>::new().hash_one(discriminant(value)).to_ne_bytes());
+    // `Serialize` doesn't show the variant of an untagged enum. The variant of a `Cow` isn't part
+    // of its value.
+    if !type_name::<T>()
+        .split('<')
+        .next()
+        .is_some_and(|path| path.ends_with("::Cow"))
+    {
+        form.extend(
+            BuildHasherDefault::<DefaultHasher>::new()
+                .hash_one(discriminant(value))
+                .to_ne_bytes(),
+        );
     }
     Ok(form)
 }

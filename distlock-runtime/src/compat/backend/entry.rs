@@ -28,7 +28,8 @@ pub struct Entry<'a> {
 /// Reports the token of a lost lock to a lock manager.
 pub(in crate::compat) type WeakLost = Weak<dyn Fn(&str) + Send + Sync>;
 
-/// Asks for `count` consecutive fencing tokens, all greater than `above`. The backend returns the first.
+/// Asks for `count` consecutive fencing tokens, all greater than `above`. The backend returns the
+/// first.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct Fencing {
@@ -43,7 +44,17 @@ impl Fencing {
 impl<'a> Entry<'a> {
     pub fn new(key: &'a str, value: &'a str, ttl: Duration, timeout: Duration) -> Entry<'a> {
         let kind = Kind::Exclusive;
-        Entry { key, value, ttl, timeout, kind, returning: None, fencing: None, waiter: None, lost: None }
+        Entry {
+            key,
+            value,
+            ttl,
+            timeout,
+            kind,
+            returning: None,
+            fencing: None,
+            waiter: None,
+            lost: None,
+        }
     }
 
     #[must_use]
@@ -53,23 +64,36 @@ impl<'a> Entry<'a> {
 
     #[must_use]
     pub fn returning_within(self, time: Duration) -> Entry<'a> {
-        Entry { returning: Some(time), ..self }
+        Entry {
+            returning: Some(time),
+            ..self
+        }
     }
 
     #[must_use]
     pub fn with_fencing(self, fencing: Fencing) -> Entry<'a> {
-        Entry { fencing: Some(fencing), ..self }
+        Entry {
+            fencing: Some(fencing),
+            ..self
+        }
     }
 
     #[must_use]
     pub fn with_waiter(self, waiter: &'a str) -> Entry<'a> {
-        Entry { waiter: Some(waiter), ..self }
+        Entry {
+            waiter: Some(waiter),
+            ..self
+        }
     }
 }
 
 /// Formats [`Entry::value`].
 pub(in crate::compat) fn value(lock: &Lock<'_>) -> String {
-    let end = if lock.waits || lock.mode.is_shared() { "" } else { "/" };
+    let end = if lock.waits || lock.mode.is_shared() {
+        ""
+    } else {
+        "/"
+    };
     format!("{}/{}{end}", lock.token, lock.owner)
 }
 
@@ -77,9 +101,13 @@ pub(in crate::compat) fn value(lock: &Lock<'_>) -> String {
 pub(in crate::compat) fn split(value: &str) -> (&str, &str) {
     match value.split_once('/') {
         // A backend may append a `+` while others wait.
-        Some((token, owner)) if Uuid::try_parse(token).is_ok() => {
-            (token, owner.strip_suffix("/+").or(owner.strip_suffix('/')).unwrap_or(owner))
-        }
+        Some((token, owner)) if Uuid::try_parse(token).is_ok() => (
+            token,
+            owner
+                .strip_suffix("/+")
+                .or(owner.strip_suffix('/'))
+                .unwrap_or(owner),
+        ),
         _ => (value, value),
     }
 }

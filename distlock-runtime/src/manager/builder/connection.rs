@@ -14,32 +14,35 @@ use crate::stores::{Credentials, CredentialsProvider, ServerCheck};
 use crate::{LockError, LockManager};
 
 impl LockManagerBuilder {
-    /// Sets how the keys in Redis or etcd begin. Default: `lock:`. In Redis, the lock `order:42` then is the key `lock:{order:42}`, and braces
-    /// aren't allowed. Services that share a server need different prefixes, or they share their locks.
+    /// Sets how the keys in Redis or etcd begin. Default: `lock:`. In Redis, the lock `order:42`
+    /// then is the key `lock:{order:42}`, and braces aren't allowed. Services that share a server
+    /// need different prefixes, or they share their locks.
     pub fn prefix(mut self, prefix: impl Into<String>) -> Self {
         self.given.prefix = Some(prefix.into());
         self
     }
 
-    /// Sets the schema of the tables in PostgreSQL. Default: `public`. Services that share a database need different schemas, or they share
-    /// their locks. [`LockManager::migrate`] creates the schema, if there is none. Needs the Cargo feature `postgres`.
+    /// Sets the schema of the tables in PostgreSQL. Default: `public`. Services that share a
+    /// database need different schemas, or they share their locks. [`LockManager::migrate`] creates
+    /// the schema, if there is none. Needs the Cargo feature `postgres`.
     #[cfg(feature = "postgres")]
     pub fn schema(mut self, schema: impl Into<String>) -> Self {
         self.given.schema = Some(schema.into());
         self
     }
 
-    /// Sets how long to wait for each answer while connecting. Default: the `connect_timeout` of a PostgreSQL URL, or 3 s.
+    /// Sets how long to wait for each answer while connecting. Default: the `connect_timeout` of a
+    /// PostgreSQL URL, or 3 s.
     pub fn connect_timeout(mut self, timeout: Duration) -> Self {
         self.given.connect_timeout = Some(timeout);
         self
     }
 
-    /// Sets how many PostgreSQL connections the calls of one Tokio runtime may use. Default: 2. Range: 1 to 1,000. Needs the Cargo feature
-    /// `postgres`.
+    /// Sets how many PostgreSQL connections the calls of one Tokio runtime may use. Default: 2.
+    /// Range: 1 to 1,000. Needs the Cargo feature `postgres`.
     ///
-    /// Concurrent calls share statements, so they need few.
-    /// Renewals and other background work use up to half as many again, but at least two, and notifications use one. Idle connections are
+    /// Concurrent calls share statements, so they need few. Renewals and other background work use
+    /// up to half as many again, but at least two, and notifications use one. Idle connections are
     /// closed. If the server refuses a further connection, requests queue for the open ones.
     #[cfg(feature = "postgres")]
     pub fn pool_size(mut self, connections: usize) -> Self {
@@ -47,12 +50,13 @@ impl LockManagerBuilder {
         self
     }
 
-    /// Asks `callback` for the login before each new connection, for passwords that rotate: AWS IAM, Microsoft Entra, Vault. Open
-    /// connections stay. Sentinels keep the login of the URL.
+    /// Asks `callback` for the login before each new connection, for passwords that rotate: AWS
+    /// IAM, Microsoft Entra, Vault. Open connections stay. Sentinels keep the login of the URL.
     ///
-    /// The callback also runs on the watchdog's runtime, so it must not block its thread. It has three quarters of the
-    /// [connect timeout](Self::connect_timeout). During an outage it runs several times a second, so cache what is costly. Its error
-    /// counts as an outage of the store, and its text appears in the log.
+    /// The callback also runs on the watchdog's runtime, so it must not block its thread. It has
+    /// three quarters of the [connect timeout](Self::connect_timeout). During an outage it runs
+    /// several times a second, so cache what is costly. Its error counts as an outage of the store,
+    /// and its text appears in the log.
     ///
     /// # Examples
     ///
@@ -76,15 +80,15 @@ impl LockManagerBuilder {
         self
     }
 
-    /// Sets the certificate authorities that distlock trusts, as a PEM text. They replace those of your system. Needs the Cargo
-    /// feature `tls`.
+    /// Sets the certificate authorities that distlock trusts, as a PEM text. They replace those of
+    /// your system. Needs the Cargo feature `tls`.
     ///
     /// They are for URLs with TLS, such as `rediss://`, and count for sentinels and servers.
     ///
     /// # Errors
     ///
-    /// [`build`](Self::build) fails with [`LockError::InvalidOption`] if the text has no certificate, if one can't be used, or if
-    /// the URL asks for no TLS.
+    /// [`build`](Self::build) fails with [`LockError::InvalidOption`] if the text has no
+    /// certificate, if one can't be used, or if the URL asks for no TLS.
     ///
     /// # Examples
     ///
@@ -102,16 +106,17 @@ impl LockManagerBuilder {
         self
     }
 
-    /// Sets the certificate and the private key by which the store recognises your service, both as PEM texts. Needs the Cargo
-    /// feature `tls`.
+    /// Sets the certificate and the private key by which the store recognises your service, both as
+    /// PEM texts. Needs the Cargo feature `tls`.
     ///
-    /// Redis asks for them if it has `tls-auth-clients yes`. Put intermediate certificates behind your own one. They are for URLs
-    /// with TLS, such as `rediss://`, and count for sentinels and servers.
+    /// Redis asks for them if it has `tls-auth-clients yes`. Put intermediate certificates behind
+    /// your own one. They are for URLs with TLS, such as `rediss://`, and count for sentinels and
+    /// servers.
     ///
     /// # Errors
     ///
-    /// [`build`](Self::build) fails with [`LockError::InvalidOption`] if the texts can't be used or don't belong together, or if
-    /// the URL asks for no TLS.
+    /// [`build`](Self::build) fails with [`LockError::InvalidOption`] if the texts can't be used or
+    /// don't belong together, or if the URL asks for no TLS.
     ///
     /// # Examples
     ///
@@ -125,33 +130,49 @@ impl LockManagerBuilder {
     /// # Ok(()) }
     /// ```
     #[cfg(feature = "tls")]
-    pub fn client_certificate(mut self, certificate_pem: impl Into<Vec<u8>>, key_pem: impl Into<Vec<u8>>) -> Self {
+    pub fn client_certificate(
+        mut self,
+        certificate_pem: impl Into<Vec<u8>>,
+        key_pem: impl Into<Vec<u8>>,
+    ) -> Self {
         self.given.cert = Some(Pem::text("client_certificate", certificate_pem.into()));
         self.given.cert_key = Some(Pem::text("client_certificate", key_pem.into()));
         self
     }
 
-    /// Does the same as [`root_certificates`](Self::root_certificates) with a file of up to 4 MiB. Each new connection reads it again, so you
-    /// can rotate it. While it can't be used, the old certificates stay.
+    /// Does the same as [`root_certificates`](Self::root_certificates) with a file of up to 4 MiB.
+    /// Each new connection reads it again, so you can rotate it. While it can't be used, the old
+    /// certificates stay.
     #[cfg(feature = "tls")]
     pub fn root_certificates_file(mut self, path: impl Into<PathBuf>) -> Self {
         self.given.cacert = Some(Pem::file("root_certificates", "root_certificates", path));
         self
     }
 
-    /// Does the same as [`client_certificate`](Self::client_certificate) with files, which you can rotate in the same way.
+    /// Does the same as [`client_certificate`](Self::client_certificate) with files, which you can
+    /// rotate in the same way.
     #[cfg(feature = "tls")]
-    pub fn client_certificate_files(mut self, certificate: impl Into<PathBuf>, key: impl Into<PathBuf>) -> Self {
-        self.given.cert = Some(Pem::file("client_certificate", "client_certificate", certificate));
+    pub fn client_certificate_files(
+        mut self,
+        certificate: impl Into<PathBuf>,
+        key: impl Into<PathBuf>,
+    ) -> Self {
+        self.given.cert = Some(Pem::file(
+            "client_certificate",
+            "client_certificate",
+            certificate,
+        ));
         self.given.cert_key = Some(Pem::file("client_key", "client_key", key));
         self
     }
 
-    /// Sets how many replicas must have a lock before it counts as held, so that a failover loses fewer locks. Default: 0.
+    /// Sets how many replicas must have a lock before it counts as held, so that a failover loses
+    /// fewer locks. Default: 0.
     ///
-    /// The replicas have the [command timeout](Self::command_timeout) to confirm the lock. If too few of them do, distlock gives
-    /// the lock back, and the attempt has failed. With `retry` or `wait`, the call goes on. Each lock costs one more round trip,
-    /// and the Redis user needs the right `+wait`.
+    /// The replicas have the [command timeout](Self::command_timeout) to confirm the lock. If too
+    /// few of them do, distlock gives the lock back, and the attempt has failed. With `retry` or
+    /// `wait`, the call goes on. Each lock costs one more round trip, and the Redis user needs the
+    /// right `+wait`.
     ///
     /// A failover can still lose a lock:
     ///
@@ -161,8 +182,8 @@ impl LockManagerBuilder {
     ///
     /// # Errors
     ///
-    /// [`build`](Self::build) fails with [`LockError::InvalidOption`] for `memory://`, for several independent servers, and for a
-    /// store of your own.
+    /// [`build`](Self::build) fails with [`LockError::InvalidOption`] for `memory://`, for several
+    /// independent servers, and for a store of your own.
     ///
     /// # Examples
     ///

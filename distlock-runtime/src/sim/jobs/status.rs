@@ -6,8 +6,21 @@ use crate::JobStatus;
 
 impl World {
     async fn status(&self) -> Option<JobStatus> {
-        let link = Link { server: self.server.clone(), lost: 0.0, late: 0.0, flaw: None, batches: None };
-        let read = async { LockManager::builder().store(link).build_lazy().unwrap().job_status("job").await };
+        let link = Link {
+            server: self.server.clone(),
+            lost: 0.0,
+            late: 0.0,
+            flaw: None,
+            batches: None,
+        };
+        let read = async {
+            LockManager::builder()
+                .store(link)
+                .build_lazy()
+                .unwrap()
+                .job_status("job")
+                .await
+        };
         let process = Process::new(9, 0.0);
         set_clock(&process, 0);
         process.spawn(read).await.unwrap().unwrap()
@@ -51,7 +64,9 @@ fn a_new_spelling_costs_no_missed_run() {
     script(async |world| {
         world.run_once().await;
         until(125 * MINUTE).await;
-        world.join(1, Schedule::cron("@hourly", "UTC").unwrap(), SECOND).await;
+        world
+            .join(1, Schedule::cron("@hourly", "UTC").unwrap(), SECOND)
+            .await;
         assert_eq!(world.dues_at(130).await, [60, 120]);
     });
 }
@@ -78,9 +93,14 @@ fn a_crash_at_any_step_of_a_run_keeps_the_status() {
             replica.process.crash_after(steps);
             until(170 * SECOND).await;
             let last_due = world.status().await.and_then(|status| status.last_due);
-            assert!(last_due.is_some(), "a crash after {steps} steps has erased the status");
+            assert!(
+                last_due.is_some(),
+                "a crash after {steps} steps has erased the status"
+            );
             let copy = crate::store::Lock::new("job@copy", "", SECOND);
-            let copy = world.server.step(|store| super::super::link::now(crate::store::Store::result(store, copy)));
+            let copy = world
+                .server
+                .step(|store| super::super::link::now(crate::store::Store::result(store, copy)));
             last_due == Some(UNIX_EPOCH + BEGINNING + 2 * MINUTE) && copy.unwrap().is_none()
         })
     };
@@ -93,7 +113,9 @@ fn a_crash_at_any_step_of_a_run_keeps_the_status() {
 fn the_status_outlasts_a_period_of_over_a_year() {
     run(0, async || {
         let world = World::new();
-        let replica = world.join(0, Schedule::cron("0 0 29 2 *", "UTC").unwrap(), SECOND).await;
+        let replica = world
+            .join(0, Schedule::cron("0 0 29 2 *", "UTC").unwrap(), SECOND)
+            .await;
         for _ in 0..40 {
             sleep(5 * MINUTE).await;
             replica.process.freeze(10 * PERIOD);

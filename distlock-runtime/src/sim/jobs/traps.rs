@@ -20,7 +20,10 @@ impl World {
     /// The due times that have run by some minute, in minutes.
     pub(super) async fn dues_at(&self, minute: u32) -> Vec<u64> {
         until(minute * MINUTE).await;
-        self.runs().iter().map(|run| run.due.as_secs() / 60).collect()
+        self.runs()
+            .iter()
+            .map(|run| run.due.as_secs() / 60)
+            .collect()
     }
 }
 
@@ -38,7 +41,10 @@ fn a_new_job_waits_for_its_first_due_time() {
 
 #[test]
 fn only_the_latest_due_time_is_made_up_for() {
-    for (schedule, expected) in [(hourly(), &[60, 600][..]), (hourly().start_within(10 * MINUTE), &[60])] {
+    for (schedule, expected) in [
+        (hourly(), &[60, 600][..]),
+        (hourly().start_within(10 * MINUTE), &[60]),
+    ] {
         script(async |world| {
             let old = world.join(0, schedule.clone(), SECOND).await;
             until(70 * MINUTE).await;
@@ -103,7 +109,10 @@ fn an_emptied_store_starts_nothing_early() {
         let old = world.join(0, hourly(), SECOND).await;
         until(70 * MINUTE).await;
         old.shut_down(MINUTE).await;
-        let world = World { runs: world.runs, ..World::new() };
+        let world = World {
+            runs: world.runs,
+            ..World::new()
+        };
         world.join(1, hourly(), SECOND).await;
         assert_eq!(world.dues_at(125).await, [60, 120]);
     });
@@ -113,7 +122,9 @@ fn an_emptied_store_starts_nothing_early() {
 fn one_run_at_most_queues_behind_a_slow_one() {
     script(async |world| {
         for name in 0..2 {
-            world.join(name, Schedule::every(MINUTE), 200 * SECOND).await;
+            world
+                .join(name, Schedule::every(MINUTE), 200 * SECOND)
+                .await;
         }
         assert_eq!(world.dues_at(9).await, [1, 4, 7]);
     });
@@ -146,20 +157,39 @@ fn a_restart_repeats_the_first_run_ever() {
 #[test]
 fn attempts_count_over_all_replicas() {
     let fails: fn() -> Result<(), String> = || Err("no paper".to_owned());
-    for (ends, time, cause) in
-        [(fails, SECOND, "no paper"), (|| panic!("a jam"), SECOND, "a jam"), (fails, HOUR, "max_hold")]
-    {
+    for (ends, time, cause) in [
+        (fails, SECOND, "no paper"),
+        (|| panic!("a jam"), SECOND, "a jam"),
+        (fails, HOUR, "max_hold"),
+    ] {
         run(0, async || {
             let (world, mut replicas) = (World::new(), Vec::new());
             for name in 0..3 {
-                replicas.push(world.start(name, 0, (Schedule::every(PERIOD).attempts(3), time), ends).await);
+                replicas.push(
+                    world
+                        .start(name, 0, (Schedule::every(PERIOD).attempts(3), time), ends)
+                        .await,
+                );
             }
             until(2 * PERIOD + SECOND).await;
-            assert_eq!(world.runs().iter().map(|run| run.attempt).collect::<Vec<_>>(), [1, 2, 3, 1]);
+            assert_eq!(
+                world
+                    .runs()
+                    .iter()
+                    .map(|run| run.attempt)
+                    .collect::<Vec<_>>(),
+                [1, 2, 3, 1]
+            );
             let locks = replicas[0].locks.clone();
-            let status = replicas[0].process.spawn(async move { locks.job_status("job").await }).await;
+            let status = replicas[0]
+                .process
+                .spawn(async move { locks.job_status("job").await })
+                .await;
             let status = status.unwrap().unwrap().unwrap();
-            assert!(status.last_error.is_some_and(|error| error.contains(cause)) && status.last_success.is_none());
+            assert!(
+                status.last_error.is_some_and(|error| error.contains(cause))
+                    && status.last_success.is_none()
+            );
         });
     }
 }
@@ -181,8 +211,14 @@ fn a_shutdown_records_the_run_that_it_waits_for() {
         until(HOUR + 10 * SECOND).await;
         old.shut_down(HOUR).await;
         let new = world.join(1, hourly(), SECOND).await;
-        let status = new.process.spawn(async move { new.locks.job_status("job").await }).await;
-        assert_eq!(status.unwrap().unwrap().unwrap().last_due, Some(UNIX_EPOCH + BEGINNING + HOUR));
+        let status = new
+            .process
+            .spawn(async move { new.locks.job_status("job").await })
+            .await;
+        assert_eq!(
+            status.unwrap().unwrap().unwrap().last_due,
+            Some(UNIX_EPOCH + BEGINNING + HOUR)
+        );
         assert_eq!(world.dues_at(70).await, [60]);
     });
 }
@@ -191,10 +227,19 @@ fn a_shutdown_records_the_run_that_it_waits_for() {
 fn a_replica_that_has_failed_lets_another_try() {
     script(async |world| {
         let job = || (hourly().attempts(3), Duration::ZERO);
-        world.start(0, 1, job(), || Err("no mount".to_owned())).await;
+        world
+            .start(0, 1, job(), || Err("no mount".to_owned()))
+            .await;
         world.start(1, 0, job(), || Ok(())).await;
         until(70 * MINUTE).await;
-        assert_eq!(world.runs().iter().map(|run| run.replica).collect::<Vec<_>>(), [0, 1]);
+        assert_eq!(
+            world
+                .runs()
+                .iter()
+                .map(|run| run.replica)
+                .collect::<Vec<_>>(),
+            [0, 1]
+        );
     });
 }
 
@@ -220,9 +265,19 @@ fn a_run_that_blocks_every_replica_is_not_repeated_for_ever() {
     run(0, async || {
         let world = World::new();
         for name in 0..2 {
-            world.start(name, 0, (Schedule::every(10 * MINUTE), Duration::ZERO), blocks).await;
+            world
+                .start(
+                    name,
+                    0,
+                    (Schedule::every(10 * MINUTE), Duration::ZERO),
+                    blocks,
+                )
+                .await;
         }
         let dues = world.dues_at(100).await;
-        assert!(dues.iter().filter(|due| **due == 10).count() <= 2 && dues.last() > Some(&10), "{dues:?}");
+        assert!(
+            dues.iter().filter(|due| **due == 10).count() <= 2 && dues.last() > Some(&10),
+            "{dues:?}"
+        );
     });
 }

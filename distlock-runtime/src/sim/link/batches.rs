@@ -1,5 +1,6 @@
-//! Group commit, as lock managers see it on PostgreSQL and Redis: the members of a batch are late or lost together, a release may
-//! overtake an acquisition, and a cancelled member is left out unless its batch is on its way.
+//! Group commit, as lock managers see it on PostgreSQL and Redis: the members of a batch are late
+//! or lost together, a release may overtake an acquisition, and a cancelled member is left out
+//! unless its batch is on its way.
 
 use std::any::Any;
 use std::collections::BTreeMap;
@@ -54,13 +55,30 @@ impl Link {
         timeout: Duration,
         request: impl FnOnce(&Server) -> T + Send + 'static,
     ) -> Result<T, StoreError> {
-        let Some(batches) = &self.batches else { return self.ask(timeout, request).await };
-        let new = || Arc::new(Pool { connections: Semaphore::new(2), open: Mutex::default() });
-        let pool = batches.pools.lock().unwrap().entry((here().name, thread())).or_insert_with(new).clone();
+        let Some(batches) = &self.batches else {
+            return self.ask(timeout, request).await;
+        };
+        let new = || {
+            Arc::new(Pool {
+                connections: Semaphore::new(2),
+                open: Mutex::default(),
+            })
+        };
+        let pool = batches
+            .pools
+            .lock()
+            .unwrap()
+            .entry((here().name, thread()))
+            .or_insert_with(new)
+            .clone();
         let (caller, answer) = oneshot::channel();
         {
             let batch = &mut pool.open.lock().unwrap()[kind as usize];
-            batch.push(Member { request: Box::new(|server| Box::new(request(server))), timeout, caller });
+            batch.push(Member {
+                request: Box::new(|server| Box::new(request(server))),
+                timeout,
+                caller,
+            });
             if batch.len() == 1 {
                 tokio::spawn(beside(self.clone().send_open_batch(pool.clone(), kind)));
             }
@@ -77,7 +95,12 @@ impl Link {
         let members = std::mem::take(&mut pool.open.lock().unwrap()[kind as usize]);
         if members.len() > 1 && fastrand::u8(..ROLLED_BACK) == 0 {
             tokio::time::sleep(LOCK_TIMEOUT).await;
-            join_all(members.into_iter().map(|member| self.send_batch(vec![member]))).await;
+            join_all(
+                members
+                    .into_iter()
+                    .map(|member| self.send_batch(vec![member])),
+            )
+            .await;
         } else {
             self.send_batch(members).await;
         }
@@ -85,12 +108,22 @@ impl Link {
 
     async fn send_batch(&self, mut members: Vec<Member>) {
         members.retain(|member| !member.caller.is_closed());
-        let Some(timeout) = members.iter().map(|member| member.timeout).max() else { return };
+        let Some(timeout) = members.iter().map(|member| member.timeout).max() else {
+            return;
+        };
         if let Some(batches) = self.batches.as_ref().filter(|_| members.len() > 1) {
             batches.members.fetch_add(members.len(), Ordering::Relaxed);
         }
-        let (requests, callers): (Vec<_>, Vec<_>) = members.into_iter().map(|one| (one.request, one.caller)).unzip();
-        let answers = self.ask(timeout, |server| requests.into_iter().map(|run| run(server)).collect::<Vec<_>>());
+        let (requests, callers): (Vec<_>, Vec<_>) = members
+            .into_iter()
+            .map(|one| (one.request, one.caller))
+            .unzip();
+        let answers = self.ask(timeout, |server| {
+            requests
+                .into_iter()
+                .map(|run| run(server))
+                .collect::<Vec<_>>()
+        });
         for (caller, answer) in callers.into_iter().zip(answers.await.unwrap_or_default()) {
             drop(caller.send(answer));
         }

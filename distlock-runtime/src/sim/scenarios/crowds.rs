@@ -12,7 +12,13 @@ use crate::sim::here;
 /// Lets 200 calls wait for `k`.
 async fn crowd(locks: &LockManager) {
     for _ in 0..200 {
-        here().spawn(locks.lock("k").wait(ms(60_000)).idempotent(ms(60_000)).run(work(ms(0))));
+        here().spawn(
+            locks
+                .lock("k")
+                .wait(ms(60_000))
+                .idempotent(ms(60_000))
+                .run(work(ms(0))),
+        );
         sleep(ms(5)).await;
     }
 }
@@ -23,7 +29,14 @@ async fn load(store: &SlowStore) -> (usize, usize) {
     store.take_requests();
     sleep(ms(5_000)).await;
     let requests = store.take_requests();
-    (requests.iter().filter(|(method, _)| *method == "wait").collect::<BTreeSet<_>>().len(), requests.len())
+    (
+        requests
+            .iter()
+            .filter(|(method, _)| *method == "wait")
+            .collect::<BTreeSet<_>>()
+            .len(),
+        requests.len(),
+    )
 }
 
 #[test]
@@ -52,17 +65,32 @@ fn an_unpolled_front_has_one_successor() {
 #[test]
 fn max_waiters_refuses_only_calls_that_would_wait() {
     scenario(async |_, store| {
-        let locks = LockManager::builder().store(store).max_waiters(2).build().await.unwrap();
+        let locks = LockManager::builder()
+            .store(store)
+            .max_waiters(2)
+            .build()
+            .await
+            .unwrap();
         let lock = |key| Box::pin(locks.lock(key).wait(ms(60_000)).acquire());
-        let (held, _other) = (lock("k").await.unwrap(), locks.lock("other").acquire().await.unwrap());
+        let (held, _other) = (
+            lock("k").await.unwrap(),
+            locks.lock("other").acquire().await.unwrap(),
+        );
         let (mut first, mut second) = (lock("k"), lock("k"));
         assert!((&mut first).now_or_never().is_none() && (&mut second).now_or_never().is_none());
         for key in ["k", "other"] {
             let error = lock(key).now_or_never().unwrap().unwrap_err();
-            assert!(matches!(error, LockError::Overloaded { max_waiters: 2, .. }) && error.is_transient(), "{error}");
+            assert!(
+                matches!(error, LockError::Overloaded { max_waiters: 2, .. })
+                    && error.is_transient(),
+                "{error}"
+            );
         }
         drop((lock("free").await.unwrap(), held));
         let _next = first.await.unwrap();
-        assert!(lock("k").now_or_never().is_none(), "a holder still counts as a waiter");
+        assert!(
+            lock("k").now_or_never().is_none(),
+            "a holder still counts as a waiter"
+        );
     });
 }

@@ -6,7 +6,9 @@ use tokio::time::sleep;
 
 use super::*;
 use crate::sim::here;
-use crate::store::{Acquired, Answer, Boxed, Lock, OnWaitEvent, Released, Renewed, Store, StoreError, Unsupported};
+use crate::store::{
+    Acquired, Answer, Boxed, Lock, OnWaitEvent, Released, Renewed, Store, StoreError, Unsupported,
+};
 use crate::{FencingToken, MemoryStore, Severity};
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -53,7 +55,9 @@ impl Store for Faulty {
     fn acquire<'a>(&'a self, locks: &'a [Lock<'a>]) -> Boxed<'a, Result<Acquired, StoreError>> {
         Box::pin(async move {
             let mut answer = self.memory.acquire(locks).await;
-            if let (Fault::FixedToken(token), Ok(Acquired::Granted(grant))) = (self.fault, &mut answer) {
+            if let (Fault::FixedToken(token), Ok(Acquired::Granted(grant))) =
+                (self.fault, &mut answer)
+            {
                 grant.fencing_token = token;
             }
             if self.fault == Fault::LateGrant && !locks[0].asked_before {
@@ -63,12 +67,24 @@ impl Store for Faulty {
         })
     }
 
-    fn wait<'a>(&'a self, lock: Lock<'a>, report: OnWaitEvent<'a>) -> Option<Boxed<'a, Result<Acquired, StoreError>>> {
-        if self.fault == Fault::SilentQueue { Some(Box::pin(pending())) } else { self.memory.wait(lock, report) }
+    fn wait<'a>(
+        &'a self,
+        lock: Lock<'a>,
+        report: OnWaitEvent<'a>,
+    ) -> Option<Boxed<'a, Result<Acquired, StoreError>>> {
+        if self.fault == Fault::SilentQueue {
+            Some(Box::pin(pending()))
+        } else {
+            self.memory.wait(lock, report)
+        }
     }
 
     fn result<'a>(&'a self, lock: Lock<'a>) -> Boxed<'a, Result<Option<String>, StoreError>> {
-        if self.fault == Fault::SilentResults { Box::pin(pending()) } else { self.memory.result(lock) }
+        if self.fault == Fault::SilentResults {
+            Box::pin(pending())
+        } else {
+            self.memory.result(lock)
+        }
     }
 
     fn renew<'a>(&'a self, locks: &'a [Lock<'a>], answer: Answer<'a, Renewed>) -> Boxed<'a, ()> {
@@ -97,7 +113,11 @@ impl Store for Faulty {
 
 fn with(fault: Fault, script: impl AsyncFn(LockManager)) {
     scenario(async |_, _| {
-        let store = Faulty { memory: MemoryStore::new(), fault, batches: AtomicUsize::new(0) };
+        let store = Faulty {
+            memory: MemoryStore::new(),
+            fault,
+            batches: AtomicUsize::new(0),
+        };
         script(LockManager::builder().store(store).build().await.unwrap()).await;
     });
 }
@@ -105,8 +125,20 @@ fn with(fault: Fault, script: impl AsyncFn(LockManager)) {
 #[test]
 fn a_late_grant_is_a_failed_attempt() {
     with(Fault::LateGrant, async |locks| {
-        assert!(matches!(locks.lock("a").run(hang()).await, Err(LockError::Store { .. })));
-        assert!(locks.lock("b").retry(1).acquire().await.unwrap().lease().is_held());
+        assert!(matches!(
+            locks.lock("a").run(hang()).await,
+            Err(LockError::Store { .. })
+        ));
+        assert!(
+            locks
+                .lock("b")
+                .retry(1)
+                .acquire()
+                .await
+                .unwrap()
+                .lease()
+                .is_held()
+        );
     });
 }
 
@@ -125,13 +157,21 @@ fn a_panic_or_a_missing_answer_costs_one_attempt() {
 
 #[test]
 fn a_late_extension_ends_the_call() {
-    with(Fault::Paused, async |locks| assert_eq!(loss(locks.lock("k").run(hang())).await.0, LostReason::Expired));
+    with(Fault::Paused, async |locks| {
+        assert_eq!(
+            loss(locks.lock("k").run(hang())).await.0,
+            LostReason::Expired
+        )
+    });
 }
 
 #[test]
 fn one_lost_key_outweighs_a_missing_answer() {
     with(Fault::HalfLost, async |locks| {
-        assert_eq!(loss(locks.lock_all(["a", "b"]).run(hang())).await.0, LostReason::Gone);
+        assert_eq!(
+            loss(locks.lock_all(["a", "b"]).run(hang())).await.0,
+            LostReason::Gone
+        );
     });
 }
 
@@ -139,8 +179,10 @@ fn one_lost_key_outweighs_a_missing_answer() {
 fn a_waiter_behind_a_silent_one_is_busy() {
     with(Fault::SilentQueue, async |locks| {
         let _held = locks.lock("k").acquire().await.unwrap();
-        let (_, second) =
-            tokio::join!(locks.lock("k").wait(ms(900)).acquire(), locks.lock("k").wait(ms(100)).acquire());
+        let (_, second) = tokio::join!(
+            locks.lock("k").wait(ms(900)).acquire(),
+            locks.lock("k").wait(ms(100)).acquire()
+        );
         assert!(second.unwrap_err().is_busy());
     });
 }
@@ -150,7 +192,11 @@ fn a_waiter_behind_a_silent_one_is_busy() {
 fn a_silent_result_poll_delays_no_waiter() {
     with(Fault::SilentResults, async |locks| {
         let request = || locks.lock("k").wait(ms(60_000));
-        tokio::try_join!(request().run(work(ms(200))), request().idempotent(ms(60_000)).run(work(ms(0)))).unwrap();
+        tokio::try_join!(
+            request().run(work(ms(200))),
+            request().idempotent(ms(60_000)).run(work(ms(0)))
+        )
+        .unwrap();
         assert_eq!(age(), ms(200));
     });
 }
@@ -160,8 +206,13 @@ fn a_fencing_token_that_does_not_rise_is_diagnosed() {
     for token in [Some(FencingToken::MAX), None] {
         with(Fault::FixedToken(token), async |locks| {
             let findings = locks.diagnose().await;
-            let errors = findings.iter().filter(|finding| finding.severity == Severity::Error);
-            assert!(errors.map(|finding| finding.check).eq(["fencing"]), "{findings:#?}");
+            let errors = findings
+                .iter()
+                .filter(|finding| finding.severity == Severity::Error);
+            assert!(
+                errors.map(|finding| finding.check).eq(["fencing"]),
+                "{findings:#?}"
+            );
         });
     }
 }

@@ -11,12 +11,20 @@ use crate::sim::here;
 use crate::store::{Lock, Store};
 use crate::{LockGuard, OnLost};
 
-/// Whether a local waiter begins under the lease of a holder that `release` ends. Nothing would stop it later: it has `on_lost = finish`.
+/// Whether a local waiter begins under the lease of a holder that `release` ends. Nothing would
+/// stop it later: it has `on_lost = finish`.
 async fn is_handed_over(locks: &LockManager, release: impl AsyncFnOnce(LockGuard)) -> bool {
-    let request = || locks.lock("k").ttl(ms(300)).wait(ms(600_000)).on_lost(OnLost::Finish);
+    let request = || {
+        locks
+            .lock("k")
+            .ttl(ms(300))
+            .wait(ms(600_000))
+            .on_lost(OnLost::Finish)
+    };
     let holder = request().acquire().await.unwrap();
     let token = holder.lease().token().to_owned();
-    let mut waiter = pin!(request().run(async { Ok::<_, LockError>(innermost().unwrap().token() == token) }));
+    let mut waiter =
+        pin!(request().run(async { Ok::<_, LockError>(innermost().unwrap().token() == token) }));
     assert!(waiter.as_mut().now_or_never().is_none());
     release(holder).await;
     waiter.await.unwrap()
@@ -29,7 +37,9 @@ fn a_held_lock_is_handed_over() {
 
 #[test]
 fn not_after_a_loss() {
-    scenario(async |locks, store| assert!(!is_handed_over(&locks, async |_holder| assert!(store.lose("k"))).await));
+    scenario(async |locks, store| {
+        assert!(!is_handed_over(&locks, async |_holder| assert!(store.lose("k"))).await)
+    });
 }
 
 #[test]
@@ -59,9 +69,12 @@ fn not_if_the_store_reports_the_loss_in_between() {
 fn not_if_a_renewal_finds_the_loss_in_between() {
     scenario(async |locks, store| {
         let release = async |holder: LockGuard| {
-            // The first renewal is sent by now. The second follows when a third of the ttl is used up, with 195 ms remaining.
+            // The first renewal is sent by now. The second follows when a third of the ttl is used
+            // up, with 195 ms remaining.
             sleep(ms(101)).await;
-            store.release(&[Lock::new("k", holder.lease().token(), ms(0))], &|_, _| ()).await;
+            store
+                .release(&[Lock::new("k", holder.lease().token(), ms(0))], &|_, _| ())
+                .await;
             store.delay(ms(30));
             sleep(holder.lease().remaining().saturating_sub(ms(193))).await;
             assert!(holder.lease().is_held(), "the renewal is still in flight");

@@ -14,13 +14,27 @@ fn min_hold_outlasts_every_end_of_a_call() {
             let begin = age();
             match end {
                 "return" => lock().run(work(ms(100))).await.unwrap(),
-                "error" => assert!(lock().run(async { Err::<(), _>(LockError::NotInstalled) }).await.is_err()),
+                "error" => assert!(
+                    lock()
+                        .run(async { Err::<(), _>(LockError::NotInstalled) })
+                        .await
+                        .is_err()
+                ),
                 "drop" => assert!(timeout(ms(100), lock().run(hang())).await.is_err()),
                 _ => lock().acquire().await.unwrap().release().await.unwrap(),
             }
             assert!(age() < begin + ms(200), "{end}: the call has waited");
-            locks.lock("k").wait(ms(60_000)).run(work(ms(0))).await.unwrap();
-            assert!((begin + ms(5_000)..begin + ms(5_100)).contains(&age()), "{end}: from {begin:?} to {:?}", age());
+            locks
+                .lock("k")
+                .wait(ms(60_000))
+                .run(work(ms(0)))
+                .await
+                .unwrap();
+            assert!(
+                (begin + ms(5_000)..begin + ms(5_100)).contains(&age()),
+                "{end}: from {begin:?} to {:?}",
+                age()
+            );
         }
     });
 }
@@ -30,12 +44,25 @@ fn permits_with_min_hold_limit_the_rate() {
     scenario(async |locks, store| {
         let other = manager(&store).await;
         let call = |number: usize| {
-            let request = [&locks, &other][number % 2].lock("k").permits(10).min_hold(ms(1_000)).wait(ms(60_000));
+            let request = [&locks, &other][number % 2]
+                .lock("k")
+                .permits(10)
+                .min_hold(ms(1_000))
+                .wait(ms(60_000));
             request.run(async { Ok::<_, LockError>(age()) })
         };
-        let mut starts: Vec<_> = join_all((0..60).map(call)).await.into_iter().map(Result::unwrap).collect();
+        let mut starts: Vec<_> = join_all((0..60).map(call))
+            .await
+            .into_iter()
+            .map(Result::unwrap)
+            .collect();
         starts.sort();
-        assert!(starts.windows(11).all(|eleven| eleven[10] >= eleven[0] + ms(1_000)), "{starts:?}");
+        assert!(
+            starts
+                .windows(11)
+                .all(|eleven| eleven[10] >= eleven[0] + ms(1_000)),
+            "{starts:?}"
+        );
         assert!(starts[59] < ms(5_500), "{starts:?}");
     });
 }
@@ -43,7 +70,12 @@ fn permits_with_min_hold_limit_the_rate() {
 #[test]
 fn a_shutdown_waits_for_min_hold() {
     scenario(async |locks, _| {
-        locks.lock("k").min_hold(ms(60_000)).run(work(ms(0))).await.unwrap();
+        locks
+            .lock("k")
+            .min_hold(ms(60_000))
+            .run(work(ms(0)))
+            .await
+            .unwrap();
         locks.shutdown(ms(600_000)).await;
         assert!((ms(60_000)..ms(61_000)).contains(&age()), "{:?}", age());
     });
@@ -58,7 +90,16 @@ fn min_hold_is_refused_where_it_could_not_hold() {
             lock().idempotent(ms(60_000)).run(hang()).await,
             locks.lock("k").run(lock().run(hang())).await,
         ] {
-            assert!(matches!(refused, Err(LockError::InvalidOption { option: "min_hold", .. })), "{refused:?}");
+            assert!(
+                matches!(
+                    refused,
+                    Err(LockError::InvalidOption {
+                        option: "min_hold",
+                        ..
+                    })
+                ),
+                "{refused:?}"
+            );
         }
     });
 }
@@ -67,9 +108,16 @@ fn min_hold_is_refused_where_it_could_not_hold() {
 fn daily_jobs_send_nothing_between_their_due_times() {
     let script = async {
         let store = SlowStore::default();
-        let locks = LockManager::builder().store(store.clone()).build().await.unwrap();
-        let daily =
-            |key: u32| locks.lock(key.to_string()).schedule(crate::Schedule::every(ms(86_400_000)), |_| work(ms(0)));
+        let locks = LockManager::builder()
+            .store(store.clone())
+            .build()
+            .await
+            .unwrap();
+        let daily = |key: u32| {
+            locks
+                .lock(key.to_string())
+                .schedule(crate::Schedule::every(ms(86_400_000)), |_| work(ms(0)))
+        };
         // The day has just begun.
         crate::sim::here().set_clock(ms(1_000));
         for key in 0..1_000 {
@@ -81,5 +129,7 @@ fn daily_jobs_send_nothing_between_their_due_times() {
         sleep(ms(300_000)).await;
         assert_eq!(store.take_requests(), []);
     };
-    run(0, || Process::new(0, 0.0).enter(APPLICATION, || beside(script)));
+    run(0, || {
+        Process::new(0, 0.0).enter(APPLICATION, || beside(script))
+    });
 }

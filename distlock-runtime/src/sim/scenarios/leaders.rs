@@ -33,9 +33,16 @@ fn a_shutdown_hands_over_after_the_cleanup() {
             sleep(ms(1)).await;
             lead(&other, &terms).await
         };
-        let ended =
-            tokio::join!(lead(&locks, &terms), shut_down_at(ms(5_000), &locks), next, shut_down_at(ms(9_000), &other));
-        assert_eq!(ended, (Some(ms(6_000)), ms(6_000), Some(ms(10_000)), ms(10_000)));
+        let ended = tokio::join!(
+            lead(&locks, &terms),
+            shut_down_at(ms(5_000), &locks),
+            next,
+            shut_down_at(ms(9_000), &other)
+        );
+        assert_eq!(
+            ended,
+            (Some(ms(6_000)), ms(6_000), Some(ms(10_000)), ms(10_000))
+        );
         assert_eq!(terms.take(), [ms(0), ms(6_000)]);
     });
 }
@@ -43,7 +50,12 @@ fn a_shutdown_hands_over_after_the_cleanup() {
 #[test]
 fn a_shutdown_ends_a_campaign_and_a_deaf_task() {
     scenario(async |locks, _| {
-        let lead = async || (locks.lock("k").lead(|_| hang()).await.unwrap().is_none(), age());
+        let lead = async || {
+            (
+                locks.lock("k").lead(|_| hang()).await.unwrap().is_none(),
+                age(),
+            )
+        };
         let ended = tokio::join!(lead(), lead(), shut_down_at(ms(100), &locks));
         assert_eq!(ended, ((true, ms(10_100)), (true, ms(100)), ms(10_100)));
         assert_eq!(lead().await, (true, ms(10_100)));
@@ -63,9 +75,17 @@ fn it_campaigns_again_after_a_revocation_and_an_outage() {
             store.fail(0);
             shut_down_at(ms(200_000), &locks).await
         };
-        assert_eq!(tokio::join!(lead(&locks, &terms), faults).0, Some(ms(201_000)));
-        let [_, revoked, outage] = terms.take()[..] else { panic!("not three terms") };
-        assert!((ms(6_000)..=ms(11_500)).contains(&revoked), "a renewal and a pause took {revoked:?}");
+        assert_eq!(
+            tokio::join!(lead(&locks, &terms), faults).0,
+            Some(ms(201_000))
+        );
+        let [_, revoked, outage] = terms.take()[..] else {
+            panic!("not three terms")
+        };
+        assert!(
+            (ms(6_000)..=ms(11_500)).contains(&revoked),
+            "a renewal and a pause took {revoked:?}"
+        );
         assert!((ms(120_001)..ms(120_500)).contains(&outage), "{outage:?}");
     });
 }
@@ -84,7 +104,15 @@ fn a_task_that_returns_after_a_loss_runs_again() {
                 terms
             }
         };
-        assert_eq!(locks.lock("k").on_lost(OnLost::Finish).lead(task).await.unwrap(), Some(2));
+        assert_eq!(
+            locks
+                .lock("k")
+                .on_lost(OnLost::Finish)
+                .lead(task)
+                .await
+                .unwrap(),
+            Some(2)
+        );
     });
 }
 
@@ -101,9 +129,19 @@ fn a_release_ends_the_wait_for_a_stop() {
 #[test]
 fn a_deadline_or_a_wrong_key_is_refused() {
     scenario(async |locks, _| {
-        for request in [locks.lock("k").wait(ms(1)), locks.lock("k").retry(1), locks.lock("")] {
+        for request in [
+            locks.lock("k").wait(ms(1)),
+            locks.lock("k").retry(1),
+            locks.lock(""),
+        ] {
             let error = request.lead(|_| hang()).await.unwrap_err();
-            assert!(matches!(error, LockError::InvalidOption { .. } | LockError::InvalidKey { .. }), "{error}");
+            assert!(
+                matches!(
+                    error,
+                    LockError::InvalidOption { .. } | LockError::InvalidKey { .. }
+                ),
+                "{error}"
+            );
         }
     });
 }

@@ -19,7 +19,10 @@ const LEAST_LEFT: Duration = ms(19_699);
 fn a_lease_counts_from_before_the_request() {
     scenario(async |locks, store| {
         store.delay(ms(900));
-        assert_eq!(loss(locks.lock("k").watchdog(false).run(hang())).await, (LostReason::Expired, LEASE));
+        assert_eq!(
+            loss(locks.lock("k").watchdog(false).run(hang())).await,
+            (LostReason::Expired, LEASE)
+        );
     });
 }
 
@@ -70,7 +73,8 @@ fn a_lease_may_last_for_only_two_thirds_of_its_ttl() {
 fn an_outage_of_two_thirds_of_the_ttl_can_repeat_the_work() {
     for (outage, expected) in [(ms(19_990), 1), (ms(20_010), 2)] {
         scenario(async |locks, store| {
-            let request = |locks: &LockManager| locks.lock("k").wait(ms(5_000)).idempotent(ms(600_000));
+            let request =
+                |locks: &LockManager| locks.lock("k").wait(ms(5_000)).idempotent(ms(600_000));
             let other = manager(&store).await;
             let first = request(&locks).run(async {
                 fail_before_a_renewal(&Lease::current().unwrap(), &store).await;
@@ -120,7 +124,12 @@ fn max_hold_stops_the_function_and_frees_the_lock() {
 #[test]
 fn max_hold_bounds_the_remaining_time() {
     scenario(async |locks, _| {
-        let guard = locks.lock("k").max_hold(ms(30_000)).acquire().await.unwrap();
+        let guard = locks
+            .lock("k")
+            .max_hold(ms(30_000))
+            .acquire()
+            .await
+            .unwrap();
         sleep(ms(29_500)).await;
         assert_eq!(guard.lease().remaining(), ms(500));
     });
@@ -157,7 +166,10 @@ fn a_grant_that_is_read_after_its_lease_is_refused() {
     scenario(async |locks, store| {
         store.delay(ms(10));
         let (outcome, ()) = tokio::join!(locks.lock("k").acquire(), async { here().freeze(LEASE) });
-        assert!(matches!(outcome, Err(LockError::Store { .. })), "{outcome:?}");
+        assert!(
+            matches!(outcome, Err(LockError::Store { .. })),
+            "{outcome:?}"
+        );
     });
 }
 
@@ -181,7 +193,11 @@ fn a_panicking_waker_does_not_end_the_watchdog() {
     }
     scenario(async |locks, _| {
         let mut call = Box::pin(locks.lock("theirs").watchdog(false).run(hang()));
-        assert!(call.as_mut().poll(&mut Context::from_waker(&Arc::new(Panics).into())).is_pending());
+        assert!(
+            call.as_mut()
+                .poll(&mut Context::from_waker(&Arc::new(Panics).into()))
+                .is_pending()
+        );
         locks.lock("ours").run(work(10 * LEASE)).await.unwrap();
     });
 }

@@ -30,14 +30,34 @@ fn only_the_probe_goes_to_a_store_that_is_down() {
         sleep(ms(500)).await;
         take_down(&locks, &store).await;
         drop(held);
-        let calls = [queued, start(locks.lock("waits").wait(ms(60_000))), start(locks.lock("retries").retry(20))];
-        let error = locks.lock("k").acquire().now_or_never().unwrap().unwrap_err();
-        assert!(error.is_transient() && error.to_string().ends_with("the store is down: no answer"), "{error}");
+        let calls = [
+            queued,
+            start(locks.lock("waits").wait(ms(60_000))),
+            start(locks.lock("retries").retry(20)),
+        ];
+        let error = locks
+            .lock("k")
+            .acquire()
+            .now_or_never()
+            .unwrap()
+            .unwrap_err();
+        assert!(
+            error.is_transient() && error.to_string().ends_with("the store is down: no answer"),
+            "{error}"
+        );
         sleep(ms(10_000)).await;
         let requests = store.take_requests();
-        assert!(requests.len() <= 10 && requests.iter().all(|(method, _)| *method == "ping"), "{requests:?}");
+        assert!(
+            requests.len() <= 10 && requests.iter().all(|(method, _)| *method == "ping"),
+            "{requests:?}"
+        );
         store.pause(false);
-        assert!(join_all(calls).await.into_iter().all(|outcome| outcome.unwrap().is_ok()));
+        assert!(
+            join_all(calls)
+                .await
+                .into_iter()
+                .all(|outcome| outcome.unwrap().is_ok())
+        );
     });
 }
 
@@ -66,14 +86,25 @@ fn a_renewal_that_a_ping_overtakes_is_repeated() {
 fn new_calls_pass_the_backlog() {
     with_slow_store(async |locks, store| {
         take_down(&locks, &store).await;
-        let backlog: Vec<_> = (0..200).map(|key| start(locks.lock(key.to_string()).wait(ms(60_000)))).collect();
+        let backlog: Vec<_> = (0..200)
+            .map(|key| start(locks.lock(key.to_string()).wait(ms(60_000))))
+            .collect();
         sleep(ms(10)).await;
         store.pause(false);
         sleep(ms(500)).await;
         let begin = age();
         start(locks.lock("new")).await.unwrap().unwrap();
-        assert!(age() < begin + ms(150) && !backlog[100].is_finished(), "{begin:?} to {:?}", age());
-        assert!(join_all(backlog).await.into_iter().all(|outcome| outcome.unwrap().is_ok()));
+        assert!(
+            age() < begin + ms(150) && !backlog[100].is_finished(),
+            "{begin:?} to {:?}",
+            age()
+        );
+        assert!(
+            join_all(backlog)
+                .await
+                .into_iter()
+                .all(|outcome| outcome.unwrap().is_ok())
+        );
     });
 }
 
@@ -82,7 +113,12 @@ fn a_dead_shard_stops_no_other() {
     with_slow_store(async |locks, store| {
         take_down(&locks, &store).await;
         start(locks.lock("b")).await.unwrap().unwrap();
-        locks.lock_all(["b", "k"]).acquire().now_or_never().unwrap().unwrap_err();
+        locks
+            .lock_all(["b", "k"])
+            .acquire()
+            .now_or_never()
+            .unwrap()
+            .unwrap_err();
     });
 }
 
@@ -102,12 +138,20 @@ fn a_late_request_blocks_neither_its_call_nor_the_next() {
     with_slow_store(async |locks, store| {
         store.pause(true);
         let waits = start(locks.lock("waits").ttl(ms(5_000)).wait(ms(10_000)));
-        start(locks.lock("fails").ttl(ms(5_000))).await.unwrap().unwrap_err();
+        start(locks.lock("fails").ttl(ms(5_000)))
+            .await
+            .unwrap()
+            .unwrap_err();
         sleep(ms(8_000)).await;
         store.pause(false);
         waits.await.unwrap().unwrap();
         sleep(ms(100)).await;
-        assert!(store.take_requests().iter().all(|(method, _)| *method != "wait"));
+        assert!(
+            store
+                .take_requests()
+                .iter()
+                .all(|(method, _)| *method != "wait")
+        );
         start(locks.lock("fails")).await.unwrap().unwrap();
     });
 }
@@ -115,18 +159,30 @@ fn a_late_request_blocks_neither_its_call_nor_the_next() {
 #[test]
 fn overload_costs_neither_throughput_nor_a_lock() {
     with_slow_store(async |locks, _| {
-        let (held, mut calls) = (locks.lock("held").ttl(ms(1_500)).acquire().await.unwrap(), Vec::new());
+        let (held, mut calls) = (
+            locks.lock("held").ttl(ms(1_500)).acquire().await.unwrap(),
+            Vec::new(),
+        );
         for key in 0..1_800 {
             calls.push(start(locks.lock(key.to_string())));
             sleep(ms(10)).await;
         }
         let ended: Vec<_> = calls.into_iter().filter(JoinHandle::is_finished).collect();
-        let (done, failed): (Vec<_>, Vec<_>) =
-            join_all(ended).await.into_iter().map(Result::unwrap).partition(Result::is_ok);
-        assert!(held.lease().is_held() && done.len() > 840, "{} of 900", done.len());
+        let (done, failed): (Vec<_>, Vec<_>) = join_all(ended)
+            .await
+            .into_iter()
+            .map(Result::unwrap)
+            .partition(Result::is_ok);
+        assert!(
+            held.lease().is_held() && done.len() > 840,
+            "{} of 900",
+            done.len()
+        );
         assert!(
             !failed.is_empty()
-                && failed.into_iter().all(|failed| failed.unwrap_err().to_string().contains("overloaded"))
+                && failed
+                    .into_iter()
+                    .all(|failed| failed.unwrap_err().to_string().contains("overloaded"))
         );
     });
 }
@@ -139,7 +195,12 @@ fn acquisitions_yield_to_queued_releases() {
         sleep(ms(1)).await;
         store.take_requests();
         let _guards = join_all((100..200).map(|key| lock(key).acquire())).await;
-        let releases = store.take_requests().iter().take(100).filter(|(method, _)| *method == "release").count();
+        let releases = store
+            .take_requests()
+            .iter()
+            .take(100)
+            .filter(|(method, _)| *method == "release")
+            .count();
         assert!(releases > 80, "{releases} of 100");
     });
 }
@@ -147,9 +208,14 @@ fn acquisitions_yield_to_queued_releases() {
 #[test]
 fn unpolled_calls_do_not_keep_their_slots() {
     with_slow_store(async |locks, store| {
-        let mut unpolled: Vec<_> =
-            (0..3 * MAX_IN_FLIGHT).map(|key| Box::pin(locks.lock(key.to_string()).acquire())).collect();
-        assert!(unpolled.iter_mut().all(|call| call.now_or_never().is_none()));
+        let mut unpolled: Vec<_> = (0..3 * MAX_IN_FLIGHT)
+            .map(|key| Box::pin(locks.lock(key.to_string()).acquire()))
+            .collect();
+        assert!(
+            unpolled
+                .iter_mut()
+                .all(|call| call.now_or_never().is_none())
+        );
         assert_eq!(store.take_requests().len(), MAX_IN_FLIGHT);
         start(locks.lock("k")).await.unwrap().unwrap();
     });
@@ -174,22 +240,37 @@ fn waiters_of_one_task_do_not_wake_each_other() {
     with_slow_store(async |locks, _| {
         let lock = |key: u32| locks.lock(key.to_string());
         let _held = join_all((0..20).map(|key| lock(key).acquire())).await;
-        let (mut waiters, mut polls) = (join_all((0..20).map(|key| lock(key).wait(ms(2_000)).acquire())), 0);
+        let (mut waiters, mut polls) = (
+            join_all((0..20).map(|key| lock(key).wait(ms(2_000)).acquire())),
+            0,
+        );
         let counted = std::future::poll_fn(|cx| {
             polls += 1;
             assert!(polls < 1_000);
             waiters.poll_unpin(cx)
         });
-        assert!(counted.await.into_iter().all(|outcome| outcome.unwrap_err().is_busy()));
+        assert!(
+            counted
+                .await
+                .into_iter()
+                .all(|outcome| outcome.unwrap_err().is_busy())
+        );
     });
 }
 
 #[test]
 fn a_late_save_goes_before_the_retry_in_another_process() {
     with_slow_store(async |locks, store| {
-        let other = LockManager::builder().store(store.clone()).build().await.unwrap();
+        let other = LockManager::builder()
+            .store(store.clone())
+            .build()
+            .await
+            .unwrap();
         let pay = |locks: &LockManager| locks.lock("k").wait(ms(60_000)).idempotent(ms(600_000));
-        pay(&locks).run(take_down(&locks, &store).map(Ok::<(), LockError>)).await.unwrap();
+        pay(&locks)
+            .run(take_down(&locks, &store).map(Ok::<(), LockError>))
+            .await
+            .unwrap();
         take_down(&other, &store).await;
         let retry = here().spawn(pay(&other).run(async { Err::<(), _>(LockError::NotInstalled) }));
         sleep(ms(35_000)).await;
@@ -200,20 +281,33 @@ fn a_late_save_goes_before_the_retry_in_another_process() {
 
 #[cfg(feature = "idempotent")]
 fn save_result(locks: &LockManager) -> impl Future<Output = Result<(), LockError>> {
-    locks.lock("k").ttl(ms(3_000)).idempotent(ms(3_600_000)).run(work(ms(10)))
+    locks
+        .lock("k")
+        .ttl(ms(3_000))
+        .idempotent(ms(3_600_000))
+        .run(work(ms(10)))
 }
 
 #[cfg(feature = "idempotent")]
 #[test]
 fn the_watchdog_renews_a_lease_until_its_result_is_saved() {
     with_slow_store(async |locks, store| {
-        // Each failed save is followed by a renewal of its own, with the short timeout of a call. Only the watchdog's arrive here.
-        store.lose_all(|method, lock| lock.save.is_some() || method == "renew" && lock.timeout <= ms(1_000));
+        // Each failed save is followed by a renewal of its own, with the short timeout of a call.
+        // Only the watchdog's arrive here.
+        store.lose_all(|method, lock| {
+            lock.save.is_some() || method == "renew" && lock.timeout <= ms(1_000)
+        });
         save_result(&locks).await.unwrap();
         let other = LockManager::builder().store(store).build().await.unwrap();
         for _ in 0..20 {
             sleep(ms(500)).await;
-            assert!(save_result(&other).await.is_err_and(|error| error.is_busy()), "free at {:?}", age());
+            assert!(
+                save_result(&other)
+                    .await
+                    .is_err_and(|error| error.is_busy()),
+                "free at {:?}",
+                age()
+            );
         }
     });
 }

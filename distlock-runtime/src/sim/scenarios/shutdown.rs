@@ -17,7 +17,10 @@ async fn shut_down(locks: &LockManager, deadline: Duration) -> Duration {
 #[test]
 fn it_ends_with_the_last_function() {
     scenario(async |locks, _| {
-        let (outcome, ended) = tokio::join!(locks.lock("k").run(work(ms(3_000))), shut_down(&locks, ms(10_000)));
+        let (outcome, ended) = tokio::join!(
+            locks.lock("k").run(work(ms(3_000))),
+            shut_down(&locks, ms(10_000))
+        );
         assert_eq!((outcome.is_ok(), ended), (true, ms(3_000)));
     });
 }
@@ -25,7 +28,10 @@ fn it_ends_with_the_last_function() {
 #[test]
 fn it_stops_functions_at_the_deadline() {
     scenario(async |locks, store| {
-        let ended = tokio::join!(loss(locks.lock("k").run(hang())), shut_down(&locks, ms(10_000)));
+        let ended = tokio::join!(
+            loss(locks.lock("k").run(hang())),
+            shut_down(&locks, ms(10_000))
+        );
         assert_eq!(ended, ((LostReason::Shutdown, ms(10_100)), ms(10_100)));
         assert!(!store.lose("k"), "the lock is left");
     });
@@ -35,9 +41,15 @@ fn it_stops_functions_at_the_deadline() {
 fn an_acquisition_in_flight_is_undone() {
     scenario(async |locks, store| {
         store.delay(ms(300));
-        let (call, guard, ended) =
-            tokio::join!(locks.lock("a").run(hang()), locks.lock("b").acquire(), shut_down(&locks, ms(0)));
-        assert!(matches!((call, guard), (Err(LockError::ShuttingDown), Err(LockError::ShuttingDown))));
+        let (call, guard, ended) = tokio::join!(
+            locks.lock("a").run(hang()),
+            locks.lock("b").acquire(),
+            shut_down(&locks, ms(0))
+        );
+        assert!(matches!(
+            (call, guard),
+            (Err(LockError::ShuttingDown), Err(LockError::ShuttingDown))
+        ));
         assert_eq!(ended, ms(600), "one request to acquire, and one to release");
         assert!(!store.lose("a") && !store.lose("b"), "a lock is left");
     });
@@ -63,9 +75,16 @@ fn holders_take_further_locks() {
     scenario(async |locks, _| {
         let function = locks.lock("function").run(job(&locks, "a"));
         let leader = locks.lock("leader").lead(|_| job(&locks, "b"));
-        let (function, leader, new, ended) =
-            tokio::join!(function, leader, job(&locks, "c"), shut_down(&locks, ms(10_000)));
-        assert!(matches!((&function, &leader), (Ok(()), Ok(Some(Ok(()))))), "{function:?} {leader:?}");
+        let (function, leader, new, ended) = tokio::join!(
+            function,
+            leader,
+            job(&locks, "c"),
+            shut_down(&locks, ms(10_000))
+        );
+        assert!(
+            matches!((&function, &leader), (Ok(()), Ok(Some(Ok(()))))),
+            "{function:?} {leader:?}"
+        );
         assert!(matches!(new, Err(LockError::ShuttingDown)), "{new:?}");
         assert_eq!(ended, ms(2_000));
     });
@@ -82,13 +101,23 @@ fn a_task_takes_further_locks_while_it_has_an_earlier_guard() {
             let later = locks.lock(format!("{key}:later")).acquire().await.unwrap();
             assert!(matches!(locks.ping().await, Err(LockError::ShuttingDown)));
             let spawned = here().spawn(locks.lock("spawned").acquire()).await.unwrap();
-            assert!(matches!(spawned, Err(LockError::ShuttingDown)), "{spawned:?}");
+            assert!(
+                matches!(spawned, Err(LockError::ShuttingDown)),
+                "{spawned:?}"
+            );
             drop(second);
-            assert!(matches!(locks.lock("last").acquire().await, Err(LockError::ShuttingDown)));
+            assert!(matches!(
+                locks.lock("last").acquire().await,
+                Err(LockError::ShuttingDown)
+            ));
             drop(later);
         };
         let spawned = here().spawn(task(locks.clone(), "task"));
-        let (spawned, (), ended) = tokio::join!(spawned, task(locks.clone(), "main"), shut_down(&locks, ms(10_000)));
+        let (spawned, (), ended) = tokio::join!(
+            spawned,
+            task(locks.clone(), "main"),
+            shut_down(&locks, ms(10_000))
+        );
         assert_eq!((spawned.is_ok(), ended), (true, ms(1_000)));
     });
 }
@@ -96,7 +125,11 @@ fn a_task_takes_further_locks_while_it_has_an_earlier_guard() {
 /// Calls that wait for the lock `busy` in each way.
 fn patient(locks: &LockManager) -> [LockRequest; 3] {
     let wait = ms(60_000);
-    [locks.lock("busy").wait(wait), locks.lock("busy").retry(u32::MAX), locks.lock_all(["a", "busy"]).wait(wait)]
+    [
+        locks.lock("busy").wait(wait),
+        locks.lock("busy").retry(u32::MAX),
+        locks.lock_all(["a", "busy"]).wait(wait),
+    ]
 }
 
 #[test]
@@ -106,9 +139,17 @@ fn nested_calls_go_on_waiting() {
             let other = manager(&store).await;
             let busy = here().spawn(other.lock("busy").run(work(ms(3_000))));
             sleep(ms(1)).await;
-            let nested = patient(&locks).into_iter().nth(way).unwrap().run(work(ms(0)));
-            let (outcome, ended) = tokio::join!(locks.lock("k").run(nested), shut_down(&locks, ms(20_000)));
-            assert!(outcome.is_ok() && busy.is_finished() && ended < ms(20_000), "{way}: {outcome:?} at {ended:?}");
+            let nested = patient(&locks)
+                .into_iter()
+                .nth(way)
+                .unwrap()
+                .run(work(ms(0)));
+            let (outcome, ended) =
+                tokio::join!(locks.lock("k").run(nested), shut_down(&locks, ms(20_000)));
+            assert!(
+                outcome.is_ok() && busy.is_finished() && ended < ms(20_000),
+                "{way}: {outcome:?} at {ended:?}"
+            );
         });
     }
 }
@@ -118,7 +159,10 @@ fn the_deadline_ends_the_wait_of_a_holder_that_is_not_stopped() {
     scenario(async |locks, store| {
         let _busy = manager(&store).await.lock("busy").acquire().await.unwrap();
         let refused = async |request: LockRequest| {
-            assert!(matches!(request.run(hang()).await, Err(LockError::ShuttingDown)));
+            assert!(matches!(
+                request.run(hang()).await,
+                Err(LockError::ShuttingDown)
+            ));
             assert_eq!(age(), ms(10_100));
         };
         let function = locks.lock("function").on_lost(OnLost::Finish).run(async {
@@ -130,7 +174,9 @@ fn the_deadline_ends_the_wait_of_a_holder_that_is_not_stopped() {
             join_all(patient(&locks).map(refused)).await;
             refused(locks.lock("free")).await;
         };
-        tokio::join!(function, guard, shut_down(&locks, ms(10_000))).0.unwrap();
+        tokio::join!(function, guard, shut_down(&locks, ms(10_000)))
+            .0
+            .unwrap();
     });
 }
 

@@ -1,4 +1,5 @@
-//! A store with a capacity, which can be paused. Keys that begin with `b` are on a second shard, which is never paused.
+//! A store with a capacity, which can be paused. Keys that begin with `b` are on a second shard,
+//! which is never paused.
 
 use std::sync::{Arc, Mutex};
 
@@ -11,7 +12,8 @@ use crate::sim::here;
 use crate::sim::link::{look, now, owned};
 use crate::store::OwnedLock;
 use crate::store::{
-    Acquired, Answer, Boxed, Lock, OnWaitEvent, Released, Renewed, Shard, Store, StoreError, Unsupported, WaitEvent,
+    Acquired, Answer, Boxed, Lock, OnWaitEvent, Released, Renewed, Shard, Store, StoreError,
+    Unsupported, WaitEvent,
 };
 
 pub(super) const MAX_IN_FLIGHT: usize = 8;
@@ -39,7 +41,15 @@ type Filter = fn(&str, &Lock<'_>) -> bool;
 pub(super) fn with_slow_store(script: impl AsyncFn(LockManager, SlowStore)) {
     scenario(async |_, _| {
         let store = SlowStore::default();
-        script(LockManager::builder().store(store.clone()).build().await.unwrap(), store).await;
+        script(
+            LockManager::builder()
+                .store(store.clone())
+                .build()
+                .await
+                .unwrap(),
+            store,
+        )
+        .await;
     });
 }
 
@@ -72,20 +82,41 @@ impl SlowStore {
         locks: &[Lock<'_>],
         run: fn(&MemoryStore, &[Lock<'_>]) -> T,
     ) -> Result<T, StoreError> {
-        self.requests.lock().unwrap().push((method, locks[0].token.to_owned()));
+        self.requests
+            .lock()
+            .unwrap()
+            .push((method, locks[0].token.to_owned()));
         let (store, sent, is_spared) = (self.clone(), owned(locks), locks[0].key.starts_with('b'));
-        let is_lost = self.lost.lock().unwrap().take_if(|lost| *lost == method).is_some()
-            || self.loses.lock().unwrap().is_some_and(|loses| loses(method, &locks[0]));
+        let is_lost = self
+            .lost
+            .lock()
+            .unwrap()
+            .take_if(|lost| *lost == method)
+            .is_some()
+            || self
+                .loses
+                .lock()
+                .unwrap()
+                .is_some_and(|loses| loses(method, &locks[0]));
         let request = here().spawn(async move {
             if is_lost {
                 pending::<()>().await;
             }
-            store.is_paused.subscribe().wait_for(|is_paused| !is_paused || is_spared).await.map(drop).unwrap();
+            store
+                .is_paused
+                .subscribe()
+                .wait_for(|is_paused| !is_paused || is_spared)
+                .await
+                .map(drop)
+                .unwrap();
             let _busy = store.processor.lock().await;
             if method != "ping" {
                 sleep(SERVICE_TIME).await;
             }
-            run(&store.memory, &sent.iter().map(OwnedLock::get).collect::<Vec<_>>())
+            run(
+                &store.memory,
+                &sent.iter().map(OwnedLock::get).collect::<Vec<_>>(),
+            )
         });
         let latency = *self.latency.lock().unwrap();
         let answer = async {
@@ -93,7 +124,9 @@ impl SlowStore {
             sleep(latency).await;
             answer
         };
-        timeout(locks[0].timeout, answer).await.map_err(|_| StoreError::unanswered("no answer"))
+        timeout(locks[0].timeout, answer)
+            .await
+            .map_err(|_| StoreError::unanswered("no answer"))
     }
 }
 
@@ -125,14 +158,24 @@ impl Store for SlowStore {
     }
 
     fn acquire<'a>(&'a self, locks: &'a [Lock<'a>]) -> Boxed<'a, Result<Acquired, StoreError>> {
-        Box::pin(async move { self.send("acquire", locks, |memory, locks| now(memory.acquire(locks))).await? })
+        Box::pin(async move {
+            self.send("acquire", locks, |memory, locks| now(memory.acquire(locks)))
+                .await?
+        })
     }
 
-    fn wait<'a>(&'a self, lock: Lock<'a>, report: OnWaitEvent<'a>) -> Option<Boxed<'a, Result<Acquired, StoreError>>> {
+    fn wait<'a>(
+        &'a self,
+        lock: Lock<'a>,
+        report: OnWaitEvent<'a>,
+    ) -> Option<Boxed<'a, Result<Acquired, StoreError>>> {
         Some(Box::pin(async move {
             loop {
                 report(WaitEvent::Asking);
-                match self.send("wait", &[lock], |memory, locks| look(memory, locks[0])).await {
+                match self
+                    .send("wait", &[lock], |memory, locks| look(memory, locks[0]))
+                    .await
+                {
                     Ok(Acquired::Refused(refusal)) => report(WaitEvent::Refused(&refusal)),
                     Ok(acquired) => return Ok(acquired),
                     Err(error) => report(WaitEvent::Failed(&error)),
@@ -143,16 +186,25 @@ impl Store for SlowStore {
     }
 
     fn result<'a>(&'a self, lock: Lock<'a>) -> Boxed<'a, Result<Option<String>, StoreError>> {
-        Box::pin(async move { self.send("result", &[lock], |memory, locks| now(memory.result(locks[0]))).await? })
+        Box::pin(async move {
+            self.send("result", &[lock], |memory, locks| {
+                now(memory.result(locks[0]))
+            })
+            .await?
+        })
     }
 
     fn renew<'a>(&'a self, locks: &'a [Lock<'a>], answer: Answer<'a, Renewed>) -> Boxed<'a, ()> {
-        let request = self.send("renew", locks, |memory, locks| collect(|answer| now(memory.renew(locks, answer))));
+        let request = self.send("renew", locks, |memory, locks| {
+            collect(|answer| now(memory.renew(locks, answer)))
+        });
         Box::pin(async move { deliver(request.await, answer) })
     }
 
     fn release<'a>(&'a self, locks: &'a [Lock<'a>], answer: Answer<'a, Released>) -> Boxed<'a, ()> {
-        let request = self.send("release", locks, |memory, locks| collect(|answer| now(memory.release(locks, answer))));
+        let request = self.send("release", locks, |memory, locks| {
+            collect(|answer| now(memory.release(locks, answer)))
+        });
         Box::pin(async move { deliver(request.await, answer) })
     }
 }

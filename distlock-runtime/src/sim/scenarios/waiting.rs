@@ -12,9 +12,18 @@ fn an_outage_ends_all_local_waits_on_time_with_its_error() {
         scenario(async |locks, store| {
             fault(&store, u32::MAX);
             let fails = async |wait| {
-                (matches!(locks.lock("k").wait(wait).acquire().await, Err(LockError::Store { .. })), age())
+                (
+                    matches!(
+                        locks.lock("k").wait(wait).acquire().await,
+                        Err(LockError::Store { .. })
+                    ),
+                    age(),
+                )
             };
-            assert_eq!(tokio::join!(fails(ms(3_300)), fails(ms(2_300))), ((true, ms(3_300)), (true, ms(2_300))));
+            assert_eq!(
+                tokio::join!(fails(ms(3_300)), fails(ms(2_300))),
+                ((true, ms(3_300)), (true, ms(2_300)))
+            );
         });
     }
 }
@@ -25,18 +34,40 @@ fn a_request_that_the_deadline_cuts_short_is_no_outage() {
     scenario(async |locks, store| {
         let _held = manager(&store).await.lock("k").acquire().await.unwrap();
         store.delay(ms(20));
-        let outcomes = join_all((0..20).map(|index| locks.lock("k").wait(ms(2_000 + 10 * index)).acquire())).await;
-        assert!(outcomes.iter().all(|outcome| matches!(outcome, Err(LockError::Busy { .. }))), "{outcomes:?}");
+        let outcomes =
+            join_all((0..20).map(|index| locks.lock("k").wait(ms(2_000 + 10 * index)).acquire()))
+                .await;
+        assert!(
+            outcomes
+                .iter()
+                .all(|outcome| matches!(outcome, Err(LockError::Busy { .. }))),
+            "{outcomes:?}"
+        );
     });
 }
 
 #[test]
 fn the_guard_of_a_lost_lock_blocks_nobody() {
     scenario(async |locks, store| {
-        let _kept = locks.lock("k").ttl(ms(300)).watchdog(false).wait(ms(1_000)).acquire().await.unwrap();
+        let _kept = locks
+            .lock("k")
+            .ttl(ms(300))
+            .watchdog(false)
+            .wait(ms(1_000))
+            .acquire()
+            .await
+            .unwrap();
         sleep(ms(1_500)).await;
         let theirs = manager(&store).await.lock("k").acquire().await.unwrap();
-        assert!(locks.lock("k").wait(ms(200)).acquire().await.unwrap_err().is_busy());
+        assert!(
+            locks
+                .lock("k")
+                .wait(ms(200))
+                .acquire()
+                .await
+                .unwrap_err()
+                .is_busy()
+        );
         theirs.release().await.unwrap();
         drop(locks.lock("k").wait(ms(2_000)).acquire().await.unwrap());
     });

@@ -17,18 +17,32 @@ impl<S: Service> CoordinatedStore<S> {
     pub(super) async fn acquire_all(&self, locks: &[Lock<'_>]) -> Reply<Acquired> {
         let acquired = self.acquire_or_undo(locks).await;
         // A reservation needs no release: the background removes it when it expires.
-        let needs_release =
-            |record: Record| record.doubt.is_some() || !record.node.is_some_and(|node| node.entry.reserves());
-        let is_unsettled = || locks.iter().filter_map(|lock| self.registry.get(lock)).any(needs_release);
+        let needs_release = |record: Record| {
+            record.doubt.is_some() || !record.node.is_some_and(|node| node.entry.reserves())
+        };
+        let is_unsettled = || {
+            locks
+                .iter()
+                .filter_map(|lock| self.registry.get(lock))
+                .any(needs_release)
+        };
         match acquired {
-            Ok(Acquired::Refused(refusal)) => Ok(Acquired::Refused(Refusal { unsettled: is_unsettled(), ..refusal })),
+            Ok(Acquired::Refused(refusal)) => Ok(Acquired::Refused(Refusal {
+                unsettled: is_unsettled(),
+                ..refusal
+            })),
             Err(error) if is_unsettled() => Err(error.after_unanswered()),
             acquired => acquired,
         }
     }
 
     async fn acquire_or_undo(&self, locks: &[Lock<'_>]) -> Reply<Acquired> {
-        let outcomes = join_all(locks.iter().map(async |lock| self.attempt(lock, &stay(lock)).await)).await;
+        let outcomes = join_all(
+            locks
+                .iter()
+                .map(async |lock| self.attempt(lock, &stay(lock)).await),
+        )
+        .await;
         let (mut granted, mut contended, mut others) = (Vec::new(), false, Vec::new());
         for (index, (lock, outcome)) in locks.iter().zip(outcomes).enumerate() {
             match outcome.map(|(acquired, _)| acquired) {
@@ -36,7 +50,9 @@ impl<S: Service> CoordinatedStore<S> {
                     granted.push(lock);
                     contended |= grant.contended;
                 }
-                Ok(Acquired::Refused(refusal)) => others.push(Ok(Acquired::Refused(Refusal { index, ..refusal }))),
+                Ok(Acquired::Refused(refusal)) => {
+                    others.push(Ok(Acquired::Refused(Refusal { index, ..refusal })))
+                }
                 Ok(done) => others.insert(0, Ok(done)),
                 Err(error) => others.push(Err(error.at(index))),
             }
@@ -44,14 +60,25 @@ impl<S: Service> CoordinatedStore<S> {
         let answer = match others.into_iter().next() {
             Some(answer) => answer,
             None => match self.granted(locks.first(), contended).await {
-                // A node that stayed would hide the error, and keep others out while the call retries.
+                // A node that stayed would hide the error, and keep others out while the call
+                // retries.
                 Err(error) if !error.is_transient() => Err(error),
                 answer => return answer,
             },
         };
         // After a result, nobody releases what is left.
-        let undone = if matches!(answer, Ok(Acquired::Done(_))) { locks.iter().collect() } else { granted };
-        let undo = async |lock: &Lock<'_>| Box::pin(self.release_one(&Lock { save: None, ..*lock })).await;
+        let undone = if matches!(answer, Ok(Acquired::Done(_))) {
+            locks.iter().collect()
+        } else {
+            granted
+        };
+        let undo = async |lock: &Lock<'_>| {
+            Box::pin(self.release_one(&Lock {
+                save: None,
+                ..*lock
+            }))
+            .await
+        };
         let undone = join_all(undone.into_iter().map(undo)).await;
         match (answer, undone.into_iter().find_map(Result::err)) {
             (Ok(Acquired::Done(_)), Some(error)) => Err(error),
@@ -59,9 +86,17 @@ impl<S: Service> CoordinatedStore<S> {
         }
     }
 
-    /// The counter of the fencing tokens is the same for all keys, so one key's token serves them all.
-    pub(super) async fn granted(&self, lock: Option<&Lock<'_>>, contended: bool) -> Reply<Acquired> {
-        let mut grant = Grant { fencing_token: None, contended };
+    /// The counter of the fencing tokens is the same for all keys, so one key's token serves them
+    /// all.
+    pub(super) async fn granted(
+        &self,
+        lock: Option<&Lock<'_>>,
+        contended: bool,
+    ) -> Reply<Acquired> {
+        let mut grant = Grant {
+            fencing_token: None,
+            contended,
+        };
         if let Some(lock) = lock.filter(|lock| lock.fenced) {
             let gone = || StoreError::transient("the lock ended before it had a fencing token");
             grant.fencing_token = Some(Box::pin(self.mint(lock)).await?.ok_or_else(gone)?);
@@ -71,6 +106,11 @@ impl<S: Service> CoordinatedStore<S> {
 }
 
 fn stay(lock: &Lock<'_>) -> OnRefusal {
-    let ttl = lock.next_try.filter(|pause| !pause.is_zero()).map(|pause| pause.min(LONGEST_RESERVATION) + DELAY);
-    ttl.map_or(OnRefusal::Never, |ttl| OnRefusal::Reserving(Entry::waiting(lock, ttl, ttl)))
+    let ttl = lock
+        .next_try
+        .filter(|pause| !pause.is_zero())
+        .map(|pause| pause.min(LONGEST_RESERVATION) + DELAY);
+    ttl.map_or(OnRefusal::Never, |ttl| {
+        OnRefusal::Reserving(Entry::waiting(lock, ttl, ttl))
+    })
 }

@@ -15,13 +15,14 @@ pub(super) const ROUNDS: usize = 12;
 /// What a caller leaves in the queue if it is refused.
 pub(super) enum OnRefusal {
     Never,
-    /// A reservation, if callers of another mode share the lock. It is never renewed, and outlasts a call that is dropped.
+    /// A reservation, if callers of another mode share the lock. It is never renewed, and outlasts
+    /// a call that is dropped.
     Reserving(Entry),
     Waiting(Entry),
 }
 
-/// The answer, still without a fencing token. A refusal comes with the time after which a node ahead may have expired. No watch tells
-/// of that.
+/// The answer, still without a fencing token. A refusal comes with the time after which a node
+/// ahead may have expired. No watch tells of that.
 type Outcome = (Acquired, Duration);
 
 enum Step {
@@ -35,9 +36,13 @@ impl<S: Service> CoordinatedStore<S> {
     ///
     /// The registry knows what a dropped attempt may have left.
     pub(super) async fn attempt(&self, lock: &Lock<'_>, stay: &OnRefusal) -> Reply<Outcome> {
-        let lock = &Lock { save: None, ..*lock };
+        let lock = &Lock {
+            save: None,
+            ..*lock
+        };
         let (attempt, known) = self.registry.begin(lock);
-        let is_new = known.node.is_none() && known.doubt.is_none() && !matches!(stay, OnRefusal::Waiting(_));
+        let is_new =
+            known.node.is_none() && known.doubt.is_none() && !matches!(stay, OnRefusal::Waiting(_));
         let outcome = self.decide(lock, stay, is_new).await;
         self.registry.end(attempt);
         outcome
@@ -46,7 +51,10 @@ impl<S: Service> CoordinatedStore<S> {
     async fn decide(&self, lock: &Lock<'_>, stay: &OnRefusal, is_new: bool) -> Reply<Outcome> {
         let holding = Entry::holding(lock);
         let view = if is_new {
-            match self.create(lock, self.service.create_first(lock, &holding)).await? {
+            match self
+                .create(lock, self.service.create_first(lock, &holding))
+                .await?
+            {
                 First::Created(node) => return Ok(self.grant(lock, node, false)),
                 First::Found(view) => view,
             }
@@ -55,48 +63,97 @@ impl<S: Service> CoordinatedStore<S> {
         };
         let mut step = Step::Again(view, false);
         for _ in 0..ROUNDS {
-            let Step::Again(view, is_fresh) = step else { break };
+            let Step::Again(view, is_fresh) = step else {
+                break;
+            };
             step = Box::pin(self.step(lock, stay, view, is_fresh)).await?;
         }
-        if let Step::End(outcome) = step { Ok(outcome) } else { Err(races()) }
+        if let Step::End(outcome) = step {
+            Ok(outcome)
+        } else {
+            Err(races())
+        }
     }
 
-    async fn step(&self, lock: &Lock<'_>, stay: &OnRefusal, mut view: View, is_fresh: bool) -> Reply<Step> {
+    async fn step(
+        &self,
+        lock: &Lock<'_>,
+        stay: &OnRefusal,
+        mut view: View,
+        is_fresh: bool,
+    ) -> Reply<Step> {
         let is_ours = |node: &&Node| node.entry.is_of(lock);
-        let own = view.nodes.iter().enumerate().find(|(_, node)| is_ours(node) && !self.service.is_orphaned(node));
+        let own = view
+            .nodes
+            .iter()
+            .enumerate()
+            .find(|(_, node)| is_ours(node) && !self.service.is_orphaned(node));
         let own = own.or_else(|| self.usable_reservation(lock, &view.nodes));
-        let (position, own) = (own.map_or(view.nodes.len(), |(position, _)| position), own.map(|(_, node)| node));
+        let (position, own) = (
+            own.map_or(view.nodes.len(), |(position, _)| position),
+            own.map(|(_, node)| node),
+        );
         self.registry.change(lock, |record| record.found(own));
         if let Some(result) = view.result.take() {
-            return self.leave(lock, own, (Acquired::Done(result), Duration::ZERO)).await;
+            return self
+                .leave(lock, own, (Acquired::Done(result), Duration::ZERO))
+                .await;
         }
         let ahead = view.nodes.get(..position).unwrap_or_default();
         let remaining = self.observations.remaining(lock.key, ahead, Time::now());
-        let entries: Vec<_> = ahead.iter().map(|node| &node.entry).zip(remaining).collect();
+        let entries: Vec<_> = ahead
+            .iter()
+            .map(|node| &node.entry)
+            .zip(remaining)
+            .collect();
         let Some(refusal) = rules::refusal(&entries, lock.mode) else {
-            // A late request may have created another node with this token, whose ttl has begun earlier.
-            return self.take(lock, own, &view, is_fresh && view.nodes.iter().filter(is_ours).count() == 1).await;
+            // A late request may have created another node with this token, whose ttl has begun
+            // earlier.
+            return self
+                .take(
+                    lock,
+                    own,
+                    &view,
+                    is_fresh && view.nodes.iter().filter(is_ours).count() == 1,
+                )
+                .await;
         };
-        let obstacles: Vec<_> =
-            entries.iter().copied().filter(|(entry, _)| !rules::may_pass(entry, lock.mode)).collect();
+        let obstacles: Vec<_> = entries
+            .iter()
+            .copied()
+            .filter(|(entry, _)| !rules::may_pass(entry, lock.mode))
+            .collect();
         let passes = rules::refusal(&obstacles, lock.mode).is_none();
         let evicted = ahead.iter().zip(&entries).filter(|(node, (entry, left))| {
             left.is_zero() || is_ours(node) || passes && rules::may_pass(entry, lock.mode)
         });
-        if !try_join_all(evicted.map(|(node, _)| self.service.remove(lock, node))).await?.is_empty() {
+        if !try_join_all(evicted.map(|(node, _)| self.service.remove(lock, node)))
+            .await?
+            .is_empty()
+        {
             return self.read_again(lock).await;
         }
         // Looking three times per ttl finds a holder's last renewal soon enough.
-        let recheck =
-            |(entry, left): &(&Entry, Duration)| if entry.ttl.is_zero() { *left } else { (entry.ttl / 3).min(*left) };
-        let refused = (Acquired::Refused(refusal), entries.iter().map(recheck).min().unwrap_or_default());
+        let recheck = |(entry, left): &(&Entry, Duration)| {
+            if entry.ttl.is_zero() {
+                *left
+            } else {
+                (entry.ttl / 3).min(*left)
+            }
+        };
+        let refused = (
+            Acquired::Refused(refusal),
+            entries.iter().map(recheck).min().unwrap_or_default(),
+        );
         match stay {
             OnRefusal::Waiting(entry) => self.stay(lock, own, entry, &view, refused).await,
             OnRefusal::Reserving(entry) if rules::is_shared_by_others(&entries, lock.mode) => {
                 let may_reserve = self.observations.may_reserve(lock.key, &view.nodes);
                 match own {
                     None if may_reserve => self.append(lock, entry, &view).await,
-                    Some(node) if self.age(lock).is_some_and(|age| age < node.entry.ttl) => Ok(Step::End(refused)),
+                    Some(node) if self.age(lock).is_some_and(|age| age < node.entry.ttl) => {
+                        Ok(Step::End(refused))
+                    }
                     _ => self.leave(lock, own, refused).await,
                 }
             }
@@ -104,9 +161,14 @@ impl<S: Service> CoordinatedStore<S> {
         }
     }
 
-    /// Finds a reservation that another caller of this store has made for the same mode, and whose turn has come. The caller takes that
-    /// node over, and so passes the waiters that the reservation keeps out.
-    fn usable_reservation<'a>(&self, lock: &Lock<'_>, nodes: &'a [Node]) -> Option<(usize, &'a Node)> {
+    /// Finds a reservation that another caller of this store has made for the same mode, and whose
+    /// turn has come. The caller takes that node over, and so passes the waiters that the
+    /// reservation keeps out.
+    fn usable_reservation<'a>(
+        &self,
+        lock: &Lock<'_>,
+        nodes: &'a [Node],
+    ) -> Option<(usize, &'a Node)> {
         nodes.iter().enumerate().find(|(position, node)| {
             let modes = nodes.iter().take(*position).map(|node| node.entry.mode);
             node.entry.reserves()
@@ -123,13 +185,27 @@ impl<S: Service> CoordinatedStore<S> {
         self.registry.get(lock).map(|record| record.written.age())
     }
 
-    /// Takes a lock that the view admits the caller to. A write proves that its node is still there, and starts the ttl.
-    async fn take(&self, lock: &Lock<'_>, own: Option<&Node>, view: &View, is_fresh: bool) -> Reply<Step> {
-        let contended = view.nodes.iter().any(|node| !node.entry.is_of(lock) && node.entry.state != State::Holds);
+    /// Takes a lock that the view admits the caller to. A write proves that its node is still
+    /// there, and starts the ttl.
+    async fn take(
+        &self,
+        lock: &Lock<'_>,
+        own: Option<&Node>,
+        view: &View,
+        is_fresh: bool,
+    ) -> Reply<Step> {
+        let contended = view
+            .nodes
+            .iter()
+            .any(|node| !node.entry.is_of(lock) && node.entry.state != State::Holds);
         let node = match own {
             None => return self.append(lock, &Entry::holding(lock), view).await,
             Some(node) if is_fresh => Some(node.clone()),
-            Some(node) => self.service.update(lock, node, &node.entry.renewed(lock)).await?,
+            Some(node) => {
+                self.service
+                    .update(lock, node, &node.entry.renewed(lock))
+                    .await?
+            }
         };
         match node {
             Some(node) => Ok(Step::End(self.grant(lock, node, contended))),
@@ -138,10 +214,21 @@ impl<S: Service> CoordinatedStore<S> {
     }
 
     /// Gives a refused caller a position, or keeps it.
-    async fn stay(&self, lock: &Lock<'_>, own: Option<&Node>, entry: &Entry, view: &View, end: Outcome) -> Reply<Step> {
-        let Some(node) = own else { return self.append(lock, entry, view).await };
+    async fn stay(
+        &self,
+        lock: &Lock<'_>,
+        own: Option<&Node>,
+        entry: &Entry,
+        view: &View,
+        end: Outcome,
+    ) -> Reply<Step> {
+        let Some(node) = own else {
+            return self.append(lock, entry, view).await;
+        };
         if node.entry != *entry || self.age(lock).is_none_or(|age| age > node.entry.ttl / 4) {
-            let Some(node) = self.service.update(lock, node, entry).await? else { return self.read_again(lock).await };
+            let Some(node) = self.service.update(lock, node, entry).await? else {
+                return self.read_again(lock).await;
+            };
             self.registry.change(lock, |record| record.wrote(node));
         }
         Ok(Step::End(end))
@@ -158,20 +245,32 @@ impl<S: Service> CoordinatedStore<S> {
     }
 
     async fn append(&self, lock: &Lock<'_>, entry: &Entry, seen: &View) -> Reply<Step> {
-        let (is_created, view) = self.create(lock, self.service.append(lock, entry, seen)).await?;
+        let (is_created, view) = self
+            .create(lock, self.service.append(lock, entry, seen))
+            .await?;
         if let Some(node) = view.nodes.iter().find(|node| node.entry.is_of(lock)) {
-            self.registry.change(lock, |record| record.wrote(node.clone()));
+            self.registry
+                .change(lock, |record| record.wrote(node.clone()));
         }
         Ok(Step::Again(view, is_created && !entry.waits()))
     }
 
     async fn read_again(&self, lock: &Lock<'_>) -> Reply<Step> {
-        self.service.read(lock).await.map(|view| Step::Again(view, false))
+        self.service
+            .read(lock)
+            .await
+            .map(|view| Step::Again(view, false))
     }
 
     /// Sends a request that creates a node. The caller is in doubt until the answer comes.
-    async fn create<T>(&self, lock: &Lock<'_>, request: impl Future<Output = Reply<T>>) -> Reply<T> {
-        let doubt = self.registry.creating(lock, |used| self.service.charge(lock.key, used))?;
+    async fn create<T>(
+        &self,
+        lock: &Lock<'_>,
+        request: impl Future<Output = Reply<T>>,
+    ) -> Reply<T> {
+        let doubt = self
+            .registry
+            .creating(lock, |used| self.service.charge(lock.key, used))?;
         let answer = request.await;
         if !answer.as_ref().is_err_and(StoreError::is_unanswered) {
             self.registry.change(lock, |record| record.doubt = doubt);
@@ -184,10 +283,18 @@ impl<S: Service> CoordinatedStore<S> {
             record.wrote(node);
             record.is_granted = true;
         });
-        (Acquired::Granted(Grant { fencing_token: None, contended }), Duration::ZERO)
+        (
+            Acquired::Granted(Grant {
+                fencing_token: None,
+                contended,
+            }),
+            Duration::ZERO,
+        )
     }
 }
 
 pub(super) fn races() -> StoreError {
-    StoreError::transient(format!("other callers changed the lock {ROUNDS} times during one request"))
+    StoreError::transient(format!(
+        "other callers changed the lock {ROUNDS} times during one request"
+    ))
 }

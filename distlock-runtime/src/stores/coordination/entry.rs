@@ -17,13 +17,15 @@ pub(crate) struct Entry {
     pub(crate) state: State,
     /// How long the node lasts unless it is written again.
     pub(crate) ttl: Duration,
-    /// When the lock was acquired and when the node was written, for people: in milliseconds since 1970, or 0.
+    /// When the lock was acquired and when the node was written, for people: in milliseconds since
+    /// 1970, or 0.
     pub(crate) since: u64,
     pub(crate) written: u64,
     pub(crate) is_revoked: bool,
 }
 
-/// Follows the token of a revoked holder. So no version of distlock renews the node, and all take it for a holder.
+/// Follows the token of a revoked holder. So no version of distlock renews the node, and all take
+/// it for a holder.
 const REVOKED: &str = ".revoked";
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -41,17 +43,40 @@ impl Entry {
     pub(crate) fn holding(lock: &Lock<'_>) -> Entry {
         let (token, owner, now) = (lock.token.to_owned(), lock.owner.to_owned(), unix_millis());
         let Lock { mode, ttl, .. } = *lock;
-        Entry { token, owner, mode, state: State::Holds, ttl, since: now, written: now, is_revoked: false }
+        Entry {
+            token,
+            owner,
+            mode,
+            state: State::Holds,
+            ttl,
+            since: now,
+            written: now,
+            is_revoked: false,
+        }
     }
 
     /// What the caller of this entry writes to take the lock, or to keep it.
     pub(super) fn renewed(&self, lock: &Lock<'_>) -> Entry {
         let holding = Entry::holding(lock);
-        if self.waits() { holding } else { Entry { since: self.since, is_revoked: self.is_revoked, ..holding } }
+        if self.waits() {
+            holding
+        } else {
+            Entry {
+                since: self.since,
+                is_revoked: self.is_revoked,
+                ..holding
+            }
+        }
     }
 
     pub(super) fn waiting(lock: &Lock<'_>, ttl: Duration, patience: Duration) -> Entry {
-        Entry { state: State::Waits { patience }, ttl, since: 0, written: 0, ..Entry::holding(lock) }
+        Entry {
+            state: State::Waits { patience },
+            ttl,
+            since: 0,
+            written: 0,
+            ..Entry::holding(lock)
+        }
     }
 
     pub(crate) fn foreign(owner: &str) -> Entry {
@@ -84,8 +109,17 @@ impl Entry {
             LockMode::Read => json!("read"),
             LockMode::Permits(permits) => json!(permits),
         };
-        let waits = if let State::Waits { patience } = self.state { Some(millis(patience)) } else { None };
-        let Entry { owner, since, written, .. } = self;
+        let waits = if let State::Waits { patience } = self.state {
+            Some(millis(patience))
+        } else {
+            None
+        };
+        let Entry {
+            owner,
+            since,
+            written,
+            ..
+        } = self;
         let json = json!({
             "distlock": 1, "token": self.stored_token(), "owner": owner, "mode": mode, "ttl": millis(self.ttl), "waits": waits,
             "since": since, "written": written,
@@ -94,7 +128,11 @@ impl Entry {
     }
 
     pub(crate) fn stored_token(&self) -> String {
-        [self.token.as_str(), if self.is_revoked { REVOKED } else { "" }].concat()
+        [
+            self.token.as_str(),
+            if self.is_revoked { REVOKED } else { "" },
+        ]
+        .concat()
     }
 
     /// Returns `None` for what another client, or a later format, has written.
@@ -109,9 +147,22 @@ impl Entry {
         };
         let state = time("waits").map_or(State::Holds, |patience| State::Waits { patience });
         let (token, owner) = (text("token")?, OneLine(text("owner")?).to_string());
-        let (is_revoked, token) = (token.ends_with(REVOKED), token.trim_end_matches(REVOKED).to_owned());
-        let [since, written] = ["since", "written"].map(|name| json.get(name).and_then(Value::as_u64).unwrap_or(0));
-        let entry = Entry { token, owner, mode, state, ttl: time("ttl")?, since, written, is_revoked };
+        let (is_revoked, token) = (
+            token.ends_with(REVOKED),
+            token.trim_end_matches(REVOKED).to_owned(),
+        );
+        let [since, written] =
+            ["since", "written"].map(|name| json.get(name).and_then(Value::as_u64).unwrap_or(0));
+        let entry = Entry {
+            token,
+            owner,
+            mode,
+            state,
+            ttl: time("ttl")?,
+            since,
+            written,
+            is_revoked,
+        };
         (json.get("distlock")? == 1).then_some(entry)
     }
 }
@@ -127,29 +178,58 @@ mod tests {
 
     #[test]
     fn format_1_is_stable() {
-        let lock = Lock { owner: "a \"b\"", ..Lock::new("k", "t", Duration::from_millis(1_500)) };
-        let waiting = Entry::waiting(&Lock { mode: LockMode::Permits(3), ..lock }, lock.ttl, Duration::from_secs(1));
+        let lock = Lock {
+            owner: "a \"b\"",
+            ..Lock::new("k", "t", Duration::from_millis(1_500))
+        };
+        let waiting = Entry::waiting(
+            &Lock {
+                mode: LockMode::Permits(3),
+                ..lock
+            },
+            lock.ttl,
+            Duration::from_secs(1),
+        );
         for (entry, text) in [
             (Entry::holding(&lock), r#""mode":"exclusive","waits":null"#),
-            (Entry::holding(&Lock { mode: LockMode::Read, ..lock }), r#""mode":"read","added":1"#),
+            (
+                Entry::holding(&Lock {
+                    mode: LockMode::Read,
+                    ..lock
+                }),
+                r#""mode":"read","added":1"#,
+            ),
             (waiting, r#""mode":3,"waits":1000"#),
         ] {
-            let text = format!(r#"{{"distlock":1,"token":"t","owner":"a \"b\"","ttl":1500,{text}}}"#);
-            assert_eq!(Entry::decode(text.as_bytes()), Some(Entry { since: 0, written: 0, ..entry.clone() }));
+            let text =
+                format!(r#"{{"distlock":1,"token":"t","owner":"a \"b\"","ttl":1500,{text}}}"#);
+            assert_eq!(
+                Entry::decode(text.as_bytes()),
+                Some(Entry {
+                    since: 0,
+                    written: 0,
+                    ..entry.clone()
+                })
+            );
             assert_eq!(Entry::decode(entry.encode().as_bytes()), Some(entry));
         }
     }
 
     #[test]
     fn a_revoked_node_has_another_token() {
-        let entry = Entry { is_revoked: true, ..Entry::holding(&Lock::new("k", "t", Duration::ZERO)) };
+        let entry = Entry {
+            is_revoked: true,
+            ..Entry::holding(&Lock::new("k", "t", Duration::ZERO))
+        };
         assert!(entry.encode().contains(r#""token":"t.revoked""#));
         assert_eq!(Entry::decode(entry.encode().as_bytes()), Some(entry));
     }
 
     #[test]
     fn other_data_is_foreign() {
-        let later = Entry::holding(&Lock::new("k", "t", Duration::ZERO)).encode().replace(":1,", ":2,");
+        let later = Entry::holding(&Lock::new("k", "t", Duration::ZERO))
+            .encode()
+            .replace(":1,", ":2,");
         for data in ["", "10.0.0.1", "{}", "[1]", &later] {
             assert_eq!(Entry::decode(data.as_bytes()), None, "{data}");
         }

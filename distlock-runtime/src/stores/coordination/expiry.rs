@@ -1,7 +1,7 @@
 //! How long the nodes of other callers have left, by this process's monotonic clock.
 //!
-//! A write happens after its caller's lease has begun, and before anybody sees it. So whoever has seen one revision for its ttl knows that
-//! the lease is over, whatever the wall clocks say.
+//! A write happens after its caller's lease has begun, and before anybody sees it. So whoever has
+//! seen one revision for its ttl knows that the lease is over, whatever the wall clocks say.
 
 use std::collections::HashMap;
 use std::time::Duration;
@@ -43,15 +43,25 @@ impl Observations {
     /// Notes the front of a key's queue, and returns the time that each of its nodes has left.
     pub(super) fn remaining(&self, key: &str, nodes: &[Node], now: Time) -> Vec<Duration> {
         let mut by_key = self.by_key.lock();
-        let known = by_key.remove(key).map(|observed| observed.nodes).unwrap_or_default();
-        let Some(longest) = nodes.iter().map(|node| node.entry.ttl).max() else { return Vec::new() };
+        let known = by_key
+            .remove(key)
+            .map(|observed| observed.nodes)
+            .unwrap_or_default();
+        let Some(longest) = nodes.iter().map(|node| node.entry.ttl).max() else {
+            return Vec::new();
+        };
         let admitted = rules::admitted(nodes.iter().map(|node| node.entry.mode));
-        let mut observed =
-            Observed { nodes: HashMap::new(), until: now.saturating_add(longest).saturating_add(MEMORY) };
+        let mut observed = Observed {
+            nodes: HashMap::new(),
+            until: now.saturating_add(longest).saturating_add(MEMORY),
+        };
         let mut remaining = Vec::with_capacity(nodes.len());
         for (position, node) in nodes.iter().enumerate() {
             let id = (node.name.clone(), node.created, node.version.clone());
-            let mut observation = known.get(&id).copied().unwrap_or(Observation { first: now, turn: None });
+            let mut observation = known.get(&id).copied().unwrap_or(Observation {
+                first: now,
+                turn: None,
+            });
             observation.turn = observation.turn.or((position < admitted).then_some(now));
             remaining.push(observation.remaining(node, now));
             observed.nodes.insert(id, observation);
@@ -62,8 +72,9 @@ impl Observations {
         remaining
     }
 
-    /// Notes the reservation among a key's nodes, and returns whether a new one may be made. After the last sight of one comes a cooldown
-    /// of its length, in which the callers that were kept out get in.
+    /// Notes the reservation among a key's nodes, and returns whether a new one may be made. After
+    /// the last sight of one comes a cooldown of its length, in which the callers that were kept
+    /// out get in.
     pub(super) fn may_reserve(&self, key: &str, nodes: &[Node]) -> bool {
         let mut cooldowns = self.cooldowns.lock();
         if let Some(node) = nodes.iter().find(|node| node.entry.reserves()) {
@@ -73,14 +84,19 @@ impl Observations {
     }
 
     pub(super) fn forget_old(&self, now: Time) {
-        self.by_key.lock().retain(|_, observed| now < observed.until);
+        self.by_key
+            .lock()
+            .retain(|_, observed| now < observed.until);
         self.cooldowns.lock().retain(|_, until| now < *until);
     }
 }
 
 impl Observation {
     fn remaining(self, node: &Node, now: Time) -> Duration {
-        let unchanged = node.entry.ttl.saturating_sub(now.saturating_since(self.first).max(node.age));
+        let unchanged = node
+            .entry
+            .ttl
+            .saturating_sub(now.saturating_since(self.first).max(node.age));
         match (node.entry.state, self.turn) {
             (State::Foreign, _) => UNKNOWN,
             (State::Waits { patience }, Some(turn)) => {
@@ -101,11 +117,19 @@ mod tests {
 
     fn remaining(seen: &Observations, nodes: &[&Node], at: u32) -> Vec<u64> {
         let nodes: Vec<_> = nodes.iter().copied().cloned().collect();
-        seen.remaining("k", &nodes, Time::default().saturating_add(SECOND * at)).iter().map(Duration::as_secs).collect()
+        seen.remaining("k", &nodes, Time::default().saturating_add(SECOND * at))
+            .iter()
+            .map(Duration::as_secs)
+            .collect()
     }
 
     fn holder(revision: i64) -> Node {
-        Node::new("a".to_owned(), Entry::holding(&Lock::new("k", "t", SECOND * 30)), 1, revision)
+        Node::new(
+            "a".to_owned(),
+            Entry::holding(&Lock::new("k", "t", SECOND * 30)),
+            1,
+            revision,
+        )
     }
 
     #[test]
@@ -114,13 +138,28 @@ mod tests {
         for (revision, at, expected) in [(1, 100, 30), (1, 129, 1), (2, 130, 30), (2, 160, 0)] {
             assert_eq!(remaining(&seen, &[&holder(revision)], at), [expected]);
         }
-        assert_eq!(remaining(&seen, &[&Node { age: SECOND * 28, ..holder(3) }], 161), [2]);
+        assert_eq!(
+            remaining(
+                &seen,
+                &[&Node {
+                    age: SECOND * 28,
+                    ..holder(3)
+                }],
+                161
+            ),
+            [2]
+        );
     }
 
     #[test]
     fn patience_counts_from_the_waiters_turn() {
         let (seen, lock) = (Observations::default(), Lock::new("k", "u", SECOND));
-        let waiter = Node::new("b".to_owned(), Entry::waiting(&lock, SECOND * 20, SECOND * 2), 2, 2);
+        let waiter = Node::new(
+            "b".to_owned(),
+            Entry::waiting(&lock, SECOND * 20, SECOND * 2),
+            2,
+            2,
+        );
         assert_eq!(remaining(&seen, &[&holder(1), &waiter], 0), [30, 20]);
         for (at, expected) in [(10, 2), (11, 1), (12, 0)] {
             assert_eq!(remaining(&seen, &[&waiter], at), [expected]);
@@ -129,7 +168,16 @@ mod tests {
 
     #[test]
     fn a_foreign_node_never_expires() {
-        let (seen, node) = (Observations::default(), Node::new("a".to_owned(), Entry::foreign("other"), 1, 1));
-        assert_eq!([remaining(&seen, &[&node], 0), remaining(&seen, &[&node], 9_000)], [[10], [10]]);
+        let (seen, node) = (
+            Observations::default(),
+            Node::new("a".to_owned(), Entry::foreign("other"), 1, 1),
+        );
+        assert_eq!(
+            [
+                remaining(&seen, &[&node], 0),
+                remaining(&seen, &[&node], 9_000)
+            ],
+            [[10], [10]]
+        );
     }
 }

@@ -1,10 +1,13 @@
-//! Fencing tokens: a stored base, plus `STEP` times the revision of a write that proves that the lock is held.
+//! Fencing tokens: a stored base, plus `STEP` times the revision of a write that proves that the
+//! lock is held.
 //!
-//! Revisions and the base only rise, and a holder reads the base while it holds the lock. So tokens rise without any clock. The base is
-//! raised to keep tokens above the time in microseconds, which those of Redis and PostgreSQL are. That carries them over a move from
-//! another store, and over a restored backup.
+//! Revisions and the base only rise, and a holder reads the base while it holds the lock. So tokens
+//! rise without any clock. The base is raised to keep tokens above the time in microseconds, which
+//! those of Redis and PostgreSQL are. That carries them over a move from another store, and over a
+//! restored backup.
 //!
-//! On Kubernetes, a revision may be too large for that, or no number. From then on, each token comes from a counter beside the base.
+//! On Kubernetes, a revision may be too large for that, or no number. From then on, each token
+//! comes from a counter beside the base.
 
 use tokio::time::timeout;
 
@@ -38,10 +41,16 @@ pub(crate) struct Stored {
 
 impl Stored {
     pub(crate) fn parse(value: &[u8], last: Option<&str>, version: String) -> Reply<Stored> {
-        let damaged =
-            || StoreError::permanent("the stored base of the fencing tokens is no number; restore or delete it");
+        let damaged = || {
+            StoreError::permanent(
+                "the stored base of the fencing tokens is no number; restore or delete it",
+            )
+        };
         let number = |text: &str| text.trim().parse().map_err(|_| damaged());
-        let base = Base { value: number(&String::from_utf8_lossy(value))?, last: last.map(number).transpose()? };
+        let base = Base {
+            value: number(&String::from_utf8_lossy(value))?,
+            last: last.map(number).transpose()?,
+        };
         Ok(Stored { base, version })
     }
 }
@@ -49,25 +58,46 @@ impl Stored {
 impl<S: Service> CoordinatedStore<S> {
     /// Returns `None` if the lock isn't held.
     pub(super) async fn mint(&self, lock: &Lock<'_>) -> Reply<Option<FencingToken>> {
-        let lock = &Lock { save: None, ..*lock };
-        let Some(revision) = self.registry.get(lock).and_then(|record| Some(record.granted()?.revision)) else {
+        let lock = &Lock {
+            save: None,
+            ..*lock
+        };
+        let Some(revision) = self
+            .registry
+            .get(lock)
+            .and_then(|record| Some(record.granted()?.revision))
+        else {
             return Ok(None);
         };
         let base = self.next_base(revision, lock).await?;
-        let Some(node) = self.rewrite(lock, true).await? else { return Ok(None) };
-        let token = base.last.map(i128::from).or_else(|| Some(sum(base.value, node.revision?)));
-        token.and_then(|token| FencingToken::new(token.try_into().ok()?)).map(Some).ok_or_else(used_up)
+        let Some(node) = self.rewrite(lock, true).await? else {
+            return Ok(None);
+        };
+        let token = base
+            .last
+            .map(i128::from)
+            .or_else(|| Some(sum(base.value, node.revision?)));
+        token
+            .and_then(|token| FencingToken::new(token.try_into().ok()?))
+            .map(Some)
+            .ok_or_else(used_up)
     }
 
     async fn next_base(&self, revision: Option<i64>, lock: &Lock<'_>) -> Reply<Base> {
         let mut turn = None;
-        // The clock is read once. On a slow store, callers would otherwise outbid each other in every round.
+        // The clock is read once. On a slow store, callers would otherwise outbid each other in
+        // every round.
         let now = unix_micros().into();
         for _ in 0..ROUNDS {
             let stored = self.service.base(lock.timeout).await?;
             let old = stored.as_ref().map(|stored| stored.base);
             let new = next(old, revision, now, S::HAS_COUNTER).ok_or_else(used_up)?;
-            if old == Some(new) || self.service.set_base(stored.as_ref(), new, lock.timeout).await? {
+            if old == Some(new)
+                || self
+                    .service
+                    .set_base(stored.as_ref(), new, lock.timeout)
+                    .await?
+            {
                 return Ok(new);
             }
             if new.last.is_some() && turn.is_none() {
@@ -79,11 +109,17 @@ impl<S: Service> CoordinatedStore<S> {
     }
 }
 
-/// The base for the next token. `now` is in microseconds. Returns `None` if no higher token can be made.
+/// The base for the next token. `now` is in microseconds. Returns `None` if no higher token can be
+/// made.
 fn next(old: Option<Base>, revision: Option<i64>, now: i128, has_counter: bool) -> Option<Base> {
     let Base { value, last } = old.unwrap_or_default();
     let by_revision = revision.map(|revision| sum(value, revision));
-    let counted = |after: i128| Some(Base { value, last: Some((after + STEP).max(now).try_into().ok()?) });
+    let counted = |after: i128| {
+        Some(Base {
+            value,
+            last: Some((after + STEP).max(now).try_into().ok()?),
+        })
+    };
     if let Some(last) = last {
         return counted(last.into());
     }
@@ -92,9 +128,10 @@ fn next(old: Option<Base>, revision: Option<i64>, now: i128, has_counter: bool) 
         _ => (i128::from(value) + now + LEAD - token, now + LEAD),
     });
     match raised {
-        Some((value, _)) if !has_counter || revision < Some(LARGE_REVISION) => {
-            Some(Base { value: value.try_into().ok()?, last: None })
-        }
+        Some((value, _)) if !has_counter || revision < Some(LARGE_REVISION) => Some(Base {
+            value: value.try_into().ok()?,
+            last: None,
+        }),
         Some((_, token)) if token <= LAST_TOKEN => counted(token),
         // No token was made from such a revision, and earlier ones were about the time.
         _ => counted((now + LEAD).max(value.into())),
@@ -106,7 +143,9 @@ fn sum(base: i64, revision: i64) -> i128 {
 }
 
 fn used_up() -> StoreError {
-    StoreError::permanent("the store's fencing tokens have passed 2^53, or its revision is too large to make one")
+    StoreError::permanent(
+        "the store's fencing tokens have passed 2^53, or its revision is too large to make one",
+    )
 }
 
 #[cfg(test)]
@@ -127,13 +166,32 @@ mod tests {
             (None, Some(NANOSECONDS), false, None),
             (None, Some(NANOSECONDS), true, base(0, Some(first))),
             (None, None, true, base(0, Some(first))),
-            (base(NOW, None), Some(NANOSECONDS), true, base(NOW, Some(first))),
-            (base(NOW, None), Some(1 << 48), true, base(NOW, Some(NOW + (1 << 52) + 16))),
-            (base(0, Some(first)), Some(1), true, base(0, Some(first + 16))),
+            (
+                base(NOW, None),
+                Some(NANOSECONDS),
+                true,
+                base(NOW, Some(first)),
+            ),
+            (
+                base(NOW, None),
+                Some(1 << 48),
+                true,
+                base(NOW, Some(NOW + (1 << 52) + 16)),
+            ),
+            (
+                base(0, Some(first)),
+                Some(1),
+                true,
+                base(0, Some(first + 16)),
+            ),
             (base(0, Some(7)), None, true, base(0, Some(NOW))),
             (base(0, Some(i64::MAX)), None, true, None),
         ] {
-            assert_eq!(next(old, revision, NOW.into(), has_counter), expected, "{old:?} at {revision:?}");
+            assert_eq!(
+                next(old, revision, NOW.into(), has_counter),
+                expected,
+                "{old:?} at {revision:?}"
+            );
         }
     }
 }

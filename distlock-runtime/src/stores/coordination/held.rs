@@ -20,36 +20,66 @@ impl<S: Service> CoordinatedStore<S> {
             if lock.save.is_none() && renewed.as_ref().is_some_and(|node| node.entry.is_revoked) {
                 return Err(StoreError::revoked());
             }
-            renewed.is_some() || self.is_saved(lock).await? || is_late && Box::pin(self.save_late(lock)).await?
+            renewed.is_some()
+                || self.is_saved(lock).await?
+                || is_late && Box::pin(self.save_late(lock)).await?
         };
-        Ok(if is_extended { Renewed::Extended } else { Renewed::Lost })
+        Ok(if is_extended {
+            Renewed::Extended
+        } else {
+            Renewed::Lost
+        })
     }
 
-    /// Writes a holder's node again. Returns `None` if it is gone: another node with the same token is no substitute. A revoked
-    /// node stays revoked, and is left alone unless the caller `must_write`.
+    /// Writes a holder's node again. Returns `None` if it is gone: another node with the same token
+    /// is no substitute. A revoked node stays revoked, and is left alone unless the caller
+    /// `must_write`.
     pub(super) async fn rewrite(&self, lock: &Lock<'_>, must_write: bool) -> Reply<Option<Node>> {
-        let Some(granted) = self.registry.get(lock).and_then(|record| record.granted().cloned()) else {
+        let Some(granted) = self
+            .registry
+            .get(lock)
+            .and_then(|record| record.granted().cloned())
+        else {
             return Ok(None);
         };
         let renewed = self.rewrite_node(lock, granted.clone(), must_write).await?;
-        self.registry.change(lock, |record| record.renewed(&granted, renewed.clone()));
+        self.registry
+            .change(lock, |record| record.renewed(&granted, renewed.clone()));
         Ok(renewed)
     }
 
-    async fn rewrite_node(&self, lock: &Lock<'_>, node: Node, must_write: bool) -> Reply<Option<Node>> {
+    async fn rewrite_node(
+        &self,
+        lock: &Lock<'_>,
+        node: Node,
+        must_write: bool,
+    ) -> Reply<Option<Node>> {
         let mut known = Some(node);
         for _ in 0..ROUNDS {
-            let Some(node) = known.filter(|node| !self.service.is_orphaned(node)) else { return Ok(None) };
+            let Some(node) = known.filter(|node| !self.service.is_orphaned(node)) else {
+                return Ok(None);
+            };
             if node.entry.is_revoked && !must_write {
                 return Ok(Some(node));
             }
-            // The write may arrive long before its answer. Meanwhile the node must not be cleaned up as expired.
-            self.registry.change(lock, |record| record.needed = record.needed.max(Time::after(lock.ttl)));
-            if let Some(node) = self.service.update(lock, &node, &node.entry.renewed(lock)).await? {
+            // The write may arrive long before its answer. Meanwhile the node must not be cleaned
+            // up as expired.
+            self.registry.change(lock, |record| {
+                record.needed = record.needed.max(Time::after(lock.ttl))
+            });
+            if let Some(node) = self
+                .service
+                .update(lock, &node, &node.entry.renewed(lock))
+                .await?
+            {
                 return Ok(Some(node));
             }
             // An earlier write may have had no answer.
-            known = self.nodes_of(lock).await?.into_iter().find(|found| found.is_same(&node));
+            known = self
+                .nodes_of(lock)
+                .await?
+                .into_iter()
+                .find(|found| found.is_same(&node));
         }
         Err(races())
     }
@@ -59,18 +89,25 @@ impl<S: Service> CoordinatedStore<S> {
         let record = self.registry.get(lock).unwrap_or_default();
         let held = match &record.node {
             None if record.doubt.is_none() => false,
-            Some(node) if record.doubt.is_none() && self.remove_own(lock, node, &record).await? => {
+            Some(node)
+                if record.doubt.is_none() && self.remove_own(lock, node, &record).await? =>
+            {
                 self.holds_by(node, &record)
             }
             _ => Box::pin(self.remove_all(lock, &record)).await?,
         };
-        let settled = record.doubt.is_none_or(|since| self.service.is_settled(since));
+        let settled = record
+            .doubt
+            .is_none_or(|since| self.service.is_settled(since));
         self.registry.remove_if(lock, |record| {
             record.has_no_node();
             record.needed = record.needed.min(Time::after(lock.ttl));
             settled
         });
-        Ok(Released { held: held || self.is_saved(lock).await?, settled })
+        Ok(Released {
+            held: held || self.is_saved(lock).await?,
+            settled,
+        })
     }
 
     /// Removes every node with the caller's token. Returns whether it held the lock by one of them.
@@ -96,46 +133,92 @@ impl<S: Service> CoordinatedStore<S> {
     }
 
     fn holds_by(&self, node: &Node, record: &Record) -> bool {
-        record.granted().is_some_and(|granted| granted.is_same(node)) && !self.service.is_orphaned(node)
+        record
+            .granted()
+            .is_some_and(|granted| granted.is_same(node))
+            && !self.service.is_orphaned(node)
     }
 
     pub(super) async fn nodes_of(&self, lock: &Lock<'_>) -> Reply<Vec<Node>> {
-        let view = self.service.read(&Lock { idempotent: false, is_of_holder: true, ..*lock }).await?;
-        Ok(view.nodes.into_iter().filter(|node| node.entry.is_of(lock)).collect())
+        let view = self
+            .service
+            .read(&Lock {
+                idempotent: false,
+                is_of_holder: true,
+                ..*lock
+            })
+            .await?;
+        Ok(view
+            .nodes
+            .into_iter()
+            .filter(|node| node.entry.is_of(lock))
+            .collect())
     }
 
     /// Whether the lock has a result, and an earlier request has saved it.
     async fn is_saved(&self, lock: &Lock<'_>) -> Reply<bool> {
-        let Some(save) = lock.save else { return Ok(false) };
+        let Some(save) = lock.save else {
+            return Ok(false);
+        };
         Ok(self.saved_result(lock).await?.as_deref() == Some(save.result))
     }
 
     pub(super) async fn saved_result(&self, lock: &Lock<'_>) -> Reply<Option<String>> {
-        self.service.read(&Lock { idempotent: true, ..*lock }).await.map(|view| view.result)
+        self.service
+            .read(&Lock {
+                idempotent: true,
+                ..*lock
+            })
+            .await
+            .map(|view| view.result)
     }
 
-    /// Saves a result whose lock has ended, by taking and releasing the lock once more. Waiters give way, or they would repeat the work.
+    /// Saves a result whose lock has ended, by taking and releasing the lock once more. Waiters
+    /// give way, or they would repeat the work.
     async fn save_late(&self, lock: &Lock<'_>) -> Reply<bool> {
-        let plain = &Lock { mode: LockMode::Exclusive, idempotent: true, save: None, ..*lock };
+        let plain = &Lock {
+            mode: LockMode::Exclusive,
+            idempotent: true,
+            save: None,
+            ..*lock
+        };
         let view = self.service.read(plain).await?;
-        if view.result.is_some() || !view.nodes.iter().all(|node| node.entry.waits() || node.entry.is_of(lock)) {
+        if view.result.is_some()
+            || !view
+                .nodes
+                .iter()
+                .all(|node| node.entry.waits() || node.entry.is_of(lock))
+        {
             return Ok(false);
         }
-        try_join_all(view.nodes.iter().map(|node| self.service.remove(plain, node))).await?;
+        try_join_all(
+            view.nodes
+                .iter()
+                .map(|node| self.service.remove(plain, node)),
+        )
+        .await?;
         self.lock_and_save(lock).await
     }
 
     /// Saves a result if its key is free and has none.
     async fn lock_and_save(&self, lock: &Lock<'_>) -> Reply<bool> {
-        let plain = &Lock { mode: LockMode::Exclusive, idempotent: true, ..*lock };
-        let is_ours = matches!(self.attempt(plain, &OnRefusal::Never).await?.0, Acquired::Granted(_));
+        let plain = &Lock {
+            mode: LockMode::Exclusive,
+            idempotent: true,
+            ..*lock
+        };
+        let is_ours = matches!(
+            self.attempt(plain, &OnRefusal::Never).await?.0,
+            Acquired::Granted(_)
+        );
         Ok(is_ours && self.release_one(lock).await?.held)
     }
 
     /// A node stays while its result is unsaved, because it keeps others from repeating the work.
     fn keep_for_result(&self, lock: &Lock<'_>) {
         if let Some(save) = lock.save.filter(|_| !is_mark(lock.key)) {
-            self.registry.change(lock, |record| record.needed = Time::after(save.keep));
+            self.registry
+                .change(lock, |record| record.needed = Time::after(save.keep));
         }
     }
 }

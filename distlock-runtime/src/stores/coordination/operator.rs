@@ -22,10 +22,14 @@ impl<S: Service> CoordinatedStore<S> {
             Some(view) => view,
             None => self.service.read(lock).await?,
         };
-        let mut status = LockStatus { result: self.service.saved(lock).await?, ..LockStatus::new(lock.key) };
+        let mut status = LockStatus {
+            result: self.service.saved(lock).await?,
+            ..LockStatus::new(lock.key)
+        };
         for (node, holds) in holding(&view) {
             let Node { entry, age, .. } = node;
-            // Kubernetes keeps the Lease of a crashed holder until somebody asks for it, and tells its age.
+            // Kubernetes keeps the Lease of a crashed holder until somebody asks for it, and tells
+            // its age.
             if holds && (entry.token.is_empty() || *age < entry.ttl) {
                 status.holders.push(holder(entry));
             } else if !holds && !entry.reserves() {
@@ -37,7 +41,14 @@ impl<S: Service> CoordinatedStore<S> {
 
     pub(super) fn pages<'a>(&'a self, prefix: &'a str, timeout: Duration) -> Pages<'a> {
         let status = move |Listed { key, view }| async move {
-            self.status_of(&Lock { timeout, ..Lock::new(&key, "", Duration::ZERO) }, view).await
+            self.status_of(
+                &Lock {
+                    timeout,
+                    ..Lock::new(&key, "", Duration::ZERO)
+                },
+                view,
+            )
+            .await
         };
         paged(
             (Vec::new(), Some(String::new())),
@@ -47,34 +58,59 @@ impl<S: Service> CoordinatedStore<S> {
                     keys.retain(|listed| listed.key.starts_with(prefix));
                 }
                 let page = keys.split_off(keys.len().saturating_sub(PAGE));
-                let locks = stream::iter(page).map(status).buffer_unordered(CONCURRENCY).try_collect().await?;
-                Ok((locks, (!keys.is_empty() || cursor.is_some()).then_some((keys, cursor))))
+                let locks = stream::iter(page)
+                    .map(status)
+                    .buffer_unordered(CONCURRENCY)
+                    .try_collect()
+                    .await?;
+                Ok((
+                    locks,
+                    (!keys.is_empty() || cursor.is_some()).then_some((keys, cursor)),
+                ))
             },
         )
     }
 
     pub(super) async fn revoke_holders(&self, lock: &Lock<'_>) -> Reply<Vec<Holder>> {
         let view = self.service.read(lock).await?;
-        let nodes: Vec<_> = holding(&view).filter(|(_, holds)| *holds).map(|(node, _)| node.clone()).collect();
+        let nodes: Vec<_> = holding(&view)
+            .filter(|(_, holds)| *holds)
+            .map(|(node, _)| node.clone())
+            .collect();
         let mut holders = Vec::new();
         for chunk in nodes.chunks(CONCURRENCY) {
-            holders.extend(try_join_all(chunk.iter().map(|node| self.revoke_node(lock, node.clone()))).await?);
+            holders.extend(
+                try_join_all(
+                    chunk
+                        .iter()
+                        .map(|node| self.revoke_node(lock, node.clone())),
+                )
+                .await?,
+            );
         }
         Ok(holders.into_iter().flatten().collect())
     }
 
-    /// The write starts the node's ttl again, which only delays the next holder. Returns `None` if the node is gone.
+    /// The write starts the node's ttl again, which only delays the next holder. Returns `None` if
+    /// the node is gone.
     async fn revoke_node(&self, lock: &Lock<'_>, mut node: Node) -> Reply<Option<Holder>> {
         for _ in 0..ROUNDS {
             if node.entry.is_revoked || node.entry.token.is_empty() {
                 return Ok(Some(holder(&node.entry)));
             }
-            let entry = Entry { is_revoked: true, written: unix_millis(), ..node.entry.clone() };
+            let entry = Entry {
+                is_revoked: true,
+                written: unix_millis(),
+                ..node.entry.clone()
+            };
             if self.service.overwrite(lock, &node, &entry).await? {
                 return Ok(Some(holder(&entry)));
             }
             let nodes = self.service.read(lock).await?.nodes;
-            let Some(changed) = nodes.into_iter().find(|found| found.is_same(&node) && !found.entry.waits()) else {
+            let Some(changed) = nodes
+                .into_iter()
+                .find(|found| found.is_same(&node) && !found.entry.waits())
+            else {
                 return Ok(None);
             };
             node = changed;
@@ -86,7 +122,10 @@ impl<S: Service> CoordinatedStore<S> {
 /// Each node, with whether it holds the lock.
 fn holding(view: &View) -> impl Iterator<Item = (&Node, bool)> {
     let admitted = rules::admitted(view.nodes.iter().map(|node| node.entry.mode));
-    view.nodes.iter().enumerate().map(move |(position, node)| (node, position < admitted && !node.entry.waits()))
+    view.nodes
+        .iter()
+        .enumerate()
+        .map(move |(position, node)| (node, position < admitted && !node.entry.waits()))
 }
 
 fn holder(entry: &Entry) -> Holder {

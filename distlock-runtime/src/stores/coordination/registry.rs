@@ -32,7 +32,8 @@ pub(super) struct Record {
     pub(super) needed: Time,
     pub(super) timeout: Duration,
     ttl: Duration,
-    /// The attempts that haven't ended. One that is stalled may still create a node, so its record stays.
+    /// The attempts that haven't ended. One that is stalled may still create a node, so its record
+    /// stays.
     attempts: usize,
     charge: Option<usize>,
 }
@@ -45,13 +46,18 @@ pub(super) struct Attempt<'a> {
 
 impl Drop for Attempt<'_> {
     fn drop(&mut self) {
-        self.registry.change(self.lock, |record| record.attempts -= 1);
+        self.registry
+            .change(self.lock, |record| record.attempts -= 1);
     }
 }
 
 impl Record {
     pub(super) fn is_expired(&self, now: Time) -> bool {
-        let ttl = self.node.as_ref().map(|node| node.entry.ttl).unwrap_or_default();
+        let ttl = self
+            .node
+            .as_ref()
+            .map(|node| node.entry.ttl)
+            .unwrap_or_default();
         now >= self.needed.max(self.written.saturating_add(ttl))
     }
 
@@ -65,7 +71,11 @@ impl Record {
 
     /// Notes the node that a read has found. Another one than before wasn't granted.
     pub(super) fn found(&mut self, node: Option<&Node>) {
-        self.is_granted &= self.node.as_ref().zip(node).is_some_and(|(known, found)| known.is_same(found));
+        self.is_granted &= self
+            .node
+            .as_ref()
+            .zip(node)
+            .is_some_and(|(known, found)| known.is_same(found));
         self.node = node.cloned();
     }
 
@@ -78,7 +88,8 @@ impl Record {
         }
     }
 
-    /// Notes that the nodes of an expired record are gone. A record that has to stay is looked at again after its ttl.
+    /// Notes that the nodes of an expired record are gone. A record that has to stay is looked at
+    /// again after its ttl.
     pub(super) fn cleaned(&mut self, now: Time) {
         self.needed = now.saturating_add(self.ttl);
     }
@@ -93,7 +104,8 @@ impl Registry {
         self.0.lock().records.get(&id(lock)).cloned()
     }
 
-    /// Keeps a caller's node from being cleaned up for a ttl, which outlasts any lease that begins now. Returns the record so far.
+    /// Keeps a caller's node from being cleaned up for a ttl, which outlasts any lease that begins
+    /// now. Returns the record so far.
     pub(super) fn begin<'a>(&'a self, lock: &'a Lock<'a>) -> (Attempt<'a>, Record) {
         let mut state = self.0.lock();
         let record = state.records.entry(id(lock)).or_default();
@@ -101,7 +113,13 @@ impl Registry {
         record.timeout = lock.timeout;
         record.ttl = lock.ttl;
         record.attempts += 1;
-        (Attempt { registry: self, lock }, record.clone())
+        (
+            Attempt {
+                registry: self,
+                lock,
+            },
+            record.clone(),
+        )
     }
 
     /// Ends what [`begin`](Self::begin) has begun. The record goes if nothing can be in the store.
@@ -116,8 +134,13 @@ impl Registry {
         });
     }
 
-    /// Notes that a node is about to be created. `charge` gets the used part of the budget. Returns the doubt so far.
-    pub(super) fn creating(&self, lock: &Lock<'_>, charge: impl FnOnce(usize) -> Reply<usize>) -> Reply<Option<Time>> {
+    /// Notes that a node is about to be created. `charge` gets the used part of the budget. Returns
+    /// the doubt so far.
+    pub(super) fn creating(
+        &self,
+        lock: &Lock<'_>,
+        charge: impl FnOnce(usize) -> Reply<usize>,
+    ) -> Reply<Option<Time>> {
         let (mut state, now) = (self.0.lock(), Time::now());
         let State { records, used } = &mut *state;
         let record = records.entry(id(lock)).or_default();
@@ -137,22 +160,40 @@ impl Registry {
 
     pub(super) fn remove_if(&self, lock: &Lock<'_>, is_over: impl FnOnce(&mut Record) -> bool) {
         let (mut state, id) = (self.0.lock(), id(lock));
-        if state.records.get_mut(&id).is_some_and(|record| is_over(record) && record.attempts == 0) {
-            state.used -= state.records.remove(&id).and_then(|record| record.charge).unwrap_or_default();
+        if state
+            .records
+            .get_mut(&id)
+            .is_some_and(|record| is_over(record) && record.attempts == 0)
+        {
+            state.used -= state
+                .records
+                .remove(&id)
+                .and_then(|record| record.charge)
+                .unwrap_or_default();
         }
     }
 
     /// The keys, tokens and timeouts of some records.
-    pub(super) fn select(&self, is_wanted: impl Fn(&Record) -> bool) -> Vec<(String, String, Duration)> {
+    pub(super) fn select(
+        &self,
+        is_wanted: impl Fn(&Record) -> bool,
+    ) -> Vec<(String, String, Duration)> {
         let state = self.0.lock();
         let wanted = state.records.iter().filter(|(_, record)| is_wanted(record));
-        wanted.map(|((key, token), record)| (key.clone(), token.clone(), record.timeout)).collect()
+        wanted
+            .map(|((key, token), record)| (key.clone(), token.clone(), record.timeout))
+            .collect()
     }
 
     /// The timeout of any caller that waits.
     pub(super) fn timeout_of_a_waiter(&self) -> Option<Duration> {
         let waits = |record: &&Record| record.node.as_ref().is_some_and(|node| node.entry.waits());
-        self.0.lock().records.values().find(waits).map(|record| record.timeout)
+        self.0
+            .lock()
+            .records
+            .values()
+            .find(waits)
+            .map(|record| record.timeout)
     }
 }
 
@@ -168,9 +209,19 @@ mod tests {
     /// A call with several keys acquires them again while the watchdog renews them.
     #[test]
     fn an_attempt_and_a_renewal_keep_each_others_grant() {
-        let node =
-            |created| Node::new("a".to_owned(), Entry::holding(&Lock::new("k", "t", Duration::ZERO)), created, created);
-        let mut record = Record { node: Some(node(2)), is_granted: true, ..Record::default() };
+        let node = |created| {
+            Node::new(
+                "a".to_owned(),
+                Entry::holding(&Lock::new("k", "t", Duration::ZERO)),
+                created,
+                created,
+            )
+        };
+        let mut record = Record {
+            node: Some(node(2)),
+            is_granted: true,
+            ..Record::default()
+        };
         record.found(Some(&node(2)));
         record.renewed(&node(1), None);
         record.renewed(&node(1), Some(node(1)));

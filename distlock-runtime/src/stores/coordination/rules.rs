@@ -7,7 +7,8 @@ use crate::store::{LockMode, Refusal};
 
 /// How many callers from the front of a queue may hold the lock together.
 ///
-/// Neither a new caller at the end nor one that leaves takes the lock from another. So a caller that is admitted stays so.
+/// Neither a new caller at the end nor one that leaves takes the lock from another. So a caller
+/// that is admitted stays so.
 pub(super) fn admitted(modes: impl IntoIterator<Item = LockMode>) -> usize {
     let (mut first, mut limit, mut count) = (None, usize::MAX, 0);
     for mode in modes {
@@ -20,7 +21,8 @@ pub(super) fn admitted(modes: impl IntoIterator<Item = LockMode>) -> usize {
     count
 }
 
-/// Who keeps a caller from the lock, among the entries ahead of it. Each comes with the time that it has left.
+/// Who keeps a caller from the lock, among the entries ahead of it. Each comes with the time that
+/// it has left.
 pub(super) fn refusal(ahead: &[(&Entry, Duration)], mode: LockMode) -> Option<Refusal> {
     let fits = |entries: &[(&Entry, Duration)]| {
         admitted(entries.iter().map(|(entry, _)| entry.mode).chain([mode])) > entries.len()
@@ -29,28 +31,54 @@ pub(super) fn refusal(ahead: &[(&Entry, Duration)], mode: LockMode) -> Option<Re
         return None;
     }
     let front = admitted(ahead.iter().map(|(entry, _)| entry.mode));
-    let holders: Vec<_> = ahead.iter().copied().take(front).filter(|(entry, _)| !entry.waits()).collect();
+    let holders: Vec<_> = ahead
+        .iter()
+        .copied()
+        .take(front)
+        .filter(|(entry, _)| !entry.waits())
+        .collect();
     if fits(&holders) {
-        let (waiter, remaining) = ahead.iter().enumerate().find(|(at, (entry, _))| *at >= front || entry.waits())?.1;
-        let owner = if waiter.reserves() { "another caller" } else { &waiter.owner };
-        return Some(Refusal::by(format!("{owner}, which waits for it"), *remaining));
+        let (waiter, remaining) = ahead
+            .iter()
+            .enumerate()
+            .find(|(at, (entry, _))| *at >= front || entry.waits())?
+            .1;
+        let owner = if waiter.reserves() {
+            "another caller"
+        } else {
+            &waiter.owner
+        };
+        return Some(Refusal::by(
+            format!("{owner}, which waits for it"),
+            *remaining,
+        ));
     }
     // One permit is enough for the next caller. A writer needs all readers to leave.
     let by_end = |holder: &&(&Entry, Duration)| holder.1;
     let is_alike = holders.iter().all(|(entry, _)| entry.mode.is_like(mode));
-    let (holder, remaining) =
-        if is_alike { holders.iter().min_by_key(by_end) } else { holders.iter().max_by_key(by_end) }?;
-    Some(Refusal::by_several(&holder.owner, holders.len() - 1, *remaining))
+    let (holder, remaining) = if is_alike {
+        holders.iter().min_by_key(by_end)
+    } else {
+        holders.iter().max_by_key(by_end)
+    }?;
+    Some(Refusal::by_several(
+        &holder.owner,
+        holders.len() - 1,
+        *remaining,
+    ))
 }
 
-/// Whether a caller of this mode may evict the entry. A reservation keeps out only those who would share the lock in another mode.
+/// Whether a caller of this mode may evict the entry. A reservation keeps out only those who would
+/// share the lock in another mode.
 pub(super) fn may_pass(entry: &Entry, mode: LockMode) -> bool {
     entry.reserves() && (!mode.is_shared() || entry.mode.is_like(mode))
 }
 
 /// Whether callers of another mode share the lock. They may come and go without end.
 pub(super) fn is_shared_by_others(ahead: &[(&Entry, Duration)], mode: LockMode) -> bool {
-    ahead.iter().any(|(entry, _)| entry.state == State::Holds && entry.mode.is_shared() && !entry.mode.is_like(mode))
+    ahead.iter().any(|(entry, _)| {
+        entry.state == State::Holds && entry.mode.is_shared() && !entry.mode.is_like(mode)
+    })
 }
 
 #[cfg(test)]
@@ -81,24 +109,47 @@ mod tests {
     fn an_admitted_caller_stays_admitted() {
         let mut random = fastrand::Rng::with_seed(1);
         for _ in 0..5_000 {
-            let mode = |_| random.choice([Exclusive, Read, Read, Permits(1), Permits(2), Permits(4)]).unwrap();
+            let mode = |_| {
+                random
+                    .choice([Exclusive, Read, Read, Permits(1), Permits(2), Permits(4)])
+                    .unwrap()
+            };
             let mut modes: Vec<_> = (0..6).map(mode).collect();
             let (before, leaves) = (admitted(modes.clone()), random.usize(..6));
             modes.remove(leaves);
             modes.push(Exclusive);
-            assert!(admitted(modes.clone()) >= before - usize::from(leaves < before), "{modes:?}");
+            assert!(
+                admitted(modes.clone()) >= before - usize::from(leaves < before),
+                "{modes:?}"
+            );
         }
     }
 
     #[test]
     fn a_refusal_names_a_holder_before_a_waiter() {
         let second = Duration::from_secs(1);
-        let lock = |owner, mode| Lock { mode, owner, ..Lock::new("k", "t", second) };
-        let (anna, ben) = (Entry::holding(&lock("anna", Read)), Entry::holding(&lock("ben", Read)));
-        let (cara, other) = (Entry::waiting(&lock("cara", Exclusive), 2 * second, second), Entry::foreign("etcdctl"));
+        let lock = |owner, mode| Lock {
+            mode,
+            owner,
+            ..Lock::new("k", "t", second)
+        };
+        let (anna, ben) = (
+            Entry::holding(&lock("anna", Read)),
+            Entry::holding(&lock("ben", Read)),
+        );
+        let (cara, other) = (
+            Entry::waiting(&lock("cara", Exclusive), 2 * second, second),
+            Entry::foreign("etcdctl"),
+        );
         let named = |entries: &[&Entry], mode| {
-            let ahead: Vec<_> = entries.iter().zip(1..).map(|(entry, left)| (*entry, second * left)).collect();
-            refusal(&ahead, mode).map(|refusal| refusal.holder).unwrap_or_default()
+            let ahead: Vec<_> = entries
+                .iter()
+                .zip(1..)
+                .map(|(entry, left)| (*entry, second * left))
+                .collect();
+            refusal(&ahead, mode)
+                .map(|refusal| refusal.holder)
+                .unwrap_or_default()
         };
         assert_eq!(named(&[&anna, &ben], Read), "");
         assert_eq!(named(&[&anna, &ben, &cara], Exclusive), "ben and 1 other");

@@ -15,8 +15,9 @@ pub(crate) type Reply<T> = Result<T, StoreError>;
 /// A part of a list, and the cursor of the next part.
 pub(crate) type Page<T> = (Vec<T>, Option<String>);
 
-/// A client of a coordination service. Each method gives up after the timeout of its lock, and a read sees every write that was confirmed before this
-/// client's last one. No grant rests on a read alone.
+/// A client of a coordination service. Each method gives up after the timeout of its lock, and a
+/// read sees every write that was confirmed before this client's last one. No grant rests on a read
+/// alone.
 pub(crate) trait Service: Send + Sync + 'static {
     /// Whether a key can have several nodes.
     const HAS_QUEUE: bool;
@@ -26,7 +27,8 @@ pub(crate) trait Service: Send + Sync + 'static {
 
     const LONGEST_RESULT: usize = LONGEST_RESULT;
 
-    /// Whether revisions may be of any size, so that fencing tokens may need a [counter](Base::last).
+    /// Whether revisions may be of any size, so that fencing tokens may need a
+    /// [counter](Base::last).
     const HAS_COUNTER: bool = false;
 
     fn check(&self, lock: &Lock<'_>) -> Result<(), Unsupported>;
@@ -35,30 +37,62 @@ pub(crate) trait Service: Send + Sync + 'static {
 
     fn ping(&self, lock: &Lock<'_>) -> impl Future<Output = Reply<()>> + Send;
 
-    /// Reads the nodes of a key. For an idempotent lock, it also reads the result, and no earlier than the nodes.
+    /// Reads the nodes of a key. For an idempotent lock, it also reads the result, and no earlier
+    /// than the nodes.
     fn read(&self, lock: &Lock<'_>) -> impl Future<Output = Reply<View>> + Send;
 
     /// Creates a node if the key has none and, for an idempotent lock, no result.
-    fn create_first(&self, lock: &Lock<'_>, entry: &Entry) -> impl Future<Output = Reply<First>> + Send;
+    fn create_first(
+        &self,
+        lock: &Lock<'_>,
+        entry: &Entry,
+    ) -> impl Future<Output = Reply<First>> + Send;
 
-    /// Creates a node behind all others, and reads. Also returns whether it has created one: a race may prevent that.
-    fn append(&self, lock: &Lock<'_>, entry: &Entry, seen: &View) -> impl Future<Output = Reply<(bool, View)>> + Send;
+    /// Creates a node behind all others, and reads. Also returns whether it has created one: a race
+    /// may prevent that.
+    fn append(
+        &self,
+        lock: &Lock<'_>,
+        entry: &Entry,
+        seen: &View,
+    ) -> impl Future<Output = Reply<(bool, View)>> + Send;
 
     /// Writes a node unless it has changed or is gone. It saves the lock's result in the same step.
-    fn update(&self, lock: &Lock<'_>, node: &Node, entry: &Entry) -> impl Future<Output = Reply<Option<Node>>> + Send;
+    fn update(
+        &self,
+        lock: &Lock<'_>,
+        node: &Node,
+        entry: &Entry,
+    ) -> impl Future<Output = Reply<Option<Node>>> + Send;
 
     /// Writes the node of another process unless it has changed or is gone.
-    fn overwrite(&self, lock: &Lock<'_>, node: &Node, entry: &Entry) -> impl Future<Output = Reply<bool>> + Send {
-        async { self.update(lock, node, entry).await.map(|node| node.is_some()) }
+    fn overwrite(
+        &self,
+        lock: &Lock<'_>,
+        node: &Node,
+        entry: &Entry,
+    ) -> impl Future<Output = Reply<bool>> + Send {
+        async {
+            self.update(lock, node, entry)
+                .await
+                .map(|node| node.is_some())
+        }
     }
 
-    /// Deletes a node unless it has changed or is gone. It saves the lock's result in the same step.
+    /// Deletes a node unless it has changed or is gone. It saves the lock's result in the same
+    /// step.
     fn remove(&self, lock: &Lock<'_>, node: &Node) -> impl Future<Output = Reply<bool>> + Send;
 
     fn base(&self, timeout: Duration) -> impl Future<Output = Reply<Option<Stored>>> + Send;
 
-    /// Replaces the base of the fencing tokens. If it isn't `old` any more, this does nothing, and returns `false`.
-    fn set_base(&self, old: Option<&Stored>, new: Base, timeout: Duration) -> impl Future<Output = Reply<bool>> + Send;
+    /// Replaces the base of the fencing tokens. If it isn't `old` any more, this does nothing, and
+    /// returns `false`.
+    fn set_base(
+        &self,
+        old: Option<&Stored>,
+        new: Base,
+        timeout: Duration,
+    ) -> impl Future<Output = Reply<bool>> + Send;
 
     /// Deletes a result, and says whether there was one.
     fn forget(&self, lock: &Lock<'_>) -> impl Future<Output = Reply<bool>> + Send;
@@ -66,11 +100,17 @@ pub(crate) trait Service: Send + Sync + 'static {
     /// Tells whether the key has a result, and until when.
     fn saved(&self, lock: &Lock<'_>) -> impl Future<Output = Reply<Option<SavedResult>>> + Send;
 
-    /// Lists some keys that may have nodes, each once, and returns the cursor of the next ones. The first cursor is empty. Keys without the
-    /// prefix may be among them.
-    fn keys(&self, prefix: &str, cursor: &str, timeout: Duration) -> impl Future<Output = Reply<Page<Listed>>> + Send;
+    /// Lists some keys that may have nodes, each once, and returns the cursor of the next ones. The
+    /// first cursor is empty. Keys without the prefix may be among them.
+    fn keys(
+        &self,
+        prefix: &str,
+        cursor: &str,
+        timeout: Duration,
+    ) -> impl Future<Output = Reply<Page<Listed>>> + Send;
 
-    /// Lists some keys that have a result, and returns the cursor of the next ones. All listed keys with the prefix are among them.
+    /// Lists some keys that have a result, and returns the cursor of the next ones. All listed keys
+    /// with the prefix are among them.
     fn results(
         &self,
         prefix: &str,
@@ -80,10 +120,12 @@ pub(crate) trait Service: Send + Sync + 'static {
 
     fn diagnose(&self, timeout: Duration) -> impl Future<Output = Vec<Finding>> + Send;
 
-    /// Notifies `wakeup` when the watch begins, when a node of the key is deleted, and when a result is saved. Returns when it breaks.
+    /// Notifies `wakeup` when the watch begins, when a node of the key is deleted, and when a
+    /// result is saved. Returns when it breaks.
     fn watch(&self, lock: &Lock<'_>, wakeup: &Arc<Notify>) -> impl Future<Output = ()> + Send;
 
-    /// Whether no request that began after `since` can still be carried out, given that a later read has had its answer.
+    /// Whether no request that began after `since` can still be carried out, given that a later
+    /// read has had its answer.
     fn is_settled(&self, since: Time) -> bool;
 
     /// Whether one of our nodes belongs to a session that has ended.
@@ -139,7 +181,8 @@ pub(crate) struct Node {
     pub(crate) entry: Entry,
     /// Tells nodes apart that have had the same name.
     pub(crate) created: i64,
-    /// The number of the last write. It rises over all keys. `None` if the store's own is no such number.
+    /// The number of the last write. It rises over all keys. `None` if the store's own is no such
+    /// number.
     pub(crate) revision: Option<i64>,
     /// What a conditional write compares. It changes with each write.
     pub(crate) version: String,
@@ -173,6 +216,7 @@ impl Node {
     }
 
     pub(super) fn is_same(&self, other: &Node) -> bool {
-        (&self.name, self.created, &self.entry.token) == (&other.name, other.created, &other.entry.token)
+        (&self.name, self.created, &self.entry.token)
+            == (&other.name, other.created, &other.entry.token)
     }
 }

@@ -14,8 +14,8 @@ use crate::FencingToken;
 use crate::clock::Time;
 use crate::gauge::Gauge;
 use crate::store::{
-    Acquired, Answer, Boxed, Finding, Holder, Lock, LockStatus, Lost, OnWaitEvent, Pages, Released, Renewed, Reply,
-    Shard, Store, StoreError, Unsupported, pages,
+    Acquired, Answer, Boxed, Finding, Holder, Lock, LockStatus, Lost, OnWaitEvent, Pages, Released,
+    Renewed, Reply, Shard, Store, StoreError, Unsupported, pages,
 };
 
 /// How often the background looks for lost and expired nodes of its own.
@@ -38,7 +38,14 @@ pub(crate) struct CoordinatedStore<S> {
 impl<S: Service> CoordinatedStore<S> {
     pub(crate) fn new(name: String, service: S) -> CoordinatedStore<S> {
         let (registry, observations, waiters, counter) = Default::default();
-        CoordinatedStore { name, service, registry, observations, waiters, counter }
+        CoordinatedStore {
+            name,
+            service,
+            registry,
+            observations,
+            waiters,
+            counter,
+        }
     }
 
     fn for_each<'a, T: 'a, F: Future<Output = Result<T, StoreError>> + Send + 'a>(
@@ -47,16 +54,24 @@ impl<S: Service> CoordinatedStore<S> {
         one: impl Fn(&'a Lock<'a>) -> F + Send + 'a,
     ) -> Boxed<'a, ()> {
         let answered = move |(index, lock)| one(lock).map(move |reply| answer(index, reply));
-        Box::pin(stream::iter(locks.iter().enumerate()).for_each_concurrent(S::MAX_IN_FLIGHT, answered))
+        Box::pin(
+            stream::iter(locks.iter().enumerate()).for_each_concurrent(S::MAX_IN_FLIGHT, answered),
+        )
     }
 
     async fn report_lost_and_clean(&self, lost: Lost) {
         loop {
             sleep(TICK).await;
-            let is_lost = |record: &Record| record.granted().is_some_and(|node| self.service.is_orphaned(node));
+            let is_lost = |record: &Record| {
+                record
+                    .granted()
+                    .is_some_and(|node| self.service.is_orphaned(node))
+            };
             for (key, token, _) in self.registry.select(is_lost) {
                 self.registry
-                    .change(&Lock::new(&key, &token, Duration::ZERO), |record| record.is_granted &= !is_lost(record));
+                    .change(&Lock::new(&key, &token, Duration::ZERO), |record| {
+                        record.is_granted &= !is_lost(record)
+                    });
                 lost(&token);
             }
             let now = Time::now();
@@ -65,7 +80,10 @@ impl<S: Service> CoordinatedStore<S> {
             // One request finds out whether the store is up.
             let (first, rest) = expired.split_at(expired.len().min(1));
             for chunk in [first].into_iter().chain(rest.chunks(S::MAX_IN_FLIGHT / 4)) {
-                if try_join_all(chunk.iter().map(|record| self.remove_expired(record))).await.is_err() {
+                if try_join_all(chunk.iter().map(|record| self.remove_expired(record)))
+                    .await
+                    .is_err()
+                {
                     sleep(PROBE).await;
                     break;
                 }
@@ -73,13 +91,25 @@ impl<S: Service> CoordinatedStore<S> {
         }
     }
 
-    /// Removes what a caller has neither renewed nor released. The server would keep it for longer, or for ever.
-    async fn remove_expired(&self, (key, token, timeout): &(String, String, Duration)) -> Result<(), StoreError> {
-        let lock = &Lock { timeout: *timeout, ..Lock::new(key, token, Duration::ZERO) };
+    /// Removes what a caller has neither renewed nor released. The server would keep it for longer,
+    /// or for ever.
+    async fn remove_expired(
+        &self,
+        (key, token, timeout): &(String, String, Duration),
+    ) -> Result<(), StoreError> {
+        let lock = &Lock {
+            timeout: *timeout,
+            ..Lock::new(key, token, Duration::ZERO)
+        };
         let nodes = self.nodes_of(lock).await?;
         // An attempt that begins after this check changes the node before it relies on it.
-        if self.registry.get(lock).is_some_and(|record| record.is_expired(Time::now())) {
-            let removed = try_join_all(nodes.iter().map(|node| self.service.remove(lock, node))).await?;
+        if self
+            .registry
+            .get(lock)
+            .is_some_and(|record| record.is_expired(Time::now()))
+        {
+            let removed =
+                try_join_all(nodes.iter().map(|node| self.service.remove(lock, node))).await?;
             self.registry.remove_if(lock, |record| {
                 let is_clean = !removed.contains(&false) && record.is_expired(Time::now());
                 if is_clean {
@@ -118,9 +148,18 @@ impl<S: Service> Store for CoordinatedStore<S> {
 
     /// A reservation outlasts its call. It must not outlast its process, too.
     fn disconnect(&self) -> Boxed<'_, ()> {
-        let reserves = |record: &Record| record.node.as_ref().is_some_and(|node| node.entry.reserves());
+        let reserves = |record: &Record| {
+            record
+                .node
+                .as_ref()
+                .is_some_and(|node| node.entry.reserves())
+        };
         let remove = async |(key, token, timeout): (String, String, _)| {
-            self.release_one(&Lock { timeout, ..Lock::new(&key, &token, Duration::ZERO) }).await
+            self.release_one(&Lock {
+                timeout,
+                ..Lock::new(&key, &token, Duration::ZERO)
+            })
+            .await
         };
         Box::pin(try_join_all(self.registry.select(reserves).into_iter().map(remove)).map(drop))
     }
@@ -146,7 +185,8 @@ impl<S: Service> Store for CoordinatedStore<S> {
     }
 
     fn wait<'a>(&'a self, lock: Lock<'a>, report: OnWaitEvent<'a>) -> Option<Reply<'a, Acquired>> {
-        (S::HAS_QUEUE || lock.allows_any_order).then(|| async move { self.wait_for(&lock, report).await }.boxed())
+        (S::HAS_QUEUE || lock.allows_any_order)
+            .then(|| async move { self.wait_for(&lock, report).await }.boxed())
     }
 
     fn renew<'a>(&'a self, locks: &'a [Lock<'a>], answer: Answer<'a, Renewed>) -> Boxed<'a, ()> {
@@ -177,7 +217,12 @@ impl<S: Service> Store for CoordinatedStore<S> {
         self.pages(prefix, timeout)
     }
 
-    fn list_results<'a>(&'a self, prefix: &'a str, suffix: &'a str, timeout: Duration) -> Pages<'a, String> {
+    fn list_results<'a>(
+        &'a self,
+        prefix: &'a str,
+        suffix: &'a str,
+        timeout: Duration,
+    ) -> Pages<'a, String> {
         pages(String::new(), move |cursor| async move {
             let (mut keys, next) = self.service.results(prefix, &cursor, timeout).await?;
             keys.retain(|key| key.starts_with(prefix) && key.ends_with(suffix));
@@ -194,6 +239,13 @@ impl<S: Service> Store for CoordinatedStore<S> {
     }
 
     fn run_in_background(&self, lost: Lost) -> Boxed<'_, ()> {
-        Box::pin(join3(self.report_lost_and_clean(lost), self.probe_while_waiting(), self.service.maintain()).map(drop))
+        Box::pin(
+            join3(
+                self.report_lost_and_clean(lost),
+                self.probe_while_waiting(),
+                self.service.maintain(),
+            )
+            .map(drop),
+        )
     }
 }

@@ -1,4 +1,5 @@
-//! Waiting for a lock. A watch wakes the caller, which otherwise only keeps its node in the queue alive. Without a queue, it has no node.
+//! Waiting for a lock. A watch wakes the caller, which otherwise only keeps its node in the queue
+//! alive. Without a queue, it has no node.
 
 use std::future::pending;
 use std::pin::pin;
@@ -16,24 +17,35 @@ use crate::store::{Acquired, Lock, OnWaitEvent, Refusal};
 use crate::stores::wait::ask_until_granted;
 use crate::stores::wait::pace::waiter_timeout;
 
-/// The ttl of a waiter's node. Those behind it don't wait for that: they evict it when it misses its turn.
+/// The ttl of a waiter's node. Those behind it don't wait for that: they evict it when it misses
+/// its turn.
 const SHORTEST_TTL: u64 = 21;
 
-/// The ttl is a second for this many waiters, which bounds their writes to three times as many a second.
+/// The ttl is a second for this many waiters, which bounds their writes to three times as many a
+/// second.
 const WAITERS_PER_SECOND: u64 = 150;
 
-/// The pause in which the callers of other processes can take a lock without a queue, in milliseconds.
+/// The pause in which the callers of other processes can take a lock without a queue, in
+/// milliseconds.
 const FOR_OTHERS: std::ops::Range<u64> = 25..75;
 
 /// The pause after a watch has broken. Without a watch, the caller polls at this interval.
 const POLL: Duration = Duration::from_millis(300);
 
-/// A caller without a node reads at least this often, because a watch on a dead connection tells nothing.
+/// A caller without a node reads at least this often, because a watch on a dead connection tells
+/// nothing.
 const LONGEST_PAUSE: Duration = Duration::from_secs(20);
 
 impl<S: Service> CoordinatedStore<S> {
-    pub(super) async fn wait_for(&self, lock: &Lock<'_>, report: OnWaitEvent<'_>) -> Reply<Acquired> {
-        let lock = &Lock { asked_before: true, ..*lock };
+    pub(super) async fn wait_for(
+        &self,
+        lock: &Lock<'_>,
+        report: OnWaitEvent<'_>,
+    ) -> Reply<Acquired> {
+        let lock = &Lock {
+            asked_before: true,
+            ..*lock
+        };
         let (wakeup, _counted) = (Arc::new(Notify::new()), self.waiters.count());
         if !S::HAS_QUEUE && lock.was_ours {
             sleep(Duration::from_millis(fastrand::u64(FOR_OTHERS))).await;
@@ -46,7 +58,11 @@ impl<S: Service> CoordinatedStore<S> {
             }
         };
         let pause = |refusal: Refusal, recheck: Duration| {
-            let pause = if S::HAS_QUEUE { recheck.min(self.until_heartbeat(lock)) } else { refusal.remaining };
+            let pause = if S::HAS_QUEUE {
+                recheck.min(self.until_heartbeat(lock))
+            } else {
+                refusal.remaining
+            };
             timeout(pause.min(LONGEST_PAUSE), wakeup.notified()).map(drop)
         };
         let asking = ask_until_granted(report, || self.ask_in_queue(lock), pause, pending);
@@ -55,13 +71,24 @@ impl<S: Service> CoordinatedStore<S> {
 
     /// With a refusal, this also returns when to ask again.
     async fn ask_in_queue(&self, lock: &Lock<'_>) -> Reply<(Acquired, Duration)> {
-        let ttl = Duration::from_secs((self.waiters.get() as u64 / WAITERS_PER_SECOND).max(SHORTEST_TTL));
+        let ttl =
+            Duration::from_secs((self.waiters.get() as u64 / WAITERS_PER_SECOND).max(SHORTEST_TTL));
         let entry = || OnRefusal::Waiting(Entry::waiting(lock, ttl, waiter_timeout(lock)));
-        let (mut acquired, recheck) =
-            self.attempt(lock, &if S::HAS_QUEUE { entry() } else { OnRefusal::Never }).await?;
+        let (mut acquired, recheck) = self
+            .attempt(
+                lock,
+                &if S::HAS_QUEUE {
+                    entry()
+                } else {
+                    OnRefusal::Never
+                },
+            )
+            .await?;
         if let Acquired::Granted(grant) = acquired {
             // Without a queue, nobody can tell whether others wait.
-            acquired = self.granted(Some(lock), grant.contended || !S::HAS_QUEUE).await?;
+            acquired = self
+                .granted(Some(lock), grant.contended || !S::HAS_QUEUE)
+                .await?;
         }
         Ok((acquired, recheck))
     }

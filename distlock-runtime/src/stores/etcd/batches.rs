@@ -1,9 +1,11 @@
 //! Which of the queued requests go into the next transaction.
 //!
-//! etcd evaluates all comparisons of a transaction before its first write, so two callers of one key would both find it free. And a release
-//! must not overtake the request that it undoes. So requests that conflict are never in flight together.
+//! etcd evaluates all comparisons of a transaction before its first write, so two callers of one
+//! key would both find it free. And a release must not overtake the request that it undoes. So
+//! requests that conflict are never in flight together.
 //!
-//! A key gets only one new node per transaction. Such requests come last, or a crowd that retries would keep the holder from renewing.
+//! A key gets only one new node per transaction. Such requests come last, or a crowd that retries
+//! would keep the holder from renewing.
 
 use std::collections::{HashSet, VecDeque};
 use std::hash::{DefaultHasher, Hash, Hasher};
@@ -14,7 +16,8 @@ const MOST_OPERATIONS: usize = 120;
 /// etcd takes 1.5 MiB.
 const MOST_BYTES: usize = 1 << 20;
 
-/// What a request needs for itself: a whole key, or one node. A collision of the hashes only delays a request.
+/// What a request needs for itself: a whole key, or one node. A collision of the hashes only delays
+/// a request.
 #[derive(Clone, Copy)]
 pub(super) struct Scope {
     key: u64,
@@ -24,8 +27,8 @@ pub(super) struct Scope {
 
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(super) enum Kind {
-    /// Renewals have a queue of their own, so that they wait for no other request. Each compares the revision of its node, so they may
-    /// also overtake each other.
+    /// Renewals have a queue of their own, so that they wait for no other request. Each compares
+    /// the revision of its node, so they may also overtake each other.
     Renewal,
     Creation,
     Other,
@@ -43,20 +46,33 @@ pub(super) struct Queue<T>([VecDeque<Queued<T>>; 2]);
 
 impl Scope {
     pub(super) fn key(key: &str) -> Scope {
-        Scope { key: hash(key), node: None, kind: Kind::Other }
+        Scope {
+            key: hash(key),
+            node: None,
+            kind: Kind::Other,
+        }
     }
 
     pub(super) fn new_node(key: &str) -> Scope {
-        Scope { kind: Kind::Creation, ..Scope::key(key) }
+        Scope {
+            kind: Kind::Creation,
+            ..Scope::key(key)
+        }
     }
 
     pub(super) fn node(key: &str, name: &str) -> Scope {
-        Scope { node: Some(hash(name)), ..Scope::key(key) }
+        Scope {
+            node: Some(hash(name)),
+            ..Scope::key(key)
+        }
     }
 
     /// A read conflicts only with requests for the whole key.
     pub(super) fn read(key: &str) -> Scope {
-        Scope { node: Some(fastrand::u64(..)), ..Scope::key(key) }
+        Scope {
+            node: Some(fastrand::u64(..)),
+            ..Scope::key(key)
+        }
     }
 }
 
@@ -77,7 +93,11 @@ impl Taken {
     fn take(&mut self, Scope { key, node, .. }: Scope) -> bool {
         let is_whole_key_taken = self.scopes.contains(&(key, None));
         let (is_new_key, is_new_scope) = (self.keys.insert(key), self.scopes.insert((key, node)));
-        if node.is_none() { is_new_key } else { is_new_scope && !is_whole_key_taken }
+        if node.is_none() {
+            is_new_key
+        } else {
+            is_new_scope && !is_whole_key_taken
+        }
     }
 }
 
@@ -88,18 +108,26 @@ impl<T> Queue<T> {
 
     pub(super) fn push(&mut self, request: Queued<T>) {
         let [others, creations] = &mut self.0;
-        if request.scope.kind == Kind::Creation { creations } else { others }.push_back(request);
+        if request.scope.kind == Kind::Creation {
+            creations
+        } else {
+            others
+        }
+        .push_back(request);
     }
 
     /// Takes the next batch. It is empty if every request conflicts with one in flight.
     pub(super) fn next_batch(&mut self, in_flight: impl Iterator<Item = Scope>) -> Vec<Queued<T>> {
-        let (mut taken, mut batch, mut operations, mut bytes) = (Taken::default(), Vec::new(), 0, 0);
+        let (mut taken, mut batch, mut operations, mut bytes) =
+            (Taken::default(), Vec::new(), 0, 0);
         in_flight.for_each(|scope| _ = taken.take(scope));
         for queue in &mut self.0 {
             let (mut skipped, mut is_full) = (Vec::new(), false);
             while !is_full && let Some(next) = queue.pop_front() {
-                let (more_operations, more_bytes) = (operations + next.operation_count, bytes + next.bytes);
-                is_full = !batch.is_empty() && (more_operations > MOST_OPERATIONS || more_bytes > MOST_BYTES);
+                let (more_operations, more_bytes) =
+                    (operations + next.operation_count, bytes + next.bytes);
+                is_full = !batch.is_empty()
+                    && (more_operations > MOST_OPERATIONS || more_bytes > MOST_BYTES);
                 if !is_full && taken.take(next.scope) {
                     (operations, bytes) = (more_operations, more_bytes);
                     batch.push(next);
@@ -107,7 +135,10 @@ impl<T> Queue<T> {
                     skipped.push(next);
                 }
             }
-            skipped.into_iter().rev().for_each(|request| queue.push_front(request));
+            skipped
+                .into_iter()
+                .rev()
+                .for_each(|request| queue.push_front(request));
             if is_full {
                 break;
             }
@@ -123,24 +154,45 @@ mod tests {
     fn batches(requests: &[(Scope, usize)], in_flight: &[Scope]) -> Vec<Vec<usize>> {
         let mut queue = Queue::new();
         for (request, &(scope, bytes)) in requests.iter().enumerate() {
-            queue.push(Queued { scope, operation_count: 1, bytes, request });
+            queue.push(Queued {
+                scope,
+                operation_count: 1,
+                bytes,
+                request,
+            });
         }
-        let next = || Some(queue.next_batch(in_flight.iter().copied())).filter(|batch| !batch.is_empty());
-        std::iter::from_fn(next).map(|batch| batch.iter().map(|queued| queued.request).collect()).collect()
+        let next =
+            || Some(queue.next_batch(in_flight.iter().copied())).filter(|batch| !batch.is_empty());
+        std::iter::from_fn(next)
+            .map(|batch| batch.iter().map(|queued| queued.request).collect())
+            .collect()
     }
 
     #[test]
     fn conflicting_requests_keep_their_order() {
-        let (a, b, one, two) = (Scope::key("a"), Scope::key("b"), Scope::node("a", "1"), Scope::node("a", "2"));
+        let (a, b, one, two) = (
+            Scope::key("a"),
+            Scope::key("b"),
+            Scope::node("a", "1"),
+            Scope::node("a", "2"),
+        );
         let requests = [one, two, Scope::read("a"), one, a, two, b, a].map(|scope| (scope, 0));
-        assert_eq!(batches(&requests, &[]), [vec![0, 1, 2, 6], vec![3], vec![4], vec![5], vec![7]]);
+        assert_eq!(
+            batches(&requests, &[]),
+            [vec![0, 1, 2, 6], vec![3], vec![4], vec![5], vec![7]]
+        );
         assert_eq!(batches(&requests, &[a]), [[6]]);
     }
 
     #[test]
     fn a_renewal_passes_new_callers_of_its_key() {
-        let requests = [Scope::new_node("a"), Scope::new_node("a"), Scope::new_node("b"), Scope::node("a", "1")]
-            .map(|scope| (scope, 0));
+        let requests = [
+            Scope::new_node("a"),
+            Scope::new_node("a"),
+            Scope::new_node("b"),
+            Scope::node("a", "1"),
+        ]
+        .map(|scope| (scope, 0));
         assert_eq!(batches(&requests, &[]), [vec![3, 2], vec![0], vec![1]]);
     }
 
@@ -148,8 +200,14 @@ mod tests {
     fn a_batch_is_bounded() {
         let sizes = |count, bytes| {
             let requests: Vec<_> = (0..count).map(|_| (Scope::read("a"), bytes)).collect();
-            batches(&requests, &[]).iter().map(Vec::len).collect::<Vec<_>>()
+            batches(&requests, &[])
+                .iter()
+                .map(Vec::len)
+                .collect::<Vec<_>>()
         };
-        assert_eq!([sizes(130, 1), sizes(3, 400_000), sizes(2, 1_100_000)], [[120, 10], [2, 1], [1, 1]]);
+        assert_eq!(
+            [sizes(130, 1), sizes(3, 400_000), sizes(2, 1_100_000)],
+            [[120, 10], [2, 1], [1, 1]]
+        );
     }
 }

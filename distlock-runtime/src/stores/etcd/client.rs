@@ -12,7 +12,9 @@ use tokio::runtime::Handle;
 use tokio::sync::Notify;
 
 use super::Client;
-use super::messages::{Authenticate, Authenticated, KeyValue, Range, Txn, TxnAnswer, WatchRequest, Watched};
+use super::messages::{
+    Authenticate, Authenticated, KeyValue, Range, Txn, TxnAnswer, WatchRequest, Watched,
+};
 use crate::store::{Cause, StoreError};
 use crate::stores::coordination::Reply;
 use crate::stores::net::http2::{Broken, Http2, Stream, broken, read_into};
@@ -43,14 +45,18 @@ enum Failure {
 impl Client {
     /// Reads a range in a transaction of its own.
     pub(super) async fn get(&self, range: Range, time: Duration) -> Reply<Vec<KeyValue>> {
-        Ok(self.txn(&Txn::of(vec![range.get()]), time).await?.take_range(0))
+        Ok(self
+            .txn(&Txn::of(vec![range.get()]), time)
+            .await?
+            .take_range(0))
     }
 
     pub(super) async fn txn(&self, txn: &Txn, time: Duration) -> Reply<TxnAnswer> {
         self.call(TXN, txn, time).await
     }
 
-    /// Sends a request. It sends it again if its login has expired, or if the server hasn't looked at it.
+    /// Sends a request. It sends it again if its login has expired, or if the server hasn't looked
+    /// at it.
     pub(super) async fn call<A: Message + Default>(
         &self,
         path: &str,
@@ -64,10 +70,18 @@ impl Client {
             let mut answer = member.within(time, member.call(path, body.clone())).await?;
             if answer.as_ref().is_err_and(Failure::needs_login) {
                 let logged_in = member.within(time, member.log_in(&self.target)).await;
-                logged_in.and_then(|logged_in| logged_in).map_err(StoreError::nothing_done)?;
+                logged_in
+                    .and_then(|logged_in| logged_in)
+                    .map_err(StoreError::nothing_done)?;
                 answer = member.within(time, member.call(path, body.clone())).await?;
             }
-            let is_unprocessed = matches!(&answer, Err(Failure::Broken(Broken { is_unprocessed: true, .. })));
+            let is_unprocessed = matches!(
+                &answer,
+                Err(Failure::Broken(Broken {
+                    is_unprocessed: true,
+                    ..
+                }))
+            );
             let answer = answer.map_err(|failure| failure.explain(&member.name));
             if answer.as_ref().is_err_and(StoreError::is_unanswered) {
                 // The member may have lost its quorum.
@@ -79,13 +93,17 @@ impl Client {
         }
     }
 
-    /// Notifies `wakeup` of each message of some watches, the first of which says that one has begun.
+    /// Notifies `wakeup` of each message of some watches, the first of which says that one has
+    /// begun.
     pub(super) async fn watch(&self, watches: &[WatchRequest], wakeup: &Notify) -> Option<()> {
         let member = self.link.get().await.ok()?;
         let body = watches.iter().flat_map(frame).collect();
         let _counted = member.http.admit_watch()?;
-        let (response, _open) =
-            member.http.send(member.request("/etcdserverpb.Watch/Watch"), body, false).await.ok()?;
+        let (response, _open) = member
+            .http
+            .send(member.request("/etcdserverpb.Watch/Watch"), body, false)
+            .await
+            .ok()?;
         let (mut stream, mut buffer) = (response.await.ok()?.into_body(), Vec::new());
         while read_into(&mut stream, &mut buffer).await.ok()? {
             while let Some(message) = unframe(&buffer) {
@@ -102,7 +120,9 @@ impl Client {
 
 /// `probe` is a key that the user may read.
 pub(super) fn link(target: Arc<Target>, probe: Range, runtime: Handle) -> Link<Member> {
-    Link::new(target.to_string(), move |attempt| drop(runtime.spawn(connect(attempt, target.clone(), probe.clone()))))
+    Link::new(target.to_string(), move |attempt| {
+        drop(runtime.spawn(connect(attempt, target.clone(), probe.clone())))
+    })
 }
 
 async fn connect(attempt: Attempt<Member>, target: Arc<Target>, probe: Range) {
@@ -110,10 +130,17 @@ async fn connect(attempt: Attempt<Member>, target: Arc<Target>, probe: Range) {
     let greet = async |stream: Stream| {
         let name = stream.peer.name.clone();
         let (http, driver) = Http2::open(stream).await?;
-        let member = Member { http, name, token: Mutex::default() };
+        let member = Member {
+            http,
+            name,
+            token: Mutex::default(),
+        };
         member.log_in(&target).await?;
         // Only a member with a quorum answers this.
-        member.call::<TxnAnswer>(TXN, read.clone()).await.map_err(|failure| failure.explain_greeting(&member.name))?;
+        member
+            .call::<TxnAnswer>(TXN, read.clone())
+            .await
+            .map_err(|failure| failure.explain_greeting(&member.name))?;
         Ok((member, driver))
     };
     target.serve(attempt, greet).await;
@@ -121,12 +148,21 @@ async fn connect(attempt: Attempt<Member>, target: Arc<Target>, probe: Range) {
 
 impl Member {
     async fn log_in(&self, target: &Target) -> Reply<()> {
-        let Some((user, password)) = target.login().await? else { return Ok(()) };
+        let Some((user, password)) = target.login().await? else {
+            return Ok(());
+        };
         // etcd 3.4 refuses a login that comes with an expired token.
         let request = grpc(&self.http, "/etcdserverpb.Auth/Authenticate");
-        let token = match self.send::<Authenticated>(request, frame(&Authenticate { user, password })).await {
+        let token = match self
+            .send::<Authenticated>(request, frame(&Authenticate { user, password }))
+            .await
+        {
             Ok(Authenticated { token }) => Some(token),
-            Err(Failure::Status { message, .. }) if message.contains("authentication is not enabled") => None,
+            Err(Failure::Status { message, .. })
+                if message.contains("authentication is not enabled") =>
+            {
+                None
+            }
             Err(failure) => return Err(failure.explain_greeting(&self.name)),
         };
         *self.token.lock() = token;
@@ -139,36 +175,60 @@ impl Member {
 
     fn request(&self, path: &str) -> Builder {
         let token = self.token.lock();
-        token.iter().fold(grpc(&self.http, path), |request, token| request.header("token", token))
+        token.iter().fold(grpc(&self.http, path), |request, token| {
+            request.header("token", token)
+        })
     }
 
-    async fn send<A: Message + Default>(&self, request: Builder, body: Bytes) -> Result<A, Failure> {
-        let response = self.http.call(request, body).await.map_err(Failure::Broken)?;
-        let header = |name| response.headers().get(name).map(http::HeaderValue::as_bytes);
+    async fn send<A: Message + Default>(
+        &self,
+        request: Builder,
+        body: Bytes,
+    ) -> Result<A, Failure> {
+        let response = self
+            .http
+            .call(request, body)
+            .await
+            .map_err(Failure::Broken)?;
+        let header = |name| {
+            response
+                .headers()
+                .get(name)
+                .map(http::HeaderValue::as_bytes)
+        };
         let code = header("grpc-status").and_then(|code| str::from_utf8(code).ok()?.parse().ok());
         match code.filter(|_| response.status() == StatusCode::OK) {
             Some(0) => unframe(response.body()).and_then(|message| A::decode(message).ok()),
             Some(code) => {
-                let message = percent_decode(header("grpc-message").unwrap_or_default()).decode_utf8_lossy().into();
+                let message = percent_decode(header("grpc-message").unwrap_or_default())
+                    .decode_utf8_lossy()
+                    .into();
                 return Err(Failure::Status { code, message });
             }
             None => None,
         }
         .ok_or_else(|| {
-            Failure::Broken(broken(format!("its answer, with HTTP status {}, isn't one of etcd", response.status())))
+            Failure::Broken(broken(format!(
+                "its answer, with HTTP status {}, isn't one of etcd",
+                response.status()
+            )))
         })
     }
 }
 
 /// With `hasleader`, a member without a quorum fails a request at once.
 fn grpc(http: &Http2, path: &str) -> Builder {
-    let request = http.request(Method::POST, path).header("content-type", "application/grpc");
+    let request = http
+        .request(Method::POST, path)
+        .header("content-type", "application/grpc");
     request.header("te", "trailers").header("hasleader", "true")
 }
 
 fn frame(message: &impl Message) -> Bytes {
     let length = u32::try_from(message.encoded_len()).unwrap_or(u32::MAX);
-    [&[0][..], &length.to_be_bytes(), &message.encode_to_vec()].concat().into()
+    [&[0][..], &length.to_be_bytes(), &message.encode_to_vec()]
+        .concat()
+        .into()
 }
 
 /// The first message, if it is complete.
@@ -180,11 +240,20 @@ fn unframe(frames: &[u8]) -> Option<&[u8]> {
 const NO_LEASE: &str = "requested lease not found";
 
 /// Refusals that pass. Their codes differ between versions.
-const TRANSIENT: [&str; 4] = ["too many requests", "auth store is old", "not supported for learner", NO_LEASE];
+const TRANSIENT: [&str; 4] = [
+    "too many requests",
+    "auth store is old",
+    "not supported for learner",
+    NO_LEASE,
+];
 
 impl Failure {
     fn needs_login(&self) -> bool {
-        let signs = ["invalid auth token", "revision of auth store is old", "user name is empty"];
+        let signs = [
+            "invalid auth token",
+            "revision of auth store is old",
+            "user name is empty",
+        ];
         matches!(self, Failure::Status { message, .. } if signs.iter().any(|sign| message.contains(sign)))
     }
 
@@ -199,12 +268,24 @@ impl Failure {
                 "space exceeded",
                 "run etcd with `--auto-compaction-retention`, then compact, defragment and disarm the alarm",
             ),
-            ("permission denied", "our user needs `readwrite` on the prefix of distlock's keys"),
-            ("user name is empty", "write a user and a password into the URL"),
-            ("too many operations", "distlock needs the default of `--max-txn-ops`, 128"),
+            (
+                "permission denied",
+                "our user needs `readwrite` on the prefix of distlock's keys",
+            ),
+            (
+                "user name is empty",
+                "write a user and a password into the URL",
+            ),
+            (
+                "too many operations",
+                "distlock needs the default of `--max-txn-ops`, 128",
+            ),
         ];
         // etcd has no codes of its own for these.
-        let causes = [(NO_LEASE, Cause::LeaseNotFound), ("has been compacted", Cause::Compacted)];
+        let causes = [
+            (NO_LEASE, Cause::LeaseNotFound),
+            ("has been compacted", Cause::Compacted),
+        ];
         let error = match (code, fixes.iter().find(|(sign, _)| message.contains(sign))) {
             (_, Some((_, fix))) => StoreError::permanent(format!("{text}; {fix}")),
             _ if TRANSIENT.iter().any(|sign| message.contains(sign)) => StoreError::transient(text),
@@ -212,14 +293,22 @@ impl Failure {
             (1 | 2 | 4 | 13 | 14, _) => StoreError::unanswered(text),
             _ => StoreError::permanent(text),
         };
-        error.because(causes.into_iter().find(|(sign, _)| message.contains(sign)).map(|(_, cause)| cause))
+        error.because(
+            causes
+                .into_iter()
+                .find(|(sign, _)| message.contains(sign))
+                .map(|(_, cause)| cause),
+        )
     }
 
-    /// Explains a failure of the first requests. With TLS 1.3, a refused client certificate shows only then.
+    /// Explains a failure of the first requests. With TLS 1.3, a refused client certificate shows
+    /// only then.
     fn explain_greeting(self, name: &str) -> StoreError {
         match self {
             Failure::Broken(Broken { why, .. }) if why.contains("ertificate") => {
-                StoreError::permanent(format!("{name} refused our client certificate, or wants one ({why})"))
+                StoreError::permanent(format!(
+                    "{name} refused our client certificate, or wants one ({why})"
+                ))
             }
             Failure::Broken(Broken { why, .. }) => StoreError::transient(format!(
                 "{name} closed the connection ({why}); check whether it expects TLS, or a client certificate from another authority"
@@ -237,8 +326,14 @@ mod tests {
     fn a_learner_is_no_permanent_error() {
         // etcd 3.4 has the code 14, and 3.6 the code 9.
         for code in [9, 14] {
-            let refusal = Failure::Status { code, message: "etcdserver: rpc not supported for learner".to_owned() };
-            assert!(refusal.explain_greeting("a member").is_transient(), "{code}");
+            let refusal = Failure::Status {
+                code,
+                message: "etcdserver: rpc not supported for learner".to_owned(),
+            };
+            assert!(
+                refusal.explain_greeting("a member").is_transient(),
+                "{code}"
+            );
         }
     }
 }

@@ -11,22 +11,41 @@ use crate::stores::coordination::Reply;
 const LONG_HISTORY: i64 = 10_000;
 
 pub(super) async fn diagnose(client: &Client, time: Duration) -> Vec<Finding> {
-    let version = client.call("/etcdserverpb.Maintenance/Status", &(), time).await.map(version);
-    let members = client.call("/etcdserverpb.Cluster/MemberList", &(), time).await;
-    let members =
-        members.map(|Members { members }| Finding::of_quorum(members.iter().filter(|one| !one.is_learner).count()));
-    let checked = [("version", version), ("replicas", members), ("compaction", compaction(client, time).await)];
-    let judged = checked.map(|(check, finding)| {
-        finding.unwrap_or_else(|error| Finding::unknown(check, error.to_string(), "look it up with `etcdctl`"))
+    let version = client
+        .call("/etcdserverpb.Maintenance/Status", &(), time)
+        .await
+        .map(version);
+    let members = client
+        .call("/etcdserverpb.Cluster/MemberList", &(), time)
+        .await;
+    let members = members.map(|Members { members }| {
+        Finding::of_quorum(members.iter().filter(|one| !one.is_learner).count())
     });
-    judged.into_iter().chain([client.target.transport()]).collect()
+    let checked = [
+        ("version", version),
+        ("replicas", members),
+        ("compaction", compaction(client, time).await),
+    ];
+    let judged = checked.map(|(check, finding)| {
+        finding.unwrap_or_else(|error| {
+            Finding::unknown(check, error.to_string(), "look it up with `etcdctl`")
+        })
+    });
+    judged
+        .into_iter()
+        .chain([client.target.transport()])
+        .collect()
 }
 
 /// After a crash, 3.5.0 to 3.5.2 may lose a write on one member.
 fn version(Status { version }: Status) -> Finding {
     let is_lossy = ["3.5.0", "3.5.1", "3.5.2"].contains(&version.as_str());
     if is_lossy {
-        return Finding::error("version", format!("etcd {version}"), "upgrade to 3.5.3 or later");
+        return Finding::error(
+            "version",
+            format!("etcd {version}"),
+            "upgrade to 3.5.3 or later",
+        );
     }
     Finding::of_version("etcd", &version, "3.4.20")
 }
@@ -35,21 +54,46 @@ fn version(Status { version }: Status) -> Finding {
 async fn compaction(client: &Client, time: Duration) -> Reply<Finding> {
     let fix = "run etcd with `--auto-compaction-retention=1h`";
     // Only root may ask in later versions. With an alarm, taking a lock fails and says why.
-    let alarms: Alarms = client.call("/etcdserverpb.Maintenance/Alarm", &(), time).await.unwrap_or_default();
+    let alarms: Alarms = client
+        .call("/etcdserverpb.Maintenance/Alarm", &(), time)
+        .await
+        .unwrap_or_default();
     if !alarms.alarms.is_empty() {
-        let fix = format!("{fix}, then compact, defragment and disarm; `etcdctl alarm list` has the cause");
-        return Ok(Finding::error("compaction", "etcd has raised an alarm, and takes no writes", fix));
+        let fix = format!(
+            "{fix}, then compact, defragment and disarm; `etcdctl alarm list` has the cause"
+        );
+        return Ok(Finding::error(
+            "compaction",
+            "etcd has raised an alarm, and takes no writes",
+            fix,
+        ));
     }
-    let first = Txn::of(vec![Range { revision: 1, ..client.layout.base() }.get()]);
-    Ok(match client.txn(&first, time).await.map(|answer| answer.revision()) {
-        Err(error) if error.is(Cause::Compacted) => Finding::ok("compaction", "the history is compacted"),
-        Err(error) => return Err(error),
-        Ok(revision) if revision < LONG_HISTORY => {
-            Finding::ok("compaction", format!("only {revision} revisions so far"))
+    let first = Txn::of(vec![
+        Range {
+            revision: 1,
+            ..client.layout.base()
         }
-        Ok(revision) => {
-            let found = format!("none of {revision} revisions was compacted; a full database takes no locks");
-            Finding::warning("compaction", found, fix)
-        }
-    })
+        .get(),
+    ]);
+    Ok(
+        match client
+            .txn(&first, time)
+            .await
+            .map(|answer| answer.revision())
+        {
+            Err(error) if error.is(Cause::Compacted) => {
+                Finding::ok("compaction", "the history is compacted")
+            }
+            Err(error) => return Err(error),
+            Ok(revision) if revision < LONG_HISTORY => {
+                Finding::ok("compaction", format!("only {revision} revisions so far"))
+            }
+            Ok(revision) => {
+                let found = format!(
+                    "none of {revision} revisions was compacted; a full database takes no locks"
+                );
+                Finding::warning("compaction", found, fix)
+            }
+        },
+    )
 }

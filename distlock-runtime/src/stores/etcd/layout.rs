@@ -1,4 +1,5 @@
-//! The names of distlock's keys in etcd. Its own begin with `%` and a letter, which no escaped key does.
+//! The names of distlock's keys in etcd. Its own begin with `%` and a letter, which no escaped key
+//! does.
 
 use super::messages::Range;
 
@@ -21,12 +22,22 @@ impl Layout {
 
     /// The nodes of all keys that begin with `prefix`, from the name `from` on.
     pub(super) fn nodes_from(&self, prefix: &str, from: &str) -> Vec<Range> {
-        let (first, end) = (self.name(prefix), format!("{}{}", self.name(prefix), char::MAX));
+        let (first, end) = (
+            self.name(prefix),
+            format!("{}{}", self.name(prefix), char::MAX),
+        );
         let (own, after_own) = (format!("{}%a", self.prefix), format!("{}%{{", self.prefix));
-        let parts = [(first.as_str(), own.min(end.clone())), (after_own.as_str().max(&first), end)];
+        let parts = [
+            (first.as_str(), own.min(end.clone())),
+            (after_own.as_str().max(&first), end),
+        ];
         // An empty name is none for etcd.
-        let parts = parts.map(|(first, end)| Range::between(first.max(from).max("\0").to_owned(), end));
-        parts.into_iter().filter(|range| range.key < range.end).collect()
+        let parts =
+            parts.map(|(first, end)| Range::between(first.max(from).max("\0").to_owned(), end));
+        parts
+            .into_iter()
+            .filter(|range| range.key < range.end)
+            .collect()
     }
 
     pub(super) fn key_of(&self, node: &str) -> Option<String> {
@@ -37,7 +48,8 @@ impl Layout {
 
     /// The first name after all nodes of the same key.
     pub(super) fn after(&self, node: &str) -> String {
-        self.key_of(node).map_or_else(|| format!("{node}\0"), |key| self.nodes(&key).end)
+        self.key_of(node)
+            .map_or_else(|| format!("{node}\0"), |key| self.nodes(&key).end)
     }
 
     /// Names are reused, because etcd walks over every deleted one until the next compaction.
@@ -55,7 +67,8 @@ impl Layout {
     }
 
     pub(super) fn is_result(&self, name: &str) -> bool {
-        name.strip_prefix(&self.prefix).is_some_and(|name| name.starts_with("%results/") || name.starts_with("%long/"))
+        name.strip_prefix(&self.prefix)
+            .is_some_and(|name| name.starts_with("%results/") || name.starts_with("%long/"))
     }
 
     pub(super) fn base(&self) -> Range {
@@ -77,6 +90,9 @@ impl Layout {
     }
 
     pub(super) fn long_leases_until(&self, hour: i64) -> Range {
-        Range::between(format!("{}%leases/", self.prefix), format!("{}%leases/{:010}", self.prefix, hour + 1))
+        Range::between(
+            format!("{}%leases/", self.prefix),
+            format!("{}%leases/{:010}", self.prefix, hour + 1),
+        )
     }
 }

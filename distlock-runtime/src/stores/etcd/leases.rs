@@ -1,9 +1,12 @@
-//! etcd's leases. Keys with about the same ttl share one, and none is kept alive: a renewal moves its key to a newer lease.
+//! etcd's leases. Keys with about the same ttl share one, and none is kept alive: a renewal moves
+//! its key to a newer lease.
 //!
-//! So an unrenewed lock ends by itself, and no lock depends on a keep-alive, which a leader without a quorum still confirms.
+//! So an unrenewed lock ends by itself, and no lock depends on a keep-alive, which a leader without
+//! a quorum still confirms.
 //!
-//! A restart or an election starts every lease again, so one might never end. So long leases, and those of results, are listed with the
-//! hour of their end, and revoked then. The hours are counted in etcd, each by a lease, so no wall clock can end a result early.
+//! A restart or an election starts every lease again, so one might never end. So long leases, and
+//! those of results, are listed with the hour of their end, and revoked then. The hours are counted
+//! in etcd, each by a lease, so no wall clock can end a result early.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -22,7 +25,8 @@ const HOUR: i64 = 3_600;
 /// A lease with more keys stalls etcd when it ends.
 const MOST_KEYS: u32 = 1_000;
 
-/// At each put of a user other than root, a current etcd checks the right to every key of the lease.
+/// At each put of a user other than root, a current etcd checks the right to every key of the
+/// lease.
 const MOST_CHECKED_KEYS: u32 = 50;
 
 /// Further callers don't wait for a grant that takes longer than this. Its connection may be dead.
@@ -54,15 +58,29 @@ pub(super) struct Hour {
 
 impl Client {
     /// Reserves room for one key on a lease that lasts for at least `ttl` from now.
-    pub(super) fn reserve_lease(self: &Arc<Self>, ttl: Duration, name: &str, time: Duration) -> Grant {
+    pub(super) fn reserve_lease(
+        self: &Arc<Self>,
+        ttl: Duration,
+        name: &str,
+        time: Duration,
+    ) -> Grant {
         let now = Time::now();
         let lease = seconds(ttl, is_mark(name));
         let class = (lease, self.layout.is_result(name) || lease > HOUR);
         let length = |seconds: i64| Duration::from_secs(seconds.unsigned_abs());
-        let most_keys = if self.target.has_identity { MOST_CHECKED_KEYS } else { MOST_KEYS };
+        let most_keys = if self.target.has_identity {
+            MOST_CHECKED_KEYS
+        } else {
+            MOST_KEYS
+        };
         let is_usable = |shared: &&mut Shared| {
             let age = now.saturating_since(shared.asked);
-            let works = shared.grant.0.borrow().as_ref().map_or(age < SLOW_GRANT, Result::is_ok);
+            let works = shared
+                .grant
+                .0
+                .borrow()
+                .as_ref()
+                .map_or(age < SLOW_GRANT, Result::is_ok);
             works && shared.keys < most_keys && age + ttl <= length(class.0)
         };
         let mut latest = self.leases.lock();
@@ -73,7 +91,14 @@ impl Client {
         let grant = self.ask_for_lease(class, time.max(SLOW_GRANT));
         latest.retain(|(seconds, _), shared| now.saturating_since(shared.asked) < length(*seconds));
         // The listing is a key of the lease, too.
-        latest.insert(class, Shared { grant: grant.clone(), asked: now, keys: 1 + u32::from(class.1) });
+        latest.insert(
+            class,
+            Shared {
+                grant: grant.clone(),
+                asked: now,
+                keys: 1 + u32::from(class.1),
+            },
+        );
         grant
     }
 
@@ -81,45 +106,81 @@ impl Client {
         let (sender, receiver) = watch::channel(None);
         let client = self.clone();
         self.runtime.spawn(async move {
-            let hour = async { if is_listed { client.read_hour(time).await.map(Some) } else { Ok(None) } };
-            let lease = try_join(client.grant(seconds, time), hour).await.map(|(Granted { id }, hour)| Lease {
-                id,
-                last_hour: hour.map(|hour| hour.number + seconds / HOUR + 2),
-            });
+            let hour = async {
+                if is_listed {
+                    client.read_hour(time).await.map(Some)
+                } else {
+                    Ok(None)
+                }
+            };
+            let lease =
+                try_join(client.grant(seconds, time), hour)
+                    .await
+                    .map(|(Granted { id }, hour)| Lease {
+                        id,
+                        last_hour: hour.map(|hour| hour.number + seconds / HOUR + 2),
+                    });
             sender.send_replace(Some(lease));
         });
         Grant(receiver)
     }
 
     async fn grant(&self, seconds: i64, time: Duration) -> Reply<Granted> {
-        self.call("/etcdserverpb.Lease/LeaseGrant", &seconds, time).await
+        self.call("/etcdserverpb.Lease/LeaseGrant", &seconds, time)
+            .await
     }
 
     async fn read_hour(&self, time: Duration) -> Reply<Hour> {
         let read = Txn::of(vec![self.layout.hours().get(), self.layout.hour().get()]);
         let mut answer = self.txn(&read, time).await?;
-        let number = answer.take_range(0).first().map_or(0, |hours| hours.version);
-        let revision = answer.take_range(1).first().map_or(0, |hour| hour.mod_revision);
-        Ok(Hour { number, revision, first_seen: Time::now() })
+        let number = answer
+            .take_range(0)
+            .first()
+            .map_or(0, |hours| hours.version);
+        let revision = answer
+            .take_range(1)
+            .first()
+            .map_or(0, |hour| hour.mod_revision);
+        Ok(Hour {
+            number,
+            revision,
+            first_seen: Time::now(),
+        })
     }
 
-    /// Begins the next hour if the last one is over, and revokes the leases that are overdue. Restarts prolong the lease of an hour, too. So an
-    /// hour is also over once this process has `seen` it for that long.
-    pub(super) async fn revoke_overdue(&self, seen: &mut Option<Hour>, time: Duration) -> Reply<()> {
+    /// Begins the next hour if the last one is over, and revokes the leases that are overdue.
+    /// Restarts prolong the lease of an hour, too. So an hour is also over once this process has
+    /// `seen` it for that long.
+    pub(super) async fn revoke_overdue(
+        &self,
+        seen: &mut Option<Hour>,
+        time: Duration,
+    ) -> Reply<()> {
         let found = self.read_hour(time).await?;
         seen.take_if(|seen| seen.revision != found.revision || seen.number != found.number);
-        let Hour { number: mut hour, revision, first_seen } = *seen.get_or_insert(found);
+        let Hour {
+            number: mut hour,
+            revision,
+            first_seen,
+        } = *seen.get_or_insert(found);
         if revision == 0 || first_seen.age().as_secs() >= HOUR.unsigned_abs() {
             let lease = self.grant(HOUR, time).await?.id;
             let success = vec![
                 Op::put(self.layout.hour().key, String::new(), lease),
                 Op::put(self.layout.hours().key, String::new(), 0),
             ];
-            let next = Txn { compare: vec![self.layout.hour().has_revision(revision)], success, failure: Vec::new() };
+            let next = Txn {
+                compare: vec![self.layout.hour().has_revision(revision)],
+                success,
+                failure: Vec::new(),
+            };
             hour += i64::from(self.txn(&next, time).await?.succeeded);
         }
         for listed in self.get(self.layout.long_leases_until(hour), time).await? {
-            match self.call("/etcdserverpb.Lease/LeaseRevoke", &listed.lease, time).await {
+            match self
+                .call("/etcdserverpb.Lease/LeaseRevoke", &listed.lease, time)
+                .await
+            {
                 Err(error) if error.is(Cause::LeaseNotFound) => {}
                 revoked => revoked?,
             }
@@ -138,15 +199,19 @@ impl Grant {
     }
 }
 
-/// The length of a lease for a ttl. The rest is the time for which it can be shared. Up to half of that is rounded away, so that similar
-/// times have the same length.
+/// The length of a lease for a ttl. The rest is the time for which it can be shared. Up to half of
+/// that is rounded away, so that similar times have the same length.
 ///
 /// The lease of a mark is shared for 10 s at most, because its rest tells the mark's age.
 fn seconds(ttl: Duration, is_mark: bool) -> i64 {
     let least = if is_mark { Duration::ZERO } else { ttl / 100 };
-    let shared = (ttl / 10).min(Duration::from_secs(10)).max(least).max(Duration::from_millis(500));
+    let shared = (ttl / 10)
+        .min(Duration::from_secs(10))
+        .max(least)
+        .max(Duration::from_millis(500));
     let step = 1 << (shared.as_secs() / 2).max(1).ilog2();
-    i64::try_from(ttl.saturating_add(shared).as_millis().div_ceil(1_000) / step * step).unwrap_or(i64::MAX)
+    i64::try_from(ttl.saturating_add(shared).as_millis().div_ceil(1_000) / step * step)
+        .unwrap_or(i64::MAX)
 }
 
 #[cfg(test)]
@@ -155,7 +220,13 @@ mod tests {
 
     #[test]
     fn a_lease_outlasts_its_ttl_by_a_little() {
-        for (millis, expected) in [(100, 1), (800, 2), (30_000, 33), (600_000, 608), (86_400_000, 87_040)] {
+        for (millis, expected) in [
+            (100, 1),
+            (800, 2),
+            (30_000, 33),
+            (600_000, 608),
+            (86_400_000, 87_040),
+        ] {
             assert_eq!(seconds(Duration::from_millis(millis), false), expected);
         }
     }

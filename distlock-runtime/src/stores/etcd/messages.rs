@@ -1,6 +1,7 @@
-//! The parts of etcd's v3 API that distlock uses. A `oneof` is a set of optional fields, which is the same on the wire.
-//! `()` stands for a message of which distlock uses no field, and `i64` for one whose first field is a number: the seconds of
-//! a lease to grant, or the id of one to revoke or to look at.
+//! The parts of etcd's v3 API that distlock uses. A `oneof` is a set of optional fields, which is
+//! the same on the wire. `()` stands for a message of which distlock uses no field, and `i64` for
+//! one whose first field is a number: the seconds of a lease to grant, or the id of one to revoke
+//! or to look at.
 
 use prost::Message;
 
@@ -189,63 +190,107 @@ pub(super) struct Watched {
 
 impl Range {
     pub(super) fn of(key: String) -> Range {
-        Range { key, ..Range::default() }
+        Range {
+            key,
+            ..Range::default()
+        }
     }
 
     pub(super) fn between(key: String, end: String) -> Range {
-        Range { key, end, ..Range::default() }
+        Range {
+            key,
+            end,
+            ..Range::default()
+        }
     }
 
     pub(super) fn has_revision(self, mod_revision: i64) -> Compare {
         const MOD: i32 = 2;
-        Compare { target: MOD, key: self.key, end: self.end, mod_revision: Some(mod_revision) }
+        Compare {
+            target: MOD,
+            key: self.key,
+            end: self.end,
+            mod_revision: Some(mod_revision),
+        }
     }
 
     pub(super) fn get(self) -> Op {
-        Op { range: Some(self), ..Op::default() }
+        Op {
+            range: Some(self),
+            ..Op::default()
+        }
     }
 
     pub(super) fn delete(self) -> Op {
-        Op { delete: Some(self), ..Op::default() }
+        Op {
+            delete: Some(self),
+            ..Op::default()
+        }
     }
 
     /// The `filters` name the events to leave out.
     pub(super) fn watch(self, filters: Vec<i32>) -> WatchRequest {
-        WatchRequest { create: Some(Range { filters, ..self }) }
+        WatchRequest {
+            create: Some(Range { filters, ..self }),
+        }
     }
 }
 
 impl Op {
     pub(super) fn put(key: String, value: String, lease: i64) -> Op {
-        Op { put: Some(Put { key, value, lease }), ..Op::default() }
+        Op {
+            put: Some(Put { key, value, lease }),
+            ..Op::default()
+        }
     }
 
     pub(super) fn when(compare: Vec<Compare>, success: Vec<Op>, failure: Vec<Op>) -> Op {
-        Op { txn: Some(Txn { compare, success, failure }), ..Op::default() }
+        Op {
+            txn: Some(Txn {
+                compare,
+                success,
+                failure,
+            }),
+            ..Op::default()
+        }
     }
 
     /// Its puts, also those in a nested transaction.
     pub(super) fn puts(&mut self) -> impl Iterator<Item = &mut Put> {
-        let nested = self.txn.iter_mut().flat_map(|txn| &mut txn.success).filter_map(|op| op.put.as_mut());
+        let nested = self
+            .txn
+            .iter_mut()
+            .flat_map(|txn| &mut txn.success)
+            .filter_map(|op| op.put.as_mut());
         self.put.iter_mut().chain(nested)
     }
 }
 
 impl Txn {
     pub(super) fn of(success: Vec<Op>) -> Txn {
-        Txn { success, ..Txn::default() }
+        Txn {
+            success,
+            ..Txn::default()
+        }
     }
 }
 
 impl TxnAnswer {
     /// The keys that an operation has read.
     pub(super) fn take_range(&mut self, index: usize) -> Vec<KeyValue> {
-        self.answers.get_mut(index).and_then(|answer| answer.range.take()).unwrap_or_default().kvs
+        self.answers
+            .get_mut(index)
+            .and_then(|answer| answer.range.take())
+            .unwrap_or_default()
+            .kvs
     }
 
     /// The answer of an operation, if that is a transaction.
     pub(super) fn take_nested(&mut self, index: usize) -> TxnAnswer {
-        self.answers.get_mut(index).and_then(|answer| answer.txn.take()).unwrap_or_default()
+        self.answers
+            .get_mut(index)
+            .and_then(|answer| answer.txn.take())
+            .unwrap_or_default()
     }
 
     pub(super) fn revision(&self) -> i64 {

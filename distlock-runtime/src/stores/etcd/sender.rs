@@ -1,5 +1,5 @@
-//! Sends the requests of all callers in shared transactions. A request gets its leases, and then joins a queue. A lone request never waits
-//! for company.
+//! Sends the requests of all callers in shared transactions. A request gets its leases, and then
+//! joins a queue. A lone request never waits for company.
 
 use std::collections::BTreeMap;
 use std::future::pending;
@@ -32,19 +32,30 @@ const SHORTEST_TIMEOUT: Duration = Duration::from_millis(500);
 
 pub(super) struct Request {
     operations: Vec<Op>,
-    /// The keys that list the leases of these operations, each with its lease. A transaction may write a key only once.
+    /// The keys that list the leases of these operations, each with its lease. A transaction may
+    /// write a key only once.
     listings: Vec<(String, i64)>,
     timeout: Duration,
     answer: oneshot::Sender<Reply<TxnAnswer>>,
 }
 
-/// Writes a key that must last for `ttl`. Until the request has its leases, the put has the milliseconds in place of one.
+/// Writes a key that must last for `ttl`. Until the request has its leases, the put has the
+/// milliseconds in place of one.
 pub(super) fn put(key: String, value: String, ttl: Duration) -> Op {
-    Op::put(key, value, i64::try_from(ttl.as_millis() + 1).unwrap_or(i64::MAX))
+    Op::put(
+        key,
+        value,
+        i64::try_from(ttl.as_millis() + 1).unwrap_or(i64::MAX),
+    )
 }
 
 impl Etcd {
-    pub(super) async fn send(&self, scope: Scope, operations: Vec<Op>, time: Duration) -> Reply<TxnAnswer> {
+    pub(super) async fn send(
+        &self,
+        scope: Scope,
+        operations: Vec<Op>,
+        time: Duration,
+    ) -> Reply<TxnAnswer> {
         match self.send_once(scope, operations.clone(), time).await {
             Err(error) if error.is(Cause::LeaseNotFound) => {
                 // Somebody has revoked a lease.
@@ -56,26 +67,60 @@ impl Etcd {
     }
 
     /// The grant and the transaction each have `time`.
-    async fn send_once(&self, scope: Scope, mut operations: Vec<Op>, time: Duration) -> Reply<TxnAnswer> {
-        let late = || StoreError::unanswered(format!("{} did not answer within {time:?}", self.client.target));
+    async fn send_once(
+        &self,
+        scope: Scope,
+        mut operations: Vec<Op>,
+        time: Duration,
+    ) -> Reply<TxnAnswer> {
+        let late = || {
+            StoreError::unanswered(format!(
+                "{} did not answer within {time:?}",
+                self.client.target
+            ))
+        };
         let mut reserved = Vec::new();
-        for put in operations.iter_mut().flat_map(Op::puts).filter(|put| put.lease > 0) {
+        for put in operations
+            .iter_mut()
+            .flat_map(Op::puts)
+            .filter(|put| put.lease > 0)
+        {
             let ttl = Duration::from_millis(put.lease.unsigned_abs());
             reserved.push((self.client.reserve_lease(ttl, &put.key, time), put));
         }
         let mut listings = Vec::new();
         for (grant, put) in reserved {
-            let lease = timeout(time, grant.lease()).await.map_err(|_| late().nothing_done())??;
+            let lease = timeout(time, grant.lease())
+                .await
+                .map_err(|_| late().nothing_done())??;
             put.lease = lease.id;
-            listings.extend(lease.last_hour.map(|hour| (self.layout.long_lease(hour, lease.id), lease.id)));
+            listings.extend(
+                lease
+                    .last_hour
+                    .map(|hour| (self.layout.long_lease(hour, lease.id), lease.id)),
+            );
         }
         let (answer, answered) = oneshot::channel();
         let operation_count = operations.len() + listings.len();
         let bytes = operations.iter().map(Message::encoded_len).sum();
-        let request = Request { operations, listings, timeout: time, answer };
-        let queue = if scope.kind == Kind::Renewal { &self.renewals } else { &self.others };
+        let request = Request {
+            operations,
+            listings,
+            timeout: time,
+            answer,
+        };
+        let queue = if scope.kind == Kind::Renewal {
+            &self.renewals
+        } else {
+            &self.others
+        };
         // If the thread has ended, the answer says so.
-        drop(queue.send(Queued { scope, operation_count, bytes, request }));
+        drop(queue.send(Queued {
+            scope,
+            operation_count,
+            bytes,
+            request,
+        }));
         let answer = timeout(time, answered).await.map_err(|_| late())?;
         answer.unwrap_or_else(|_| Err(StoreError::unanswered("the store's thread has ended")))
     }
@@ -83,18 +128,35 @@ impl Etcd {
 
 impl Client {
     /// Admission control bounds the queue, and a request whose caller is gone is never sent.
-    pub(super) async fn send_queued(self: Arc<Self>, mut requests: mpsc::UnboundedReceiver<Queued<Request>>) {
-        let (mut queue, mut flights, mut scopes) = (Queue::new(), FuturesUnordered::new(), Vec::<(u64, Scope)>::new());
+    pub(super) async fn send_queued(
+        self: Arc<Self>,
+        mut requests: mpsc::UnboundedReceiver<Queued<Request>>,
+    ) {
+        let (mut queue, mut flights, mut scopes) = (
+            Queue::new(),
+            FuturesUnordered::new(),
+            Vec::<(u64, Scope)>::new(),
+        );
         let mut overdue = Instant::now();
         for number in 0.. {
             std::iter::from_fn(|| requests.try_recv().ok()).for_each(|request| queue.push(request));
-            let in_flight = scopes.iter().map(|(_, scope)| *scope).filter(|scope| scope.kind != Kind::Renewal);
+            let in_flight = scopes
+                .iter()
+                .map(|(_, scope)| *scope)
+                .filter(|scope| scope.kind != Kind::Renewal);
             let has_room = flights.len() < IN_FLIGHT || Instant::now() >= overdue;
-            let batch = if has_room { queue.next_batch(in_flight) } else { Vec::new() };
+            let batch = if has_room {
+                queue.next_batch(in_flight)
+            } else {
+                Vec::new()
+            };
             if !batch.is_empty() {
                 overdue = Instant::now() + HEAD_START;
                 scopes.extend(batch.iter().map(|queued| (number, queued.scope)));
-                flights.push(self.send_batch(number, batch.into_iter().map(|queued| queued.request).collect()));
+                flights.push(self.send_batch(
+                    number,
+                    batch.into_iter().map(|queued| queued.request).collect(),
+                ));
                 continue;
             }
             let landed = async {
@@ -126,15 +188,32 @@ impl Client {
         };
         match answer {
             // One request that etcd refuses fails them all.
-            Err(error) if (!error.is_transient() || error.is(Cause::LeaseNotFound)) && batch.len() > 1 => {
-                join_all(batch.into_iter().map(|request| Box::pin(self.send_alone(request)))).await;
+            Err(error)
+                if (!error.is_transient() || error.is(Cause::LeaseNotFound)) && batch.len() > 1 =>
+            {
+                join_all(
+                    batch
+                        .into_iter()
+                        .map(|request| Box::pin(self.send_alone(request))),
+                )
+                .await;
             }
-            Err(error) => batch.into_iter().for_each(|request| drop(request.answer.send(Err(error.clone())))),
-            Ok(TxnAnswer { header, succeeded, answers }) => {
+            Err(error) => batch
+                .into_iter()
+                .for_each(|request| drop(request.answer.send(Err(error.clone())))),
+            Ok(TxnAnswer {
+                header,
+                succeeded,
+                answers,
+            }) => {
                 let mut answers = answers.into_iter();
                 for request in batch {
                     let answers = answers.by_ref().take(request.operations.len()).collect();
-                    drop(request.answer.send(Ok(TxnAnswer { header: header.clone(), succeeded, answers })));
+                    drop(request.answer.send(Ok(TxnAnswer {
+                        header: header.clone(),
+                        succeeded,
+                        answers,
+                    })));
                 }
             }
         }
@@ -147,16 +226,38 @@ impl Client {
     }
 
     async fn send(&self, batch: &[Request]) -> Reply<TxnAnswer> {
-        let time = batch.iter().map(|request| request.timeout).fold(SHORTEST_TIMEOUT, Duration::max);
-        let listings: BTreeMap<_, _> = batch.iter().flat_map(|request| request.listings.iter().cloned()).collect();
-        let mut txn = Txn::of(batch.iter().flat_map(|request| request.operations.iter().cloned()).collect());
-        txn.success.extend(listings.into_iter().map(|(key, lease)| Op::put(key, String::new(), lease)));
+        let time = batch
+            .iter()
+            .map(|request| request.timeout)
+            .fold(SHORTEST_TIMEOUT, Duration::max);
+        let listings: BTreeMap<_, _> = batch
+            .iter()
+            .flat_map(|request| request.listings.iter().cloned())
+            .collect();
+        let mut txn = Txn::of(
+            batch
+                .iter()
+                .flat_map(|request| request.operations.iter().cloned())
+                .collect(),
+        );
+        txn.success.extend(
+            listings
+                .into_iter()
+                .map(|(key, lease)| Op::put(key, String::new(), lease)),
+        );
         let answer = self.txn(&txn, time).await;
         if answer.as_ref().is_err_and(StoreError::is_unanswered) {
             *self.last_unanswered.lock() = Time::now();
         }
         // A missing answer would read as a key without nodes.
-        let incomplete = || StoreError::unanswered(format!("{} left out a part of its answer", self.target));
-        answer.and_then(|answer| if answer.answers.len() == txn.success.len() { Ok(answer) } else { Err(incomplete()) })
+        let incomplete =
+            || StoreError::unanswered(format!("{} left out a part of its answer", self.target));
+        answer.and_then(|answer| {
+            if answer.answers.len() == txn.success.len() {
+                Ok(answer)
+            } else {
+                Err(incomplete())
+            }
+        })
     }
 }

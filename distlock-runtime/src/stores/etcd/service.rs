@@ -14,7 +14,9 @@ use super::messages::{KeyValue, Op, Range, TimeToLive, Txn, TxnAnswer};
 use super::sender::put;
 use crate::clock::Time;
 use crate::store::{Finding, Lock, SHORT_RESULT, SavedResult, StoreError, Unsupported};
-use crate::stores::coordination::{Base, Entry, First, Listed, Node, Page, Reply, Service, Stored, View};
+use crate::stores::coordination::{
+    Base, Entry, First, Listed, Node, Page, Reply, Service, Stored, View,
+};
 use crate::stores::net::http2::STREAM_WINDOW;
 
 /// How many nodes one request lists.
@@ -23,14 +25,24 @@ const PAGE: i64 = 2_000;
 const MAINTENANCE: Duration = Duration::from_secs(600);
 
 impl Etcd {
-    /// The reads of a view. A shared transaction carries only short results, and tells whether there is a long one.
+    /// The reads of a view. A shared transaction carries only short results, and tells whether
+    /// there is a long one.
     fn reads(&self, lock: &Lock<'_>) -> impl Iterator<Item = Op> {
         let result = lock.idempotent.then(|| {
             let result = self.layout.result(lock.key);
-            let name = Range { keys_only: true, ..result.clone() };
-            Op::when(vec![self.layout.long_mark(lock.key).has_revision(0)], vec![result.get()], vec![name.get()])
+            let name = Range {
+                keys_only: true,
+                ..result.clone()
+            };
+            Op::when(
+                vec![self.layout.long_mark(lock.key).has_revision(0)],
+                vec![result.get()],
+                vec![name.get()],
+            )
         });
-        [self.layout.nodes(lock.key).get()].into_iter().chain(result)
+        [self.layout.nodes(lock.key).get()]
+            .into_iter()
+            .chain(result)
     }
 
     /// Makes a view of the reads from the operation `first` on.
@@ -43,24 +55,60 @@ impl Etcd {
             short => short,
         };
         let result = result.map(|result| String::from_utf8_lossy(&result.value).into_owned());
-        Ok(View { nodes, result, container: None })
+        Ok(View {
+            nodes,
+            result,
+            container: None,
+        })
     }
 
-    /// Reads a result. etcd doesn't tell its length before, but flow control bounds the bytes that are in flight.
+    /// Reads a result. etcd doesn't tell its length before, but flow control bounds the bytes that
+    /// are in flight.
     async fn download(&self, lock: &Lock<'_>) -> Reply<Option<KeyValue>> {
         let read = self.client.get(self.layout.result(lock.key), lock.timeout);
-        Ok(self.downloads.run(STREAM_WINDOW as usize, lock.timeout, read).await?.pop())
+        Ok(self
+            .downloads
+            .run(STREAM_WINDOW as usize, lock.timeout, read)
+            .await?
+            .pop())
     }
 
-    /// Changes a node that is still at its revision, and saves the lock's result. Returns the new revision.
-    async fn change(&self, kind: Kind, lock: &Lock<'_>, node: &Node, change: Op) -> Reply<Option<i64>> {
-        let save = lock.save.map(|save| put(self.layout.result(lock.key).key, save.result.to_owned(), save.keep));
+    /// Changes a node that is still at its revision, and saves the lock's result. Returns the new
+    /// revision.
+    async fn change(
+        &self,
+        kind: Kind,
+        lock: &Lock<'_>,
+        node: &Node,
+        change: Op,
+    ) -> Reply<Option<i64>> {
+        let save = lock.save.map(|save| {
+            put(
+                self.layout.result(lock.key).key,
+                save.result.to_owned(),
+                save.keep,
+            )
+        });
         let long = lock.save.filter(|save| save.result.len() > SHORT_RESULT);
-        let mark = long.map(|save| put(self.layout.long_mark(lock.key).key, String::new(), save.keep));
-        let mut scope = if save.is_some() { Scope::key(lock.key) } else { Scope::node(lock.key, &node.name) };
+        let mark = long.map(|save| {
+            put(
+                self.layout.long_mark(lock.key).key,
+                String::new(),
+                save.keep,
+            )
+        });
+        let mut scope = if save.is_some() {
+            Scope::key(lock.key)
+        } else {
+            Scope::node(lock.key, &node.name)
+        };
         scope.kind = kind;
         let unchanged = Range::of(node.name.clone()).has_revision(revision(&node.version));
-        let txn = Op::when(vec![unchanged], [change].into_iter().chain(save).chain(mark).collect(), Vec::new());
+        let txn = Op::when(
+            vec![unchanged],
+            [change].into_iter().chain(save).chain(mark).collect(),
+            Vec::new(),
+        );
         let mut answer = self.send(scope, vec![txn], lock.timeout).await?;
         Ok(answer.take_nested(0).succeeded.then(|| answer.revision()))
     }
@@ -78,126 +126,269 @@ impl Service for Etcd {
         self.client.link.get().await.map(drop)
     }
 
-    /// No key has this revision. etcd still needs its quorum, and checks the right and the space to write, unless the put is nested.
+    /// No key has this revision. etcd still needs its quorum, and checks the right and the space to
+    /// write, unless the put is nested.
     async fn ping(&self, lock: &Lock<'_>) -> Reply<()> {
         let base = self.layout.base();
         let success = vec![Op::put(base.key.clone(), String::new(), 0)];
-        let never = Txn { compare: vec![base.has_revision(-1)], success, failure: Vec::new() };
+        let never = Txn {
+            compare: vec![base.has_revision(-1)],
+            success,
+            failure: Vec::new(),
+        };
         self.client.txn(&never, lock.timeout).await.map(drop)
     }
 
     async fn read(&self, lock: &Lock<'_>) -> Reply<View> {
         let reads = self.reads(lock).collect();
-        self.view(lock, self.send(Scope::read(lock.key), reads, lock.timeout).await?, 0).await
+        self.view(
+            lock,
+            self.send(Scope::read(lock.key), reads, lock.timeout)
+                .await?,
+            0,
+        )
+        .await
     }
 
     async fn create_first(&self, lock: &Lock<'_>, entry: &Entry) -> Reply<First> {
         let name = self.layout.node(lock.key, 0);
         let result = lock.idempotent.then(|| self.layout.result(lock.key));
-        let is_free = [self.layout.nodes(lock.key)].into_iter().chain(result).map(|range| range.has_revision(0));
-        let txn =
-            Op::when(is_free.collect(), vec![put(name.clone(), entry.encode(), entry.ttl)], self.reads(lock).collect());
-        let mut answer = self.send(Scope::new_node(lock.key), vec![txn], lock.timeout).await?;
+        let is_free = [self.layout.nodes(lock.key)]
+            .into_iter()
+            .chain(result)
+            .map(|range| range.has_revision(0));
+        let txn = Op::when(
+            is_free.collect(),
+            vec![put(name.clone(), entry.encode(), entry.ttl)],
+            self.reads(lock).collect(),
+        );
+        let mut answer = self
+            .send(Scope::new_node(lock.key), vec![txn], lock.timeout)
+            .await?;
         Ok(match (answer.take_nested(0), answer.revision()) {
-            (TxnAnswer { succeeded: true, .. }, revision) => {
-                First::Created(Node::new(name, entry.clone(), revision, revision))
-            }
+            (
+                TxnAnswer {
+                    succeeded: true, ..
+                },
+                revision,
+            ) => First::Created(Node::new(name, entry.clone(), revision, revision)),
             (found, _) => First::Found(self.view(lock, found, 0).await?),
         })
     }
 
     async fn append(&self, lock: &Lock<'_>, entry: &Entry, seen: &View) -> Reply<(bool, View)> {
-        let name = self.layout.node(lock.key, fastrand::usize(..64 + 4 * seen.nodes.len()));
+        let name = self
+            .layout
+            .node(lock.key, fastrand::usize(..64 + 4 * seen.nodes.len()));
         let create = Op::when(
             vec![Range::of(name.clone()).has_revision(0)],
             vec![put(name, entry.encode(), entry.ttl)],
             Vec::new(),
         );
         let operations = [create].into_iter().chain(self.reads(lock)).collect();
-        let mut answer = self.send(Scope::new_node(lock.key), operations, lock.timeout).await?;
+        let mut answer = self
+            .send(Scope::new_node(lock.key), operations, lock.timeout)
+            .await?;
         let is_created = answer.take_nested(0).succeeded;
-        Ok((is_created, self.view(lock, answer, 1).await.map_err(StoreError::after_unanswered)?))
+        Ok((
+            is_created,
+            self.view(lock, answer, 1)
+                .await
+                .map_err(StoreError::after_unanswered)?,
+        ))
     }
 
     async fn update(&self, lock: &Lock<'_>, node: &Node, entry: &Entry) -> Reply<Option<Node>> {
-        let kind = if node.is_renewed_by(lock, entry) { Kind::Renewal } else { Kind::Other };
-        let revision = self.change(kind, lock, node, put(node.name.clone(), entry.encode(), entry.ttl)).await?;
-        Ok(revision.map(|revision| Node::new(node.name.clone(), entry.clone(), node.created, revision)))
+        let kind = if node.is_renewed_by(lock, entry) {
+            Kind::Renewal
+        } else {
+            Kind::Other
+        };
+        let revision = self
+            .change(
+                kind,
+                lock,
+                node,
+                put(node.name.clone(), entry.encode(), entry.ttl),
+            )
+            .await?;
+        Ok(revision
+            .map(|revision| Node::new(node.name.clone(), entry.clone(), node.created, revision)))
     }
 
     async fn remove(&self, lock: &Lock<'_>, node: &Node) -> Reply<bool> {
-        Ok(self.change(Kind::Other, lock, node, Range::of(node.name.clone()).delete()).await?.is_some())
+        Ok(self
+            .change(
+                Kind::Other,
+                lock,
+                node,
+                Range::of(node.name.clone()).delete(),
+            )
+            .await?
+            .is_some())
     }
 
     async fn base(&self, time: Duration) -> Reply<Option<Stored>> {
         let base = self.layout.base();
-        let found = self.send(Scope::read(&base.key), vec![base.get()], time).await?.take_range(0).pop();
-        found.map(|found| Stored::parse(&found.value, None, found.mod_revision.to_string())).transpose()
+        let found = self
+            .send(Scope::read(&base.key), vec![base.get()], time)
+            .await?
+            .take_range(0)
+            .pop();
+        found
+            .map(|found| Stored::parse(&found.value, None, found.mod_revision.to_string()))
+            .transpose()
     }
 
     async fn set_base(&self, old: Option<&Stored>, new: Base, time: Duration) -> Reply<bool> {
         let base = self.layout.base();
-        let (scope, write) = (Scope::key(&base.key), Op::put(base.key.clone(), new.value.to_string(), 0));
+        let (scope, write) = (
+            Scope::key(&base.key),
+            Op::put(base.key.clone(), new.value.to_string(), 0),
+        );
         let unchanged = base.has_revision(old.map_or(0, |old| revision(&old.version)));
         let txn = Op::when(vec![unchanged], vec![write], Vec::new());
-        Ok(self.send(scope, vec![txn], time).await?.take_nested(0).succeeded)
+        Ok(self
+            .send(scope, vec![txn], time)
+            .await?
+            .take_nested(0)
+            .succeeded)
     }
 
     async fn forget(&self, lock: &Lock<'_>) -> Reply<bool> {
-        let deletes = vec![self.layout.result(lock.key).delete(), self.layout.long_mark(lock.key).delete()];
-        let answer = self.send(Scope::key(lock.key), deletes, lock.timeout).await?;
-        Ok(answer.answers.iter().take(1).flat_map(|answer| &answer.delete).any(|deleted| deleted.count > 0))
+        let deletes = vec![
+            self.layout.result(lock.key).delete(),
+            self.layout.long_mark(lock.key).delete(),
+        ];
+        let answer = self
+            .send(Scope::key(lock.key), deletes, lock.timeout)
+            .await?;
+        Ok(answer
+            .answers
+            .iter()
+            .take(1)
+            .flat_map(|answer| &answer.delete)
+            .any(|deleted| deleted.count > 0))
     }
 
     async fn saved(&self, lock: &Lock<'_>) -> Reply<Option<SavedResult>> {
-        let exists = Range { keys_only: true, ..self.layout.result(lock.key) }.get();
-        if self.send(Scope::read(lock.key), vec![exists], lock.timeout).await?.take_range(0).is_empty() {
+        let exists = Range {
+            keys_only: true,
+            ..self.layout.result(lock.key)
+        }
+        .get();
+        if self
+            .send(Scope::read(lock.key), vec![exists], lock.timeout)
+            .await?
+            .take_range(0)
+            .is_empty()
+        {
             return Ok(None);
         }
         // From 3.7 on, etcd tells the lease of a key only together with its value.
-        let Some(KeyValue { lease, .. }) = self.download(lock).await? else { return Ok(None) };
-        let left: TimeToLive = self.client.call("/etcdserverpb.Lease/LeaseTimeToLive", &lease, lock.timeout).await?;
+        let Some(KeyValue { lease, .. }) = self.download(lock).await? else {
+            return Ok(None);
+        };
+        let left: TimeToLive = self
+            .client
+            .call("/etcdserverpb.Lease/LeaseTimeToLive", &lease, lock.timeout)
+            .await?;
         // etcd rounds the rest of a lease down, so this adds a second.
-        Ok(Some(SavedResult::lasting(
-            (lease != 0).then(|| Duration::from_secs(left.seconds.max(0).unsigned_abs() + 1)),
-        )))
+        Ok(Some(SavedResult::lasting((lease != 0).then(|| {
+            Duration::from_secs(left.seconds.max(0).unsigned_abs() + 1)
+        }))))
     }
 
-    /// Lists the keys that have nodes, from the name `from` on. It reads none of distlock's own keys, since results may be large.
+    /// Lists the keys that have nodes, from the name `from` on. It reads none of distlock's own
+    /// keys, since results may be large.
     async fn keys(&self, prefix: &str, from: &str, time: Duration) -> Reply<Page<Listed>> {
         let mut ranges = self.layout.nodes_from(prefix, from).into_iter();
-        let Some(range) = ranges.next() else { return Ok((Vec::new(), None)) };
-        let found = self.client.get(Range { limit: PAGE, keys_only: true, ..range }, time).await?;
-        let mut keys: Vec<_> =
-            found.iter().filter_map(|node| self.layout.key_of(str::from_utf8(&node.key).ok()?)).collect();
+        let Some(range) = ranges.next() else {
+            return Ok((Vec::new(), None));
+        };
+        let found = self
+            .client
+            .get(
+                Range {
+                    limit: PAGE,
+                    keys_only: true,
+                    ..range
+                },
+                time,
+            )
+            .await?;
+        let mut keys: Vec<_> = found
+            .iter()
+            .filter_map(|node| self.layout.key_of(str::from_utf8(&node.key).ok()?))
+            .collect();
         keys.dedup();
-        let next = match found.last().filter(|_| i64::try_from(found.len()) == Ok(PAGE)) {
+        let next = match found
+            .last()
+            .filter(|_| i64::try_from(found.len()) == Ok(PAGE))
+        {
             Some(last) => Some(self.layout.after(&String::from_utf8_lossy(&last.key))),
             None => ranges.next().map(|range| range.key),
         };
-        Ok((keys.into_iter().map(|key| Listed { key, view: None }).collect(), next))
+        Ok((
+            keys.into_iter()
+                .map(|key| Listed { key, view: None })
+                .collect(),
+            next,
+        ))
     }
 
     /// Lists the keys that have a result, from the name `from` on.
     async fn results(&self, prefix: &str, from: &str, time: Duration) -> Reply<Page<String>> {
         let first = self.layout.result(prefix).key;
-        let range = Range::between(first.as_str().max(from).to_owned(), format!("{first}{}", char::MAX));
-        let found = self.client.get(Range { limit: PAGE, keys_only: true, ..range }, time).await?;
-        let names: Vec<_> = found.iter().map(|result| String::from_utf8_lossy(&result.key)).collect();
-        let next = names.last().filter(|_| i64::try_from(names.len()) == Ok(PAGE)).map(|last| format!("{last}\0"));
+        let range = Range::between(
+            first.as_str().max(from).to_owned(),
+            format!("{first}{}", char::MAX),
+        );
+        let found = self
+            .client
+            .get(
+                Range {
+                    limit: PAGE,
+                    keys_only: true,
+                    ..range
+                },
+                time,
+            )
+            .await?;
+        let names: Vec<_> = found
+            .iter()
+            .map(|result| String::from_utf8_lossy(&result.key))
+            .collect();
+        let next = names
+            .last()
+            .filter(|_| i64::try_from(names.len()) == Ok(PAGE))
+            .map(|last| format!("{last}\0"));
         let folder = self.layout.result("").key;
-        Ok((names.iter().filter_map(|name| name.strip_prefix(&folder)).map(str::to_owned).collect(), next))
+        Ok((
+            names
+                .iter()
+                .filter_map(|name| name.strip_prefix(&folder))
+                .map(str::to_owned)
+                .collect(),
+            next,
+        ))
     }
 
     async fn diagnose(&self, time: Duration) -> Vec<Finding> {
         diagnose(&self.client, time).await
     }
 
-    /// A watch begins at the present, and its beginning causes a read. So a compaction can't hide an event.
+    /// A watch begins at the present, and its beginning causes a read. So a compaction can't hide
+    /// an event.
     async fn watch(&self, lock: &Lock<'_>, wakeup: &Arc<Notify>) {
         const NO_PUT: i32 = 0;
-        let result = lock.idempotent.then(|| self.layout.result(lock.key).watch(Vec::new()));
-        let watches: Vec<_> = [self.layout.nodes(lock.key).watch(vec![NO_PUT])].into_iter().chain(result).collect();
+        let result = lock
+            .idempotent
+            .then(|| self.layout.result(lock.key).watch(Vec::new()));
+        let watches: Vec<_> = [self.layout.nodes(lock.key).watch(vec![NO_PUT])]
+            .into_iter()
+            .chain(result)
+            .collect();
         self.client.watch(&watches, wakeup).await;
     }
 
@@ -208,7 +399,11 @@ impl Service for Etcd {
     async fn maintain(&self) {
         let mut hour = None;
         loop {
-            if let Err(error) = self.client.revoke_overdue(&mut hour, MAINTENANCE / 20).await {
+            if let Err(error) = self
+                .client
+                .revoke_overdue(&mut hour, MAINTENANCE / 20)
+                .await
+            {
                 debug!(target: "distlock", %error, "overdue leases were not revoked");
             }
             sleep(MAINTENANCE).await;
@@ -224,5 +419,10 @@ fn revision(version: &str) -> i64 {
 fn node(found: &KeyValue) -> Node {
     let entry = Entry::decode(&found.value)
         .unwrap_or_else(|| Entry::foreign(&format!("another client (lease {:x})", found.lease)));
-    Node::new(String::from_utf8_lossy(&found.key).into_owned(), entry, found.create_revision, found.mod_revision)
+    Node::new(
+        String::from_utf8_lossy(&found.key).into_owned(),
+        entry,
+        found.create_revision,
+        found.mod_revision,
+    )
 }

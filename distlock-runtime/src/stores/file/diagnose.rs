@@ -17,39 +17,72 @@ const CHECK: &str = "file system";
 const FIX: &str = "use a local disk; processes on several machines need another store";
 
 pub(super) fn diagnose(tree: &Tree) -> Vec<Finding> {
-    [file_system(&tree.root)].into_iter().chain(place(&tree.root)).chain(rights(tree)).collect()
+    [file_system(&tree.root)]
+        .into_iter()
+        .chain(place(&tree.root))
+        .chain(rights(tree))
+        .collect()
 }
 
 fn place(root: &Path) -> Option<Finding> {
     let root = root.canonicalize().ok()?;
     let temporary = ["/tmp".into(), "/var/tmp".into(), env::temp_dir()];
-    temporary.iter().flat_map(|folder| folder.canonicalize()).find(|folder| root.starts_with(folder))?;
-    let found = "the folder is a temporary one, which the system may empty, or keep apart for each service";
-    Some(Finding::warning("persistence", found, "use a folder below `/var/lib` or `~/.local/state`"))
+    temporary
+        .iter()
+        .flat_map(|folder| folder.canonicalize())
+        .find(|folder| root.starts_with(folder))?;
+    let found =
+        "the folder is a temporary one, which the system may empty, or keep apart for each service";
+    Some(Finding::warning(
+        "persistence",
+        found,
+        "use a folder below `/var/lib` or `~/.local/state`",
+    ))
 }
 
 /// Finds a subfolder or a file that this user can't use, or else one that the root's group can't.
 fn rights(tree: &Tree) -> Option<Finding> {
     let is_shared = tree.root.metadata().ok()?.mode() & 0o020 != 0;
     let with_files = |folder: PathBuf| {
-        let files = fs::read_dir(&folder).into_iter().flatten().flatten().map(|entry| entry.path());
-        [folder]
+        let files = fs::read_dir(&folder)
             .into_iter()
-            .chain(files.filter(|file| file.file_name().is_some_and(|name| name.len() == 64)).take(SAMPLE))
+            .flatten()
+            .flatten()
+            .map(|entry| entry.path());
+        [folder].into_iter().chain(
+            files
+                .filter(|file| file.file_name().is_some_and(|name| name.len() == 64))
+                .take(SAMPLE),
+        )
     };
     let subfolders = (0..256).map(|number| tree.records().join(format!("{number:02x}")));
-    let problems = [tree.records()].into_iter().chain(subfolders.flat_map(with_files)).filter_map(|path| {
-        let found = path.metadata().ok()?;
-        let needed =
-            if found.is_dir() { Access::READ_OK | Access::WRITE_OK | Access::EXEC_OK } else { Access::READ_OK };
-        match access(&path, needed) {
-            Err(rustix::io::Errno::ACCESS) => Some((Severity::Error, "this user", path)),
-            _ => (is_shared && found.mode() & 0o040 == 0).then_some((Severity::Warning, "the folder's group", path)),
-        }
-    });
+    let problems = [tree.records()]
+        .into_iter()
+        .chain(subfolders.flat_map(with_files))
+        .filter_map(|path| {
+            let found = path.metadata().ok()?;
+            let needed = if found.is_dir() {
+                Access::READ_OK | Access::WRITE_OK | Access::EXEC_OK
+            } else {
+                Access::READ_OK
+            };
+            match access(&path, needed) {
+                Err(rustix::io::Errno::ACCESS) => Some((Severity::Error, "this user", path)),
+                _ => (is_shared && found.mode() & 0o040 == 0).then_some((
+                    Severity::Warning,
+                    "the folder's group",
+                    path,
+                )),
+            }
+        });
     let (severity, who, path) = problems.max()?;
     let fix = "put all users into the folder's group, and run `chgrp -R <group>` and `chmod -R g+rwX` on the folder";
-    Some(Finding::problem(severity, "permissions", format!("{who} can't use `{}`", path.display()), fix))
+    Some(Finding::problem(
+        severity,
+        "permissions",
+        format!("{who} can't use `{}`", path.display()),
+        fix,
+    ))
 }
 
 #[cfg(target_os = "linux")]
@@ -63,7 +96,11 @@ fn file_system(folder: &Path) -> Finding {
 
 #[cfg(not(target_os = "linux"))]
 fn file_system(_: &Path) -> Finding {
-    Finding::unknown(CHECK, "distlock recognizes network file systems only on Linux", FIX)
+    Finding::unknown(
+        CHECK,
+        "distlock recognizes network file systems only on Linux",
+        FIX,
+    )
 }
 
 /// The numbers are those of `statfs(2)`.
@@ -79,10 +116,18 @@ fn judge(magic: i128) -> Finding {
         0x0BD0_0BD0 | 0x0116_1970 | 0x7461_636F | 0x4750_4653 => "a cluster file system",
         0x6573_5546 => "FUSE",
         0x0102_1994 | 0x8584_58F6 => {
-            return Finding::warning(CHECK, "the folder is in memory, so a reboot loses saved results", keep);
+            return Finding::warning(
+                CHECK,
+                "the folder is in memory, so a reboot loses saved results",
+                keep,
+            );
         }
         0x794C_7630 => {
-            return Finding::warning(CHECK, "the folder is in a container's own layer, which others don't share", keep);
+            return Finding::warning(
+                CHECK,
+                "the folder is in a container's own layer, which others don't share",
+                keep,
+            );
         }
         _ => return Finding::ok(CHECK, "the folder is on a local disk"),
     };
@@ -104,6 +149,9 @@ mod tests {
             [nfs, cifs, ext4].map(|magic| judge(magic).severity),
             [Severity::Error, Severity::Error, Severity::Ok]
         );
-        assert_eq!(file_system(Path::new("/dev/shm")).severity, Severity::Warning);
+        assert_eq!(
+            file_system(Path::new("/dev/shm")).severity,
+            Severity::Warning
+        );
     }
 }

@@ -20,7 +20,12 @@ impl Disk {
     }
 
     pub(super) async fn writer(&self) -> io::Result<Writer> {
-        self.0.clone().acquire_owned().await.map(|permit| Writer(Arc::new(permit))).map_err(io::Error::other)
+        self.0
+            .clone()
+            .acquire_owned()
+            .await
+            .map(|permit| Writer(Arc::new(permit)))
+            .map_err(io::Error::other)
     }
 }
 

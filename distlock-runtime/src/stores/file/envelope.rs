@@ -18,14 +18,28 @@ pub(super) struct Head {
     pub(super) expires: u64,
 }
 
-pub(super) fn wrap(key: &str, Change { record, held_until, expires, .. }: &Change) -> Option<String> {
+pub(super) fn wrap(
+    key: &str,
+    Change {
+        record,
+        held_until,
+        expires,
+        ..
+    }: &Change,
+) -> Option<String> {
     let rest = format!("{held_until} {expires} {}\n{}", word(key), record.as_ref()?);
-    Some(format!("{VERSION}{:08x} {rest}", CHECKSUM.checksum(rest.as_bytes())))
+    Some(format!(
+        "{VERSION}{:08x} {rest}",
+        CHECKSUM.checksum(rest.as_bytes())
+    ))
 }
 
 /// Returns the record, if the file is whole and is that of `key`.
 pub(super) fn unwrap<'a>(key: &str, file: &'a [u8]) -> Option<&'a str> {
-    let (checksum, rest) = str::from_utf8(file).ok()?.strip_prefix(VERSION)?.split_once(' ')?;
+    let (checksum, rest) = str::from_utf8(file)
+        .ok()?
+        .strip_prefix(VERSION)?
+        .split_once(' ')?;
     let is_whole = u32::from_str_radix(checksum, 16) == Ok(CHECKSUM.checksum(rest.as_bytes()));
     (is_whole && head(file)?.key == key).then_some(rest.split_once('\n')?.1)
 }
@@ -33,8 +47,14 @@ pub(super) fn unwrap<'a>(key: &str, file: &'a [u8]) -> Option<&'a str> {
 /// Reads the beginning of a file, without a look at its checksum.
 pub(super) fn head(file: &[u8]) -> Option<Head> {
     let line = str::from_utf8(file.split(|byte| *byte == b'\n').next()?).ok()?;
-    let [_, held_until, expires, key] = line.strip_prefix(VERSION)?.split(' ').collect::<Vec<_>>()[..] else {
+    let [_, held_until, expires, key] =
+        line.strip_prefix(VERSION)?.split(' ').collect::<Vec<_>>()[..]
+    else {
         return None;
     };
-    Some(Head { key: unword(key)?, held_until: held_until.parse().ok()?, expires: expires.parse().ok()? })
+    Some(Head {
+        key: unword(key)?,
+        held_until: held_until.parse().ok()?,
+        expires: expires.parse().ok()?,
+    })
 }

@@ -1,11 +1,14 @@
-//! Compare-and-swap on files. A record is written under another name, and then put in place in one step. So a reader needs no lock, and
-//! a process that is killed leaves the old record or the new one.
+//! Compare-and-swap on files. A record is written under another name, and then put in place in one
+//! step. So a reader needs no lock, and a process that is killed leaves the old record or the new
+//! one.
 //!
-//! A hard link creates a record, and fails if there is one. To replace or delete a record, a writer takes `flock` on its file, and checks
-//! that this still has the name and the bytes that were read. A process that is paused just then blocks this one key.
+//! A hard link creates a record, and fails if there is one. To replace or delete a record, a writer
+//! takes `flock` on its file, and checks that this still has the name and the bytes that were read.
+//! A process that is paused just then blocks this one key.
 //!
-//! A file with a result or a fencing token is synced before it is put in place. Any other file isn't, because a power failure ends its
-//! holders, too. It is created with the sticky bit, and if it turns out to be damaged, it counts as an empty record.
+//! A file with a result or a fencing token is synced before it is put in place. Any other file
+//! isn't, because a power failure ends its holders, too. It is created with the sticky bit, and if
+//! it turns out to be damaged, it counts as an empty record.
 
 use std::fs::File;
 use std::io::{self, ErrorKind, Read, Write};
@@ -13,7 +16,9 @@ use std::os::unix::fs::MetadataExt;
 use std::path::PathBuf;
 use std::sync::Arc;
 
-use rustix::fs::{AtFlags, Dir, FlockOperation, Mode, OFlags, flock, fstat, linkat, renameat, statat, unlinkat};
+use rustix::fs::{
+    AtFlags, Dir, FlockOperation, Mode, OFlags, flock, fstat, linkat, renameat, statat, unlinkat,
+};
 use rustix::io::Errno;
 use sha2::{Digest, Sha256};
 
@@ -42,7 +47,11 @@ pub(super) struct Folder {
 
 impl Folder {
     pub(super) fn new(tree: Tree) -> Folder {
-        Folder { tree, disk: Disk::new(), contended: std::array::from_fn(|_| Mutex::default()) }
+        Folder {
+            tree,
+            disk: Disk::new(),
+            contended: std::array::from_fn(|_| Mutex::default()),
+        }
     }
 
     pub(super) fn path(&self, key: &str) -> PathBuf {
@@ -50,12 +59,18 @@ impl Folder {
         self.tree.records().join(format!("{number:02x}/{name}"))
     }
 
-    /// Tries what the file system needs for a swap. A user who can't create a file may still look at locks, and can't acquire one.
+    /// Tries what the file system needs for a swap. A user who can't create a file may still look
+    /// at locks, and can't acquire one.
     pub(super) fn connect(&self) -> io::Result<()> {
         let root = self.tree.root()?;
-        let Ok((probe, file)) = self.temporary(&root, "", true) else { return Ok(()) };
+        let Ok((probe, file)) = self.temporary(&root, "", true) else {
+            return Ok(());
+        };
         flock(&file, FlockOperation::NonBlockingLockExclusive)?;
-        let second_name = Temporary { folder: &root, name: temporary_name() };
+        let second_name = Temporary {
+            folder: &root,
+            name: temporary_name(),
+        };
         probe.link(&second_name.name).map(drop)
     }
 
@@ -68,25 +83,39 @@ impl Folder {
     /// Returns `None` if the file is damaged.
     pub(super) async fn get(self: &Arc<Self>, key: &str) -> io::Result<Option<Found<Vec<u8>>>> {
         let ((number, name), now) = (hash(key), unix_micros());
-        let found = self.tree.subfolder(number, false)?.map(|folder| self.read(&folder, &name, LONGEST_FILE));
-        let Some((bytes, file)) = found.transpose()?.flatten() else { return Ok(Some(Found { record: None, now })) };
+        let found = self
+            .tree
+            .subfolder(number, false)?
+            .map(|folder| self.read(&folder, &name, LONGEST_FILE));
+        let Some((bytes, file)) = found.transpose()?.flatten() else {
+            return Ok(Some(Found { record: None, now }));
+        };
         let text = match envelope::unwrap(key, &bytes) {
             Some(text) => text.to_owned(),
             None if is_expendable(&file) => "record 1\n".to_owned(),
             None => return Ok(None),
         };
-        // Its writer may not have synced the folder yet, and a result that was replayed must not vanish.
+        // Its writer may not have synced the folder yet, and a result that was replayed must not
+        // vanish.
         if text.contains("\nresult ") && !is_older(&file, WRITTEN_BACK) {
             drop(file);
             self.off_thread(move |folder| {
-                folder.tree.subfolder(number, false)?.as_ref().map_or(Ok(()), File::sync_all)
+                folder
+                    .tree
+                    .subfolder(number, false)?
+                    .as_ref()
+                    .map_or(Ok(()), File::sync_all)
             })
             .await?;
         }
-        Ok(Some(Found { record: Some((text, bytes)), now }))
+        Ok(Some(Found {
+            record: Some((text, bytes)),
+            now,
+        }))
     }
 
-    /// Returns `None` if the file has changed. Otherwise, the record is in place, and this returns whether it is as durable as it has to be.
+    /// Returns `None` if the file has changed. Otherwise, the record is in place, and this returns
+    /// whether it is as durable as it has to be.
     pub(super) async fn put_if(
         self: &Arc<Self>,
         key: &str,
@@ -100,9 +129,13 @@ impl Folder {
         if !change.is_expendable {
             drop(folder);
             writer = Some(self.disk.writer().await?);
-            folder = self.tree.subfolder(number, false)?.ok_or(ErrorKind::NotFound)?;
+            folder = self
+                .tree
+                .subfolder(number, false)?
+                .ok_or(ErrorKind::NotFound)?;
         }
-        // Whoever has lost a race locks before the slow write. Otherwise, a busy process would always be ahead.
+        // Whoever has lost a race locks before the slow write. Otherwise, a busy process would
+        // always be ahead.
         let contended = self.contended.get(usize::from(number));
         let has_lost = contended.is_some_and(|last| *last.lock() == name);
         let mut locked = None;
@@ -128,7 +161,9 @@ impl Folder {
             *last.lock() = if is_swapped { String::new() } else { name };
         }
         Ok(match writer {
-            Some(writer) if is_swapped && change.is_durable => Some(writer.sync(folder).await.map(drop)),
+            Some(writer) if is_swapped && change.is_durable => {
+                Some(writer.sync(folder).await.map(drop))
+            }
             _ => is_swapped.then_some(Ok(())),
         })
     }
@@ -136,20 +171,41 @@ impl Folder {
     /// A damaged file is left out. The calls for its key get the error.
     pub(super) fn keys(&self, number: u8, search: Search) -> io::Result<Vec<String>> {
         let (mut keys, now) = (Vec::new(), unix_micros());
-        let Some(folder) = self.tree.subfolder(number, false)? else { return Ok(keys) };
+        let Some(folder) = self.tree.subfolder(number, false)? else {
+            return Ok(keys);
+        };
         for entry in Dir::read_from(&folder)? {
             let entry = entry?;
             let name = entry.file_name().to_str().unwrap_or_default();
             if name.len() == 64 && name.bytes().all(|digit| digit.is_ascii_hexdigit()) {
                 let file = self.read(&folder, name, LONGEST_HEAD);
-                // A list must not leave out a lock in silence, and one file must not stop the sweep.
-                let file = if search == Search::Held { file? } else { file.ok().flatten() };
+                // A list must not leave out a lock in silence, and one file must not stop the
+                // sweep.
+                let file = if search == Search::Held {
+                    file?
+                } else {
+                    file.ok().flatten()
+                };
                 let head = file
                     .and_then(|(bytes, _)| envelope::head(&bytes))
-                    .filter(|head| if search == Search::Held { head.held_until > now } else { head.expires <= now });
-                keys.extend(head.map(|head| head.key).filter(|key| hash(key) == (number, name.to_owned())));
-            } else if name.strip_suffix(".new").is_some_and(|stem| uuid::Uuid::try_parse(stem).is_ok())
-                && self.tree.open(&folder, name, OFlags::RDONLY).is_ok_and(|file| is_older(&file, ABANDONED))
+                    .filter(|head| {
+                        if search == Search::Held {
+                            head.held_until > now
+                        } else {
+                            head.expires <= now
+                        }
+                    });
+                keys.extend(
+                    head.map(|head| head.key)
+                        .filter(|key| hash(key) == (number, name.to_owned())),
+                );
+            } else if name
+                .strip_suffix(".new")
+                .is_some_and(|stem| uuid::Uuid::try_parse(stem).is_ok())
+                && self
+                    .tree
+                    .open(&folder, name, OFlags::RDONLY)
+                    .is_ok_and(|file| is_older(&file, ABANDONED))
             {
                 let _ = unlinkat(&folder, name, AtFlags::empty());
             }
@@ -169,17 +225,36 @@ impl Folder {
         match self.tree.subfolder(number, false)? {
             Some(folder) => Ok(folder),
             None => {
-                self.off_thread(move |folder| Ok(folder.tree.subfolder(number, true)?.ok_or(ErrorKind::NotFound)?))
-                    .await
+                self.off_thread(move |folder| {
+                    Ok(folder
+                        .tree
+                        .subfolder(number, true)?
+                        .ok_or(ErrorKind::NotFound)?)
+                })
+                .await
             }
         }
     }
 
-    fn temporary<'a>(&self, folder: &'a File, text: &str, is_expendable: bool) -> io::Result<(Temporary<'a>, File)> {
-        let temporary = Temporary { folder, name: temporary_name() };
+    fn temporary<'a>(
+        &self,
+        folder: &'a File,
+        text: &str,
+        is_expendable: bool,
+    ) -> io::Result<(Temporary<'a>, File)> {
+        let temporary = Temporary {
+            folder,
+            name: temporary_name(),
+        };
         let flags = OFlags::WRONLY | OFlags::CREATE | OFlags::EXCL;
-        let sticky = if is_expendable { Mode::SVTX } else { Mode::empty() };
-        let mut file = self.tree.open_with(folder, &temporary.name, flags, sticky)?;
+        let sticky = if is_expendable {
+            Mode::SVTX
+        } else {
+            Mode::empty()
+        };
+        let mut file = self
+            .tree
+            .open_with(folder, &temporary.name, flags, sticky)?;
         self.tree.adopt(&file, 0o660)?;
         file.write_all(text.as_bytes())?;
         Ok((temporary, file))
@@ -194,8 +269,14 @@ impl Folder {
         locked: Option<File>,
         new: Option<Temporary<'_>>,
     ) -> io::Result<bool> {
-        let Some(old) = old else { return new.map_or(Ok(true), |new| new.link(name)) };
-        let locked = if locked.is_some() { locked } else { self.claim(folder, name, old)? };
+        let Some(old) = old else {
+            return new.map_or(Ok(true), |new| new.link(name));
+        };
+        let locked = if locked.is_some() {
+            locked
+        } else {
+            self.claim(folder, name, old)?
+        };
         match new {
             _ if locked.is_none() => return Ok(false),
             Some(new) => renameat(folder, &new.name, folder, name)?,
@@ -204,22 +285,32 @@ impl Folder {
         Ok(true)
     }
 
-    /// Locks a record's file until it is closed. Returns `None` if the record is no longer `old`, or is being replaced.
+    /// Locks a record's file until it is closed. Returns `None` if the record is no longer `old`,
+    /// or is being replaced.
     fn claim(&self, folder: &File, name: &str, old: &[u8]) -> io::Result<Option<File>> {
-        let Some((_, file)) = self.read(folder, name, LONGEST_FILE)?.filter(|(bytes, _)| bytes == old) else {
+        let Some((_, file)) = self
+            .read(folder, name, LONGEST_FILE)?
+            .filter(|(bytes, _)| bytes == old)
+        else {
             return Ok(None);
         };
         match flock(&file, FlockOperation::NonBlockingLockExclusive) {
             Err(Errno::WOULDBLOCK) => return Ok(None),
             locked => locked?,
         }
-        let (own, named) =
-            (fstat(&file)?, existing(statat(folder, name, AtFlags::SYMLINK_NOFOLLOW).map_err(Into::into))?);
-        Ok(named.is_some_and(|named| (named.st_dev, named.st_ino) == (own.st_dev, own.st_ino)).then_some(file))
+        let (own, named) = (
+            fstat(&file)?,
+            existing(statat(folder, name, AtFlags::SYMLINK_NOFOLLOW).map_err(Into::into))?,
+        );
+        Ok(named
+            .is_some_and(|named| (named.st_dev, named.st_ino) == (own.st_dev, own.st_ino))
+            .then_some(file))
     }
 
     fn read(&self, folder: &File, name: &str, limit: u64) -> io::Result<Option<(Vec<u8>, File)>> {
-        let Some(file) = existing(self.tree.open(folder, name, OFlags::RDONLY))? else { return Ok(None) };
+        let Some(file) = existing(self.tree.open(folder, name, OFlags::RDONLY))? else {
+            return Ok(None);
+        };
         let mut bytes = Vec::with_capacity(1_024);
         (&file).take(limit).read_to_end(&mut bytes)?;
         Ok(Some((bytes, file)))
@@ -230,7 +321,9 @@ impl Folder {
 fn hash(key: &str) -> (u8, String) {
     let hash = Sha256::digest(key);
     let digits = hash.iter().flat_map(|byte| [byte >> 4, byte & 15]);
-    let name = digits.filter_map(|digit| char::from_digit(digit.into(), 16)).collect();
+    let name = digits
+        .filter_map(|digit| char::from_digit(digit.into(), 16))
+        .collect();
     (hash.first().copied().unwrap_or_default(), name)
 }
 
@@ -239,7 +332,8 @@ fn is_expendable(file: &File) -> bool {
 }
 
 fn is_older(file: &File, seconds: u64) -> bool {
-    file.metadata().is_ok_and(|file| file.mtime().unsigned_abs() + seconds < unix_micros() / 1_000_000)
+    file.metadata()
+        .is_ok_and(|file| file.mtime().unsigned_abs() + seconds < unix_micros() / 1_000_000)
 }
 
 /// The name of a new record before it is put in place. The name is removed when this is dropped.
@@ -253,9 +347,10 @@ impl Temporary<'_> {
     fn link(&self, name: &str) -> io::Result<bool> {
         match linkat(self.folder, &self.name, self.folder, name, AtFlags::empty()) {
             Err(Errno::EXIST) => Ok(false),
-            Err(Errno::PERM | Errno::OPNOTSUPP) => {
-                Err(io::Error::new(ErrorKind::Unsupported, "its file system allows no hard links; use another one"))
-            }
+            Err(Errno::PERM | Errno::OPNOTSUPP) => Err(io::Error::new(
+                ErrorKind::Unsupported,
+                "its file system allows no hard links; use another one",
+            )),
             linked => Ok(linked.map(|()| true)?),
         }
     }

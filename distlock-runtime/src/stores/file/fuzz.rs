@@ -3,15 +3,22 @@
 use super::envelope::{LONGEST_HEAD, head, unwrap, wrap};
 use crate::stores::record::backend::Change;
 
-/// Reads `data` as a file. Then checks the round trip of a file that has `data` as its key and its record.
+/// Reads `data` as a file. Then checks the round trip of a file that has `data` as its key and its
+/// record.
 pub fn envelope(data: &[u8]) {
     let stored = head(data);
     if let Some(stored) = &stored {
         unwrap(&stored.key, data);
     }
-    let (held_until, expires) = stored.map_or((u64::MAX, u64::MAX), |stored| (stored.held_until, stored.expires));
+    let (held_until, expires) = stored.map_or((u64::MAX, u64::MAX), |stored| {
+        (stored.held_until, stored.expires)
+    });
     let record = String::from_utf8_lossy(data);
-    let key: String = record.char_indices().take_while(|(at, c)| at + c.len_utf8() <= 1_024).map(|(_, c)| c).collect();
+    let key: String = record
+        .char_indices()
+        .take_while(|(at, c)| at + c.len_utf8() <= 1_024)
+        .map(|(_, c)| c)
+        .collect();
     let change = Change {
         record: Some(record.to_string()),
         held_until,
@@ -22,10 +29,23 @@ pub fn envelope(data: &[u8]) {
     };
     let file = wrap(&key, &change).unwrap_or_default().into_bytes();
     assert_eq!(unwrap(&key, &file), Some(&*record));
-    assert_eq!(unwrap(&format!("{key}x"), &file), None, "the file of another key is accepted");
-    assert_eq!(unwrap(&key, &file[..file.len() - 1]), None, "a truncated file is accepted");
+    assert_eq!(
+        unwrap(&format!("{key}x"), &file),
+        None,
+        "the file of another key is accepted"
+    );
+    assert_eq!(
+        unwrap(&key, &file[..file.len() - 1]),
+        None,
+        "a truncated file is accepted"
+    );
 
     // A search reads only the beginning of each file.
-    let beginning = &file[..file.len().min(LONGEST_HEAD.try_into().unwrap_or(usize::MAX))];
-    assert_eq!(head(beginning).map(|head| (head.key, head.held_until, head.expires)), Some((key, held_until, expires)));
+    let beginning = &file[..file
+        .len()
+        .min(LONGEST_HEAD.try_into().unwrap_or(usize::MAX))];
+    assert_eq!(
+        head(beginning).map(|head| (head.key, head.held_until, head.expires)),
+        Some((key, held_until, expires))
+    );
 }

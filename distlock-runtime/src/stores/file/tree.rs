@@ -1,7 +1,7 @@
 //! The folders of the store, and who owns what is in them.
 //!
-//! The superuser may work in a folder that another user can change. So below the root, all is opened relative to its parent, and no
-//! symbolic link is followed.
+//! The superuser may work in a folder that another user can change. So below the root, all is
+//! opened relative to its parent, and no symbolic link is followed.
 
 use std::fmt::Write;
 use std::fs::{self, DirBuilder, File, Permissions};
@@ -10,7 +10,9 @@ use std::os::unix::fs::{DirBuilderExt, MetadataExt, PermissionsExt, fchown};
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicBool, Ordering};
 
-use rustix::fs::{Access, AtFlags, Mode, OFlags, accessat, chmodat, mkdirat, openat, renameat, unlinkat};
+use rustix::fs::{
+    Access, AtFlags, Mode, OFlags, accessat, chmodat, mkdirat, openat, renameat, unlinkat,
+};
 use rustix::io::Errno;
 
 use crate::sync::Mutex;
@@ -24,7 +26,8 @@ pub(super) struct Tree {
     /// The name of the prefix's folder.
     prefix: Option<String>,
     has_seen_root: AtomicBool,
-    /// Descriptors that are closed when the process has no other left, so that held locks can still be renewed.
+    /// Descriptors that are closed when the process has no other left, so that held locks can still
+    /// be renewed.
     spares: Mutex<Vec<File>>,
 }
 
@@ -34,7 +37,11 @@ impl Tree {
         let mut name = "prefix=".to_owned();
         for byte in prefix.bytes() {
             let is_plain = byte.is_ascii_lowercase() || byte.is_ascii_digit();
-            let _ = if is_plain { name.write_char(byte.into()) } else { write!(name, "%{byte:02X}") };
+            let _ = if is_plain {
+                name.write_char(byte.into())
+            } else {
+                write!(name, "%{byte:02X}")
+            };
         }
         Tree {
             root,
@@ -45,27 +52,30 @@ impl Tree {
     }
 
     pub(super) fn records(&self) -> PathBuf {
-        self.root.iter().chain(self.prefix.iter().map(AsRef::as_ref)).collect()
+        self.root
+            .iter()
+            .chain(self.prefix.iter().map(AsRef::as_ref))
+            .collect()
     }
 
-    /// The first use creates the root. If it vanishes later, results are gone, and that must not pass unnoticed.
+    /// The first use creates the root. If it vanishes later, results are gone, and that must not
+    /// pass unnoticed.
     pub(super) fn root(&self) -> io::Result<File> {
         if !self.has_seen_root.load(Ordering::Relaxed) {
             create(&self.root, 0o700)?;
             let root = self.root.metadata()?;
             if !root.is_dir() || root.mode() & 0o002 != 0 {
-                let fix =
-                    "it must be a folder in which not every user may write; name a new folder, and distlock creates it";
+                let fix = "it must be a folder in which not every user may write; name a new folder, and distlock creates it";
                 return Err(io::Error::new(ErrorKind::InvalidInput, fix));
             }
             self.has_seen_root.store(true, Ordering::Relaxed);
         }
-        let gone =
-            "the store's folder was deleted or unmounted, with all locks and results; restore it, or create it again";
+        let gone = "the store's folder was deleted or unmounted, with all locks and results; restore it, or create it again";
         existing(self.with_spares(|| File::open(&self.root)))?.ok_or_else(|| io::Error::other(gone))
     }
 
-    /// Opens one of the 256 subfolders. If it is missing, it is created only for a caller that `writes`.
+    /// Opens one of the 256 subfolders. If it is missing, it is created only for a caller that
+    /// `writes`.
     pub(super) fn subfolder(&self, number: u8, writes: bool) -> io::Result<Option<File>> {
         let mut folder = self.root()?;
         for name in self.prefix.iter().chain([&format!("{number:02x}")]) {
@@ -86,24 +96,32 @@ impl Tree {
         if accessat(parent, &temporary, Access::READ_OK, AtFlags::empty()) == Err(Errno::ACCESS) {
             chmodat(parent, &temporary, Mode::RWXU, AtFlags::empty())?;
         }
-        let placed = self.open(parent, &temporary, OFlags::DIRECTORY).and_then(|new| {
-            self.adopt(&new, 0o770)?;
-            // A rename would replace an empty folder that another process has just created.
-            self.open(&new, ".keep", OFlags::CREATE)?;
-            let renamed = renameat(parent, &temporary, parent, name);
-            if renamed.is_err() {
-                unlinkat(&new, ".keep", AtFlags::empty())?;
-            }
-            Ok(renamed
-                .or_else(|error| if matches!(error, Errno::EXIST | Errno::NOTEMPTY) { Ok(()) } else { Err(error) })?)
-        });
+        let placed = self
+            .open(parent, &temporary, OFlags::DIRECTORY)
+            .and_then(|new| {
+                self.adopt(&new, 0o770)?;
+                // A rename would replace an empty folder that another process has just created.
+                self.open(&new, ".keep", OFlags::CREATE)?;
+                let renamed = renameat(parent, &temporary, parent, name);
+                if renamed.is_err() {
+                    unlinkat(&new, ".keep", AtFlags::empty())?;
+                }
+                Ok(renamed.or_else(|error| {
+                    if matches!(error, Errno::EXIST | Errno::NOTEMPTY) {
+                        Ok(())
+                    } else {
+                        Err(error)
+                    }
+                })?)
+            });
         let _ = unlinkat(parent, &temporary, AtFlags::REMOVEDIR);
         placed?;
         parent.sync_all()?;
         self.open(parent, name, OFlags::DIRECTORY)
     }
 
-    /// Shares a new file with the root's group or ACL, if those may write there. And what the superuser creates must not lock the owner out.
+    /// Shares a new file with the root's group or ACL, if those may write there. And what the
+    /// superuser creates must not lock the owner out.
     ///
     /// This does what the process may do. If that isn't enough for other users, `doctor` says so.
     pub(super) fn adopt(&self, file: &File, shared_mode: u32) -> io::Result<()> {
@@ -125,8 +143,15 @@ impl Tree {
         self.open_with(folder, name, flags, Mode::empty())
     }
 
-    /// A new file is for this user alone, and also gets the bits of `mode`. A named pipe doesn't block.
-    pub(super) fn open_with(&self, folder: &File, name: &str, flags: OFlags, mode: Mode) -> io::Result<File> {
+    /// A new file is for this user alone, and also gets the bits of `mode`. A named pipe doesn't
+    /// block.
+    pub(super) fn open_with(
+        &self,
+        folder: &File,
+        name: &str,
+        flags: OFlags,
+        mode: Mode,
+    ) -> io::Result<File> {
         let flags = flags | OFlags::NOFOLLOW | OFlags::NONBLOCK | OFlags::CLOEXEC;
         self.with_spares(|| Ok(openat(folder, name, flags, mode | Mode::RUSR | Mode::WUSR)?.into()))
     }
@@ -135,7 +160,8 @@ impl Tree {
         loop {
             match open() {
                 Err(error)
-                    if Errno::from_io_error(&error) == Some(Errno::MFILE) && self.spares.lock().pop().is_some() => {}
+                    if Errno::from_io_error(&error) == Some(Errno::MFILE)
+                        && self.spares.lock().pop().is_some() => {}
                 opened => return opened,
             }
         }
@@ -172,9 +198,12 @@ pub(super) fn existing<T>(found: io::Result<T>) -> io::Result<Option<T>> {
     }
 }
 
-/// Creates a folder with this mode, whatever the umask. Everybody may enter the parents that it creates, so the folder can be shared later.
+/// Creates a folder with this mode, whatever the umask. Everybody may enter the parents that it
+/// creates, so the folder can be shared later.
 fn create(folder: &Path, mode: u32) -> io::Result<()> {
-    let (false, Some(parent)) = (folder.try_exists()?, folder.parent()) else { return Ok(()) };
+    let (false, Some(parent)) = (folder.try_exists()?, folder.parent()) else {
+        return Ok(());
+    };
     create(parent, 0o755)?;
     match DirBuilder::new().mode(mode).create(folder) {
         Ok(()) => drop(fs::set_permissions(folder, Permissions::from_mode(mode))),

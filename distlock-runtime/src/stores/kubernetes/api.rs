@@ -65,33 +65,57 @@ impl Found {
 
 impl Call {
     pub(super) fn of_holder(self, is_of_holder: bool) -> Call {
-        Call { is_of_holder, ..self }
+        Call {
+            is_of_holder,
+            ..self
+        }
     }
 
     pub(super) fn get(time: Duration) -> Call {
-        Call { method: Method::GET, body: Bytes::new(), time, is_of_holder: false }
+        Call {
+            method: Method::GET,
+            body: Bytes::new(),
+            time,
+            is_of_holder: false,
+        }
     }
 
     pub(super) fn with_body(method: Method, body: &Value, time: Duration) -> Call {
-        Call { method, body: body.to_string().into(), ..Call::get(time) }
+        Call {
+            method,
+            body: body.to_string().into(),
+            ..Call::get(time)
+        }
     }
 }
 
 impl Kubernetes {
     pub(super) fn new(cluster: Cluster) -> Result<Kubernetes, LockError> {
-        let thread =
-            IoThread::start("distlock-kubernetes").map_err(|error| LockError::no_thread("the store", &error))?;
+        let thread = IoThread::start("distlock-kubernetes")
+            .map_err(|error| LockError::no_thread("the store", &error))?;
         let (rules, token, throttle) = Default::default();
         let (target, runtime) = (cluster.target.clone(), thread.runtime.clone());
         let link = Link::new(target.to_string(), move |attempt| {
             let target = target.clone();
             // The TLS handshake shows that a server is alive.
-            runtime.spawn(async move { target.serve(attempt, |stream| Client::open(stream, &target)).await });
+            runtime.spawn(async move {
+                target
+                    .serve(attempt, |stream| Client::open(stream, &target))
+                    .await
+            });
         });
-        Ok(Kubernetes { cluster, rules, token, link, throttle, _thread: thread })
+        Ok(Kubernetes {
+            cluster,
+            rules,
+            token,
+            link,
+            throttle,
+            _thread: thread,
+        })
     }
 
-    /// Sends a request to the path of the Leases plus `rest`. Returns `None` if the Lease is missing, exists already or has changed.
+    /// Sends a request to the path of the Leases plus `rest`. Returns `None` if the Lease is
+    /// missing, exists already or has changed.
     pub(super) async fn call(&self, rest: &str, call: Call) -> Reply<Option<Found>> {
         self.call_path(&self.path(rest), call).await
     }
@@ -99,23 +123,40 @@ impl Kubernetes {
     pub(super) async fn server_version(&self, time: Duration) -> Reply<String> {
         let found = self.call_path("/version", Call::get(time)).await?;
         let version = found.and_then(|found| found.text("/gitVersion").map(str::to_owned));
-        version.ok_or_else(|| StoreError::permanent(format!("{} tells no version", self.cluster.target)))
+        version.ok_or_else(|| {
+            StoreError::permanent(format!("{} tells no version", self.cluster.target))
+        })
     }
 
-    /// Notifies `wakeup` when a watch of the Lease has begun, and of each change. Returns the server's status when it ends, if there is one.
-    pub(super) async fn watch_lease(&self, name: &str, wakeup: &Notify, time: Duration) -> Option<StatusCode> {
+    /// Notifies `wakeup` when a watch of the Lease has begun, and of each change. Returns the
+    /// server's status when it ends, if there is one.
+    pub(super) async fn watch_lease(
+        &self,
+        name: &str,
+        wakeup: &Notify,
+        time: Duration,
+    ) -> Option<StatusCode> {
         sleep(self.throttle.pause()).await;
         let connection = self.link.get().await.ok()?;
-        // With the version 0, the server's cache begins the watch before it answers. So no change after that answer is missed.
-        let path = self.path(&format!("?watch=1&resourceVersion=0&fieldSelector=metadata.name%3D{name}"));
-        let request = self.request(&connection, &Method::GET, &path, time).await.ok()?;
+        // With the version 0, the server's cache begins the watch before it answers. So no change
+        // after that answer is missed.
+        let path = self.path(&format!(
+            "?watch=1&resourceVersion=0&fieldSelector=metadata.name%3D{name}"
+        ));
+        let request = self
+            .request(&connection, &Method::GET, &path, time)
+            .await
+            .ok()?;
         let (status, headers) = connection.watch(request, || wakeup.notify_one()).await?;
         self.throttle.note(status, &headers);
         Some(status)
     }
 
     fn path(&self, rest: &str) -> String {
-        format!("/apis/coordination.k8s.io/v1/namespaces/{}/leases{rest}", self.cluster.namespace)
+        format!(
+            "/apis/coordination.k8s.io/v1/namespaces/{}/leases{rest}",
+            self.cluster.namespace
+        )
     }
 
     pub(super) async fn call_path(&self, path: &str, call: Call) -> Reply<Option<Found>> {
@@ -124,17 +165,29 @@ impl Kubernetes {
             *self.token.lock() = None;
             response = self.send(path, &call).await?;
         }
-        let date = response.headers().get("date").and_then(|date| httpdate::parse_http_date(date.to_str().ok()?).ok());
-        let found = serde_json::from_slice(response.body()).ok().map(|object| Found { object, date });
+        let date = response
+            .headers()
+            .get("date")
+            .and_then(|date| httpdate::parse_http_date(date.to_str().ok()?).ok());
+        let found = serde_json::from_slice(response.body())
+            .ok()
+            .map(|object| Found { object, date });
         let detail = |path| found.as_ref()?.text(path);
         match response.status().as_u16() {
-            404 | 409 if detail("/details/kind").is_some_and(|kind| kind != "namespaces") => Ok(None),
+            404 | 409 if detail("/details/kind").is_some_and(|kind| kind != "namespaces") => {
+                Ok(None)
+            }
             200..300 if found.is_some() => Ok(found),
-            _ => Err(explain(&self.cluster.target, response.status(), detail("/message").unwrap_or("no reason"))),
+            _ => Err(explain(
+                &self.cluster.target,
+                response.status(),
+                detail("/message").unwrap_or("no reason"),
+            )),
         }
     }
 
-    /// Repeats a request that the server hasn't looked at, or has put off, for as long as there is time.
+    /// Repeats a request that the server hasn't looked at, or has put off, for as long as there is
+    /// time.
     async fn send(&self, path: &str, call: &Call) -> Reply<Response> {
         let deadline = Time::after(call.time);
         let mut time = call.time;
@@ -142,10 +195,18 @@ impl Kubernetes {
             time -= self.keep_to_retry_after(call.is_of_holder, time).await?;
             let connection = self.link.get_within(time).await?;
             let request = self.request(&connection, &call.method, path, time).await?;
-            let response = connection.within(time, connection.call(request, call.body.clone())).await?;
-            // The server ends a connection after a 401. After an error of its own, another server may do better.
-            let is_usable = |status: StatusCode| status != StatusCode::UNAUTHORIZED && !status.is_server_error();
-            if !response.as_ref().is_ok_and(|response| is_usable(response.status())) {
+            let response = connection
+                .within(time, connection.call(request, call.body.clone()))
+                .await?;
+            // The server ends a connection after a 401. After an error of its own, another server
+            // may do better.
+            let is_usable = |status: StatusCode| {
+                status != StatusCode::UNAUTHORIZED && !status.is_server_error()
+            };
+            if !response
+                .as_ref()
+                .is_ok_and(|response| is_usable(response.status()))
+            {
                 connection.retire();
             }
             let may_repeat = match &response {
@@ -162,13 +223,16 @@ impl Kubernetes {
         }
     }
 
-    /// Pauses, and returns for how long. A holder can't put off its renewal or release, so it pauses for at most half of its `time`.
+    /// Pauses, and returns for how long. A holder can't put off its renewal or release, so it
+    /// pauses for at most half of its `time`.
     async fn keep_to_retry_after(&self, is_of_holder: bool, time: Duration) -> Reply<Duration> {
         let asked = self.throttle.pause();
         if asked > time / 2 && !is_of_holder {
             let seconds = asked.as_secs() + 1;
-            let text =
-                format!("{} has asked for a pause, which lasts another {seconds}s; {THROTTLED}", self.cluster.target);
+            let text = format!(
+                "{} has asked for a pause, which lasts another {seconds}s; {THROTTLED}",
+                self.cluster.target
+            );
             return Err(StoreError::transient(text));
         }
         let pause = asked.min(time / 2);
@@ -178,24 +242,43 @@ impl Kubernetes {
         Ok(pause)
     }
 
-    async fn request(&self, http: &Client, method: &Method, path: &str, time: Duration) -> Reply<Builder> {
-        let kind = if method == Method::PATCH { "application/merge-patch+json" } else { "application/json" };
-        let request =
-            http.request(method.clone(), &format!("{}{path}", self.cluster.base_path)).header("content-type", kind);
+    async fn request(
+        &self,
+        http: &Client,
+        method: &Method,
+        path: &str,
+        time: Duration,
+    ) -> Reply<Builder> {
+        let kind = if method == Method::PATCH {
+            "application/merge-patch+json"
+        } else {
+            "application/json"
+        };
+        let request = http
+            .request(method.clone(), &format!("{}{path}", self.cluster.base_path))
+            .header("content-type", kind);
         Ok(match self.token(time).await? {
             Some(token) => request.header("authorization", format!("Bearer {token}")),
             None => request,
         })
     }
 
-    /// One request refreshes an old token. If that fails or takes long, the old one is used: only a 401 says that it has expired.
+    /// One request refreshes an old token. If that fails or takes long, the old one is used: only a
+    /// 401 says that it has expired.
     async fn token(&self, time: Duration) -> Reply<Option<String>> {
         let (now, old) = (Time::now(), self.token.lock().clone());
         let new = match old {
-            Some((token, read)) if now.saturating_since(read) < TOKEN_AGE => return Ok(Some(token)),
+            Some((token, read)) if now.saturating_since(read) < TOKEN_AGE => {
+                return Ok(Some(token));
+            }
             Some((token, _)) => {
                 *self.token.lock() = Some((token.clone(), now));
-                timeout(time / 2, self.read_token()).await.ok().and_then(Result::ok).flatten().or(Some(token))
+                timeout(time / 2, self.read_token())
+                    .await
+                    .ok()
+                    .and_then(Result::ok)
+                    .flatten()
+                    .or(Some(token))
             }
             None => self.read_token().await?,
         };
@@ -206,17 +289,29 @@ impl Kubernetes {
     /// The token of the callback, or else of the file.
     async fn read_token(&self) -> Reply<Option<String>> {
         let unreadable = |error| {
-            StoreError::permanent(format!("the file of `token_file`, or the pod's token, can't be read: {error}"))
+            StoreError::permanent(format!(
+                "the file of `token_file`, or the pod's token, can't be read: {error}"
+            ))
         };
         let token = match (
-            self.cluster.target.credentials.fetch(self.cluster.target.connect_timeout).await?,
+            self.cluster
+                .target
+                .credentials
+                .fetch(self.cluster.target.connect_timeout)
+                .await?,
             &self.cluster.token_file,
         ) {
             (Some(credentials), _) => credentials.password,
             (None, Some(file)) => std::fs::read_to_string(file).map_err(unreadable)?,
             (None, None) => return Ok(None),
         };
-        Ok(Some(token.trim_start_matches('\u{feff}').trim().trim_start_matches("Bearer ").to_owned()))
+        Ok(Some(
+            token
+                .trim_start_matches('\u{feff}')
+                .trim()
+                .trim_start_matches("Bearer ")
+                .to_owned(),
+        ))
     }
 }
 
@@ -225,8 +320,12 @@ fn explain(name: &Target, status: StatusCode, message: &str) -> StoreError {
     let with_fix = |fix| StoreError::permanent(format!("{text}; {fix}"));
     match status.as_u16() {
         401 => with_fix("the token is wrong or has expired"),
-        403 if message.contains("system:anonymous") => with_fix("no token was sent, so check `token_file`"),
-        403 if message.contains("cannot list") => with_fix("a Role must grant `list` on `leases` for this"),
+        403 if message.contains("system:anonymous") => {
+            with_fix("no token was sent, so check `token_file`")
+        }
+        403 if message.contains("cannot list") => {
+            with_fix("a Role must grant `list` on `leases` for this")
+        }
         403 if message.contains("cannot") => with_fix(ROLE),
         429 => StoreError::transient(format!("{name} answered {status}: {THROTTLED}")),
         400..500 => StoreError::permanent(text),

@@ -17,13 +17,15 @@ use crate::store::StoreError;
 use crate::stores::coordination::Reply;
 use crate::stores::net::dial;
 use crate::stores::net::http2::{
-    BAD_TOKEN, Broken, Driver, Http2, LONGEST_BODY, Peer, Response, Stream, USER_AGENT, broken, read_into, unprocessed,
+    BAD_TOKEN, Broken, Driver, Http2, LONGEST_BODY, Peer, Response, Stream, USER_AGENT, broken,
+    read_into, unprocessed,
 };
 use crate::stores::net::link::Task;
 use crate::stores::net::target::Target;
 use crate::sync::Mutex;
 
-/// How many connections of HTTP/1.1 may be idle, and how many may have a watch. Further waiters poll.
+/// How many connections of HTTP/1.1 may be idle, and how many may have a watch. Further waiters
+/// poll.
 const MOST_CONNECTIONS: usize = 32;
 
 type Sender = SendRequest<Full<Bytes>>;
@@ -46,11 +48,19 @@ pub(super) struct Http1 {
 impl Client {
     pub(super) async fn open(stream: Stream, target: &Arc<Target>) -> Reply<(Client, Driver)> {
         if stream.is_http2 {
-            return Http2::open(stream).await.map(|(http, driver)| (Client::Http2(http), driver));
+            return Http2::open(stream)
+                .await
+                .map(|(http, driver)| (Client::Http2(http), driver));
         }
         let peer = stream.peer.clone();
         let idle = Mutex::new(vec![sender(stream).await?]);
-        let http = Http1 { target: target.clone(), peer, idle, watches: Gauge::default(), runtime: Handle::current() };
+        let http = Http1 {
+            target: target.clone(),
+            peer,
+            idle,
+            watches: Gauge::default(),
+            runtime: Handle::current(),
+        };
         Ok((Client::Http1(http), tokio::spawn(pending())))
     }
 
@@ -58,7 +68,10 @@ impl Client {
         match self {
             Client::Http2(http) => http.request(method, path),
             Client::Http1(http) => {
-                let request = Request::builder().method(method).uri(path).header("user-agent", USER_AGENT);
+                let request = Request::builder()
+                    .method(method)
+                    .uri(path)
+                    .header("user-agent", USER_AGENT);
                 request.header("host", http.peer.host.to_string())
             }
         }
@@ -71,7 +84,12 @@ impl Client {
         };
         let (response, sender) = http.send(request, body).await?;
         let (head, body) = response.into_parts();
-        let body = Limited::new(body, LONGEST_BODY).collect().await.map_err(broken)?.to_bytes().into();
+        let body = Limited::new(body, LONGEST_BODY)
+            .collect()
+            .await
+            .map_err(broken)?
+            .to_bytes()
+            .into();
         let mut idle = http.idle.lock();
         if idle.len() < MOST_CONNECTIONS {
             idle.push(sender);
@@ -79,8 +97,13 @@ impl Client {
         Ok(Response::from_parts(head, body))
     }
 
-    /// Calls `on_event` when the watch has begun, and for each chunk. Returns the head of the answer when that ends.
-    pub(super) async fn watch(&self, request: Builder, on_event: impl Fn()) -> Option<(StatusCode, HeaderMap)> {
+    /// Calls `on_event` when the watch has begun, and for each chunk. Returns the head of the
+    /// answer when that ends.
+    pub(super) async fn watch(
+        &self,
+        request: Builder,
+        on_event: impl Fn(),
+    ) -> Option<(StatusCode, HeaderMap)> {
         let head = match self {
             Client::Http2(http) => {
                 let _counted = http.admit_watch()?;
@@ -94,7 +117,8 @@ impl Client {
                 head
             }
             Client::Http1(http) => {
-                let _counted = (http.watches.get() < MOST_CONNECTIONS).then(|| http.watches.count())?;
+                let _counted =
+                    (http.watches.get() < MOST_CONNECTIONS).then(|| http.watches.count())?;
                 let (response, _open) = http.send(request, Bytes::new()).await.ok()?;
                 let (head, mut events) = response.into_parts();
                 let mut goes_on = head.status.is_success();
@@ -110,14 +134,24 @@ impl Client {
 }
 
 impl Http1 {
-    async fn send(&self, request: Builder, body: Bytes) -> Result<(http::Response<Incoming>, Sender), Broken> {
-        let request = request.body(Full::new(body)).map_err(|_| broken(BAD_TOKEN))?;
+    async fn send(
+        &self,
+        request: Builder,
+        body: Bytes,
+    ) -> Result<(http::Response<Incoming>, Sender), Broken> {
+        let request = request
+            .body(Full::new(body))
+            .map_err(|_| broken(BAD_TOKEN))?;
         let idle = {
             let mut idle = self.idle.lock();
             idle.retain(|sender| !sender.is_closed());
             idle.pop()
         };
-        let mut sender = if let Some(sender) = idle { sender } else { self.connect().await? };
+        let mut sender = if let Some(sender) = idle {
+            sender
+        } else {
+            self.connect().await?
+        };
         sender.ready().await.map_err(unprocessed)?;
         match sender.try_send_request(request).await {
             Ok(response) => Ok((response, sender)),
@@ -130,7 +164,9 @@ impl Http1 {
         let (target, peer) = (self.target.clone(), self.peer.clone());
         let connecting = self.runtime.spawn(async move {
             let tcp = dial::connect(peer.address).await.map_err(unprocessed)?;
-            sender(target.secure(&peer.host, tcp).await.map_err(unprocessed)?).await.map_err(unprocessed)
+            sender(target.secure(&peer.host, tcp).await.map_err(unprocessed)?)
+                .await
+                .map_err(unprocessed)
         });
         let _task = Task::of(&connecting);
         connecting.await.map_err(unprocessed)?
@@ -139,7 +175,8 @@ impl Http1 {
 
 /// The connection ends when its sender is dropped.
 async fn sender(Stream { socket, peer, .. }: Stream) -> Reply<Sender> {
-    let failed = |error| StoreError::transient(format!("{} could not be connected to ({error})", peer.name));
+    let failed =
+        |error| StoreError::transient(format!("{} could not be connected to ({error})", peer.name));
     let (sender, connection) = handshake(TokioIo::new(socket)).await.map_err(failed)?;
     tokio::spawn(connection);
     Ok(sender)

@@ -25,25 +25,29 @@ pub(super) fn name(key: &str) -> String {
     if is_name(key) && !key.starts_with("distlock-") {
         return key.to_owned();
     }
-    Sha256::digest(key).iter().fold("distlock-".to_owned(), |mut name, byte| {
-        let _ = write!(name, "{byte:02x}");
-        name
-    })
+    Sha256::digest(key)
+        .iter()
+        .fold("distlock-".to_owned(), |mut name, byte| {
+            let _ = write!(name, "{byte:02x}");
+            name
+        })
 }
 
 /// Whether a text is a DNS subdomain by RFC 1123.
 pub(super) fn is_name(text: &str) -> bool {
     let is_label = |label: &str| {
         let has_plain_ends = !label.is_empty() && !label.starts_with('-') && !label.ends_with('-');
-        has_plain_ends && label.bytes().all(|byte| byte.is_ascii_lowercase() || byte.is_ascii_digit() || byte == b'-')
+        has_plain_ends
+            && label
+                .bytes()
+                .all(|byte| byte.is_ascii_lowercase() || byte.is_ascii_digit() || byte == b'-')
     };
     text.len() <= 253 && text.split('.').all(is_label)
 }
 
 /// A new Lease for a holder.
 pub(super) fn created(key: &str, entry: &Entry) -> Value {
-    let metadata =
-        json!({ "name": name(key), "labels": { LABEL: "distlock" }, "annotations": annotations(key, entry) });
+    let metadata = json!({ "name": name(key), "labels": { LABEL: "distlock" }, "annotations": annotations(key, entry) });
     json!({ "metadata": metadata, "spec": spec(entry, Some(0)) })
 }
 
@@ -53,7 +57,8 @@ pub(super) fn held(key: &str, entry: &Entry, version: &str, transitions: Option<
     json!({ "metadata": metadata, "spec": spec(entry, transitions) })
 }
 
-/// A patch that frees a Lease as client-go does. The key stays, so that a list can name a saved result.
+/// A patch that frees a Lease as client-go does. The key stays, so that a list can name a saved
+/// result.
 pub(super) fn freed(version: &str) -> Value {
     let metadata = json!({ "resourceVersion": version, "annotations": { "distlock/entry": null } });
     json!({ "metadata": metadata, "spec": { "holderIdentity": "", "leaseDurationSeconds": 1 } })
@@ -61,7 +66,9 @@ pub(super) fn freed(version: &str) -> Value {
 
 /// Adds a result to a patch. The Lease then stays until that has expired.
 pub(super) fn saving(mut patch: Value, save: Option<Save<'_>>) -> Value {
-    if let (Some(save), Some(Value::Object(annotations))) = (save, patch.pointer_mut("/metadata/annotations")) {
+    if let (Some(save), Some(Value::Object(annotations))) =
+        (save, patch.pointer_mut("/metadata/annotations"))
+    {
         let expires = humantime::format_rfc3339_millis(SystemTime::now() + save.keep);
         annotations.insert("distlock/result".to_owned(), save.result.into());
         annotations.insert("distlock/expires".to_owned(), expires.to_string().into());
@@ -92,7 +99,10 @@ fn spec(entry: &Entry, transitions: Option<u64>) -> Value {
     if let (Some(spec), Some(transitions)) = (spec.as_object_mut(), transitions) {
         spec.insert("acquireTime".to_owned(), now.into());
         // The field has 32 bits, with a sign.
-        spec.insert("leaseTransitions".to_owned(), (transitions % (1 << 31)).into());
+        spec.insert(
+            "leaseTransitions".to_owned(),
+            (transitions % (1 << 31)).into(),
+        );
     }
     spec
 }
@@ -105,8 +115,12 @@ fn identity(entry: &Entry) -> String {
 impl Found {
     /// Kubernetes doesn't promise that this is a number of 64 bits.
     pub(super) fn version(&self) -> Reply<String> {
-        let version = self.text("/metadata/resourceVersion").filter(|text| !text.is_empty());
-        let missing = || StoreError::unanswered("Kubernetes answered with a Lease that has no `resourceVersion`");
+        let version = self
+            .text("/metadata/resourceVersion")
+            .filter(|text| !text.is_empty());
+        let missing = || {
+            StoreError::unanswered("Kubernetes answered with a Lease that has no `resourceVersion`")
+        };
         version.map(str::to_owned).ok_or_else(missing)
     }
 
@@ -115,31 +129,56 @@ impl Found {
         let number = |path| self.object.pointer(path).and_then(Value::as_u64);
         let version = self.version()?;
         let transitions = number("/spec/leaseTransitions").unwrap_or(0);
-        let container = Some(Container { version: version.clone(), transitions });
+        let container = Some(Container {
+            version: version.clone(),
+            transitions,
+        });
         let holder = text("/spec/holderIdentity");
         if holder.is_empty() {
-            return Ok(View { container, ..View::default() });
+            return Ok(View {
+                container,
+                ..View::default()
+            });
         }
         // Another client that takes the Lease over leaves our annotation.
         let ours = Entry::decode(text("/metadata/annotations/distlock~1entry").as_bytes())
             .filter(|entry| identity(entry) == holder);
         let entry = ours.unwrap_or_else(|| {
-            let ttl = number("/spec/leaseDurationSeconds").map_or(UNSTATED_DURATION, Duration::from_secs);
-            let [since, written] = ["/spec/acquireTime", "/spec/renewTime"].map(|path| millis(text(path)).unwrap_or(0));
-            Entry { state: State::Holds, ttl, since, written, ..Entry::foreign(holder) }
+            let ttl =
+                number("/spec/leaseDurationSeconds").map_or(UNSTATED_DURATION, Duration::from_secs);
+            let [since, written] = ["/spec/acquireTime", "/spec/renewTime"]
+                .map(|path| millis(text(path)).unwrap_or(0));
+            Entry {
+                state: State::Holds,
+                ttl,
+                since,
+                written,
+                ..Entry::foreign(holder)
+            }
         });
         let mut uid = DefaultHasher::new();
         text("/metadata/uid").hash(&mut uid);
         // A Lease with a finalizer survives its deletion, and would keep its holder.
-        let has_to_stay = self.object.pointer("/metadata/finalizers/0").is_some() || self.result().is_some();
+        let has_to_stay =
+            self.object.pointer("/metadata/finalizers/0").is_some() || self.result().is_some();
         let node = Node {
             revision: version.parse().ok(),
             version,
             age: self.age().unwrap_or_default(),
-            owns_container: text("/metadata/labels/app.kubernetes.io~1managed-by") == "distlock" && !has_to_stay,
-            ..Node::new(text("/metadata/name").to_owned(), entry, uid.finish().cast_signed(), 0)
+            owns_container: text("/metadata/labels/app.kubernetes.io~1managed-by") == "distlock"
+                && !has_to_stay,
+            ..Node::new(
+                text("/metadata/name").to_owned(),
+                entry,
+                uid.finish().cast_signed(),
+                0,
+            )
         };
-        Ok(View { nodes: vec![node], result: None, container })
+        Ok(View {
+            nodes: vec![node],
+            result: None,
+            container,
+        })
     }
 
     pub(super) fn expires(&self) -> Option<SystemTime> {
@@ -148,31 +187,55 @@ impl Found {
 
     /// A result has expired once both our clock and the server's say so.
     pub(super) fn result(&self) -> Option<&str> {
-        let has_expired =
-            self.expires().zip(self.date).is_some_and(|(expires, date)| expires < date.min(SystemTime::now()));
-        self.text("/metadata/annotations/distlock~1result").filter(|_| !has_expired)
+        let has_expired = self
+            .expires()
+            .zip(self.date)
+            .is_some_and(|(expires, date)| expires < date.min(SystemTime::now()));
+        self.text("/metadata/annotations/distlock~1result")
+            .filter(|_| !has_expired)
     }
 
     /// Returns `None` if no key has this Lease.
     pub(super) fn key(&self) -> Option<&str> {
         let own = self.text("/metadata/name")?;
-        [self.text("/metadata/annotations/distlock~1key"), Some(own)].into_iter().flatten().find(|key| name(key) == own)
+        [self.text("/metadata/annotations/distlock~1key"), Some(own)]
+            .into_iter()
+            .flatten()
+            .find(|key| name(key) == own)
     }
 
-    /// Nothing expires in Kubernetes, and a new process has observed nothing. So it needs clocks, and trusts none alone. It counts from the
-    /// later of two times: the server's note of the last write, which servers before 1.25 don't update, and the holder's `renewTime`. `now` is
-    /// the earlier of our time and that of the answer, which a proxy may have replaced.
+    /// Nothing expires in Kubernetes, and a new process has observed nothing. So it needs clocks,
+    /// and trusts none alone. It counts from the later of two times: the server's note of the last
+    /// write, which servers before 1.25 don't update, and the holder's `renewTime`. `now` is the
+    /// earlier of our time and that of the answer, which a proxy may have replaced.
     fn age(&self) -> Option<Duration> {
         let now = self.date?.min(SystemTime::now());
-        let writes = self.object.pointer("/metadata/managedFields")?.as_array().filter(|writes| !writes.is_empty())?;
-        let times = writes.iter().map(|write| write.get("time")).chain([self.object.pointer("/spec/renewTime")]);
-        let times: Option<Vec<_>> = times.map(|time| humantime::parse_rfc3339(time?.as_str()?).ok()).collect();
-        now.duration_since(times?.into_iter().max()?).ok()?.checked_sub(CLOCK_MARGIN)
+        let writes = self
+            .object
+            .pointer("/metadata/managedFields")?
+            .as_array()
+            .filter(|writes| !writes.is_empty())?;
+        let times = writes
+            .iter()
+            .map(|write| write.get("time"))
+            .chain([self.object.pointer("/spec/renewTime")]);
+        let times: Option<Vec<_>> = times
+            .map(|time| humantime::parse_rfc3339(time?.as_str()?).ok())
+            .collect();
+        now.duration_since(times?.into_iter().max()?)
+            .ok()?
+            .checked_sub(CLOCK_MARGIN)
     }
 }
 
 fn millis(time: &str) -> Option<u64> {
-    humantime::parse_rfc3339(time).ok()?.duration_since(SystemTime::UNIX_EPOCH).ok()?.as_millis().try_into().ok()
+    humantime::parse_rfc3339(time)
+        .ok()?
+        .duration_since(SystemTime::UNIX_EPOCH)
+        .ok()?
+        .as_millis()
+        .try_into()
+        .ok()
 }
 
 #[cfg(test)]
@@ -185,25 +248,52 @@ mod tests {
         for key in ["job", "a.b-1", &"a".repeat(253)] {
             assert_eq!(name(key), key);
         }
-        for key in ["order:1", "A", "-a", "a..b", "a-.b", "../a", "distlock-tokens", &"a".repeat(254)] {
+        for key in [
+            "order:1",
+            "A",
+            "-a",
+            "a..b",
+            "a-.b",
+            "../a",
+            "distlock-tokens",
+            &"a".repeat(254),
+        ] {
             assert!(name(key).len() == 73 && is_name(&name(key)), "{key}");
         }
-        assert_eq!(name("A"), "distlock-559aead08264d5795d3909718cdd05abd49572e84fe55590eef31a88a08fdffd");
+        assert_eq!(
+            name("A"),
+            "distlock-559aead08264d5795d3909718cdd05abd49572e84fe55590eef31a88a08fdffd"
+        );
     }
 
     fn lease() -> Value {
-        held("k", &Entry::holding(&Lock::new("k", "t", Duration::from_millis(1_500))), "7", Some(0))
+        held(
+            "k",
+            &Entry::holding(&Lock::new("k", "t", Duration::from_millis(1_500))),
+            "7",
+            Some(0),
+        )
     }
 
     fn node(lease: &Value, date: Option<SystemTime>) -> Node {
-        Found { object: lease.clone(), date }.view().unwrap().nodes.remove(0)
+        Found {
+            object: lease.clone(),
+            date,
+        }
+        .view()
+        .unwrap()
+        .nodes
+        .remove(0)
     }
 
     #[test]
     fn another_holder_has_its_own_duration() {
         let mut lease = lease();
         let entry = |lease: &Value| (node(lease, None).entry.token, node(lease, None).entry.ttl);
-        assert_eq!(entry(&lease), ("t".to_owned(), Duration::from_millis(1_500)));
+        assert_eq!(
+            entry(&lease),
+            ("t".to_owned(), Duration::from_millis(1_500))
+        );
         lease["spec"]["holderIdentity"] = "scheduler".into();
         assert_eq!(entry(&lease), (String::new(), Duration::from_secs(3)));
     }
@@ -211,11 +301,17 @@ mod tests {
     #[test]
     fn one_clock_alone_ages_no_lease() {
         let now = SystemTime::now();
-        let ago = |seconds| humantime::format_rfc3339(now - Duration::from_secs(seconds)).to_string();
-        for (written, renewed, date_ahead, expected) in [(60, 60, 0, 55), (60, 1, 0, 0), (1, 60, 0, 0), (1, 1, 600, 0)]
-        {
+        let ago =
+            |seconds| humantime::format_rfc3339(now - Duration::from_secs(seconds)).to_string();
+        for (written, renewed, date_ahead, expected) in [
+            (60, 60, 0, 55),
+            (60, 1, 0, 0),
+            (1, 60, 0, 0),
+            (1, 1, 600, 0),
+        ] {
             let mut lease = lease();
-            lease["metadata"]["managedFields"] = json!([{ "time": ago(written) }, { "time": ago(900) }]);
+            lease["metadata"]["managedFields"] =
+                json!([{ "time": ago(written) }, { "time": ago(900) }]);
             lease["spec"]["renewTime"] = ago(renewed).into();
             let age = node(&lease, Some(now + Duration::from_secs(date_ahead))).age;
             assert_eq!(age.as_secs(), expected, "{written} {renewed} {date_ahead}");

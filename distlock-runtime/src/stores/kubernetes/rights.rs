@@ -1,4 +1,5 @@
-//! Checks the Role at the start. A missing right would otherwise show only at the first renewal or release.
+//! Checks the Role at the start. A missing right would otherwise show only at the first renewal or
+//! release.
 
 use http::Method;
 use serde_json::{Value, json};
@@ -12,40 +13,74 @@ const REVIEWS: &str = "/apis/authorization.k8s.io/v1/selfsubjectrulesreviews";
 const VERBS: [&str; 3] = ["get", "patch", "delete"];
 
 impl Kubernetes {
-    /// A Role may be limited to the Leases of its keys. Without a `name`, a right to any Lease counts.
+    /// A Role may be limited to the Leases of its keys. Without a `name`, a right to any Lease
+    /// counts.
     pub(super) async fn read_rights(&self, name: Option<&str>) -> Reply<()> {
         let review = json!({ "spec": { "namespace": self.cluster.namespace } });
-        let found =
-            self.call_path(REVIEWS, Call::with_body(Method::POST, &review, self.cluster.target.connect_timeout)).await;
+        let found = self
+            .call_path(
+                REVIEWS,
+                Call::with_body(Method::POST, &review, self.cluster.target.connect_timeout),
+            )
+            .await;
         // A cluster may forbid the question, or have an authorizer that lists no rules.
-        let status = found.ok().flatten().and_then(|found| found.object.get("status").cloned());
+        let status = found
+            .ok()
+            .flatten()
+            .and_then(|found| found.object.get("status").cloned());
         let status = status.filter(|status| status.get("incomplete") == Some(&Value::Bool(false)));
-        *self.rules.lock() = status.and_then(|status| status.get("resourceRules")?.as_array().cloned());
-        let Some(verb) = self.missing_right(name) else { return Ok(()) };
+        *self.rules.lock() =
+            status.and_then(|status| status.get("resourceRules")?.as_array().cloned());
+        let Some(verb) = self.missing_right(name) else {
+            return Ok(());
+        };
         let what = name.map_or("Leases".to_owned(), |name| format!("the Lease `{name}`"));
-        Err(StoreError::permanent(format!("our user cannot {verb} {what} in `{}`; {ROLE}", self.cluster.namespace)))
+        Err(StoreError::permanent(format!(
+            "our user cannot {verb} {what} in `{}`; {ROLE}",
+            self.cluster.namespace
+        )))
     }
 
-    /// No Role can limit `create` by name, so we could create a Lease that we can't release. The Role may have changed since it was read.
+    /// No Role can limit `create` by name, so we could create a Lease that we can't release. The
+    /// Role may have changed since it was read.
     pub(super) async fn check_rights(&self, name: &str) -> Reply<()> {
-        if self.missing_right(Some(name)).is_some() { Box::pin(self.read_rights(Some(name))).await } else { Ok(()) }
+        if self.missing_right(Some(name)).is_some() {
+            Box::pin(self.read_rights(Some(name))).await
+        } else {
+            Ok(())
+        }
     }
 
     fn missing_right(&self, name: Option<&str>) -> Option<&'static str> {
         let covers = |rule: &Value| {
-            let names = rule.get("resourceNames").and_then(Value::as_array).filter(|names| !names.is_empty());
-            names.zip(name).is_none_or(|(names, name)| names.iter().any(|known| known == name))
+            let names = rule
+                .get("resourceNames")
+                .and_then(Value::as_array)
+                .filter(|names| !names.is_empty());
+            names
+                .zip(name)
+                .is_none_or(|(names, name)| names.iter().any(|known| known == name))
         };
         let rules = self.rules.lock();
         let rules = rules.as_ref()?;
-        VERBS.into_iter().find(|verb| !rules.iter().any(|rule| grants(rule, verb) && covers(rule)))
+        VERBS
+            .into_iter()
+            .find(|verb| !rules.iter().any(|rule| grants(rule, verb) && covers(rule)))
     }
 }
 
 fn grants(rule: &Value, verb: &str) -> bool {
-    [("apiGroups", "coordination.k8s.io"), ("resources", "leases"), ("verbs", verb)].into_iter().all(
-        |(list, wanted)| {
-            rule.get(list).and_then(Value::as_array).into_iter().flatten().any(|name| name == wanted || name == "*")
-        },
-    )
+    [
+        ("apiGroups", "coordination.k8s.io"),
+        ("resources", "leases"),
+        ("verbs", verb),
+    ]
+    .into_iter()
+    .all(|(list, wanted)| {
+        rule.get(list)
+            .and_then(Value::as_array)
+            .into_iter()
+            .flatten()
+            .any(|name| name == wanted || name == "*")
+    })
 }

@@ -30,16 +30,24 @@ const POLLS_WITHOUT_RIGHT: u32 = 300;
 
 impl Kubernetes {
     async fn create(&self, lease: &Value, time: Duration) -> Reply<Option<View>> {
-        self.view("", Call::with_body(Method::POST, lease, time)).await
+        self.view("", Call::with_body(Method::POST, lease, time))
+            .await
     }
 
     /// A patch never creates a Lease. A PUT would bring a deleted one back.
     async fn patch(&self, name: &str, patch: &Value, time: Duration) -> Reply<Option<View>> {
-        self.view(&format!("/{name}"), Call::with_body(Method::PATCH, patch, time)).await
+        self.view(
+            &format!("/{name}"),
+            Call::with_body(Method::PATCH, patch, time),
+        )
+        .await
     }
 
     async fn view(&self, rest: &str, call: Call) -> Reply<Option<View>> {
-        self.call(rest, call).await?.map(|found| found.view()).transpose()
+        self.call(rest, call)
+            .await?
+            .map(|found| found.view())
+            .transpose()
     }
 
     fn key(&self, lock: &Lock<'_>) -> String {
@@ -47,16 +55,28 @@ impl Kubernetes {
     }
 
     async fn get(&self, lock: &Lock<'_>) -> Reply<Option<Found>> {
-        self.call(&format!("/{}", lease::name(&self.key(lock))), Call::get(lock.timeout).of_holder(lock.is_of_holder))
-            .await
+        self.call(
+            &format!("/{}", lease::name(&self.key(lock))),
+            Call::get(lock.timeout).of_holder(lock.is_of_holder),
+        )
+        .await
     }
 
-    /// Deletes the Leases that crashed holders have left, and the free ones whose results have expired.
+    /// Deletes the Leases that crashed holders have left, and the free ones whose results have
+    /// expired.
     async fn delete_expired(&self, time: Duration) -> Reply<()> {
-        let (lock, mut next) = (Lock { timeout: time, ..Lock::new("", "", Duration::ZERO) }, Some(String::new()));
+        let (lock, mut next) = (
+            Lock {
+                timeout: time,
+                ..Lock::new("", "", Duration::ZERO)
+            },
+            Some(String::new()),
+        );
         while let Some(cursor) = next {
             let leases;
-            (leases, next) = self.page(&format!("{}%3Ddistlock", lease::LABEL), &cursor, time).await?;
+            (leases, next) = self
+                .page(&format!("{}%3Ddistlock", lease::LABEL), &cursor, time)
+                .await?;
             for found in leases {
                 match found.view()?.nodes.pop() {
                     Some(node) if node.entry.state == State::Holds && node.age > node.entry.ttl => {
@@ -64,7 +84,11 @@ impl Kubernetes {
                     }
                     None if found.expires().is_some() && found.result().is_none() => {
                         let name = found.text("/metadata/name").unwrap_or("-");
-                        let call = Call::with_body(Method::DELETE, &lease::unchanged(&found.version()?), time);
+                        let call = Call::with_body(
+                            Method::DELETE,
+                            &lease::unchanged(&found.version()?),
+                            time,
+                        );
                         self.call(&format!("/{name}"), call).await?;
                     }
                     _ => {}
@@ -75,14 +99,31 @@ impl Kubernetes {
     }
 
     async fn page(&self, selector: &str, cursor: &str, time: Duration) -> Reply<Page<Found>> {
-        let query =
-            format!("?limit=500&labelSelector={selector}&continue={}", utf8_percent_encode(cursor, NON_ALPHANUMERIC));
+        let query = format!(
+            "?limit=500&labelSelector={selector}&continue={}",
+            utf8_percent_encode(cursor, NON_ALPHANUMERIC)
+        );
         let Some(list) = self.call(&query, Call::get(time)).await? else {
             return Ok((Vec::new(), None));
         };
-        let items = list.object.get("items").and_then(Value::as_array).into_iter().flatten();
-        let next = list.text("/metadata/continue").filter(|next| !next.is_empty());
-        Ok((items.map(|item| Found { object: item.clone(), date: list.date }).collect(), next.map(str::to_owned)))
+        let items = list
+            .object
+            .get("items")
+            .and_then(Value::as_array)
+            .into_iter()
+            .flatten();
+        let next = list
+            .text("/metadata/continue")
+            .filter(|next| !next.is_empty());
+        Ok((
+            items
+                .map(|item| Found {
+                    object: item.clone(),
+                    date: list.date,
+                })
+                .collect(),
+            next.map(str::to_owned),
+        ))
     }
 }
 
@@ -90,7 +131,8 @@ impl Service for Kubernetes {
     const HAS_QUEUE: bool = false;
     const MAX_IN_FLIGHT: usize = 32;
     const HAS_COUNTER: bool = true;
-    /// Each request for a Lease carries its result, so a long one would delay the renewals of other locks.
+    /// Each request for a Lease carries its result, so a long one would delay the renewals of other
+    /// locks.
     const LONGEST_RESULT: usize = SHORT_RESULT;
 
     fn check(&self, lock: &Lock<'_>) -> Result<(), Unsupported> {
@@ -99,47 +141,77 @@ impl Service for Kubernetes {
             LockMode::Read => "mode",
             LockMode::Permits(_) => "permits",
         };
-        let reason = "a Kubernetes Lease has one holder; use Redis, PostgreSQL, etcd or ZooKeeper".to_owned();
+        let reason = "a Kubernetes Lease has one holder; use Redis, PostgreSQL, etcd or ZooKeeper"
+            .to_owned();
         Err(Unsupported { option, reason })
     }
 
     async fn connect(&self) -> Reply<()> {
         self.link.get().await?;
-        self.ping(&Lock { timeout: self.cluster.target.connect_timeout, ..Lock::new("", "", Duration::ZERO) }).await?;
+        self.ping(&Lock {
+            timeout: self.cluster.target.connect_timeout,
+            ..Lock::new("", "", Duration::ZERO)
+        })
+        .await?;
         self.read_rights(None).await
     }
 
     /// A dry run checks the namespace, the right to create and the server's own store.
     async fn ping(&self, lock: &Lock<'_>) -> Reply<()> {
         let lease = json!({ "metadata": { "name": "distlock-ping" } });
-        self.call("?dryRun=All", Call::with_body(Method::POST, &lease, lock.timeout)).await.map(drop)
+        self.call(
+            "?dryRun=All",
+            Call::with_body(Method::POST, &lease, lock.timeout),
+        )
+        .await
+        .map(drop)
     }
 
     async fn read(&self, lock: &Lock<'_>) -> Reply<View> {
-        let Some(found) = self.get(lock).await? else { return Ok(View::default()) };
-        let result = found.result().filter(|_| lock.idempotent).map(str::to_owned);
-        Ok(View { result, ..found.view()? })
+        let Some(found) = self.get(lock).await? else {
+            return Ok(View::default());
+        };
+        let result = found
+            .result()
+            .filter(|_| lock.idempotent)
+            .map(str::to_owned);
+        Ok(View {
+            result,
+            ..found.view()?
+        })
     }
 
     /// A caller that was refused before only reads, because the Lease is probably still held.
     async fn create_first(&self, lock: &Lock<'_>, entry: &Entry) -> Reply<First> {
         self.check_rights(&lease::name(&self.key(lock))).await?;
         if !lock.asked_before
-            && let Some(mut view) = self.create(&lease::created(&self.key(lock), entry), lock.timeout).await?
+            && let Some(mut view) = self
+                .create(&lease::created(&self.key(lock), entry), lock.timeout)
+                .await?
             && let Some(node) = view.nodes.pop()
         {
             return Ok(First::Created(node));
         }
-        self.read(lock).await.map(First::Found).map_err(StoreError::nothing_done)
+        self.read(lock)
+            .await
+            .map(First::Found)
+            .map_err(StoreError::nothing_done)
     }
 
     async fn append(&self, lock: &Lock<'_>, entry: &Entry, seen: &View) -> Reply<(bool, View)> {
         let written = match &seen.container {
-            Some(Container { version, transitions }) => {
+            Some(Container {
+                version,
+                transitions,
+            }) => {
                 let patch = lease::held(&self.key(lock), entry, version, Some(transitions + 1));
-                self.patch(&lease::name(&self.key(lock)), &patch, lock.timeout).await?
+                self.patch(&lease::name(&self.key(lock)), &patch, lock.timeout)
+                    .await?
             }
-            None => self.create(&lease::created(&self.key(lock), entry), lock.timeout).await?,
+            None => {
+                self.create(&lease::created(&self.key(lock), entry), lock.timeout)
+                    .await?
+            }
         };
         match written {
             Some(view) => Ok((true, view)),
@@ -148,48 +220,85 @@ impl Service for Kubernetes {
     }
 
     async fn update(&self, lock: &Lock<'_>, node: &Node, entry: &Entry) -> Reply<Option<Node>> {
-        let patch = lease::saving(lease::held(&self.key(lock), entry, &node.version, None), lock.save);
+        let patch = lease::saving(
+            lease::held(&self.key(lock), entry, &node.version, None),
+            lock.save,
+        );
         let call = change(Method::PATCH, &patch, lock, node);
-        Ok(self.view(&format!("/{}", node.name), call).await?.and_then(|mut view| view.nodes.pop()))
+        Ok(self
+            .view(&format!("/{}", node.name), call)
+            .await?
+            .and_then(|mut view| view.nodes.pop()))
     }
 
     async fn remove(&self, lock: &Lock<'_>, node: &Node) -> Reply<bool> {
         let call = if node.owns_container && lock.save.is_none() {
             change(Method::DELETE, &lease::unchanged(&node.version), lock, node)
         } else {
-            change(Method::PATCH, &lease::saving(lease::freed(&node.version), lock.save), lock, node)
+            change(
+                Method::PATCH,
+                &lease::saving(lease::freed(&node.version), lock.save),
+                lock,
+                node,
+            )
         };
         Ok(self.call(&format!("/{}", node.name), call).await?.is_some())
     }
 
     async fn forget(&self, lock: &Lock<'_>) -> Reply<bool> {
-        let found = self.get(lock).await?.filter(|found| found.result().is_some());
+        let found = self
+            .get(lock)
+            .await?
+            .filter(|found| found.result().is_some());
         let Some(found) = found else { return Ok(false) };
         let patch = lease::without_result(&found.version()?);
         let changed = || StoreError::transient("the Lease has changed meanwhile");
-        self.patch(&lease::name(&self.key(lock)), &patch, lock.timeout).await?.map(|_| true).ok_or_else(changed)
+        self.patch(&lease::name(&self.key(lock)), &patch, lock.timeout)
+            .await?
+            .map(|_| true)
+            .ok_or_else(changed)
     }
 
     async fn saved(&self, lock: &Lock<'_>) -> Reply<Option<SavedResult>> {
-        let found = self.get(lock).await?.filter(|found| found.result().is_some());
-        Ok(found.map(|found| SavedResult { expires: found.expires(), remaining: None }))
+        let found = self
+            .get(lock)
+            .await?
+            .filter(|found| found.result().is_some());
+        Ok(found.map(|found| SavedResult {
+            expires: found.expires(),
+            remaining: None,
+        }))
     }
 
     async fn base(&self, time: Duration) -> Reply<Option<Stored>> {
         let Some(found) = self.call(&format!("/{TOKENS}"), Call::get(time)).await? else {
             return Ok(None);
         };
-        let value = found.text("/metadata/annotations/distlock~1base").unwrap_or_default();
-        Stored::parse(value.as_bytes(), found.text("/metadata/annotations/distlock~1last"), found.version()?).map(Some)
+        let value = found
+            .text("/metadata/annotations/distlock~1base")
+            .unwrap_or_default();
+        Stored::parse(
+            value.as_bytes(),
+            found.text("/metadata/annotations/distlock~1last"),
+            found.version()?,
+        )
+        .map(Some)
     }
 
     async fn set_base(&self, old: Option<&Stored>, new: Base, time: Duration) -> Reply<bool> {
-        let mut annotations = Map::from_iter([("distlock/base".to_owned(), new.value.to_string().into())]);
-        annotations.extend(new.last.map(|last| ("distlock/last".to_owned(), last.to_string().into())));
+        let mut annotations =
+            Map::from_iter([("distlock/base".to_owned(), new.value.to_string().into())]);
+        annotations.extend(
+            new.last
+                .map(|last| ("distlock/last".to_owned(), last.to_string().into())),
+        );
         let version = old.map(|old| &old.version);
         let lease = json!({ "metadata": { "name": TOKENS, "resourceVersion": version, "annotations": annotations } });
-        let written =
-            if old.is_some() { self.patch(TOKENS, &lease, time).await } else { self.create(&lease, time).await };
+        let written = if old.is_some() {
+            self.patch(TOKENS, &lease, time).await
+        } else {
+            self.create(&lease, time).await
+        };
         Ok(written?.is_some())
     }
 
@@ -197,7 +306,10 @@ impl Service for Kubernetes {
         let (leases, next) = self.page("", cursor, time).await?;
         let listed = leases.iter().filter_map(|found| {
             let key = found.key()?.strip_prefix(&self.cluster.prefix)?.to_owned();
-            Some(found.view().map(|view| Listed { key, view: Some(view) }))
+            Some(found.view().map(|view| Listed {
+                key,
+                view: Some(view),
+            }))
         });
         Ok((listed.collect::<Reply<_>>()?, next))
     }
@@ -212,7 +324,11 @@ impl Service for Kubernetes {
     async fn diagnose(&self, time: Duration) -> Vec<Finding> {
         let version = match self.server_version(time).await {
             Ok(version) => Finding::of_version("Kubernetes", &version, "1.25"),
-            Err(error) => Finding::unknown("version", error.to_string(), "look it up with `kubectl version`"),
+            Err(error) => Finding::unknown(
+                "version",
+                error.to_string(),
+                "look it up with `kubectl version`",
+            ),
         };
         vec![version, self.cluster.target.transport()]
     }
@@ -220,8 +336,14 @@ impl Service for Kubernetes {
     /// Without a watch, the caller reads at the interval of client-go.
     async fn watch(&self, lock: &Lock<'_>, wakeup: &Arc<Notify>) {
         let begin = Time::now();
-        let status = self.watch_lease(&lease::name(&self.key(lock)), wakeup, lock.timeout).await;
-        let polls = if status == Some(StatusCode::FORBIDDEN) { POLLS_WITHOUT_RIGHT } else { 0 };
+        let status = self
+            .watch_lease(&lease::name(&self.key(lock)), wakeup, lock.timeout)
+            .await;
+        let polls = if status == Some(StatusCode::FORBIDDEN) {
+            POLLS_WITHOUT_RIGHT
+        } else {
+            0
+        };
         for _ in 0..polls {
             sleep(POLL).await;
             wakeup.notify_one();

@@ -22,12 +22,15 @@ impl Throttle {
     }
 
     pub(super) fn note(&self, status: StatusCode, headers: &HeaderMap) {
-        let header = headers.get("retry-after").and_then(|header| header.to_str().ok());
-        let is_throttled =
-            status == StatusCode::TOO_MANY_REQUESTS || status == StatusCode::SERVICE_UNAVAILABLE && header.is_some();
+        let header = headers
+            .get("retry-after")
+            .and_then(|header| header.to_str().ok());
+        let is_throttled = status == StatusCode::TOO_MANY_REQUESTS
+            || status == StatusCode::SERVICE_UNAVAILABLE && header.is_some();
         if is_throttled {
             // The jitter keeps processes from returning all at once.
-            let pause = retry_after(header.unwrap_or_default(), SystemTime::now()).mul_f64(1.0 + fastrand::f64() / 8.0);
+            let pause = retry_after(header.unwrap_or_default(), SystemTime::now())
+                .mul_f64(1.0 + fastrand::f64() / 8.0);
             let mut until = self.0.lock();
             *until = Time::after(pause).max(*until);
         }
@@ -35,8 +38,18 @@ impl Throttle {
 }
 
 fn retry_after(header: &str, now: SystemTime) -> Duration {
-    let date = || httpdate::parse_http_date(header).ok()?.duration_since(now).ok();
-    let pause = header.trim().parse().ok().map(Duration::from_secs).or_else(date);
+    let date = || {
+        httpdate::parse_http_date(header)
+            .ok()?
+            .duration_since(now)
+            .ok()
+    };
+    let pause = header
+        .trim()
+        .parse()
+        .ok()
+        .map(Duration::from_secs)
+        .or_else(date);
     pause.unwrap_or_default().clamp(SHORTEST, LONGEST)
 }
 
@@ -46,8 +59,18 @@ mod tests {
 
     #[test]
     fn the_header_has_seconds_or_a_date() {
-        for (header, seconds) in [("8", 8), ("Thu, 01 Jan 1970 00:00:20 GMT", 20), ("", 1), ("-1", 1), ("86400", 60)] {
-            assert_eq!(retry_after(header, SystemTime::UNIX_EPOCH).as_secs(), seconds, "{header}");
+        for (header, seconds) in [
+            ("8", 8),
+            ("Thu, 01 Jan 1970 00:00:20 GMT", 20),
+            ("", 1),
+            ("-1", 1),
+            ("86400", 60),
+        ] {
+            assert_eq!(
+                retry_after(header, SystemTime::UNIX_EPOCH).as_secs(),
+                seconds,
+                "{header}"
+            );
         }
     }
 }

@@ -24,7 +24,8 @@ use crate::stores::net::url::Host;
 use crate::stores::record::backend::Reply;
 use crate::sync::Mutex;
 
-/// `READ COMMITTED` takes no gap locks. With `wait_timeout`, a client that vanishes leaves nothing locked for long.
+/// `READ COMMITTED` takes no gap locks. With `wait_timeout`, a client that vanishes leaves nothing
+/// locked for long.
 ///
 /// The last statement fails on a server that is too old to renew or release a lock.
 const SESSION: &str = "SET SESSION TRANSACTION ISOLATION LEVEL READ COMMITTED; SET autocommit = 1, completion_type = 0, \
@@ -72,11 +73,17 @@ pub(super) struct Outcome {
 
 impl Dialer {
     pub(super) fn new(address: Address) -> Dialer {
-        Dialer { address, open: Gauge::default(), has_tls: Mutex::default() }
+        Dialer {
+            address,
+            open: Gauge::default(),
+            has_tls: Mutex::default(),
+        }
     }
 
     pub(super) async fn connect(&self, endpoint: &Endpoint) -> Reply<Connection> {
-        let Address { target, database, .. } = &self.address;
+        let Address {
+            target, database, ..
+        } = &self.address;
         let (user, password) = target.login().await?.unzip();
         let options = OptsBuilder::default()
             .user(user)
@@ -95,20 +102,40 @@ impl Dialer {
         let steps = async {
             let open = self.open.count();
             let (client, is_relayed) = match endpoint {
-                Endpoint::Tcp(host, address) => self.log_in(options.ip_or_hostname(&host.name), *address).await,
-                Endpoint::Socket(path) => Conn::new(options.socket(Some(path))).await.map(|client| (client, false)),
+                Endpoint::Tcp(host, address) => {
+                    self.log_in(options.ip_or_hostname(&host.name), *address)
+                        .await
+                }
+                Endpoint::Socket(path) => Conn::new(options.socket(Some(path)))
+                    .await
+                    .map(|client| (client, false)),
             }
             .map_err(|error| explain_login(error, &server))?;
             Connection::begin(client, server.clone(), is_relayed, open).await
         };
         let time = target.connect_timeout;
-        let silent = || Err(StoreError::transient(format!("{server} did not answer within {time:?}")));
-        handshake(time, steps).await.unwrap_or_else(silent).map_err(StoreError::nothing_done)
+        let silent = || {
+            Err(StoreError::transient(format!(
+                "{server} did not answer within {time:?}"
+            )))
+        };
+        handshake(time, steps)
+            .await
+            .unwrap_or_else(silent)
+            .map_err(StoreError::nothing_done)
     }
 
     /// Also returns whether the connection is relayed.
-    async fn log_in(&self, options: OptsBuilder, server: SocketAddr) -> mysql_async::Result<(Conn, bool)> {
-        let Address { target, is_tls_optional, .. } = &self.address;
+    async fn log_in(
+        &self,
+        options: OptsBuilder,
+        server: SocketAddr,
+    ) -> mysql_async::Result<(Conn, bool)> {
+        let Address {
+            target,
+            is_tls_optional,
+            ..
+        } = &self.address;
         let known = if *is_tls_optional && target.tls.is_some() {
             self.has_tls.lock().get(&server).copied()
         } else {
@@ -118,11 +145,19 @@ impl Dialer {
             Some(has_tls) => (has_tls, server),
             None => relay::start(server, self.open.count()).await?,
         };
-        let options = options.resolved_ips(Some([address.ip()])).tcp_port(address.port());
+        let options = options
+            .resolved_ips(Some([address.ip()]))
+            .tcp_port(address.port());
         let tls = target.tls.as_ref().filter(|_| has_tls);
-        // The plugin for access tokens sends them as they are, so it needs a server that has proved who it is.
+        // The plugin for access tokens sends them as they are, so it needs a server that has proved
+        // who it is.
         let is_verified = tls.is_some_and(|tls| tls.trust != Trust::Anybody);
-        let client = Conn::new(options.ssl_opts(tls.map(ssl_options)).enable_cleartext_plugin(is_verified)).await;
+        let client = Conn::new(
+            options
+                .ssl_opts(tls.map(ssl_options))
+                .enable_cleartext_plugin(is_verified),
+        )
+        .await;
         // After a failed login, the server is asked again. It may have got or lost its TLS.
         match client {
             Ok(_) => self.has_tls.lock().insert(server, has_tls),
@@ -138,7 +173,12 @@ impl Dialer {
 }
 
 impl Connection {
-    async fn begin(client: Conn, server: String, is_relayed: bool, open: Counted) -> Reply<Connection> {
+    async fn begin(
+        client: Conn,
+        server: String,
+        is_relayed: bool,
+        open: Counted,
+    ) -> Reply<Connection> {
         let (major, minor, patch) = client.server_version();
         let mut connection = Connection {
             client: Some(client),
@@ -149,7 +189,8 @@ impl Connection {
             was_used: false,
             _open: open,
         };
-        let sql = format!("SELECT {IS_READ_ONLY}, @@server_id, @@hostname, @@port, @@datadir; {SESSION}");
+        let sql =
+            format!("SELECT {IS_READ_ONLY}, @@server_id, @@hostname, @@port, @@datadir; {SESSION}");
         let outcomes = connection.query(sql).await.map_err(|error| match error {
             Error::Server(answer) if answer.code == 1064 => StoreError::permanent(format!(
                 "{} has version {major}.{minor}.{patch}, which lacks `SKIP LOCKED`; distlock needs MySQL 8.0.22 or MariaDB 10.6",
@@ -157,8 +198,10 @@ impl Connection {
             )),
             error => explain(error, &connection.server),
         })?;
-        if let Some([is_read_only, identity @ ..]) =
-            outcomes.first().and_then(|first| first.rows.first()).map(Vec::as_slice)
+        if let Some([is_read_only, identity @ ..]) = outcomes
+            .first()
+            .and_then(|first| first.rows.first())
+            .map(Vec::as_slice)
         {
             connection.is_read_only = is_read_only != b"0";
             connection.identity = identity.join(&0);
@@ -168,13 +211,26 @@ impl Connection {
 
     pub(super) async fn query(&mut self, sql: String) -> mysql_async::Result<Arc<[Outcome]>> {
         let client = self.client.as_mut().ok_or(DriverError::ConnectionClosed)?;
-        let text = |cell| if let Value::Bytes(bytes) = cell { bytes } else { Vec::new() };
+        let text = |cell| {
+            if let Value::Bytes(bytes) = cell {
+                bytes
+            } else {
+                Vec::new()
+            }
+        };
         let (mut answers, mut outcomes) = (client.query_iter(sql).await?, Vec::new());
         // `is_empty` would skip a last outcome without rows.
         while answers.columns().is_some() {
-            let (affected, has_insert_id) = (answers.affected_rows(), answers.last_insert_id().is_some());
-            let rows = answers.map(|row: Row| row.unwrap().into_iter().map(text).collect()).await?;
-            outcomes.push(Outcome { rows, affected, has_insert_id });
+            let (affected, has_insert_id) =
+                (answers.affected_rows(), answers.last_insert_id().is_some());
+            let rows = answers
+                .map(|row: Row| row.unwrap().into_iter().map(text).collect())
+                .await?;
+            outcomes.push(Outcome {
+                rows,
+                affected,
+                has_insert_id,
+            });
         }
         // This returns the error of any statement but the first.
         answers.drop_result().await?;
@@ -182,7 +238,8 @@ impl Connection {
     }
 }
 
-/// Sends `COM_QUIT`, or the server would log an aborted connection. An idle socket takes these few bytes at once.
+/// Sends `COM_QUIT`, or the server would log an aborted connection. An idle socket takes these few
+/// bytes at once.
 impl Drop for Connection {
     fn drop(&mut self) {
         if let Some(client) = self.client.take() {
@@ -205,9 +262,14 @@ fn ssl_options(tls: &Tls) -> SslOpts {
     let roots = match certificates.roots {
         Some(roots) => vec![roots.text.into()],
         None if tls.trust == Trust::Anybody => Vec::new(),
-        None => SYSTEM_ROOTS.iter().map(|root| root.as_ref().into()).collect(),
+        None => SYSTEM_ROOTS
+            .iter()
+            .map(|root| root.as_ref().into())
+            .collect(),
     };
-    let identity = certificates.client.map(|(chain, key)| ClientIdentity::new(chain.text.into(), key.text.into()));
+    let identity = certificates
+        .client
+        .map(|(chain, key)| ClientIdentity::new(chain.text.into(), key.text.into()));
     SslOpts::default()
         .with_disable_built_in_roots(!roots.is_empty())
         .with_root_certs(roots)

@@ -10,8 +10,7 @@ use crate::store::{Finding, Severity};
 use crate::stores::net::tls::Trust;
 use crate::stores::record::backend::Reply;
 
-pub(super) const ENGINE: &str =
-    "SELECT engine FROM information_schema.tables WHERE table_schema = DATABASE() AND table_name = 'distlock_records'";
+pub(super) const ENGINE: &str = "SELECT engine FROM information_schema.tables WHERE table_schema = DATABASE() AND table_name = 'distlock_records'";
 
 const VARIABLES: &str = "SHOW GLOBAL VARIABLES WHERE variable_name IN ('version', 'innodb_flush_log_at_trx_commit', 'log_bin', \
     'sync_binlog', 'binlog_format', 'max_allowed_packet', 'wsrep_on', 'group_replication_single_primary_mode')";
@@ -25,75 +24,161 @@ pub(super) async fn diagnose<F: Future<Output = Reply<Vec<Vec<Vec<u8>>>>>>(
     servers: &Servers,
     query: impl Fn(&'static str) -> F,
 ) -> Vec<Finding> {
-    let text = |cell: Option<&Vec<u8>>| cell.map(|cell| String::from_utf8_lossy(cell).into_owned()).unwrap_or_default();
-    let variables: Variables = match try_join(query(VARIABLES), query(SEMI_SYNC)).await {
-        Ok((settings, state)) => {
-            settings.iter().chain(&state).map(|row| (text(row.first()), text(row.last()))).collect()
-        }
-        Err(error) => return vec![Finding::error("connection", error.to_string(), "check the server and the URL")],
+    let text = |cell: Option<&Vec<u8>>| {
+        cell.map(|cell| String::from_utf8_lossy(cell).into_owned())
+            .unwrap_or_default()
     };
-    let table = match query(ENGINE).await.map(|rows| text(rows.iter().flatten().next())).as_deref() {
-        Ok("InnoDB") => Finding::ok("tables", "`distlock_records` is there"),
-        Ok("") => Finding::error("tables", "`distlock_records` is missing, or we have no right on it", "run `migrate`"),
-        Ok(other) => {
-            Finding::error("tables", format!("`distlock_records` has the engine {other}"), "change it to InnoDB")
+    let variables: Variables = match try_join(query(VARIABLES), query(SEMI_SYNC)).await {
+        Ok((settings, state)) => settings
+            .iter()
+            .chain(&state)
+            .map(|row| (text(row.first()), text(row.last())))
+            .collect(),
+        Err(error) => {
+            return vec![Finding::error(
+                "connection",
+                error.to_string(),
+                "check the server and the URL",
+            )];
         }
+    };
+    let table = match query(ENGINE)
+        .await
+        .map(|rows| text(rows.iter().flatten().next()))
+        .as_deref()
+    {
+        Ok("InnoDB") => Finding::ok("tables", "`distlock_records` is there"),
+        Ok("") => Finding::error(
+            "tables",
+            "`distlock_records` is missing, or we have no right on it",
+            "run `migrate`",
+        ),
+        Ok(other) => Finding::error(
+            "tables",
+            format!("`distlock_records` has the engine {other}"),
+            "change it to InnoDB",
+        ),
         Err(error) => Finding::unknown("tables", error.to_string(), "look for `distlock_records`"),
     };
-    let list = if is_mariadb(&variables) { "SHOW REPLICA HOSTS" } else { "SHOW REPLICAS" };
+    let list = if is_mariadb(&variables) {
+        "SHOW REPLICA HOSTS"
+    } else {
+        "SHOW REPLICAS"
+    };
     let replicas = replicas(&variables, query(list).await.ok().map(|rows| rows.len()));
-    let Address { target, socket, is_tls_optional, .. } = &servers.dialer.address;
-    let is_verified = target.tls.as_ref().is_some_and(|tls| tls.trust != Trust::Anybody && !is_tls_optional);
-    let hosts = target.hosts.iter().map(|host| socket.as_ref().map_or(host.name.as_str(), |_| "localhost"));
-    let mut tls = Finding::of_transport(is_verified, hosts, "write `ssl-mode=VERIFY_IDENTITY` in the URL");
+    let Address {
+        target,
+        socket,
+        is_tls_optional,
+        ..
+    } = &servers.dialer.address;
+    let is_verified = target
+        .tls
+        .as_ref()
+        .is_some_and(|tls| tls.trust != Trust::Anybody && !is_tls_optional);
+    let hosts = target
+        .hosts
+        .iter()
+        .map(|host| socket.as_ref().map_or(host.name.as_str(), |_| "localhost"));
+    let mut tls = Finding::of_transport(
+        is_verified,
+        hosts,
+        "write `ssl-mode=VERIFY_IDENTITY` in the URL",
+    );
     if tls.severity != Severity::Ok && target.tls.is_some() {
         "TLS is optional, or the server's certificate isn't verified".clone_into(&mut tls.found);
     }
-    let rivals: Vec<_> = servers.rivals.lock().values().map(|rival| Finding::error("replicas", rival, FIX)).collect();
-    settings(&variables).into_iter().chain([table, replicas, tls]).chain(rivals).collect()
+    let rivals: Vec<_> = servers
+        .rivals
+        .lock()
+        .values()
+        .map(|rival| Finding::error("replicas", rival, FIX))
+        .collect();
+    settings(&variables)
+        .into_iter()
+        .chain([table, replicas, tls])
+        .chain(rivals)
+        .collect()
 }
 
 fn is_mariadb(variables: &Variables) -> bool {
-    variables.get("version").is_some_and(|version| version.contains("MariaDB"))
+    variables
+        .get("version")
+        .is_some_and(|version| version.contains("MariaDB"))
 }
 
 fn settings(variables: &Variables) -> Vec<Finding> {
     let get = |name: &str| variables.get(name).map_or("", String::as_str);
-    let (server, oldest) = if is_mariadb(variables) { ("MariaDB", "10.6") } else { ("MySQL", "8.0.22") };
-    let (flush, has_log) = (get("innodb_flush_log_at_trx_commit"), get("log_bin") == "ON");
+    let (server, oldest) = if is_mariadb(variables) {
+        ("MariaDB", "10.6")
+    } else {
+        ("MySQL", "8.0.22")
+    };
+    let (flush, has_log) = (
+        get("innodb_flush_log_at_trx_commit"),
+        get("log_bin") == "ON",
+    );
     let persistence = if ["0", "2"].contains(&flush) {
-        let found = format!("`innodb_flush_log_at_trx_commit = {flush}`: a crash can lose locks and results");
+        let found = format!(
+            "`innodb_flush_log_at_trx_commit = {flush}`: a crash can lose locks and results"
+        );
         Finding::error("persistence", found, "set it to 1")
     } else if has_log && get("sync_binlog") != "1" {
         let found = "the binary log isn't synced at each commit: a power failure can lose locks and results";
         Finding::warning("persistence", found, "set `sync_binlog = 1`")
     } else {
-        Finding::ok("persistence", "each lock is on the disk before it's granted")
+        Finding::ok(
+            "persistence",
+            "each lock is on the disk before it's granted",
+        )
     };
-    let format = (has_log && get("binlog_format") == "STATEMENT")
-        .then(|| Finding::error("settings", "`binlog_format = STATEMENT` refuses our writes", "set it to `ROW`"));
-    let packet = get("max_allowed_packet").parse().is_ok_and(|bytes: u64| bytes < 4 << 20).then(|| {
-        Finding::warning("settings", "`max_allowed_packet` is too small for long results", "set it to 4 MiB or more")
+    let format = (has_log && get("binlog_format") == "STATEMENT").then(|| {
+        Finding::error(
+            "settings",
+            "`binlog_format = STATEMENT` refuses our writes",
+            "set it to `ROW`",
+        )
     });
-    [Finding::of_version(server, get("version"), oldest), persistence].into_iter().chain(format).chain(packet).collect()
+    let packet = get("max_allowed_packet")
+        .parse()
+        .is_ok_and(|bytes: u64| bytes < 4 << 20)
+        .then(|| {
+            Finding::warning(
+                "settings",
+                "`max_allowed_packet` is too small for long results",
+                "set it to 4 MiB or more",
+            )
+        });
+    [
+        Finding::of_version(server, get("version"), oldest),
+        persistence,
+    ]
+    .into_iter()
+    .chain(format)
+    .chain(packet)
+    .collect()
 }
 
 /// `count` is unknown to a user without the right to list replicas.
 fn replicas(variables: &Variables, count: Option<usize>) -> Finding {
     let is = |name: &str, value: &str| variables.get(name).is_some_and(|found| found == value);
     let is_semi_sync = |role: &&str| {
-        is(&format!("Rpl_semi_sync_{role}_status"), "ON") && !is(&format!("Rpl_semi_sync_{role}_clients"), "0")
+        is(&format!("Rpl_semi_sync_{role}_status"), "ON")
+            && !is(&format!("Rpl_semi_sync_{role}_clients"), "0")
     };
     let fix = "turn on semi-synchronous replication, or use fencing tokens";
     match count {
-        _ if is("wsrep_on", "ON") || is("group_replication_single_primary_mode", "OFF") => Finding::warning(
-            "replicas",
-            "Galera or a group with several primaries, where two writing nodes can give a lock two holders",
-            "send all processes to one node, and use fencing tokens",
-        ),
-        _ if ["master", "source"].iter().any(is_semi_sync) => {
-            Finding::ok("replicas", "semi-synchronous, until a replica is later than the timeout of the server")
+        _ if is("wsrep_on", "ON") || is("group_replication_single_primary_mode", "OFF") => {
+            Finding::warning(
+                "replicas",
+                "Galera or a group with several primaries, where two writing nodes can give a lock two holders",
+                "send all processes to one node, and use fencing tokens",
+            )
         }
+        _ if ["master", "source"].iter().any(is_semi_sync) => Finding::ok(
+            "replicas",
+            "semi-synchronous, until a replica is later than the timeout of the server",
+        ),
         _ if is("log_bin", "OFF") => Finding::ok("replicas", "none, so no failover loses a lock"),
         Some(0) => Finding::ok("replicas", "none, so no failover loses a lock"),
         Some(count) => Finding::warning(
@@ -101,7 +186,11 @@ fn replicas(variables: &Variables, count: Option<usize>) -> Finding {
             format!("{count}, all asynchronous, so a failover can lose a lock or a result"),
             fix,
         ),
-        None => Finding::unknown("replicas", "our user may not list them", format!("if there are any, {fix}")),
+        None => Finding::unknown(
+            "replicas",
+            "our user may not list them",
+            format!("if there are any, {fix}"),
+        ),
     }
 }
 
@@ -116,10 +205,24 @@ mod tests {
             ("log_bin", "ON", Some(1), Severity::Warning),
             ("log_bin", "OFF", None, Severity::Ok),
             ("Rpl_semi_sync_source_status", "ON", Some(1), Severity::Ok),
-            ("Rpl_semi_sync_source_status", "OFF", Some(1), Severity::Warning),
-            ("rpl_semi_sync_source_enabled", "ON", Some(1), Severity::Warning),
+            (
+                "Rpl_semi_sync_source_status",
+                "OFF",
+                Some(1),
+                Severity::Warning,
+            ),
+            (
+                "rpl_semi_sync_source_enabled",
+                "ON",
+                Some(1),
+                Severity::Warning,
+            ),
         ] {
-            assert_eq!(replicas(&[(name.to_owned(), value.to_owned())].into(), count).severity, expected, "{name}");
+            assert_eq!(
+                replicas(&[(name.to_owned(), value.to_owned())].into(), count).severity,
+                expected,
+                "{name}"
+            );
         }
     }
 }

@@ -7,14 +7,19 @@ use crate::stores::net::certificates::hint;
 use crate::stores::net::tls::is_about_certificates;
 
 pub(super) fn explain(error: Error, server: &str) -> StoreError {
-    let text = format!("the connection to {server} failed ({})", error.to_string().replace("Input/output error: ", ""));
+    let text = format!(
+        "the connection to {server} failed ({})",
+        error.to_string().replace("Input/output error: ", "")
+    );
     match &error {
         Error::Server(answer) => answered(answer, server),
-        Error::Io(IoError::Io(cause)) if !is_about_certificates(cause) => StoreError::interrupted(text),
-        Error::Driver(DriverError::ConnectionClosed) => StoreError::interrupted(text),
-        Error::Driver(DriverError::NoClientSslFlagFromServer) => {
-            StoreError::permanent(format!("{server} has no TLS, and the URL or a certificate asks for it"))
+        Error::Io(IoError::Io(cause)) if !is_about_certificates(cause) => {
+            StoreError::interrupted(text)
         }
+        Error::Driver(DriverError::ConnectionClosed) => StoreError::interrupted(text),
+        Error::Driver(DriverError::NoClientSslFlagFromServer) => StoreError::permanent(format!(
+            "{server} has no TLS, and the URL or a certificate asks for it"
+        )),
         Error::Io(_) | Error::Driver(DriverError::CleartextPluginDisabled) => {
             StoreError::permanent(format!("{text}{}", hint(&text)))
         }
@@ -42,10 +47,19 @@ pub(super) fn is_refusal(error: &StoreError) -> bool {
 }
 
 pub(super) fn read_only(server: &str) -> StoreError {
-    StoreError::transient(format!("{server} is read-only, as a replica is; connect to the primary"))
+    StoreError::transient(format!(
+        "{server} is read-only, as a replica is; connect to the primary"
+    ))
 }
 
-fn answered(ServerError { code, message, state }: &ServerError, server: &str) -> StoreError {
+fn answered(
+    ServerError {
+        code,
+        message,
+        state,
+    }: &ServerError,
+    server: &str,
+) -> StoreError {
     let text = format!("{server} answered: {message} ({code})");
     match code {
         1146 => StoreError::permanent(format!(
@@ -66,7 +80,8 @@ fn answered(ServerError { code, message, state }: &ServerError, server: &str) ->
         1040 | 1203 | 1226 => StoreError::transient(text).because(Cause::ConnectionLimit),
         // A Galera node that isn't ready, and a full disk.
         1047 | 1114 => StoreError::transient(text),
-        // A host, an account or a password that is refused, a server that needs TLS, and `binlog_format = STATEMENT`.
+        // A host, an account or a password that is refused, a server that needs TLS, and
+        // `binlog_format = STATEMENT`.
         1129 | 1130 | 1820 | 1862 | 3118 | 3955 | 4151 | 3159 | 1665 => StoreError::permanent(text),
         // Wrong data, wrong logins, missing databases and rights, and exceptions of triggers.
         _ if ["22", "23", "28", "42", "45"].iter().any(|class| state.starts_with(class)) => StoreError::permanent(text),

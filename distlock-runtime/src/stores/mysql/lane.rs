@@ -1,4 +1,5 @@
-//! A queue of requests of one kind. All that queue while a batch is under way form the next batch, which takes one round trip and one commit.
+//! A queue of requests of one kind. All that queue while a batch is under way form the next batch,
+//! which takes one round trip and one commit.
 
 use std::pin::pin;
 use std::sync::{Arc, OnceLock};
@@ -17,7 +18,8 @@ use crate::store::StoreError;
 use crate::stores::record::backend::Reply;
 use crate::sync::Mutex;
 
-/// After this time, the next batch takes another connection. So a dead connection or a slow link delays it no longer.
+/// After this time, the next batch takes another connection. So a dead connection or a slow link
+/// delays it no longer.
 const STALL: Duration = Duration::from_millis(100);
 
 /// The most batches of one lane that are under way.
@@ -77,7 +79,9 @@ impl Lane {
         });
         let (reply, answer) = oneshot::channel();
         let _ = queue.send(Queued { request, reply });
-        answer.await.unwrap_or_else(|_| Err(StoreError::unanswered("the store's thread has ended")))
+        answer
+            .await
+            .unwrap_or_else(|_| Err(StoreError::unanswered("the store's thread has ended")))
     }
 }
 
@@ -89,7 +93,8 @@ impl Shared {
             if queue.recv_many(&mut batch, self.kind.most_requests).await == 0 {
                 return;
             }
-            // Requests join the batch until it has a connection. Otherwise, many small batches would queue where connections are scarce.
+            // Requests join the batch until it has a connection. Otherwise, many small batches
+            // would queue where connections are scarce.
             let connection = self.pool.get().await;
             while connection.is_ok()
                 && batch.len() < self.kind.most_requests
@@ -98,7 +103,8 @@ impl Shared {
                 batch.push(request);
             }
             batch.sort_by(|one, other| one.request.name.cmp(&other.request.name));
-            let is_crowded = batch.len() > 1 || slots.available_permits() + 1 < MOST_STALLED as usize;
+            let is_crowded =
+                batch.len() > 1 || slots.available_permits() + 1 < MOST_STALLED as usize;
             let task = tokio::spawn(async move {
                 let answer = shared.send(connection, &mut batch, is_crowded).await;
                 for Queued { reply, .. } in batch {
@@ -112,17 +118,26 @@ impl Shared {
         }
     }
 
-    async fn send(&self, mut next: Reply<Connection>, batch: &mut Vec<Queued>, is_crowded: bool) -> Reply<Answer> {
+    async fn send(
+        &self,
+        mut next: Reply<Connection>,
+        batch: &mut Vec<Queued>,
+        is_crowded: bool,
+    ) -> Reply<Answer> {
         loop {
             let mut connection = next?;
-            let may_repeat = std::mem::replace(&mut connection.was_used, true) && self.kind.is_repeatable;
+            let may_repeat =
+                std::mem::replace(&mut connection.was_used, true) && self.kind.is_repeatable;
             batch.retain(|request| !request.reply.is_closed());
             if batch.is_empty() {
                 self.pool.give_back(connection);
                 return Err(StoreError::transient("the callers are gone"));
             }
             let requests: Vec<_> = batch.iter().map(|queued| &queued.request).collect();
-            let (sql, sent) = ((self.kind.compose)(&self.prefix, &requests, is_crowded), Time::now());
+            let (sql, sent) = (
+                (self.kind.compose)(&self.prefix, &requests, is_crowded),
+                Time::now(),
+            );
             let all_gone = async {
                 for request in &mut *batch {
                     request.reply.closed().await;

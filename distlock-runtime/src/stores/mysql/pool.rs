@@ -28,7 +28,8 @@ pub(super) struct Pool {
     pub(super) servers: Servers,
     idle: Mutex<Vec<(Connection, Instant)>>,
     returned: Notify,
-    /// It has one permit until the first login has succeeded. So a process that is refused leaves no second handshake unfinished.
+    /// It has one permit until the first login has succeeded. So a process that is refused leaves
+    /// no second handshake unfinished.
     connecting: Semaphore,
     has_logged_in: Once,
     refusal: Mutex<Option<(StoreError, Instant)>>,
@@ -38,14 +39,22 @@ impl Pool {
     pub(super) fn new(address: Address) -> Pool {
         let (idle, returned, refusal) = Default::default();
         let (connecting, has_logged_in) = (Semaphore::new(1), Once::new());
-        Pool { servers: Servers::new(address), idle, returned, connecting, has_logged_in, refusal }
+        Pool {
+            servers: Servers::new(address),
+            idle,
+            returned,
+            connecting,
+            has_logged_in,
+            refusal,
+        }
     }
 
     pub(super) fn address(&self) -> &Address {
         &self.servers.dialer.address
     }
 
-    /// Returns an idle connection. If there is none, this makes one, and takes whichever is free first.
+    /// Returns an idle connection. If there is none, this makes one, and takes whichever is free
+    /// first.
     pub(super) async fn get(self: &Arc<Self>) -> Reply<Connection> {
         let mut connecting = None;
         loop {
@@ -57,9 +66,9 @@ impl Pool {
             let task = connecting.get_or_insert_with(|| tokio::spawn(self.clone().grow()));
             if let Either::Right((connected, returned)) = select(returned, task).await {
                 connecting = None;
-                match connected
-                    .map_err(|_| StoreError::permanent("the MySQL driver has panicked while it logged in"))?
-                {
+                match connected.map_err(|_| {
+                    StoreError::permanent("the MySQL driver has panicked while it logged in")
+                })? {
                     // The server has no room for a further connection, and a busy one will return.
                     Err(error) if is_refusal(&error) && self.servers.dialer.open.get() > 0 => {
                         let _ = timeout(LOGIN_PAUSE / 10, returned).await;
@@ -75,7 +84,12 @@ impl Pool {
         if !self.idle.lock().is_empty() {
             return Ok(());
         }
-        if let Some((error, _)) = self.refusal.lock().as_ref().filter(|(_, time)| time.elapsed() < LOGIN_PAUSE) {
+        if let Some((error, _)) = self
+            .refusal
+            .lock()
+            .as_ref()
+            .filter(|(_, time)| time.elapsed() < LOGIN_PAUSE)
+        {
             return Err(error.clone());
         }
         let connected = self.servers.connect().await;
@@ -83,13 +97,16 @@ impl Pool {
             *self.refusal.lock() = Some((error.clone(), Instant::now()));
         }
         self.give_back(connected?);
-        self.has_logged_in.call_once(|| self.connecting.add_permits(MOST_CONNECTING - 1));
+        self.has_logged_in
+            .call_once(|| self.connecting.add_permits(MOST_CONNECTING - 1));
         Ok(())
     }
 
     fn take(&self) -> Option<Connection> {
         let mut idle = self.idle.lock();
-        idle.retain(|(connection, since)| since.elapsed() < LONGEST_IDLE && self.servers.is_chosen(connection));
+        idle.retain(|(connection, since)| {
+            since.elapsed() < LONGEST_IDLE && self.servers.is_chosen(connection)
+        });
         idle.pop().map(|(connection, _)| connection)
     }
 

@@ -1,7 +1,8 @@
 //! Finds out whether a server offers TLS, within the connection that is then used.
 //!
-//! The driver has to be told before it connects, and drops the connection if it was told wrong. The server counts that as an error of this
-//! host, and blocks the host after a hundred. So the first connection is ours, and the driver gets it through a port on the loopback.
+//! The driver has to be told before it connects, and drops the connection if it was told wrong. The
+//! server counts that as an error of this host, and blocks the host after a hundred. So the first
+//! connection is ours, and the driver gets it through a port on the loopback.
 
 use std::io;
 use std::net::{Ipv4Addr, SocketAddr};
@@ -19,7 +20,8 @@ use crate::stores::net::dial;
 /// How long the port waits for the driver.
 const PATIENCE: Duration = Duration::from_secs(10);
 
-/// Returns whether the server offers TLS, and the address at which the driver finds it. `open` is dropped when the connection has ended.
+/// Returns whether the server offers TLS, and the address at which the driver finds it. `open` is
+/// dropped when the connection has ended.
 pub(super) async fn start(address: SocketAddr, open: Counted) -> io::Result<(bool, SocketAddr)> {
     let listener = TcpListener::bind((Ipv4Addr::LOCALHOST, 0)).await?;
     let mut server = dial::connect(address).await?;
@@ -32,16 +34,22 @@ pub(super) async fn start(address: SocketAddr, open: Counted) -> io::Result<(boo
         driver.set_nodelay(true)?;
         let (mut requests, mut to_driver) = driver.split();
         let (mut replies, mut to_server) = server.split();
-        let (sending, receiving) =
-            (pin!(copy(&mut requests, &mut to_server)), pin!(copy(&mut replies, &mut to_driver)));
+        let (sending, receiving) = (
+            pin!(copy(&mut requests, &mut to_server)),
+            pin!(copy(&mut replies, &mut to_driver)),
+        );
         let _ = select(sending, receiving).await;
         drop(open);
         io::Result::Ok(())
     });
-    Ok((greeting.get(..length).and_then(offers_tls) != Some(false), local))
+    Ok((
+        greeting.get(..length).and_then(offers_tls) != Some(false),
+        local,
+    ))
 }
 
-/// The version follows a header of 5 bytes, and ends with a zero. The 15th byte after that has the flag `CLIENT_SSL`.
+/// The version follows a header of 5 bytes, and ends with a zero. The 15th byte after that has the
+/// flag `CLIENT_SSL`.
 fn offers_tls(greeting: &[u8]) -> Option<bool> {
     let rest = greeting.get(5..)?;
     let end_of_version = rest.iter().position(|byte| *byte == 0)?;

@@ -1,9 +1,10 @@
 //! Chooses the one server that gets all connections.
 //!
-//! A replica takes writes unless somebody has set `read_only`, and two servers that take writes can both grant a lock. So the hosts are
-//! never raced: the chosen one comes first, and the next one is tried only if it is down, silent or read-only. A survey of the other hosts
-//! finds the rivals, which take writes while the chosen server does. A rival is never chosen. If it comes earlier in the URL, new
-//! processes choose it, so this one stops until a survey finds it gone or read-only.
+//! A replica takes writes unless somebody has set `read_only`, and two servers that take writes can
+//! both grant a lock. So the hosts are never raced: the chosen one comes first, and the next one is
+//! tried only if it is down, silent or read-only. A survey of the other hosts finds the rivals,
+//! which take writes while the chosen server does. A rival is never chosen. If it comes earlier in
+//! the URL, new processes choose it, so this one stops until a survey finds it gone or read-only.
 
 use std::collections::HashMap;
 use std::time::Duration;
@@ -21,7 +22,8 @@ use crate::stores::net::url::Host;
 use crate::stores::record::backend::Reply;
 use crate::sync::Mutex;
 
-pub(super) const FIX: &str = "set `read_only = ON` in the configuration of every server but the primary";
+pub(super) const FIX: &str =
+    "set `read_only = ON` in the configuration of every server but the primary";
 
 pub(super) struct Servers {
     pub(super) dialer: Dialer,
@@ -38,17 +40,28 @@ pub(super) struct Servers {
 impl Servers {
     pub(super) fn new(address: Address) -> Servers {
         let (chosen, rivals, conflict, surveyed) = Default::default();
-        Servers { dialer: Dialer::new(address), chosen, rivals, conflict, surveyed }
+        Servers {
+            dialer: Dialer::new(address),
+            chosen,
+            rivals,
+            conflict,
+            surveyed,
+        }
     }
 
     pub(super) fn is_chosen(&self, connection: &Connection) -> bool {
-        self.chosen.lock().as_ref().is_some_and(|(_, identity)| *identity == connection.identity)
+        self.chosen
+            .lock()
+            .as_ref()
+            .is_some_and(|(_, identity)| *identity == connection.identity)
             && self.conflict.lock().is_none()
     }
 
     pub(super) async fn connect(&self) -> Reply<Connection> {
         if let Some(rival) = self.conflict.lock().as_ref() {
-            return Err(StoreError::transient(format!("{rival}, and other processes may use it; {FIX}")));
+            return Err(StoreError::transient(format!(
+                "{rival}, and other processes may use it; {FIX}"
+            )));
         }
         let (first, before) = self.chosen.lock().clone().unzip();
         let (mut endpoints, mut errors) = self.endpoints().await;
@@ -58,7 +71,12 @@ impl Servers {
         }
         endpoints.sort_by_key(|endpoint| Some(endpoint) != first.as_ref());
         for endpoint in endpoints {
-            match self.dialer.connect(&endpoint).await.and_then(|found| self.choose(endpoint, found, before.as_ref())) {
+            match self
+                .dialer
+                .connect(&endpoint)
+                .await
+                .and_then(|found| self.choose(endpoint, found, before.as_ref()))
+            {
                 // A server that refuses us is up, and may be the primary.
                 Err(error) if !is_refusal(&error) => errors.push(error),
                 outcome => return outcome,
@@ -67,19 +85,34 @@ impl Servers {
         Err(StoreError::of_all(errors))
     }
 
-    /// `before` is the server that was the chosen one when this attempt began. If another attempt has replaced it since, that choice stands.
-    fn choose(&self, endpoint: Endpoint, connection: Connection, before: Option<&Vec<u8>>) -> Reply<Connection> {
-        let Connection { server, identity, is_read_only, .. } = &connection;
+    /// `before` is the server that was the chosen one when this attempt began. If another attempt
+    /// has replaced it since, that choice stands.
+    fn choose(
+        &self,
+        endpoint: Endpoint,
+        connection: Connection,
+        before: Option<&Vec<u8>>,
+    ) -> Reply<Connection> {
+        let Connection {
+            server,
+            identity,
+            is_read_only,
+            ..
+        } = &connection;
         if *is_read_only {
             return Err(read_only(server));
         }
         if let Some(rival) = self.rivals.lock().get(identity) {
-            return Err(StoreError::transient(format!("{rival}; if it is the primary now, restart this process")));
+            return Err(StoreError::transient(format!(
+                "{rival}; if it is the primary now, restart this process"
+            )));
         }
         let mut chosen = self.chosen.lock();
         if let Some((_, current)) = chosen.as_ref().filter(|(_, current)| current != identity) {
             if Some(current) != before {
-                return Err(StoreError::transient("a concurrent connection has chosen another server"));
+                return Err(StoreError::transient(
+                    "a concurrent connection has chosen another server",
+                ));
             }
             warn!(target: "distlock", server, "the locks are on another server from now on");
         }
@@ -90,30 +123,65 @@ impl Servers {
     /// Asks all other endpoints whether they take writes, unless that was done within `period`.
     pub(super) async fn survey(&self, period: Duration) {
         let mut surveyed = self.surveyed.lock().await;
-        let chosen = self.chosen.lock().clone().filter(|_| surveyed.is_none_or(|time| time.elapsed() >= period));
-        let Some((chosen, identity)) = chosen else { return };
+        let chosen = self
+            .chosen
+            .lock()
+            .clone()
+            .filter(|_| surveyed.is_none_or(|time| time.elapsed() >= period));
+        let Some((chosen, identity)) = chosen else {
+            return;
+        };
         let (endpoints, _) = self.endpoints().await;
-        let rivals = join_all(endpoints.iter().map(|endpoint| self.rival_at(endpoint, &chosen, &identity))).await;
-        let earlier = endpoints.iter().position(|endpoint| *endpoint == chosen).unwrap_or_default();
+        let rivals = join_all(
+            endpoints
+                .iter()
+                .map(|endpoint| self.rival_at(endpoint, &chosen, &identity)),
+        )
+        .await;
+        let earlier = endpoints
+            .iter()
+            .position(|endpoint| *endpoint == chosen)
+            .unwrap_or_default();
         *self.conflict.lock() = rivals.into_iter().take(earlier).flatten().next();
         *surveyed = Some(Instant::now());
     }
 
     /// Notes whether the server at `endpoint` is a rival. If so, this returns what to say about it.
-    async fn rival_at(&self, endpoint: &Endpoint, chosen: &Endpoint, identity: &[u8]) -> Option<String> {
+    async fn rival_at(
+        &self,
+        endpoint: &Endpoint,
+        chosen: &Endpoint,
+        identity: &[u8],
+    ) -> Option<String> {
         if endpoint == chosen {
             return None;
         }
-        let other = self.dialer.connect(endpoint).await.ok().filter(|other| other.identity != identity)?;
+        let other = self
+            .dialer
+            .connect(endpoint)
+            .await
+            .ok()
+            .filter(|other| other.identity != identity)?;
         if other.is_read_only {
             self.rivals.lock().remove(&other.identity);
             return None;
         }
         // The chosen server is asked last. If it takes no writes any more, this is a failover.
-        self.dialer.connect(chosen).await.ok().filter(|ours| !ours.is_read_only && ours.identity == identity)?;
-        let text =
-            format!("{} took writes while the server in use did, so distlock won't fail over to it", other.server);
-        if self.rivals.lock().insert(other.identity.clone(), text.clone()).is_none() {
+        self.dialer
+            .connect(chosen)
+            .await
+            .ok()
+            .filter(|ours| !ours.is_read_only && ours.identity == identity)?;
+        let text = format!(
+            "{} took writes while the server in use did, so distlock won't fail over to it",
+            other.server
+        );
+        if self
+            .rivals
+            .lock()
+            .insert(other.identity.clone(), text.clone())
+            .is_none()
+        {
             warn!(target: "distlock", advice = FIX, "{text}");
         }
         Some(text)
@@ -126,12 +194,27 @@ impl Servers {
         if let Some(path) = socket {
             return (vec![Endpoint::Socket(path.clone())], errors);
         }
-        let look_up =
-            async |host: &Host| timeout(target.connect_timeout, resolve((host.name.as_str(), host.port))).await?;
-        for (host, found) in target.hosts.iter().zip(join_all(target.hosts.iter().map(look_up)).await) {
+        let look_up = async |host: &Host| {
+            timeout(
+                target.connect_timeout,
+                resolve((host.name.as_str(), host.port)),
+            )
+            .await?
+        };
+        for (host, found) in target
+            .hosts
+            .iter()
+            .zip(join_all(target.hosts.iter().map(look_up)).await)
+        {
             match found {
-                Ok(found) => endpoints.extend(found.into_iter().map(|address| Endpoint::Tcp(host.clone(), address))),
-                Err(error) => errors.push(StoreError::transient(format!("MySQL at {host} can't be found: {error}"))),
+                Ok(found) => endpoints.extend(
+                    found
+                        .into_iter()
+                        .map(|address| Endpoint::Tcp(host.clone(), address)),
+                ),
+                Err(error) => errors.push(StoreError::transient(format!(
+                    "MySQL at {host} can't be found: {error}"
+                ))),
             }
         }
         (endpoints, errors)

@@ -19,7 +19,8 @@ const IGNORED: &str = "charset collation encoding timezone loc localinfile state
     tcpnodelay tcpkeepalive compression clientfoundrows maxallowedpacket waittimeout resetconnection secureauth enablecleartextplugin \
     reconnect characterencoding useunicode servertimezone connectiontimezone parsetime autoreconnect allowpublickeyretrieval";
 
-/// Connector/J has about 200 further parameters, all in camel case. They are ignored, unless one of these is in their name.
+/// Connector/J has about 200 further parameters, all in camel case. They are ignored, unless one of
+/// these is in their name.
 const NEVER_IGNORED: &str = "ssl tls cert verify trust keystore cipher password prefix dbname";
 
 pub(super) struct Address {
@@ -33,55 +34,124 @@ pub(super) struct Address {
 pub(super) fn read(config: &StoreConfig) -> Result<Address, LockError> {
     let plain = |name: &str| name.to_ascii_lowercase().replace(['-', '_'], "");
     let is_known = |name: &&str| {
-        let is_camel_case = name.starts_with(char::is_lowercase) && name.contains(char::is_uppercase);
-        USED.split(' ').chain(IGNORED.split(' ')).any(|known| known == plain(name))
-            || is_camel_case && !NEVER_IGNORED.split(' ').any(|part| plain(name).contains(part))
+        let is_camel_case =
+            name.starts_with(char::is_lowercase) && name.contains(char::is_uppercase);
+        USED.split(' ')
+            .chain(IGNORED.split(' '))
+            .any(|known| known == plain(name))
+            || is_camel_case
+                && !NEVER_IGNORED
+                    .split(' ')
+                    .any(|part| plain(name).contains(part))
     };
-    let known: Vec<_> =
-        Url::split(config.url()).parameters().map(|parameter| parameter.name).filter(is_known).collect();
+    let known: Vec<_> = Url::split(config.url())
+        .parameters()
+        .map(|parameter| parameter.name)
+        .filter(is_known)
+        .collect();
     let mut url = Parsed::new(config.url(), &known)?;
-    let parameters: HashMap<_, _> = url.parameters.drain().map(|(name, value)| (plain(&name), value)).collect();
+    let parameters: HashMap<_, _> = url
+        .parameters
+        .drain()
+        .map(|(name, value)| (plain(&name), value))
+        .collect();
     let (user, password) = url.login.take().unzip();
-    let password = parameters.get("password").cloned().or(password).unwrap_or_default();
-    url.login = parameters.get("user").cloned().or(user).map(|user| (user, password));
-    let socket = parameters.get("socket").or(parameters.get("unixsocket")).cloned();
+    let password = parameters
+        .get("password")
+        .cloned()
+        .or(password)
+        .unwrap_or_default();
+    url.login = parameters
+        .get("user")
+        .cloned()
+        .or(user)
+        .map(|user| (user, password));
+    let socket = parameters
+        .get("socket")
+        .or(parameters.get("unixsocket"))
+        .cloned();
     let (hosts, database) = url.location.split_once('/').unwrap_or((&url.location, ""));
-    let hosts = Host::list(if hosts.is_empty() && socket.is_some() { "localhost" } else { hosts }, 3306)?;
+    let hosts = Host::list(
+        if hosts.is_empty() && socket.is_some() {
+            "localhost"
+        } else {
+            hosts
+        },
+        3306,
+    )?;
     if database.contains('&') && database.contains('=') {
-        return Err(invalid("url", "its first parameter follows an `&`; write `?` after the database"));
+        return Err(invalid(
+            "url",
+            "its first parameter follows an `&`; write `?` after the database",
+        ));
     }
     let database = decoded(database.trim_end_matches('/'))?;
     if database.is_empty() {
-        return Err(invalid("url", "it names no database; write `mysql://user:password@host/database`"));
+        return Err(invalid(
+            "url",
+            "it names no database; write `mysql://user:password@host/database`",
+        ));
     }
     let (tls, is_tls_optional) = tls(&parameters, config)?;
     if socket.is_some() && !is_tls_optional {
-        return Err(invalid("url", "a Unix socket has no TLS; remove the socket, or the settings for TLS"));
+        return Err(invalid(
+            "url",
+            "a Unix socket has no TLS; remove the socket, or the settings for TLS",
+        ));
     }
-    Ok(Address { target: Target::with_tls("MySQL", hosts, tls, &url, config), socket, database, is_tls_optional })
+    Ok(Address {
+        target: Target::with_tls("MySQL", hosts, tls, &url, config),
+        socket,
+        database,
+        is_tls_optional,
+    })
 }
 
 /// As for `mysql`, TLS is preferred by default, and an authority in the URL is checked.
-fn tls(parameters: &HashMap<String, String>, config: &StoreConfig) -> Result<(Option<Tls>, bool), LockError> {
+fn tls(
+    parameters: &HashMap<String, String>,
+    config: &StoreConfig,
+) -> Result<(Option<Tls>, bool), LockError> {
     let mut certificates = config.certificates.clone();
     if let Some(path) = parameters.get("sslca") {
         certificates.roots = Some(Pem::file("url", "ssl-ca", path));
     }
     match (parameters.get("sslcert"), parameters.get("sslkey")) {
         (Some(certificate), Some(key)) => {
-            certificates.client = Some((Pem::file("url", "ssl-cert", certificate), Pem::file("url", "ssl-key", key)));
+            certificates.client = Some((
+                Pem::file("url", "ssl-cert", certificate),
+                Pem::file("url", "ssl-key", key),
+            ));
         }
         (None, None) => {}
-        _ => return Err(invalid("url", "`ssl-cert` and `ssl-key` belong together, and one of them is missing")),
+        _ => {
+            return Err(invalid(
+                "url",
+                "`ssl-cert` and `ssl-key` belong together, and one of them is missing",
+            ));
+        }
     }
-    let flag = |name: &str| match parameters.get(name).map(|value| value.to_ascii_lowercase()).as_deref() {
+    let flag = |name: &str| match parameters
+        .get(name)
+        .map(|value| value.to_ascii_lowercase())
+        .as_deref()
+    {
         None => Ok(None),
         Some("true" | "1") => Ok(Some(true)),
         Some("false" | "0") => Ok(Some(false)),
-        Some(_) => Err(invalid("url", "its parameters for TLS other than `ssl-mode` must be `true` or `false`")),
+        Some(_) => Err(invalid(
+            "url",
+            "its parameters for TLS other than `ssl-mode` must be `true` or `false`",
+        )),
     };
-    let (uses, requires) = (flag("ssl")?.or(flag("usessl")?), flag("requiressl")? == Some(true));
-    let (verifies, checks_name) = (flag("verifyca")?.or(flag("verifyservercertificate")?), flag("verifyidentity")?);
+    let (uses, requires) = (
+        flag("ssl")?.or(flag("usessl")?),
+        flag("requiressl")? == Some(true),
+    );
+    let (verifies, checks_name) = (
+        flag("verifyca")?.or(flag("verifyservercertificate")?),
+        flag("verifyidentity")?,
+    );
     let default = match (verifies.or(checks_name), uses) {
         (Some(true), _) => "verify_identity",
         // `mysql_async` verifies with `require_ssl`. Connector/J, which also has `useSSL`, doesn't.
@@ -90,12 +160,18 @@ fn tls(parameters: &HashMap<String, String>, config: &StoreConfig) -> Result<(Op
         (_, Some(false)) => "disabled",
         _ => "preferred",
     };
-    let mode = parameters.get("sslmode").map_or(default, String::as_str).to_ascii_lowercase().replace('-', "_");
+    let mode = parameters
+        .get("sslmode")
+        .map_or(default, String::as_str)
+        .to_ascii_lowercase()
+        .replace('-', "_");
     let trust = match mode.as_str() {
         "disabled" | "disable" => None,
         "preferred" | "required" if certificates.roots.is_none() => Some(Trust::Anybody),
         // The driver can't check an authority without the name.
-        "preferred" | "required" | "verify_ca" | "verify_identity" | "verify_full" => Some(Trust::AuthorityAndName),
+        "preferred" | "required" | "verify_ca" | "verify_identity" | "verify_full" => {
+            Some(Trust::AuthorityAndName)
+        }
         _ => {
             let modes = "`DISABLED`, `PREFERRED`, `REQUIRED`, `VERIFY_CA` or `VERIFY_IDENTITY`";
             return Err(invalid("url", format!("its `ssl-mode` must be {modes}")));
@@ -103,14 +179,24 @@ fn tls(parameters: &HashMap<String, String>, config: &StoreConfig) -> Result<(Op
     };
     let is_verified = trust == Some(Trust::AuthorityAndName);
     let is_off = trust.is_none();
-    if is_off && requires || uses == Some(is_off) || [verifies, checks_name].contains(&Some(!is_verified)) {
+    if is_off && requires
+        || uses == Some(is_off)
+        || [verifies, checks_name].contains(&Some(!is_verified))
+    {
         let text = "its parameters for TLS contradict each other; write only `ssl-mode`";
         return Err(invalid("url", text));
     }
     if checks_name == Some(false) && verifies.is_none() {
-        return Err(invalid("url", "the authority can't be checked without the name; remove `verify_identity`"));
+        return Err(invalid(
+            "url",
+            "the authority can't be checked without the name; remove `verify_identity`",
+        ));
     }
-    let Some(trust) = trust else { return certificates.none_for("the URL turns TLS off").map(|()| (None, true)) };
+    let Some(trust) = trust else {
+        return certificates
+            .none_for("the URL turns TLS off")
+            .map(|()| (None, true));
+    };
     let is_optional = mode == "preferred" && !requires && certificates.option().is_none();
     Ok((Some(Tls::new(trust, &certificates, &[])?), is_optional))
 }
@@ -122,8 +208,16 @@ mod tests {
 
     fn summary(url: &str) -> String {
         match StoreConfig::of(url).and_then(|config| read(&config)) {
-            Ok(Address { target, database, is_tls_optional, .. }) => {
-                format!("{target} {database} {:?} {is_tls_optional}", target.tls.as_ref().map(|tls| tls.trust))
+            Ok(Address {
+                target,
+                database,
+                is_tls_optional,
+                ..
+            }) => {
+                format!(
+                    "{target} {database} {:?} {is_tls_optional}",
+                    target.tls.as_ref().map(|tls| tls.trust)
+                )
             }
             Err(error) => error.to_string(),
         }
@@ -133,33 +227,81 @@ mod tests {
     fn urls_are_read_as_people_paste_them() {
         for (url, expected) in [
             ("mysql://u:p@a/shop", "a:3306 shop Some(Anybody) true"),
-            ("mariadb://a:1,b/my%20shop/?charset=utf8mb4&pool_max=9", "a:1,b:3306 my shop Some(Anybody) true"),
+            (
+                "mariadb://a:1,b/my%20shop/?charset=utf8mb4&pool_max=9",
+                "a:1,b:3306 my shop Some(Anybody) true",
+            ),
             ("mysql://a/shop?ssl-mode=REQUIRED", "Some(Anybody) false"),
-            ("mysql://a/shop?sslMode=VERIFY_CA", "Some(AuthorityAndName) false"),
-            ("mysql://a/shop?require_ssl=true", "Some(AuthorityAndName) false"),
-            ("mysql://a/shop?useSSL=false&serverTimezone=UTC", "None true"),
-            ("mysql://u@/shop?socket=/run/mysqld.sock", "localhost:3306 shop"),
+            (
+                "mysql://a/shop?sslMode=VERIFY_CA",
+                "Some(AuthorityAndName) false",
+            ),
+            (
+                "mysql://a/shop?require_ssl=true",
+                "Some(AuthorityAndName) false",
+            ),
+            (
+                "mysql://a/shop?useSSL=false&serverTimezone=UTC",
+                "None true",
+            ),
+            (
+                "mysql://u@/shop?socket=/run/mysqld.sock",
+                "localhost:3306 shop",
+            ),
             (
                 "mysql://a/shop?rewriteBatchedStatements=true&connectTimeout=9&reset_connection=false&local_infile=0",
                 "shop",
             ),
-            ("mysql://a/shop?verifyServerCertificate=true", "Some(AuthorityAndName) false"),
-            ("mysql://a/shop?useSSL=true&requireSSL=true", "Some(Anybody) false"),
-            ("mysql://a/shop?require_ssl=true&verify_ca=false&verify_identity=false", "Some(Anybody) false"),
-            ("mysql://a/shop?useSSL=false&verifyServerCertificate=false", "None true"),
-            ("mysql://a/shop?ssl-mode=PREFERRED&require_ssl=true", "Some(Anybody) false"),
-            ("mysql://a/shop?require_ssl=true&verify_identity=false", "without the name"),
-            ("mysql://a/shop?ssl-mode=REQUIRED&verifyServerCertificate=true", "contradict"),
-            ("mysql://a/shop?ssl-mode=VERIFY_CA&verify_identity=false", "contradict"),
+            (
+                "mysql://a/shop?verifyServerCertificate=true",
+                "Some(AuthorityAndName) false",
+            ),
+            (
+                "mysql://a/shop?useSSL=true&requireSSL=true",
+                "Some(Anybody) false",
+            ),
+            (
+                "mysql://a/shop?require_ssl=true&verify_ca=false&verify_identity=false",
+                "Some(Anybody) false",
+            ),
+            (
+                "mysql://a/shop?useSSL=false&verifyServerCertificate=false",
+                "None true",
+            ),
+            (
+                "mysql://a/shop?ssl-mode=PREFERRED&require_ssl=true",
+                "Some(Anybody) false",
+            ),
+            (
+                "mysql://a/shop?require_ssl=true&verify_identity=false",
+                "without the name",
+            ),
+            (
+                "mysql://a/shop?ssl-mode=REQUIRED&verifyServerCertificate=true",
+                "contradict",
+            ),
+            (
+                "mysql://a/shop?ssl-mode=VERIFY_CA&verify_identity=false",
+                "contradict",
+            ),
             ("mysql://a/shop?useSSL=false&requireSSL=true", "contradict"),
             ("mysql://a/shop?socket=/s&ssl-mode=REQUIRED", "has no TLS"),
-            ("mysql://a/shop?trustCertificateKeyStoreUrl=a", "is not supported"),
+            (
+                "mysql://a/shop?trustCertificateKeyStoreUrl=a",
+                "is not supported",
+            ),
             ("mysql://a/shop&password=a", "write `?`"),
             ("mysql://a", "names no database"),
-            ("mysql://a/shop?sslmod=required", "`sslmod` is not supported"),
+            (
+                "mysql://a/shop?sslmod=required",
+                "`sslmod` is not supported",
+            ),
             ("mysql://a/shop?ssl-mode=yes", "`VERIFY_CA`"),
             ("mysql://a/shop?ssl=yes", "`true` or `false`"),
-            ("mysql://a/shop?ssl-mode=disabled&ssl-ca=Cargo.toml", "turns TLS off"),
+            (
+                "mysql://a/shop?ssl-mode=disabled&ssl-ca=Cargo.toml",
+                "turns TLS off",
+            ),
             ("mysql://a/shop?ssl-ca=/missing", "`/missing` can't be read"),
         ] {
             assert!(summary(url).contains(expected), "{url}: {}", summary(url));
@@ -168,7 +310,10 @@ mod tests {
 
     #[test]
     fn a_password_after_a_wrong_separator_is_not_shown() {
-        for url in ["mysql://h/d?ssl-ca=ca.pem?password=zq", "mysql://h/d?charset=a?password=a&zq=1"] {
+        for url in [
+            "mysql://h/d?ssl-ca=ca.pem?password=zq",
+            "mysql://h/d?charset=a?password=a&zq=1",
+        ] {
             assert!(!summary(url).contains("zq"), "{url}: {}", summary(url));
         }
     }

@@ -32,22 +32,38 @@ pub(crate) struct Pem {
 
 impl Pem {
     pub(crate) fn text(option: &'static str, text: Vec<u8>) -> Pem {
-        Pem { option, file: None, is_pipe: false, text }
+        Pem {
+            option,
+            file: None,
+            is_pipe: false,
+            text,
+        }
     }
 
     pub(crate) fn file(option: &'static str, name: &'static str, path: impl Into<PathBuf>) -> Pem {
-        Pem { option, file: Some((name, path.into())), is_pipe: false, text: Vec::new() }
+        Pem {
+            option,
+            file: Some((name, path.into())),
+            is_pipe: false,
+            text: Vec::new(),
+        }
     }
 
     fn read(&mut self) -> Result<(), LockError> {
         if let Some((name, path)) = self.file.as_ref().filter(|_| !self.is_pipe) {
             self.text.clear();
-            match File::open(path).and_then(|file| file.take(LONGEST_FILE + 1).read_to_end(&mut self.text)) {
-                Ok(length) if length as u64 > LONGEST_FILE => return Err(self.wrong("it is larger than 4 MiB")),
+            match File::open(path)
+                .and_then(|file| file.take(LONGEST_FILE + 1).read_to_end(&mut self.text))
+            {
+                Ok(length) if length as u64 > LONGEST_FILE => {
+                    return Err(self.wrong("it is larger than 4 MiB"));
+                }
                 Ok(_) => self.is_pipe = path.metadata().is_ok_and(|file| !file.is_file()),
                 Err(error) => {
                     let file = Pem::shown(path);
-                    let reason = format!("`{name}` must be a readable file, and the file{file} can't be read: {error}");
+                    let reason = format!(
+                        "`{name}` must be a readable file, and the file{file} can't be read: {error}"
+                    );
                     return Err(invalid(self.option, reason));
                 }
             }
@@ -63,7 +79,8 @@ impl Pem {
     fn shown(path: &Path) -> String {
         let text = path.to_string_lossy();
         // The shortest key has 64 characters of base64, which has no dot.
-        let may_be_key = text.len() > 200 || text.contains("-----") || text.len() >= 64 && !text.contains('.');
+        let may_be_key =
+            text.len() > 200 || text.contains("-----") || text.len() >= 64 && !text.contains('.');
         if !path.exists() && (may_be_key || text.contains(['@', '='])) {
             String::new()
         } else {
@@ -73,15 +90,26 @@ impl Pem {
 
     /// The error quotes nothing of the text.
     pub(crate) fn wrong(&self, reason: &str) -> LockError {
-        let Some((name, path)) = &self.file else { return invalid(self.option, reason) };
-        let name = if *name == self.option { String::new() } else { format!(" of `{name}`") };
-        invalid(self.option, format!("the file{}{name}: {reason}", Pem::shown(path)))
+        let Some((name, path)) = &self.file else {
+            return invalid(self.option, reason);
+        };
+        let name = if *name == self.option {
+            String::new()
+        } else {
+            format!(" of `{name}`")
+        };
+        invalid(
+            self.option,
+            format!("the file{}{name}: {reason}", Pem::shown(path)),
+        )
     }
 }
 
 impl Certificates {
     fn first(&self) -> Option<&Pem> {
-        self.roots.as_ref().or(self.client.as_ref().map(|(certificate, _)| certificate))
+        self.roots
+            .as_ref()
+            .or(self.client.as_ref().map(|(certificate, _)| certificate))
     }
 
     /// The option of the builder that was used, if any.
@@ -97,8 +125,14 @@ impl Certificates {
     /// Reads the files, and checks all texts.
     pub(crate) fn read(&self) -> Result<Certificates, LockError> {
         let mut read = self.clone();
-        let client = read.client.iter_mut().flat_map(|(certificate, key)| [certificate, key]);
-        read.roots.iter_mut().chain(client).try_for_each(Pem::read)?;
+        let client = read
+            .client
+            .iter_mut()
+            .flat_map(|(certificate, key)| [certificate, key]);
+        read.roots
+            .iter_mut()
+            .chain(client)
+            .try_for_each(Pem::read)?;
         #[cfg(feature = "tls")]
         read.check()?;
         Ok(read)

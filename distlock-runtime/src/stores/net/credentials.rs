@@ -11,7 +11,8 @@ use crate::store::{Boxed, StoreError};
 
 const OVERTIME: Duration = Duration::from_secs(30);
 
-/// A login, as the callback of [`LockManagerBuilder::credentials`](crate::LockManagerBuilder::credentials) returns it.
+/// A login, as the callback of
+/// [`LockManagerBuilder::credentials`](crate::LockManagerBuilder::credentials) returns it.
 #[derive(Clone)]
 pub struct Credentials {
     pub(crate) user: Option<String>,
@@ -21,12 +22,18 @@ pub struct Credentials {
 impl Credentials {
     /// Replaces the user and the password of the URL.
     pub fn new(user: impl Into<String>, password: impl Into<String>) -> Credentials {
-        Credentials { user: Some(user.into()), password: password.into() }
+        Credentials {
+            user: Some(user.into()),
+            password: password.into(),
+        }
     }
 
     /// Replaces only the password, for example with an access token.
     pub fn password(password: impl Into<String>) -> Credentials {
-        Credentials { user: None, password: password.into() }
+        Credentials {
+            user: None,
+            password: password.into(),
+        }
     }
 
     /// Returns the user, for a store. `None` means that of the URL.
@@ -42,11 +49,14 @@ impl Credentials {
 
 impl fmt::Debug for Credentials {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("Credentials").field("user", &self.user).finish_non_exhaustive()
+        f.debug_struct("Credentials")
+            .field("user", &self.user)
+            .finish_non_exhaustive()
     }
 }
 
-type Callback = dyn Fn() -> Boxed<'static, Result<Credentials, Box<dyn Error + Send + Sync>>> + Send + Sync;
+type Callback =
+    dyn Fn() -> Boxed<'static, Result<Credentials, Box<dyn Error + Send + Sync>>> + Send + Sync;
 
 /// The application's callback, if it has one.
 #[derive(Clone, Default)]
@@ -54,17 +64,29 @@ pub(crate) struct CredentialsProvider(pub(crate) Option<Arc<Callback>>);
 
 impl CredentialsProvider {
     /// Asks the callback. Its failures are transient, since it mostly asks another service.
-    pub(crate) async fn fetch(&self, connect_timeout: Duration) -> Result<Option<Credentials>, StoreError> {
-        let Some(callback) = self.0.clone() else { return Ok(None) };
-        // A task contains a panic. It also lets a slow callback finish, and fill its cache for the next connect.
-        let task = tokio::spawn(timeout(connect_timeout + OVERTIME, async move { callback().await }));
+    pub(crate) async fn fetch(
+        &self,
+        connect_timeout: Duration,
+    ) -> Result<Option<Credentials>, StoreError> {
+        let Some(callback) = self.0.clone() else {
+            return Ok(None);
+        };
+        // A task contains a panic. It also lets a slow callback finish, and fill its cache for the
+        // next connect.
+        let task = tokio::spawn(timeout(connect_timeout + OVERTIME, async move {
+            callback().await
+        }));
         // This ends before the caller's own timeout, whose error wouldn't name the callback.
         let problem = match timeout(connect_timeout * 3 / 4, task).await {
             Ok(Ok(Ok(Ok(credentials)))) => return Ok(Some(credentials)),
             Ok(Ok(Ok(Err(error)))) => format!("failed: {error}"),
             Ok(Err(_)) => "panicked".to_owned(),
-            Ok(Ok(Err(_))) | Err(_) => format!("is too slow for the `connect_timeout` of {connect_timeout:?}"),
+            Ok(Ok(Err(_))) | Err(_) => {
+                format!("is too slow for the `connect_timeout` of {connect_timeout:?}")
+            }
         };
-        Err(StoreError::transient(format!("the `credentials` callback {problem}")))
+        Err(StoreError::transient(format!(
+            "the `credentials` callback {problem}"
+        )))
     }
 }

@@ -22,7 +22,8 @@ const HEAD_START: Duration = Duration::from_millis(250);
 pub(crate) const MOST_ROUND_TRIPS: u32 = 8;
 
 pub(crate) trait DialError {
-    /// Whether the server has answered with something that somebody has to fix, such as a wrong password.
+    /// Whether the server has answered with something that somebody has to fix, such as a wrong
+    /// password.
     fn is_permanent(&self) -> bool;
 }
 
@@ -32,7 +33,8 @@ impl DialError for StoreError {
     }
 }
 
-/// Connects to the first address of `host` that passes `greet`. That must need an answer, since a frozen server still accepts connections.
+/// Connects to the first address of `host` that passes `greet`. That must need an answer, since a
+/// frozen server still accepts connections.
 ///
 /// # Errors
 ///
@@ -51,7 +53,11 @@ pub(crate) async fn dial<C, E: DialError, F: Future<Output = Result<C, E>>>(
 
 pub(crate) async fn resolve(host: impl ToSocketAddrs) -> io::Result<Vec<SocketAddr>> {
     let addresses: Vec<_> = lookup_host(host).await?.collect();
-    if addresses.is_empty() { Err(io::Error::other("the host has no address")) } else { Ok(addresses) }
+    if addresses.is_empty() {
+        Err(io::Error::other("the host has no address"))
+    } else {
+        Ok(addresses)
+    }
 }
 
 /// The connection sends without delay, and notices a dead server within a minute.
@@ -63,12 +69,16 @@ pub(crate) async fn connect(address: SocketAddr) -> io::Result<TcpStream> {
 }
 
 pub(crate) fn keepalive() -> TcpKeepalive {
-    TcpKeepalive::new().with_time(Duration::from_secs(15)).with_interval(Duration::from_secs(5))
+    TcpKeepalive::new()
+        .with_time(Duration::from_secs(15))
+        .with_interval(Duration::from_secs(5))
 }
 
-/// Tries the candidates in turn. The next one begins when one has failed, or has had its head start. The first success counts.
+/// Tries the candidates in turn. The next one begins when one has failed, or has had its head
+/// start. The first success counts.
 ///
-/// After an error that `is_final`, a silent candidate gets only its head start. Otherwise a timeout would hide that error.
+/// After an error that `is_final`, a silent candidate gets only its head start. Otherwise a timeout
+/// would hide that error.
 pub(crate) async fn first_of<I, C, E, F: Future<Output = Result<C, E>>>(
     candidates: Vec<I>,
     time: Duration,
@@ -81,7 +91,11 @@ pub(crate) async fn first_of<I, C, E, F: Future<Output = Result<C, E>>>(
     loop {
         pending.extend(candidates.next().map(&attempt));
         let has_more = candidates.len() > 0;
-        let limit = if has_more || errors.iter().any(&is_final) { HEAD_START.min(time / 4) } else { Duration::MAX };
+        let limit = if has_more || errors.iter().any(&is_final) {
+            HEAD_START.min(time / 4)
+        } else {
+            Duration::MAX
+        };
         match timeout(limit, pending.next()).await {
             Ok(Some(Ok(connected))) => return Ok(connected),
             Ok(Some(Err(error))) => errors.push(error),
@@ -91,8 +105,8 @@ pub(crate) async fn first_of<I, C, E, F: Future<Output = Result<C, E>>>(
     }
 }
 
-/// Awaits a handshake of several round trips. Returns `None` once the server has been silent for `time`. So a dead server costs `time`, and a
-/// slow one can still be connected to.
+/// Awaits a handshake of several round trips. Returns `None` once the server has been silent for
+/// `time`. So a dead server costs `time`, and a slow one can still be connected to.
 ///
 /// Each wake-up counts as an answer, so nothing else may share the waker.
 pub(crate) async fn handshake<F: Future>(time: Duration, steps: F) -> Option<F::Output> {
@@ -125,27 +139,58 @@ mod tests {
             ("silent up", 100, true, 25),
             ("silent final", 3_000, false, 500),
         ] {
-            let attempt =
-                async |host| if host == "silent" { pending().await } else { (host == "up").then_some(()).ok_or(host) };
+            let attempt = async |host| {
+                if host == "silent" {
+                    pending().await
+                } else {
+                    (host == "up").then_some(()).ok_or(host)
+                }
+            };
             let begin = Instant::now();
-            let found =
-                first_of(hosts.split(' ').collect(), Duration::from_millis(time), |host| *host == "final", attempt);
-            assert_eq!((found.await.is_ok(), begin.elapsed().as_millis()), (connects, millis), "{hosts}");
+            let found = first_of(
+                hosts.split(' ').collect(),
+                Duration::from_millis(time),
+                |host| *host == "final",
+                attempt,
+            );
+            assert_eq!(
+                (found.await.is_ok(), begin.elapsed().as_millis()),
+                (connects, millis),
+                "{hosts}"
+            );
         }
     }
 
     #[tokio::test]
     async fn an_address_that_accepts_and_is_silent_is_passed_over() {
         let listeners = [(); 2].map(|()| std::net::TcpListener::bind("127.0.0.1:0").unwrap());
-        let addresses = listeners.each_ref().map(|listener| listener.local_addr().unwrap());
-        let greet =
-            async |tcp: TcpStream| if tcp.peer_addr().unwrap() == addresses[0] { pending().await } else { Ok(()) };
-        dial(&addresses[..], HEAD_START, |error| StoreError::transient(error.to_string()), greet).await.unwrap();
+        let addresses = listeners
+            .each_ref()
+            .map(|listener| listener.local_addr().unwrap());
+        let greet = async |tcp: TcpStream| {
+            if tcp.peer_addr().unwrap() == addresses[0] {
+                pending().await
+            } else {
+                Ok(())
+            }
+        };
+        dial(
+            &addresses[..],
+            HEAD_START,
+            |error| StoreError::transient(error.to_string()),
+            greet,
+        )
+        .await
+        .unwrap();
     }
 
     #[tokio::test(start_paused = true)]
     async fn each_answer_has_the_whole_timeout() {
-        for (answers, succeeds, seconds) in [(&[2, 2, 2][..], true, 6), (&[2, 4], false, 5), (&[2; 20], false, 24)] {
+        for (answers, succeeds, seconds) in [
+            (&[2, 2, 2][..], true, 6),
+            (&[2, 4], false, 5),
+            (&[2; 20], false, 24),
+        ] {
             let begin = Instant::now();
             let steps = async {
                 for answer in answers {
@@ -153,7 +198,11 @@ mod tests {
                 }
             };
             let outcome = handshake(Duration::from_secs(3), steps).await;
-            assert_eq!((outcome.is_some(), begin.elapsed().as_secs()), (succeeds, seconds), "{answers:?}");
+            assert_eq!(
+                (outcome.is_some(), begin.elapsed().as_secs()),
+                (succeeds, seconds),
+                "{answers:?}"
+            );
         }
     }
 }

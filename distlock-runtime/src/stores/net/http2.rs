@@ -54,7 +54,8 @@ pub(crate) type Response = http::Response<Vec<u8>>;
 /// Why a request has no answer.
 pub(crate) struct Broken {
     pub(crate) why: String,
-    /// Whether the server hasn't looked at the request, so that it can be sent again. It has crossed a GOAWAY, or its stream was refused.
+    /// Whether the server hasn't looked at the request, so that it can be sent again. It has
+    /// crossed a GOAWAY, or its stream was refused.
     pub(crate) is_unprocessed: bool,
 }
 
@@ -86,7 +87,8 @@ pub(crate) struct Peer {
 }
 
 impl Target {
-    /// Connects to the first server that passes `greet`, and offers that connection until it ends. The next attempt begins behind that server.
+    /// Connects to the first server that passes `greet`, and offers that connection until it ends.
+    /// The next attempt begins behind that server.
     pub(crate) async fn serve<C, F: Future<Output = Reply<(C, Driver)>>>(
         &self,
         attempt: Attempt<C>,
@@ -98,13 +100,22 @@ impl Target {
         let open = |(index, host): (usize, Host)| async move {
             let host = &host;
             let failed = |error| self.not_connected(host, &error);
-            let dialed = dial((host.name.as_str(), host.port), time, failed, |tcp| async move {
-                greet(self.secure(host, tcp).await?).await
-            });
+            let dialed = dial(
+                (host.name.as_str(), host.port),
+                time,
+                failed,
+                |tcp| async move { greet(self.secure(host, tcp).await?).await },
+            );
             // A server that is silent has no error.
-            let (client, driver) = handshake(time, dialed).await.ok_or(None)?.map_err(StoreError::of_all)?;
+            let (client, driver) = handshake(time, dialed)
+                .await
+                .ok_or(None)?
+                .map_err(StoreError::of_all)?;
             self.next_host.store(index + 1, Ordering::Relaxed);
-            Ok::<_, Option<StoreError>>((Connection::new(client, format!("{} at {host}", self.store)), driver))
+            Ok::<_, Option<StoreError>>((
+                Connection::new(client, format!("{} at {host}", self.store)),
+                driver,
+            ))
         };
         match first_of(hosts, time, |_| false, open).await {
             Ok((connection, driver)) => {
@@ -119,13 +130,33 @@ impl Target {
         let failed = |error| self.not_connected(host, &error);
         let address = tcp.peer_addr().map_err(failed)?;
         let scheme = if self.tls.is_some() { "https" } else { "http" };
-        let peer = Peer { host: host.clone(), address, name: format!("{} at {host}", self.store), scheme };
-        let Some(tls) = &self.tls else { return Ok(Stream { socket: Box::pin(tcp), peer, is_http2: false }) };
-        let connector = TlsConnector::from(tls.config().map_err(|error| StoreError::permanent(error.to_string()))?);
-        let name = ServerName::try_from(host.name.clone()).map_err(io::Error::other).map_err(failed)?;
+        let peer = Peer {
+            host: host.clone(),
+            address,
+            name: format!("{} at {host}", self.store),
+            scheme,
+        };
+        let Some(tls) = &self.tls else {
+            return Ok(Stream {
+                socket: Box::pin(tcp),
+                peer,
+                is_http2: false,
+            });
+        };
+        let connector = TlsConnector::from(
+            tls.config()
+                .map_err(|error| StoreError::permanent(error.to_string()))?,
+        );
+        let name = ServerName::try_from(host.name.clone())
+            .map_err(io::Error::other)
+            .map_err(failed)?;
         let socket = connector.connect(name, tcp).await.map_err(failed)?;
         let is_http2 = socket.get_ref().1.alpn_protocol() == Some(b"h2");
-        Ok(Stream { socket: Box::pin(socket), peer, is_http2 })
+        Ok(Stream {
+            socket: Box::pin(socket),
+            peer,
+            is_http2,
+        })
     }
 
     fn not_connected(&self, host: &Host, error: &io::Error) -> StoreError {
@@ -135,32 +166,59 @@ impl Target {
             _ if why.contains("UnknownIssuer") => "; name the server's authority with `?cacert=`",
             _ => hint(&why),
         };
-        let text = format!("{} at {host} could not be connected to ({why}){fix}", self.store);
-        if is_about_certificates(error) { StoreError::permanent(text) } else { StoreError::transient(text) }
+        let text = format!(
+            "{} at {host} could not be connected to ({why}){fix}",
+            self.store
+        );
+        if is_about_certificates(error) {
+            StoreError::permanent(text)
+        } else {
+            StoreError::transient(text)
+        }
     }
 }
 
 impl Http2 {
     pub(crate) async fn open(Stream { socket, peer, .. }: Stream) -> Reply<(Http2, Driver)> {
         let mut builder = h2::client::Builder::new();
-        // A watch that nobody polls must not use up the connection's window, and each that ends is a reset.
-        builder.initial_connection_window_size(1 << 30).initial_window_size(STREAM_WINDOW);
-        builder.max_concurrent_reset_streams(4_096).max_local_error_reset_streams(None).enable_push(false);
-        let failed = |error| StoreError::transient(format!("{} could not be connected to ({error})", peer.name));
+        // A watch that nobody polls must not use up the connection's window, and each that ends is
+        // a reset.
+        builder
+            .initial_connection_window_size(1 << 30)
+            .initial_window_size(STREAM_WINDOW);
+        builder
+            .max_concurrent_reset_streams(4_096)
+            .max_local_error_reset_streams(None)
+            .enable_push(false);
+        let failed = |error| {
+            StoreError::transient(format!("{} could not be connected to ({error})", peer.name))
+        };
         let (sender, connection) = builder.handshake(socket).await.map_err(failed)?;
         let driver = tokio::spawn(async { drop(connection.await) });
         let origin = format!("{}://{}", peer.scheme, peer.host);
-        Ok((Http2 { sender, origin, watches: Gauge::default(), _task: Task::of(&driver) }, driver))
+        Ok((
+            Http2 {
+                sender,
+                origin,
+                watches: Gauge::default(),
+                _task: Task::of(&driver),
+            },
+            driver,
+        ))
     }
 
     pub(crate) fn request(&self, method: Method, path: &str) -> Builder {
-        let request = Request::builder().method(method).uri(format!("{}{path}", self.origin));
+        let request = Request::builder()
+            .method(method)
+            .uri(format!("{}{path}", self.origin));
         request.header("user-agent", USER_AGENT)
     }
 
-    /// Counts a watch. A proxy may allow few streams, so watches get half of them, and renewals always have one.
+    /// Counts a watch. A proxy may allow few streams, so watches get half of them, and renewals
+    /// always have one.
     pub(crate) fn admit_watch(&self) -> Option<Counted> {
-        (self.watches.get() < self.sender.current_max_send_streams() / 2).then(|| self.watches.count())
+        (self.watches.get() < self.sender.current_max_send_streams() / 2)
+            .then(|| self.watches.count())
     }
 
     /// Sends a request, and reads its whole answer.
@@ -169,7 +227,8 @@ impl Http2 {
         let (mut head, mut stream) = response.await.map_err(unsent)?.into_parts();
         let mut body = Vec::new();
         while read_into(&mut stream, &mut body).await? {}
-        head.headers.extend(stream.trailers().await.map_err(broken)?.unwrap_or_default());
+        head.headers
+            .extend(stream.trailers().await.map_err(broken)?.unwrap_or_default());
         Ok(Response::from_parts(head, body))
     }
 
@@ -182,7 +241,9 @@ impl Http2 {
     ) -> Result<(ResponseFuture, SendStream<Bytes>), Broken> {
         let request = request.body(()).map_err(|_| broken(BAD_TOKEN))?;
         let mut sender = self.sender.clone().ready().await.map_err(unprocessed)?;
-        let (response, mut stream) = sender.send_request(request, body.is_empty() && is_whole).map_err(unsent)?;
+        let (response, mut stream) = sender
+            .send_request(request, body.is_empty() && is_whole)
+            .map_err(unsent)?;
         if !body.is_empty() {
             // A server may answer before it has read the body.
             let _ = stream.send_data(body, is_whole);
@@ -193,21 +254,44 @@ impl Http2 {
 
 /// Appends the next chunk of a body. Returns `false` at its end.
 pub(crate) async fn read_into(stream: &mut RecvStream, body: &mut Vec<u8>) -> Result<bool, Broken> {
-    let Some(chunk) = stream.data().await.transpose().map_err(broken)? else { return Ok(false) };
-    stream.flow_control().release_capacity(chunk.len()).map_err(broken)?;
+    let Some(chunk) = stream.data().await.transpose().map_err(broken)? else {
+        return Ok(false);
+    };
+    stream
+        .flow_control()
+        .release_capacity(chunk.len())
+        .map_err(broken)?;
     body.extend_from_slice(&chunk);
-    if body.len() > LONGEST_BODY { Err(broken("the answer is too long")) } else { Ok(true) }
+    if body.len() > LONGEST_BODY {
+        Err(broken("the answer is too long"))
+    } else {
+        Ok(true)
+    }
 }
 
 fn unsent(error: h2::Error) -> Broken {
-    let refusal = if error.is_go_away() { h2::Reason::NO_ERROR } else { h2::Reason::REFUSED_STREAM };
-    if error.is_remote() && error.reason() == Some(refusal) { unprocessed(error) } else { broken(error) }
+    let refusal = if error.is_go_away() {
+        h2::Reason::NO_ERROR
+    } else {
+        h2::Reason::REFUSED_STREAM
+    };
+    if error.is_remote() && error.reason() == Some(refusal) {
+        unprocessed(error)
+    } else {
+        broken(error)
+    }
 }
 
 pub(crate) fn unprocessed(why: impl Display) -> Broken {
-    Broken { is_unprocessed: true, ..broken(why) }
+    Broken {
+        is_unprocessed: true,
+        ..broken(why)
+    }
 }
 
 pub(crate) fn broken(why: impl Display) -> Broken {
-    Broken { why: why.to_string(), is_unprocessed: false }
+    Broken {
+        why: why.to_string(),
+        is_unprocessed: false,
+    }
 }

@@ -1,4 +1,5 @@
-//! One connection for all runtimes, which is replaced when it breaks. A thread of the store drives it, so no caller can block it.
+//! One connection for all runtimes, which is replaced when it breaks. A thread of the store drives
+//! it, so no caller can block it.
 
 use std::ops::Deref;
 use std::pin::pin;
@@ -62,10 +63,15 @@ enum Phase {
 impl<C> Link<C> {
     /// `begin` starts an attempt to connect.
     pub(crate) fn new(name: String, begin: impl Fn(Attempt<C>) + Send + Sync + 'static) -> Link<C> {
-        Link { name, begin: Box::new(begin), attempt: Mutex::new(Reconnect::new()) }
+        Link {
+            name,
+            begin: Box::new(begin),
+            attempt: Mutex::new(Reconnect::new()),
+        }
     }
 
-    /// Returns the connection. If there is neither one nor an attempt, this starts an attempt, which goes on without this future.
+    /// Returns the connection. If there is neither one nor an attempt, this starts an attempt,
+    /// which goes on without this future.
     ///
     /// # Errors
     ///
@@ -78,13 +84,20 @@ impl<C> Link<C> {
         match attempt.wait_for(Option::is_some).await.as_deref() {
             Ok(Some(Ok(connection))) => Ok(connection.clone()),
             Ok(Some(Err(error))) => Err(error.clone()),
-            _ => Err(StoreError::transient("the store's thread has ended, or could not be started")),
+            _ => Err(StoreError::transient(
+                "the store's thread has ended, or could not be started",
+            )),
         }
     }
 
     /// The same within a timeout.
     pub(crate) async fn get_within(&self, time: Duration) -> Reply<Arc<Connection<C>>> {
-        let late = |_| Err(StoreError::transient(format!("{} could not be connected to within {time:?}", self.name)));
+        let late = |_| {
+            Err(StoreError::transient(format!(
+                "{} could not be connected to within {time:?}",
+                self.name
+            )))
+        };
         timeout(time, self.get()).await.unwrap_or_else(late)
     }
 }
@@ -101,7 +114,11 @@ impl<C> Attempt<C> {
             select(pin!(self.0.closed()), pin!(connection.retired())).await;
             let _ = timeout(DRAIN, connection.drained()).await;
         };
-        select(select(pin!(driver), pin!(connection.closed())), pin!(unused)).await;
+        select(
+            select(pin!(driver), pin!(connection.closed())),
+            pin!(unused),
+        )
+        .await;
         connection.close();
     }
 }
@@ -123,39 +140,58 @@ impl<C> Usable for Connection<C> {
 impl<C> Connection<C> {
     pub(crate) fn new(inner: C, name: String) -> Arc<Connection<C>> {
         let (phase, requests, pins) = Default::default();
-        Arc::new(Connection { inner, name, silent_since: u64::MAX.into(), phase, requests, pins })
+        Arc::new(Connection {
+            inner,
+            name,
+            silent_since: u64::MAX.into(),
+            phase,
+            requests,
+            pins,
+        })
     }
 
-    /// Awaits a request. If nothing at all is answered for that long, the connection is retired, and the next one goes to another server.
-    /// Other requests go on, because they may have more time.
-    pub(crate) async fn within<T>(&self, time: Duration, request: impl Future<Output = T>) -> Reply<T> {
+    /// Awaits a request. If nothing at all is answered for that long, the connection is retired,
+    /// and the next one goes to another server. Other requests go on, because they may have more
+    /// time.
+    pub(crate) async fn within<T>(
+        &self,
+        time: Duration,
+        request: impl Future<Output = T>,
+    ) -> Reply<T> {
         let _counted = self.requests.count();
-        self.silent_since.fetch_min(Time::now().as_nanos(), Ordering::Relaxed);
+        self.silent_since
+            .fetch_min(Time::now().as_nanos(), Ordering::Relaxed);
         match timeout(time, select(pin!(request), pin!(self.closed()))).await {
             Ok(Either::Left((answer, _))) => {
                 self.silent_since.store(u64::MAX, Ordering::Relaxed);
                 Ok(answer)
             }
-            // The store's thread may have delivered the answer and closed the connection since the request was polled.
-            Ok(Either::Right(((), request))) => request
-                .now_or_never()
-                .ok_or_else(|| StoreError::interrupted(format!("the connection to {} was closed", self.name))),
+            // The store's thread may have delivered the answer and closed the connection since the
+            // request was polled.
+            Ok(Either::Right(((), request))) => request.now_or_never().ok_or_else(|| {
+                StoreError::interrupted(format!("the connection to {} was closed", self.name))
+            }),
             Err(_) => {
                 if self.is_silent_for(time) && self.pins.get() == 0 {
                     self.retire();
                 }
-                Err(StoreError::unanswered(format!("{} did not answer within {time:?}", self.name)))
+                Err(StoreError::unanswered(format!(
+                    "{} did not answer within {time:?}",
+                    self.name
+                )))
             }
         }
     }
 
     pub(crate) fn is_silent_for(&self, time: Duration) -> bool {
-        Time::from_nanos(self.silent_since.load(Ordering::Relaxed)).age() >= time.max(SHORTEST_SILENCE)
+        Time::from_nanos(self.silent_since.load(Ordering::Relaxed)).age()
+            >= time.max(SHORTEST_SILENCE)
     }
 
     /// Has further requests use a new connection, and lets those in flight end.
     pub(crate) fn retire(&self) {
-        self.phase.send_modify(|phase| *phase = Phase::Retired.max(*phase));
+        self.phase
+            .send_modify(|phase| *phase = Phase::Retired.max(*phase));
     }
 
     pub(crate) fn close(&self) {
@@ -163,14 +199,23 @@ impl<C> Connection<C> {
     }
 
     pub(crate) async fn retired(&self) {
-        let _ = self.phase.subscribe().wait_for(|phase| *phase >= Phase::Retired).await;
+        let _ = self
+            .phase
+            .subscribe()
+            .wait_for(|phase| *phase >= Phase::Retired)
+            .await;
     }
 
     pub(crate) async fn closed(&self) {
-        let _ = self.phase.subscribe().wait_for(|phase| *phase == Phase::Closed).await;
+        let _ = self
+            .phase
+            .subscribe()
+            .wait_for(|phase| *phase == Phase::Closed)
+            .await;
     }
 
-    /// The first pause is for a caller that has just got the connection, and hasn't sent its request yet.
+    /// The first pause is for a caller that has just got the connection, and hasn't sent its
+    /// request yet.
     async fn drained(&self) {
         loop {
             sleep(DRAIN_CHECK).await;
@@ -210,7 +255,13 @@ mod tests {
             tokio::task::yield_now().await;
             "answer"
         };
-        assert_eq!(connection.within(DRAIN, answered_while_closing).await.unwrap(), "answer");
+        assert_eq!(
+            connection
+                .within(DRAIN, answered_while_closing)
+                .await
+                .unwrap(),
+            "answer"
+        );
         let error = connection.within(DRAIN, pending::<()>()).await.unwrap_err();
         assert!(error.to_string().contains("was closed"), "{error}");
     }

@@ -28,7 +28,14 @@ impl<C: Usable> Reconnect<C> {
     }
 
     pub(crate) fn connection(&self) -> Option<Arc<C>> {
-        self.0.as_ref()?.borrow().as_ref()?.as_ref().ok().filter(|connection| connection.is_usable()).cloned()
+        self.0
+            .as_ref()?
+            .borrow()
+            .as_ref()?
+            .as_ref()
+            .ok()
+            .filter(|connection| connection.is_usable())
+            .cloned()
     }
 
     pub(crate) fn failure(&self) -> Option<StoreError> {
@@ -39,12 +46,20 @@ impl<C: Usable> Reconnect<C> {
     pub(crate) fn current(&self) -> Option<watch::Receiver<Outcome<C>>> {
         self.0.clone().filter(|attempt| match &*attempt.borrow() {
             None => attempt.has_changed().is_ok(),
-            Some(outcome) => outcome.as_ref().is_ok_and(|connection| connection.is_usable()),
+            Some(outcome) => outcome
+                .as_ref()
+                .is_ok_and(|connection| connection.is_usable()),
         })
     }
 
-    /// Returns the current attempt. If there is none, this begins another and also returns its sender: the caller has to make it.
-    pub(crate) fn join(&mut self) -> (watch::Receiver<Outcome<C>>, Option<watch::Sender<Outcome<C>>>) {
+    /// Returns the current attempt. If there is none, this begins another and also returns its
+    /// sender: the caller has to make it.
+    pub(crate) fn join(
+        &mut self,
+    ) -> (
+        watch::Receiver<Outcome<C>>,
+        Option<watch::Sender<Outcome<C>>>,
+    ) {
         if let Some(attempt) = self.current() {
             return (attempt, None);
         }
@@ -55,6 +70,8 @@ impl<C: Usable> Reconnect<C> {
 }
 
 pub(crate) fn runtime() -> Result<Handle, StoreError> {
-    let none = |_| StoreError::permanent("no Tokio runtime is running here; one with I/O and time is needed");
+    let none = |_| {
+        StoreError::permanent("no Tokio runtime is running here; one with I/O and time is needed")
+    };
     Handle::try_current().map_err(none)
 }

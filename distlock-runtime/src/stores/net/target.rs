@@ -1,4 +1,5 @@
-//! Where the servers are, and how to log in: `scheme://[user:password@]host[:port],..[/path][?name=value&..]`.
+//! Where the servers are, and how to log in:
+//! `scheme://[user:password@]host[:port],..[/path][?name=value&..]`.
 
 use std::collections::HashMap;
 use std::fmt;
@@ -42,7 +43,10 @@ impl Parsed {
     pub(crate) fn new(url: &str, known: &[&str]) -> Result<Parsed, LockError> {
         let url = Url::split(url);
         if url.location.contains('@') || url.query.contains('@') {
-            return Err(invalid("url", format!("it has an `@` behind its hosts; {ENCODE}")));
+            return Err(invalid(
+                "url",
+                format!("it has an `@` behind its hosts; {ENCODE}"),
+            ));
         }
         let mut parameters = HashMap::new();
         for parameter in url.parameters() {
@@ -51,10 +55,17 @@ impl Parsed {
             }
             parameters.insert(parameter.name.to_owned(), decoded(parameter.value)?);
         }
-        let login = url.credentials.map(|login| login.split_once(':').unwrap_or((login, "")));
-        let login =
-            login.map(|(user, password)| Ok::<_, LockError>((decoded(user)?, decoded(password)?))).transpose()?;
-        Ok(Parsed { location: url.location.to_owned(), login, parameters })
+        let login = url
+            .credentials
+            .map(|login| login.split_once(':').unwrap_or((login, "")));
+        let login = login
+            .map(|(user, password)| Ok::<_, LockError>((decoded(user)?, decoded(password)?)))
+            .transpose()?;
+        Ok(Parsed {
+            location: url.location.to_owned(),
+            login,
+            parameters,
+        })
     }
 }
 
@@ -69,10 +80,14 @@ impl Target {
     ) -> Result<Target, LockError> {
         let certificates = &config.certificates;
         if tls.is_none() {
-            certificates
-                .none_for(&format!("the URL asks for no TLS; begin it with `{}s://`", store.to_ascii_lowercase()))?;
+            certificates.none_for(&format!(
+                "the URL asks for no TLS; begin it with `{}s://`",
+                store.to_ascii_lowercase()
+            ))?;
         }
-        let tls = tls.map(|protocols| Tls::new(Trust::AuthorityAndName, certificates, protocols)).transpose()?;
+        let tls = tls
+            .map(|protocols| Tls::new(Trust::AuthorityAndName, certificates, protocols))
+            .transpose()?;
         Ok(Target::with_tls(store, hosts, tls, url, config))
     }
 
@@ -83,7 +98,11 @@ impl Target {
         url: &Parsed,
         config: &StoreConfig,
     ) -> Target {
-        let StoreConfig { certificates, credentials, .. } = config;
+        let StoreConfig {
+            certificates,
+            credentials,
+            ..
+        } = config;
         Target {
             store,
             next_host: fastrand::usize(..hosts.len()).into(),
@@ -91,17 +110,27 @@ impl Target {
             tls,
             connect_timeout: config.connect_timeout(),
             credentials: credentials.clone(),
-            has_identity: url.login.is_some() || credentials.0.is_some() || certificates.client.is_some(),
+            has_identity: url.login.is_some()
+                || credentials.0.is_some()
+                || certificates.client.is_some(),
             login: url.login.clone(),
         }
     }
 
     pub(crate) fn transport(&self) -> Finding {
-        let fix = format!("turn TLS on at the servers, and write `{}s://`", self.store.to_ascii_lowercase());
-        Finding::of_transport(self.tls.is_some(), self.hosts.iter().map(|host| host.name.as_str()), &fix)
+        let fix = format!(
+            "turn TLS on at the servers, and write `{}s://`",
+            self.store.to_ascii_lowercase()
+        );
+        Finding::of_transport(
+            self.tls.is_some(),
+            self.hosts.iter().map(|host| host.name.as_str()),
+            &fix,
+        )
     }
 
-    /// Explains why no server was connected to. What somebody has to fix says more than a server that is down.
+    /// Explains why no server was connected to. What somebody has to fix says more than a server
+    /// that is down.
     pub(crate) fn unreachable(&self, mut errors: Vec<StoreError>) -> StoreError {
         if let Some(permanent) = errors.iter().position(|error| !error.is_transient()) {
             return errors.swap_remove(permanent);
@@ -122,8 +151,11 @@ impl Target {
         let Some(credentials) = self.credentials.fetch(self.connect_timeout).await? else {
             return Ok(self.login.clone());
         };
-        let user = credentials.user.or_else(|| self.login.clone().map(|(user, _)| user));
-        let no_user = || StoreError::permanent("neither the URL nor the `credentials` callback names a user");
+        let user = credentials
+            .user
+            .or_else(|| self.login.clone().map(|(user, _)| user));
+        let no_user =
+            || StoreError::permanent("neither the URL nor the `credentials` callback names a user");
         Ok(Some((user.ok_or_else(no_user)?, credentials.password)))
     }
 }
@@ -143,7 +175,10 @@ mod tests {
     #[test]
     fn hosts_have_a_default_port() {
         let hosts = Host::list("a, b.c:1,[::1]:2,[::2]", 9).unwrap();
-        assert_eq!(hosts.iter().map(Host::to_string).collect::<Vec<_>>(), ["a:9", "b.c:1", "[::1]:2", "[::2]:9"]);
+        assert_eq!(
+            hosts.iter().map(Host::to_string).collect::<Vec<_>>(),
+            ["a:9", "b.c:1", "[::1]:2", "[::2]:9"]
+        );
         for wrong in ["", "a,", "a:0", "a:b", "a:65536", "a b", "a/b"] {
             assert!(Host::list(wrong, 9).is_err(), "{wrong}");
         }
@@ -153,8 +188,12 @@ mod tests {
     fn no_part_of_a_password_is_shown() {
         let mut random = fastrand::Rng::with_seed(1);
         for _ in 0..5_000 {
-            let url = format!("etcd://me:{}@host:1,other?prefix=a", random_password(&mut random));
-            let hosts = Parsed::new(&url, &["prefix"]).and_then(|parsed| Host::list(&parsed.location, 9));
+            let url = format!(
+                "etcd://me:{}@host:1,other?prefix=a",
+                random_password(&mut random)
+            );
+            let hosts =
+                Parsed::new(&url, &["prefix"]).and_then(|parsed| Host::list(&parsed.location, 9));
             assert!(!format!("{hosts:?}").contains("zq"), "{url}: {hosts:?}");
         }
     }

@@ -38,14 +38,23 @@ struct State {
     config: Option<Arc<rustls::ClientConfig>>,
 }
 
-/// Whether TLS failed because of a certificate, ours or the server's. That stays until somebody replaces it.
+/// Whether TLS failed because of a certificate, ours or the server's. That stays until somebody
+/// replaces it.
 #[cfg_attr(not(feature = "tls"), allow(unused_variables))]
 pub(crate) fn is_about_certificates(error: &std::io::Error) -> bool {
     #[cfg(feature = "tls")]
-    match error.get_ref().and_then(|cause| cause.downcast_ref::<rustls::Error>()) {
-        Some(rustls::Error::InvalidCertificate(_) | rustls::Error::NoCertificatesPresented) => return true,
-        // The alerts from `no_certificate` to `certificate_unknown`, `unknown_ca`, `access_denied` and `certificate_required`.
-        Some(rustls::Error::AlertReceived(alert)) => return matches!(u8::from(*alert), 41..=46 | 48 | 49 | 116),
+    match error
+        .get_ref()
+        .and_then(|cause| cause.downcast_ref::<rustls::Error>())
+    {
+        Some(rustls::Error::InvalidCertificate(_) | rustls::Error::NoCertificatesPresented) => {
+            return true;
+        }
+        // The alerts from `no_certificate` to `certificate_unknown`, `unknown_ca`, `access_denied`
+        // and `certificate_required`.
+        Some(rustls::Error::AlertReceived(alert)) => {
+            return matches!(u8::from(*alert), 41..=46 | 48 | 49 | 116);
+        }
         _ => {}
     }
     false
@@ -60,16 +69,25 @@ impl Tls {
         Ok(Tls {
             trust,
             protocols,
-            state: Mutex::new(State { certificates: certificates.read()?, ..State::default() }),
+            state: Mutex::new(State {
+                certificates: certificates.read()?,
+                ..State::default()
+            }),
         })
     }
 
-    /// Reads the files again. While they can't be used, as when the key is rotated and its certificate isn't yet, the old ones stay.
+    /// Reads the files again. While they can't be used, as when the key is rotated and its
+    /// certificate isn't yet, the old ones stay.
     pub(crate) fn certificates(&self) -> Certificates {
         let mut state = self.state.lock();
         match state.certificates.read() {
             Ok(read) if read == state.certificates => state.is_outdated = false,
-            Ok(certificates) => *state = State { certificates, ..State::default() },
+            Ok(certificates) => {
+                *state = State {
+                    certificates,
+                    ..State::default()
+                }
+            }
             Err(_) if state.is_outdated => {}
             Err(error) => {
                 state.is_outdated = true;
@@ -87,7 +105,11 @@ impl Tls {
             return Ok(config.clone());
         }
         let mut config = config::config(self.trust, &state.certificates)?;
-        config.alpn_protocols = self.protocols.iter().map(|protocol| protocol.as_bytes().to_vec()).collect();
+        config.alpn_protocols = self
+            .protocols
+            .iter()
+            .map(|protocol| protocol.as_bytes().to_vec())
+            .collect();
         Ok(state.config.insert(Arc::new(config)).clone())
     }
 }

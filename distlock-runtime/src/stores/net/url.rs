@@ -1,4 +1,5 @@
-//! Splits the URLs of all stores. Passwords are often pasted without percent-encoding, so a part of one may look like something else.
+//! Splits the URLs of all stores. Passwords are often pasted without percent-encoding, so a part of
+//! one may look like something else.
 
 use std::fmt;
 
@@ -7,7 +8,8 @@ use percent_encoding::percent_decode_str;
 use crate::LockError;
 use crate::error::invalid;
 
-pub(crate) const ENCODE: &str = "percent-encode special characters in the password, such as `@` as `%40`";
+pub(crate) const ENCODE: &str =
+    "percent-encode special characters in the password, such as `@` as `%40`";
 
 /// The parts of `scheme://credentials@location?query`, as they are written.
 pub(crate) struct Url<'a> {
@@ -27,7 +29,10 @@ pub(crate) struct Parameter<'a> {
 /// Removes the white space and the quotes that come along from files and terminals.
 pub(crate) fn unquoted(url: &str) -> &str {
     let url = url.trim_start_matches('\u{feff}').trim();
-    ['"', '\''].into_iter().find_map(|quote| url.strip_prefix(quote)?.strip_suffix(quote)).map_or(url, str::trim)
+    ['"', '\'']
+        .into_iter()
+        .find_map(|quote| url.strip_prefix(quote)?.strip_suffix(quote))
+        .map_or(url, str::trim)
 }
 
 impl<'a> Url<'a> {
@@ -35,7 +40,12 @@ impl<'a> Url<'a> {
         let (scheme, rest) = url.split_once("://").unwrap_or(("", url));
         let (credentials, rest) = rest.split_at(length_of_credentials(rest));
         let (location, query) = rest.split_once('?').unwrap_or((rest, ""));
-        Url { scheme, credentials: credentials.strip_suffix('@'), location, query }
+        Url {
+            scheme,
+            credentials: credentials.strip_suffix('@'),
+            location,
+            query,
+        }
     }
 
     /// Whether a later `@` may be the real end of the password. Then no message may quote anything.
@@ -45,30 +55,48 @@ impl<'a> Url<'a> {
 
     pub(crate) fn parameters(&self) -> impl Iterator<Item = Parameter<'a>> + use<'a> {
         let mut may_be_secret = self.is_ambiguous() || self.query.contains('@');
-        self.query.split('&').filter(|text| !text.is_empty()).map(move |text| {
-            let (name, value) = text.split_once('=').unwrap_or((text, ""));
-            let is_plain = text.contains('=') && name.chars().all(|c| c.is_ascii_alphabetic() || "_-".contains(c));
-            let parameter = Parameter { name, value, may_be_secret: may_be_secret || !is_plain };
-            // A password's `&` looks like the start of a parameter.
-            may_be_secret |= text.contains("pass");
-            parameter
-        })
+        self.query
+            .split('&')
+            .filter(|text| !text.is_empty())
+            .map(move |text| {
+                let (name, value) = text.split_once('=').unwrap_or((text, ""));
+                let is_plain = text.contains('=')
+                    && name
+                        .chars()
+                        .all(|c| c.is_ascii_alphabetic() || "_-".contains(c));
+                let parameter = Parameter {
+                    name,
+                    value,
+                    may_be_secret: may_be_secret || !is_plain,
+                };
+                // A password's `&` looks like the start of a parameter.
+                may_be_secret |= text.contains("pass");
+                parameter
+            })
     }
 }
 
 impl Parameter<'_> {
     pub(crate) fn unsupported(&self) -> LockError {
         if self.may_be_secret {
-            return invalid("url", format!("it has an unknown parameter; remove it, or {ENCODE}"));
+            return invalid(
+                "url",
+                format!("it has an unknown parameter; remove it, or {ENCODE}"),
+            );
         }
         // Without these, the locks would be elsewhere.
         let fix = match self.name {
             "db" | "database" => "write the database into the path, after the host",
-            "sslaccept" | "tls" => "write `ssl-mode=VERIFY_IDENTITY` for MySQL, or use the scheme for TLS",
+            "sslaccept" | "tls" => {
+                "write `ssl-mode=VERIFY_IDENTITY` for MySQL, or use the scheme for TLS"
+            }
             "currentSchema" | "search_path" => "write `schema=` for PostgreSQL",
             _ => "correct or remove it, see the store's page in docs/stores",
         };
-        invalid("url", format!("its parameter `{:.64}` is not supported; {fix}", self.name))
+        invalid(
+            "url",
+            format!("its parameter `{:.64}` is not supported; {fix}", self.name),
+        )
     }
 }
 
@@ -80,31 +108,46 @@ pub(crate) fn take_parameters<const N: usize>(
     let Url { scheme, query, .. } = Url::split(url);
     let before = url.strip_suffix(query).unwrap_or(url);
     // Only there a `#` has a meaning. Elsewhere it may be part of a password.
-    let end = query.find('#').filter(|_| scheme.to_ascii_lowercase().ends_with("-sentinel"));
+    let end = query
+        .find('#')
+        .filter(|_| scheme.to_ascii_lowercase().ends_with("-sentinel"));
     let (query, service) = query.split_at(end.unwrap_or(query.len()));
     let mut values = [const { None }; N];
     let mut others = Vec::new();
     for text in query.split('&') {
         let (given, value) = text.split_once('=').unwrap_or_default();
-        let Some((name, slot)) = names.iter().zip(&mut values).find(|(name, _)| **name == given) else {
+        let Some((name, slot)) = names
+            .iter()
+            .zip(&mut values)
+            .find(|(name, _)| **name == given)
+        else {
             others.push(text);
             continue;
         };
         // With a wrong separator or a stray character, the locks would be elsewhere.
-        let is_odd = |c: char| "?@#".contains(c) || *name == "prefix" && (c.is_whitespace() || "\"'".contains(c));
-        let has_parameter = value.split_once([';', ',']).is_some_and(|(_, rest)| rest.contains('='));
+        let is_odd = |c: char| {
+            "?@#".contains(c) || *name == "prefix" && (c.is_whitespace() || "\"'".contains(c))
+        };
+        let has_parameter = value
+            .split_once([';', ','])
+            .is_some_and(|(_, rest)| rest.contains('='));
         if value.contains(is_odd) || has_parameter || slot.replace(decoded(value)?).is_some() {
             let fix = "give it once, write `&` between parameters, and percent-encode spaces, quotes and `?@#;,` in it";
             return Err(invalid("url", format!("its `{name}` is ambiguous; {fix}")));
         }
     }
-    let before = if others.is_empty() { before.strip_suffix('?').unwrap_or(before) } else { before };
+    let before = if others.is_empty() {
+        before.strip_suffix('?').unwrap_or(before)
+    } else {
+        before
+    };
     Ok((format!("{before}{}{service}", others.join("&")), values))
 }
 
 pub(crate) fn decoded(text: &str) -> Result<String, LockError> {
     let text = percent_decode_str(text).decode_utf8();
-    text.map(String::from).map_err(|_| invalid("url", "a percent-encoded part of it isn't UTF-8"))
+    text.map(String::from)
+        .map_err(|_| invalid("url", "a percent-encoded part of it isn't UTF-8"))
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
@@ -117,13 +160,27 @@ impl Host {
     /// Reads `host[:port],..`. No error quotes a host, which may be a part of a password.
     pub(crate) fn list(text: &str, default_port: u16) -> Result<Vec<Host>, LockError> {
         let host = |(text, number): (&str, usize)| {
-            let form = "each must be `host` or `host:port`, with commas between them, and without a path";
-            let wrong = |why| Err(invalid("url", format!("its server no. {number} {why}: {form}")));
+            let form =
+                "each must be `host` or `host:port`, with commas between them, and without a path";
+            let wrong = |why| {
+                Err(invalid(
+                    "url",
+                    format!("its server no. {number} {why}: {form}"),
+                ))
+            };
             let (name, port) = host_and_port(text.trim());
             match port.map_or(Ok(default_port), str::parse) {
                 _ if name.is_empty() => wrong("has no name"),
-                _ if !name.chars().all(|c| c.is_ascii_alphanumeric() || "._-:".contains(c)) => wrong("can't be read"),
-                Ok(port @ 1..) => Ok(Host { name: name.to_ascii_lowercase(), port }),
+                _ if !name
+                    .chars()
+                    .all(|c| c.is_ascii_alphanumeric() || "._-:".contains(c)) =>
+                {
+                    wrong("can't be read")
+                }
+                Ok(port @ 1..) => Ok(Host {
+                    name: name.to_ascii_lowercase(),
+                    port,
+                }),
                 _ => wrong("has no port from 1 to 65535"),
             }
         };
@@ -134,38 +191,68 @@ impl Host {
 impl fmt::Display for Host {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let Host { name, port } = self;
-        if name.contains(':') { write!(f, "[{name}]:{port}") } else { write!(f, "{name}:{port}") }
+        if name.contains(':') {
+            write!(f, "[{name}]:{port}")
+        } else {
+            write!(f, "{name}:{port}")
+        }
     }
 }
 
-/// Includes the `@`. A password may have `/` and `?` before its first `@`, as for libpq, and several `@`, as for sqlx.
+/// Includes the `@`. A password may have `/` and `?` before its first `@`, as for libpq, and
+/// several `@`, as for sqlx.
 fn length_of_credentials(text: &str) -> usize {
-    let Some((before, after)) = text.split_once('@').filter(|(before, _)| !has_query(before)) else { return 0 };
+    let Some((before, after)) = text
+        .split_once('@')
+        .filter(|(before, _)| !has_query(before))
+    else {
+        return 0;
+    };
     let authority = after.split(['/', '?']).next().unwrap_or_default();
     before.len() + 1 + authority.rfind('@').map_or(0, |at| at + 1)
 }
 
 /// Tells `host:5432/db?user=me` from `user:pass?word`.
 fn has_query(text: &str) -> bool {
-    let Some((location, query)) = text.split_once('?') else { return false };
+    let Some((location, query)) = text.split_once('?') else {
+        return false;
+    };
     let mut hosts = location.split('/').next().unwrap_or_default().split(',');
     query.contains("password=")
-        || query.contains('=') && hosts.all(|host| host_and_port(host).1.is_none_or(|port| port.parse::<u16>().is_ok()))
+        || query.contains('=')
+            && hosts.all(|host| {
+                host_and_port(host)
+                    .1
+                    .is_none_or(|port| port.parse::<u16>().is_ok())
+            })
 }
 
 pub(crate) fn host_and_port(text: &str) -> (&str, Option<&str>) {
     match text.strip_prefix('[').and_then(|rest| rest.split_once(']')) {
         Some((host, "")) => (host, None),
         Some((host, rest)) => (host, Some(rest.strip_prefix(':').unwrap_or(text))),
-        None => text.split_once(':').map_or((text, None), |(host, port)| (host, Some(port))),
+        None => text
+            .split_once(':')
+            .map_or((text, None), |(host, port)| (host, Some(port))),
     }
 }
 
-/// A password with many special characters. Each part between them has `zq`, which no message may show.
+/// A password with many special characters. Each part between them has `zq`, which no message may
+/// show.
 #[cfg(test)]
 pub(crate) fn random_password(random: &mut fastrand::Rng) -> String {
-    let specials: Vec<_> = "@@//??##&&==::,,%[] +'\\ä".chars().map(String::from).chain([String::new()]).collect();
+    let specials: Vec<_> = "@@//??##&&==::,,%[] +'\\ä"
+        .chars()
+        .map(String::from)
+        .chain([String::new()])
+        .collect();
     (0..random.usize(1..5))
-        .flat_map(|_| [random.choice(&specials).unwrap(), "zq", random.choice(&specials).unwrap()])
+        .flat_map(|_| {
+            [
+                random.choice(&specials).unwrap(),
+                "zq",
+                random.choice(&specials).unwrap(),
+            ]
+        })
         .collect()
 }

@@ -11,13 +11,16 @@ pub(super) struct Answered<'a>(pub(super) Option<&'a Row>);
 
 impl Answered<'_> {
     pub(super) fn get<T: FromSqlOwned>(&self, column: &str) -> Outcome<Option<T>> {
-        self.0.map_or(Ok(None), |row| row.try_get(column).map_err(unexpected))
+        self.0
+            .map_or(Ok(None), |row| row.try_get(column).map_err(unexpected))
     }
 }
 
 /// The first column of all rows.
 pub(super) fn column<T: FromSqlOwned>(rows: &[Row]) -> Outcome<Vec<T>> {
-    rows.iter().map(|row| row.try_get(0).map_err(unexpected)).collect()
+    rows.iter()
+        .map(|row| row.try_get(0).map_err(unexpected))
+        .collect()
 }
 
 fn unexpected(error: Error) -> StoreError {

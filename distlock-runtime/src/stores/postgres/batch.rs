@@ -16,8 +16,9 @@ use crate::sync::Mutex;
 
 pub(super) const MOST_MEMBERS: usize = 128;
 
-/// The results in the answer of one batch fit into the buffer of a socket. The server commits only after it has written them, so a client
-/// that doesn't read would otherwise keep the rows of all members.
+/// The results in the answer of one batch fit into the buffer of a socket. The server commits only
+/// after it has written them, so a client that doesn't read would otherwise keep the rows of all
+/// members.
 const RESULT_BYTES: i64 = 32 << 10;
 
 /// A member's row, or `None` if its batch was rolled back.
@@ -48,7 +49,8 @@ struct Member {
 }
 
 impl Batches {
-    /// Adds a request to a batch of at most `size` members. If that opens a batch, `start` has to start its task.
+    /// Adds a request to a batch of at most `size` members. If that opens a batch, `start` has to
+    /// start its task.
     pub(super) fn join(
         &self,
         query: &Arc<Query>,
@@ -58,12 +60,25 @@ impl Batches {
         start: impl FnOnce(),
     ) -> oneshot::Receiver<Answer> {
         let (caller, answer) = oneshot::channel();
-        let (member, mut open) = (Member { parameters, timeout, caller }, self.open.lock());
-        let latest = open.iter_mut().rfind(|batch| Arc::ptr_eq(&batch.query, query) && batch.size == size);
+        let (member, mut open) = (
+            Member {
+                parameters,
+                timeout,
+                caller,
+            },
+            self.open.lock(),
+        );
+        let latest = open
+            .iter_mut()
+            .rfind(|batch| Arc::ptr_eq(&batch.query, query) && batch.size == size);
         if let Some(batch) = latest.filter(|batch| batch.members.len() < size) {
             batch.members.push(member);
         } else {
-            open.push(Batch { query: query.clone(), size, members: vec![member] });
+            open.push(Batch {
+                query: query.clone(),
+                size,
+                members: vec![member],
+            });
             drop(open);
             start();
         }
@@ -73,7 +88,9 @@ impl Batches {
     /// Closes the oldest batch of a query, and leaves out the members that were cancelled.
     pub(super) fn close(&self, query: &Arc<Query>) -> Option<Batch> {
         let mut open = self.open.lock();
-        let place = open.iter().position(|batch| Arc::ptr_eq(&batch.query, query))?;
+        let place = open
+            .iter()
+            .position(|batch| Arc::ptr_eq(&batch.query, query))?;
         let mut batch = open.remove(place);
         drop(open);
         batch.members.retain(|member| !member.caller.is_closed());
@@ -82,19 +99,45 @@ impl Batches {
 }
 
 impl Batch {
-    /// Returns a row for each member, in their order. There are none if the transaction was rolled back.
+    /// Returns a row for each member, in their order. There are none if the transaction was rolled
+    /// back.
     pub(super) async fn send(&self, connection: &Connection) -> Rows {
-        let objects: Vec<_> = self.members.iter().map(|member| &*member.parameters).collect();
-        let timeout = self.members.iter().map(|member| member.timeout).max().unwrap_or_default();
-        let lock_timeout = if self.size == MOST_MEMBERS { LOCK_TIMEOUT } else { SPLIT_LOCK_TIMEOUT };
+        let objects: Vec<_> = self
+            .members
+            .iter()
+            .map(|member| &*member.parameters)
+            .collect();
+        let timeout = self
+            .members
+            .iter()
+            .map(|member| member.timeout)
+            .max()
+            .unwrap_or_default();
+        let lock_timeout = if self.size == MOST_MEMBERS {
+            LOCK_TIMEOUT
+        } else {
+            SPLIT_LOCK_TIMEOUT
+        };
         let members = format!("[{}]", objects.join(","));
         let longest_result = RESULT_BYTES / i64::try_from(objects.len()).unwrap_or(i64::MAX).max(1);
-        match connection.ask(&self.query, &[&members, &longest_result], Limits { time: timeout, lock_timeout }).await {
+        match connection
+            .ask(
+                &self.query,
+                &[&members, &longest_result],
+                Limits {
+                    time: timeout,
+                    lock_timeout,
+                },
+            )
+            .await
+        {
             Ok(mut rows) if rows.len() == objects.len() => {
                 rows.sort_by_cached_key(|row| row.try_get::<_, i64>("ordinality").ok());
                 Ok(rows)
             }
-            Ok(_) => Err(StoreError::unanswered("the server left out an answer of a batch")),
+            Ok(_) => Err(StoreError::unanswered(
+                "the server left out an answer of a batch",
+            )),
             Err(error) if error.is_unanswered() => Err(error),
             Err(_) => Ok(Vec::new()),
         }
@@ -104,7 +147,11 @@ impl Batch {
         let mut rows = rows.map(Vec::into_iter);
         for member in self.members {
             // The caller may have gone.
-            let _ = member.caller.send(rows.as_mut().map(Iterator::next).map_err(|error| error.clone()));
+            let _ = member.caller.send(
+                rows.as_mut()
+                    .map(Iterator::next)
+                    .map_err(|error| error.clone()),
+            );
         }
     }
 }

@@ -1,4 +1,5 @@
-//! Compares what a database has with `schema.sql`. A version number alone would miss a dropped table or a partial restore.
+//! Compares what a database has with `schema.sql`. A version number alone would miss a dropped
+//! table or a partial restore.
 
 use std::time::Duration;
 
@@ -14,8 +15,7 @@ pub(super) const SCHEMA: &str = include_str!("schema.sql");
 /// The version of the SQL. Raise it with each change.
 pub(super) const VERSION: u32 = 1;
 
-pub(super) const BEYOND_REPAIR: &str =
-    "a repair could lose data: correct or drop that table, or choose another schema with `.schema()`";
+pub(super) const BEYOND_REPAIR: &str = "a repair could lose data: correct or drop that table, or choose another schema with `.schema()`";
 
 /// What to do with a function that differs.
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -33,17 +33,36 @@ pub(super) struct Catalog<'a> {
 }
 
 impl<'a> Catalog<'a> {
-    pub(super) async fn read(connection: &Pooled, schema: &'a str, time: Duration) -> Outcome<Catalog<'a>> {
+    pub(super) async fn read(
+        connection: &Pooled,
+        schema: &'a str,
+        time: Duration,
+    ) -> Outcome<Catalog<'a>> {
         let query = Query::new(include_str!("sql/catalog.sql"), schema, &[TEXT]);
         let rows = if connection.is_in_transaction {
-            connection.ask_in_transaction(&query, &[&schema], time).await?
+            connection
+                .ask_in_transaction(&query, &[&schema], time)
+                .await?
         } else {
             // Another process may be repairing a table.
-            connection.ask(&query, &[&schema], Limits { time, lock_timeout: time }).await?
+            connection
+                .ask(
+                    &query,
+                    &[&schema],
+                    Limits {
+                        time,
+                        lock_timeout: time,
+                    },
+                )
+                .await?
         };
         let mut objects = Vec::new();
         for row in rows {
-            let text = |column| Answered(Some(&row)).get(column).map(Option::unwrap_or_default);
+            let text = |column| {
+                Answered(Some(&row))
+                    .get(column)
+                    .map(Option::unwrap_or_default)
+            };
             objects.push([text("kind")?, text("name")?, text("detail")?]);
         }
         Ok(Catalog { schema, objects })
@@ -53,78 +72,130 @@ impl<'a> Catalog<'a> {
         self.details("schema", "").next().is_some()
     }
 
-    /// The statements that are needed, with names in `public`. What a newer version has made stays as it is.
+    /// The statements that are needed, with names in `public`. What a newer version has made stays
+    /// as it is.
     pub(super) fn repairs(&self, functions: Functions) -> Outcome<Vec<String>> {
-        let found =
-            self.details("table", "distlock_locks").find_map(|comment| comment.strip_prefix("distlock ")?.parse().ok());
+        let found = self
+            .details("table", "distlock_locks")
+            .find_map(|comment| comment.strip_prefix("distlock ")?.parse().ok());
         let (is_newer, mut repairs) = (found > Some(VERSION), Vec::new());
         for statement in SCHEMA.split("\nCREATE ").skip(1) {
-            let name =
-                statement.split("public.").nth(1).and_then(|rest| rest.split([' ', '(']).next()).unwrap_or_default();
+            let name = statement
+                .split("public.")
+                .nth(1)
+                .and_then(|rest| rest.split([' ', '(']).next())
+                .unwrap_or_default();
             let body = statement.split("$$").nth(1);
             let create = format!("CREATE {statement}\n");
             match body {
-                _ if self.details(body.map_or("table", |_| "function"), name).next().is_none() => repairs.push(create),
+                _ if self
+                    .details(body.map_or("table", |_| "function"), name)
+                    .next()
+                    .is_none() =>
+                {
+                    repairs.push(create)
+                }
                 _ if is_newer => {}
-                None => repairs
-                    .extend(self.missing_parts(name, statement)?.into_iter().chain(self.relaxed(name, statement))),
+                None => repairs.extend(
+                    self.missing_parts(name, statement)?
+                        .into_iter()
+                        .chain(self.relaxed(name, statement)),
+                ),
                 Some(body) if self.has_function(name, body) => {}
                 Some(_) if functions == Functions::Replace => repairs.push(create),
                 Some(_) => repairs.extend([format!("DROP FUNCTION public.{name}"), create]),
             }
         }
         if !repairs.is_empty() && found < Some(VERSION) {
-            repairs.push(format!("COMMENT ON TABLE public.distlock_locks IS 'distlock {VERSION}'"));
+            repairs.push(format!(
+                "COMMENT ON TABLE public.distlock_locks IS 'distlock {VERSION}'"
+            ));
         }
         Ok(repairs)
     }
 
     fn has_function(&self, name: &str, body: &str) -> bool {
         let expected = code(&in_schema(body, self.schema));
-        self.details("function", name).any(|found| code(found) == expected)
+        self.details("function", name)
+            .any(|found| code(found) == expected)
     }
 
-    /// Adds the columns and constraints that a table lacks. Its statement has one in each indented line.
+    /// Adds the columns and constraints that a table lacks. Its statement has one in each indented
+    /// line.
     fn missing_parts(&self, table: &str, statement: &str) -> Outcome<Vec<String>> {
         let (mut missing, mut keys) = (Vec::new(), Vec::new());
-        for line in
-            statement.lines().filter_map(|line| line.strip_prefix("    ")).filter(|line| !line.starts_with("--"))
+        for line in statement
+            .lines()
+            .filter_map(|line| line.strip_prefix("    "))
+            .filter(|line| !line.starts_with("--"))
         {
             let line = line.trim_end_matches(',');
             let mut words = line.split(' ');
-            let (Some(column), Some(kind)) = (words.next(), words.next()) else { continue };
-            let refuse = |problem| Err(StoreError::permanent(format!("`{table}.{column}` {problem}; {BEYOND_REPAIR}")));
+            let (Some(column), Some(kind)) = (words.next(), words.next()) else {
+                continue;
+            };
+            let refuse = |problem| {
+                Err(StoreError::permanent(format!(
+                    "`{table}.{column}` {problem}; {BEYOND_REPAIR}"
+                )))
+            };
             match self.details("column", &format!("{table}.{column}")).next() {
                 _ if column == "PRIMARY" => keys.push(line.replace("PRIMARY KEY ", "")),
-                // Locks work without this index, and building it on a table in use would block them.
+                // Locks work without this index, and building it on a table in use would block
+                // them.
                 _ if column == "UNIQUE" && missing.is_empty() => {}
                 None => missing.push(line.to_owned()),
-                Some(found) if found != kind => return refuse(format!("has the type {found}, not {kind}")),
-                // A new column comes last, and the functions insert into the other tables by position.
+                Some(found) if found != kind => {
+                    return refuse(format!("has the type {found}, not {kind}"));
+                }
+                // A new column comes last, and the functions insert into the other tables by
+                // position.
                 Some(_) if !missing.is_empty() && table != "distlock_locks" => {
                     return refuse(format!("follows a missing column ({})", missing.join(", ")));
                 }
-                Some(_) => keys.extend(line.ends_with("PRIMARY KEY").then(|| format!("({column})"))),
+                Some(_) => {
+                    keys.extend(line.ends_with("PRIMARY KEY").then(|| format!("({column})")))
+                }
             }
         }
-        keys.retain(|columns| !self.details("unique", table).any(|index| index.contains(columns)));
+        keys.retain(|columns| {
+            !self
+                .details("unique", table)
+                .any(|index| index.contains(columns))
+        });
         missing.extend(keys.iter().map(|columns| format!("PRIMARY KEY {columns}")));
-        Ok(missing.iter().map(|part| format!("ALTER TABLE public.{table} ADD {part}")).collect())
+        Ok(missing
+            .iter()
+            .map(|part| format!("ALTER TABLE public.{table} ADD {part}"))
+            .collect())
     }
 
     /// Lets columns that somebody has added be null, since the functions don't fill them.
     fn relaxed(&self, table: &str, statement: &str) -> Vec<String> {
-        let added = self.details("required", table).filter(|column| !statement.contains(&format!("\n    {column} ")));
-        added.map(|column| format!("ALTER TABLE public.{table} ALTER {column} DROP NOT NULL")).collect()
+        let added = self
+            .details("required", table)
+            .filter(|column| !statement.contains(&format!("\n    {column} ")));
+        added
+            .map(|column| format!("ALTER TABLE public.{table} ALTER {column} DROP NOT NULL"))
+            .collect()
     }
 
     fn details(&self, kind: &str, name: &str) -> impl Iterator<Item = &str> {
-        self.objects.iter().filter(move |[k, n, _]| k == kind && n == name).map(|[.., detail]| detail.as_str())
+        self.objects
+            .iter()
+            .filter(move |[k, n, _]| k == kind && n == name)
+            .map(|[.., detail]| detail.as_str())
     }
 }
 
 /// Leaves out what migration tools and formatters change.
 fn code(sql: &str) -> String {
-    let lines = sql.lines().filter(|line| !line.trim_start().starts_with("--"));
-    lines.flat_map(str::chars).filter(|c| !c.is_whitespace() && *c != '"').map(|c| c.to_ascii_lowercase()).collect()
+    let lines = sql
+        .lines()
+        .filter(|line| !line.trim_start().starts_with("--"));
+    lines
+        .flat_map(str::chars)
+        .filter(|c| !c.is_whitespace() && *c != '"')
+        .map(|c| c.to_ascii_lowercase())
+        .collect()
 }

@@ -1,4 +1,5 @@
-//! Warns if the tables are in a place that their user may not expect, or aren't durable. They never move, because old and new processes must find the same.
+//! Warns if the tables are in a place that their user may not expect, or aren't durable. They never
+//! move, because old and new processes must find the same.
 
 use std::sync::atomic::{AtomicBool, Ordering};
 
@@ -18,15 +19,27 @@ pub(super) struct Checks {
 
 impl Checks {
     pub(super) fn new(is_default_schema: bool) -> Checks {
-        Checks { search_path: is_default_schema.into(), roles: true.into(), unlogged: true.into() }
+        Checks {
+            search_path: is_default_schema.into(),
+            roles: true.into(),
+            unlogged: true.into(),
+        }
     }
 
     /// Fails only if our user may acquire a lock, and lacks a right that the call needs later.
     pub(super) async fn run(&self, pools: &Pools, schema: &str) -> Result<(), StoreError> {
         let query = Query::new(include_str!("sql/exposure.sql"), schema, &[TEXT]);
-        let rows = pools.query(Purpose::Other, &query, &[&schema], pools.target.connect_timeout).await;
-        let Ok(rows) = rows.inspect_err(|error| debug!(target: "distlock", %error, "the schema was not inspected"))
-        else {
+        let rows = pools
+            .query(
+                Purpose::Other,
+                &query,
+                &[&schema],
+                pools.target.connect_timeout,
+            )
+            .await;
+        let Ok(rows) = rows.inspect_err(
+            |error| debug!(target: "distlock", %error, "the schema was not inspected"),
+        ) else {
             return Ok(());
         };
         let row = Answered(rows.first());
@@ -35,19 +48,27 @@ impl Checks {
                 "our user lacks {missing}; grant that in the schema `{schema}`"
             )));
         }
-        if let Some(search_path) = row.get::<String>("search_path")?.filter(|first| first != schema)
+        if let Some(search_path) = row
+            .get::<String>("search_path")?
+            .filter(|first| first != schema)
             && self.search_path.swap(false, Ordering::Relaxed)
         {
             let text = "distlock ignores `search_path`, and shares the locks and results in `public` with all users of this database; \
                         call `.schema()` on the builder to choose a schema, or to confirm `public`";
             warn!(target: "distlock", search_path, "{text}");
         }
-        if let Some(roles) = row.get::<String>("roles")?.filter(|_| self.roles.swap(false, Ordering::Relaxed)) {
+        if let Some(roles) = row
+            .get::<String>("roles")?
+            .filter(|_| self.roles.swap(false, Ordering::Relaxed))
+        {
             let text = "public roles can read or change saved results; revoke their privileges on the tables of distlock, or choose a \
                         private schema with `.schema()` on the builder";
             warn!(target: "distlock", schema, roles, "{text}");
         }
-        if let Some(tables) = row.get::<String>("unlogged")?.filter(|_| self.unlogged.swap(false, Ordering::Relaxed)) {
+        if let Some(tables) = row
+            .get::<String>("unlogged")?
+            .filter(|_| self.unlogged.swap(false, Ordering::Relaxed))
+        {
             let text = "a crash or a failover empties UNLOGGED tables, with their locks and results; run `ALTER TABLE .. SET LOGGED`";
             warn!(target: "distlock", schema, tables, "{text}");
         }

@@ -20,12 +20,14 @@ const PERIOD: Duration = Duration::from_secs(600);
 /// The most rows of one statement. Calls for their keys wait for it.
 const BATCH: i64 = 1_000;
 
-/// After a slower batch, the next ones are smaller. Releases and heartbeats may be waiting for the connection.
+/// After a slower batch, the next ones are smaller. Releases and heartbeats may be waiting for the
+/// connection.
 const SLOW: Duration = Duration::from_millis(250);
 
 const TIMEOUT: Duration = Duration::from_secs(10);
 
-/// Cleans periodically, and when `due` is notified: at the start, because a process may not live for a whole period.
+/// Cleans periodically, and when `due` is notified: at the start, because a process may not live
+/// for a whole period.
 pub(super) async fn run(pools: &Pools, schema: &str, due: &Notify) {
     loop {
         let _ = timeout(PERIOD.mul_f64(0.5 + fastrand::f64()), due.notified()).await;
@@ -38,18 +40,32 @@ pub(super) async fn run(pools: &Pools, schema: &str, due: &Notify) {
     }
 }
 
-/// The tables take turns, so that a short life is enough to clean some of each. One that fails doesn't stop the others.
+/// The tables take turns, so that a short life is enough to clean some of each. One that fails
+/// doesn't stop the others.
 async fn round(pools: &Pools, schema: &str) -> Outcome<()> {
-    let sweep =
-        |sql, cursor| Sweep { query: Query::new(sql, schema, &[TEXT, NUMBER]), cursor, limit: BATCH, wraps: false };
+    let sweep = |sql, cursor| Sweep {
+        query: Query::new(sql, schema, &[TEXT, NUMBER]),
+        cursor,
+        limit: BATCH,
+        wraps: false,
+    };
     // From the first key on, short-lived processes might all look at the same live rows.
     let random_key = Query::new(include_str!("sql/random_key.sql"), schema, &[TEXT]);
-    let start =
-        pools.query(Purpose::Other, &random_key, &[&in_schema("public.distlock_locks", schema)], TIMEOUT).await?;
+    let start = pools
+        .query(
+            Purpose::Other,
+            &random_key,
+            &[&in_schema("public.distlock_locks", schema)],
+            TIMEOUT,
+        )
+        .await?;
     let mut sweeps = VecDeque::from([
         sweep(include_str!("sql/clean_results.sql"), None),
         sweep(include_str!("sql/clean_callers.sql"), None),
-        Sweep { wraps: !start.is_empty(), ..sweep(include_str!("sql/clean_locks.sql"), column(&start)?.pop()) },
+        Sweep {
+            wraps: !start.is_empty(),
+            ..sweep(include_str!("sql/clean_locks.sql"), column(&start)?.pop())
+        },
     ]);
     let mut outcome = Ok(());
     while let Some(mut sweep) = sweeps.pop_front() {
@@ -75,7 +91,15 @@ impl Sweep {
     /// Returns whether there is more to do.
     async fn next_batch(&mut self, pools: &Pools) -> Outcome<bool> {
         let begin = Instant::now();
-        let rows = match pools.query(Purpose::Other, &self.query, &[&self.cursor, &self.limit], TIMEOUT).await {
+        let rows = match pools
+            .query(
+                Purpose::Other,
+                &self.query,
+                &[&self.cursor, &self.limit],
+                TIMEOUT,
+            )
+            .await
+        {
             Err(error) if self.limit > 1 && has_code(&error, &SqlState::QUERY_CANCELED) => {
                 self.limit = (self.limit / 10).max(1);
                 return Ok(true);
@@ -92,7 +116,15 @@ impl Sweep {
             self.limit /= 2;
         }
         // Cleaning gets half the time of one connection, and less while it finds nothing.
-        sleep(begin.elapsed() * if row.get("deleted")? == Some(0_i64) { 10 } else { 1 }).await;
+        sleep(
+            begin.elapsed()
+                * if row.get("deleted")? == Some(0_i64) {
+                    10
+                } else {
+                    1
+                },
+        )
+        .await;
         Ok(true)
     }
 }

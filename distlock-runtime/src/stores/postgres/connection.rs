@@ -20,11 +20,12 @@ use crate::options::COMMAND_TIMEOUT;
 use crate::store::StoreError;
 use crate::sync::Mutex;
 
-/// The least time for which the next request waits for the answer to the one before. After that, it takes another connection.
+/// The least time for which the next request waits for the answer to the one before. After that, it
+/// takes another connection.
 const SETTLING: Duration = Duration::from_millis(300);
 
-/// A process of the server, as an SQL row: its id, and its start in microseconds since 1970. The id alone may come back, or belong to
-/// somebody else after a failover.
+/// A process of the server, as an SQL row: its id, and its start in microseconds since 1970. The id
+/// alone may come back, or belong to somebody else after a failover.
 type Backend = String;
 
 /// What all connections of a store know of each other.
@@ -56,7 +57,8 @@ pub(super) struct Connection {
     statement_timeout: Option<Duration>,
     /// Whether there is a request without an answer.
     is_busy: AtomicBool,
-    /// Whether the last query saves a result. To terminate its backend would show that result before a synchronous standby has it.
+    /// Whether the last query saves a result. To terminate its backend would show that result
+    /// before a synchronous standby has it.
     is_saving: AtomicBool,
     health: Arc<Health>,
     /// The count of timeouts at the last answer or ping over this connection.
@@ -94,29 +96,53 @@ impl Connection {
         };
         let explained = |error| explain(error, address).nothing_done();
         let sent = Time::now();
-        let row = connection.client.query_typed_one(include_str!("sql/look.sql"), &[]).await.map_err(explained)?;
+        let row = connection
+            .client
+            .query_typed_one(include_str!("sql/look.sql"), &[])
+            .await
+            .map_err(explained)?;
         *connection.health.latency.lock() = sent.age();
         let pid = row.get(0);
         let is_direct = backend_pid::at_login(&connection.client) == Some(pid);
         check(&row, address, is_direct)?;
-        connection.statement_timeout = Duration::try_from_secs_f64(row.get(4)).ok().filter(|time| !time.is_zero());
+        connection.statement_timeout = Duration::try_from_secs_f64(row.get(4))
+            .ok()
+            .filter(|time| !time.is_zero());
         if is_direct {
-            let settings = format!("SET default_transaction_isolation = 'read committed'; {}", settings("SESSION"));
-            join(connection.client.batch_execute(&settings), connection.terminate_abandoned())
-                .await
-                .0
-                .map_err(explained)?;
-            let backend = row.get::<_, Option<i64>>(5).map(|start| format!("({pid}, {start})"));
-            connection.session = Some(Session { backend, prepared: Default::default(), limits: Mutex::default() });
+            let settings = format!(
+                "SET default_transaction_isolation = 'read committed'; {}",
+                settings("SESSION")
+            );
+            join(
+                connection.client.batch_execute(&settings),
+                connection.terminate_abandoned(),
+            )
+            .await
+            .0
+            .map_err(explained)?;
+            let backend = row
+                .get::<_, Option<i64>>(5)
+                .map(|start| format!("({pid}, {start})"));
+            connection.session = Some(Session {
+                backend,
+                prepared: Default::default(),
+                limits: Mutex::default(),
+            });
         }
         Ok(connection)
     }
 
-    /// Ends the backends of our connections that were closed without an answer. No timeout ends a commit that waits for a standby.
+    /// Ends the backends of our connections that were closed without an answer. No timeout ends a
+    /// commit that waits for a standby.
     async fn terminate_abandoned(&self) {
         let is_here = |(address, _): &mut (String, Backend)| *address == self.address;
-        let backends: Vec<_> =
-            self.health.abandoned.lock().extract_if(.., is_here).map(|(_, backend)| backend).collect();
+        let backends: Vec<_> = self
+            .health
+            .abandoned
+            .lock()
+            .extract_if(.., is_here)
+            .map(|(_, backend)| backend)
+            .collect();
         if !backends.is_empty() {
             let sql = format!(
                 "SELECT pg_terminate_backend(pid) FROM pg_stat_activity \
@@ -142,12 +168,14 @@ impl Connection {
         let timeouts = self.health.timeouts.load(Ordering::Relaxed);
         if self.survived.swap(timeouts, Ordering::Relaxed) != timeouts {
             let (client, time) = (self.client.clone(), self.health.settling());
-            let ping = async move { matches!(timeout(time, client.batch_execute("")).await, Ok(Ok(()))) };
+            let ping =
+                async move { matches!(timeout(time, client.batch_execute("")).await, Ok(Ok(()))) };
             *self.ping.lock() = Some(tokio::spawn(ping));
         }
     }
 
-    /// Waits for the answer to a request that nobody waits for any more. Returns whether the connection can be used again.
+    /// Waits for the answer to a request that nobody waits for any more. Returns whether the
+    /// connection can be used again.
     pub(super) async fn is_reusable(&self) -> bool {
         let ping = self.ping.lock().take();
         if let Some(ping) = ping
@@ -156,11 +184,13 @@ impl Connection {
             return false;
         }
         // The server carries out the requests of a connection in their order.
-        let has_answered = !self.is_busy.load(Ordering::Relaxed) || self.run("", self.health.settling()).await.is_ok();
+        let has_answered = !self.is_busy.load(Ordering::Relaxed)
+            || self.run("", self.health.settling()).await.is_ok();
         has_answered && !self.client.is_closed()
     }
 
-    /// Sends a query as a transaction of its own, and waits for the answer. The commands that set its limits are pipelined with it.
+    /// Sends a query as a transaction of its own, and waits for the answer. The commands that set
+    /// its limits are pipelined with it.
     pub(super) async fn ask(&self, query: &Query, values: Values<'_>, limits: Limits) -> Rows {
         self.is_saving.store(query.saves_results, Ordering::Relaxed);
         let rows = async {
@@ -168,15 +198,20 @@ impl Connection {
                 let set = limits.commands("LOCAL", self.statement_timeout);
                 let begin = format!("BEGIN; {set}; {}", settings("LOCAL"));
                 let commit = self.client.batch_execute("COMMIT");
-                let (started, rows, committed) =
-                    join3(self.client.batch_execute(&begin), self.send(query, values), commit).await;
+                let (started, rows, committed) = join3(
+                    self.client.batch_execute(&begin),
+                    self.send(query, values),
+                    commit,
+                )
+                .await;
                 return started.and(rows).and_then(|rows| committed.map(|()| rows));
             };
             if session.limits.lock().replace(limits) == Some(limits) {
                 return self.send(query, values).await;
             }
             let set = limits.commands("SESSION", self.statement_timeout);
-            let (is_set, rows) = join(self.client.batch_execute(&set), self.send(query, values)).await;
+            let (is_set, rows) =
+                join(self.client.batch_execute(&set), self.send(query, values)).await;
             if is_set.is_err() {
                 *session.limits.lock() = None;
             }
@@ -186,17 +221,32 @@ impl Connection {
     }
 
     /// Sends a query in a transaction that has its own limits.
-    pub(super) async fn ask_in_transaction(&self, query: &Query, values: Values<'_>, time: Duration) -> Rows {
+    pub(super) async fn ask_in_transaction(
+        &self,
+        query: &Query,
+        values: Values<'_>,
+        time: Duration,
+    ) -> Rows {
         self.answer(self.send(query, values), time).await
     }
 
     async fn send(&self, query: &Query, values: Values<'_>) -> Result<Vec<Row>, Error> {
-        let Some(statement) = self.session.as_ref().and_then(|session| session.prepared.get(query.number?)) else {
-            let typed: Vec<_> = values.iter().copied().zip(query.types.iter().cloned()).collect();
+        let Some(statement) = self
+            .session
+            .as_ref()
+            .and_then(|session| session.prepared.get(query.number?))
+        else {
+            let typed: Vec<_> = values
+                .iter()
+                .copied()
+                .zip(query.types.iter().cloned())
+                .collect();
             return self.client.query_typed(&query.text, &typed).await;
         };
         let prepare = || self.client.prepare_typed(&query.text, query.types);
-        self.client.query(statement.get_or_try_init(prepare).await?, values).await
+        self.client
+            .query(statement.get_or_try_init(prepare).await?, values)
+            .await
     }
 
     /// Runs SQL without parameters.
@@ -204,7 +254,11 @@ impl Connection {
         self.answer(self.client.batch_execute(sql), time).await
     }
 
-    async fn answer<T>(&self, request: impl Future<Output = Result<T, Error>>, time: Duration) -> Outcome<T> {
+    async fn answer<T>(
+        &self,
+        request: impl Future<Output = Result<T, Error>>,
+        time: Duration,
+    ) -> Outcome<T> {
         self.is_busy.store(true, Ordering::Relaxed);
         let late = |_| {
             self.health.timeouts.fetch_add(1, Ordering::Relaxed);
@@ -213,17 +267,25 @@ impl Connection {
         let sent = Time::now();
         let answer = timeout(time, request).await.map_err(late)?;
         *self.health.latency.lock() = sent.age();
-        self.survived.store(self.health.timeouts.load(Ordering::Relaxed), Ordering::Relaxed);
+        self.survived.store(
+            self.health.timeouts.load(Ordering::Relaxed),
+            Ordering::Relaxed,
+        );
         self.is_busy.store(false, Ordering::Relaxed);
         answer.map_err(|error| self.close_after(error))
     }
 
-    /// Explains an error. It may be about this connection, or have left a transaction open, so a new one is the safe choice.
+    /// Explains an error. It may be about this connection, or have left a transaction open, so a
+    /// new one is the safe choice.
     fn close_after(&self, error: Error) -> StoreError {
         // These are about one statement. A full server might not give the connection back.
         if !matches!(
             error.code(),
-            Some(&(SqlState::QUERY_CANCELED | SqlState::LOCK_NOT_AVAILABLE | SqlState::UNDEFINED_TABLE))
+            Some(
+                &(SqlState::QUERY_CANCELED
+                    | SqlState::LOCK_NOT_AVAILABLE
+                    | SqlState::UNDEFINED_TABLE)
+            )
         ) {
             self.driver.abort();
             self.is_busy.store(true, Ordering::Relaxed);
@@ -236,18 +298,29 @@ impl Drop for Connection {
     fn drop(&mut self) {
         self.driver.abort();
         let is_abandoned = *self.is_busy.get_mut() && !*self.is_saving.get_mut();
-        let backend = self.session.as_mut().and_then(|session| session.backend.take()).filter(|_| is_abandoned);
-        self.health.abandoned.lock().extend(backend.map(|backend| (self.address.clone(), backend)));
+        let backend = self
+            .session
+            .as_mut()
+            .and_then(|session| session.backend.take())
+            .filter(|_| is_abandoned);
+        self.health
+            .abandoned
+            .lock()
+            .extend(backend.map(|backend| (self.address.clone(), backend)));
     }
 }
 
 /// Judges the answer to `look.sql`.
 fn check(row: &Row, address: &str, is_direct: bool) -> Outcome<()> {
     if row.get(1) {
-        return Err(StoreError::transient(format!("{address} is a standby or read-only, so it takes no writes")));
+        return Err(StoreError::transient(format!(
+            "{address} is a standby or read-only, so it takes no writes"
+        )));
     }
     if row.get::<_, &str>(3) != "UTF8" {
-        return Err(StoreError::permanent(format!("the database at {address} doesn't have the encoding UTF8")));
+        return Err(StoreError::permanent(format!(
+            "the database at {address} doesn't have the encoding UTF8"
+        )));
     }
     match row.get::<_, &str>(2) {
         isolation if is_direct || isolation == "read committed" => Ok(()),

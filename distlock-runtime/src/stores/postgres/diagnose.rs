@@ -18,8 +18,13 @@ use crate::stores::net::tls::Trust;
 const OLDEST: i32 = 120_000;
 
 pub(super) async fn diagnose(pools: &Pools, schema: &str, time: Duration) -> Vec<Finding> {
-    let unknown =
-        |error: StoreError| vec![Finding::unknown("settings", error.to_string(), "look them up at the server")];
+    let unknown = |error: StoreError| {
+        vec![Finding::unknown(
+            "settings",
+            error.to_string(),
+            "look them up at the server",
+        )]
+    };
     let mut findings = of_server(pools, schema, time).await.unwrap_or_else(unknown);
     findings.push(transport(&pools.target));
     findings
@@ -28,7 +33,13 @@ pub(super) async fn diagnose(pools: &Pools, schema: &str, time: Duration) -> Vec
 async fn of_server(pools: &Pools, schema: &str, time: Duration) -> Outcome<Vec<Finding>> {
     let connection = pools.get(Purpose::Other).await?;
     let limits = Limits::within(time);
-    let settings = connection.ask(&Query::new(include_str!("sql/settings.sql"), schema, &[]), &[], limits).await?;
+    let settings = connection
+        .ask(
+            &Query::new(include_str!("sql/settings.sql"), schema, &[]),
+            &[],
+            limits,
+        )
+        .await?;
     let settings = Answered(settings.first());
     let version = version(&settings)?;
     // The further queries may fail on an old server, and that would hide the cause.
@@ -38,41 +49,87 @@ async fn of_server(pools: &Pools, schema: &str, time: Duration) -> Outcome<Vec<F
     let exposure = Query::new(include_str!("sql/exposure.sql"), schema, &[TEXT]);
     let exposure = connection.ask(&exposure, &[&schema], limits).await?;
     let exposure = Answered(exposure.first());
-    let tables = match Catalog::read(&connection, schema, time).await?.repairs(Functions::Replace) {
-        Ok(repairs) if repairs.is_empty() => Finding::ok("tables", format!("complete in the schema `{schema}`")),
-        Ok(_) => Finding::error("tables", format!("missing or changed in the schema `{schema}`"), "run `migrate`"),
-        Err(error) => Finding::error("tables", error.to_string(), "correct the table, and run `migrate`"),
+    let tables = match Catalog::read(&connection, schema, time)
+        .await?
+        .repairs(Functions::Replace)
+    {
+        Ok(repairs) if repairs.is_empty() => {
+            Finding::ok("tables", format!("complete in the schema `{schema}`"))
+        }
+        Ok(_) => Finding::error(
+            "tables",
+            format!("missing or changed in the schema `{schema}`"),
+            "run `migrate`",
+        ),
+        Err(error) => Finding::error(
+            "tables",
+            error.to_string(),
+            "correct the table, and run `migrate`",
+        ),
     };
     let mut findings = vec![version, tables];
     findings.extend(persistence(&settings, &exposure)?);
-    findings.extend([replicas(&settings)?, pooler(connection.is_direct()), vacuum(&settings)?]);
+    findings.extend([
+        replicas(&settings)?,
+        pooler(connection.is_direct()),
+        vacuum(&settings)?,
+    ]);
     findings.extend(exposure.get::<String>("roles")?.map(|roles| {
         let fix = "revoke their privileges on the tables of distlock, or choose a private schema";
-        Finding::warning("permissions", format!("these roles can read or change saved results: {roles}"), fix)
+        Finding::warning(
+            "permissions",
+            format!("these roles can read or change saved results: {roles}"),
+            fix,
+        )
     }));
     Ok(findings)
 }
 
 fn version(settings: &Answered<'_>) -> Outcome<Finding> {
-    let found = format!("PostgreSQL {}", settings.get::<String>("version")?.unwrap_or_default());
+    let found = format!(
+        "PostgreSQL {}",
+        settings.get::<String>("version")?.unwrap_or_default()
+    );
     let is_old = settings.get("version_number")? < Some(OLDEST);
-    Ok(if is_old { Finding::error("version", found, "upgrade to 12 or later") } else { Finding::ok("version", found) })
+    Ok(if is_old {
+        Finding::error("version", found, "upgrade to 12 or later")
+    } else {
+        Finding::ok("version", found)
+    })
 }
 
 fn persistence(settings: &Answered<'_>, exposure: &Answered<'_>) -> Outcome<Vec<Finding>> {
-    let lost =
-        |cause: &str, fix| Finding::error("persistence", format!("{cause}: a crash can lose locks and results"), fix);
-    let is_asynchronous = settings.get::<String>("synchronous_commit")?.is_some_and(|level| level == "off");
+    let lost = |cause: &str, fix| {
+        Finding::error(
+            "persistence",
+            format!("{cause}: a crash can lose locks and results"),
+            fix,
+        )
+    };
+    let is_asynchronous = settings
+        .get::<String>("synchronous_commit")?
+        .is_some_and(|level| level == "off");
     let problems = [
         (settings.get("fsync")? == Some(false)).then(|| lost("`fsync = off`", "set `fsync = on`")),
-        is_asynchronous.then(|| lost("`synchronous_commit = off`", "run `ALTER ROLE .. SET synchronous_commit = on`")),
-        exposure
-            .get::<String>("unlogged")?
-            .map(|tables| lost(&format!("UNLOGGED {tables}"), "run `ALTER TABLE .. SET LOGGED`")),
+        is_asynchronous.then(|| {
+            lost(
+                "`synchronous_commit = off`",
+                "run `ALTER ROLE .. SET synchronous_commit = on`",
+            )
+        }),
+        exposure.get::<String>("unlogged")?.map(|tables| {
+            lost(
+                &format!("UNLOGGED {tables}"),
+                "run `ALTER TABLE .. SET LOGGED`",
+            )
+        }),
     ];
     let problems: Vec<_> = problems.into_iter().flatten().collect();
     Ok(if problems.is_empty() {
-        vec![Finding::ok("persistence", "each lock is on the disk before it's granted")]
+        vec![Finding::ok(
+            "persistence",
+            "each lock is on the disk before it's granted",
+        )]
     } else {
         problems
     })
@@ -80,21 +137,28 @@ fn persistence(settings: &Answered<'_>, exposure: &Answered<'_>) -> Outcome<Vec<
 
 fn replicas(settings: &Answered<'_>) -> Outcome<Finding> {
     let count: i64 = settings.get("replicas")?.unwrap_or_default();
-    let waits = settings.get::<String>("synchronous_commit")?.is_some_and(|level| level != "off" && level != "local");
-    Ok(match (count, waits && settings.get("has_synchronous_standbys")? == Some(true)) {
-        (0, false) => Finding::ok("replicas", "none, so no failover loses a lock"),
-        (0, true) => Finding::error(
-            "replicas",
-            "no standby is connected, and each commit waits for one",
-            "connect one, or clear `synchronous_standby_names`",
-        ),
-        (_, true) => Finding::ok("replicas", format!("{count}, with synchronous replication")),
-        (_, false) => Finding::warning(
-            "replicas",
-            format!("{count}, all asynchronous, so a failover can lose a lock or a result"),
-            "set `synchronous_standby_names` and `synchronous_commit = on`, or use fencing tokens",
-        ),
-    })
+    let waits = settings
+        .get::<String>("synchronous_commit")?
+        .is_some_and(|level| level != "off" && level != "local");
+    Ok(
+        match (
+            count,
+            waits && settings.get("has_synchronous_standbys")? == Some(true),
+        ) {
+            (0, false) => Finding::ok("replicas", "none, so no failover loses a lock"),
+            (0, true) => Finding::error(
+                "replicas",
+                "no standby is connected, and each commit waits for one",
+                "connect one, or clear `synchronous_standby_names`",
+            ),
+            (_, true) => Finding::ok("replicas", format!("{count}, with synchronous replication")),
+            (_, false) => Finding::warning(
+                "replicas",
+                format!("{count}, all asynchronous, so a failover can lose a lock or a result"),
+                "set `synchronous_standby_names` and `synchronous_commit = on`, or use fencing tokens",
+            ),
+        },
+    )
 }
 
 fn pooler(is_direct: bool) -> Finding {
@@ -102,7 +166,11 @@ fn pooler(is_direct: bool) -> Finding {
         return Finding::ok("pooler", "none");
     }
     let found = "a pooler passes on no notifications, so waiting calls poll: slower, but safe";
-    Finding::warning("pooler", found, "connect to PostgreSQL itself if calls often wait")
+    Finding::warning(
+        "pooler",
+        found,
+        "connect to PostgreSQL itself if calls often wait",
+    )
 }
 
 fn vacuum(settings: &Answered<'_>) -> Outcome<Finding> {
@@ -110,15 +178,24 @@ fn vacuum(settings: &Answered<'_>) -> Outcome<Finding> {
         return Ok(Finding::ok("compaction", "autovacuum is on"));
     }
     let fix = "set `autovacuum = on` and `track_counts = on`";
-    Ok(Finding::warning("compaction", "autovacuum is off, so the tables grow with each call", fix))
+    Ok(Finding::warning(
+        "compaction",
+        "autovacuum is off, so the tables grow with each call",
+        fix,
+    ))
 }
 
 fn transport(target: &Target) -> Finding {
-    let is_verified = target.config.get_ssl_mode() == SslMode::Require && !matches!(target.tls.trust, Trust::Anybody);
+    let is_verified = target.config.get_ssl_mode() == SslMode::Require
+        && !matches!(target.tls.trust, Trust::Anybody);
     let hosts = target.hosts.iter().map(|host| host.address.as_str());
-    let finding = Finding::of_transport(is_verified, hosts, "write `sslmode=verify-full` in the URL");
+    let finding =
+        Finding::of_transport(is_verified, hosts, "write `sslmode=verify-full` in the URL");
     if finding.severity == Severity::Ok || target.config.get_ssl_mode() == SslMode::Disable {
         return finding;
     }
-    Finding { found: "TLS is optional, or the server's certificate isn't verified".to_owned(), ..finding }
+    Finding {
+        found: "TLS is optional, or the server's certificate isn't verified".to_owned(),
+        ..finding
+    }
 }

@@ -12,9 +12,13 @@ use crate::stores::net::certificates;
 pub(crate) fn explain(error: Error, address: &str) -> StoreError {
     let explained = match error.as_db_error() {
         Some(answer) => answered(answer, address),
-        None if error.is_closed() => StoreError::interrupted(format!("the connection to {address} was closed")),
+        None if error.is_closed() => {
+            StoreError::interrupted(format!("the connection to {address} was closed"))
+        }
         None => {
-            let cause = error.source().map_or_else(|| error.to_string(), ToString::to_string);
+            let cause = error
+                .source()
+                .map_or_else(|| error.to_string(), ToString::to_string);
             StoreError::unanswered(format!("the connection to {address} broke ({cause})"))
         }
     };
@@ -22,18 +26,34 @@ pub(crate) fn explain(error: Error, address: &str) -> StoreError {
 }
 
 /// Explains why there is no connection. Nothing was sent.
-pub(super) fn explain_connect(error: Error, config: &tokio_postgres::Config, address: &str) -> StoreError {
+pub(super) fn explain_connect(
+    error: Error,
+    config: &tokio_postgres::Config,
+    address: &str,
+) -> StoreError {
     let has_line_break = matches!(config.get_password(), Some([.., b'\r' | b'\n']));
     if has_line_break && error.code() == Some(&SqlState::INVALID_PASSWORD) {
-        let text = format!("{address} refused the password, which ends in a line break; remove that where it is set");
+        let text = format!(
+            "{address} refused the password, which ends in a line break; remove that where it is set"
+        );
         return StoreError::permanent(text).with_source(error);
     }
     let cause = error.source().map(ToString::to_string);
     match cause {
         Some(cause) if error.as_db_error().is_none() => {
-            let text = format!("{address} could not be connected to ({error}: {cause}){}", certificates::hint(&cause));
-            let needs_fix = cause.contains("certificate") || cause.contains("password") || cause.contains("TLS");
-            if needs_fix { StoreError::permanent(text) } else { StoreError::transient(text) }.with_source(error)
+            let text = format!(
+                "{address} could not be connected to ({error}: {cause}){}",
+                certificates::hint(&cause)
+            );
+            let needs_fix = cause.contains("certificate")
+                || cause.contains("password")
+                || cause.contains("TLS");
+            if needs_fix {
+                StoreError::permanent(text)
+            } else {
+                StoreError::transient(text)
+            }
+            .with_source(error)
         }
         _ => explain(error, address).nothing_done(),
     }
@@ -75,7 +95,9 @@ fn answered(answer: &DbError, address: &str) -> StoreError {
             "{address} refused our user, who lacks a right: {message}; it needs USAGE on the schema, and SELECT, INSERT, \
              UPDATE and DELETE on the tables of distlock, EXECUTE on its functions, and CONNECT on the database"
         ),
-        SqlState::READ_ONLY_SQL_TRANSACTION => format!("{address} takes no writes, as a standby does: {message}"),
+        SqlState::READ_ONLY_SQL_TRANSACTION => {
+            format!("{address} takes no writes, as a standby does: {message}")
+        }
         SqlState::LOCK_NOT_AVAILABLE => {
             return StoreError::transient(format!(
                 "{text}; another transaction has locked a row or a table of distlock"
@@ -83,9 +105,13 @@ fn answered(answer: &DbError, address: &str) -> StoreError {
             .because(Cause::LockTimeout);
         }
         SqlState::CHARACTER_NOT_IN_REPERTOIRE => {
-            format!("{address} can't keep this text, which has a character with the number 0: {message}")
+            format!(
+                "{address} can't keep this text, which has a character with the number 0: {message}"
+            )
         }
-        _ if code == &SqlState::TOO_MANY_CONNECTIONS || message.contains("no more connections allowed") => {
+        _ if code == &SqlState::TOO_MANY_CONNECTIONS
+            || message.contains("no more connections allowed") =>
+        {
             return StoreError::transient(format!(
                 "{text}; lower `pool_size`, or raise the server's connection limit; a lock manager needs two connections"
             ))
@@ -97,10 +123,13 @@ fn answered(answer: &DbError, address: &str) -> StoreError {
         // The server ends our connection. It may have done so after the request.
         SqlState::ADMIN_SHUTDOWN | SqlState::CRASH_SHUTDOWN => StoreError::interrupted(text),
         // pgbouncer has one code for all its errors.
-        SqlState::PROTOCOL_VIOLATION if message.contains("authentication failed") => StoreError::permanent(text),
+        SqlState::PROTOCOL_VIOLATION if message.contains("authentication failed") => {
+            StoreError::permanent(text)
+        }
         // A pooler has lost its connection to the server, perhaps after the commit.
         _ if code.code().starts_with("08") => StoreError::interrupted(text),
-        // Our own mistakes, wrong passwords, missing databases and schemas, exceeded limits and exceptions of triggers.
+        // Our own mistakes, wrong passwords, missing databases and schemas, exceeded limits and
+        // exceptions of triggers.
         _ if ["0A", "22", "23", "28", "3D", "3F", "42", "54", "DL", "P0"]
             .iter()
             .any(|class| code.code().starts_with(class)) =>

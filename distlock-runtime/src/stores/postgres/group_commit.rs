@@ -1,8 +1,10 @@
-//! Group commit. Concurrent requests of one kind share a statement, and so a round trip and a flush of the write-ahead log.
+//! Group commit. Concurrent requests of one kind share a statement, and so a round trip and a flush
+//! of the write-ahead log.
 //!
-//! A request that is alone is sent at once. Any other joins a batch, which stays open until its task has a connection. So nobody waits
-//! for a timer, and a cancelled caller holds up nobody. A batch is one transaction. If that fails, as when a row stays locked, its members
-//! join smaller batches. If such a one fails, too, each is sent by itself.
+//! A request that is alone is sent at once. Any other joins a batch, which stays open until its
+//! task has a connection. So nobody waits for a timer, and a cancelled caller holds up nobody. A
+//! batch is one transaction. If that fails, as when a row stays locked, its members join smaller
+//! batches. If such a one fails, too, each is sent by itself.
 
 use std::pin::pin;
 use std::sync::Arc;
@@ -25,7 +27,8 @@ use crate::store::StoreError;
 const MOST_BYTES: usize = 8 << 10;
 
 impl Pools {
-    /// Sends a query, and doesn't repeat one that had no answer. `member` has the same `values` as a JSON object, for a batch.
+    /// Sends a query, and doesn't repeat one that had no answer. `member` has the same `values` as
+    /// a JSON object, for a batch.
     pub(super) async fn query_once(
         self: &Arc<Self>,
         query: &Query,
@@ -36,10 +39,15 @@ impl Pools {
         let pool = self.pool()?;
         let _caller = pool.batches.callers.count();
         let mut limits = Limits::within(time);
-        if let Some(batched) = query.batched.as_ref().filter(|_| pool.batches.callers.get() > 1)
+        if let Some(batched) = query
+            .batched
+            .as_ref()
+            .filter(|_| pool.batches.callers.get() > 1)
             && let Some(member) = Some(member().to_string()).filter(|text| text.len() <= MOST_BYTES)
         {
-            if let Some(row) = Box::pin(self.query_in_batch(&pool, batched, member.into(), time)).await? {
+            if let Some(row) =
+                Box::pin(self.query_in_batch(&pool, batched, member.into(), time)).await?
+            {
                 return Ok(vec![row]);
             }
             limits.lock_timeout = SPLIT_LOCK_TIMEOUT;
@@ -55,7 +63,8 @@ impl Pools {
         member: Arc<str>,
         time: Duration,
     ) -> Outcome<Option<Row>> {
-        // A batch has the longest timeout of its members, so each has its own, too. A slow server may need longer to connect.
+        // A batch has the longest timeout of its members, so each has its own, too. A slow server
+        // may need longer to connect.
         let mut deadline = pin!(async {
             sleep(self.target.connect_timeout).await;
             while pool.is_connecting() {
@@ -64,7 +73,11 @@ impl Pools {
             sleep(time).await;
         });
         for size in [MOST_MEMBERS, MOST_MEMBERS.isqrt()] {
-            let start = || drop(tokio::spawn(self.clone().send_batch(pool.clone(), query.clone())));
+            let start = || {
+                drop(tokio::spawn(
+                    self.clone().send_batch(pool.clone(), query.clone()),
+                ))
+            };
             let answer = pool.batches.join(query, size, member.clone(), time, start);
             let Either::Left((Ok(answer), _)) = select(answer, deadline.as_mut()).await else {
                 return Err(StoreError::unanswered(format!(
@@ -81,7 +94,9 @@ impl Pools {
 
     async fn send_batch(self: Arc<Self>, pool: Arc<Pool>, query: Arc<Query>) {
         let connection = self.get(Purpose::Other).await;
-        let Some(batch) = pool.batches.close(&query) else { return };
+        let Some(batch) = pool.batches.close(&query) else {
+            return;
+        };
         let rows = match connection {
             Ok(connection) => batch.send(&connection).await,
             Err(error) => Err(error),

@@ -1,20 +1,24 @@
 //! What keeps a statement from outliving its request on the server.
 //!
-//! A backend doesn't notice that its client has gone while it waits for a row, a standby or the network. Without these limits, each
-//! retry would add one more such backend, with the rows that it has locked.
+//! A backend doesn't notice that its client has gone while it waits for a row, a standby or the
+//! network. Without these limits, each retry would add one more such backend, with the rows that it
+//! has locked.
 
 use std::time::Duration;
 
-/// For how long a statement waits for a row or a table. It keeps its other rows meanwhile, so it soon gives up, and is repeated.
+/// For how long a statement waits for a row or a table. It keeps its other rows meanwhile, so it
+/// soon gives up, and is repeated.
 pub(super) const LOCK_TIMEOUT: Duration = Duration::from_millis(100);
 
-/// The same while a batch is split. Each part may be blocked, and the other callers wait for them all. It still outlasts a flush.
+/// The same while a batch is split. Each part may be blocked, and the other callers wait for them
+/// all. It still outlasts a flush.
 pub(super) const SPLIT_LOCK_TIMEOUT: Duration = Duration::from_millis(20);
 
 /// The same for a renewal. It outlasts the other statements, which may have its row.
 pub(super) const RENEWAL_LOCK_TIMEOUT: Duration = Duration::from_millis(250);
 
-/// After this many milliseconds, the server ends a transaction whose client neither reads nor goes on.
+/// After this many milliseconds, the server ends a transaction whose client neither reads nor goes
+/// on.
 const STALLED_CLIENT: u32 = 5_000;
 
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -26,10 +30,14 @@ pub(super) struct Limits {
 
 impl Limits {
     pub(super) fn within(time: Duration) -> Limits {
-        Limits { time, lock_timeout: LOCK_TIMEOUT }
+        Limits {
+            time,
+            lock_timeout: LOCK_TIMEOUT,
+        }
     }
 
-    /// The commands that set these limits for a `scope`: `SESSION` or `LOCAL`. A lower `statement_timeout` of the user stays.
+    /// The commands that set these limits for a `scope`: `SESSION` or `LOCAL`. A lower
+    /// `statement_timeout` of the user stays.
     pub(super) fn commands(self, scope: &str, of_user: Option<Duration>) -> String {
         let statement = millis((self.time * 3 / 4).min(of_user.unwrap_or(Duration::MAX)));
         let lock = millis(self.lock_timeout.min(self.time / 2));
@@ -37,8 +45,9 @@ impl Limits {
     }
 }
 
-/// The settings of every statement. The timeouts end the transaction of a paused or partitioned client. With `enable_seqscan = off`, a plan
-/// that was made for a small table stays quick when that grows. A scan that can't be avoided then seems so costly that `jit` would compile it.
+/// The settings of every statement. The timeouts end the transaction of a paused or partitioned
+/// client. With `enable_seqscan = off`, a plan that was made for a small table stays quick when
+/// that grows. A scan that can't be avoided then seems so costly that `jit` would compile it.
 pub(super) fn settings(scope: &str) -> String {
     format!(
         "SET {scope} tcp_user_timeout = {STALLED_CLIENT}; SET {scope} idle_in_transaction_session_timeout = {STALLED_CLIENT}; \

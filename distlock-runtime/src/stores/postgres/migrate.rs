@@ -18,13 +18,16 @@ const TIMEOUT: Duration = Duration::from_secs(60);
 const BEGIN: &str = "BEGIN; SET LOCAL statement_timeout = '55s'; SET LOCAL lock_timeout = 0; \
                      SET LOCAL idle_in_transaction_session_timeout = '30s'";
 
-/// While a repair waits for a table, renewals queue behind it, so it soon gives up. On PostgreSQL 12, a new `statement_timeout` counts only
-/// from the next request on.
-const LOCK: &str = "SELECT pg_advisory_xact_lock(hashtext('distlock')); SET LOCAL lock_timeout = '1500ms'";
+/// While a repair waits for a table, renewals queue behind it, so it soon gives up. On PostgreSQL
+/// 12, a new `statement_timeout` counts only from the next request on.
+const LOCK: &str =
+    "SELECT pg_advisory_xact_lock(hashtext('distlock')); SET LOCAL lock_timeout = '1500ms'";
 
-/// Returns the SQL that creates the tables and functions of distlock in a schema, for those who keep migrations of their own.
+/// Returns the SQL that creates the tables and functions of distlock in a schema, for those who
+/// keep migrations of their own.
 ///
-/// It may run again, also while locks are held. [`LockManager::migrate`](crate::LockManager::migrate) does the same.
+/// It may run again, also while locks are held.
+/// [`LockManager::migrate`](crate::LockManager::migrate) does the same.
 #[must_use]
 pub fn migration(schema: &str) -> String {
     let (name, text) = (quoted(schema, '"'), quoted(schema, '\''));
@@ -35,12 +38,17 @@ pub fn migration(schema: &str) -> String {
     END IF;
 END $$;\n\n"
     );
-    let create = if schema == "public" { String::new() } else { create };
+    let create = if schema == "public" {
+        String::new()
+    } else {
+        create
+    };
     let tables = in_schema(SCHEMA, schema);
     format!("{create}{tables}\nCOMMENT ON TABLE {name}.distlock_locks IS 'distlock {VERSION}';\n")
 }
 
-/// Creates what is missing, and replaces functions that differ. If nothing does, this needs no privileges.
+/// Creates what is missing, and replaces functions that differ. If nothing does, this needs no
+/// privileges.
 pub(super) async fn migrate(pools: &Pools, schema: &str) -> Outcome<()> {
     let migrated = match attempt(pools, schema, Functions::Replace).await {
         Err(error) if has_code(&error, &SqlState::INVALID_FUNCTION_DEFINITION) => {
@@ -54,33 +62,46 @@ pub(super) async fn migrate(pools: &Pools, schema: &str) -> Outcome<()> {
 
 async fn attempt(pools: &Pools, schema: &str, functions: Functions) -> Outcome<()> {
     let mut connection = pools.get(Purpose::Other).await?;
-    if Catalog::read(&connection, schema, TIMEOUT).await?.repairs(Functions::Replace)?.is_empty() {
+    if Catalog::read(&connection, schema, TIMEOUT)
+        .await?
+        .repairs(Functions::Replace)?
+        .is_empty()
+    {
         return Ok(());
     }
-    // Several processes may start at the same time, and one may be newer. So the catalog is read again under a lock.
+    // Several processes may start at the same time, and one may be newer. So the catalog is read
+    // again under a lock.
     connection.is_in_transaction = true;
     connection.run(BEGIN, TIMEOUT).await?;
     connection.run(LOCK, TIMEOUT).await?;
     let catalog = Catalog::read(&connection, schema, TIMEOUT).await?;
-    let create = if catalog.has_schema() { String::new() } else { format!("CREATE SCHEMA {};", quoted(schema, '"')) };
+    let create = if catalog.has_schema() {
+        String::new()
+    } else {
+        format!("CREATE SCHEMA {};", quoted(schema, '"'))
+    };
     let repairs = in_schema(&catalog.repairs(functions)?.join(";\n"), schema);
-    connection.run(&format!("{create} {repairs}; COMMIT"), TIMEOUT).await?;
+    connection
+        .run(&format!("{create} {repairs}; COMMIT"), TIMEOUT)
+        .await?;
     connection.is_in_transaction = false;
     Ok(())
 }
 
 /// The usual advice is for calls, and would mislead here.
 fn explain(error: StoreError) -> StoreError {
-    let Some(said) = db_error(&error) else { return error };
+    let Some(said) = db_error(&error) else {
+        return error;
+    };
     let message = said.message();
     match *said.code() {
         SqlState::INSUFFICIENT_PRIVILEGE => StoreError::permanent(format!(
             "{message}; `migrate` needs CREATE on the schema (on the database for a new schema), and must own distlock's tables and \
              functions; grant that, choose another schema with `.schema()`, or have the owner run the SQL of `distlock::postgres::migration`"
         )),
-        SqlState::LOCK_NOT_AVAILABLE => {
-            StoreError::transient(format!("{message}; an open transaction uses a table that needs repair; try again"))
-        }
+        SqlState::LOCK_NOT_AVAILABLE => StoreError::transient(format!(
+            "{message}; an open transaction uses a table that needs repair; try again"
+        )),
         SqlState::NOT_NULL_VIOLATION | SqlState::UNIQUE_VIOLATION | SqlState::WRONG_OBJECT_TYPE => {
             StoreError::permanent(format!("{message}; {BEYOND_REPAIR}"))
         }

@@ -18,7 +18,11 @@ const TEST: u32 = 30;
 pub(super) async fn subscribe(pools: &Pools) -> StoreError {
     let Err(error) = listen(pools).await;
     // After a permanent error, the next attempt comes much later.
-    if is_connection_limit(&error) { StoreError::permanent(error.to_string()) } else { error }
+    if is_connection_limit(&error) {
+        StoreError::permanent(error.to_string())
+    } else {
+        error
+    }
 }
 
 async fn listen(pools: &Pools) -> Result<Infallible, StoreError> {
@@ -31,14 +35,23 @@ async fn listen(pools: &Pools) -> Result<Infallible, StoreError> {
     let mut evicted = pools.evict_listener.subscribe();
     let connection = pools.target.connect().await?;
     loop {
-        connection.run("LISTEN distlock", pools.target.connect_timeout).await?;
+        connection
+            .run("LISTEN distlock", pools.target.connect_timeout)
+            .await?;
         pools.target.wakeups.subscribed();
         for _ in 0..TEST {
-            if timeout(Duration::from_secs(1), evicted.changed()).await.is_ok() {
-                return Err(StoreError::permanent("the server's connection limit leaves none for notifications"));
+            if timeout(Duration::from_secs(1), evicted.changed())
+                .await
+                .is_ok()
+            {
+                return Err(StoreError::permanent(
+                    "the server's connection limit leaves none for notifications",
+                ));
             }
             if connection.is_closed() {
-                return Err(StoreError::interrupted("the connection for notifications was closed"));
+                return Err(StoreError::interrupted(
+                    "the connection for notifications was closed",
+                ));
             }
         }
     }

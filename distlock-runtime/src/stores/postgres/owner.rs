@@ -1,4 +1,5 @@
-//! The owner of a share. Its row has no column for the time of the acquisition, so that follows the name, behind a tab. No name has one.
+//! The owner of a share. Its row has no column for the time of the acquisition, so that follows the
+//! name, behind a tab. No name has one.
 
 use std::borrow::Cow;
 
@@ -12,9 +13,12 @@ pub(super) fn stored<'a>(lock: &Lock<'a>) -> Cow<'a, str> {
     }
 }
 
-/// Takes the time out of a text that begins with a stored owner. It is in milliseconds since 1970, and 0 if there is none.
+/// Takes the time out of a text that begins with a stored owner. It is in milliseconds since 1970,
+/// and 0 if there is none.
 pub(super) fn split(text: String) -> (String, u64) {
-    let Some((name, rest)) = text.split_once('\t') else { return (text, 0) };
+    let Some((name, rest)) = text.split_once('\t') else {
+        return (text, 0);
+    };
     let (time, rest) = rest.split_at(rest.bytes().take_while(u8::is_ascii_digit).count());
     (format!("{name}{rest}"), time.parse().unwrap_or_default())
 }

@@ -29,12 +29,14 @@ pub(super) type Outcomes = Outcome<Vec<Outcome<Renewed>>>;
 pub(super) struct Pool {
     /// Whoever uses or opens a connection has a slot.
     pub(super) slots: Arc<Semaphore>,
-    /// In the watchdog's pool, all but renewals need one of these, too. There is one fewer than slots.
+    /// In the watchdog's pool, all but renewals need one of these, too. There is one fewer than
+    /// slots.
     pub(super) unreserved: Option<Arc<Semaphore>>,
     /// The connections that are open or being opened.
     pub(super) connections: Gauge,
     pub(super) established: Gauge,
-    /// While the pool may not grow, it has more slots than connections. This keeps their holders in FIFO order.
+    /// While the pool may not grow, it has more slots than connections. This keeps their holders in
+    /// FIFO order.
     pub(super) turn: tokio::sync::Mutex<()>,
     pub(super) returned: Notify,
     pub(super) batches: Batches,
@@ -86,14 +88,24 @@ impl Pool {
     }
 
     pub(super) fn lend(self: &Arc<Self>, open: Arc<Open>, slot: OwnedSemaphorePermit) -> Pooled {
-        Pooled { open, pool: self.clone(), is_in_transaction: false, unreserved: None, _slot: slot }
+        Pooled {
+            open,
+            pool: self.clone(),
+            is_in_transaction: false,
+            unreserved: None,
+            _slot: slot,
+        }
     }
 
     /// Takes an idle connection that works.
     pub(super) async fn reuse(&self) -> Option<Arc<Open>> {
         loop {
-            // A failover or a NAT silences all connections at once. To try one after the other would take longer than a lease.
-            self.idle.lock().iter().for_each(|(open, _)| open.connection.ping_if_suspect());
+            // A failover or a NAT silences all connections at once. To try one after the other
+            // would take longer than a lease.
+            self.idle
+                .lock()
+                .iter()
+                .for_each(|(open, _)| open.connection.ping_if_suspect());
             let (open, _) = self.idle.lock().pop()?;
             if open.connection.is_reusable().await {
                 return Some(open);
@@ -106,7 +118,10 @@ impl Pool {
             sleep(UPKEEP).await;
             let mut idle = self.idle.lock();
             idle.retain(|(open, _)| !open.connection.is_closed());
-            let old = idle.iter().take_while(|(_, since)| since.elapsed() >= IDLE_TIMEOUT).count();
+            let old = idle
+                .iter()
+                .take_while(|(_, since)| since.elapsed() >= IDLE_TIMEOUT)
+                .count();
             let spare = self.connections.get().saturating_sub(1);
             idle.drain(..old.min(spare));
         }
@@ -127,7 +142,8 @@ impl Pool {
 
     /// Closes an idle connection, or else the next one that returns.
     pub(super) fn close_one(&self) {
-        self.owes_one.store(self.idle.lock().pop().is_none(), Ordering::Relaxed);
+        self.owes_one
+            .store(self.idle.lock().pop().is_none(), Ordering::Relaxed);
     }
 }
 
@@ -142,7 +158,10 @@ impl Deref for Pooled {
 impl Drop for Pooled {
     fn drop(&mut self) {
         if !self.pool.owes_one.swap(false, Ordering::Relaxed) && !self.is_in_transaction {
-            self.pool.idle.lock().push((self.open.clone(), Instant::now()));
+            self.pool
+                .idle
+                .lock()
+                .push((self.open.clone(), Instant::now()));
             self.pool.returned.notify_waiters();
         }
     }

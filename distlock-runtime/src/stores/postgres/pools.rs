@@ -1,7 +1,9 @@
-//! The connections of a store: a pool for each Tokio runtime that asks. If a runtime is blocked or ends, the others go on.
+//! The connections of a store: a pool for each Tokio runtime that asks. If a runtime is blocked or
+//! ends, the others go on.
 //!
-//! If the server refuses a connection, that pool stops growing for a while, and requests queue for its open connections. For a pool
-//! without any, and for a renewal that has waited, another pool gives one up.
+//! If the server refuses a connection, that pool stops growing for a while, and requests queue for
+//! its open connections. For a pool without any, and for a renewal that has waited, another pool
+//! gives one up.
 
 use std::sync::{Arc, Weak};
 use std::time::Duration;
@@ -41,7 +43,8 @@ pub(super) struct Pools {
 
 struct OfRuntime {
     id: runtime::Id,
-    /// A task of the runtime owns it, so it's gone when the runtime has ended. Another runtime may get the same id then.
+    /// A task of the runtime owns it, so it's gone when the runtime has ended. Another runtime may
+    /// get the same id then.
     pool: Weak<Pool>,
     _task: Task,
 }
@@ -63,33 +66,66 @@ impl Pools {
         }
     }
 
-    /// Sends a query that may be repeated. If its connection turns out to be closed, it is sent once more.
-    pub(super) async fn query(&self, purpose: Purpose, query: &Query, values: Values<'_>, time: Duration) -> Rows {
+    /// Sends a query that may be repeated. If its connection turns out to be closed, it is sent
+    /// once more.
+    pub(super) async fn query(
+        &self,
+        purpose: Purpose,
+        query: &Query,
+        values: Values<'_>,
+        time: Duration,
+    ) -> Rows {
         let send = async || match purpose {
             Purpose::Renewal => {
-                self.get(purpose).await?.ask(query, values, Limits { time, lock_timeout: RENEWAL_LOCK_TIMEOUT }).await
+                self.get(purpose)
+                    .await?
+                    .ask(
+                        query,
+                        values,
+                        Limits {
+                            time,
+                            lock_timeout: RENEWAL_LOCK_TIMEOUT,
+                        },
+                    )
+                    .await
             }
             Purpose::Other => self.query_alone(query, values, Limits::within(time)).await,
         };
         match send().await {
-            Err(error) if error.is_interrupted() => send().await.map_err(StoreError::after_unanswered),
+            Err(error) if error.is_interrupted() => {
+                send().await.map_err(StoreError::after_unanswered)
+            }
             rows => rows,
         }
     }
 
-    /// Sends a query by itself. While a row is locked, the query is repeated in turn with the others that are blocked. So together they use
-    /// one connection, and each keeps its other rows only for a moment.
-    pub(super) async fn query_alone(&self, query: &Query, values: Values<'_>, mut limits: Limits) -> Rows {
+    /// Sends a query by itself. While a row is locked, the query is repeated in turn with the
+    /// others that are blocked. So together they use one connection, and each keeps its other rows
+    /// only for a moment.
+    pub(super) async fn query_alone(
+        &self,
+        query: &Query,
+        values: Values<'_>,
+        mut limits: Limits,
+    ) -> Rows {
         let pool = self.pool()?;
         let deadline = Instant::now() + limits.time;
         let mut turn = None;
         loop {
-            let rows = self.get(Purpose::Other).await?.ask(query, values, limits).await;
+            let rows = self
+                .get(Purpose::Other)
+                .await?
+                .ask(query, values, limits)
+                .await;
             drop(turn.take());
-            if !rows.as_ref().is_err_and(is_lock_timeout) || Instant::now() + LOCK_TIMEOUT >= deadline {
+            if !rows.as_ref().is_err_and(is_lock_timeout)
+                || Instant::now() + LOCK_TIMEOUT >= deadline
+            {
                 return rows;
             }
-            let Ok(ours) = timeout_at(deadline, pool.batches.blocked.lock()).await else { return rows };
+            let Ok(ours) = timeout_at(deadline, pool.batches.blocked.lock()).await else {
+                return rows;
+            };
             turn = Some(ours);
             limits.lock_timeout = LOCK_TIMEOUT;
         }
@@ -103,15 +139,30 @@ impl Pools {
     ///
     /// # Cancel safety
     ///
-    /// If the future is dropped while it connects, that goes on, and the next caller gets the connection.
+    /// If the future is dropped while it connects, that goes on, and the next caller gets the
+    /// connection.
     pub(super) async fn get(&self, purpose: Purpose) -> Outcome<Pooled> {
         let (pool, deadline) = (self.pool()?, Instant::now() + self.target.connect_timeout);
-        let unreserved = match pool.unreserved.as_ref().filter(|_| purpose != Purpose::Renewal) {
-            Some(unreserved) => Some(take(unreserved, deadline).await.ok_or_else(|| self.busy())?),
+        let unreserved = match pool
+            .unreserved
+            .as_ref()
+            .filter(|_| purpose != Purpose::Renewal)
+        {
+            Some(unreserved) => Some(
+                take(unreserved, deadline)
+                    .await
+                    .ok_or_else(|| self.busy())?,
+            ),
             None => None,
         };
-        let slot = take(&pool.slots, deadline).await.ok_or_else(|| self.busy())?;
-        let idle = if pool.may_grow() { pool.reuse().await } else { None };
+        let slot = take(&pool.slots, deadline)
+            .await
+            .ok_or_else(|| self.busy())?;
+        let idle = if pool.may_grow() {
+            pool.reuse().await
+        } else {
+            None
+        };
         let mut pooled = match idle {
             Some(open) => pool.lend(open, slot),
             None => Box::pin(self.open_or_queue(&pool, slot, purpose, deadline)).await?,
@@ -130,7 +181,9 @@ impl Pools {
         let (mut turn, mut is_urgent, mut failure) = (None, false, None);
         loop {
             if turn.is_none() && purpose != Purpose::Renewal && !pool.may_grow() {
-                let Ok(ours) = timeout_at(deadline, pool.turn.lock()).await else { break };
+                let Ok(ours) = timeout_at(deadline, pool.turn.lock()).await else {
+                    break;
+                };
                 turn = Some(ours);
             }
             let returned = pool.returned.notified();
@@ -144,16 +197,25 @@ impl Pools {
                     Ok(pooled) => return Ok(pooled),
                     Err(failed) => failed,
                 };
-                // At the limit, a connect that is under way may be the one that succeeds. Any other error awaits it, too.
-                let is_empty =
-                    if is_connection_limit(&error) { &pool.connections } else { &pool.established }.get() == 0;
-                is_urgent = (is_urgent || is_empty) && is_connection_limit(&error) && self.make_room(pool).await;
+                // At the limit, a connect that is under way may be the one that succeeds. Any other
+                // error awaits it, too.
+                let is_empty = if is_connection_limit(&error) {
+                    &pool.connections
+                } else {
+                    &pool.established
+                }
+                .get()
+                    == 0;
+                is_urgent = (is_urgent || is_empty)
+                    && is_connection_limit(&error)
+                    && self.make_room(pool).await;
                 if is_empty && !is_urgent {
                     return Err(error);
                 }
                 failure = Some(error);
             } else {
-                is_urgent = timeout(RENEWAL_PATIENCE, returned).await.is_err() && purpose == Purpose::Renewal;
+                is_urgent = timeout(RENEWAL_PATIENCE, returned).await.is_err()
+                    && purpose == Purpose::Renewal;
             }
             if Instant::now() >= deadline {
                 break;
@@ -169,7 +231,8 @@ impl Pools {
         ))
     }
 
-    /// Runs on the watchdog. It replaces a closed connection before others can take the server's last one.
+    /// Runs on the watchdog. It replaces a closed connection before others can take the server's
+    /// last one.
     pub(super) async fn stay_connected(&self) {
         loop {
             sleep(2 * UPKEEP).await;
@@ -189,9 +252,13 @@ impl Pools {
         let (pool, counted) = (pool.clone(), pool.connections.count());
         let opening = tokio::spawn(async move {
             match target.connect().await {
-                Ok(connection) => {
-                    Ok(pool.lend(Arc::new(Open { connection, _counted: [counted, pool.established.count()] }), slot))
-                }
+                Ok(connection) => Ok(pool.lend(
+                    Arc::new(Open {
+                        connection,
+                        _counted: [counted, pool.established.count()],
+                    }),
+                    slot,
+                )),
                 Err(error) => {
                     drop(counted);
                     if is_connection_limit(&error) {
@@ -203,14 +270,25 @@ impl Pools {
                 }
             }
         });
-        opening.await.map_err(|_| StoreError::transient("the runtime ended while it was connecting"))
+        opening
+            .await
+            .map_err(|_| StoreError::transient("the runtime ended while it was connecting"))
     }
 
-    /// Has another pool close a spare connection, or else the listener its own. Returns whether there was one.
+    /// Has another pool close a spare connection, or else the listener its own. Returns whether
+    /// there was one.
     async fn make_room(&self, needy: &Arc<Pool>) -> bool {
-        let pools: Vec<_> = self.by_runtime.read().iter().filter_map(|known| known.pool.upgrade()).collect();
+        let pools: Vec<_> = self
+            .by_runtime
+            .read()
+            .iter()
+            .filter_map(|known| known.pool.upgrade())
+            .collect();
         let others = pools.into_iter().filter(|pool| !Arc::ptr_eq(pool, needy));
-        match others.max_by_key(|pool| pool.connections.get()).filter(|pool| pool.connections.get() > 1) {
+        match others
+            .max_by_key(|pool| pool.connections.get())
+            .filter(|pool| pool.connections.get() > 1)
+        {
             Some(donor) => {
                 donor.back_off(BACKOFF);
                 donor.close_one();
@@ -225,7 +303,10 @@ impl Pools {
     pub(super) fn pool(&self) -> Outcome<Arc<Pool>> {
         let runtime = reconnect::runtime()?;
         let known = |pools: &[OfRuntime]| {
-            pools.iter().filter(|known| known.id == runtime.id()).find_map(|known| known.pool.upgrade())
+            pools
+                .iter()
+                .filter(|known| known.id == runtime.id())
+                .find_map(|known| known.pool.upgrade())
         };
         if let Some(pool) = known(&self.by_runtime.read()) {
             return Ok(pool);
@@ -233,16 +314,27 @@ impl Pools {
         let mut pools = self.by_runtime.write();
         // Another thread of the same runtime may have been faster.
         Ok(known(&pools).unwrap_or_else(|| {
-            let size = if task::is_watchdog() { (self.size / 2).max(2) } else { self.size };
+            let size = if task::is_watchdog() {
+                (self.size / 2).max(2)
+            } else {
+                self.size
+            };
             let pool = Arc::new(Pool::new(size, task::is_watchdog()));
             let task = Task::of(&runtime.spawn(pool.clone().keep_shrinking()));
             pools.retain(|known| known.pool.strong_count() > 0);
-            pools.push(OfRuntime { id: runtime.id(), pool: Arc::downgrade(&pool), _task: task });
+            pools.push(OfRuntime {
+                id: runtime.id(),
+                pool: Arc::downgrade(&pool),
+                _task: task,
+            });
             pool
         }))
     }
 }
 
 async fn take(semaphore: &Arc<Semaphore>, deadline: Instant) -> Option<OwnedSemaphorePermit> {
-    timeout_at(deadline, semaphore.clone().acquire_owned()).await.ok()?.ok()
+    timeout_at(deadline, semaphore.clone().acquire_owned())
+        .await
+        .ok()?
+        .ok()
 }

@@ -1,4 +1,5 @@
-//! The requests that a server gets. `schema.sql` has the functions that they call. `sql/revoke.sql` explains the ending `.revoked`.
+//! The requests that a server gets. `schema.sql` has the functions that they call. `sql/revoke.sql`
+//! explains the ending `.revoked`.
 
 use std::fmt::Display;
 use std::sync::Arc;
@@ -26,7 +27,8 @@ pub(super) type Values<'a> = &'a [&'a (dyn ToSql + Sync)];
 pub(super) type Rows = Outcome<Vec<Row>>;
 
 pub(super) struct Query {
-    /// Its index among the prepared queries. The others are planned each time, so that their plans follow the size of the tables.
+    /// Its index among the prepared queries. The others are planned each time, so that their plans
+    /// follow the size of the tables.
     pub(super) number: Option<usize>,
     pub(super) text: String,
     pub(super) types: &'static [Type],
@@ -37,7 +39,11 @@ pub(super) struct Query {
 
 impl Query {
     pub(super) fn new(sql: &str, schema: &str, types: &'static [Type]) -> Query {
-        let code: Vec<_> = sql.lines().map(str::trim).filter(|line| !line.starts_with("--")).collect();
+        let code: Vec<_> = sql
+            .lines()
+            .map(str::trim)
+            .filter(|line| !line.starts_with("--"))
+            .collect();
         Query {
             number: None,
             text: in_schema(&with_answer(&code.join(" "), SHORT_RESULT), schema),
@@ -48,28 +54,44 @@ impl Query {
     }
 
     fn saving(self) -> Query {
-        let batched = self.batched.and_then(Arc::into_inner).map(|batched| Arc::new(batched.saving()));
-        Query { batched, saves_results: true, ..self }
+        let batched = self
+            .batched
+            .and_then(Arc::into_inner)
+            .map(|batched| Arc::new(batched.saving()));
+        Query {
+            batched,
+            saves_results: true,
+            ..self
+        }
     }
 }
 
-/// Expands the columns `<answer>` of `distlock_acquire_or_queue`, and `<result>`. They have a result of up to `longest` bytes, and the length
-/// of any.
+/// Expands the columns `<answer>` of `distlock_acquire_or_queue`, and `<result>`. They have a
+/// result of up to `longest` bytes, and the length of any.
 fn with_answer(sql: &str, longest: impl Display) -> String {
     let result = format!(
         "CASE WHEN octet_length(result) <= {longest} THEN result END AS result, octet_length(result) AS result_bytes"
     );
-    sql.replace("<answer>", "fence, contended, refused, holder, remaining, is_first, <result>")
-        .replace("<result>", &result)
+    sql.replace(
+        "<answer>",
+        "fence, contended, refused, holder, remaining, is_first, <result>",
+    )
+    .replace("<result>", &result)
 }
 
 /// Moves the names in our SQL from `public` to a schema.
 pub(super) fn in_schema(sql: &str, schema: &str) -> String {
-    sql.replace("public.distlock_", &format!("{}.distlock_", quoted(schema, '"')))
+    sql.replace(
+        "public.distlock_",
+        &format!("{}.distlock_", quoted(schema, '"')),
+    )
 }
 
 pub(super) fn quoted(text: &str, quote: char) -> String {
-    format!("{quote}{}{quote}", text.replace(quote, &format!("{quote}{quote}")))
+    format!(
+        "{quote}{}{quote}",
+        text.replace(quote, &format!("{quote}{quote}"))
+    )
 }
 
 pub(super) struct Queries {
@@ -100,13 +122,23 @@ pub(super) struct Queries {
 impl Queries {
     pub(super) fn new(schema: &str) -> Queries {
         let mut numbers = 0..COUNT;
-        let mut query = |sql: &str, types| Query { number: numbers.next(), ..Query::new(sql, schema, types) };
+        let mut query = |sql: &str, types| Query {
+            number: numbers.next(),
+            ..Query::new(sql, schema, types)
+        };
         let release_several = format!(
             "SELECT held FROM (SELECT l.index, {} held \
              FROM unnest($1, $2, $3) WITH ORDINALITY AS l (key, token, in_doubt, index) ORDER BY l.key) released ORDER BY index",
             release("l.key", "l.token", "NULL, NULL", "l.in_doubt")
         );
-        let [acquire, ask, release, release_saving, release_share, download] = batched(&mut query);
+        let [
+            acquire,
+            ask,
+            release,
+            release_saving,
+            release_share,
+            download,
+        ] = batched(&mut query);
         Queries {
             acquire,
             ask,
@@ -114,7 +146,10 @@ impl Queries {
             release_saving: release_saving.saving(),
             release_share,
             download,
-            renew: query(include_str!("sql/renew.sql"), &[TEXTS, TEXTS, NUMBERS, FLAG]),
+            renew: query(
+                include_str!("sql/renew.sql"),
+                &[TEXTS, TEXTS, NUMBERS, FLAG],
+            ),
             renew_saving: query(
                 "SELECT CASE WHEN public.distlock_renew_saving($1, $2, $3, $4, $5, $6) THEN true \
                  ELSE public.distlock_renew_saving($1, $2 || '.revoked', $3, $4, $5, false) END",
@@ -127,19 +162,30 @@ impl Queries {
                  WHERE key = $1 AND token IN ($2, $2 || '.revoked') AND expires > clock_timestamp() RETURNING fence",
                 &[TEXT, TEXT],
             ),
-            result: query("SELECT <result> FROM public.distlock_result($1) result", &[TEXT]),
+            result: query(
+                "SELECT <result> FROM public.distlock_result($1) result",
+                &[TEXT],
+            ),
             forget: query(
                 "DELETE FROM public.distlock_results WHERE key = $1 RETURNING expires > clock_timestamp()",
                 &[TEXT],
             ),
             poll: Query::new(include_str!("sql/poll.sql"), schema, ASK),
             blocked: Query::new(include_str!("sql/blocked.sql"), schema, &[TEXTS, TEXTS]),
-            heartbeat: Query::new(include_str!("sql/heartbeat.sql"), schema, &[TEXTS, TEXTS, TEXTS, NUMBER]),
+            heartbeat: Query::new(
+                include_str!("sql/heartbeat.sql"),
+                schema,
+                &[TEXTS, TEXTS, TEXTS, NUMBER],
+            ),
             status: Query::new(include_str!("sql/status.sql"), schema, &[TEXTS]),
             keys: Query::new(include_str!("sql/keys.sql"), schema, &[TEXT, TEXT]),
             marks: Query::new(include_str!("sql/marks.sql"), schema, &[TEXT, TEXT, TEXT]),
-            replace_mark: Query::new(include_str!("sql/replace_mark.sql"), schema, &[TEXT, TEXT, TEXT, NUMBER])
-                .saving(),
+            replace_mark: Query::new(
+                include_str!("sql/replace_mark.sql"),
+                schema,
+                &[TEXT, TEXT, TEXT, NUMBER],
+            )
+            .saving(),
             revoke: Query::new(include_str!("sql/revoke.sql"), schema, &[TEXT, TEXTS]),
         }
     }
@@ -151,7 +197,10 @@ fn batched(mut query: impl FnMut(&str, &'static [Type]) -> Query) -> [Query; 6] 
         let members = include_str!("sql/batch.sql").replace("(<columns>)", &format!("({columns})"));
         let batched = with_answer(batched, "$2").replace("<members>", &format!("\n{members}"));
         let batched = query(&batched, &[TEXT, NUMBER]);
-        Query { batched: Some(Arc::new(batched)), ..query(sql, types) }
+        Query {
+            batched: Some(Arc::new(batched)),
+            ..query(sql, types)
+        }
     };
     let acquire = with_batch(
         "SELECT fence, <result> FROM public.distlock_acquire_free($1, $2, $3, $4, $5)",
@@ -166,25 +215,38 @@ fn batched(mut query: impl FnMut(&str, &'static [Type]) -> Query) -> [Query; 6] 
         "keys text[], tokens text[], owner text, mode integer, ttl bigint, idempotent text[], waits boolean, patience bigint, \
          is_plain_share boolean",
     );
-    let (of_one, of_member) =
-        (release("$1", "$2", "$3, $4", "$5"), release("key", "token", "result, keep", "in_doubt"));
+    let (of_one, of_member) = (
+        release("$1", "$2", "$3, $4", "$5"),
+        release("key", "token", "result, keep", "in_doubt"),
+    );
     let each = "SELECT <release>, ordinality FROM (<members>) m";
-    let [release, release_saving, release_share] =
-        [include_str!("sql/batch_release.sql"), each, include_str!("sql/batch_release_shares.sql")].map(|batched| {
-            with_batch(
-                &format!("SELECT {of_one}"),
-                &[TEXT, TEXT, TEXT, NUMBER, FLAG],
-                &batched.replace("<release>", &of_member),
-                "key text, token text, result text, keep bigint, in_doubt boolean",
-            )
-        });
+    let [release, release_saving, release_share] = [
+        include_str!("sql/batch_release.sql"),
+        each,
+        include_str!("sql/batch_release_shares.sql"),
+    ]
+    .map(|batched| {
+        with_batch(
+            &format!("SELECT {of_one}"),
+            &[TEXT, TEXT, TEXT, NUMBER, FLAG],
+            &batched.replace("<release>", &of_member),
+            "key text, token text, result text, keep bigint, in_doubt boolean",
+        )
+    });
     let download = with_batch(
         "SELECT public.distlock_result($1) AS result",
         &[TEXT],
         "SELECT public.distlock_result(key) AS result, ordinality FROM (<members>) m",
         "key text",
     );
-    [acquire, ask, release, release_saving, release_share, download]
+    [
+        acquire,
+        ask,
+        release,
+        release_saving,
+        release_share,
+        download,
+    ]
 }
 
 /// Releases a lock, revoked or not. `result` also says for how long to keep that.

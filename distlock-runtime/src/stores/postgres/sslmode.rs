@@ -9,23 +9,55 @@ use crate::stores::net::certificates::{Certificates, Pem};
 use crate::stores::net::tls::{Tls, Trust};
 
 /// The files replace the builder's `certificates`.
-pub(super) fn tls(parameters: &Parameters, certificates: &Certificates) -> Result<(SslMode, Tls), LockError> {
+pub(super) fn tls(
+    parameters: &Parameters,
+    certificates: &Certificates,
+) -> Result<(SslMode, Tls), LockError> {
     let name = mode_name(parameters, certificates)?;
     let mode = match name.as_str() {
         "disable" => SslMode::Disable,
         "allow" | "prefer" => SslMode::Prefer,
         "require" | "verify-ca" | "verify-full" => SslMode::Require,
-        _ => return Err(bad("sslmode", "`disable`, `prefer`, `require`, `verify-ca` or `verify-full`")),
+        _ => {
+            return Err(bad(
+                "sslmode",
+                "`disable`, `prefer`, `require`, `verify-ca` or `verify-full`",
+            ));
+        }
     };
     // The variables replace nothing of the builder, and count only where TLS is enforced.
-    let file = |name, may_default| if may_default { parameters.get(name) } else { parameters.in_url(name) };
-    let root = file("sslrootcert", mode == SslMode::Require && certificates.roots.is_none());
-    let client_files =
-        match ["sslcert", "sslkey"].map(|name| file(name, mode == SslMode::Require && certificates.client.is_none())) {
-            [Some(certificate), Some(key)] => Some((certificate, key)),
-            _ if parameters.in_url("sslcert").or(parameters.in_url("sslkey")).is_none() => None,
-            _ => return Err(invalid("url", "`sslcert` and `sslkey` belong together, and one of them is missing")),
-        };
+    let file = |name, may_default| {
+        if may_default {
+            parameters.get(name)
+        } else {
+            parameters.in_url(name)
+        }
+    };
+    let root = file(
+        "sslrootcert",
+        mode == SslMode::Require && certificates.roots.is_none(),
+    );
+    let client_files = match ["sslcert", "sslkey"].map(|name| {
+        file(
+            name,
+            mode == SslMode::Require && certificates.client.is_none(),
+        )
+    }) {
+        [Some(certificate), Some(key)] => Some((certificate, key)),
+        _ if parameters
+            .in_url("sslcert")
+            .or(parameters.in_url("sslkey"))
+            .is_none() =>
+        {
+            None
+        }
+        _ => {
+            return Err(invalid(
+                "url",
+                "`sslcert` and `sslkey` belong together, and one of them is missing",
+            ));
+        }
+    };
     let is_system = root == Some("system");
     if is_system && mode != SslMode::Require {
         return Err(bad("sslmode", "`verify-full` with `sslrootcert=system`"));
@@ -44,7 +76,10 @@ pub(super) fn tls(parameters: &Parameters, certificates: &Certificates) -> Resul
         certificates.roots = (!is_system).then(|| Pem::file("url", "sslrootcert", path));
     }
     if let Some((certificate, key)) = client_files {
-        certificates.client = Some((Pem::file("url", "sslcert", certificate), Pem::file("url", "sslkey", key)));
+        certificates.client = Some((
+            Pem::file("url", "sslcert", certificate),
+            Pem::file("url", "sslkey", key),
+        ));
     }
     if mode == SslMode::Disable {
         certificates.none_for("the URL has `sslmode=disable`")?;
@@ -57,22 +92,35 @@ pub(super) fn tls(parameters: &Parameters, certificates: &Certificates) -> Resul
 
 /// Certificates and `ssl=true` ask for TLS. `PGSSLMODE` can only add to that.
 fn mode_name(parameters: &Parameters, certificates: &Certificates) -> Result<String, LockError> {
-    let has_ssl = match parameters.get("ssl").map(str::to_ascii_lowercase).as_deref() {
+    let has_ssl = match parameters
+        .get("ssl")
+        .map(str::to_ascii_lowercase)
+        .as_deref()
+    {
         Some("true" | "1" | "require") => true,
         Some("false" | "0") | None => false,
         Some(_) => return Err(bad("ssl", "`true` or `false`")),
     };
-    let has_certificates =
-        certificates.option().or(parameters.in_url("sslrootcert")).or(parameters.in_url("sslcert")).is_some()
-            || parameters.get("sslrootcert") == Some("system");
+    let has_certificates = certificates
+        .option()
+        .or(parameters.in_url("sslrootcert"))
+        .or(parameters.in_url("sslcert"))
+        .is_some()
+        || parameters.get("sslrootcert") == Some("system");
     let is_asked_for = match parameters.in_url("sslmode") {
         Some(_) => has_ssl && parameters.in_url("ssl").is_some(),
         None => has_ssl || has_certificates,
     };
-    let name = parameters.get("sslmode").unwrap_or("prefer").trim().to_ascii_lowercase();
-    Ok(if is_asked_for && ["disable", "allow", "prefer"].contains(&name.as_str()) {
-        "require".to_owned()
-    } else {
-        name
-    })
+    let name = parameters
+        .get("sslmode")
+        .unwrap_or("prefer")
+        .trim()
+        .to_ascii_lowercase();
+    Ok(
+        if is_asked_for && ["disable", "allow", "prefer"].contains(&name.as_str()) {
+            "require".to_owned()
+        } else {
+            name
+        },
+    )
 }

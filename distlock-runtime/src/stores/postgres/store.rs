@@ -20,8 +20,9 @@ use super::pools::Purpose;
 use super::queries::{Query, Rows, Values};
 use super::{Outcome, PostgresStore, cleaning, owner};
 use crate::store::{
-    Acquired, Answer, Boxed, Finding, Grant, Holder, Lock, LockMode, LockStatus, Lost, OnWaitEvent, Pages, Refusal,
-    Released, Renewed, Shard, Store, StoreError, Unsupported, WILL_QUEUE, paged, pages,
+    Acquired, Answer, Boxed, Finding, Grant, Holder, Lock, LockMode, LockStatus, Lost, OnWaitEvent,
+    Pages, Refusal, Released, Renewed, Shard, Store, StoreError, Unsupported, WILL_QUEUE, paged,
+    pages,
 };
 use crate::stores::notes::Notes;
 use crate::stores::wait::heartbeats::{Refusals, SendHeartbeats};
@@ -29,7 +30,8 @@ use crate::stores::wait::pace::waiter_timeout;
 use crate::stores::wait::waiters::Reply;
 use crate::{FencingToken, task};
 
-/// A caller that tries again after a pause reserves a lock for at most this time, and a quarter of a second for its request.
+/// A caller that tries again after a pause reserves a lock for at most this time, and a quarter of
+/// a second for its request.
 const LONGEST_RESERVATION: Duration = Duration::from_secs(1);
 
 impl PostgresStore {
@@ -37,7 +39,8 @@ impl PostgresStore {
         self.pools.query(Purpose::Other, query, values, time).await
     }
 
-    /// Sends a query over any connection. If that turns out to be closed, the query is sent once more over a new one.
+    /// Sends a query over any connection. If that turns out to be closed, the query is sent once
+    /// more over a new one.
     ///
     /// If a request for `locks` has no answer, they are in doubt, also if this future is dropped.
     async fn query_for(
@@ -48,12 +51,19 @@ impl PostgresStore {
         member: impl Fn() -> Value,
         time: Duration,
     ) -> Rows {
-        let mut request = Request { in_doubt: &self.in_doubt, locks };
+        let mut request = Request {
+            in_doubt: &self.in_doubt,
+            locks,
+        };
         let mut rows = self.pools.query_once(query, values, &member, time).await;
         if rows.as_ref().is_err_and(StoreError::is_interrupted) {
             // Whatever comes of the second request, the first one may arrive later.
             request.is_in_doubt();
-            rows = self.pools.query_once(query, values, &member, time).await.map_err(StoreError::after_unanswered);
+            rows = self
+                .pools
+                .query_once(query, values, &member, time)
+                .await
+                .map_err(StoreError::after_unanswered);
         }
         if !rows.as_ref().is_err_and(StoreError::is_unanswered) {
             request.locks = &[];
@@ -62,16 +72,40 @@ impl PostgresStore {
     }
 
     async fn ask(&self, locks: &[Lock<'_>], waits: bool) -> Outcome<Reply> {
-        let Some(lock) = locks.first() else { return Ok(Reply::Granted(Grant::default())) };
+        let Some(lock) = locks.first() else {
+            return Ok(Reply::Granted(Grant::default()));
+        };
         let (keys, tokens) = keys_and_tokens(locks);
-        let idempotent: Vec<&str> = locks.iter().filter(|lock| lock.idempotent).map(|lock| lock.key).collect();
-        let patience =
-            if waits { waiter_timeout(lock) } else { lock.next_try.unwrap_or_default().min(LONGEST_RESERVATION) };
-        let (owner, mode, ttl, patience) =
-            (owner::stored(lock), mode_code(lock.mode), millis(lock.ttl), millis(patience));
-        let values: Values<'_> = &[&keys, &tokens, &owner, &mode, &ttl, &idempotent, &waits, &patience];
-        // A batch grants these together. It makes no fencing token for them, and looks for no result.
-        let is_plain_share = locks.len() == 1 && lock.mode.is_shared() && !lock.fenced && !lock.idempotent;
+        let idempotent: Vec<&str> = locks
+            .iter()
+            .filter(|lock| lock.idempotent)
+            .map(|lock| lock.key)
+            .collect();
+        let patience = if waits {
+            waiter_timeout(lock)
+        } else {
+            lock.next_try.unwrap_or_default().min(LONGEST_RESERVATION)
+        };
+        let (owner, mode, ttl, patience) = (
+            owner::stored(lock),
+            mode_code(lock.mode),
+            millis(lock.ttl),
+            millis(patience),
+        );
+        let values: Values<'_> = &[
+            &keys,
+            &tokens,
+            &owner,
+            &mode,
+            &ttl,
+            &idempotent,
+            &waits,
+            &patience,
+        ];
+        // A batch grants these together. It makes no fencing token for them, and looks for no
+        // result.
+        let is_plain_share =
+            locks.len() == 1 && lock.mode.is_shared() && !lock.fenced && !lock.idempotent;
         let member = || {
             json!({
                 "keys": keys, "tokens": tokens, "owner": owner, "mode": mode, "ttl": ttl,
@@ -79,10 +113,22 @@ impl PostgresStore {
             })
         };
         let polls = waits && !self.waiters.wakeups.may_come();
-        let query = if polls { &self.queries.poll } else { &self.queries.ask };
-        let rows = self.query_for(locks, query, values, member, lock.timeout).await?;
+        let query = if polls {
+            &self.queries.poll
+        } else {
+            &self.queries.ask
+        };
+        let rows = self
+            .query_for(locks, query, values, member, lock.timeout)
+            .await?;
         let row = Answered(rows.first());
-        if let Some(result) = self.result_in(&row, locks.iter().find(|lock| lock.idempotent).unwrap_or(lock)).await? {
+        if let Some(result) = self
+            .result_in(
+                &row,
+                locks.iter().find(|lock| lock.idempotent).unwrap_or(lock),
+            )
+            .await?
+        {
             return Ok(Reply::Done(result));
         }
         if row.get::<i32>("result_bytes")?.is_some() {
@@ -91,7 +137,10 @@ impl PostgresStore {
         }
         if let Some(fence) = row.get("fence")? {
             let contended = row.get("contended")?.unwrap_or_default();
-            return Ok(Reply::Granted(Grant { fencing_token: fencing_token(fence, lock), contended }));
+            return Ok(Reply::Granted(Grant {
+                fencing_token: fencing_token(fence, lock),
+                contended,
+            }));
         }
         let place: i32 = row.get("refused")?.unwrap_or(1);
         let remaining: i64 = row.get("remaining")?.unwrap_or_default();
@@ -103,7 +152,9 @@ impl PostgresStore {
         };
         let ahead = match row.get("is_first")? {
             Some(true) => Some(0),
-            _ if polls => row.get::<i64>("ahead")?.and_then(|ahead| ahead.max(1).try_into().ok()),
+            _ if polls => row
+                .get::<i64>("ahead")?
+                .and_then(|ahead| ahead.max(1).try_into().ok()),
             _ => None,
         };
         Ok(Reply::Refused { refusal, ahead })
@@ -111,31 +162,63 @@ impl PostgresStore {
 
     /// The result that an answer has. If it has only the length of one, this reads it.
     async fn result_in(&self, row: &Answered<'_>, lock: &Lock<'_>) -> Outcome<Option<String>> {
-        let (None, Some(bytes)) = (row.get::<String>("result")?, row.get::<i32>("result_bytes")?) else {
+        let (None, Some(bytes)) = (
+            row.get::<String>("result")?,
+            row.get::<i32>("result_bytes")?,
+        ) else {
             return row.get("result");
         };
         let values: Values<'_> = &[&lock.key];
-        let read = self.query_for(&[], &self.queries.download, values, || json!({ "key": lock.key }), lock.timeout);
+        let read = self.query_for(
+            &[],
+            &self.queries.download,
+            values,
+            || json!({ "key": lock.key }),
+            lock.timeout,
+        );
         let pool = self.pools.pool()?;
-        let rows = Box::pin(pool.downloads.run(bytes.unsigned_abs() as usize, lock.timeout, read)).await?;
+        let rows = Box::pin(
+            pool.downloads
+                .run(bytes.unsigned_abs() as usize, lock.timeout, read),
+        )
+        .await?;
         Answered(rows.first()).get("result")
     }
 
     fn are_in_doubt(&self, locks: &[Lock<'_>]) -> bool {
-        !self.in_doubt.is_empty() && locks.iter().any(|lock| self.in_doubt.change(lock, |note| note.is_some()))
+        !self.in_doubt.is_empty()
+            && locks
+                .iter()
+                .any(|lock| self.in_doubt.change(lock, |note| note.is_some()))
     }
 }
 
 impl SendHeartbeats for PostgresStore {
     async fn send(&self, locks: &[Lock<'_>], extra: Duration) -> Outcome<Refusals> {
         let (keys, tokens) = keys_and_tokens(locks);
-        let idempotent: Vec<_> = locks.iter().filter(|lock| lock.idempotent).map(|lock| lock.token).collect();
-        let Some(first) = locks.first() else { return Ok(Refusals::new()) };
+        let idempotent: Vec<_> = locks
+            .iter()
+            .filter(|lock| lock.idempotent)
+            .map(|lock| lock.token)
+            .collect();
+        let Some(first) = locks.first() else {
+            return Ok(Refusals::new());
+        };
         let (keep, mut refusals) = (millis(waiter_timeout(first) + extra), HashMap::new());
-        for row in self.query(&self.queries.heartbeat, &[&keys, &tokens, &idempotent, &keep], first.timeout).await? {
+        for row in self
+            .query(
+                &self.queries.heartbeat,
+                &[&keys, &tokens, &idempotent, &keep],
+                first.timeout,
+            )
+            .await?
+        {
             let row = Answered(Some(&row));
-            let remaining = Duration::from_millis(row.get("remaining")?.map_or(0, i64::unsigned_abs));
-            let refusal = row.get::<String>("holder")?.map(|holder| Refusal::by(owner::split(holder).0, remaining));
+            let remaining =
+                Duration::from_millis(row.get("remaining")?.map_or(0, i64::unsigned_abs));
+            let refusal = row
+                .get::<String>("holder")?
+                .map(|holder| Refusal::by(owner::split(holder).0, remaining));
             refusals.extend(row.get::<String>("token")?.zip(refusal));
         }
         Ok(tokens.iter().map(|token| refusals.remove(*token)).collect())
@@ -162,7 +245,9 @@ impl Drop for Request<'_> {
     }
 }
 
-fn keys_and_tokens<'a>(locks: impl IntoIterator<Item = &'a Lock<'a>>) -> (Vec<&'a str>, Vec<&'a str>) {
+fn keys_and_tokens<'a>(
+    locks: impl IntoIterator<Item = &'a Lock<'a>>,
+) -> (Vec<&'a str>, Vec<&'a str>) {
     locks.into_iter().map(|lock| (lock.key, lock.token)).unzip()
 }
 
@@ -229,9 +314,13 @@ impl Store for PostgresStore {
 
     fn ping<'a>(&'a self, lock: Lock<'a>) -> Boxed<'a, Outcome<()>> {
         Box::pin(async move {
-            // No lock has the empty key. Unlike a read, this fails for a user or a session that can't write.
+            // No lock has the empty key. Unlike a read, this fails for a user or a session that
+            // can't write.
             let values: Values<'_> = &[&vec![""], &vec![""], &vec![0_i64], &true];
-            self.pools.query(Purpose::Renewal, &self.queries.renew, values, lock.timeout).await.map(drop)
+            self.pools
+                .query(Purpose::Renewal, &self.queries.renew, values, lock.timeout)
+                .await
+                .map(drop)
         })
     }
 
@@ -240,11 +329,21 @@ impl Store for PostgresStore {
             if let [lock] = locks
                 && !lock.mode.is_shared()
             {
-                let (Lock { key, token, owner, idempotent, .. }, ttl) = (*lock, millis(lock.ttl));
+                let (
+                    Lock {
+                        key,
+                        token,
+                        owner,
+                        idempotent,
+                        ..
+                    },
+                    ttl,
+                ) = (*lock, millis(lock.ttl));
                 let values: Values<'_> = &[&key, &token, &owner, &ttl, &idempotent];
-                let member =
-                    || json!({ "key": key, "token": token, "owner": owner, "ttl": ttl, "idempotent": idempotent });
-                let rows = self.query_for(locks, &self.queries.acquire, values, member, lock.timeout).await?;
+                let member = || json!({ "key": key, "token": token, "owner": owner, "ttl": ttl, "idempotent": idempotent });
+                let rows = self
+                    .query_for(locks, &self.queries.acquire, values, member, lock.timeout)
+                    .await?;
                 let row = Answered(rows.first());
                 if let Some(result) = self.result_in(&row, lock).await? {
                     return Ok(Acquired::Done(result));
@@ -257,16 +356,25 @@ impl Store for PostgresStore {
                 }
                 // A late request of this call may have had the row just now.
                 if lock.next_try == WILL_QUEUE && !self.are_in_doubt(locks) {
-                    return Ok(Acquired::Refused(Refusal::by("another caller", Duration::ZERO)));
+                    return Ok(Acquired::Refused(Refusal::by(
+                        "another caller",
+                        Duration::ZERO,
+                    )));
                 }
             }
             self.ask(locks, false).await.map(Acquired::from)
         })
     }
 
-    fn wait<'a>(&'a self, lock: Lock<'a>, report: OnWaitEvent<'a>) -> Option<Boxed<'a, Outcome<Acquired>>> {
+    fn wait<'a>(
+        &'a self,
+        lock: Lock<'a>,
+        report: OnWaitEvent<'a>,
+    ) -> Option<Boxed<'a, Outcome<Acquired>>> {
         Some(Box::pin(async move {
-            self.waiters.ask_until_granted(&lock, || self.ask(from_ref(&lock), true), report).await
+            self.waiters
+                .ask_until_granted(&lock, || self.ask(from_ref(&lock), true), report)
+                .await
         }))
     }
 
@@ -280,37 +388,54 @@ impl Store for PostgresStore {
 
     fn fencing_token<'a>(&'a self, lock: Lock<'a>) -> Boxed<'a, Outcome<Option<FencingToken>>> {
         Box::pin(async move {
-            let rows = self.query(&self.queries.fence, &[&lock.key, &lock.token], lock.timeout).await?;
+            let rows = self
+                .query(&self.queries.fence, &[&lock.key, &lock.token], lock.timeout)
+                .await?;
             let used_up = || StoreError::permanent("the key's fencing tokens have passed 2^53");
-            let fenced = Lock { fenced: true, ..lock };
-            column::<i64>(&rows)?.pop().map(|fence| fencing_token(fence, &fenced).ok_or_else(used_up)).transpose()
+            let fenced = Lock {
+                fenced: true,
+                ..lock
+            };
+            column::<i64>(&rows)?
+                .pop()
+                .map(|fence| fencing_token(fence, &fenced).ok_or_else(used_up))
+                .transpose()
         })
     }
 
     fn result<'a>(&'a self, lock: Lock<'a>) -> Boxed<'a, Outcome<Option<String>>> {
         Box::pin(async move {
-            let rows = self.query(&self.queries.result, &[&lock.key], lock.timeout).await?;
+            let rows = self
+                .query(&self.queries.result, &[&lock.key], lock.timeout)
+                .await?;
             self.result_in(&Answered(rows.first()), &lock).await
         })
     }
 
     fn forget<'a>(&'a self, lock: Lock<'a>) -> Boxed<'a, Outcome<bool>> {
         Box::pin(async move {
-            let rows = self.query(&self.queries.forget, &[&lock.key], lock.timeout).await?;
+            let rows = self
+                .query(&self.queries.forget, &[&lock.key], lock.timeout)
+                .await?;
             Ok(column::<bool>(&rows)?.contains(&true))
         })
     }
 
     fn status<'a>(&'a self, lock: Lock<'a>) -> Boxed<'a, Outcome<LockStatus>> {
         Box::pin(async move {
-            let found = self.statuses(vec![lock.key.to_owned()], lock.timeout).await?.pop();
+            let found = self
+                .statuses(vec![lock.key.to_owned()], lock.timeout)
+                .await?
+                .pop();
             Ok(found.unwrap_or_else(|| LockStatus::new(lock.key)))
         })
     }
 
     fn list<'a>(&'a self, prefix: &'a str, timeout: Duration) -> Pages<'a> {
         paged(String::new(), move |cursor| async move {
-            let rows = self.query(&self.queries.keys, &[&cursor, &prefix], timeout).await?;
+            let rows = self
+                .query(&self.queries.keys, &[&cursor, &prefix], timeout)
+                .await?;
             let row = Answered(rows.first());
             let locks = match row.get("keys")? {
                 Some(keys) => self.statuses(keys, timeout).await?,
@@ -320,9 +445,16 @@ impl Store for PostgresStore {
         })
     }
 
-    fn list_results<'a>(&'a self, prefix: &'a str, suffix: &'a str, timeout: Duration) -> Pages<'a, String> {
+    fn list_results<'a>(
+        &'a self,
+        prefix: &'a str,
+        suffix: &'a str,
+        timeout: Duration,
+    ) -> Pages<'a, String> {
         pages(String::new(), move |cursor| async move {
-            let rows = self.query(&self.queries.marks, &[&cursor, &prefix, &suffix], timeout).await?;
+            let rows = self
+                .query(&self.queries.marks, &[&cursor, &prefix, &suffix], timeout)
+                .await?;
             let row = Answered(rows.first());
             Ok((row.get("keys")?.unwrap_or_default(), row.get("cursor")?))
         })
@@ -340,7 +472,13 @@ impl Store for PostgresStore {
         let subscription = self.waiters.wakeups.keep(|| subscribe(&self.pools));
         let cleaning = cleaning::run(&self.pools, &self.schema, &self.cleaning_is_due);
         Box::pin(
-            join4(subscription, self.waiters.send_heartbeats(self), cleaning, self.pools.stay_connected()).map(drop),
+            join4(
+                subscription,
+                self.waiters.send_heartbeats(self),
+                cleaning,
+                self.pools.stay_connected(),
+            )
+            .map(drop),
         )
     }
 }

@@ -1,4 +1,5 @@
-//! Whom to connect to, and how: the checked form of a URL's parameters. If there are several hosts, the one that takes writes is used.
+//! Whom to connect to, and how: the checked form of a URL's parameters. If there are several hosts,
+//! the one that takes writes is used.
 
 use std::future::poll_fn;
 use std::net::IpAddr;
@@ -53,11 +54,16 @@ impl Target {
         settings: &StoreConfig,
         wakeups: Arc<Wakeups>,
     ) -> Result<Target, LockError> {
-        let seconds = parameters.get("connect_timeout").map_or(Ok(0), |text| text.trim().parse::<i64>());
+        let seconds = parameters
+            .get("connect_timeout")
+            .map_or(Ok(0), |text| text.trim().parse::<i64>());
         let seconds = seconds.map_err(|_| bad("connect_timeout", "a number of seconds"))?;
         // For libpq, zero means no limit. A connection that hangs would then block its pool.
         let of_url = (seconds > 0).then(|| Duration::from_secs(seconds.unsigned_abs()));
-        let connect_timeout = settings.connect_timeout.or(of_url).unwrap_or(CONNECT_TIMEOUT);
+        let connect_timeout = settings
+            .connect_timeout
+            .or(of_url)
+            .unwrap_or(CONNECT_TIMEOUT);
         let (mode, tls) = sslmode::tls(parameters, &settings.certificates)?;
         let mut config = login(parameters)?;
         config.ssl_mode(mode);
@@ -74,13 +80,19 @@ impl Target {
 
     /// The hosts, for messages.
     pub(super) fn address(&self) -> String {
-        self.hosts.iter().map(|host| host.label.as_str()).collect::<Vec<_>>().join(",")
+        self.hosts
+            .iter()
+            .map(|host| host.label.as_str())
+            .collect::<Vec<_>>()
+            .join(",")
     }
 
     /// Opens a connection. It wakes those callers that a notification names.
     pub(super) async fn connect(&self) -> Outcome<Connection> {
         let mut config = self.config.clone();
-        if let Some(Credentials { user, password }) = self.credentials.fetch(self.connect_timeout).await? {
+        if let Some(Credentials { user, password }) =
+            self.credentials.fetch(self.connect_timeout).await?
+        {
             user.map(|user| config.user(user));
             config.password(password);
         }
@@ -92,25 +104,45 @@ impl Target {
         );
         let late = || {
             let (address, time) = (self.address(), self.connect_timeout);
-            StoreError::transient(format!("{address} could not be connected to within {time:?}"))
+            StoreError::transient(format!(
+                "{address} could not be connected to within {time:?}"
+            ))
         };
-        handshake(self.connect_timeout, attempts).await.ok_or_else(late)?.map_err(StoreError::of_all)
+        handshake(self.connect_timeout, attempts)
+            .await
+            .ok_or_else(late)?
+            .map_err(StoreError::of_all)
     }
 
     async fn connect_to(&self, config: &Config, host: &Host) -> Outcome<Connection> {
-        let failed = |error| StoreError::transient(format!("{} could not be connected to ({error})", host.label));
+        let failed = |error| {
+            StoreError::transient(format!(
+                "{} could not be connected to ({error})",
+                host.label
+            ))
+        };
         #[cfg(unix)]
         if host.address.starts_with('/') {
-            let stream = tokio::net::UnixStream::connect(format!("{}/.s.PGSQL.{}", host.address, host.port))
-                .await
-                .map_err(failed)?;
+            let stream =
+                tokio::net::UnixStream::connect(format!("{}/.s.PGSQL.{}", host.address, host.port))
+                    .await
+                    .map_err(failed)?;
             // As for libpq, `sslmode` doesn't apply to a Unix socket.
             let mut config = config.clone();
-            config.ssl_mode(SslMode::Disable).ssl_negotiation(SslNegotiation::Postgres);
+            config
+                .ssl_mode(SslMode::Disable)
+                .ssl_negotiation(SslNegotiation::Postgres);
             return self.log_in(stream, &config, host).await;
         }
         let greet = |stream| self.log_in(stream, config, host);
-        dial((host.address.as_str(), host.port), self.connect_timeout, failed, greet).await.map_err(StoreError::of_all)
+        dial(
+            (host.address.as_str(), host.port),
+            self.connect_timeout,
+            failed,
+            greet,
+        )
+        .await
+        .map_err(StoreError::of_all)
     }
 
     async fn log_in<S: AsyncRead + AsyncWrite + Unpin + Send + 'static>(
@@ -120,12 +152,17 @@ impl Target {
         host: &Host,
     ) -> Outcome<Connection> {
         let address = host.label.as_str();
-        let tls = self.tls.config().map_err(|error| StoreError::permanent(error.to_string()))?;
+        let tls = self
+            .tls
+            .config()
+            .map_err(|error| StoreError::permanent(error.to_string()))?;
         let mut tls = MakeRustlsConnect::new(rustls::ClientConfig::clone(&tls));
         let tls = MakeTlsConnect::<S>::make_tls_connect(&mut tls, &host.name)
             .map_err(|error| StoreError::permanent(format!("{address}: {error}")))?;
-        let (client, mut connection) =
-            config.connect_raw(stream, tls).await.map_err(|error| explain_connect(error, config, address))?;
+        let (client, mut connection) = config
+            .connect_raw(stream, tls)
+            .await
+            .map_err(|error| explain_connect(error, config, address))?;
         let notified = self.wakeups.clone();
         let driver = tokio::spawn(poll_fn(move |cx| {
             while let Some(Ok(message)) = ready!(connection.poll_message(cx)) {
@@ -135,7 +172,8 @@ impl Target {
             }
             Poll::Ready(())
         }));
-        let connection = Connection::open(client, driver.abort_handle(), address, self.health.clone()).await?;
+        let connection =
+            Connection::open(client, driver.abort_handle(), address, self.health.clone()).await?;
         if !connection.is_direct() {
             self.wakeups.never_come();
         }
@@ -146,9 +184,13 @@ impl Target {
 fn login(parameters: &Parameters) -> Result<Config, LockError> {
     let mut config = Config::new();
     parameters.get("user").map(|user| config.user(user));
-    parameters.password().map(|password| config.password(password));
+    parameters
+        .password()
+        .map(|password| config.password(password));
     parameters.get("dbname").map(|name| config.dbname(name));
-    parameters.get("options").map(|options| config.options(options));
+    parameters
+        .get("options")
+        .map(|options| config.options(options));
     config.application_name(parameters.get("application_name").unwrap_or("distlock"));
     config.channel_binding(match parameters.get("channel_binding") {
         Some("disable") => ChannelBinding::Disable,
@@ -163,28 +205,50 @@ fn login(parameters: &Parameters) -> Result<Config, LockError> {
     });
     match parameters.get("gssencmode") {
         Some("disable" | "prefer") | None => Ok(config),
-        Some(_) => Err(bad("gssencmode", "`disable` or `prefer`, because distlock has no GSSAPI")),
+        Some(_) => Err(bad(
+            "gssencmode",
+            "`disable` or `prefer`, because distlock has no GSSAPI",
+        )),
     }
 }
 
 fn hosts(parameters: &Parameters) -> Result<Vec<Host>, LockError> {
-    let list = |name| parameters.get(name).unwrap_or_default().split(',').map(str::trim).collect::<Vec<_>>();
+    let list = |name| {
+        parameters
+            .get(name)
+            .unwrap_or_default()
+            .split(',')
+            .map(str::trim)
+            .collect::<Vec<_>>()
+    };
     let (names, addresses, ports) = (list("host"), list("hostaddr"), list("port"));
     let count = names.len().max(addresses.len());
     if ports.len() != 1 && ports.len() != count {
         return Err(bad("port", "one number, or one for each host"));
     }
     let host = |index: usize| {
-        let [name, address, port] = [&names, &addresses, &ports]
-            .map(|list| list.get(index).or(list.first()).copied().filter(|text| !text.is_empty()));
-        let port =
-            port.map_or(Ok(5432), str::parse).map_err(|_| bad("port", &format!("a number up to 65535; {ENCODE}")))?;
+        let [name, address, port] = [&names, &addresses, &ports].map(|list| {
+            list.get(index)
+                .or(list.first())
+                .copied()
+                .filter(|text| !text.is_empty())
+        });
+        let port = port
+            .map_or(Ok(5432), str::parse)
+            .map_err(|_| bad("port", &format!("a number up to 65535; {ENCODE}")))?;
         if address.is_some_and(|address| address.parse::<IpAddr>().is_err()) {
             return Err(bad("hostaddr", "an IP address"));
         }
         let name = name.or(address).unwrap_or("localhost");
-        if !name.starts_with('/') && !name.chars().all(|c| c.is_alphanumeric() || "-._:%".contains(c)) {
-            return Err(bad("host", &format!("a name, an IP address or a folder; {ENCODE}")));
+        if !name.starts_with('/')
+            && !name
+                .chars()
+                .all(|c| c.is_alphanumeric() || "-._:%".contains(c))
+        {
+            return Err(bad(
+                "host",
+                &format!("a name, an IP address or a folder; {ENCODE}"),
+            ));
         }
         let address = address.unwrap_or(name).to_owned();
         let label = if parameters.is_ambiguous {
@@ -192,7 +256,12 @@ fn hosts(parameters: &Parameters) -> Result<Vec<Host>, LockError> {
         } else {
             format!("{address}:{port}")
         };
-        Ok(Host { name: name.to_owned(), address, port, label })
+        Ok(Host {
+            name: name.to_owned(),
+            address,
+            port,
+            label,
+        })
     };
     (0..count).map(host).collect()
 }

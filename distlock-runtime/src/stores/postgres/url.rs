@@ -25,7 +25,11 @@ const HONOURED: &[(&str, Option<&str>, &[&str])] = &[
     ("connect_timeout", Some("PGCONNECT_TIMEOUT"), &[]),
     ("sslmode", Some("PGSSLMODE"), &["ssl-mode"]),
     ("ssl", Some("PGREQUIRESSL"), &["requiressl"]),
-    ("sslrootcert", Some("PGSSLROOTCERT"), &["ssl-root-cert", "ssl-ca"]),
+    (
+        "sslrootcert",
+        Some("PGSSLROOTCERT"),
+        &["ssl-root-cert", "ssl-ca"],
+    ),
     ("sslcert", Some("PGSSLCERT"), &["ssl-cert"]),
     ("sslkey", Some("PGSSLKEY"), &["ssl-key"]),
     ("sslnegotiation", Some("PGSSLNEGOTIATION"), &[]),
@@ -33,7 +37,8 @@ const HONOURED: &[(&str, Option<&str>, &[&str])] = &[
     ("gssencmode", Some("PGGSSENCMODE"), &[]),
 ];
 
-/// These tune other clients, or what distlock decides itself: it finds the primary, detects poolers, and times out each request.
+/// These tune other clients, or what distlock decides itself: it finds the primary, detects
+/// poolers, and times out each request.
 const HARMLESS: &[&str] = &[
     "client_encoding",
     "connection_limit",
@@ -68,9 +73,15 @@ pub(super) struct Parameters {
 
 impl Parameters {
     /// The query comes before the rest of the URL, and the URL before the variables.
-    pub(super) fn read(url: &str, variable: impl Fn(&str) -> Option<String>) -> Result<Parameters, LockError> {
+    pub(super) fn read(
+        url: &str,
+        variable: impl Fn(&str) -> Option<String>,
+    ) -> Result<Parameters, LockError> {
         let url = Url::split(url);
-        let mut read = Parameters { is_ambiguous: url.is_ambiguous(), ..Parameters::default() };
+        let mut read = Parameters {
+            is_ambiguous: url.is_ambiguous(),
+            ..Parameters::default()
+        };
         for parameter in url.parameters() {
             read.add(&parameter)?;
         }
@@ -78,23 +89,34 @@ impl Parameters {
         let (user, password) = credentials.split_once(':').unwrap_or((credentials, ""));
         let (hosts, database) = url.location.split_once('/').unwrap_or((url.location, ""));
         hides_no_parameter(database)?;
-        let (hosts, ports): (Vec<_>, Vec<_>) =
-            hosts.split(',').map(host_and_port).map(|(host, port)| (host, port.unwrap_or_default())).unzip();
+        let (hosts, ports): (Vec<_>, Vec<_>) = hosts
+            .split(',')
+            .map(host_and_port)
+            .map(|(host, port)| (host, port.unwrap_or_default()))
+            .unzip();
         let (hosts, ports) = (hosts.join(","), ports.join(","));
-        for (name, value) in
-            [("user", user), ("password", password), ("host", &hosts), ("port", &ports), ("dbname", database)]
-        {
-            read.of_url.entry(name).or_insert_with(|| percent_decode_str(value).collect());
+        for (name, value) in [
+            ("user", user),
+            ("password", password),
+            ("host", &hosts),
+            ("port", &ports),
+            ("dbname", database),
+        ] {
+            read.of_url
+                .entry(name)
+                .or_insert_with(|| percent_decode_str(value).collect());
         }
-        read.of_url.retain(|name, value| !value.is_empty() || name.starts_with("ssl") || *name == "channel_binding");
-        if let Some((name, _)) = read
-            .of_url
-            .iter()
-            .find(|(name, value)| value.contains(&0) || **name != "password" && str::from_utf8(value).is_err())
-        {
+        read.of_url.retain(|name, value| {
+            !value.is_empty() || name.starts_with("ssl") || *name == "channel_binding"
+        });
+        if let Some((name, _)) = read.of_url.iter().find(|(name, value)| {
+            value.contains(&0) || **name != "password" && str::from_utf8(value).is_err()
+        }) {
             return Err(bad(name, "UTF-8 without NUL"));
         }
-        let variables = HONOURED.iter().filter_map(|(name, known, _)| Some((*name, variable((*known)?)?)));
+        let variables = HONOURED
+            .iter()
+            .filter_map(|(name, known, _)| Some((*name, variable((*known)?)?)));
         read.of_variables = variables.filter(|(_, value)| !value.is_empty()).collect();
         if read.in_url("host").is_some() {
             read.of_variables.remove("hostaddr");
@@ -104,14 +126,24 @@ impl Parameters {
 
     fn add(&mut self, parameter: &Parameter<'_>) -> Result<(), LockError> {
         hides_no_parameter(parameter.value)?;
-        let (given, value) =
-            (percent_decode_str(parameter.name).decode_utf8_lossy(), percent_decode_str(parameter.value));
-        if let Some(setting) = given.strip_prefix("options[").and_then(|rest| rest.strip_suffix(']')) {
-            let option = format!("{setting}={}", value.decode_utf8_lossy()).replace('\\', r"\\").replace(' ', r"\ ");
+        let (given, value) = (
+            percent_decode_str(parameter.name).decode_utf8_lossy(),
+            percent_decode_str(parameter.value),
+        );
+        if let Some(setting) = given
+            .strip_prefix("options[")
+            .and_then(|rest| rest.strip_suffix(']'))
+        {
+            let option = format!("{setting}={}", value.decode_utf8_lossy())
+                .replace('\\', r"\\")
+                .replace(' ', r"\ ");
             self.append("options", b' ', format!("-c {option}").bytes());
             return Ok(());
         }
-        match HONOURED.iter().find(|(name, _, others)| *name == given || others.contains(&&*given)) {
+        match HONOURED
+            .iter()
+            .find(|(name, _, others)| *name == given || others.contains(&&*given))
+        {
             Some((name @ ("host" | "hostaddr" | "port"), ..)) => self.append(name, b',', value),
             Some(("options", ..)) => self.append("options", b' ', value),
             Some((name, ..)) => drop(self.of_url.insert(name, value.collect())),
@@ -122,11 +154,16 @@ impl Parameters {
     }
 
     fn append(&mut self, name: &'static str, separator: u8, value: impl Iterator<Item = u8>) {
-        self.of_url.entry(name).and_modify(|list| list.push(separator)).or_default().extend(value);
+        self.of_url
+            .entry(name)
+            .and_modify(|list| list.push(separator))
+            .or_default()
+            .extend(value);
     }
 
     pub(super) fn get(&self, name: &str) -> Option<&str> {
-        self.in_url(name).or_else(|| self.of_variables.get(name).map(String::as_str))
+        self.in_url(name)
+            .or_else(|| self.of_variables.get(name).map(String::as_str))
     }
 
     pub(super) fn in_url(&self, name: &str) -> Option<&str> {
@@ -134,23 +171,40 @@ impl Parameters {
     }
 
     pub(super) fn password(&self) -> Option<&[u8]> {
-        self.of_url.get("password").map(Vec::as_slice).or_else(|| self.get("password").map(str::as_bytes))
+        self.of_url
+            .get("password")
+            .map(Vec::as_slice)
+            .or_else(|| self.get("password").map(str::as_bytes))
     }
 }
 
 /// The error for a parameter's value.
 pub(super) fn bad(name: &str, expected: &str) -> LockError {
-    let variable = HONOURED.iter().find(|known| known.0 == name).and_then(|known| known.1);
-    let default = variable.map(|variable| format!(" (its default is the variable `{variable}`)")).unwrap_or_default();
+    let variable = HONOURED
+        .iter()
+        .find(|known| known.0 == name)
+        .and_then(|known| known.1);
+    let default = variable
+        .map(|variable| format!(" (its default is the variable `{variable}`)"))
+        .unwrap_or_default();
     invalid("url", format!("its `{name}` must be {expected}{default}"))
 }
 
-/// After a wrong separator, a parameter becomes a part of another value. Then TLS is not enforced, or the server quotes the password.
+/// After a wrong separator, a parameter becomes a part of another value. Then TLS is not enforced,
+/// or the server quotes the password.
 fn hides_no_parameter(text: &str) -> Result<(), LockError> {
-    let mut names = text.split(['?', '&', ';', ',', ' ']).skip(1).filter_map(|part| Some(part.split_once('=')?.0));
-    if names.any(|name| name.starts_with("ssl") || ["requiressl", "channel_binding", "password"].contains(&name)) {
+    let mut names = text
+        .split(['?', '&', ';', ',', ' '])
+        .skip(1)
+        .filter_map(|part| Some(part.split_once('=')?.0));
+    if names.any(|name| {
+        name.starts_with("ssl") || ["requiressl", "channel_binding", "password"].contains(&name)
+    }) {
         let fix = "write `?` before the first parameter and `&` before the others";
-        return Err(invalid("url", format!("a parameter is inside another value; {fix}, and {ENCODE}")));
+        return Err(invalid(
+            "url",
+            format!("a parameter is inside another value; {fix}, and {ENCODE}"),
+        ));
     }
     Ok(())
 }

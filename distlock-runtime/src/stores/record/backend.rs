@@ -9,36 +9,44 @@ pub(crate) type Reply<T> = Result<T, StoreError>;
 
 pub(crate) type Page<C> = (Vec<String>, Option<C>);
 
-/// A map from keys to texts, with compare-and-swap and a clock that all processes share. Times are microseconds since 1970 by that clock.
+/// A map from keys to texts, with compare-and-swap and a clock that all processes share. Times are
+/// microseconds since 1970 by that clock.
 ///
-/// Its methods run on the store's own Tokio runtime, which they must not block. They are dropped at their timeout. In one process, the
-/// requests for one key come one after the other. Its `Debug` text appears in errors, so it must show no secret.
+/// Its methods run on the store's own Tokio runtime, which they must not block. They are dropped at
+/// their timeout. In one process, the requests for one key come one after the other. Its `Debug`
+/// text appears in errors, so it must show no secret.
 pub trait Backend: fmt::Debug + Send + Sync + 'static {
     /// What tells one write of a key from any other, also after the key was deleted in between.
     type Version: Send;
     /// Where a page of keys begins.
     type Cursor: Send + 'static;
 
-    /// Whether the methods may block the store's thread. Another thread then counts the timeouts. Only for the built-in backends.
+    /// Whether the methods may block the store's thread. Another thread then counts the timeouts.
+    /// Only for the built-in backends.
     #[doc(hidden)]
     const MAY_BLOCK: bool = false;
 
     /// Returns what `get` probably would, without a request. Only for the built-in backends.
     ///
-    /// A step uses a guess only for a write, whose compare-and-swap proves it. That write must also fail if the guessed time is still to
-    /// come, or long past.
+    /// A step uses a guess only for a write, whose compare-and-swap proves it. That write must also
+    /// fail if the guessed time is still to come, or long past.
     #[doc(hidden)]
     fn guess(&self, _key: &str) -> Option<Found<Self::Version>> {
         None
     }
 
-    /// Reads the latest record of a key, and the clock. A key has up to 1,024 bytes, and is compared byte by byte.
-    fn get(&self, key: &str) -> impl Future<Output = Result<Found<Self::Version>, StoreError>> + Send;
+    /// Reads the latest record of a key, and the clock. A key has up to 1,024 bytes, and is
+    /// compared byte by byte.
+    fn get(
+        &self,
+        key: &str,
+    ) -> impl Future<Output = Result<Found<Self::Version>, StoreError>> + Send;
 
-    /// Writes or deletes a record, if the key still has the `old` version, or still has none. Returns whether it did.
+    /// Writes or deletes a record, if the key still has the `old` version, or still has none.
+    /// Returns whether it did.
     ///
-    /// Don't wait for another writer: return `false`, and the store tries again. If the write may have been made, or may still be, return
-    /// [`StoreError::unanswered`].
+    /// Don't wait for another writer: return `false`, and the store tries again. If the write may
+    /// have been made, or may still be, return [`StoreError::unanswered`].
     fn put_if(
         &self,
         key: &str,
@@ -46,7 +54,8 @@ pub trait Backend: fmt::Debug + Send + Sync + 'static {
         change: Change,
     ) -> impl Future<Output = Result<bool, StoreError>> + Send;
 
-    /// Returns a page of keys, and the cursor of the next page. Without a cursor, a search for expired keys may begin anywhere.
+    /// Returns a page of keys, and the cursor of the next page. Without a cursor, a search for
+    /// expired keys may begin anywhere.
     #[allow(clippy::type_complexity)]
     fn keys(
         &self,
@@ -54,22 +63,26 @@ pub trait Backend: fmt::Debug + Send + Sync + 'static {
         from: Option<Self::Cursor>,
     ) -> impl Future<Output = Result<(Vec<String>, Option<Self::Cursor>), StoreError>> + Send;
 
-    /// Checks that the backend can be reached. It must succeed before [`migrate`](Self::migrate) has run. By default, this does nothing.
+    /// Checks that the backend can be reached. It must succeed before [`migrate`](Self::migrate)
+    /// has run. By default, this does nothing.
     fn connect(&self) -> impl Future<Output = Result<(), StoreError>> + Send {
         ready(Ok(()))
     }
 
-    /// Closes the connections in an orderly way, as [`Store::disconnect`](crate::store::Store::disconnect) does. By default, this does nothing.
+    /// Closes the connections in an orderly way, as
+    /// [`Store::disconnect`](crate::store::Store::disconnect) does. By default, this does nothing.
     fn disconnect(&self) -> impl Future<Output = ()> + Send {
         ready(())
     }
 
-    /// Checks that the backend takes writes, to find the end of an outage. By default, this reads a key.
+    /// Checks that the backend takes writes, to find the end of an outage. By default, this reads a
+    /// key.
     fn ping(&self) -> impl Future<Output = Result<(), StoreError>> + Send {
         async { self.get("ping").await.map(drop) }
     }
 
-    /// Creates what the backend needs, such as a table. It may be called again. By default, this does nothing.
+    /// Creates what the backend needs, such as a table. It may be called again. By default, this
+    /// does nothing.
     fn migrate(&self) -> impl Future<Output = Result<(), StoreError>> + Send {
         ready(Ok(()))
     }
@@ -101,13 +114,16 @@ pub struct Found<V> {
 pub struct Change {
     /// The new text, which may have a saved result of 1 MiB. `None` deletes the record.
     pub record: Option<String>,
-    /// When the last lease ends, or the mark of a call with `at_most_once`. Keep it for [`Search::Held`].
+    /// When the last lease ends, or the mark of a call with `at_most_once`. Keep it for
+    /// [`Search::Held`].
     pub held_until: u64,
     /// From when on the record may be deleted. Keep it for [`Search::Expired`].
     pub expires: u64,
-    /// Whether a result or a fencing token has changed. Such a change has to survive a power failure.
+    /// Whether a result or a fencing token has changed. Such a change has to survive a power
+    /// failure.
     pub is_durable: bool,
-    /// Whether the record has only holders and waiters, and has replaced nothing else. A power failure may then take all of it.
+    /// Whether the record has only holders and waiters, and has replaced nothing else. A power
+    /// failure may then take all of it.
     #[cfg_attr(not(all(unix, feature = "file")), allow(dead_code))]
     pub(crate) is_expendable: bool,
     /// The time of a guess, if the change rests on one.

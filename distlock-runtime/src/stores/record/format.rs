@@ -3,7 +3,9 @@
 use std::borrow::Cow;
 use std::fmt::Write;
 
-use percent_encoding::{AsciiSet, CONTROLS, PercentEncode, percent_decode_str, utf8_percent_encode};
+use percent_encoding::{
+    AsciiSet, CONTROLS, PercentEncode, percent_decode_str, utf8_percent_encode,
+};
 
 use super::rules::{Caller, Record, Role, Saved};
 use crate::clock::Time;
@@ -11,22 +13,47 @@ use crate::store::LockMode;
 
 const VERSION: &str = "record 1";
 
-const ROLES: [(Role, &str); 4] =
-    [(Role::Holds, "holds"), (Role::Revoked, "revoked"), (Role::Waits, "waits"), (Role::Reserves, "reserves")];
+const ROLES: [(Role, &str); 4] = [
+    (Role::Holds, "holds"),
+    (Role::Revoked, "revoked"),
+    (Role::Waits, "waits"),
+    (Role::Reserves, "reserves"),
+];
 
 pub(super) fn write(record: &Record) -> String {
     let mut text = format!("{VERSION}\ntoken {}\n", record.last_token);
-    for Caller { role, mode, until, since, token, owner } in record.holders.iter().chain(&record.queue) {
-        let role = ROLES.iter().find(|(known, _)| known == role).map_or("", |(_, name)| name);
+    for Caller {
+        role,
+        mode,
+        until,
+        since,
+        token,
+        owner,
+    } in record.holders.iter().chain(&record.queue)
+    {
+        let role = ROLES
+            .iter()
+            .find(|(known, _)| known == role)
+            .map_or("", |(_, name)| name);
         let mode: Cow<'_, str> = match mode {
             LockMode::Exclusive => "exclusive".into(),
             LockMode::Read => "read".into(),
             LockMode::Permits(permits) => permits.to_string().into(),
         };
         // Writing to a `String` can't fail.
-        let _ = writeln!(text, "{role} {mode} {} {since} {} {}", micros(*until), word(token), word(owner));
+        let _ = writeln!(
+            text,
+            "{role} {mode} {} {since} {} {}",
+            micros(*until),
+            word(token),
+            word(owner)
+        );
     }
-    if let Some(Saved { text: result, until }) = &record.result {
+    if let Some(Saved {
+        text: result,
+        until,
+    }) = &record.result
+    {
         let _ = write!(text, "result {}\n{result}", micros(*until));
     }
     text
@@ -43,7 +70,10 @@ pub(super) fn read(text: &str) -> Option<Record> {
             ["token", token] => record.last_token = token.parse().ok()?,
             ["result", until] => {
                 let until = time(until.parse().ok()?);
-                record.result = Some(Saved { text: std::mem::take(&mut rest).into(), until });
+                record.result = Some(Saved {
+                    text: std::mem::take(&mut rest).into(),
+                    until,
+                });
             }
             [role, mode, until, since, token, owner] => {
                 let role = ROLES.iter().find(|(_, name)| *name == role)?.0;
@@ -53,9 +83,19 @@ pub(super) fn read(text: &str) -> Option<Record> {
                     permits => LockMode::Permits(permits.parse().ok()?),
                 };
                 let (until, since) = (time(until.parse().ok()?), since.parse().ok()?);
-                let callers =
-                    if matches!(role, Role::Holds | Role::Revoked) { &mut record.holders } else { &mut record.queue };
-                callers.push(Caller { role, mode, until, since, token: unword(token)?, owner: unword(owner)? });
+                let callers = if matches!(role, Role::Holds | Role::Revoked) {
+                    &mut record.holders
+                } else {
+                    &mut record.queue
+                };
+                callers.push(Caller {
+                    role,
+                    mode,
+                    until,
+                    since,
+                    token: unword(token)?,
+                    owner: unword(owner)?,
+                });
             }
             _ => return None,
         }
@@ -70,7 +110,10 @@ pub(crate) fn word(text: &str) -> PercentEncode<'_> {
 }
 
 pub(crate) fn unword(word: &str) -> Option<String> {
-    percent_decode_str(word).decode_utf8().ok().map(String::from)
+    percent_decode_str(word)
+        .decode_utf8()
+        .ok()
+        .map(String::from)
 }
 
 /// It rounds up, so that no lease ends early.
@@ -91,21 +134,39 @@ mod tests {
         let mut random = fastrand::Rng::with_seed(1);
         for _ in 0..300 {
             let mut text = || {
-                (0..random.usize(..9)).filter_map(|_| random.choice(["a", " ", "\n", "%20", "ä", "result 1"])).collect()
+                (0..random.usize(..9))
+                    .filter_map(|_| random.choice(["a", " ", "\n", "%20", "ä", "result 1"]))
+                    .collect()
             };
             let (token, owner, result): (String, String, String) = (text(), text(), text());
-            let mode = random.choice([LockMode::Exclusive, LockMode::Read, LockMode::Permits(7)]).unwrap();
+            let mode = random
+                .choice([LockMode::Exclusive, LockMode::Read, LockMode::Permits(7)])
+                .unwrap();
             let until = time(random.u64(..1 << 52));
-            let caller = |role| Caller { role, mode, until, since: 7, token: token.clone(), owner: owner.clone() };
+            let caller = |role| Caller {
+                role,
+                mode,
+                until,
+                since: 7,
+                token: token.clone(),
+                owner: owner.clone(),
+            };
             let record = Record {
                 holders: [Role::Revoked, Role::Holds].map(caller).into(),
                 queue: [Role::Waits, Role::Reserves].map(caller).into(),
-                result: random.bool().then(|| Saved { text: result.into(), until }),
+                result: random.bool().then(|| Saved {
+                    text: result.into(),
+                    until,
+                }),
                 last_token: random.u64(..),
             };
             let written = write(&record);
             assert_eq!(read(&written).as_ref(), Some(&record));
-            assert!(written.char_indices().all(|(end, _)| read(&written[..end]).as_ref() != Some(&record)));
+            assert!(
+                written
+                    .char_indices()
+                    .all(|(end, _)| read(&written[..end]).as_ref() != Some(&record))
+            );
         }
         assert_eq!(read("record 2\ntoken 1\n"), None);
     }

@@ -6,7 +6,8 @@ use std::time::Duration;
 use crate::FencingToken;
 use crate::clock::{Time, from_unix_millis};
 use crate::store::{
-    Acquired, Grant, Holder, Lock, LockMode, LockStatus, Refusal, Renewed, Save, SavedResult, StoreError, Waiter,
+    Acquired, Grant, Holder, Lock, LockMode, LockStatus, Refusal, Renewed, Save, SavedResult,
+    StoreError, Waiter,
 };
 use crate::stores::wait::pace::waiter_timeout;
 
@@ -16,7 +17,8 @@ const LONGEST_RESERVATION: Duration = Duration::from_secs(1);
 /// A caller that tries again may be later than it said by this much.
 const DELAY: Duration = Duration::from_millis(250);
 
-/// The token of the entry that follows a reservation. While it lasts, nobody reserves the key, so the callers that were kept out get in.
+/// The token of the entry that follows a reservation. While it lasts, nobody reserves the key, so
+/// the callers that were kept out get in.
 const COOLDOWN: &str = "cooldown";
 
 /// The token of the entry that has the time of the last write.
@@ -78,9 +80,15 @@ pub(crate) fn acquire(records: &mut [Record], locks: &[Lock<'_>], now: Now) -> A
     if let Some(done) = pairs().find_map(|(record, lock)| record.done(lock)) {
         return done;
     }
-    let refusal =
-        pairs().enumerate().find_map(|(index, (record, lock))| Some(Refusal { index, ..record.refusal(lock, now)? }));
-    let Some(refusal) = refusal else { return grant(records, locks, now) };
+    let refusal = pairs().enumerate().find_map(|(index, (record, lock))| {
+        Some(Refusal {
+            index,
+            ..record.refusal(lock, now)?
+        })
+    });
+    let Some(refusal) = refusal else {
+        return grant(records, locks, now);
+    };
     for (record, lock) in records.iter_mut().zip(locks) {
         record.reserve(lock, now);
     }
@@ -90,7 +98,9 @@ pub(crate) fn acquire(records: &mut [Record], locks: &[Lock<'_>], now: Now) -> A
 fn grant(records: &mut [Record], locks: &[Lock<'_>], now: Now) -> Acquired {
     let mut grant = Grant::default();
     for (record, lock) in records.iter_mut().zip(locks) {
-        record.queue.retain(|entry| entry.token != lock.token && !(entry.reserves() && entry.mode.is_like(lock.mode)));
+        record.queue.retain(|entry| {
+            entry.token != lock.token && !(entry.reserves() && entry.mode.is_like(lock.mode))
+        });
         keep(&mut record.holders, Role::Holds, lock, lock.ttl, now);
         grant.contended |= record.waiters().next().is_some();
     }
@@ -101,8 +111,11 @@ fn grant(records: &mut [Record], locks: &[Lock<'_>], now: Now) -> Acquired {
 }
 
 fn issue_token(records: &mut [Record], now: Now) -> Option<FencingToken> {
-    let token =
-        records.iter().map(|record| record.last_token.saturating_add(FencingToken::STEP)).max()?.max(now.unix_micros);
+    let token = records
+        .iter()
+        .map(|record| record.last_token.saturating_add(FencingToken::STEP))
+        .max()?
+        .max(now.unix_micros);
     for record in records {
         record.last_token = token;
     }
@@ -123,24 +136,45 @@ impl Record {
         self.result.take_if(|saved| saved.until <= now.time);
     }
 
-    /// Notes when the record is written, as a reservation that has expired already. Every version of distlock skips that.
+    /// Notes when the record is written, as a reservation that has expired already. Every version
+    /// of distlock skips that.
     pub(crate) fn note_write(&mut self, now: Now) {
         if !self.holders.is_empty() || !self.queue.is_empty() {
             // It ends at the time 0, and its `since` is now.
-            let lock = Lock { owner: "-", ..Lock::new("", WRITTEN, Duration::ZERO) };
-            keep(&mut self.queue, Role::Reserves, &lock, Duration::ZERO, Now { time: Time::default(), ..now });
+            let lock = Lock {
+                owner: "-",
+                ..Lock::new("", WRITTEN, Duration::ZERO)
+            };
+            keep(
+                &mut self.queue,
+                Role::Reserves,
+                &lock,
+                Duration::ZERO,
+                Now {
+                    time: Time::default(),
+                    ..now
+                },
+            );
         }
     }
 
-    /// If the clock was set back since the record was written, this sets the times of its callers back as well, and returns `true`. Each
-    /// caller keeps what it had left at that write. Results keep their end, since the clock may be corrected again.
+    /// If the clock was set back since the record was written, this sets the times of its callers
+    /// back as well, and returns `true`. Each caller keeps what it had left at that write. Results
+    /// keep their end, since the clock may be corrected again.
     ///
-    /// Earlier versions don't note the write. With `trusts_since`, the time at which a caller came stands in for it.
+    /// Earlier versions don't note the write. With `trusts_since`, the time at which a caller came
+    /// stands in for it.
     pub(crate) fn follow_clock(&mut self, trusts_since: bool, now: Now) -> bool {
-        let written = self.queue.iter().find(|entry| entry.token == WRITTEN).map(|entry| entry.since);
+        let written = self
+            .queue
+            .iter()
+            .find(|entry| entry.token == WRITTEN)
+            .map(|entry| entry.since);
         let mut has_changed = false;
         for caller in self.holders.iter_mut().chain(&mut self.queue) {
-            let written = written.max(trusts_since.then_some(caller.since)).unwrap_or_default();
+            let written = written
+                .max(trusts_since.then_some(caller.since))
+                .unwrap_or_default();
             let step = written.saturating_sub(now.unix_micros / 1_000);
             let until = caller.until.saturating_sub(Duration::from_millis(step));
             if step > MIN_CLOCK_STEP_MILLIS && until > now.time {
@@ -154,12 +188,20 @@ impl Record {
 
     /// When nothing is left but the last fencing token.
     pub(crate) fn end(&self) -> Time {
-        let callers = self.holders.iter().chain(&self.queue).map(|caller| caller.until);
-        callers.chain(self.result.as_ref().map(|saved| saved.until)).max().unwrap_or_default()
+        let callers = self
+            .holders
+            .iter()
+            .chain(&self.queue)
+            .map(|caller| caller.until);
+        callers
+            .chain(self.result.as_ref().map(|saved| saved.until))
+            .max()
+            .unwrap_or_default()
     }
 
-    /// Grants the lock to a waiter if it is next. Otherwise, the waiter keeps its position. A position that was extended less than `slack`
-    /// ago stays as it is, so that most polls write nothing.
+    /// Grants the lock to a waiter if it is next. Otherwise, the waiter keeps its position. A
+    /// position that was extended less than `slack` ago stays as it is, so that most polls write
+    /// nothing.
     pub(crate) fn wait(&mut self, lock: &Lock<'_>, slack: Duration, now: Now) -> Acquired {
         if let Some(done) = self.done(lock) {
             self.remove(lock);
@@ -172,16 +214,30 @@ impl Record {
         }
     }
 
-    /// Keeps a waiter's position for `time`, and returns who is still in its way. Returns `None` if the waiter has to ask.
-    pub(crate) fn heartbeat(&mut self, lock: &Lock<'_>, time: Duration, slack: Duration, now: Now) -> Option<Refusal> {
-        self.queue.iter().find(|waiting| waiting.token == lock.token)?;
+    /// Keeps a waiter's position for `time`, and returns who is still in its way. Returns `None` if
+    /// the waiter has to ask.
+    pub(crate) fn heartbeat(
+        &mut self,
+        lock: &Lock<'_>,
+        time: Duration,
+        slack: Duration,
+        now: Now,
+    ) -> Option<Refusal> {
+        self.queue
+            .iter()
+            .find(|waiting| waiting.token == lock.token)?;
         self.keep_waiting(lock, time, slack, now);
-        self.refusal(lock, now).filter(|_| !(lock.idempotent && self.result.is_some()))
+        self.refusal(lock, now)
+            .filter(|_| !(lock.idempotent && self.result.is_some()))
     }
 
     fn keep_waiting(&mut self, lock: &Lock<'_>, time: Duration, slack: Duration, now: Now) {
         let fresh = now.time.saturating_add(time).saturating_sub(slack);
-        if !self.queue.iter().any(|one| one.token == lock.token && one.role == Role::Waits && one.until > fresh) {
+        if !self
+            .queue
+            .iter()
+            .any(|one| one.token == lock.token && one.role == Role::Waits && one.until > fresh)
+        {
             keep(&mut self.queue, Role::Waits, lock, time, now);
         }
     }
@@ -192,7 +248,11 @@ impl Record {
             Some(_) if lock.save.is_none() => return Err(StoreError::revoked()),
             _ => {}
         }
-        Ok(if self.save(lock, now) { Renewed::Extended } else { Renewed::Lost })
+        Ok(if self.save(lock, now) {
+            Renewed::Extended
+        } else {
+            Renewed::Lost
+        })
     }
 
     /// Returns whether the lock was still held.
@@ -212,7 +272,9 @@ impl Record {
     }
 
     pub(crate) fn revoke(&mut self, now: Now) -> Vec<Holder> {
-        self.holders.iter_mut().for_each(|holder| holder.role = Role::Revoked);
+        self.holders
+            .iter_mut()
+            .for_each(|holder| holder.role = Role::Revoked);
         self.status("", now).holders
     }
 
@@ -226,7 +288,10 @@ impl Record {
         };
         LockStatus {
             holders: self.holders.iter().map(holder).collect(),
-            waiters: self.waiters().map(|caller| Waiter::new(&caller.owner, caller.mode)).collect(),
+            waiters: self
+                .waiters()
+                .map(|caller| Waiter::new(&caller.owner, caller.mode))
+                .collect(),
             result: self
                 .result
                 .as_ref()
@@ -235,44 +300,76 @@ impl Record {
         }
     }
 
-    /// The tokens of the waiters that should ask now: all after a new result, and else the first if there is room for it. So readers wake
-    /// each other.
+    /// The tokens of the waiters that should ask now: all after a new result, and else the first if
+    /// there is room for it. So readers wake each other.
     pub(crate) fn due_waiters(&self, has_new_result: bool) -> impl Iterator<Item = &str> {
-        let first = self.next_waiter().filter(|first| self.has_room_for(first.mode));
-        self.waiters().filter(move |waiter| has_new_result || Some(*waiter) == first).map(|waiter| &*waiter.token)
+        let first = self
+            .next_waiter()
+            .filter(|first| self.has_room_for(first.mode));
+        self.waiters()
+            .filter(move |waiter| has_new_result || Some(*waiter) == first)
+            .map(|waiter| &*waiter.token)
     }
 
     pub(crate) fn waiters(&self) -> impl Iterator<Item = &Caller> {
-        self.queue.iter().filter(|caller| caller.role == Role::Waits)
+        self.queue
+            .iter()
+            .filter(|caller| caller.role == Role::Waits)
     }
 
     /// Returns the first waiter that no reservation keeps out.
     fn next_waiter(&self) -> Option<&Caller> {
-        self.waiters().find(|waiter| self.reservation_against(waiter.mode).is_none())
+        self.waiters()
+            .find(|waiter| self.reservation_against(waiter.mode).is_none())
     }
 
     /// A reservation keeps out only the callers that would share the lock in another mode.
     fn reservation_against(&self, mode: LockMode) -> Option<&Caller> {
-        self.queue.iter().find(|entry| entry.reserves() && mode.is_shared() && !entry.mode.is_like(mode))
+        self.queue
+            .iter()
+            .find(|entry| entry.reserves() && mode.is_shared() && !entry.mode.is_like(mode))
     }
 
-    /// Reserves the key until the caller's next try if others share it. They may come and go without end, so it might never be free.
+    /// Reserves the key until the caller's next try if others share it. They may come and go
+    /// without end, so it might never be free.
     fn reserve(&mut self, lock: &Lock<'_>, now: Now) {
         let pause = lock.next_try.unwrap_or_default().min(LONGEST_RESERVATION);
-        let is_shared = self.holders.iter().any(|holder| holder.mode.is_shared() && !holder.mode.is_like(lock.mode));
-        if is_shared && !pause.is_zero() && self.queue.iter().all(|entry| entry.role == Role::Waits) {
-            for (token, time) in [("reservation", pause + DELAY), (COOLDOWN, 2 * pause + DELAY)] {
-                keep(&mut self.queue, Role::Reserves, &Lock { token, owner: "another caller", ..*lock }, time, now);
+        let is_shared = self
+            .holders
+            .iter()
+            .any(|holder| holder.mode.is_shared() && !holder.mode.is_like(lock.mode));
+        if is_shared && !pause.is_zero() && self.queue.iter().all(|entry| entry.role == Role::Waits)
+        {
+            for (token, time) in [
+                ("reservation", pause + DELAY),
+                (COOLDOWN, 2 * pause + DELAY),
+            ] {
+                keep(
+                    &mut self.queue,
+                    Role::Reserves,
+                    &Lock {
+                        token,
+                        owner: "another caller",
+                        ..*lock
+                    },
+                    time,
+                    now,
+                );
             }
         }
     }
 
     fn holder(&self, lock: &Lock<'_>) -> Option<&Caller> {
-        self.holders.iter().find(|holder| holder.token == lock.token)
+        self.holders
+            .iter()
+            .find(|holder| holder.token == lock.token)
     }
 
     fn done(&self, lock: &Lock<'_>) -> Option<Acquired> {
-        lock.idempotent.then(|| self.result()).flatten().map(Acquired::Done)
+        lock.idempotent
+            .then(|| self.result())
+            .flatten()
+            .map(Acquired::Done)
     }
 
     fn remove(&mut self, lock: &Lock<'_>) {
@@ -280,15 +377,23 @@ impl Record {
         self.queue.retain(|waiting| waiting.token != lock.token);
     }
 
-    /// Saves the result of a call, if it has one. Returns whether the lock is held, or was when the result was saved.
+    /// Saves the result of a call, if it has one. Returns whether the lock is held, or was when the
+    /// result was saved.
     fn save(&mut self, lock: &Lock<'_>, now: Now) -> bool {
         let held = self.holder(lock).is_some();
-        let Some(Save { result, keep, late }) = lock.save else { return held };
+        let Some(Save { result, keep, late }) = lock.save else {
+            return held;
+        };
         if held || late && self.result.is_none() && self.holders.is_empty() {
-            self.result = Some(Saved { text: result.into(), until: now.time.saturating_add(keep) });
+            self.result = Some(Saved {
+                text: result.into(),
+                until: now.time.saturating_add(keep),
+            });
             return true;
         }
-        self.result.as_ref().is_some_and(|saved| *saved.text == *result)
+        self.result
+            .as_ref()
+            .is_some_and(|saved| *saved.text == *result)
     }
 
     fn has_room_for(&self, mode: LockMode) -> bool {
@@ -310,11 +415,22 @@ impl Record {
             ));
         }
         // One permit is enough for the next caller. A writer needs all readers to leave.
-        let alike = self.holders.iter().all(|holder| holder.mode.is_like(lock.mode));
+        let alike = self
+            .holders
+            .iter()
+            .all(|holder| holder.mode.is_like(lock.mode));
         let by_end = |holder: &&Caller| holder.until;
         let holders = self.holders.iter();
-        let holder = if alike { holders.min_by_key(by_end) } else { holders.max_by_key(by_end) }?;
-        Some(Refusal::by_several(&holder.owner, self.holders.len() - 1, holder.until.saturating_since(now.time)))
+        let holder = if alike {
+            holders.min_by_key(by_end)
+        } else {
+            holders.max_by_key(by_end)
+        }?;
+        Some(Refusal::by_several(
+            &holder.owner,
+            self.holders.len() - 1,
+            holder.until.saturating_since(now.time),
+        ))
     }
 }
 
@@ -322,7 +438,11 @@ impl Record {
 fn keep(callers: &mut Vec<Caller>, role: Role, lock: &Lock<'_>, time: Duration, now: Now) {
     let until = now.time.saturating_add(time);
     if let Some(known) = callers.iter_mut().find(|known| known.token == lock.token) {
-        known.role = if known.role == Role::Revoked { Role::Revoked } else { role };
+        known.role = if known.role == Role::Revoked {
+            Role::Revoked
+        } else {
+            role
+        };
         known.mode = lock.mode;
         known.until = until;
     } else {

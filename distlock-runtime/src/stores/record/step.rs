@@ -1,9 +1,11 @@
-//! One step: read the records, apply a rule, write what has changed. After a conflict, it begins again.
+//! One step: read the records, apply a rule, write what has changed. After a conflict, it begins
+//! again.
 //!
-//! Steps run on the store's own thread, so a caller that isn't polled keeps nobody waiting. Those of one key take turns, so a release follows
-//! the acquisition that it undoes.
+//! Steps run on the store's own thread, so a caller that isn't polled keeps nobody waiting. Those
+//! of one key take turns, so a release follows the acquisition that it undoes.
 //!
-//! If the backend can guess the record, the step first tries to write without a read. So a free key takes one round trip.
+//! If the backend can guess the record, the step first tries to write without a read. So a free key
+//! takes one round trip.
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -20,7 +22,8 @@ use crate::store::{Lock, StoreError, is_listed};
 use crate::stores::wait::waiters::Waiters;
 use crate::sync::Mutex;
 
-/// For how long the last fencing token is kept. So tokens rise although the clock is set back by less than this.
+/// For how long the last fencing token is kept. So tokens rise although the clock is set back by
+/// less than this.
 const TOKEN_LIFE: u64 = 3_600_000_000;
 
 /// For how long a write without an answer may still arrive.
@@ -29,7 +32,8 @@ const DOUBT: Duration = Duration::from_secs(60);
 /// The longest pause after a conflict, in milliseconds.
 const LONGEST_PAUSE: u64 = 20;
 
-/// The token of a step that deletes an expired record. Other steps that change nothing write nothing.
+/// The token of a step that deletes an expired record. Other steps that change nothing write
+/// nothing.
 pub(super) const SWEEPER: &str = "sweeper";
 
 /// The token of a step that revokes a lock.
@@ -50,15 +54,24 @@ impl<B: Backend> Steps<B> {
     pub(super) fn new(backend: B) -> Steps<B> {
         let waiters = Waiters::default();
         waiters.wakeups.never_come();
-        Steps { backend, waiters, turns: Mutex::default(), doubts: Mutex::default() }
+        Steps {
+            backend,
+            waiters,
+            turns: Mutex::default(),
+            doubts: Mutex::default(),
+        }
     }
 
     /// Whether an earlier write for this token may still arrive.
     pub(super) fn is_in_doubt(&self, token: &str) -> bool {
-        self.doubts.lock().get(token).is_some_and(|until| Time::now() < *until)
+        self.doubts
+            .lock()
+            .get(token)
+            .is_some_and(|until| Time::now() < *until)
     }
 
-    /// `rule` gets the record of each lock. If the caller `is_gone` when the step's turn comes, nothing is done.
+    /// `rule` gets the record of each lock. If the caller `is_gone` when the step's turn comes,
+    /// nothing is done.
     pub(super) async fn run<T>(
         &self,
         locks: &[Lock<'_>],
@@ -78,14 +91,22 @@ impl<B: Backend> Steps<B> {
         let mut longest_pause = 0;
         let mut lost_answer = None;
         if let [lock] = locks
-            && let Some(found) =
-                self.backend.guess(lock.key).filter(|found| corrected(lock, found).is_none() && !is_gone())
+            && let Some(found) = self
+                .backend
+                .guess(lock.key)
+                .filter(|found| corrected(lock, found).is_none() && !is_gone())
         {
             let has_record = found.record.is_some();
-            match self.attempt(locks, vec![found], true, &rule, &mut has_written).await {
+            match self
+                .attempt(locks, vec![found], true, &rule, &mut has_written)
+                .await
+            {
                 Ok(Attempt::Done(answer)) if has_written => return Ok(answer),
-                // Usually, the server had closed an idle connection. An acquisition can simply be repeated, and a change can't: see below.
-                Err(error) if error.is_unanswered() && has_record => (lost_answer, has_written) = (Some(error), false),
+                // Usually, the server had closed an idle connection. An acquisition can simply be
+                // repeated, and a change can't: see below.
+                Err(error) if error.is_unanswered() && has_record => {
+                    (lost_answer, has_written) = (Some(error), false)
+                }
                 _ => {}
             }
         }
@@ -95,17 +116,23 @@ impl<B: Backend> Steps<B> {
             }
             let attempt = async {
                 let found = try_join_all(locks.iter().map(|lock| self.get(lock))).await?;
-                self.attempt(locks, found, false, &rule, &mut has_written).await
+                self.attempt(locks, found, false, &rule, &mut has_written)
+                    .await
             };
             let conflict = match attempt.await {
-                // If nothing is left to write, the lost request may have done it. A release would then report a lock that wasn't held.
-                Ok(Attempt::Done(answer)) => return lost_answer.filter(|_| !has_written).map_or(Ok(answer), Err),
+                // If nothing is left to write, the lost request may have done it. A release would
+                // then report a lock that wasn't held.
+                Ok(Attempt::Done(answer)) => {
+                    return lost_answer.filter(|_| !has_written).map_or(Ok(answer), Err);
+                }
                 Ok(Attempt::Conflict(key)) => key,
                 Err(error) => break error,
             };
             if Instant::now() + 2 * Duration::from_millis(LONGEST_PAUSE) >= deadline {
                 let place = self.backend.locate(conflict);
-                break StoreError::transient(format!("other processes keep {place} busy; one of them may be paused"));
+                break StoreError::transient(format!(
+                    "other processes keep {place} busy; one of them may be paused"
+                ));
             }
             // The first repeats follow at once, since a timer takes a millisecond.
             if longest_pause > 2 {
@@ -113,10 +140,15 @@ impl<B: Backend> Steps<B> {
             }
             longest_pause = (longest_pause + 1).min(LONGEST_PAUSE);
         };
-        Err(if has_written || lost_answer.is_some() { error.after_unanswered() } else { error })
+        Err(if has_written || lost_answer.is_some() {
+            error.after_unanswered()
+        } else {
+            error
+        })
     }
 
-    /// Records are written in the order of their keys, and the first one alone. So of two callers that want the same keys, the second writes none.
+    /// Records are written in the order of their keys, and the first one alone. So of two callers
+    /// that want the same keys, the second writes none.
     async fn attempt<'a, T>(
         &self,
         locks: &[Lock<'a>],
@@ -125,29 +157,56 @@ impl<B: Backend> Steps<B> {
         rule: impl Fn(&mut [Record], Now) -> T,
         has_written: &mut bool,
     ) -> Reply<Attempt<'a, T>> {
-        let now = clocks(found.iter().map(|found| found.now).min().unwrap_or_default());
-        let read = |(index, (lock, found))| self.read(lock, found, now).map_err(|error| error.at(index));
-        let before = locks.iter().zip(&found).enumerate().map(read).collect::<Reply<Vec<_>>>()?;
+        let now = clocks(
+            found
+                .iter()
+                .map(|found| found.now)
+                .min()
+                .unwrap_or_default(),
+        );
+        let read =
+            |(index, (lock, found))| self.read(lock, found, now).map_err(|error| error.at(index));
+        let before = locks
+            .iter()
+            .zip(&found)
+            .enumerate()
+            .map(read)
+            .collect::<Reply<Vec<_>>>()?;
         let mut after = before.clone();
         let answer = rule(&mut after, now);
-        let mut keys: Vec<_> = locks.iter().zip(found).zip(before.iter().zip(&after)).collect();
+        let mut keys: Vec<_> = locks
+            .iter()
+            .zip(found)
+            .zip(before.iter().zip(&after))
+            .collect();
         keys.sort_unstable_by_key(|((lock, _), _)| lock.key);
         let mut writes = Vec::new();
         for ((lock, Found { record, .. }), (before, after)) in keys {
-            let is_swept = lock.token == SWEEPER && record.is_some() && expires(after) <= now.unix_micros;
+            let is_swept =
+                lock.token == SWEEPER && record.is_some() && expires(after) <= now.unix_micros;
             if before != after || is_swept {
                 let guessed_now = is_guess.then_some(now.unix_micros);
-                let change = Change { guessed_now, ..change(lock, before, after, now) };
-                writes.push(async move { (lock.key, self.write(lock, record.map(|(_, old)| old), change).await) });
+                let change = Change {
+                    guessed_now,
+                    ..change(lock, before, after, now)
+                };
+                writes.push(async move {
+                    (
+                        lock.key,
+                        self.write(lock, record.map(|(_, old)| old), change).await,
+                    )
+                });
             }
         }
         let mut at_once = 1;
         while !writes.is_empty() {
             let outcomes = join_all(writes.drain(..at_once.min(writes.len()))).await;
             at_once = locks.len().div_ceil(MAX_SERIAL_WRITES);
-            *has_written |= outcomes
-                .iter()
-                .any(|(_, written)| written.as_ref().map_or_else(StoreError::is_unanswered, |done| *done));
+            *has_written |= outcomes.iter().any(|(_, written)| {
+                written
+                    .as_ref()
+                    .map_or_else(StoreError::is_unanswered, |done| *done)
+            });
             for (key, written) in outcomes {
                 if !written? {
                     return Ok(Attempt::Conflict(key));
@@ -155,7 +214,9 @@ impl<B: Backend> Steps<B> {
             }
         }
         for (before, after) in before.iter().zip(&after) {
-            after.due_waiters(after.result != before.result).for_each(|token| self.waiters.wakeups.wake(token));
+            after
+                .due_waiters(after.result != before.result)
+                .for_each(|token| self.waiters.wakeups.wake(token));
         }
         Ok(Attempt::Done(answer))
     }
@@ -166,7 +227,8 @@ impl<B: Backend> Steps<B> {
         if corrected(lock, &first).is_none() {
             return Ok(first);
         }
-        // The first reading of the clock may be older than the record. The second one isn't, if the record is still the same.
+        // The first reading of the clock may be older than the record. The second one isn't, if the
+        // record is still the same.
         let second = self.backend.get(lock.key).await?;
         let now = clocks(second.now);
         if let (Some(mut record), Some((text, old))) = (corrected(lock, &second), second.record)
@@ -174,14 +236,20 @@ impl<B: Backend> Steps<B> {
         {
             record.prune(now);
             // A user who may only read gets the record as it is.
-            let _ = self.backend.put_if(lock.key, Some(old), change(lock, &record, &record, now)).await;
+            let _ = self
+                .backend
+                .put_if(lock.key, Some(old), change(lock, &record, &record, now))
+                .await;
         }
         self.backend.get(lock.key).await
     }
 
     fn read(&self, lock: &Lock<'_>, found: &Found<B::Version>, now: Now) -> Reply<Record> {
-        let Some((text, _)) = &found.record else { return Ok(Record::default()) };
-        let mut record = format::read(text).ok_or_else(|| damaged(&self.backend.locate(lock.key)))?;
+        let Some((text, _)) = &found.record else {
+            return Ok(Record::default());
+        };
+        let mut record =
+            format::read(text).ok_or_else(|| damaged(&self.backend.locate(lock.key)))?;
         record.prune(now);
         Ok(record)
     }
@@ -204,20 +272,35 @@ enum Attempt<'a, T> {
 }
 
 fn clocks(unix_micros: u64) -> Now {
-    Now { time: format::time(unix_micros), unix_micros }
+    Now {
+        time: format::time(unix_micros),
+        unix_micros,
+    }
 }
 
-/// Returns the record with corrected times, if the clock seems to have been set back since it was written.
+/// Returns the record with corrected times, if the clock seems to have been set back since it was
+/// written.
 fn corrected<V>(lock: &Lock<'_>, found: &Found<V>) -> Option<Record> {
     let mut record = format::read(&found.record.as_ref()?.0)?;
-    record.follow_clock(lock.token == REVOKER, clocks(found.now)).then_some(record)
+    record
+        .follow_clock(lock.token == REVOKER, clocks(found.now))
+        .then_some(record)
 }
 
 fn change(lock: &Lock<'_>, before: &Record, after: &Record, now: Now) -> Change {
     let expires = expires(after);
-    let lease_end = after.holders.iter().map(|holder| format::micros(holder.until)).max().unwrap_or_default();
+    let lease_end = after
+        .holders
+        .iter()
+        .map(|holder| format::micros(holder.until))
+        .max()
+        .unwrap_or_default();
     // A backend lists only held keys, so a result that has to be listed counts as held.
-    let held_until = if is_listed(lock.key) { expires } else { lease_end };
+    let held_until = if is_listed(lock.key) {
+        expires
+    } else {
+        lease_end
+    };
     let is_durable = before.result != after.result || before.last_token != after.last_token;
     let mut written = after.clone();
     written.note_write(now);
@@ -259,7 +342,16 @@ struct Turn<'a, B> {
 
 impl<'a, B> Turn<'a, B> {
     fn new(steps: &'a Steps<B>, key: &'a str) -> Turn<'a, B> {
-        Turn { steps, key, mutex: steps.turns.lock().entry(key.to_owned()).or_default().clone() }
+        Turn {
+            steps,
+            key,
+            mutex: steps
+                .turns
+                .lock()
+                .entry(key.to_owned())
+                .or_default()
+                .clone(),
+        }
     }
 }
 

@@ -15,8 +15,8 @@ use super::backend::{Backend, Page, Reply, Search};
 use super::rules::{self, Now, Record};
 use super::step::{REVOKER, SWEEPER, Steps};
 use crate::store::{
-    Acquired, Answer, Boxed, Finding, Holder, Lock, LockStatus, Lost, OnWaitEvent, OwnedLock, Pages, Released, Renewed,
-    Shard, Store, StoreError, Unsupported, is_listed, paged, pages,
+    Acquired, Answer, Boxed, Finding, Holder, Lock, LockStatus, Lost, OnWaitEvent, OwnedLock,
+    Pages, Released, Renewed, Shard, Store, StoreError, Unsupported, is_listed, paged, pages,
 };
 use crate::stores::wait::heartbeats::{Refusals, SendHeartbeats};
 use crate::stores::wait::pace::waiter_timeout;
@@ -38,7 +38,8 @@ const LONG: Duration = Duration::from_secs(30);
 /// How long a shutdown waits for requests that are under way, to close their connections.
 const GOODBYE: Duration = Duration::from_millis(500);
 
-/// A [`Store`] on a [`Backend`]. It has a thread of its own, and deletes expired records in the background.
+/// A [`Store`] on a [`Backend`]. It has a thread of its own, and deletes expired records in the
+/// background.
 pub struct RecordStore<B> {
     steps: Arc<Steps<B>>,
     connect_timeout: Duration,
@@ -56,7 +57,8 @@ impl<B: Backend> RecordStore<B> {
     ///
     /// If its thread can't be started.
     pub fn new(backend: B, connect_timeout: Duration) -> Result<RecordStore<B>, LockError> {
-        let start = |name| IoThread::start(name).map_err(|error| LockError::no_thread("the store", &error));
+        let start =
+            |name| IoThread::start(name).map_err(|error| LockError::no_thread("the store", &error));
         Ok(RecordStore {
             steps: Arc::new(Steps::new(backend)),
             connect_timeout,
@@ -72,7 +74,10 @@ impl<B: Backend> RecordStore<B> {
         work: impl FnOnce(Arc<Steps<B>>) -> F,
     ) -> Reply<T> {
         let work = work(self.steps.clone());
-        let task = self.thread.runtime.spawn(async move { timeout(time, work).await });
+        let task = self
+            .thread
+            .runtime
+            .spawn(async move { timeout(time, work).await });
         let answer = match &self.timers {
             Some(timers) => timers.timeout(time, task).await.ok(),
             None => Some(task.await),
@@ -80,7 +85,9 @@ impl<B: Backend> RecordStore<B> {
         match answer {
             Some(Ok(Ok(answer))) => answer,
             Some(Err(_)) => Err(StoreError::unanswered("the store's thread has ended")),
-            _ => Err(StoreError::unanswered(format!("{self:?} did not answer within {time:?}"))),
+            _ => Err(StoreError::unanswered(format!(
+                "{self:?} did not answer within {time:?}"
+            ))),
         }
     }
 
@@ -95,7 +102,14 @@ impl<B: Backend> RecordStore<B> {
         self.on_thread(time, |steps| async move {
             let locks: Vec<_> = locks.iter().map(OwnedLock::get).collect();
             let deadline = Instant::now() + time.min(LONG);
-            steps.run(&locks, deadline, || caller.is_closed(), |records, now| rule(records, &locks, now)).await
+            steps
+                .run(
+                    &locks,
+                    deadline,
+                    || caller.is_closed(),
+                    |records, now| rule(records, &locks, now),
+                )
+                .await
         })
         .await
     }
@@ -108,7 +122,9 @@ impl<B: Backend> RecordStore<B> {
         let first = move |records: &mut [Record], locks: &[Lock<'_>], now| {
             Some(rule(records.first_mut()?, locks.first()?, now))
         };
-        self.step(&[lock], first).await?.ok_or_else(|| StoreError::permanent("a step has lost its record"))
+        self.step(&[lock], first)
+            .await?
+            .ok_or_else(|| StoreError::permanent("a step has lost its record"))
     }
 
     fn for_each<'a, T: 'a, F: Future<Output = Reply<T>> + Send + 'a>(
@@ -120,22 +136,35 @@ impl<B: Backend> RecordStore<B> {
             let reply = one(*lock);
             async move { answer(index, reply.await) }
         };
-        Box::pin(stream::iter(locks.iter().enumerate()).for_each_concurrent(MAX_IN_FLIGHT, answered))
+        Box::pin(
+            stream::iter(locks.iter().enumerate()).for_each_concurrent(MAX_IN_FLIGHT, answered),
+        )
     }
 
-    async fn keys(&self, search: Search, from: Option<B::Cursor>, time: Duration) -> Reply<Page<B::Cursor>> {
-        self.on_thread(time, |steps| async move { steps.backend.keys(search, from).await }).await
+    async fn keys(
+        &self,
+        search: Search,
+        from: Option<B::Cursor>,
+        time: Duration,
+    ) -> Reply<Page<B::Cursor>> {
+        self.on_thread(time, |steps| async move {
+            steps.backend.keys(search, from).await
+        })
+        .await
     }
 
     async fn sweep(&self, from: Option<B::Cursor>) -> Reply<Option<B::Cursor>> {
         let (keys, next) = self.keys(Search::Expired, from, LONG).await?;
         let mut deleted = 0;
         for keys in keys.chunks(IN_BACKGROUND) {
-            let delete = |key| self.step_of_one(Lock::new(key, SWEEPER, Duration::ZERO), |_, _, _| ());
+            let delete =
+                |key| self.step_of_one(Lock::new(key, SWEEPER, Duration::ZERO), |_, _, _| ());
             for outcome in join_all(keys.iter().map(|key| delete(key))).await {
                 match outcome {
                     Ok(()) => deleted += 1,
-                    Err(error) => debug!(target: "distlock", %error, "an expired record was not deleted"),
+                    Err(error) => {
+                        debug!(target: "distlock", %error, "an expired record was not deleted")
+                    }
                 }
             }
         }
@@ -158,12 +187,19 @@ impl<B: Backend> Store for RecordStore<B> {
     }
 
     fn connect(&self) -> Boxed<'_, Reply<()>> {
-        Box::pin(self.on_thread(self.connect_timeout, |steps| async move { steps.backend.connect().await }))
+        Box::pin(self.on_thread(self.connect_timeout, |steps| async move {
+            steps.backend.connect().await
+        }))
     }
 
     fn disconnect(&self) -> Boxed<'_, ()> {
         self.is_disconnected.store(true, Ordering::Relaxed);
-        Box::pin(self.on_thread(GOODBYE, |steps| async move { steps.backend.disconnect().map(Ok).await }).map(drop))
+        Box::pin(
+            self.on_thread(GOODBYE, |steps| async move {
+                steps.backend.disconnect().map(Ok).await
+            })
+            .map(drop),
+        )
     }
 
     fn migrate(&self) -> Boxed<'_, Reply<()>> {
@@ -175,7 +211,10 @@ impl<B: Backend> Store for RecordStore<B> {
     }
 
     fn ping<'a>(&'a self, lock: Lock<'a>) -> Boxed<'a, Reply<()>> {
-        Box::pin(self.on_thread(lock.timeout, |steps| async move { steps.backend.ping().await }))
+        Box::pin(self.on_thread(
+            lock.timeout,
+            |steps| async move { steps.backend.ping().await },
+        ))
     }
 
     fn acquire<'a>(&'a self, locks: &'a [Lock<'a>]) -> Boxed<'a, Reply<Acquired>> {
@@ -198,28 +237,49 @@ impl<B: Backend> Store for RecordStore<B> {
         }))
     }
 
-    fn wait<'a>(&'a self, lock: Lock<'a>, report: OnWaitEvent<'a>) -> Option<Boxed<'a, Reply<Acquired>>> {
+    fn wait<'a>(
+        &'a self,
+        lock: Lock<'a>,
+        report: OnWaitEvent<'a>,
+    ) -> Option<Boxed<'a, Reply<Acquired>>> {
         let ask = move || {
-            self.step_of_one(lock, |record, lock, now| match record.wait(lock, waiter_timeout(lock) / 4, now) {
-                Acquired::Granted(grant) => waiters::Reply::Granted(grant),
-                Acquired::Done(result) => waiters::Reply::Done(result),
-                Acquired::Refused(refusal) => {
-                    let ahead = record.waiters().position(|waiting| waiting.token == lock.token);
-                    waiters::Reply::Refused { refusal, ahead: ahead.and_then(|ahead| ahead.try_into().ok()) }
+            self.step_of_one(lock, |record, lock, now| {
+                match record.wait(lock, waiter_timeout(lock) / 4, now) {
+                    Acquired::Granted(grant) => waiters::Reply::Granted(grant),
+                    Acquired::Done(result) => waiters::Reply::Done(result),
+                    Acquired::Refused(refusal) => {
+                        let ahead = record
+                            .waiters()
+                            .position(|waiting| waiting.token == lock.token);
+                        waiters::Reply::Refused {
+                            refusal,
+                            ahead: ahead.and_then(|ahead| ahead.try_into().ok()),
+                        }
+                    }
                 }
             })
         };
-        Some(Box::pin(async move { self.steps.waiters.ask_until_granted(&lock, ask, report).await }))
+        Some(Box::pin(async move {
+            self.steps
+                .waiters
+                .ask_until_granted(&lock, ask, report)
+                .await
+        }))
     }
 
     fn renew<'a>(&'a self, locks: &'a [Lock<'a>], answer: Answer<'a, Renewed>) -> Boxed<'a, ()> {
-        Self::for_each(locks, answer, move |lock| async move { self.step_of_one(lock, Record::renew).await? })
+        Self::for_each(locks, answer, move |lock| async move {
+            self.step_of_one(lock, Record::renew).await?
+        })
     }
 
     fn release<'a>(&'a self, locks: &'a [Lock<'a>], answer: Answer<'a, Released>) -> Boxed<'a, ()> {
         Self::for_each(locks, answer, move |lock| async move {
             let held = self.step_of_one(lock, Record::release).await?;
-            Ok(Released { held, settled: !self.steps.is_in_doubt(lock.token) })
+            Ok(Released {
+                held,
+                settled: !self.steps.is_in_doubt(lock.token),
+            })
         })
     }
 
@@ -245,12 +305,19 @@ impl<B: Backend> Store for RecordStore<B> {
             keys.retain(|key| key.starts_with(prefix) && !is_listed(key));
             let mut page = Vec::new();
             for keys in keys.chunks(IN_BACKGROUND) {
-                let status = |key| self.status(Lock { timeout, ..Lock::new(key, "", Duration::ZERO) });
+                let status = |key| {
+                    self.status(Lock {
+                        timeout,
+                        ..Lock::new(key, "", Duration::ZERO)
+                    })
+                };
                 for status in join_all(keys.iter().map(|key| status(key))).await {
                     match status {
                         Ok(status) => page.extend(Some(status).filter(LockStatus::is_held)),
                         Err(error) if error.is_transient() => return Err(error),
-                        Err(error) => warn!(target: "distlock", %error, "a lock is missing from the list"),
+                        Err(error) => {
+                            warn!(target: "distlock", %error, "a lock is missing from the list")
+                        }
                     }
                 }
             }
@@ -258,7 +325,12 @@ impl<B: Backend> Store for RecordStore<B> {
         })
     }
 
-    fn list_results<'a>(&'a self, prefix: &'a str, suffix: &'a str, timeout: Duration) -> Pages<'a, String> {
+    fn list_results<'a>(
+        &'a self,
+        prefix: &'a str,
+        suffix: &'a str,
+        timeout: Duration,
+    ) -> Pages<'a, String> {
         pages(None, move |from| async move {
             let (mut keys, next) = self.keys(Search::Held, from, timeout).await?;
             keys.retain(|key| key.starts_with(prefix) && key.ends_with(suffix));
@@ -267,13 +339,29 @@ impl<B: Backend> Store for RecordStore<B> {
     }
 
     fn revoke<'a>(&'a self, lock: Lock<'a>) -> Boxed<'a, Reply<Vec<Holder>>> {
-        Box::pin(self.step_of_one(Lock { token: REVOKER, ..lock }, |record, _, now| record.revoke(now)))
+        Box::pin(self.step_of_one(
+            Lock {
+                token: REVOKER,
+                ..lock
+            },
+            |record, _, now| record.revoke(now),
+        ))
     }
 
     fn diagnose(&self, timeout: Duration) -> Boxed<'_, Vec<Finding>> {
         Box::pin(async move {
-            let findings = self.on_thread(timeout, |steps| async move { Ok(steps.backend.diagnose().await) }).await;
-            findings.unwrap_or_else(|error| vec![Finding::error("connection", error.to_string(), "check the store")])
+            let findings = self
+                .on_thread(timeout, |steps| async move {
+                    Ok(steps.backend.diagnose().await)
+                })
+                .await;
+            findings.unwrap_or_else(|error| {
+                vec![Finding::error(
+                    "connection",
+                    error.to_string(),
+                    "check the store",
+                )]
+            })
         })
     }
 
@@ -305,14 +393,20 @@ impl<B: Backend> SendHeartbeats for RecordStore<B> {
             for lock in locks {
                 let time = waiter_timeout(lock);
                 // A key that is stuck must not cost the others their positions.
-                let lock = Lock { timeout: time / 4, ..*lock };
-                steps.push(
-                    self.step_of_one(lock, move |record, lock, now| {
-                        record.heartbeat(lock, time + extra, time / 4, now)
-                    }),
-                );
+                let lock = Lock {
+                    timeout: time / 4,
+                    ..*lock
+                };
+                steps.push(self.step_of_one(lock, move |record, lock, now| {
+                    record.heartbeat(lock, time + extra, time / 4, now)
+                }));
             }
-            refusals.extend(join_all(steps).await.into_iter().map(Result::unwrap_or_default));
+            refusals.extend(
+                join_all(steps)
+                    .await
+                    .into_iter()
+                    .map(Result::unwrap_or_default),
+            );
         }
         Ok(refusals)
     }

@@ -1,6 +1,8 @@
-//! Reads `scheme://[user:password@]host[:port],..[/db][?query][#service]`, also as other clients and providers write it.
+//! Reads `scheme://[user:password@]host[:port],..[/db][?query][#service]`, also as other clients
+//! and providers write it.
 //!
-//! No error quotes what may be a part of a password. If a password isn't percent-encoded, its parts may be anywhere.
+//! No error quotes what may be a part of a password. If a password isn't percent-encoded, its parts
+//! may be anywhere.
 
 mod query;
 #[cfg(test)]
@@ -49,19 +51,33 @@ pub(super) fn parse(text: &str) -> Result<Servers, LockError> {
     let mut url = Url::split(text);
     let scheme = scheme(url.scheme)?;
     if scheme.ends_with("unix") {
-        return Ok(Servers::One(info(&text.replacen(url.scheme, &scheme, 1), text.contains("protocol="))?));
+        return Ok(Servers::One(info(
+            &text.replacen(url.scheme, &scheme, 1),
+            text.contains("protocol="),
+        )?));
     }
     let (transport, topology) = scheme.split_once('-').unwrap_or((&scheme, ""));
     let service = split_off_service(&mut url, topology)?;
     let query = Query::read(&url, transport == "rediss", topology == "sentinel")?;
-    let (hosts, path) = url.location.split_at(url.location.find('/').unwrap_or(url.location.len()));
+    let (hosts, path) = url
+        .location
+        .split_at(url.location.find('/').unwrap_or(url.location.len()));
     let login = url
         .credentials
-        .map(|login| login.replace('/', "%2F").replace('?', "%3F").replace('#', "%23") + "@")
+        .map(|login| {
+            login
+                .replace('/', "%2F")
+                .replace('?', "%3F")
+                .replace('#', "%23")
+                + "@"
+        })
         .unwrap_or_default();
     // The `redis` crate decides what a login, a host and a database may be.
     let server = |host: &dyn std::fmt::Display| {
-        info(&format!("{transport}://{login}{host}{path}{}", query.protocol), !query.protocol.is_empty())
+        info(
+            &format!("{transport}://{login}{host}{path}{}", query.protocol),
+            !query.protocol.is_empty(),
+        )
     };
     if topology.is_empty() {
         if hosts.contains(',') {
@@ -80,22 +96,42 @@ pub(super) fn parse(text: &str) -> Result<Servers, LockError> {
     }
     let hosts = Host::list(hosts, if topology == "sentinel" { 26379 } else { 6379 })?;
     if let Some(number) = repeated(&hosts) {
-        return Err(invalid("url", format!("its server no. {number} stands there twice")));
+        return Err(invalid(
+            "url",
+            format!("its server no. {number} stands there twice"),
+        ));
     }
     let first = || server(&hosts.first().map(Host::to_string).unwrap_or_default());
     match topology {
         "sentinel" => {
             let sentinel = |host| {
-                Ok(info(&format!("{transport}://{host}"), true)?.set_redis_settings(query.sentinel_login.clone()))
+                Ok(info(&format!("{transport}://{host}"), true)?
+                    .set_redis_settings(query.sentinel_login.clone()))
             };
-            let sentinels = hosts.iter().map(sentinel).collect::<Result<_, LockError>>()?;
-            Ok(Servers::Service { name: service_name(service)?, sentinels, primary: first()? })
+            let sentinels = hosts
+                .iter()
+                .map(sentinel)
+                .collect::<Result<_, LockError>>()?;
+            Ok(Servers::Service {
+                name: service_name(service)?,
+                sentinels,
+                primary: first()?,
+            })
         }
-        "cluster" if !matches!(path, "" | "/" | "/0") => {
-            Err(invalid("url", "a cluster has no databases but 0, so there can't be a number behind the hosts"))
-        }
-        "cluster" => Ok(Servers::Cluster { like: first()?, seeds: hosts }),
-        _ => quorum(hosts.iter().map(|host| server(host)).collect::<Result<_, _>>()?),
+        "cluster" if !matches!(path, "" | "/" | "/0") => Err(invalid(
+            "url",
+            "a cluster has no databases but 0, so there can't be a number behind the hosts",
+        )),
+        "cluster" => Ok(Servers::Cluster {
+            like: first()?,
+            seeds: hosts,
+        }),
+        _ => quorum(
+            hosts
+                .iter()
+                .map(|host| server(host))
+                .collect::<Result<_, _>>()?,
+        ),
     }
 }
 
@@ -109,11 +145,15 @@ pub(super) fn redlock(urls: &[String]) -> Result<Servers, LockError> {
         )),
     };
     let servers: Vec<_> = urls.iter().zip(1..).map(server).collect::<Result<_, _>>()?;
-    let addresses: Vec<_> = servers.iter().map(|info| info.addr().to_string().to_ascii_lowercase()).collect();
+    let addresses: Vec<_> = servers
+        .iter()
+        .map(|info| info.addr().to_string().to_ascii_lowercase())
+        .collect();
     match repeated(&addresses) {
-        Some(number) => {
-            Err(invalid("redlock", format!("server no. {number} stands there twice; each server has one vote")))
-        }
+        Some(number) => Err(invalid(
+            "redlock",
+            format!("server no. {number} stands there twice; each server has one vote"),
+        )),
         None => quorum(servers),
     }
 }
@@ -127,9 +167,14 @@ fn scheme(given: &str) -> Result<String, LockError> {
             "that of a Redis server must begin with `redis://`, `rediss://` or `redis+unix://`",
         ));
     }
-    let scheme = scheme.replacen("valkey", "redis", 1).replacen("redlock", "redis-redlock", 1);
+    let scheme = scheme
+        .replacen("valkey", "redis", 1)
+        .replacen("redlock", "redis-redlock", 1);
     if scheme.starts_with("rediss") && !cfg!(feature = "tls") {
-        return Err(invalid("url", format!("`{scheme}://` needs the feature `tls` of distlock")));
+        return Err(invalid(
+            "url",
+            format!("`{scheme}://` needs the feature `tls` of distlock"),
+        ));
     }
     Ok(scheme)
 }
@@ -137,32 +182,53 @@ fn scheme(given: &str) -> Result<String, LockError> {
 /// Removes what follows a `#`, and returns it.
 fn split_off_service<'a>(url: &mut Url<'a>, topology: &str) -> Result<&'a str, LockError> {
     if url.location.contains('@') {
-        return Err(invalid("url", format!("it has an `@` behind its hosts; {ENCODE}")));
+        return Err(invalid(
+            "url",
+            format!("it has an `@` behind its hosts; {ENCODE}"),
+        ));
     }
     if url.location.contains('#') && !url.query.is_empty() {
         return Err(invalid(
             "url",
-            format!("the query (`?..`) has to stand in front of the name of the service (`#..`); {ENCODE}"),
+            format!(
+                "the query (`?..`) has to stand in front of the name of the service (`#..`); {ENCODE}"
+            ),
         ));
     }
-    let part = if url.query.is_empty() { &mut url.location } else { &mut url.query };
+    let part = if url.query.is_empty() {
+        &mut url.location
+    } else {
+        &mut url.query
+    };
     let service;
     (*part, service) = part.split_once('#').unwrap_or((part, ""));
     match service {
         "insecure" if topology.is_empty() => Err(invalid("url", INSECURE)),
-        _ if service.contains('@') => Err(invalid("url", format!("it has an `@` behind its `#`; {ENCODE}"))),
+        _ if service.contains('@') => Err(invalid(
+            "url",
+            format!("it has an `@` behind its `#`; {ENCODE}"),
+        )),
         _ if service.is_empty() || topology == "sentinel" => Ok(service),
-        _ => Err(invalid("url", "a name (`#..`) is for `redis-sentinel://`, where it is that of the service")),
+        _ => Err(invalid(
+            "url",
+            "a name (`#..`) is for `redis-sentinel://`, where it is that of the service",
+        )),
     }
 }
 
 fn service_name(name: &str) -> Result<String, LockError> {
     if name.is_empty() {
         let form = "`redis-sentinel://[user:password@]host[:port],..[/db]#service`";
-        return Err(invalid("url", format!("the name of the service is missing: it has the form {form}")));
+        return Err(invalid(
+            "url",
+            format!("the name of the service is missing: it has the form {form}"),
+        ));
     }
     // As Redis has it in the description of `sentinel monitor`.
-    if !name.chars().all(|c| c.is_ascii_alphanumeric() || "._-".contains(c)) {
+    if !name
+        .chars()
+        .all(|c| c.is_ascii_alphanumeric() || "._-".contains(c))
+    {
         return Err(invalid(
             "url",
             "the name of the service, behind `#`, may only have letters, digits, `.`, `-` and `_`",
@@ -175,16 +241,30 @@ fn service_name(name: &str) -> Result<String, LockError> {
 fn info(url: &str, has_protocol: bool) -> Result<ConnectionInfo, LockError> {
     let info = url.into_connection_info().map_err(|error| {
         let form = "it has the form `redis://[user:password@]host[:port][/db]`";
-        invalid("url", format!("{form}, and can't be read otherwise: {error}"))
+        invalid(
+            "url",
+            format!("{form}, and can't be read otherwise: {error}"),
+        )
     })?;
-    let settings = info.redis_settings().clone().set_lib_name("distlock", env!("CARGO_PKG_VERSION"));
-    Ok(info.set_redis_settings(if has_protocol { settings } else { settings.set_protocol(ProtocolVersion::RESP3) }))
+    let settings = info
+        .redis_settings()
+        .clone()
+        .set_lib_name("distlock", env!("CARGO_PKG_VERSION"));
+    Ok(info.set_redis_settings(if has_protocol {
+        settings
+    } else {
+        settings.set_protocol(ProtocolVersion::RESP3)
+    }))
 }
 
 /// The number of the first item that equals an earlier one, from 1.
 fn repeated<T: PartialEq>(items: &[T]) -> Option<usize> {
-    (1..=items.len())
-        .find(|end| items.get(..*end).and_then(<[T]>::split_last).is_some_and(|(last, before)| before.contains(last)))
+    (1..=items.len()).find(|end| {
+        items
+            .get(..*end)
+            .and_then(<[T]>::split_last)
+            .is_some_and(|(last, before)| before.contains(last))
+    })
 }
 
 fn quorum(all: Vec<ConnectionInfo>) -> Result<Servers, LockError> {
@@ -197,7 +277,10 @@ fn quorum(all: Vec<ConnectionInfo>) -> Result<Servers, LockError> {
         return Err(invalid("redlock", reason));
     }
     if servers > MOST_SERVERS {
-        return Err(invalid("redlock", format!("at most {MOST_SERVERS} servers are possible")));
+        return Err(invalid(
+            "redlock",
+            format!("at most {MOST_SERVERS} servers are possible"),
+        ));
     }
     if servers.is_multiple_of(2) {
         warn!(target: "distlock", servers, "an even number of servers survives no more losses than one less would");

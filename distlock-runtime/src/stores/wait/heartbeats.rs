@@ -1,4 +1,5 @@
-//! Keeps the places of many idle waiters in a few requests. A waiter is woken only when it has to ask by itself.
+//! Keeps the places of many idle waiters in a few requests. A waiter is woken only when it has to
+//! ask by itself.
 
 use std::collections::{HashMap, HashSet};
 use std::future::poll_fn;
@@ -27,7 +28,8 @@ const SPACING: Duration = Duration::from_micros(100);
 /// Redis takes a heartbeat that is dated further ahead for a wrong clock.
 const LONGEST_INTERVAL: Duration = Duration::from_secs(1);
 
-/// A lock manager polls each waiter more often than this. One that isn't polled must not keep its place for ever.
+/// A lock manager polls each waiter more often than this. One that isn't polled must not keep its
+/// place for ever.
 const LONGEST_SILENCE: Duration = Duration::from_secs(15);
 
 /// For each waiter, who is still in its way. `None` if it has to ask.
@@ -39,8 +41,13 @@ pub(crate) trait SendHeartbeats: Sync {
         0
     }
 
-    /// Keeps the places of these waiters, for `extra` longer than their own requests do. It never adds a place.
-    fn send(&self, locks: &[Lock<'_>], extra: Duration) -> impl Future<Output = Result<Refusals, StoreError>> + Send;
+    /// Keeps the places of these waiters, for `extra` longer than their own requests do. It never
+    /// adds a place.
+    fn send(
+        &self,
+        locks: &[Lock<'_>],
+        extra: Duration,
+    ) -> impl Future<Output = Result<Refusals, StoreError>> + Send;
 }
 
 #[derive(Default)]
@@ -78,15 +85,24 @@ impl Heartbeats {
         report: OnWaitEvent<'_>,
     ) {
         let idle = Arc::new(Idle {
-            lock: OwnedLock::new(&Lock { save: None, ..*lock }),
+            lock: OwnedLock::new(&Lock {
+                save: None,
+                ..*lock
+            }),
             pace,
-            state: Mutex::new(State { polled: Time::now(), news: None }),
+            state: Mutex::new(State {
+                polled: Time::now(),
+                news: None,
+            }),
         });
-        self.due.lock().push((Time::after(pause), Arc::downgrade(&idle)));
+        self.due
+            .lock()
+            .push((Time::after(pause), Arc::downgrade(&idle)));
         self.added.notify_one();
         let mut woken = pin!(wakeup.woken());
         poll_fn(|cx| {
-            idle.take_news().inspect(|refusal| report(WaitEvent::Refused(refusal)));
+            idle.take_news()
+                .inspect(|refusal| report(WaitEvent::Refused(refusal)));
             woken.as_mut().poll(cx)
         })
         .await;
@@ -95,8 +111,11 @@ impl Heartbeats {
     /// Each node has its own rounds, so that a silent one delays no other.
     pub(crate) async fn run(&self, store: &impl SendHeartbeats, wakeups: &Wakeups) {
         let _sender = (self.senders.count(), WakeAllOnDrop(wakeups));
-        let (mut rounds, mut busy, mut by_node) =
-            (FuturesUnordered::new(), HashSet::new(), HashMap::<u64, Vec<_>>::new());
+        let (mut rounds, mut busy, mut by_node) = (
+            FuturesUnordered::new(),
+            HashSet::new(),
+            HashMap::<u64, Vec<_>>::new(),
+        );
         loop {
             if rounds.is_empty() && self.due.lock().is_empty() {
                 self.added.notified().await;
@@ -107,7 +126,10 @@ impl Heartbeats {
             }
             sleep_until(tick).await;
             for idle in self.take_due() {
-                by_node.entry(store.node(idle.lock.get().key)).or_default().push(idle);
+                by_node
+                    .entry(store.node(idle.lock.get().key))
+                    .or_default()
+                    .push(idle);
             }
             for (node, due) in by_node.extract_if(|node, _| busy.insert(*node)) {
                 rounds.push(self.round(store, due, wakeups).map(move |()| node));
@@ -115,13 +137,18 @@ impl Heartbeats {
         }
     }
 
-    /// Sends one batch at a time, so that a renewal never waits for more. After a failure, the waiters ask by themselves, under the lock
-    /// manager's admission control.
+    /// Sends one batch at a time, so that a renewal never waits for more. After a failure, the
+    /// waiters ask by themselves, under the lock manager's admission control.
     async fn round(&self, store: &impl SendHeartbeats, due: Vec<Arc<Idle>>, wakeups: &Wakeups) {
-        let extra = (SPACING * u32::try_from(wakeups.len()).unwrap_or(u32::MAX)).min(LONGEST_INTERVAL);
+        let extra =
+            (SPACING * u32::try_from(wakeups.len()).unwrap_or(u32::MAX)).min(LONGEST_INTERVAL);
         let mut works = true;
         for batch in due.chunks(BATCH) {
-            let refusals = if works { send(store, batch, extra).await } else { None };
+            let refusals = if works {
+                send(store, batch, extra).await
+            } else {
+                None
+            };
             works = refusals.is_some();
             let mut refusals = refusals.into_iter().flatten();
             for idle in batch {
@@ -132,17 +159,38 @@ impl Heartbeats {
 
     fn take_due(&self) -> Vec<Arc<Idle>> {
         let now = Time::now();
-        self.due.lock().extract_if(.., |(at, _)| *at <= now).filter_map(|(_, idle)| idle.upgrade()).collect()
+        self.due
+            .lock()
+            .extract_if(.., |(at, _)| *at <= now)
+            .filter_map(|(_, idle)| idle.upgrade())
+            .collect()
     }
 
-    fn reschedule(&self, idle: &Arc<Idle>, obstacle: Option<Refusal>, extra: Duration, wakeups: &Wakeups) {
+    fn reschedule(
+        &self,
+        idle: &Arc<Idle>,
+        obstacle: Option<Refusal>,
+        extra: Duration,
+        wakeups: &Wakeups,
+    ) {
         let (now, pace) = (Time::now(), idle.pace);
-        let stays = wakeups.len() > BATCH_THRESHOLD && now.saturating_since(idle.state.lock().polled) < LONGEST_SILENCE;
-        let Some(refusal) = obstacle.filter(|_| stays) else { return wakeups.wake(idle.lock.get().token) };
-        let pause = pace.pause(wakeups.may_come(), now).max(extra.min(now.saturating_since(pace.moved) / 2));
-        let pause = if refusal.remaining.is_zero() { pause } else { pace.before_expiry(pause, refusal.remaining) };
+        let stays = wakeups.len() > BATCH_THRESHOLD
+            && now.saturating_since(idle.state.lock().polled) < LONGEST_SILENCE;
+        let Some(refusal) = obstacle.filter(|_| stays) else {
+            return wakeups.wake(idle.lock.get().token);
+        };
+        let pause = pace
+            .pause(wakeups.may_come(), now)
+            .max(extra.min(now.saturating_since(pace.moved) / 2));
+        let pause = if refusal.remaining.is_zero() {
+            pause
+        } else {
+            pace.before_expiry(pause, refusal.remaining)
+        };
         idle.state.lock().news = Some((refusal, now));
-        self.due.lock().push((now.saturating_add(pause), Arc::downgrade(idle)));
+        self.due
+            .lock()
+            .push((now.saturating_add(pause), Arc::downgrade(idle)));
     }
 }
 
@@ -156,9 +204,19 @@ impl Drop for WakeAllOnDrop<'_> {
 }
 
 /// Tries twice, because a stall of this process fails the request in flight.
-async fn send(store: &impl SendHeartbeats, batch: &[Arc<Idle>], extra: Duration) -> Option<Refusals> {
+async fn send(
+    store: &impl SendHeartbeats,
+    batch: &[Arc<Idle>],
+    extra: Duration,
+) -> Option<Refusals> {
     let timeout = batch.iter().map(|idle| idle.lock.get().timeout).max()?;
-    let locks: Vec<_> = batch.iter().map(|idle| Lock { timeout, ..idle.lock.get() }).collect();
+    let locks: Vec<_> = batch
+        .iter()
+        .map(|idle| Lock {
+            timeout,
+            ..idle.lock.get()
+        })
+        .collect();
     match store.send(&locks, extra).await {
         Ok(refusals) => Some(refusals),
         Err(_) => store.send(&locks, extra).await.ok(),
@@ -168,7 +226,17 @@ async fn send(store: &impl SendHeartbeats, batch: &[Arc<Idle>], extra: Duration)
 impl Idle {
     fn take_news(&self) -> Option<Refusal> {
         let now = Time::now();
-        let (refusal, at) = std::mem::replace(&mut *self.state.lock(), State { polled: now, news: None }).news?;
-        Some(Refusal { remaining: refusal.remaining.saturating_sub(now.saturating_since(at)), ..refusal })
+        let (refusal, at) = std::mem::replace(
+            &mut *self.state.lock(),
+            State {
+                polled: now,
+                news: None,
+            },
+        )
+        .news?;
+        Some(Refusal {
+            remaining: refusal.remaining.saturating_sub(now.saturating_since(at)),
+            ..refusal
+        })
     }
 }

@@ -15,10 +15,12 @@ const HEARTBEAT: Duration = Duration::from_millis(300);
 const SHORTEST: Duration = Duration::from_millis(1);
 pub(crate) const UNHURRIED: Duration = Duration::from_millis(50);
 
-/// For how long a silent waiter keeps its position, in a store that forgets it afterwards. A heartbeat that is as slow as the command
-/// timeout allows must not cost the position. The upper bound limits what a crashed waiter costs the others.
+/// For how long a silent waiter keeps its position, in a store that forgets it afterwards. A
+/// heartbeat that is as slow as the command timeout allows must not cost the position. The upper
+/// bound limits what a crashed waiter costs the others.
 pub(crate) fn waiter_timeout(lock: &Lock<'_>) -> Duration {
-    lock.timeout.clamp(Duration::from_secs(1), Duration::from_secs(5))
+    lock.timeout
+        .clamp(Duration::from_secs(1), Duration::from_secs(5))
 }
 
 #[derive(Clone, Copy)]
@@ -30,7 +32,8 @@ pub(crate) struct Pace {
 }
 
 impl Pace {
-    /// Without notifications, the pause grows with the position, and with the time for which the queue hasn't moved.
+    /// Without notifications, the pause grows with the position, and with the time for which the
+    /// queue hasn't moved.
     pub(crate) fn pause(self, is_notified: bool, now: Time) -> Duration {
         if is_notified {
             return HEARTBEAT;
@@ -41,7 +44,11 @@ impl Pace {
 
     /// Nobody is notified when a lease expires, so the first waiter asks then.
     pub(crate) fn before_expiry(self, pause: Duration, remaining: Duration) -> Duration {
-        if self.ahead == 0 { pause.min(remaining.saturating_add(SHORTEST)) } else { pause }
+        if self.ahead == 0 {
+            pause.min(remaining.saturating_add(SHORTEST))
+        } else {
+            pause
+        }
     }
 }
 
@@ -51,11 +58,26 @@ mod tests {
 
     #[test]
     fn polling_slows_with_position_and_time() {
-        for (ahead, waited, expected) in
-            [(0, 0, 1), (3, 0, 7), (0, 80, 10), (0, 9_000, 50), (1, 9_000, 150), (u32::MAX, 0, 300)]
-        {
-            let (pace, now) = (Pace { ahead, moved: Time::default() }, Time::from_nanos(waited * 1_000_000));
-            assert_eq!(pace.pause(false, now).as_millis(), expected, "{ahead} ahead, after {waited} ms");
+        for (ahead, waited, expected) in [
+            (0, 0, 1),
+            (3, 0, 7),
+            (0, 80, 10),
+            (0, 9_000, 50),
+            (1, 9_000, 150),
+            (u32::MAX, 0, 300),
+        ] {
+            let (pace, now) = (
+                Pace {
+                    ahead,
+                    moved: Time::default(),
+                },
+                Time::from_nanos(waited * 1_000_000),
+            );
+            assert_eq!(
+                pace.pause(false, now).as_millis(),
+                expected,
+                "{ahead} ahead, after {waited} ms"
+            );
             assert_eq!(pace.pause(true, now), HEARTBEAT);
         }
     }

@@ -62,7 +62,10 @@ impl Waiters {
         let mut moved = Time::now();
         let ask = || {
             ask().map_ok(|reply| match reply {
-                Reply::Refused { refusal, ahead: Some(ahead) } => (Acquired::Refused(refusal), ahead),
+                Reply::Refused {
+                    refusal,
+                    ahead: Some(ahead),
+                } => (Acquired::Refused(refusal), ahead),
                 reply => (reply.into(), FAR_BACK),
             })
         };
@@ -72,13 +75,20 @@ impl Waiters {
                 moved = Time::now();
             }
             let pace = Pace { ahead, moved };
-            let pause = pace.pause(self.wakeups.may_come(), Time::now()).mul_f64(1.0 - fastrand::f64() / 10.0);
+            let pause = pace
+                .pause(self.wakeups.may_come(), Time::now())
+                .mul_f64(1.0 - fastrand::f64() / 10.0);
             let pause = pace.before_expiry(pause, refusal.remaining);
             async move {
-                let hurried =
-                    (pause < UNHURRIED / 2 && self.hurried.get() < BATCH_THRESHOLD).then(|| self.hurried.count());
-                if hurried.is_none() && self.wakeups.len() > BATCH_THRESHOLD && self.heartbeats.are_sent() {
-                    self.heartbeats.keep(lock, pace, pause, wakeup, report).await;
+                let hurried = (pause < UNHURRIED / 2 && self.hurried.get() < BATCH_THRESHOLD)
+                    .then(|| self.hurried.count());
+                if hurried.is_none()
+                    && self.wakeups.len() > BATCH_THRESHOLD
+                    && self.heartbeats.are_sent()
+                {
+                    self.heartbeats
+                        .keep(lock, pace, pause, wakeup, report)
+                        .await;
                 } else {
                     // Whether a message came or the time is over, the next step is the same.
                     let _ = timeout(pause, wakeup.woken()).await;

@@ -24,7 +24,8 @@ const LONG_PAUSE: Duration = Duration::from_secs(10);
 #[derive(Default)]
 pub(crate) struct Wakeups {
     by_token: Mutex<HashMap<String, Arc<Notify>>>,
-    /// Whether a caller has waited since the store was made. Before that, nobody needs a subscription.
+    /// Whether a caller has waited since the store was made. Before that, nobody needs a
+    /// subscription.
     needed: AtomicBool,
     begin: Notify,
     /// Whether no message will come, so that the first caller in a queue has to ask often.
@@ -37,8 +38,14 @@ impl Wakeups {
     /// Registers a caller, until the result is dropped.
     pub(crate) fn register(&self, token: &str) -> Wakeup<'_> {
         let notify = Arc::new(Notify::new());
-        self.by_token.lock().insert(token.to_owned(), notify.clone());
-        Wakeup { wakeups: self, token: token.to_owned(), notify }
+        self.by_token
+            .lock()
+            .insert(token.to_owned(), notify.clone());
+        Wakeup {
+            wakeups: self,
+            token: token.to_owned(),
+            notify,
+        }
     }
 
     /// Has somebody subscribe, from now on.
@@ -60,7 +67,12 @@ impl Wakeups {
             } else {
                 warn!(target: "distlock", %error, "can't subscribe to notifications, so waiting callers poll: slower, but still safe");
             }
-            tokio::time::sleep(if error.is_transient() { PAUSE } else { LONG_PAUSE }).await;
+            tokio::time::sleep(if error.is_transient() {
+                PAUSE
+            } else {
+                LONG_PAUSE
+            })
+            .await;
         }
     }
 
@@ -78,14 +90,19 @@ impl Wakeups {
         self.by_token.lock().len()
     }
 
-    /// A subscription begins. Callers may have missed a message before it. If they are many, their next heartbeat finds that out.
+    /// A subscription begins. Callers may have missed a message before it. If they are many, their
+    /// next heartbeat finds that out.
     pub(crate) fn subscribed(&self) {
         self.failed.store(false, Ordering::Relaxed);
         self.wake_up_to(BATCH_THRESHOLD);
     }
 
     pub(crate) fn wake_up_to(&self, count: usize) {
-        self.by_token.lock().values().take(count).for_each(|notify| notify.notify_one());
+        self.by_token
+            .lock()
+            .values()
+            .take(count)
+            .for_each(|notify| notify.notify_one());
     }
 
     /// Wakes the caller that a lock was handed over to.
@@ -114,7 +131,10 @@ impl Drop for Wakeup<'_> {
     fn drop(&mut self) {
         let mut by_token = self.wakeups.by_token.lock();
         // The next caller of this process may have taken over the token, and wait already.
-        if by_token.get(&self.token).is_some_and(|notify| Arc::ptr_eq(notify, &self.notify)) {
+        if by_token
+            .get(&self.token)
+            .is_some_and(|notify| Arc::ptr_eq(notify, &self.notify))
+        {
             by_token.remove(&self.token);
         }
     }

@@ -1,7 +1,9 @@
-//! Group commit. Concurrent writes share one multi, and so one round of the quorum. Lookups of results share a multi, too.
+//! Group commit. Concurrent writes share one multi, and so one round of the quorum. Lookups of
+//! results share a multi, too.
 //!
-//! A multi is one transaction, whose operations run in their order. If one fails, its member gets the error, and the others are sent again.
-//! The usual failure is a key that is held. So for a while after one, a batch first looks up the znodes that it would create.
+//! A multi is one transaction, whose operations run in their order. If one fails, its member gets
+//! the error, and the others are sent again. The usual failure is a key that is held. So for a
+//! while after one, a batch first looks up the znodes that it would create.
 
 use std::future::pending;
 use std::sync::Arc;
@@ -13,7 +15,8 @@ use tokio::runtime::Handle;
 use tokio::sync::oneshot;
 use tokio::time::timeout;
 use zookeeper_client::{
-    Client, CreateOptions, Error, MultiReadResult, MultiWriteError, MultiWriteResult, MultiWriter, Stat,
+    Client, CreateOptions, Error, MultiReadResult, MultiWriteError, MultiWriteResult, MultiWriter,
+    Stat,
 };
 
 use crate::clock::Time;
@@ -23,10 +26,12 @@ use crate::sync::Mutex;
 /// With results of up to `SHORT_RESULT`, a batch stays far below the megabyte that a server takes.
 const MOST_MEMBERS: usize = 32;
 
-/// Up to this many lookups at once go by themselves. In a batch, one that finds its znode needs a second request.
+/// Up to this many lookups at once go by themselves. In a batch, one that finds its znode needs a
+/// second request.
 const FEW_LOOKUPS: usize = 8;
 
-/// For how long a batch waits for the answer to the one before. On a slow server, it would otherwise wait for a whole round trip.
+/// For how long a batch waits for the answer to the one before. On a slow server, it would
+/// otherwise wait for a whole round trip.
 const PATIENCE: Duration = Duration::from_millis(10);
 
 /// For how long batches look before they write, after one has met a znode that it was to create.
@@ -68,7 +73,8 @@ struct Member {
     caller: oneshot::Sender<Written>,
 }
 
-/// A member's caller. Once this is dropped, the write has been sent, or never will be. So it can't follow the request that undoes it.
+/// A member's caller. Once this is dropped, the write has been sent, or never will be. So it can't
+/// follow the request that undoes it.
 struct Caller<'a> {
     answer: oneshot::Receiver<Written>,
     batches: &'a Batches,
@@ -84,19 +90,37 @@ impl Drop for Caller<'_> {
 impl Batches {
     pub(super) fn new(client: Client, runtime: Handle) -> Arc<Batches> {
         let (unsent, turn, lookups, wary_until) = Default::default();
-        Arc::new(Batches { client, runtime, unsent, turn, lookups, wary_until })
+        Arc::new(Batches {
+            client,
+            runtime,
+            unsent,
+            turn,
+            lookups,
+            wary_until,
+        })
     }
 
     pub(super) async fn write_alone(&self, operations: &[Operation]) -> Written {
         multi(&self.client, operations.iter())?.commit().await
     }
 
-    /// Members of a batch have the same zxid. So this isn't for a write from which two holders of one key would get their fencing tokens.
+    /// Members of a batch have the same zxid. So this isn't for a write from which two holders of
+    /// one key would get their fencing tokens.
     pub(super) async fn write_in_batch(self: &Arc<Self>, operations: Vec<Operation>) -> Written {
         let (sender, answer) = oneshot::channel();
-        let mut caller = Caller { answer, batches: self };
-        self.enqueue(|unsent| unsent.writes.push(Member { operations, caller: sender }));
-        let Ok(written) = (&mut caller.answer).await else { return pending().await };
+        let mut caller = Caller {
+            answer,
+            batches: self,
+        };
+        self.enqueue(|unsent| {
+            unsent.writes.push(Member {
+                operations,
+                caller: sender,
+            })
+        });
+        let Ok(written) = (&mut caller.answer).await else {
+            return pending().await;
+        };
         written
     }
 
@@ -105,7 +129,12 @@ impl Batches {
         let _counted = self.lookups.count();
         if self.lookups.get() > FEW_LOOKUPS {
             let (is_missing, answer) = oneshot::channel();
-            self.enqueue(|unsent| unsent.lookups.push(Lookup { path: path.to_owned(), is_missing }));
+            self.enqueue(|unsent| {
+                unsent.lookups.push(Lookup {
+                    path: path.to_owned(),
+                    is_missing,
+                })
+            });
             if answer.await.is_ok() {
                 return Ok(None);
             }
@@ -124,14 +153,19 @@ impl Batches {
         }
     }
 
-    /// This also repeats the writes that were rolled back. So a release goes through although its caller's runtime is blocked.
+    /// This also repeats the writes that were rolled back. So a release goes through although its
+    /// caller's runtime is blocked.
     async fn send(self: Arc<Self>) {
         let _turn = timeout(PATIENCE, self.turn.lock()).await;
-        let Unsent { mut writes, lookups } = std::mem::take(&mut *self.unsent.lock());
+        let Unsent {
+            mut writes,
+            lookups,
+        } = std::mem::take(&mut *self.unsent.lock());
         // The lookups go first, since a server answers a read only after the writes before it.
         let lookups = self.send_lookups(lookups);
         let writing = async {
-            // Most failures concern one member. A missing folder fails them all, so in the end they go alone.
+            // Most failures concern one member. A missing folder fails them all, so in the end they
+            // go alone.
             for size in [MOST_MEMBERS, MOST_MEMBERS, 1] {
                 if writes.len() > 1 && Time::now() < *self.wary_until.lock() {
                     writes = self.refuse_existing(writes).await;
@@ -146,7 +180,8 @@ impl Batches {
         join(lookups, writing).await;
     }
 
-    /// Answers each member whose first operation would create a znode that exists, and returns the others.
+    /// Answers each member whose first operation would create a znode that exists, and returns the
+    /// others.
     async fn refuse_existing(&self, members: Vec<Member>) -> Vec<Member> {
         let (mut creators, mut others) = (Vec::new(), Vec::new());
         for member in members {
@@ -157,7 +192,11 @@ impl Batches {
         }
         let exists = self.exists(creators.iter().map(|(path, _)| path)).await;
         for ((_, member), exists) in creators.into_iter().zip(exists) {
-            if exists == Some(true) { self.fail(member, 0, Error::NodeExists) } else { others.push(member) }
+            if exists == Some(true) {
+                self.fail(member, 0, Error::NodeExists)
+            } else {
+                others.push(member)
+            }
         }
         others
     }
@@ -167,24 +206,38 @@ impl Batches {
             *self.wary_until.lock() = Time::after(WARY);
         }
         // The caller may have gone.
-        let _ = member.caller.send(Err(MultiWriteError::OperationFailed { index, source }));
+        let _ = member
+            .caller
+            .send(Err(MultiWriteError::OperationFailed { index, source }));
     }
 
     fn send_lookups(&self, lookups: Vec<Lookup>) -> impl Future<Output = ()> {
-        self.exists(lookups.iter().map(|lookup| &lookup.path)).map(|exists| {
-            for (lookup, _) in lookups.into_iter().zip(exists).filter(|(_, exists)| *exists == Some(false)) {
-                let _ = lookup.is_missing.send(());
-            }
-        })
+        self.exists(lookups.iter().map(|lookup| &lookup.path))
+            .map(|exists| {
+                for (lookup, _) in lookups
+                    .into_iter()
+                    .zip(exists)
+                    .filter(|(_, exists)| *exists == Some(false))
+                {
+                    let _ = lookup.is_missing.send(());
+                }
+            })
     }
 
-    /// Sends the requests before it returns. The future tells whether each znode exists, if that is known.
+    /// Sends the requests before it returns. The future tells whether each znode exists, if that is
+    /// known.
     ///
     /// A multi can't ask for a stat alone, and the data may be long. So this asks for the children.
-    fn exists<'a>(&self, paths: impl Iterator<Item = &'a String>) -> BoxFuture<'_, Vec<Option<bool>>> {
+    fn exists<'a>(
+        &self,
+        paths: impl Iterator<Item = &'a String>,
+    ) -> BoxFuture<'_, Vec<Option<bool>>> {
         let ask = |paths: Vec<&String>| {
             let (mut reader, count) = (self.client.new_multi_reader(), paths.len());
-            let sent = paths.iter().try_for_each(|path| reader.add_get_children(path)).map(|()| reader.commit());
+            let sent = paths
+                .iter()
+                .try_for_each(|path| reader.add_get_children(path))
+                .map(|()| reader.commit());
             async move {
                 let answers = async { sent?.await }.await.unwrap_or_default();
                 let exists = |index| match answers.get(index)? {
@@ -194,12 +247,21 @@ impl Batches {
                 (0..count).map(exists).collect::<Vec<_>>()
             }
         };
-        join_all(chunks(paths, MOST_MEMBERS).map(ask)).map(|answers| answers.concat()).boxed()
+        join_all(chunks(paths, MOST_MEMBERS).map(ask))
+            .map(|answers| answers.concat())
+            .boxed()
     }
 
-    /// Sends the requests before it returns. The future hands out the answers, and returns the members that were rolled back.
-    fn send_writes(&self, members: Vec<Member>, size: usize) -> impl Future<Output = Vec<Vec<Member>>> {
-        let wanted = members.into_iter().filter(|member| !member.caller.is_closed());
+    /// Sends the requests before it returns. The future hands out the answers, and returns the
+    /// members that were rolled back.
+    fn send_writes(
+        &self,
+        members: Vec<Member>,
+        size: usize,
+    ) -> impl Future<Output = Vec<Vec<Member>>> {
+        let wanted = members
+            .into_iter()
+            .filter(|member| !member.caller.is_closed());
         join_all(chunks(wanted, size).map(|batch| {
             let operations = batch.iter().flat_map(|member| &member.operations);
             let sent = multi(&self.client, operations).map(|mut writer| writer.commit());
@@ -216,8 +278,9 @@ impl Batches {
         if let Err(MultiWriteError::OperationFailed { index, source }) = &written
             && batch.len() > 1
         {
-            let operations =
-                |(position, member): (usize, &Member)| (0..member.operations.len()).map(move |own| (position, own));
+            let operations = |(position, member): (usize, &Member)| {
+                (0..member.operations.len()).map(move |own| (position, own))
+            };
             let failed = batch.iter().enumerate().flat_map(operations).nth(*index);
             if let Some((position, own)) = failed {
                 self.fail(batch.remove(position), own, source.clone());
@@ -226,7 +289,9 @@ impl Batches {
         }
         let mut written = written.map(Vec::into_iter);
         for Member { operations, caller } in batch {
-            let own = written.as_mut().map(|answers| answers.take(operations.len()).collect());
+            let own = written
+                .as_mut()
+                .map(|answers| answers.take(operations.len()).collect());
             let _ = caller.send(own.map_err(|error| error.clone()));
         }
         Vec::new()
@@ -234,7 +299,9 @@ impl Batches {
 }
 
 fn chunks<T>(mut members: impl Iterator<Item = T>, size: usize) -> impl Iterator<Item = Vec<T>> {
-    std::iter::from_fn(move || Some(members.by_ref().take(size).collect::<Vec<_>>()).filter(|batch| !batch.is_empty()))
+    std::iter::from_fn(move || {
+        Some(members.by_ref().take(size).collect::<Vec<_>>()).filter(|batch| !batch.is_empty())
+    })
 }
 
 fn multi<'a, 'b>(

@@ -1,7 +1,8 @@
 //! Connects to a server, and resumes the session there.
 //!
-//! The client crate would reconnect by itself, with pauses that double and with every request that was made meanwhile. So each connection
-//! has a thread and a runtime, which end with it and take the crate's task along.
+//! The client crate would reconnect by itself, with pauses that double and with every request that
+//! was made meanwhile. So each connection has a thread and a runtime, which end with it and take
+//! the crate's task along.
 
 use std::pin::pin;
 use std::sync::Arc;
@@ -37,13 +38,27 @@ pub(super) struct Ensemble {
 }
 
 impl Ensemble {
-    pub(super) fn new(target: Target, layout: Layout, session_timeout: Duration, uses_sasl: bool) -> Ensemble {
-        Ensemble { target, layout, session_timeout, uses_sasl, session: Mutex::default() }
+    pub(super) fn new(
+        target: Target,
+        layout: Layout,
+        session_timeout: Duration,
+        uses_sasl: bool,
+    ) -> Ensemble {
+        Ensemble {
+            target,
+            layout,
+            session_timeout,
+            uses_sasl,
+            session: Mutex::default(),
+        }
     }
 
     /// 0 without a session.
     pub(super) fn session_id(&self) -> i64 {
-        self.session.lock().as_ref().map_or(0, |(session, _)| session.id().0)
+        self.session
+            .lock()
+            .as_ref()
+            .map_or(0, |(session, _)| session.id().0)
     }
 
     /// Is the whole work of a connection's thread.
@@ -60,32 +75,59 @@ impl Ensemble {
         });
         // The next connection takes the session, so the requests on this one can't go on.
         let retired = pin!(connection.retired());
-        let heartbeats = pin!(Session::send_heartbeats(&connection, self.target.connect_timeout));
-        attempt.serve(connection.clone(), select(select(disconnected, retired), heartbeats)).await;
-        self.session.lock().iter_mut().for_each(|(_, connected)| *connected = Time::now());
+        let heartbeats = pin!(Session::send_heartbeats(
+            &connection,
+            self.target.connect_timeout
+        ));
+        attempt
+            .serve(
+                connection.clone(),
+                select(select(disconnected, retired), heartbeats),
+            )
+            .await;
+        self.session
+            .lock()
+            .iter_mut()
+            .for_each(|(_, connected)| *connected = Time::now());
     }
 
-    /// Tries one server after the other. Two connections at once would take the session from each other.
+    /// Tries one server after the other. Two connections at once would take the session from each
+    /// other.
     async fn connect(&self) -> Reply<Arc<Connection<Session>>> {
         // A server with an older state refuses the session for ever.
-        self.session.lock().take_if(|(_, connected)| connected.age() > 2 * self.session_timeout);
+        self.session
+            .lock()
+            .take_if(|(_, connected)| connected.age() > 2 * self.session_timeout);
         let (login, time) = (self.target.login().await?, self.target.connect_timeout);
         let connector = self.connector(login.as_ref())?;
         let hosts = &self.target.hosts;
         let mut errors = Vec::new();
         for _ in hosts {
             let turn = self.target.next_host.fetch_add(1, Ordering::Relaxed);
-            let Some(host) = hosts.get(turn % hosts.len()) else { break };
+            let Some(host) = hosts.get(turn % hosts.len()) else {
+                break;
+            };
             let name = format!("ZooKeeper at {host}");
-            let late = || StoreError::transient(format!("{name} could not be connected to within {time:?}"));
+            let late = || {
+                StoreError::transient(format!("{name} could not be connected to within {time:?}"))
+            };
             for address in self.addresses(host, turn / hosts.len()).await {
                 let sent = Time::now();
-                match handshake(time, self.connect_to(&address, &name, connector.clone())).await.ok_or_else(late) {
-                    // From here on the crate has a task, which ends only with this thread. So no other server is tried.
+                match handshake(time, self.connect_to(&address, &name, connector.clone()))
+                    .await
+                    .ok_or_else(late)
+                {
+                    // From here on the crate has a task, which ends only with this thread. So no
+                    // other server is tried.
                     Ok(Ok(client)) => {
-                        let opened =
-                            handshake(time, Session::open(client, sent, login.is_some(), self.layout.clone())).await;
-                        let session = opened.ok_or_else(late)?.map_err(|error| explain(error, &name))?;
+                        let opened = handshake(
+                            time,
+                            Session::open(client, sent, login.is_some(), self.layout.clone()),
+                        )
+                        .await;
+                        let session = opened
+                            .ok_or_else(late)?
+                            .map_err(|error| explain(error, &name))?;
                         return Ok(Connection::new(session, name));
                     }
                     Ok(Err(error)) if !error.is_transient() => return Err(error),
@@ -96,47 +138,79 @@ impl Ensemble {
         Err(self.target.unreachable(errors))
     }
 
-    /// Each `round` begins with another address. With TLS, the crate needs the name, and chooses an address by itself.
+    /// Each `round` begins with another address. With TLS, the crate needs the name, and chooses an
+    /// address by itself.
     async fn addresses(&self, host: &Host, round: usize) -> Vec<Host> {
         if self.target.tls.is_none()
-            && let Ok(Ok(mut found)) = timeout(self.target.connect_timeout, resolve((&*host.name, host.port))).await
+            && let Ok(Ok(mut found)) = timeout(
+                self.target.connect_timeout,
+                resolve((&*host.name, host.port)),
+            )
+            .await
         {
             let first = round % found.len();
             found.rotate_left(first);
-            return found.iter().map(|address| Host { name: address.ip().to_string(), ..*host }).collect();
+            return found
+                .iter()
+                .map(|address| Host {
+                    name: address.ip().to_string(),
+                    ..*host
+                })
+                .collect();
         }
         vec![host.clone()]
     }
 
     async fn connect_to(&self, host: &Host, name: &str, connector: Connector) -> Reply<Client> {
-        let address = format!("{}://{host}", if self.target.tls.is_some() { "tcp+tls" } else { "tcp" });
-        let resumed = self.session.lock().as_ref().map(|(session, _)| session.clone());
-        let mut connected =
-            resumed.into_iter().fold(connector.clone(), Connector::with_session).connect(&address).await;
+        let address = format!(
+            "{}://{host}",
+            if self.target.tls.is_some() {
+                "tcp+tls"
+            } else {
+                "tcp"
+            }
+        );
+        let resumed = self
+            .session
+            .lock()
+            .as_ref()
+            .map(|(session, _)| session.clone());
+        let mut connected = resumed
+            .into_iter()
+            .fold(connector.clone(), Connector::with_session)
+            .connect(&address)
+            .await;
         if matches!(connected, Err(Error::SessionExpired)) {
             *self.session.lock() = None;
             connected = connector.connect(&address).await;
         }
         match connected {
             Err(Error::NoHosts) => Err(diagnose(host, name).await),
-            connected => connected.inspect(|client| self.set_session(client)).map_err(|error| explain(error, name)),
+            connected => connected
+                .inspect(|client| self.set_session(client))
+                .map_err(|error| explain(error, name)),
         }
     }
 
     #[cfg_attr(not(feature = "zookeeper-tls"), allow(clippy::unnecessary_wraps))]
     fn connector(&self, login: Option<&(String, String)>) -> Reply<Connector> {
-        let connector =
-            Client::connector().with_fail_eagerly().with_detached().with_session_timeout(self.session_timeout);
+        let connector = Client::connector()
+            .with_fail_eagerly()
+            .with_detached()
+            .with_session_timeout(self.session_timeout);
         let connector = match login {
             Some((user, password)) if self.uses_sasl => {
                 connector.with_sasl(SaslOptions::digest_md5(user.clone(), password.clone()))
             }
-            Some((user, password)) => connector.with_auth("digest", format!("{user}:{password}").as_bytes()),
+            Some((user, password)) => {
+                connector.with_auth("digest", format!("{user}:{password}").as_bytes())
+            }
             None => connector,
         };
         #[cfg(feature = "zookeeper-tls")]
         if let Some(tls) = &self.target.tls {
-            let unusable = |error| StoreError::permanent(format!("the certificates can't be used: {error}"));
+            let unusable =
+                |error| StoreError::permanent(format!("the certificates can't be used: {error}"));
             return Ok(connector.with_tls(tls_options(&tls.certificates()).map_err(unusable)?));
         }
         Ok(connector)
@@ -152,11 +226,13 @@ impl Ensemble {
 }
 
 #[cfg(feature = "zookeeper-tls")]
-fn tls_options(certificates: &crate::stores::Certificates) -> Result<zookeeper_client::TlsOptions, Error> {
+fn tls_options(
+    certificates: &crate::stores::Certificates,
+) -> Result<zookeeper_client::TlsOptions, Error> {
     crate::stores::net::tls::provider();
     let text = |pem: &crate::stores::Pem| String::from_utf8_lossy(&pem.text).into_owned();
-    let tls =
-        zookeeper_client::TlsOptions::new().with_pem_ca(&certificates.roots.as_ref().map(text).unwrap_or_default())?;
+    let tls = zookeeper_client::TlsOptions::new()
+        .with_pem_ca(&certificates.roots.as_ref().map(text).unwrap_or_default())?;
     match &certificates.client {
         Some((certificate, key)) => tls.with_pem_identity(&text(certificate), &text(key)),
         None => Ok(tls),
@@ -165,10 +241,12 @@ fn tls_options(certificates: &crate::stores::Certificates) -> Result<zookeeper_c
 
 /// The crate doesn't say why it has no connection.
 async fn diagnose(host: &Host, name: &str) -> StoreError {
-    StoreError::transient(match TcpStream::connect((host.name.as_str(), host.port)).await {
-        Err(why) => format!("{name} could not be connected to ({why})"),
-        Ok(_) => format!(
-            "{name} closed the connection; it has no quorum, is at `maxClientCnxns`, or TLS or a certificate doesn't match"
-        ),
-    })
+    StoreError::transient(
+        match TcpStream::connect((host.name.as_str(), host.port)).await {
+            Err(why) => format!("{name} could not be connected to ({why})"),
+            Ok(_) => format!(
+                "{name} closed the connection; it has no quorum, is at `maxClientCnxns`, or TLS or a certificate doesn't match"
+            ),
+        },
+    )
 }

@@ -1,4 +1,5 @@
-//! The paths of distlock's znodes. Its own begin with `%` and a lower-case letter, which no escaped key does.
+//! The paths of distlock's znodes. Its own begin with `%` and a lower-case letter, which no escaped
+//! key does.
 
 use std::fmt::Write;
 
@@ -22,22 +23,29 @@ pub(super) struct Layout {
 
 impl Layout {
     pub(super) fn new(path: &str) -> Result<Layout, LockError> {
-        let path = Some(path.trim_end_matches('/')).filter(|path| !path.is_empty()).unwrap_or("distlock");
-        let is_name = |name: &str| !["", ".", ".."].contains(&name) && name.bytes().all(|byte| byte.is_ascii_graphic());
+        let path = Some(path.trim_end_matches('/'))
+            .filter(|path| !path.is_empty())
+            .unwrap_or("distlock");
+        let is_name = |name: &str| {
+            !["", ".", ".."].contains(&name) && name.bytes().all(|byte| byte.is_ascii_graphic())
+        };
         if !path.split('/').all(is_name) || path.len() > LONGEST_NAME {
             return Err(invalid(
                 "url",
                 "the path must be names of printable ASCII between single slashes, in at most 200 bytes",
             ));
         }
-        Ok(Layout { root: format!("/{path}") })
+        Ok(Layout {
+            root: format!("/{path}"),
+        })
     }
 
     pub(super) fn parent(&self, key: &str) -> String {
         format!("{}/{}", self.root, name(key))
     }
 
-    /// Curator orders by what follows `lock-`. The UUID keeps a name from coming back after its parent was deleted.
+    /// Curator orders by what follows `lock-`. The UUID keeps a name from coming back after its
+    /// parent was deleted.
     pub(super) fn new_node(&self, key: &str) -> String {
         format!("{}/_c_{}-lock-", self.parent(key), crate::task::uuid())
     }
@@ -57,8 +65,17 @@ impl Layout {
     }
 
     pub(super) fn result(&self, key: &str) -> String {
-        // A list has to tell the key from the name. No session owns a result, so that name may be long.
-        format!("{}/{}", self.folder_of(key), if is_listed(key) { escaped(key) } else { name(key) })
+        // A list has to tell the key from the name. No session owns a result, so that name may be
+        // long.
+        format!(
+            "{}/{}",
+            self.folder_of(key),
+            if is_listed(key) {
+                escaped(key)
+            } else {
+                name(key)
+            }
+        )
     }
 
     pub(super) fn base(&self) -> String {
@@ -66,11 +83,15 @@ impl Layout {
     }
 }
 
-/// The data of a parent znode that distlock creates: the key if the name doesn't tell it, or else a mark. A client can't tell a container
-/// from somebody's persistent znode in another way.
+/// The data of a parent znode that distlock creates: the key if the name doesn't tell it, or else a
+/// mark. A client can't tell a container from somebody's persistent znode in another way.
 pub(super) fn parent_data(key: &str) -> &[u8] {
     // Each byte may be escaped as three.
-    if 3 * key.len() > LONGEST_NAME && name(key).contains(CUT) { key.as_bytes() } else { b"distlock" }
+    if 3 * key.len() > LONGEST_NAME && name(key).contains(CUT) {
+        key.as_bytes()
+    } else {
+        b"distlock"
+    }
 }
 
 /// Returns `None` for a name that was cut.
@@ -79,7 +100,9 @@ pub(super) fn key_of(name: &str) -> Option<String> {
 }
 
 fn escaped(key: &str) -> String {
-    let (dot, rest) = key.strip_prefix('.').map_or(("", key), |rest| ("%2E", rest));
+    let (dot, rest) = key
+        .strip_prefix('.')
+        .map_or(("", key), |rest| ("%2E", rest));
     format!("{dot}{}", utf8_percent_encode(rest, ESCAPED))
 }
 
@@ -88,7 +111,9 @@ fn name(key: &str) -> String {
     if name.len() > LONGEST_NAME {
         name.truncate(100);
         name.push_str(CUT);
-        Sha256::digest(key).iter().for_each(|byte| _ = write!(name, "{byte:02x}"));
+        Sha256::digest(key)
+            .iter()
+            .for_each(|byte| _ = write!(name, "{byte:02x}"));
     }
     name
 }
@@ -99,9 +124,12 @@ mod tests {
 
     #[test]
     fn keys_become_single_names() {
-        for (key, expected) in
-            [("order:42", "order:42"), ("a/b%", "a%2Fb%25"), ("..", "%2E."), ("ä\0\x7f", "%C3%A4%00%7F")]
-        {
+        for (key, expected) in [
+            ("order:42", "order:42"),
+            ("a/b%", "a%2Fb%25"),
+            ("..", "%2E."),
+            ("ä\0\x7f", "%C3%A4%00%7F"),
+        ] {
             assert_eq!(name(key), expected);
         }
         let [one, other] = ["a", "b"].map(|end| name(&format!("{:-<1023}{end}", "")));

@@ -1,7 +1,8 @@
 //! Until when a session certainly lasts, and with it its nodes.
 //!
-//! Only the leader ends sessions. A follower tells it of its clients twice a tick, and confirms their writes in between. So a write may be
-//! confirmed just before its session ends. A request counts once the leader has answered another one that was sent a tick later.
+//! Only the leader ends sessions. A follower tells it of its clients twice a tick, and confirms
+//! their writes in between. So a write may be confirmed just before its session ends. A request
+//! counts once the leader has answered another one that was sent a tick later.
 
 use std::collections::VecDeque;
 use std::time::Duration;
@@ -27,12 +28,18 @@ pub(super) struct Liveness {
 impl Liveness {
     /// A connect reaches the leader itself.
     pub(super) fn new(connect_sent: Time, timeout: Duration) -> Liveness {
-        Liveness { timeout, known: connect_sent, pending: VecDeque::new() }
+        Liveness {
+            timeout,
+            known: connect_sent,
+            pending: VecDeque::new(),
+        }
     }
 
     pub(super) fn answered(&mut self, sent: Time, now: Time) {
-        while let Some(&(earlier, _)) =
-            self.pending.front().filter(|(_, answered)| sent.saturating_since(*answered) >= PROPAGATION)
+        while let Some(&(earlier, _)) = self
+            .pending
+            .front()
+            .filter(|(_, answered)| sent.saturating_since(*answered) >= PROPAGATION)
         {
             self.known = earlier;
             self.pending.pop_front();
@@ -65,7 +72,12 @@ mod tests {
     #[test]
     fn an_answer_after_a_pause_proves_nothing_yet() {
         let mut liveness = Liveness::new(at(0), Duration::from_secs(40));
-        for (sent, until) in [(1_000, 40_000), (39_000, 41_000), (40_000, 41_000), (41_100, 79_000)] {
+        for (sent, until) in [
+            (1_000, 40_000),
+            (39_000, 41_000),
+            (40_000, 41_000),
+            (41_100, 79_000),
+        ] {
             liveness.answered(at(sent), at(sent + 10));
             assert_eq!(liveness.until(), at(until));
         }

@@ -11,18 +11,26 @@ use super::session::Session;
 use crate::store::{Lock, SHORT_RESULT};
 use crate::stores::coordination::{Container, Entry, Node, View};
 
-/// How often a write is repeated in another form: with or without a parent, a folder or an earlier result.
+/// How often a write is repeated in another form: with or without a parent, a folder or an earlier
+/// result.
 const FORMS: usize = 8;
 
 /// How many znodes one request reads.
 const CHUNK: usize = 500;
 
 impl Session {
-    /// Reads the nodes, and the length of the result of an idempotent lock. A follower may lag behind. After a write of this session, it
-    /// doesn't.
-    pub(super) async fn read(&self, lock: &Lock<'_>, has_written: bool) -> Result<(View, Option<usize>), Error> {
+    /// Reads the nodes, and the length of the result of an idempotent lock. A follower may lag
+    /// behind. After a write of this session, it doesn't.
+    pub(super) async fn read(
+        &self,
+        lock: &Lock<'_>,
+        has_written: bool,
+    ) -> Result<(View, Option<usize>), Error> {
         let (client, parent) = (&self.client, self.layout.parent(lock.key));
-        let (synced, listed) = ((!has_written).then(|| client.sync("/")), client.get_children(&parent));
+        let (synced, listed) = (
+            (!has_written).then(|| client.sync("/")),
+            client.get_children(&parent),
+        );
         if let Some(synced) = synced {
             synced.await?;
         }
@@ -30,33 +38,59 @@ impl Session {
             Err(Error::NoNode) => (Vec::new(), None),
             listed => listed.map(|(children, stat)| (children, Some(stat)))?,
         };
-        let mut paths: Vec<_> = children.iter().map(|child| format!("{parent}/{child}")).collect();
+        let mut paths: Vec<_> = children
+            .iter()
+            .map(|child| format!("{parent}/{child}"))
+            .collect();
         // Somebody else's znode may have a megabyte of data.
         let mark = parent_data(lock.key);
-        let may_be_ours =
-            !paths.is_empty() && stat.is_some_and(|stat| usize::try_from(stat.data_length) == Ok(mark.len()));
+        let may_be_ours = !paths.is_empty()
+            && stat.is_some_and(|stat| usize::try_from(stat.data_length) == Ok(mark.len()));
         paths.extend(may_be_ours.then_some(parent));
         let mut found = self.get_all(&paths).await?;
-        let owns_container = may_be_ours && found.pop().flatten().is_some_and(|(data, _)| data == mark);
+        let owns_container =
+            may_be_ours && found.pop().flatten().is_some_and(|(data, _)| data == mark);
         // The result comes last. A holder that is gone by then has saved it.
-        let result = if lock.idempotent { self.result_length(lock.key).await? } else { None };
+        let result = if lock.idempotent {
+            self.result_length(lock.key).await?
+        } else {
+            None
+        };
         let node = |(path, found): (String, Option<(Vec<u8>, Stat)>)| {
             let (data, stat) = found?;
-            let foreign = || Entry::foreign(&format!("another client (session {:#x})", stat.ephemeral_owner));
+            let foreign = || {
+                Entry::foreign(&format!(
+                    "another client (session {:#x})",
+                    stat.ephemeral_owner
+                ))
+            };
             let node = node(path, Entry::decode(&data).unwrap_or_else(foreign), &stat);
-            Some(Node { owns_container, is_alone: children.len() == 1, ..node })
+            Some(Node {
+                owns_container,
+                is_alone: children.len() == 1,
+                ..node
+            })
         };
         let mut nodes: Vec<_> = paths.into_iter().zip(found).filter_map(node).collect();
         // That is the order of the sequence numbers, until these overflow.
         nodes.sort_by_key(|node| node.created);
-        Ok((View { nodes, result: None, container: stat.map(|_| Container::default()) }, result))
+        Ok((
+            View {
+                nodes,
+                result: None,
+                container: stat.map(|_| Container::default()),
+            },
+            result,
+        ))
     }
 
     async fn get_all(&self, paths: &[String]) -> Result<Vec<Option<(Vec<u8>, Stat)>>, Error> {
         let mut found = Vec::with_capacity(paths.len());
         for chunk in paths.chunks(CHUNK) {
             let mut reader = self.client.new_multi_reader();
-            chunk.iter().try_for_each(|path| reader.add_get_data(path))?;
+            chunk
+                .iter()
+                .try_for_each(|path| reader.add_get_data(path))?;
             for answer in reader.commit().await? {
                 found.push(match answer {
                     MultiReadResult::Data { data, stat } => Some((data, stat)),
@@ -66,37 +100,77 @@ impl Session {
                 });
             }
         }
-        if found.len() == paths.len() { Ok(found) } else { Err(unexpected()) }
+        if found.len() == paths.len() {
+            Ok(found)
+        } else {
+            Err(unexpected())
+        }
     }
 
     /// Creates the parent and its first child in one step. Returns `None` if the parent exists.
-    pub(super) async fn create_first(&self, key: &str, entry: &Entry) -> Result<Option<Node>, Error> {
+    pub(super) async fn create_first(
+        &self,
+        key: &str,
+        entry: &Entry,
+    ) -> Result<Option<Node>, Error> {
         let operations = vec![
-            Create(self.layout.parent(key), parent_data(key).to_vec(), self.options(CreateMode::Container)),
-            Create(self.layout.new_node(key), entry.encode().into(), self.options(CreateMode::EphemeralSequential)),
+            Create(
+                self.layout.parent(key),
+                parent_data(key).to_vec(),
+                self.options(CreateMode::Container),
+            ),
+            Create(
+                self.layout.new_node(key),
+                entry.encode().into(),
+                self.options(CreateMode::EphemeralSequential),
+            ),
         ];
         match self.batches.write_in_batch(operations).await.as_deref() {
             // ZooKeeper 3.8.0 returns a stat only for the parent, which has the same zxid.
-            Ok([MultiWriteResult::Create { stat, .. }, MultiWriteResult::Create { path, .. }]) => {
+            Ok(
+                [
+                    MultiWriteResult::Create { stat, .. },
+                    MultiWriteResult::Create { path, .. },
+                ],
+            ) => {
                 self.wrote(stat);
                 let node = Node {
                     version: "0".to_owned(),
                     session: self.client.session_id().0,
                     ..node(path.clone(), entry.clone(), stat)
                 };
-                Ok(Some(Node { owns_container: true, is_alone: true, ..node }))
+                Ok(Some(Node {
+                    owns_container: true,
+                    is_alone: true,
+                    ..node
+                }))
             }
             Ok(_) => Err(unexpected()),
-            Err(OperationFailed { index: 0, source: Error::NodeExists }) => Ok(None),
+            Err(OperationFailed {
+                index: 0,
+                source: Error::NodeExists,
+            }) => Ok(None),
             Err(error) => Err(error.clone().into()),
         }
     }
 
-    pub(super) async fn append(&self, key: &str, entry: &Entry, mut has_parent: bool) -> Result<(), Error> {
-        let (data, options) = (entry.encode(), self.options(CreateMode::EphemeralSequential));
+    pub(super) async fn append(
+        &self,
+        key: &str,
+        entry: &Entry,
+        mut has_parent: bool,
+    ) -> Result<(), Error> {
+        let (data, options) = (
+            entry.encode(),
+            self.options(CreateMode::EphemeralSequential),
+        );
         for _ in 0..FORMS {
             if has_parent {
-                match self.client.create(&self.layout.new_node(key), data.as_bytes(), &options).await {
+                match self
+                    .client
+                    .create(&self.layout.new_node(key), data.as_bytes(), &options)
+                    .await
+                {
                     Err(Error::NoNode) => {}
                     created => return created.map(|(stat, _)| self.wrote(&stat)),
                 }
@@ -108,10 +182,12 @@ impl Session {
         Err(Error::NodeExists)
     }
 
-    /// Writes an entry into a node, or deletes the node, and saves the lock's result. Returns `None` if the node has changed.
+    /// Writes an entry into a node, or deletes the node, and saves the lock's result. Returns
+    /// `None` if the node has changed.
     ///
-    /// The server itself deletes only 10,000 containers a minute. So each node that leaves tries to take its container along: in the same
-    /// step if it seems to be the last one, and otherwise by the next request.
+    /// The server itself deletes only 10,000 containers a minute. So each node that leaves tries to
+    /// take its container along: in the same step if it seems to be the last one, and otherwise by
+    /// the next request.
     pub(super) async fn change(
         &self,
         lock: &Lock<'_>,
@@ -121,23 +197,41 @@ impl Session {
         let leaves_container = node.owns_container && entry.is_none();
         let (mut has_result, mut deletes_parent) = (false, leaves_container && node.is_alone);
         for _ in 0..FORMS {
-            match self.commit_change(lock, node, entry, has_result, deletes_parent).await {
+            match self
+                .commit_change(lock, node, entry, has_result, deletes_parent)
+                .await
+            {
                 Ok(answers) => {
                     if leaves_container && !deletes_parent {
                         self.delete_parent_if_empty(lock.key);
                     }
                     return Ok(Some(self.changed(node, entry, answers.first())));
                 }
-                Err(OperationFailed { index: 0, source: Error::NoNode | Error::BadVersion }) => return Ok(None),
-                Err(OperationFailed { source: Error::NodeExists, .. }) => has_result = true,
-                Err(OperationFailed { source: Error::NoNode, .. }) if has_result => has_result = false,
-                Err(OperationFailed { source: Error::NoNode, .. }) => {
+                Err(OperationFailed {
+                    index: 0,
+                    source: Error::NoNode | Error::BadVersion,
+                }) => return Ok(None),
+                Err(OperationFailed {
+                    source: Error::NodeExists,
+                    ..
+                }) => has_result = true,
+                Err(OperationFailed {
+                    source: Error::NoNode,
+                    ..
+                }) if has_result => has_result = false,
+                Err(OperationFailed {
+                    source: Error::NoNode,
+                    ..
+                }) => {
                     let folder = self.layout.folder_of(lock.key);
-                    self.client.mkdir(&folder, &self.options(CreateMode::Persistent)).await?;
+                    self.client
+                        .mkdir(&folder, &self.options(CreateMode::Persistent))
+                        .await?;
                 }
-                Err(OperationFailed { source: Error::NotEmpty | Error::NoAuth | Error::BadVersion, .. })
-                    if deletes_parent =>
-                {
+                Err(OperationFailed {
+                    source: Error::NotEmpty | Error::NoAuth | Error::BadVersion,
+                    ..
+                }) if deletes_parent => {
                     deletes_parent = false;
                 }
                 Err(error) => return Err(error.into()),
@@ -146,14 +240,19 @@ impl Session {
         Err(Error::BadVersion)
     }
 
-    /// Looks at the container once more, because another znode may have taken its place. The caller doesn't wait for that.
+    /// Looks at the container once more, because another znode may have taken its place. The caller
+    /// doesn't wait for that.
     fn delete_parent_if_empty(&self, key: &str) {
         let client = self.client.clone();
         let parent = self.layout.parent(key);
         let mark = parent_data(key).to_vec();
         self.runtime.spawn(async move {
             let (data, stat) = client.get_data(&parent).await?;
-            if data == mark && stat.num_children == 0 { client.delete(&parent, Some(0)).await } else { Ok(()) }
+            if data == mark && stat.num_children == 0 {
+                client.delete(&parent, Some(0)).await
+            } else {
+                Ok(())
+            }
         });
     }
 
@@ -174,23 +273,41 @@ impl Session {
         if let Some(save) = &lock.save {
             let (path, data) = (self.layout.result(key), results::encode(save));
             let persistent = || self.options(CreateMode::Persistent);
-            operations.push(if has_result { SetData(path, data, None) } else { Create(path, data, persistent()) });
+            operations.push(if has_result {
+                SetData(path, data, None)
+            } else {
+                Create(path, data, persistent())
+            });
             if entry.is_some() {
                 // A deletion wakes the waiters. Nobody ever sees this znode.
                 let signal = self.layout.new_node(key);
-                operations.extend([Create(signal.clone(), Vec::new(), persistent()), Delete(signal, None)]);
+                operations.extend([
+                    Create(signal.clone(), Vec::new(), persistent()),
+                    Delete(signal, None),
+                ]);
             }
         }
         operations.extend(deletes_parent.then(|| Delete(self.layout.parent(key), Some(0))));
-        if entry.is_none() && lock.save.is_none_or(|save| save.result.len() <= SHORT_RESULT) {
+        if entry.is_none()
+            && lock
+                .save
+                .is_none_or(|save| save.result.len() <= SHORT_RESULT)
+        {
             self.batches.write_in_batch(operations).await
         } else {
             self.batches.write_alone(&operations).await
         }
     }
 
-    fn changed(&self, old: &Node, entry: Option<&Entry>, answer: Option<&MultiWriteResult>) -> Node {
-        let (Some(entry), Some(MultiWriteResult::SetData { stat })) = (entry, answer) else { return old.clone() };
+    fn changed(
+        &self,
+        old: &Node,
+        entry: Option<&Entry>,
+        answer: Option<&MultiWriteResult>,
+    ) -> Node {
+        let (Some(entry), Some(MultiWriteResult::SetData { stat })) = (entry, answer) else {
+            return old.clone();
+        };
         self.wrote(stat);
         Node {
             owns_container: old.owns_container,

@@ -37,7 +37,10 @@ pub(super) async fn keys(Session { client, layout, .. }: &Session) -> Result<Vec
 }
 
 /// Lists the keys of the results in a folder, unless their names were cut.
-pub(super) async fn results(Session { client, layout, .. }: &Session, number: u8) -> Result<Vec<String>, Error> {
+pub(super) async fn results(
+    Session { client, layout, .. }: &Session,
+    number: u8,
+) -> Result<Vec<String>, Error> {
     let folder = layout.folder(number);
     let (synced, listed) = (client.sync("/"), client.list_children(&folder));
     synced.await?;
@@ -47,23 +50,46 @@ pub(super) async fn results(Session { client, layout, .. }: &Session, number: u8
     }
 }
 
-pub(super) async fn diagnose(session: &Session, ensemble: &Ensemble, time: Duration) -> Vec<Finding> {
-    let config = timeout(time, session.client.get_data("/zookeeper/config")).await.ok().and_then(Result::ok);
+pub(super) async fn diagnose(
+    session: &Session,
+    ensemble: &Ensemble,
+    time: Duration,
+) -> Vec<Finding> {
+    let config = timeout(time, session.client.get_data("/zookeeper/config"))
+        .await
+        .ok()
+        .and_then(Result::ok);
     let replicas = match config {
         // A standalone server has an empty one.
-        Some((config, _)) => {
-            Finding::of_quorum(String::from_utf8_lossy(&config).matches(":participant").count().max(1))
-        }
-        None => Finding::unknown("replicas", "`/zookeeper/config` can't be read", "look them up in `zoo.cfg`"),
+        Some((config, _)) => Finding::of_quorum(
+            String::from_utf8_lossy(&config)
+                .matches(":participant")
+                .count()
+                .max(1),
+        ),
+        None => Finding::unknown(
+            "replicas",
+            "`/zookeeper/config` can't be read",
+            "look them up in `zoo.cfg`",
+        ),
     };
     let (asked, granted) = (ensemble.session_timeout, session.client.session_timeout());
     let session = if granted < asked {
         let found = format!("{granted:?} where {asked:?} is asked for, which limits `ttl`");
-        Finding::warning("session", found, "raise the server's `maxSessionTimeout`, or lower `?session_timeout=`")
+        Finding::warning(
+            "session",
+            found,
+            "raise the server's `maxSessionTimeout`, or lower `?session_timeout=`",
+        )
     } else {
         Finding::ok("session", format!("it lasts for {granted:?}"))
     };
-    vec![version(&ensemble.target, time).await, replicas, session, ensemble.target.transport()]
+    vec![
+        version(&ensemble.target, time).await,
+        replicas,
+        session,
+        ensemble.target.transport(),
+    ]
 }
 
 async fn version(target: &Target, time: Duration) -> Finding {
@@ -72,13 +98,28 @@ async fn version(target: &Target, time: Duration) -> Finding {
             return Finding::of_version("ZooKeeper", &version, "3.6");
         }
     }
-    Finding::unknown("version", "no server answers `srvr` without TLS", "make sure that it is 3.6 or later")
+    Finding::unknown(
+        "version",
+        "no server answers `srvr` without TLS",
+        "make sure that it is 3.6 or later",
+    )
 }
 
 /// `srvr` is the one four-letter word that servers allow by default.
 async fn ask_for_version(host: &Host) -> Option<String> {
-    let (mut stream, mut answer) = (TcpStream::connect((host.name.as_str(), host.port)).await.ok()?, String::new());
+    let (mut stream, mut answer) = (
+        TcpStream::connect((host.name.as_str(), host.port))
+            .await
+            .ok()?,
+        String::new(),
+    );
     stream.write_all(b"srvr").await.ok()?;
     stream.take(4_096).read_to_string(&mut answer).await.ok()?;
-    Some(answer.strip_prefix("Zookeeper version: ")?.split(['-', ',', '\n']).next()?.to_owned())
+    Some(
+        answer
+            .strip_prefix("Zookeeper version: ")?
+            .split(['-', ',', '\n'])
+            .next()?
+            .to_owned(),
+    )
 }

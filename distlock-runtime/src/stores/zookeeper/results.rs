@@ -1,4 +1,5 @@
-//! Saved results. Each is a persistent znode with its milliseconds to keep in the first line, since servers have ttl nodes turned off.
+//! Saved results. Each is a persistent znode with its milliseconds to keep in the first line, since
+//! servers have ttl nodes turned off.
 
 use std::time::Duration;
 
@@ -15,17 +16,24 @@ pub(super) fn encode(save: &Save<'_>) -> Vec<u8> {
 }
 
 impl Session {
-    /// Returns a result and its end, or `None` if its time is over. What can't be read stays a result, so that no function runs again for it.
+    /// Returns a result and its end, or `None` if its time is over. What can't be read stays a
+    /// result, so that no function runs again for it.
     fn decode(&self, data: &[u8], stat: &Stat) -> Option<(String, SavedResult)> {
         let text = String::from_utf8_lossy(data);
-        let Some((keep, result)) = split(&text) else { return Some((text.into_owned(), SavedResult::lasting(None))) };
+        let Some((keep, result)) = split(&text) else {
+            return Some((text.into_owned(), SavedResult::lasting(None)));
+        };
         let left = keep.checked_sub(self.age(stat))?;
         Some((result.to_owned(), SavedResult::lasting(Some(left))))
     }
 
     /// The bytes of a result, if the server has one, expired or not.
     pub(super) async fn result_length(&self, key: &str) -> Result<Option<usize>, Error> {
-        Ok(self.batches.look_up(&self.layout.result(key)).await?.map(|stat| stat.data_length.unsigned_abs() as usize))
+        Ok(self
+            .batches
+            .look_up(&self.layout.result(key))
+            .await?
+            .map(|stat| stat.data_length.unsigned_abs() as usize))
     }
 
     /// Returns the result unless its time is over, and when that will be.
@@ -47,14 +55,21 @@ impl Session {
             Ok(_) => self.client.delete(path, None).await,
             Err(error) => Err(error),
         };
-        if deleted == Err(Error::NoNode) { Ok(false) } else { deleted.map(|()| true) }
+        if deleted == Err(Error::NoNode) {
+            Ok(false)
+        } else {
+            deleted.map(|()| true)
+        }
     }
 
     /// Deletes the expired results of a folder, unless somebody has done so lately.
     pub(super) async fn sweep(&self, number: u8) -> Result<(), Error> {
         let (client, folder) = (&self.client, &self.layout.folder(number));
-        let is_due = |stat: &Stat| stat.num_children > 0 && (stat.version == 0 || self.age(stat) >= SWEEP);
-        let Some(stat) = client.check_stat(folder).await?.filter(is_due) else { return Ok(()) };
+        let is_due =
+            |stat: &Stat| stat.num_children > 0 && (stat.version == 0 || self.age(stat) >= SWEEP);
+        let Some(stat) = client.check_stat(folder).await?.filter(is_due) else {
+            return Ok(());
+        };
         let claim = match client.set_data(folder, &[], Some(stat.version)).await {
             Err(Error::BadVersion) => return Ok(()),
             claim => claim?,
@@ -80,5 +95,6 @@ impl Session {
 }
 
 fn split(text: &str) -> Option<(Duration, &str)> {
-    text.split_once('\n').and_then(|(keep, result)| Some((Duration::from_millis(keep.parse().ok()?), result)))
+    text.split_once('\n')
+        .and_then(|(keep, result)| Some((Duration::from_millis(keep.parse().ok()?), result)))
 }

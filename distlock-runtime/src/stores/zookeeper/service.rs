@@ -16,12 +16,15 @@ use super::operator;
 use super::session::Session;
 use crate::clock::Time;
 use crate::store::{Finding, Lock, SavedResult, StoreError, Unsupported};
-use crate::stores::coordination::{Base, Entry, First, Listed, Node, Page, Reply, Service, State, Stored, View};
+use crate::stores::coordination::{
+    Base, Entry, First, Listed, Node, Page, Reply, Service, State, Stored, View,
+};
 use crate::stores::downloads::Downloads;
 use crate::stores::net::link::{Connection, Link, Task};
 use crate::task;
 
-/// The end of a session is one transaction with all its paths. Above 1 MB, the servers can't read their own log.
+/// The end of a session is one transaction with all its paths. Above 1 MB, the servers can't read
+/// their own log.
 const SESSION_BUDGET: usize = 512 << 10;
 
 /// A longer request makes the server close the connection.
@@ -41,22 +44,49 @@ impl ZooKeeper {
         let ensemble = Arc::new(ensemble);
         let served = ensemble.clone();
         // Without a thread, the attempt is dropped, and its callers hear of that.
-        let begin = move |attempt| drop(task::start("distlock-zookeeper", served.clone().serve(attempt)));
-        ZooKeeper { link: Link::new(ensemble.target.to_string(), begin), ensemble, downloads: Downloads::default() }
+        let begin = move |attempt| {
+            drop(task::start(
+                "distlock-zookeeper",
+                served.clone().serve(attempt),
+            ))
+        };
+        ZooKeeper {
+            link: Link::new(ensemble.target.to_string(), begin),
+            ensemble,
+            downloads: Downloads::default(),
+        }
     }
 
     async fn call(&self, time: Duration) -> Reply<Call<'_>> {
-        Ok(Call { connection: self.link.get_within(time).await?, time, downloads: &self.downloads })
+        Ok(Call {
+            connection: self.link.get_within(time).await?,
+            time,
+            downloads: &self.downloads,
+        })
     }
 
-    async fn change(&self, lock: &Lock<'_>, node: &Node, entry: Option<&Entry>) -> Reply<Option<Node>> {
-        if lock.save.is_some_and(|save| save.result.len() > LONGEST_RECORD) {
-            return Err(StoreError::permanent(format!("ZooKeeper takes records of up to {LONGEST_RECORD} bytes")));
+    async fn change(
+        &self,
+        lock: &Lock<'_>,
+        node: &Node,
+        entry: Option<&Entry>,
+    ) -> Reply<Option<Node>> {
+        if lock
+            .save
+            .is_some_and(|save| save.result.len() > LONGEST_RECORD)
+        {
+            return Err(StoreError::permanent(format!(
+                "ZooKeeper takes records of up to {LONGEST_RECORD} bytes"
+            )));
         }
         let call = self.call(lock.timeout).await?;
-        // A new connection would end the renewal, which has more time than the request that finds this one silent.
-        let _pinned = entry.is_some_and(|entry| node.is_renewed_by(lock, entry)).then(|| call.connection.pins.count());
-        call.write(entry, call.connection.change(lock, node, entry)).await
+        // A new connection would end the renewal, which has more time than the request that finds
+        // this one silent.
+        let _pinned = entry
+            .is_some_and(|entry| node.is_renewed_by(lock, entry))
+            .then(|| call.connection.pins.count());
+        call.write(entry, call.connection.change(lock, node, entry))
+            .await
     }
 
     /// A session lives only while it has a connection, also if no call needs one.
@@ -96,7 +126,10 @@ impl Service for ZooKeeper {
              server's `maxSessionTimeout`",
             session.saturating_sub(MARGIN)
         );
-        Err(Unsupported { option: "ttl", reason })
+        Err(Unsupported {
+            option: "ttl",
+            reason,
+        })
     }
 
     async fn connect(&self) -> Reply<()> {
@@ -126,38 +159,73 @@ impl Service for ZooKeeper {
     async fn create_first(&self, lock: &Lock<'_>, entry: &Entry) -> Reply<First> {
         let call = self.call(lock.timeout).await?;
         let result_length = async || {
-            if lock.idempotent { call.send(call.connection.result_length(lock.key)).await } else { Ok(None) }
+            if lock.idempotent {
+                call.send(call.connection.result_length(lock.key)).await
+            } else {
+                Ok(None)
+            }
         };
-        // A multi can't test that a result is missing. The look before it spares a repeated call the writes.
+        // A multi can't test that a result is missing. The look before it spares a repeated call
+        // the writes.
         let bytes = result_length().await.map_err(StoreError::nothing_done)?;
         if let Some((result, _)) = call.download(lock.key, bytes).await? {
-            return Ok(First::Found(View { result: Some(result), ..View::default() }));
+            return Ok(First::Found(View {
+                result: Some(result),
+                ..View::default()
+            }));
         }
-        match call.write(Some(entry), call.connection.create_first(lock.key, entry)).await? {
-            Some(node) if result_length().await.map_err(StoreError::after_unanswered)?.is_none() => {
+        match call
+            .write(Some(entry), call.connection.create_first(lock.key, entry))
+            .await?
+        {
+            Some(node)
+                if result_length()
+                    .await
+                    .map_err(StoreError::after_unanswered)?
+                    .is_none() =>
+            {
                 Ok(First::Created(node))
             }
-            Some(_) => self.read(lock).await.map(First::Found).map_err(StoreError::after_unanswered),
-            None => self.read(lock).await.map(First::Found).map_err(StoreError::nothing_done),
+            Some(_) => self
+                .read(lock)
+                .await
+                .map(First::Found)
+                .map_err(StoreError::after_unanswered),
+            None => self
+                .read(lock)
+                .await
+                .map(First::Found)
+                .map_err(StoreError::nothing_done),
         }
     }
 
     async fn append(&self, lock: &Lock<'_>, entry: &Entry, seen: &View) -> Reply<(bool, View)> {
         let call = self.call(lock.timeout).await?;
-        call.write(Some(entry), call.connection.append(lock.key, entry, seen.container.is_some())).await?;
+        call.write(
+            Some(entry),
+            call.connection
+                .append(lock.key, entry, seen.container.is_some()),
+        )
+        .await?;
         let view = call.view(lock, true).await;
         Ok((true, view.map_err(StoreError::after_unanswered)?))
     }
 
     async fn update(&self, lock: &Lock<'_>, node: &Node, entry: &Entry) -> Reply<Option<Node>> {
         // The session may have ended only with this connect.
-        Ok(self.change(lock, node, Some(entry)).await?.filter(|node| !self.is_orphaned(node)))
+        Ok(self
+            .change(lock, node, Some(entry))
+            .await?
+            .filter(|node| !self.is_orphaned(node)))
     }
 
     /// The node stays one of its own session, so ours needn't outlast it.
     async fn overwrite(&self, lock: &Lock<'_>, node: &Node, entry: &Entry) -> Reply<bool> {
         let call = self.call(lock.timeout).await?;
-        Ok(call.send(call.connection.change(lock, node, Some(entry))).await?.is_some())
+        Ok(call
+            .send(call.connection.change(lock, node, Some(entry)))
+            .await?
+            .is_some())
     }
 
     async fn remove(&self, lock: &Lock<'_>, node: &Node) -> Reply<bool> {
@@ -173,16 +241,31 @@ impl Service for ZooKeeper {
                 (synced, found) => synced.and(found).map(Some),
             }
         };
-        call.send(read).await?.map(|(data, stat)| Stored::parse(&data, None, stat.version.to_string())).transpose()
+        call.send(read)
+            .await?
+            .map(|(data, stat)| Stored::parse(&data, None, stat.version.to_string()))
+            .transpose()
     }
 
     async fn set_base(&self, old: Option<&Stored>, new: Base, time: Duration) -> Reply<bool> {
         let call = self.call(time).await?;
-        let (session, path, data) = (&call.connection, self.ensemble.layout.base(), new.value.to_string().into_bytes());
+        let (session, path, data) = (
+            &call.connection,
+            self.ensemble.layout.base(),
+            new.value.to_string().into_bytes(),
+        );
         let write = async {
             let written = match old.and_then(|old| old.version.parse().ok()) {
-                Some(version) => session.client.set_data(&path, &data, Some(version)).await.map(drop),
-                None => session.client.create(&path, &data, &session.options(CreateMode::Persistent)).await.map(drop),
+                Some(version) => session
+                    .client
+                    .set_data(&path, &data, Some(version))
+                    .await
+                    .map(drop),
+                None => session
+                    .client
+                    .create(&path, &data, &session.options(CreateMode::Persistent))
+                    .await
+                    .map(drop),
             };
             if matches!(written, Err(Error::BadVersion | Error::NodeExists)) {
                 Ok(false)
@@ -201,7 +284,10 @@ impl Service for ZooKeeper {
     async fn saved(&self, lock: &Lock<'_>) -> Reply<Option<SavedResult>> {
         let call = self.call(lock.timeout).await?;
         let bytes = call.send(call.connection.result_length(lock.key)).await?;
-        Ok(call.download(lock.key, bytes).await?.map(|(_, saved)| saved))
+        Ok(call
+            .download(lock.key, bytes)
+            .await?
+            .map(|(_, saved)| saved))
     }
 
     async fn keys(&self, _: &str, _: &str, time: Duration) -> Reply<Page<Listed>> {
@@ -213,20 +299,29 @@ impl Service for ZooKeeper {
     async fn results(&self, _: &str, cursor: &str, time: Duration) -> Reply<Page<String>> {
         let number: u8 = cursor.parse().unwrap_or_default();
         let call = self.call(time).await?;
-        let keys = call.send(operator::results(&call.connection, number)).await?;
+        let keys = call
+            .send(operator::results(&call.connection, number))
+            .await?;
         Ok((keys, number.checked_add(1).map(|next| next.to_string())))
     }
 
     async fn diagnose(&self, time: Duration) -> Vec<Finding> {
         match self.link.get_within(time).await {
             Ok(connection) => operator::diagnose(&connection, &self.ensemble, time).await,
-            Err(error) => vec![Finding::error("connection", error.to_string(), "check the network and the servers")],
+            Err(error) => vec![Finding::error(
+                "connection",
+                error.to_string(),
+                "check the network and the servers",
+            )],
         }
     }
 
-    /// The crate's watcher panics if it is polled after its connection's runtime has ended. So it runs there.
+    /// The crate's watcher panics if it is polled after its connection's runtime has ended. So it
+    /// runs there.
     async fn watch(&self, lock: &Lock<'_>, wakeup: &Arc<Notify>) {
-        let Ok(connection) = self.link.get_within(lock.timeout).await else { return };
+        let Ok(connection) = self.link.get_within(lock.timeout).await else {
+            return;
+        };
         let watching = connection.runtime.spawn(watch(
             connection.client.clone(),
             connection.layout.parent(lock.key),
@@ -236,7 +331,8 @@ impl Service for ZooKeeper {
         drop(watching.await);
     }
 
-    /// A session's requests are carried out in their order, and none of a connection that it has left.
+    /// A session's requests are carried out in their order, and none of a connection that it has
+    /// left.
     fn is_settled(&self, _: Time) -> bool {
         true
     }
@@ -249,7 +345,11 @@ impl Service for ZooKeeper {
         // The name of a node, its sequence number and its length.
         let bytes = self.ensemble.layout.parent(key).len() + 60;
         let full = "this process has as many locks and waiters as one ZooKeeper session can have; use shorter keys, or another lock manager";
-        if used + bytes <= SESSION_BUDGET { Ok(bytes) } else { Err(StoreError::permanent(full)) }
+        if used + bytes <= SESSION_BUDGET {
+            Ok(bytes)
+        } else {
+            Err(StoreError::permanent(full))
+        }
     }
 
     async fn maintain(&self) {
@@ -267,20 +367,36 @@ struct Call<'a> {
 impl Call<'_> {
     async fn view(&self, lock: &Lock<'_>, has_written: bool) -> Reply<View> {
         let (view, bytes) = self.send(self.connection.read(lock, has_written)).await?;
-        Ok(View { result: self.download(lock.key, bytes).await?.map(|(result, _)| result), ..view })
+        Ok(View {
+            result: self
+                .download(lock.key, bytes)
+                .await?
+                .map(|(result, _)| result),
+            ..view
+        })
     }
 
     /// Reads the result, if the server has one of some `bytes`.
-    async fn download(&self, key: &str, bytes: Option<usize>) -> Reply<Option<(String, SavedResult)>> {
+    async fn download(
+        &self,
+        key: &str,
+        bytes: Option<usize>,
+    ) -> Reply<Option<(String, SavedResult)>> {
         let Some(bytes) = bytes else { return Ok(None) };
         let read = self.send(self.connection.result(key));
         Box::pin(self.downloads.run(bytes, self.time, read)).await
     }
 
     /// Sends a write. One that begins a lease counts only if the session outlasts that.
-    async fn write<T>(&self, entry: Option<&Entry>, request: impl Future<Output = Result<T, Error>>) -> Reply<T> {
+    async fn write<T>(
+        &self,
+        entry: Option<&Entry>,
+        request: impl Future<Output = Result<T, Error>>,
+    ) -> Reply<T> {
         let (session, sent) = (&self.connection, Time::now());
-        let ttl = entry.filter(|entry| entry.state == State::Holds).map(|entry| entry.ttl);
+        let ttl = entry
+            .filter(|entry| entry.state == State::Holds)
+            .map(|entry| entry.ttl);
         ttl.map_or(Ok(()), |ttl| session.check(ttl))?;
         let written = self.send(request).await?;
         if ttl.is_none_or(|ttl| session.outlasts(sent, ttl)) {
@@ -288,22 +404,30 @@ impl Call<'_> {
         }
         // A new connection renews the session at the leader.
         self.connection.close();
-        Err(StoreError::interrupted(format!("{} hasn't confirmed the session lately", self.connection.name)))
+        Err(StoreError::interrupted(format!(
+            "{} hasn't confirmed the session lately",
+            self.connection.name
+        )))
     }
 
     async fn send<T>(&self, request: impl Future<Output = Result<T, Error>>) -> Reply<T> {
-        self.connection.within(self.time, request).await?.map_err(|error| {
-            if error == Error::NoNode {
-                // Somebody has deleted the root. A new connection creates it.
-                self.connection.close();
-            }
-            explain(error, &self.connection.name)
-        })
+        self.connection
+            .within(self.time, request)
+            .await?
+            .map_err(|error| {
+                if error == Error::NoNode {
+                    // Somebody has deleted the root. A new connection creates it.
+                    self.connection.close();
+                }
+                explain(error, &self.connection.name)
+            })
     }
 }
 
 async fn watch(client: Client, parent: String, wakeup: Arc<Notify>) -> Result<(), Error> {
-    let mut watcher = client.watch(&parent, AddWatchMode::PersistentRecursive).await?;
+    let mut watcher = client
+        .watch(&parent, AddWatchMode::PersistentRecursive)
+        .await?;
     wakeup.notify_one();
     loop {
         let event = watcher.changed().await;

@@ -33,7 +33,8 @@ pub(super) struct Session {
 }
 
 impl Session {
-    /// Its first write shows that the login works, tells the leader's time, and comes after all requests of an earlier connection.
+    /// Its first write shows that the login works, tells the leader's time, and comes after all
+    /// requests of an earlier connection.
     pub(super) async fn open(
         client: Client,
         connect_sent: Time,
@@ -52,7 +53,12 @@ impl Session {
             clock: Mutex::default(),
         };
         let (client, results) = (&session.client, session.layout.results());
-        let write = || join(client.set_data(&results, &[], None), session.try_ephemeral(&results));
+        let write = || {
+            join(
+                client.set_data(&results, &[], None),
+                session.try_ephemeral(&results),
+            )
+        };
         let (written, tried) = match write().await {
             (Err(Error::NoNode), _) => {
                 session.create_root().await?;
@@ -70,7 +76,8 @@ impl Session {
         }
     }
 
-    /// Creates an ephemeral znode, and deletes it in the same step. That makes a local session global, or shows that it can't become so.
+    /// Creates an ephemeral znode, and deletes it in the same step. That makes a local session
+    /// global, or shows that it can't become so.
     async fn try_ephemeral(&self, parent: &str) -> Result<(), Error> {
         let path = format!("{parent}/{}", self.client.session_id());
         let mut writer = self.client.new_multi_writer();
@@ -79,8 +86,8 @@ impl Session {
         writer.commit().await.map(drop).map_err(Error::from)
     }
 
-    /// Creates the root with its folder of results. The server checks the right to create a znode before it sees that it exists, so this
-    /// goes upwards only as far as znodes are missing.
+    /// Creates the root with its folder of results. The server checks the right to create a znode
+    /// before it sees that it exists, so this goes upwards only as far as znodes are missing.
     async fn create_root(&self) -> Result<(), Error> {
         let (layout, options) = (&self.layout, self.options(CreateMode::Persistent));
         let create = async |path: &str| match self.client.create(path, &[], &options).await {
@@ -91,28 +98,43 @@ impl Session {
             Err(Error::NoNode) => {}
             created => return created,
         }
-        if let (Err(Error::NoNode), Some((above, _))) = (create(&layout.root).await, layout.root.rsplit_once('/')) {
+        if let (Err(Error::NoNode), Some((above, _))) =
+            (create(&layout.root).await, layout.root.rsplit_once('/'))
+        {
             // Other applications may need the folders above the root.
-            self.client.mkdir(above, &CreateMode::Persistent.with_acls(Acls::anyone_all())).await?;
+            self.client
+                .mkdir(above, &CreateMode::Persistent.with_acls(Acls::anyone_all()))
+                .await?;
         }
         self.client.mkdir(&layout.results(), &options).await
     }
 
     /// With a login, only that identity may use what distlock creates.
     pub(super) fn options(&self, mode: CreateMode) -> CreateOptions<'static> {
-        mode.with_acls(if self.has_login { Acls::creator_all() } else { Acls::anyone_all() })
+        mode.with_acls(if self.has_login {
+            Acls::creator_all()
+        } else {
+            Acls::anyone_all()
+        })
     }
 
-    /// Returns when the leader can't be reached. No heartbeat waits for an earlier one, so a slow server lags only by its latency.
+    /// Returns when the leader can't be reached. No heartbeat waits for an earlier one, so a slow
+    /// server lags only by its latency.
     pub(super) async fn send_heartbeats(connection: &Connection<Session>, time: Duration) {
         let heartbeat = async |()| {
             let sent = Time::now();
             // After a timeout, a busy connection stays open, and a silent one is retired.
-            let Ok(answer) = connection.within(time, connection.client.sync("/")).await else { return Ok(()) };
+            let Ok(answer) = connection.within(time, connection.client.sync("/")).await else {
+                return Ok(());
+            };
             answer.map(|()| connection.liveness.lock().answered(sent, Time::now()))
         };
         let beats = stream::repeat(HEARTBEAT).then(sleep).map(Ok);
-        drop(beats.try_for_each_concurrent(MOST_HEARTBEATS, heartbeat).await);
+        drop(
+            beats
+                .try_for_each_concurrent(MOST_HEARTBEATS, heartbeat)
+                .await,
+        );
     }
 
     /// Refuses a lock whose ttl is too long for the session that the server has granted.

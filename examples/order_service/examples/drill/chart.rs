@@ -36,7 +36,10 @@ pub(crate) fn draw(path: &Path, reports: &[Report], seed: u64) -> Result<(), Fai
     }
     let area = SVGBackend::new(path, SIZE).into_drawing_area();
     area.fill(&WHITE)?;
-    let area = area.titled(&format!("The drill: payments under faults (seed {seed})"), (FONT, 22))?;
+    let area = area.titled(
+        &format!("The drill: payments under faults (seed {seed})"),
+        (FONT, 22),
+    )?;
     let (left, right) = area.split_horizontally(SIZE.0 / 2);
     draw_charges(&left, reports)?;
     draw_waits(&right, reports)?;
@@ -46,9 +49,16 @@ pub(crate) fn draw(path: &Path, reports: &[Report], seed: u64) -> Result<(), Fai
 
 /// A bar for each mode, of as many boxes as there are orders.
 fn draw_charges(area: &Area<'_>, reports: &[Report]) -> Result<(), Failure> {
-    let orders = reports.iter().map(|report| report.bills.len()).max().unwrap_or(0);
+    let orders = reports
+        .iter()
+        .map(|report| report.bills.len())
+        .max()
+        .unwrap_or(0);
     let name = |at: &SegmentValue<usize>| match at {
-        SegmentValue::CenterOf(at) => reports.get(*at).map_or("", |report| report.mode.name).to_owned(),
+        SegmentValue::CenterOf(at) => reports
+            .get(*at)
+            .map_or("", |report| report.mode.name)
+            .to_owned(),
         _ => String::new(),
     };
     // Room above the bars for what the colours mean.
@@ -57,7 +67,10 @@ fn draw_charges(area: &Area<'_>, reports: &[Report]) -> Result<(), Failure> {
         .margin(12)
         .x_label_area_size(40)
         .y_label_area_size(45)
-        .build_cartesian_2d((0..reports.len().saturating_sub(1)).into_segmented(), 0..orders + orders / 4 + 1)?;
+        .build_cartesian_2d(
+            (0..reports.len().saturating_sub(1)).into_segmented(),
+            0..orders + orders / 4 + 1,
+        )?;
     chart
         .configure_mesh()
         .disable_x_mesh()
@@ -71,12 +84,18 @@ fn draw_charges(area: &Area<'_>, reports: &[Report]) -> Result<(), Failure> {
             let counts = report.by_charges();
             let below: usize = counts.iter().take(class).sum();
             let count = counts.get(class).copied().unwrap_or(0);
-            let corners = [(SegmentValue::Exact(at), below), (SegmentValue::Exact(at + 1), below + count)];
+            let corners = [
+                (SegmentValue::Exact(at), below),
+                (SegmentValue::Exact(at + 1), below + count),
+            ];
             let mut bar = Rectangle::new(corners, color.filled());
             bar.set_margin(0, 0, 12, 12);
             bar
         });
-        chart.draw_series(bars)?.label(label).legend(move |at| square(at, color));
+        chart
+            .draw_series(bars)?
+            .label(label)
+            .legend(move |at| square(at, color));
     }
     chart
         .configure_series_labels()
@@ -89,8 +108,11 @@ fn draw_charges(area: &Area<'_>, reports: &[Report]) -> Result<(), Failure> {
 
 /// A line for each mode: how many of a hundred devices had their receipt after how many seconds.
 fn draw_waits(area: &Area<'_>, reports: &[Report]) -> Result<(), Failure> {
-    let longest =
-        reports.iter().filter_map(|report| report.waits.last()).max().map_or(1.0, std::time::Duration::as_secs_f64);
+    let longest = reports
+        .iter()
+        .filter_map(|report| report.waits.last())
+        .max()
+        .map_or(1.0, std::time::Duration::as_secs_f64);
     let mut chart = ChartBuilder::on(area)
         .caption("How long customers waited for their receipt", (FONT, 17))
         .margin(12)

@@ -45,9 +45,13 @@ enum Answer {
 }
 
 impl Customer {
-    /// Taps as planned, and then, one request at a time, until there is a receipt. Returns how long that took from the first
-    /// tap on, or nothing if the customer gave up.
-    pub(crate) async fn pay(self, device: Device, begin: Instant) -> Result<Option<Duration>, Failure> {
+    /// Taps as planned, and then, one request at a time, until there is a receipt. Returns how long
+    /// that took from the first tap on, or nothing if the customer gave up.
+    pub(crate) async fn pay(
+        self,
+        device: Device,
+        begin: Instant,
+    ) -> Result<Option<Duration>, Failure> {
         let Some(first) = device.taps.iter().map(|tap| begin + tap.at).min() else {
             return Ok(None);
         };
@@ -60,7 +64,8 @@ impl Customer {
                 (customer.tap(tap.instance).await, first.elapsed())
             });
         }
-        // All of them are let through to their end: what is on its way has its effect, receipt or not.
+        // All of them are let through to their end: what is on its way has its effect, receipt or
+        // not.
         let (mut receipt, mut pause) = (None, LONGEST_PAUSE);
         while let Some(tap) = taps.join_next().await {
             match tap? {
@@ -82,7 +87,11 @@ impl Customer {
 
     async fn tap(&self, instance: usize) -> Answer {
         let url = format!("{}/orders/{}/pay", self.world.address(instance), self.order);
-        let request = self.world.client().post(url).header("Idempotency-Key", &self.key);
+        let request = self
+            .world
+            .client()
+            .post(url)
+            .header("Idempotency-Key", &self.key);
         let sent = request.json(&json!({ "amount": self.amount })).send().await;
         let mut answers = self.answers.lock().unwrap_or_else(PoisonError::into_inner);
         let Ok(response) = sent else {
@@ -97,12 +106,22 @@ impl Customer {
         }
         match response.status() {
             StatusCode::OK => Answer::Paid,
-            _ => Answer::Later(asked_to_wait(&response).unwrap_or(LONGEST_PAUSE).min(LONGEST_PAUSE)),
+            _ => Answer::Later(
+                asked_to_wait(&response)
+                    .unwrap_or(LONGEST_PAUSE)
+                    .min(LONGEST_PAUSE),
+            ),
         }
     }
 }
 
 fn asked_to_wait(response: &Response) -> Option<Duration> {
-    let seconds = response.headers().get(RETRY_AFTER)?.to_str().ok()?.parse().ok()?;
+    let seconds = response
+        .headers()
+        .get(RETRY_AFTER)?
+        .to_str()
+        .ok()?
+        .parse()
+        .ok()?;
     Some(Duration::from_secs(seconds))
 }

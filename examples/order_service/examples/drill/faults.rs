@@ -22,20 +22,35 @@ pub(crate) async fn strike(
     progress: Arc<Progress>,
 ) -> Result<(), Failure> {
     sleep_until(begin + group.begins).await;
-    while !world.under_way().await?.keys().any(|order| orders.contains(order)) {
+    while !world
+        .under_way()
+        .await?
+        .keys()
+        .any(|order| orders.contains(order))
+    {
         // The provider is asked by others, and does not call us.
         sleep(LOOK).await;
     }
     sleep(group.strikes_after).await;
-    progress.say(&format!("{} for {:.1} s", group.fault.told(group.instance), group.lasts.as_secs_f64()));
-    let instance = world.instances.get(group.instance).ok_or("there is no such instance")?;
+    progress.say(&format!(
+        "{} for {:.1} s",
+        group.fault.told(group.instance),
+        group.lasts.as_secs_f64()
+    ));
+    let instance = world
+        .instances
+        .get(group.instance)
+        .ok_or("there is no such instance")?;
     match group.fault {
         Fault::FreezeInstance => {
             let mut instance = instance.lock().await;
             instance.process()?.freeze()?;
             sleep(group.lasts).await;
             instance.process()?.go_on()?;
-            progress.say(&format!("instance {} goes on, and does not know of the pause", group.instance));
+            progress.say(&format!(
+                "instance {} goes on, and does not know of the pause",
+                group.instance
+            ));
         }
         Fault::KillInstance => {
             let mut instance = instance.lock().await;

@@ -1,14 +1,24 @@
-//! An incident on demand. Customers pay again and again, on two devices, while instances of the service and the store of their locks are frozen and
-//! killed. How often was each order charged, with each kind of protection?
+//! An incident on demand. Customers pay again and again, on two devices, while instances of the
+//! service and the store of their locks are frozen and killed. How often was each order charged,
+//! with each kind of protection?
 //!
-//! `cargo run -p order-service --example drill`, from the root; `-- --help` tells what can be set. Progress is on stderr, the table at the end on stdout,
-//! and its picture in `drill.svg`. It fails unless `recover` charges each order once on a store that keeps its data, and unless the faults
+//! `cargo run -p order-service --example drill`, from the root; `-- --help` tells what can be set.
+//! Progress is on stderr, the table at the end on stdout, and its picture in `drill.svg`. It fails
+//! unless `recover` charges each order once on a store that keeps its data, and unless the faults
 //! do harm without it.
 
-#![allow(clippy::print_stdout, clippy::print_stderr, reason = "this is a program for a terminal")]
+#![allow(
+    clippy::print_stdout,
+    clippy::print_stderr,
+    reason = "this is a program for a terminal"
+)]
 #![cfg_attr(
     test,
-    allow(clippy::expect_used, clippy::indexing_slicing, reason = "a panic is how a test says what broke")
+    allow(
+        clippy::expect_used,
+        clippy::indexing_slicing,
+        reason = "a panic is how a test says what broke"
+    )
 )]
 
 mod settings;
@@ -54,7 +64,9 @@ fn main() -> ExitCode {
 
 /// On this thread alone: the processes that it starts end when the thread does that started them.
 fn drill(settings: &Settings) -> Result<ExitCode, Failure> {
-    let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
+    let runtime = tokio::runtime::Builder::new_current_thread()
+        .enable_all()
+        .build()?;
     runtime.block_on(async {
         // Whatever is under way is dropped then, and with it the processes.
         tokio::select! {
@@ -66,15 +78,28 @@ fn drill(settings: &Settings) -> Result<ExitCode, Failure> {
 
 async fn all_modes(settings: &Settings) -> Result<ExitCode, Failure> {
     let needs_redis = settings.store != StoreKind::Postgres;
-    if needs_redis && std::process::Command::new("redis-server").arg("--version").output().is_err() {
-        return Err("there is no redis-server here; `cargo xtask needs` installs it on Debian".into());
+    if needs_redis
+        && std::process::Command::new("redis-server")
+            .arg("--version")
+            .output()
+            .is_err()
+    {
+        return Err(
+            "there is no redis-server here; `cargo xtask needs` installs it on Debian".into(),
+        );
     }
     let seed = settings.seed.unwrap_or_else(|| fastrand::u64(..100_000));
     let plan = plan::Plan::of(seed, settings.quick);
     let modes = settings.modes();
-    let folder = tempfile::Builder::new().prefix("distlock-drill-").tempdir()?;
+    let folder = tempfile::Builder::new()
+        .prefix("distlock-drill-")
+        .tempdir()?;
     let progress = Arc::new(Progress::new(modes.len()));
-    progress.say(&format!("seed {seed}: {} orders in each of {} modes; the plan:", plan.orders(), modes.len()));
+    progress.say(&format!(
+        "seed {seed}: {} orders in each of {} modes; the plan:",
+        plan.orders(),
+        modes.len()
+    ));
     for line in plan.describe() {
         progress.say(&format!("  {line}"));
     }
@@ -89,7 +114,11 @@ async fn all_modes(settings: &Settings) -> Result<ExitCode, Failure> {
     progress.done();
     print!("{}", table::of(&reports));
     let (store, orders) = (settings.store, plan.orders());
-    println!("{store:?}, seed {seed}, {orders} orders, ttl {:?}, {:.0} s in all", world::TTL, progress.seconds());
+    println!(
+        "{store:?}, seed {seed}, {orders} orders, ttl {:?}, {:.0} s in all",
+        world::TTL,
+        progress.seconds()
+    );
     chart::draw(&settings.chart, &reports, seed)?;
     println!("picture: {}", settings.chart.display());
 
@@ -103,12 +132,19 @@ async fn all_modes(settings: &Settings) -> Result<ExitCode, Failure> {
     if settings.keep || !broken.is_empty() {
         println!("logs and databases: {}", folder.keep().display());
     }
-    Ok(if broken.is_empty() { ExitCode::SUCCESS } else { ExitCode::FAILURE })
+    Ok(if broken.is_empty() {
+        ExitCode::SUCCESS
+    } else {
+        ExitCode::FAILURE
+    })
 }
 
 async fn told_to_end() {
     use tokio::signal::unix::{SignalKind, signal};
-    let (Ok(mut terminate), Ok(mut hang_up)) = (signal(SignalKind::terminate()), signal(SignalKind::hangup())) else {
+    let (Ok(mut terminate), Ok(mut hang_up)) = (
+        signal(SignalKind::terminate()),
+        signal(SignalKind::hangup()),
+    ) else {
         return;
     };
     tokio::select! {

@@ -14,25 +14,48 @@ pub(crate) struct Mode {
 pub(crate) enum Claim {
     /// Each order is charged exactly once.
     Once,
-    /// Some order is charged more than once. Otherwise the faults did no harm, and the other modes prove nothing.
+    /// Some order is charged more than once. Otherwise the faults did no harm, and the other modes
+    /// prove nothing.
     Harm,
 }
 
 /// From none to all.
 pub(crate) const MODES: &[Mode] = &[
-    Mode { name: "none", claim: Some(Claim::Harm) },
-    Mode { name: "device-key", claim: None },
-    Mode { name: "lock", claim: Some(Claim::Harm) },
-    Mode { name: "idempotent", claim: Some(Claim::Harm) },
-    Mode { name: "recover", claim: Some(Claim::Once) },
-    Mode { name: "all", claim: Some(Claim::Once) },
+    Mode {
+        name: "none",
+        claim: Some(Claim::Harm),
+    },
+    Mode {
+        name: "device-key",
+        claim: None,
+    },
+    Mode {
+        name: "lock",
+        claim: Some(Claim::Harm),
+    },
+    Mode {
+        name: "idempotent",
+        claim: Some(Claim::Harm),
+    },
+    Mode {
+        name: "recover",
+        claim: Some(Claim::Once),
+    },
+    Mode {
+        name: "all",
+        claim: Some(Claim::Once),
+    },
 ];
 
 impl Mode {
-    /// Returns the mode as it runs on `store`. distlock doesn't promise one charge on a store that loses its marks.
+    /// Returns the mode as it runs on `store`. distlock doesn't promise one charge on a store that
+    /// loses its marks.
     pub(crate) fn on(self, store: StoreKind) -> Mode {
         match (self.claim, store) {
-            (Some(Claim::Once), StoreKind::VolatileRedis) => Mode { claim: None, ..self },
+            (Some(Claim::Once), StoreKind::VolatileRedis) => Mode {
+                claim: None,
+                ..self
+            },
             _ => self,
         }
     }

@@ -18,7 +18,8 @@ pub(crate) struct Group {
     /// When its customers come, from the beginning.
     pub(crate) begins: Duration,
     pub(crate) fault: Fault,
-    /// When the fault comes, counted from when the provider has been asked for the first of the charges. It has not answered by then.
+    /// When the fault comes, counted from when the provider has been asked for the first of the
+    /// charges. It has not answered by then.
     pub(crate) strikes_after: Duration,
     /// How long it lasts.
     pub(crate) lasts: Duration,
@@ -57,7 +58,12 @@ pub(crate) enum Fault {
 impl Plan {
     pub(crate) fn of(seed: u64, quick: bool) -> Plan {
         let mut random = Rng::with_seed(seed);
-        let mut faults = [Fault::FreezeInstance, Fault::KillInstance, Fault::FreezeStore, Fault::RestartStore];
+        let mut faults = [
+            Fault::FreezeInstance,
+            Fault::KillInstance,
+            Fault::FreezeStore,
+            Fault::RestartStore,
+        ];
         random.shuffle(&mut faults);
         // A frozen instance is not also killed: that would free it from the pause.
         let frozen = random.usize(..INSTANCES);
@@ -71,7 +77,9 @@ impl Plan {
             };
             Group::of(&mut random, fault, instance, at, orders)
         });
-        Plan { groups: groups.collect() }
+        Plan {
+            groups: groups.collect(),
+        }
     }
 
     pub(crate) fn orders(&self) -> usize {
@@ -93,30 +101,55 @@ impl Group {
             Fault::FreezeStore => TTL + milliseconds(random, 300, 600),
             Fault::RestartStore => milliseconds(random, 50, 300),
         };
-        let orders = (0..orders).map(|at| Order::of(random, begins, instance, at)).collect();
-        Group { begins, fault, strikes_after, lasts, instance, orders }
+        let orders = (0..orders)
+            .map(|at| Order::of(random, begins, instance, at))
+            .collect();
+        Group {
+            begins,
+            fault,
+            strikes_after,
+            lasts,
+            instance,
+            orders,
+        }
     }
 }
 
 impl Order {
-    /// The first device taps three times, the second one twice. The first order of a group is tapped first at the instance that
-    /// the fault will hit. For the second one, both devices tap at the same moment, at different instances: two people, one
-    /// order. The third one is like the first, but somewhere else.
+    /// The first device taps three times, the second one twice. The first order of a group is
+    /// tapped first at the instance that the fault will hit. For the second one, both devices tap
+    /// at the same moment, at different instances: two people, one order. The third one is like the
+    /// first, but somewhere else.
     fn of(random: &mut Rng, begins: Duration, instance: usize, at: u32) -> Order {
         let begins = begins + Duration::from_millis(450) * at;
         let elsewhere = (instance + at as usize) % INSTANCES;
-        let first = Tap { at: begins, instance: elsewhere };
-        let mut later =
-            |least, most| Tap { at: begins + milliseconds(random, least, most), instance: random.usize(..INSTANCES) };
+        let first = Tap {
+            at: begins,
+            instance: elsewhere,
+        };
+        let mut later = |least, most| Tap {
+            at: begins + milliseconds(random, least, most),
+            instance: random.usize(..INSTANCES),
+        };
         let second = match at {
-            1 => Tap { at: begins, instance: (elsewhere + 1) % INSTANCES },
+            1 => Tap {
+                at: begins,
+                instance: (elsewhere + 1) % INSTANCES,
+            },
             _ => later(80, 200),
         };
         let devices = vec![
-            Device { taps: vec![first, later(120, 240), later(300, 600)] },
-            Device { taps: vec![second, later(400, 900)] },
+            Device {
+                taps: vec![first, later(120, 240), later(300, 600)],
+            },
+            Device {
+                taps: vec![second, later(400, 900)],
+            },
         ];
-        Order { amount: random.u32(100..100_000), devices }
+        Order {
+            amount: random.u32(100..100_000),
+            devices,
+        }
     }
 }
 
@@ -129,7 +162,10 @@ impl fmt::Display for Group {
         let (begins, lasts) = (self.begins.as_secs_f64(), self.lasts.as_secs_f64());
         let (orders, what) = (self.orders.len(), self.fault.told(self.instance));
         let after = self.strikes_after.as_millis();
-        write!(f, "after {begins:.1} s {orders} orders are paid; {after} ms into that, {what} for {lasts:.1} s")
+        write!(
+            f,
+            "after {begins:.1} s {orders} orders are paid; {after} ms into that, {what} for {lasts:.1} s"
+        )
     }
 }
 
@@ -159,8 +195,17 @@ mod tests {
     fn the_frozen_instance_is_not_the_one_that_is_killed() {
         for seed in 0..200 {
             let plan = Plan::of(seed, true);
-            let hit = |fault| plan.groups.iter().find(|group| group.fault == fault).map(|group| group.instance);
-            assert_ne!(hit(Fault::FreezeInstance), hit(Fault::KillInstance), "seed {seed}");
+            let hit = |fault| {
+                plan.groups
+                    .iter()
+                    .find(|group| group.fault == fault)
+                    .map(|group| group.instance)
+            };
+            assert_ne!(
+                hit(Fault::FreezeInstance),
+                hit(Fault::KillInstance),
+                "seed {seed}"
+            );
         }
     }
 }

@@ -41,10 +41,14 @@ impl Process {
             .kill_on_drop(true)
             .spawn()?;
         let output = child.stdout.take().ok_or("a process without output")?;
-        let pid = child.id().and_then(|id| Pid::from_raw(id.cast_signed())).ok_or("a process without an id")?;
+        let pid = child
+            .id()
+            .and_then(|id| Pid::from_raw(id.cast_signed()))
+            .ok_or("a process without an id")?;
         let mut lines = BufReader::new(output).lines();
         let is_ready = tokio::time::timeout(START, first(&mut lines, &mut log, ready)).await;
-        let is_ready = is_ready.map_err(|_| format!("`{}` is not ready after {START:?}", arguments.join(" ")))??;
+        let is_ready = is_ready
+            .map_err(|_| format!("`{}` is not ready after {START:?}", arguments.join(" ")))??;
         tokio::spawn(async move { first(&mut lines, &mut log, |_| None::<()>).await.ok() });
         Ok((Process { child, pid }, is_ready))
     }

@@ -7,7 +7,8 @@ use std::time::{Duration, Instant};
 /// How often the state is told where lines can't be written over.
 const SELDOM: Duration = Duration::from_secs(5);
 
-/// The one who talks. On a terminal the last line is the state of the mode under way, written over and over.
+/// The one who talks. On a terminal the last line is the state of the mode under way, written over
+/// and over.
 pub(crate) struct Progress {
     begin: Instant,
     modes: usize,
@@ -24,8 +25,17 @@ struct State {
 impl Progress {
     pub(crate) fn new(modes: usize) -> Progress {
         let begin = Instant::now();
-        let state = Mutex::new(State { mode: "", number: 0, told: begin });
-        Progress { begin, modes, is_terminal: stderr().is_terminal(), state }
+        let state = Mutex::new(State {
+            mode: "",
+            number: 0,
+            told: begin,
+        });
+        Progress {
+            begin,
+            modes,
+            is_terminal: stderr().is_terminal(),
+            state,
+        }
     }
 
     pub(crate) fn begin(&self, mode: &'static str) {
@@ -66,7 +76,9 @@ impl Progress {
         let (seconds, modes) = (self.seconds(), self.modes);
         match state {
             State { number: 0, .. } => eprint!("{over}[{seconds:5.1} s] {text}{end}"),
-            State { number, mode, .. } => eprint!("{over}[{seconds:5.1} s] {number}/{modes} {mode}: {text}{end}"),
+            State { number, mode, .. } => {
+                eprint!("{over}[{seconds:5.1} s] {number}/{modes} {mode}: {text}{end}")
+            }
         }
     }
 

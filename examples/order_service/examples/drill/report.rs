@@ -28,8 +28,14 @@ pub(crate) struct Bill {
 impl Report {
     /// How many orders were charged never, once, twice, and more often.
     pub(crate) fn by_charges(&self) -> [usize; 4] {
-        let with = |is: fn(usize) -> bool| self.bills.iter().filter(|bill| is(bill.charges)).count();
-        [with(|n| n == 0), with(|n| n == 1), with(|n| n == 2), with(|n| n > 2)]
+        let with =
+            |is: fn(usize) -> bool| self.bills.iter().filter(|bill| is(bill.charges)).count();
+        [
+            with(|n| n == 0),
+            with(|n| n == 1),
+            with(|n| n == 2),
+            with(|n| n > 2),
+        ]
     }
 
     pub(crate) fn charges(&self) -> usize {
@@ -37,7 +43,11 @@ impl Report {
     }
 
     pub(crate) fn most(&self) -> usize {
-        self.bills.iter().map(|bill| bill.charges).max().unwrap_or(0)
+        self.bills
+            .iter()
+            .map(|bill| bill.charges)
+            .max()
+            .unwrap_or(0)
     }
 
     pub(crate) fn receipts(&self) -> usize {

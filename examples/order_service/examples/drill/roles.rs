@@ -20,7 +20,8 @@ pub(crate) fn play(arguments: impl Iterator<Item = OsString>) -> Result<ExitCode
     Ok(ExitCode::SUCCESS)
 }
 
-/// However the drill ends, even if it is killed, nothing of it is left behind, not even what it has frozen.
+/// However the drill ends, even if it is killed, nothing of it is left behind, not even what it has
+/// frozen.
 #[cfg(target_os = "linux")]
 fn end_with_the_drill() -> std::io::Result<()> {
     use rustix::process::{Signal, set_parent_process_death_signal};

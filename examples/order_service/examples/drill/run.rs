@@ -48,15 +48,37 @@ pub(crate) async fn run(
     let (mut strikes, mut rest) = (JoinSet::new(), orders.iter().cloned());
     for group in plan.groups.clone() {
         let orders = rest.by_ref().take(group.orders.len()).collect();
-        strikes.spawn(faults::strike(world.clone(), group, orders, begin, progress.clone()));
+        strikes.spawn(faults::strike(
+            world.clone(),
+            group,
+            orders,
+            begin,
+            progress.clone(),
+        ));
     }
     let mut customers = JoinSet::new();
-    for (order, id) in plan.groups.iter().flat_map(|group| &group.orders).zip(&orders) {
+    for (order, id) in plan
+        .groups
+        .iter()
+        .flat_map(|group| &group.orders)
+        .zip(&orders)
+    {
         for (number, device) in order.devices.iter().enumerate() {
-            let (world, answers, key) = (world.clone(), answers.clone(), format!("{id}-device-{number}"));
-            let customer = Customer { world, answers, order: id.clone(), amount: order.amount, key };
+            let (world, answers, key) = (
+                world.clone(),
+                answers.clone(),
+                format!("{id}-device-{number}"),
+            );
+            let customer = Customer {
+                world,
+                answers,
+                order: id.clone(),
+                amount: order.amount,
+                key,
+            };
             let (id, device) = (id.clone(), device.clone());
-            customers.spawn(async move { customer.pay(device, begin).await.map(|after| (id, after)) });
+            customers
+                .spawn(async move { customer.pay(device, begin).await.map(|after| (id, after)) });
         }
     }
     let paid = watch(&world, customers, orders.len(), progress).await?;
@@ -68,12 +90,17 @@ pub(crate) async fn run(
     report(mode, &world, &orders, &paid, answers).await
 }
 
-/// Waits until the provider has charged what it was asked for, be it by somebody who is not there any more.
+/// Waits until the provider has charged what it was asked for, be it by somebody who is not there
+/// any more.
 async fn be_quiet(world: &World) -> Result<(), Failure> {
     let mut quiet = 0;
     // A few looks in a row, since the last request of a customer may still be on its way.
     while quiet < 5 {
-        quiet = if world.under_way().await?.is_empty() { quiet + 1 } else { 0 };
+        quiet = if world.under_way().await?.is_empty() {
+            quiet + 1
+        } else {
+            0
+        };
         sleep(Duration::from_millis(100)).await;
     }
     Ok(())
@@ -83,7 +110,13 @@ async fn create_orders(world: &World, plan: &Plan) -> Result<Vec<String>, Failur
     let mut ids = Vec::new();
     for Order { amount, .. } in plan.groups.iter().flat_map(|group| &group.orders) {
         let url = format!("{}/orders", world.address(ids.len()));
-        let created = world.client().post(url).json(&json!({ "amount": amount })).send().await?.error_for_status()?;
+        let created = world
+            .client()
+            .post(url)
+            .json(&json!({ "amount": amount }))
+            .send()
+            .await?
+            .error_for_status()?;
         ids.push(created.json::<Created>().await?.id);
     }
     Ok(ids)
@@ -125,15 +158,25 @@ async fn report(
     let charges = world.charges().await?;
     let mut bills = Vec::new();
     for id in orders {
-        let stored: Stored = world.get(format!("{}/orders/{id}", world.address(0))).await?;
+        let stored: Stored = world
+            .get(format!("{}/orders/{id}", world.address(0)))
+            .await?;
         bills.push(Bill {
             order: id.clone(),
             charges: charges.iter().filter(|charge| charge.order == *id).count(),
-            has_receipt: paid.iter().any(|(order, after)| order == id && after.is_some()),
+            has_receipt: paid
+                .iter()
+                .any(|(order, after)| order == id && after.is_some()),
             is_stored: stored.status == "paid",
         });
     }
     let mut waits: Vec<Duration> = paid.iter().filter_map(|(_, after)| *after).collect();
     waits.sort_unstable();
-    Ok(Report { mode, bills, gave_up: paid.len() - waits.len(), waits, answers })
+    Ok(Report {
+        mode,
+        bills,
+        gave_up: paid.len() - waits.len(),
+        waits,
+        answers,
+    })
 }

@@ -11,16 +11,19 @@ use crate::store::StoreKind;
 #[derive(Debug, Parser)]
 #[command(name = "drill")]
 pub(crate) struct Settings {
-    /// What the plan is made from: who taps when and where, and what fails when. Without it each run has another.
+    /// What the plan is made from: who taps when and where, and what fails when. Without it each
+    /// run has another.
     #[arg(long)]
     pub(crate) seed: Option<u64>,
     /// Which server keeps the locks.
     #[arg(long, default_value = "redis")]
     pub(crate) store: StoreKind,
-    /// Fewer orders, and only the modes that have to show something: `none`, `lock`, `idempotent`, `recover` and `all`.
+    /// Fewer orders, and only the modes that have to show something: `none`, `lock`, `idempotent`,
+    /// `recover` and `all`.
     #[arg(long)]
     pub(crate) quick: bool,
-    /// Only this kind of protection: `none`, `device-key`, `lock`, `idempotent`, `recover` or `all`. May be given several times.
+    /// Only this kind of protection: `none`, `device-key`, `lock`, `idempotent`, `recover` or
+    /// `all`. May be given several times.
     #[arg(long = "mode", value_parser = Mode::parse)]
     only: Vec<&'static Mode>,
     /// Where the picture is to be written.
@@ -35,7 +38,11 @@ impl Settings {
     pub(crate) fn modes(&self) -> Vec<Mode> {
         let mut modes = self.only.clone();
         if modes.is_empty() {
-            modes.extend(MODES.iter().filter(|mode| !self.quick || mode.claim.is_some()));
+            modes.extend(
+                MODES
+                    .iter()
+                    .filter(|mode| !self.quick || mode.claim.is_some()),
+            );
         }
         modes.into_iter().map(|mode| mode.on(self.store)).collect()
     }

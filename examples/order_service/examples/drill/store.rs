@@ -25,7 +25,9 @@ impl Store {
     pub(crate) async fn start(kind: StoreKind) -> Store {
         match kind {
             StoreKind::Redis => {
-                let options = Server::options().directive("appendonly", "yes").directive("appendfsync", "always");
+                let options = Server::options()
+                    .directive("appendonly", "yes")
+                    .directive("appendfsync", "always");
                 Store::Redis(options.start().await)
             }
             StoreKind::Postgres => Store::Postgres(Postgres::start().await),

@@ -40,7 +40,12 @@ pub(crate) fn of(reports: &[Report]) -> String {
 fn row(report: &Report) -> String {
     let [never, once, twice, more] = report.by_charges();
     let answers = report.answers;
-    let (all, most, receipts, gave_up) = (report.charges(), report.most(), report.receipts(), report.gave_up);
+    let (all, most, receipts, gave_up) = (
+        report.charges(),
+        report.most(),
+        report.receipts(),
+        report.gave_up,
+    );
     let [p50, p99] = [50, 99].map(|percent| report.percentile(percent).as_secs_f64());
     format!(
         "{:<18} {never:>6} {once:>5} {twice:>5} {more:>5} {all:>5} {most:>9} {receipts:>8} {gave_up:>5} {:>5} {:>5} {:>5} {:>5} {p50:>6.1} s {p99:>6.1} s",

@@ -1,4 +1,5 @@
-//! What is drilled: three instances, a database that they share, a provider, and a store for the locks, all of one mode.
+//! What is drilled: three instances, a database that they share, a provider, and a store for the
+//! locks, all of one mode.
 
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
@@ -36,12 +37,28 @@ pub(crate) struct Charge {
 }
 
 impl World {
-    pub(crate) async fn start(mode: Mode, store: StoreKind, folder: &Path) -> Result<World, Failure> {
+    pub(crate) async fn start(
+        mode: Mode,
+        store: StoreKind,
+        folder: &Path,
+    ) -> Result<World, Failure> {
         std::fs::create_dir_all(folder)?;
         let store = Store::start(store).await;
-        let arguments = ["provider", "--delay", "400ms..1500ms", "--failure-rate", "0.1", "--lose-rate", "0.03"];
-        let (process, provider) =
-            Process::start(&arguments.map(str::to_owned), &folder.join("provider.log"), address).await?;
+        let arguments = [
+            "provider",
+            "--delay",
+            "400ms..1500ms",
+            "--failure-rate",
+            "0.1",
+            "--lose-rate",
+            "0.03",
+        ];
+        let (process, provider) = Process::start(
+            &arguments.map(str::to_owned),
+            &folder.join("provider.log"),
+            address,
+        )
+        .await?;
         let (mut instances, mut addresses) = (Vec::new(), Vec::new());
         for number in 0..INSTANCES {
             let mut instance = Instance::of(number, mode, folder, &store, &provider);
@@ -50,18 +67,38 @@ impl World {
         }
         let (store, addresses) = (AsyncMutex::new(store), Mutex::new(addresses));
         // No connection is used twice: one that is idle may lead to an instance that was killed.
-        let client = reqwest::Client::builder().timeout(IMPATIENCE).pool_max_idle_per_host(0).no_proxy().build()?;
-        Ok(World { store, instances, addresses, provider, client, _provider: process })
+        let client = reqwest::Client::builder()
+            .timeout(IMPATIENCE)
+            .pool_max_idle_per_host(0)
+            .no_proxy()
+            .build()?;
+        Ok(World {
+            store,
+            instances,
+            addresses,
+            provider,
+            client,
+            _provider: process,
+        })
     }
 
     /// The address of an instance, or of where it was when it was last up.
     pub(crate) fn address(&self, instance: usize) -> String {
-        let addresses = self.addresses.lock().unwrap_or_else(PoisonError::into_inner);
-        addresses.get(instance % INSTANCES).cloned().unwrap_or_default()
+        let addresses = self
+            .addresses
+            .lock()
+            .unwrap_or_else(PoisonError::into_inner);
+        addresses
+            .get(instance % INSTANCES)
+            .cloned()
+            .unwrap_or_default()
     }
 
     pub(crate) fn moved(&self, instance: usize, to: String) {
-        let mut addresses = self.addresses.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut addresses = self
+            .addresses
+            .lock()
+            .unwrap_or_else(PoisonError::into_inner);
         if let Some(address) = addresses.get_mut(instance) {
             *address = to;
         }
@@ -82,7 +119,14 @@ impl World {
     }
 
     pub(crate) async fn get<T: DeserializeOwned>(&self, url: String) -> Result<T, Failure> {
-        Ok(self.client.get(url).send().await?.error_for_status()?.json().await?)
+        Ok(self
+            .client
+            .get(url)
+            .send()
+            .await?
+            .error_for_status()?
+            .json()
+            .await?)
     }
 }
 
@@ -105,13 +149,20 @@ impl Instance {
             ("--ttl", format!("{}ms", TTL.as_millis())),
             ("--wait", "1500ms".to_owned()),
             ("--provider-timeout", "2500ms".to_owned()),
-            // More than the longest pause, which may come between the last check of the lease and the request, and the longest charge.
+            // More than the longest pause, which may come between the last check of the lease and
+            // the request, and the longest charge.
             ("--settle-after", "6s".to_owned()),
             ("--owner", format!("instance-{number}")),
         ];
-        let flags = flags.into_iter().flat_map(|(flag, value)| [flag.to_owned(), value]);
+        let flags = flags
+            .into_iter()
+            .flat_map(|(flag, value)| [flag.to_owned(), value]);
         let arguments = std::iter::once("serve".to_owned()).chain(flags).collect();
-        Instance { arguments, log: folder.join(format!("instance-{number}.log")), process: None }
+        Instance {
+            arguments,
+            log: folder.join(format!("instance-{number}.log")),
+            process: None,
+        }
     }
 
     /// Starts it and returns its address.
@@ -122,10 +173,13 @@ impl Instance {
     }
 
     pub(crate) fn process(&mut self) -> Result<&mut Process, Failure> {
-        self.process.as_mut().ok_or_else(|| "the instance is not running".into())
+        self.process
+            .as_mut()
+            .ok_or_else(|| "the instance is not running".into())
     }
 }
 
 fn address(line: &str) -> Option<String> {
-    line.strip_prefix("listening on ").map(|address| address.trim().to_owned())
+    line.strip_prefix("listening on ")
+        .map(|address| address.trim().to_owned())
 }

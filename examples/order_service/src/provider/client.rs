@@ -49,11 +49,18 @@ impl Client {
     ///
     /// Where the system has no means for a client.
     pub fn new(url: &str, timeout: Duration) -> reqwest::Result<Client> {
-        // Nothing is sent again behind our back, and nothing to where we didn't send it. Over HTTP/1, which is all that this
-        // build speaks, reqwest sends nothing again anyway; a feature that somebody switches on must not change that.
-        let http = reqwest::Client::builder().retry(reqwest::retry::never()).redirect(Policy::none()).no_proxy();
+        // Nothing is sent again behind our back, and nothing to where we didn't send it. Over
+        // HTTP/1, which is all that this build speaks, reqwest sends nothing again anyway; a
+        // feature that somebody switches on must not change that.
+        let http = reqwest::Client::builder()
+            .retry(reqwest::retry::never())
+            .redirect(Policy::none())
+            .no_proxy();
         let http = http.timeout(timeout).build()?;
-        Ok(Client { http, url: url.trim_end_matches('/').to_owned() })
+        Ok(Client {
+            http,
+            url: url.trim_end_matches('/').to_owned(),
+        })
     }
 
     /// Asks for a charge, once.
@@ -62,9 +69,13 @@ impl Client {
     ///
     /// If the future is dropped, the outcome is as unknown as after a time-out.
     pub async fn charge(&self, order: &str, amount: i64) -> Charged {
-        let request = self.http.post(format!("{}/charge", self.url)).json(&json!({ "order": order, "amount": amount }));
+        let request = self
+            .http
+            .post(format!("{}/charge", self.url))
+            .json(&json!({ "order": order, "amount": amount }));
         match request.send().await {
-            Ok(response) if response.status().is_success() => match response.json::<Answer>().await {
+            Ok(response) if response.status().is_success() => match response.json::<Answer>().await
+            {
                 Ok(answer) => Charged::Yes(answer.charge),
                 Err(why) => Charged::Unknown(why.to_string()),
             },
@@ -80,7 +91,10 @@ impl Client {
     ///
     /// Where there is no answer.
     pub async fn charges_for(&self, order: &str) -> Result<Vec<Charge>, Unreachable> {
-        let request = self.http.get(format!("{}/charges", self.url)).query(&[("order", order)]);
+        let request = self
+            .http
+            .get(format!("{}/charges", self.url))
+            .query(&[("order", order)]);
         Ok(request.send().await?.error_for_status()?.json().await?)
     }
 
@@ -95,14 +109,16 @@ impl Client {
     }
 }
 
-/// Only the provider knows that it has made no charge. Who stands before it, and answers 502 or 504 when that takes too long, does
-/// not: so an error status alone says nothing.
+/// Only the provider knows that it has made no charge. Who stands before it, and answers 502 or 504
+/// when that takes too long, does not: so an error status alone says nothing.
 async fn refused(response: Response) -> Charged {
     let status = response.status();
     match response.json::<Refusal>().await {
         Ok(Refusal { charged: false }) if status.is_client_error() || status.is_server_error() => {
             Charged::No(status.to_string())
         }
-        _ => Charged::Unknown(format!("{status}, and not a word of whether it has charged")),
+        _ => Charged::Unknown(format!(
+            "{status}, and not a word of whether it has charged"
+        )),
     }
 }

@@ -68,13 +68,25 @@ pub(super) async fn add_order(State(app): Shared, Body(order): Body<NewOrder>) -
     if order.amount <= 0 {
         return Err(Error::Invalid("an order has a positive amount"));
     }
-    Ok((StatusCode::CREATED, Json(json!({ "id": app.store.add_order(order.amount).await? }))))
+    Ok((
+        StatusCode::CREATED,
+        Json(json!({ "id": app.store.add_order(order.amount).await? })),
+    ))
 }
 
 pub(super) async fn order(State(app): Shared, Id(id): Id) -> Result<Json<OrderView>, Error> {
     let order = app.store.order(&id).await?;
-    let status = if order.charge.is_some() { "paid" } else { "open" };
-    Ok(Json(OrderView { id, amount: order.amount, status, charge: order.charge }))
+    let status = if order.charge.is_some() {
+        "paid"
+    } else {
+        "open"
+    };
+    Ok(Json(OrderView {
+        id,
+        amount: order.amount,
+        status,
+        charge: order.charge,
+    }))
 }
 
 pub(super) async fn pay(
@@ -82,7 +94,8 @@ pub(super) async fn pay(
     Id(order): Id,
     Body(Agreed { amount }): Body<Agreed>,
 ) -> Result<Json<Receipt>, Error> {
-    // `pay` finishes without this task, too. The task counts its outcome even after a panic, or if the customer hangs up.
+    // `pay` finishes without this task, too. The task counts its outcome even after a panic, or if
+    // the customer hangs up.
     let at_work = tokio::spawn(async move {
         let outcome = match app.config.protection {
             Protection::All => pay::pay(app, order, amount).await,
@@ -102,7 +115,10 @@ pub(super) async fn add_account(State(app): Shared, Body(account): Body<NewAccou
     if account.balance < 0 {
         return Err(Error::Invalid("an account begins with no debt"));
     }
-    Ok((StatusCode::CREATED, Json(json!({ "id": app.store.add_account(account.balance).await? }))))
+    Ok((
+        StatusCode::CREATED,
+        Json(json!({ "id": app.store.add_account(account.balance).await? })),
+    ))
 }
 
 pub(super) async fn account(State(app): Shared, Id(id): Id) -> Told {
@@ -115,15 +131,25 @@ pub(super) async fn transfer(
     Extension(request): Extension<Lease>,
     Body(new): Body<NewTransfer>,
 ) -> Result<Json<Transfer>, Error> {
-    let transfer = Transfer { from: new.from.0, to: new.to.0, amount: new.amount };
+    let transfer = Transfer {
+        from: new.from.0,
+        to: new.to.0,
+        amount: new.amount,
+    };
     transfer::transfer(&app, request.key(), &transfer).await?;
     Ok(Json(transfer))
 }
 
 pub(super) async fn set_stock(State(app): Shared, Body(stock): Body<NewStock>) -> Made {
-    let NewStock { sku: Name(sku), count } = stock;
+    let NewStock {
+        sku: Name(sku),
+        count,
+    } = stock;
     stock::set(&app, &sku, count).await?;
-    Ok((StatusCode::CREATED, Json(json!({ "sku": sku, "count": count }))))
+    Ok((
+        StatusCode::CREATED,
+        Json(json!({ "sku": sku, "count": count })),
+    ))
 }
 
 pub(super) async fn stock(State(app): Shared, Id(sku): Id) -> Told {
@@ -131,7 +157,11 @@ pub(super) async fn stock(State(app): Shared, Id(sku): Id) -> Told {
     Ok(Json(json!({ "sku": sku, "count": count })))
 }
 
-pub(super) async fn reserve(State(app): Shared, Id(sku): Id, Body(reservation): Body<Reservation>) -> Told {
+pub(super) async fn reserve(
+    State(app): Shared,
+    Id(sku): Id,
+    Body(reservation): Body<Reservation>,
+) -> Told {
     let left = stock::reserve(&app, &sku, reservation.count).await?;
     Ok(Json(json!({ "sku": sku, "left": left })))
 }
@@ -141,7 +171,8 @@ pub(super) async fn reconcile(State(app): Shared) -> Result<Json<Report>, Error>
     reconcile::reconcile(&app).await.map(Json)
 }
 
-/// Of this instance and its database. The locks are not asked: reading goes on without them, and a restart brings none back.
+/// Of this instance and its database. The locks are not asked: reading goes on without them, and a
+/// restart brings none back.
 pub(super) async fn health(State(app): Shared) -> Told {
     app.store.ping().await?;
     Ok(Json(json!({ "status": "ok" })))

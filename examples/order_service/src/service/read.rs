@@ -1,4 +1,5 @@
-//! What is read of a request, so that what can't be read is told like everything else, and what can't be stored goes no further.
+//! What is read of a request, so that what can't be read is told like everything else, and what
+//! can't be stored goes no further.
 
 use axum::Json;
 use axum::extract::rejection::JsonRejection;
@@ -30,7 +31,10 @@ impl From<JsonRejection> for Error {
             status @ (StatusCode::UNSUPPORTED_MEDIA_TYPE | StatusCode::PAYLOAD_TOO_LARGE) => status,
             _ => StatusCode::UNPROCESSABLE_ENTITY,
         };
-        Error::Unreadable { status, why: rejection.body_text() }
+        Error::Unreadable {
+            status,
+            why: rejection.body_text(),
+        }
     }
 }
 
@@ -42,7 +46,10 @@ impl<S: Send + Sync> FromRequestParts<S> for Id {
 
     async fn from_request_parts(parts: &mut Parts, state: &S) -> Result<Self, Error> {
         let path = Path::<String>::from_request_parts(parts, state).await;
-        let name = path.ok().map(|Path(name)| name).filter(|name| is_name(name));
+        let name = path
+            .ok()
+            .map(|Path(name)| name)
+            .filter(|name| is_name(name));
         name.map(Id).ok_or(Error::NotFound("thing"))
     }
 }
@@ -57,7 +64,11 @@ impl TryFrom<String> for Name {
 
     fn try_from(name: String) -> serde_json::Result<Name> {
         let why = "a name is 1 to 200 bytes, not blank, and without control characters";
-        if is_name(&name) { Ok(Name(name)) } else { Err(serde_json::Error::custom(why)) }
+        if is_name(&name) {
+            Ok(Name(name))
+        } else {
+            Err(serde_json::Error::custom(why))
+        }
     }
 }
 
@@ -75,7 +86,16 @@ mod tests {
         for good in ["a", "socks, red", "a/b", "\u{1f600}", &"x".repeat(200)] {
             assert!(is_name(good), "{good:?}");
         }
-        for bad in ["", " ", "\u{a0}\t", "a\0b", "a\nb", "\u{85}", &"x".repeat(201), &"\u{1f600}".repeat(51)] {
+        for bad in [
+            "",
+            " ",
+            "\u{a0}\t",
+            "a\0b",
+            "a\nb",
+            "\u{85}",
+            &"x".repeat(201),
+            &"\u{1f600}".repeat(51),
+        ] {
             assert!(!is_name(bad), "{bad:?}");
         }
     }

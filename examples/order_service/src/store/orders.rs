@@ -22,7 +22,9 @@ impl Store {
     /// Those of the database, as everywhere here.
     pub async fn add_order(&self, amount: i64) -> sqlx::Result<String> {
         let id = uuid::Uuid::new_v4().to_string();
-        let insert = sqlx::query("INSERT INTO orders (id, amount) VALUES ($1, $2)").bind(&id).bind(amount);
+        let insert = sqlx::query("INSERT INTO orders (id, amount) VALUES ($1, $2)")
+            .bind(&id)
+            .bind(amount);
         insert.execute(&self.pool).await?;
         Ok(id)
     }
@@ -34,17 +36,28 @@ impl Store {
     /// [`Error::NotFound`] if there is no such order.
     pub async fn order(&self, id: &str) -> Result<Order, Error> {
         let select = sqlx::query("SELECT amount, charge FROM orders WHERE id = $1").bind(id);
-        let row = select.fetch_optional(&self.pool).await?.ok_or(Error::NotFound("order"))?;
-        Ok(Order { amount: row.try_get("amount")?, charge: row.try_get("charge")? })
+        let row = select
+            .fetch_optional(&self.pool)
+            .await?
+            .ok_or(Error::NotFound("order"))?;
+        Ok(Order {
+            amount: row.try_get("amount")?,
+            charge: row.try_get("charge")?,
+        })
     }
 
-    /// Saves that the order is paid. This needs no fencing token: a process that has lost its lock writes the same charge as its successor.
+    /// Saves that the order is paid. This needs no fencing token: a process that has lost its lock
+    /// writes the same charge as its successor.
     ///
     /// # Errors
     ///
     /// Those of the database.
     pub async fn save_paid(&self, id: &str, charge: &str) -> sqlx::Result<()> {
-        sqlx::query("UPDATE orders SET charge = $2 WHERE id = $1").bind(id).bind(charge).execute(&self.pool).await?;
+        sqlx::query("UPDATE orders SET charge = $2 WHERE id = $1")
+            .bind(id)
+            .bind(charge)
+            .execute(&self.pool)
+            .await?;
         Ok(())
     }
 
@@ -54,6 +67,8 @@ impl Store {
     ///
     /// Those of the database.
     pub async fn paid_orders(&self) -> sqlx::Result<Vec<String>> {
-        sqlx::query_scalar("SELECT id FROM orders WHERE charge IS NOT NULL").fetch_all(&self.pool).await
+        sqlx::query_scalar("SELECT id FROM orders WHERE charge IS NOT NULL")
+            .fetch_all(&self.pool)
+            .await
     }
 }

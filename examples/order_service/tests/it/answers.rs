@@ -15,10 +15,22 @@ async fn a_hundred_payments_at_once_get_one_receipt() {
     let instances = join_all([world.serve(""), world.serve("")]).await;
     let order = instances[0].order(1_200).await;
     let replies = join_all((0..100).map(|tap| instances[tap % 2].pay_at_last(&order))).await;
-    assert!(replies.iter().all(|reply| reply.status == 200 && reply.body == replies[0].body), "{replies:?}");
-    assert_eq!(world.charges(&order).await, 1, "the customer was not charged exactly once");
+    assert!(
+        replies
+            .iter()
+            .all(|reply| reply.status == 200 && reply.body == replies[0].body),
+        "{replies:?}"
+    );
+    assert_eq!(
+        world.charges(&order).await,
+        1,
+        "the customer was not charged exactly once"
+    );
     let paid = instances[0].get(&format!("/orders/{order}")).await.body;
-    assert_eq!((&paid["status"], &paid["charge"]), (&json!("paid"), &replies[0].body["charge"]));
+    assert_eq!(
+        (&paid["status"], &paid["charge"]),
+        (&json!("paid"), &replies[0].body["charge"])
+    );
 }
 
 #[tokio::test]
@@ -29,10 +41,24 @@ async fn a_paid_order_keeps_its_amount_and_its_receipt() {
     let first = customer.pay(&order).await;
     assert_eq!(first.status, 200, "{first:?}");
 
-    let other = customer.post(&format!("/orders/{order}/pay"), &json!({ "amount": 1_300 })).await;
-    assert_eq!((other.status, other.body["kind"].as_str()), (422, Some("invalid")), "{other:?}");
-    world.redis().query::<()>(&redis::cmd("FLUSHALL")).await.unwrap();
-    assert_eq!(customer.pay_at_last(&order).await, first, "the database keeps the receipt when the store loses it");
+    let other = customer
+        .post(&format!("/orders/{order}/pay"), &json!({ "amount": 1_300 }))
+        .await;
+    assert_eq!(
+        (other.status, other.body["kind"].as_str()),
+        (422, Some("invalid")),
+        "{other:?}"
+    );
+    world
+        .redis()
+        .query::<()>(&redis::cmd("FLUSHALL"))
+        .await
+        .unwrap();
+    assert_eq!(
+        customer.pay_at_last(&order).await,
+        first,
+        "the database keeps the receipt when the store loses it"
+    );
     assert_eq!(world.charges(&order).await, 1);
 }
 
@@ -44,7 +70,11 @@ async fn a_payment_needs_an_order_and_its_amount() {
     assert_eq!(customer.pay("no-such-order").await.status, 404);
     for body in [json!({}), json!({ "amount": 1 }), json!("nonsense")] {
         let reply = customer.post(&format!("/orders/{order}/pay"), &body).await;
-        assert_eq!((reply.status, reply.body["kind"].as_str()), (422, Some("invalid")), "{body}: {reply:?}");
+        assert_eq!(
+            (reply.status, reply.body["kind"].as_str()),
+            (422, Some("invalid")),
+            "{body}: {reply:?}"
+        );
     }
     assert_eq!(world.charges(&order).await, 0);
 }
@@ -55,13 +85,18 @@ async fn a_lock_that_somebody_holds_is_409_with_what_is_left_of_the_lease() {
     let customer = world.serve("--wait 2s").await;
     let order = customer.order(1_200).await;
     let locks = world.locks().await;
-    let lock = locks.lock(format!("order:{order}")).ttl(Duration::from_secs(600));
+    let lock = locks
+        .lock(format!("order:{order}"))
+        .ttl(Duration::from_secs(600));
     let guard = lock.acquire().await.unwrap();
 
     let reply = customer.pay_until(&order, "busy").await;
     assert_eq!(reply.status, 409, "{reply:?}");
     let after = reply.retry_after.expect("it is told when to come back");
-    assert!((300..=600).contains(&after), "not what is left of a lease of 600 s: {reply:?}");
+    assert!(
+        (300..=600).contains(&after),
+        "not what is left of a lease of 600 s: {reply:?}"
+    );
     drop(guard);
     assert_eq!(customer.pay_at_last(&order).await.status, 200);
 }
@@ -69,14 +104,20 @@ async fn a_lock_that_somebody_holds_is_409_with_what_is_left_of_the_lease() {
 #[tokio::test]
 async fn a_provider_that_makes_no_charge_is_502_and_the_same_payment_may_come_again() {
     let world = World::new(Kind::Local, PROVIDER).await;
-    let failing = world.another_provider("--delay 10ms --failure-rate 1").await;
+    let failing = world
+        .another_provider("--delay 10ms --failure-rate 1")
+        .await;
     let (order, refused) = {
         let customer = world.serve_with(&failing.url, "").await;
         let order = customer.order(1_200).await;
         let refused = customer.pay(&order).await;
         (order, refused)
     };
-    assert_eq!((refused.status, refused.body["kind"].as_str()), (502, Some("not_charged")), "{refused:?}");
+    assert_eq!(
+        (refused.status, refused.body["kind"].as_str()),
+        (502, Some("not_charged")),
+        "{refused:?}"
+    );
     let customer = world.serve("").await;
     assert_eq!(customer.pay(&order).await.status, 200);
 }
@@ -88,8 +129,15 @@ async fn a_redis_that_is_down_is_503_and_nobody_is_charged() {
     let order = customer.order(1_200).await;
     world.redis().kill();
     // The reconciliation is skipped only if its lock is busy.
-    for reply in [customer.pay(&order).await, customer.post("/reconcile", &json!(null)).await] {
-        assert_eq!((reply.status, reply.body["kind"].as_str()), (503, Some("lock")), "{reply:?}");
+    for reply in [
+        customer.pay(&order).await,
+        customer.post("/reconcile", &json!(null)).await,
+    ] {
+        assert_eq!(
+            (reply.status, reply.body["kind"].as_str()),
+            (503, Some("lock")),
+            "{reply:?}"
+        );
     }
     world.is_idle().await;
     assert_eq!(world.charges(&order).await, 0);

@@ -12,19 +12,52 @@ async fn names_that_cannot_be_are_refused() {
     let customer = world.serve("").await;
     let long = "x".repeat(2_000);
     for id in ["%00", "a%00b", "a%0Ab", "%20", "%ff", &long] {
-        assert_is(&customer.get(&format!("/orders/{id}")).await, 404, "not_found", id);
+        assert_is(
+            &customer.get(&format!("/orders/{id}")).await,
+            404,
+            "not_found",
+            id,
+        );
         assert_is(&customer.pay(id).await, 404, "not_found", id);
-        assert_is(&customer.get(&format!("/accounts/{id}")).await, 404, "not_found", id);
-        assert_is(&customer.get(&format!("/stock/{id}")).await, 404, "not_found", id);
-        let reserved = customer.post(&format!("/stock/{id}/reserve"), &json!({ "count": 1 })).await;
+        assert_is(
+            &customer.get(&format!("/accounts/{id}")).await,
+            404,
+            "not_found",
+            id,
+        );
+        assert_is(
+            &customer.get(&format!("/stock/{id}")).await,
+            404,
+            "not_found",
+            id,
+        );
+        let reserved = customer
+            .post(&format!("/stock/{id}/reserve"), &json!({ "count": 1 }))
+            .await;
         assert_is(&reserved, 404, "not_found", id);
     }
-    let account = customer.post("/accounts", &json!({ "balance": 10 })).await.body["id"].clone();
+    let account = customer
+        .post("/accounts", &json!({ "balance": 10 }))
+        .await
+        .body["id"]
+        .clone();
     for name in ["", " ", "a\0b", "a\nb", &long] {
-        assert_is(&customer.post("/stock", &json!({ "sku": name, "count": 1 })).await, 422, "invalid", name);
+        assert_is(
+            &customer
+                .post("/stock", &json!({ "sku": name, "count": 1 }))
+                .await,
+            422,
+            "invalid",
+            name,
+        );
         for (from, to) in [(&json!(name), &account), (&account, &json!(name))] {
             let transfer = json!({ "from": from, "to": to, "amount": 1 });
-            assert_is(&customer.post("/transfers", &transfer).await, 422, "invalid", name);
+            assert_is(
+                &customer.post("/transfers", &transfer).await,
+                422,
+                "invalid",
+                name,
+            );
         }
     }
 }
@@ -33,17 +66,50 @@ async fn names_that_cannot_be_are_refused() {
 async fn bodies_that_cannot_be_read_are_refused() {
     let world = World::new(Kind::Local, PROVIDER).await;
     let customer = world.serve("").await;
-    for body in ["", "{", r#"{"amount": "much"}"#, r#"{"amount": 9223372036854775808}"#, r#"{"amount": 0}"#] {
-        assert_is(&customer.send("/orders", Some("application/json"), body.as_bytes()).await, 422, "invalid", body);
+    for body in [
+        "",
+        "{",
+        r#"{"amount": "much"}"#,
+        r#"{"amount": 9223372036854775808}"#,
+        r#"{"amount": 0}"#,
+    ] {
+        assert_is(
+            &customer
+                .send("/orders", Some("application/json"), body.as_bytes())
+                .await,
+            422,
+            "invalid",
+            body,
+        );
     }
-    assert_is(&customer.send("/orders", None, br#"{"amount": 1}"#).await, 415, "invalid", "no content type");
+    assert_is(
+        &customer.send("/orders", None, br#"{"amount": 1}"#).await,
+        415,
+        "invalid",
+        "no content type",
+    );
 
     let order = customer.order(1_200).await;
-    for body in [b"\xff".as_slice(), b"{\"amount\":1200}\0", b"{\"amount\":1200.5}"] {
-        let reply = customer.send(&format!("/orders/{order}/pay"), Some("application/json"), body).await;
+    for body in [
+        b"\xff".as_slice(),
+        b"{\"amount\":1200}\0",
+        b"{\"amount\":1200.5}",
+    ] {
+        let reply = customer
+            .send(
+                &format!("/orders/{order}/pay"),
+                Some("application/json"),
+                body,
+            )
+            .await;
         assert_is(&reply, 422, "invalid", &String::from_utf8_lossy(body));
     }
-    assert_is(&customer.get("/nowhere").await, 404, "not_found", "a path that there isn't");
+    assert_is(
+        &customer.get("/nowhere").await,
+        404,
+        "not_found",
+        "a path that there isn't",
+    );
 }
 
 /// A payment is not where one should hear of it.
@@ -53,11 +119,17 @@ async fn flags_that_the_locks_would_refuse_end_the_service_at_its_start() {
     for (flag, length) in [("--ttl", "10ms"), ("--ttl", "25h"), ("--wait", "48h")] {
         let why = world.refuses(&format!("{flag} {length}")).await;
         let option = format!("`{}`", flag.trim_start_matches('-'));
-        assert!(why.contains(&option) && why.contains("must be"), "{flag} {length}: {why}");
+        assert!(
+            why.contains(&option) && why.contains("must be"),
+            "{flag} {length}: {why}"
+        );
     }
     for flag in ["--provider-timeout", "--reconcile-every"] {
         let why = world.refuses(&format!("{flag} 0s")).await;
-        assert!(why.contains(flag) && why.contains("more than nothing"), "{why}");
+        assert!(
+            why.contains(flag) && why.contains("more than nothing"),
+            "{why}"
+        );
     }
 }
 
@@ -65,12 +137,27 @@ async fn flags_that_the_locks_would_refuse_end_the_service_at_its_start() {
 async fn risky_flags_are_warned_of_at_the_start() {
     let world = World::new(Kind::Local, PROVIDER).await;
     for (settle, is_too_early) in [("1999ms", true), ("2s", false)] {
-        let log = world.serve(&format!("--provider-timeout 1s --settle-after {settle}")).await.service.log();
-        assert_eq!(log.contains("payments are settled too early"), is_too_early, "{log}");
-        assert!(log.contains("exclude nobody in another process"), "locks in memory: {log}");
+        let log = world
+            .serve(&format!("--provider-timeout 1s --settle-after {settle}"))
+            .await
+            .service
+            .log();
+        assert_eq!(
+            log.contains("payments are settled too early"),
+            is_too_early,
+            "{log}"
+        );
+        assert!(
+            log.contains("exclude nobody in another process"),
+            "locks in memory: {log}"
+        );
     }
 }
 
 fn assert_is(reply: &Reply, status: u16, kind: &str, what: &str) {
-    assert_eq!((reply.status, reply.body["kind"].as_str()), (status, Some(kind)), "{what:?}: {reply:?}");
+    assert_eq!(
+        (reply.status, reply.body["kind"].as_str()),
+        (status, Some(kind)),
+        "{what:?}: {reply:?}"
+    );
 }

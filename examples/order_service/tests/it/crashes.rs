@@ -5,7 +5,8 @@ use tokio::io::AsyncWriteExt as _;
 
 use crate::harness::{Customer, Kind, Process, World, eventually, is_asked_for};
 
-/// Longer than the ttl, so that somebody else has the lock while the dead one's charge is still to come.
+/// Longer than the ttl, so that somebody else has the lock while the dead one's charge is still to
+/// come.
 const PROVIDER: &str = "--delay 5s --failure-rate 0";
 /// Longer than the provider takes, so that its list is the truth when it is asked.
 const MORTAL: &str = "--ttl 1s --settle-after 16s";
@@ -19,9 +20,21 @@ async fn a_payment_whose_instance_was_killed_is_settled_after_a_restart() {
     // Several at once, of which one finds out what became of the payment.
     let replies = join_all((0..8).map(|_| customer.pay_at_last(&order))).await;
     world.is_idle().await;
-    assert!(replies.iter().all(|reply| reply.status == 200 && reply.body == replies[0].body), "{replies:?}");
-    assert_eq!(world.charges(&order).await, 1, "the customer was not charged exactly once");
-    assert_eq!(customer.get(&format!("/orders/{order}")).await.body["charge"], replies[0].body["charge"]);
+    assert!(
+        replies
+            .iter()
+            .all(|reply| reply.status == 200 && reply.body == replies[0].body),
+        "{replies:?}"
+    );
+    assert_eq!(
+        world.charges(&order).await,
+        1,
+        "the customer was not charged exactly once"
+    );
+    assert_eq!(
+        customer.get(&format!("/orders/{order}")).await.body["charge"],
+        replies[0].body["charge"]
+    );
 }
 
 /// It is told to end, as for a deployment: that is no crash, and nothing has to be settled.
@@ -39,34 +52,66 @@ async fn an_instance_that_is_told_to_end_finishes_its_payment() {
     assert_eq!(other.pay(&order).await.body, reply.body);
 }
 
-/// A client that never ends its request holds it up no longer than a provider that never ends its answer.
+/// A client that never ends its request holds it up no longer than a provider that never ends its
+/// answer.
 #[tokio::test]
 async fn an_instance_that_is_told_to_end_waits_for_no_half_request() {
     let world = World::new(Kind::Local, PROVIDER).await;
     let customer = world.serve("--provider-timeout 100ms").await;
     let address = customer.service.url.trim_start_matches("http://");
     let mut half = tokio::net::TcpStream::connect(address).await.unwrap();
-    half.write_all(b"POST /orders HTTP/1.1\r\nHost: x\r\nContent-Type: application/json\r\n").await.unwrap();
+    half.write_all(b"POST /orders HTTP/1.1\r\nHost: x\r\nContent-Type: application/json\r\n")
+        .await
+        .unwrap();
     // The service has accepted it, since it has answered one that came later.
     customer.order(1_200).await;
-    assert!(customer.service.terminate().await, "it did not end well: {}", customer.service.log());
-    assert!(customer.service.log().contains("somebody is still connected"), "{}", customer.service.log());
+    assert!(
+        customer.service.terminate().await,
+        "it did not end well: {}",
+        customer.service.log()
+    );
+    assert!(
+        customer
+            .service
+            .log()
+            .contains("somebody is still connected"),
+        "{}",
+        customer.service.log()
+    );
 }
 
 #[tokio::test]
 async fn the_reconciliation_ends_a_doubt_without_charging() {
     let world = World::new(Kind::Servers, PROVIDER).await;
     let elsewhere = world.another_provider(PROVIDER).await;
-    let (one, other) = tokio::join!(world.serve_with(&elsewhere.url, MORTAL), world.serve("--settle-after 1s"));
+    let (one, other) = tokio::join!(
+        world.serve_with(&elsewhere.url, MORTAL),
+        world.serve("--settle-after 1s")
+    );
     let order = killed_in_mid_payment(&elsewhere, &one).await;
-    let is_settled =
-        async || (other.post("/reconcile", &serde_json::Value::Null).await.body["settled"] == 1).then_some(());
+    let is_settled = async || {
+        (other
+            .post("/reconcile", &serde_json::Value::Null)
+            .await
+            .body["settled"]
+            == 1)
+            .then_some(())
+    };
     eventually("the reconciliation settles it", is_settled).await;
     assert_eq!(world.locks().await.doubts("order:").await.unwrap(), []);
-    assert_eq!(other.get(&format!("/orders/{order}")).await.body["status"], "open");
+    assert_eq!(
+        other.get(&format!("/orders/{order}")).await.body["status"],
+        "open"
+    );
     world.is_idle().await;
     assert_eq!(world.charges(&order).await, 0);
-    assert_eq!((other.pay_at_last(&order).await.status, world.charges(&order).await), (200, 1));
+    assert_eq!(
+        (
+            other.pay_at_last(&order).await.status,
+            world.charges(&order).await
+        ),
+        (200, 1)
+    );
 }
 
 /// Makes an order, and kills the instance while the provider is being asked to charge for it.
@@ -76,10 +121,14 @@ async fn killed_in_mid_payment(provider: &Process, customer: &Customer) -> Strin
         is_asked_for(provider, &order).await;
         customer.service.kill();
     };
-    // Again and again, since on a machine that is slow the first may lose its short lease before it has asked.
+    // Again and again, since on a machine that is slow the first may lose its short lease before it
+    // has asked.
     let taps = async {
         while let Ok(reply) = customer.try_to_pay(&order).await {
-            assert_ne!(reply.status, 200, "answered before it was killed: {reply:?}");
+            assert_ne!(
+                reply.status, 200,
+                "answered before it was killed: {reply:?}"
+            );
         }
     };
     tokio::join!(taps, kill);

@@ -12,8 +12,14 @@ use crate::harness::{Kind, World};
 async fn the_database_refuses_a_second_transfer_with_the_same_key() {
     let world = World::new(Kind::Servers, "").await;
     let store = Store::open(&world.database()).await.unwrap();
-    let mut connection = sqlx::AnyConnection::connect(&world.database()).await.unwrap();
-    let [first, second] = [1, 2].map(|amount| Transfer { from: "a".to_owned(), to: "b".to_owned(), amount });
+    let mut connection = sqlx::AnyConnection::connect(&world.database())
+        .await
+        .unwrap();
+    let [first, second] = [1, 2].map(|amount| Transfer {
+        from: "a".to_owned(),
+        to: "b".to_owned(),
+        amount,
+    });
     save_transfer(&mut connection, "key", &first).await.unwrap();
     let refused = save_transfer(&mut connection, "key", &second).await;
     assert!(matches!(refused, Err(Error::Late)), "{refused:?}");
@@ -33,7 +39,9 @@ async fn stock_and_accounts_refuse_who_is_late() {
     assert_eq!(store.enter_account(&account, late).await.unwrap(), 10);
     assert_eq!(store.enter_account(&account, later).await.unwrap(), 10);
 
-    let mut connection = sqlx::AnyConnection::connect(&world.database()).await.unwrap();
+    let mut connection = sqlx::AnyConnection::connect(&world.database())
+        .await
+        .unwrap();
     let refused = [
         store.enter_stock("socks", late).await.map(drop),
         store.set_stock("socks", 9, late).await,
@@ -41,9 +49,26 @@ async fn stock_and_accounts_refuse_who_is_late() {
         store.enter_account(&account, late).await.map(drop),
         write_balance(&mut connection, &account, 9, late).await,
     ];
-    assert!(refused.iter().all(|step| matches!(step, Err(Error::Late))), "{refused:?}");
-    assert_eq!((store.stock("socks").await.unwrap(), store.balance(&account).await.unwrap()), (10, 10));
+    assert!(
+        refused.iter().all(|step| matches!(step, Err(Error::Late))),
+        "{refused:?}"
+    );
+    assert_eq!(
+        (
+            store.stock("socks").await.unwrap(),
+            store.balance(&account).await.unwrap()
+        ),
+        (10, 10)
+    );
     store.write_stock("socks", 8, later).await.unwrap();
-    write_balance(&mut connection, &account, 8, later).await.unwrap();
-    assert_eq!((store.stock("socks").await.unwrap(), store.balance(&account).await.unwrap()), (8, 8));
+    write_balance(&mut connection, &account, 8, later)
+        .await
+        .unwrap();
+    assert_eq!(
+        (
+            store.stock("socks").await.unwrap(),
+            store.balance(&account).await.unwrap()
+        ),
+        (8, 8)
+    );
 }

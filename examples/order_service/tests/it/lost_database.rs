@@ -18,7 +18,11 @@ async fn a_database_that_goes_down_in_mid_payment_is_503() {
         gate.cut_off().await;
     };
     let (reply, ()) = tokio::join!(customer.pay(&order), cut_off);
-    assert_eq!((reply.status, reply.body["kind"].as_str()), (503, Some("database")), "{reply:?}");
+    assert_eq!(
+        (reply.status, reply.body["kind"].as_str()),
+        (503, Some("database")),
+        "{reply:?}"
+    );
     gate.open().await;
     assert_eq!(customer.pay_at_last(&order).await.status, 200);
     assert_eq!(world.charges(&order).await, 1);
@@ -27,13 +31,19 @@ async fn a_database_that_goes_down_in_mid_payment_is_503() {
 #[tokio::test]
 async fn a_payment_that_was_stopped_keeps_nobody_from_the_order() {
     let world = World::new(Kind::Servers, PROVIDER).await;
-    let customer = world.serve("--ttl 1s --wait 1s --provider-timeout 1s --settle-after 10s").await;
+    let customer = world
+        .serve("--ttl 1s --wait 1s --provider-timeout 1s --settle-after 10s")
+        .await;
     let order = customer.order(1_200).await;
     let gate = Gate::close(&world.database()).await;
     assert_is_503(&customer.pay_until(&order, "lost").await, "lost");
     gate.open().await;
     let again = customer.pay_at_last(&order).await;
-    assert_eq!((again.status, world.charges(&order).await), (200, 1), "{again:?}");
+    assert_eq!(
+        (again.status, world.charges(&order).await),
+        (200, 1),
+        "{again:?}"
+    );
 }
 
 /// The first requests are stopped. Others get no connection to the database, and fail sooner.
@@ -51,10 +61,23 @@ async fn a_database_that_hangs_is_503_and_keeps_no_lock() {
     let (payment, reads) = tokio::join!(customer.pay_until(&order, "timed_out"), reads);
     assert_is_503(&payment, "timed_out");
     for reply in &reads {
-        assert_is_503(reply, if reply.body["kind"] == "database" { "database" } else { "timed_out" });
+        assert_is_503(
+            reply,
+            if reply.body["kind"] == "database" {
+                "database"
+            } else {
+                "timed_out"
+            },
+        );
     }
-    let turned_away = reads.iter().filter(|reply| reply.body["kind"] == "database").count();
-    assert!((1..12).contains(&turned_away), "all or none found a connection: {reads:?}");
+    let turned_away = reads
+        .iter()
+        .filter(|reply| reply.body["kind"] == "database")
+        .count();
+    assert!(
+        (1..12).contains(&turned_away),
+        "all or none found a connection: {reads:?}"
+    );
 
     hanging.end().await;
     assert_eq!(customer.pay_at_last(&order).await.status, 200);
@@ -62,7 +85,11 @@ async fn a_database_that_hangs_is_503_and_keeps_no_lock() {
 }
 
 fn assert_is_503(reply: &Reply, kind: &str) {
-    assert_eq!((reply.status, reply.body["kind"].as_str()), (503, Some(kind)), "{reply:?}");
+    assert_eq!(
+        (reply.status, reply.body["kind"].as_str()),
+        (503, Some(kind)),
+        "{reply:?}"
+    );
 }
 
 /// Statements on the table of orders are not answered until it is ended.
@@ -77,6 +104,9 @@ impl Hanging {
     }
 
     async fn end(mut self) {
-        sqlx::raw_sql("ROLLBACK").execute(&mut self.0).await.unwrap();
+        sqlx::raw_sql("ROLLBACK")
+            .execute(&mut self.0)
+            .await
+            .unwrap();
     }
 }

@@ -1,6 +1,12 @@
-//! The service over HTTP, as real processes. What distlock itself guarantees is tested in the library.
+//! The service over HTTP, as real processes. What distlock itself guarantees is tested in the
+//! library.
 
-#![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic, clippy::indexing_slicing)]
+#![allow(
+    clippy::unwrap_used,
+    clippy::expect_used,
+    clippy::panic,
+    clippy::indexing_slicing
+)]
 
 mod harness;
 

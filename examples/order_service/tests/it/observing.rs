@@ -19,7 +19,13 @@ async fn metrics_tell_of_requests_payments_and_locks() {
         r#"distlock_acquires_total{function="order_service::pay::charge_once",kind="exclusive",result="acquired"} 1"#,
         r#"distlock_acquires_total{function="order_service::pay::charge_once",kind="exclusive",result="replayed"} 1"#,
     ] {
-        assert!(metrics.contains(expected), "there is no {expected} in\n{metrics}");
+        assert!(
+            metrics.contains(expected),
+            "there is no {expected} in\n{metrics}"
+        );
     }
-    assert!(metrics.contains("distlock_held_seconds_bucket"), "{metrics}");
+    assert!(
+        metrics.contains("distlock_held_seconds_bucket"),
+        "{metrics}"
+    );
 }

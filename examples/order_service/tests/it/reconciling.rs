@@ -9,15 +9,26 @@ async fn while_one_instance_reconciles_another_skips_it() {
     let world = World::new(Kind::Servers, "").await;
     let customer = world.serve("").await;
     let another = world.locks().await;
-    let guard = another.lock("reconcile").wait(SOON).acquire().await.unwrap();
+    let guard = another
+        .lock("reconcile")
+        .wait(SOON)
+        .acquire()
+        .await
+        .unwrap();
     let skipped = eventually("Redis answers in time", async || {
         let reply = customer.post("/reconcile", &Value::Null).await;
         (reply.body["kind"] != "lock").then_some(reply)
     })
     .await;
-    assert_eq!((skipped.status, &skipped.body["ran"]), (200, &json!(false)), "{skipped:?}");
+    assert_eq!(
+        (skipped.status, &skipped.body["ran"]),
+        (200, &json!(false)),
+        "{skipped:?}"
+    );
     drop(guard);
-    let ran = async || (customer.post("/reconcile", &Value::Null).await.body["ran"] == true).then_some(());
+    let ran = async || {
+        (customer.post("/reconcile", &Value::Null).await.body["ran"] == true).then_some(())
+    };
     eventually("it runs", ran).await;
 }
 
@@ -26,11 +37,21 @@ async fn a_run_whose_lock_is_lost_is_repeated() {
     let world = World::new(Kind::Servers, "").await;
     let slow = SlowList::before(&world.provider.url).await;
     // A loss is noticed after a third of the ttl.
-    let customer = world.serve_with(&slow.url, "--ttl 3s --reconcile-every 1s").await;
+    let customer = world
+        .serve_with(&slow.url, "--ttl 3s --reconcile-every 1s")
+        .await;
     slow.is_there().await;
-    assert!(world.redis().del("lock:{reconcile}").await, "there was no lock to delete");
+    assert!(
+        world.redis().del("lock:{reconcile}").await,
+        "there was no lock to delete"
+    );
     slow.is_there().await;
-    assert!(customer.text("/metrics").await.contains("distlock_losses_total"));
+    assert!(
+        customer
+            .text("/metrics")
+            .await
+            .contains("distlock_losses_total")
+    );
 }
 
 #[tokio::test]
@@ -60,7 +81,9 @@ async fn by_hand(customer: &Customer) -> Value {
 #[tokio::test]
 async fn what_is_paid_without_a_charge_is_found() {
     let world = World::new(Kind::Local, "").await;
-    let elsewhere = world.another_provider("--delay 10ms --failure-rate 0").await;
+    let elsewhere = world
+        .another_provider("--delay 10ms --failure-rate 0")
+        .await;
     let order = {
         let customer = world.serve_with(&elsewhere.url, "").await;
         let order = customer.order(1_200).await;
@@ -80,7 +103,15 @@ async fn what_the_provider_charged_twice_is_found() {
         assert_eq!(customer.pay(order).await.status, 200);
     }
     let again = reqwest::Client::new().post(format!("{}/charge", world.provider.url));
-    assert!(again.json(&json!({ "order": twice, "amount": 1_200 })).send().await.unwrap().status().is_success());
+    assert!(
+        again
+            .json(&json!({ "order": twice, "amount": 1_200 }))
+            .send()
+            .await
+            .unwrap()
+            .status()
+            .is_success()
+    );
     let report = by_hand(&customer).await;
     assert_eq!(report["charged_twice"], json!([twice]), "{report}");
     assert_eq!(report["not_charged"], json!([]), "{report}");
@@ -94,15 +125,25 @@ async fn what_nobody_comes_back_for_is_settled_at_its_time_by_one_of_all_instanc
     let (one, other) = tokio::join!(world.serve(flags), world.serve(flags));
     let order = one.order(1_200).await;
     let reply = one.pay_until(&order, "no_answer").await;
-    assert!(reply.status == 504 && reply.retry_after.is_some(), "{reply:?}");
+    assert!(
+        reply.status == 504 && reply.retry_after.is_some(),
+        "{reply:?}"
+    );
 
-    let paid = async || (other.get(&format!("/orders/{order}")).await.body["status"] == "paid").then_some(());
+    let paid = async || {
+        (other.get(&format!("/orders/{order}")).await.body["status"] == "paid").then_some(())
+    };
     eventually("the order is settled", paid).await;
-    assert_eq!(one.pay(&order).await.status, 200, "who comes back late gets the receipt");
+    assert_eq!(
+        one.pay(&order).await.status,
+        200,
+        "who comes back late gets the receipt"
+    );
     assert_eq!(world.charges(&order).await, 1);
     let succeeded = async || {
         let both = one.text("/metrics").await + &other.text("/metrics").await;
-        both.contains(r#"distlock_job_last_success_timestamp_seconds{key="reconcile"}"#).then_some(())
+        both.contains(r#"distlock_job_last_success_timestamp_seconds{key="reconcile"}"#)
+            .then_some(())
     };
     eventually("the metric of the last success", succeeded).await;
 }

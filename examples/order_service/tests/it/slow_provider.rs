@@ -14,26 +14,51 @@ async fn a_customer_who_hangs_up_has_paid_nevertheless() {
         () = world.is_asked_for(&order) => {}
     }
     let path = format!("/orders/{order}");
-    eventually("it is paid", async || (customer.get(&path).await.body["status"] == "paid").then_some(())).await;
+    eventually("it is paid", async || {
+        (customer.get(&path).await.body["status"] == "paid").then_some(())
+    })
+    .await;
     let counted = r#"payments_total{result="paid"} 1"#;
-    eventually("it is counted", async || customer.text("/metrics").await.contains(counted).then_some(())).await;
+    eventually("it is counted", async || {
+        customer
+            .text("/metrics")
+            .await
+            .contains(counted)
+            .then_some(())
+    })
+    .await;
 }
 
 /// While it is uncertain whether the order is being charged, nobody charges it.
 #[tokio::test]
 async fn an_order_whose_charge_is_uncertain_is_not_charged_for_anybody() {
     let world = World::new(Kind::Local, "--delay 1h --failure-rate 0").await;
-    let customer = world.serve("--provider-timeout 5s --wait 1s --settle-after 5m").await;
+    let customer = world
+        .serve("--provider-timeout 5s --wait 1s --settle-after 5m")
+        .await;
     let order = customer.order(1_200).await;
     customer.pay_until(&order, "no_answer").await;
 
     let other = customer.pay_until(&order, "in_doubt").await;
     assert_eq!(other.status, 503, "{other:?}");
     let again = other.retry_after.expect("it is told when");
-    assert!((200..=300).contains(&again), "not the time until it can be settled: {other:?}");
-    assert_eq!(world.open_requests(&order).await, 1, "the provider was asked for a charge again");
-    let report = customer.post("/reconcile", &serde_json::Value::Null).await.body;
-    assert!(report["settled"] == 0 && report["unsettled"] == 1, "{report}");
+    assert!(
+        (200..=300).contains(&again),
+        "not the time until it can be settled: {other:?}"
+    );
+    assert_eq!(
+        world.open_requests(&order).await,
+        1,
+        "the provider was asked for a charge again"
+    );
+    let report = customer
+        .post("/reconcile", &serde_json::Value::Null)
+        .await
+        .body;
+    assert!(
+        report["settled"] == 0 && report["unsettled"] == 1,
+        "{report}"
+    );
 }
 
 /// Whoever stands before the provider does not know what it does.
@@ -41,12 +66,30 @@ async fn an_order_whose_charge_is_uncertain_is_not_charged_for_anybody() {
 async fn what_the_provider_does_not_say_itself_is_no_answer() {
     let world = World::new(Kind::Local, "--delay 10ms --failure-rate 0").await;
     let all = [
-        Own { status: 504, body: "<h1>gateway time-out</h1>" },
-        Own { status: 502, body: r#"{"error": "bad gateway"}"# },
-        Own { status: 429, body: "" },
-        Own { status: 500, body: r#"{"charged": true}"# },
-        Own { status: 307, body: r#"{"charged": false}"# },
-        Own { status: 200, body: r#"{"charged": false}"# },
+        Own {
+            status: 504,
+            body: "<h1>gateway time-out</h1>",
+        },
+        Own {
+            status: 502,
+            body: r#"{"error": "bad gateway"}"#,
+        },
+        Own {
+            status: 429,
+            body: "",
+        },
+        Own {
+            status: 500,
+            body: r#"{"charged": true}"#,
+        },
+        Own {
+            status: 307,
+            body: r#"{"charged": false}"#,
+        },
+        Own {
+            status: 200,
+            body: r#"{"charged": false}"#,
+        },
     ];
     join_all(all.map(|own| charges_once_behind(&world, own))).await;
 }
@@ -58,6 +101,14 @@ async fn charges_once_behind(world: &World, own: Own) {
     let first = customer.pay_until(&order, "no_answer").await;
     assert_eq!(first.status, 504, "{own:?}: {first:?}");
     let last = customer.pay_at_last(&order).await;
-    assert_eq!((last.status, world.charges(&order).await), (200, 1), "{own:?}: {last:?}");
-    assert_eq!(gateway.posts(), 1, "{own:?}: the provider was asked for a charge again");
+    assert_eq!(
+        (last.status, world.charges(&order).await),
+        (200, 1),
+        "{own:?}: {last:?}"
+    );
+    assert_eq!(
+        gateway.posts(),
+        1,
+        "{own:?}: the provider was asked for a charge again"
+    );
 }

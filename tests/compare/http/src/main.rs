@@ -1,4 +1,5 @@
-//! Prints requests a second for `docs/benchmarks.md`. The server and the client have a thread each, beside Redis 8.
+//! Prints requests a second for `docs/benchmarks.md`. The server and the client have a thread each,
+//! beside Redis 8.
 
 mod servers;
 
@@ -41,7 +42,9 @@ impl Connection {
 
     /// Returns the head of the response.
     async fn post(&mut self, path: &str, cookie: &str, key: Option<usize>) -> String {
-        let key = key.map(|key| format!("idempotency-key: {key:036}\r\n")).unwrap_or_default();
+        let key = key
+            .map(|key| format!("idempotency-key: {key:036}\r\n"))
+            .unwrap_or_default();
         let request = format!(
             "POST {path} HTTP/1.1\r\nhost: shop\r\ncookie: {cookie}\r\n{key}content-length: 100\r\n\r\n{:100}",
             ""
@@ -56,30 +59,54 @@ impl Connection {
 }
 
 fn header<'a>(head: &'a str, name: &str) -> &'a str {
-    head.lines().find_map(|line| line.strip_prefix(name)?.strip_prefix(": ")?.split(';').next()).unwrap()
+    head.lines()
+        .find_map(|line| {
+            line.strip_prefix(name)?
+                .strip_prefix(": ")?
+                .split(';')
+                .next()
+        })
+        .unwrap()
 }
 
 #[tokio::main(flavor = "current_thread")]
 async fn main() {
     let redis = Server::options().redis_8().start().await;
     let runtime = Box::leak(Box::new(
-        tokio::runtime::Builder::new_multi_thread().worker_threads(1).enable_all().build().unwrap(),
+        tokio::runtime::Builder::new_multi_thread()
+            .worker_threads(1)
+            .enable_all()
+            .build()
+            .unwrap(),
     ));
     let bare = runtime.spawn(servers::bare()).await.unwrap();
     let empty = runtime.spawn(servers::empty_layer()).await.unwrap();
     let ours = runtime.spawn(servers::distlock(redis.url())).await.unwrap();
-    let peer = runtime.spawn(servers::axum_idempotent(redis.url())).await.unwrap();
+    let peer = runtime
+        .spawn(servers::axum_idempotent(redis.url()))
+        .await
+        .unwrap();
     let (mut login, mut cookies) = (Connection::open(peer, 1).await.remove(0), Vec::new());
     for _ in 0..CUSTOMERS {
         cookies.push(header(&login.post("/login", "a=b", None).await, "set-cookie").to_owned());
     }
     for (name, address) in [("distlock", ours), ("axum-idempotent", peer)] {
-        println!("{name}: {} runs for {CUSTOMERS} keys", runs_of_duplicates(address, &cookies).await);
+        println!(
+            "{name}: {} runs for {CUSTOMERS} keys",
+            runs_of_duplicates(address, &cookies).await
+        );
     }
-    let (peer, bare, empty) = (("axum-idempotent", peer), ("no layer", bare), ("an empty layer", empty));
-    for (load, (name, baseline)) in
-        [(Load::Replays, peer), (Load::NewKeys, peer), (Load::NoHeader, bare), (Load::NoHeader, empty)]
-    {
+    let (peer, bare, empty) = (
+        ("axum-idempotent", peer),
+        ("no layer", bare),
+        ("an empty layer", empty),
+    );
+    for (load, (name, baseline)) in [
+        (Load::Replays, peer),
+        (Load::NewKeys, peer),
+        (Load::NoHeader, bare),
+        (Load::NoHeader, empty),
+    ] {
         println!("against {name}:");
         for connections in [1, 64] {
             compare([ours, baseline], connections, load, &cookies).await;
@@ -89,31 +116,51 @@ async fn main() {
 
 /// Each customer sends the first key eight times at once. Replays use these keys afterwards.
 async fn runs_of_duplicates(address: SocketAddr, cookies: &[String]) -> usize {
-    let (mut connections, before) = (Connection::open(address, 8).await, RUNS.load(Ordering::Relaxed));
+    let (mut connections, before) = (
+        Connection::open(address, 8).await,
+        RUNS.load(Ordering::Relaxed),
+    );
     for cookie in cookies {
-        join_all(connections.iter_mut().map(|connection| connection.post("/slow", cookie, Some(0)))).await;
+        join_all(
+            connections
+                .iter_mut()
+                .map(|connection| connection.post("/slow", cookie, Some(0))),
+        )
+        .await;
     }
     RUNS.load(Ordering::Relaxed) - before
 }
 
 /// The two take turns, and each goes first in every other round.
 async fn compare(addresses: [SocketAddr; 2], count: usize, load: Load, cookies: &[String]) {
-    let mut connections = [Connection::open(addresses[0], count).await, Connection::open(addresses[1], count).await];
+    let mut connections = [
+        Connection::open(addresses[0], count).await,
+        Connection::open(addresses[1], count).await,
+    ];
     let mut rates = [Vec::new(), Vec::new()];
     for round in 0..ROUNDS {
         for side in [round % 2, 1 - round % 2] {
             rates[side].push(rate(&mut connections[side], load, cookies).await);
         }
     }
-    let ratios = rates[0].iter().zip(&rates[1]).map(|(ours, theirs)| ours / theirs).collect();
-    let ([low, ratio, high], [[_, ours, _], [_, theirs, _]]) = (quartiles(ratios), rates.map(quartiles));
+    let ratios = rates[0]
+        .iter()
+        .zip(&rates[1])
+        .map(|(ours, theirs)| ours / theirs)
+        .collect();
+    let ([low, ratio, high], [[_, ours, _], [_, theirs, _]]) =
+        (quartiles(ratios), rates.map(quartiles));
     println!(
         "{load:?}, {count} connections: {ours:.0} against {theirs:.0} a second; ratio {ratio:.3} ({low:.3} to {high:.3})"
     );
 }
 
 async fn rate(connections: &mut [Connection], load: Load, cookies: &[String]) -> f64 {
-    let (begin, runs, first) = (Instant::now(), RUNS.load(Ordering::Relaxed), KEYS.load(Ordering::Relaxed));
+    let (begin, runs, first) = (
+        Instant::now(),
+        RUNS.load(Ordering::Relaxed),
+        KEYS.load(Ordering::Relaxed),
+    );
     let client = async |connection: &mut Connection| {
         while begin.elapsed() < ROUND {
             let number = KEYS.fetch_add(1, Ordering::Relaxed) + 1;
@@ -122,13 +169,22 @@ async fn rate(connections: &mut [Connection], load: Load, cookies: &[String]) ->
                 Load::Replays => ("/slow", Some(0)),
                 Load::NoHeader => ("/pay", None),
             };
-            let head = connection.post(path, &cookies[number % CUSTOMERS], key).await;
+            let head = connection
+                .post(path, &cookies[number % CUSTOMERS], key)
+                .await;
             assert!(head.starts_with("HTTP/1.1 201"), "{head}");
         }
     };
     join_all(connections.iter_mut().map(client)).await;
     let requests = KEYS.load(Ordering::Relaxed) - first;
-    assert_eq!(RUNS.load(Ordering::Relaxed) - runs, if matches!(load, Load::Replays) { 0 } else { requests });
+    assert_eq!(
+        RUNS.load(Ordering::Relaxed) - runs,
+        if matches!(load, Load::Replays) {
+            0
+        } else {
+            requests
+        }
+    );
     requests as f64 / begin.elapsed().as_secs_f64()
 }
 

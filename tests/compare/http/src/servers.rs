@@ -28,7 +28,9 @@ fn routes() -> Router {
         tokio::time::sleep(Duration::from_millis(20)).await;
         pay(body)
     };
-    Router::new().route("/pay", post(async |body| pay(body))).route("/slow", post(slow))
+    Router::new()
+        .route("/pay", post(async |body| pay(body)))
+        .route("/slow", post(slow))
 }
 
 fn pay(mut body: String) -> (StatusCode, String) {
@@ -40,7 +42,13 @@ fn pay(mut body: String) -> (StatusCode, String) {
 async fn serve(app: Router) -> SocketAddr {
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let address = listener.local_addr().unwrap();
-    tokio::spawn(axum::serve(listener.tap_io(|socket| socket.set_nodelay(true).unwrap()), app).into_future());
+    tokio::spawn(
+        axum::serve(
+            listener.tap_io(|socket| socket.set_nodelay(true).unwrap()),
+            app,
+        )
+        .into_future(),
+    );
     address
 }
 
@@ -55,19 +63,38 @@ pub(crate) async fn empty_layer() -> SocketAddr {
 
 pub(crate) async fn distlock(url: String) -> SocketAddr {
     let locks = LockManager::connect(url).await.unwrap();
-    let layer = IdempotencyLayer::new(locks, "api", |head| Some(head.headers.get("cookie")?.to_str().ok()?.to_owned()));
+    let layer = IdempotencyLayer::new(locks, "api", |head| {
+        Some(head.headers.get("cookie")?.to_str().ok()?.to_owned())
+    });
     serve(routes().route_layer(layer)).await
 }
 
-/// It keeps responses in a session, so `/login` makes one. With the header as its key, it hashes nothing.
+/// It keeps responses in a session, so `/login` makes one. With the header as its key, it hashes
+/// nothing.
 pub(crate) async fn axum_idempotent(url: String) -> SocketAddr {
-    let client = Client::new(Config::from_url(&url).unwrap(), None, Some(tcp_without_delay()), None);
+    let client = Client::new(
+        Config::from_url(&url).unwrap(),
+        None,
+        Some(tcp_without_delay()),
+        None,
+    );
     client.init().await.unwrap();
     let store = Arc::new(RedisStore::new(Arc::new(client)).await.unwrap());
-    let login = async |session: Session<Store>| drop(session.set("user", &1, Ttl::new(3_600).unwrap(), None).await);
-    let options = IdempotentOptions::default().use_idempotency_key_header(None, false).expire_after(3_600);
-    let sessions = SessionLayer::new(store).with_cookie_options(CookieOptions::build().name("session").max_age(3_600));
-    let app = routes().route_layer(IdempotentLayer::<Store>::new(options)).route("/login", post(login));
+    let login = async |session: Session<Store>| {
+        drop(
+            session
+                .set("user", &1, Ttl::new(3_600).unwrap(), None)
+                .await,
+        )
+    };
+    let options = IdempotentOptions::default()
+        .use_idempotency_key_header(None, false)
+        .expire_after(3_600);
+    let sessions = SessionLayer::new(store)
+        .with_cookie_options(CookieOptions::build().name("session").max_age(3_600));
+    let app = routes()
+        .route_layer(IdempotentLayer::<Store>::new(options))
+        .route("/login", post(login));
     serve(app.layer(sessions).layer(CookieManagerLayer::new())).await
 }
 

@@ -18,10 +18,14 @@ impl AsyncRedisLock {
             .ttl(TTL)
             // What its documentation recommends.
             .extend(TTL / 3)
-            // As often as a timer of tokio can; by default it waits 100 ms, and gives up after a second.
+            // As often as a timer of tokio can; by default it waits 100 ms, and gives up after a
+            // second.
             .retry(Duration::from_millis(1))
             .timeout(None);
-        AsyncRedisLock { locker: Locker::from_redis_url(url).await.unwrap(), options }
+        AsyncRedisLock {
+            locker: Locker::from_redis_url(url).await.unwrap(),
+            options,
+        }
     }
 }
 
@@ -29,7 +33,10 @@ impl Peer for AsyncRedisLock {
     type Held = Lock;
 
     async fn acquire(&self, key: &str) -> Lock {
-        self.locker.acquire_with_options(&self.options, key).await.unwrap()
+        self.locker
+            .acquire_with_options(&self.options, key)
+            .await
+            .unwrap()
     }
 
     async fn release(held: Lock) {

@@ -1,4 +1,5 @@
-//! Hand-written code for an at-most-once call on Redis: an idempotent call that sets a mark before its work, and deletes it with the save.
+//! Hand-written code for an at-most-once call on Redis: an idempotent call that sets a mark before
+//! its work, and deletes it with the save.
 
 use std::sync::Arc;
 use std::time::{SystemTime, UNIX_EPOCH};
@@ -11,7 +12,8 @@ use super::{Peer, TTL};
 /// For how long a result or a mark is kept, in milliseconds.
 const KEEP: u64 = 86_400_000;
 
-/// Both scripts get the keys of the lock, the result and the mark. This one gets the token, the ttl, the mark and `KEEP`.
+/// Both scripts get the keys of the lock, the result and the mark. This one gets the token, the
+/// ttl, the mark and `KEEP`.
 const BEGIN: &str = "local result = redis.call('GET', KEYS[2]) if result then return {'done', result} end \
                      if not redis.call('SET', KEYS[1], ARGV[1], 'NX', 'PX', ARGV[2]) then return {'busy'} end \
                      if redis.call('SET', KEYS[3], ARGV[3], 'NX', 'PX', ARGV[4]) then return {'begun'} end \
@@ -51,34 +53,75 @@ pub(crate) struct Held {
 
 impl AtMostOnceByHand {
     pub(crate) async fn connect(url: &str, begin: Begin) -> AtMostOnceByHand {
-        let mut connection = Client::open(url).unwrap().get_multiplexed_async_connection().await.unwrap();
+        let mut connection = Client::open(url)
+            .unwrap()
+            .get_multiplexed_async_connection()
+            .await
+            .unwrap();
         let mut load = pipe();
-        load.cmd("SCRIPT").arg("LOAD").arg(BEGIN).cmd("SCRIPT").arg("LOAD").arg(SAVE);
+        load.cmd("SCRIPT")
+            .arg("LOAD")
+            .arg(BEGIN)
+            .cmd("SCRIPT")
+            .arg("LOAD")
+            .arg(SAVE);
         let (begin_hash, save_hash) = load.query_async(&mut connection).await.unwrap();
         let owner = format!("host/{}", std::process::id());
-        AtMostOnceByHand { connection, begin, shared: Arc::new(Shared { begin_hash, save_hash, owner }) }
+        AtMostOnceByHand {
+            connection,
+            begin,
+            shared: Arc::new(Shared {
+                begin_hash,
+                save_hash,
+                owner,
+            }),
+        }
     }
 
     async fn begin_in_steps(&mut self, [lock, result, mark]: &[String; 3], token: &str) {
         let mut both = pipe();
-        both.cmd("SET").arg(lock).arg(token).arg("NX").arg("PX").arg(TTL.as_millis()).cmd("GET").arg(result);
+        both.cmd("SET")
+            .arg(lock)
+            .arg(token)
+            .arg("NX")
+            .arg("PX")
+            .arg(TTL.as_millis())
+            .cmd("GET")
+            .arg(result);
         let answers: (bool, Option<String>) = both.query_async(&mut self.connection).await.unwrap();
         assert_eq!(answers, (true, None), "the order is new");
         let mut set = cmd("SET");
         set.arg(mark).arg(self.mark()).arg("NX").arg("PX").arg(KEEP);
-        assert!(set.query_async::<bool>(&mut self.connection).await.unwrap(), "the order has no mark");
+        assert!(
+            set.query_async::<bool>(&mut self.connection).await.unwrap(),
+            "the order has no mark"
+        );
     }
 
     async fn begin_by_script(&mut self, keys: &[String; 3], token: &str) {
         let mut begin = cmd("EVALSHA");
-        begin.arg(&self.shared.begin_hash).arg(3).arg(keys).arg(token).arg(TTL.as_millis()).arg(self.mark()).arg(KEEP);
+        begin
+            .arg(&self.shared.begin_hash)
+            .arg(3)
+            .arg(keys)
+            .arg(token)
+            .arg(TTL.as_millis())
+            .arg(self.mark())
+            .arg(KEEP);
         let answer: Vec<String> = begin.query_async(&mut self.connection).await.unwrap();
         assert_eq!(answer, ["begun"], "the order is new");
     }
 
     /// Returns the text of a mark: who began the attempt, and when.
     fn mark(&self) -> String {
-        format!("{} {}", self.shared.owner, SystemTime::now().duration_since(UNIX_EPOCH).unwrap().as_millis())
+        format!(
+            "{} {}",
+            self.shared.owner,
+            SystemTime::now()
+                .duration_since(UNIX_EPOCH)
+                .unwrap()
+                .as_millis()
+        )
     }
 }
 
@@ -87,7 +130,11 @@ impl Peer for AtMostOnceByHand {
 
     async fn acquire(&self, key: &str) -> Held {
         let (mut hand, token) = (self.clone(), uuid::Uuid::new_v4().to_string());
-        let keys = [key.to_owned(), format!("{key}:result"), format!("{key}:mark")];
+        let keys = [
+            key.to_owned(),
+            format!("{key}:result"),
+            format!("{key}:mark"),
+        ];
         match self.begin {
             Begin::InSteps => hand.begin_in_steps(&keys, &token).await,
             Begin::ByScript => hand.begin_by_script(&keys, &token).await,
@@ -95,9 +142,24 @@ impl Peer for AtMostOnceByHand {
         Held { hand, keys, token }
     }
 
-    async fn release(Held { mut hand, keys, token }: Held) {
+    async fn release(
+        Held {
+            mut hand,
+            keys,
+            token,
+        }: Held,
+    ) {
         let mut save = cmd("EVALSHA");
-        save.arg(&hand.shared.save_hash).arg(3).arg(&keys).arg(token).arg(&keys[0]).arg(KEEP);
-        assert_eq!(save.query_async::<u8>(&mut hand.connection).await.unwrap(), 2, "the lock and the mark were ours");
+        save.arg(&hand.shared.save_hash)
+            .arg(3)
+            .arg(&keys)
+            .arg(token)
+            .arg(&keys[0])
+            .arg(KEEP);
+        assert_eq!(
+            save.query_async::<u8>(&mut hand.connection).await.unwrap(),
+            2,
+            "the lock and the mark were ours"
+        );
     }
 }

@@ -1,4 +1,5 @@
-//! Hand-written code: what someone writes who needs nothing but an expiry, a release that compares, and a renewal of all that is held.
+//! Hand-written code: what someone writes who needs nothing but an expiry, a release that compares,
+//! and a renewal of all that is held.
 
 use std::collections::HashMap;
 use std::sync::{Arc, Mutex};
@@ -10,9 +11,11 @@ use redis::{Client, IntoConnectionInfo, RedisResult, cmd};
 
 use super::{Calls, Peer, Stay, TTL};
 
-const RELEASE: &str = "if redis.call('GET', KEYS[1]) == ARGV[1] then return redis.call('DEL', KEYS[1]) end return 0";
+const RELEASE: &str =
+    "if redis.call('GET', KEYS[1]) == ARGV[1] then return redis.call('DEL', KEYS[1]) end return 0";
 
-/// How many locks one script renews. Far more would keep the server from others for longer than a millisecond.
+/// How many locks one script renews. Far more would keep the server from others for longer than a
+/// millisecond.
 const BATCH: usize = 256;
 const RENEW: &str = "for i = 1, #KEYS do if redis.call('GET', KEYS[i]) == ARGV[i + 1] then \
                      redis.call('PEXPIRE', KEYS[i], ARGV[1]) end end";
@@ -34,10 +37,20 @@ pub(crate) struct Held {
 impl ByHand {
     pub(crate) async fn connect(url: &str, nodelay: bool) -> ByHand {
         let tcp = TcpSettings::default().set_nodelay(nodelay);
-        let client = Client::open(url.into_connection_info().unwrap().set_tcp_settings(tcp)).unwrap();
+        let client =
+            Client::open(url.into_connection_info().unwrap().set_tcp_settings(tcp)).unwrap();
         let mut connection = client.get_multiplexed_async_connection().await.unwrap();
-        let script: String = cmd("SCRIPT").arg("LOAD").arg(RELEASE).query_async(&mut connection).await.unwrap();
-        let hand = ByHand { connection, script: script.into(), held: Arc::default() };
+        let script: String = cmd("SCRIPT")
+            .arg("LOAD")
+            .arg(RELEASE)
+            .query_async(&mut connection)
+            .await
+            .unwrap();
+        let hand = ByHand {
+            connection,
+            script: script.into(),
+            held: Arc::default(),
+        };
         tokio::spawn(hand.clone().renew());
         hand
     }
@@ -45,7 +58,11 @@ impl ByHand {
     /// Tries once, and says whether the lock is ours now.
     pub(crate) async fn try_acquire(&mut self, key: &str, token: &str) -> RedisResult<bool> {
         let mut set = cmd("SET");
-        set.arg(key).arg(token).arg("NX").arg("PX").arg(TTL.as_millis());
+        set.arg(key)
+            .arg(token)
+            .arg("NX")
+            .arg("PX")
+            .arg(TTL.as_millis());
         set.query_async(&mut self.connection).await
     }
 
@@ -62,9 +79,15 @@ impl ByHand {
             ticks.tick().await;
             let held: Vec<_> = self.held.lock().unwrap().clone().into_iter().collect();
             for batch in held.chunks(BATCH) {
-                let (keys, tokens): (Vec<_>, Vec<_>) = batch.iter().map(|(key, token)| (key, token)).unzip();
+                let (keys, tokens): (Vec<_>, Vec<_>) =
+                    batch.iter().map(|(key, token)| (key, token)).unzip();
                 let mut renew = cmd("EVAL");
-                renew.arg(RENEW).arg(batch.len()).arg(keys).arg(TTL.as_millis()).arg(tokens);
+                renew
+                    .arg(RENEW)
+                    .arg(batch.len())
+                    .arg(keys)
+                    .arg(TTL.as_millis())
+                    .arg(tokens);
                 // A batch without an answer is renewed the next time.
                 let _ = renew.exec_async(&mut self.connection).await;
             }
@@ -77,14 +100,24 @@ impl Peer for ByHand {
 
     /// Asks again and again. The pauses differ, so that no two callers keep in step.
     async fn acquire(&self, key: &str) -> Held {
-        let (mut hand, key, token) = (self.clone(), key.to_owned(), uuid::Uuid::new_v4().to_string());
+        let (mut hand, key, token) = (
+            self.clone(),
+            key.to_owned(),
+            uuid::Uuid::new_v4().to_string(),
+        );
         while !hand.try_acquire(&key, &token).await.unwrap() {
             tokio::time::sleep(Duration::from_millis(1).mul_f64(0.5 + fastrand::f64())).await;
         }
         Held { hand, key, token }
     }
 
-    async fn release(Held { mut hand, key, token }: Held) {
+    async fn release(
+        Held {
+            mut hand,
+            key,
+            token,
+        }: Held,
+    ) {
         assert!(hand.try_release(&key, &token).await.unwrap(), "it was ours");
     }
 
@@ -93,14 +126,20 @@ impl Peer for ByHand {
         let mut hand = self.clone();
         for id in orders {
             let (key, token) = (format!("order:{id}"), uuid::Uuid::new_v4().to_string());
-            assert!(hand.try_acquire(&key, &token).await.unwrap(), "nobody else wants it");
+            assert!(
+                hand.try_acquire(&key, &token).await.unwrap(),
+                "nobody else wants it"
+            );
             assert!(hand.try_release(&key, &token).await.unwrap(), "it was ours");
         }
     }
 
     async fn hold(&self, id: usize, stay: Stay) {
         let held = self.acquire(&format!("held:{id}")).await;
-        self.held.lock().unwrap().insert(held.key.clone(), held.token.clone());
+        self.held
+            .lock()
+            .unwrap()
+            .insert(held.key.clone(), held.token.clone());
         stay.until_the_end().await;
         self.held.lock().unwrap().remove(&held.key);
         Self::release(held).await;

@@ -1,4 +1,5 @@
-//! `distkit`: its `Mutex` stands for one key, so that each task makes one and keeps it; it renews by itself.
+//! `distkit`: its `Mutex` stands for one key, so that each task makes one and keeps it; it renews
+//! by itself.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -15,14 +16,20 @@ pub(crate) struct Distkit(ConnectionManager);
 
 impl Distkit {
     pub(crate) async fn connect(url: &str) -> Distkit {
-        Distkit(ConnectionManager::new(Client::open(url).unwrap()).await.unwrap())
+        Distkit(
+            ConnectionManager::new(Client::open(url).unwrap())
+                .await
+                .unwrap(),
+        )
     }
 
     fn mutex(&self, key: &str) -> Arc<Mutex> {
         // Its keys have no colons.
         let key = DistkitRedisKey::new_or_panic(key.replace(':', "_"));
         // As often as a timer of tokio can; by default it waits 50 ms.
-        let options = LockOptions::builder(key, self.0.clone()).ttl(TTL).retry_interval(Duration::from_millis(1));
+        let options = LockOptions::builder(key, self.0.clone())
+            .ttl(TTL)
+            .retry_interval(Duration::from_millis(1));
         Mutex::new(options.build())
     }
 }
@@ -40,7 +47,13 @@ impl Peer for Distkit {
 
     async fn calls(&self, orders: &mut super::Calls) {
         for id in orders {
-            self.mutex(&format!("order:{id}")).try_lock().await.unwrap().release().await.unwrap();
+            self.mutex(&format!("order:{id}"))
+                .try_lock()
+                .await
+                .unwrap()
+                .release()
+                .await
+                .unwrap();
         }
     }
 }

@@ -11,46 +11,92 @@ use crate::contender::Contender;
 use crate::party::serve;
 use crate::resilience::Store;
 use crate::workloads::Workload::{
-    Apart, AtMostOnce, Contended, Frozen, Held, Idempotent, Network, Postgres, PostgresHeld, Redlock, Shared, Stores,
-    Tls,
+    Apart, AtMostOnce, Contended, Frozen, Held, Idempotent, Network, Postgres, PostgresHeld,
+    Redlock, Shared, Stores, Tls,
 };
 
 /// One more mode is one more entry here and one more function below.
 pub(crate) const MODES: &[Contender] = &[
     Contender {
         choose_if: Some("a call may fail while another one has the lock"),
-        ..Contender::new("distlock", &[Shared, Apart, Network, Held, Redlock, Frozen, Postgres, PostgresHeld], |urls| {
-            run(urls, plain);
-        })
+        ..Contender::new(
+            "distlock",
+            &[
+                Shared,
+                Apart,
+                Network,
+                Held,
+                Redlock,
+                Frozen,
+                Postgres,
+                PostgresHeld,
+            ],
+            |urls| {
+                run(urls, plain);
+            },
+        )
     },
     Contender {
         choose_if: Some("calls should wait in a FIFO queue"),
-        ..Contender::new("distlock, `wait`", &[Shared, Apart, Network, Tls, Contended, Postgres], |urls| {
-            run(urls, wait);
-        })
+        ..Contender::new(
+            "distlock, `wait`",
+            &[Shared, Apart, Network, Tls, Contended, Postgres],
+            |urls| {
+                run(urls, wait);
+            },
+        )
     },
     Contender {
         choose_if: Some("calls are short, and the network takes most of their time"),
-        ..Contender::new("distlock, `wait`, `release = background`", &[Shared, Apart, Network, Postgres], |urls| {
-            run(urls, hurry);
-        })
+        ..Contender::new(
+            "distlock, `wait`, `release = background`",
+            &[Shared, Apart, Network, Postgres],
+            |urls| {
+                run(urls, hurry);
+            },
+        )
     },
     Contender {
         choose_if: Some("a repeated call must not do the work again"),
-        ..Contender::new("distlock, `wait`, `idempotent`", &[Idempotent, Postgres], |urls| run(urls, pay))
+        ..Contender::new(
+            "distlock, `wait`, `idempotent`",
+            &[Idempotent, Postgres],
+            |urls| run(urls, pay),
+        )
     },
-    Contender::new("distlock, a repeated `idempotent` call", &[Idempotent, Postgres], |urls| {
-        serve(Distlock::connect(urls, calls(|task, _| pay(task))));
-    }),
-    Contender::new("distlock, `wait`, `idempotent`, `at_most_once`", &[AtMostOnce], |urls| run(urls, charge)),
+    Contender::new(
+        "distlock, a repeated `idempotent` call",
+        &[Idempotent, Postgres],
+        |urls| {
+            serve(Distlock::connect(urls, calls(|task, _| pay(task))));
+        },
+    ),
+    Contender::new(
+        "distlock, `wait`, `idempotent`, `at_most_once`",
+        &[AtMostOnce],
+        |urls| run(urls, charge),
+    ),
     Contender::new("distlock, `wait`, `redis_client`", &[Tls], |urls| {
-        let builder = LockManager::builder().redis_client(redis::Client::open(urls[0].as_str()).unwrap());
-        serve(async { Distlock::with(builder.build().await.unwrap(), calls(|_, id| wait(id))).await });
+        let builder =
+            LockManager::builder().redis_client(redis::Client::open(urls[0].as_str()).unwrap());
+        serve(async {
+            Distlock::with(builder.build().await.unwrap(), calls(|_, id| wait(id))).await
+        });
     }),
-    Contender::new("distlock, `wait`, two `keys`", &[Shared], |urls| run(urls, transfer)),
-    Contender::new("distlock, `wait`, `mode = read`", &[Shared, Postgres], |urls| run(urls, read)),
-    Contender::new("distlock, `wait`, `mode = write`", &[Shared], |urls| run(urls, write)),
-    Contender::new("distlock, `wait`, `permits`", &[Shared], |urls| run(urls, look_up)),
+    Contender::new("distlock, `wait`, two `keys`", &[Shared], |urls| {
+        run(urls, transfer)
+    }),
+    Contender::new(
+        "distlock, `wait`, `mode = read`",
+        &[Shared, Postgres],
+        |urls| run(urls, read),
+    ),
+    Contender::new("distlock, `wait`, `mode = write`", &[Shared], |urls| {
+        run(urls, write)
+    }),
+    Contender::new("distlock, `wait`, `permits`", &[Shared], |urls| {
+        run(urls, look_up)
+    }),
     Contender::new("Redis", &[Stores], |_| on_its_own("Redis")),
     Contender::new("PostgreSQL", &[Stores], |_| on_its_own("PostgreSQL")),
     Contender::new("etcd", &[Stores], |_| on_its_own("etcd")),
@@ -78,7 +124,13 @@ async fn pay(id: u64) -> Result<u64, LockError> {
     Ok(id)
 }
 
-#[distributed_lock(key = "order:<id>", ttl = "3s", wait = "10s", idempotent = "24h", at_most_once)]
+#[distributed_lock(
+    key = "order:<id>",
+    ttl = "3s",
+    wait = "10s",
+    idempotent = "24h",
+    at_most_once
+)]
 async fn charge(id: u64) -> Result<u64, LockError> {
     Ok(id)
 }
@@ -120,10 +172,14 @@ fn run<F: Future<Output = Result<u64, LockError>> + Send>(
 /// Starts a store, which ends with this process.
 fn on_its_own(store: &str) {
     let store = harness::runtime::runtime().block_on(Store::start(store));
-    serve(Distlock::connect(&[store.url_at(&store.address())], calls(|_, id| wait(id))));
+    serve(Distlock::connect(
+        &[store.url_at(&store.address())],
+        calls(|_, id| wait(id)),
+    ));
 }
 
-/// Calls a function for each order. It is boxed, so that what serves it is compiled once for all modes.
+/// Calls a function for each order. It is boxed, so that what serves it is compiled once for all
+/// modes.
 type Function = Arc<dyn Fn(&mut Calls) -> BoxFuture<'_, ()> + Send + Sync>;
 
 /// `call` gets the number of its task, and the id of a new order.
@@ -151,7 +207,11 @@ impl Distlock {
     async fn connect(urls: &[String], calls: Function) -> Distlock {
         let locks = match urls {
             [url] => LockManager::connect(url).await.unwrap(),
-            urls => LockManager::builder().redlock(urls.to_vec()).build().await.unwrap(),
+            urls => LockManager::builder()
+                .redlock(urls.to_vec())
+                .build()
+                .await
+                .unwrap(),
         };
         Distlock::with(locks, calls).await
     }
@@ -166,10 +226,15 @@ impl Distlock {
 impl Peer for Distlock {
     type Held = LockGuard;
 
-    /// As `wait = "60s"` in the attribute. It is the guard here, which sends the same, since the time that a task waits is measured
-    /// apart from the time for which it holds.
+    /// As `wait = "60s"` in the attribute. It is the guard here, which sends the same, since the
+    /// time that a task waits is measured apart from the time for which it holds.
     async fn acquire(&self, key: &str) -> LockGuard {
-        self.locks.lock(key).wait(Duration::from_mins(1)).acquire().await.unwrap()
+        self.locks
+            .lock(key)
+            .wait(Duration::from_mins(1))
+            .acquire()
+            .await
+            .unwrap()
     }
 
     async fn release(held: LockGuard) {

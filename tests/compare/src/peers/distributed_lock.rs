@@ -13,8 +13,10 @@ pub(crate) struct DistributedLock(Arc<RedisLockProvider>);
 impl DistributedLock {
     pub(crate) async fn connect(urls: &[String]) -> DistributedLock {
         // The same parts of the ttl as its defaults.
-        let provider =
-            RedisLockProvider::builder().expiry(TTL).extension_cadence(TTL / 3).min_validity(TTL.mul_f64(0.9));
+        let provider = RedisLockProvider::builder()
+            .expiry(TTL)
+            .extension_cadence(TTL / 3)
+            .min_validity(TTL.mul_f64(0.9));
         DistributedLock(Arc::new(provider.urls(urls).build().await.unwrap()))
     }
 }
@@ -23,7 +25,11 @@ impl Peer for DistributedLock {
     type Held = <RedisDistributedLock as distributed_lock_core::traits::DistributedLock>::Handle;
 
     async fn acquire(&self, key: &str) -> Self::Held {
-        self.0.create_lock(key).acquire(None).await.expect("`acquire` of a lock that nobody has")
+        self.0
+            .create_lock(key)
+            .acquire(None)
+            .await
+            .expect("`acquire` of a lock that nobody has")
     }
 
     async fn release(held: Self::Held) {

@@ -1,4 +1,5 @@
-//! Hand-written code for an idempotent call on Redis: it looks for a result with the `SET`, and saves one with the release.
+//! Hand-written code for an idempotent call on Redis: it looks for a result with the `SET`, and
+//! saves one with the release.
 
 use redis::aio::MultiplexedConnection;
 use redis::{Client, cmd, pipe};
@@ -22,9 +23,21 @@ pub(crate) struct Held {
 
 impl IdempotentByHand {
     pub(crate) async fn connect(url: &str) -> IdempotentByHand {
-        let mut connection = Client::open(url).unwrap().get_multiplexed_async_connection().await.unwrap();
-        let script: String = cmd("SCRIPT").arg("LOAD").arg(SAVE).query_async(&mut connection).await.unwrap();
-        IdempotentByHand { connection, script: script.into() }
+        let mut connection = Client::open(url)
+            .unwrap()
+            .get_multiplexed_async_connection()
+            .await
+            .unwrap();
+        let script: String = cmd("SCRIPT")
+            .arg("LOAD")
+            .arg(SAVE)
+            .query_async(&mut connection)
+            .await
+            .unwrap();
+        IdempotentByHand {
+            connection,
+            script: script.into(),
+        }
     }
 }
 
@@ -34,15 +47,37 @@ impl Peer for IdempotentByHand {
     async fn acquire(&self, key: &str) -> Held {
         let (mut hand, token) = (self.clone(), uuid::Uuid::new_v4().to_string());
         let (keys, mut both) = ([key.to_owned(), format!("{key}:result")], pipe());
-        both.cmd("SET").arg(key).arg(&token).arg("NX").arg("PX").arg(TTL.as_millis()).cmd("GET").arg(&keys[1]);
+        both.cmd("SET")
+            .arg(key)
+            .arg(&token)
+            .arg("NX")
+            .arg("PX")
+            .arg(TTL.as_millis())
+            .cmd("GET")
+            .arg(&keys[1]);
         let answers: (bool, Option<String>) = both.query_async(&mut hand.connection).await.unwrap();
         assert_eq!(answers, (true, None), "the order is new");
         Held { hand, keys, token }
     }
 
-    async fn release(Held { mut hand, keys, token }: Held) {
+    async fn release(
+        Held {
+            mut hand,
+            keys,
+            token,
+        }: Held,
+    ) {
         let mut save = cmd("EVALSHA");
-        save.arg(&*hand.script).arg(2).arg(&keys).arg(token).arg(&keys[0]);
-        assert!(save.query_async::<bool>(&mut hand.connection).await.unwrap(), "it was ours");
+        save.arg(&*hand.script)
+            .arg(2)
+            .arg(&keys)
+            .arg(token)
+            .arg(&keys[0]);
+        assert!(
+            save.query_async::<bool>(&mut hand.connection)
+                .await
+                .unwrap(),
+            "it was ours"
+        );
     }
 }

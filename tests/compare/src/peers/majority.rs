@@ -27,8 +27,12 @@ impl Majority {
         Majority(servers.into())
     }
 
-    /// Whether a majority says yes. Goes on as soon as it does, so that a server that doesn't answer costs nothing.
-    async fn agree<F: Future<Output = RedisResult<bool>>>(&self, ask: impl Fn(ByHand) -> F) -> bool {
+    /// Whether a majority says yes. Goes on as soon as it does, so that a server that doesn't
+    /// answer costs nothing.
+    async fn agree<F: Future<Output = RedisResult<bool>>>(
+        &self,
+        ask: impl Fn(ByHand) -> F,
+    ) -> bool {
         let mut answers: FuturesUnordered<F> = self.0.iter().cloned().map(ask).collect();
         let mut yes = 0;
         while let Some(answer) = answers.next().await {
@@ -45,15 +49,32 @@ impl Peer for Majority {
     type Held = Held;
 
     async fn acquire(&self, key: &str) -> Held {
-        let held = Held { servers: self.clone(), key: key.to_owned(), token: uuid::Uuid::new_v4().to_string() };
+        let held = Held {
+            servers: self.clone(),
+            key: key.to_owned(),
+            token: uuid::Uuid::new_v4().to_string(),
+        };
         let (key, token) = (&held.key, &held.token);
-        let agreed = self.agree(async |mut server| server.try_acquire(key, token).await).await;
+        let agreed = self
+            .agree(async |mut server| server.try_acquire(key, token).await)
+            .await;
         assert!(agreed, "nobody else wants it");
         held
     }
 
-    async fn release(Held { servers, key, token }: Held) {
+    async fn release(
+        Held {
+            servers,
+            key,
+            token,
+        }: Held,
+    ) {
         let (key, token) = (&key, &token);
-        assert!(servers.agree(async |mut server| server.try_release(key, token).await).await, "it was ours");
+        assert!(
+            servers
+                .agree(async |mut server| server.try_release(key, token).await)
+                .await,
+            "it was ours"
+        );
     }
 }

@@ -1,4 +1,5 @@
-//! The locks that are measured, each as its own documentation advises, and otherwise with its defaults.
+//! The locks that are measured, each as its own documentation advises, and otherwise with its
+//! defaults.
 
 pub(crate) mod by_hand;
 pub(crate) mod idempotent_by_hand;
@@ -51,7 +52,8 @@ pub(crate) trait Peer: Clone + Send + Sync + 'static {
     }
 }
 
-/// The ids of new orders, one for each call of a task. The time from one to the next is the latency of a call.
+/// The ids of new orders, one for each call of a task. The time from one to the next is the latency
+/// of a call.
 pub(crate) struct Calls {
     pub(crate) task: u64,
     count: usize,
@@ -62,7 +64,12 @@ pub(crate) struct Calls {
 
 impl Calls {
     pub(crate) fn new(task: usize, count: usize) -> Calls {
-        Calls { task: task as u64, count, begin: None, latencies: Vec::with_capacity(count) }
+        Calls {
+            task: task as u64,
+            count,
+            begin: None,
+            latencies: Vec::with_capacity(count),
+        }
     }
 }
 
@@ -71,7 +78,11 @@ impl Iterator for Calls {
 
     fn next(&mut self) -> Option<u64> {
         let now = Instant::now();
-        self.latencies.extend(self.begin.replace(now).map(|begin| (now - begin).as_secs_f64() * 1e6));
+        self.latencies.extend(
+            self.begin
+                .replace(now)
+                .map(|begin| (now - begin).as_secs_f64() * 1e6),
+        );
         (self.latencies.len() < self.count).then(|| fastrand::u64(..))
     }
 }
@@ -86,10 +97,17 @@ pub(crate) struct Stay {
 impl Stay {
     pub(crate) fn begin() -> (Stay, watch::Sender<bool>) {
         let (sender, end) = watch::channel(false);
-        (Stay { held: Arc::default(), end }, sender)
+        (
+            Stay {
+                held: Arc::default(),
+                end,
+            },
+            sender,
+        )
     }
 
-    /// Counts one more that is held, and waits. When the one who tells is gone, the stay is over, too.
+    /// Counts one more that is held, and waits. When the one who tells is gone, the stay is over,
+    /// too.
     pub(crate) async fn until_the_end(mut self) {
         self.held.fetch_add(1, Ordering::SeqCst);
         let _ = self.end.wait_for(|over| *over).await;

@@ -8,7 +8,8 @@ use tokio_postgres::{Client, Config, Error, NoTls, Statement};
 
 use super::{Peer, Stay, TTL};
 
-const TABLE: &str = "CREATE TABLE locks (key text PRIMARY KEY, token text NOT NULL, expires timestamptz NOT NULL)";
+const TABLE: &str =
+    "CREATE TABLE locks (key text PRIMARY KEY, token text NOT NULL, expires timestamptz NOT NULL)";
 
 const ACQUIRE: &str = "INSERT INTO locks (key, token, expires) VALUES ($1, $2, clock_timestamp() + interval '3 s') \
                        ON CONFLICT (key) DO UPDATE SET token = excluded.token, expires = excluded.expires \
@@ -46,13 +47,25 @@ impl Manager for Connector {
     async fn create(&self) -> Result<Connection, Error> {
         let (client, driver) = self.0.connect(NoTls).await?;
         tokio::spawn(driver);
-        let (acquire, renew, release) =
-            (client.prepare(ACQUIRE).await?, client.prepare(RENEW).await?, client.prepare(RELEASE).await?);
-        Ok(Connection { client, acquire, renew, release })
+        let (acquire, renew, release) = (
+            client.prepare(ACQUIRE).await?,
+            client.prepare(RENEW).await?,
+            client.prepare(RELEASE).await?,
+        );
+        Ok(Connection {
+            client,
+            acquire,
+            renew,
+            release,
+        })
     }
 
     async fn recycle(&self, connection: &mut Connection, _: &Metrics) -> RecycleResult<Error> {
-        if connection.client.is_closed() { Err(RecycleError::message("it is closed")) } else { Ok(()) }
+        if connection.client.is_closed() {
+            Err(RecycleError::message("it is closed"))
+        } else {
+            Ok(())
+        }
     }
 }
 
@@ -62,7 +75,12 @@ impl PostgresByHand {
         let (client, driver) = config.connect(NoTls).await.unwrap();
         tokio::spawn(driver);
         client.batch_execute(TABLE).await.unwrap();
-        PostgresByHand(Pool::builder(Connector(config)).max_size(10).build().unwrap())
+        PostgresByHand(
+            Pool::builder(Connector(config))
+                .max_size(10)
+                .build()
+                .unwrap(),
+        )
     }
 
     async fn connection(&self) -> Object<Connector> {
@@ -73,7 +91,11 @@ impl PostgresByHand {
 impl Held {
     async fn renew(&self) {
         let connection = self.hand.connection().await;
-        let renewed = connection.client.execute(&connection.renew, &[&self.key, &self.token]).await.unwrap();
+        let renewed = connection
+            .client
+            .execute(&connection.renew, &[&self.key, &self.token])
+            .await
+            .unwrap();
         assert_eq!(renewed, 1, "it was ours");
     }
 }
@@ -82,16 +104,28 @@ impl Peer for PostgresByHand {
     type Held = Held;
 
     async fn acquire(&self, key: &str) -> Held {
-        let held = Held { hand: self.clone(), key: key.to_owned(), token: uuid::Uuid::new_v4().to_string() };
+        let held = Held {
+            hand: self.clone(),
+            key: key.to_owned(),
+            token: uuid::Uuid::new_v4().to_string(),
+        };
         let connection = self.connection().await;
-        let acquired = connection.client.execute(&connection.acquire, &[&held.key, &held.token]).await.unwrap();
+        let acquired = connection
+            .client
+            .execute(&connection.acquire, &[&held.key, &held.token])
+            .await
+            .unwrap();
         assert_eq!(acquired, 1, "nobody else wants it");
         held
     }
 
     async fn release(Held { hand, key, token }: Held) {
         let connection = hand.connection().await;
-        let released = connection.client.execute(&connection.release, &[&key, &token]).await.unwrap();
+        let released = connection
+            .client
+            .execute(&connection.release, &[&key, &token])
+            .await
+            .unwrap();
         assert_eq!(released, 1, "it was ours");
     }
 

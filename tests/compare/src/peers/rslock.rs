@@ -1,4 +1,5 @@
-//! `rslock`, as its documentation has it: one manager for all tasks, `using` for what is held for long.
+//! `rslock`, as its documentation has it: one manager for all tasks, `using` for what is held for
+//! long.
 
 use std::time::Duration;
 
@@ -12,8 +13,8 @@ pub(crate) struct Rslock(LockManager);
 impl Rslock {
     pub(crate) async fn connect(urls: &[String]) -> Rslock {
         let mut locks = LockManager::new(urls.iter().map(String::as_str).collect());
-        // rslock pauses for fewer milliseconds than this, so not at all. Under contention, that is faster than longer pauses, though it costs
-        // the most commands.
+        // rslock pauses for fewer milliseconds than this, so not at all. Under contention, that is
+        // faster than longer pauses, though it costs the most commands.
         locks.set_retry(3, Duration::from_millis(1));
         // It connects by its first lock.
         locks.acquire("first", TTL).await.unwrap().release().await;
@@ -34,6 +35,11 @@ impl Peer for Rslock {
 
     async fn hold(&self, id: usize, stay: Stay) {
         // One that is lost is missing in Redis, where it is counted.
-        let _ = self.0.using(format!("held:{id}").as_bytes(), TTL, async || stay.until_the_end().await).await;
+        let _ = self
+            .0
+            .using(format!("held:{id}").as_bytes(), TTL, async || {
+                stay.until_the_end().await
+            })
+            .await;
     }
 }

@@ -11,7 +11,13 @@ pub(crate) struct Sqlx(PgPool);
 
 impl Sqlx {
     pub(crate) async fn connect(url: &str) -> Sqlx {
-        Sqlx(PgPoolOptions::new().max_connections(10).connect(url).await.unwrap())
+        Sqlx(
+            PgPoolOptions::new()
+                .max_connections(10)
+                .connect(url)
+                .await
+                .unwrap(),
+        )
     }
 }
 
@@ -19,7 +25,10 @@ impl Peer for Sqlx {
     type Held = PgAdvisoryLockGuard<PoolConnection<Postgres>>;
 
     async fn acquire(&self, key: &str) -> Self::Held {
-        PgAdvisoryLock::new(key).acquire(self.0.acquire().await.unwrap()).await.unwrap()
+        PgAdvisoryLock::new(key)
+            .acquire(self.0.acquire().await.unwrap())
+            .await
+            .unwrap()
     }
 
     async fn release(held: Self::Held) {

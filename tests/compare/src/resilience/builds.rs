@@ -13,8 +13,19 @@ pub(super) const SCENARIO: Scenario = Scenario {
     about: "A program has 200 small functions with the same attribute and return type. Each figure is the processor time for that one crate, \
             without incremental compilation, divided by that with `#[tracing::instrument]` right before. The code is the growth of the \
             stripped release binary from 1 function to 200.",
-    columns: &["release", "debug", "check", "KB a function", "KB with `instrument`"],
-    cases: &["`ttl, retry`", "`wait, idempotent, on_drop = finish`", "`wait, blocking`", "`scheduled`"],
+    columns: &[
+        "release",
+        "debug",
+        "check",
+        "KB a function",
+        "KB with `instrument`",
+    ],
+    cases: &[
+        "`ttl, retry`",
+        "`wait, idempotent, on_drop = finish`",
+        "`wait, blocking`",
+        "`scheduled`",
+    ],
     run: |case| Box::pin(async move { run(case) }),
 };
 
@@ -37,15 +48,26 @@ strip = true
 
 /// A function, with `NUMBER` to replace.
 fn function(case: &str) -> String {
-    let lock = |arguments| format!(r#"#[distlock::distributed_lock(key = "orderNUMBER:<id>", {arguments})]"#);
+    let lock = |arguments| {
+        format!(r#"#[distlock::distributed_lock(key = "orderNUMBER:<id>", {arguments})]"#)
+    };
     let (attribute, is_async) = match case {
         "instrument" => ("#[tracing::instrument]".to_owned(), true),
         "`ttl, retry`" => (lock(r#"ttl = "30s", retry = 3"#), true),
         "`wait, blocking`" => (lock(r#"wait = "10s", blocking"#), false),
-        "`scheduled`" => (r#"#[distlock::scheduled(key = "jobNUMBER:<id>", every = "1h")]"#.to_owned(), true),
-        _ => (lock(r#"wait = "10s", idempotent = "24h", on_drop = finish"#), true),
+        "`scheduled`" => (
+            r#"#[distlock::scheduled(key = "jobNUMBER:<id>", every = "1h")]"#.to_owned(),
+            true,
+        ),
+        _ => (
+            lock(r#"wait = "10s", idempotent = "24h", on_drop = finish"#),
+            true,
+        ),
     };
-    let (signature, work) = ("fn fNUMBER(id: u64) -> Outcome", "std::hint::black_box(id + NUMBER); Ok(())");
+    let (signature, work) = (
+        "fn fNUMBER(id: u64) -> Outcome",
+        "std::hint::black_box(id + NUMBER); Ok(())",
+    );
     if is_async {
         format!("{attribute} async {signature} {{ tokio::task::yield_now().await; {work} }}")
     } else {
@@ -54,8 +76,15 @@ fn function(case: &str) -> String {
 }
 
 fn program(case: &str, functions: usize) -> String {
-    let call = if case.contains("blocking") { "async move { fNUMBER(id) }" } else { "fNUMBER(id)" };
-    let (mut text, mut calls) = ("type Outcome = Result<(), distlock::LockError>;\n".to_owned(), String::new());
+    let call = if case.contains("blocking") {
+        "async move { fNUMBER(id) }"
+    } else {
+        "fNUMBER(id)"
+    };
+    let (mut text, mut calls) = (
+        "type Outcome = Result<(), distlock::LockError>;\n".to_owned(),
+        String::new(),
+    );
     for number in (0..functions).map(|number| number.to_string()) {
         writeln!(text, "{}", function(case).replace("NUMBER", &number)).unwrap();
         writeln!(calls, "|id| Box::pin({}),", call.replace("NUMBER", &number)).unwrap();
@@ -77,7 +106,10 @@ fn run(case: &str) -> String {
     fs::copy(format!("{ROOT}/Cargo.lock"), format!("{folder}/Cargo.lock")).unwrap();
     let build = |command: &[&str], case, functions| {
         fs::write(format!("{folder}/src/main.rs"), program(case, functions)).unwrap();
-        let (mut cargo, before) = (Command::new("cargo"), of_family(std::process::id()).unwrap());
+        let (mut cargo, before) = (
+            Command::new("cargo"),
+            of_family(std::process::id()).unwrap(),
+        );
         cargo
             .args(command)
             .args(["--quiet", "--target-dir", "target"])
@@ -86,7 +118,11 @@ fn run(case: &str) -> String {
         assert!(cargo.status().unwrap().success());
         of_family(std::process::id()).unwrap() - before
     };
-    let bytes = || fs::metadata(format!("{folder}/target/release/functions")).unwrap().len() as f64;
+    let bytes = || {
+        fs::metadata(format!("{folder}/target/release/functions"))
+            .unwrap()
+            .len() as f64
+    };
     let (mut cells, mut sizes) = (Vec::new(), Vec::new());
     for command in COMMANDS {
         let [baseline, ours] = ["instrument", case].map(|case| {

@@ -22,7 +22,13 @@ pub(super) const LISTS: Scenario = Scenario {
     title: "Lists",
     about: "`locks.list(\"\")` reads all locks, as the median of three lists. Meanwhile another lock manager renews 100 of them with a `ttl` of \
             3 s, and one task of it pings the store. Kubernetes has a tenth of the locks.",
-    columns: &["10,000 locks, s", "100,000 locks, s", "ratio", "slowest ping, ms", "locks lost"],
+    columns: &[
+        "10,000 locks, s",
+        "100,000 locks, s",
+        "ratio",
+        "slowest ping, ms",
+        "locks lost",
+    ],
     cases: &["Redis", "PostgreSQL", "etcd", "ZooKeeper", "Kubernetes"],
     run: |case| Box::pin(lists(case)),
 };
@@ -41,10 +47,22 @@ const PER_MANAGER: usize = 4_950;
 
 async fn lists(case: &str) -> String {
     let store = Store::start(case).await;
-    let url = store.url_at(&store.address()) + if case == "ZooKeeper" { "?session_timeout=4000" } else { "" };
+    let url = store.url_at(&store.address())
+        + if case == "ZooKeeper" {
+            "?session_timeout=4000"
+        } else {
+            ""
+        };
     let (locks, holder) = (connect(url.clone()).await, store.connect().await);
-    let (mut guards, mut times, mut slowest, mut losses) = (Vec::new(), Vec::new(), Duration::ZERO, 0);
-    for count in [10_000, 100_000].map(|count| if case == "Kubernetes" { count / 10 } else { count }) {
+    let (mut guards, mut times, mut slowest, mut losses) =
+        (Vec::new(), Vec::new(), Duration::ZERO, 0);
+    for count in [10_000, 100_000].map(|count| {
+        if case == "Kubernetes" {
+            count / 10
+        } else {
+            count
+        }
+    }) {
         fill(&url, &mut guards, count - 100).await;
         let short = hold(&holder, &format!("short:{count}"), 100, seconds(3)).await;
         let mut three = Vec::new();
@@ -73,17 +91,35 @@ async fn lists(case: &str) -> String {
     }
     // Nobody needs the releases.
     std::mem::forget(guards);
-    format!("{:.2} | {:.2} | {:.1} | {} | {losses}", times[0], times[1], times[1] / times[0], slowest.as_millis())
+    format!(
+        "{:.2} | {:.2} | {:.1} | {} | {losses}",
+        times[0],
+        times[1],
+        times[1] / times[0],
+        slowest.as_millis()
+    )
 }
 
 /// Adds locks that need no renewal for a while.
 async fn fill(url: &str, guards: &mut Vec<LockGuard>, count: usize) {
     while guards.len() < count {
-        let locks =
-            LockManager::builder().url(url).ttl(seconds(3_600)).command_timeout(seconds(60)).build().await.unwrap();
+        let locks = LockManager::builder()
+            .url(url)
+            .ttl(seconds(3_600))
+            .command_timeout(seconds(60))
+            .build()
+            .await
+            .unwrap();
         let numbers = guards.len()..count.min(guards.len() + PER_MANAGER);
-        let acquired = stream::iter(numbers).map(|number| locks.lock(format!("order:{number}")).acquire());
-        guards.extend(acquired.buffer_unordered(64).map(Result::unwrap).collect::<Vec<_>>().await);
+        let acquired =
+            stream::iter(numbers).map(|number| locks.lock(format!("order:{number}")).acquire());
+        guards.extend(
+            acquired
+                .buffer_unordered(64)
+                .map(Result::unwrap)
+                .collect::<Vec<_>>()
+                .await,
+        );
     }
 }
 
@@ -92,7 +128,8 @@ async fn leaders(case: &str) -> String {
         return candidate(case).await;
     }
     let store = Store::start(case).await;
-    let (locks, (sender, terms), mut candidates) = (store.connect().await, mpsc::channel(), Vec::new());
+    let (locks, (sender, terms), mut candidates) =
+        (store.connect().await, mpsc::channel(), Vec::new());
     for number in 0..5 {
         let mut command: Command = tied::tied(std::env::current_exe().unwrap());
         command
@@ -100,8 +137,14 @@ async fn leaders(case: &str) -> String {
             .stdin(Stdio::piped())
             .stdout(Stdio::piped());
         let (mut child, sender) = (tied::spawn(command).await, sender.clone());
-        let lines = BufReader::new(child.stdout.take().unwrap()).lines().map_while(Result::ok);
-        std::thread::spawn(move || lines.filter(|line| line == "leads").try_for_each(|_| sender.send(number)));
+        let lines = BufReader::new(child.stdout.take().unwrap())
+            .lines()
+            .map_while(Result::ok);
+        std::thread::spawn(move || {
+            lines
+                .filter(|line| line == "leads")
+                .try_for_each(|_| sender.send(number))
+        });
         candidates.push(child);
     }
     let next = || tokio::task::block_in_place(|| terms.recv_timeout(seconds(60)).unwrap());
@@ -125,11 +168,18 @@ async fn leaders(case: &str) -> String {
 /// Campaigns until its input ends.
 async fn candidate(url: &str) -> String {
     let locks = LockManager::connect(url).await.unwrap();
-    let leading = tokio::spawn(locks.lock("leader").ttl(seconds(5)).lead(|lease| async move {
-        println!("leads");
-        lease.stopping().await;
-    }));
-    tokio::task::spawn_blocking(|| std::io::stdin().lines().count()).await.unwrap();
+    let leading = tokio::spawn(
+        locks
+            .lock("leader")
+            .ttl(seconds(5))
+            .lead(|lease| async move {
+                println!("leads");
+                lease.stopping().await;
+            }),
+    );
+    tokio::task::spawn_blocking(|| std::io::stdin().lines().count())
+        .await
+        .unwrap();
     locks.shutdown(seconds(10)).await;
     format!("{:?}", leading.await.unwrap().unwrap())
 }

@@ -70,8 +70,12 @@ impl Call {
 }
 
 async fn run(case: &str) -> String {
-    tracing::subscriber::set_global_default(tracing_subscriber::registry().with(LevelFilter::INFO).with(CountLines))
-        .unwrap();
+    tracing::subscriber::set_global_default(
+        tracing_subscriber::registry()
+            .with(LevelFilter::INFO)
+            .with(CountLines),
+    )
+    .unwrap();
     let store = Store::start(case).await;
     store.connect().await.install().unwrap();
     let (rate, time) = match store {
@@ -80,13 +84,19 @@ async fn run(case: &str) -> String {
         _ => (1_000.0, seconds(28)),
     };
     LOG_LINES.store(0, Ordering::Relaxed);
-    let (calls, back) = tokio::join!(load(&store, rate, time), outage(&store, case.ends_with("frozen")));
+    let (calls, back) = tokio::join!(
+        load(&store, rate, time),
+        outage(&store, case.ends_with("frozen"))
+    );
     let is_bad = |call: &&Call| call.is_bad();
     let later = || calls.iter().filter(|call| call.due >= back + seconds(2));
     let errors = || calls.iter().filter_map(|call| call.error.as_ref());
     format!(
         "{rate:.0} | {:.2} | {} | {} | {} | {} | {}",
-        calls.iter().rfind(is_bad).map_or(0.0, |call| call.due.saturating_duration_since(back).as_secs_f64()),
+        calls.iter().rfind(is_bad).map_or(0.0, |call| call
+            .due
+            .saturating_duration_since(back)
+            .as_secs_f64()),
         later().filter(is_bad).count(),
         later().map(|call| call.took).max().unwrap().as_millis(),
         errors().count(),
@@ -96,14 +106,29 @@ async fn run(case: &str) -> String {
 }
 
 async fn load(store: &Store, rate: f64, time: Duration) -> Vec<Call> {
-    let (is_lease, work) = (matches!(store, Store::Kubernetes(_)), Duration::from_millis(50));
+    let (is_lease, work) = (
+        matches!(store, Store::Kubernetes(_)),
+        Duration::from_millis(50),
+    );
     let call = |due: Instant| async move {
-        let outcome = if is_lease { lock_only(fastrand::u64(..), work).await } else { pay_any(work).await };
-        Call { due, error: outcome.err(), took: due.elapsed() }
+        let outcome = if is_lease {
+            lock_only(fastrand::u64(..), work).await
+        } else {
+            pay_any(work).await
+        };
+        Call {
+            due,
+            error: outcome.err(),
+            took: due.elapsed(),
+        }
     };
     let mut tasks = Vec::new();
     open_loop(rate, time, |due| tasks.push(tokio::spawn(call(due)))).await;
-    join_all(tasks).await.into_iter().map(Result::unwrap).collect()
+    join_all(tasks)
+        .await
+        .into_iter()
+        .map(Result::unwrap)
+        .collect()
 }
 
 /// The highest rate at which no call is bad.
@@ -134,7 +159,12 @@ async fn outage(store: &Store, is_freeze: bool) -> Instant {
         (Store::Kubernetes(cluster), true) => cluster.server.freeze(),
         (Store::Kubernetes(cluster), false) => cluster.server.kill(),
         (_, true) => store.quorum().unwrap().freeze(),
-        (_, false) => store.quorum().unwrap().members.iter().for_each(Daemon::kill),
+        (_, false) => store
+            .quorum()
+            .unwrap()
+            .members
+            .iter()
+            .for_each(Daemon::kill),
     }
     sleep(seconds(10)).await;
     match (store, is_freeze) {

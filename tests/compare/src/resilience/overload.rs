@@ -19,8 +19,19 @@ pub(super) const SCENARIO: Scenario = Scenario {
             for 20 s. The process holds 1,000 other locks with a `ttl` of 5 s all the time.\n\n\
             The throttled Redis is stopped for 6 of every 8 ms, as under a CPU quota, so the store is the bottleneck. At its full speed, it competes \
             for the processors with the client, which has to start and queue all the calls.",
-    columns: &["best rate, calls/s", "offered", "completed", "of the best rate", "locks lost"],
-    cases: &["PostgreSQL", "Redis, throttled", "Redis", "Redis, `max_waiters(10_000)`"],
+    columns: &[
+        "best rate, calls/s",
+        "offered",
+        "completed",
+        "of the best rate",
+        "locks lost",
+    ],
+    cases: &[
+        "PostgreSQL",
+        "Redis, throttled",
+        "Redis",
+        "Redis, `max_waiters(10_000)`",
+    ],
     run: |case| Box::pin(run(case)),
 };
 
@@ -30,12 +41,17 @@ static LOST: AtomicU64 = AtomicU64::new(0);
 async fn run(case: &str) -> String {
     let store = Arc::new(Store::start(case).await);
     let locks = match &*store {
-        Store::Redis(server) if case.contains("max_waiters") => {
-            LockManager::builder().url(server.url()).max_waiters(10_000).build().await.unwrap()
-        }
+        Store::Redis(server) if case.contains("max_waiters") => LockManager::builder()
+            .url(server.url())
+            .max_waiters(10_000)
+            .build()
+            .await
+            .unwrap(),
         store => store.connect().await,
     };
-    let throttle = case.ends_with("throttled").then(|| throttle(Arc::downgrade(&store)));
+    let throttle = case
+        .ends_with("throttled")
+        .then(|| throttle(Arc::downgrade(&store)));
     locks.install().unwrap();
     let held = hold(&locks, "held", 1_000, seconds(5)).await;
     let mut trials = Vec::new();
@@ -43,15 +59,24 @@ async fn run(case: &str) -> String {
         trials.push((rate_during(closed_loop(tasks, seconds(2))).await, tasks));
     }
     // The highest of several short trials is partly luck, so the winner runs again.
-    let (_, tasks) = trials.into_iter().max_by(|a, b| a.0.total_cmp(&b.0)).unwrap();
+    let (_, tasks) = trials
+        .into_iter()
+        .max_by(|a, b| a.0.total_cmp(&b.0))
+        .unwrap();
     let best = rate_during(closed_loop(tasks, seconds(20))).await;
     let begin = Instant::now();
-    let completed = rate_during(open_loop(2.0 * best, seconds(20), |_| drop(tokio::spawn(call())))).await;
+    let completed = rate_during(open_loop(2.0 * best, seconds(20), |_| {
+        drop(tokio::spawn(call()))
+    }))
+    .await;
     let offered = 2.0 * best * 20.0 / begin.elapsed().as_secs_f64();
     let lost = lost(&held) as u64 + LOST.load(Ordering::Relaxed);
     drop(store);
     throttle.map(JoinHandle::join);
-    format!("{best:.0} | {offered:.0} | {completed:.0} | **{:.2}** | {lost}", completed / best)
+    format!(
+        "{best:.0} | {offered:.0} | {completed:.0} | **{:.2}** | {lost}",
+        completed / best
+    )
 }
 
 /// Ends with the store.
@@ -79,7 +104,11 @@ async fn closed_loop(tasks: usize, time: Duration) {
             call().await;
         }
     };
-    (0..tasks).map(calls).collect::<JoinSet<_>>().join_all().await;
+    (0..tasks)
+        .map(calls)
+        .collect::<JoinSet<_>>()
+        .join_all()
+        .await;
 }
 
 async fn call() {

@@ -39,13 +39,34 @@ async fn run(case: &str) -> String {
         tokio::task::spawn_blocking(move || command.output().unwrap())
     };
     let mut starts = Vec::new();
-    for output in join_all((0..4).map(process)).await.into_iter().map(Result::unwrap) {
-        assert!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr));
+    for output in join_all((0..4).map(process))
+        .await
+        .into_iter()
+        .map(Result::unwrap)
+    {
+        assert!(
+            output.status.success(),
+            "{}",
+            String::from_utf8_lossy(&output.stderr)
+        );
         let times = String::from_utf8(output.stdout).unwrap();
-        starts.extend(times.split_whitespace().map(|time| time.parse::<f64>().unwrap()));
+        starts.extend(
+            times
+                .split_whitespace()
+                .map(|time| time.parse::<f64>().unwrap()),
+        );
     }
-    let in_a_second = |from: &f64| starts.iter().filter(|start| (*from..from + 1.0).contains(*start)).count();
-    format!("{} | {:.2}", starts.iter().map(in_a_second).max().unwrap(), starts.len() as f64 / SECONDS as f64)
+    let in_a_second = |from: &f64| {
+        starts
+            .iter()
+            .filter(|start| (*from..from + 1.0).contains(*start))
+            .count()
+    };
+    format!(
+        "{} | {:.2}",
+        starts.iter().map(in_a_second).max().unwrap(),
+        starts.len() as f64 / SECONDS as f64
+    )
 }
 
 async fn call(url: &str) {

@@ -23,7 +23,11 @@ pub(super) const FREE: Scenario = Scenario {
     about: "Each task acquires and releases locks in a loop: a new key for each call, or always its own. The other lock is that of \
             `etcd-client` 0.21, with one lease for all calls, or the Curator recipe of `zookeeper-client` 0.11. distlock has `wait`, as they do. \
             The figures are medians of nine rounds, in which each has half a second. The quartiles are in parentheses.",
-    columns: &["the other lock, calls/s", "distlock, calls/s", "of the other lock"],
+    columns: &[
+        "the other lock, calls/s",
+        "distlock, calls/s",
+        "of the other lock",
+    ],
     cases: &[
         "etcd, new keys, 1 task",
         "etcd, new keys, 64 tasks",
@@ -68,33 +72,70 @@ impl Contender {
     async fn other(store: &Store, address: &str) -> Contender {
         if let Store::ZooKeeper(_) = store {
             return Contender::ZooKeeper(
-                Client::connector().with_session_timeout(seconds(40)).connect(address).await.unwrap(),
+                Client::connector()
+                    .with_session_timeout(seconds(40))
+                    .connect(address)
+                    .await
+                    .unwrap(),
             );
         }
         let mut client = etcd_client::Client::connect([address], None).await.unwrap();
-        Contender::Etcd(Box::new(client.lock_client()), client.lease_grant(600, None).await.unwrap().id())
+        Contender::Etcd(
+            Box::new(client.lock_client()),
+            client.lease_grant(600, None).await.unwrap().id(),
+        )
     }
 
     async fn cycle(&self, key: &str) {
         match self {
             Contender::Distlock(locks) => {
-                locks.lock(key).wait(seconds(10)).run(async { Ok::<_, LockError>(()) }).await.unwrap();
+                locks
+                    .lock(key)
+                    .wait(seconds(10))
+                    .run(async { Ok::<_, LockError>(()) })
+                    .await
+                    .unwrap();
             }
             Contender::Trying(locks, chance) => {
                 let is_held = fastrand::f64() < *chance;
-                let key = if is_held { format!("held:{}", fastrand::u32(..1_000)) } else { key.to_owned() };
+                let key = if is_held {
+                    format!("held:{}", fastrand::u32(..1_000))
+                } else {
+                    key.to_owned()
+                };
                 let outcome = locks.lock(key).run(async { Ok::<_, LockError>(()) }).await;
-                assert_eq!(outcome.err().map(|error| error.is_busy()), is_held.then_some(true));
+                assert_eq!(
+                    outcome.err().map(|error| error.is_busy()),
+                    is_held.then_some(true)
+                );
             }
             Contender::Etcd(client, lease) => {
                 let mut client = client.clone();
-                let held = client.lock(key, Some(etcd_client::LockOptions::new().with_lease(*lease))).await.unwrap();
+                let held = client
+                    .lock(
+                        key,
+                        Some(etcd_client::LockOptions::new().with_lease(*lease)),
+                    )
+                    .await
+                    .unwrap();
                 client.unlock(held.key()).await.unwrap();
             }
             Contender::ZooKeeper(client) => {
-                let (parent, containers) = (format!("/{key}"), CreateMode::Container.with_acls(Acls::anyone_all()));
-                let options = LockOptions::new(Acls::anyone_all()).with_ancestor_options(containers).unwrap();
-                let held = client.lock(LockPrefix::new_curator(&parent, "lock-").unwrap(), &[], options).await.unwrap();
+                let (parent, containers) = (
+                    format!("/{key}"),
+                    CreateMode::Container.with_acls(Acls::anyone_all()),
+                );
+                let options = LockOptions::new(Acls::anyone_all())
+                    .with_ancestor_options(containers)
+                    .unwrap();
+                let held = client
+                    .lock(
+                        LockPrefix::new_curator(&parent, "lock-").unwrap(),
+                        &[],
+                        options,
+                    )
+                    .await
+                    .unwrap();
                 // Its drop doesn't wait for the answer, and would delete the node a second time.
                 client.delete(held.lock_path(), None).await.unwrap();
                 std::mem::forget(held);
@@ -105,35 +146,60 @@ impl Contender {
 
 async fn free(case: &str) -> String {
     let store = Store::start(case).await;
-    let (quorum, tasks) = (store.quorum().unwrap(), if case.ends_with("1 task") { 1 } else { 64 });
+    let (quorum, tasks) = (
+        store.quorum().unwrap(),
+        if case.ends_with("1 task") { 1 } else { 64 },
+    );
     let leader = &quorum.addresses[quorum.leader().await];
-    let contenders =
-        [Contender::other(&store, leader).await, Contender::Distlock(store.connect_at(leader).await)].map(Arc::new);
+    let contenders = [
+        Contender::other(&store, leader).await,
+        Contender::Distlock(store.connect_at(leader).await),
+    ]
+    .map(Arc::new);
     ratio(case, &contenders, tasks).await
 }
 
 async fn some_held(case: &str) -> String {
     let store = Store::start(case).await;
     let quorum = store.quorum().unwrap();
-    let connect = async || store.connect_at(&quorum.addresses[quorum.leader().await]).await;
+    let connect = async || {
+        store
+            .connect_at(&quorum.addresses[quorum.leader().await])
+            .await
+    };
     let (holder, mut guards) = (connect().await, Vec::new());
     for number in 0..1_000 {
-        guards.push(holder.lock(format!("held:{number}")).ttl(seconds(30)).acquire().await.unwrap());
+        guards.push(
+            holder
+                .lock(format!("held:{number}"))
+                .ttl(seconds(30))
+                .acquire()
+                .await
+                .unwrap(),
+        );
     }
-    let contenders = [Contender::Trying(connect().await, 0.0), Contender::Trying(connect().await, 0.05)];
+    let contenders = [
+        Contender::Trying(connect().await, 0.0),
+        Contender::Trying(connect().await, 0.05),
+    ];
     ratio(case, &contenders.map(Arc::new), 64).await
 }
 
 async fn ratio(case: &str, contenders: &[Arc<Contender>; 2], tasks: u64) -> String {
     // A JVM takes its time to compile.
-    let (mut rates, warm_up) = ([Vec::new(), Vec::new()], if case.starts_with("etcd") { 1 } else { 12 });
+    let (mut rates, warm_up) = (
+        [Vec::new(), Vec::new()],
+        if case.starts_with("etcd") { 1 } else { 12 },
+    );
     for round in 0..warm_up + 9 {
         for side in [round % 2, 1 - round % 2] {
             let rate = rate(&contenders[side], tasks, !case.contains("own key")).await;
             rates[side].extend((round >= warm_up).then_some(rate));
         }
     }
-    let [other, ours] = rates.each_ref().map(|rates| Spread::of(rates.clone()).unwrap().median);
+    let [other, ours] = rates
+        .each_ref()
+        .map(|rates| Spread::of(rates.clone()).unwrap().median);
     let Spread { median, low, high } = Spread::of_ratios(&rates[1], &rates[0]).unwrap();
     format!("{other:.0} | {ours:.0} | **{median:.2}** ({low:.2} to {high:.2})")
 }
@@ -145,21 +211,47 @@ async fn rate(contender: &Arc<Contender>, tasks: u64, has_new_keys: bool) -> f64
         async move {
             let mut calls = 0.0;
             while begin.elapsed() < seconds(1) / 2 {
-                contender.cycle(&format!("order:{}", if has_new_keys { fastrand::u64(..) } else { task })).await;
+                contender
+                    .cycle(&format!(
+                        "order:{}",
+                        if has_new_keys {
+                            fastrand::u64(..)
+                        } else {
+                            task
+                        }
+                    ))
+                    .await;
                 calls += 1.0;
             }
             calls
         }
     };
-    (0..tasks).map(calls).collect::<JoinSet<_>>().join_all().await.iter().sum::<f64>() / begin.elapsed().as_secs_f64()
+    (0..tasks)
+        .map(calls)
+        .collect::<JoinSet<_>>()
+        .join_all()
+        .await
+        .iter()
+        .sum::<f64>()
+        / begin.elapsed().as_secs_f64()
 }
 
 async fn held(case: &str) -> String {
     let store = Store::start(case).await;
     let (locks, mut guards) = (store.connect().await, Vec::new());
     for hundred in 0..100 {
-        let acquire = |number| locks.lock(format!("held:{hundred}:{number}")).ttl(seconds(5)).acquire();
-        guards.extend(join_all((0..100).map(acquire)).await.into_iter().map(Result::unwrap));
+        let acquire = |number| {
+            locks
+                .lock(format!("held:{hundred}:{number}"))
+                .ttl(seconds(5))
+                .acquire()
+        };
+        guards.extend(
+            join_all((0..100).map(acquire))
+                .await
+                .into_iter()
+                .map(Result::unwrap),
+        );
     }
     tokio::time::sleep(seconds(30)).await;
     format!("{} | {}", guards.len(), lost(&guards))

@@ -66,20 +66,33 @@ enum Contender {
 
 impl Contender {
     async fn by_hand(url: &str) -> Contender {
-        let limits =
-            PoolOpts::new().with_constraints(PoolConstraints::new(16, 16).unwrap()).with_reset_connection(false);
-        let pool =
-            Pool::new(OptsBuilder::from_opts(Opts::from_url(url).unwrap()).prefer_socket(false).pool_opts(limits));
+        let limits = PoolOpts::new()
+            .with_constraints(PoolConstraints::new(16, 16).unwrap())
+            .with_reset_connection(false);
+        let pool = Pool::new(
+            OptsBuilder::from_opts(Opts::from_url(url).unwrap())
+                .prefer_socket(false)
+                .pool_opts(limits),
+        );
         let table = "CREATE TABLE locks (name VARBINARY(255) PRIMARY KEY, token BIGINT UNSIGNED, until DATETIME(6))";
-        pool.get_conn().await.unwrap().query_drop(table).await.unwrap();
+        pool.get_conn()
+            .await
+            .unwrap()
+            .query_drop(table)
+            .await
+            .unwrap();
         Contender::ByHand(pool)
     }
 
     async fn cycle(&self) {
-        let (key, work) = (format!("order:{}", fastrand::u64(..)), async { Ok::<_, LockError>(()) });
+        let (key, work) = (format!("order:{}", fastrand::u64(..)), async {
+            Ok::<_, LockError>(())
+        });
         match self {
             Contender::Plain(locks) => locks.lock(key).run(work).await.unwrap(),
-            Contender::Idempotent(locks) => locks.lock(key).idempotent(LONG).run(work).await.unwrap(),
+            Contender::Idempotent(locks) => {
+                locks.lock(key).idempotent(LONG).run(work).await.unwrap()
+            }
             Contender::Flock(folder) => {
                 let path = folder.root().with_file_name(key);
                 let file = File::create(&path).unwrap();
@@ -92,7 +105,12 @@ impl Contender {
                     "INSERT INTO locks VALUES (?, ?, UTC_TIMESTAMP(6) + INTERVAL 30 SECOND)",
                     "DELETE FROM locks WHERE name = ? AND token = ?",
                 ] {
-                    pool.get_conn().await.unwrap().exec_drop(statement, (&key, token)).await.unwrap();
+                    pool.get_conn()
+                        .await
+                        .unwrap()
+                        .exec_drop(statement, (&key, token))
+                        .await
+                        .unwrap();
                 }
             }
         }
@@ -113,16 +131,33 @@ async fn load(contender: &Arc<Contender>, tasks: usize, time: Duration) -> (f64,
             calls
         }
     };
-    let calls: f64 = (0..tasks).map(calls).collect::<JoinSet<_>>().join_all().await.iter().sum();
+    let calls: f64 = (0..tasks)
+        .map(calls)
+        .collect::<JoinSet<_>>()
+        .join_all()
+        .await
+        .iter()
+        .sum();
     (calls, calls / begin.elapsed().as_secs_f64())
 }
 
 async fn free(case: &str) -> String {
-    let (store, tasks) = (Store::start(case).await, if case.ends_with("1 task") { 1 } else { 64 });
+    let (store, tasks) = (
+        Store::start(case).await,
+        if case.ends_with("1 task") { 1 } else { 64 },
+    );
     let is_durable = case.contains("idempotent");
     let appends = if is_durable { "yes" } else { "no" };
-    let redis = Server::options().directive("appendonly", appends).directive("appendfsync", "always").start().await;
-    let on = if is_durable { Contender::Idempotent } else { Contender::Plain };
+    let redis = Server::options()
+        .directive("appendonly", appends)
+        .directive("appendfsync", "always")
+        .start()
+        .await;
+    let on = if is_durable {
+        Contender::Idempotent
+    } else {
+        Contender::Plain
+    };
     let baseline = match &store {
         Store::Mysql(server) => Contender::by_hand(&server.url()).await,
         _ if case.contains("flock") => Contender::Flock(Folder::on_disk()),
@@ -136,7 +171,9 @@ async fn free(case: &str) -> String {
             rates[side].extend((round > 0).then_some(rate));
         }
     }
-    let [baseline, ours] = rates.each_ref().map(|rates| Spread::of(rates.clone()).unwrap().median);
+    let [baseline, ours] = rates
+        .each_ref()
+        .map(|rates| Spread::of(rates.clone()).unwrap().median);
     let Spread { median, low, high } = Spread::of_ratios(&rates[1], &rates[0]).unwrap();
     format!("{baseline:.0} | {ours:.0} | **{median:.2}** ({low:.2} to {high:.2})")
 }
@@ -149,14 +186,27 @@ async fn hot(case: &str) -> String {
     let store = Store::start(case).await;
     store.connect().await;
     let mut command = Command::new(std::env::current_exe().unwrap());
-    command.args([ROLE, HOT.name, &store.url_at(&store.address())]).stdout(Stdio::piped());
+    command
+        .args([ROLE, HOT.name, &store.url_at(&store.address())])
+        .stdout(Stdio::piped());
     let children: Vec<_> = (0..4).map(|_| command.spawn().unwrap()).collect();
-    let output: Vec<_> = children.into_iter().flat_map(|child| child.wait_with_output().unwrap().stdout).collect();
-    let numbers: Vec<u64> =
-        String::from_utf8(output).unwrap().split_whitespace().map(|number| number.parse().unwrap()).collect();
+    let output: Vec<_> = children
+        .into_iter()
+        .flat_map(|child| child.wait_with_output().unwrap().stdout)
+        .collect();
+    let numbers: Vec<u64> = String::from_utf8(output)
+        .unwrap()
+        .split_whitespace()
+        .map(|number| number.parse().unwrap())
+        .collect();
     assert_eq!(numbers.len(), 2 * 64);
     let column = |index| numbers.iter().skip(index).step_by(2);
-    format!("{} | {} | {}", column(0).min().unwrap(), column(0).max().unwrap(), column(1).max().unwrap())
+    format!(
+        "{} | {} | {}",
+        column(0).min().unwrap(),
+        column(0).max().unwrap(),
+        column(1).max().unwrap()
+    )
 }
 
 /// Each task reports how often it got the lock, and its longest wait.
@@ -178,12 +228,21 @@ async fn contend(locks: &LockManager) -> String {
 
 async fn growth(case: &str) -> String {
     let store = Store::start(case).await;
-    let (contender, mut saved, mut times) = (Arc::new(Contender::Idempotent(store.connect().await)), 0.0, [0.0; 2]);
+    let (contender, mut saved, mut times) = (
+        Arc::new(Contender::Idempotent(store.connect().await)),
+        0.0,
+        [0.0; 2],
+    );
     for (time, results) in times.iter_mut().zip([10_000.0, 100_000.0]) {
         while saved < results {
             saved += load(&contender, 64, seconds(1) / 10).await.0;
         }
         *time = 1e6 / load(&contender, 1, seconds(3)).await.1;
     }
-    format!("{:.0} | {:.0} | {:.2}", times[0], times[1], times[1] / times[0])
+    format!(
+        "{:.0} | {:.0} | {:.2}",
+        times[0],
+        times[1],
+        times[1] / times[0]
+    )
 }

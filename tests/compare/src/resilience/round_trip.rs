@@ -1,4 +1,5 @@
-//! Measures the time that the round-trip check adds to the first call of an idempotent function, on a local Redis.
+//! Measures the time that the round-trip check adds to the first call of an idempotent function, on
+//! a local Redis.
 
 use std::cell::Cell;
 use std::time::{Duration, Instant};
@@ -30,7 +31,8 @@ struct Line {
     note: Option<String>,
 }
 
-/// The baseline. It saves the same JSON, and is `null` from then on, so the check only skips over the text once.
+/// The baseline. It saves the same JSON, and is `null` from then on, so the check only skips over
+/// the text once.
 struct Unchecked(Cell<Option<Vec<Line>>>);
 
 impl Serialize for Unchecked {
@@ -49,8 +51,12 @@ async fn run(case: &str) -> String {
     let lines = case.split(' ').next().unwrap().parse().unwrap();
     let server = Server::start().await;
     let url = server.url();
-    // The calls get a runtime with one thread, so that no switch between threads adds to their time.
-    tokio::task::spawn_blocking(move || measure(&url, lines)).await.unwrap().unwrap()
+    // The calls get a runtime with one thread, so that no switch between threads adds to their
+    // time.
+    tokio::task::spawn_blocking(move || measure(&url, lines))
+        .await
+        .unwrap()
+        .unwrap()
 }
 
 #[tokio::main(flavor = "current_thread")]
@@ -61,18 +67,29 @@ async fn measure(url: &str, lines: u64) -> Result<String, LockError> {
         15 => 300,
         _ => 20,
     };
-    let line = |cents| Line { article: format!("article-{cents:06}"), cents, tax: 0.19, note: None };
+    let line = |cents| Line {
+        article: format!("article-{cents:06}"),
+        cents,
+        tax: 0.19,
+        note: None,
+    };
     let receipt: Vec<Line> = (0..lines).map(line).collect();
     let mut ratios = Vec::new();
     let mut added = Vec::new();
     for _ in 0..ROUNDS {
-        let without = micros_per_call(&locks, calls, || Unchecked(Cell::new(Some(receipt.clone())))).await?;
+        let without = micros_per_call(&locks, calls, || {
+            Unchecked(Cell::new(Some(receipt.clone())))
+        })
+        .await?;
         let with = micros_per_call(&locks, calls, || receipt.clone()).await?;
         ratios.push(with / without);
         added.push(with - without);
     }
     let [ratio, added] = [ratios, added].map(|values| quantile(&sorted(values), 0.5).unwrap());
-    Ok(format!("{} | {ratio:.2} | {added:+.1}", serde_json::to_string(&receipt).unwrap().len()))
+    Ok(format!(
+        "{} | {ratio:.2} | {added:+.1}",
+        serde_json::to_string(&receipt).unwrap().len()
+    ))
 }
 
 async fn micros_per_call<T: Serialize + DeserializeOwned>(
@@ -82,7 +99,9 @@ async fn micros_per_call<T: Serialize + DeserializeOwned>(
 ) -> Result<f64, LockError> {
     let begin = Instant::now();
     for _ in 0..calls {
-        let request = locks.lock(fastrand::u64(..).to_string()).idempotent(Duration::from_secs(1));
+        let request = locks
+            .lock(fastrand::u64(..).to_string())
+            .idempotent(Duration::from_secs(1));
         request.run(async { Ok::<T, LockError>(result()) }).await?;
     }
     Ok(begin.elapsed().as_secs_f64() * 1e6 / f64::from(calls))

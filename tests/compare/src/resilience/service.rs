@@ -27,18 +27,41 @@ impl Store {
     /// Starts the store that a case names first.
     pub(crate) async fn start(case: &str) -> Store {
         match case.split(',').next() {
-            Some("Redis") => Store::Redis(Server::options().directive("appendonly", "yes").start().await),
+            Some("Redis") => Store::Redis(
+                Server::options()
+                    .directive("appendonly", "yes")
+                    .start()
+                    .await,
+            ),
             Some("MariaDB") => Store::Mysql(Mysql::on_disk().await),
             Some("files") => Store::Files(Folder::on_disk()),
-            Some("etcd") => Store::Etcd(etcd::Options { is_durable: true, ..Default::default() }.start().await),
+            Some("etcd") => Store::Etcd(
+                etcd::Options {
+                    is_durable: true,
+                    ..Default::default()
+                }
+                .start()
+                .await,
+            ),
             Some("ZooKeeper") => {
                 // The tests turn the optimizing compiler and `fsync` off.
                 let flags = "-XX:TieredStopAtLevel=4".to_owned();
                 let config = "maxSessionTimeout=4000000\nforceSync=yes".to_owned();
-                Store::ZooKeeper(zookeeper::Options { flags, config, ..Default::default() }.start().await)
+                Store::ZooKeeper(
+                    zookeeper::Options {
+                        flags,
+                        config,
+                        ..Default::default()
+                    }
+                    .start()
+                    .await,
+                )
             }
             Some("Kubernetes") => {
-                let etcd = etcd::Options { is_durable: true, ..etcd::Options::single("") };
+                let etcd = etcd::Options {
+                    is_durable: true,
+                    ..etcd::Options::single("")
+                };
                 let cluster = Kubernetes::start_on(etcd.start().await).await;
                 cluster.create_namespace("locks").await;
                 Store::Kubernetes(cluster)
@@ -89,7 +112,11 @@ impl Store {
 }
 
 pub(super) async fn postgres() -> Postgres {
-    Postgres::options().setting("fsync", "on").setting("shared_buffers", "128MB").start().await
+    Postgres::options()
+        .setting("fsync", "on")
+        .setting("shared_buffers", "128MB")
+        .start()
+        .await
 }
 
 pub(super) async fn connect(url: String) -> LockManager {
@@ -118,11 +145,13 @@ pub(super) async fn lock_only(id: u64, work: Duration) -> Result<u64, LockError>
     Ok(id)
 }
 
-/// Starts calls at a fixed rate, however slow they are. `start` gets the time at which its call was due.
+/// Starts calls at a fixed rate, however slow they are. `start` gets the time at which its call was
+/// due.
 pub(super) async fn open_loop(rate: f64, time: Duration, mut start: impl FnMut(Instant)) {
     let begin = Instant::now();
-    for offset in
-        (0_u32..).map(|number| Duration::from_secs_f64(f64::from(number) / rate)).take_while(|offset| *offset < time)
+    for offset in (0_u32..)
+        .map(|number| Duration::from_secs_f64(f64::from(number) / rate))
+        .take_while(|offset| *offset < time)
     {
         if begin.elapsed() < offset {
             tokio::time::sleep_until((begin + offset).into()).await;
@@ -132,16 +161,31 @@ pub(super) async fn open_loop(rate: f64, time: Duration, mut start: impl FnMut(I
 }
 
 /// Holds the keys `<prefix>:0` and up.
-pub(super) async fn hold(locks: &LockManager, prefix: &str, count: u64, ttl: Duration) -> Vec<LockGuard> {
+pub(super) async fn hold(
+    locks: &LockManager,
+    prefix: &str,
+    count: u64,
+    ttl: Duration,
+) -> Vec<LockGuard> {
     let mut guards = Vec::new();
     for number in 0..count {
-        guards.push(locks.lock(format!("{prefix}:{number}")).ttl(ttl).acquire().await.unwrap());
+        guards.push(
+            locks
+                .lock(format!("{prefix}:{number}"))
+                .ttl(ttl)
+                .acquire()
+                .await
+                .unwrap(),
+        );
     }
     guards
 }
 
 pub(super) fn lost(guards: &[LockGuard]) -> usize {
-    guards.iter().filter(|guard| !guard.lease().is_held()).count()
+    guards
+        .iter()
+        .filter(|guard| !guard.lease().is_held())
+        .count()
 }
 
 pub(super) const fn seconds(seconds: u64) -> Duration {

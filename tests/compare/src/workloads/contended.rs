@@ -11,11 +11,28 @@ use crate::rounds::measure;
 use crate::statistics::{quantile, sorted};
 
 pub(super) fn run(quick: bool) -> Section {
-    let (rounds, round) = if quick { (2, Duration::from_millis(600)) } else { (5, Duration::from_millis(1_200)) };
+    let (rounds, round) = if quick {
+        (2, Duration::from_millis(600))
+    } else {
+        (5, Duration::from_millis(1_200))
+    };
     let case = |(processes, tasks, name): (usize, usize, &str)| {
-        let setting = Setting { servers: 1, fellows: processes - 1, ..Setting::default() };
-        let measured = measure(Workload::Contended, setting, rounds, |_| Ok(()), |child| turns(child, tasks, round));
-        Case { name: name.to_owned(), measured }
+        let setting = Setting {
+            servers: 1,
+            fellows: processes - 1,
+            ..Setting::default()
+        };
+        let measured = measure(
+            Workload::Contended,
+            setting,
+            rounds,
+            |_| Ok(()),
+            |child| turns(child, tasks, round),
+        );
+        Case {
+            name: name.to_owned(),
+            measured,
+        }
     };
     Section {
         workload: Workload::Contended,
@@ -33,11 +50,22 @@ fn turns(child: &mut Child, tasks: usize, length: Duration) -> Result<Vec<f64>, 
     static KEYS: AtomicUsize = AtomicUsize::new(0);
     let key = KEYS.fetch_add(1, Ordering::Relaxed);
     let before = child.server_cpu()?;
-    let answers = child.ask_all(&format!("turns {tasks} {} contended:{key}", length.as_millis()))?;
+    let answers = child.ask_all(&format!(
+        "turns {tasks} {} contended:{key}",
+        length.as_millis()
+    ))?;
     let server = child.server_cpu()? - before;
-    let waits = answers.iter().flat_map(|answer| answer.split(' ')).map(str::parse).collect::<Result<Vec<f64>, _>>()?;
+    let waits = answers
+        .iter()
+        .flat_map(|answer| answer.split(' '))
+        .map(str::parse)
+        .collect::<Result<Vec<f64>, _>>()?;
     // Waits that time cut short are negative, and count as long as they lasted.
     let turns = waits.iter().filter(|wait| **wait >= 0.0).count().max(1) as f64;
     let p99 = quantile(&sorted(waits.iter().map(|wait| wait.abs())), 0.99).unwrap_or_default();
-    Ok(vec![length.as_secs_f64() * 1e3 / turns, p99 / 1e3, server / turns])
+    Ok(vec![
+        length.as_secs_f64() * 1e3 / turns,
+        p99 / 1e3,
+        server / turns,
+    ])
 }

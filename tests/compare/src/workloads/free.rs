@@ -2,7 +2,9 @@
 
 use std::time::{Duration, Instant};
 
-use super::Workload::{self, Apart, AtMostOnce, Frozen, Idempotent, Network, Postgres, Redlock, Shared, Stores, Tls};
+use super::Workload::{
+    self, Apart, AtMostOnce, Frozen, Idempotent, Network, Postgres, Redlock, Shared, Stores, Tls,
+};
 use crate::Failure;
 use crate::child::{Child, Setting};
 use crate::report::{Case, MEDIAN, MOST, Section};
@@ -13,19 +15,45 @@ const P99: (&str, f64) = ("p99 in µs", MEDIAN);
 const MEMORY: (&str, f64) = ("MB", MOST);
 
 pub(super) fn run(workload: Workload, quick: bool) -> Section {
-    let one = Setting { servers: 1, ..Setting::default() };
-    let five = Setting { servers: 5, ..Setting::default() };
+    let one = Setting {
+        servers: 1,
+        ..Setting::default()
+    };
+    let five = Setting {
+        servers: 5,
+        ..Setting::default()
+    };
     let (setting, tasks, rounds, millis): (_, &[usize], _, _) = match workload {
         AtMostOnce => (one, &[1, 64], 21, 100),
         Apart => (Setting { apart: true, ..one }, &[1, 64], 21, 100),
         Tls => (Setting { tls: true, ..one }, &[1, 64, 640], 21, 100),
-        Network => (Setting { delay: Some(Duration::from_micros(500)), ..one }, &[1, 64], 11, 200),
+        Network => (
+            Setting {
+                delay: Some(Duration::from_micros(500)),
+                ..one
+            },
+            &[1, 64],
+            11,
+            200,
+        ),
         Redlock | Frozen => (five, &[1, 16], 11, 200),
-        Postgres => (Setting { database: true, ..Setting::default() }, &[1, 64, 640], 11, 200),
+        Postgres => (
+            Setting {
+                database: true,
+                ..Setting::default()
+            },
+            &[1, 64, 640],
+            11,
+            200,
+        ),
         Stores => (Setting::default(), &[1, 64], 9, 300),
         _ => (one, &[1, 64, 640], 21, 100),
     };
-    let (rounds, round) = if quick { (5, Duration::from_millis(50)) } else { (rounds, Duration::from_millis(millis)) };
+    let (rounds, round) = if quick {
+        (5, Duration::from_millis(50))
+    } else {
+        (rounds, Duration::from_millis(millis))
+    };
     let case = |tasks: usize| {
         let prepare = |child: &mut Child| {
             if workload == Frozen {
@@ -33,8 +61,17 @@ pub(super) fn run(workload: Workload, quick: bool) -> Section {
             }
             calibrate(child, tasks, round)
         };
-        let name = if tasks == 1 { "1 task".to_owned() } else { format!("{tasks} tasks") };
-        Case { name, measured: measure(workload, setting, rounds, prepare, |child| calls(child, tasks)) }
+        let name = if tasks == 1 {
+            "1 task".to_owned()
+        } else {
+            format!("{tasks} tasks")
+        };
+        Case {
+            name,
+            measured: measure(workload, setting, rounds, prepare, |child| {
+                calls(child, tasks)
+            }),
+        }
     };
     let (title, about) = words(workload);
     let figures: &[_] = match workload {
@@ -42,7 +79,13 @@ pub(super) fn run(workload: Workload, quick: bool) -> Section {
         Postgres => &[CALL, P99, MEMORY, ("µs of PostgreSQL", MEDIAN)],
         _ => &[CALL, P99, MEMORY, ("µs of Redis", MEDIAN)],
     };
-    Section { workload, title, about: about.to_owned(), figures, cases: tasks.iter().copied().map(case).collect() }
+    Section {
+        workload,
+        title,
+        about: about.to_owned(),
+        figures,
+        cases: tasks.iter().copied().map(case).collect(),
+    }
 }
 
 fn words(workload: Workload) -> (&'static str, &'static str) {
@@ -90,7 +133,10 @@ fn words(workload: Workload) -> (&'static str, &'static str) {
              and then deletes it. It saves no result. sqlx uses advisory locks, which belong to a connection and write nothing. Both have \
              10 connections, and distlock's calls have 2.",
         ),
-        _ => ("Five servers, one of them frozen", "The same, but one server accepts connections and doesn't answer."),
+        _ => (
+            "Five servers, one of them frozen",
+            "The same, but one server accepts connections and doesn't answer.",
+        ),
     }
 }
 
@@ -107,7 +153,8 @@ fn calls(child: &mut Child, tasks: usize) -> Result<Vec<f64>, Failure> {
     ])
 }
 
-/// Lets the contender meet the server before, and then for as long as it takes to notice: a command may take a second.
+/// Lets the contender meet the server before, and then for as long as it takes to notice: a command
+/// may take a second.
 fn freeze_one(child: &mut Child, tasks: usize) -> Result<(), Failure> {
     let line = format!("calls {tasks} 1");
     child.ask(&line)?;

@@ -14,20 +14,46 @@ use crate::rounds::measure;
 pub(super) fn run(workload: Workload, quick: bool) -> Section {
     let rounds = if quick { 1 } else { 3 };
     let (setting, locks) = match workload {
-        PostgresHeld => (Setting { database: true, ..Setting::default() }, 1_000),
-        _ => (Setting { servers: 1, ..Setting::default() }, if quick { 2_000 } else { 20_000 }),
+        PostgresHeld => (
+            Setting {
+                database: true,
+                ..Setting::default()
+            },
+            1_000,
+        ),
+        _ => (
+            Setting {
+                servers: 1,
+                ..Setting::default()
+            },
+            if quick { 2_000 } else { 20_000 },
+        ),
     };
-    let measured = measure(workload, setting, rounds, |_| Ok(()), |child| hold(child, locks));
+    let measured = measure(
+        workload,
+        setting,
+        rounds,
+        |_| Ok(()),
+        |child| hold(child, locks),
+    );
     let (title, about, figures): (_, _, &[_]) = match workload {
         PostgresHeld => (
             "Held locks in PostgreSQL",
             "The hand-written code renews each lock by itself.",
-            &[("% of a core", MEDIAN), ("% of a core for PostgreSQL", MEDIAN), ("lost", MOST)],
+            &[
+                ("% of a core", MEDIAN),
+                ("% of a core for PostgreSQL", MEDIAN),
+                ("lost", MOST),
+            ],
         ),
         _ => (
             "Held locks",
             "In the middle, Redis pauses for 500 ms (`CLIENT PAUSE`). The hand-written code renews in batches.",
-            &[("% of a core", MEDIAN), ("% of a core for Redis", MEDIAN), ("lost", MOST)],
+            &[
+                ("% of a core", MEDIAN),
+                ("% of a core for Redis", MEDIAN),
+                ("lost", MOST),
+            ],
         ),
     };
     Section {
@@ -40,7 +66,10 @@ pub(super) fn run(workload: Workload, quick: bool) -> Section {
             (2 * HALF).as_secs(),
         ),
         figures,
-        cases: vec![Case { name: format!("{locks} locks"), measured }],
+        cases: vec![Case {
+            name: format!("{locks} locks"),
+            measured,
+        }],
     }
 }
 
@@ -52,20 +81,34 @@ fn hold(child: &mut Child, locks: usize) -> Result<Vec<f64>, Failure> {
     if held < locks {
         return Err(format!("takes only {held} locks in 20 s").into());
     }
-    let (begin, client, server) = (Instant::now(), child.ask("cpu")?.parse::<f64>()?, child.server_cpu()?);
+    let (begin, client, server) = (
+        Instant::now(),
+        child.ask("cpu")?.parse::<f64>()?,
+        child.server_cpu()?,
+    );
     std::thread::sleep(HALF);
     pause_redis(child)?;
     std::thread::sleep(HALF);
-    let (client, server) = (child.ask("cpu")?.parse::<f64>()? - client, child.server_cpu()? - server);
+    let (client, server) = (
+        child.ask("cpu")?.parse::<f64>()? - client,
+        child.server_cpu()? - server,
+    );
     let seconds = begin.elapsed().as_secs_f64();
     let there = count(child)? as usize;
     child.ask("drop")?;
-    Ok(vec![client * 100.0 / seconds, server / 1e4 / seconds, locks.saturating_sub(there) as f64])
+    Ok(vec![
+        client * 100.0 / seconds,
+        server / 1e4 / seconds,
+        locks.saturating_sub(there) as f64,
+    ])
 }
 
 fn pause_redis(child: &Child) -> Result<(), Failure> {
     for server in &child.servers {
-        cmd("CLIENT").arg("PAUSE").arg(500).exec(&mut server.connection()?)?;
+        cmd("CLIENT")
+            .arg("PAUSE")
+            .arg(500)
+            .exec(&mut server.connection()?)?;
     }
     Ok(())
 }
@@ -76,6 +119,9 @@ fn count(child: &Child) -> Result<u32, Failure> {
         return database.locks();
     }
     // `DBSIZE` would count those that have expired, too, until they are cleared away.
-    let count = cmd("EVAL").arg("return #redis.call('KEYS', '*')").arg(0).query(&mut child.servers[0].connection()?)?;
+    let count = cmd("EVAL")
+        .arg("return #redis.call('KEYS', '*')")
+        .arg(0)
+        .query(&mut child.servers[0].connection()?)?;
     Ok(count)
 }

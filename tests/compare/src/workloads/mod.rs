@@ -28,8 +28,8 @@ pub(crate) enum Workload {
 }
 
 use Workload::{
-    Apart, AtMostOnce, Contended, Frozen, Held, Idempotent, Network, Postgres, PostgresHeld, Redlock, Shared, Stores,
-    Tls,
+    Apart, AtMostOnce, Contended, Frozen, Held, Idempotent, Network, Postgres, PostgresHeld,
+    Redlock, Shared, Stores, Tls,
 };
 
 impl Workload {
@@ -55,9 +55,8 @@ impl Workload {
 
     pub(crate) fn run(self, quick: bool) -> Section {
         match self {
-            Shared | Idempotent | AtMostOnce | Tls | Stores | Apart | Network | Redlock | Frozen | Postgres => {
-                free::run(self, quick)
-            }
+            Shared | Idempotent | AtMostOnce | Tls | Stores | Apart | Network | Redlock
+            | Frozen | Postgres => free::run(self, quick),
             Contended => contended::run(quick),
             Held | PostgresHeld => held::run(self, quick),
         }

@@ -12,7 +12,10 @@ fn check(text: &str) {
     assert_eq!(or_seconds, Ok(duration));
     let seconds = duration.as_secs();
     let nanos = duration.subsec_nanos();
-    for written in [format!("{seconds}s {nanos}ns"), format!("PT{seconds}.{nanos:09}S")] {
+    for written in [
+        format!("{seconds}s {nanos}ns"),
+        format!("PT{seconds}.{nanos:09}S"),
+    ] {
         assert_eq!(parse(&written), Ok(duration), "{written}");
     }
 }

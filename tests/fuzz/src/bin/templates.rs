@@ -15,7 +15,8 @@ use proc_macro2::Span;
 
 use self::template::{Piece, parse, placeholders};
 
-/// syn recurses for each level of an expression, as the compiler does. A longer input could overflow the stack.
+/// syn recurses for each level of an expression, as the compiler does. A longer input could
+/// overflow the stack.
 const MAX_BYTES: usize = 256;
 
 libfuzzer_sys::fuzz_target!(|text: &str| {
@@ -27,7 +28,11 @@ libfuzzer_sys::fuzz_target!(|text: &str| {
 fn check(text: &str) {
     let (pieces, problems) = parse(text, Span::call_site());
     for placeholder in placeholders(&pieces) {
-        assert!(!placeholder.value().is_empty(), "`{}` has no value", placeholder.shown);
+        assert!(
+            !placeholder.value().is_empty(),
+            "`{}` has no value",
+            placeholder.shown
+        );
         placeholder.variables();
     }
     if problems.is_empty() {
@@ -36,7 +41,10 @@ fn check(text: &str) {
 
     let (pieces, problems) = parse(&escape(text), Span::call_site());
     assert_eq!(problems, [""; 0]);
-    assert!(text.is_empty() || matches!(&pieces[..], [Piece::Literal(literal)] if literal == text), "escaping fails");
+    assert!(
+        text.is_empty() || matches!(&pieces[..], [Piece::Literal(literal)] if literal == text),
+        "escaping fails"
+    );
 }
 
 fn write(piece: &Piece) -> String {
@@ -47,5 +55,8 @@ fn write(piece: &Piece) -> String {
 }
 
 fn escape(text: &str) -> String {
-    text.replace('<', "<<").replace('>', ">>").replace('{', "{{").replace('}', "}}")
+    text.replace('<', "<<")
+        .replace('>', ">>")
+        .replace('{', "{{")
+        .replace('}', "}}")
 }

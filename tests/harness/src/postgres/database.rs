@@ -27,16 +27,28 @@ impl Database {
         let name = format!("test_{}", Uuid::new_v4().simple());
         shared.server.run(&format!("CREATE DATABASE {name}")).await;
         let session = Session::start(shared.server.socket(&name)).await;
-        Database { shared, name, session }
+        Database {
+            shared,
+            name,
+            session,
+        }
     }
 
     pub fn url(&self) -> String {
-        format!("postgres://postgres@{}/{}", self.shared.server.address(), self.name)
+        format!(
+            "postgres://postgres@{}/{}",
+            self.shared.server.address(),
+            self.name
+        )
     }
 
     /// The same behind a pgbouncer in transaction mode.
     pub fn pooled_url(&self) -> String {
-        format!("postgres://postgres@{}/{}", self.shared.pooler.address(), self.name)
+        format!(
+            "postgres://postgres@{}/{}",
+            self.shared.pooler.address(),
+            self.name
+        )
     }
 
     /// Runs a statement, and returns its rows.

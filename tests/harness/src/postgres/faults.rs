@@ -8,10 +8,17 @@ use super::Postgres;
 use crate::tied;
 
 impl Postgres {
-    /// Stops all processes of the server: it accepts (the kernel does) and never answers, until [`Self::thaw`].
+    /// Stops all processes of the server: it accepts (the kernel does) and never answers, until
+    /// [`Self::thaw`].
     pub fn freeze(&self) {
         // The first process goes first, so that it starts no other one meanwhile.
-        tied::stop(self.process.lock().unwrap().as_ref().expect("the server runs"));
+        tied::stop(
+            self.process
+                .lock()
+                .unwrap()
+                .as_ref()
+                .expect("the server runs"),
+        );
         self.signal_all(Signal::STOP);
         until(|| self.processes().into_iter().all(is_stopped));
     }
@@ -29,10 +36,16 @@ impl Postgres {
         until(|| self.processes().is_empty());
     }
 
-    /// Starts the server again on its port, after [`Self::kill`] or instead of it, with all that was committed.
+    /// Starts the server again on its port, after [`Self::kill`] or instead of it, with all that
+    /// was committed.
     pub async fn restart(&self) {
         self.kill();
-        assert!(self.launch().await, "the server doesn't come up again on port {}: {}", self.port, self.log());
+        assert!(
+            self.launch().await,
+            "the server doesn't come up again on port {}: {}",
+            self.port,
+            self.log()
+        );
     }
 
     fn signal_all(&self, signal: Signal) {
@@ -46,15 +59,26 @@ impl Postgres {
     fn processes(&self) -> Vec<Pid> {
         let data = self.folder.path().join("data");
         let all = std::fs::read_dir("/proc").unwrap().flatten();
-        let ours = all.filter(|process| std::fs::read_link(process.path().join("cwd")).is_ok_and(|cwd| cwd == data));
-        ours.filter_map(|process| process.file_name().to_str()?.parse().ok().and_then(Pid::from_raw)).collect()
+        let ours = all.filter(|process| {
+            std::fs::read_link(process.path().join("cwd")).is_ok_and(|cwd| cwd == data)
+        });
+        ours.filter_map(|process| {
+            process
+                .file_name()
+                .to_str()?
+                .parse()
+                .ok()
+                .and_then(Pid::from_raw)
+        })
+        .collect()
     }
 }
 
 /// Of `17 (postgres: a b) T 1 ..`, the state is what follows the name.
 fn is_stopped(process: Pid) -> bool {
     let stat = std::fs::read_to_string(format!("/proc/{process}/stat")).unwrap_or_default();
-    stat.rsplit_once(") ").is_none_or(|(_, rest)| rest.starts_with('T'))
+    stat.rsplit_once(") ")
+        .is_none_or(|(_, rest)| rest.starts_with('T'))
 }
 
 /// Signals take effect within microseconds, so this waits in place.

@@ -13,8 +13,9 @@ use tokio::sync::OnceCell;
 use crate::runtime::runtime;
 use crate::tied;
 
-/// Waits for the end of its input, which comes when the folder is dropped or the test process ends. Then it ends all processes that
-/// work in the folder, also those that are frozen, and removes what is left of the server.
+/// Waits for the end of its input, which comes when the folder is dropped or the test process ends.
+/// Then it ends all processes that work in the folder, also those that are frozen, and removes what
+/// is left of the server.
 ///
 /// The seventh line of `postmaster.pid` ends with the id of a piece of shared memory.
 const CLEAN_UP: &str = r#"
@@ -39,8 +40,14 @@ impl Folder {
         cleaner.args(["-c", CLEAN_UP]).arg(&path);
         // In a process group of its own, Ctrl-C doesn't end it.
         cleaner.current_dir("/").process_group(0);
-        cleaner.stdin(Stdio::piped()).stdout(Stdio::null()).stderr(Stdio::null());
-        Folder { path, cleaner: tied::spawn(cleaner).await }
+        cleaner
+            .stdin(Stdio::piped())
+            .stdout(Stdio::null())
+            .stderr(Stdio::null());
+        Folder {
+            path,
+            cleaner: tied::spawn(cleaner).await,
+        }
     }
 
     pub(super) fn path(&self) -> &Path {
@@ -57,7 +64,11 @@ impl Folder {
 
     /// Opens a file that a program writes to, behind what is there.
     pub(super) fn log(&self, name: &str) -> File {
-        File::options().create(true).append(true).open(self.path.join(name)).unwrap()
+        File::options()
+            .create(true)
+            .append(true)
+            .open(self.path.join(name))
+            .unwrap()
     }
 
     pub(super) fn read(&self, name: &str) -> String {
@@ -69,7 +80,9 @@ impl Folder {
         static TEMPLATE: OnceCell<PathBuf> = OnceCell::const_new();
         let template = TEMPLATE.get_or_init(template).await;
         let mut copy = tied::tied_as_postgres("cp");
-        copy.args(["-r", "--reflink=auto"]).arg(template).arg(self.path.join("data"));
+        copy.args(["-r", "--reflink=auto"])
+            .arg(template)
+            .arg(self.path.join("data"));
         finish(copy).await;
     }
 }
@@ -87,13 +100,24 @@ async fn template() -> PathBuf {
     let mut version = Command::new(&initdb);
     version.arg("--version");
     let version = finish(version).await;
-    let name = format!("distlock-postgres-{}-{}", version.split_whitespace().nth(2).unwrap(), geteuid().as_raw());
+    let name = format!(
+        "distlock-postgres-{}-{}",
+        version.split_whitespace().nth(2).unwrap(),
+        geteuid().as_raw()
+    );
     let template = std::env::temp_dir().join(name);
     if !template.exists() {
         let folder = create().await;
         let mut make = tied::tied_as_postgres(&initdb);
-        make.args(["--username=postgres", "--auth=trust", "--encoding=UTF8", "--no-locale", "--no-sync"]);
-        make.args(["--wal-segsize=1", "--pgdata", &folder]).current_dir("/");
+        make.args([
+            "--username=postgres",
+            "--auth=trust",
+            "--encoding=UTF8",
+            "--no-locale",
+            "--no-sync",
+        ]);
+        make.args(["--wal-segsize=1", "--pgdata", &folder])
+            .current_dir("/");
         finish(make).await;
         if std::fs::rename(&folder, &template).is_err() {
             // Another process was faster.
@@ -106,17 +130,31 @@ async fn template() -> PathBuf {
 /// Creates an empty folder that belongs to the user of the server.
 async fn create() -> String {
     let mut make = tied::tied_as_postgres("mktemp");
-    make.args(["--directory", "--tmpdir", &format!("distlock-it-pg-{}", "X".repeat(6))]);
+    make.args([
+        "--directory",
+        "--tmpdir",
+        &format!("distlock-it-pg-{}", "X".repeat(6)),
+    ]);
     finish(make).await.trim().to_owned()
 }
 
 /// Runs a program to its end, and returns what it printed.
 pub(super) async fn finish(mut command: Command) -> String {
-    command.stdin(Stdio::null()).stdout(Stdio::piped()).stderr(Stdio::piped());
+    command
+        .stdin(Stdio::null())
+        .stdout(Stdio::piped())
+        .stderr(Stdio::piped());
     let what = format!("{command:?}");
     let process = tied::spawn(command).await;
-    let output = runtime().spawn_blocking(|| process.wait_with_output().unwrap()).await.unwrap();
-    assert!(output.status.success(), "{what} fails: {}", String::from_utf8_lossy(&output.stderr));
+    let output = runtime()
+        .spawn_blocking(|| process.wait_with_output().unwrap())
+        .await
+        .unwrap();
+    assert!(
+        output.status.success(),
+        "{what} fails: {}",
+        String::from_utf8_lossy(&output.stderr)
+    );
     String::from_utf8(output.stdout).unwrap()
 }
 
@@ -125,9 +163,19 @@ pub(super) fn program(name: &str) -> PathBuf {
     if let Some(initdb) = tied::on_path("initdb") {
         return initdb.with_file_name(name);
     }
-    let versions = std::fs::read_dir("/usr/lib/postgresql").expect("no postgresql (`cargo xtask needs` installs it)");
+    let versions = std::fs::read_dir("/usr/lib/postgresql")
+        .expect("no postgresql (`cargo xtask needs` installs it)");
     let mut versions: Vec<_> = versions.flatten().map(|version| version.path()).collect();
     versions.retain(|version| version.join("bin/initdb").exists());
-    versions.sort_by_key(|version| version.file_name().and_then(OsStr::to_str).and_then(|it| it.parse::<u32>().ok()));
-    versions.pop().expect("no initdb under /usr/lib/postgresql").join("bin").join(name)
+    versions.sort_by_key(|version| {
+        version
+            .file_name()
+            .and_then(OsStr::to_str)
+            .and_then(|it| it.parse::<u32>().ok())
+    });
+    versions
+        .pop()
+        .expect("no initdb under /usr/lib/postgresql")
+        .join("bin")
+        .join(name)
 }

@@ -1,4 +1,5 @@
-//! A pgbouncer in front of a server. It gives a connection to a client for one transaction at a time.
+//! A pgbouncer in front of a server. It gives a connection to a client for one transaction at a
+//! time.
 
 use std::process::{Child, Stdio};
 use std::time::{Duration, Instant};
@@ -25,12 +26,18 @@ impl Pooler {
     pub async fn via(server: &Postgres, address: &str) -> Pooler {
         for _ in 0..5 {
             let port = free_port();
-            let mut pooler = Pooler { port, process: launch(server, address, port).await };
+            let mut pooler = Pooler {
+                port,
+                process: launch(server, address, port).await,
+            };
             if pooler.comes_up().await {
                 return pooler;
             }
         }
-        panic!("pgbouncer ended at once, five times: {}", server.folder.read("pgbouncer.log"));
+        panic!(
+            "pgbouncer ended at once, five times: {}",
+            server.folder.read("pgbouncer.log")
+        );
     }
 
     pub fn address(&self) -> String {
@@ -39,13 +46,24 @@ impl Pooler {
 
     async fn comes_up(&mut self) -> bool {
         let mut config = Config::new();
-        config.host("127.0.0.1").port(self.port).user("postgres").dbname("postgres");
+        config
+            .host("127.0.0.1")
+            .port(self.port)
+            .user("postgres")
+            .dbname("postgres");
         let begin = Instant::now();
-        while query(config.clone(), "SELECT 1", Duration::from_secs(1)).await.is_err() {
+        while query(config.clone(), "SELECT 1", Duration::from_secs(1))
+            .await
+            .is_err()
+        {
             if self.process.try_wait().unwrap().is_some() {
                 return false;
             }
-            assert!(begin.elapsed() < SOON, "no answer from pgbouncer on port {}", self.port);
+            assert!(
+                begin.elapsed() < SOON,
+                "no answer from pgbouncer on port {}",
+                self.port
+            );
             // The pause between two looks.
             tokio::time::sleep(Duration::from_millis(5)).await;
         }
@@ -80,9 +98,15 @@ server_idle_timeout = 3
     );
     server.folder.write("pgbouncer.ini", settings.as_bytes());
     server.folder.write("users", b"\"postgres\" \"\"\n");
-    let mut command =
-        tied::tied_as_postgres(tied::on_path("pgbouncer").unwrap_or_else(|| "/usr/sbin/pgbouncer".into()));
-    command.arg(folder.join("pgbouncer.ini")).current_dir(folder);
-    command.stdin(Stdio::null()).stdout(Stdio::null()).stderr(server.folder.log("pgbouncer.log"));
+    let mut command = tied::tied_as_postgres(
+        tied::on_path("pgbouncer").unwrap_or_else(|| "/usr/sbin/pgbouncer".into()),
+    );
+    command
+        .arg(folder.join("pgbouncer.ini"))
+        .current_dir(folder);
+    command
+        .stdin(Stdio::null())
+        .stdout(Stdio::null())
+        .stderr(server.folder.log("pgbouncer.log"));
     tied::spawn(command).await
 }

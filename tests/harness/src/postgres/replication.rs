@@ -8,14 +8,25 @@ use crate::eventually::eventually;
 use crate::tied;
 
 impl Postgres {
-    /// Starts a standby with the same options. With `synchronous`, a commit waits from now on until the standby has it, too.
+    /// Starts a standby with the same options. With `synchronous`, a commit waits from now on until
+    /// the standby has it, too.
     pub async fn standby(&self, synchronous: bool) -> Postgres {
         let folder = Folder::create().await;
         let name = format!("standby_{}", Uuid::new_v4().simple());
-        let source =
-            format!("host={} port={} user=postgres application_name={name}", self.folder.path().display(), self.port);
+        let source = format!(
+            "host={} port={} user=postgres application_name={name}",
+            self.folder.path().display(),
+            self.port
+        );
         let mut copy = tied::tied_as_postgres(program("pg_basebackup"));
-        copy.args(["--checkpoint=fast", "--no-sync", "--write-recovery-conf", "--dbname", &source, "--pgdata"]);
+        copy.args([
+            "--checkpoint=fast",
+            "--no-sync",
+            "--write-recovery-conf",
+            "--dbname",
+            &source,
+            "--pgdata",
+        ]);
         copy.arg(folder.path().join("data")).current_dir("/");
         finish(copy).await;
         let standby = self.options.clone().start_in(folder).await;
@@ -27,7 +38,10 @@ impl Postgres {
             "SELECT FROM pg_stat_replication
                 WHERE application_name = '{name}' AND state = 'streaming' AND sync_state = '{state}'"
         );
-        eventually("the standby to follow", || async { !self.query(&follows).await.is_empty() }).await;
+        eventually("the standby to follow", || async {
+            !self.query(&follows).await.is_empty()
+        })
+        .await;
         standby
     }
 
@@ -36,13 +50,21 @@ impl Postgres {
         // The setting may have come from the old primary. The new one has no standby yet.
         self.wait_for("").await;
         self.run("SELECT pg_promote(false)").await;
-        let is_primary = || async { self.query("SELECT WHERE NOT pg_is_in_recovery()").await.len() == 1 };
+        let is_primary = || async {
+            self.query("SELECT WHERE NOT pg_is_in_recovery()")
+                .await
+                .len()
+                == 1
+        };
         eventually("the standby to be the primary", is_primary).await;
     }
 
     /// Has each commit wait for these standbys.
     async fn wait_for(&self, standbys: &str) {
-        self.run(&format!("ALTER SYSTEM SET synchronous_standby_names = '{standbys}'")).await;
+        self.run(&format!(
+            "ALTER SYSTEM SET synchronous_standby_names = '{standbys}'"
+        ))
+        .await;
         self.run("SELECT pg_reload_conf()").await;
     }
 }

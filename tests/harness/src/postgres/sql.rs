@@ -35,13 +35,19 @@ impl Postgres {
 
     /// Whether the server answers within a second.
     pub async fn answers(&self) -> bool {
-        query(self.socket("postgres"), "SELECT 1", Duration::from_secs(1)).await.is_ok()
+        query(self.socket("postgres"), "SELECT 1", Duration::from_secs(1))
+            .await
+            .is_ok()
     }
 
     /// The way over the socket file, which needs no password and no certificate.
     pub(super) fn socket(&self, database: &str) -> Config {
         let mut config = Config::new();
-        config.host_path(self.folder.path()).port(self.port).user("postgres").dbname(database);
+        config
+            .host_path(self.folder.path())
+            .port(self.port)
+            .user("postgres")
+            .dbname(database);
         config
     }
 }
@@ -68,7 +74,10 @@ impl Session {
 
     pub async fn query(&self, sql: &str) -> Rows {
         let (client, text) = (self.0.clone(), sql.to_owned());
-        let answer = on_runtime(timeout(PATIENCE, async move { client.simple_query(&text).await })).await;
+        let answer = on_runtime(timeout(PATIENCE, async move {
+            client.simple_query(&text).await
+        }))
+        .await;
         rows(answer, PATIENCE).unwrap_or_else(|why| panic!("`{sql}` fails: {why}"))
     }
 }
@@ -80,7 +89,10 @@ async fn connect(config: Config) -> Result<Client, Error> {
     Ok(client)
 }
 
-fn rows(answer: Result<Result<Vec<SimpleQueryMessage>, Error>, Elapsed>, patience: Duration) -> Result<Rows, String> {
+fn rows(
+    answer: Result<Result<Vec<SimpleQueryMessage>, Error>, Elapsed>,
+    patience: Duration,
+) -> Result<Rows, String> {
     match answer {
         Ok(Ok(messages)) => Ok(messages.iter().filter_map(values).collect()),
         Ok(Err(error)) => Err(text(&error)),
@@ -89,11 +101,19 @@ fn rows(answer: Result<Result<Vec<SimpleQueryMessage>, Error>, Elapsed>, patienc
 }
 
 fn values(message: &SimpleQueryMessage) -> Option<Vec<Option<String>>> {
-    let SimpleQueryMessage::Row(row) = message else { return None };
-    Some((0..row.len()).map(|column| row.get(column).map(str::to_owned)).collect())
+    let SimpleQueryMessage::Row(row) = message else {
+        return None;
+    };
+    Some(
+        (0..row.len())
+            .map(|column| row.get(column).map(str::to_owned))
+            .collect(),
+    )
 }
 
 /// The server's own text, if the error is the server's.
 fn text(error: &Error) -> String {
-    error.as_db_error().map_or_else(|| format!("{error:?}"), ToString::to_string)
+    error
+        .as_db_error()
+        .map_or_else(|| format!("{error:?}"), ToString::to_string)
 }

@@ -126,7 +126,10 @@ impl Link {
         let length = client.peek(&mut first).await.unwrap_or(0);
         let greeting = String::from_utf8_lossy(&first[..length]);
         let branches = self.branches.lock().unwrap();
-        branches.iter().find(|(text, _)| greeting.contains(text)).map(|(_, link)| link.clone())
+        branches
+            .iter()
+            .find(|(text, _)| greeting.contains(text))
+            .map(|(_, link)| link.clone())
     }
 
     async fn serve(&self, mut client: TcpStream, resets: u64) -> std::io::Result<()> {
@@ -140,7 +143,9 @@ impl Link {
         match end {
             End::Closed => Ok(()),
             End::Reset if self.state.borrow().is_silent => {
-                tokio::io::copy(&mut client, &mut tokio::io::sink()).await.map(drop)
+                tokio::io::copy(&mut client, &mut tokio::io::sink())
+                    .await
+                    .map(drop)
             }
             End::Reset => client.set_zero_linger(),
             End::Tripped(trip, command) => self.fail(trip, &command, client, server).await,
@@ -148,7 +153,12 @@ impl Link {
     }
 
     /// Forwards both directions until one side closes, the link is reset, or a fault is triggered.
-    async fn forward(&self, client: &mut TcpStream, server: &mut TcpStream, resets: u64) -> std::io::Result<End> {
+    async fn forward(
+        &self,
+        client: &mut TcpStream,
+        server: &mut TcpStream,
+        resets: u64,
+    ) -> std::io::Result<End> {
         let (mut state, late) = (self.state.subscribe(), Mutex::default());
         let (from_client, to_client) = client.split();
         let (from_server, to_server) = server.split();
@@ -202,7 +212,8 @@ impl Link {
                 let end = tokio::time::Instant::now() + delay.saturating_sub(arrived.elapsed());
                 while early.len() < 16
                     && !self.state.borrow().flow(way).delay.is_zero()
-                    && let Ok(Ok(length @ 1..)) = tokio::time::timeout_at(end, from.read(&mut buffer)).await
+                    && let Ok(Ok(length @ 1..)) =
+                        tokio::time::timeout_at(end, from.read(&mut buffer)).await
                 {
                     early.push_back((Instant::now(), buffer[..length].to_vec()));
                 }
@@ -219,19 +230,27 @@ impl Link {
     }
 
     fn time_to_pass(&self, way: Way, bytes: usize) -> Duration {
-        let Flow { delay, bytes_per_second, .. } = *self.state.borrow().flow(way);
-        let Some(rate) = bytes_per_second else { return delay };
+        let Flow {
+            delay,
+            bytes_per_second,
+            ..
+        } = *self.state.borrow().flow(way);
+        let Some(rate) = bytes_per_second else {
+            return delay;
+        };
         let now = Instant::now();
         let busy = &mut self.busy.lock().unwrap()[way as usize];
         *busy = now.max(*busy) + Duration::from_secs(bytes as u64) / rate;
         delay + (*busy - now)
     }
 
-    /// Waits as long as this way is held; says whether what was held is to be dropped. Both are read at once, so that
-    /// nothing slips through when a reset is followed by the end of the hold.
+    /// Waits as long as this way is held; says whether what was held is to be dropped. Both are
+    /// read at once, so that nothing slips through when a reset is followed by the end of the hold.
     async fn is_reset_before_it_passes(&self, way: Way, resets: u64) -> bool {
         let mut state = self.state.subscribe();
-        let passes = state.wait_for(|state| state.resets > resets || !state.flow(way).held).await;
+        let passes = state
+            .wait_for(|state| state.resets > resets || !state.flow(way).held)
+            .await;
         // An error says that the link is gone.
         passes.map_or(true, |state| state.resets > resets)
     }
@@ -239,7 +258,10 @@ impl Link {
     fn trips(&self, data: &[u8]) -> Option<Trip> {
         let mut armed = self.trigger.lock().unwrap();
         let trigger = armed.as_mut()?;
-        if !String::from_utf8_lossy(data).to_lowercase().contains(&trigger.text) {
+        if !String::from_utf8_lossy(data)
+            .to_lowercase()
+            .contains(&trigger.text)
+        {
             return None;
         }
         if trigger.to_pass > 0 {

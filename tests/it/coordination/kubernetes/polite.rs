@@ -1,4 +1,5 @@
-//! The load on the API server. Its metrics count the requests of each `FlowSchema`, and each namespace gets one.
+//! The load on the API server. Its metrics count the requests of each `FlowSchema`, and each
+//! namespace gets one.
 
 use futures_util::future::join_all;
 
@@ -9,16 +10,20 @@ const FLOW_CONTROL: &str = "/apis/flowcontrol.apiserver.k8s.io/v1";
 async fn add_flow_schema(cluster: &Kubernetes, namespace: &str, priority_level: &str) {
     let leases = json!({ "verbs": ["*"], "apiGroups": ["*"], "resources": ["leases"], "namespaces": [namespace] });
     let rule = json!({ "subjects": [{ "kind": "User", "user": { "name": "app" } }], "resourceRules": [leases] });
-    let spec =
-        json!({ "priorityLevelConfiguration": { "name": priority_level }, "matchingPrecedence": 50, "rules": [rule] });
+    let spec = json!({ "priorityLevelConfiguration": { "name": priority_level }, "matchingPrecedence": 50, "rules": [rule] });
     cluster
-        .create(&format!("{FLOW_CONTROL}/flowschemas"), json!({ "metadata": { "name": namespace }, "spec": spec }))
+        .create(
+            &format!("{FLOW_CONTROL}/flowschemas"),
+            json!({ "metadata": { "name": namespace }, "spec": spec }),
+        )
         .await;
 }
 
 async fn requests(cluster: &Kubernetes, namespace: &str, outcome: &str) -> u64 {
     let metric = format!("apiserver_flowcontrol_{outcome}_requests_total");
-    cluster.count(&[&metric, &format!("flow_schema=\"{namespace}\"")]).await
+    cluster
+        .count(&[&metric, &format!("flow_schema=\"{namespace}\"")])
+        .await
 }
 
 /// The ttl outlasts the test, so only a watch or a poll can tell the standby of the release.
@@ -27,42 +32,65 @@ pub(super) async fn a_standby_sends_few_requests(cluster: &Kubernetes) {
         cluster.create_namespace(namespace).await;
         set_role(cluster, namespace, &[(verbs, &[])]).await;
         add_flow_schema(cluster, namespace, "global-default").await;
-        let (leader, standby) = (connect(cluster.url(namespace)).await, connect(cluster.url(namespace)).await);
+        let (leader, standby) = (
+            connect(cluster.url(namespace)).await,
+            connect(cluster.url(namespace)).await,
+        );
         eventually("the FlowSchema to apply", async || {
             standby.ping().await.unwrap();
             requests(cluster, namespace, "dispatched").await > 0
         })
         .await;
         let guard = hold(leader.lock("job").ttl(FOR_EVER)).await;
-        let (begin, before) = (Instant::now(), requests(cluster, namespace, "dispatched").await);
+        let (begin, before) = (
+            Instant::now(),
+            requests(cluster, namespace, "dispatched").await,
+        );
         let waiter = tokio::spawn(hold(standby.lock("job").ttl(FOR_EVER).wait(FOR_EVER)));
         // The requests of this time are counted.
         tokio::time::sleep(12 * TIMEOUT).await;
         let sent = requests(cluster, namespace, "dispatched").await - before;
         // The first attempt, the watch and the reads around its beginning.
-        assert!(sent <= 7 + begin.elapsed().as_secs() / seconds_per_request, "{namespace}: {sent} requests");
+        assert!(
+            sent <= 7 + begin.elapsed().as_secs() / seconds_per_request,
+            "{namespace}: {sent} requests"
+        );
         release(guard).await;
         release(soon("the hand-over", waiter).await.unwrap()).await;
     };
     tokio::join!(
-        standby("watching", &["get", "watch", "create", "patch", "delete"], 20),
+        standby(
+            "watching",
+            &["get", "watch", "create", "patch", "delete"],
+            20
+        ),
         standby("polling", &["get", "create", "patch", "delete"], 2),
     );
 }
 
-/// A priority level without seats serves one request at a time. It rejects the others, and asks for a pause of at least a second.
+/// A priority level without seats serves one request at a time. It rejects the others, and asks for
+/// a pause of at least a second.
 pub(super) async fn retry_after_is_kept(cluster: &Kubernetes) {
     const CALLS: u64 = 16;
     cluster.create_namespace("throttled").await;
     let locks = connect(cluster.url("throttled")).await;
-    let limited =
-        json!({ "nominalConcurrencyShares": 0, "borrowingLimitPercent": 0, "limitResponse": { "type": "Reject" } });
+    let limited = json!({ "nominalConcurrencyShares": 0, "borrowingLimitPercent": 0, "limitResponse": { "type": "Reject" } });
     let level = json!({ "metadata": { "name": "none" }, "spec": { "type": "Limited", "limited": limited } });
-    cluster.create(&format!("{FLOW_CONTROL}/prioritylevelconfigurations"), level).await;
+    cluster
+        .create(
+            &format!("{FLOW_CONTROL}/prioritylevelconfigurations"),
+            level,
+        )
+        .await;
     add_flow_schema(cluster, "throttled", "none").await;
     let call = async |key: u64| {
-        let request = locks.lock(format!("job-{key}")).run(async { Ok::<_, LockError>(()) });
-        request.await.inspect_err(|error| assert!(error.is_transient(), "{error}")).is_ok()
+        let request = locks
+            .lock(format!("job-{key}"))
+            .run(async { Ok::<_, LockError>(()) });
+        request
+            .await
+            .inspect_err(|error| assert!(error.is_transient(), "{error}"))
+            .is_ok()
     };
     let rejected = async || {
         join_all((0..CALLS).map(call)).await;
@@ -73,8 +101,18 @@ pub(super) async fn retry_after_is_kept(cluster: &Kubernetes) {
     for _ in 0..10 {
         // A round may meet each pause once with its acquisitions, and once with its releases.
         let sent = rejected().await;
-        assert!(sent <= 2 * CALLS * (1 + begin.elapsed().as_secs()), "{sent} requests were rejected");
+        assert!(
+            sent <= 2 * CALLS * (1 + begin.elapsed().as_secs()),
+            "{sent} requests were rejected"
+        );
     }
-    cluster.request("DELETE", &format!("{FLOW_CONTROL}/flowschemas/throttled"), None).await.unwrap();
+    cluster
+        .request(
+            "DELETE",
+            &format!("{FLOW_CONTROL}/flowschemas/throttled"),
+            None,
+        )
+        .await
+        .unwrap();
     eventually("the pause to end", async || call(CALLS).await).await;
 }

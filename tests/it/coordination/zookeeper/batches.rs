@@ -1,4 +1,5 @@
-//! Group commit. The calls are ready at once, because one task polls them all, and the answer to the first one is late.
+//! Group commit. The calls are ready at once, because one task polls them all, and the answer to
+//! the first one is late.
 
 use std::collections::BTreeSet;
 
@@ -9,20 +10,30 @@ use harness::proxy::Way;
 
 use super::*;
 
-/// A batch collects members only for some milliseconds. If a slow machine splits it, the test begins again with other keys.
+/// A batch collects members only for some milliseconds. If a slow machine splits it, the test
+/// begins again with other keys.
 const MAX_ROUNDS: usize = 20;
 
 async fn proxied() -> (ZooKeeper, Proxy, LockManager) {
     let server = Options::single("maxSessionTimeout=600000").start().await;
     let proxy = Proxy::start_before(server.addresses[0].clone(), free_port()).await;
-    let locks = connect(format!("zookeeper://{}?session_timeout=600", proxy.address())).await;
+    let locks = connect(format!(
+        "zookeeper://{}?session_timeout=600",
+        proxy.address()
+    ))
+    .await;
     (server, proxy, locks)
 }
 
 /// The zxids that have created the nodes of the locks whose keys begin with `prefix`.
 async fn creations(server: &ZooKeeper, prefix: &str) -> Vec<i64> {
-    let is_wanted = |path: &str| path.contains("-lock-") && path.starts_with(&format!("/distlock/{prefix}"));
-    let nodes = server.list("/distlock").await.into_iter().filter(|(path, ..)| is_wanted(path));
+    let is_wanted =
+        |path: &str| path.contains("-lock-") && path.starts_with(&format!("/distlock/{prefix}"));
+    let nodes = server
+        .list("/distlock")
+        .await
+        .into_iter()
+        .filter(|(path, ..)| is_wanted(path));
     nodes.map(|(.., stat)| stat.czxid).collect()
 }
 
@@ -31,36 +42,60 @@ async fn calls_share_transactions_and_keep_their_own_outcomes() {
     let (server, proxy, locks) = proxied().await;
     proxy.delay(Way::Replies, Duration::from_millis(50));
     let lock = |key: String| locks.lock(key).ttl(2 * LONG).acquire();
-    let guards = try_join_all((0..200).map(|key| lock(key.to_string()))).await.unwrap();
+    let guards = try_join_all((0..200).map(|key| lock(key.to_string())))
+        .await
+        .unwrap();
     let created = creations(&server, "").await;
     let transactions = BTreeSet::from_iter(&created).len();
-    assert!(created.len() == 200 && transactions < 100, "{} nodes in {transactions} transactions", created.len());
-    try_join_all(guards.into_iter().map(LockGuard::release)).await.unwrap();
+    assert!(
+        created.len() == 200 && transactions < 100,
+        "{} nodes in {transactions} transactions",
+        created.len()
+    );
+    try_join_all(guards.into_iter().map(LockGuard::release))
+        .await
+        .unwrap();
     assert!(creations(&server, "").await.is_empty());
 
-    // One key is held, one is wanted by nine, and the folders of the results don't exist yet. Each fails a whole batch.
+    // One key is held, one is wanted by nine, and the folders of the results don't exist yet. Each
+    // fails a whole batch.
     let _held = lock("held".to_owned()).await.unwrap();
     let keys = ["a", "held", "b"].into_iter().chain(["wanted"; 9]);
     let outcomes = join_all(keys.map(|key| lock(key.to_owned()))).await;
-    assert!(matches!(outcomes[..3], [Ok(_), Err(LockError::Busy { .. }), Ok(_)]), "{outcomes:?}");
+    assert!(
+        matches!(outcomes[..3], [Ok(_), Err(LockError::Busy { .. }), Ok(_)]),
+        "{outcomes:?}"
+    );
     assert_eq!(outcomes[3..].iter().flatten().count(), 1, "{outcomes:?}");
     for receipt in ["first", "second"] {
-        let pay_one = async |id: u32| pay(&locks, &format!("order:{id}"), format!("{receipt} {id}")).await;
+        let pay_one =
+            async |id: u32| pay(&locks, &format!("order:{id}"), format!("{receipt} {id}")).await;
         let receipts = try_join_all((0..100).map(pay_one)).await.unwrap();
-        assert!(receipts.into_iter().eq((0..100).map(|id| format!("first {id}"))), "each has its own result");
+        assert!(
+            receipts
+                .into_iter()
+                .eq((0..100).map(|id| format!("first {id}"))),
+            "each has its own result"
+        );
     }
 }
 
 type Acquiring = BoxFuture<'static, Result<LockGuard, LockError>>;
 
-/// Polls a call once, which adds its write to the next batch. The lock doesn't expire during a test.
+/// Polls a call once, which adds its write to the next batch. The lock doesn't expire during a
+/// test.
 fn enqueue(locks: &LockManager, key: &str) -> Acquiring {
-    let mut call = locks.lock(key).ttl(Duration::from_secs(590)).acquire().boxed();
+    let mut call = locks
+        .lock(key)
+        .ttl(Duration::from_secs(590))
+        .acquire()
+        .boxed();
     assert!((&mut call).now_or_never().is_none());
     call
 }
 
-/// Returns when the server has carried out a call's write, and so all earlier requests of the session.
+/// Returns when the server has carried out a call's write, and so all earlier requests of the
+/// session.
 async fn written(server: &ZooKeeper, locks: &LockManager, key: &str) -> Acquiring {
     let call = enqueue(locks, key);
     eventually("the write", async || nodes(server, key).await == 1).await;
@@ -73,7 +108,9 @@ async fn a_release_that_is_rolled_back_needs_no_poll_to_be_repeated() {
     let _held = enqueue(&locks, "held").await.unwrap();
     for round in 0..MAX_ROUNDS {
         let prefix = format!("released-{round}-");
-        let guards = try_join_all(["a", "b"].map(|key| enqueue(&locks, &format!("{prefix}{key}")))).await.unwrap();
+        let guards = try_join_all(["a", "b"].map(|key| enqueue(&locks, &format!("{prefix}{key}"))))
+            .await
+            .unwrap();
         proxy.hold(Way::Replies);
         let _first = written(&server, &locks, &format!("first-{round}")).await;
         proxy.arm("/held", 0, Trip::Late(Duration::ZERO));
@@ -85,7 +122,10 @@ async fn a_release_that_is_rolled_back_needs_no_poll_to_be_repeated() {
         let _last = written(&server, &locks, &format!("last-{round}")).await;
         let is_rolled_back = creations(&server, &prefix).await.len() == 2;
         proxy.pass();
-        eventually("both releases", async || creations(&server, &prefix).await.is_empty()).await;
+        eventually("both releases", async || {
+            creations(&server, &prefix).await.is_empty()
+        })
+        .await;
         if is_rolled_back {
             return;
         }
@@ -104,14 +144,30 @@ async fn cancelled_members_leave_nothing_behind() {
             drop(enqueue(&locks, &format!("cancelled-{round}-{member}")));
         }
         let after = written(&server, &locks, "kept-after").await;
-        // If these two share a transaction, the calls between them were cancelled as members of that batch.
-        let is_one_batch = matches!(creations(&server, "kept-").await[..], [one, other] if one == other);
+        // If these two share a transaction, the calls between them were cancelled as members of
+        // that batch.
+        let is_one_batch =
+            matches!(creations(&server, "kept-").await[..], [one, other] if one == other);
         let cancelled = creations(&server, "cancelled-").await;
         proxy.pass();
-        join_all(try_join_all([first, before, after]).await.unwrap().into_iter().map(release)).await;
-        eventually("no lock to be held", async || creations(&server, "").await.is_empty()).await;
+        join_all(
+            try_join_all([first, before, after])
+                .await
+                .unwrap()
+                .into_iter()
+                .map(release),
+        )
+        .await;
+        eventually("no lock to be held", async || {
+            creations(&server, "").await.is_empty()
+        })
+        .await;
         if is_one_batch {
-            return assert!(cancelled.is_empty(), "{} cancelled members were sent", cancelled.len());
+            return assert!(
+                cancelled.is_empty(),
+                "{} cancelled members were sent",
+                cancelled.len()
+            );
         }
     }
     panic!("the calls never formed one batch");
@@ -124,11 +180,21 @@ async fn a_held_key_does_not_break_up_its_batch() {
     proxy.delay(Way::Replies, Duration::from_millis(50));
     // The first batch is rolled back and sent again. The second one looks before it writes.
     for prefix in ["first-", "second-"] {
-        let key = |number| if number % 20 == 0 { "held".to_owned() } else { format!("{prefix}{number}") };
-        let outcomes = join_all((0..200).map(|number| locks.lock(key(number)).ttl(2 * LONG).acquire())).await;
+        let key = |number| {
+            if number % 20 == 0 {
+                "held".to_owned()
+            } else {
+                format!("{prefix}{number}")
+            }
+        };
+        let outcomes =
+            join_all((0..200).map(|number| locks.lock(key(number)).ttl(2 * LONG).acquire())).await;
         let created = creations(&server, prefix).await;
         let transactions = BTreeSet::from_iter(&created).len();
-        assert_eq!((outcomes.iter().flatten().count(), created.len()), (190, 190));
+        assert_eq!(
+            (outcomes.iter().flatten().count(), created.len()),
+            (190, 190)
+        );
         assert!(transactions < 95, "{transactions} transactions");
     }
 }

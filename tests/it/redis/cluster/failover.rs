@@ -10,7 +10,10 @@ async fn fall(cluster: &Cluster, fall: Fall) -> &Server {
     match fall {
         Fall::Killed => cluster.nodes[0].kill(),
         Fall::Frozen => cluster.nodes[0].freeze(),
-        Fall::Commanded => cluster.nodes[3].query::<()>(cmd("CLUSTER").arg("FAILOVER")).await.unwrap(),
+        Fall::Commanded => cluster.nodes[3]
+            .query::<()>(cmd("CLUSTER").arg("FAILOVER"))
+            .await
+            .unwrap(),
     }
     cluster.successor(0).await
 }
@@ -36,7 +39,10 @@ async fn a_lease_survives(#[values(Fall::Killed, Fall::Frozen, Fall::Commanded)]
         cluster.nodes[0].thaw();
     }
     let _guard = hold(idle.lock(&keys[1])).await;
-    assert!(successor.exists(&redis_key(&keys[1])).await, "the old primary was written to");
+    assert!(
+        successor.exists(&redis_key(&keys[1])).await,
+        "the old primary was written to"
+    );
 }
 
 #[tokio::test]
@@ -45,7 +51,10 @@ async fn a_frozen_node_costs_only_its_own_locks() {
     let (keys, manager) = (spread(&cluster).await, impatient(&cluster.url()).await);
     let mut calls = join_all(keys.iter().map(|key| Call::holding(&manager, key, SHORT))).await;
     cluster.nodes[0].freeze();
-    assert_eq!(calls.remove(0).ended().await.unwrap_err().lost(), LostReason::Expired);
+    assert_eq!(
+        calls.remove(0).ended().await.unwrap_err().lost(),
+        LostReason::Expired
+    );
     until_renewed(&cluster.nodes[1], &keys[1]).await;
     for call in calls {
         call.finished().await.unwrap();
@@ -65,7 +74,8 @@ async fn clusterdown_is_transient() {
     cluster.nodes[0].kill();
     let told = || async {
         let refused = manager.lock(&key).acquire().await.err();
-        refused.is_some_and(|error| error.is_transient() && error.to_string().contains("CLUSTERDOWN"))
+        refused
+            .is_some_and(|error| error.is_transient() && error.to_string().contains("CLUSTERDOWN"))
     };
     eventually("the cluster to be told to be down", told).await;
     cluster.nodes[0].restart().await;
@@ -74,12 +84,16 @@ async fn clusterdown_is_transient() {
     cycle(&manager, &key).await;
 }
 
-/// Two locks are held already and the third comes. The request for all of them meets a node that is silent for a moment.
+/// Two locks are held already and the third comes. The request for all of them meets a node that is
+/// silent for a moment.
 #[tokio::test]
 async fn a_multi_key_wait_survives_a_frozen_node() {
     let cluster = Cluster::start(3, 0).await;
-    let (holder, caller, rival) =
-        (impatient(&cluster.url()).await, impatient(&cluster.url()).await, impatient(&cluster.url()).await);
+    let (holder, caller, rival) = (
+        impatient(&cluster.url()).await,
+        impatient(&cluster.url()).await,
+        impatient(&cluster.url()).await,
+    );
     let mut keys = Vec::new();
     // One on each node, in the order in which they are taken.
     for (home, name) in ["a", "b", "c"].into_iter().enumerate() {
@@ -94,8 +108,13 @@ async fn a_multi_key_wait_survives_a_frozen_node() {
     }
     let held = hold(holder.lock(&keys[2])).await;
     let call = tokio::spawn(caller.lock_all(&keys).wait(LONG).acquire());
-    let has_queue = async |node: usize| cluster.nodes[node].exists(&format!("{}:line", redis_key(&keys[node]))).await;
-    // The first attempt gives the first two locks back. Once the caller queues for the third one, it keeps them.
+    let has_queue = async |node: usize| {
+        cluster.nodes[node]
+            .exists(&format!("{}:line", redis_key(&keys[node])))
+            .await
+    };
+    // The first attempt gives the first two locks back. Once the caller queues for the third one,
+    // it keeps them.
     eventually("the caller to queue for the third lock", || has_queue(2)).await;
     let rival = tokio::spawn(rival.lock(&keys[0]).wait(LONG).acquire());
     eventually("the rival to queue for the first lock", || has_queue(0)).await;
@@ -121,8 +140,16 @@ async fn failed_requests_share_one_discovery() {
     cluster.nodes.iter().for_each(Server::freeze);
     // Until the view of the cluster is out of date.
     sleep(Duration::from_secs(4)).await;
-    let released = soon("the timeouts", join_all(guards.into_iter().map(LockGuard::release))).await;
-    assert!(released.iter().all(|outcome| outcome.as_ref().is_err_and(LockError::is_transient)));
+    let released = soon(
+        "the timeouts",
+        join_all(guards.into_iter().map(LockGuard::release)),
+    )
+    .await;
+    assert!(
+        released
+            .iter()
+            .all(|outcome| outcome.as_ref().is_err_and(LockError::is_transient))
+    );
     cluster.nodes.iter().for_each(Server::thaw);
     eventually("the releases", async || cluster.dbsize().await == 0).await;
     assert!(discoveries().await - before < 8 * begin.elapsed().as_secs());

@@ -14,15 +14,28 @@ async fn linked() -> (Cluster, Vec<String>, LockManager) {
 #[tokio::test]
 async fn one_lost_answer_releases_all_keys() {
     let (cluster, keys, manager) = linked().await;
-    cluster.nodes[1].link().unwrap().arm(&redis_key(&keys[1]), 0, Trip::LoseReply(LONG));
-    assert!(manager.lock_all(&keys).acquire().await.unwrap_err().is_transient());
+    cluster.nodes[1]
+        .link()
+        .unwrap()
+        .arm(&redis_key(&keys[1]), 0, Trip::LoseReply(LONG));
+    assert!(
+        manager
+            .lock_all(&keys)
+            .acquire()
+            .await
+            .unwrap_err()
+            .is_transient()
+    );
     eventually("the releases", async || cluster.dbsize().await == 0).await;
 }
 
 #[tokio::test]
 async fn a_late_rollback_spares_the_next_attempt() {
     let (cluster, keys, manager) = linked().await;
-    let (held, link) = (hold(manager.lock(&keys[1])).await, cluster.nodes[0].link().unwrap());
+    let (held, link) = (
+        hold(manager.lock(&keys[1])).await,
+        cluster.nodes[0].link().unwrap(),
+    );
     link.arm(&redis_key(&keys[0]), 1, Trip::Late(4 * TIMEOUT));
     let call = tokio::spawn(hold(manager.lock_all(&keys)));
     link.tripped(1).await;

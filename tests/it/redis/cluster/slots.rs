@@ -5,8 +5,8 @@ use proptest::test_runner::TestRunner;
 
 use super::*;
 
-/// All that belongs to a lock is in one slot, other keys have other names, and the library knows the slots as the server
-/// does: nobody was sent elsewhere.
+/// All that belongs to a lock is in one slot, other keys have other names, and the library knows
+/// the slots as the server does: nobody was sent elsewhere.
 #[tokio::test]
 async fn all_names_of_a_lock_share_its_slot() {
     let cluster = Cluster::start(3, 0).await;
@@ -18,9 +18,20 @@ async fn all_names_of_a_lock_share_its_slot() {
     }
     let mut guards = Vec::new();
     for key in &known {
-        guards.push(manager.lock(key).fencing_token(true).acquire().await.unwrap());
+        guards.push(
+            manager
+                .lock(key)
+                .fencing_token(true)
+                .acquire()
+                .await
+                .unwrap(),
+        );
     }
-    assert_eq!(cluster.dbsize().await, 400, "each has a lock and a last fencing token, and none shares them");
+    assert_eq!(
+        cluster.dbsize().await,
+        400,
+        "each has a lock and a last fencing token, and none shares them"
+    );
     for node in &cluster.nodes {
         let names = node.keys().await;
         for lock in names.iter().filter(|name| !name.ends_with("}:fence")) {
@@ -49,34 +60,58 @@ impl Halfway {
         let manager = impatient(&cluster.url()).await;
         let key = cluster.key_at(0).await;
         let slot = cluster.slot(&key).await;
-        Self { cluster, manager, key, slot }
+        Self {
+            cluster,
+            manager,
+            key,
+            slot,
+        }
     }
 
     async fn begin(&self) {
-        self.cluster.begin_move(self.slot, &self.cluster.nodes[0], &self.cluster.nodes[1]).await;
+        self.cluster
+            .begin_move(self.slot, &self.cluster.nodes[0], &self.cluster.nodes[1])
+            .await;
     }
 
     async fn move_keys(&self) {
-        self.cluster.move_keys(self.slot, &self.cluster.nodes[0], &self.cluster.nodes[1]).await;
+        self.cluster
+            .move_keys(self.slot, &self.cluster.nodes[0], &self.cluster.nodes[1])
+            .await;
     }
 
     async fn end(&self) {
-        self.cluster.end_move(self.slot, &self.cluster.nodes[0], &self.cluster.nodes[1]).await;
+        self.cluster
+            .end_move(self.slot, &self.cluster.nodes[0], &self.cluster.nodes[1])
+            .await;
     }
 
-    /// Whether the lock is there. On the way, a node says of what it doesn't have where else to ask.
+    /// Whether the lock is there. On the way, a node says of what it doesn't have where else to
+    /// ask.
     async fn stands(&self, node: usize) -> bool {
         let exists = cmd("EXISTS").arg(redis_key(&self.key)).clone();
-        self.cluster.nodes[node].query(&exists).await.unwrap_or(false)
+        self.cluster.nodes[node]
+            .query(&exists)
+            .await
+            .unwrap_or(false)
     }
 
-    /// What the other node says, which has to be asked in a special way for what is not quite its own yet.
+    /// What the other node says, which has to be asked in a special way for what is not quite its
+    /// own yet.
     async fn asking_pttl(&self) -> i64 {
         let mut questions = redis::pipe();
-        questions.cmd("ASKING").ignore().cmd("PTTL").arg(redis_key(&self.key));
+        questions
+            .cmd("ASKING")
+            .ignore()
+            .cmd("PTTL")
+            .arg(redis_key(&self.key));
         let client = redis::Client::open(self.cluster.nodes[1].url()).unwrap();
         let mut connection = client.get_multiplexed_async_connection().await.unwrap();
-        questions.query_async::<(i64,)>(&mut connection).await.unwrap().0
+        questions
+            .query_async::<(i64,)>(&mut connection)
+            .await
+            .unwrap()
+            .0
     }
 
     async fn stands_at_the_other(&self) -> bool {
@@ -98,8 +133,16 @@ async fn a_lock_is_renewed_and_released_on_either_side(
     }
     // Only renewals keep the lock for so long.
     sleep(SHORT).await;
-    assert_eq!((halfway.stands(0).await, halfway.stands_at_the_other().await), (!is_moved, is_moved));
-    halfway.manager.lock(&halfway.key).acquire().await.unwrap_err();
+    assert_eq!(
+        (halfway.stands(0).await, halfway.stands_at_the_other().await),
+        (!is_moved, is_moved)
+    );
+    halfway
+        .manager
+        .lock(&halfway.key)
+        .acquire()
+        .await
+        .unwrap_err();
     release(guard).await;
     assert!(!halfway.stands(0).await && !halfway.stands_at_the_other().await);
 }
@@ -112,16 +155,29 @@ async fn a_free_lock_is_set_on_the_target() {
     assert!(halfway.stands_at_the_other().await);
 }
 
-/// The scripts of waiters are about several keys, which a server takes only where all of them are. So they stand still while
-/// a slot is on its way, and go on behind it. A release does not wait for that.
+/// The scripts of waiters are about several keys, which a server takes only where all of them are.
+/// So they stand still while a slot is on its way, and go on behind it. A release does not wait for
+/// that.
 #[tokio::test]
 async fn waiters_resume_after_the_migration() {
     let halfway = Halfway::new().await;
     let call = Call::holding(&halfway.manager, &halfway.key, FOR_EVER).await;
     halfway.begin().await;
     let other = connect(&halfway.cluster.url()).await;
-    let waiting = tokio::spawn(other.lock(&halfway.key).fencing_token(true).wait(FOR_EVER).acquire());
-    let told = || async { halfway.cluster.nodes[0].info("errorstats").await.unwrap().contains("TRYAGAIN") };
+    let waiting = tokio::spawn(
+        other
+            .lock(&halfway.key)
+            .fencing_token(true)
+            .wait(FOR_EVER)
+            .acquire(),
+    );
+    let told = || async {
+        halfway.cluster.nodes[0]
+            .info("errorstats")
+            .await
+            .unwrap()
+            .contains("TRYAGAIN")
+    };
     eventually("the waiter to be told to try again", told).await;
     call.finished().await.unwrap();
     assert!(!halfway.stands(0).await, "the release waited for the slot");
@@ -136,8 +192,13 @@ async fn a_fenced_call_names_the_migration() {
     let halfway = Halfway::new().await;
     let request = || halfway.manager.lock(&halfway.key).fencing_token(true);
     halfway.begin().await;
-    let is_named = |error: LockError| error.is_transient() && error.to_string().contains("on its way from one node");
-    eventually("the error", async || is_named(request().acquire().await.unwrap_err())).await;
+    let is_named = |error: LockError| {
+        error.is_transient() && error.to_string().contains("on its way from one node")
+    };
+    eventually("the error", async || {
+        is_named(request().acquire().await.unwrap_err())
+    })
+    .await;
     halfway.end().await;
     drop(hold(request()).await);
 }
@@ -145,14 +206,31 @@ async fn a_fenced_call_names_the_migration() {
 #[tokio::test]
 async fn a_result_is_saved_after_the_migration() {
     let halfway = Halfway::new().await;
-    let paid = halfway.manager.lock(&halfway.key).ttl(SHORT).wait(LONG).idempotent(FOR_EVER).run(async {
-        halfway.begin().await;
-        Ok::<_, LockError>(1)
-    });
+    let paid = halfway
+        .manager
+        .lock(&halfway.key)
+        .ttl(SHORT)
+        .wait(LONG)
+        .idempotent(FOR_EVER)
+        .run(async {
+            halfway.begin().await;
+            Ok::<_, LockError>(1)
+        });
     assert_eq!(paid.await.unwrap(), 1);
     until_renewed(&halfway.cluster.nodes[0], &halfway.key).await;
     halfway.end().await;
-    assert_eq!(pay(connect(&halfway.cluster.url()).await.lock(&halfway.key).wait(LONG), 2).await.unwrap(), 1);
+    assert_eq!(
+        pay(
+            connect(&halfway.cluster.url())
+                .await
+                .lock(&halfway.key)
+                .wait(LONG),
+            2
+        )
+        .await
+        .unwrap(),
+        1
+    );
 }
 
 #[tokio::test]
@@ -166,12 +244,20 @@ async fn a_result_is_replayed_during_the_migration() {
     }
 }
 
-/// As some tools do it: the old owner is told first, and for a moment each of the two names the other.
+/// As some tools do it: the old owner is told first, and for a moment each of the two names the
+/// other.
 #[tokio::test]
 async fn a_redirect_loop_is_retried() {
     let halfway = Halfway::new().await;
     let (from, to) = (&halfway.cluster.nodes[0], &halfway.cluster.nodes[1]);
-    let set = |id: String| cmd("CLUSTER").arg("SETSLOT").arg(halfway.slot).arg("NODE").arg(id).clone();
+    let set = |id: String| {
+        cmd("CLUSTER")
+            .arg("SETSLOT")
+            .arg(halfway.slot)
+            .arg("NODE")
+            .arg(id)
+            .clone()
+    };
     let id: String = to.query(cmd("CLUSTER").arg("MYID")).await.unwrap();
     let manager = connect(&halfway.cluster.url()).await;
     halfway.begin().await;
@@ -183,8 +269,9 @@ async fn a_redirect_loop_is_retried() {
     call.await.unwrap().unwrap().release().await.unwrap();
 }
 
-/// It has had a slot, has given it back, and has joined another cluster with higher epochs, as `redis-cli --cluster del-node`
-/// and `add-node` do it. What it knows now has nothing to do with us.
+/// It has had a slot, has given it back, and has joined another cluster with higher epochs, as
+/// `redis-cli --cluster del-node` and `add-node` do it. What it knows now has nothing to do with
+/// us.
 #[tokio::test]
 async fn a_node_of_another_cluster_is_ignored() {
     let (mut cluster, others) = (Cluster::start(3, 0).await, Cluster::start(3, 0).await);
@@ -195,31 +282,64 @@ async fn a_node_of_another_cluster_is_ignored() {
     // It is to stay a primary, though it has no slots in the end.
     leaver.config("cluster-allow-replica-migration", "no").await;
     cluster.move_slot(slot, &cluster.nodes[0], leaver).await;
-    manager.lock(&key).acquire().await.unwrap().release().await.unwrap();
+    manager
+        .lock(&key)
+        .acquire()
+        .await
+        .unwrap()
+        .release()
+        .await
+        .unwrap();
     cluster.move_slot(slot, leaver, &cluster.nodes[0]).await;
-    manager.lock(&key).acquire().await.unwrap().release().await.unwrap();
+    manager
+        .lock(&key)
+        .acquire()
+        .await
+        .unwrap()
+        .release()
+        .await
+        .unwrap();
     let id: String = leaver.query(cmd("CLUSTER").arg("MYID")).await.unwrap();
     for node in &cluster.nodes[..3] {
-        node.query::<()>(cmd("CLUSTER").arg("FORGET").arg(&id)).await.unwrap();
+        node.query::<()>(cmd("CLUSTER").arg("FORGET").arg(&id))
+            .await
+            .unwrap();
     }
-    leaver.query::<()>(cmd("CLUSTER").arg("RESET").arg("HARD")).await.unwrap();
+    leaver
+        .query::<()>(cmd("CLUSTER").arg("RESET").arg("HARD"))
+        .await
+        .unwrap();
     for node in &others.nodes {
-        // Each makes an epoch that is higher than all others', unless the node has the highest already.
+        // Each makes an epoch that is higher than all others', unless the node has the highest
+        // already.
         for _ in 0..20 {
-            node.query::<redis::Value>(cmd("CLUSTER").arg("BUMPEPOCH")).await.unwrap();
+            node.query::<redis::Value>(cmd("CLUSTER").arg("BUMPEPOCH"))
+                .await
+                .unwrap();
         }
     }
     others.meet(leaver).await;
     let joined = || async {
-        leaver.query::<String>(cmd("CLUSTER").arg("INFO")).await.unwrap().contains("cluster_known_nodes:4\r")
+        leaver
+            .query::<String>(cmd("CLUSTER").arg("INFO"))
+            .await
+            .unwrap()
+            .contains("cluster_known_nodes:4\r")
     };
     eventually("the node to join the others", joined).await;
     // Twice as long as nodes are asked again.
     sleep(Duration::from_secs(2)).await;
-    let keys = [cluster.key_at(0).await, cluster.key_at(1).await, cluster.key_at(2).await];
+    let keys = [
+        cluster.key_at(0).await,
+        cluster.key_at(1).await,
+        cluster.key_at(2).await,
+    ];
     let guard = manager.lock_all(&keys).acquire().await.unwrap();
     for (home, key) in keys.iter().enumerate() {
-        assert!(cluster.nodes[home].exists(&redis_key(key)).await, "a lock went along");
+        assert!(
+            cluster.nodes[home].exists(&redis_key(key)).await,
+            "a lock went along"
+        );
     }
     guard.release().await.unwrap();
 }

@@ -8,7 +8,9 @@ use super::*;
 #[tokio::test]
 async fn tokens_rise_across_majorities() {
     let (five, mut last) = (Five::start().await, hours_ahead());
-    five.servers[2].set("lock:{k}:fence", &last.to_string()).await;
+    five.servers[2]
+        .set("lock:{k}:fence", &last.to_string())
+        .await;
     for away in [[0, 1], [2, 3], [4, 0], [1, 2], [3, 4], [0, 2]] {
         join_all(away.map(|index| five.links[index].refuse())).await;
         let token = token_of(over(&five.links).await.lock("k")).await;
@@ -18,22 +20,32 @@ async fn tokens_rise_across_majorities() {
     }
 }
 
-/// A number that somebody has written there, or the clock of a server that is wrong by more than a day.
+/// A number that somebody has written there, or the clock of a server that is wrong by more than a
+/// day.
 #[tokio::test]
 async fn a_server_far_ahead_is_ignored() {
     let clock = FakeClock::new();
     for days in [0, 400] {
         clock.jump_to(days * 24 * 60 * 60);
-        let servers = [Server::options().clock(&clock).start().await, Server::start().await, Server::start().await];
+        let servers = [
+            Server::options().clock(&clock).start().await,
+            Server::start().await,
+            Server::start().await,
+        ];
         if days == 0 {
-            servers[0].set(&format!("{}:fence", redis_key("k")), "9007199253999990").await;
+            servers[0]
+                .set(&format!("{}:fence", redis_key("k")), "9007199253999990")
+                .await;
         }
         let connect = || patient().redlock(servers.iter().map(Server::url)).build();
         let (manager, another) = (connect().await.unwrap(), connect().await.unwrap());
         let mut last = 0;
         for manager in [&manager, &another, &manager] {
             let token = token_of(manager.lock("k")).await;
-            assert!(token > last && token < hours_ahead(), "{days} days ahead: {token} after {last}");
+            assert!(
+                token > last && token < hours_ahead(),
+                "{days} days ahead: {token} after {last}"
+            );
             last = token;
         }
     }
@@ -44,12 +56,24 @@ async fn each_key_may_have_another_majority() {
     let five = Five::start().await;
     let (servers, links) = (&five.servers[..3], &five.links[..3]);
     let urls = servers.iter().map(Server::url);
-    let (manager, other) = (over(links).await, patient().redlock(urls).build().await.unwrap());
+    let (manager, other) = (
+        over(links).await,
+        patient().redlock(urls).build().await.unwrap(),
+    );
     warm_up(&manager).await;
     let held = other.lock("b").acquire().await.unwrap();
     links[0].refuse().await;
-    let both = tokio::spawn(manager.lock_all(["a", "b"]).fencing_token(true).wait(LONG).acquire());
-    eventually("the first", || async { places(servers, "a").await == [false, true, true] }).await;
+    let both = tokio::spawn(
+        manager
+            .lock_all(["a", "b"])
+            .fencing_token(true)
+            .wait(LONG)
+            .acquire(),
+    );
+    eventually("the first", || async {
+        places(servers, "a").await == [false, true, true]
+    })
+    .await;
     links[0].accept().await;
     eventually("all to take part again", || async {
         let guard = manager.lock("c").acquire().await.unwrap();
@@ -60,7 +84,10 @@ async fn each_key_may_have_another_majority() {
     .await;
     links[1].refuse().await;
     held.release().await.unwrap();
-    eventually("the second", async || places(servers, "b").await == [true, false, true]).await;
+    eventually("the second", async || {
+        places(servers, "b").await == [true, false, true]
+    })
+    .await;
     links[1].accept().await;
     let guard = soon("both", both).await.unwrap().unwrap();
     assert!(guard.lease().fencing_token().is_some());

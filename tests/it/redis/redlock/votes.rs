@@ -14,10 +14,18 @@ async fn a_finished_attempt_sets_nothing_later() {
     }
     five.links.iter().for_each(Proxy::reset);
     sleep(Duration::from_millis(50)).await; // for the client to hear of it
-    // One connects late, and one does as it is told but its answer is lost: that is what the watchdog looks after.
+    // One connects late, and one does as it is told but its answer is lost: that is what the
+    // watchdog looks after.
     five.links[4].delay(Way::Replies, Duration::from_millis(200));
     five.links[3].arm("PX", 0, Trip::LoseReply(Duration::ZERO));
-    assert!(manager.lock("k").acquire().await.unwrap_err().is_transient());
+    assert!(
+        manager
+            .lock("k")
+            .acquire()
+            .await
+            .unwrap_err()
+            .is_transient()
+    );
     // By now the late one is connected to: that takes a few round trips.
     sleep(Duration::from_secs(2)).await;
     is_free(&five.servers[3..], "k").await;
@@ -47,13 +55,20 @@ async fn a_vote_that_arrives_after_the_release_is_undone() {
     link.arm("\r\nNX\r\n", 0, Trip::Late(TIMEOUT / 2));
     link.tripped(1).await;
     release(guard).await;
-    eventually("the release", async || monitor.count(&["\"del\"", "{k}"]).await > 0).await;
+    eventually("the release", async || {
+        monitor.count(&["\"del\"", "{k}"]).await > 0
+    })
+    .await;
 }
 
 /// Its questions have had answers, which nobody reads.
 #[test]
 fn an_idle_runtime_costs_no_votes() {
-    let runtime = Builder::new_multi_thread().worker_threads(2).enable_all().build().unwrap();
+    let runtime = Builder::new_multi_thread()
+        .worker_threads(2)
+        .enable_all()
+        .build()
+        .unwrap();
     let (five, manager) = runtime.block_on(async {
         let five = Five::start().await;
         let manager = over(&five.links).await;
@@ -64,7 +79,16 @@ fn an_idle_runtime_costs_no_votes() {
     for link in &five.links[3..] {
         link.delay(Way::Replies, Duration::from_millis(100));
     }
-    idle.block_on(async { manager.lock("idle").acquire().await.unwrap().release().await.unwrap() });
+    idle.block_on(async {
+        manager
+            .lock("idle")
+            .acquire()
+            .await
+            .unwrap()
+            .release()
+            .await
+            .unwrap()
+    });
     five.links.iter().for_each(Proxy::pass);
     runtime.block_on(async {
         // Longer than a server may owe an answer.
@@ -85,15 +109,32 @@ async fn a_refusing_server_gets_no_repeated_releases() {
     warm_up(&manager).await;
     five.links[4].delay(Way::Replies, Duration::from_millis(5));
     five.servers[4].readonly().await;
-    let scripts = async || five.servers[4].calls().await.get("evalsha").copied().unwrap_or(0);
+    let scripts = async || {
+        five.servers[4]
+            .calls()
+            .await
+            .get("evalsha")
+            .copied()
+            .unwrap_or(0)
+    };
     let before = scripts().await;
     for number in 0..100 {
-        manager.lock(format!("k{number}")).acquire().await.unwrap().release().await.unwrap();
+        manager
+            .lock(format!("k{number}"))
+            .acquire()
+            .await
+            .unwrap()
+            .release()
+            .await
+            .unwrap();
     }
     // In this time an unanswered release would be repeated several times.
     sleep(Duration::from_secs(3)).await;
     let more = scripts().await - before;
-    assert!(more <= 200, "{more} releases for 100 locks that it never had");
+    assert!(
+        more <= 200,
+        "{more} releases for 100 locks that it never had"
+    );
 }
 
 #[tokio::test]
@@ -102,8 +143,13 @@ async fn a_foreign_value_on_a_minority_is_outvoted() {
     let (one, two) = (over(&five.links).await, over(&five.links).await);
     five.servers[0].set(&redis_key("k"), "junk").await;
     let guard = one.lock("k").acquire().await.unwrap();
-    let calls = [two.lock("k").wait(LONG), one.lock("k").retry(u32::MAX).backoff(brisk())];
-    let calls = calls.map(|request| tokio::spawn(async { request.acquire().await.unwrap().release().await.unwrap() }));
+    let calls = [
+        two.lock("k").wait(LONG),
+        one.lock("k").retry(u32::MAX).backoff(brisk()),
+    ];
+    let calls = calls.map(|request| {
+        tokio::spawn(async { request.acquire().await.unwrap().release().await.unwrap() })
+    });
     // Both have tried several times by then.
     sleep(Duration::from_millis(500)).await;
     guard.release().await.unwrap();
@@ -114,7 +160,10 @@ async fn a_foreign_value_on_a_minority_is_outvoted() {
 
 fn told(level: Level, server: &Server) -> usize {
     let about = events::seen_with(level, &server.address());
-    about.iter().filter(|event| event.contains("one of the servers")).count()
+    about
+        .iter()
+        .filter(|event| event.contains("one of the servers"))
+        .count()
 }
 
 #[tokio::test]
@@ -126,8 +175,15 @@ async fn a_lost_vote_is_logged_once() {
         let rules = format!("locker on >{password} resetkeys ~lock:* &lock:* +@all");
         servers.push(Server::options().user(&rules).start().await);
     }
-    let urls = servers.iter().map(|server| format!("redis://locker:geheim@{}", server.address()));
-    let manager = patient().redlock(urls).command_timeout(2 * TIMEOUT).build().await.unwrap();
+    let urls = servers
+        .iter()
+        .map(|server| format!("redis://locker:geheim@{}", server.address()));
+    let manager = patient()
+        .redlock(urls)
+        .command_timeout(2 * TIMEOUT)
+        .build()
+        .await
+        .unwrap();
     let work = async || cycle(&manager, "k").await;
     for _ in 0..30 {
         work().await;
@@ -135,8 +191,17 @@ async fn a_lost_vote_is_logged_once() {
         sleep(Duration::from_millis(50)).await;
     }
     assert_eq!(told(Level::WARN, &servers[0]), 1, "the wrong password");
-    assert_eq!((told(Level::WARN, &servers[1]), told(Level::INFO, &servers[0])), (0, 0));
-    servers[0].query::<()>(cmd("ACL").arg("SETUSER").arg("locker").arg(">geheim")).await.unwrap();
+    assert_eq!(
+        (
+            told(Level::WARN, &servers[1]),
+            told(Level::INFO, &servers[0])
+        ),
+        (0, 0)
+    );
+    servers[0]
+        .query::<()>(cmd("ACL").arg("SETUSER").arg("locker").arg(">geheim"))
+        .await
+        .unwrap();
     eventually("its vote to be told", || async {
         work().await;
         told(Level::INFO, &servers[0]) == 1
@@ -160,7 +225,10 @@ async fn a_lost_vote_is_logged_once() {
 #[tokio::test]
 async fn closed_idle_connections_cost_no_call() {
     let five = Five::start().await;
-    let urls = five.servers.iter().map(|server| format!("{}?protocol=resp2", server.url()));
+    let urls = five
+        .servers
+        .iter()
+        .map(|server| format!("{}?protocol=resp2", server.url()));
     let manager = patient().redlock(urls).build().await.unwrap();
     for round in 0..5 {
         for server in &five.servers[..if round % 2 == 0 { 5 } else { 3 }] {
@@ -178,20 +246,29 @@ async fn closed_idle_connections_cost_no_call() {
     }
 }
 
-/// The limit that `docs/stores/redis.md` states: a bare majority doesn't survive one server's early expiry.
+/// The limit that `docs/stores/redis.md` states: a bare majority doesn't survive one server's early
+/// expiry.
 #[tokio::test]
 async fn only_a_renewed_lock_survives_an_early_expiry() {
     let five = Five::start().await;
     let (one, other) = (over(&five.links).await, over(&five.links).await);
     let by_three = async |key: &str, ttl| {
         let name = redis_key(key);
-        join_all(five.servers[3..].iter().map(|server| server.set_for(&name, ANOTHER, TIMEOUT))).await;
+        join_all(
+            five.servers[3..]
+                .iter()
+                .map(|server| server.set_for(&name, ANOTHER, TIMEOUT)),
+        )
+        .await;
         hold(one.lock(key).ttl(ttl)).await
     };
     let _renewed = by_three("renewed", SHORT).await;
     for server in &five.servers[3..] {
         eventually("a late vote", async || {
-            server.get(&redis_key("renewed")).await.is_some_and(|value| value != ANOTHER)
+            server
+                .get(&redis_key("renewed"))
+                .await
+                .is_some_and(|value| value != ANOTHER)
         })
         .await;
     }

@@ -7,17 +7,25 @@ const LEASE: Duration = Duration::from_secs(36);
 
 #[rstest]
 #[tokio::test]
-async fn leases_results_and_waiters_survive(#[values(Fall::Killed, Fall::Frozen, Fall::Commanded)] fall: Fall) {
+async fn leases_results_and_waiters_survive(
+    #[values(Fall::Killed, Fall::Frozen, Fall::Commanded)] fall: Fall,
+) {
     let guarded = Guarded::start(1).await;
     let manager = impatient(&guarded.url()).await;
-    let (call, _reader) = (Call::holding(&manager, "k", LEASE).await, hold(Read.lock(&manager, "r").ttl(LEASE)).await);
+    let (call, _reader) = (
+        Call::holding(&manager, "k", LEASE).await,
+        hold(Read.lock(&manager, "r").ttl(LEASE)).await,
+    );
     pay(manager.lock("paid").wait(LONG), 1).await.unwrap();
     let mut contenders = Contenders::start(&guarded.url(), "k").await;
     guarded.replicated().await;
     let successor = guarded.fall(fall).await;
     tokio::join!(until_renewed(successor, "k"), until_renewed(successor, "r"));
     assert_eq!(contenders.turns(), 0, "two holders at once");
-    eventually("the waiter to subscribe again", async || !channels(successor).await.is_empty()).await;
+    eventually("the waiter to subscribe again", async || {
+        !channels(successor).await.is_empty()
+    })
+    .await;
     call.finished().await.unwrap();
     contenders.take_turns(5).await;
     assert_eq!(pay(manager.lock("paid").wait(LONG), 2).await.unwrap(), 1);
@@ -28,11 +36,17 @@ async fn a_frozen_sentinel_hides_no_failover() {
     events::listen();
     let guarded = Guarded::start(1).await;
     let manager = impatient(&guarded.url()).await;
-    guarded.servers[1].config("maxmemory-policy", "allkeys-lru").await;
+    guarded.servers[1]
+        .config("maxmemory-policy", "allkeys-lru")
+        .await;
     guarded.sentinels[0].freeze();
     let successor = guarded.fall(Fall::Killed).await;
     until_moved(&manager, successor).await;
-    let is_checked = async || events::seen_with(Level::WARN, &successor.address()).concat().contains("allkeys-lru");
+    let is_checked = async || {
+        events::seen_with(Level::WARN, &successor.address())
+            .concat()
+            .contains("allkeys-lru")
+    };
     eventually("a warning about the new primary", is_checked).await;
 }
 
@@ -67,11 +81,14 @@ async fn the_old_primary_gets_no_lock(#[case] fall: Fall, #[case] is_paused: boo
     child.say("");
     child.cont();
     child.event("done").await;
-    assert!(guarded.primary().is_primary().await && !guarded.primary().exists(&redis_key("k")).await);
+    assert!(
+        guarded.primary().is_primary().await && !guarded.primary().exists(&redis_key("k")).await
+    );
     assert!(successor.exists(&redis_key("k")).await);
 }
 
-/// What the replica did not get is lost, the lock with it: then the holder is stopped at its next renewal.
+/// What the replica did not get is lost, the lock with it: then the holder is stopped at its next
+/// renewal.
 #[tokio::test]
 async fn an_unreplicated_lock_is_lost_and_tokens_still_rise() {
     let guarded = Guarded::start(1).await;
@@ -79,14 +96,35 @@ async fn an_unreplicated_lock_is_lost_and_tokens_still_rise() {
     // The primary has no password, so a replica that names one is refused.
     guarded.servers[1].config("masterauth", "none").await;
     guarded.primary().kill_clients("replica").await;
-    let cut = || async { guarded.primary().info("replication").await.unwrap().contains("connected_slaves:0\r") };
+    let cut = || async {
+        guarded
+            .primary()
+            .info("replication")
+            .await
+            .unwrap()
+            .contains("connected_slaves:0\r")
+    };
     eventually("the replica to be cut off", cut).await;
     let call = Call::holding(&manager, "k", LEASE).await;
-    let fenced = manager.lock("fenced").fencing_token(true).acquire().await.unwrap();
+    let fenced = manager
+        .lock("fenced")
+        .fencing_token(true)
+        .acquire()
+        .await
+        .unwrap();
     let token = fenced.lease().fencing_token().unwrap();
     guarded.fall(Fall::Killed).await;
     assert_eq!(call.ended().await.unwrap_err().lost(), LostReason::Gone);
     let another = connect(&guarded.url()).await;
-    let fenced = another.lock("fenced").fencing_token(true).retry(100).acquire().await.unwrap();
-    assert!(fenced.lease().fencing_token().unwrap() > token, "the token of a lost lock was given again");
+    let fenced = another
+        .lock("fenced")
+        .fencing_token(true)
+        .retry(100)
+        .acquire()
+        .await
+        .unwrap();
+    assert!(
+        fenced.lease().fencing_token().unwrap() > token,
+        "the token of a lost lock was given again"
+    );
 }

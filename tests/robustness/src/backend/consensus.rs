@@ -1,5 +1,5 @@
-//! etcd, and Kubernetes on etcd: how they are set up, and what breaks a quorum. No fault here is noted as a loss, so none excuses
-//! two holders, a falling token or a lost result.
+//! etcd, and Kubernetes on etcd: how they are set up, and what breaks a quorum. No fault here is
+//! noted as a loss, so none excuses two holders, a falling token or a lost result.
 
 use async_trait::async_trait;
 use harness::daemon::Daemon;
@@ -16,7 +16,13 @@ const NAMESPACE: &str = "locks";
 
 /// Starts three members. Elections are quick, so that a fault outlasts them.
 pub(super) async fn start_etcd() -> Etcd {
-    Options { has_links: true, election_timeout: 500, ..Options::default() }.start().await
+    Options {
+        has_links: true,
+        election_timeout: 500,
+        ..Options::default()
+    }
+    .start()
+    .await
 }
 
 #[async_trait(?Send)]
@@ -66,7 +72,9 @@ impl Backend for Kubernetes {
 
     async fn entries(&self) -> Vec<String> {
         let leases = self.leases(NAMESPACE).await;
-        let keys = leases.iter().filter_map(|lease| lease["metadata"]["annotations"]["distlock/key"].as_str());
+        let keys = leases
+            .iter()
+            .filter_map(|lease| lease["metadata"]["annotations"]["distlock/key"].as_str());
         keys.map(str::to_owned).collect()
     }
 
@@ -78,24 +86,42 @@ impl Backend for Kubernetes {
 /// Makes a fault of a quorum, or of the API server in front of it, and mends it.
 pub(super) async fn strike(quorum: &Quorum, api_server: Option<&Daemon>, fault: &Fault) {
     let leader = quorum.leader().await;
-    let members = |count| quorum.members.iter().cycle().skip(leader).take(count).collect();
+    let members = |count| {
+        quorum
+            .members
+            .iter()
+            .cycle()
+            .skip(leader)
+            .take(count)
+            .collect()
+    };
     let (victims, is_killed): (Vec<_>, _) = match fault.kind {
         FaultKind::Freeze => (members(1), false),
         FaultKind::RestartWithData => (members(1), true),
         FaultKind::LoseQuorum => (members(2), fault.victim.is_multiple_of(2)),
-        FaultKind::Pause | FaultKind::Crash => (Vec::from_iter(api_server), fault.kind == FaultKind::Crash),
+        FaultKind::Pause | FaultKind::Crash => {
+            (Vec::from_iter(api_server), fault.kind == FaultKind::Crash)
+        }
         _ => (Vec::new(), false),
     };
     if fault.kind == FaultKind::Isolate {
         quorum.isolate(leader);
     }
     for victim in &victims {
-        if is_killed { victim.kill() } else { victim.freeze() }
+        if is_killed {
+            victim.kill()
+        } else {
+            victim.freeze()
+        }
     }
     sleep(fault.lasts * 4).await;
     quorum.rejoin();
     for victim in victims {
-        if is_killed { victim.relaunch().await } else { victim.thaw() }
+        if is_killed {
+            victim.relaunch().await
+        } else {
+            victim.thaw()
+        }
     }
     quorum.ready().await;
 }

@@ -1,4 +1,5 @@
-//! MariaDB or MySQL: how it is set up, and what breaks it. No fault here is noted as a loss, so none excuses two holders.
+//! MariaDB or MySQL: how it is set up, and what breaks it. No fault here is noted as a loss, so
+//! none excuses two holders.
 
 use async_trait::async_trait;
 use distlock::LockManager;

@@ -1,5 +1,5 @@
-//! A PostgreSQL that keeps the locks: how it is set up, and what breaks it. Whatever happens to it, it forgets no lock. But leases end when
-//! its clock is set forward.
+//! A PostgreSQL that keeps the locks: how it is set up, and what breaks it. Whatever happens to it,
+//! it forgets no lock. But leases end when its clock is set forward.
 
 use async_trait::async_trait;
 use harness::eventually::eventually;
@@ -32,13 +32,21 @@ const TABLES: [&str; 3] = ["distlock_locks", "distlock_callers", "distlock_resul
 pub(super) async fn start(has_clock_faults: bool) -> Postgres {
     // The log of a run that fails tells which requests took long.
     let options = Postgres::options().setting("log_min_duration_statement", "200");
-    let options = if has_clock_faults { options.own_clock() } else { options };
+    let options = if has_clock_faults {
+        options.own_clock()
+    } else {
+        options
+    };
     let server = options.start().await;
     server.run(&distlock::postgres::migration("public")).await;
     server.run(include_str!("postgres.sql")).await;
     server.run(&format!("CREATE ROLE {USER} LOGIN")).await;
     for right in RIGHTS {
-        server.run(&format!("REVOKE {right} FROM PUBLIC; GRANT {right} TO {USER}")).await;
+        server
+            .run(&format!(
+                "REVOKE {right} FROM PUBLIC; GRANT {right} TO {USER}"
+            ))
+            .await;
     }
     server
 }
@@ -67,11 +75,24 @@ impl Backend for Postgres {
             }
             FaultKind::Disconnect => {
                 let others = "backend_type = 'client backend' AND pid <> pg_backend_pid()";
-                run(self, &format!("SELECT pg_terminate_backend(pid) FROM pg_stat_activity WHERE {others}")).await;
+                run(
+                    self,
+                    &format!(
+                        "SELECT pg_terminate_backend(pid) FROM pg_stat_activity WHERE {others}"
+                    ),
+                )
+                .await;
             }
             FaultKind::LockTable => {
-                let (table, seconds) = (TABLES[fault.victim % TABLES.len()], fault.lasts.as_secs_f64());
-                run(self, &format!("BEGIN; LOCK TABLE {table}; SELECT pg_sleep({seconds}); COMMIT")).await;
+                let (table, seconds) = (
+                    TABLES[fault.victim % TABLES.len()],
+                    fault.lasts.as_secs_f64(),
+                );
+                run(
+                    self,
+                    &format!("BEGIN; LOCK TABLE {table}; SELECT pg_sleep({seconds}); COMMIT"),
+                )
+                .await;
             }
             FaultKind::Vacuum => {
                 run(self, "CHECKPOINT").await;
@@ -83,7 +104,14 @@ impl Backend for Postgres {
                 run(self, &format!("GRANT {right} TO {USER}")).await;
             }
             FaultKind::StepServer(seconds) => {
-                step(world, self.clock().expect("it has its own"), Vec::new(), fault, seconds).await;
+                step(
+                    world,
+                    self.clock().expect("it has its own"),
+                    Vec::new(),
+                    fault,
+                    seconds,
+                )
+                .await;
             }
             _ => {}
         }
@@ -93,18 +121,33 @@ impl Backend for Postgres {
         let crashes = || self.log().matches("was terminated by signal").count();
         let before = crashes();
         let _ = look_into_postgres(world, &self.url()).await;
-        // libfaketime allocates memory to read the clock, which PostgreSQL also does in its signal handlers. That can corrupt the
-        // heap of a server process. PostgreSQL then restarts, which is a fault like the planned ones.
+        // libfaketime allocates memory to read the clock, which PostgreSQL also does in its signal
+        // handlers. That can corrupt the heap of a server process. PostgreSQL then restarts, which
+        // is a fault like the planned ones.
         if crashes() > before {
             let from = now() - nanos(ttl());
             eventually("PostgreSQL to recover", async || self.answers().await).await;
-            world.note(&Broken { who: POSTGRES.to_owned(), from, to: now() }.line());
-            println!("NOTE postgres: a server process crashed by itself, and the restart counts as a fault");
+            world.note(
+                &Broken {
+                    who: POSTGRES.to_owned(),
+                    from,
+                    to: now(),
+                }
+                .line(),
+            );
+            println!(
+                "NOTE postgres: a server process crashed by itself, and the restart counts as a fault"
+            );
         }
     }
 
     async fn entries(&self) -> Vec<String> {
-        self.query("SELECT name FROM stands").await.into_iter().flatten().flatten().collect()
+        self.query("SELECT name FROM stands")
+            .await
+            .into_iter()
+            .flatten()
+            .flatten()
+            .collect()
     }
 
     fn logs(&self) -> Vec<String> {
@@ -121,12 +164,19 @@ async fn look_into_postgres(world: &World, url: &str) -> Result<(), tokio_postgr
     let (client, connection) = tokio_postgres::connect(url, NoTls).await?;
     // It ends with the client.
     tokio::spawn(connection);
-    let look = client.prepare("SELECT name, millis, value FROM stands").await?;
+    let look = client
+        .prepare("SELECT name, millis, value FROM stands")
+        .await?;
     loop {
         let sent = now();
         let rows = client.query(&look, &[]).await?;
         let entry = |row: &Row| (row.get(0), row.get(1), vec![row.get(2)]);
-        note(world, sent, 0, &rows.iter().map(entry).collect::<Vec<Entry>>());
+        note(
+            world,
+            sent,
+            0,
+            &rows.iter().map(entry).collect::<Vec<Entry>>(),
+        );
         sleep(scaled(PAUSE)).await;
     }
 }

@@ -15,8 +15,17 @@ const SESSION: Duration = Duration::from_secs(10);
 
 /// Starts three servers. Elections are quick, so that a fault outlasts them.
 pub(super) async fn start() -> ZooKeeper {
-    let config = format!("tickTime=500\nsyncLimit=4\ninitLimit=10\nmaxSessionTimeout={}", scaled(SESSION).as_millis());
-    Options { has_links: true, config, ..Options::default() }.start().await
+    let config = format!(
+        "tickTime=500\nsyncLimit=4\ninitLimit=10\nmaxSessionTimeout={}",
+        scaled(SESSION).as_millis()
+    );
+    Options {
+        has_links: true,
+        config,
+        ..Options::default()
+    }
+    .start()
+    .await
 }
 
 #[async_trait(?Send)]
@@ -26,7 +35,10 @@ impl Backend for ZooKeeper {
     }
 
     fn url(&self, hosts: &str) -> String {
-        format!("zookeeper://{hosts}?session_timeout={}", scaled(SESSION).as_secs())
+        format!(
+            "zookeeper://{hosts}?session_timeout={}",
+            scaled(SESSION).as_secs()
+        )
     }
 
     async fn strike(&self, _: &World, fault: &Fault) {
@@ -34,7 +46,11 @@ impl Backend for ZooKeeper {
     }
 
     async fn entries(&self) -> Vec<String> {
-        let paths = self.list("/distlock").await.into_iter().map(|(path, ..)| path);
+        let paths = self
+            .list("/distlock")
+            .await
+            .into_iter()
+            .map(|(path, ..)| path);
         paths.filter(|path| path.contains("-lock-")).collect()
     }
 

@@ -1,5 +1,5 @@
-//! Two that read a counter, and set it to one more, do not do so at the same time: no value is set twice. No token is compared there, so
-//! that this is what a lock alone is good for.
+//! Two that read a counter, and set it to one more, do not do so at the same time: no value is set
+//! twice. No token is compared there, so that this is what a lock alone is good for.
 
 use std::collections::BTreeMap;
 
@@ -7,9 +7,11 @@ use super::{Excuses, Promise, Violation};
 use crate::history::{Event, What};
 use crate::scale::scaled_nanos;
 
-/// Nobody goes on for so long after a server has forgotten its lock: a lease, or that of another one which has it passed on.
+/// Nobody goes on for so long after a server has forgotten its lock: a lease, or that of another
+/// one which has it passed on.
 const AFTER_LOSS: u64 = 2_000_000_000;
-/// What a body sent that was stopped then, is under way for no longer than its process stands still.
+/// What a body sent that was stopped then, is under way for no longer than its process stands
+/// still.
 const UNDER_WAY: u64 = 3_000_000_000;
 
 struct Increment<'a> {
@@ -19,18 +21,27 @@ struct Increment<'a> {
     set: Option<(u64, u64)>,
 }
 
-/// Looks at each value that was set twice. Between the two, no server may have forgotten, and nobody have been stopped in the middle:
-/// what that one has sent may arrive late, and set the counter back. `losses` are from when until when servers forgot.
-pub(super) fn check(events: &[Event], losses: &[(u64, u64)], excuses: &mut Excuses) -> Vec<Violation> {
+/// Looks at each value that was set twice. Between the two, no server may have forgotten, and
+/// nobody have been stopped in the middle: what that one has sent may arrive late, and set the
+/// counter back. `losses` are from when until when servers forgot.
+pub(super) fn check(
+    events: &[Event],
+    losses: &[(u64, u64)],
+    excuses: &mut Excuses,
+) -> Vec<Violation> {
     let mut violations = Vec::new();
     for (counter, increments) in increments(events) {
         let mut last: BTreeMap<u64, &Increment<'_>> = BTreeMap::new();
         for later in &increments {
-            let Some((to, value)) = later.set else { continue };
-            let Some(earlier) = last.insert(value, later) else { continue };
-            let is_forgotten = losses
-                .iter()
-                .any(|(from, until)| *from <= to && earlier.from <= until.saturating_add(scaled_nanos(AFTER_LOSS)));
+            let Some((to, value)) = later.set else {
+                continue;
+            };
+            let Some(earlier) = last.insert(value, later) else {
+                continue;
+            };
+            let is_forgotten = losses.iter().any(|(from, until)| {
+                *from <= to && earlier.from <= until.saturating_add(scaled_nanos(AFTER_LOSS))
+            });
             let is_set_back = increments.iter().any(|other| {
                 other.set.is_none()
                     && other.from <= to
@@ -41,9 +52,20 @@ pub(super) fn check(events: &[Event], losses: &[(u64, u64)], excuses: &mut Excus
             } else if is_set_back {
                 excuses.add("lost updates beside an unconfirmed write", 1);
             } else {
-                let what = format!("{} and {} have both set `{counter}` to {value}", earlier.who, later.who);
-                let key = counter.split_once(':').map_or(counter, |(_, key)| key).to_owned();
-                violations.push(Violation { promise: Promise::Counters, what, key, at: later.from });
+                let what = format!(
+                    "{} and {} have both set `{counter}` to {value}",
+                    earlier.who, later.who
+                );
+                let key = counter
+                    .split_once(':')
+                    .map_or(counter, |(_, key)| key)
+                    .to_owned();
+                violations.push(Violation {
+                    promise: Promise::Counters,
+                    what,
+                    key,
+                    at: later.from,
+                });
             }
         }
     }
@@ -60,11 +82,20 @@ fn increments(events: &[Event]) -> BTreeMap<&str, Vec<Increment<'_>>> {
             What::Count { counter } => {
                 let of_counter = all.entry(counter).or_default();
                 counting.insert(&event.who, (counter, of_counter.len()));
-                of_counter.push(Increment { who: &event.who, from: event.at, set: None });
+                of_counter.push(Increment {
+                    who: &event.who,
+                    from: event.at,
+                    set: None,
+                });
             }
             What::Counted(value) => {
-                let Some((counter, at)) = counting.remove(&*event.who) else { continue };
-                if let Some(increment) = all.get_mut(counter).and_then(|increments| increments.get_mut(at)) {
+                let Some((counter, at)) = counting.remove(&*event.who) else {
+                    continue;
+                };
+                if let Some(increment) = all
+                    .get_mut(counter)
+                    .and_then(|increments| increments.get_mut(at))
+                {
                     increment.set = Some((event.at, *value));
                 }
             }
@@ -88,8 +119,14 @@ mod tests {
     #[test]
     fn an_update_that_is_lost_is_wrong() {
         assert!(is_wrong(TWICE, &[]));
-        assert!(!is_wrong("10 a count n:k\n20 a counted 7\n30 b count n:k\n40 b counted 8\n", &[]));
-        assert!(!is_wrong("10 a count n:k\n20 b count n:j\n30 a counted 7\n40 b counted 7\n", &[]));
+        assert!(!is_wrong(
+            "10 a count n:k\n20 a counted 7\n30 b count n:k\n40 b counted 8\n",
+            &[]
+        ));
+        assert!(!is_wrong(
+            "10 a count n:k\n20 b count n:j\n30 a counted 7\n40 b counted 7\n",
+            &[]
+        ));
     }
 
     #[test]

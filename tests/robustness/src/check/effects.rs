@@ -1,7 +1,9 @@
-//! An at-most-once call has no two effects for one key, unless a server has forgotten the mark of one of them.
+//! An at-most-once call has no two effects for one key, unless a server has forgotten the mark of
+//! one of them.
 //!
-//! `recover` also relies on time. With it, two more things excuse a repeat: the mark of an attempt looked too old before its effect could
-//! be found, or the client was paused right before its effect until `settle` had passed after its lease.
+//! `recover` also relies on time. With it, two more things excuse a repeat: the mark of an attempt
+//! looked too old before its effect could be found, or the client was paused right before its
+//! effect until `settle` had passed after its lease.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -42,10 +44,22 @@ pub(super) fn check(events: &[Event], failed: &Failed) -> (Effects, Vec<Violatio
             for earlier in &effects[..index] {
                 let excuse = |one, other| excuse(key, one, other, failed, begin);
                 if let Some(excuse) = excuse(earlier, later).or_else(|| excuse(later, earlier)) {
-                    found.excused.entry(excuse).or_default().insert(key.to_owned());
+                    found
+                        .excused
+                        .entry(excuse)
+                        .or_default()
+                        .insert(key.to_owned());
                 } else {
-                    let what = format!("{} and {} have both had an effect for `{key}`", earlier.who, later.who);
-                    violations.push(Violation { promise: Promise::Effects, what, key: key.to_owned(), at: later.at });
+                    let what = format!(
+                        "{} and {} have both had an effect for `{key}`",
+                        earlier.who, later.who
+                    );
+                    violations.push(Violation {
+                        promise: Promise::Effects,
+                        what,
+                        key: key.to_owned(),
+                        at: later.at,
+                    });
                 }
             }
         }
@@ -55,38 +69,67 @@ pub(super) fn check(events: &[Event], failed: &Failed) -> (Effects, Vec<Violatio
 
 fn effects(events: &[Event]) -> BTreeMap<&str, Vec<Effect<'_>>> {
     let pause = |event: &Event| match event.what {
-        What::Paused { effect, settled } => Some(((event.who.clone(), effect), (settled, event.at))),
+        What::Paused { effect, settled } => {
+            Some(((event.who.clone(), effect), (settled, event.at)))
+        }
         _ => None,
     };
     let pauses: BTreeMap<_, _> = events.iter().filter_map(pause).collect();
     let mut all: BTreeMap<&str, Vec<Effect<'_>>> = BTreeMap::new();
     for Event { at, who, what } in events {
-        let What::Effect { key, since, marked } = what else { continue };
+        let What::Effect { key, since, marked } = what else {
+            continue;
+        };
         let pause = pauses.get(&(who.clone(), *at));
         let visible = pause.map_or(at + nanos(scaled(LAG)), |(_, end)| *end);
         let overdue = pause.map(|(settled, _)| *settled);
-        all.entry(key).or_default().push(Effect { who, since: *since, marked: *marked, at: *at, visible, overdue });
+        all.entry(key).or_default().push(Effect {
+            who,
+            since: *since,
+            marked: *marked,
+            at: *at,
+            visible,
+            overdue,
+        });
     }
     all
 }
 
-/// Returns why the mark of `one` may not have kept the body of `other` from starting. Times are told from `begin` on.
-fn excuse(key: &str, one: &Effect<'_>, other: &Effect<'_>, failed: &Failed, begin: u64) -> Option<String> {
+/// Returns why the mark of `one` may not have kept the body of `other` from starting. Times are
+/// told from `begin` on.
+fn excuse(
+    key: &str,
+    one: &Effect<'_>,
+    other: &Effect<'_>,
+    failed: &Failed,
+    begin: u64,
+) -> Option<String> {
     let millis = |at: u64| at.saturating_sub(begin) / 1_000_000;
     let told = |loss: &Loss| format!("{} at {} ms", loss.why, millis(loss.from));
     let losses = || failed.forgetting(key, one.since, other.marked);
     if let Some(loss) = losses().find(|loss| loss.forgets_result(one.marked)) {
         return Some(told(loss));
     }
-    if !key.strip_prefix("charge:").and_then(|number| number.parse().ok()).is_some_and(has_recover) {
+    if !key
+        .strip_prefix("charge:")
+        .and_then(|number| number.parse().ok())
+        .is_some_and(has_recover)
+    {
         return None;
     }
-    // A mark looks too old after a step of the clock, and after a restart that has forgotten its last writes.
+    // A mark looks too old after a step of the clock, and after a restart that has forgotten its
+    // last writes.
     if let Some(loss) = losses().find(|loss| !loss.keeps_grants() && loss.from <= one.visible) {
         return Some(told(loss));
     }
     let is_paused = one.overdue.is_some_and(|settled| settled <= other.marked);
-    is_paused.then(|| format!("pause of {} beyond `settle` at {} ms", one.who, millis(one.at)))
+    is_paused.then(|| {
+        format!(
+            "pause of {} beyond `settle` at {} ms",
+            one.who,
+            millis(one.at)
+        )
+    })
 }
 
 #[cfg(test)]
@@ -99,7 +142,12 @@ mod tests {
 
     /// An effect at this time, 10 ms after its body began and 20 ms after its call.
     fn effect(who: &str, number: u32, at: u64) -> String {
-        format!("{} {who} effect charge:{number} {} {}\n", at * MILLI, (at - 20) * MILLI, (at - 10) * MILLI)
+        format!(
+            "{} {who} effect charge:{number} {} {}\n",
+            at * MILLI,
+            (at - 20) * MILLI,
+            (at - 10) * MILLI
+        )
     }
 
     fn loss(why: &str, at: u64) -> String {
@@ -110,9 +158,20 @@ mod tests {
     /// Whether effects at 100 ms and 2 s are wrong: without `recover`, and with it.
     fn is_wrong(more: &str) -> [bool; 2] {
         [1, 2].map(|number| {
-            let events = read(&[&effect("1.7", number, 100), &effect("2.7", number, 2_000), more].concat());
+            let events = read(
+                &[
+                    &effect("1.7", number, 100),
+                    &effect("2.7", number, 2_000),
+                    more,
+                ]
+                .concat(),
+            );
             let (found, violations) = check(&events, &Failed::of(&events));
-            assert_eq!(found.excused.len() + violations.len(), 1, "a repeat is wrong, or is counted");
+            assert_eq!(
+                found.excused.len() + violations.len(),
+                1,
+                "a repeat is wrong, or is counted"
+            );
             !violations.is_empty()
         })
     }
@@ -143,8 +202,14 @@ mod tests {
 
     #[test]
     fn a_pause_excuses_only_recover_after_settle() {
-        let paused =
-            |who: &str, settled: u64| format!("{} {who} paused {} {}\n", 3_000 * MILLI, 100 * MILLI, settled * MILLI);
+        let paused = |who: &str, settled: u64| {
+            format!(
+                "{} {who} paused {} {}\n",
+                3_000 * MILLI,
+                100 * MILLI,
+                settled * MILLI
+            )
+        };
         assert_eq!(is_wrong(&paused("1.7", 1_200)), [true, false]);
         assert_eq!(is_wrong(&paused("1.7", 2_500)), [true, true]);
         assert_eq!(is_wrong(&paused("1.8", 1_200)), [true, true]);
@@ -152,8 +217,15 @@ mod tests {
 
     #[test]
     fn one_loss_excuses_no_third_effect() {
-        let events =
-            read(&[effect("1.7", 1, 100), loss("flush", 200), effect("2.7", 1, 300), effect("3.7", 1, 400)].concat());
+        let events = read(
+            &[
+                effect("1.7", 1, 100),
+                loss("flush", 200),
+                effect("2.7", 1, 300),
+                effect("3.7", 1, 400),
+            ]
+            .concat(),
+        );
         assert_eq!(check(&events, &Failed::of(&events)).1.len(), 1);
     }
 }

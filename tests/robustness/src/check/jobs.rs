@@ -1,5 +1,6 @@
-//! A due time of a job doesn't run again once a run has finished. It may if a server has forgotten the outcome or the lock of that due
-//! time, or if a fault kept the outcome from being saved. `exclusion` checks that runs don't overlap.
+//! A due time of a job doesn't run again once a run has finished. It may if a server has forgotten
+//! the outcome or the lock of that due time, or if a fault kept the outcome from being saved.
+//! `exclusion` checks that runs don't overlap.
 
 use std::collections::BTreeMap;
 
@@ -25,16 +26,30 @@ pub(super) fn check(events: &[Event], failed: &Failed, excuses: &mut Excuses) ->
         match what {
             What::Began(key) => {
                 began.insert(who, *at);
-                let Some(earlier) = finished.get(&**key) else { continue };
+                let Some(earlier) = finished.get(&**key) else {
+                    continue;
+                };
                 if let Some(excuse) = excuse(key, earlier, *at, failed) {
                     excuses.add(excuse, 1);
                 } else {
                     let what = format!("{who} ran `{key}`, which {} had finished", earlier.who);
-                    violations.push(Violation { promise: Promise::Jobs, what, key: key.clone(), at: *at });
+                    violations.push(Violation {
+                        promise: Promise::Jobs,
+                        what,
+                        key: key.clone(),
+                        at: *at,
+                    });
                 }
             }
             What::Finished(key) => {
-                finished.insert(key, Finished { who, began: began[&**who], saved: None });
+                finished.insert(
+                    key,
+                    Finished {
+                        who,
+                        began: began[&**who],
+                        saved: None,
+                    },
+                );
             }
             What::Saved { key, .. } => {
                 if let Some(run) = finished.get_mut(&**key) {
@@ -50,7 +65,8 @@ pub(super) fn check(events: &[Event], failed: &Failed, excuses: &mut Excuses) ->
 /// Returns why a due time may run `again`.
 fn excuse(key: &str, earlier: &Finished<'_>, again: u64, failed: &Failed) -> Option<&'static str> {
     let saved = earlier.saved.unwrap_or(again);
-    // A holder may learn of a loss a ttl later. A loss before the save lets a second replica get the lock of the due time.
+    // A holder may learn of a loss a ttl later. A loss before the save lets a second replica get
+    // the lock of the due time.
     let mut losses = failed.forgetting(key, earlier.began.saturating_sub(nanos(ttl())), again);
     let client = earlier.who.split('.').next().unwrap_or_default();
     if losses.any(|loss| loss.from <= saved || loss.forgets_result(saved)) {
@@ -72,10 +88,16 @@ mod tests {
 
     /// Client 1 finishes a due time at 20, and client 2 begins it at 50.
     fn is_wrong(more: &str) -> bool {
-        let events = read(&format!("10 1.j began job:0@7\n20 1.j finished job:0@7\n50 2.j began job:0@7\n{more}"));
+        let events = read(&format!(
+            "10 1.j began job:0@7\n20 1.j finished job:0@7\n50 2.j began job:0@7\n{more}"
+        ));
         let mut excuses = Excuses::default();
         let violations = check(&events, &Failed::of(&events), &mut excuses);
-        assert_eq!(violations.len() + excuses.total(), 1, "a repeat is wrong, or is counted");
+        assert_eq!(
+            violations.len() + excuses.total(),
+            1,
+            "a repeat is wrong, or is counted"
+        );
         !violations.is_empty()
     }
 
@@ -86,8 +108,9 @@ mod tests {
 
     #[test]
     fn an_unfinished_or_other_due_time_may_run() {
-        let events =
-            read("10 1.j began job:0@7\n20 2.j began job:0@7\n30 2.j finished job:0@7\n40 3.j began job:0@8\n");
+        let events = read(
+            "10 1.j began job:0@7\n20 2.j began job:0@7\n30 2.j finished job:0@7\n40 3.j began job:0@8\n",
+        );
         assert!(check(&events, &Failed::default(), &mut Excuses::default()).is_empty());
     }
 
@@ -100,7 +123,8 @@ mod tests {
 
     #[test]
     fn a_loss_excuses_only_if_it_takes_the_lock_or_the_outcome() {
-        let after = |at: u64, why: &str| is_wrong(&format!("{SAVED}{at} - lost {at} {at} {at} * {why}\n"));
+        let after =
+            |at: u64, why: &str| is_wrong(&format!("{SAVED}{at} - lost {at} {at} {at} * {why}\n"));
         assert!(!after(40, "flush") && !after(15, STEP));
         assert!(after(40, STEP) && after(60, "flush"));
     }

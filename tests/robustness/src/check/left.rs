@@ -1,10 +1,13 @@
-//! Nothing stands on the server for longer than somebody needs it: not without an end, and not after the calls that it is for.
+//! Nothing stands on the server for longer than somebody needs it: not without an end, and not
+//! after the calls that it is for.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::RangeInclusive;
 
 use super::{Excuses, Promise, Violation};
-use crate::client::calls::{CHARGING, Call, EXCLUSIVE, PAYING, PERMITTED, POSTING, READERS_AND_WRITERS};
+use crate::client::calls::{
+    CHARGING, Call, EXCLUSIVE, PAYING, PERMITTED, POSTING, READERS_AND_WRITERS,
+};
 use crate::client::posting::lock_key;
 use crate::client::{MARK, owner, ttl};
 use crate::history::{Event, What, nanos};
@@ -12,11 +15,14 @@ use crate::loss::Failed;
 use crate::scale::scaled_nanos;
 use crate::watch::{LIST_PAUSE, PAUSE};
 
-/// How long a crowded machine may take from the end of a call to the end of its lock, which nobody waits for where the call was dropped.
+/// How long a crowded machine may take from the end of a call to the end of its lock, which nobody
+/// waits for where the call was dropped.
 const FREED: u64 = 350_000_000;
-/// A client that has not been heard of for so long may stand still, as all of a crowded machine may.
+/// A client that has not been heard of for so long may stand still, as all of a crowded machine
+/// may.
 const SILENT: u64 = 250_000_000;
-/// A gap between two looks of more than so many of the watcher's pauses shows an overloaded machine.
+/// A gap between two looks of more than so many of the watcher's pauses shows an overloaded
+/// machine.
 const OVERLOADED: u32 = 3;
 /// What stands for longer than a lease was set when the server's clock was ahead, by this at most.
 const STEP: u64 = 12_000_000_000;
@@ -30,7 +36,8 @@ pub(super) struct Left {
     pub(super) violations: Vec<Violation>,
     /// How many locks the watcher saw.
     pub(super) seen: usize,
-    /// How many of these stayed too long, and were excused by a slow release or a slow change of a mark.
+    /// How many of these stayed too long, and were excused by a slow release or a slow change of a
+    /// mark.
     pub(super) slow: usize,
 }
 
@@ -46,13 +53,21 @@ struct Calls<'a> {
 
 impl Calls<'_> {
     fn needs(&self, key: &str, since: u64) -> bool {
-        let done = self.done.iter().rev().take_while(|(at, _)| *at >= since).map(|(_, call)| call);
-        self.open.values().chain(done).any(|call| may_need(call, key))
+        let done = self
+            .done
+            .iter()
+            .rev()
+            .take_while(|(at, _)| *at >= since)
+            .map(|(_, call)| call);
+        self.open
+            .values()
+            .chain(done)
+            .any(|call| may_need(call, key))
     }
 }
 
-/// Looks at each lock that is seen on the server: whose it is, and whether that client has had a call for it a moment ago. Tells of
-/// each but once.
+/// Looks at each lock that is seen on the server: whose it is, and whether that client has had a
+/// call for it a moment ago. Tells of each but once.
 pub(super) fn check(events: &[Event], failed: &Failed, excuses: &mut Excuses) -> Left {
     let mut clients: BTreeMap<String, Calls<'_>> = BTreeMap::new();
     let mut violations = BTreeMap::<&str, Violation>::new();
@@ -73,13 +88,22 @@ pub(super) fn check(events: &[Event], failed: &Failed, excuses: &mut Excuses) ->
             clients.entry(owner_of(&event.who)).or_default().heard = event.at;
         }
         match &event.what {
-            What::Call(what) => drop(clients.entry(owner_of(&event.who)).or_default().open.insert(&event.who, what)),
+            What::Call(what) => drop(
+                clients
+                    .entry(owner_of(&event.who))
+                    .or_default()
+                    .open
+                    .insert(&event.who, what),
+            ),
             What::Done(_) => {
                 let calls = clients.entry(owner_of(&event.who)).or_default();
-                calls.done.extend(calls.open.remove(&*event.who).map(|what| (event.at, what)));
+                calls
+                    .done
+                    .extend(calls.open.remove(&*event.who).map(|what| (event.at, what)));
             }
             What::Looked(sent) => (new_since, looked) = (*sent, *sent),
-            // Lists may fail for some time after a fault. A lock that the fault left behind is first seen after that.
+            // Lists may fail for some time after a fault. A lock that the fault left behind is
+            // first seen after that.
             What::Listed(sent) => (new_since, looked) = (looked, *sent),
             What::Endless(name) => {
                 report(
@@ -88,29 +112,48 @@ pub(super) fn check(events: &[Event], failed: &Failed, excuses: &mut Excuses) ->
                     format!("on the server stands {name}, which is to have an end within a day"),
                 );
             }
-            What::Stands { key, token, owner, until } => {
+            What::Stands {
+                key,
+                token,
+                owner,
+                until,
+            } => {
                 let (first, seen) = *first.entry((key, token)).or_insert((new_since, event.at));
                 let Some(calls) = clients.get(owner) else {
                     report(
                         token,
                         key,
-                        format!("`{key}` is held for `{owner}` ({token}), which is no client of this run"),
+                        format!(
+                            "`{key}` is held for `{owner}` ({token}), which is no client of this run"
+                        ),
                     );
                     continue;
                 };
-                // The watchdog may clear a mark long after its call, so the age of a mark's lock counts.
+                // The watchdog may clear a mark long after its call, so the age of a mark's lock
+                // counts.
                 let is_new_mark = key.ends_with(MARK) && looked <= seen + scaled_nanos(FREED);
                 if is_new_mark || calls.needs(key, looked.saturating_sub(scaled_nanos(FREED))) {
                     continue;
                 }
-                let lock = Leftover { key, token, owner, first, seen, looked, at: event.at, until: *until };
+                let lock = Leftover {
+                    key,
+                    token,
+                    owner,
+                    first,
+                    seen,
+                    looked,
+                    at: event.at,
+                    until: *until,
+                };
                 if let Some(excuse) = lock.excuse(calls, events, failed) {
                     by_excuse.entry(excuse).or_default().insert((key, token));
                 } else {
                     report(
                         token,
                         key,
-                        format!("`{key}` is held for {owner} ({token}), which has had no call for it for a while"),
+                        format!(
+                            "`{key}` is held for {owner} ({token}), which has had no call for it for a while"
+                        ),
                     );
                 }
             }
@@ -120,8 +163,16 @@ pub(super) fn check(events: &[Event], failed: &Failed, excuses: &mut Excuses) ->
     for (excuse, locks) in &by_excuse {
         excuses.add(excuse, locks.len());
     }
-    let slow = [SLOW_RELEASE, SLOW_MARK].iter().filter_map(|excuse| by_excuse.get(excuse)).map(BTreeSet::len).sum();
-    Left { violations: violations.into_values().collect(), seen: first.len(), slow }
+    let slow = [SLOW_RELEASE, SLOW_MARK]
+        .iter()
+        .filter_map(|excuse| by_excuse.get(excuse))
+        .map(BTreeSet::len)
+        .sum();
+    Left {
+        violations: violations.into_values().collect(),
+        seen: first.len(),
+        slow,
+    }
 }
 
 /// A lock that the watcher has seen after its call.
@@ -142,10 +193,29 @@ struct Leftover<'a> {
 impl Leftover<'_> {
     /// Returns why the lock may still be there.
     fn excuse(&self, calls: &Calls<'_>, events: &[Event], failed: &Failed) -> Option<&'static str> {
-        let Leftover { key, token, owner, first, seen, looked, at, until } = *self;
-        let long = if until > at + nanos(ttl()) { STEP } else { freed(key) };
+        let Leftover {
+            key,
+            token,
+            owner,
+            first,
+            seen,
+            looked,
+            at,
+            until,
+        } = *self;
+        let long = if until > at + nanos(ttl()) {
+            STEP
+        } else {
+            freed(key)
+        };
         let recent = looked.saturating_sub(scaled_nanos(FREED))..=at;
-        if may_be_left(owner, key, looked.saturating_sub(long).min(first), at, failed) {
+        if may_be_left(
+            owner,
+            key,
+            looked.saturating_sub(long).min(first),
+            at,
+            failed,
+        ) {
             Some("leftover locks during a fault")
         } else if calls.needs(key, looked.saturating_sub(freed(key))) {
             Some("leftover locks of a charge within one more ttl")
@@ -161,8 +231,9 @@ impl Leftover<'_> {
     }
 }
 
-/// How long a lock may outlast its call. An at-most-once call keeps it until its mark is written, for at most the rest of its lease.
-/// The lock of the mark may hold that up, even if a fault of another client has left it behind.
+/// How long a lock may outlast its call. An at-most-once call keeps it until its mark is written,
+/// for at most the rest of its lease. The lock of the mark may hold that up, even if a fault of
+/// another client has left it behind.
 fn freed(key: &str) -> u64 {
     if key.starts_with("charge:") && !key.ends_with(MARK) {
         scaled_nanos(FREED) + nanos(ttl())
@@ -171,13 +242,14 @@ fn freed(key: &str) -> u64 {
     }
 }
 
-/// Whether a slow store or an overloaded machine has stretched the change of a mark, which takes several requests. `time` is
-/// for how long the watcher has seen its lock.
+/// Whether a slow store or an overloaded machine has stretched the change of a mark, which takes
+/// several requests. `time` is for how long the watcher has seen its lock.
 fn is_changed_slowly(events: &[Event], token: &str, time: &RangeInclusive<u64>) -> bool {
     is_released_slowly(events, token, &(0..=*time.end())) || is_overloaded(events, time)
 }
 
-/// Whether something was in the way when this was to be given back. What was given back since a server saved its data is there again.
+/// Whether something was in the way when this was to be given back. What was given back since a
+/// server saved its data is there again.
 fn may_be_left(owner: &str, key: &str, from: u64, to: u64, failed: &Failed) -> bool {
     let client = owner.strip_prefix("client-").unwrap_or_default();
     failed.hindered(client, from, to) || failed.forgetting(key, from, to).next().is_some()
@@ -189,7 +261,8 @@ fn is_released_slowly(events: &[Event], lock: &str, time: &RangeInclusive<u64>) 
     later.any(|event| matches!(&event.what, What::SlowRelease { token, began } if token == lock && began <= time.end()))
 }
 
-/// Whether the watcher was slow too. It is another process and releases nothing, so a release that hangs in the client can't excuse itself.
+/// Whether the watcher was slow too. It is another process and releases nothing, so a release that
+/// hangs in the client can't excuse itself.
 fn is_overloaded(events: &[Event], time: &RangeInclusive<u64>) -> bool {
     let look = |event: &Event| match event.what {
         What::Looked(_) => Some((event.at, PAUSE)),
@@ -198,21 +271,29 @@ fn is_overloaded(events: &[Event], time: &RangeInclusive<u64>) -> bool {
     };
     let looks: Vec<_> = events.iter().filter_map(look).collect();
     let mut pairs = looks.iter().zip(looks.iter().skip(1));
-    pairs.any(|((before, _), (at, pause))| time.contains(at) && at - before > scaled_nanos(nanos(*pause * OVERLOADED)))
+    pairs.any(|((before, _), (at, pause))| {
+        time.contains(at) && at - before > scaled_nanos(nanos(*pause * OVERLOADED))
+    })
 }
 
-/// Whether a call is for a key, or might be: `<function> <number>`, where several keys have any number.
+/// Whether a call is for a key, or might be: `<function> <number>`, where several keys have any
+/// number.
 fn may_need(call: &str, key: &str) -> bool {
-    let (Some((function, number)), Some((kind, of_key))) = (call.split_once(' '), key.split_once(':')) else {
+    let (Some((function, number)), Some((kind, of_key))) =
+        (call.split_once(' '), key.split_once(':'))
+    else {
         return true;
     };
     let is_any = |names: &[Call]| names.iter().any(|name| format!("{name:?}") == function);
     let is_kind = match kind {
         "x" => is_any(&EXCLUSIVE),
         "rw" => is_any(&READERS_AND_WRITERS),
-        // The scheduler is one call that lasts as long as its client. So only the end of a run shows a leftover lock of a job.
+        // The scheduler is one call that lasts as long as its client. So only the end of a run
+        // shows a leftover lock of a job.
         "job" => return function == "Scheduled",
-        "order" if is_any(&POSTING) => return number.parse().is_ok_and(|order| lock_key(order) == key),
+        "order" if is_any(&POSTING) => {
+            return number.parse().is_ok_and(|order| lock_key(order) == key);
+        }
         "order" => is_any(&PAYING),
         "charge" => is_any(&CHARGING),
         _ => is_any(&PERMITTED),
@@ -222,7 +303,11 @@ fn may_need(call: &str, key: &str) -> bool {
 
 /// Of the client that a worker belongs to.
 fn owner_of(worker: &str) -> String {
-    worker.split('.').next().and_then(|number| number.parse().ok()).map_or_else(String::new, owner)
+    worker
+        .split('.')
+        .next()
+        .and_then(|number| number.parse().ok())
+        .map_or_else(String::new, owner)
 }
 
 fn key_of(name: &str) -> &str {
@@ -236,13 +321,18 @@ mod tests {
 
     fn is_wrong(journal: &str) -> bool {
         let events = read(journal);
-        !check(&events, &Failed::of(&events), &mut Excuses::default()).violations.is_empty()
+        !check(&events, &Failed::of(&events), &mut Excuses::default())
+            .violations
+            .is_empty()
     }
 
     /// A call from 10 to 50 ms, and what is seen at 600 ms.
     fn seen_late(more: &str) -> bool {
-        let calls = "10000000 7.1 call Tried 1\n50000000 7.1 done dropped\n500000000 7.4 call Tried 3\n";
-        is_wrong(&format!("{calls}{more}600000000 - looked 590000000\n600000000 - stands x:1 t client-7 700000000\n"))
+        let calls =
+            "10000000 7.1 call Tried 1\n50000000 7.1 done dropped\n500000000 7.4 call Tried 3\n";
+        is_wrong(&format!(
+            "{calls}{more}600000000 - looked 590000000\n600000000 - stands x:1 t client-7 700000000\n"
+        ))
     }
 
     #[test]
@@ -256,16 +346,19 @@ mod tests {
     #[test]
     fn an_unknown_owner_is_a_violation_even_during_a_fault() {
         let seen = |owner| {
-            is_wrong(&format!("1 7.1 call Tried 1\n2 - broken server 2 9\n5 - looked 4\n5 - stands x:1 t {owner} 9\n"))
+            is_wrong(&format!(
+                "1 7.1 call Tried 1\n2 - broken server 2 9\n5 - looked 4\n5 - stands x:1 t {owner} 9\n"
+            ))
         };
         assert_eq!(["client-7", "client-8", ""].map(seen), [false, true, true]);
     }
 
     /// A call ends at 50 ms, and its lock is in a list that takes until 1.9 s.
     fn is_listed_late(sent: u64, more: &str) -> bool {
-        let calls =
-            "10000000 7.1 call Tried 1\n50000000 7.1 done ok\n1800000000 7.1 call Tried 3\n1800000001 7.1 done ok\n";
-        is_wrong(&format!("{calls}{more}1900000000 - listed {sent}000000\n1900000000 - stands x:1 t client-7 0\n"))
+        let calls = "10000000 7.1 call Tried 1\n50000000 7.1 done ok\n1800000000 7.1 call Tried 3\n1800000001 7.1 done ok\n";
+        is_wrong(&format!(
+            "{calls}{more}1900000000 - listed {sent}000000\n1900000000 - stands x:1 t client-7 0\n"
+        ))
     }
 
     #[test]
@@ -277,8 +370,14 @@ mod tests {
     #[test]
     fn a_fault_excuses_a_listed_lock_only_since_the_last_list_without_it() {
         let fault = "45000000 - broken server 40000000 45000000\n";
-        assert!(!is_listed_late(1_890, &format!("{fault}30000000 - listed 30000000\n")));
-        assert!(is_listed_late(1_890, &format!("{fault}900000000 - listed 900000000\n")));
+        assert!(!is_listed_late(
+            1_890,
+            &format!("{fault}30000000 - listed 30000000\n")
+        ));
+        assert!(is_listed_late(
+            1_890,
+            &format!("{fault}900000000 - listed 900000000\n")
+        ));
     }
 
     #[test]
@@ -291,8 +390,12 @@ mod tests {
     #[test]
     fn another_call_of_its_client_may_need_it() {
         assert!(!seen_late("300000000 7.2 call Waited 1\n"));
-        assert!(!seen_late("300000000 7.2 call BothTried 2\n400000000 7.2 done ok\n"));
-        assert!(seen_late("300000000 7.2 call Waited 2\n300000000 7.3 call ReadTried 1\n300000000 8.1 call Tried 1\n"));
+        assert!(!seen_late(
+            "300000000 7.2 call BothTried 2\n400000000 7.2 done ok\n"
+        ));
+        assert!(seen_late(
+            "300000000 7.2 call Waited 2\n300000000 7.3 call ReadTried 1\n300000000 8.1 call Tried 1\n"
+        ));
     }
 
     #[test]
@@ -304,7 +407,10 @@ mod tests {
 
     /// The same, with a look at the server every `pause` ms.
     fn seen_late_with_looks(pause: usize, more: &str) -> bool {
-        let looks: Vec<_> = (1..590).step_by(pause).map(|at| format!("{at}000000 - looked {at}000000\n")).collect();
+        let looks: Vec<_> = (1..590)
+            .step_by(pause)
+            .map(|at| format!("{at}000000 - looked {at}000000\n"))
+            .collect();
         seen_late(&format!("{}{more}", looks.concat()))
     }
 
@@ -314,8 +420,14 @@ mod tests {
         assert!(!seen_late("460000000 7 slow t 60000000\n"));
         assert!(!seen_late("700000000 7 slow t 300000000\n"));
         assert!(seen_late("460000000 7 slow u 60000000\n"), "another lock");
-        assert!(seen_late("200000000 7 slow t 60000000\n"), "it ended long before");
-        assert!(seen_late("900000000 7 slow t 700000000\n"), "it began too late");
+        assert!(
+            seen_late("200000000 7 slow t 60000000\n"),
+            "it ended long before"
+        );
+        assert!(
+            seen_late("900000000 7 slow t 700000000\n"),
+            "it began too late"
+        );
     }
 
     #[test]
@@ -331,7 +443,10 @@ mod tests {
             )
         };
         let looks: Vec<_> = looks.iter().map(look).collect();
-        format!("10000000 7.7 call Charged 1\n50000000 7.7 done dropped\n{}", looks.concat())
+        format!(
+            "10000000 7.7 call Charged 1\n50000000 7.7 done dropped\n{}",
+            looks.concat()
+        )
     }
 
     #[test]
@@ -341,7 +456,10 @@ mod tests {
         let mark = "charge:1%distlock.mark";
         let looks: Vec<u64> = (2_000..2_400).step_by(10).collect();
         assert!(!is_left(mark, &looks[..30]) && is_left(mark, &looks));
-        assert!(!is_left(mark, &[2_000, 2_200, 2_400]), "the watcher was slow, too");
+        assert!(
+            !is_left(mark, &[2_000, 2_200, 2_400]),
+            "the watcher was slow, too"
+        );
     }
 
     #[test]
@@ -354,7 +472,10 @@ mod tests {
         };
         assert_eq!(counted("charge:1", &[300]), (0, 0));
         assert_eq!(counted("charge:1", &[1_000, 1_100]), (1, 0));
-        assert_eq!(counted("charge:1%distlock.mark", &[2_000, 2_200, 2_400]), (1, 1));
+        assert_eq!(
+            counted("charge:1%distlock.mark", &[2_000, 2_200, 2_400]),
+            (1, 1)
+        );
     }
 
     #[test]

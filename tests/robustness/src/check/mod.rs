@@ -1,17 +1,23 @@
 //! What is promised, held against what was done.
 //!
-//! - `exclusion`: never two holders that exclude each other, but where the guarantees allow it: a server has forgotten what it had
-//!   granted to the first before the second came. Then for no longer than to the next renewal, or than the lease where that is hindered.
+//! - `exclusion`: never two holders that exclude each other, but where the guarantees allow it: a
+//!   server has forgotten what it had granted to the first before the second came. Then for no
+//!   longer than to the next renewal, or than the lease where that is hindered.
 //! - `fences`: the fencing tokens of a key rise from holder to holder, whatever is forgotten.
 //! - `registers`: what is written with fencing tokens is linearizable.
-//! - `counters`: what is read, and then written without a token, is not lost, but where a server has forgotten.
-//! - `leases`: nobody goes on without its lock, or believes in it for longer than the server keeps it (looked at on one server).
+//! - `counters`: what is read, and then written without a token, is not lost, but where a server
+//!   has forgotten.
+//! - `leases`: nobody goes on without its lock, or believes in it for longer than the server keeps
+//!   it (looked at on one server).
 //! - `left`: nothing stands there without an end, or after the calls that it is for.
-//! - `ends`: nobody is told that its lock is lost before its lease ends, but where a server has forgotten it.
-//! - `results`: once the result of a call is saved, the function doesn't run again, and all callers get that result, until a server
-//!   has forgotten it.
-//! - `effects`: an at-most-once call has no second effect, unless a server has forgotten its mark, or `settle` was too short.
-//! - `jobs`: a due time doesn't run again once it has finished, unless a server has forgotten that, or a fault kept it from the store.
+//! - `ends`: nobody is told that its lock is lost before its lease ends, but where a server has
+//!   forgotten it.
+//! - `results`: once the result of a call is saved, the function doesn't run again, and all callers
+//!   get that result, until a server has forgotten it.
+//! - `effects`: an at-most-once call has no second effect, unless a server has forgotten its mark,
+//!   or `settle` was too short.
+//! - `jobs`: a due time doesn't run again once it has finished, unless a server has forgotten that,
+//!   or a fault kept it from the store.
 //! - no body does anything after the deadline of its lease.
 //!
 //! Each check counts the exceptions that it makes in [`Excuses`].
@@ -76,7 +82,8 @@ pub(crate) struct Checked {
     pub(crate) compared: usize,
     /// How many locks the watcher saw in the store.
     pub(crate) seen: usize,
-    /// How many of these outlasted their calls, and were excused by a slow release or a slow change of a mark.
+    /// How many of these outlasted their calls, and were excused by a slow release or a slow change
+    /// of a mark.
     pub(crate) slow: usize,
     /// How many calls ended as lost, and were checked for that.
     pub(crate) lost: usize,
@@ -86,7 +93,8 @@ pub(crate) struct Checked {
     pub(crate) violations: Vec<Violation>,
 }
 
-/// Counts what would have been a violation without an exception in its check, by a description of each exception.
+/// Counts what would have been a violation without an exception in its check, by a description of
+/// each exception.
 #[derive(Debug, Default)]
 pub(crate) struct Excuses(pub(crate) BTreeMap<&'static str, usize>);
 
@@ -129,14 +137,25 @@ pub(crate) fn check(journal: &str, holders: &str) -> Checked {
     excuses.add("overlaps after the store forgot a lock", overlaps);
     let fences = fences::check(&holds, &events, &failed);
     violations.extend(fences.violations);
-    excuses.add("low fencing tokens after the store forgot a lock", fences.late);
+    excuses.add(
+        "low fencing tokens after the store forgot a lock",
+        fences.late,
+    );
     let (operations, unserializable) = registers::check(&events);
     violations.extend(unserializable);
-    let forgotten: Vec<_> = failed.losses.iter().map(|loss| (loss.from, loss.to)).collect();
+    let forgotten: Vec<_> = failed
+        .losses
+        .iter()
+        .map(|loss| (loss.from, loss.to))
+        .collect();
     violations.extend(counters::check(&events, &forgotten, &mut excuses));
     let (overlong, compared) = leases::check(&holds, &events, &leased, &failed, &mut excuses);
     violations.extend(overlong);
-    let Left { violations: left, seen, slow } = left::check(&events, &failed, &mut excuses);
+    let Left {
+        violations: left,
+        seen,
+        slow,
+    } = left::check(&events, &failed, &mut excuses);
     violations.extend(left);
     let (lost, untrue) = ends::check(&events, &failed, &mut excuses);
     violations.extend(untrue);
@@ -144,20 +163,48 @@ pub(crate) fn check(journal: &str, holders: &str) -> Checked {
     violations.extend(not_once);
     let (effects, repeated) = effects::check(&events, &failed);
     violations.extend(repeated);
-    excuses.add("repeated effects of at-most-once calls", effects.excused.values().map(BTreeSet::len).sum());
+    excuses.add(
+        "repeated effects of at-most-once calls",
+        effects.excused.values().map(BTreeSet::len).sum(),
+    );
     violations.extend(jobs::check(&events, &failed, &mut excuses));
     violations.extend(events.iter().filter_map(after_deadline));
-    excuses.add("steps that a pause interrupted", holds.iter().map(|hold| hold.interrupted).sum());
+    excuses.add(
+        "steps that a pause interrupted",
+        holds.iter().map(|hold| hold.interrupted).sum(),
+    );
     violations.sort_by_key(|violation| violation.at);
-    let exempt = Exempt { time: failed.share_of_time(&events), pairs: (fences.exempt, fences.pairs) };
-    Checked { events, holds, excuses, exempt, operations, compared, seen, slow, lost, saved, effects, violations }
+    let exempt = Exempt {
+        time: failed.share_of_time(&events),
+        pairs: (fences.exempt, fences.pairs),
+    };
+    Checked {
+        events,
+        holds,
+        excuses,
+        exempt,
+        operations,
+        compared,
+        seen,
+        slow,
+        lost,
+        saved,
+        effects,
+        violations,
+    }
 }
 
-/// Whether a run has no violation if the stalls of the machine count as faults. A fault only lifts time limits, such as those for a
-/// release, for saving an outcome or for noticing a loss. It never excuses two holders of a lock that the store has kept.
+/// Whether a run has no violation if the stalls of the machine count as faults. A fault only lifts
+/// time limits, such as those for a release, for saving an outcome or for noticing a loss. It never
+/// excuses two holders of a lock that the store has kept.
 pub(crate) fn passes_with_stalls(journal: &str, holders: &str, stalls: &[Broken]) -> bool {
-    let lines: Vec<_> = stalls.iter().map(|stall| format!("{} - {}\n", stall.to, stall.line())).collect();
-    check(&(lines.concat() + journal), holders).violations.is_empty()
+    let lines: Vec<_> = stalls
+        .iter()
+        .map(|stall| format!("{} - {}\n", stall.to, stall.line()))
+        .collect();
+    check(&(lines.concat() + journal), holders)
+        .violations
+        .is_empty()
 }
 
 /// The number of the client that holds.
@@ -171,9 +218,19 @@ fn worker(holder: &str) -> &str {
 }
 
 fn after_deadline(event: &Event) -> Option<Violation> {
-    let What::Late { key, by } = &event.what else { return None };
-    let what = format!("{} has done something under `{key}` {by:?} after the deadline of its lease", event.who);
-    Some(Violation { promise: Promise::Deadlines, what, key: key.clone(), at: event.at })
+    let What::Late { key, by } = &event.what else {
+        return None;
+    };
+    let what = format!(
+        "{} has done something under `{key}` {by:?} after the deadline of its lease",
+        event.who
+    );
+    Some(Violation {
+        promise: Promise::Deadlines,
+        what,
+        key: key.clone(),
+        at: event.at,
+    })
 }
 
 #[cfg(test)]
@@ -182,7 +239,13 @@ mod tests {
 
     #[test]
     fn a_stall_explains_only_a_delay_at_its_time() {
-        let stall = |from| [Broken { who: crate::loss::CLIENTS.to_owned(), from, to: from + 100 }];
+        let stall = |from| {
+            [Broken {
+                who: crate::loss::CLIENTS.to_owned(),
+                from,
+                to: from + 100,
+            }]
+        };
         let late = "1 7.1 call Tried 1\n2 7.1 done ok\n600000000 7.1 call Tried 3\n600000000 - looked 590000000\n\
             600000000 - stands x:1 t client-7 0\n";
         assert!(passes_with_stalls(late, "", &stall(400_000_000)));
@@ -198,7 +261,8 @@ mod tests {
             checked.violations,
             [Violation {
                 promise: Promise::Deadlines,
-                what: "0.1 has done something under `x:1` 7ms after the deadline of its lease".to_owned(),
+                what: "0.1 has done something under `x:1` 7ms after the deadline of its lease"
+                    .to_owned(),
                 key: "x:1".to_owned(),
                 at: 5
             }]

@@ -1,6 +1,7 @@
-//! What is written with fencing tokens is linearizable: there is one order of all writes and reads, in which each comes between its
-//! request and its answer, and says what a register that looks at tokens would say. And no token that was taken falls. A key has a new
-//! register each second, so that histories are short, and all of them look at the same last token.
+//! What is written with fencing tokens is linearizable: there is one order of all writes and reads,
+//! in which each comes between its request and its answer, and says what a register that looks at
+//! tokens would say. And no token that was taken falls. A key has a new register each second, so
+//! that histories are short, and all of them look at the same last token.
 
 use std::collections::BTreeMap;
 
@@ -60,7 +61,8 @@ impl Register {
     }
 }
 
-/// Checks each register for itself, and the tokens of each key. Returns how many writes and reads there were, and what is wrong.
+/// Checks each register for itself, and the tokens of each key. Returns how many writes and reads
+/// there were, and what is wrong.
 pub(super) fn check(events: &[Event]) -> (usize, Vec<Violation>) {
     // By register: its operations, and the stamp of the first.
     let mut histories: BTreeMap<&str, (Vec<Operation>, u64)> = BTreeMap::new();
@@ -70,13 +72,25 @@ pub(super) fn check(events: &[Event]) -> (usize, Vec<Violation>) {
     let (mut count, mut violations) = (0, Vec::new());
     for (position, event) in events.iter().enumerate() {
         let (register, asked) = match &event.what {
-            What::Write { register, fence, value } => {
+            What::Write {
+                register,
+                fence,
+                value,
+            } => {
                 tokens.asked(register, *fence);
-                (register, Asked::Write { fence: *fence, value: *value })
+                (
+                    register,
+                    Asked::Write {
+                        fence: *fence,
+                        value: *value,
+                    },
+                )
             }
             What::Read { register } => (register, Asked::Read),
             What::Wrote(_) | What::Was(_) => {
-                let Some(asking) = asking.remove(&*event.who) else { continue };
+                let Some(asking) = asking.remove(&*event.who) else {
+                    continue;
+                };
                 violations.extend(tokens.answered(event, &asking));
                 if let Some((history, _)) = histories.get_mut(asking.register) {
                     history[asking.number].answer = Some((position, tokens.answer(event, &asking)));
@@ -86,14 +100,35 @@ pub(super) fn check(events: &[Event]) -> (usize, Vec<Violation>) {
             _ => continue,
         };
         let (history, _) = histories.entry(register).or_insert((Vec::new(), event.at));
-        let fence = if let Asked::Write { fence, .. } = asked { fence } else { 0 };
-        let taken = tokens.taken.get(key_of(register)).copied().unwrap_or_default();
-        asking.insert(&event.who, Asking { register, number: history.len(), fence, taken });
-        history.push(Operation { sent: position, asked, answer: None });
+        let fence = if let Asked::Write { fence, .. } = asked {
+            fence
+        } else {
+            0
+        };
+        let taken = tokens
+            .taken
+            .get(key_of(register))
+            .copied()
+            .unwrap_or_default();
+        asking.insert(
+            &event.who,
+            Asking {
+                register,
+                number: history.len(),
+                fence,
+                taken,
+            },
+        );
+        history.push(Operation {
+            sent: position,
+            asked,
+            answer: None,
+        });
         count += 1;
     }
-    let unserializable =
-        histories.iter().filter(|(_, (history, _))| !is_linearizable(&Register::default(), &Vec::from_iter(history)));
+    let unserializable = histories.iter().filter(|(_, (history, _))| {
+        !is_linearizable(&Register::default(), &Vec::from_iter(history))
+    });
     violations.extend(unserializable.map(|(register, (_, at))| Violation {
         promise: Promise::Registers,
         what: format!("what was written to the register `{register}` is not linearizable"),
@@ -103,15 +138,27 @@ pub(super) fn check(events: &[Event]) -> (usize, Vec<Violation>) {
     (count, violations)
 }
 
-/// Searches for a valid order of operations, which are sorted by `sent` (Wing and Gong's algorithm). An operation may come first if
-/// no other was answered before it was sent. One without an answer may also be left out.
+/// Searches for a valid order of operations, which are sorted by `sent` (Wing and Gong's
+/// algorithm). An operation may come first if no other was answered before it was sent. One without
+/// an answer may also be left out.
 fn is_linearizable(register: &Register, operations: &[&Operation]) -> bool {
-    let answers = operations.iter().filter_map(|operation| operation.answer.as_ref());
-    let Some(first_answer) = answers.map(|(position, _)| *position).min() else { return true };
-    for (index, first) in operations.iter().enumerate().take_while(|(_, operation)| operation.sent < first_answer) {
+    let answers = operations
+        .iter()
+        .filter_map(|operation| operation.answer.as_ref());
+    let Some(first_answer) = answers.map(|(position, _)| *position).min() else {
+        return true;
+    };
+    for (index, first) in operations
+        .iter()
+        .enumerate()
+        .take_while(|(_, operation)| operation.sent < first_answer)
+    {
         let mut register = register.clone();
         if register.apply(first)
-            && is_linearizable(&register, &[&operations[..index], &operations[index + 1..]].concat())
+            && is_linearizable(
+                &register,
+                &[&operations[..index], &operations[index + 1..]].concat(),
+            )
         {
             return true;
         }
@@ -138,7 +185,12 @@ struct Tokens<'a> {
 
 impl<'a> Tokens<'a> {
     fn asked(&mut self, register: &'a str, fence: u64) {
-        let sent = self.sent.entry(key_of(register)).or_default().entry(register).or_default();
+        let sent = self
+            .sent
+            .entry(key_of(register))
+            .or_default()
+            .entry(register)
+            .or_default();
         *sent = fence.max(*sent);
     }
 
@@ -150,9 +202,16 @@ impl<'a> Tokens<'a> {
         let key = key_of(asking.register);
         let taken = self.taken.entry(key).or_default();
         *taken = asking.fence.max(*taken);
-        let what =
-            format!("a write to `{key}` with the token {} was taken after one with {}", asking.fence, asking.taken);
-        let violation = Violation { promise: Promise::Registers, what, key: key.to_owned(), at: event.at };
+        let what = format!(
+            "a write to `{key}` with the token {} was taken after one with {}",
+            asking.fence, asking.taken
+        );
+        let violation = Violation {
+            promise: Promise::Registers,
+            what,
+            key: key.to_owned(),
+            at: event.at,
+        };
         (asking.fence < asking.taken).then_some(violation)
     }
 
@@ -163,7 +222,11 @@ impl<'a> Tokens<'a> {
             _ => {
                 let sent = self.sent.get(key_of(asking.register)).into_iter().flatten();
                 let mut others = sent.filter(|(register, _)| **register != asking.register);
-                if others.any(|(_, fence)| *fence > asking.fence) { Answered::Outdone } else { Answered::Wrote(false) }
+                if others.any(|(_, fence)| *fence > asking.fence) {
+                    Answered::Outdone
+                } else {
+                    Answered::Wrote(false)
+                }
             }
         }
     }
@@ -193,7 +256,9 @@ mod tests {
 
     #[test]
     fn a_late_writer_whose_write_is_taken_is_wrong() {
-        assert!(is_wrong("1 a write k@1 5 10\n2 a wrote 1\n5 b write k@1 4 11\n6 b wrote 1\n"));
+        assert!(is_wrong(
+            "1 a write k@1 5 10\n2 a wrote 1\n5 b write k@1 4 11\n6 b wrote 1\n"
+        ));
     }
 
     #[test]
@@ -219,9 +284,17 @@ mod tests {
     /// Each second has a register of its own, and they have one last token.
     #[test]
     fn a_late_writer_is_late_in_the_next_second_too() {
-        assert!(is_wrong("1 a write k@1 6 10\n2 a wrote 1\n5 b write k@2 5 11\n6 b wrote 1\n"));
-        assert!(!is_wrong("1 a write k@1 6 10\n2 a wrote 1\n5 b write k@2 5 11\n6 b wrote 0\n"));
-        assert!(!is_wrong("1 a write k@1 6 10\n5 b write k@2 5 11\n6 b wrote 1\n7 a wrote 1\n"));
-        assert!(is_wrong("1 a write k@1 4 10\n2 a wrote 1\n5 b write k@2 5 11\n6 b wrote 0\n"));
+        assert!(is_wrong(
+            "1 a write k@1 6 10\n2 a wrote 1\n5 b write k@2 5 11\n6 b wrote 1\n"
+        ));
+        assert!(!is_wrong(
+            "1 a write k@1 6 10\n2 a wrote 1\n5 b write k@2 5 11\n6 b wrote 0\n"
+        ));
+        assert!(!is_wrong(
+            "1 a write k@1 6 10\n5 b write k@2 5 11\n6 b wrote 1\n7 a wrote 1\n"
+        ));
+        assert!(is_wrong(
+            "1 a write k@1 4 10\n2 a wrote 1\n5 b write k@2 5 11\n6 b wrote 0\n"
+        ));
     }
 }

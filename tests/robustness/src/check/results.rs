@@ -1,5 +1,6 @@
-//! Once the result of a call was saved, the function doesn't run again for that key, no other result is saved, and all callers get this one.
-//! That holds until a server forgets the result. A run that ended without one may be followed by another.
+//! Once the result of a call was saved, the function doesn't run again for that key, no other
+//! result is saved, and all callers get this one. That holds until a server forgets the result. A
+//! run that ended without one may be followed by another.
 
 use std::collections::BTreeMap;
 
@@ -16,7 +17,8 @@ struct Act<'a> {
     what: &'static str,
     /// Whether the result of this run was saved by then.
     is_saved: bool,
-    /// Whether another call than the run's own got the result, and began while that was still to be saved.
+    /// Whether another call than the run's own got the result, and began while that was still to be
+    /// saved.
     is_pending: bool,
 }
 
@@ -31,7 +33,8 @@ struct Run<'a> {
     until: u64,
 }
 
-/// Returns for how many keys a result was saved, and what is wrong. Of each key it tells the first thing.
+/// Returns for how many keys a result was saved, and what is wrong. Of each key it tells the first
+/// thing.
 pub(super) fn check(
     holds: &[Hold],
     events: &[Event],
@@ -40,15 +43,30 @@ pub(super) fn check(
     excuses: &mut Excuses,
 ) -> (usize, Vec<Violation>) {
     let runs = leased.iter().map(|(holder, leased)| {
-        let until = leased.beliefs.iter().map(|(_, until)| *until).max().unwrap_or(u64::MAX);
+        let until = leased
+            .beliefs
+            .iter()
+            .map(|(_, until)| *until)
+            .max()
+            .unwrap_or(u64::MAX);
         let began = leased.beliefs.first().map_or(0, |(at, _)| *at);
-        let run = Run { worker: worker(holder), since: leased.since, began, until };
+        let run = Run {
+            worker: worker(holder),
+            since: leased.since,
+            began,
+            until,
+        };
         (&*leased.token, run)
     });
     let runs: BTreeMap<&str, Run<'_>> = runs.collect();
     let acts = acts(holds, events, leased, &runs);
-    let saved = acts.values().filter(|acts| acts.iter().any(|act| act.is_saved)).count();
-    let wrong = acts.iter().filter_map(|(key, acts)| wrong(key, acts, &runs, failed, excuses));
+    let saved = acts
+        .values()
+        .filter(|acts| acts.iter().any(|act| act.is_saved))
+        .count();
+    let wrong = acts
+        .iter()
+        .filter_map(|(key, acts)| wrong(key, acts, &runs, failed, excuses));
     (saved, wrong.collect())
 }
 
@@ -68,26 +86,44 @@ fn acts<'a>(
                 called.insert(&event.who, event.at);
                 continue;
             }
-            What::Settled { token } if runs.get(&**token).is_some_and(|run| run.began < event.at) => {
+            What::Settled { token }
+                if runs.get(&**token).is_some_and(|run| run.began < event.at) =>
+            {
                 settled.entry(token).or_insert(event.at);
                 continue;
             }
             What::Saved { key, token } => (key, token, "was saved", true, false),
             What::Got { key, token } => {
-                let (run, called) = (runs.get(&**token), called.get(&*event.who).copied().unwrap_or_default());
+                let (run, called) = (
+                    runs.get(&**token),
+                    called.get(&*event.who).copied().unwrap_or_default(),
+                );
                 let is_own = run.is_some_and(|run| run.worker == event.who && called < run.began);
                 let is_pending = !is_own && settled.get(&**token).is_none_or(|at| called <= *at);
-                // A process shares a result among its callers before it's saved. Another process can only have a saved one.
+                // A process shares a result among its callers before it's saved. Another process
+                // can only have a saved one.
                 let is_shared = run.is_none_or(|run| process(run.worker) == process(&event.who));
                 (key, token, "was returned", !is_shared, is_pending)
             }
             _ => continue,
         };
-        all.entry(key).or_default().push(Act { at: event.at, token, what, is_saved, is_pending });
+        all.entry(key).or_default().push(Act {
+            at: event.at,
+            token,
+            what,
+            is_saved,
+            is_pending,
+        });
     }
     for hold in holds {
         if let (Some(acts), Some(leased)) = (all.get_mut(&*hold.key), leased.get(&*hold.token)) {
-            acts.push(Act { at: hold.from, token: &leased.token, what: "began", is_saved: false, is_pending: false });
+            acts.push(Act {
+                at: hold.from,
+                token: &leased.token,
+                what: "began",
+                is_saved: false,
+                is_pending: false,
+            });
         }
     }
     for acts in all.values_mut() {
@@ -119,9 +155,16 @@ fn wrong(
             } else if losses.any(|loss| loss.forgets_result(saved.at)) {
                 excuses.add("runs or results after the store forgot a result", 1);
             } else {
-                let what =
-                    format!("run {} of `{key}` {}, after the result of {} was saved", act.token, act.what, saved.token);
-                return Some(Violation { promise: Promise::Results, what, key: key.to_owned(), at: act.at });
+                let what = format!(
+                    "run {} of `{key}` {}, after the result of {} was saved",
+                    act.token, act.what, saved.token
+                );
+                return Some(Violation {
+                    promise: Promise::Results,
+                    what,
+                    key: key.to_owned(),
+                    at: act.at,
+                });
             }
         }
         if act.is_saved && saved.is_none_or(|saved| since(saved) <= since(act)) {
@@ -131,12 +174,21 @@ fn wrong(
     None
 }
 
-/// Whether the lock of a run was forgotten or had expired before another run saved its result. The first run couldn't save its own result
-/// then, and only its process has it.
-fn is_overtaken(key: &str, act: &Act<'_>, saved: &Act<'_>, runs: &BTreeMap<&str, Run<'_>>, failed: &Failed) -> bool {
+/// Whether the lock of a run was forgotten or had expired before another run saved its result. The
+/// first run couldn't save its own result then, and only its process has it.
+fn is_overtaken(
+    key: &str,
+    act: &Act<'_>,
+    saved: &Act<'_>,
+    runs: &BTreeMap<&str, Run<'_>>,
+    failed: &Failed,
+) -> bool {
     let is_forgotten = |run: &Run<'_>| failed.forgetting(key, run.since, saved.at).next().is_some();
     let is_expired = |run: &Run<'_>| act.is_pending && run.until < saved.at;
-    !act.is_saved && runs.get(act.token).is_some_and(|run| is_forgotten(run) || is_expired(run))
+    !act.is_saved
+        && runs
+            .get(act.token)
+            .is_some_and(|run| is_forgotten(run) || is_expired(run))
 }
 
 #[cfg(test)]
@@ -146,13 +198,19 @@ mod tests {
     use super::*;
     use crate::history::{leased, read};
 
-    /// Worker 1.5 runs the function from 900 ms on, and its result is saved at 950 ms. What follows is to be judged.
+    /// Worker 1.5 runs the function from 900 ms on, and its result is saved at 950 ms. What follows
+    /// is to be judged.
     fn is_wrong(journal: &str, holders: &str) -> bool {
         let run = "900000000 1.5 grant 1.5/a -\n900000001 1.5 believes a 1690000000\n950000000 1 saved k a\n";
         let events = read(&format!("{run}{journal}"));
         let holds = holds(&format!("900000000 start 1.5/a x k\n{holders}"));
-        let (saved, violations) =
-            check(&holds, &events, &leased(&events), &Failed::of(&events), &mut Excuses::default());
+        let (saved, violations) = check(
+            &holds,
+            &events,
+            &leased(&events),
+            &Failed::of(&events),
+            &mut Excuses::default(),
+        );
         assert_eq!(saved, 1);
         !violations.is_empty()
     }
@@ -169,7 +227,15 @@ mod tests {
         let is_wrong = |caller: &str| {
             let events = read(&journal(caller));
             let holds = holds(&format!("900000000 start 1.5/a x k\n{holders}"));
-            !check(&holds, &events, &leased(&events), &Failed::of(&events), &mut Excuses::default()).1.is_empty()
+            !check(
+                &holds,
+                &events,
+                &leased(&events),
+                &Failed::of(&events),
+                &mut Excuses::default(),
+            )
+            .1
+            .is_empty()
         };
         assert!(!is_wrong("1.5") && !is_wrong("1.6") && is_wrong("2.6"));
     }
@@ -183,8 +249,14 @@ mod tests {
 
     #[test]
     fn all_callers_get_the_result_that_was_saved() {
-        assert!(!is_wrong("960000000 1.5 got k a\n970000000 2.5 got k a\n", ""));
-        assert!(is_wrong("960000000 1.5 got k a\n970000000 2.5 got k b\n", ""));
+        assert!(!is_wrong(
+            "960000000 1.5 got k a\n970000000 2.5 got k a\n",
+            ""
+        ));
+        assert!(is_wrong(
+            "960000000 1.5 got k a\n970000000 2.5 got k b\n",
+            ""
+        ));
     }
 
     #[test]
@@ -196,16 +268,22 @@ mod tests {
     #[test]
     fn a_run_that_saved_nothing_may_be_followed_by_another() {
         let (journal, holders) = again(890_000_000);
-        assert!(!is_wrong(&format!("{journal}900000000 2.5 got k b\n"), &holders));
+        assert!(!is_wrong(
+            &format!("{journal}900000000 2.5 got k b\n"),
+            &holders
+        ));
     }
 
     /// The server's clock was set forward. So the lock ended early, and another call got it.
     #[test]
     fn a_run_that_was_overtaken_returns_its_own_result() {
         let (journal, holders) = again(890_000_000);
-        let after = |loss: &str| is_wrong(&format!("{journal}{loss}960000000 2.5 got k b\n"), &holders);
+        let after =
+            |loss: &str| is_wrong(&format!("{journal}{loss}960000000 2.5 got k b\n"), &holders);
         assert!(after(""));
-        assert!(!after("930000000 - lost 930000000 931000000 931000000 * step of the clock\n"));
+        assert!(!after(
+            "930000000 - lost 930000000 931000000 931000000 * step of the clock\n"
+        ));
     }
 
     /// The store was away for longer than the ttl. The process still tries to save its result.
@@ -213,16 +291,24 @@ mod tests {
     fn only_the_process_of_an_expired_run_returns_its_result() {
         let after = |until: u64, caller: &str| {
             let run = format!("100000000 2.5 grant 2.5/b -\n100000000 2.5 believes b {until}\n");
-            is_wrong(&format!("{run}960000000 {caller} got k b\n"), "100000000 start 2.5/b x k\n")
+            is_wrong(
+                &format!("{run}960000000 {caller} got k b\n"),
+                "100000000 start 2.5/b x k\n",
+            )
         };
-        assert!(!after(890_000_000, "2.6") && after(890_000_000, "3.5") && after(990_000_000, "2.6"));
+        assert!(
+            !after(890_000_000, "2.6") && after(890_000_000, "3.5") && after(990_000_000, "2.6")
+        );
     }
 
     #[test]
     fn an_expired_result_is_only_for_further_calls_until_it_is_settled() {
         let after = |journal: &str| {
             let run = "90000000 2.5 call pay\n100000000 2.5 grant 2.5/b -\n100000000 2.5 believes b 890000000\n";
-            is_wrong(&format!("{run}{journal}990000000 2.5 got k b\n"), "100000000 start 2.5/b x k\n")
+            is_wrong(
+                &format!("{run}{journal}990000000 2.5 got k b\n"),
+                "100000000 start 2.5/b x k\n",
+            )
         };
         assert!(after(""), "the run's own call has to fail");
         assert!(!after("960000000 2.5 call pay\n970000000 2 settled b\n"));
@@ -232,7 +318,10 @@ mod tests {
     #[test]
     fn no_result_replaces_another() {
         let (journal, holders) = again(890_000_000);
-        assert!(is_wrong(&format!("{journal}960000000 2 saved k b\n"), &holders));
+        assert!(is_wrong(
+            &format!("{journal}960000000 2 saved k b\n"),
+            &holders
+        ));
     }
 
     #[test]
@@ -241,7 +330,11 @@ mod tests {
         let with = |loss: &str| is_wrong(&format!("{journal}980000000 - lost {loss}\n"), &holders);
         assert!(!with("980000000 981000000 981000000 * flush"));
         assert!(with("980000000 981000000 981000000 * step of the clock"));
-        assert!(with("980000000 981000000 981000000 * back with what was saved"));
-        assert!(!with("940000000 981000000 981000000 * back with what was saved"));
+        assert!(with(
+            "980000000 981000000 981000000 * back with what was saved"
+        ));
+        assert!(!with(
+            "940000000 981000000 981000000 * back with what was saved"
+        ));
     }
 }

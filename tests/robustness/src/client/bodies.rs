@@ -1,4 +1,5 @@
-//! What runs under the locks: it says that it is there, works in small steps, and writes to a register with its fencing token.
+//! What runs under the locks: it says that it is there, works in small steps, and writes to a
+//! register with its fencing token.
 
 use std::path::PathBuf;
 use std::sync::{Arc, Mutex, PoisonError};
@@ -37,17 +38,27 @@ pub(super) struct Work {
     pub(super) looks: bool,
 }
 
-/// From the poll of a call to the look at its lease and the act pass less than this, unless the process is stopped in between.
+/// From the poll of a call to the look at its lease and the act pass less than this, unless the
+/// process is stopped in between.
 const ONE_POLL: Duration = Duration::from_millis(5);
 
 impl Worker {
     /// Has the client say so in the end.
     pub(super) fn complain(&self, what: &str) {
-        self.complaints.lock().unwrap_or_else(PoisonError::into_inner).push(what.to_owned());
+        self.complaints
+            .lock()
+            .unwrap_or_else(PoisonError::into_inner)
+            .push(what.to_owned());
     }
 
     /// The body of a call under one or several locks. Each of its steps is written down.
-    pub(super) async fn work(&self, kind: Kind, keys: &[&str], lease: &Lease, work: Work) -> Result<(), LockError> {
+    pub(super) async fn work(
+        &self,
+        kind: Kind,
+        keys: &[&str],
+        lease: &Lease,
+        work: Work,
+    ) -> Result<(), LockError> {
         if work.looks {
             lease.ensure_held()?;
         }
@@ -58,7 +69,8 @@ impl Worker {
         let fence = lease.fencing_token();
         for key in keys {
             let fence = fence.map_or("-".to_owned(), |fence| fence.to_string());
-            self.journal.note(&self.name, &format!("grant {token}/{key} {fence}"));
+            self.journal
+                .note(&self.name, &format!("grant {token}/{key} {fence}"));
         }
         let mut deadline = self.look_at(lease, keys, 0);
         for step in 0..work.steps {
@@ -82,50 +94,66 @@ impl Worker {
         Ok(())
     }
 
-    /// Writes down until when the body believes to have its lock, and if it goes on after that. Returns when the lease ends.
+    /// Writes down until when the body believes to have its lock, and if it goes on after that.
+    /// Returns when the lease ends.
     fn look_at(&self, lease: &Lease, keys: &[&str], deadline: u64) -> u64 {
-        // First the clock: a process that is interrupted here takes its lease for shorter, and not for longer.
+        // First the clock: a process that is interrupted here takes its lease for shorter, and not
+        // for longer.
         let (now, remaining) = (now(), lease.remaining());
         if !remaining.is_zero() {
             let until = now + nanos(remaining);
             // It has been renewed, or has just begun.
             if until > deadline + nanos(ONE_POLL) {
-                self.journal.note(&self.name, &format!("believes {} {until}", lease.token()));
+                self.journal
+                    .note(&self.name, &format!("believes {} {until}", lease.token()));
             }
             return until.max(deadline);
         }
-        // The watchdog's thread may find a loss between the start of the body and its first look. Lateness counts from that look.
+        // The watchdog's thread may find a loss between the start of the body and its first look.
+        // Lateness counts from that look.
         let deadline = if deadline == 0 { now } else { deadline };
         let late = Duration::from_nanos(now.saturating_sub(deadline));
         if late > ONE_POLL && !is_interrupted() {
-            self.journal.note(&self.name, &format!("late {} {}", keys[0], late.as_nanos()));
+            self.journal
+                .note(&self.name, &format!("late {} {}", keys[0], late.as_nanos()));
         }
         deadline
     }
 
-    /// A write that the store compares with the key's last token, to a register that is used for a second.
+    /// A write that the store compares with the key's last token, to a register that is used for a
+    /// second.
     async fn write(&self, key: &str, fence: FencingToken) {
         let (register, value) = (register_of(key), now());
-        self.journal.note(&self.name, &format!("write {register} {fence} {value}"));
+        self.journal
+            .note(&self.name, &format!("write {register} {fence} {value}"));
         let script = Script::new(FencingToken::REDIS_SET);
         let mut call = script.key(&register);
         call.key(format!("{key}:fence")).arg(value).arg(fence.get());
-        let set: i64 = call.invoke_async(&mut self.store.clone()).await.expect("nothing happens to the store");
+        let set: i64 = call
+            .invoke_async(&mut self.store.clone())
+            .await
+            .expect("nothing happens to the store");
         self.journal.note(&self.name, &format!("wrote {set}"));
     }
 
-    /// Reads a counter, and sets it to one more. No token is compared: nothing but the lock keeps two of these apart.
+    /// Reads a counter, and sets it to one more. No token is compared: nothing but the lock keeps
+    /// two of these apart.
     async fn count_up(&self, key: &str) {
         let counter = format!("n:{key}");
         self.journal.note(&self.name, &format!("count {counter}"));
         let mut store = self.store.clone();
         let get = redis::cmd("GET").arg(&counter).clone();
-        let value: Option<u64> = get.query_async(&mut store).await.expect("nothing happens to the store");
+        let value: Option<u64> = get
+            .query_async(&mut store)
+            .await
+            .expect("nothing happens to the store");
         // Time for others, if they can come in between.
         tokio::time::sleep(scaled_millis(2)).await;
         let value = value.unwrap_or(0) + 1;
         let set = redis::cmd("SET").arg(&counter).arg(value).clone();
-        set.query_async::<()>(&mut store).await.expect("nothing happens to the store");
+        set.query_async::<()>(&mut store)
+            .await
+            .expect("nothing happens to the store");
         self.journal.note(&self.name, &format!("counted {value}"));
     }
 
@@ -134,8 +162,12 @@ impl Worker {
         let register = register_of(key);
         self.journal.note(&self.name, &format!("read {register}"));
         let get = redis::cmd("GET").arg(&register).clone();
-        let value: Option<u64> = get.query_async(&mut self.store.clone()).await.expect("nothing happens to the store");
-        self.journal.note(&self.name, &format!("was {}", value.unwrap_or(0)));
+        let value: Option<u64> = get
+            .query_async(&mut self.store.clone())
+            .await
+            .expect("nothing happens to the store");
+        self.journal
+            .note(&self.name, &format!("was {}", value.unwrap_or(0)));
     }
 }
 

@@ -10,19 +10,21 @@ use harness::holders::{NotingPolls, now};
 use super::bodies::{Work, Worker};
 use super::charging::charge;
 use super::exclusive::{
-    barred, both_tried, both_waited, bounded, finished, guarded, nested, on_thread, siblings, tried, unwatched, waited,
+    barred, both_tried, both_waited, bounded, finished, guarded, nested, on_thread, siblings,
+    tried, unwatched, waited,
 };
 use super::paying::{self, receive};
 use super::posting::post;
 use super::shared::{
-    both_read, permit_nested, permit_tried, permit_waited, read_tried, read_waited, write_nested, write_tried,
-    write_waited,
+    both_read, permit_nested, permit_tried, permit_waited, read_tried, read_waited, write_nested,
+    write_tried, write_waited,
 };
 use crate::scale::{scaled_millis, scaled_nanos};
 
 /// How many may hold one of the locks with permits.
 pub(crate) const PERMITS: u32 = 3;
-/// How many keys there are of each kind. Of those that are shared two are called for, and the first of them most of the time.
+/// How many keys there are of each kind. Of those that are shared two are called for, and the first
+/// of them most of the time.
 pub(crate) const KEYS: u32 = 5;
 
 /// So many of them are held for long by those who take their time.
@@ -71,8 +73,8 @@ pub(crate) enum Call {
 
 /// What a body that takes its time is called by.
 const PATIENT: [Call; 2] = [Call::Tried, Call::Waited];
-/// The kinds of exclusive calls. Those with two locks succeed less often, so they are listed more often. So is `Blocking`, which
-/// every run needs.
+/// The kinds of exclusive calls. Those with two locks succeed less often, so they are listed more
+/// often. So is `Blocking`, which every run needs.
 pub(crate) const EXCLUSIVE: [Call; 15] = [
     Call::Tried,
     Call::Waited,
@@ -102,7 +104,12 @@ pub(crate) const READERS_AND_WRITERS: [Call; 9] = [
     Call::WriteTried,
     Call::WriteNested,
 ];
-pub(crate) const PERMITTED: [Call; 4] = [Call::PermitWaited, Call::PermitWaited, Call::PermitTried, Call::PermitNested];
+pub(crate) const PERMITTED: [Call; 4] = [
+    Call::PermitWaited,
+    Call::PermitWaited,
+    Call::PermitTried,
+    Call::PermitNested,
+];
 /// The idempotent ones. Each order has a key of its own.
 pub(crate) const PAYING: [Call; 1] = [Call::Paid];
 /// The at-most-once ones. Their keys have the numbers of orders.
@@ -111,7 +118,8 @@ pub(crate) const CHARGING: [Call; 1] = [Call::Charged];
 pub(crate) const POSTING: [Call; 1] = [Call::Posted];
 
 impl Call {
-    /// Whether dropping the call stops its body. The history has no place for a body that outlasts its call.
+    /// Whether dropping the call stops its body. The history has no place for a body that outlasts
+    /// its call.
     fn is_cancellable(self) -> bool {
         !matches!(self, Call::Blocking | Call::Posted)
     }
@@ -126,8 +134,8 @@ impl Call {
     }
 }
 
-/// What the tasks of a client call, by their numbers. The first holds its locks for long, so that there is hardly a fault without a
-/// lease to end.
+/// What the tasks of a client call, by their numbers. The first holds its locks for long, so that
+/// there is hardly a fault without a lease to end.
 fn deck(task: usize, only_exclusive: bool) -> &'static [Call] {
     match task {
         0 => &PATIENT,
@@ -140,7 +148,8 @@ fn deck(task: usize, only_exclusive: bool) -> &'static [Call] {
     }
 }
 
-/// Calls one function after the other, until it is to stop: each of its deck once, in any order, and then all of them again.
+/// Calls one function after the other, until it is to stop: each of its deck once, in any order,
+/// and then all of them again.
 pub(super) async fn call_on(
     worker: Worker,
     mut random: Rng,
@@ -163,12 +172,20 @@ pub(super) async fn call_on(
 
 async fn call_once(worker: &Worker, random: &mut Rng, call: Call, takes_its_time: bool) {
     let keys = keys(random, call, takes_its_time, worker.likes);
-    let work = Work { steps: steps(random, call, takes_its_time), writes: random.bool(), looks: false };
-    worker.journal.note(&worker.name, &format!("call {call:?} {}", keys[0]));
+    let work = Work {
+        steps: steps(random, call, takes_its_time),
+        writes: random.bool(),
+        looks: false,
+    };
+    worker
+        .journal
+        .note(&worker.name, &format!("call {call:?} {}", keys[0]));
     let future = NotingPolls::of(make(worker, call, keys, work, random.fork()));
     // Some callers have no patience: what they drop must leave nothing behind.
     let outcome = if random.u8(..10) == 0 && call.is_cancellable() {
-        tokio::time::timeout(scaled_millis(random.u64(1..300)), future).await.ok()
+        tokio::time::timeout(scaled_millis(random.u64(1..300)), future)
+            .await
+            .ok()
     } else {
         Some(future.await)
     };
@@ -179,22 +196,34 @@ async fn call_once(worker: &Worker, random: &mut Rng, call: Call, takes_its_time
     };
     worker.journal.note(&worker.name, &format!("done {how}"));
     if call.is_bounded() && work.steps >= TOO_MANY && matches!(outcome, Some(Ok(()))) {
-        worker.complain(&format!("seen a body of {call:?} come to its end after {} steps", work.steps));
+        worker.complain(&format!(
+            "seen a body of {call:?} come to its end after {} steps",
+            work.steps
+        ));
     }
     if random.u8(..6) == 0 {
         worker.read(&format!("x:{}", keys[0] % KEYS)).await;
     }
 }
 
-/// Two keys that are not the same. Who takes its time stays away from some, so that others come to something. Of these each client likes
-/// one, so that its tasks wait for one another, and pass it on.
+/// Two keys that are not the same. Who takes its time stays away from some, so that others come to
+/// something. Of these each client likes one, so that its tasks wait for one another, and pass it
+/// on.
 fn keys(random: &mut Rng, call: Call, takes_its_time: bool, likes: u32) -> [u32; 2] {
     if matches!(call, Call::Paid | Call::Posted) {
-        let back = if random.u8(..8) == 0 { random.u32(..EARLIER) } else { 0 };
+        let back = if random.u8(..8) == 0 {
+            random.u32(..EARLIER)
+        } else {
+            0
+        };
         return [current_order().saturating_sub(back), 0];
     }
     if CHARGING.contains(&call) {
-        let back = if random.bool() { random.u32(..EARLIER_CHARGES) } else { 0 };
+        let back = if random.bool() {
+            random.u32(..EARLIER_CHARGES)
+        } else {
+            0
+        };
         return [current_order().saturating_sub(back), 0];
     }
     if call.is_shared() {
@@ -227,7 +256,8 @@ fn steps(random: &mut Rng, call: Call, takes_its_time: bool) -> u32 {
         // Long enough for renewals, which write the mark again.
         Call::Charged if is_long && random.bool() => random.u32(50..300),
         Call::Paid | Call::Posted | Call::Charged => random.u32(1..8),
-        // All bodies together are to last about as long as one; and two locks are held for a short time.
+        // All bodies together are to last about as long as one; and two locks are held for a short
+        // time.
         Call::Siblings | Call::BothWaited | Call::BothTried => random.u32(2..20),
         _ if call.is_shared() => {
             if is_long {
@@ -281,7 +311,9 @@ async fn finish(worker: &Worker, key: u32, work: Work) -> Result<(), LockError> 
     let ended = AtomicBool::new(false);
     let outcome = finished(worker, key, work, &ended).await;
     if let (Err(why), true) = (&outcome, ended.load(Ordering::Relaxed)) {
-        worker.complain(&format!("seen a body that was to finish come to its end, and its call fail: {why}"));
+        worker.complain(&format!(
+            "seen a body that was to finish come to its end, and its call fail: {why}"
+        ));
     }
     outcome
 }

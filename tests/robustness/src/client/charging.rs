@@ -1,6 +1,8 @@
-//! At-most-once calls: customers whose card is charged at a provider. Charges with an even number have `recover`.
+//! At-most-once calls: customers whose card is charged at a provider. Charges with an even number
+//! have `recover`.
 //!
-//! The provider is a folder that no fault touches, with a journal for each key. An effect is one line there, so a kill can't split it.
+//! The provider is a folder that no fault touches, with a journal for each key. An effect is one
+//! line there, so a kill can't split it.
 
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
@@ -17,15 +19,22 @@ use crate::journal::Journal;
 use crate::scale::{scaled, scaled_millis};
 
 const SETTLE: Duration = Duration::from_millis(400);
-/// For how long the provider hides an effect from `recover`. A call that doesn't wait for `settle` repeats the effect.
+/// For how long the provider hides an effect from `recover`. A call that doesn't wait for `settle`
+/// repeats the effect.
 pub(crate) const LAG: Duration = Duration::from_millis(300);
 
 pub(crate) fn has_recover(number: u32) -> bool {
     number.is_multiple_of(2)
 }
 
-/// Makes one call, whose body may fail in any way. The errors of the body are no errors of the lock.
-pub(super) async fn charge(worker: &Worker, number: u32, work: Work, random: &mut Rng) -> Result<(), LockError> {
+/// Makes one call, whose body may fail in any way. The errors of the body are no errors of the
+/// lock.
+pub(super) async fn charge(
+    worker: &Worker,
+    number: u32,
+    work: Work,
+    random: &mut Rng,
+) -> Result<(), LockError> {
     let (has_effect, error) = match random.u8(..8) {
         0 => (false, Some(ChargeError::TimedOut)),
         1 | 2 => (true, Some(ChargeError::TimedOut)),
@@ -33,23 +42,64 @@ pub(super) async fn charge(worker: &Worker, number: u32, work: Work, random: &mu
         _ => (true, None),
     };
     let customer = Customer::new(&worker.name, &worker.locks, &worker.folder, number);
-    let plan = Plan { work: Some((worker, work)), is_early: random.bool(), has_effect, error };
-    let charged = if has_recover(number) { recovered(&customer, plan).await } else { once(&customer, plan).await };
-    let Err(ChargeError::Lock(error)) = charged else { return Ok(()) };
-    if matches!(error, LockError::DifferentRequest { .. } | LockError::UnreadableResult { .. }) {
-        worker.complain(&format!("seen a mark or a result that could not be used: {error}"));
+    let plan = Plan {
+        work: Some((worker, work)),
+        is_early: random.bool(),
+        has_effect,
+        error,
+    };
+    let charged = if has_recover(number) {
+        recovered(&customer, plan).await
+    } else {
+        once(&customer, plan).await
+    };
+    let Err(ChargeError::Lock(error)) = charged else {
+        return Ok(());
+    };
+    if matches!(
+        error,
+        LockError::DifferentRequest { .. } | LockError::UnreadableResult { .. }
+    ) {
+        worker.complain(&format!(
+            "seen a mark or a result that could not be used: {error}"
+        ));
     }
     Err(error)
 }
 
-/// Calls a charge with `recover` until it succeeds. Returns the last error if that takes longer than `patience`.
-pub(crate) async fn finish(locks: &LockManager, folder: &Path, number: u32, patience: Duration) -> Result<(), String> {
+/// Calls a charge with `recover` until it succeeds. Returns the last error if that takes longer
+/// than `patience`.
+pub(crate) async fn finish(
+    locks: &LockManager,
+    folder: &Path,
+    number: u32,
+    patience: Duration,
+) -> Result<(), String> {
     let (customer, begin) = (Customer::new("-", locks, folder, number), Instant::now());
     loop {
-        let plan = Plan { work: None, is_early: true, has_effect: true, error: None };
-        let Err(error) = recovered(&Customer { since: now(), ..customer.clone() }, plan).await else { return Ok(()) };
+        let plan = Plan {
+            work: None,
+            is_early: true,
+            has_effect: true,
+            error: None,
+        };
+        let Err(error) = recovered(
+            &Customer {
+                since: now(),
+                ..customer.clone()
+            },
+            plan,
+        )
+        .await
+        else {
+            return Ok(());
+        };
         if begin.elapsed() > patience {
-            let why = if let ChargeError::Lock(error) = error { error.to_string() } else { format!("{error:?}") };
+            let why = if let ChargeError::Lock(error) = error {
+                error.to_string()
+            } else {
+                format!("{error:?}")
+            };
             return Err(format!("`{}` can't finish: {why}", customer.key));
         }
         // Between two calls.
@@ -89,7 +139,8 @@ impl From<LockError> for ChargeError {
 /// What the body of a call does.
 struct Plan<'a> {
     work: Option<(&'a Worker, Work)>,
-    /// Whether the effect comes before the work, where faults and impatient callers can stop the body after it.
+    /// Whether the effect comes before the work, where faults and impatient callers can stop the
+    /// body after it.
     is_early: bool,
     has_effect: bool,
     error: Option<ChargeError>,
@@ -108,7 +159,13 @@ struct Customer<'a> {
 
 impl<'a> Customer<'a> {
     fn new(name: &'a str, locks: &'a LockManager, folder: &'a Path, number: u32) -> Customer<'a> {
-        Customer { name, locks, folder, key: format!("charge:{number}"), since: now() }
+        Customer {
+            name,
+            locks,
+            folder,
+            key: format!("charge:{number}"),
+            since: now(),
+        }
     }
 
     /// Returns the receipt, which names the call that had the effect.
@@ -118,7 +175,17 @@ impl<'a> Customer<'a> {
             self.take_effect(lease, marked)?;
         }
         if let Some((worker, work)) = plan.work {
-            worker.work(Kind::Exclusive, &[&self.key], lease, Work { writes: false, ..work }).await?;
+            worker
+                .work(
+                    Kind::Exclusive,
+                    &[&self.key],
+                    lease,
+                    Work {
+                        writes: false,
+                        ..work
+                    },
+                )
+                .await?;
         }
         if plan.has_effect && !plan.is_early {
             self.take_effect(lease, marked)?;
@@ -131,7 +198,11 @@ impl<'a> Customer<'a> {
         // The clock is read first, so the stamp lies within the lease.
         let (at, remaining) = (now(), lease.remaining());
         lease.ensure_held()?;
-        provider.note_at(at, self.name, &format!("effect {} {} {marked}", self.key, self.since));
+        provider.note_at(
+            at,
+            self.name,
+            &format!("effect {} {} {marked}", self.key, self.since),
+        );
         let settled = at + nanos(remaining + scaled(SETTLE));
         if now() > settled {
             provider.note(self.name, &format!("paused {at} {settled}"));
@@ -144,9 +215,11 @@ impl<'a> Customer<'a> {
         let text = std::fs::read_to_string(self.effects()).unwrap_or_default();
         // Another process may be writing the last line.
         let mut events = read(text.rsplit_once('\n').map_or("", |(lines, _)| lines)).into_iter();
-        let found =
-            events.find(|event| matches!(event.what, What::Effect { .. }) && event.at + nanos(scaled(LAG)) <= asked);
-        Journal::open(&self.folder.join("journal")).note(self.name, &format!("asked {}", u8::from(found.is_some())));
+        let found = events.find(|event| {
+            matches!(event.what, What::Effect { .. }) && event.at + nanos(scaled(LAG)) <= asked
+        });
+        Journal::open(&self.folder.join("journal"))
+            .note(self.name, &format!("asked {}", u8::from(found.is_some())));
         // The answer is on its way.
         tokio::time::sleep(Duration::from_millis(3)).await;
         Ok(found.map(|effect| effect.who))

@@ -12,7 +12,9 @@ pub(super) struct Held {
 
 /// How many tasks there are in the runtime, beside the one that asks.
 pub(super) fn tasks() -> usize {
-    tokio::runtime::Handle::current().metrics().num_alive_tasks()
+    tokio::runtime::Handle::current()
+        .metrics()
+        .num_alive_tasks()
 }
 
 /// Whether there are more than before, when those of connections have had their time to end.
@@ -51,22 +53,40 @@ impl Held {
     pub(super) fn now() -> Held {
         let count = |folder| std::fs::read_dir(folder).map_or(0, Iterator::count);
         let status = std::fs::read_to_string("/proc/self/status").unwrap_or_default();
-        let memory =
-            status.lines().find_map(|line| line.strip_prefix("VmRSS:")?.split_whitespace().next()?.parse().ok());
-        Held { threads: count("/proc/self/task"), files: count("/proc/self/fd"), kilobytes: memory.unwrap_or(0) }
+        let memory = status.lines().find_map(|line| {
+            line.strip_prefix("VmRSS:")?
+                .split_whitespace()
+                .next()?
+                .parse()
+                .ok()
+        });
+        Held {
+            threads: count("/proc/self/task"),
+            files: count("/proc/self/fd"),
+            kilobytes: memory.unwrap_or(0),
+        }
     }
 
     fn more_than(&self, before: &Held) -> Vec<String> {
         let mut more = Vec::new();
         // The one that waited for the end of the input may still be ending.
         if self.threads > before.threads + 1 {
-            more.push(format!("{} threads, and {} before", self.threads, before.threads));
+            more.push(format!(
+                "{} threads, and {} before",
+                self.threads, before.threads
+            ));
         }
         if self.files > before.files + 1 {
-            more.push(format!("{} open files, and {} before", self.files, before.files));
+            more.push(format!(
+                "{} open files, and {} before",
+                self.files, before.files
+            ));
         }
         if self.kilobytes > before.kilobytes + NOTABLE_KILOBYTES {
-            more.push(format!("{} kB of memory, and {} before", self.kilobytes, before.kilobytes));
+            more.push(format!(
+                "{} kB of memory, and {} before",
+                self.kilobytes, before.kilobytes
+            ));
         }
         more
     }

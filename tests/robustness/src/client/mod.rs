@@ -1,4 +1,5 @@
-//! A client process: a few tasks that call annotated functions of all kinds, one after the other, until they are told to stop.
+//! A client process: a few tasks that call annotated functions of all kinds, one after the other,
+//! until they are told to stop.
 
 pub(crate) mod calls;
 mod exclusive;
@@ -47,7 +48,8 @@ fn backoff(max_millis: u64) -> Backoff {
 
 /// How many tasks a client has.
 const TASKS: usize = 5;
-/// How many more there are where results can be saved. Two make idempotent calls, one makes at-most-once calls, and one sends HTTP requests.
+/// How many more there are where results can be saved. Two make idempotent calls, one makes
+/// at-most-once calls, and one sends HTTP requests.
 const CUSTOMERS: usize = 4;
 
 /// What follows a key in the key of its mark.
@@ -72,14 +74,41 @@ pub(crate) struct Orders {
 impl Orders {
     pub(crate) fn to_arguments(&self) -> Vec<String> {
         let folder = self.folder.to_string_lossy().into_owned();
-        let numbers = [self.number, self.seed, u64::from(self.acks), u64::from(self.scale)];
-        let plant = self.plant.map_or_else(String::new, |plant| plant.name().to_owned());
-        let texts = [self.locks.clone(), self.store.clone(), folder, plant, self.topology.name().to_owned()];
-        texts.into_iter().chain(numbers.map(|number| number.to_string())).collect()
+        let numbers = [
+            self.number,
+            self.seed,
+            u64::from(self.acks),
+            u64::from(self.scale),
+        ];
+        let plant = self
+            .plant
+            .map_or_else(String::new, |plant| plant.name().to_owned());
+        let texts = [
+            self.locks.clone(),
+            self.store.clone(),
+            folder,
+            plant,
+            self.topology.name().to_owned(),
+        ];
+        texts
+            .into_iter()
+            .chain(numbers.map(|number| number.to_string()))
+            .collect()
     }
 
     fn parse(arguments: &[String]) -> Orders {
-        let [locks, store, folder, plant, topology, number, seed, acks, scale] = arguments else {
+        let [
+            locks,
+            store,
+            folder,
+            plant,
+            topology,
+            number,
+            seed,
+            acks,
+            scale,
+        ] = arguments
+        else {
             panic!("{arguments:?}")
         };
         let number_of = |text: &String| text.parse::<u64>().expect("a number");
@@ -102,7 +131,12 @@ pub(crate) fn play(arguments: &[String]) {
     let orders = Orders::parse(arguments);
     scale::set(orders.scale);
     // On one thread, so that what stops it stops all of it, as it does a whole machine.
-    let runtime = || tokio::runtime::Builder::new_current_thread().enable_all().build().expect("a runtime");
+    let runtime = || {
+        tokio::runtime::Builder::new_current_thread()
+            .enable_all()
+            .build()
+            .expect("a runtime")
+    };
     // The first runtime opens files for signals that stay open as long as the process lives.
     drop(runtime());
     // So does the reactor of the ZooKeeper client, which also has a thread.
@@ -131,7 +165,10 @@ async fn call_all(orders: Orders) -> Vec<String> {
     let store = redis::Client::open(orders.store.as_str()).expect("a URL");
     // Nothing happens to the store. But this process may stand still while it waits for an answer.
     let patient = AsyncConnectionConfig::new().set_response_timeout(None);
-    let store = store.get_multiplexed_async_connection_with_config(&patient).await.expect("the store is there");
+    let store = store
+        .get_multiplexed_async_connection_with_config(&patient)
+        .await
+        .expect("the store is there");
     emit("works", "");
     on_the_end_of_input({
         let stopping = stopping.clone();
@@ -150,7 +187,11 @@ async fn call_all(orders: Orders) -> Vec<String> {
     };
     let only_exclusive = orders.topology.has_only_exclusive_locks();
     let mut tasks = Vec::new();
-    for task in 0..if only_exclusive { TASKS } else { TASKS + CUSTOMERS } {
+    for task in 0..if only_exclusive {
+        TASKS
+    } else {
+        TASKS + CUSTOMERS
+    } {
         let random = Rng::with_seed(orders.seed.wrapping_mul(31).wrapping_add(task as u64));
         tasks.push(tokio::spawn(calls::call_on(
             worker(&task.to_string()),
@@ -160,8 +201,10 @@ async fn call_all(orders: Orders) -> Vec<String> {
             stopping.clone(),
         )));
     }
-    let job =
-        orders.topology.has_jobs().then(|| tokio::spawn(job::schedule(worker("job"), Rng::with_seed(orders.seed))));
+    let job = orders
+        .topology
+        .has_jobs()
+        .then(|| tokio::spawn(job::schedule(worker("job"), Rng::with_seed(orders.seed))));
     for task in tasks {
         task.await.expect("no task panics");
     }
@@ -169,7 +212,8 @@ async fn call_all(orders: Orders) -> Vec<String> {
     if let Some(job) = job {
         job.await.expect("no job panics");
     }
-    Mutex::into_inner(Arc::into_inner(complaints).expect("all tasks are over")).expect("nobody panicked")
+    Mutex::into_inner(Arc::into_inner(complaints).expect("all tasks are over"))
+        .expect("nobody panicked")
 }
 
 /// What stands on the servers with a client's locks, so that it is known whose they are.
@@ -189,15 +233,28 @@ async fn connect(orders: &Orders) -> LockManager {
 }
 
 async fn build(orders: &Orders) -> Result<LockManager, LockError> {
-    let set = |builder: LockManagerBuilder| builder.ttl(ttl()).command_timeout(ttl() / 2).owner(owner(orders.number));
+    let set = |builder: LockManagerBuilder| {
+        builder
+            .ttl(ttl())
+            .command_timeout(ttl() / 2)
+            .owner(owner(orders.number))
+    };
     let mut builder = LockManager::builder().url(&orders.locks);
     if orders.plant == Some(Plant::OtherPrefix) && orders.number % 2 == 1 {
         builder = builder.prefix("lock:other");
     }
     let locks = set(builder).replica_acks(orders.acks).build().await?;
-    let planted = orders.plant.map(|plant| Planted { server: orders.locks.clone(), plant });
+    let planted = orders.plant.map(|plant| Planted {
+        server: orders.locks.clone(),
+        plant,
+    });
     let journal = Journal::open(&orders.folder.join("journal"));
-    let store = ClientStore { store: locks.store(), journal, client: orders.number.to_string(), planted };
+    let store = ClientStore {
+        store: locks.store(),
+        journal,
+        client: orders.number.to_string(),
+        planted,
+    };
     set(LockManager::builder().store(store)).build().await
 }
 

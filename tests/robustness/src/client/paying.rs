@@ -1,4 +1,5 @@
-//! Idempotent calls: customers who pay the same order at the same time. The receipt is the token of the lock under which it was paid.
+//! Idempotent calls: customers who pay the same order at the same time. The receipt is the token of
+//! the lock under which it was paid.
 
 use std::time::Duration;
 
@@ -11,9 +12,14 @@ use super::{backoff, ttl, wait};
 /// Longer than any run. Nothing on the servers has a longer expiry.
 pub(super) const KEEP: Duration = Duration::from_secs(60 * 60);
 
-/// Pays an order. A saved result belongs to one function. So all customers of an order wait for it, or all of them try again and again.
+/// Pays an order. A saved result belongs to one function. So all customers of an order wait for it,
+/// or all of them try again and again.
 pub(super) async fn pay(worker: &Worker, order: u32, work: Work) -> Result<String, LockError> {
-    if order.is_multiple_of(2) { waited(worker, order, work).await } else { tried(worker, order, work).await }
+    if order.is_multiple_of(2) {
+        waited(worker, order, work).await
+    } else {
+        tried(worker, order, work).await
+    }
 }
 
 #[distributed_lock(
@@ -32,18 +38,36 @@ async fn tried(worker: &Worker, order: u32, work: Work) -> Result<String, LockEr
     charge(worker, order, work, &lease).await
 }
 
-async fn charge(worker: &Worker, order: u32, work: Work, lease: &Lease) -> Result<String, LockError> {
-    let work = Work { writes: false, ..work };
-    worker.work(Kind::Exclusive, &[&format!("order:{order}")], lease, work).await?;
+async fn charge(
+    worker: &Worker,
+    order: u32,
+    work: Work,
+    lease: &Lease,
+) -> Result<String, LockError> {
+    let work = Work {
+        writes: false,
+        ..work
+    };
+    worker
+        .work(Kind::Exclusive, &[&format!("order:{order}")], lease, work)
+        .await?;
     Ok(lease.token().to_owned())
 }
 
 /// Writes down the receipt that a caller has got.
-pub(super) fn receive(worker: &Worker, order: u32, paid: Result<String, LockError>) -> Result<(), LockError> {
+pub(super) fn receive(
+    worker: &Worker,
+    order: u32,
+    paid: Result<String, LockError>,
+) -> Result<(), LockError> {
     match &paid {
-        Ok(receipt) => worker.journal.note(&worker.name, &format!("got order:{order} {receipt}")),
+        Ok(receipt) => worker
+            .journal
+            .note(&worker.name, &format!("got order:{order} {receipt}")),
         Err(error @ (LockError::DifferentRequest { .. } | LockError::UnreadableResult { .. })) => {
-            worker.complain(&format!("seen a saved result that could not be used: {error}"));
+            worker.complain(&format!(
+                "seen a saved result that could not be used: {error}"
+            ));
         }
         Err(_) => {}
     }

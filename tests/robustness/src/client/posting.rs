@@ -1,4 +1,5 @@
-//! HTTP requests with an `Idempotency-Key`, through the tower layer. The response is a receipt, and is checked like that of a paid order.
+//! HTTP requests with an `Idempotency-Key`, through the tower layer. The response is a receipt, and
+//! is checked like that of a paid order.
 
 use std::fmt::Write;
 
@@ -17,22 +18,40 @@ use super::wait;
 
 const SCOPE: &str = "customer";
 
-/// Sends the request for an order, and journals the receipt. For an odd order, a duplicate gets 409 and doesn't wait.
+/// Sends the request for an order, and journals the receipt. For an odd order, a duplicate gets 409
+/// and doesn't wait.
 pub(super) async fn post(worker: &Worker, order: u32, work: Work) -> Result<(), LockError> {
-    let layer = IdempotencyLayer::new(worker.locks.clone(), "order", |_| Some(SCOPE.to_owned())).keep(KEEP);
-    let layer = if order.is_multiple_of(2) { layer.wait(wait()) } else { layer };
+    let layer =
+        IdempotencyLayer::new(worker.locks.clone(), "order", |_| Some(SCOPE.to_owned())).keep(KEEP);
+    let layer = if order.is_multiple_of(2) {
+        layer.wait(wait())
+    } else {
+        layer
+    };
     let handler = worker.clone();
-    let service = layer.layer(service_fn(move |request| handle(handler.clone(), order, work, request)));
-    let request = Request::post("/orders").header("idempotency-key", order).body(Full::default());
-    let (head, body) = service.oneshot(request.expect("a valid request")).await?.into_parts();
+    let service = layer.layer(service_fn(move |request| {
+        handle(handler.clone(), order, work, request)
+    }));
+    let request = Request::post("/orders")
+        .header("idempotency-key", order)
+        .body(Full::default());
+    let (head, body) = service
+        .oneshot(request.expect("a valid request"))
+        .await?
+        .into_parts();
     let Ok(body) = body.collect().await;
     let text = String::from_utf8_lossy(&body.to_bytes()).into_owned();
     if head.status.is_success() {
-        worker.journal.note(&worker.name, &format!("got {} {text}", lock_key(order)));
+        worker
+            .journal
+            .note(&worker.name, &format!("got {} {text}", lock_key(order)));
         if head.headers.contains_key("idempotent-replayed") {
             worker.journal.note(&worker.name, "replayed");
         }
-    } else if !["in-progress", "outcome-unknown", "unavailable"].iter().any(|problem| text.contains(problem)) {
+    } else if !["in-progress", "outcome-unknown", "unavailable"]
+        .iter()
+        .any(|problem| text.contains(problem))
+    {
         worker.complain(&format!("seen a response that no fault explains: {text}"));
     }
     Ok(())
@@ -45,8 +64,21 @@ async fn handle(
     work: Work,
     request: Request<Full<Bytes>>,
 ) -> Result<Response<Full<Bytes>>, LockError> {
-    let lease: &Lease = request.extensions().get().expect("the layer passes the lease");
-    worker.work(Kind::Exclusive, &[&lock_key(order)], lease, Work { writes: false, ..work }).await?;
+    let lease: &Lease = request
+        .extensions()
+        .get()
+        .expect("the layer passes the lease");
+    worker
+        .work(
+            Kind::Exclusive,
+            &[&lock_key(order)],
+            lease,
+            Work {
+                writes: false,
+                ..work
+            },
+        )
+        .await?;
     Ok(Response::new(lease.token().to_owned().into()))
 }
 

@@ -9,7 +9,9 @@ use super::{backoff, ttl, wait};
 
 #[distributed_lock(key = "rw:<key>", ttl = ttl(), mode = read, wait = wait(), lease = lease, manager = worker.locks.clone())]
 pub(super) async fn read_waited(worker: &Worker, key: u32, work: Work) -> Result<(), LockError> {
-    worker.work(Kind::Reader, &[&format!("rw:{key}")], &lease, work).await
+    worker
+        .work(Kind::Reader, &[&format!("rw:{key}")], &lease, work)
+        .await
 }
 
 #[distributed_lock(
@@ -17,14 +19,28 @@ pub(super) async fn read_waited(worker: &Worker, key: u32, work: Work) -> Result
     manager = worker.locks.clone()
 )]
 pub(super) async fn read_tried(worker: &Worker, key: u32, work: Work) -> Result<(), LockError> {
-    worker.work(Kind::Reader, &[&format!("rw:{key}")], &lease, work).await
+    worker
+        .work(Kind::Reader, &[&format!("rw:{key}")], &lease, work)
+        .await
 }
 
 #[distributed_lock(
     keys = ["rw:<one>", "rw:<other>"], ttl = ttl(), mode = read, wait = wait(), lease = lease, manager = worker.locks.clone()
 )]
-pub(super) async fn both_read(worker: &Worker, one: u32, other: u32, work: Work) -> Result<(), LockError> {
-    worker.work(Kind::Reader, &[&format!("rw:{one}"), &format!("rw:{other}")], &lease, work).await
+pub(super) async fn both_read(
+    worker: &Worker,
+    one: u32,
+    other: u32,
+    work: Work,
+) -> Result<(), LockError> {
+    worker
+        .work(
+            Kind::Reader,
+            &[&format!("rw:{one}"), &format!("rw:{other}")],
+            &lease,
+            work,
+        )
+        .await
 }
 
 #[distributed_lock(
@@ -32,7 +48,9 @@ pub(super) async fn both_read(worker: &Worker, one: u32, other: u32, work: Work)
     manager = worker.locks.clone()
 )]
 pub(super) async fn write_tried(worker: &Worker, key: u32, work: Work) -> Result<(), LockError> {
-    worker.work(Kind::Exclusive, &[&format!("rw:{key}")], &lease, work).await
+    worker
+        .work(Kind::Exclusive, &[&format!("rw:{key}")], &lease, work)
+        .await
 }
 
 #[distributed_lock(
@@ -40,7 +58,9 @@ pub(super) async fn write_tried(worker: &Worker, key: u32, work: Work) -> Result
     manager = worker.locks.clone()
 )]
 pub(super) async fn write_waited(worker: &Worker, key: u32, work: Work) -> Result<(), LockError> {
-    worker.work(Kind::Exclusive, &[&format!("rw:{key}")], &lease, work).await
+    worker
+        .work(Kind::Exclusive, &[&format!("rw:{key}")], &lease, work)
+        .await
 }
 
 /// The lock passes on to a reader that is nested in it, and is still there alone after that.
@@ -50,10 +70,19 @@ pub(super) async fn write_waited(worker: &Worker, key: u32, work: Work) -> Resul
 )]
 pub(super) async fn write_nested(worker: &Worker, key: u32, work: Work) -> Result<(), LockError> {
     let name = format!("rw:{key}");
-    worker.work(Kind::Exclusive, &[&name], &lease, Work { steps: 2, ..work }).await?;
+    worker
+        .work(Kind::Exclusive, &[&name], &lease, Work { steps: 2, ..work })
+        .await?;
     read_waited(worker, key, work).await?;
     lease.ensure_held()?;
-    worker.work(Kind::Exclusive, &[&name], &lease, Work { steps: 10, ..work }).await
+    worker
+        .work(
+            Kind::Exclusive,
+            &[&name],
+            &lease,
+            Work { steps: 10, ..work },
+        )
+        .await
 }
 
 /// It has no patience, so that it is refused where all permits are given.
@@ -62,14 +91,28 @@ pub(super) async fn write_nested(worker: &Worker, key: u32, work: Work) -> Resul
     manager = worker.locks.clone()
 )]
 pub(super) async fn permit_tried(worker: &Worker, key: u32, work: Work) -> Result<(), LockError> {
-    worker.work(Kind::Permits(PERMITS as usize), &[&format!("p:{key}")], &lease, work).await
+    worker
+        .work(
+            Kind::Permits(PERMITS as usize),
+            &[&format!("p:{key}")],
+            &lease,
+            work,
+        )
+        .await
 }
 
 #[distributed_lock(
     key = "p:<key>", ttl = ttl(), permits = PERMITS, wait = wait(), lease = lease, manager = worker.locks.clone()
 )]
 pub(super) async fn permit_waited(worker: &Worker, key: u32, work: Work) -> Result<(), LockError> {
-    worker.work(Kind::Permits(PERMITS as usize), &[&format!("p:{key}")], &lease, work).await
+    worker
+        .work(
+            Kind::Permits(PERMITS as usize),
+            &[&format!("p:{key}")],
+            &lease,
+            work,
+        )
+        .await
 }
 
 /// The permit passes on to a call that is nested in it, and is still there after that.
@@ -78,8 +121,12 @@ pub(super) async fn permit_waited(worker: &Worker, key: u32, work: Work) -> Resu
 )]
 pub(super) async fn permit_nested(worker: &Worker, key: u32, work: Work) -> Result<(), LockError> {
     let (kind, name) = (Kind::Permits(PERMITS as usize), format!("p:{key}"));
-    worker.work(kind, &[&name], &lease, Work { steps: 2, ..work }).await?;
+    worker
+        .work(kind, &[&name], &lease, Work { steps: 2, ..work })
+        .await?;
     permit_tried(worker, key, work).await?;
     lease.ensure_held()?;
-    worker.work(kind, &[&name], &lease, Work { steps: 10, ..work }).await
+    worker
+        .work(kind, &[&name], &lease, Work { steps: 10, ..work })
+        .await
 }

@@ -1,12 +1,13 @@
-//! The store of a client: that of the library, between the lines of the journal. It may have a fault on purpose, which a run has to find.
+//! The store of a client: that of the library, between the lines of the journal. It may have a
+//! fault on purpose, which a run has to find.
 
 use std::sync::Arc;
 use std::time::Duration;
 
 use distlock::FencingToken;
 use distlock::store::{
-    Acquired, Answer, Boxed, Finding, Holder, Lock, LockStatus, Lost, OnWaitEvent, Pages, Released, Renewed, Save,
-    Shard, Store, StoreError, Unsupported,
+    Acquired, Answer, Boxed, Finding, Holder, Lock, LockStatus, Lost, OnWaitEvent, Pages, Released,
+    Renewed, Save, Shard, Store, StoreError, Unsupported,
 };
 use harness::holders::now;
 use harness::inspect;
@@ -18,7 +19,8 @@ use crate::journal::Journal;
 use crate::scale::scaled;
 use crate::settings::Plant;
 
-/// Passes everything on to another store, except for what the fault changes. Journals grants, saved results and slow releases.
+/// Passes everything on to another store, except for what the fault changes. Journals grants, saved
+/// results and slow releases.
 #[derive(Debug)]
 pub(super) struct ClientStore {
     pub(super) store: Arc<dyn Store>,
@@ -43,29 +45,43 @@ pub(super) struct Planted {
 }
 
 impl Planted {
-    /// Deletes locks, whoever holds them by now. Those with a result stay. Otherwise no result would ever be saved.
+    /// Deletes locks, whoever holds them by now. Those with a result stay. Otherwise no result
+    /// would ever be saved.
     async fn delete(&self, locks: &[Lock<'_>]) {
         for Lock { key, .. } in locks.iter().filter(|lock| lock.save.is_none()) {
-            let sql = format!("UPDATE distlock_locks SET expires = '-infinity' WHERE key = '{key}'");
-            self.run(cmd("DEL").arg(format!("lock:{{{key}}}")), &sql).await;
+            let sql =
+                format!("UPDATE distlock_locks SET expires = '-infinity' WHERE key = '{key}'");
+            self.run(cmd("DEL").arg(format!("lock:{{{key}}}")), &sql)
+                .await;
         }
     }
 
     /// Saves results, whoever holds the locks by now.
     async fn save(&self, locks: &[Lock<'_>]) {
-        for (Lock { key, .. }, save) in locks.iter().filter_map(|lock| Some((lock, result_of(lock)?))) {
+        for (Lock { key, .. }, save) in locks
+            .iter()
+            .filter_map(|lock| Some((lock, result_of(lock)?)))
+        {
             let (result, seconds) = (save.result, save.keep.as_secs());
             let sql = format!(
                 "INSERT INTO distlock_results VALUES ('{key}', '{result}', now() + interval '{seconds} s')
                     ON CONFLICT (key) DO UPDATE SET result = excluded.result"
             );
             let name = format!("lock:{{{key}}}:result");
-            self.run(cmd("SET").arg(name).arg(result).arg("EX").arg(seconds), &sql).await;
+            self.run(
+                cmd("SET").arg(name).arg(result).arg("EX").arg(seconds),
+                &sql,
+            )
+            .await;
         }
     }
 
-    /// Sends a command to Redis, or else SQL to PostgreSQL. If the server doesn't answer, the store tells that.
-    #[cfg_attr(not(feature = "postgres"), expect(unused_variables, reason = "only PostgreSQL takes SQL"))]
+    /// Sends a command to Redis, or else SQL to PostgreSQL. If the server doesn't answer, the store
+    /// tells that.
+    #[cfg_attr(
+        not(feature = "postgres"),
+        expect(unused_variables, reason = "only PostgreSQL takes SQL")
+    )]
     async fn run(&self, command: &Cmd, sql: &str) {
         let run = async {
             if self.server.starts_with("postgres:") {
@@ -81,7 +97,9 @@ impl Planted {
 
 impl ClientStore {
     fn has(&self, plant: Plant) -> Option<&Planted> {
-        self.planted.as_ref().filter(|planted| planted.plant == plant)
+        self.planted
+            .as_ref()
+            .filter(|planted| planted.plant == plant)
     }
 
     /// The lock as the store is asked for it.
@@ -106,32 +124,43 @@ impl ClientStore {
     fn note_grant(&self, locks: &[Lock<'_>], answer: &Result<Acquired, StoreError>) {
         if let Ok(Acquired::Granted(_)) = answer {
             for lock in locks {
-                self.journal.note(&self.client, &format!("acquired {}", lock.key));
+                self.journal
+                    .note(&self.client, &format!("acquired {}", lock.key));
             }
         }
     }
 
-    /// A result that its release couldn't save is saved by a renewal, and the lock stays until then. So that is part of the release.
+    /// A result that its release couldn't save is saved by a renewal, and the lock stays until
+    /// then. So that is part of the release.
     fn note_if_slow(&self, lock: &Lock<'_>, began: u64) {
         if now() - began > nanos(scaled(SLOW)) {
-            self.journal.note(&self.client, &format!("slow {} {began}", lock.token));
+            self.journal
+                .note(&self.client, &format!("slow {} {began}", lock.token));
         }
     }
 
     fn note(&self, lock: &Lock<'_>, is_held: bool) {
         if is_held && result_of(lock).is_some() {
-            self.journal.note(&self.client, &format!("saved {} {}", lock.key, lock.token));
+            self.journal
+                .note(&self.client, &format!("saved {} {}", lock.key, lock.token));
         }
     }
 }
 
-/// Returns the result of a call that a request saves. A mark and a job's status are saved in the same way, but change.
+/// Returns the result of a call that a request saves. A mark and a job's status are saved in the
+/// same way, but change.
 fn result_of<'a>(lock: &Lock<'a>) -> Option<Save<'a>> {
-    lock.save
-        .filter(|_| ![MARK, "@status", "@started", "@copy", "%distlock.job"].iter().any(|end| lock.key.ends_with(end)))
+    lock.save.filter(|_| {
+        ![MARK, "@status", "@started", "@copy", "%distlock.job"]
+            .iter()
+            .any(|end| lock.key.ends_with(end))
+    })
 }
 
-#[deny(clippy::missing_trait_methods, reason = "a default would hide what the real store does")]
+#[deny(
+    clippy::missing_trait_methods,
+    reason = "a default would hide what the real store does"
+)]
 impl Store for ClientStore {
     harness::forward_store!(store: check, connect, disconnect, shard, ping, may_overtake, longest_result, schema, migrate);
     harness::forward_store!(store: fencing_token, forget, status, list, list_results, list_marks, revoke, diagnose, run_in_background);
@@ -144,7 +173,11 @@ impl Store for ClientStore {
         })
     }
 
-    fn wait<'a>(&'a self, lock: Lock<'a>, report: OnWaitEvent<'a>) -> Option<Boxed<'a, Result<Acquired, StoreError>>> {
+    fn wait<'a>(
+        &'a self,
+        lock: Lock<'a>,
+        report: OnWaitEvent<'a>,
+    ) -> Option<Boxed<'a, Result<Acquired, StoreError>>> {
         let waiting = self.store.wait(self.asked(lock), report)?;
         Some(Box::pin(async move {
             let answer = waiting.await;
@@ -163,7 +196,14 @@ impl Store for ClientStore {
                 if locks[index].save.is_some() {
                     self.note_if_slow(&locks[index], began);
                 }
-                answer(index, if ignores_errors { Ok(renewed.unwrap_or(Renewed::Extended)) } else { renewed });
+                answer(
+                    index,
+                    if ignores_errors {
+                        Ok(renewed.unwrap_or(Renewed::Extended))
+                    } else {
+                        renewed
+                    },
+                );
             };
             self.store.renew(&self.all_asked(locks), &answer).await;
         })
@@ -175,12 +215,19 @@ impl Store for ClientStore {
                 planted.delete(locks).await;
             }
             self.save_without_check(locks).await;
-            for lock in locks.iter().filter(|lock| lock.save.is_none() && lock.key.starts_with("order:")) {
-                self.journal.note(&self.client, &format!("settled {}", lock.token));
+            for lock in locks
+                .iter()
+                .filter(|lock| lock.save.is_none() && lock.key.starts_with("order:"))
+            {
+                self.journal
+                    .note(&self.client, &format!("settled {}", lock.token));
             }
             let began = now();
             let answer = |index: usize, released: Result<Released, _>| {
-                self.note(&locks[index], matches!(released, Ok(Released { held: true, .. })));
+                self.note(
+                    &locks[index],
+                    matches!(released, Ok(Released { held: true, .. })),
+                );
                 self.note_if_slow(&locks[index], began);
                 answer(index, released);
             };
@@ -204,19 +251,41 @@ mod tests {
     use super::*;
     use crate::history::{Event, What, read};
 
-    /// Without these lines, the check of results would accept too much, and that of exclusion too little.
+    /// Without these lines, the check of results would accept too much, and that of exclusion too
+    /// little.
     #[tokio::test]
     async fn grants_and_releases_are_journaled() {
         let file = tempfile::NamedTempFile::new().unwrap();
         let (store, journal) = (Arc::new(MemoryStore::new()), Journal::open(file.path()));
-        let store = ClientStore { store, journal, client: "1".to_owned(), planted: None };
+        let store = ClientStore {
+            store,
+            journal,
+            client: "1".to_owned(),
+            planted: None,
+        };
         let ttl = Duration::from_secs(600);
-        for (token, save) in [("a", None), ("b", Some(Save { result: "receipt", keep: ttl, late: false }))] {
+        for (token, save) in [
+            ("a", None),
+            (
+                "b",
+                Some(Save {
+                    result: "receipt",
+                    keep: ttl,
+                    late: false,
+                }),
+            ),
+        ] {
             let mut lock = Lock::new("order:1", token, ttl);
-            let answer =
-                if save.is_some() { store.wait(lock, &|_| ()).unwrap().await } else { store.acquire(&[lock]).await };
+            let answer = if save.is_some() {
+                store.wait(lock, &|_| ()).unwrap().await
+            } else {
+                store.acquire(&[lock]).await
+            };
             assert!(matches!(answer, Ok(Acquired::Granted(_))));
-            assert!(matches!(store.acquire(&[Lock::new("order:1", "c", ttl)]).await, Ok(Acquired::Refused(_))));
+            assert!(matches!(
+                store.acquire(&[Lock::new("order:1", "c", ttl)]).await,
+                Ok(Acquired::Refused(_))
+            ));
             lock.save = save;
             store.release(&[lock], &|_, _| ()).await;
         }
@@ -224,12 +293,22 @@ mod tests {
         let events = read(&std::fs::read_to_string(file.path()).unwrap());
         let expected = [
             What::Acquired("order:1".to_owned()),
-            What::Settled { token: "a".to_owned() },
+            What::Settled {
+                token: "a".to_owned(),
+            },
             What::Acquired("order:1".to_owned()),
-            What::Saved { key: "order:1".to_owned(), token: "b".to_owned() },
+            What::Saved {
+                key: "order:1".to_owned(),
+                token: "b".to_owned(),
+            },
         ];
         let journaled = events.into_iter().map(|event| event.what);
-        assert_eq!(journaled.filter(|what| !matches!(what, What::SlowRelease { .. })).collect::<Vec<_>>(), expected);
+        assert_eq!(
+            journaled
+                .filter(|what| !matches!(what, What::SlowRelease { .. }))
+                .collect::<Vec<_>>(),
+            expected
+        );
     }
 
     #[tokio::test]
@@ -237,15 +316,32 @@ mod tests {
         let (file, slow) = (tempfile::NamedTempFile::new().unwrap(), TestStore::new());
         slow.delay(2 * SLOW);
         let journal = Journal::open(file.path());
-        let store = ClientStore { store: Arc::new(slow), journal, client: "1".to_owned(), planted: None };
+        let store = ClientStore {
+            store: Arc::new(slow),
+            journal,
+            client: "1".to_owned(),
+            planted: None,
+        };
         let ttl = Duration::from_secs(600);
-        for (token, save) in [("renews", None), ("saves", Some(Save { result: "receipt", keep: ttl, late: false }))] {
+        for (token, save) in [
+            ("renews", None),
+            (
+                "saves",
+                Some(Save {
+                    result: "receipt",
+                    keep: ttl,
+                    late: false,
+                }),
+            ),
+        ] {
             let mut lock = Lock::new("order:1", token, ttl);
             lock.save = save;
             store.renew(&[lock], &|_, _| ()).await;
         }
 
         let events = read(&std::fs::read_to_string(file.path()).unwrap());
-        assert!(matches!(&events[..], [Event { what: What::SlowRelease { token, .. }, .. }] if token == "saves"));
+        assert!(
+            matches!(&events[..], [Event { what: What::SlowRelease { token, .. }, .. }] if token == "saves")
+        );
     }
 }

@@ -7,7 +7,8 @@ use serde_json::{Error, Result};
 
 use super::{Encoder, Entries, Form};
 
-/// `serde_json` passes a `RawValue`, and a number of arbitrary precision, as a struct of such a name with its JSON text.
+/// `serde_json` passes a `RawValue`, and a number of arbitrary precision, as a struct of such a
+/// name with its JSON text.
 const RAW: &str = "$serde_json::private::";
 
 macro_rules! scalars {
@@ -83,9 +84,12 @@ impl<'a> Serializer for &'a mut Encoder {
     /// serde has no sets, so only the name of the type tells them from lists.
     fn collect_seq<I: IntoIterator<Item: Serialize>>(self, values: I) -> Result<()> {
         let is_set = |path: &str| path.ends_with("::HashSet") || path.ends_with("::BTreeSet");
-        let is_sorted = self.form == Form::Exact || type_name::<I>().split('<').next().is_some_and(is_set);
+        let is_sorted =
+            self.form == Form::Exact || type_name::<I>().split('<').next().is_some_and(is_set);
         let mut entries = self.begin("[", "]", is_sorted);
-        values.into_iter().try_for_each(|value| entries.element(&value))?;
+        values
+            .into_iter()
+            .try_for_each(|value| entries.element(&value))?;
         entries.finish();
         Ok(())
     }
@@ -98,7 +102,13 @@ impl<'a> Serializer for &'a mut Encoder {
         Ok(self.tag(name).begin("[", "]", false))
     }
 
-    fn serialize_tuple_variant(self, name: &str, index: u32, variant: &str, _: usize) -> Result<Entries<'a>> {
+    fn serialize_tuple_variant(
+        self,
+        name: &str,
+        index: u32,
+        variant: &str,
+        _: usize,
+    ) -> Result<Entries<'a>> {
         self.variant(name, index).push("{").scalar(variant)?;
         Ok(self.begin(":[", "]}", false))
     }
@@ -109,10 +119,20 @@ impl<'a> Serializer for &'a mut Encoder {
 
     fn serialize_struct(self, name: &str, _: usize) -> Result<Entries<'a>> {
         let is_sorted = self.form == Form::Fingerprint;
-        Ok(if name.starts_with(RAW) { self.begin("", "", false) } else { self.tag(name).begin("{", "}", is_sorted) })
+        Ok(if name.starts_with(RAW) {
+            self.begin("", "", false)
+        } else {
+            self.tag(name).begin("{", "}", is_sorted)
+        })
     }
 
-    fn serialize_struct_variant(self, name: &str, index: u32, variant: &str, _: usize) -> Result<Entries<'a>> {
+    fn serialize_struct_variant(
+        self,
+        name: &str,
+        index: u32,
+        variant: &str,
+        _: usize,
+    ) -> Result<Entries<'a>> {
         self.variant(name, index).push("{").scalar(variant)?;
         Ok(self.begin(":{", "}}", self.form == Form::Fingerprint))
     }
@@ -132,7 +152,9 @@ impl Entries<'_> {
 
     fn field<T: Serialize + ?Sized>(&mut self, name: &str, value: &T) -> Result<()> {
         if name.starts_with(RAW) {
-            return self.encoder.raw(serde_json::to_value(value)?.as_str().unwrap_or_default(), 0);
+            return self
+                .encoder
+                .raw(serde_json::to_value(value)?.as_str().unwrap_or_default(), 0);
         }
         self.key(name)?;
         self.value(value)

@@ -4,23 +4,33 @@ use std::sync::Arc;
 
 use rustls::client::WebPkiServerVerifier;
 use rustls::client::danger::{HandshakeSignatureValid, ServerCertVerified, ServerCertVerifier};
-use rustls::crypto::{CryptoProvider, WebPkiSupportedAlgorithms, verify_tls12_signature, verify_tls13_signature};
+use rustls::crypto::{
+    CryptoProvider, WebPkiSupportedAlgorithms, verify_tls12_signature, verify_tls13_signature,
+};
 use rustls::pki_types::pem::PemObject;
 use rustls::pki_types::{CertificateDer, PrivateKeyDer, ServerName, UnixTime};
 use rustls::sign::CertifiedKey;
-use rustls::{CertificateError, ClientConfig, DigitallySignedStruct, Error, RootCertStore, SignatureScheme};
+use rustls::{
+    CertificateError, ClientConfig, DigitallySignedStruct, Error, RootCertStore, SignatureScheme,
+};
 
 use super::Trust;
 use crate::LockError;
 use crate::error::invalid;
 use crate::stores::net::certificates::{Certificates, Pem};
 
-/// Returns the application's provider, or else installs ring. Without one, the clients of Redis and ZooKeeper would panic.
-#[allow(deprecated, reason = "newer versions of rustls prefer another provider")]
+/// Returns the application's provider, or else installs ring. Without one, the clients of Redis and
+/// ZooKeeper would panic.
+#[allow(
+    deprecated,
+    reason = "newer versions of rustls prefer another provider"
+)]
 pub(crate) fn provider() -> Arc<CryptoProvider> {
     let ring = rustls::crypto::ring::default_provider;
     let _ = ring().install_default();
-    CryptoProvider::get_default().cloned().unwrap_or_else(|| Arc::new(ring()))
+    CryptoProvider::get_default()
+        .cloned()
+        .unwrap_or_else(|| Arc::new(ring()))
 }
 
 pub(super) fn config(trust: Trust, certificates: &Certificates) -> Result<ClientConfig, LockError> {
@@ -28,12 +38,26 @@ pub(super) fn config(trust: Trust, certificates: &Certificates) -> Result<Client
     let authorities = if trust == Trust::Anybody {
         None
     } else {
-        let roots = Arc::new(certificates.roots.as_ref().map_or_else(|| Ok(system_roots()), roots)?);
+        let roots = Arc::new(
+            certificates
+                .roots
+                .as_ref()
+                .map_or_else(|| Ok(system_roots()), roots)?,
+        );
         let verifier = WebPkiServerVerifier::builder_with_provider(roots, provider()).build();
-        Some(verifier.map_err(|error| invalid("root_certificates", format!("no authority is known here: {error}")))?)
+        Some(verifier.map_err(|error| {
+            invalid(
+                "root_certificates",
+                format!("no authority is known here: {error}"),
+            )
+        })?)
     };
     let algorithms = provider().signature_verification_algorithms;
-    let verifier = Verifier { authorities, checks_name: trust == Trust::AuthorityAndName, algorithms };
+    let verifier = Verifier {
+        authorities,
+        checks_name: trust == Trust::AuthorityAndName,
+        algorithms,
+    };
     let builder = ClientConfig::builder_with_provider(provider())
         .with_safe_default_protocol_versions()
         .map_err(unusable)?
@@ -41,19 +65,26 @@ pub(super) fn config(trust: Trust, certificates: &Certificates) -> Result<Client
         .with_custom_certificate_verifier(Arc::new(verifier));
     match &certificates.client {
         None => Ok(builder.with_no_client_auth()),
-        Some((certificate, key)) => {
-            builder.with_client_auth_cert(chain(certificate)?, private_key(key)?).map_err(unusable)
-        }
+        Some((certificate, key)) => builder
+            .with_client_auth_cert(chain(certificate)?, private_key(key)?)
+            .map_err(unusable),
     }
 }
 
 impl Certificates {
-    /// Checks what others would find out only when they connect, or never: the `redis` crate accepts a text without certificates.
+    /// Checks what others would find out only when they connect, or never: the `redis` crate
+    /// accepts a text without certificates.
     pub(crate) fn check(&self) -> Result<(), LockError> {
         self.roots.as_ref().map(roots).transpose()?;
-        let Some((certificate, key)) = &self.client else { return Ok(()) };
+        let Some((certificate, key)) = &self.client else {
+            return Ok(());
+        };
         let pair = CertifiedKey::from_der(chain(certificate)?, private_key(key)?, &provider());
-        pair.map(drop).map_err(|error| key.wrong(&format!("certificate and key can't be used together: {error}")))
+        pair.map(drop).map_err(|error| {
+            key.wrong(&format!(
+                "certificate and key can't be used together: {error}"
+            ))
+        })
     }
 }
 
@@ -66,9 +97,9 @@ fn system_roots() -> RootCertStore {
 fn roots(pem: &Pem) -> Result<RootCertStore, LockError> {
     let mut store = RootCertStore::empty();
     for certificate in chain(pem)? {
-        store
-            .add(certificate)
-            .map_err(|error| pem.wrong(&format!("one of them is no certificate to trust: {error}")))?;
+        store.add(certificate).map_err(|error| {
+            pem.wrong(&format!("one of them is no certificate to trust: {error}"))
+        })?;
     }
     Ok(store)
 }
@@ -87,7 +118,8 @@ fn private_key(pem: &Pem) -> Result<PrivateKeyDer<'static>, LockError> {
     if String::from_utf8_lossy(&pem.text).contains("ENCRYPTED") {
         return Err(pem.wrong("the key is encrypted; remove its password with `openssl pkey`"));
     }
-    PrivateKeyDer::from_pem_slice(&pem.text).map_err(|_| pem.wrong("the key is no private key in PEM form"))
+    PrivateKeyDer::from_pem_slice(&pem.text)
+        .map_err(|_| pem.wrong("the key is no private key in PEM form"))
 }
 
 #[derive(Debug)]
@@ -106,7 +138,9 @@ impl ServerCertVerifier for Verifier {
         ocsp: &[u8],
         now: UnixTime,
     ) -> Result<ServerCertVerified, Error> {
-        let Some(authorities) = &self.authorities else { return Ok(ServerCertVerified::assertion()) };
+        let Some(authorities) = &self.authorities else {
+            return Ok(ServerCertVerified::assertion());
+        };
         match authorities.verify_server_cert(certificate, intermediates, name, ocsp, now) {
             // The name is looked at last, so all else is right.
             Err(Error::InvalidCertificate(

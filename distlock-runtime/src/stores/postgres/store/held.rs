@@ -1,6 +1,7 @@
 //! Renewals and releases.
 //!
-//! Renewals that wait for a connection share one statement. On a slow server, more would come due than the connections can serve.
+//! Renewals that wait for a connection share one statement. On a slow server, more would come due
+//! than the connections can serve.
 
 use std::collections::HashSet;
 use std::slice::from_ref;
@@ -23,20 +24,51 @@ use crate::stores::postgres::queries::Values;
 
 impl PostgresStore {
     pub(super) async fn renew(&self, locks: &[Lock<'_>], answer: Answer<'_, Renewed>) {
-        let (saving, plain): (Vec<_>, Vec<_>) = locks.iter().enumerate().partition(|(_, lock)| lock.save.is_some());
+        let (saving, plain): (Vec<_>, Vec<_>) = locks
+            .iter()
+            .enumerate()
+            .partition(|(_, lock)| lock.save.is_some());
         self.renew_together(plain, answer).await;
         for (index, lock) in saving {
-            let Some(Save { result, keep, late }) = lock.save else { continue };
-            let values: Values<'_> = &[&lock.key, &lock.token, &millis(lock.ttl), &result, &millis(keep), &late];
-            let saved = within(lock.timeout, self.query(&self.queries.renew_saving, values, lock.timeout)).await;
+            let Some(Save { result, keep, late }) = lock.save else {
+                continue;
+            };
+            let values: Values<'_> = &[
+                &lock.key,
+                &lock.token,
+                &millis(lock.ttl),
+                &result,
+                &millis(keep),
+                &late,
+            ];
+            let saved = within(
+                lock.timeout,
+                self.query(&self.queries.renew_saving, values, lock.timeout),
+            )
+            .await;
             let saved = saved.and_then(|rows| column::<bool>(&rows));
-            answer(index, saved.map(|saved| if saved.contains(&true) { Renewed::Extended } else { Renewed::Lost }));
+            answer(
+                index,
+                saved.map(|saved| {
+                    if saved.contains(&true) {
+                        Renewed::Extended
+                    } else {
+                        Renewed::Lost
+                    }
+                }),
+            );
         }
     }
 
     /// A row that another transaction has locked costs the other renewals one `lock_timeout`.
-    async fn renew_together(&self, mut locks: Vec<(usize, &Lock<'_>)>, answer: Answer<'_, Renewed>) {
-        let Some(time) = locks.iter().map(|(_, lock)| lock.timeout).min() else { return };
+    async fn renew_together(
+        &self,
+        mut locks: Vec<(usize, &Lock<'_>)>,
+        answer: Answer<'_, Renewed>,
+    ) {
+        let Some(time) = locks.iter().map(|(_, lock)| lock.timeout).min() else {
+            return;
+        };
         let renewing = async {
             let mut renewed = self.renew_with_others(&locks, time).await;
             if renewed.as_ref().is_err_and(StoreError::is_interrupted) {
@@ -48,22 +80,35 @@ impl PostgresStore {
                     renewed => return renewed,
                 };
                 let (keys, tokens) = keys_and_tokens(locks.iter().map(|(_, lock)| *lock));
-                let blocked =
-                    self.pools.query(Purpose::Renewal, &self.queries.blocked, &[&keys, &tokens], time).await?;
+                let blocked = self
+                    .pools
+                    .query(
+                        Purpose::Renewal,
+                        &self.queries.blocked,
+                        &[&keys, &tokens],
+                        time,
+                    )
+                    .await?;
                 let (blocked, mut places) = (HashSet::<i64>::from_iter(column(&blocked)?), 1..);
                 if blocked.len() == locks.len() {
                     return Err(error);
                 }
-                for (index, _) in locks.extract_if(.., |_| places.next().is_some_and(|place| blocked.contains(&place)))
-                {
+                for (index, _) in locks.extract_if(.., |_| {
+                    places.next().is_some_and(|place| blocked.contains(&place))
+                }) {
                     answer(index, Err(error.clone()));
                 }
                 renewed = self.renew_alone(&locks, time).await;
             }
         };
         match within(time, renewing).await {
-            Ok(outcomes) => locks.iter().zip(outcomes).for_each(|((index, _), outcome)| answer(*index, outcome)),
-            Err(error) => locks.iter().for_each(|(index, _)| answer(*index, Err(error.clone()))),
+            Ok(outcomes) => locks
+                .iter()
+                .zip(outcomes)
+                .for_each(|((index, _), outcome)| answer(*index, outcome)),
+            Err(error) => locks
+                .iter()
+                .for_each(|(index, _)| answer(*index, Err(error.clone()))),
         }
     }
 
@@ -72,7 +117,9 @@ impl PostgresStore {
         let pool = self.pools.pool()?;
         let (sender, mut answer) = oneshot::channel();
         let owned = locks.iter().map(|(_, lock)| OwnedLock::new(lock)).collect();
-        pool.renewals.lock().retain(|(_, answer)| !answer.is_closed());
+        pool.renewals
+            .lock()
+            .retain(|(_, answer)| !answer.is_closed());
         pool.renewals.lock().push((owned, sender));
         let answered = match select(&mut answer, Box::pin(self.pools.get(Purpose::Renewal))).await {
             Either::Left((answered, _)) => answered,
@@ -81,7 +128,11 @@ impl PostgresStore {
                 answer.await
             }
         };
-        answered.unwrap_or_else(|_| Err(StoreError::interrupted("the renewal that took this one along has ended")))
+        answered.unwrap_or_else(|_| {
+            Err(StoreError::interrupted(
+                "the renewal that took this one along has ended",
+            ))
+        })
     }
 
     async fn send_waiting(&self, pool: &Pool, connection: &Pooled, time: Duration) {
@@ -90,34 +141,62 @@ impl PostgresStore {
         if waiting.is_empty() {
             return;
         }
-        let all: Vec<_> = waiting.iter().flat_map(|(locks, _)| locks).map(OwnedLock::get).collect();
-        let mut outcomes = self.send_renewals(connection, &all, time).await.map(Vec::into_iter);
+        let all: Vec<_> = waiting
+            .iter()
+            .flat_map(|(locks, _)| locks)
+            .map(OwnedLock::get)
+            .collect();
+        let mut outcomes = self
+            .send_renewals(connection, &all, time)
+            .await
+            .map(Vec::into_iter);
         for (locks, answer) in waiting {
             drop(
-                answer
-                    .send(outcomes.as_mut().map(|all| all.take(locks.len()).collect()).map_err(|error| error.clone())),
+                answer.send(
+                    outcomes
+                        .as_mut()
+                        .map(|all| all.take(locks.len()).collect())
+                        .map_err(|error| error.clone()),
+                ),
             );
         }
     }
 
     async fn renew_alone(&self, locks: &[(usize, &Lock<'_>)], time: Duration) -> Outcomes {
         let locks: Vec<_> = locks.iter().map(|(_, lock)| **lock).collect();
-        self.send_renewals(&self.pools.get(Purpose::Renewal).await?, &locks, time).await
+        self.send_renewals(&self.pools.get(Purpose::Renewal).await?, &locks, time)
+            .await
     }
 
-    async fn send_renewals(&self, connection: &Pooled, locks: &[Lock<'_>], mut time: Duration) -> Outcomes {
+    async fn send_renewals(
+        &self,
+        connection: &Pooled,
+        locks: &[Lock<'_>],
+        mut time: Duration,
+    ) -> Outcomes {
         let in_flight = &self.pools.pool()?.renewals_in_flight;
         let _counted = in_flight.count();
         if in_flight.get() > 1 {
-            // If all connections are dead, one has to be given up in time, for the ping that finds out.
+            // If all connections are dead, one has to be given up in time, for the ping that finds
+            // out.
             time = (time / 2).min(COMMAND_TIMEOUT);
         }
         let (keys, tokens) = keys_and_tokens(locks);
         let ttls: Vec<_> = locks.iter().map(|lock| millis(lock.ttl)).collect();
         let has_shared_locks = locks.iter().any(|lock| lock.mode.is_shared());
-        let limits = Limits { time, lock_timeout: RENEWAL_LOCK_TIMEOUT };
-        let rows = connection.ask(&self.queries.renew, &[&keys, &tokens, &ttls, &has_shared_locks], limits).await?;
-        // The places of the renewed locks, counted from 1, and the negative places of the revoked ones.
+        let limits = Limits {
+            time,
+            lock_timeout: RENEWAL_LOCK_TIMEOUT,
+        };
+        let rows = connection
+            .ask(
+                &self.queries.renew,
+                &[&keys, &tokens, &ttls, &has_shared_locks],
+                limits,
+            )
+            .await?;
+        // The places of the renewed locks, counted from 1, and the negative places of the revoked
+        // ones.
         let places = HashSet::<i64>::from_iter(column(&rows)?);
         let outcome = |place: i64| {
             if places.contains(&place) {
@@ -132,31 +211,63 @@ impl PostgresStore {
     }
 
     pub(super) async fn release(&self, locks: &[Lock<'_>], answer: Answer<'_, Released>) {
-        let (saving, plain): (Vec<_>, Vec<_>) = locks.iter().enumerate().partition(|(_, lock)| lock.save.is_some());
-        // A result has to be on the disk before the call goes on. The release of other locks needn't wait for the disk.
-        let saved = join_all(saving.iter().map(|lock| self.release_together(from_ref(lock), answer)));
+        let (saving, plain): (Vec<_>, Vec<_>) = locks
+            .iter()
+            .enumerate()
+            .partition(|(_, lock)| lock.save.is_some());
+        // A result has to be on the disk before the call goes on. The release of other locks
+        // needn't wait for the disk.
+        let saved = join_all(
+            saving
+                .iter()
+                .map(|lock| self.release_together(from_ref(lock), answer)),
+        );
         join(saved, self.release_together(&plain, answer)).await;
     }
 
     async fn release_together(&self, locks: &[(usize, &Lock<'_>)], answer: Answer<'_, Released>) {
-        let Some(time) = locks.iter().map(|(_, lock)| lock.timeout).min() else { return };
-        let in_doubt: Vec<bool> = locks.iter().map(|(_, lock)| self.are_in_doubt(from_ref(lock))).collect();
+        let Some(time) = locks.iter().map(|(_, lock)| lock.timeout).min() else {
+            return;
+        };
+        let in_doubt: Vec<bool> = locks
+            .iter()
+            .map(|(_, lock)| self.are_in_doubt(from_ref(lock)))
+            .collect();
         let released = within(time, self.release_all(locks, &in_doubt, time)).await;
         for (place, ((index, lock), was_in_doubt)) in locks.iter().zip(in_doubt).enumerate() {
             let released = released.as_ref().map_err(StoreError::clone);
             if released.is_ok() && was_in_doubt {
                 self.in_doubt.change(lock, |note| *note = None);
             }
-            answer(*index, released.map(|held| Released { held: held.get(place) == Some(&true), settled: true }));
+            answer(
+                *index,
+                released.map(|held| Released {
+                    held: held.get(place) == Some(&true),
+                    settled: true,
+                }),
+            );
         }
     }
 
     /// Returns whether each lock was held.
-    async fn release_all(&self, locks: &[(usize, &Lock<'_>)], in_doubt: &[bool], time: Duration) -> Outcome<Vec<bool>> {
+    async fn release_all(
+        &self,
+        locks: &[(usize, &Lock<'_>)],
+        in_doubt: &[bool],
+        time: Duration,
+    ) -> Outcome<Vec<bool>> {
         if let ([(_, lock)], [in_doubt]) = (locks, in_doubt) {
-            let (result, keep) = (lock.save.map(|save| save.result), lock.save.map(|save| millis(save.keep)));
+            let (result, keep) = (
+                lock.save.map(|save| save.result),
+                lock.save.map(|save| millis(save.keep)),
+            );
             if result.is_some() && is_mark(lock.key) {
-                self.query(&self.queries.replace_mark, &[&lock.key, &lock.token, &result, &keep], time).await?;
+                self.query(
+                    &self.queries.replace_mark,
+                    &[&lock.key, &lock.token, &result, &keep],
+                    time,
+                )
+                .await?;
             }
             let values: Values<'_> = &[&lock.key, &lock.token, &result, &keep, in_doubt];
             let member = || json!({ "key": lock.key, "token": lock.token, "result": result, "keep": keep, "in_doubt": in_doubt });
@@ -169,7 +280,12 @@ impl PostgresStore {
         }
         let (keys, tokens) = keys_and_tokens(locks.iter().map(|(_, lock)| *lock));
         let values: Values<'_> = &[&keys, &tokens, &in_doubt];
-        column(&self.pools.query_once(&self.queries.release_several, values, Value::default, time).await?)
+        column(
+            &self
+                .pools
+                .query_once(&self.queries.release_several, values, Value::default, time)
+                .await?,
+        )
     }
 }
 

@@ -15,35 +15,54 @@ use crate::stores::postgres::owner;
 const PAUSE: Duration = Duration::from_millis(10);
 
 impl PostgresStore {
-    pub(super) async fn statuses(&self, keys: Vec<String>, time: Duration) -> Outcome<Vec<LockStatus>> {
+    pub(super) async fn statuses(
+        &self,
+        keys: Vec<String>,
+        time: Duration,
+    ) -> Outcome<Vec<LockStatus>> {
         let mut by_key = BTreeMap::new();
         for row in self.query(&self.queries.status, &[&keys], time).await? {
             let row = Answered(Some(&row));
             let key: String = row.get("key")?.unwrap_or_default();
-            add(by_key.entry(key.clone()).or_insert_with(|| LockStatus::new(key)), &row)?;
+            add(
+                by_key
+                    .entry(key.clone())
+                    .or_insert_with(|| LockStatus::new(key)),
+                &row,
+            )?;
         }
         Ok(by_key.into_values().collect())
     }
 
     /// Revokes those who hold the lock now, and nobody who gets it meanwhile.
     pub(super) async fn revoke_holders(&self, lock: Lock<'_>) -> Outcome<Vec<Holder>> {
-        let (mut holders, deadline) = (self.status(lock).await?.holders, Instant::now() + lock.timeout);
+        let (mut holders, deadline) = (
+            self.status(lock).await?.holders,
+            Instant::now() + lock.timeout,
+        );
         let (mut open, mut revoked) = (revocable(&holders), HashSet::new());
         while !open.is_empty() {
             let tokens: Vec<_> = open.iter().collect();
             revoked.extend(column::<String>(
-                &self.query(&self.queries.revoke, &[&lock.key, &tokens], lock.timeout).await?,
+                &self
+                    .query(&self.queries.revoke, &[&lock.key, &tokens], lock.timeout)
+                    .await?,
             )?);
             open.retain(|token| !revoked.contains(token));
             if Instant::now() > deadline && !open.is_empty() {
-                return Err(StoreError::unanswered("the rows of some holders stay in use, so these aren't revoked"));
+                return Err(StoreError::unanswered(
+                    "the rows of some holders stay in use, so these aren't revoked",
+                ));
             } else if !open.is_empty() {
                 sleep(PAUSE).await;
                 open = &open & &revocable(&self.status(lock).await?.holders);
             }
         }
         for holder in &mut holders {
-            holder.is_revoked |= holder.token.as_ref().is_some_and(|token| revoked.contains(token));
+            holder.is_revoked |= holder
+                .token
+                .as_ref()
+                .is_some_and(|token| revoked.contains(token));
         }
         holders.retain(|holder| holder.is_revoked || holder.is_kept_by_transaction);
         Ok(holders)
@@ -51,14 +70,20 @@ impl PostgresStore {
 }
 
 fn revocable(holders: &[Holder]) -> HashSet<String> {
-    let revocable = holders.iter().filter(|holder| !holder.is_revoked && !holder.is_kept_by_transaction);
-    revocable.filter_map(|holder| holder.token.clone()).collect()
+    let revocable = holders
+        .iter()
+        .filter(|holder| !holder.is_revoked && !holder.is_kept_by_transaction);
+    revocable
+        .filter_map(|holder| holder.token.clone())
+        .collect()
 }
 
 fn add(status: &mut LockStatus, row: &Answered<'_>) -> Outcome<()> {
     let text = |column| row.get::<String>(column).map(Option::unwrap_or_default);
     let ((name, asked_at), token) = (owner::split(text("owner")?), text("token")?);
-    let remaining = row.get::<i64>("remaining")?.map(|millis| Duration::from_millis(millis.max(0).unsigned_abs()));
+    let remaining = row
+        .get::<i64>("remaining")?
+        .map(|millis| Duration::from_millis(millis.max(0).unsigned_abs()));
     let mode = match row.get::<i32>("mode")?.unwrap_or_default() {
         0 => LockMode::Exclusive,
         ..0 => LockMode::Read,

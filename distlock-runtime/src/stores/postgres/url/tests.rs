@@ -13,8 +13,11 @@ use crate::stores::postgres::target::Target;
 /// Reads `NAME=value .. postgres://..`.
 fn read(line: &str) -> Result<Target, String> {
     let (variables, url) = line.split_at(line.to_lowercase().find("postgres").unwrap());
-    let variable =
-        |name: &str| variables.split(' ').find_map(|pair| Some(pair.strip_prefix(name)?.strip_prefix('=')?.to_owned()));
+    let variable = |name: &str| {
+        variables
+            .split(' ')
+            .find_map(|pair| Some(pair.strip_prefix(name)?.strip_prefix('=')?.to_owned()))
+    };
     Parameters::read(url, variable)
         .and_then(|parameters| Target::new(&parameters, &StoreConfig::default(), Arc::default()))
         .map_err(|error| error.to_string())
@@ -26,13 +29,25 @@ fn login_and_hosts() {
         ("POSTGRES://u:p@h/d", "u p h:5432 d"),
         ("postgres://u:a@b@h:1/d", "u a@b h:1 d"),
         ("postgres://u:a?b=/#%@h/d", "u a?b=/#% h:5432 d"),
-        ("postgres://me@srv:p%40@h,[::1]:2/d", "me@srv p@ h:5432,::1:2 d"),
+        (
+            "postgres://me@srv:p%40@h,[::1]:2/d",
+            "me@srv p@ h:5432,::1:2 d",
+        ),
         ("postgres://h:1/d?user=me@srv&password=p", "me@srv p h:1 d"),
-        ("postgres://u:p@localhost/d?host=/cloudsql/a:b:c&port=7", "u p /cloudsql/a:b:c:7 d"),
+        (
+            "postgres://u:p@localhost/d?host=/cloudsql/a:b:c&port=7",
+            "u p /cloudsql/a:b:c:7 d",
+        ),
         ("postgres://u:p@%2Frun/d", "u p /run:5432 d"),
         ("postgres://u:p@/d?host=a&host=b&port=1,2", "u p a:1,b:2 d"),
-        ("postgres://u:p@h/d?pgbouncer=true&supa=x&gssencmode=disable&target_session_attrs=primary", "u p h:5432 d"),
-        ("PGHOST=h PGPORT=1 PGUSER=u PGPASSWORD=p PGDATABASE=d postgres://", "u p h:1 d"),
+        (
+            "postgres://u:p@h/d?pgbouncer=true&supa=x&gssencmode=disable&target_session_attrs=primary",
+            "u p h:5432 d",
+        ),
+        (
+            "PGHOST=h PGPORT=1 PGUSER=u PGPASSWORD=p PGDATABASE=d postgres://",
+            "u p h:1 d",
+        ),
         (
             "PGHOSTADDR=::1 PGSSLCERT=x PGHOST=x PGPORT=9 PGUSER=x PGPASSWORD=x PGDATABASE=x postgres://u:p@h:1/d",
             "u p h:1 d",
@@ -42,7 +57,13 @@ fn login_and_hosts() {
         let (config, hosts) = (&target.config, target.address());
         let password = str::from_utf8(config.get_password().unwrap()).unwrap();
         assert_eq!(
-            [config.get_user().unwrap(), password, &hosts, config.get_dbname().unwrap()].join(" "),
+            [
+                config.get_user().unwrap(),
+                password,
+                &hosts,
+                config.get_dbname().unwrap()
+            ]
+            .join(" "),
             expected,
             "{url}"
         );
@@ -52,24 +73,66 @@ fn login_and_hosts() {
 #[test]
 fn options_and_timeout() {
     let target = read("postgres://h?options=-ca%3D1&options[b]=2%203&connect_timeout=10").unwrap();
-    assert_eq!((target.config.get_options(), target.connect_timeout.as_secs()), (Some(r"-ca=1 -c b=2\ 3"), 10));
+    assert_eq!(
+        (
+            target.config.get_options(),
+            target.connect_timeout.as_secs()
+        ),
+        (Some(r"-ca=1 -c b=2\ 3"), 10)
+    );
 }
 
 #[test]
 fn tls_is_as_strong_as_asked() {
     for (url, mode, trust) in [
         ("postgres://h", SslMode::Prefer, Trust::Anybody),
-        ("postgres://u:a?b@h/d?sslmode=require", SslMode::Require, Trust::Anybody),
-        ("postgres://h?ssl-mode=REQUIRE", SslMode::Require, Trust::Anybody),
-        ("postgres://h?ssl%6Dode=require", SslMode::Require, Trust::Anybody),
-        ("PGSSLMODE=disable postgres://h?ssl=true", SslMode::Require, Trust::Anybody),
-        ("PGSSLMODE=verify-full postgres://h?ssl=true", SslMode::Require, Trust::AuthorityAndName),
-        ("PGSSLMODE=require PGSSLROOTCERT=x postgres://h?sslmode=disable", SslMode::Disable, Trust::Anybody),
-        ("postgres://h?sslrootcert=system", SslMode::Require, Trust::AuthorityAndName),
-        ("postgres://h?sslmode=verify-ca", SslMode::Require, Trust::AuthorityAndName),
+        (
+            "postgres://u:a?b@h/d?sslmode=require",
+            SslMode::Require,
+            Trust::Anybody,
+        ),
+        (
+            "postgres://h?ssl-mode=REQUIRE",
+            SslMode::Require,
+            Trust::Anybody,
+        ),
+        (
+            "postgres://h?ssl%6Dode=require",
+            SslMode::Require,
+            Trust::Anybody,
+        ),
+        (
+            "PGSSLMODE=disable postgres://h?ssl=true",
+            SslMode::Require,
+            Trust::Anybody,
+        ),
+        (
+            "PGSSLMODE=verify-full postgres://h?ssl=true",
+            SslMode::Require,
+            Trust::AuthorityAndName,
+        ),
+        (
+            "PGSSLMODE=require PGSSLROOTCERT=x postgres://h?sslmode=disable",
+            SslMode::Disable,
+            Trust::Anybody,
+        ),
+        (
+            "postgres://h?sslrootcert=system",
+            SslMode::Require,
+            Trust::AuthorityAndName,
+        ),
+        (
+            "postgres://h?sslmode=verify-ca",
+            SslMode::Require,
+            Trust::AuthorityAndName,
+        ),
     ] {
         let target = read(url).unwrap();
-        assert_eq!((target.config.get_ssl_mode(), target.tls.trust), (mode, trust), "{url}");
+        assert_eq!(
+            (target.config.get_ssl_mode(), target.tls.trust),
+            (mode, trust),
+            "{url}"
+        );
     }
 }
 
@@ -84,9 +147,15 @@ fn refusals_name_the_cause() {
         ("postgres://h?user=u;password=p", "inside another value"),
         ("postgres://h?password:p", "an unknown parameter"),
         ("postgres://h?sslmode=", "`sslmode` must be"),
-        ("postgres://h?pgbouncer=true?sslmode=require", "inside another value"),
+        (
+            "postgres://h?pgbouncer=true?sslmode=require",
+            "inside another value",
+        ),
         ("postgres://h/d&sslmode=require", "inside another value"),
-        ("postgres://h?sslrootcert=system&sslmode=prefer", "`verify-full`"),
+        (
+            "postgres://h?sslrootcert=system&sslmode=prefer",
+            "`verify-full`",
+        ),
         ("postgres://a,b,c?port=1,2", "one for each host"),
         ("postgres://h/%FF", "UTF-8"),
         ("PGPORT=x postgres://h", "`PGPORT`"),
@@ -112,9 +181,18 @@ fn no_password_is_shown_or_weakens_tls() {
             let target = read(&url);
             let text = target.as_ref().map_or_else(Clone::clone, Target::address);
             assert!(!text.contains("zq"), "{url}: {text}");
-            assert!(target.iter().all(|target| target.config.get_ssl_mode() == SslMode::Require), "{url}");
+            assert!(
+                target
+                    .iter()
+                    .all(|target| target.config.get_ssl_mode() == SslMode::Require),
+                "{url}"
+            );
             if !password.contains(breaks) {
-                assert_eq!(target.expect(&url).config.get_password(), Some(password.as_bytes()), "{url}");
+                assert_eq!(
+                    target.expect(&url).config.get_password(),
+                    Some(password.as_bytes()),
+                    "{url}"
+                );
             }
         }
     }

@@ -13,7 +13,9 @@ use crate::stores::redis::Outcome;
 use crate::stores::redis::protocol::address::elements;
 use crate::stores::redis::protocol::command::Command;
 use crate::stores::redis::protocol::errors::is_wrong_type;
-use crate::stores::redis::protocol::scripts::{ACQUIRE, ACQUIRE_ALL, SHARE, WAIT, acquire_all, millis};
+use crate::stores::redis::protocol::scripts::{
+    ACQUIRE, ACQUIRE_ALL, SHARE, WAIT, acquire_all, millis,
+};
 use crate::stores::redis::protocol::value::{Name, is_value_of, owner};
 use crate::stores::redis::transport::connection::{Connection, since, timeout_of};
 use crate::stores::wait::waiters::Reply;
@@ -34,7 +36,9 @@ impl Connection {
     pub(crate) async fn acquire(&self, locks: &[Lock<'_>], ask: Ask) -> Outcome<Reply> {
         let may_set = ask == Ask::First || ask == Ask::Again && !self.link.capabilities.has_scripts;
         match locks {
-            [lock] if may_set && !lock.fenced && !lock.idempotent && !lock.mode.is_shared() => self.set(lock).await,
+            [lock] if may_set && !lock.fenced && !lock.idempotent && !lock.mode.is_shared() => {
+                self.set(lock).await
+            }
             [lock] => Box::pin(self.acquire_by_script(lock, ask)).await,
             _ => Box::pin(self.acquire_all(locks)).await,
         }
@@ -43,12 +47,18 @@ impl Connection {
     /// Acquires a lock by a plain `SET`, which costs as much as in hand-written code.
     async fn set(&self, lock: &Lock<'_>) -> Outcome<Reply> {
         let name = self.identity().name_of(lock);
-        let set = Command::new("SET").name(&name, "").value(lock).arg("NX").arg("PX").number(millis(lock.ttl));
+        let set = Command::new("SET")
+            .name(&name, "")
+            .value(lock)
+            .arg("NX")
+            .arg("PX")
+            .number(millis(lock.ttl));
         match self.send(&set, lock.timeout).await {
             Ok(Answer::Okay) => Ok(Reply::Granted(Grant::default())),
-            Ok(Answer::Nil) if lock.next_try == WILL_QUEUE => {
-                Ok(Reply::Refused { refusal: Refusal::by("another caller", Duration::ZERO), ahead: None })
-            }
+            Ok(Answer::Nil) if lock.next_try == WILL_QUEUE => Ok(Reply::Refused {
+                refusal: Refusal::by("another caller", Duration::ZERO),
+                ahead: None,
+            }),
             // The future is in a box, so that only a refused request has to make room for it.
             Ok(Answer::Nil) => Box::pin(self.ask_who_holds(&name, lock)).await,
             Ok(other) => Err(self.unexpected(&other)),
@@ -56,22 +66,34 @@ impl Connection {
         }
     }
 
-    /// Asks who holds a lock that was refused. The holder may change between the two requests. Then the answer is old, which does no
-    /// harm: it is for people, and for the pause before the next try.
+    /// Asks who holds a lock that was refused. The holder may change between the two requests. Then
+    /// the answer is old, which does no harm: it is for people, and for the pause before the next
+    /// try.
     async fn ask_who_holds(&self, name: &Name<'_>, lock: &Lock<'_>) -> Outcome<Reply> {
         let begin = Time::now();
         // The value of another program may be megabytes long.
-        let holder = Command::new("GETRANGE").name(name, "").number(0).number(399);
+        let holder = Command::new("GETRANGE")
+            .name(name, "")
+            .number(0)
+            .number(399);
         let questions = [holder, Command::new("PTTL").name(name, "")];
         // The SET was refused, so a failure of these commands leaves nothing to undo.
         let answers = self.send_all(&questions, lock.timeout).await;
         let answers = answers.map_err(|error| self.explain(error).nothing_done())?;
-        if answers.first().is_some_and(|value| value.as_ref().is_err_and(is_wrong_type)) {
+        if answers
+            .first()
+            .is_some_and(|value| value.as_ref().is_err_and(is_wrong_type))
+        {
             // Others may share the lock, and all their leases may have ended.
-            return self.acquire_by_script(&since(begin, lock), Ask::Again).await;
+            return self
+                .acquire_by_script(&since(begin, lock), Ask::Again)
+                .await;
         }
         let answers: Result<Vec<_>, _> = answers.into_iter().collect();
-        match answers.map_err(|error| self.explain(error).nothing_done())?.as_slice() {
+        match answers
+            .map_err(|error| self.explain(error).nothing_done())?
+            .as_slice()
+        {
             [found, remaining] => {
                 let found = self.text(found)?;
                 if is_value_of(lock, &found) {
@@ -80,7 +102,13 @@ impl Connection {
                     if self.link.capabilities.has_scripts {
                         return self.acquire_by_script(&lock, Ask::Again).await;
                     }
-                    if self.renew_without_scripts(&[lock], Time::now()).await.pop().unwrap_or_else(too_few)? == 1 {
+                    if self
+                        .renew_without_scripts(&[lock], Time::now())
+                        .await
+                        .pop()
+                        .unwrap_or_else(too_few)?
+                        == 1
+                    {
                         return Ok(Reply::Granted(Grant::default()));
                     }
                 }
@@ -101,11 +129,17 @@ impl Connection {
     }
 
     async fn acquire_all(&self, locks: &[Lock<'_>]) -> Outcome<Reply> {
-        let Some(first) = locks.first() else { return Ok(Reply::Granted(Grant::default())) };
+        let Some(first) = locks.first() else {
+            return Ok(Reply::Granted(Grant::default()));
+        };
         let has_result = locks.iter().any(|lock| lock.idempotent);
         let command = |eval| {
             let command = acquire_all(eval, first, locks, self.identity());
-            if has_result { command } else { self.in_batch(command, &ACQUIRE_ALL, first, false) }
+            if has_result {
+                command
+            } else {
+                self.in_batch(command, &ACQUIRE_ALL, first, false)
+            }
         };
         let answer = self.call(&ACQUIRE_ALL, command, timeout_of(locks)).await?;
         self.reply(&answer, locks, Ask::Again).await
@@ -127,14 +161,24 @@ impl Connection {
                 } else {
                     None
                 };
-                Ok(Reply::Granted(Grant { fencing_token, contended: *others > 0 }))
+                Ok(Reply::Granted(Grant {
+                    fencing_token,
+                    contended: *others > 0,
+                }))
             }
             // A script answers with the length in place of a long result.
             [Answer::Int(2), Answer::Int(bytes @ 0..), _] => {
-                self.replay(locks, usize::try_from(*bytes).unwrap_or(usize::MAX), ask).await
+                self.replay(locks, usize::try_from(*bytes).unwrap_or(usize::MAX), ask)
+                    .await
             }
             [Answer::Int(2), result, _] => Ok(Reply::Done(self.text(result)?)),
-            [Answer::Int(0), holder, remaining, Answer::Int(index), Answer::Int(first)] => {
+            [
+                Answer::Int(0),
+                holder,
+                remaining,
+                Answer::Int(index),
+                Answer::Int(first),
+            ] => {
                 let index = usize::try_from(*index).unwrap_or_default();
                 self.refused(&self.text(holder)?, remaining, index, *first == 1)
             }
@@ -142,10 +186,18 @@ impl Connection {
         }
     }
 
-    /// Reads the long result that a script has found. If it has expired since, this asks for the locks again.
-    fn replay<'a>(&'a self, locks: &'a [Lock<'a>], bytes: usize, ask: Ask) -> Boxed<'a, Outcome<Reply>> {
+    /// Reads the long result that a script has found. If it has expired since, this asks for the
+    /// locks again.
+    fn replay<'a>(
+        &'a self,
+        locks: &'a [Lock<'a>],
+        bytes: usize,
+        ask: Ask,
+    ) -> Boxed<'a, Outcome<Reply>> {
         Box::pin(async move {
-            let Some(lock) = locks.iter().find(|lock| lock.idempotent) else { return too_few() };
+            let Some(lock) = locks.iter().find(|lock| lock.idempotent) else {
+                return too_few();
+            };
             match self.download(lock, bytes).await? {
                 Some(result) => Ok(Reply::Done(result)),
                 None => self.acquire(locks, ask).await,
@@ -154,13 +206,23 @@ impl Connection {
     }
 
     /// Somebody else holds the lock at this place, or it is no lock.
-    fn refused(&self, holder: &str, remaining: &Answer, index: usize, is_first: bool) -> Outcome<Reply> {
+    fn refused(
+        &self,
+        holder: &str,
+        remaining: &Answer,
+        index: usize,
+        is_first: bool,
+    ) -> Outcome<Reply> {
         let remaining = match remaining {
             Answer::Int(-1) if holder.is_empty() => {
                 return Err(StoreError::foreign("a value that is not a string").at(index));
             }
             Answer::Int(-1) => {
-                let dots = if holder.chars().count() > 40 { ".." } else { "" };
+                let dots = if holder.chars().count() > 40 {
+                    ".."
+                } else {
+                    ""
+                };
                 let found = format!("the string `{holder:.40}{dots}` without an expiry");
                 return Err(StoreError::foreign(found).at(index));
             }
@@ -168,7 +230,15 @@ impl Connection {
             Answer::Int(millis) => Duration::from_millis(u64::try_from(*millis).unwrap_or(0)),
             other => return Err(self.unexpected(other)),
         };
-        let refusal = Refusal { index, holder: owner(holder), remaining, unsettled: false };
-        Ok(Reply::Refused { refusal, ahead: is_first.then_some(0) })
+        let refusal = Refusal {
+            index,
+            holder: owner(holder),
+            remaining,
+            unsettled: false,
+        };
+        Ok(Reply::Refused {
+            refusal,
+            ahead: is_first.then_some(0),
+        })
     }
 }

@@ -18,7 +18,11 @@ pub(crate) enum Replication {
 }
 
 impl Connection {
-    pub(crate) async fn diagnose(&self, replication: Replication, timeout: Duration) -> Vec<Finding> {
+    pub(crate) async fn diagnose(
+        &self,
+        replication: Replication,
+        timeout: Duration,
+    ) -> Vec<Finding> {
         let info = self.request(&Command::new("INFO"), timeout).await;
         let mut findings = match info.and_then(|info| self.text(&info)) {
             Ok(info) => judge(&Info(&info), replication),
@@ -29,7 +33,11 @@ impl Connection {
         };
         if let Err(error) = self.try_to_publish(timeout).await {
             let found = format!("waiting calls poll, which is slower: {error}");
-            findings.push(Finding::warning("permissions", found, "grant `+publish +subscribe` and the channels"));
+            findings.push(Finding::warning(
+                "permissions",
+                found,
+                "grant `+publish +subscribe` and the channels",
+            ));
         }
         findings
     }
@@ -37,9 +45,14 @@ impl Connection {
 
 fn judge(info: &Info<'_>, replication: Replication) -> Vec<Finding> {
     let problems = info.problems();
-    let judged = |check, name, severity, good: String| match problems.iter().find(|(found, _)| *found == check) {
+    let judged = |check, name, severity, good: String| match problems
+        .iter()
+        .find(|(found, _)| *found == check)
+    {
         Some((_, text)) => {
-            let (found, fix) = text.rsplit_once("; ").unwrap_or((text, "upgrade the server"));
+            let (found, fix) = text
+                .rsplit_once("; ")
+                .unwrap_or((text, "upgrade the server"));
             Finding::problem(severity, name, found, fix)
         }
         None => Finding::ok(name, good),
@@ -49,19 +62,49 @@ fn judge(info: &Info<'_>, replication: Replication) -> Vec<Finding> {
         (None, version) => format!("Redis {}", version.unwrap_or("of an unknown version")),
     };
     // Without a limit, no policy evicts anything yet.
-    let eviction = if info.field("maxmemory") == Some("0") { Severity::Warning } else { Severity::Error };
-    let age = if info.is_too_old() { Severity::Error } else { Severity::Warning };
-    let role = judged(ServerCheck::Role, "replicas", Severity::Error, String::new());
+    let eviction = if info.field("maxmemory") == Some("0") {
+        Severity::Warning
+    } else {
+        Severity::Error
+    };
+    let age = if info.is_too_old() {
+        Severity::Error
+    } else {
+        Severity::Warning
+    };
+    let role = judged(
+        ServerCheck::Role,
+        "replicas",
+        Severity::Error,
+        String::new(),
+    );
     let mut findings = vec![
         judged(ServerCheck::Version, "version", age, version),
-        judged(ServerCheck::Eviction, "eviction", eviction, "`maxmemory-policy noeviction`".to_owned()),
-        judged(ServerCheck::Persistence, "persistence", Severity::Error, "`appendonly yes`".to_owned()),
-        if role.severity == Severity::Ok { replicas(info, replication) } else { role },
+        judged(
+            ServerCheck::Eviction,
+            "eviction",
+            eviction,
+            "`maxmemory-policy noeviction`".to_owned(),
+        ),
+        judged(
+            ServerCheck::Persistence,
+            "persistence",
+            Severity::Error,
+            "`appendonly yes`".to_owned(),
+        ),
+        if role.severity == Severity::Ok {
+            replicas(info, replication)
+        } else {
+            role
+        },
     ];
     // Managed services leave fields out. What isn't there is no good news.
-    for (finding, field) in
-        findings.iter_mut().zip(["redis_version", "maxmemory_policy", "aof_enabled", "connected_slaves"])
-    {
+    for (finding, field) in findings.iter_mut().zip([
+        "redis_version",
+        "maxmemory_policy",
+        "aof_enabled",
+        "connected_slaves",
+    ]) {
         if info.field(field).is_none() || field == "aof_enabled" && info.is_loading() {
             *finding = Finding::unknown(
                 finding.check,
@@ -74,9 +117,14 @@ fn judge(info: &Info<'_>, replication: Replication) -> Vec<Finding> {
 }
 
 fn replicas(info: &Info<'_>, replication: Replication) -> Finding {
-    let connected: u32 = info.field("connected_slaves").and_then(|count| count.parse().ok()).unwrap_or_default();
+    let connected: u32 = info
+        .field("connected_slaves")
+        .and_then(|count| count.parse().ok())
+        .unwrap_or_default();
     match (connected, replication) {
-        (0, Replication::Acks(0) | Replication::Quorum) => Finding::ok("replicas", "none, so no failover loses a lock"),
+        (0, Replication::Acks(0) | Replication::Quorum) => {
+            Finding::ok("replicas", "none, so no failover loses a lock")
+        }
         (_, Replication::Quorum) => Finding::warning(
             "replicas",
             format!("{connected}, and a promoted one may vote for a second holder"),
@@ -84,7 +132,9 @@ fn replicas(info: &Info<'_>, replication: Replication) -> Finding {
         ),
         (_, Replication::Acks(0)) => Finding::warning(
             "replicas",
-            format!("{connected}, which confirm nothing, so a failover can lose a lock or a result"),
+            format!(
+                "{connected}, which confirm nothing, so a failover can lose a lock or a result"
+            ),
             "set `replica_acks` in your services, or use fencing tokens",
         ),
         (_, Replication::Acks(acks)) if acks > connected => Finding::error(
@@ -92,9 +142,10 @@ fn replicas(info: &Info<'_>, replication: Replication) -> Finding {
             format!("{connected}, and `replica_acks` is {acks}, so no lock is granted"),
             "connect more replicas, or lower `replica_acks`",
         ),
-        (_, Replication::Acks(acks)) => {
-            Finding::ok("replicas", format!("{connected}, of which {acks} confirm each lock"))
-        }
+        (_, Replication::Acks(acks)) => Finding::ok(
+            "replicas",
+            format!("{connected}, of which {acks} confirm each lock"),
+        ),
     }
 }
 
@@ -103,26 +154,64 @@ mod tests {
     use super::*;
 
     fn problems(info: &str, replication: Replication) -> Vec<(&'static str, Severity)> {
-        let findings = judge(&Info(info), replication).into_iter().filter(|finding| finding.severity != Severity::Ok);
-        findings.map(|finding| (finding.check, finding.severity)).collect()
+        let findings = judge(&Info(info), replication)
+            .into_iter()
+            .filter(|finding| finding.severity != Severity::Ok);
+        findings
+            .map(|finding| (finding.check, finding.severity))
+            .collect()
     }
 
     #[test]
     fn settings_are_judged_by_their_risk() {
-        const GOOD: &str =
-            "redis_version:7.2.0\nmaxmemory:0\nmaxmemory_policy:noeviction\naof_enabled:1\nconnected_slaves:0\n";
+        const GOOD: &str = "redis_version:7.2.0\nmaxmemory:0\nmaxmemory_policy:noeviction\naof_enabled:1\nconnected_slaves:0\n";
         let table = [
-            ("redis_version:5.0.14", Replication::Acks(0), ("version", Severity::Error)),
-            ("redis_version:6.0.0", Replication::Acks(0), ("version", Severity::Warning)),
-            ("maxmemory_policy:allkeys-lru", Replication::Acks(0), ("eviction", Severity::Warning)),
-            ("loading:1\naof_enabled:0", Replication::Acks(0), ("persistence", Severity::Unknown)),
-            ("connected_slaves:1", Replication::Acks(2), ("replicas", Severity::Error)),
-            ("connected_slaves:1", Replication::Quorum, ("replicas", Severity::Warning)),
+            (
+                "redis_version:5.0.14",
+                Replication::Acks(0),
+                ("version", Severity::Error),
+            ),
+            (
+                "redis_version:6.0.0",
+                Replication::Acks(0),
+                ("version", Severity::Warning),
+            ),
+            (
+                "maxmemory_policy:allkeys-lru",
+                Replication::Acks(0),
+                ("eviction", Severity::Warning),
+            ),
+            (
+                "loading:1\naof_enabled:0",
+                Replication::Acks(0),
+                ("persistence", Severity::Unknown),
+            ),
+            (
+                "connected_slaves:1",
+                Replication::Acks(2),
+                ("replicas", Severity::Error),
+            ),
+            (
+                "connected_slaves:1",
+                Replication::Quorum,
+                ("replicas", Severity::Warning),
+            ),
         ];
         for (field, replication, expected) in table {
-            assert_eq!(problems(&format!("{field}\n{GOOD}"), replication), [expected]);
+            assert_eq!(
+                problems(&format!("{field}\n{GOOD}"), replication),
+                [expected]
+            );
         }
-        assert_eq!(problems(&format!("connected_slaves:1\n{GOOD}"), Replication::Acks(1)), []);
-        assert!(problems("", Replication::Quorum).iter().map(|(_, severity)| severity).eq(&[Severity::Unknown; 4]));
+        assert_eq!(
+            problems(&format!("connected_slaves:1\n{GOOD}"), Replication::Acks(1)),
+            []
+        );
+        assert!(
+            problems("", Replication::Quorum)
+                .iter()
+                .map(|(_, severity)| severity)
+                .eq(&[Severity::Unknown; 4])
+        );
     }
 }

@@ -20,9 +20,10 @@ impl Connection {
         self.link.close_batches();
         match &self.endpoint.primary {
             // Whatever is left there is lost.
-            Some(primary) if primary.has_moved() => {
-                Err(StoreError::unanswered(format!("{} is not the primary any more", self.address())))
-            }
+            Some(primary) if primary.has_moved() => Err(StoreError::unanswered(format!(
+                "{} is not the primary any more",
+                self.address()
+            ))),
             _ => self.release(lock).await,
         }
     }
@@ -30,10 +31,15 @@ impl Connection {
     /// Releases a lock that others may wait for.
     pub(crate) async fn release(&self, lock: &Lock<'_>) -> Outcome<i64> {
         // Without scripts, nobody can wait.
-        if self.link.capabilities.has_scripts { self.run(&RELEASE, lock).await } else { self.free_unwaited(lock).await }
+        if self.link.capabilities.has_scripts {
+            self.run(&RELEASE, lock).await
+        } else {
+            self.free_unwaited(lock).await
+        }
     }
 
-    /// Runs a script that answers with a number. If the name holds something that is no lock, the answer is 0.
+    /// Runs a script that answers with a number. If the name holds something that is no lock, the
+    /// answer is 0.
     pub(crate) async fn run(&self, script: &'static Script, lock: &Lock<'_>) -> Outcome<i64> {
         match self.ask(script, lock).await {
             Err(error) if error.is_foreign() => Ok(0),
@@ -41,7 +47,8 @@ impl Connection {
         }
     }
 
-    /// Runs a script that answers with a number for each lock. All commands go out together. Their timeout counts from `begin`.
+    /// Runs a script that answers with a number for each lock. All commands go out together. Their
+    /// timeout counts from `begin`.
     pub(crate) async fn run_all(
         &self,
         script: impl Fn(&Lock<'_>) -> &'static Script,
@@ -58,10 +65,13 @@ impl Connection {
             self.in_batch(command, &script.source, lock, false)
         };
         let answers = async {
-            let commands: Vec<_> = locks.iter().map(|lock| command(lock, Source::by_hash)).collect();
+            let commands: Vec<_> = locks
+                .iter()
+                .map(|lock| command(lock, Source::by_hash))
+                .collect();
             let mut answers = self.send_all(&commands, left()).await?;
-            // Only those are repeated whose script the server didn't know. A batch may have answered for some, and a second release would
-            // find nothing.
+            // Only those are repeated whose script the server didn't know. A batch may have
+            // answered for some, and a second release would find nothing.
             let (missing, commands): (Vec<_>, Vec<_>) = answers
                 .iter_mut()
                 .zip(locks)
@@ -69,22 +79,32 @@ impl Connection {
                 .map(|(answer, lock)| (answer, command(lock, Source::by_text)))
                 .unzip();
             if !missing.is_empty() {
-                for (answer, again) in missing.into_iter().zip(self.send_all(&commands, left()).await?) {
+                for (answer, again) in missing
+                    .into_iter()
+                    .zip(self.send_all(&commands, left()).await?)
+                {
                     *answer = again;
                 }
             }
             Ok(answers)
         };
         match answers.await {
-            Ok(answers) => {
-                answers.into_iter().zip(locks).map(|(answer, lock)| self.judge_one(answer, script(lock))).collect()
-            }
+            Ok(answers) => answers
+                .into_iter()
+                .zip(locks)
+                .map(|(answer, lock)| self.judge_one(answer, script(lock)))
+                .collect(),
             Err(error) => vec![Err(self.explain(error)); locks.len()],
         }
     }
 
-    /// The number that a script has answered. If the name holds something that is no lock, this is 0.
-    pub(crate) fn judge_one(&self, answer: Result<Value, RedisError>, script: &Script) -> Outcome<i64> {
+    /// The number that a script has answered. If the name holds something that is no lock, this
+    /// is 0.
+    pub(crate) fn judge_one(
+        &self,
+        answer: Result<Value, RedisError>,
+        script: &Script,
+    ) -> Outcome<i64> {
         match answer.map_err(|error| self.endpoint.explain(error, Some(&script.source))) {
             Ok(value) => self.number(&value),
             Err(error) if error.is_foreign() => Ok(0),
@@ -92,12 +112,16 @@ impl Connection {
         }
     }
 
-    /// Sets the expiry of a key that never exists. Unlike `PING`, that needs no further ACL right, follows the slot in a cluster, and
-    /// fails on a server that takes no writes.
+    /// Sets the expiry of a key that never exists. Unlike `PING`, that needs no further ACL right,
+    /// follows the slot in a cluster, and fails on a server that takes no writes.
     pub(crate) async fn ping(&self, lock: &Lock<'_>) -> Outcome<()> {
         let command = |name| Command::new(name).name(&self.identity().name_of(lock), ":ping");
         // Without scripts, our user needn't have the right to `PEXPIRE`.
-        let ping = if self.link.capabilities.has_scripts { command("PEXPIRE").number(1) } else { command("PTTL") };
+        let ping = if self.link.capabilities.has_scripts {
+            command("PEXPIRE").number(1)
+        } else {
+            command("PTTL")
+        };
         self.request(&ping, lock.timeout).await.map(drop)
     }
 
@@ -109,28 +133,43 @@ impl Connection {
 
     /// Reads the saved result of a lock, whose length isn't known.
     pub(crate) async fn result(&self, lock: &Lock<'_>) -> Outcome<Option<String>> {
-        let head = scripts::on_result("GETRANGE", lock, self.identity()).number(0).number(SHORT_RESULT as u64);
+        let head = scripts::on_result("GETRANGE", lock, self.identity())
+            .number(0)
+            .number(SHORT_RESULT as u64);
         match self.request(&head, lock.timeout).await? {
-            Value::BulkString(head) if head.len() > SHORT_RESULT => self.download(lock, LONGEST_RESULT).await,
+            Value::BulkString(head) if head.len() > SHORT_RESULT => {
+                self.download(lock, LONGEST_RESULT).await
+            }
             whole => Ok(Some(self.text(&whole)?).filter(|result| !result.is_empty())),
         }
     }
 
     /// Reads a long result of about this many bytes.
     pub(crate) async fn download(&self, lock: &Lock<'_>, bytes: usize) -> Outcome<Option<String>> {
-        match self.downloads.run(bytes, lock.timeout, self.on_result("GET", lock)).await? {
+        match self
+            .downloads
+            .run(bytes, lock.timeout, self.on_result("GET", lock))
+            .await?
+        {
             Value::Nil => Ok(None),
             result => self.text(&result).map(Some),
         }
     }
 
     pub(crate) async fn ask(&self, script: &'static Script, lock: &Lock<'_>) -> Outcome<Value> {
-        let command = |eval| self.in_batch(script.command(eval, lock, self.identity()), &script.source, lock, true);
+        let command = |eval| {
+            self.in_batch(
+                script.command(eval, lock, self.identity()),
+                &script.source,
+                lock,
+                true,
+            )
+        };
         self.call(&script.source, command, lock.timeout).await
     }
 
-    /// Runs a script by its hash. If the server doesn't know the script, for example after a restart, a failover or a `SCRIPT FLUSH`, the
-    /// text follows.
+    /// Runs a script by its hash. If the server doesn't know the script, for example after a
+    /// restart, a failover or a `SCRIPT FLUSH`, the text follows.
     pub(crate) async fn call(
         &self,
         script: &Source,
@@ -154,8 +193,10 @@ impl Connection {
         lock: &Lock<'_>,
         is_only: bool,
     ) -> Command {
-        let has_all_keys = self.link.capabilities.is_standalone && !self.has_slots.load(Ordering::Relaxed);
-        command.batch = batches::of(script, lock, is_only).filter(|_| has_all_keys && self.endpoint.setup.has_batches);
+        let has_all_keys =
+            self.link.capabilities.is_standalone && !self.has_slots.load(Ordering::Relaxed);
+        command.batch = batches::of(script, lock, is_only)
+            .filter(|_| has_all_keys && self.endpoint.setup.has_batches);
         command
     }
 }

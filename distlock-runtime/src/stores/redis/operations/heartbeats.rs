@@ -16,30 +16,62 @@ use crate::stores::wait::heartbeats::Refusals;
 
 impl Connection {
     /// Sends one command for all. If the keys may be in several slots, it pipelines one for each.
-    pub(crate) async fn heartbeats(&self, locks: &[Lock<'_>], extra: Duration) -> Outcome<Refusals> {
+    pub(crate) async fn heartbeats(
+        &self,
+        locks: &[Lock<'_>],
+        extra: Duration,
+    ) -> Outcome<Refusals> {
         let command = |eval, locks: &[Lock<'_>]| heartbeat(eval, locks, self.identity(), extra);
         if !self.has_slots.load(Ordering::Relaxed) {
-            match self.call(&HEARTBEAT, |eval| command(eval, locks), timeout_of(locks)).await {
-                Err(error) if !error.is_transient() => self.has_slots.store(is_cross_slot(&error), Ordering::Relaxed),
+            match self
+                .call(&HEARTBEAT, |eval| command(eval, locks), timeout_of(locks))
+                .await
+            {
+                Err(error) if !error.is_transient() => self
+                    .has_slots
+                    .store(is_cross_slot(&error), Ordering::Relaxed),
                 answer => return Ok(self.refusals(&answer?)),
             }
         }
-        let mut commands: Vec<_> = locks.iter().map(|lock| command(HEARTBEAT.by_hash(), from_ref(lock))).collect();
-        let mut answers = self.send_all(&commands, timeout_of(locks)).await.map_err(|error| self.explain(error))?;
-        let unknown = answers.iter().position(|answer| answer.as_ref().is_err_and(is_noscript));
-        if let Some((first, lock)) = unknown.and_then(|index| commands.get_mut(index).zip(locks.get(index))) {
+        let mut commands: Vec<_> = locks
+            .iter()
+            .map(|lock| command(HEARTBEAT.by_hash(), from_ref(lock)))
+            .collect();
+        let mut answers = self
+            .send_all(&commands, timeout_of(locks))
+            .await
+            .map_err(|error| self.explain(error))?;
+        let unknown = answers
+            .iter()
+            .position(|answer| answer.as_ref().is_err_and(is_noscript));
+        if let Some((first, lock)) =
+            unknown.and_then(|index| commands.get_mut(index).zip(locks.get(index)))
+        {
             *first = command(HEARTBEAT.by_text(), from_ref(lock));
-            answers = self.send_all(&commands, timeout_of(locks)).await.map_err(|error| self.explain(error))?;
+            answers = self
+                .send_all(&commands, timeout_of(locks))
+                .await
+                .map_err(|error| self.explain(error))?;
         }
-        Ok(answers.into_iter().map(|answer| self.refusals(&answer.ok()?).pop()?).collect())
+        Ok(answers
+            .into_iter()
+            .map(|answer| self.refusals(&answer.ok()?).pop()?)
+            .collect())
     }
 
     fn refusals(&self, answer: &Value) -> Refusals {
         let obstacle = |pair: &[Value]| {
-            let [holder, Value::Int(remaining)] = pair else { return None };
+            let [holder, Value::Int(remaining)] = pair else {
+                return None;
+            };
             let remaining = Duration::from_millis(u64::try_from(*remaining).ok()?);
             Some(Refusal::by(owner(&self.text(holder).ok()?), remaining))
         };
-        answer.as_sequence().unwrap_or_default().chunks(2).map(obstacle).collect()
+        answer
+            .as_sequence()
+            .unwrap_or_default()
+            .chunks(2)
+            .map(obstacle)
+            .collect()
     }
 }

@@ -1,7 +1,8 @@
 //! Requests in doubt: they had no answer, so they may have set a lock, or may set it yet.
 //!
-//! A server carries out the commands of a connection in their order. So an answer over the connection of such a request proves that the
-//! request has been carried out, too, or never will be.
+//! A server carries out the commands of a connection in their order. So an answer over the
+//! connection of such a request proves that the request has been carried out, too, or never will
+//! be.
 
 use std::sync::Arc;
 
@@ -23,7 +24,8 @@ pub(crate) struct InDoubt(Notes<Note>);
 /// The requests in doubt for one lock.
 #[derive(Default)]
 struct Note {
-    /// The connection of each request. Nothing if that is closed or hangs, so that it can prove nothing.
+    /// The connection of each request. Nothing if that is closed or hangs, so that it can prove
+    /// nothing.
     requests: Vec<Option<Arc<Connection>>>,
     /// Whether another request for the lock was granted, and the lock wasn't released since.
     granted: bool,
@@ -44,25 +46,37 @@ impl InDoubt {
 
     /// Whether a request for one of the locks is in doubt.
     pub(crate) fn has(&self, locks: &[Lock<'_>]) -> bool {
-        !self.0.is_empty() && locks.iter().any(|lock| self.0.change(lock, |note| note.is_some()))
+        !self.0.is_empty()
+            && locks
+                .iter()
+                .any(|lock| self.0.change(lock, |note| note.is_some()))
     }
 
     pub(crate) fn begin<'a>(&'a self, locks: &'a [Lock<'a>]) -> Request<'a> {
-        Request { in_doubt: self, locks, over: None }
+        Request {
+            in_doubt: self,
+            locks,
+            over: None,
+        }
     }
 
-    /// Releases a lock by `release`, and then over the connections of its requests in doubt, behind these.
+    /// Releases a lock by `release`, and then over the connections of its requests in doubt, behind
+    /// these.
     pub(crate) async fn release(
         &self,
         lock: &Lock<'_>,
         release: impl Future<Output = Outcome<Released>>,
     ) -> Outcome<Released> {
         let begin = Time::now();
-        // `release` ends before the old connections are asked. One of them might release the lock, and its answer might get lost. Then
-        // `release` would find nothing, and the holder would get an error although it never lost its lock.
+        // `release` ends before the old connections are asked. One of them might release the lock,
+        // and its answer might get lost. Then `release` would find nothing, and the holder would
+        // get an error although it never lost its lock.
         let mut held = release.await?.held;
         let (connections, explains) = self.0.change(lock, |note| {
-            note.as_ref().map_or((Vec::new(), Explains::Nothing), |note| (note.connections(), note.explains(lock)))
+            note.as_ref()
+                .map_or((Vec::new(), Explains::Nothing), |note| {
+                    (note.connections(), note.explains(lock))
+                })
         });
         // If it is known what the lock came from, nobody has to wait for an old connection.
         if !held || explains == Explains::Nothing {
@@ -71,15 +85,24 @@ impl InDoubt {
         if held {
             self.0.change(lock, |note| Note::freed(note, explains));
         }
-        Ok(Released { held, settled: !self.has(&[*lock]) })
+        Ok(Released {
+            held,
+            settled: !self.has(&[*lock]),
+        })
     }
 
     /// Returns whether one of the releases has found the lock.
     async fn release_behind(&self, lock: &Lock<'_>, connections: &[Arc<Connection>]) -> bool {
         let releases = connections.iter().map(async |connection| {
-            let answer = connection.release_behind(&Lock { save: None, ..*lock }).await;
+            let answer = connection
+                .release_behind(&Lock {
+                    save: None,
+                    ..*lock
+                })
+                .await;
             let proves = !answer.as_ref().is_err_and(StoreError::is_unanswered);
-            self.0.change(lock, |note| Note::answered(note, connection, proves));
+            self.0
+                .change(lock, |note| Note::answered(note, connection, proves));
             answer.is_ok_and(|freed| freed == 1)
         });
         join_all(releases).await.contains(&true)
@@ -102,7 +125,9 @@ impl Request<'_> {
         if reply.as_ref().is_err_and(StoreError::is_unanswered) {
             return;
         }
-        let Some(connection) = self.over.take().filter(|_| !self.in_doubt.0.is_empty()) else { return };
+        let Some(connection) = self.over.take().filter(|_| !self.in_doubt.0.is_empty()) else {
+            return;
+        };
         let granted = matches!(reply, Ok(Reply::Granted(_)));
         for lock in self.locks {
             self.in_doubt.0.change(lock, |note| {
@@ -117,9 +142,13 @@ impl Request<'_> {
 
 impl Drop for Request<'_> {
     fn drop(&mut self) {
-        let Some(connection) = self.over.take() else { return };
+        let Some(connection) = self.over.take() else {
+            return;
+        };
         for lock in self.locks {
-            self.in_doubt.0.change(lock, |note| note.get_or_insert_default().add(&connection));
+            self.in_doubt
+                .0
+                .change(lock, |note| note.get_or_insert_default().add(&connection));
         }
     }
 }
@@ -138,7 +167,10 @@ impl Note {
     fn connections(&self) -> Vec<Arc<Connection>> {
         let mut connections: Vec<Arc<Connection>> = Vec::new();
         for connection in self.requests.iter().flatten() {
-            if !connections.iter().any(|known| Arc::ptr_eq(known, connection)) {
+            if !connections
+                .iter()
+                .any(|known| Arc::ptr_eq(known, connection))
+            {
                 connections.push(connection.clone());
             }
         }
@@ -147,12 +179,21 @@ impl Note {
 
     /// Takes in an answer over a connection, or that there was none.
     fn answered(note: &mut Option<Note>, connection: &Arc<Connection>, proves: bool) {
-        let Some(requests) = note.as_mut().map(|note| &mut note.requests) else { return };
-        let is_over = |request: &Option<Arc<_>>| request.as_ref().is_some_and(|over| Arc::ptr_eq(over, connection));
+        let Some(requests) = note.as_mut().map(|note| &mut note.requests) else {
+            return;
+        };
+        let is_over = |request: &Option<Arc<_>>| {
+            request
+                .as_ref()
+                .is_some_and(|over| Arc::ptr_eq(over, connection))
+        };
         if proves {
             requests.retain(|request| !is_over(request));
         } else {
-            requests.iter_mut().filter(|request| is_over(request)).for_each(|request| *request = None);
+            requests
+                .iter_mut()
+                .filter(|request| is_over(request))
+                .for_each(|request| *request = None);
         }
         if requests.is_empty() {
             *note = None;

@@ -28,25 +28,37 @@ pub(crate) struct Pattern<'a> {
 
 impl Connection {
     /// Runs `STATUS` or `REVOKE`.
-    pub(crate) async fn inspect(&self, script: &'static Script, lock: &Lock<'_>) -> Outcome<LockStatus> {
+    pub(crate) async fn inspect(
+        &self,
+        script: &'static Script,
+        lock: &Lock<'_>,
+    ) -> Outcome<LockStatus> {
         let answer = self.ask(script, lock).await?;
         let (holders, waiters, result): (Callers, Callers, i64) =
             from_redis_value_ref(&answer).map_err(|_| self.unexpected(&answer))?;
         let mut status = LockStatus::new(lock.key);
         for (kind, value, remaining) in &holders {
-            let remaining = duration(*remaining)
-                .ok_or_else(|| StoreError::foreign("a value without an expiry, or of another type"))?;
+            let remaining = duration(*remaining).ok_or_else(|| {
+                StoreError::foreign("a value without an expiry, or of another type")
+            })?;
             let holder = holder(&String::from_utf8_lossy(value), mode(kind));
-            status.holders.push(Holder { remaining: Some(remaining), ..holder });
+            status.holders.push(Holder {
+                remaining: Some(remaining),
+                ..holder
+            });
         }
         for (kind, value, _) in &waiters {
-            status.waiters.push(Waiter::new(owner(&String::from_utf8_lossy(value)), mode(kind)));
+            status.waiters.push(Waiter::new(
+                owner(&String::from_utf8_lossy(value)),
+                mode(kind),
+            ));
         }
         status.result = (result != -2).then(|| SavedResult::lasting(duration(result)));
         Ok(status)
     }
 
-    /// Returns the keys of some locks or results, and the cursor of the next ones, which is 0 after the last.
+    /// Returns the keys of some locks or results, and the cursor of the next ones, which is 0 after
+    /// the last.
     pub(crate) async fn scan(
         &self,
         Pattern { prefix, suffix }: Pattern<'_>,
@@ -57,11 +69,23 @@ impl Connection {
         let (suffix, end) = suffix.map_or(("", "}"), |suffix| (suffix, "}:result"));
         let start = literal(&format!("{names}{}", encode_hash_tag(prefix)));
         let pattern = format!("{start}*{}{end}", literal(&encode_hash_tag(suffix)));
-        let scan = Command::new("SCAN").number(cursor).arg("MATCH").arg(&pattern).arg("COUNT").number(COUNT);
+        let scan = Command::new("SCAN")
+            .number(cursor)
+            .arg("MATCH")
+            .arg(&pattern)
+            .arg("COUNT")
+            .number(COUNT);
         let answer = self.request(&scan, timeout).await?;
-        let (next, found): (u64, Vec<Vec<u8>>) = from_redis_value_ref(&answer).map_err(|_| self.unexpected(&answer))?;
-        let key =
-            |name: &Vec<u8>| Some(decode_hash_tag(str::from_utf8(name).ok()?.strip_prefix(&names)?.strip_suffix(end)?));
+        let (next, found): (u64, Vec<Vec<u8>>) =
+            from_redis_value_ref(&answer).map_err(|_| self.unexpected(&answer))?;
+        let key = |name: &Vec<u8>| {
+            Some(decode_hash_tag(
+                str::from_utf8(name)
+                    .ok()?
+                    .strip_prefix(&names)?
+                    .strip_suffix(end)?,
+            ))
+        };
         Ok((next, found.iter().filter_map(key).collect()))
     }
 }
@@ -80,5 +104,7 @@ fn mode(kind: &str) -> LockMode {
 
 /// A glob pattern that matches only this text.
 fn literal(text: &str) -> String {
-    text.chars().flat_map(|c| "*?[]\\".contains(c).then_some('\\').into_iter().chain([c])).collect()
+    text.chars()
+        .flat_map(|c| "*?[]\\".contains(c).then_some('\\').into_iter().chain([c]))
+        .collect()
 }

@@ -1,4 +1,5 @@
-//! What newer servers do without a script: they compare a value, and delete or set it, in one command. It costs them a sixth of a script.
+//! What newer servers do without a script: they compare a value, and delete or set it, in one
+//! command. It costs them a sixth of a script.
 
 use std::sync::atomic::Ordering;
 
@@ -13,7 +14,8 @@ use crate::stores::redis::protocol::scripts::{FREE_UNWAITED, millis};
 use crate::stores::redis::transport::connection::{Connection, left, timeout_of};
 
 impl Connection {
-    /// Releases an exclusive lock that nobody waits for. The answer is 0 if it isn't ours, or if others wait.
+    /// Releases an exclusive lock that nobody waits for. The answer is 0 if it isn't ours, or if
+    /// others wait.
     pub(crate) async fn free_unwaited(&self, lock: &Lock<'_>) -> Outcome<i64> {
         let name = self.identity().name_of(lock);
         if !self.refuses_native.load(Ordering::Relaxed)
@@ -21,18 +23,30 @@ impl Connection {
         {
             match self.send(&delete, lock.timeout).await {
                 // Our user may lack the right, or a proxy may not know the command.
-                Err(error) if is_refusal(&error) => self.refuses_native.store(true, Ordering::Relaxed),
+                Err(error) if is_refusal(&error) => {
+                    self.refuses_native.store(true, Ordering::Relaxed)
+                }
                 answer => return self.judge_one(answer, &FREE_UNWAITED),
             }
         }
         self.run(&FREE_UNWAITED, lock).await
     }
 
-    /// Renews exclusive locks on a server without scripts. Nobody can wait there, so the values are as we have set them.
-    pub(crate) async fn renew_without_scripts(&self, locks: &[Lock<'_>], begin: Time) -> Vec<Outcome<i64>> {
+    /// Renews exclusive locks on a server without scripts. Nobody can wait there, so the values are
+    /// as we have set them.
+    pub(crate) async fn renew_without_scripts(
+        &self,
+        locks: &[Lock<'_>],
+        begin: Time,
+    ) -> Vec<Outcome<i64>> {
         let renew = |lock: &Lock<'_>| {
-            let set = Command::new("SET").name(&self.identity().name_of(lock), "").value(lock);
-            set.arg("IFEQ").value(lock).arg("PX").number(millis(lock.ttl))
+            let set = Command::new("SET")
+                .name(&self.identity().name_of(lock), "")
+                .value(lock);
+            set.arg("IFEQ")
+                .value(lock)
+                .arg("PX")
+                .number(millis(lock.ttl))
         };
         let renewals: Vec<_> = locks.iter().map(renew).collect();
         let was_set = |answer| match answer {
@@ -41,7 +55,10 @@ impl Connection {
             Ok(other) => Err(self.unexpected(&other)),
             Err(error) => Err(self.explain(error)),
         };
-        match self.send_all(&renewals, left(timeout_of(locks), begin)).await {
+        match self
+            .send_all(&renewals, left(timeout_of(locks), begin))
+            .await
+        {
             Ok(answers) => answers.into_iter().map(was_set).collect(),
             Err(error) => vec![Err(self.explain(error)); locks.len()],
         }

@@ -1,4 +1,5 @@
-//! Renewals. If a server has many of our locks, one command renews all of them. That costs less than many commands, here and there.
+//! Renewals. If a server has many of our locks, one command renews all of them. That costs less
+//! than many commands, here and there.
 
 use futures_util::future::join;
 use redis::Value;
@@ -13,18 +14,20 @@ use crate::stores::redis::transport::connection::{Connection, left, timeout_of};
 type Answers = Vec<Outcome<i64>>;
 
 impl Connection {
-    /// Renews exclusive locks in one command, and each share by its own. In a cluster each lock has its own command, since one command can't
-    /// name several slots.
+    /// Renews exclusive locks in one command, and each share by its own. In a cluster each lock has
+    /// its own command, since one command can't name several slots.
     pub(crate) async fn renew(&self, locks: &[Lock<'_>], begin: Time) -> Answers {
         if !self.link.capabilities.has_scripts {
             return self.renew_without_scripts(locks, begin).await;
         }
-        let is_exclusive =
-            |lock: &Lock<'_>| !lock.mode.is_shared() && lock.save.is_none() && !self.endpoint.setup.in_cluster;
+        let is_exclusive = |lock: &Lock<'_>| {
+            !lock.mode.is_shared() && lock.save.is_none() && !self.endpoint.setup.in_cluster
+        };
         if locks.len() > 1 && locks.iter().all(is_exclusive) {
             return self.renew_together(locks, begin).await;
         }
-        let (exclusive, shared): (Vec<Lock<'_>>, Vec<Lock<'_>>) = locks.iter().partition(|lock| is_exclusive(lock));
+        let (exclusive, shared): (Vec<Lock<'_>>, Vec<Lock<'_>>) =
+            locks.iter().partition(|lock| is_exclusive(lock));
         if exclusive.len() < 2 {
             return self.run_all(renewal, locks, begin).await;
         }
@@ -32,17 +35,29 @@ impl Connection {
         let (exclusive, shared) = join(together, self.run_all(renewal, &shared, begin)).await;
         // The answers get the order of the locks.
         let (mut exclusive, mut shared) = (exclusive.into_iter(), shared.into_iter());
-        let answers = locks.iter().map(|lock| if is_exclusive(lock) { exclusive.next() } else { shared.next() });
-        answers.map(|answer| answer.unwrap_or_else(too_few)).collect()
+        let answers = locks.iter().map(|lock| {
+            if is_exclusive(lock) {
+                exclusive.next()
+            } else {
+                shared.next()
+            }
+        });
+        answers
+            .map(|answer| answer.unwrap_or_else(too_few))
+            .collect()
     }
 
     async fn renew_together(&self, locks: &[Lock<'_>], begin: Time) -> Answers {
         let command = |eval| renew_all(eval, locks, self.identity());
         let left = left(timeout_of(locks), begin);
         let answers = match self.call(&RENEW_ALL, command, left).await {
-            Ok(lost) => self.renewed_except(&lost, locks.len()).ok_or_else(|| self.unexpected(&lost)),
+            Ok(lost) => self
+                .renewed_except(&lost, locks.len())
+                .ok_or_else(|| self.unexpected(&lost)),
             // The server may refuse the command because of one lock, or because there are so many.
-            Err(error) if !error.is_transient() => return self.run_all(renewal, locks, begin).await,
+            Err(error) if !error.is_transient() => {
+                return self.run_all(renewal, locks, begin).await;
+            }
             Err(error) => Err(error),
         };
         answers.unwrap_or_else(|error| vec![Err(error); locks.len()])
@@ -50,10 +65,14 @@ impl Connection {
 
     /// Reads the answer of `RENEW_ALL`. Returns `None` if it is malformed.
     fn renewed_except(&self, lost: &Value, locks: usize) -> Option<Answers> {
-        let Value::Array(lost) = lost else { return None };
+        let Value::Array(lost) = lost else {
+            return None;
+        };
         let mut answers = vec![Ok(1); locks];
         for pair in lost.chunks(2) {
-            let [Value::Int(index), why] = pair else { return None };
+            let [Value::Int(index), why] = pair else {
+                return None;
+            };
             *answers.get_mut(usize::try_from(*index).ok()?)? = self.number(why);
         }
         Some(answers)

@@ -1,10 +1,11 @@
 //! Lets replicas confirm a lock before it counts as held.
 //!
-//! `WAIT` blocks its connection until replicas have answered, or until its time is over. So it has a second connection. On the one that all
-//! commands share, a failing replica would hold up every caller.
+//! `WAIT` blocks its connection until replicas have answered, or until its time is over. So it has
+//! a second connection. On the one that all commands share, a failing replica would hold up every
+//! caller.
 //!
-//! This is no store that wraps a store: the node that has granted a lock must be asked, and only the code that follows the redirects of a
-//! cluster knows that node.
+//! This is no store that wraps a store: the node that has granted a lock must be asked, and only
+//! the code that follows the redirects of a cluster knows that node.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -40,11 +41,19 @@ impl Replicas {
     /// Opens the connection over which replicas will be asked.
     pub(crate) async fn connect(&self, timeout: Duration) -> Outcome<Ready> {
         let connection = self.pool.get(timeout).await?;
-        Ok(Ready { connection, sent: Time::now() })
+        Ok(Ready {
+            connection,
+            sent: Time::now(),
+        })
     }
 
     /// Returns once enough replicas have what `write` writes again: the locks, or a saved result.
-    pub(crate) async fn confirm(&self, write: Write, ready: &Ready, locks: &[Lock<'_>]) -> Outcome<()> {
+    pub(crate) async fn confirm(
+        &self,
+        write: Write,
+        ready: &Ready,
+        locks: &[Lock<'_>],
+    ) -> Outcome<()> {
         let left = || left(timeout_of(locks), ready.sent);
         match self.ask(write, &ready.connection, locks, left()).await {
             // The server may have closed an idle connection.
@@ -56,12 +65,22 @@ impl Replicas {
         }
     }
 
-    async fn ask(&self, write: Write, connection: &Connection, locks: &[Lock<'_>], timeout: Duration) -> Outcome<()> {
+    async fn ask(
+        &self,
+        write: Write,
+        connection: &Connection,
+        locks: &[Lock<'_>],
+        timeout: Duration,
+    ) -> Outcome<()> {
         let begin = Time::now();
-        // Renewals go by their text. If the server didn't know a hash, WAIT would have no write to wait for.
+        // Renewals go by their text. If the server didn't know a hash, WAIT would have no write to
+        // wait for.
         let renewals = locks.iter().map(|lock| {
             let script = write(lock);
-            (script, script.command(script.source.by_text(), lock, connection.identity()))
+            (
+                script,
+                script.command(script.source.by_text(), lock, connection.identity()),
+            )
         });
         let place = connection.acks.join(renewals.collect());
         let (replicas, answer) = patience(timeout);
@@ -77,25 +96,37 @@ impl Replicas {
 
     /// Renews the locks of all callers in the batch, and waits for replicas, all in one pipeline.
     ///
-    /// `WAIT` only looks at writes of its own connection, and the renewals are these writes. A replica that has them also has what was
-    /// written earlier over other connections. And the renewals show whether the locks are still held.
+    /// `WAIT` only looks at writes of its own connection, and the renewals are these writes. A
+    /// replica that has them also has what was written earlier over other connections. And the
+    /// renewals show whether the locks are still held.
     ///
-    /// If too few replicas confirm, only the caller that asks gets this answer. The others may have time left.
+    /// If too few replicas confirm, only the caller that asks gets this answer. The others may have
+    /// time left.
     async fn ask_for_all(&self, connection: &Connection, timeout: Duration) -> Outcome<()> {
         let (patience, timeout) = patience(timeout);
         let askers = connection.acks.askers();
-        let renewals = askers.iter().flat_map(|asker| &asker.renewals).map(|(_, renewal)| renewal.clone());
-        let wait = Command::new("WAIT").number(u64::from(self.count)).number(millis(patience));
+        let renewals = askers
+            .iter()
+            .flat_map(|asker| &asker.renewals)
+            .map(|(_, renewal)| renewal.clone());
+        let wait = Command::new("WAIT")
+            .number(u64::from(self.count))
+            .number(millis(patience));
         let commands: Vec<_> = renewals.chain([wait]).collect();
         let mut answers = match connection.send_all(&commands, timeout).await {
             Ok(answers) => answers,
             Err(error) if error.is_timeout() => return Err(self.silent(connection, patience)),
             Err(error) => return Err(connection.explain(error)),
         };
-        let enough = match answers.pop().unwrap_or(Ok(Value::Nil)).map_err(|error| connection.explain(error)) {
+        let enough = match answers
+            .pop()
+            .unwrap_or(Ok(Value::Nil))
+            .map_err(|error| connection.explain(error))
+        {
             Ok(Value::Int(count)) if count >= i64::from(self.count) => Ok(()),
             Ok(Value::Int(count)) => {
-                let (address, needed, millis) = (connection.address(), self.count, patience.as_millis());
+                let (address, needed, millis) =
+                    (connection.address(), self.count, patience.as_millis());
                 Err(StoreError::transient(format!(
                     "{count} of {needed} replicas of {address} confirmed the lock within {millis}ms, so it does not count"
                 )))
@@ -131,16 +162,25 @@ fn are_held(
     let answers: Vec<_> = renewals.iter().zip(answers).collect();
     for ((script, _), renewed) in answers {
         if connection.judge_one(renewed, script)? != 1 {
-            let text = format!("a lock was gone from {} before replicas confirmed it", connection.address());
+            let text = format!(
+                "a lock was gone from {} before replicas confirmed it",
+                connection.address()
+            );
             return Err(StoreError::transient(text));
         }
     }
     Ok(())
 }
 
-/// For how long to wait for replicas, and for how long to wait for the answer. The rest of the time is for releasing the lock again. A
-/// server looks at its `WAIT`s ten times a second, so its answer may be late by that.
+/// For how long to wait for replicas, and for how long to wait for the answer. The rest of the time
+/// is for releasing the lock again. A server looks at its `WAIT`s ten times a second, so its answer
+/// may be late by that.
 fn patience(time: Duration) -> (Duration, Duration) {
     let answer = time * 15 / 16;
-    (answer.saturating_sub(Duration::from_millis(120)).max(time / 2), answer)
+    (
+        answer
+            .saturating_sub(Duration::from_millis(120))
+            .max(time / 2),
+        answer,
+    )
 }

@@ -8,17 +8,30 @@ impl Host {
     /// Reads `host:port`. A host may have colons itself, and may be missing.
     pub(crate) fn parse(text: &str) -> Option<Host> {
         let (host, port) = text.rsplit_once(':')?;
-        let host = host.strip_prefix('[').and_then(|host| host.strip_suffix(']')).unwrap_or(host);
-        Some(Host { name: host.to_owned(), port: port.parse().ok()? })
+        let host = host
+            .strip_prefix('[')
+            .and_then(|host| host.strip_suffix(']'))
+            .unwrap_or(host);
+        Some(Host {
+            name: host.to_owned(),
+            port: port.parse().ok()?,
+        })
     }
 
     /// This address with the settings in `like`. The address in `like` doesn't matter.
     pub(crate) fn with_settings(&self, like: &ConnectionInfo) -> ConnectionInfo {
         let Host { name: host, port } = self.clone();
         let at = match like.addr().clone() {
-            ConnectionAddr::TcpTls { insecure, tls_params, .. } => {
-                ConnectionAddr::TcpTls { host, port, insecure, tls_params }
-            }
+            ConnectionAddr::TcpTls {
+                insecure,
+                tls_params,
+                ..
+            } => ConnectionAddr::TcpTls {
+                host,
+                port,
+                insecure,
+                tls_params,
+            },
             _ => ConnectionAddr::Tcp(host, port),
         };
         like.clone().set_addr(at)
@@ -36,7 +49,11 @@ pub(crate) fn text(value: &Value) -> Option<String> {
 
 /// The elements of an array. Any other value has none.
 pub(crate) fn elements(value: &Value) -> &[Value] {
-    if let Value::Array(values) = value { values } else { &[] }
+    if let Value::Array(values) = value {
+        values
+    } else {
+        &[]
+    }
 }
 
 #[cfg(test)]
@@ -46,10 +63,22 @@ mod tests {
     #[test]
     fn hosts_may_be_names_addresses_of_both_kinds_or_missing() {
         let read = |text| Host::parse(text).map(|address| (address.to_string(), address.name));
-        assert_eq!(read("10.0.0.1:6379"), Some(("10.0.0.1:6379".to_owned(), "10.0.0.1".to_owned())));
-        assert_eq!(read("2001:db8::1:6379"), Some(("[2001:db8::1]:6379".to_owned(), "2001:db8::1".to_owned())));
-        assert_eq!(read("[::1]:6379"), Some(("[::1]:6379".to_owned(), "::1".to_owned())));
+        assert_eq!(
+            read("10.0.0.1:6379"),
+            Some(("10.0.0.1:6379".to_owned(), "10.0.0.1".to_owned()))
+        );
+        assert_eq!(
+            read("2001:db8::1:6379"),
+            Some(("[2001:db8::1]:6379".to_owned(), "2001:db8::1".to_owned()))
+        );
+        assert_eq!(
+            read("[::1]:6379"),
+            Some(("[::1]:6379".to_owned(), "::1".to_owned()))
+        );
         assert_eq!(read(":6379"), Some((":6379".to_owned(), String::new())));
-        assert_eq!((read("host"), read("host:x"), read("host:70000")), (None, None, None));
+        assert_eq!(
+            (read("host"), read("host:x"), read("host:70000")),
+            (None, None, None)
+        );
     }
 }

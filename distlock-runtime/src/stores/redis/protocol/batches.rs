@@ -1,8 +1,10 @@
-//! The scripts for group commit. Each does the work of another script for several callers, who are its members.
+//! The scripts for group commit. Each does the work of another script for several callers, who are
+//! its members.
 //!
-//! Redis takes as long for four arguments as for a command. So a batch has only the keys that it needs, and each common argument once.
-//! Its arguments are the number of keys of a member, the common arguments, and then each member's own. For each member, it returns
-//! what the other script would. Nothing means that the member has to be sent by itself.
+//! Redis takes as long for four arguments as for a command. So a batch has only the keys that it
+//! needs, and each common argument once. Its arguments are the number of keys of a member, the
+//! common arguments, and then each member's own. For each member, it returns what the other script
+//! would. Nothing means that the member has to be sent by itself.
 
 use std::sync::LazyLock;
 
@@ -19,16 +21,24 @@ static ACQUIRING: Lazy = Lazy::new(|| BatchScript {
 });
 static ACQUIRING_ALL: Lazy = Lazy::new(|| BatchScript {
     is_own: |place| place >= 6,
-    ..script(include_str!("scripts/batches/acquire_all.lua"), &ACQUIRE_ALL)
+    ..script(
+        include_str!("scripts/batches/acquire_all.lua"),
+        &ACQUIRE_ALL,
+    )
 });
-static SHARING: Lazy = Lazy::new(|| script(include_str!("scripts/batches/share.lua"), &SHARE.source));
+static SHARING: Lazy =
+    Lazy::new(|| script(include_str!("scripts/batches/share.lua"), &SHARE.source));
 static RELEASING: Lazy = Lazy::new(|| BatchScript {
     has_key: is_lock_or_result,
     is_own: |place| place == 0 || place == 3,
     ..script(include_str!("scripts/batches/release.lua"), &RELEASE.source)
 });
-static RELEASING_SHARES: Lazy =
-    Lazy::new(|| script(include_str!("scripts/batches/release_share.lua"), &RELEASE.source));
+static RELEASING_SHARES: Lazy = Lazy::new(|| {
+    script(
+        include_str!("scripts/batches/release_share.lua"),
+        &RELEASE.source,
+    )
+});
 
 fn is_lock_or_result(place: usize) -> bool {
     place == 0 || place == 3
@@ -45,8 +55,13 @@ fn script(text: &str, single: &'static Source) -> BatchScript {
     }
 }
 
-/// The batch that a script may join, if it runs for this lock. `is_only` says that the request has no other lock.
-pub(crate) fn of(script: &'static Source, lock: &Lock<'_>, is_only: bool) -> Option<&'static BatchScript> {
+/// The batch that a script may join, if it runs for this lock. `is_only` says that the request has
+/// no other lock.
+pub(crate) fn of(
+    script: &'static Source,
+    lock: &Lock<'_>,
+    is_only: bool,
+) -> Option<&'static BatchScript> {
     let is = |other: &Source| std::ptr::eq(script, other);
     let is_plain = !lock.mode.is_shared() && !lock.fenced;
     let batch = if is(&RELEASE.source) && lock.mode.is_shared() {
@@ -59,7 +74,8 @@ pub(crate) fn of(script: &'static Source, lock: &Lock<'_>, is_only: bool) -> Opt
         Some(&ACQUIRING).filter(|_| is_plain && lock.idempotent && !lock.asked_before)
     } else if is(&ACQUIRE_ALL) {
         // With a pause before the next try, the command also has the keys of reservations.
-        Some(&ACQUIRING_ALL).filter(|_| is_plain && lock.next_try.is_none_or(|pause| pause.is_zero()))
+        Some(&ACQUIRING_ALL)
+            .filter(|_| is_plain && lock.next_try.is_none_or(|pause| pause.is_zero()))
     } else {
         Some(&SHARING).filter(|_| is(&SHARE.source))
     };

@@ -12,7 +12,8 @@ pub(crate) struct Capabilities {
     deletes: Deletes,
     /// A Valkey may run without its module for Lua.
     pub(crate) has_scripts: bool,
-    /// Whether it says that it has all keys. A proxy may send a whole script to the shard of its first key.
+    /// Whether it says that it has all keys. A proxy may send a whole script to the shard of its
+    /// first key.
     pub(crate) is_standalone: bool,
 }
 
@@ -27,25 +28,33 @@ enum Deletes {
 }
 
 impl Capabilities {
-    pub(crate) const OF_ANY_SERVER: Capabilities =
-        Capabilities { deletes: Deletes::ByScript, has_scripts: true, is_standalone: false };
+    pub(crate) const OF_ANY_SERVER: Capabilities = Capabilities {
+        deletes: Deletes::ByScript,
+        has_scripts: true,
+        is_standalone: false,
+    };
 
     pub(crate) fn of(hello: &Answer) -> Capabilities {
         let is_valkey = text(hello, "server").is_some_and(|server| server == "valkey");
-        let is_at_least = |version| text(hello, "version").is_some_and(|found| !older_than(&found, version));
+        let is_at_least =
+            |version| text(hello, "version").is_some_and(|found| !older_than(&found, version));
         let deletes = match is_valkey {
             true if is_at_least((9, 0)) => Deletes::Valkey,
             false if is_at_least((8, 4)) => Deletes::Redis,
             _ => Deletes::ByScript,
         };
         let has_lua = || match field(hello, "modules") {
-            Some(Answer::Array(modules)) => {
-                modules.iter().any(|module| text(module, "name").is_some_and(|name| name == "lua"))
-            }
+            Some(Answer::Array(modules)) => modules
+                .iter()
+                .any(|module| text(module, "name").is_some_and(|name| name == "lua")),
             _ => true,
         };
         let is_standalone = text(hello, "mode").is_some_and(|mode| mode == "standalone");
-        Capabilities { deletes, has_scripts: !is_valkey || !is_at_least((9, 1)) || has_lua(), is_standalone }
+        Capabilities {
+            deletes,
+            has_scripts: !is_valkey || !is_at_least((9, 1)) || has_lua(),
+            is_standalone,
+        }
     }
 
     pub(crate) fn delete(self, name: &Name<'_>, lock: &Lock<'_>) -> Option<Command> {
@@ -58,9 +67,13 @@ impl Capabilities {
 }
 
 fn field<'a>(fields: &'a Answer, name: &str) -> Option<&'a Answer> {
-    let is_named = |field: &Answer| matches!(field, Answer::BulkString(bytes) if bytes == name.as_bytes());
+    let is_named =
+        |field: &Answer| matches!(field, Answer::BulkString(bytes) if bytes == name.as_bytes());
     match fields {
-        Answer::Map(pairs) => pairs.iter().find(|(field, _)| is_named(field)).map(|(_, value)| value),
+        Answer::Map(pairs) => pairs
+            .iter()
+            .find(|(field, _)| is_named(field))
+            .map(|(_, value)| value),
         _ => None,
     }
 }
@@ -73,7 +86,9 @@ fn text(fields: &Answer, name: &str) -> Option<String> {
 }
 
 pub(crate) fn older_than(version: &str, limit: (u32, u32)) -> bool {
-    let mut parts = version.split('.').map_while(|part| part.parse::<u32>().ok());
+    let mut parts = version
+        .split('.')
+        .map_while(|part| part.parse::<u32>().ok());
     let version = parts.next().map(|major| (major, parts.next().unwrap_or(0)));
     version.is_some_and(|version| version < limit)
 }

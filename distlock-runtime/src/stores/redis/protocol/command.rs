@@ -4,7 +4,8 @@ use redis::Cmd;
 
 /// A command for a server.
 ///
-/// It is cheaper than `redis::Cmd`, because each argument is written only once, in the protocol's form.
+/// It is cheaper than `redis::Cmd`, because each argument is written only once, in the protocol's
+/// form.
 #[derive(Clone)]
 pub(crate) struct Command {
     arguments: usize,
@@ -34,7 +35,9 @@ impl<'a> Iterator for Arguments<'a> {
 
     fn next(&mut self) -> Option<&'a [u8]> {
         let (digits, length) = decimal(self.0.get(1..)?);
-        let (first, rest) = self.0.split_at_checked("$\r\n\r\n".len() + digits + length)?;
+        let (first, rest) = self
+            .0
+            .split_at_checked("$\r\n\r\n".len() + digits + length)?;
         self.0 = rest;
         Some(first)
     }
@@ -42,13 +45,18 @@ impl<'a> Iterator for Arguments<'a> {
 
 /// An argument without its length and its line ends.
 fn content(argument: &[u8]) -> Option<&[u8]> {
-    argument.splitn(2, |byte| *byte == b'\n').nth(1)?.strip_suffix(b"\r\n")
+    argument
+        .splitn(2, |byte| *byte == b'\n')
+        .nth(1)?
+        .strip_suffix(b"\r\n")
 }
 
 /// How many digits a text begins with, and their value.
 fn decimal(text: &[u8]) -> (usize, usize) {
     let digits = text.iter().take_while(|byte| byte.is_ascii_digit());
-    digits.fold((0, 0), |(count, number), digit| (count + 1, number * 10 + usize::from(digit - b'0')))
+    digits.fold((0, 0), |(count, number), digit| {
+        (count + 1, number * 10 + usize::from(digit - b'0'))
+    })
 }
 
 impl Command {
@@ -58,7 +66,12 @@ impl Command {
     }
 
     pub(crate) fn with_capacity(name: &str, bytes: usize) -> Command {
-        Command { arguments: 0, text: Vec::with_capacity(bytes), batch: None }.arg(name)
+        Command {
+            arguments: 0,
+            text: Vec::with_capacity(bytes),
+            batch: None,
+        }
+        .arg(name)
     }
 
     pub(crate) fn arg(self, text: &str) -> Command {
@@ -72,7 +85,11 @@ impl Command {
     /// Adds one argument that consists of several texts.
     pub(crate) fn joined(mut self, parts: &[&str]) -> Command {
         self.arguments += 1;
-        write_count(b'$', parts.iter().map(|part| part.len()).sum(), &mut self.text);
+        write_count(
+            b'$',
+            parts.iter().map(|part| part.len()).sum(),
+            &mut self.text,
+        );
         for part in parts {
             self.text.extend_from_slice(part.as_bytes());
         }
@@ -90,7 +107,8 @@ impl Command {
         self.text.len()
     }
 
-    /// The number of keys of a command that runs a script, and its keys followed by the other arguments.
+    /// The number of keys of a command that runs a script, and its keys followed by the other
+    /// arguments.
     pub(crate) fn of_script(&self) -> (usize, Arguments<'_>) {
         let mut arguments = Arguments(&self.text);
         let count = arguments.nth(2).and_then(content);
@@ -117,7 +135,9 @@ fn write_count(kind: u8, count: usize, out: &mut Vec<u8>) {
     // Nearly all counts are short, and a copy of a fixed length needs no call.
     match u8::try_from(count) {
         Ok(count @ ..10) => out.extend_from_slice(&[kind, b'0' + count, b'\r', b'\n']),
-        Ok(count @ ..100) => out.extend_from_slice(&[kind, b'0' + count / 10, b'0' + count % 10, b'\r', b'\n']),
+        Ok(count @ ..100) => {
+            out.extend_from_slice(&[kind, b'0' + count / 10, b'0' + count % 10, b'\r', b'\n'])
+        }
         _ => {
             out.push(kind);
             out.extend_from_slice(itoa::Buffer::new().format(count).as_bytes());
@@ -132,8 +152,15 @@ mod tests {
 
     #[test]
     fn a_command_is_written_as_the_redis_crate_writes_it() {
-        let ours = Command::new("SET").joined(&["lock:{", "ä\r\n$", "}"]).arg("").number(u64::MAX);
-        let theirs = redis::cmd("SET").arg("lock:{ä\r\n$}").arg("").arg(u64::MAX).get_packed_command();
+        let ours = Command::new("SET")
+            .joined(&["lock:{", "ä\r\n$", "}"])
+            .arg("")
+            .number(u64::MAX);
+        let theirs = redis::cmd("SET")
+            .arg("lock:{ä\r\n$}")
+            .arg("")
+            .arg(u64::MAX)
+            .get_packed_command();
         let mut text = Vec::new();
         ours.write_to(&mut text);
         assert_eq!(text, theirs);
@@ -143,9 +170,15 @@ mod tests {
     #[test]
     fn arguments_of_any_length_are_read_back() {
         let texts: Vec<_> = (0..300).map(|length| "1".repeat(length)).collect();
-        let command = texts.iter().fold(Command::new("EVAL").arg("return 1").number(12), |all, text| all.arg(text));
+        let command = texts.iter().fold(
+            Command::new("EVAL").arg("return 1").number(12),
+            |all, text| all.arg(text),
+        );
         let (keys, arguments) = command.of_script();
-        let expected: Vec<_> = texts.iter().map(|text| format!("${}\r\n{text}\r\n", text.len()).into_bytes()).collect();
+        let expected: Vec<_> = texts
+            .iter()
+            .map(|text| format!("${}\r\n{text}\r\n", text.len()).into_bytes())
+            .collect();
         assert_eq!(keys, 12);
         assert_eq!(arguments.collect::<Vec<_>>(), expected);
     }

@@ -1,4 +1,5 @@
-//! What the errors of the `redis` crate say about a request: was it carried out, and may it succeed later?
+//! What the errors of the `redis` crate say about a request: was it carried out, and may it succeed
+//! later?
 
 use std::error::Error;
 use std::io;
@@ -18,16 +19,20 @@ pub(crate) fn explain(error: RedisError, address: &str) -> StoreError {
     let explained = match error.kind() {
         _ if is_about_certificates(&error) => StoreError::permanent(text),
         _ if error.is_connection_dropped() => StoreError::interrupted(text),
-        ErrorKind::Io | ErrorKind::Parse | ErrorKind::UnexpectedReturnType => StoreError::unanswered(text),
+        ErrorKind::Io | ErrorKind::Parse | ErrorKind::UnexpectedReturnType => {
+            StoreError::unanswered(text)
+        }
         _ if is_wrong_type(&error) => StoreError::foreign("a value that is not a string"),
         // In a cluster, the redirects are followed before anybody sees this.
-        ErrorKind::Server(ServerErrorKind::NoPerm | ServerErrorKind::CrossSlot | ServerErrorKind::Moved) => {
-            StoreError::permanent(text)
-        }
+        ErrorKind::Server(
+            ServerErrorKind::NoPerm | ServerErrorKind::CrossSlot | ServerErrorKind::Moved,
+        ) => StoreError::permanent(text),
         // The script may have written something before it met the key.
         ErrorKind::Server(_) if is_non_local(&error) => StoreError::unanswered(text),
         // Our own mistakes come back as "ERR". This one is the server's.
-        ErrorKind::Server(ServerErrorKind::ResponseError) if !mentions(&error, "max number of clients") => {
+        ErrorKind::Server(ServerErrorKind::ResponseError)
+            if !mentions(&error, "max number of clients") =>
+        {
             StoreError::permanent(text)
         }
         ErrorKind::Extension if error.code() == Some("NOFENCE") => StoreError::permanent(format!(
@@ -35,16 +40,24 @@ pub(crate) fn explain(error: RedisError, address: &str) -> StoreError {
              delete the key",
             error.detail().unwrap_or_default()
         )),
-        _ if matches!(error.code(), Some("WRONGPASS" | "NOAUTH" | "DENIED")) => StoreError::permanent(text),
-        // BUSY, MISCONF, OOM, NOREPLICAS and what later versions may add: they are about the server, not about our request.
+        _ if matches!(error.code(), Some("WRONGPASS" | "NOAUTH" | "DENIED")) => {
+            StoreError::permanent(text)
+        }
+        // BUSY, MISCONF, OOM, NOREPLICAS and what later versions may add: they are about the
+        // server, not about our request.
         ErrorKind::Server(_) | ErrorKind::Extension => StoreError::transient(text),
         _ => StoreError::permanent(text),
     };
     // The source would show what the text leaves out.
-    if mentions(&error, QUOTED) { explained } else { explained.with_source(error) }
+    if mentions(&error, QUOTED) {
+        explained
+    } else {
+        explained.with_source(error)
+    }
 }
 
-/// A server that doesn't know a command quotes its arguments behind these words. If the command is `HELLO`, that is the password.
+/// A server that doesn't know a command quotes its arguments behind these words. If the command is
+/// `HELLO`, that is the password.
 const QUOTED: &str = ", with args beginning with";
 
 /// What the server says, without the part of the request that it quotes.
@@ -53,16 +66,26 @@ fn said(error: &RedisError) -> Option<&str> {
     Some(detail.split_once(QUOTED).map_or(detail, |(said, _)| said))
 }
 
-/// Explains the error of a command, and names the right that our user lacks. We know it better than the server: the names of all keys and
-/// channels begin with `prefix`, and the script is ours.
-pub(crate) fn explain_with(error: RedisError, address: &str, prefix: &str, script: Option<&Source>) -> StoreError {
-    let is_unknown = ["command called from", "not allowed from script"].iter().any(|text| mentions(&error, text));
+/// Explains the error of a command, and names the right that our user lacks. We know it better than
+/// the server: the names of all keys and channels begin with `prefix`, and the script is ours.
+pub(crate) fn explain_with(
+    error: RedisError,
+    address: &str,
+    prefix: &str,
+    script: Option<&Source>,
+) -> StoreError {
+    let is_unknown = ["command called from", "not allowed from script"]
+        .iter()
+        .any(|text| mentions(&error, text));
     if let Some(command) = failed_command(&error, script).filter(|_| is_unknown) {
-        let text =
-            format!("{address} doesn't allow `{command}` in scripts, which this lock needs; see docs/stores/redis.md");
+        let text = format!(
+            "{address} doesn't allow `{command}` in scripts, which this lock needs; see docs/stores/redis.md"
+        );
         return StoreError::permanent(text).with_source(error);
     }
-    let Some(right) = missing_right(&error, prefix, script) else { return explain(error, address) };
+    let Some(right) = missing_right(&error, prefix, script) else {
+        return explain(error, address);
+    };
     let detail = error.detail().unwrap_or_default();
     let text = format!("{address} refused our user, who lacks {right}: {detail}");
     StoreError::permanent(text).with_source(error)
@@ -70,11 +93,17 @@ pub(crate) fn explain_with(error: RedisError, address: &str, prefix: &str, scrip
 
 /// The server names the line of the script. Before version 7.0 it doesn't.
 fn failed_command<'a>(error: &RedisError, script: Option<&'a Source>) -> Option<&'a str> {
-    let line = error.detail()?.split_once("@user_script:")?.1.split(|c: char| !c.is_ascii_digit()).next()?;
+    let line = error
+        .detail()?
+        .split_once("@user_script:")?
+        .1
+        .split(|c: char| !c.is_ascii_digit())
+        .next()?;
     script?.command_of_line(line.parse().ok()?)
 }
 
-/// The right that our user lacks, as it is written in a rule. Nothing if the server itself names it.
+/// The right that our user lacks, as it is written in a rule. Nothing if the server itself names
+/// it.
 fn missing_right(error: &RedisError, prefix: &str, script: Option<&Source>) -> Option<String> {
     let detail = error.detail()?;
     if detail.contains("can't run this command") {
@@ -89,7 +118,8 @@ fn missing_right(error: &RedisError, prefix: &str, script: Option<&Source>) -> O
     if detail.contains("the keys") || detail.contains("a key") {
         return Some(format!("the right `~{prefix}*`"));
     }
-    (detail.contains("the channels") || detail.contains("a channel")).then(|| format!("the right `&{prefix}*`"))
+    (detail.contains("the channels") || detail.contains("a channel"))
+        .then(|| format!("the right `&{prefix}*`"))
 }
 
 /// Explains an error while connecting, when no command can have been carried out.
@@ -105,19 +135,31 @@ impl DialError for RedisError {
 
 pub(crate) fn not_connected_within(time: Duration, address: &str) -> StoreError {
     // Redis takes a handshake for the beginning of a command, and waits for the rest.
-    let hint = if address.ends_with("(TLS)") { "; it is down, or this port has no TLS" } else { "" };
-    StoreError::transient(format!("{address} could not be connected to within {time:?}{hint}"))
+    let hint = if address.ends_with("(TLS)") {
+        "; it is down, or this port has no TLS"
+    } else {
+        ""
+    };
+    StoreError::transient(format!(
+        "{address} could not be connected to within {time:?}{hint}"
+    ))
 }
 
-/// Whether the connection can't be used again: it is broken, or its answers may no longer match the commands.
+/// Whether the connection can't be used again: it is broken, or its answers may no longer match the
+/// commands.
 pub(crate) fn spoils_connection(error: &RedisError) -> bool {
-    matches!(error.kind(), ErrorKind::Io | ErrorKind::Parse | ErrorKind::AuthenticationFailed)
-        || error.code() == Some("NOAUTH")
+    matches!(
+        error.kind(),
+        ErrorKind::Io | ErrorKind::Parse | ErrorKind::AuthenticationFailed
+    ) || error.code() == Some("NOAUTH")
 }
 
 /// Whether the server says that it is no primary.
 pub(crate) fn is_demoted(error: &RedisError) -> bool {
-    matches!(error.kind(), ErrorKind::Server(ServerErrorKind::ReadOnly | ServerErrorKind::MasterDown))
+    matches!(
+        error.kind(),
+        ErrorKind::Server(ServerErrorKind::ReadOnly | ServerErrorKind::MasterDown)
+    )
 }
 
 fn describe(error: &RedisError, address: &str) -> String {
@@ -128,7 +170,9 @@ fn describe(error: &RedisError, address: &str) -> String {
         return format!("what answers at {address} is no Redis server, or speaks another protocol");
     }
     if lacks_hello(error) {
-        return format!("{address} doesn't know the command HELLO; add `?protocol=resp2` to the URL");
+        return format!(
+            "{address} doesn't know the command HELLO; add `?protocol=resp2` to the URL"
+        );
     }
     if error.code() == Some("NOAUTH") {
         return format!("{address} wants a password, as in `redis://user:password@host` (NOAUTH)");
@@ -155,10 +199,14 @@ fn describe(error: &RedisError, address: &str) -> String {
             )
         }
         (_, Some(detail)) if detail.contains("scripting engine") => {
-            format!("{address} runs no scripts, which this lock needs: load Valkey's module for Lua ({detail})")
+            format!(
+                "{address} runs no scripts, which this lock needs: load Valkey's module for Lua ({detail})"
+            )
         }
         (_, Some(detail)) if detail.contains("cluster support disabled") => {
-            format!("{address} is no node of a cluster; `redis://` is for a single server ({detail})")
+            format!(
+                "{address} is no node of a cluster; `redis://` is for a single server ({detail})"
+            )
         }
         (Some(code), Some(detail)) => format!("{address} answered {code} {detail}"),
         (Some(code), None) => format!("{address} answered {code}"),
@@ -166,13 +214,19 @@ fn describe(error: &RedisError, address: &str) -> String {
     }
 }
 
-/// Whether the server doesn't speak RESP3: it is too old, or a proxy. The `redis` crate knows only some of the texts.
+/// Whether the server doesn't speak RESP3: it is too old, or a proxy. The `redis` crate knows only
+/// some of the texts.
 fn lacks_hello(error: &RedisError) -> bool {
-    let unknown = |detail: &str| detail.to_ascii_lowercase().starts_with("unknown command 'hello'");
+    let unknown = |detail: &str| {
+        detail
+            .to_ascii_lowercase()
+            .starts_with("unknown command 'hello'")
+    };
     error.kind() == ErrorKind::RESP3NotSupported || error.detail().is_some_and(unknown)
 }
 
-/// Whether a script met a key that is on another node. That happens in a cluster while a slot is moved.
+/// Whether a script met a key that is on another node. That happens in a cluster while a slot is
+/// moved.
 pub(crate) fn is_non_local(error: &RedisError) -> bool {
     mentions(error, "access a non local key")
 }
@@ -181,12 +235,15 @@ fn is_about_certificates(error: &RedisError) -> bool {
     io_error(error).is_some_and(tls::is_about_certificates)
 }
 
-/// Adds a likely reason to the error if the server closed a connection at once. The server says why, but the `redis` crate may see the end of
-/// the connection first.
+/// Adds a likely reason to the error if the server closed a connection at once. The server says
+/// why, but the `redis` crate may see the end of the connection first.
 pub(crate) fn with_hint_at_start(error: RedisError, address: &ConnectionAddr) -> RedisError {
     let ended = |error: &io::Error| {
         use io::ErrorKind::{BrokenPipe, ConnectionAborted, ConnectionReset, UnexpectedEof};
-        matches!(error.kind(), BrokenPipe | ConnectionAborted | ConnectionReset | UnexpectedEof)
+        matches!(
+            error.kind(),
+            BrokenPipe | ConnectionAborted | ConnectionReset | UnexpectedEof
+        )
     };
     if !io_error(&error).is_some_and(ended) {
         return error;
@@ -200,14 +257,20 @@ pub(crate) fn with_hint_at_start(error: RedisError, address: &ConnectionAddr) ->
 }
 
 fn io_error(error: &RedisError) -> Option<&io::Error> {
-    error.source()?.downcast_ref::<Arc<dyn Error + Send + Sync>>()?.downcast_ref()
+    error
+        .source()?
+        .downcast_ref::<Arc<dyn Error + Send + Sync>>()?
+        .downcast_ref()
 }
 
 /// Whether the keys of a command are on several shards.
 pub(crate) fn is_cross_slot(error: &StoreError) -> bool {
-    let error = error.source().and_then(|source| source.downcast_ref::<RedisError>());
+    let error = error
+        .source()
+        .and_then(|source| source.downcast_ref::<RedisError>());
     error.is_some_and(|error| {
-        error.kind() == ErrorKind::Server(ServerErrorKind::CrossSlot) || mentions(error, "CROSSSLOT")
+        error.kind() == ErrorKind::Server(ServerErrorKind::CrossSlot)
+            || mentions(error, "CROSSSLOT")
     })
 }
 

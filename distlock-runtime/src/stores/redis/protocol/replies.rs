@@ -13,9 +13,13 @@ pub(crate) struct End {
 }
 
 impl End {
-    pub(crate) const NEW: End = End { length: 0, values: 1 };
+    pub(crate) const NEW: End = End {
+        length: 0,
+        values: 1,
+    };
 
-    /// Returns how many bytes the first reply in `bytes` has. Nothing if a part of it is missing. The next call then looks only at the rest.
+    /// Returns how many bytes the first reply in `bytes` has. Nothing if a part of it is missing.
+    /// The next call then looks only at the rest.
     pub(crate) fn find(&mut self, bytes: &[u8]) -> Option<usize> {
         while self.values > 0 {
             let rest = bytes.get(self.length..)?;
@@ -32,7 +36,12 @@ impl End {
                 b'*' | b'~' | b'>' => self.values = self.values.saturating_add(count()),
                 b'%' => self.values = self.values.saturating_add(count().saturating_mul(2)),
                 // The value that these attributes describe comes behind them.
-                b'|' => self.values = self.values.saturating_add(count().saturating_mul(2)).saturating_add(1),
+                b'|' => {
+                    self.values = self
+                        .values
+                        .saturating_add(count().saturating_mul(2))
+                        .saturating_add(1)
+                }
                 _ => {}
             }
         }
@@ -47,7 +56,9 @@ pub(crate) fn parse(reply: &[u8]) -> Result<Value, RedisError> {
         [b'*', lines @ ..] => {
             let mut lines = lines.split_inclusive(|byte| *byte == b'\n');
             let count = lines.next().and_then(number::<usize>);
-            count.and_then(|_| lines.map(scalar).collect()).map(Value::Array)
+            count
+                .and_then(|_| lines.map(scalar).collect())
+                .map(Value::Array)
         }
         line => scalar(line),
     };
@@ -65,7 +76,11 @@ fn scalar(line: &[u8]) -> Option<Value> {
 }
 
 fn number<T: FromStr>(line: &[u8]) -> Option<T> {
-    std::str::from_utf8(line).ok()?.strip_suffix("\r\n")?.parse().ok()
+    std::str::from_utf8(line)
+        .ok()?
+        .strip_suffix("\r\n")?
+        .parse()
+        .ok()
 }
 
 #[cfg(test)]
@@ -106,7 +121,11 @@ mod tests {
             for next in REPLIES {
                 let both = [reply.as_bytes(), next.as_bytes()].concat();
                 let mut end = End::NEW;
-                assert_eq!(end.find(&both), Some(reply.len()), "{reply:?} before {next:?}");
+                assert_eq!(
+                    end.find(&both),
+                    Some(reply.len()),
+                    "{reply:?} before {next:?}"
+                );
             }
         }
     }
@@ -116,7 +135,11 @@ mod tests {
         let mut end = End::NEW;
         for reply in REPLIES {
             for length in 0..reply.len() {
-                assert_eq!(end.find(&reply.as_bytes()[..length]), None, "{length} bytes of {reply:?}");
+                assert_eq!(
+                    end.find(&reply.as_bytes()[..length]),
+                    None,
+                    "{length} bytes of {reply:?}"
+                );
             }
             assert_eq!(end.find(reply.as_bytes()), Some(reply.len()), "{reply:?}");
         }
@@ -134,7 +157,11 @@ mod tests {
     #[test]
     fn a_reply_is_what_the_redis_crate_reads() {
         for reply in REPLIES {
-            assert_eq!(parse(reply.as_bytes()).unwrap(), parse_redis_value(reply.as_bytes()).unwrap(), "{reply:?}");
+            assert_eq!(
+                parse(reply.as_bytes()).unwrap(),
+                parse_redis_value(reply.as_bytes()).unwrap(),
+                "{reply:?}"
+            );
         }
     }
 }

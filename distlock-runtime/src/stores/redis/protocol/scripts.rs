@@ -24,14 +24,23 @@ pub(crate) static SHARE: Script = Script {
     source: Source::new(include_str!("scripts/share.lua")),
     helpers: &[QUEUE, RESERVATION],
     has_result: |_| false,
-    arguments: |command, lock, _| command.number(millis(lock.ttl)).mode(lock.mode).number(pause(lock)),
+    arguments: |command, lock, _| {
+        command
+            .number(millis(lock.ttl))
+            .mode(lock.mode)
+            .number(pause(lock))
+    },
 };
 pub(crate) static WAIT: Script = Script {
     source: Source::new(include_str!("scripts/wait.lua")),
     helpers: &[FENCE, QUEUE, RESERVATION],
     has_result: |lock| lock.idempotent,
     arguments: |command, lock, identity| {
-        command.ttl_and_fence(lock, identity).arg(&identity.name).number(millis(SILENCE)).mode(lock.mode)
+        command
+            .ttl_and_fence(lock, identity)
+            .arg(&identity.name)
+            .number(millis(SILENCE))
+            .mode(lock.mode)
     },
 };
 static RENEW: Script = Script {
@@ -63,7 +72,11 @@ pub(crate) static FREE: Script = Script {
     helpers: &[],
     has_result: |_| false,
     arguments: |command, lock, _| {
-        if lock.mode.is_shared() { command.mode(lock.mode) } else { command }
+        if lock.mode.is_shared() {
+            command.mode(lock.mode)
+        } else {
+            command
+        }
     },
 };
 pub(crate) static FREE_UNWAITED: Script = Script {
@@ -77,7 +90,11 @@ pub(crate) static RELEASE: Script = Script {
     helpers: &[QUEUE, RESERVATION],
     has_result: |lock| lock.save.is_some(),
     arguments: |command, lock, identity| {
-        let name = if lock.waits { identity.name.as_str() } else { "" };
+        let name = if lock.waits {
+            identity.name.as_str()
+        } else {
+            ""
+        };
         match lock.save {
             Some(save) => command.arg(name).mode(lock.mode).result(save),
             None if lock.mode.is_shared() => command.arg(name).mode(lock.mode),
@@ -111,19 +128,47 @@ pub(crate) static RAISE: Source = Source::new(include_str!("scripts/raise.lua"))
 
 /// The script that extends a lock, or a share of it.
 pub(crate) fn renewal(lock: &Lock<'_>) -> &'static Script {
-    if lock.mode.is_shared() { &RENEW_SHARE } else { &RENEW }
+    if lock.mode.is_shared() {
+        &RENEW_SHARE
+    } else {
+        &RENEW
+    }
 }
 
 /// What several scripts have in common. It replaces the line `-- include <name>`.
 const PARTS: [(&str, &str); 8] = [
-    ("-- include value\n", include_str!("scripts/parts/value.lua")),
-    ("-- include holders\n", include_str!("scripts/parts/holders.lua")),
-    ("-- include stored\n", include_str!("scripts/parts/stored.lua")),
-    ("-- include attempts\n", include_str!("scripts/parts/attempts.lua")),
-    ("-- include fence\n", include_str!("scripts/parts/fence.lua")),
-    ("-- include reservation\n", include_str!("scripts/parts/reservation.lua")),
-    ("-- include shares\n", include_str!("scripts/parts/shares.lua")),
-    ("-- include queue\n", include_str!("scripts/parts/queue.lua")),
+    (
+        "-- include value\n",
+        include_str!("scripts/parts/value.lua"),
+    ),
+    (
+        "-- include holders\n",
+        include_str!("scripts/parts/holders.lua"),
+    ),
+    (
+        "-- include stored\n",
+        include_str!("scripts/parts/stored.lua"),
+    ),
+    (
+        "-- include attempts\n",
+        include_str!("scripts/parts/attempts.lua"),
+    ),
+    (
+        "-- include fence\n",
+        include_str!("scripts/parts/fence.lua"),
+    ),
+    (
+        "-- include reservation\n",
+        include_str!("scripts/parts/reservation.lua"),
+    ),
+    (
+        "-- include shares\n",
+        include_str!("scripts/parts/shares.lua"),
+    ),
+    (
+        "-- include queue\n",
+        include_str!("scripts/parts/queue.lua"),
+    ),
 ];
 
 const FENCE: &str = ":fence";
@@ -134,21 +179,26 @@ const RESULT: &str = ":result";
 /// The text of a script.
 pub(crate) struct Source {
     text: &'static str,
-    /// The whole text and its hash. `redis::Script` could also load the script, but that takes three round trips and the right
-    /// `SCRIPT LOAD`, which nothing else needs.
+    /// The whole text and its hash. `redis::Script` could also load the script, but that takes
+    /// three round trips and the right `SCRIPT LOAD`, which nothing else needs.
     whole: OnceLock<(String, redis::Script)>,
 }
 
 impl Source {
     const fn new(text: &'static str) -> Source {
-        Source { text, whole: OnceLock::new() }
+        Source {
+            text,
+            whole: OnceLock::new(),
+        }
     }
 
     fn whole(&self) -> &(String, redis::Script) {
         self.whole.get_or_init(|| {
             // A copy of the sources may have CRLF line endings.
             let with_lf = |text: &str| text.replace("\r\n", "\n");
-            let whole = PARTS.iter().fold(with_lf(self.text), |text, (mark, part)| text.replace(mark, &with_lf(part)));
+            let whole = PARTS.iter().fold(with_lf(self.text), |text, (mark, part)| {
+                text.replace(mark, &with_lf(part))
+            });
             let hashed = redis::Script::new(&whole);
             (whole, hashed)
         })
@@ -158,12 +208,14 @@ impl Source {
         &self.whole().0
     }
 
-    /// Begins a command that runs the script by its hash. If the server doesn't know the script, it answers `NOSCRIPT`.
+    /// Begins a command that runs the script by its hash. If the server doesn't know the script, it
+    /// answers `NOSCRIPT`.
     pub(crate) fn by_hash(&self) -> Command {
         Command::new("EVALSHA").arg(self.whole().1.get_hash())
     }
 
-    /// Begins a command that runs the script by its text. From then on, the server knows it by its hash, too.
+    /// Begins a command that runs the script by its text. From then on, the server knows it by its
+    /// hash, too.
     pub(crate) fn by_text(&self) -> Command {
         Command::new("EVAL").arg(self.text())
     }
@@ -171,11 +223,15 @@ impl Source {
     /// The Redis command in this line of the script, counted from 1.
     pub(crate) fn command_of_line(&self, line: usize) -> Option<&str> {
         let line = self.whole().0.lines().nth(line.checked_sub(1)?)?;
-        line.split_once("redis.call('")?.1.split_once('\'').map(|(command, _)| command)
+        line.split_once("redis.call('")?
+            .1
+            .split_once('\'')
+            .map(|(command, _)| command)
     }
 }
 
-/// A script for one lock. Its keys are the lock and some helper keys. Its arguments are our value, and what the script needs beside it.
+/// A script for one lock. Its keys are the lock and some helper keys. Its arguments are our value,
+/// and what the script needs beside it.
 pub(crate) struct Script {
     pub(crate) source: Source,
     /// How the names of the helper keys end.
@@ -189,7 +245,9 @@ pub(crate) struct Script {
 impl Script {
     pub(crate) fn command(&self, eval: Command, lock: &Lock<'_>, identity: &Identity) -> Command {
         let (name, has_result) = (&identity.name_of(lock), (self.has_result)(lock));
-        let mut command = eval.key_count(1 + self.helpers.len() + usize::from(has_result)).name(name, "");
+        let mut command = eval
+            .key_count(1 + self.helpers.len() + usize::from(has_result))
+            .name(name, "");
         for helper in self.helpers {
             command = command.name(name, helper);
         }
@@ -206,16 +264,27 @@ pub(crate) fn on_result(command: &str, lock: &Lock<'_>, identity: &Identity) -> 
 }
 
 /// Acquires several locks by `ACQUIRE_ALL`.
-pub(crate) fn acquire_all(eval: Command, first: &Lock<'_>, locks: &[Lock<'_>], identity: &Identity) -> Command {
-    // While a cluster moves a slot, each further key may be on another node than the rest. So only those are named that are needed.
+pub(crate) fn acquire_all(
+    eval: Command,
+    first: &Lock<'_>,
+    locks: &[Lock<'_>],
+    identity: &Identity,
+) -> Command {
+    // While a cluster moves a slot, each further key may be on another node than the rest. So only
+    // those are named that are needed.
     let helpers = [
         (FENCE, first.fenced),
         (RESERVATION, pause(first) > 0 || first.mode.is_shared()),
         (QUEUE, first.mode.is_shared()),
     ];
-    let helpers = || helpers.iter().filter_map(|(helper, needed)| needed.then_some(*helper));
+    let helpers = || {
+        helpers
+            .iter()
+            .filter_map(|(helper, needed)| needed.then_some(*helper))
+    };
     let result = locks.iter().find(|lock| lock.idempotent);
-    let mut command = eval.key_count(locks.len() * (1 + helpers().count()) + usize::from(result.is_some()));
+    let mut command =
+        eval.key_count(locks.len() * (1 + helpers().count()) + usize::from(result.is_some()));
     for helper in [""].into_iter().chain(helpers()) {
         for lock in locks {
             command = command.name(&identity.name_of(lock), helper);
@@ -225,29 +294,55 @@ pub(crate) fn acquire_all(eval: Command, first: &Lock<'_>, locks: &[Lock<'_>], i
         command = command.name(&identity.name_of(lock), RESULT);
     }
     command = command.ttl_and_fence(first, identity).mode(first.mode);
-    command = command.number(pause(first)).number(u64::from(result.is_some()));
+    command = command
+        .number(pause(first))
+        .number(u64::from(result.is_some()));
     locks.iter().fold(command, Command::value)
 }
 
 /// Renews several exclusive locks by `RENEW_ALL`.
 pub(crate) fn renew_all(eval: Command, locks: &[Lock<'_>], identity: &Identity) -> Command {
     let command = eval.keys(locks, "", identity);
-    locks.iter().fold(command, |command, lock| command.value(lock).number(millis(lock.ttl)))
+    locks.iter().fold(command, |command, lock| {
+        command.value(lock).number(millis(lock.ttl))
+    })
 }
 
 /// Keeps the places of waiters by `HEARTBEAT`.
-pub(crate) fn heartbeat(eval: Command, locks: &[Lock<'_>], identity: &Identity, extra: Duration) -> Command {
+pub(crate) fn heartbeat(
+    eval: Command,
+    locks: &[Lock<'_>],
+    identity: &Identity,
+    extra: Duration,
+) -> Command {
     let keys = |command: Command, lock| {
         let name = &identity.name_of(lock);
-        command.name(name, "").name(name, QUEUE).name(name, RESERVATION).name(name, RESULT)
+        command
+            .name(name, "")
+            .name(name, QUEUE)
+            .name(name, RESERVATION)
+            .name(name, RESULT)
     };
     let command = locks.iter().fold(eval.key_count(4 * locks.len()), keys);
-    let command = command.arg(&identity.name).number(millis(SILENCE)).number(millis(extra.min(PATIENCE)));
-    locks.iter().fold(command, |command, lock| command.value(lock).mode(lock.mode).number(u64::from(lock.idempotent)))
+    let command = command
+        .arg(&identity.name)
+        .number(millis(SILENCE))
+        .number(millis(extra.min(PATIENCE)));
+    locks.iter().fold(command, |command, lock| {
+        command
+            .value(lock)
+            .mode(lock.mode)
+            .number(u64::from(lock.idempotent))
+    })
 }
 
 /// Raises the last fencing tokens of locks by `RAISE`.
-pub(crate) fn raise(eval: Command, locks: &[Lock<'_>], token: FencingToken, identity: &Identity) -> Command {
+pub(crate) fn raise(
+    eval: Command,
+    locks: &[Lock<'_>],
+    token: FencingToken,
+    identity: &Identity,
+) -> Command {
     eval.keys(locks, FENCE, identity).number(token.get())
 }
 
@@ -259,12 +354,18 @@ impl Command {
 
     /// Adds one key for each lock, and their number.
     fn keys(self, locks: &[Lock<'_>], ending: &str, identity: &Identity) -> Command {
-        locks.iter().fold(self.key_count(locks.len()), |command, lock| command.name(&identity.name_of(lock), ending))
+        locks
+            .iter()
+            .fold(self.key_count(locks.len()), |command, lock| {
+                command.name(&identity.name_of(lock), ending)
+            })
     }
 
     /// Adds how long a lock lasts, and which fencing token it needs.
     fn ttl_and_fence(self, lock: &Lock<'_>, identity: &Identity) -> Command {
-        self.number(millis(lock.ttl)).number(u64::from(lock.fenced)).number(identity.highest_fence())
+        self.number(millis(lock.ttl))
+            .number(u64::from(lock.fenced))
+            .number(identity.highest_fence())
     }
 
     /// Adds what a call has to save, and for how long.
@@ -282,12 +383,16 @@ impl Command {
     }
 }
 
-/// How long the pause before the next try may last. 0 if the caller doesn't try again, or goes on to the queue.
+/// How long the pause before the next try may last. 0 if the caller doesn't try again, or goes on
+/// to the queue.
 fn pause(lock: &Lock<'_>) -> u64 {
-    lock.next_try.filter(|pause| !pause.is_zero()).map_or(0, |pause| millis(pause.min(PATIENCE)))
+    lock.next_try
+        .filter(|pause| !pause.is_zero())
+        .map_or(0, |pause| millis(pause.min(PATIENCE)))
 }
 
-/// Redis refuses an expiry of zero, and a renewal of zero would delete the key. The options of a lock keep its ttl far above.
+/// Redis refuses an expiry of zero, and a renewal of zero would delete the key. The options of a
+/// lock keep its ttl far above.
 pub(crate) fn millis(ttl: Duration) -> u64 {
     u64::try_from(ttl.as_millis()).unwrap_or(u64::MAX).max(1)
 }
@@ -298,22 +403,50 @@ mod tests {
 
     #[test]
     fn scripts_are_whole() {
-        let scripts = [&ACQUIRE, &SHARE, &WAIT, &RELEASE, &RENEW, &RENEW_SHARE, &FREE, &MINT, &STATUS, &REVOKE]
-            .map(|script| &script.source);
-        for source in scripts.into_iter().chain([&ACQUIRE_ALL, &RENEW_ALL, &HEARTBEAT, &RAISE]) {
-            assert!(!source.whole().0.contains("-- include"), "{}", source.whole().0);
+        let scripts = [
+            &ACQUIRE,
+            &SHARE,
+            &WAIT,
+            &RELEASE,
+            &RENEW,
+            &RENEW_SHARE,
+            &FREE,
+            &MINT,
+            &STATUS,
+            &REVOKE,
+        ]
+        .map(|script| &script.source);
+        for source in scripts
+            .into_iter()
+            .chain([&ACQUIRE_ALL, &RENEW_ALL, &HEARTBEAT, &RAISE])
+        {
+            assert!(
+                !source.whole().0.contains("-- include"),
+                "{}",
+                source.whole().0
+            );
         }
     }
 
     #[test]
     fn crlf_gives_the_same_script() {
-        let crlf: String = ACQUIRE_ALL.text.lines().flat_map(|line| [line, "\r\n"]).collect();
+        let crlf: String = ACQUIRE_ALL
+            .text
+            .lines()
+            .flat_map(|line| [line, "\r\n"])
+            .collect();
         assert_eq!(Source::new(crlf.leak()).whole().0, ACQUIRE_ALL.whole().0);
     }
 
     #[test]
     fn a_line_names_its_command() {
-        let line = RELEASE.source.whole().0.lines().position(|line| line.contains("'DEL'")).unwrap();
+        let line = RELEASE
+            .source
+            .whole()
+            .0
+            .lines()
+            .position(|line| line.contains("'DEL'"))
+            .unwrap();
         assert_eq!(RELEASE.source.command_of_line(line + 1), Some("DEL"));
         assert_eq!(RELEASE.source.command_of_line(1), None);
         assert_eq!(RELEASE.source.command_of_line(0), None);

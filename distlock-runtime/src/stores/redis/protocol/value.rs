@@ -1,4 +1,5 @@
-//! How a lock is stored in Redis: its name and its value. Programs in other languages read and write the same.
+//! How a lock is stored in Redis: its name and its value. Programs in other languages read and
+//! write the same.
 
 use std::borrow::Cow;
 
@@ -6,14 +7,27 @@ use super::command::Command;
 use crate::clock::from_unix_millis;
 use crate::store::{Holder, Lock, LockMode};
 
-/// The value of a lock: `<token>--<time>/<owner>`. The time is in milliseconds since 1970, and may be missing with its dashes. Older
-/// versions accept digits and dashes there. A revocation adds `.revoked` before the slash.
+/// The value of a lock: `<token>--<time>/<owner>`. The time is in milliseconds since 1970, and may
+/// be missing with its dashes. Older versions accept digits and dashes there. A revocation adds
+/// `.revoked` before the slash.
 ///
-/// If the lock is exclusive and wasn't acquired in the queue, a slash follows. The scripts add a `+` to such a value while others wait. So its
-/// holder sees whether it has to look for a queue when it releases the lock.
+/// If the lock is exclusive and wasn't acquired in the queue, a slash follows. The scripts add a
+/// `+` to such a value while others wait. So its holder sees whether it has to look for a queue
+/// when it releases the lock.
 fn parts<'a>(lock: &Lock<'a>, digits: &'a mut itoa::Buffer) -> [&'a str; 6] {
-    let (dashes, time) = if lock.asked_at == 0 { ("", "") } else { ("--", digits.format(lock.asked_at)) };
-    [lock.token, dashes, time, "/", lock.owner, if has_sign(lock) { "/" } else { "" }]
+    let (dashes, time) = if lock.asked_at == 0 {
+        ("", "")
+    } else {
+        ("--", digits.format(lock.asked_at))
+    };
+    [
+        lock.token,
+        dashes,
+        time,
+        "/",
+        lock.owner,
+        if has_sign(lock) { "/" } else { "" },
+    ]
 }
 
 /// Whether the value of a lock says if others wait.
@@ -23,10 +37,13 @@ pub(crate) fn has_sign(lock: &Lock<'_>) -> bool {
 
 /// Whether what was found in Redis is the value of this lock, or the beginning of it.
 pub(crate) fn is_value_of(lock: &Lock<'_>, found: &str) -> bool {
-    found.strip_prefix(lock.token).is_some_and(|rest| rest.starts_with('/') || rest.starts_with("--"))
+    found
+        .strip_prefix(lock.token)
+        .is_some_and(|rest| rest.starts_with('/') || rest.starts_with("--"))
 }
 
-/// The name of a lock in Redis: `<prefix>{<key>}`. The text between the braces decides on the cluster slot, also for the lock's helper keys.
+/// The name of a lock in Redis: `<prefix>{<key>}`. The text between the braces decides on the
+/// cluster slot, also for the lock's helper keys.
 pub(crate) struct Name<'a> {
     pub(crate) prefix: &'a str,
     /// Encoded by `encode_hash_tag`, so it contains no `}`.
@@ -45,12 +62,17 @@ impl Command {
     }
 }
 
-/// The owner's name in a value of ours. Of another program's value, this is as much as fits into a message.
+/// The owner's name in a value of ours. Of another program's value, this is as much as fits into a
+/// message.
 pub(crate) fn owner(value: &str) -> String {
     match value.split_at_checked(36) {
         Some((token, rest)) if uuid::Uuid::try_parse(token).is_ok() => {
             let owner = rest.split_once('/').map_or(rest, |(_, owner)| owner);
-            owner.strip_suffix("/+").or(owner.strip_suffix('/')).unwrap_or(owner).to_owned()
+            owner
+                .strip_suffix("/+")
+                .or(owner.strip_suffix('/'))
+                .unwrap_or(owner)
+                .to_owned()
         }
         _ => value.chars().take(64).collect(),
     }
@@ -59,11 +81,25 @@ pub(crate) fn owner(value: &str) -> String {
 /// What a value tells about its holder.
 pub(crate) fn holder(value: &str, mode: LockMode) -> Holder {
     let holder = Holder::new(owner(value), mode);
-    let ours = value.split_once('/').and_then(|(head, _)| head.split_at_checked(36));
-    let Some((token, marks)) = ours.filter(|(token, _)| uuid::Uuid::try_parse(token).is_ok()) else { return holder };
-    let (marks, is_revoked) = marks.strip_suffix(".revoked").map_or((marks, false), |marks| (marks, true));
-    let since = marks.split_once("--").and_then(|(_, time)| from_unix_millis(time.parse().ok()?));
-    Holder { token: Some(token.to_owned()), since, is_revoked, ..holder }
+    let ours = value
+        .split_once('/')
+        .and_then(|(head, _)| head.split_at_checked(36));
+    let Some((token, marks)) = ours.filter(|(token, _)| uuid::Uuid::try_parse(token).is_ok())
+    else {
+        return holder;
+    };
+    let (marks, is_revoked) = marks
+        .strip_suffix(".revoked")
+        .map_or((marks, false), |marks| (marks, true));
+    let since = marks
+        .split_once("--")
+        .and_then(|(_, time)| from_unix_millis(time.parse().ok()?));
+    Holder {
+        token: Some(token.to_owned()),
+        since,
+        is_revoked,
+        ..holder
+    }
 }
 
 /// The token in a notification, which has the value up to its slash.
@@ -82,12 +118,27 @@ mod tests {
 
     #[test]
     fn the_holder_is_named_by_its_label() {
-        assert_eq!(owner("0f8fad5b-d9cb-469f-a165-70867728950e/web-1/3121"), "web-1/3121");
-        assert_eq!(owner("0f8fad5b-d9cb-469f-a165-70867728950e/web-1/3121/"), "web-1/3121");
-        assert_eq!(owner("0f8fad5b-d9cb-469f-a165-70867728950e/web-1/3121/+"), "web-1/3121");
-        assert_eq!(owner("0f8fad5b-d9cb-469f-a165-70867728950e.12/web-1/3121/"), "web-1/3121");
+        assert_eq!(
+            owner("0f8fad5b-d9cb-469f-a165-70867728950e/web-1/3121"),
+            "web-1/3121"
+        );
+        assert_eq!(
+            owner("0f8fad5b-d9cb-469f-a165-70867728950e/web-1/3121/"),
+            "web-1/3121"
+        );
+        assert_eq!(
+            owner("0f8fad5b-d9cb-469f-a165-70867728950e/web-1/3121/+"),
+            "web-1/3121"
+        );
+        assert_eq!(
+            owner("0f8fad5b-d9cb-469f-a165-70867728950e.12/web-1/3121/"),
+            "web-1/3121"
+        );
         assert_eq!(owner("0f8fad5b-d9cb-469f-a165-70867728950e/c/c++"), "c/c++");
-        assert_eq!(owner("locked-by-a-python-script"), "locked-by-a-python-script");
+        assert_eq!(
+            owner("locked-by-a-python-script"),
+            "locked-by-a-python-script"
+        );
         assert_eq!(owner(&"x".repeat(100)).len(), 64);
     }
 
@@ -96,27 +147,64 @@ mod tests {
         let lock = Lock::new("k", TOKEN, Duration::from_secs(1));
         let value = |lock: Lock<'_>| parts(&lock, &mut itoa::Buffer::new()).concat();
         assert_eq!(value(lock), format!("{TOKEN}/test/"));
-        assert_eq!(value(Lock { waits: true, ..lock }), format!("{TOKEN}/test"));
-        assert_eq!(value(Lock { asked_at: 17, ..lock }), format!("{TOKEN}--17/test/"));
-        assert_eq!(value(Lock { mode: LockMode::Read, ..lock }), format!("{TOKEN}/test"));
+        assert_eq!(
+            value(Lock {
+                waits: true,
+                ..lock
+            }),
+            format!("{TOKEN}/test")
+        );
+        assert_eq!(
+            value(Lock {
+                asked_at: 17,
+                ..lock
+            }),
+            format!("{TOKEN}--17/test/")
+        );
+        assert_eq!(
+            value(Lock {
+                mode: LockMode::Read,
+                ..lock
+            }),
+            format!("{TOKEN}/test")
+        );
     }
 
     #[test]
     fn a_value_tells_what_it_has() {
-        for (marks, since, is_revoked) in
-            [("", 0, false), ("--17", 17, false), (".revoked", 0, true), (".2--17.revoked", 17, true)]
-        {
-            let found = holder(&format!("{TOKEN}{marks}/a--1.revoked/7/+"), LockMode::Exclusive);
-            assert_eq!((found.token.as_deref(), found.owner.as_str()), (Some(TOKEN), "a--1.revoked/7"));
-            assert_eq!((found.since, found.is_revoked), (crate::clock::from_unix_millis(since), is_revoked));
+        for (marks, since, is_revoked) in [
+            ("", 0, false),
+            ("--17", 17, false),
+            (".revoked", 0, true),
+            (".2--17.revoked", 17, true),
+        ] {
+            let found = holder(
+                &format!("{TOKEN}{marks}/a--1.revoked/7/+"),
+                LockMode::Exclusive,
+            );
+            assert_eq!(
+                (found.token.as_deref(), found.owner.as_str()),
+                (Some(TOKEN), "a--1.revoked/7")
+            );
+            assert_eq!(
+                (found.since, found.is_revoked),
+                (crate::clock::from_unix_millis(since), is_revoked)
+            );
         }
-        assert_eq!(holder(TOKEN, LockMode::Exclusive).token, None, "another program has set this");
+        assert_eq!(
+            holder(TOKEN, LockMode::Exclusive).token,
+            None,
+            "another program has set this"
+        );
     }
 
     #[test]
     fn a_value_is_recognised_by_its_token() {
         let lock = Lock::new("k", TOKEN, Duration::from_secs(1));
         assert!(is_value_of(&lock, &format!("{TOKEN}/test/+")));
-        assert!(!is_value_of(&lock, &format!("{TOKEN}.2/test/")), "this is another attempt's");
+        assert!(
+            !is_value_of(&lock, &format!("{TOKEN}.2/test/")),
+            "this is another attempt's"
+        );
     }
 }

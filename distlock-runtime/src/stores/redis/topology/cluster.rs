@@ -1,7 +1,7 @@
 //! The nodes of a Redis Cluster. Each lock is on the node that has its slot.
 //!
-//! The `redis` crate also has connections to clusters, but one task drives them for all nodes. While that task connects to one node again,
-//! commands to all others wait, also renewals.
+//! The `redis` crate also has connections to clusters, but one task drives them for all nodes.
+//! While that task connects to one node again, commands to all others wait, also renewals.
 
 mod redirects;
 mod topology;
@@ -32,8 +32,8 @@ use crate::stores::wait::wakeups::Wakeups;
 use crate::sync::Mutex;
 
 impl Cluster {
-    /// Sends each node the request for its locks. If a node names another one for a lock, the lock is asked for alone. So a failing node
-    /// delays no answers about the locks of others.
+    /// Sends each node the request for its locks. If a node names another one for a lock, the lock
+    /// is asked for alone. So a failing node delays no answers about the locks of others.
     async fn ask_nodes<T: Send>(
         &self,
         locks: &[Lock<'_>],
@@ -60,8 +60,13 @@ impl Cluster {
                 }
                 None => (0..part.locks.len()).collect(),
             };
-            let alone = alone.iter().filter_map(|index| Some((*index, part.locks.get(*index)?)));
-            join_all(alone.map(async |(index, lock)| answer(part.place(index), one(self, lock).await))).await;
+            let alone = alone
+                .iter()
+                .filter_map(|index| Some((*index, part.locks.get(*index)?)));
+            join_all(
+                alone.map(async |(index, lock)| answer(part.place(index), one(self, lock).await)),
+            )
+            .await;
         });
         join_all(parts).await;
     }
@@ -71,7 +76,9 @@ impl Cluster {
         let mut nodes = BTreeMap::new();
         for (place, lock) in locks.iter().enumerate() {
             let owner = self.trusted_owner(slot(lock.key));
-            let (_, part) = nodes.entry(owner.as_ref().map(Arc::as_ptr)).or_insert((owner, Part::default()));
+            let (_, part) = nodes
+                .entry(owner.as_ref().map(Arc::as_ptr))
+                .or_insert((owner, Part::default()));
             part.push(place, *lock);
         }
         nodes.into_values().collect()
@@ -80,40 +87,63 @@ impl Cluster {
 
 impl SendHeartbeats for Cluster {
     fn node(&self, key: &str) -> u64 {
-        self.known_owner(slot(key)).map_or(0, |node| Arc::as_ptr(&node).addr() as u64)
+        self.known_owner(slot(key))
+            .map_or(0, |node| Arc::as_ptr(&node).addr() as u64)
     }
 
     /// A waiter whose slot has moved asks by itself, and follows the redirect.
     async fn send(&self, locks: &[Lock<'_>], extra: Duration) -> Outcome<Refusals> {
-        Redirects::begin(self, locks, self.connect_timeout()).await?.node().send(locks, extra).await
+        Redirects::begin(self, locks, self.connect_timeout())
+            .await?
+            .node()
+            .send(locks, extra)
+            .await
     }
 }
 
 impl Servers for Cluster {
-    /// Finds the nodes, and connects to those that have slots. If a node is down or frozen, this doesn't fail or wait for it: locks may be on
-    /// other nodes, and the node may soon have a successor.
+    /// Finds the nodes, and connects to those that have slots. If a node is down or frozen, this
+    /// doesn't fail or wait for it: locks may be on other nodes, and the node may soon have a
+    /// successor.
     async fn connect(&self) -> Outcome<()> {
         self.discover().await?;
         let mut tries = JoinSet::new();
         for node in self.owners() {
             // A key of another node would count as a `MOVED` error in the server's statistics.
-            let is_own = |key: &String| self.known_owner(slot(key)).is_some_and(|owner| Arc::ptr_eq(&owner, &node));
-            let key = (0..u16::MAX).map(|number| number.to_string()).find(is_own).unwrap_or_default();
+            let is_own = |key: &String| {
+                self.known_owner(slot(key))
+                    .is_some_and(|owner| Arc::ptr_eq(&owner, &node))
+            };
+            let key = (0..u16::MAX)
+                .map(|number| number.to_string())
+                .find(is_own)
+                .unwrap_or_default();
             tries.spawn(async move { node.connect_and_check(&key).await });
         }
         let (connected, mut failures) = gather(&mut tries).await;
         tries.detach_all();
-        failures.pop().filter(|_| connected.is_empty()).map_or(Ok(()), Err)
+        failures
+            .pop()
+            .filter(|_| connected.is_empty())
+            .map_or(Ok(()), Err)
     }
 
-    async fn acquire(&self, locks: &[Lock<'_>], ask: Ask, over: &mut Option<Arc<Connection>>) -> Outcome<Reply> {
-        let mut redirects = Redirects::begin(self, locks, time_to_connect(locks, self.connect_timeout())).await?;
+    async fn acquire(
+        &self,
+        locks: &[Lock<'_>],
+        ask: Ask,
+        over: &mut Option<Arc<Connection>>,
+    ) -> Outcome<Reply> {
+        let mut redirects =
+            Redirects::begin(self, locks, time_to_connect(locks, self.connect_timeout())).await?;
         loop {
             let in_time: Vec<_> = locks.iter().map(|lock| redirects.in_time(lock)).collect();
             let reply = redirects.node().acquire(&in_time, ask, over).await;
             if let Some(Redirect::TryAgain) = reply.as_ref().err().and_then(Redirect::of)
                 && let Some(lock) = in_time.iter().find(|lock| lock.idempotent)
-                && let Ok(Some(result)) = self.ask_owner(lock, |node, lock| Box::pin(node.result(lock))).await
+                && let Ok(Some(result)) = self
+                    .ask_owner(lock, |node, lock| Box::pin(node.result(lock)))
+                    .await
             {
                 // A request that names one key has an answer also while the slot moves.
                 return Ok(Reply::Done(result));
@@ -130,7 +160,9 @@ impl Servers for Cluster {
             locks,
             answer,
             |node, locks, answer| Box::pin(node.renew(locks, answer)),
-            |cluster, lock| Box::pin(cluster.ask_owner(lock, |node, lock| Box::pin(node.renew_one(lock)))),
+            |cluster, lock| {
+                Box::pin(cluster.ask_owner(lock, |node, lock| Box::pin(node.renew_one(lock))))
+            },
         )
         .await;
     }
@@ -155,8 +187,13 @@ impl Servers for Cluster {
         loop {
             let mut answer = redirects.node().release_one(&redirects.in_time(lock)).await;
             // A result has to be saved first, so its release waits until one node has all keys.
-            if let (Some(Redirect::TryAgain), None) = (answer.as_ref().err().and_then(Redirect::of), lock.save) {
-                answer = redirects.node().release_alone(&redirects.in_time(lock)).await;
+            if let (Some(Redirect::TryAgain), None) =
+                (answer.as_ref().err().and_then(Redirect::of), lock.save)
+            {
+                answer = redirects
+                    .node()
+                    .release_alone(&redirects.in_time(lock))
+                    .await;
             }
             match answer {
                 Err(error) if redirects.follow(&error).await => {}
@@ -199,8 +236,9 @@ impl Servers for Cluster {
         }
     }
 
-    /// Subscribes at one node, because nodes pass messages on to each other. Another node takes its place when it has no slots any more or stops
-    /// answering. The connection alone wouldn't show either of these.
+    /// Subscribes at one node, because nodes pass messages on to each other. Another node takes its
+    /// place when it has no slots any more or stops answering. The connection alone wouldn't show
+    /// either of these.
     async fn subscribe(&self, wakeups: &Wakeups) -> StoreError {
         loop {
             let node = match self.answering().await {

@@ -37,24 +37,59 @@ pub(super) fn list<'a, F>(
 where
     F: Future<Output = Outcome<LockStatus>> + Send + 'a,
 {
-    let pattern = Pattern { prefix, suffix: None };
-    paged(Cursor { pattern, timeout, servers, scan: 0, spare, seen: HashSet::new() }, move |cursor| async move {
-        let (keys, next) = cursor.next_page().await?;
-        let found = stream::iter(keys).map(status).buffer_unordered(PIPELINE);
-        let locks = found.filter(|found| std::future::ready(!found.as_ref().is_err_and(StoreError::is_foreign)));
-        Ok((locks.try_collect().await?, next))
-    })
+    let pattern = Pattern {
+        prefix,
+        suffix: None,
+    };
+    paged(
+        Cursor {
+            pattern,
+            timeout,
+            servers,
+            scan: 0,
+            spare,
+            seen: HashSet::new(),
+        },
+        move |cursor| async move {
+            let (keys, next) = cursor.next_page().await?;
+            let found = stream::iter(keys).map(status).buffer_unordered(PIPELINE);
+            let locks = found.filter(|found| {
+                std::future::ready(!found.as_ref().is_err_and(StoreError::is_foreign))
+            });
+            Ok((locks.try_collect().await?, next))
+        },
+    )
 }
 
-pub(super) fn list_keys(servers: Vec<Arc<Pool>>, pattern: Pattern<'_>, timeout: Duration) -> Pages<'_, String> {
-    pages(Cursor { pattern, timeout, servers, scan: 0, spare: 0, seen: HashSet::new() }, Cursor::next_page)
+pub(super) fn list_keys(
+    servers: Vec<Arc<Pool>>,
+    pattern: Pattern<'_>,
+    timeout: Duration,
+) -> Pages<'_, String> {
+    pages(
+        Cursor {
+            pattern,
+            timeout,
+            servers,
+            scan: 0,
+            spare: 0,
+            seen: HashSet::new(),
+        },
+        Cursor::next_page,
+    )
 }
 
 impl Cursor<'_> {
     async fn next_page(mut self) -> Outcome<(Vec<String>, Option<Self>)> {
-        let Some(server) = self.servers.last() else { return Ok((Vec::new(), None)) };
+        let Some(server) = self.servers.last() else {
+            return Ok((Vec::new(), None));
+        };
         let scan = async || {
-            server.get(server.connector.connect_timeout()).await?.scan(self.pattern, self.scan, self.timeout).await
+            server
+                .get(server.connector.connect_timeout())
+                .await?
+                .scan(self.pattern, self.scan, self.timeout)
+                .await
         };
         let found = match scan().await {
             Err(error) if error.is_interrupted() => scan().await,
@@ -77,5 +112,8 @@ impl Cursor<'_> {
 }
 
 pub(super) fn about(key: &str, timeout: Duration) -> Lock<'_> {
-    Lock { timeout, ..Lock::new(key, "", Duration::ZERO) }
+    Lock {
+        timeout,
+        ..Lock::new(key, "", Duration::ZERO)
+    }
 }

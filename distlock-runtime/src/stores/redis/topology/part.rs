@@ -7,10 +7,12 @@ use crc::{CRC_16_XMODEM, Crc};
 use crate::key::encode_hash_tag;
 use crate::store::Lock;
 
-/// How many slots a cluster has: <https://redis.io/docs/latest/operate/oss_and_stack/reference/cluster-spec/>.
+/// How many slots a cluster has:
+/// <https://redis.io/docs/latest/operate/oss_and_stack/reference/cluster-spec/>.
 pub(super) const SLOTS: u16 = 16_384;
 
-/// The slot of a lock and of its helper keys. The text between the braces of their names decides on it, and that is the lock's key.
+/// The slot of a lock and of its helper keys. The text between the braces of their names decides on
+/// it, and that is the lock's key.
 pub(super) fn slot(key: &str) -> u16 {
     const CRC: Crc<u16> = Crc::<u16>::new(&CRC_16_XMODEM);
     CRC.checksum(encode_hash_tag(key).as_bytes()) % SLOTS

@@ -1,8 +1,11 @@
-//! Locks on several independent servers. A lock is held if a majority of the servers has granted it, in time.
+//! Locks on several independent servers. A lock is held if a majority of the servers has granted
+//! it, in time.
 //!
-//! The algorithm is that of <https://redis.io/docs/latest/develop/clients/patterns/distributed-locks/>. All servers are asked at once, and a call
-//! ends as soon as a majority has answered. What a failed attempt has set is freed at once. If a server doesn't answer, the store says that
-//! the lock isn't settled, and distlock releases it again.
+//! The algorithm is that of
+//! <https://redis.io/docs/latest/develop/clients/patterns/distributed-locks/>. All servers are
+//! asked at once, and a call ends as soon as a majority has answered. What a failed attempt has set
+//! is freed at once. If a server doesn't answer, the store says that the lock isn't settled, and
+//! distlock releases it again.
 
 mod ask;
 mod node;
@@ -30,8 +33,8 @@ use super::server::Server;
 use super::store::MAX_IN_FLIGHT;
 use crate::FencingToken;
 use crate::store::{
-    Acquired, Answer, Boxed, Finding, Grant, Holder, Lock, LockMode, LockStatus, Pages, Refusal, Released, Renewed,
-    Shard, Store, StoreError, Unsupported,
+    Acquired, Answer, Boxed, Finding, Grant, Holder, Lock, LockMode, LockStatus, Pages, Refusal,
+    Released, Renewed, Shard, Store, StoreError, Unsupported,
 };
 use crate::stores::redis::Outcome;
 use crate::stores::redis::protocol::scripts::{REVOKE, STATUS};
@@ -63,7 +66,10 @@ impl Store for Redlock {
             LockMode::Exclusive if lock.idempotent => {
                 let reason = "over several independent servers no result can be saved in one step with the release; use one server, \
                               Sentinel or a cluster";
-                return Err(Unsupported { option: "idempotent", reason: reason.to_owned() });
+                return Err(Unsupported {
+                    option: "idempotent",
+                    reason: reason.to_owned(),
+                });
             }
             LockMode::Exclusive => return Ok(()),
             LockMode::Read => "mode",
@@ -71,10 +77,14 @@ impl Store for Redlock {
         };
         let reason = "over several independent servers there are none but exclusive locks, since no server knows of all holders; leave \
                       `mode` and `permits` out, or use one server, Sentinel or a cluster";
-        Err(Unsupported { option, reason: reason.to_owned() })
+        Err(Unsupported {
+            option,
+            reason: reason.to_owned(),
+        })
     }
 
-    /// Connects to all servers. A majority is enough. The others have a moment more, and join later if they come back.
+    /// Connects to all servers. A majority is enough. The others have a moment more, and join later
+    /// if they come back.
     fn connect(&self) -> Boxed<'_, Outcome<()>> {
         Box::pin(async move {
             let mut round = Round::with_all(&self.nodes, |_| true, |node, _| ask::connect(node));
@@ -127,21 +137,42 @@ impl Store for Redlock {
             round.note_ready();
             let outcome = if attempts.count.verdict() == Verdict::Yes {
                 // Nobody can tell whether others wait.
-                let grant = |fencing_token| Acquired::Granted(Grant { fencing_token, contended: true });
+                let grant = |fencing_token| {
+                    Acquired::Granted(Grant {
+                        fencing_token,
+                        contended: true,
+                    })
+                };
                 self.raise(&requests, &attempts.minted).await.map(grant)
             } else {
-                round.deferred.iter().for_each(|node| attempts.count.not_asked(node.place));
+                round
+                    .deferred
+                    .iter()
+                    .for_each(|node| attempts.count.not_asked(node.place));
                 attempts.refusal(&self.nodes)
             };
             if let Ok(Acquired::Granted(grant)) = &outcome {
-                requests.iter().for_each(|request| request.attempt.succeeds());
+                requests
+                    .iter()
+                    .for_each(|request| request.attempt.succeeds());
                 self.setup.identity.saw(grant.fencing_token);
                 return outcome;
             }
-            self.take_back(&requests, outcome.as_ref().is_err_and(|error| !error.is_transient())).await;
-            let settled = locks.iter().filter(|lock| self.placements.is_settled(lock)).count() == locks.len();
+            self.take_back(
+                &requests,
+                outcome.as_ref().is_err_and(|error| !error.is_transient()),
+            )
+            .await;
+            let settled = locks
+                .iter()
+                .filter(|lock| self.placements.is_settled(lock))
+                .count()
+                == locks.len();
             match outcome {
-                Ok(Acquired::Refused(refusal)) => Ok(Acquired::Refused(Refusal { unsettled: !settled, ..refusal })),
+                Ok(Acquired::Refused(refusal)) => Ok(Acquired::Refused(Refusal {
+                    unsettled: !settled,
+                    ..refusal
+                })),
                 Err(error) if settled => Err(error.nothing_done()),
                 outcome => outcome,
             }
@@ -151,22 +182,42 @@ impl Store for Redlock {
     /// Starts the lease of each lock again, where a majority still has it.
     fn renew<'a>(&'a self, locks: &'a [Lock<'a>], answer: Answer<'a, Renewed>) -> Boxed<'a, ()> {
         Box::pin(async move {
-            // A quorum hides a dead connection to one server. Its request must time out before the next renewal, or that server loses its copy.
-            let locks: &Vec<_> =
-                &locks.iter().map(|lock| Lock { timeout: lock.timeout.min(lock.ttl / 4), ..*lock }).collect();
+            // A quorum hides a dead connection to one server. Its request must time out before the
+            // next renewal, or that server loses its copy.
+            let locks: &Vec<_> = &locks
+                .iter()
+                .map(|lock| Lock {
+                    timeout: lock.timeout.min(lock.ttl / 4),
+                    ..*lock
+                })
+                .collect();
             let requests = Request::about(locks, |lock| self.placements.holding(lock));
             let ask = |node, _| ask::renew(node, requests.clone());
             let mut round = Round::with_all(&self.nodes, |node| may_stand(&requests, node), ask);
             let mut extended: Vec<Lock<'_>> = Vec::new();
             let renewed = |index: usize, held: Outcome<bool>| {
-                // One revoked copy is enough: `set_missing` may have written an unrevoked one just after the revocation.
-                if requests.iter().any(|request| request.index == index && request.attempt.is_revoked()) {
+                // One revoked copy is enough: `set_missing` may have written an unrevoked one just
+                // after the revocation.
+                if requests
+                    .iter()
+                    .any(|request| request.index == index && request.attempt.is_revoked())
+                {
                     return answer(index, Err(StoreError::revoked()));
                 }
                 extended.extend(locks.get(index).filter(|_| matches!(held, Ok(true))));
-                answer(index, held.map(|held| if held { Renewed::Extended } else { Renewed::Lost }));
+                answer(
+                    index,
+                    held.map(|held| {
+                        if held {
+                            Renewed::Extended
+                        } else {
+                            Renewed::Lost
+                        }
+                    }),
+                );
             };
-            self.decide(&requests, locks.len(), &mut round, renewed).await;
+            self.decide(&requests, locks.len(), &mut round, renewed)
+                .await;
             self.set_missing(&extended).await;
         })
     }
@@ -178,10 +229,13 @@ impl Store for Redlock {
             let ask = |node, _| ask::release(node, requests.clone());
             let mut round = Round::begin(&self.nodes, |node| may_stand(&requests, node), ask);
             let released = |index: usize, held: Outcome<bool>| {
-                let settled = locks.get(index).is_some_and(|lock| self.placements.is_settled(lock));
+                let settled = locks
+                    .get(index)
+                    .is_some_and(|lock| self.placements.is_settled(lock));
                 answer(index, held.map(|held| Released { held, settled }));
             };
-            self.decide(&requests, locks.len(), &mut round, released).await;
+            self.decide(&requests, locks.len(), &mut round, released)
+                .await;
         })
     }
 
@@ -189,7 +243,11 @@ impl Store for Redlock {
     fn fencing_token<'a>(&'a self, lock: Lock<'a>) -> Boxed<'a, Outcome<Option<FencingToken>>> {
         Box::pin(async move {
             let requests = Request::about(&[lock], |lock| self.placements.holding(lock));
-            let mut round = Round::with_all(&self.nodes, |_| true, |node, _| ask::mint(node, requests.clone()));
+            let mut round = Round::with_all(
+                &self.nodes,
+                |_| true,
+                |node, _| ask::mint(node, requests.clone()),
+            );
             let (mut count, mut minted) = (Count::new(self.nodes.len()), BTreeSet::new());
             while !count.is_decided()
                 && let Some((node, answer)) = round.next().await
@@ -200,7 +258,9 @@ impl Store for Redlock {
             if !count.outcome(&self.nodes)? {
                 return Ok(None);
             }
-            self.raise(&requests, &minted).await.inspect(|token| self.setup.identity.saw(*token))
+            self.raise(&requests, &minted)
+                .await
+                .inspect(|token| self.setup.identity.saw(*token))
         })
     }
 
@@ -209,13 +269,22 @@ impl Store for Redlock {
     }
 
     fn list<'a>(&'a self, prefix: &'a str, timeout: Duration) -> Pages<'a> {
-        let status = move |key: String| async move { self.inspect(&STATUS, &about(&key, timeout)).await };
-        let pools = self.nodes.iter().map(|node| node.server.pool.clone()).collect();
+        let status =
+            move |key: String| async move { self.inspect(&STATUS, &about(&key, timeout)).await };
+        let pools = self
+            .nodes
+            .iter()
+            .map(|node| node.server.pool.clone())
+            .collect();
         list(pools, (self.nodes.len() - 1) / 2, prefix, timeout, status)
     }
 
     fn revoke<'a>(&'a self, lock: Lock<'a>) -> Boxed<'a, Outcome<Vec<Holder>>> {
-        Box::pin(async move { self.inspect(&REVOKE, &lock).await.map(|status| status.holders) })
+        Box::pin(async move {
+            self.inspect(&REVOKE, &lock)
+                .await
+                .map(|status| status.holders)
+        })
     }
 
     fn diagnose(&self, timeout: Duration) -> Boxed<'_, Vec<Finding>> {
@@ -229,26 +298,47 @@ impl Store for Redlock {
 impl Redlock {
     pub(crate) fn new(servers: Vec<Server>, setup: Arc<Setup>) -> Redlock {
         let placements = Placements::new(servers.len());
-        let nodes = servers.into_iter().enumerate().map(|(place, server)| Arc::new(Node::new(place, server))).collect();
-        Redlock { nodes, placements, setup }
+        let nodes = servers
+            .into_iter()
+            .enumerate()
+            .map(|(place, server)| Arc::new(Node::new(place, server)))
+            .collect();
+        Redlock {
+            nodes,
+            placements,
+            setup,
+        }
     }
 
-    /// Sends releases for a failed attempt, behind its requests. It waits for the answers only if nobody will ask again.
+    /// Sends releases for a failed attempt, behind its requests. It waits for the answers only if
+    /// nobody will ask again.
     async fn take_back(&self, requests: &Arc<[Request]>, is_last: bool) {
         requests.iter().for_each(|request| request.attempt.close());
         let ask = |node, _| ask::release(node, requests.clone());
-        let mut round =
-            Round::with_all(&self.nodes, |node| may_stand(requests, node) && node.server.pool.is_ready(), ask);
+        let mut round = Round::with_all(
+            &self.nodes,
+            |node| may_stand(requests, node) && node.server.pool.is_ready(),
+            ask,
+        );
         round.send().await;
         while is_last && round.next().await.is_some() {}
     }
 
-    /// Chooses the highest of the tokens that the servers have handed out, and lets a majority know it. Any later majority has one server in
-    /// common with that. If the clock of a server is more than a day ahead, the others refuse its token. Then the next lower one counts.
-    async fn raise(&self, requests: &Arc<[Request]>, minted: &BTreeSet<FencingToken>) -> Outcome<Option<FencingToken>> {
+    /// Chooses the highest of the tokens that the servers have handed out, and lets a majority know
+    /// it. Any later majority has one server in common with that. If the clock of a server is more
+    /// than a day ahead, the others refuse its token. Then the next lower one counts.
+    async fn raise(
+        &self,
+        requests: &Arc<[Request]>,
+        minted: &BTreeSet<FencingToken>,
+    ) -> Outcome<Option<FencingToken>> {
         for token in minted.iter().rev() {
             let mut count = Count::new(self.nodes.len());
-            let mut round = Round::begin(&self.nodes, |_| true, |node, _| ask::raise(node, requests.clone(), *token));
+            let mut round = Round::begin(
+                &self.nodes,
+                |_| true,
+                |node, _| ask::raise(node, requests.clone(), *token),
+            );
             while count.verdict() == Verdict::Open
                 && let Some((node, answer)) = round.next().await
             {
@@ -258,11 +348,20 @@ impl Redlock {
                 return Ok(Some(*token));
             }
         }
-        let apart = || StoreError::transient("the clocks of the servers are more than a day apart; set them right");
-        if minted.is_empty() { Ok(None) } else { Err(apart()) }
+        let apart = || {
+            StoreError::transient(
+                "the clocks of the servers are more than a day apart; set them right",
+            )
+        };
+        if minted.is_empty() {
+            Ok(None)
+        } else {
+            Err(apart())
+        }
     }
 
-    /// Collects the answers about several locks. A lock has its answer as soon as a majority agrees.
+    /// Collects the answers about several locks. A lock has its answer as soon as a majority
+    /// agrees.
     async fn decide<A, F>(
         &self,
         requests: &[Request],
@@ -276,33 +375,48 @@ impl Redlock {
         let mut tally = Tally::new(locks, self.nodes.len());
         for node in self.nodes.iter().filter(|node| !may_stand(requests, node)) {
             let absent = vec![Ok(false); locks];
-            tally.add(node.place, absent).into_iter().for_each(|(index, held)| answer(index, Ok(held)));
+            tally
+                .add(node.place, absent)
+                .into_iter()
+                .for_each(|(index, held)| answer(index, Ok(held)));
         }
         while !tally.is_over()
             && let Some((place, answers)) = round.next().await
         {
             let decided = tally.add(place, by_lock(locks, requests, answers));
             if tally.is_over() {
-                // If all servers have answered by now, a release is settled, and the watchdog needn't repeat it.
+                // If all servers have answered by now, a release is settled, and the watchdog
+                // needn't repeat it.
                 round.note_ready();
             }
             for (index, held) in decided {
                 answer(index, Ok(held));
             }
         }
-        tally.rest(&self.nodes).for_each(|(index, error)| answer(index, Err(error)));
+        tally
+            .rest(&self.nodes)
+            .for_each(|(index, error)| answer(index, Err(error)));
     }
 
-    /// Sets locks that a majority has on the servers that certainly don't have them. These servers were away when the lock was acquired, or came
-    /// back without their data. That is no vote for this renewal, but for the next one. Nobody waits for it.
+    /// Sets locks that a majority has on the servers that certainly don't have them. These servers
+    /// were away when the lock was acquired, or came back without their data. That is no vote for
+    /// this renewal, but for the next one. Nobody waits for it.
     async fn set_missing(&self, locks: &[Lock<'_>]) {
         let requests = Request::about(locks, |lock| self.placements.holding(lock));
-        let is_missing = |node: &Node| requests.iter().any(|request| request.attempt.lacks(node.place));
+        let is_missing = |node: &Node| {
+            requests
+                .iter()
+                .any(|request| request.attempt.lacks(node.place))
+        };
         let ask = |node, _| ask::set_missing(node, requests.clone());
-        Round::with_all(&self.nodes, |node| is_missing(node) && node.is_ready(), ask).send().await;
+        Round::with_all(&self.nodes, |node| is_missing(node) && node.is_ready(), ask)
+            .send()
+            .await;
     }
 }
 
 fn may_stand(requests: &[Request], node: &Node) -> bool {
-    requests.iter().any(|request| request.attempt.may_stand(node.place))
+    requests
+        .iter()
+        .any(|request| request.attempt.may_stand(node.place))
 }

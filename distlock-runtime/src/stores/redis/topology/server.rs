@@ -23,7 +23,9 @@ use crate::stores::redis::operations::replicas::{Ready, Replicas};
 use crate::stores::redis::protocol::scripts::{KEEP, MINT, RAISE, RELEASE, Script, raise, renewal};
 use crate::stores::redis::protocol::value::has_sign;
 use crate::stores::redis::transport::client::Setup;
-use crate::stores::redis::transport::connection::{Connection, left, since, time_to_connect, timeout_of};
+use crate::stores::redis::transport::connection::{
+    Connection, left, since, time_to_connect, timeout_of,
+};
 use crate::stores::redis::transport::connector::{Connector, Target};
 use crate::stores::redis::transport::pool::Pool;
 use crate::stores::wait::heartbeats::{Refusals, SendHeartbeats};
@@ -60,8 +62,16 @@ impl Server {
     }
 
     pub(crate) fn new(target: Target, setup: &Arc<Setup>) -> Server {
-        let (connector, count) = (Connector::new(target, setup.clone()), setup.config.replica_acks);
-        let replicas = (count > 0).then(|| Arc::new(Replicas { count, pool: Pool::new(connector.without_checks()) }));
+        let (connector, count) = (
+            Connector::new(target, setup.clone()),
+            setup.config.replica_acks,
+        );
+        let replicas = (count > 0).then(|| {
+            Arc::new(Replicas {
+                count,
+                pool: Pool::new(connector.without_checks()),
+            })
+        });
         Server {
             pool: Pool::new(connector),
             is_checked: Arc::default(),
@@ -73,7 +83,10 @@ impl Server {
 
     /// The same node of a cluster, for a slot that another node is moving to it.
     pub(crate) fn asking(&self) -> Server {
-        Server { asking: true, ..self.clone() }
+        Server {
+            asking: true,
+            ..self.clone()
+        }
     }
 
     pub(crate) fn address(&self) -> &str {
@@ -82,7 +95,11 @@ impl Server {
 
     pub(crate) async fn connection(&self, timeout: Duration) -> Outcome<Arc<Connection>> {
         let connection = self.pool.get(timeout).await?;
-        Ok(if self.asking { Arc::new(connection.asking()) } else { connection })
+        Ok(if self.asking {
+            Arc::new(connection.asking())
+        } else {
+            connection
+        })
     }
 
     /// The connection, for which this waits as long as connecting may take.
@@ -95,8 +112,15 @@ impl Server {
     }
 
     /// Acquires all locks, or none, whether replicas confirm them or not.
-    pub(crate) async fn ask(&self, locks: &[Lock<'_>], ask: Ask, over: &mut Option<Arc<Connection>>) -> Outcome<Reply> {
-        let connection = self.connection(time_to_connect(locks, self.connect_timeout())).await?;
+    pub(crate) async fn ask(
+        &self,
+        locks: &[Lock<'_>],
+        ask: Ask,
+        over: &mut Option<Arc<Connection>>,
+    ) -> Outcome<Reply> {
+        let connection = self
+            .connection(time_to_connect(locks, self.connect_timeout()))
+            .await?;
         *over = Some(connection.clone());
         connection.acquire(locks, ask).await
     }
@@ -115,21 +139,33 @@ impl Server {
         let ready = replicas.connect(left(timeout, begin)).await?;
         let reply = self.ask(locks, ask, over).await?;
         if let (Reply::Done(_), Some(asked)) = (&reply, locks.iter().find(|lock| lock.idempotent)) {
-            // A failover could still forget the result. Then the work would be done again, and this caller would have another result.
+            // A failover could still forget the result. Then the work would be done again, and this
+            // caller would have another result.
             return match self.confirm_result(replicas, &ready, asked).await {
                 Ok(true) => Ok(reply),
                 Ok(false) => Box::pin(self.acquire_confirmed(replicas, locks, ask, over)).await,
                 Err(error) => Err(error.nothing_done()),
             };
         }
-        let Reply::Granted(_) = reply else { return Ok(reply) };
-        let Err(unconfirmed) = replicas.confirm(renewal, &ready, locks).await else { return Ok(reply) };
+        let Reply::Granted(_) = reply else {
+            return Ok(reply);
+        };
+        let Err(unconfirmed) = replicas.confirm(renewal, &ready, locks).await else {
+            return Ok(reply);
+        };
         if ask != Ask::Wait && locks.iter().all(|lock| lock.waits) {
-            // The caller has waited for each of these locks, and holds them already. It releases them itself.
+            // The caller has waited for each of these locks, and holds them already. It releases
+            // them itself.
             return Err(unconfirmed.nothing_done());
         }
         let bounded = |lock: &Lock<'_>| since(ready.sent, lock).timeout.max(lock.timeout / 8);
-        let locks: Vec<_> = locks.iter().map(|lock| Lock { timeout: bounded(lock), ..*lock }).collect();
+        let locks: Vec<_> = locks
+            .iter()
+            .map(|lock| Lock {
+                timeout: bounded(lock),
+                ..*lock
+            })
+            .collect();
         let released = self.run_all(&RELEASE, &locks).await;
         if released.iter().any(Result::is_err) {
             let text = format!("{unconfirmed}; whether it could be released again is not known");
@@ -138,8 +174,14 @@ impl Server {
         Err(unconfirmed.nothing_done())
     }
 
-    /// Returns once enough replicas have a saved result that was just read. Says whether it's still there: its time may have ended since.
-    async fn confirm_result(&self, replicas: &Replicas, ready: &Ready, lock: &Lock<'_>) -> Outcome<bool> {
+    /// Returns once enough replicas have a saved result that was just read. Says whether it's still
+    /// there: its time may have ended since.
+    async fn confirm_result(
+        &self,
+        replicas: &Replicas,
+        ready: &Ready,
+        lock: &Lock<'_>,
+    ) -> Outcome<bool> {
         let unconfirmed = match replicas.confirm(|_| &KEEP, ready, from_ref(lock)).await {
             Ok(()) => return Ok(true),
             // The time for an answer is over.
@@ -152,17 +194,26 @@ impl Server {
         }
     }
 
-    /// Raises the last fencing tokens of locks. Says whether the server accepts the token: it may be a day ahead of the server's clock at
-    /// most.
+    /// Raises the last fencing tokens of locks. Says whether the server accepts the token: it may
+    /// be a day ahead of the server's clock at most.
     pub(crate) async fn raise(&self, locks: &[Lock<'_>], token: FencingToken) -> Outcome<bool> {
         let connection = self.connected().await?;
-        let answer =
-            connection.call(&RAISE, |eval| raise(eval, locks, token, connection.identity()), timeout_of(locks)).await?;
+        let answer = connection
+            .call(
+                &RAISE,
+                |eval| raise(eval, locks, token, connection.identity()),
+                timeout_of(locks),
+            )
+            .await?;
         connection.number(&answer).map(|raised| raised == 1)
     }
 
     /// Runs a script for each lock that answers with a number.
-    pub(crate) async fn run_all(&self, script: &'static Script, locks: &[Lock<'_>]) -> Vec<Outcome<i64>> {
+    pub(crate) async fn run_all(
+        &self,
+        script: &'static Script,
+        locks: &[Lock<'_>],
+    ) -> Vec<Outcome<i64>> {
         let begin = Time::now();
         match self.connection(timeout_of(locks)).await {
             Ok(_) if locks.is_empty() => Vec::new(),
@@ -176,9 +227,17 @@ impl Server {
         if let ([lock], Some(replicas)) = (locks, &self.replicas)
             && lock.save.is_some()
         {
-            return vec![Box::pin(self.save_confirmed(replicas, lock)).await.and_then(renewed)];
+            return vec![
+                Box::pin(self.save_confirmed(replicas, lock))
+                    .await
+                    .and_then(renewed),
+            ];
         }
-        self.renew_unconfirmed(locks).await.into_iter().map(|answer| answer.and_then(renewed)).collect()
+        self.renew_unconfirmed(locks)
+            .await
+            .into_iter()
+            .map(|answer| answer.and_then(renewed))
+            .collect()
     }
 
     async fn renew_unconfirmed(&self, locks: &[Lock<'_>]) -> Vec<Outcome<i64>> {
@@ -189,10 +248,15 @@ impl Server {
         }
     }
 
-    /// Saves the result of a call, and returns once enough replicas have it. The lock stays. The answer is that of a renewal.
+    /// Saves the result of a call, and returns once enough replicas have it. The lock stays. The
+    /// answer is that of a renewal.
     async fn save_confirmed(&self, replicas: &Replicas, lock: &Lock<'_>) -> Outcome<i64> {
         let ready = replicas.connect(lock.timeout).await?;
-        let answer = self.renew_unconfirmed(from_ref(lock)).await.pop().unwrap_or_else(too_few)?;
+        let answer = self
+            .renew_unconfirmed(from_ref(lock))
+            .await
+            .pop()
+            .unwrap_or_else(too_few)?;
         if answer > 0 {
             replicas.confirm(|_| &KEEP, &ready, from_ref(lock)).await?;
         }
@@ -213,19 +277,33 @@ impl Server {
 
     pub(crate) async fn mint(&self, lock: &Lock<'_>) -> Outcome<Option<FencingToken>> {
         let token = self.connected().await?.run(&MINT, lock).await?;
-        let token = FencingToken::new(token.unsigned_abs()).filter(|token| *token > FencingToken::MIN);
+        let token =
+            FencingToken::new(token.unsigned_abs()).filter(|token| *token > FencingToken::MIN);
         if let (Some(_), Some(replicas)) = (token, &self.replicas) {
-            replicas.confirm(renewal, &replicas.connect(self.connect_timeout()).await?, from_ref(lock)).await?;
+            replicas
+                .confirm(
+                    renewal,
+                    &replicas.connect(self.connect_timeout()).await?,
+                    from_ref(lock),
+                )
+                .await?;
         }
         Ok(token)
     }
 
     pub(crate) async fn result(&self, lock: &Lock<'_>) -> Outcome<Option<String>> {
         let connection = self.connected().await?;
-        let Some(replicas) = &self.replicas else { return connection.result(lock).await };
+        let Some(replicas) = &self.replicas else {
+            return connection.result(lock).await;
+        };
         let ready = replicas.connect(self.connect_timeout()).await?;
-        let Some(saved) = connection.result(lock).await? else { return Ok(None) };
-        Ok(self.confirm_result(replicas, &ready, lock).await?.then_some(saved))
+        let Some(saved) = connection.result(lock).await? else {
+            return Ok(None);
+        };
+        Ok(self
+            .confirm_result(replicas, &ready, lock)
+            .await?
+            .then_some(saved))
     }
 
     pub(crate) async fn forget(&self, lock: &Lock<'_>) -> Outcome<bool> {
@@ -235,23 +313,31 @@ impl Server {
     }
 
     /// Runs `STATUS` or `REVOKE`.
-    pub(crate) async fn inspect(&self, script: &'static Script, lock: &Lock<'_>) -> Outcome<LockStatus> {
+    pub(crate) async fn inspect(
+        &self,
+        script: &'static Script,
+        lock: &Lock<'_>,
+    ) -> Outcome<LockStatus> {
         self.connected().await?.inspect(script, lock).await
     }
 
-    /// Scripts notify waiting callers, and must not fail if they can't. So this finds out whether they can, once, and logs it.
+    /// Scripts notify waiting callers, and must not fail if they can't. So this finds out whether
+    /// they can, once, and logs it.
     async fn try_to_publish(&self) {
         if self.tried_to_publish.swap(true, Ordering::Relaxed) {
             return;
         }
-        let Ok(connection) = self.connected().await else { return };
+        let Ok(connection) = self.connected().await else {
+            return;
+        };
         if let Err(error) = connection.try_to_publish(self.connect_timeout()).await {
             warn!(target: "distlock", %error, "can't notify waiting callers, so they poll: slower, but still safe");
         }
     }
 }
 
-/// What a renewal has answered. 2 means that the result is saved, though the lock isn't ours any more.
+/// What a renewal has answered. 2 means that the result is saved, though the lock isn't ours any
+/// more.
 fn renewed(answer: i64) -> Outcome<Renewed> {
     match answer {
         1.. => Ok(Renewed::Extended),
@@ -264,7 +350,8 @@ fn renewed(answer: i64) -> Outcome<Renewed> {
 pub(crate) trait Servers: SendHeartbeats + fmt::Debug + Send + Sync + 'static {
     fn connect(&self) -> impl Future<Output = Outcome<()>> + Send;
 
-    /// Acquires all locks, or none. They are in one slot. Before the request is sent, its connection is left in `over`.
+    /// Acquires all locks, or none. They are in one slot. Before the request is sent, its
+    /// connection is left in `over`.
     fn acquire(
         &self,
         locks: &[Lock<'_>],
@@ -272,9 +359,17 @@ pub(crate) trait Servers: SendHeartbeats + fmt::Debug + Send + Sync + 'static {
         over: &mut Option<Arc<Connection>>,
     ) -> impl Future<Output = Outcome<Reply>> + Send;
 
-    fn renew(&self, locks: &[Lock<'_>], answer: Answer<'_, Renewed>) -> impl Future<Output = ()> + Send;
+    fn renew(
+        &self,
+        locks: &[Lock<'_>],
+        answer: Answer<'_, Renewed>,
+    ) -> impl Future<Output = ()> + Send;
 
-    fn release(&self, locks: &[Lock<'_>], answer: Answer<'_, Released>) -> impl Future<Output = ()> + Send;
+    fn release(
+        &self,
+        locks: &[Lock<'_>],
+        answer: Answer<'_, Released>,
+    ) -> impl Future<Output = ()> + Send;
 
     fn release_one(&self, lock: &Lock<'_>) -> impl Future<Output = Outcome<Released>> + Send;
 
@@ -291,7 +386,11 @@ pub(crate) trait Servers: SendHeartbeats + fmt::Debug + Send + Sync + 'static {
     fn diagnose(&self, timeout: Duration) -> impl Future<Output = Vec<Finding>> + Send;
 
     /// Raises the last fencing tokens of locks that are in one slot.
-    fn raise(&self, locks: &[Lock<'_>], token: FencingToken) -> impl Future<Output = Outcome<()>> + Send;
+    fn raise(
+        &self,
+        locks: &[Lock<'_>],
+        token: FencingToken,
+    ) -> impl Future<Output = Outcome<()>> + Send;
 
     /// Wakes callers for as long as the subscription lasts. Returns why it ended.
     fn subscribe(&self, wakeups: &Wakeups) -> impl Future<Output = StoreError> + Send;
@@ -304,7 +403,10 @@ pub(crate) trait Servers: SendHeartbeats + fmt::Debug + Send + Sync + 'static {
 
 impl SendHeartbeats for Server {
     async fn send(&self, locks: &[Lock<'_>], extra: Duration) -> Outcome<Refusals> {
-        self.connection(timeout_of(locks)).await?.heartbeats(locks, extra).await
+        self.connection(timeout_of(locks))
+            .await?
+            .heartbeats(locks, extra)
+            .await
     }
 }
 
@@ -313,7 +415,12 @@ impl Servers for Server {
         self.connect_and_check("ping").await
     }
 
-    async fn acquire(&self, locks: &[Lock<'_>], ask: Ask, over: &mut Option<Arc<Connection>>) -> Outcome<Reply> {
+    async fn acquire(
+        &self,
+        locks: &[Lock<'_>],
+        ask: Ask,
+        over: &mut Option<Arc<Connection>>,
+    ) -> Outcome<Reply> {
         match &self.replicas {
             None => self.ask(locks, ask, over).await,
             Some(replicas) => Box::pin(self.acquire_confirmed(replicas, locks, ask, over)).await,
@@ -344,7 +451,17 @@ impl Servers for Server {
         let begin = Time::now();
         if let (Some(_), Some(replicas)) = (&lock.save, &self.replicas) {
             return match Box::pin(self.save_confirmed(replicas, lock)).await? {
-                1 => Box::pin(self.release_by_script(&Lock { save: None, ..*lock }, Ok(0), begin)).await,
+                1 => {
+                    Box::pin(self.release_by_script(
+                        &Lock {
+                            save: None,
+                            ..*lock
+                        },
+                        Ok(0),
+                        begin,
+                    ))
+                    .await
+                }
                 0 => Ok(released(0)),
                 // An earlier request has saved the result and released the lock.
                 _ => Ok(released(1)),
@@ -354,7 +471,10 @@ impl Servers for Server {
         if has_sign(lock) && lock.save.is_none() {
             let connection = self.connection(lock.timeout).await?;
             answer = connection.free_unwaited(&since(begin, lock)).await;
-            if answer.as_ref().is_ok_and(|freed| *freed == 1 || !connection.link.capabilities.has_scripts) {
+            if answer
+                .as_ref()
+                .is_ok_and(|freed| *freed == 1 || !connection.link.capabilities.has_scripts)
+            {
                 return answer.map(released);
             }
         }
@@ -364,9 +484,16 @@ impl Servers for Server {
 
     async fn raise(&self, locks: &[Lock<'_>], token: FencingToken) -> Outcome<()> {
         let apart = || {
-            format!("the clock of {} is more than a day behind that of another node; set both right", self.address())
+            format!(
+                "the clock of {} is more than a day behind that of another node; set both right",
+                self.address()
+            )
         };
-        if Server::raise(self, locks, token).await? { Ok(()) } else { Err(StoreError::transient(apart())) }
+        if Server::raise(self, locks, token).await? {
+            Ok(())
+        } else {
+            Err(StoreError::transient(apart()))
+        }
     }
 
     async fn ask_owner<T: Send>(

@@ -1,4 +1,5 @@
-//! The store for all that has one copy of each lock: a single server, a service with sentinels, and a cluster.
+//! The store for all that has one copy of each lock: a single server, a service with sentinels, and
+//! a cluster.
 
 use std::fmt;
 use std::slice::from_ref;
@@ -14,8 +15,8 @@ use super::part::{Part, slot};
 use super::server::Servers;
 use crate::FencingToken;
 use crate::store::{
-    Acquired, Answer, Boxed, Finding, Grant, Holder, Lock, LockStatus, Lost, OnWaitEvent, Pages, Refusal, Released,
-    Renewed, Shard, Store, StoreError, Unsupported,
+    Acquired, Answer, Boxed, Finding, Grant, Holder, Lock, LockStatus, Lost, OnWaitEvent, Pages,
+    Refusal, Released, Renewed, Shard, Store, StoreError, Unsupported,
 };
 use crate::stores::redis::Outcome;
 use crate::stores::redis::operations::acquire::Ask;
@@ -56,13 +57,16 @@ impl<S: Servers> RedisStore<S> {
         }
     }
 
-    /// Asks for locks that are in one slot. If the connection turns out to be closed, it asks once more over a new one.
+    /// Asks for locks that are in one slot. If the connection turns out to be closed, it asks once
+    /// more over a new one.
     async fn ask(&self, locks: &[Lock<'_>], ask: Ask) -> Outcome<Reply> {
         match self.ask_once(locks, ask).await {
             Err(error) if error.is_interrupted() => {
                 let again = if ask == Ask::Wait { ask } else { Ask::Again };
                 // Whatever comes of this, the first request may have set the lock.
-                Box::pin(self.ask_once(locks, again)).await.map_err(StoreError::after_unanswered)
+                Box::pin(self.ask_once(locks, again))
+                    .await
+                    .map_err(StoreError::after_unanswered)
             }
             reply => reply,
         }
@@ -81,15 +85,17 @@ impl<S: Servers> RedisStore<S> {
     async fn acquire_several(&self, locks: &[Lock<'_>], ask: Ask) -> Outcome<Reply> {
         if !locks.is_empty() && !self.has_slots.load(Ordering::Relaxed) {
             match self.ask(locks, ask).await {
-                Err(error) if is_cross_slot(&error) => self.has_slots.store(true, Ordering::Relaxed),
+                Err(error) if is_cross_slot(&error) => {
+                    self.has_slots.store(true, Ordering::Relaxed)
+                }
                 reply => return reply,
             }
         }
         self.acquire_by_slot(locks, ask).await
     }
 
-    /// Acquires the locks of one slot after those of another. All callers take the slots in the same order. If one lock is refused, the
-    /// locks before it are released.
+    /// Acquires the locks of one slot after those of another. All callers take the slots in the
+    /// same order. If one lock is refused, the locks before it are released.
     async fn acquire_by_slot(&self, locks: &[Lock<'_>], ask: Ask) -> Outcome<Reply> {
         let slots = Part::by(locks, |lock| slot(lock.key));
         let mut grants: Vec<Grant> = Vec::with_capacity(slots.len());
@@ -101,7 +107,10 @@ impl<S: Servers> RedisStore<S> {
                 }
                 Ok(Reply::Refused { refusal, ahead }) => {
                     let index = slot.place(refusal.index);
-                    Ok(Reply::Refused { refusal: Refusal { index, ..refusal }, ahead })
+                    Ok(Reply::Refused {
+                        refusal: Refusal { index, ..refusal },
+                        ahead,
+                    })
                 }
                 Ok(Reply::Done(result)) => Ok(Reply::Done(result)),
                 Err(error) => {
@@ -109,19 +118,34 @@ impl<S: Servers> RedisStore<S> {
                     Err(error.at(index))
                 }
             };
-            return self.give_back(slots.iter().take(grants.len()), refused).await;
+            return self
+                .give_back(slots.iter().take(grants.len()), refused)
+                .await;
         }
-        // The highest token counts. All slots hear of it before the caller does, so that the next token of each lock is above it.
-        let highest = grants.iter().map(|grant| grant.fencing_token).max().flatten();
+        // The highest token counts. All slots hear of it before the caller does, so that the next
+        // token of each lock is above it.
+        let highest = grants
+            .iter()
+            .map(|grant| grant.fencing_token)
+            .max()
+            .flatten();
         if let Some(token) = highest {
-            let lower = slots.iter().zip(&grants).filter(|(_, grant)| grant.fencing_token < highest);
+            let lower = slots
+                .iter()
+                .zip(&grants)
+                .filter(|(_, grant)| grant.fencing_token < highest);
             for (slot, _) in lower {
                 if let Err(error) = self.servers.raise(&slot.locks, token).await {
-                    return self.give_back(slots.iter(), Err(error.nothing_done())).await;
+                    return self
+                        .give_back(slots.iter(), Err(error.nothing_done()))
+                        .await;
                 }
             }
         }
-        Ok(Reply::Granted(Grant { fencing_token: highest, contended: false }))
+        Ok(Reply::Granted(Grant {
+            fencing_token: highest,
+            contended: false,
+        }))
     }
 
     /// Releases locks because others were refused, and returns that answer.
@@ -142,30 +166,53 @@ impl<S: Servers> RedisStore<S> {
             return refused;
         }
         let (text, index) = match &refused {
-            Ok(Reply::Refused { refusal, .. }) => (format!("{} holds a lock", refusal.holder), refusal.index),
+            Ok(Reply::Refused { refusal, .. }) => {
+                (format!("{} holds a lock", refusal.holder), refusal.index)
+            }
             Ok(Reply::Done(_)) => ("the work was done before".to_owned(), 0),
             Ok(Reply::Granted(_)) => return refused,
             Err(error) => (error.to_string(), error.index()),
         };
-        Err(StoreError::unsettled(format!("{text}; whether the others could be released isn't known")).at(index))
+        Err(StoreError::unsettled(format!(
+            "{text}; whether the others could be released isn't known"
+        ))
+        .at(index))
     }
 
     /// Runs `STATUS` or `REVOKE`.
     async fn inspect(&self, script: &'static Script, lock: &Lock<'_>) -> Outcome<LockStatus> {
-        self.servers.ask_owner(lock, |server, lock| Box::pin(server.inspect(script, lock))).await
+        self.servers
+            .ask_owner(lock, |server, lock| Box::pin(server.inspect(script, lock)))
+            .await
     }
 
     async fn release_in_doubt(&self, locks: &[Lock<'_>], answer: Answer<'_, Released>) {
         let (mut certain, mut doubtful) = (Part::default(), Part::default());
         for (place, lock) in locks.iter().enumerate() {
-            if self.in_doubt.has(from_ref(lock)) { &mut doubtful } else { &mut certain }.push(place, *lock);
+            if self.in_doubt.has(from_ref(lock)) {
+                &mut doubtful
+            } else {
+                &mut certain
+            }
+            .push(place, *lock);
         }
-        let each = doubtful.locks.iter().enumerate().map(async |(index, lock)| {
-            let released = self.in_doubt.release(lock, self.servers.release_one(lock)).await;
-            answer(doubtful.place(index), released);
-        });
+        let each = doubtful
+            .locks
+            .iter()
+            .enumerate()
+            .map(async |(index, lock)| {
+                let released = self
+                    .in_doubt
+                    .release(lock, self.servers.release_one(lock))
+                    .await;
+                answer(doubtful.place(index), released);
+            });
         let answer = |index, released| answer(certain.place(index), released);
-        join(self.servers.release(&certain.locks, &answer), join_all(each)).await;
+        join(
+            self.servers.release(&certain.locks, &answer),
+            join_all(each),
+        )
+        .await;
     }
 }
 
@@ -183,12 +230,20 @@ impl<S: Servers> Store for RedisStore<S> {
     }
 
     fn ping<'a>(&'a self, lock: Lock<'a>) -> Boxed<'a, Outcome<()>> {
-        Box::pin(async move { self.servers.ask_owner(&lock, |server, lock| Box::pin(server.ping(lock))).await })
+        Box::pin(async move {
+            self.servers
+                .ask_owner(&lock, |server, lock| Box::pin(server.ping(lock)))
+                .await
+        })
     }
 
     fn acquire<'a>(&'a self, locks: &'a [Lock<'a>]) -> Boxed<'a, Outcome<Acquired>> {
         Box::pin(async move {
-            let ask = if locks.iter().any(|lock| lock.asked_before) { Ask::Again } else { Ask::First };
+            let ask = if locks.iter().any(|lock| lock.asked_before) {
+                Ask::Again
+            } else {
+                Ask::First
+            };
             let reply = match locks {
                 [_] => self.ask(locks, ask).await?,
                 _ => Box::pin(self.acquire_several(locks, ask)).await?,
@@ -201,7 +256,11 @@ impl<S: Servers> Store for RedisStore<S> {
         })
     }
 
-    fn wait<'a>(&'a self, lock: Lock<'a>, report: OnWaitEvent<'a>) -> Option<Boxed<'a, Outcome<Acquired>>> {
+    fn wait<'a>(
+        &'a self,
+        lock: Lock<'a>,
+        report: OnWaitEvent<'a>,
+    ) -> Option<Boxed<'a, Outcome<Acquired>>> {
         Some(Box::pin(async move {
             let ask = || self.ask(from_ref(&lock), Ask::Wait);
             self.waiters.ask_until_granted(&lock, ask, report).await
@@ -224,18 +283,29 @@ impl<S: Servers> Store for RedisStore<S> {
 
     fn fencing_token<'a>(&'a self, lock: Lock<'a>) -> Boxed<'a, Outcome<Option<FencingToken>>> {
         Box::pin(async move {
-            let token = self.servers.ask_owner(&lock, |server, lock| Box::pin(server.mint(lock))).await?;
+            let token = self
+                .servers
+                .ask_owner(&lock, |server, lock| Box::pin(server.mint(lock)))
+                .await?;
             self.setup.identity.saw(token);
             Ok(token)
         })
     }
 
     fn result<'a>(&'a self, lock: Lock<'a>) -> Boxed<'a, Outcome<Option<String>>> {
-        Box::pin(async move { self.servers.ask_owner(&lock, |server, lock| Box::pin(server.result(lock))).await })
+        Box::pin(async move {
+            self.servers
+                .ask_owner(&lock, |server, lock| Box::pin(server.result(lock)))
+                .await
+        })
     }
 
     fn forget<'a>(&'a self, lock: Lock<'a>) -> Boxed<'a, Outcome<bool>> {
-        Box::pin(async move { self.servers.ask_owner(&lock, |server, lock| Box::pin(server.forget(lock))).await })
+        Box::pin(async move {
+            self.servers
+                .ask_owner(&lock, |server, lock| Box::pin(server.forget(lock)))
+                .await
+        })
     }
 
     fn status<'a>(&'a self, lock: Lock<'a>) -> Boxed<'a, Outcome<LockStatus>> {
@@ -248,21 +318,40 @@ impl<S: Servers> Store for RedisStore<S> {
     }
 
     fn list<'a>(&'a self, prefix: &'a str, timeout: Duration) -> Pages<'a> {
-        let status = move |key: String| async move { self.inspect(&STATUS, &about(&key, timeout)).await };
-        let pages = self.servers.pools().map_ok(move |pools| list(pools, 0, prefix, timeout, status));
-        Box::pin(pages.try_flatten_stream())
-    }
-
-    fn list_results<'a>(&'a self, prefix: &'a str, suffix: &'a str, timeout: Duration) -> Pages<'a, String> {
+        let status =
+            move |key: String| async move { self.inspect(&STATUS, &about(&key, timeout)).await };
         let pages = self
             .servers
             .pools()
-            .map_ok(move |pools| list_keys(pools, Pattern { prefix, suffix: Some(suffix) }, timeout));
+            .map_ok(move |pools| list(pools, 0, prefix, timeout, status));
+        Box::pin(pages.try_flatten_stream())
+    }
+
+    fn list_results<'a>(
+        &'a self,
+        prefix: &'a str,
+        suffix: &'a str,
+        timeout: Duration,
+    ) -> Pages<'a, String> {
+        let pages = self.servers.pools().map_ok(move |pools| {
+            list_keys(
+                pools,
+                Pattern {
+                    prefix,
+                    suffix: Some(suffix),
+                },
+                timeout,
+            )
+        });
         Box::pin(pages.try_flatten_stream())
     }
 
     fn revoke<'a>(&'a self, lock: Lock<'a>) -> Boxed<'a, Outcome<Vec<Holder>>> {
-        Box::pin(async move { self.inspect(&REVOKE, &lock).await.map(|status| status.holders) })
+        Box::pin(async move {
+            self.inspect(&REVOKE, &lock)
+                .await
+                .map(|status| status.holders)
+        })
     }
 
     fn diagnose(&self, timeout: Duration) -> Boxed<'_, Vec<Finding>> {
@@ -270,10 +359,17 @@ impl<S: Servers> Store for RedisStore<S> {
     }
 
     fn run_in_background(&self, _lost: Lost) -> Boxed<'_, ()> {
-        let subscription = self.waiters.wakeups.keep(|| self.servers.subscribe(&self.waiters.wakeups));
+        let subscription = self
+            .waiters
+            .wakeups
+            .keep(|| self.servers.subscribe(&self.waiters.wakeups));
         Box::pin(
-            join3(self.servers.run_in_background(), subscription, self.waiters.send_heartbeats(&self.servers))
-                .map(|_| ()),
+            join3(
+                self.servers.run_in_background(),
+                subscription,
+                self.waiters.send_heartbeats(&self.servers),
+            )
+            .map(|_| ()),
         )
     }
 }

@@ -1,4 +1,5 @@
-//! Checks of a server at the start. A dangerous setting is a warning in the log. Only a missing right is an error.
+//! Checks of a server at the start. A dangerous setting is a warning in the log. Only a missing
+//! right is an error.
 
 use std::time::Duration;
 
@@ -18,8 +19,12 @@ const OLDEST: (u32, u32) = (6, 0);
 const TESTED: (u32, u32) = (7, 0);
 
 /// The checks that need `INFO`.
-const BY_INFO: [ServerCheck; 4] =
-    [ServerCheck::Version, ServerCheck::Role, ServerCheck::Eviction, ServerCheck::Persistence];
+const BY_INFO: [ServerCheck; 4] = [
+    ServerCheck::Version,
+    ServerCheck::Role,
+    ServerCheck::Eviction,
+    ServerCheck::Persistence,
+];
 
 impl Connection {
     /// Checks the server behind this connection.
@@ -29,23 +34,32 @@ impl Connection {
             let text = "this Valkey runs no scripts, so a call that has to wait fails; load its module for Lua";
             self.warn(ServerCheck::Scripts, text);
         }
-        if BY_INFO.iter().all(|check| config.skipped_checks.contains(check)) {
+        if BY_INFO
+            .iter()
+            .all(|check| config.skipped_checks.contains(check))
+        {
             return;
         }
-        let info = match self.send(&Command::new("INFO"), config.connect_timeout()).await {
+        let info = match self
+            .send(&Command::new("INFO"), config.connect_timeout())
+            .await
+        {
             Ok(Value::BulkString(text)) => String::from_utf8_lossy(&text).into_owned(),
             Ok(Value::VerbatimString { text, .. }) => text,
             Ok(_) => {
                 return debug!(target: "distlock", address, "the server was not inspected: INFO has an unknown form");
             }
-            Err(error) => return debug!(target: "distlock", address, %error, "the server was not inspected"),
+            Err(error) => {
+                return debug!(target: "distlock", address, %error, "the server was not inspected");
+            }
         };
         for (check, finding) in Info(&info).problems() {
             self.warn(check, &finding);
         }
     }
 
-    /// Fails if our user may set a lock, and lacks a right to renew or release it. None of these commands changes anything.
+    /// Fails if our user may set a lock, and lacks a right to renew or release it. None of these
+    /// commands changes anything.
     pub(crate) async fn check_rights(&self, key: &str) -> Result<(), StoreError> {
         if !self.link.capabilities.has_scripts {
             return Ok(());
@@ -59,11 +73,21 @@ impl Connection {
             on_key("PEXPIRE").number(1),
             Command::new("EVAL").arg("").number(0),
             // This is the SHA-1 of the empty script.
-            Command::new("EVALSHA").arg("da39a3ee5e6b4b0d3255bfef95601890afd80709").number(0),
+            Command::new("EVALSHA")
+                .arg("da39a3ee5e6b4b0d3255bfef95601890afd80709")
+                .number(0),
         ];
-        let answers = self.send_all(&commands, self.endpoint.setup.config.connect_timeout()).await.unwrap_or_default();
+        let answers = self
+            .send_all(&commands, self.endpoint.setup.config.connect_timeout())
+            .await
+            .unwrap_or_default();
         let refused = |(index, answer): (usize, Result<_, RedisError>)| {
-            Some((index, answer.err().filter(|error| error.code() == Some("NOPERM"))?))
+            Some((
+                index,
+                answer
+                    .err()
+                    .filter(|error| error.code() == Some("NOPERM"))?,
+            ))
         };
         match answers.into_iter().enumerate().find_map(refused) {
             Some((1.., error)) => Err(self.explain(error).because(Cause::IncompleteRights)),
@@ -74,7 +98,9 @@ impl Connection {
 
     fn warn(&self, check: ServerCheck, finding: &str) {
         let setup = &self.endpoint.setup;
-        if !setup.config.skipped_checks.contains(&check) && setup.logged.lock().insert(finding.to_owned()) {
+        if !setup.config.skipped_checks.contains(&check)
+            && setup.logged.lock().insert(finding.to_owned())
+        {
             warn!(target: "distlock", address = self.address(), ?check, "{finding}");
         }
     }
@@ -85,7 +111,9 @@ pub(crate) struct Info<'a>(pub(crate) &'a str);
 
 impl Info<'_> {
     pub(crate) fn field(&self, name: &str) -> Option<&str> {
-        self.0.lines().find_map(|line| line.trim_end().strip_prefix(name)?.strip_prefix(':'))
+        self.0
+            .lines()
+            .find_map(|line| line.trim_end().strip_prefix(name)?.strip_prefix(':'))
     }
 
     /// Redis turns its append-only file off while it loads data, whatever its configuration says.
@@ -94,16 +122,20 @@ impl Info<'_> {
     }
 
     pub(crate) fn is_too_old(&self) -> bool {
-        self.field("redis_version").is_some_and(|version| older_than(version, OLDEST))
+        self.field("redis_version")
+            .is_some_and(|version| older_than(version, OLDEST))
     }
 
     /// What is dangerous. The fix follows the last semicolon.
     pub(crate) fn problems(&self) -> Vec<(ServerCheck, String)> {
         let field = |name| self.field(name);
         let mut findings = Vec::new();
-        if let Some(version) = field("redis_version").filter(|version| older_than(version, TESTED)) {
+        if let Some(version) = field("redis_version").filter(|version| older_than(version, TESTED))
+        {
             let text = if self.is_too_old() {
-                format!("Redis {version} is older than 6.0, which distlock needs; upgrade to 7.0 or later")
+                format!(
+                    "Redis {version} is older than 6.0, which distlock needs; upgrade to 7.0 or later"
+                )
             } else {
                 format!("Redis {version} is older than 7.0, with which distlock is tested")
             };
@@ -133,8 +165,7 @@ mod tests {
 
     #[test]
     fn a_sound_server_is_not_worth_a_word() {
-        let sound =
-            "# Server\r\nredis_version:7.0.15\r\nrole:master\r\nmaxmemory_policy:noeviction\r\naof_enabled:1\r\n";
+        let sound = "# Server\r\nredis_version:7.0.15\r\nrole:master\r\nmaxmemory_policy:noeviction\r\naof_enabled:1\r\n";
         assert!(Info(sound).problems().is_empty());
         assert!(Info("").problems().is_empty());
     }
@@ -143,11 +174,24 @@ mod tests {
     fn only_persistence_is_skipped_while_loading() {
         let checks = |state: &str| -> Vec<_> {
             let info = format!("maxmemory_policy:allkeys-lru\r\n{state}\r\naof_enabled:0\r\n");
-            Info(&info).problems().into_iter().map(|(check, _)| check).collect()
+            Info(&info)
+                .problems()
+                .into_iter()
+                .map(|(check, _)| check)
+                .collect()
         };
-        assert_eq!(checks("loading:1\r\nasync_loading:0"), [ServerCheck::Eviction]);
-        assert_eq!(checks("loading:0\r\nasync_loading:1"), [ServerCheck::Eviction]);
-        assert_eq!(checks("loading:0\r\nasync_loading:0"), [ServerCheck::Eviction, ServerCheck::Persistence]);
+        assert_eq!(
+            checks("loading:1\r\nasync_loading:0"),
+            [ServerCheck::Eviction]
+        );
+        assert_eq!(
+            checks("loading:0\r\nasync_loading:1"),
+            [ServerCheck::Eviction]
+        );
+        assert_eq!(
+            checks("loading:0\r\nasync_loading:0"),
+            [ServerCheck::Eviction, ServerCheck::Persistence]
+        );
     }
 
     #[test]
@@ -162,7 +206,10 @@ mod tests {
         ];
         assert_eq!(found.len(), told.len(), "{found:?}");
         for ((check, text), (expected, part)) in found.iter().zip(told) {
-            assert!(*check == expected && text.contains(part), "{expected:?}: {text}");
+            assert!(
+                *check == expected && text.contains(part),
+                "{expected:?}: {text}"
+            );
         }
     }
 }

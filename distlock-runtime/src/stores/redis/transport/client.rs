@@ -28,10 +28,16 @@ pub(crate) fn is_tls(info: &ConnectionInfo) -> bool {
     matches!(info.addr(), ConnectionAddr::TcpTls { .. })
 }
 
-/// Makes connections send without delay and notice their end. The defaults of the `redis` crate leave Nagle's algorithm on,
-/// and notice a dead server only after minutes.
-#[cfg_attr(not(feature = "tls"), allow(unused_variables, clippy::unnecessary_wraps))]
-pub(crate) fn configure(info: ConnectionInfo, certificates: &Certificates) -> Result<ConnectionInfo, LockError> {
+/// Makes connections send without delay and notice their end. The defaults of the `redis` crate
+/// leave Nagle's algorithm on, and notice a dead server only after minutes.
+#[cfg_attr(
+    not(feature = "tls"),
+    allow(unused_variables, clippy::unnecessary_wraps)
+)]
+pub(crate) fn configure(
+    info: ConnectionInfo,
+    certificates: &Certificates,
+) -> Result<ConnectionInfo, LockError> {
     let mut tcp = info.tcp_settings().clone().set_nodelay(true);
     if tcp.keepalive().is_none() {
         tcp = tcp.set_keepalive(keepalive());
@@ -48,9 +54,17 @@ pub(crate) fn configure(info: ConnectionInfo, certificates: &Certificates) -> Re
     // The crate connects by itself if it has compiled-in roots that the system lacks.
     #[cfg(feature = "tls")]
     if let (None, Some((certificate, key))) = (&certificates.roots, &certificates.client) {
-        let client_tls =
-            Some(redis::ClientTlsConfig { client_cert: certificate.text.clone(), client_key: key.text.clone() });
-        let client = redis::Client::build_with_tls(info, redis::TlsCertificates { client_tls, root_cert: None });
+        let client_tls = Some(redis::ClientTlsConfig {
+            client_cert: certificate.text.clone(),
+            client_key: key.text.clone(),
+        });
+        let client = redis::Client::build_with_tls(
+            info,
+            redis::TlsCertificates {
+                client_tls,
+                root_cert: None,
+            },
+        );
         // Such errors quote no secrets, at most a host or a parameter of the query.
         let client = client.map_err(|error| crate::error::invalid("url", error.to_string()))?;
         return Ok(client.get_connection_info().clone());
@@ -60,7 +74,9 @@ pub(crate) fn configure(info: ConnectionInfo, certificates: &Certificates) -> Re
 
 /// The same settings with the login of the application's callback.
 pub(crate) fn with_login(info: &ConnectionInfo, login: Option<&Credentials>) -> ConnectionInfo {
-    let Some(Credentials { user, password }) = login else { return info.clone() };
+    let Some(Credentials { user, password }) = login else {
+        return info.clone();
+    };
     let mut settings = info.redis_settings().clone().set_password(password);
     if let Some(user) = user {
         settings = settings.set_username(user);

@@ -1,4 +1,5 @@
-//! A connection to a server. After each command, the answer shows whether the connection is still good.
+//! A connection to a server. After each command, the answer shows whether the connection is still
+//! good.
 
 use std::iter::from_fn;
 use std::slice::from_ref;
@@ -22,8 +23,8 @@ use crate::stores::redis::protocol::errors::{explain_with, is_demoted, spoils_co
 use crate::stores::redis::protocol::identity::Identity;
 use crate::stores::redis::protocol::scripts::Source;
 
-/// For how long a connection may leave commands unanswered before new commands go over another one. Commands with a shorter timeout don't
-/// wait for that, because their leases are short.
+/// For how long a connection may leave commands unanswered before new commands go over another one.
+/// Commands with a shorter timeout don't wait for that, because their leases are short.
 const PATIENCE: Duration = Duration::from_millis(500);
 
 /// How old a connection must be before it is given up because its server is no primary.
@@ -52,7 +53,8 @@ pub(crate) struct Connection {
     pub(crate) refuses_native: AtomicBool,
     /// Whether the server refuses a command with keys of several slots.
     pub(crate) has_slots: AtomicBool,
-    /// When the first command was sent that has had no answer since, in nanoseconds; 0 after an answer.
+    /// When the first command was sent that has had no answer since, in nanoseconds; 0 after an
+    /// answer.
     silent_since: AtomicU64,
     opened: Time,
     pub(crate) endpoint: Arc<Endpoint>,
@@ -67,13 +69,27 @@ impl Connection {
     pub(crate) fn new(link: Link, endpoint: Arc<Endpoint>) -> Connection {
         let (refuses_native, silent_since, acks, downloads) = Default::default();
         let (has_slots, opened) = (endpoint.setup.in_cluster.into(), Time::now());
-        Connection { link, refuses_native, has_slots, silent_since, opened, endpoint, asking: false, acks, downloads }
+        Connection {
+            link,
+            refuses_native,
+            has_slots,
+            silent_since,
+            opened,
+            endpoint,
+            asking: false,
+            acks,
+            downloads,
+        }
     }
 
     /// The same connection, for a slot that another node of the cluster is moving to this one.
     pub(crate) fn asking(&self) -> Connection {
         let connection = Connection::new(self.link.clone(), self.endpoint.clone());
-        Connection { opened: self.opened, asking: true, ..connection }
+        Connection {
+            opened: self.opened,
+            asking: true,
+            ..connection
+        }
     }
 
     pub(crate) fn address(&self) -> &str {
@@ -86,7 +102,9 @@ impl Connection {
 
     /// Publishes an empty message, to find out whether scripts can notify waiting callers.
     pub(crate) async fn try_to_publish(&self, timeout: Duration) -> Outcome<()> {
-        let publish = Command::new("PUBLISH").arg(&self.identity().channel()).arg("");
+        let publish = Command::new("PUBLISH")
+            .arg(&self.identity().channel())
+            .arg("");
         self.request(&publish, timeout).await.map(drop)
     }
 
@@ -111,15 +129,24 @@ impl Connection {
     }
 
     pub(crate) fn unexpected(&self, answer: &Value) -> StoreError {
-        StoreError::unanswered(format!("{} answered {answer:?}, which makes no sense here", self.address()))
+        StoreError::unanswered(format!(
+            "{} answered {answer:?}, which makes no sense here",
+            self.address()
+        ))
     }
 
     /// Sends a command, and explains its error.
     pub(crate) async fn request(&self, command: &Command, timeout: Duration) -> Outcome<Value> {
-        self.send(command, timeout).await.map_err(|error| self.explain(error))
+        self.send(command, timeout)
+            .await
+            .map_err(|error| self.explain(error))
     }
 
-    pub(crate) async fn send(&self, command: &Command, timeout: Duration) -> Result<Value, RedisError> {
+    pub(crate) async fn send(
+        &self,
+        command: &Command,
+        timeout: Duration,
+    ) -> Result<Value, RedisError> {
         if self.asking {
             let mut answers = Box::pin(self.send_all(from_ref(command), timeout)).await?;
             return answers.pop().unwrap_or(Ok(Value::Nil));
@@ -136,14 +163,21 @@ impl Connection {
     ) -> Result<Vec<Result<Value, RedisError>>, RedisError> {
         let with_asking: Vec<_>;
         let commands = if self.asking {
-            with_asking = commands.iter().flat_map(|command| [Command::new("ASKING"), command.clone()]).collect();
+            with_asking = commands
+                .iter()
+                .flat_map(|command| [Command::new("ASKING"), command.clone()])
+                .collect();
             &with_asking
         } else {
             commands
         };
         let answers = self.link.send_all(commands, timeout).await;
         self.judge(answers.as_ref().err(), timeout);
-        let extract = |answer: Value| answer.extract_error().inspect_err(|error| self.judge(Some(error), timeout));
+        let extract = |answer: Value| {
+            answer
+                .extract_error()
+                .inspect_err(|error| self.judge(Some(error), timeout))
+        };
         let mut answers = answers?.into_iter().map(extract);
         if self.asking {
             // If `ASKING` was refused, the second answer only says which node to ask.
@@ -152,14 +186,16 @@ impl Connection {
         Ok(answers.collect())
     }
 
-    /// Decides after each command whether the connection is still good. A connection that has been silent for long may be dead, though the
-    /// kernel hasn't noticed. It still delivers what it can, but new commands go over another one.
+    /// Decides after each command whether the connection is still good. A connection that has been
+    /// silent for long may be dead, though the kernel hasn't noticed. It still delivers what it
+    /// can, but new commands go over another one.
     fn judge(&self, error: Option<&RedisError>, timeout: Duration) {
         let broken = match error {
             Some(error) if error.is_timeout() => self.silent_for(timeout) >= PATIENCE.min(timeout),
             Some(error) if spoils_connection(error) => true,
-            // A server that is no primary may have been one until now. Then there is another primary to connect to. While there is
-            // none, the age limit keeps us from connecting again and again.
+            // A server that is no primary may have been one until now. Then there is another
+            // primary to connect to. While there is none, the age limit keeps us from connecting
+            // again and again.
             Some(error) if is_demoted(error) => self.opened.age() >= DEMOTION_PATIENCE,
             _ => {
                 if self.silent_since.load(Ordering::Relaxed) != 0 {
@@ -176,17 +212,26 @@ impl Connection {
     fn silent_for(&self, timeout: Duration) -> Duration {
         let now = Time::now();
         let sent = now.saturating_sub(timeout).as_nanos();
-        let since = match self.silent_since.compare_exchange(0, sent, Ordering::Relaxed, Ordering::Relaxed) {
-            Ok(_) => sent,
-            Err(earlier) => earlier.min(sent),
-        };
+        let since =
+            match self
+                .silent_since
+                .compare_exchange(0, sent, Ordering::Relaxed, Ordering::Relaxed)
+            {
+                Ok(_) => sent,
+                Err(earlier) => earlier.min(sent),
+            };
         now.saturating_since(Time::from_nanos(since))
     }
 }
 
 impl Usable for Connection {
     fn is_usable(&self) -> bool {
-        !self.link.broken.load(Ordering::Acquire) && self.endpoint.primary.as_ref().is_none_or(Primary::is_trusted)
+        !self.link.broken.load(Ordering::Acquire)
+            && self
+                .endpoint
+                .primary
+                .as_ref()
+                .is_none_or(Primary::is_trusted)
     }
 }
 
@@ -195,7 +240,8 @@ pub(crate) fn timeout_of(locks: &[Lock<'_>]) -> Duration {
     locks.first().map_or(Duration::ZERO, |lock| lock.timeout)
 }
 
-/// How long a request for locks may take to connect first. If the caller waits afterwards, it connects then.
+/// How long a request for locks may take to connect first. If the caller waits afterwards, it
+/// connects then.
 pub(crate) fn time_to_connect(locks: &[Lock<'_>], connect_timeout: Duration) -> Duration {
     match locks.first() {
         Some(lock) if lock.next_try == WILL_QUEUE => lock.timeout.min(connect_timeout),
@@ -210,5 +256,8 @@ pub(crate) fn left(timeout: Duration, begin: Time) -> Duration {
 
 /// The same lock, with what is left of its timeout since `begin`.
 pub(crate) fn since<'a>(begin: Time, lock: &Lock<'a>) -> Lock<'a> {
-    Lock { timeout: left(lock.timeout, begin), ..*lock }
+    Lock {
+        timeout: left(lock.timeout, begin),
+        ..*lock
+    }
 }

@@ -38,7 +38,8 @@ pub(crate) enum Target {
 pub(crate) struct Connector {
     target: Target,
     pub(crate) endpoint: Arc<Endpoint>,
-    /// Whether to check the server again after a connection was lost. It may have restarted, or another one may have taken its place.
+    /// Whether to check the server again after a connection was lost. It may have restarted, or
+    /// another one may have taken its place.
     has_checks: bool,
 }
 
@@ -48,12 +49,23 @@ impl Connector {
             Target::Server(info) => describe(info),
             Target::Service(service) => service.describe(),
         };
-        Connector { target, endpoint: Arc::new(Endpoint { address, primary: None, setup }), has_checks: true }
+        Connector {
+            target,
+            endpoint: Arc::new(Endpoint {
+                address,
+                primary: None,
+                setup,
+            }),
+            has_checks: true,
+        }
     }
 
     /// The same, for further connections to a server that is checked already.
     pub(crate) fn without_checks(&self) -> Connector {
-        Connector { has_checks: false, ..self.clone() }
+        Connector {
+            has_checks: false,
+            ..self.clone()
+        }
     }
 
     pub(crate) fn connect_timeout(&self) -> Duration {
@@ -77,7 +89,8 @@ impl Connector {
         )
     }
 
-    /// Looks out for failovers, for as long as it is polled. Connections to an old primary aren't usable any more.
+    /// Looks out for failovers, for as long as it is polled. Connections to an old primary aren't
+    /// usable any more.
     pub(crate) async fn watch(self) {
         match self.target {
             Target::Server(_) => pending().await,
@@ -85,10 +98,11 @@ impl Connector {
         }
     }
 
-    /// Connects. If that takes long, it begins further tries beside the first, and the first one that ends counts. A single lost packet
-    /// may hold up a try, and no lease should end for that.
+    /// Connects. If that takes long, it begins further tries beside the first, and the first one
+    /// that ends counts. A single lost packet may hold up a try, and no lease should end for that.
     ///
-    /// `again` says that there was an attempt before. Then it waits a little first, so that a failing server isn't flooded.
+    /// `again` says that there was an attempt before. Then it waits a little first, so that a
+    /// failing server isn't flooded.
     pub(crate) async fn connect(&self, again: bool) -> Outcome<Arc<Connection>> {
         if again {
             tokio::time::sleep(self.pause()).await;
@@ -104,8 +118,12 @@ impl Connector {
                 let (connector, login) = (self.clone(), login.clone());
                 tries.spawn(async move { connector.open(login.as_ref()).await });
             }
-            let Ok(ended) = timeout(stagger, tries.join_next()).await else { continue };
-            let connection = ended.and_then(Result::ok).ok_or_else(|| self.timed_out())??;
+            let Ok(ended) = timeout(stagger, tries.join_next()).await else {
+                continue;
+            };
+            let connection = ended
+                .and_then(Result::ok)
+                .ok_or_else(|| self.timed_out())??;
             if again && self.has_checks {
                 // Callers wait for the connection, so the check runs in the background.
                 let connection = connection.clone();
@@ -115,10 +133,11 @@ impl Connector {
         }
     }
 
-    /// Subscribes to this store's channel, and wakes the callers that a message is for. Returns when the subscription ends.
+    /// Subscribes to this store's channel, and wakes the callers that a message is for. Returns
+    /// when the subscription ends.
     ///
-    /// It has a connection of its own. A server may close the connection of a subscriber that reads too slowly, and renewals must not be
-    /// lost with that.
+    /// It has a connection of its own. A server may close the connection of a subscriber that reads
+    /// too slowly, and renewals must not be lost with that.
     pub(crate) async fn subscribe(&self, wakeups: &Wakeups) -> StoreError {
         let (mut subscription, endpoint) = match self.subscription().await {
             Ok(opened) => opened,
@@ -127,7 +146,9 @@ impl Connector {
         wakeups.subscribed();
         let mut messages = pin!(subscription.on_message().take_until(moved(&endpoint)));
         while let Some(message) = messages.next().await {
-            wakeups.wake(value::token(&String::from_utf8_lossy(message.get_payload_bytes())));
+            wakeups.wake(value::token(&String::from_utf8_lossy(
+                message.get_payload_bytes(),
+            )));
         }
         StoreError::transient(format!("the subscription at {} ended", endpoint.address))
     }
@@ -143,7 +164,9 @@ impl Connector {
             }
         };
         let info = with_login(&info, login.as_ref());
-        let opened = connect(&info, &endpoint.setup, |stream| subscribe(stream, &info, &endpoint));
+        let opened = connect(&info, &endpoint.setup, |stream| {
+            subscribe(stream, &info, &endpoint)
+        });
         match handshake(time, opened).await {
             Some(Ok(subscription)) => Ok((subscription, endpoint)),
             Some(Err(error)) => Err(endpoint.explain(error, None).nothing_done()),
@@ -156,7 +179,11 @@ impl Connector {
     }
 
     fn endpoint_of(&self, primary: Primary) -> Arc<Endpoint> {
-        Arc::new(Endpoint { address: primary.describe(), primary: Some(primary), setup: self.endpoint.setup.clone() })
+        Arc::new(Endpoint {
+            address: primary.describe(),
+            primary: Some(primary),
+            setup: self.endpoint.setup.clone(),
+        })
     }
 
     /// From 20 to 50 ms, but only a small part of a short connect timeout.
@@ -167,9 +194,16 @@ impl Connector {
     async fn open(&self, login: Option<&Credentials>) -> Outcome<Arc<Connection>> {
         let (link, endpoint) = match &self.target {
             Target::Server(info) => {
-                let link = handshake(self.connect_timeout(), open(info, &self.endpoint.setup, login)).await;
+                let link = handshake(
+                    self.connect_timeout(),
+                    open(info, &self.endpoint.setup, login),
+                )
+                .await;
                 let link = link.ok_or_else(|| self.timed_out())?;
-                (link.map_err(|error| explain_connect(error, &self.endpoint.address))?, self.endpoint.clone())
+                (
+                    link.map_err(|error| explain_connect(error, &self.endpoint.address))?,
+                    self.endpoint.clone(),
+                )
             }
             Target::Service(service) => {
                 let (primary, link) = service.find(self.connect_timeout(), login).await?;
@@ -180,18 +214,28 @@ impl Connector {
     }
 }
 
-async fn subscribe(stream: Option<Stream>, info: &ConnectionInfo, endpoint: &Endpoint) -> Result<PubSub, RedisError> {
+async fn subscribe(
+    stream: Option<Stream>,
+    info: &ConnectionInfo,
+    endpoint: &Endpoint,
+) -> Result<PubSub, RedisError> {
     let mut subscription = match stream {
         Some(stream) => PubSub::new(info.redis_settings(), Lent::new(stream)).await?,
         None => Client::open(info.clone())?.get_async_pubsub().await?,
     };
-    subscription.subscribe(endpoint.setup.identity.channel()).await?;
+    subscription
+        .subscribe(endpoint.setup.identity.channel())
+        .await?;
     Ok(subscription)
 }
 
 /// Adds whether TLS is used, because a server that doesn't speak it just doesn't answer.
 fn describe(info: &ConnectionInfo) -> String {
-    format!("{}{}", info.addr(), if is_tls(info) { " (TLS)" } else { "" })
+    format!(
+        "{}{}",
+        info.addr(),
+        if is_tls(info) { " (TLS)" } else { "" }
+    )
 }
 
 /// Returns when sentinels name another server as the primary.

@@ -27,7 +27,8 @@ pub(crate) struct Link {
 #[derive(Clone)]
 enum Transport {
     Socket(Socket),
-    /// For TLS whose certificates only the `redis` crate knows: those of the application's client, or the roots that are compiled in.
+    /// For TLS whose certificates only the `redis` crate knows: those of the application's client,
+    /// or the roots that are compiled in.
     Tls(MultiplexedConnection),
 }
 
@@ -42,15 +43,21 @@ pub(crate) async fn open(
 }
 
 /// Logs in.
-pub(super) async fn over(stream: Option<Stream>, info: &ConnectionInfo) -> Result<Link, RedisError> {
+pub(super) async fn over(
+    stream: Option<Stream>,
+    info: &ConnectionInfo,
+) -> Result<Link, RedisError> {
     let settings = info.redis_settings();
     let broken = Arc::new(AtomicBool::new(false));
     let transport = if let Some(stream) = stream {
         Transport::Socket(Socket::new(log_in(stream, settings).await?, broken.clone()))
     } else {
-        let mut config = AsyncConnectionConfig::new().set_connection_timeout(None).set_response_timeout(None);
+        let mut config = AsyncConnectionConfig::new()
+            .set_connection_timeout(None)
+            .set_response_timeout(None);
         if settings.protocol().supports_resp3() {
-            // With RESP3, the `redis` crate reports the end of a connection by a push. So no command has to fail to find it out.
+            // With RESP3, the `redis` crate reports the end of a connection by a push. So no
+            // command has to fail to find it out.
             let broken = broken.clone();
             config = config.set_push_sender(move |push: PushInfo| {
                 if push.kind == PushKind::Disconnection {
@@ -59,10 +66,19 @@ pub(super) async fn over(stream: Option<Stream>, info: &ConnectionInfo) -> Resul
                 Ok::<_, SendError>(())
             });
         }
-        Transport::Tls(Client::open(info.clone())?.get_multiplexed_async_connection_with_config(&config).await?)
+        Transport::Tls(
+            Client::open(info.clone())?
+                .get_multiplexed_async_connection_with_config(&config)
+                .await?,
+        )
     };
-    let mut link = Link { transport, broken, capabilities: Capabilities::OF_ANY_SERVER };
-    // No user needs a right for `HELLO`. But only with RESP3 it's certain that the server knows it: a proxy may close the connection instead.
+    let mut link = Link {
+        transport,
+        broken,
+        capabilities: Capabilities::OF_ANY_SERVER,
+    };
+    // No user needs a right for `HELLO`. But only with RESP3 it's certain that the server knows it:
+    // a proxy may close the connection instead.
     if settings.protocol().supports_resp3()
         && let Ok(hello) = link.send(&Command::new("HELLO"), Duration::MAX).await
     {
@@ -78,18 +94,27 @@ impl Link {
         }
     }
 
-    pub(crate) async fn send(&self, command: &Command, timeout: Duration) -> Result<Value, RedisError> {
+    pub(crate) async fn send(
+        &self,
+        command: &Command,
+        timeout: Duration,
+    ) -> Result<Value, RedisError> {
         let answer = match &self.transport {
             Transport::Socket(socket) => socket.send(command, timeout).await,
             Transport::Tls(redis) => {
-                Box::pin(with_timeout(redis, timeout).send_packed_command(&command.for_redis())).await
+                Box::pin(with_timeout(redis, timeout).send_packed_command(&command.for_redis()))
+                    .await
             }
         };
         answer.and_then(Value::extract_error)
     }
 
     /// Sends commands together. Each has an answer of its own.
-    pub(crate) async fn send_all(&self, commands: &[Command], timeout: Duration) -> Result<Vec<Value>, RedisError> {
+    pub(crate) async fn send_all(
+        &self,
+        commands: &[Command],
+        timeout: Duration,
+    ) -> Result<Vec<Value>, RedisError> {
         match &self.transport {
             Transport::Socket(socket) => socket.send_all(commands, timeout).await,
             Transport::Tls(redis) => {
@@ -97,7 +122,9 @@ impl Link {
                 for command in commands {
                     pipeline.add_command(command.for_redis());
                 }
-                with_timeout(redis, timeout).send_packed_commands(&pipeline, 0, commands.len()).await
+                with_timeout(redis, timeout)
+                    .send_packed_commands(&pipeline, 0, commands.len())
+                    .await
             }
         }
     }

@@ -13,11 +13,15 @@ use super::stream::Stream;
 use crate::sync::Mutex;
 
 /// Says who we are, and chooses protocol and database.
-pub(super) async fn log_in(stream: Stream, settings: &RedisConnectionInfo) -> Result<Stream, RedisError> {
+pub(super) async fn log_in(
+    stream: Stream,
+    settings: &RedisConnectionInfo,
+) -> Result<Stream, RedisError> {
     let lent = Lent::new(stream);
     // The crate knows what to say. Nothing else goes over its connection.
     drop(MultiplexedConnection::new(settings, Lent(lent.0.clone())).await?);
-    let stream = Arc::into_inner(lent.0).ok_or_else(|| io::Error::from(io::ErrorKind::BrokenPipe))?;
+    let stream =
+        Arc::into_inner(lent.0).ok_or_else(|| io::Error::from(io::ErrorKind::BrokenPipe))?;
     Ok(stream.into_inner())
 }
 
@@ -31,13 +35,21 @@ impl Lent {
 }
 
 impl AsyncRead for Lent {
-    fn poll_read(self: Pin<&mut Self>, cx: &mut Context<'_>, buffer: &mut ReadBuf<'_>) -> Poll<io::Result<()>> {
+    fn poll_read(
+        self: Pin<&mut Self>,
+        cx: &mut Context<'_>,
+        buffer: &mut ReadBuf<'_>,
+    ) -> Poll<io::Result<()>> {
         Pin::new(&mut self.0.lock().reader).poll_read(cx, buffer)
     }
 }
 
 impl AsyncWrite for Lent {
-    fn poll_write(self: Pin<&mut Self>, cx: &mut Context<'_>, bytes: &[u8]) -> Poll<io::Result<usize>> {
+    fn poll_write(
+        self: Pin<&mut Self>,
+        cx: &mut Context<'_>,
+        bytes: &[u8],
+    ) -> Poll<io::Result<usize>> {
         Pin::new(&mut self.0.lock().writer).poll_write(cx, bytes)
     }
 

@@ -1,7 +1,8 @@
 //! The connections to one server: one for each Tokio runtime that asks.
 //!
-//! A task of the runtime that opened a connection drives it. If that runtime ended or was blocked, callers on other runtimes would fail or
-//! hang with it. Above all, renewals must not wait for anybody.
+//! A task of the runtime that opened a connection drives it. If that runtime ended or was blocked,
+//! callers on other runtimes would fail or hang with it. Above all, renewals must not wait for
+//! anybody.
 
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Weak};
@@ -40,11 +41,15 @@ type Attempt = watch::Receiver<Option<Outcome<Arc<Connection>>>>;
 
 impl Pool {
     pub(crate) fn new(connector: Connector) -> Arc<Pool> {
-        Arc::new(Pool { connector, slots: RwLock::default() })
+        Arc::new(Pool {
+            connector,
+            slots: RwLock::default(),
+        })
     }
 
-    /// Returns the running runtime's connection. If none works, it opens one, and waits for that within `timeout`. With the
-    /// whole connect timeout, it waits for as long as the server keeps answering.
+    /// Returns the running runtime's connection. If none works, it opens one, and waits for that
+    /// within `timeout`. With the whole connect timeout, it waits for as long as the server keeps
+    /// answering.
     ///
     /// # Errors
     ///
@@ -89,10 +94,18 @@ impl Pool {
 
     async fn connect(self: &Arc<Self>, timeout: Duration) -> Outcome<Arc<Connection>> {
         let address = &self.connector.endpoint.address;
-        let ended = || StoreError::transient(format!("the runtime ended while it was connecting to {address}"));
+        let ended = || {
+            StoreError::transient(format!(
+                "the runtime ended while it was connecting to {address}"
+            ))
+        };
         let mut attempt = self.join_attempt(&runtime()?).ok_or_else(ended)?;
         // The attempt knows whether the server is silent, and then ends by itself.
-        let limit = if timeout < self.connector.connect_timeout() { timeout } else { Duration::MAX };
+        let limit = if timeout < self.connector.connect_timeout() {
+            timeout
+        } else {
+            Duration::MAX
+        };
         match tokio::time::timeout(limit, attempt.wait_for(Option::is_some)).await {
             Ok(Ok(outcome)) => outcome.clone().ok_or_else(ended)?,
             Ok(Err(_)) => Err(ended()),
@@ -100,8 +113,8 @@ impl Pool {
         }
     }
 
-    /// Joins the attempt that is under way, or begins one. There is one attempt at a time, for all callers. Nothing if the runtime is
-    /// ending.
+    /// Joins the attempt that is under way, or begins one. There is one attempt at a time, for all
+    /// callers. Nothing if the runtime is ending.
     fn join_attempt(self: &Arc<Self>, runtime: &Handle) -> Option<Attempt> {
         self.ensure_slot(runtime);
         let mut slots = self.slots.write();
@@ -110,7 +123,9 @@ impl Pool {
         let (attempt, sender) = slot.attempt.join();
         if let Some(sender) = sender {
             let pool = self.clone();
-            runtime.spawn(async move { sender.send_replace(Some(pool.connector.connect(again).await)) });
+            runtime.spawn(
+                async move { sender.send_replace(Some(pool.connector.connect(again).await)) },
+            );
         }
         Some(attempt)
     }
@@ -120,7 +135,8 @@ impl Pool {
         if has_one(&self.slots.read()) {
             return;
         }
-        // The slot is made before the lock is taken. A runtime that is ending drops the watcher at once, which takes the lock itself.
+        // The slot is made before the lock is taken. A runtime that is ending drops the watcher at
+        // once, which takes the lock itself.
         let slot = Slot::new(runtime, self);
         let mut slots = self.slots.write();
         // Another thread of the same runtime may have been faster.
@@ -134,12 +150,23 @@ impl Slot {
     fn new(runtime: &Handle, pool: &Arc<Pool>) -> Slot {
         static NUMBER: AtomicU64 = AtomicU64::new(0);
         let number = NUMBER.fetch_add(1, Ordering::Relaxed);
-        let (remover, connector) = (SlotRemover { pool: Arc::downgrade(pool), number }, pool.connector.clone());
+        let (remover, connector) = (
+            SlotRemover {
+                pool: Arc::downgrade(pool),
+                number,
+            },
+            pool.connector.clone(),
+        );
         let watcher = runtime.spawn(async move {
             let _remover = remover;
             connector.watch().await;
         });
-        Slot { number, id: runtime.id(), attempt: Reconnect::new(), watcher: watcher.abort_handle() }
+        Slot {
+            number,
+            id: runtime.id(),
+            attempt: Reconnect::new(),
+            watcher: watcher.abort_handle(),
+        }
     }
 }
 
@@ -157,8 +184,14 @@ struct SlotRemover {
 
 impl Drop for SlotRemover {
     fn drop(&mut self) {
-        let Some(pool) = self.pool.upgrade() else { return };
-        let left: Vec<_> = pool.slots.write().extract_if(.., |slot| slot.number == self.number).collect();
+        let Some(pool) = self.pool.upgrade() else {
+            return;
+        };
+        let left: Vec<_> = pool
+            .slots
+            .write()
+            .extract_if(.., |slot| slot.number == self.number)
+            .collect();
         // The slot is dropped after the lock, because its destructors may take the lock again.
         drop(left);
     }

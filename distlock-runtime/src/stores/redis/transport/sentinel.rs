@@ -24,8 +24,9 @@ use crate::stores::net::dial::handshake;
 use crate::stores::net::url::Host;
 use crate::stores::redis::Outcome;
 
-/// For how long the search waits for the other sentinels once it has found a primary. One of them may know a later one. This is many round
-/// trips, and passes only if a sentinel is silent, or a server that a sentinel names.
+/// For how long the search waits for the other sentinels once it has found a primary. One of them
+/// may know a later one. This is many round trips, and passes only if a sentinel is silent, or a
+/// server that a sentinel names.
 const GRACE: Duration = Duration::from_millis(100);
 
 /// A service: several servers, one of which is the primary, and the sentinels that know which one.
@@ -71,18 +72,34 @@ impl Service {
         primary: ConnectionInfo,
         setup: Arc<Setup>,
     ) -> Service {
-        let names = sentinels.iter().map(|sentinel| sentinel.addr().to_string()).collect();
+        let names = sentinels
+            .iter()
+            .map(|sentinel| sentinel.addr().to_string())
+            .collect();
         let (known, asked) = (latest::Sender::default(), AtomicU64::new(0));
-        Service { name, sentinels, names, primary, setup, known, asked }
+        Service {
+            name,
+            sentinels,
+            names,
+            primary,
+            setup,
+            known,
+            asked,
+        }
     }
 
     /// Stands in messages while no address of a primary is known.
     pub(crate) fn describe(&self) -> String {
-        format!("the primary of `{}` (sentinels: {})", self.name, self.names.join(", "))
+        format!(
+            "the primary of `{}` (sentinels: {})",
+            self.name,
+            self.names.join(", ")
+        )
     }
 
-    /// Asks all sentinels at once, and connects to each server that one of them names. The primary is the server that says so itself, and
-    /// that the latest failover has promoted. Each answer may take `time`. Also returns the connection to the primary.
+    /// Asks all sentinels at once, and connects to each server that one of them names. The primary
+    /// is the server that says so itself, and that the latest failover has promoted. Each answer
+    /// may take `time`. Also returns the connection to the primary.
     pub(crate) async fn find(
         self: &Arc<Self>,
         time: Duration,
@@ -92,14 +109,25 @@ impl Service {
         let mut election = PrimaryElection::new(self.sentinels.len());
         let mut questions = FuturesUnordered::<Boxed<'_, _>>::new();
         for (place, sentinel) in self.sentinels.iter().enumerate() {
-            questions.push(Box::pin(handshake(time, async move { Answer::Sentinel(place, self.ask(sentinel).await) })));
+            questions.push(Box::pin(handshake(time, async move {
+                Answer::Sentinel(place, self.ask(sentinel).await)
+            })));
         }
         let mut grace = None;
         loop {
-            let is_over = questions.is_empty() || grace.is_some_and(|grace| grace <= Instant::now());
-            if let Some((address, epoch, link)) = election.winner(self.predecessor(begin).as_ref(), is_over) {
+            let is_over =
+                questions.is_empty() || grace.is_some_and(|grace| grace <= Instant::now());
+            if let Some((address, epoch, link)) =
+                election.winner(self.predecessor(begin).as_ref(), is_over)
+            {
                 self.remember(&address, epoch, begin);
-                return Ok((Primary { service: self.clone(), address }, link));
+                return Ok((
+                    Primary {
+                        service: self.clone(),
+                        address,
+                    },
+                    link,
+                ));
             }
             let next = match grace.filter(|_| !is_over) {
                 Some(grace) => timeout_at(grace, questions.next()).await,
@@ -109,7 +137,10 @@ impl Service {
                 Ok(Some(Some(Answer::Sentinel(sentinel, vote)))) => {
                     if let Some(address) = election.vote(sentinel, vote) {
                         questions.push(Box::pin(handshake(time, async move {
-                            Answer::Server(address.clone(), ask::primary(self, &address, login).await)
+                            Answer::Server(
+                                address.clone(),
+                                ask::primary(self, &address, login).await,
+                            )
                         })));
                     }
                 }
@@ -132,14 +163,21 @@ impl Service {
 
     fn predecessor(&self, begin: Time) -> Option<Predecessor> {
         let known = self.known.borrow();
-        known.as_ref().map(|known| Predecessor { epoch: known.epoch, is_older: known.since < begin })
+        known.as_ref().map(|known| Predecessor {
+            epoch: known.epoch,
+            is_older: known.since < begin,
+        })
     }
 
     fn remember(&self, address: &Host, epoch: u64, begin: Time) {
         self.note_asked(begin);
         self.known.send_if_modified(|known| {
             let moved = known.as_ref().is_none_or(|known| known.address != *address);
-            *known = Some(Known { address: address.clone(), epoch, since: Time::now() });
+            *known = Some(Known {
+                address: address.clone(),
+                epoch,
+                since: Time::now(),
+            });
             moved
         });
     }
@@ -155,7 +193,10 @@ impl Service {
 
 impl Primary {
     pub(crate) fn describe(&self) -> String {
-        format!("{}, which sentinels name as the primary of `{}`,", self.address, self.service.name)
+        format!(
+            "{}, which sentinels name as the primary of `{}`,",
+            self.address, self.service.name
+        )
     }
 
     pub(crate) fn info(&self) -> ConnectionInfo {

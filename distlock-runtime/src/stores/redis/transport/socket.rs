@@ -1,7 +1,8 @@
 //! A socket that many callers share. Each sends commands at any time, and gets the answers to them.
 //!
-//! The `redis` crate has such connections, too. But there each command goes through a task that writes it, and most of the time of a locked
-//! call went into that. Here the callers write to the socket themselves.
+//! The `redis` crate has such connections, too. But there each command goes through a task that
+//! writes it, and most of the time of a locked call went into that. Here the callers write to the
+//! socket themselves.
 
 mod queue;
 #[cfg(test)]
@@ -26,7 +27,8 @@ use crate::stores::redis::protocol::command::Command;
 use crate::stores::redis::protocol::replies::{End, parse};
 use crate::sync::{Mutex, MutexGuard};
 
-/// About ten commands have this many bytes. Then they are written at once. If we waited for more, the server would have nothing to do meanwhile.
+/// About ten commands have this many bytes. Then they are written at once. If we waited for more,
+/// the server would have nothing to do meanwhile.
 /// `cargo xtask compare --only shared --only apart --only redlock` shows what another number does.
 const ENOUGH: usize = 1_200;
 
@@ -52,8 +54,8 @@ struct State {
     queue: Queue,
     /// Nothing while somebody writes, and after the end of the connection.
     writer: Option<Writer>,
-    /// Whether the socket took no more, or the caller has used up its time on Tokio's runtime. Then only the reader writes, because it can wait
-    /// until that is over.
+    /// Whether the socket took no more, or the caller has used up its time on Tokio's runtime. Then
+    /// only the reader writes, because it can wait until that is over.
     is_full: bool,
     /// Wakes the reader.
     reader: Waker,
@@ -73,13 +75,19 @@ impl Socket {
     pub(super) fn new(Stream { reader, writer }: Stream, broken: Arc<AtomicBool>) -> Socket {
         let state = State {
             queue: Queue::default(),
-            writer: Some(Writer { stream: writer, bytes: Vec::new() }),
+            writer: Some(Writer {
+                stream: writer,
+                bytes: Vec::new(),
+            }),
             is_full: false,
             reader: Waker::noop().clone(),
             reader_writes: false,
             has_ended: false,
         };
-        let shared = Arc::new(Shared { state: Mutex::new(state), broken });
+        let shared = Arc::new(Shared {
+            state: Mutex::new(state),
+            broken,
+        });
         let reader = Reader {
             stream: reader,
             chunk: Box::new([0; CHUNK]),
@@ -90,10 +98,17 @@ impl Socket {
         };
         let mut task = JoinSet::new();
         task.spawn(reader);
-        Socket { shared, _reader: Arc::new(task) }
+        Socket {
+            shared,
+            _reader: Arc::new(task),
+        }
     }
 
-    pub(crate) async fn send(&self, command: &Command, timeout: Duration) -> Result<Value, RedisError> {
+    pub(crate) async fn send(
+        &self,
+        command: &Command,
+        timeout: Duration,
+    ) -> Result<Value, RedisError> {
         let answer = {
             let mut state = self.shared.state.lock();
             let (is_alone, answer) = (state.queue.is_idle(), state.add(command));
@@ -104,7 +119,11 @@ impl Socket {
     }
 
     /// Sends commands together. Each has an answer of its own.
-    pub(crate) async fn send_all(&self, commands: &[Command], timeout: Duration) -> Result<Vec<Value>, RedisError> {
+    pub(crate) async fn send_all(
+        &self,
+        commands: &[Command],
+        timeout: Duration,
+    ) -> Result<Vec<Value>, RedisError> {
         let answers: Vec<_> = {
             let mut state = self.shared.state.lock();
             let is_alone = state.queue.is_idle();
@@ -122,7 +141,10 @@ impl Socket {
 }
 
 /// Waits for answers.
-async fn in_time<T>(timeout: Duration, answer: impl Future<Output = Result<T, RecvError>>) -> Result<T, RedisError> {
+async fn in_time<T>(
+    timeout: Duration,
+    answer: impl Future<Output = Result<T, RecvError>>,
+) -> Result<T, RedisError> {
     let kind = match tokio::time::timeout(timeout, answer).await {
         Ok(Ok(answer)) => return Ok(answer),
         Ok(Err(_)) => io::ErrorKind::BrokenPipe,
@@ -154,9 +176,12 @@ impl Shared {
         }
     }
 
-    /// Writes what is unsent, unless somebody else is writing. What is added meanwhile is left to the reader, so that no caller writes for long.
+    /// Writes what is unsent, unless somebody else is writing. What is added meanwhile is left to
+    /// the reader, so that no caller writes for long.
     fn write(&self, mut state: MutexGuard<'_, State>, cx: &mut Context<'_>) {
-        let Some(mut writer) = state.writer.take() else { return };
+        let Some(mut writer) = state.writer.take() else {
+            return;
+        };
         state.queue.close_batches();
         writer.bytes.append(&mut state.queue.unsent);
         // Nobody else waits for the mutex while the system sends.
@@ -172,7 +197,8 @@ impl Shared {
         }
         state.writer = Some(writer);
         let was_full = std::mem::replace(&mut state.is_full, written.is_pending());
-        let has_more = state.queue.has_unsent() && !std::mem::replace(&mut state.reader_writes, true);
+        let has_more =
+            state.queue.has_unsent() && !std::mem::replace(&mut state.reader_writes, true);
         if has_more || state.is_full && !was_full {
             let reader = state.reader.clone();
             drop(state);
@@ -242,7 +268,9 @@ impl Reader {
     fn write_for_all(&mut self, cx: &mut Context<'_>) {
         let mut state = self.shared.state.lock();
         state.reader.clone_from(cx.waker());
-        if state.is_full || state.reader_writes && std::mem::replace(&mut self.others_have_run, true) {
+        if state.is_full
+            || state.reader_writes && std::mem::replace(&mut self.others_have_run, true)
+        {
             (state.reader_writes, self.others_have_run) = (false, false);
             self.shared.write(state, cx);
         } else if state.reader_writes {
@@ -253,13 +281,19 @@ impl Reader {
 
     fn hand_out(&mut self) -> Result<(), RedisError> {
         let mut rest = self.received.as_slice();
-        while let Some((answer, next)) = self.end.find(rest).and_then(|length| rest.split_at_checked(length)) {
+        while let Some((answer, next)) = self
+            .end
+            .find(rest)
+            .and_then(|length| rest.split_at_checked(length))
+        {
             rest = next;
             let answer = parse(answer)?;
             // Nobody has asked for a push.
             if !matches!(answer, Value::Push { .. }) {
                 let callers = self.shared.state.lock().queue.next_callers();
-                let failed = callers.ok_or_else(|| io::Error::from(io::ErrorKind::InvalidData))?.answer(answer);
+                let failed = callers
+                    .ok_or_else(|| io::Error::from(io::ErrorKind::InvalidData))?
+                    .answer(answer);
                 if !failed.members.is_empty() {
                     let mut state = self.shared.state.lock();
                     if !state.has_ended {

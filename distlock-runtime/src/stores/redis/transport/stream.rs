@@ -18,16 +18,22 @@ pub(super) struct Stream {
 
 impl Stream {
     pub(super) fn new(
-        (reader, writer): (impl AsyncRead + Send + Unpin + 'static, impl AsyncWrite + Send + Unpin + 'static),
+        (reader, writer): (
+            impl AsyncRead + Send + Unpin + 'static,
+            impl AsyncWrite + Send + Unpin + 'static,
+        ),
     ) -> Stream {
-        Stream { reader: Box::new(reader), writer: Box::new(writer) }
+        Stream {
+            reader: Box::new(reader),
+            writer: Box::new(writer),
+        }
     }
 }
 
 /// Returns what `greet` makes of the first stream that works. The caller sets the time limit.
 ///
-/// `greet` gets `None` if the `redis` crate has to connect, because only it knows the certificates: those of the application's client, or
-/// compiled-in roots.
+/// `greet` gets `None` if the `redis` crate has to connect, because only it knows the certificates:
+/// those of the application's client, or compiled-in roots.
 pub(super) async fn connect<T, F: Future<Output = Result<T, RedisError>>>(
     info: &ConnectionInfo,
     setup: &Setup,
@@ -37,7 +43,15 @@ pub(super) async fn connect<T, F: Future<Output = Result<T, RedisError>>>(
     let greet = &greet;
     let (host, port, tls) = match (info.addr(), &setup.tls) {
         (ConnectionAddr::Tcp(host, port), _) => (host, *port, None),
-        (ConnectionAddr::TcpTls { host, port, insecure: false, .. }, Some(tls)) => (host, *port, Some(tls)),
+        (
+            ConnectionAddr::TcpTls {
+                host,
+                port,
+                insecure: false,
+                ..
+            },
+            Some(tls),
+        ) => (host, *port, Some(tls)),
         #[cfg(unix)]
         (ConnectionAddr::Unix(path), _) => {
             let stream = Stream::new(tokio::net::UnixStream::connect(path).await?.into_split());
@@ -51,16 +65,28 @@ pub(super) async fn connect<T, F: Future<Output = Result<T, RedisError>>>(
         }
         #[cfg(target_os = "linux")]
         SockRef::from(&tcp).set_tcp_user_timeout(info.tcp_settings().user_timeout())?;
-        greet(if let Some(tls) = tls { secure(tls, host, tcp).await? } else { Some(Stream::new(tcp.into_split())) })
-            .await
+        greet(if let Some(tls) = tls {
+            secure(tls, host, tcp).await?
+        } else {
+            Some(Stream::new(tcp.into_split()))
+        })
+        .await
     };
-    dial((host.as_str(), port), setup.config.connect_timeout(), RedisError::from, greet_address).await.map_err(
-        |errors| {
-            // An answer says more than an address that nobody listens at, such as the `::1` of `localhost`.
-            let error = errors.into_iter().min_by_key(|error| (error.is_connection_refusal(), error.is_io_error()));
-            with_hint(error.unwrap_or_else(|| std::io::Error::other("the host has no address").into()))
-        },
+    dial(
+        (host.as_str(), port),
+        setup.config.connect_timeout(),
+        RedisError::from,
+        greet_address,
     )
+    .await
+    .map_err(|errors| {
+        // An answer says more than an address that nobody listens at, such as the `::1` of
+        // `localhost`.
+        let error = errors
+            .into_iter()
+            .min_by_key(|error| (error.is_connection_refusal(), error.is_io_error()));
+        with_hint(error.unwrap_or_else(|| std::io::Error::other("the host has no address").into()))
+    })
 }
 
 #[cfg(feature = "tls")]
@@ -68,12 +94,22 @@ async fn secure(tls: &Tls, host: &str, tcp: TcpStream) -> std::io::Result<Option
     let has_own_roots = tls.certificates().roots.is_some();
     let (config, name) = match (tls.config(), host.to_owned().try_into()) {
         (Ok(config), Ok(name)) => (config, name),
-        _ if has_own_roots => return Err(std::io::Error::other("TLS can't be set up for the name of this host")),
+        _ if has_own_roots => {
+            return Err(std::io::Error::other(
+                "TLS can't be set up for the name of this host",
+            ));
+        }
         _ => return Ok(None),
     };
     let unknown = rustls::Error::from(rustls::CertificateError::UnknownIssuer);
-    match tokio_rustls::TlsConnector::from(config).connect(name, tcp).await {
-        Err(error) if !has_own_roots && error.get_ref().and_then(|cause| cause.downcast_ref()) == Some(&unknown) => {
+    match tokio_rustls::TlsConnector::from(config)
+        .connect(name, tcp)
+        .await
+    {
+        Err(error)
+            if !has_own_roots
+                && error.get_ref().and_then(|cause| cause.downcast_ref()) == Some(&unknown) =>
+        {
             Ok(None)
         }
         stream => Ok(Some(Stream::new(tokio::io::split(stream?)))),

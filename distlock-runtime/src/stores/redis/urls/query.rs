@@ -36,23 +36,39 @@ pub(super) struct Query {
 }
 
 impl Query {
-    pub(super) fn read(url: &Url<'_>, has_tls: bool, has_sentinels: bool) -> Result<Query, LockError> {
+    pub(super) fn read(
+        url: &Url<'_>,
+        has_tls: bool,
+        has_sentinels: bool,
+    ) -> Result<Query, LockError> {
         let mut protocol = String::new();
         let mut user = None;
         let mut password = None;
         for parameter in url.parameters() {
             let wrong = |why: &str| Err(invalid("url", format!("its `{}` {why}", parameter.name)));
-            match (parameter.name, parameter.value.to_ascii_lowercase().as_str()) {
-                ("protocol", value @ ("2" | "resp2" | "3" | "resp3")) => protocol = format!("?protocol={value}"),
+            match (
+                parameter.name,
+                parameter.value.to_ascii_lowercase().as_str(),
+            ) {
+                ("protocol", value @ ("2" | "resp2" | "3" | "resp3")) => {
+                    protocol = format!("?protocol={value}")
+                }
                 ("protocol", _) => return wrong("is `resp2` or `resp3`"),
                 (name @ ("sentinel_user" | "sentinel_password"), _) if has_sentinels => {
-                    let slot = if name == "sentinel_user" { &mut user } else { &mut password };
-                    let value = percent_decode_str(&parameter.value.replace('+', " ")).decode_utf8_lossy().into_owned();
+                    let slot = if name == "sentinel_user" {
+                        &mut user
+                    } else {
+                        &mut password
+                    };
+                    let value = percent_decode_str(&parameter.value.replace('+', " "))
+                        .decode_utf8_lossy()
+                        .into_owned();
                     if value.is_empty() || slot.replace(value).is_some() {
                         return wrong("is empty, or there twice");
                     }
                 }
-                ("ssl" | "tls" | "ssl_cert_reqs", "true" | "required" | "cert_required") if has_tls => {}
+                ("ssl" | "tls" | "ssl_cert_reqs", "true" | "required" | "cert_required")
+                    if has_tls => {}
                 ("ssl" | "tls" | "ssl_cert_reqs", "true" | "required" | "cert_required") => {
                     return wrong("asks for TLS, so it must begin with `rediss://`");
                 }
@@ -64,14 +80,23 @@ impl Query {
                 _ => return Err(parameter.unsupported()),
             }
         }
-        // All sentinels speak the older protocol, and it is enough for questions. Without a library name, our user needs one right less.
+        // All sentinels speak the older protocol, and it is enough for questions. Without a library
+        // name, our user needs one right less.
         let login = RedisConnectionInfo::default().set_skip_set_lib_name();
         let sentinel_login = match (user, password) {
             (None, None) => login,
             (None, Some(password)) => login.set_password(password),
             (Some(user), Some(password)) => login.set_username(user).set_password(password),
-            (Some(_), None) => return Err(invalid("url", "there is a `sentinel_user` without a `sentinel_password`")),
+            (Some(_), None) => {
+                return Err(invalid(
+                    "url",
+                    "there is a `sentinel_user` without a `sentinel_password`",
+                ));
+            }
         };
-        Ok(Query { protocol, sentinel_login })
+        Ok(Query {
+            protocol,
+            sentinel_login,
+        })
     }
 }

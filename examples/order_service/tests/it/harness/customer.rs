@@ -23,7 +23,10 @@ pub(crate) struct Reply {
 
 impl Customer {
     pub(crate) fn of(service: Process) -> Customer {
-        Customer { service, http: reqwest::Client::new() }
+        Customer {
+            service,
+            http: reqwest::Client::new(),
+        }
     }
 
     pub(crate) async fn order(&self, amount: i64) -> String {
@@ -39,7 +42,9 @@ impl Customer {
 
     /// The same. Returns `Err` if the instance is not there, or goes away meanwhile.
     pub(crate) async fn try_to_pay(&self, order: &str) -> reqwest::Result<Reply> {
-        let request = self.http.post(format!("{}/orders/{order}/pay", self.service.url));
+        let request = self
+            .http
+            .post(format!("{}/orders/{order}/pay", self.service.url));
         reply(request.json(&json!({ "amount": 1_200 })).send().await?).await
     }
 
@@ -51,13 +56,17 @@ impl Customer {
             if reply.retry_after.is_none() && !matches!(reply.status, 502..=504) {
                 return reply;
             }
-            assert!(begin.elapsed() < SOON, "no final answer after {SOON:?}, but {reply:?}");
+            assert!(
+                begin.elapsed() < SOON,
+                "no final answer after {SOON:?}, but {reply:?}"
+            );
             // What a customer's app would do; sooner than it is told, which must do no harm.
             tokio::time::sleep(Duration::from_millis(300)).await;
         }
     }
 
-    /// Taps until the answer is of this kind, past others on which nothing was done: on a busy machine Redis may take too long.
+    /// Taps until the answer is of this kind, past others on which nothing was done: on a busy
+    /// machine Redis may take too long.
     pub(crate) async fn pay_until(&self, order: &str, kind: &str) -> Reply {
         eventually(&format!("a payment ends as `{kind}`"), async || {
             let reply = self.pay(order).await;
@@ -80,24 +89,41 @@ impl Customer {
     }
 
     pub(crate) async fn get(&self, path: &str) -> Reply {
-        reply(self.http.get(format!("{}{path}", self.service.url)).send().await.unwrap()).await.unwrap()
+        reply(
+            self.http
+                .get(format!("{}{path}", self.service.url))
+                .send()
+                .await
+                .unwrap(),
+        )
+        .await
+        .unwrap()
     }
 
     /// Posts a request that is not a repeat of another one.
     pub(crate) async fn post(&self, path: &str, body: &Value) -> Reply {
-        self.post_with(&uuid::Uuid::new_v4().to_string(), path, body).await
+        self.post_with(&uuid::Uuid::new_v4().to_string(), path, body)
+            .await
     }
 
     /// The same with this idempotency key.
     pub(crate) async fn post_with(&self, key: &str, path: &str, body: &Value) -> Reply {
-        let request = self.http.post(format!("{}{path}", self.service.url)).json(body);
-        reply(request.header("Idempotency-Key", key).send().await.unwrap()).await.unwrap()
+        let request = self
+            .http
+            .post(format!("{}{path}", self.service.url))
+            .json(body);
+        reply(request.header("Idempotency-Key", key).send().await.unwrap())
+            .await
+            .unwrap()
     }
 
     /// Posts what may be no JSON, with an idempotency key.
     pub(crate) async fn send(&self, path: &str, content_type: Option<&str>, body: &[u8]) -> Reply {
-        let request =
-            self.http.post(format!("{}{path}", self.service.url)).header("Idempotency-Key", "key").body(body.to_vec());
+        let request = self
+            .http
+            .post(format!("{}{path}", self.service.url))
+            .header("Idempotency-Key", "key")
+            .body(body.to_vec());
         let request = match content_type {
             Some(content_type) => request.header("Content-Type", content_type),
             None => request,
@@ -106,14 +132,28 @@ impl Customer {
     }
 
     pub(crate) async fn text(&self, path: &str) -> String {
-        self.http.get(format!("{}{path}", self.service.url)).send().await.unwrap().text().await.unwrap()
+        self.http
+            .get(format!("{}{path}", self.service.url))
+            .send()
+            .await
+            .unwrap()
+            .text()
+            .await
+            .unwrap()
     }
 }
 
 async fn reply(response: reqwest::Response) -> reqwest::Result<Reply> {
     let status = response.status().as_u16();
-    let retry_after = response.headers().get("retry-after").map(|after| after.to_str().unwrap().parse().unwrap());
+    let retry_after = response
+        .headers()
+        .get("retry-after")
+        .map(|after| after.to_str().unwrap().parse().unwrap());
     let body = response.text().await?;
     let body = serde_json::from_str(&body).unwrap_or(Value::String(body));
-    Ok(Reply { status, retry_after, body })
+    Ok(Reply {
+        status,
+        retry_after,
+        body,
+    })
 }

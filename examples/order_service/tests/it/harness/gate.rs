@@ -4,7 +4,8 @@ use sqlx::{AnyPool, any::AnyPoolOptions};
 
 use super::eventually;
 
-/// A statement's trigger fires before it has locked any row, so that who waits here keeps nobody from the order.
+/// A statement's trigger fires before it has locked any row, so that who waits here keeps nobody
+/// from the order.
 const TRIGGER: &str = "
     CREATE FUNCTION wait_at_the_gate() RETURNS trigger LANGUAGE plpgsql AS $$
     BEGIN PERFORM pg_advisory_xact_lock_shared(1); RETURN NULL; END $$;
@@ -22,15 +23,21 @@ impl Gate {
     pub(crate) async fn close(database: &str) -> Gate {
         sqlx::any::install_default_drivers();
         // One connection: the one that has the lock.
-        let connection = AnyPoolOptions::new().max_connections(1).connect(database).await.unwrap();
+        let connection = AnyPoolOptions::new()
+            .max_connections(1)
+            .connect(database)
+            .await
+            .unwrap();
         sqlx::raw_sql(TRIGGER).execute(&connection).await.unwrap();
         Gate(connection)
     }
 
     pub(crate) async fn is_waited_at(&self) {
         eventually("a payment stands at the gate", async || {
-            let waiting: i64 =
-                sqlx::query_scalar(&format!("SELECT COUNT(*) {WAITING}")).fetch_one(&self.0).await.unwrap();
+            let waiting: i64 = sqlx::query_scalar(&format!("SELECT COUNT(*) {WAITING}"))
+                .fetch_one(&self.0)
+                .await
+                .unwrap();
             (waiting == 1).then_some(())
         })
         .await;
@@ -38,10 +45,16 @@ impl Gate {
 
     /// Ends the connections of those who wait, as a server does that is going down.
     pub(crate) async fn cut_off(&self) {
-        sqlx::raw_sql(&format!("SELECT pg_terminate_backend(pid) {WAITING}")).execute(&self.0).await.unwrap();
+        sqlx::raw_sql(&format!("SELECT pg_terminate_backend(pid) {WAITING}"))
+            .execute(&self.0)
+            .await
+            .unwrap();
     }
 
     pub(crate) async fn open(&self) {
-        sqlx::raw_sql("SELECT pg_advisory_unlock(1)").execute(&self.0).await.unwrap();
+        sqlx::raw_sql("SELECT pg_advisory_unlock(1)")
+            .execute(&self.0)
+            .await
+            .unwrap();
     }
 }

@@ -12,7 +12,8 @@ use tokio::net::TcpListener;
 use tokio::sync::Semaphore;
 use tokio::task::JoinHandle;
 
-/// Passes everything on to the provider, but the first charge it answers itself: the provider charges, and is not heard.
+/// Passes everything on to the provider, but the first charge it answers itself: the provider
+/// charges, and is not heard.
 pub(crate) struct Gateway {
     pub(crate) url: String,
     posts: Arc<AtomicUsize>,
@@ -29,9 +30,17 @@ pub(crate) struct Own {
 impl Gateway {
     pub(crate) async fn before(provider: &str, own: Own) -> Gateway {
         let posts = Arc::new(AtomicUsize::new(0));
-        let (url, server) =
-            serve(Router::new().fallback(answer_first).with_state((provider.to_owned(), own, posts.clone()))).await;
-        Gateway { url, posts, _server: server }
+        let (url, server) = serve(Router::new().fallback(answer_first).with_state((
+            provider.to_owned(),
+            own,
+            posts.clone(),
+        )))
+        .await;
+        Gateway {
+            url,
+            posts,
+            _server: server,
+        }
     }
 
     /// How many charges it was asked for.
@@ -42,16 +51,27 @@ impl Gateway {
 
 type Answering = State<(String, Own, Arc<AtomicUsize>)>;
 
-async fn answer_first(State((to, own, posts)): Answering, method: Method, uri: Uri, body: Bytes) -> Response {
+async fn answer_first(
+    State((to, own, posts)): Answering,
+    method: Method,
+    uri: Uri,
+    body: Bytes,
+) -> Response {
     let reply = pass_on(&to, &method, &uri, body).await;
     if method == Method::POST && posts.fetch_add(1, Ordering::Relaxed) == 0 {
         // A client that follows it would charge again.
-        return (StatusCode::from_u16(own.status).unwrap(), [("location", "/charge")], own.body).into_response();
+        return (
+            StatusCode::from_u16(own.status).unwrap(),
+            [("location", "/charge")],
+            own.body,
+        )
+            .into_response();
     }
     reply
 }
 
-/// Passes everything on to the provider, and keeps the list of all charges, as it is then, until it is told to let it go.
+/// Passes everything on to the provider, and keeps the list of all charges, as it is then, until it
+/// is told to let it go.
 pub(crate) struct SlowList {
     pub(crate) url: String,
     waiting: Arc<Waiting>,
@@ -65,10 +85,19 @@ struct Waiting {
 
 impl SlowList {
     pub(crate) async fn before(provider: &str) -> SlowList {
-        let waiting = Arc::new(Waiting { there: Semaphore::new(0), let_go: Semaphore::new(0) });
-        let router = Router::new().fallback(keep_list).with_state((provider.to_owned(), waiting.clone()));
+        let waiting = Arc::new(Waiting {
+            there: Semaphore::new(0),
+            let_go: Semaphore::new(0),
+        });
+        let router = Router::new()
+            .fallback(keep_list)
+            .with_state((provider.to_owned(), waiting.clone()));
         let (url, server) = serve(router).await;
-        SlowList { url, waiting, _server: server }
+        SlowList {
+            url,
+            waiting,
+            _server: server,
+        }
     }
 
     /// Waits until there is a list that wants to go.
@@ -84,7 +113,12 @@ impl SlowList {
 
 type Keeping = State<(String, Arc<Waiting>)>;
 
-async fn keep_list(State((to, waiting)): Keeping, method: Method, uri: Uri, body: Bytes) -> Response {
+async fn keep_list(
+    State((to, waiting)): Keeping,
+    method: Method,
+    uri: Uri,
+    body: Bytes,
+) -> Response {
     let reply = pass_on(&to, &method, &uri, body).await;
     if uri == "/charges" {
         waiting.there.add_permits(1);
@@ -95,7 +129,12 @@ async fn keep_list(State((to, waiting)): Keeping, method: Method, uri: Uri, body
 
 async fn pass_on(to: &str, method: &Method, uri: &Uri, body: Bytes) -> Response {
     let request = reqwest::Client::new().request(method.clone(), format!("{to}{uri}"));
-    let reply = request.header("content-type", "application/json").body(body).send().await.unwrap();
+    let reply = request
+        .header("content-type", "application/json")
+        .body(body)
+        .send()
+        .await
+        .unwrap();
     (reply.status(), reply.bytes().await.unwrap()).into_response()
 }
 
@@ -105,7 +144,12 @@ struct Server(JoinHandle<()>);
 async fn serve(router: Router) -> (String, Server) {
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let url = format!("http://{}", listener.local_addr().unwrap());
-    (url, Server(tokio::spawn(async move { axum::serve(listener, router).await.unwrap() })))
+    (
+        url,
+        Server(tokio::spawn(async move {
+            axum::serve(listener, router).await.unwrap()
+        })),
+    )
 }
 
 impl Drop for Server {

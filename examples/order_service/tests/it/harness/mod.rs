@@ -1,4 +1,5 @@
-//! What the tests are made of: processes that can be killed, and a customer who taps. The servers come from `tests/harness`.
+//! What the tests are made of: processes that can be killed, and a customer who taps. The servers
+//! come from `tests/harness`.
 
 mod process;
 mod world;
@@ -24,7 +25,10 @@ pub(crate) async fn eventually<T>(what: &str, mut check: impl AsyncFnMut() -> Op
         if let Some(found) = check().await {
             return found;
         }
-        assert!(begin.elapsed() < SOON, "after {SOON:?}, still waiting for: {what}");
+        assert!(
+            begin.elapsed() < SOON,
+            "after {SOON:?}, still waiting for: {what}"
+        );
         // The pause between two looks at the event; nothing depends on its length.
         tokio::time::sleep(Duration::from_millis(10)).await;
     }

@@ -18,15 +18,22 @@ pub(crate) struct Process {
 }
 
 impl Process {
-    /// Starts the built binary, and waits until it listens. One that ends at its start, since a server took too long to answer
-    /// on a busy machine, is started again.
+    /// Starts the built binary, and waits until it listens. One that ends at its start, since a
+    /// server took too long to answer on a busy machine, is started again.
     pub(crate) async fn start(folder: &Path, arguments: Vec<String>) -> Process {
         for _ in 0..5 {
             let log = folder.join(format!("{}-{}.log", arguments[0], uuid::Uuid::new_v4()));
             let (child, line) = launch(&log, &arguments).await;
-            let process = Process { url: line.replace("listening on ", ""), child: Mutex::new(child), log };
+            let process = Process {
+                url: line.replace("listening on ", ""),
+                child: Mutex::new(child),
+                log,
+            };
             if !line.is_empty() {
-                assert!(line.starts_with("listening on http://"), "its first line is {line}");
+                assert!(
+                    line.starts_with("listening on http://"),
+                    "its first line is {line}"
+                );
                 return process;
             }
             eprintln!("{arguments:?} has ended: {}", process.log());
@@ -51,8 +58,18 @@ impl Process {
     /// SIGTERM, and waits until it has ended. Says whether it ended well.
     pub(crate) async fn terminate(&self) -> bool {
         let id = self.child.lock().unwrap().id().to_string();
-        assert!(Command::new("kill").args(["-TERM", &id]).status().unwrap().success());
-        eventually("it ends", async || self.child.lock().unwrap().try_wait().unwrap()).await.success()
+        assert!(
+            Command::new("kill")
+                .args(["-TERM", &id])
+                .status()
+                .unwrap()
+                .success()
+        );
+        eventually("it ends", async || {
+            self.child.lock().unwrap().try_wait().unwrap()
+        })
+        .await
+        .success()
     }
 
     pub(crate) fn log(&self) -> String {
@@ -64,11 +81,18 @@ impl Process {
 async fn launch(log: &Path, arguments: &[String]) -> (Child, String) {
     let mut command = tied(env!("CARGO_BIN_EXE_order-service"));
     // Nothing of what the developer has set counts.
-    command.env_clear().env("RUST_LOG", "info,sqlx=warn,distlock=debug").args(arguments);
-    command.stdout(Stdio::piped()).stderr(File::create(log).unwrap());
+    command
+        .env_clear()
+        .env("RUST_LOG", "info,sqlx=warn,distlock=debug")
+        .args(arguments);
+    command
+        .stdout(Stdio::piped())
+        .stderr(File::create(log).unwrap());
     let mut child = spawn(command).await;
     let mut lines = BufReader::new(child.stdout.take().unwrap()).lines();
-    let line = tokio::task::spawn_blocking(move || lines.next()).await.unwrap();
+    let line = tokio::task::spawn_blocking(move || lines.next())
+        .await
+        .unwrap();
     (child, line.transpose().unwrap().unwrap_or_default())
 }
 
@@ -76,7 +100,11 @@ impl Drop for Process {
     fn drop(&mut self) {
         end(self.child.get_mut().unwrap());
         if std::thread::panicking() {
-            eprintln!("--- {}\n{}", self.log.display(), std::fs::read_to_string(&self.log).unwrap_or_default());
+            eprintln!(
+                "--- {}\n{}",
+                self.log.display(),
+                std::fs::read_to_string(&self.log).unwrap_or_default()
+            );
         }
     }
 }

@@ -32,7 +32,10 @@ pub(crate) struct World {
 
 impl World {
     pub(crate) async fn new(kind: Kind, provider: &str) -> World {
-        let folder = tempfile::Builder::new().prefix("orders-").tempdir().unwrap();
+        let folder = tempfile::Builder::new()
+            .prefix("orders-")
+            .tempdir()
+            .unwrap();
         let (redis, postgres) = match kind {
             Kind::Local | Kind::Files => (None, None),
             Kind::Servers => (Some(Server::start().await), Some(Database::create().await)),
@@ -40,10 +43,18 @@ impl World {
         let provider = Process::start(folder.path(), words("provider", provider)).await;
         let locks = match &redis {
             Some(redis) => redis.url(),
-            None if kind == Kind::Files => format!("file://{}", folder.path().join("locks").display()),
+            None if kind == Kind::Files => {
+                format!("file://{}", folder.path().join("locks").display())
+            }
             None => "memory://".to_owned(),
         };
-        World { provider, locks, redis, postgres, folder }
+        World {
+            provider,
+            locks,
+            redis,
+            postgres,
+            folder,
+        }
     }
 
     /// Starts an instance of the service with further flags.
@@ -58,18 +69,28 @@ impl World {
 
     /// Starts an instance that ends at once, and returns what it says.
     pub(crate) async fn refuses(&self, flags: &str) -> String {
-        Process::refuses(self.folder.path(), self.arguments(&self.provider.url, flags)).await
+        Process::refuses(
+            self.folder.path(),
+            self.arguments(&self.provider.url, flags),
+        )
+        .await
     }
 
     fn arguments(&self, provider: &str, flags: &str) -> Vec<String> {
         let mut arguments = words("serve", flags);
-        // Where a test says nothing else, leases and lines are as long as the slowest machine needs.
+        // Where a test says nothing else, leases and lines are as long as the slowest machine
+        // needs.
         for (flag, length) in [("--ttl", "30s"), ("--wait", "60s")] {
             if !flags.contains(flag) {
                 arguments.extend([flag.to_owned(), length.to_owned()]);
             }
         }
-        arguments.extend(["--database".to_owned(), self.database(), "--provider".to_owned(), provider.to_owned()]);
+        arguments.extend([
+            "--database".to_owned(),
+            self.database(),
+            "--provider".to_owned(),
+            provider.to_owned(),
+        ]);
         arguments.extend(["--locks".to_owned(), self.locks.clone()]);
         arguments
     }
@@ -93,7 +114,12 @@ impl World {
     /// A lock manager for the test itself, with timeouts that a slow machine doesn't reach.
     pub(crate) async fn locks(&self) -> LockManager {
         let builder = LockManager::builder().url(self.redis().url());
-        builder.connect_timeout(SOON).command_timeout(SOON).build().await.unwrap()
+        builder
+            .connect_timeout(SOON)
+            .command_timeout(SOON)
+            .build()
+            .await
+            .unwrap()
     }
 
     /// How often the provider has charged for an order.
@@ -110,12 +136,19 @@ impl World {
 
     /// How many requests for an order the provider has neither charged nor refused yet.
     pub(crate) async fn open_requests(&self, order: &str) -> usize {
-        under_way(&self.provider).await.get(order).copied().unwrap_or_default()
+        under_way(&self.provider)
+            .await
+            .get(order)
+            .copied()
+            .unwrap_or_default()
     }
 
     /// Waits until the provider has nothing more to do: what it has charged then is all.
     pub(crate) async fn is_idle(&self) {
-        eventually("the provider is idle", async || under_way(&self.provider).await.is_empty().then_some(())).await;
+        eventually("the provider is idle", async || {
+            under_way(&self.provider).await.is_empty().then_some(())
+        })
+        .await;
     }
 }
 
@@ -126,9 +159,17 @@ pub(crate) async fn is_asked_for(provider: &Process, order: &str) {
 }
 
 async fn under_way(provider: &Process) -> BTreeMap<String, usize> {
-    reqwest::get(format!("{}/under-way", provider.url)).await.unwrap().json().await.unwrap()
+    reqwest::get(format!("{}/under-way", provider.url))
+        .await
+        .unwrap()
+        .json()
+        .await
+        .unwrap()
 }
 
 fn words(role: &str, flags: &str) -> Vec<String> {
-    std::iter::once(role).chain(flags.split_whitespace()).map(str::to_owned).collect()
+    std::iter::once(role)
+        .chain(flags.split_whitespace())
+        .map(str::to_owned)
+        .collect()
 }

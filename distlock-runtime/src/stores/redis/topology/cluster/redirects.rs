@@ -16,7 +16,8 @@ use crate::stores::redis::protocol::errors::is_non_local;
 use crate::stores::redis::topology::part::slot;
 use crate::stores::redis::topology::server::Server;
 
-/// How often a command follows redirects without a pause. Usually one is enough. But two nodes may name each other for a moment.
+/// How often a command follows redirects without a pause. Usually one is enough. But two nodes may
+/// name each other for a moment.
 const MOST_HASTY: u32 = 4;
 
 /// How many redirects a command follows.
@@ -51,12 +52,18 @@ pub(super) enum Redirect {
 impl Redirect {
     pub(super) fn of(error: &StoreError) -> Option<Redirect> {
         let error: &RedisError = error.source()?.downcast_ref()?;
-        let address = || error.redirect_node().and_then(|(address, _)| Host::parse(address));
+        let address = || {
+            error
+                .redirect_node()
+                .and_then(|(address, _)| Host::parse(address))
+        };
         match error.kind() {
             ErrorKind::Server(ServerErrorKind::Moved) => address().map(Redirect::Moved),
             ErrorKind::Server(ServerErrorKind::Ask) => address().map(Redirect::Ask),
             ErrorKind::Server(ServerErrorKind::TryAgain) => Some(Redirect::TryAgain),
-            ErrorKind::Server(ServerErrorKind::ClusterDown | ServerErrorKind::MasterDown) => Some(Redirect::Down),
+            ErrorKind::Server(ServerErrorKind::ClusterDown | ServerErrorKind::MasterDown) => {
+                Some(Redirect::Down)
+            }
             _ if is_non_local(error) => Some(Redirect::TryAgain),
             _ => None,
         }
@@ -64,19 +71,37 @@ impl Redirect {
 }
 
 impl<'a> Redirects<'a> {
-    /// Finds the first node for a command, within `search`. The time for an answer begins after that.
-    pub(super) async fn begin(cluster: &'a Cluster, locks: &[Lock<'_>], search: Duration) -> Outcome<Self> {
-        let lock = locks.first().ok_or_else(|| StoreError::permanent("no lock was asked for"))?;
+    /// Finds the first node for a command, within `search`. The time for an answer begins after
+    /// that.
+    pub(super) async fn begin(
+        cluster: &'a Cluster,
+        locks: &[Lock<'_>],
+        search: Duration,
+    ) -> Outcome<Self> {
+        let lock = locks
+            .first()
+            .ok_or_else(|| StoreError::permanent("no lock was asked for"))?;
         let slot = slot(lock.key);
         let node = cluster.owner(slot, search).await?;
         let until = Time::after(lock.timeout);
-        Ok(Redirects { cluster, slot, node, followed: 0, may_be_done: false, is_migrating: false, until })
+        Ok(Redirects {
+            cluster,
+            slot,
+            node,
+            followed: 0,
+            may_be_done: false,
+            is_migrating: false,
+            until,
+        })
     }
 
     /// The same for a command whose timeout includes the search.
     pub(super) async fn within(cluster: &'a Cluster, lock: &Lock<'_>) -> Outcome<Self> {
         let until = Time::after(lock.timeout);
-        Ok(Redirects { until, ..Redirects::begin(cluster, from_ref(lock), lock.timeout).await? })
+        Ok(Redirects {
+            until,
+            ..Redirects::begin(cluster, from_ref(lock), lock.timeout).await?
+        })
     }
 
     /// The node to send the command to.
@@ -86,10 +111,14 @@ impl<'a> Redirects<'a> {
 
     /// The lock with what is left of its timeout.
     pub(super) fn in_time<'l>(&self, lock: &Lock<'l>) -> Lock<'l> {
-        Lock { timeout: self.left(), ..*lock }
+        Lock {
+            timeout: self.left(),
+            ..*lock
+        }
     }
 
-    /// Takes in an error. Says whether to send the command again, which then goes to another [`node`](Self::node).
+    /// Takes in an error. Says whether to send the command again, which then goes to another
+    /// [`node`](Self::node).
     pub(super) async fn follow(&mut self, error: &StoreError) -> bool {
         self.may_be_done |= error.is_unanswered();
         let Some(redirect) = Redirect::of(error) else {
@@ -101,16 +130,22 @@ impl<'a> Redirects<'a> {
         self.followed += 1;
         self.is_migrating = matches!(redirect, Redirect::Ask(_) | Redirect::TryAgain);
         let next = match redirect {
-            Redirect::Moved(address) => {
-                self.known(address).await.map(|address| self.cluster.move_slot(self.slot, &address))
+            Redirect::Moved(address) => self
+                .known(address)
+                .await
+                .map(|address| self.cluster.move_slot(self.slot, &address)),
+            Redirect::Ask(address) => self
+                .known(address)
+                .await
+                .map(|address| Arc::new(self.cluster.node_at(&address).asking())),
+            Redirect::TryAgain => {
+                self.after(Duration::from_millis(fastrand::u64(5..20)))
+                    .await
             }
-            Redirect::Ask(address) => {
-                self.known(address).await.map(|address| Arc::new(self.cluster.node_at(&address).asking()))
-            }
-            Redirect::TryAgain => self.after(Duration::from_millis(fastrand::u64(5..20))).await,
             Redirect::Down => {
                 self.cluster.hurry();
-                self.after(Duration::from_millis(fastrand::u64(50..100))).await
+                self.after(Duration::from_millis(fastrand::u64(50..100)))
+                    .await
             }
         };
         let Some(next) = next else { return false };
@@ -121,16 +156,23 @@ impl<'a> Redirects<'a> {
         self.followed <= MOST && !self.left().is_zero()
     }
 
-    /// The address that a node names, if the other nodes know it, too. A node that has joined another cluster names nodes of that one.
+    /// The address that a node names, if the other nodes know it, too. A node that has joined
+    /// another cluster names nodes of that one.
     async fn known(&self, mut address: Host) -> Option<Host> {
-        // A node that doesn't know its own address leaves it out. Then the address is the one that we have asked.
+        // A node that doesn't know its own address leaves it out. Then the address is the one that
+        // we have asked.
         if address.name.is_empty() {
-            address.name = Host::parse(self.node.address()).map(|own| own.name).unwrap_or_default();
+            address.name = Host::parse(self.node.address())
+                .map(|own| own.name)
+                .unwrap_or_default();
         }
         if self.cluster.knows(&address) {
             return Some(address);
         }
-        self.cluster.ask_all(Duration::ZERO, self.left()).await.ok()?;
+        self.cluster
+            .ask_all(Duration::ZERO, self.left())
+            .await
+            .ok()?;
         self.cluster.knows(&address).then_some(address)
     }
 

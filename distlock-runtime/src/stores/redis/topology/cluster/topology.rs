@@ -22,13 +22,16 @@ use crate::stores::redis::transport::client::Setup;
 use crate::stores::redis::transport::connector::Target;
 use crate::sync::RwLock;
 
-/// If nodes haven't been asked for this long, the process was paused, and other nodes may have the slots by now.
+/// If nodes haven't been asked for this long, the process was paused, and other nodes may have the
+/// slots by now.
 const OVERDUE: Duration = Duration::from_secs(3);
 
-/// For how long to wait for the other nodes once one has answered. This passes only if one of them is silent.
+/// For how long to wait for the other nodes once one has answered. This passes only if one of them
+/// is silent.
 const GRACE: Duration = Duration::from_millis(250);
 
-/// When to forget a node that no other node knows any more. Whatever was under way there is over by then.
+/// When to forget a node that no other node knows any more. Whatever was under way there is over by
+/// then.
 const GONE: Duration = Duration::from_secs(60);
 
 /// A cluster, and what is known of it.
@@ -40,7 +43,8 @@ pub(crate) struct Cluster {
     state: RwLock<State>,
     /// Held by the caller that asks the nodes.
     asking: Mutex<()>,
-    /// Held by a caller that timed out waiting for `asking`, so that only one of them asks the nodes.
+    /// Held by a caller that timed out waiting for `asking`, so that only one of them asks the
+    /// nodes.
     urgent: Mutex<()>,
     hurry: Notify,
 }
@@ -73,7 +77,15 @@ impl fmt::Debug for Cluster {
 impl Cluster {
     pub(crate) fn new(seeds: Vec<Host>, like: ConnectionInfo, setup: Arc<Setup>) -> Cluster {
         let (asking, urgent, hurry) = Default::default();
-        Cluster { seeds, like, setup, state: RwLock::new(State::default()), asking, urgent, hurry }
+        Cluster {
+            seeds,
+            like,
+            setup,
+            state: RwLock::new(State::default()),
+            asking,
+            urgent,
+            hurry,
+        }
     }
 
     pub(super) fn connect_timeout(&self) -> Duration {
@@ -98,7 +110,11 @@ impl Cluster {
     /// The nodes that have slots.
     pub(super) fn owners(&self) -> Vec<Arc<Server>> {
         let state = self.state.read();
-        let owners = state.map.owners().into_iter().filter_map(|address| state.nodes.get(address));
+        let owners = state
+            .map
+            .owners()
+            .into_iter()
+            .filter_map(|address| state.nodes.get(address));
         owners.map(|node| node.server.clone()).collect()
     }
 
@@ -119,7 +135,8 @@ impl Cluster {
         self.hurry.notify_one();
     }
 
-    /// Takes in what nodes have said that were `asked` then, either about the same cluster as before or about a new one.
+    /// Takes in what nodes have said that were `asked` then, either about the same cluster as
+    /// before or about a new one.
     fn take(&self, views: &[View], is_new: bool, asked: Time) {
         let (now, mut state) = (Time::now(), self.state.write());
         if is_new {
@@ -128,8 +145,14 @@ impl Cluster {
         state.map.take(views);
         state.asked = state.asked.max(asked);
         state.ids = ids_of(views);
-        state.addresses = views.iter().flat_map(|view| view.nodes.iter().cloned()).collect();
-        for address in views.iter().flat_map(|view| view.claims.iter().map(|claim| &claim.address)) {
+        state.addresses = views
+            .iter()
+            .flat_map(|view| view.nodes.iter().cloned())
+            .collect();
+        for address in views
+            .iter()
+            .flat_map(|view| view.claims.iter().map(|claim| &claim.address))
+        {
             state.node(address, self);
         }
         for address in views.iter().flat_map(|view| &view.nodes) {
@@ -137,7 +160,9 @@ impl Cluster {
                 node.known = now;
             }
         }
-        state.nodes.retain(|_, node| now.saturating_since(node.known) < GONE);
+        state
+            .nodes
+            .retain(|_, node| now.saturating_since(node.known) < GONE);
     }
 
     fn asked(&self) -> Time {
@@ -145,8 +170,11 @@ impl Cluster {
     }
 }
 
-/// Returns the answers and the failures of some nodes. After the first answer, the others have only a moment more.
-pub(super) async fn gather<T: 'static>(tries: &mut JoinSet<Outcome<T>>) -> (Vec<T>, Vec<StoreError>) {
+/// Returns the answers and the failures of some nodes. After the first answer, the others have only
+/// a moment more.
+pub(super) async fn gather<T: 'static>(
+    tries: &mut JoinSet<Outcome<T>>,
+) -> (Vec<T>, Vec<StoreError>) {
     let (mut answers, mut failures, mut until) = (Vec::new(), Vec::new(), None);
     loop {
         let next = match until {
@@ -167,13 +195,18 @@ pub(super) async fn gather<T: 'static>(tries: &mut JoinSet<Outcome<T>>) -> (Vec<
 
 impl State {
     fn owner(&self, slot: u16) -> Option<Arc<Server>> {
-        self.nodes.get(self.map.owner(slot)?).map(|node| node.server.clone())
+        self.nodes
+            .get(self.map.owner(slot)?)
+            .map(|node| node.server.clone())
     }
 
     fn node(&mut self, address: &Host, cluster: &Cluster) -> Arc<Server> {
         let node = self.nodes.entry(address.clone()).or_insert_with(|| {
             let target = Target::Server(Arc::new(address.with_settings(&cluster.like)));
-            Node { server: Arc::new(Server::new(target, &cluster.setup)), known: Time::now() }
+            Node {
+                server: Arc::new(Server::new(target, &cluster.setup)),
+                known: Time::now(),
+            }
         });
         node.server.clone()
     }

@@ -23,25 +23,34 @@ pub(super) struct View {
 #[derive(Clone)]
 pub(super) struct Claim {
     pub(super) address: Host,
-    /// Each failover and each slot that is moved raises it. If two nodes claim a slot, the one with the higher epoch has it.
+    /// Each failover and each slot that is moved raises it. If two nodes claim a slot, the one with
+    /// the higher epoch has it.
     pub(super) epoch: u64,
     /// Ranges, each with its first and its last slot.
     pub(super) slots: Vec<(u16, u16)>,
 }
 
 impl View {
-    /// Reads the answers of the node at `asked`. `CLUSTER NODES` answers with a line for each node: its id, its address, its flags, the id of
-    /// its primary, two times of the last contact, its epoch, the state of its link, and its slots. `CLUSTER SLOTS` has the addresses that
-    /// nodes want others to use (`cluster-preferred-endpoint-type`).
+    /// Reads the answers of the node at `asked`. `CLUSTER NODES` answers with a line for each node:
+    /// its id, its address, its flags, the id of its primary, two times of the last contact, its
+    /// epoch, the state of its link, and its slots. `CLUSTER SLOTS` has the addresses that nodes
+    /// want others to use (`cluster-preferred-endpoint-type`).
     pub(super) fn read(text: &str, slots: &Value, asked: &Host) -> View {
         let (mut view, preferred) = (View::default(), endpoints(slots));
         for line in text.lines() {
             let fields: Vec<&str> = line.split_ascii_whitespace().collect();
-            let [id, at, flags, _, _, _, epoch, _, slots @ ..] = fields.as_slice() else { continue };
+            let [id, at, flags, _, _, _, epoch, _, slots @ ..] = fields.as_slice() else {
+                continue;
+            };
             let flags: Vec<&str> = flags.split(',').collect();
             let address = preferred.get(*id).cloned().or_else(|| address(at));
-            let (Some(mut address), Ok(epoch)) = (address, epoch.parse()) else { continue };
-            if flags.iter().any(|flag| matches!(*flag, "noaddr" | "handshake")) {
+            let (Some(mut address), Ok(epoch)) = (address, epoch.parse()) else {
+                continue;
+            };
+            if flags
+                .iter()
+                .any(|flag| matches!(*flag, "noaddr" | "handshake"))
+            {
                 continue;
             }
             // A node that doesn't know its own address leaves it out.
@@ -50,11 +59,19 @@ impl View {
             }
             view.nodes.push(address.clone());
             view.ids.insert((*id).to_owned());
-            // Brackets mark a slot that is being moved. The answers to commands about it say where to ask.
-            let slots: Vec<_> =
-                slots.iter().filter(|slot| !slot.starts_with('[')).filter_map(|slot| range(slot)).collect();
+            // Brackets mark a slot that is being moved. The answers to commands about it say where
+            // to ask.
+            let slots: Vec<_> = slots
+                .iter()
+                .filter(|slot| !slot.starts_with('['))
+                .filter_map(|slot| range(slot))
+                .collect();
             if flags.contains(&"master") && !slots.is_empty() {
-                view.claims.push(Claim { address, epoch, slots });
+                view.claims.push(Claim {
+                    address,
+                    epoch,
+                    slots,
+                });
             }
         }
         view
@@ -66,12 +83,18 @@ fn address(at: &str) -> Option<Host> {
     Host::parse(at.split(['@', ',']).next()?)
 }
 
-/// The addresses in the answer to `CLUSTER SLOTS`, by the ids of the nodes. Each part of the answer has a first and a last slot, and then
-/// nodes with address, port and id. If an address is missing, it is the one that was asked.
+/// The addresses in the answer to `CLUSTER SLOTS`, by the ids of the nodes. Each part of the answer
+/// has a first and a last slot, and then nodes with address, port and id. If an address is missing,
+/// it is the one that was asked.
 fn endpoints(slots: &Value) -> HashMap<String, Host> {
     let mut endpoints = HashMap::default();
-    for node in elements(slots).iter().flat_map(|part| elements(part).iter().skip(2)) {
-        let [host, Value::Int(port), id, ..] = elements(node) else { continue };
+    for node in elements(slots)
+        .iter()
+        .flat_map(|part| elements(part).iter().skip(2))
+    {
+        let [host, Value::Int(port), id, ..] = elements(node) else {
+            continue;
+        };
         let host = text(host).unwrap_or_default();
         // A question mark means that the node should have a name, but has none.
         if let (Some(id), Ok(port), true) = (text(id), u16::try_from(*port), host != "?") {
@@ -81,14 +104,21 @@ fn endpoints(slots: &Value) -> HashMap<String, Host> {
     endpoints
 }
 
-/// Keeps the views that are about our cluster. A node may have joined another cluster, or a node of another cluster may have its address now.
-/// Such a node knows hardly any of the nodes in `known`. If `known` is empty, our cluster is the one that most views are about.
+/// Keeps the views that are about our cluster. A node may have joined another cluster, or a node of
+/// another cluster may have its address now. Such a node knows hardly any of the nodes in `known`.
+/// If `known` is empty, our cluster is the one that most views are about.
 pub(super) fn of_one_cluster(views: Vec<View>, known: &BTreeSet<String>) -> Vec<View> {
-    let is_of = |view: &View, ids: &BTreeSet<String>| view.ids.intersection(ids).count() * 2 > ids.len();
+    let is_of =
+        |view: &View, ids: &BTreeSet<String>| view.ids.intersection(ids).count() * 2 > ids.len();
     let ids = if known.is_empty() {
         let most = |view: &&View| views.iter().filter(|other| is_of(other, &view.ids)).count();
         // If several have as many, the first one counts.
-        views.iter().rev().max_by_key(most).map(|view| view.ids.clone()).unwrap_or_default()
+        views
+            .iter()
+            .rev()
+            .max_by_key(most)
+            .map(|view| view.ids.clone())
+            .unwrap_or_default()
     } else {
         known.clone()
     };
@@ -97,7 +127,10 @@ pub(super) fn of_one_cluster(views: Vec<View>, known: &BTreeSet<String>) -> Vec<
 
 /// The ids of all nodes in some views.
 pub(super) fn ids_of(views: &[View]) -> BTreeSet<String> {
-    views.iter().flat_map(|view| view.ids.iter().cloned()).collect()
+    views
+        .iter()
+        .flat_map(|view| view.ids.iter().cloned())
+        .collect()
 }
 
 fn range(text: &str) -> Option<(u16, u16)> {
@@ -119,13 +152,18 @@ struct Owner {
 
 impl Default for Map {
     fn default() -> Map {
-        Map { owners: vec![None; usize::from(SLOTS)] }
+        Map {
+            owners: vec![None; usize::from(SLOTS)],
+        }
     }
 }
 
 impl Map {
     pub(super) fn owner(&self, slot: u16) -> Option<&Host> {
-        self.owners.get(usize::from(slot))?.as_ref().map(|owner| &*owner.address)
+        self.owners
+            .get(usize::from(slot))?
+            .as_ref()
+            .map(|owner| &*owner.address)
     }
 
     /// All nodes that have slots.
@@ -144,20 +182,31 @@ impl Map {
     pub(super) fn move_slot(&mut self, slot: u16, address: &Host) {
         if let Some(owner) = self.owners.get_mut(usize::from(slot)) {
             let epoch = owner.as_ref().map_or(0, |owner| owner.epoch);
-            *owner = Some(Owner { address: Arc::new(address.clone()), epoch });
+            *owner = Some(Owner {
+                address: Arc::new(address.clone()),
+                epoch,
+            });
         }
     }
 
-    /// Takes in what nodes have said at about the same time. For each slot the latest epoch counts, even if a single node names it. An old
-    /// primary that comes back, or one that is cut off, doesn't know what came after it. So an epoch that is earlier than the known one counts
-    /// only if more than half of the nodes speak. The cluster may have been set up again.
+    /// Takes in what nodes have said at about the same time. For each slot the latest epoch counts,
+    /// even if a single node names it. An old primary that comes back, or one that is cut off,
+    /// doesn't know what came after it. So an epoch that is earlier than the known one counts only
+    /// if more than half of the nodes speak. The cluster may have been set up again.
     pub(super) fn take(&mut self, views: &[View]) {
         let mut latest: Vec<Option<Owner>> = vec![None; usize::from(SLOTS)];
         for claim in views.iter().flat_map(|view| &view.claims) {
-            let owner = Owner { address: Arc::new(claim.address.clone()), epoch: claim.epoch };
+            let owner = Owner {
+                address: Arc::new(claim.address.clone()),
+                epoch: claim.epoch,
+            };
             for (first, last) in &claim.slots {
-                let slots = latest.get_mut(usize::from(*first)..=usize::from(*last)).unwrap_or_default();
-                for slot in slots.iter_mut().filter(|slot| slot.as_ref().is_none_or(|known| known.epoch < owner.epoch))
+                let slots = latest
+                    .get_mut(usize::from(*first)..=usize::from(*last))
+                    .unwrap_or_default();
+                for slot in slots
+                    .iter_mut()
+                    .filter(|slot| slot.as_ref().is_none_or(|known| known.epoch < owner.epoch))
                 {
                     *slot = Some(owner.clone());
                 }
@@ -193,33 +242,71 @@ e7d1 :7001@17001 myself,master - 0 0 1 connected 0-5460 [5461-<-67ed] [77->-292f
     #[test]
     fn an_answer_is_read() {
         let view = View::read(ANSWER, &Value::Nil, &at("10.0.0.9:7001"));
-        let claims: Vec<_> =
-            view.claims.iter().map(|claim| (claim.address.to_string(), claim.epoch, claim.slots.clone())).collect();
+        let claims: Vec<_> = view
+            .claims
+            .iter()
+            .map(|claim| (claim.address.to_string(), claim.epoch, claim.slots.clone()))
+            .collect();
         let expected = [
             ("127.0.0.1:7002", 2, vec![(5461, 10922)]),
             ("127.0.0.1:7003", 3, vec![(10923, 16382), (16383, 16383)]),
             ("10.0.0.9:7001", 1, vec![(0, 5460)]),
         ];
-        assert_eq!(claims, expected.map(|(address, epoch, slots)| (address.to_owned(), epoch, slots)));
+        assert_eq!(
+            claims,
+            expected.map(|(address, epoch, slots)| (address.to_owned(), epoch, slots))
+        );
         assert_eq!(view.nodes.len(), 4);
         let bulk = |text: &str| Value::BulkString(text.as_bytes().to_vec());
-        let node = |host, id: &str| Value::Array(vec![host, Value::Int(7009), bulk(id), Value::Array(Vec::new())]);
-        let nodes = [node(bulk("host-b"), "67ed"), node(Value::Nil, "e7d1"), node(bulk("?"), "292f")];
-        let slots = Value::Array(vec![Value::Array([Value::Int(0), Value::Int(9)].into_iter().chain(nodes).collect())]);
+        let node = |host, id: &str| {
+            Value::Array(vec![
+                host,
+                Value::Int(7009),
+                bulk(id),
+                Value::Array(Vec::new()),
+            ])
+        };
+        let nodes = [
+            node(bulk("host-b"), "67ed"),
+            node(Value::Nil, "e7d1"),
+            node(bulk("?"), "292f"),
+        ];
+        let slots = Value::Array(vec![Value::Array(
+            [Value::Int(0), Value::Int(9)]
+                .into_iter()
+                .chain(nodes)
+                .collect(),
+        )]);
         let named = View::read(ANSWER, &slots, &at("10.0.0.9:7001"));
-        let addresses: Vec<_> = named.claims.iter().map(|claim| claim.address.to_string()).collect();
-        assert_eq!(addresses, ["host-b:7009", "127.0.0.1:7003", "10.0.0.9:7009"]);
+        let addresses: Vec<_> = named
+            .claims
+            .iter()
+            .map(|claim| claim.address.to_string())
+            .collect();
+        assert_eq!(
+            addresses,
+            ["host-b:7009", "127.0.0.1:7003", "10.0.0.9:7009"]
+        );
     }
 
     #[test]
     fn views_of_another_cluster_are_left_out() {
-        let view = |ids: &str| View { ids: ids.chars().map(String::from).collect(), ..View::default() };
+        let view = |ids: &str| View {
+            ids: ids.chars().map(String::from).collect(),
+            ..View::default()
+        };
         let left = |known: &str, views: &[&str]| {
-            let kept = of_one_cluster(views.iter().map(|ids| view(ids)).collect(), &view(known).ids);
-            kept.iter().map(|view| view.ids.iter().cloned().collect::<String>()).collect::<Vec<_>>()
+            let kept = of_one_cluster(
+                views.iter().map(|ids| view(ids)).collect(),
+                &view(known).ids,
+            );
+            kept.iter()
+                .map(|view| view.ids.iter().cloned().collect::<String>())
+                .collect::<Vec<_>>()
         };
         assert_eq!(left("abc", &["abc", "xyz", "abd"]), ["abc", "abd"]);
-        // The first node has left and kept its id. The second list is of a cluster that was set up again.
+        // The first node has left and kept its id. The second list is of a cluster that was set up
+        // again.
         assert_eq!(left("abc", &["cxyz", "ab"]), ["ab"]);
         assert_eq!(left("abc", &["xyz", "xyz"]), [""; 0]);
         // Nothing is known yet.
@@ -241,19 +328,27 @@ e7d1 :7001@17001 myself,master - 0 0 1 connected 0-5460 [5461-<-67ed] [77->-292f
         let mut view = View::default();
         for part in text.split(' ') {
             if let Some(more) = part.strip_prefix('+') {
-                view.nodes.extend((0..more.parse().unwrap()).map(|n| at(&format!("other{n}:1"))));
+                view.nodes
+                    .extend((0..more.parse().unwrap()).map(|n| at(&format!("other{n}:1"))));
                 continue;
             }
             let (who, slots) = part.split_once(':').unwrap();
             let address = at(&format!("{}:1", &who[..1]));
             view.nodes.push(address.clone());
-            view.claims.push(Claim { address, epoch: who[1..].parse().unwrap(), slots: vec![range(slots).unwrap()] });
+            view.claims.push(Claim {
+                address,
+                epoch: who[1..].parse().unwrap(),
+                slots: vec![range(slots).unwrap()],
+            });
         }
         view
     }
 
     fn owners(map: &Map, slots: &[u16]) -> String {
-        slots.iter().map(|slot| map.owner(*slot).map_or("-", |owner| &owner.name)).collect()
+        slots
+            .iter()
+            .map(|slot| map.owner(*slot).map_or("-", |owner| &owner.name))
+            .collect()
     }
 
     #[test]

@@ -1,4 +1,5 @@
-//! What one server is asked. Each answer is noted before it is returned, so that it also counts if nobody waits for it any more.
+//! What one server is asked. Each answer is noted before it is returned, so that it also counts if
+//! nobody waits for it any more.
 
 use std::sync::Arc;
 
@@ -27,41 +28,66 @@ pub(super) async fn connect(node: Arc<Node>) -> Outcome<()> {
     connected
 }
 
-/// Acquires all locks, or none. If values of earlier attempts may stand on the server, the script replaces them.
+/// Acquires all locks, or none. If values of earlier attempts may stand on the server, the script
+/// replaces them.
 pub(super) async fn acquire(node: Arc<Node>, requests: Requests, ready: Ready) -> Outcome<Reply> {
     let place = node.place;
     if !ready {
         // Connecting may take as long as a command.
-        node.server.pool.get(timeout_of(&requests)).await.inspect_err(|error| node.fails(error))?;
+        node.server
+            .pool
+            .get(timeout_of(&requests))
+            .await
+            .inspect_err(|error| node.fails(error))?;
     }
     if !all_go(&requests, place, Attempt::asks) {
-        return Err(StoreError::transient("the attempt was over before there was a connection"));
+        return Err(StoreError::transient(
+            "the attempt was over before there was a connection",
+        ));
     }
     let earlier = || requests.iter().flat_map(|request| &request.earlier);
     let is_first = !earlier().any(|attempt| attempt.may_stand(place));
     let probes: Vec<_> = earlier().map(|attempt| attempt.probe(place)).collect();
     let (question, locks) = (node.ask(timeout_of(&requests)), locks_of(&requests));
-    let mut answer = node.server.ask(&locks, if is_first { Ask::First } else { Ask::Again }, &mut None).await;
+    let mut answer = node
+        .server
+        .ask(
+            &locks,
+            if is_first { Ask::First } else { Ask::Again },
+            &mut None,
+        )
+        .await;
     // If the connection turns out to be closed, the request is sent once more.
     if answer.as_ref().is_err_and(StoreError::is_interrupted)
-        && Box::pin(node.server.pool.get(timeout_of(&requests))).await.is_ok()
+        && Box::pin(node.server.pool.get(timeout_of(&requests)))
+            .await
+            .is_ok()
         && all_go(&requests, place, Attempt::asks_again)
     {
         answer = Box::pin(node.server.ask(&locks, Ask::Again, &mut None)).await;
     }
     question.answered(&answer);
-    requests.iter().for_each(|request| was_asked(&request.attempt, place, &answer));
+    requests
+        .iter()
+        .for_each(|request| was_asked(&request.attempt, place, &answer));
     if let Ok(Reply::Granted(_)) = answer {
         probes.into_iter().for_each(Probe::found_nothing);
     }
     answer
 }
 
-/// Notes for all attempts that they are about to be sent. If one of them is over, none is sent: nobody would find what it sets.
+/// Notes for all attempts that they are about to be sent. If one of them is over, none is sent:
+/// nobody would find what it sets.
 fn all_go(requests: &[Request], place: usize, goes: fn(&Attempt, usize) -> bool) -> bool {
-    let going = requests.iter().take_while(|request| goes(&request.attempt, place)).count();
+    let going = requests
+        .iter()
+        .take_while(|request| goes(&request.attempt, place))
+        .count();
     if going < requests.len() {
-        requests.iter().take(going).for_each(|request| request.attempt.free(place));
+        requests
+            .iter()
+            .take(going)
+            .for_each(|request| request.attempt.free(place));
     }
     going == requests.len()
 }
@@ -74,14 +100,18 @@ fn was_asked(attempt: &Attempt, place: usize, answer: &Outcome<Reply>) {
     }
 }
 
-/// Sets those of the locks that certainly don't stand on the server. Each is set if the server has no other holder.
+/// Sets those of the locks that certainly don't stand on the server. Each is set if the server has
+/// no other holder.
 pub(super) async fn set_missing(node: Arc<Node>, requests: Requests) {
     let set_one = async |request: &Request| {
         if !request.attempt.lacks(node.place) || !request.attempt.asks(node.place) {
             return;
         }
         let question = node.ask(request.timeout);
-        let lock = Lock { fenced: false, ..request.lock() };
+        let lock = Lock {
+            fenced: false,
+            ..request.lock()
+        };
         let answer = node.server.ask(&[lock], Ask::First, &mut None).await;
         question.answered(&answer);
         was_asked(&request.attempt, node.place, &answer);
@@ -103,25 +133,40 @@ pub(super) async fn mint(node: Arc<Node>, requests: Requests) -> Outcome<Option<
 }
 
 /// Raises the last fencing tokens of all locks. Says whether the server accepts the token.
-pub(super) async fn raise(node: Arc<Node>, requests: Requests, token: FencingToken) -> Outcome<bool> {
+pub(super) async fn raise(
+    node: Arc<Node>,
+    requests: Requests,
+    token: FencingToken,
+) -> Outcome<bool> {
     let question = node.ask(timeout_of(&requests));
     let answer = node.server.raise(&locks_of(&requests), token).await;
     question.answered(&answer);
     answer
 }
 
-/// Frees those values that may stand on the server. Says for each request whether its value was held there.
+/// Frees those values that may stand on the server. Says for each request whether its value was
+/// held there.
 pub(super) async fn release(node: Arc<Node>, requests: Requests) -> Vec<Outcome<bool>> {
     let question = node.ask(timeout_of(&requests));
     let probes: Vec<_> = requests
         .iter()
-        .map(|Request { attempt, .. }| attempt.may_stand(node.place).then(|| attempt.probe(node.place)))
+        .map(|Request { attempt, .. }| {
+            attempt
+                .may_stand(node.place)
+                .then(|| attempt.probe(node.place))
+        })
         .collect();
-    let standing: Vec<_> =
-        requests.iter().zip(&probes).filter(|(_, probe)| probe.is_some()).map(|(one, _)| one.lock()).collect();
+    let standing: Vec<_> = requests
+        .iter()
+        .zip(&probes)
+        .filter(|(_, probe)| probe.is_some())
+        .map(|(one, _)| one.lock())
+        .collect();
     let mut answers = node.server.run_all(&FREE, &standing).await.into_iter();
     let answers = requests.iter().zip(probes).map(|(request, probe)| {
-        let Some((probe, answer)) = probe.and_then(|probe| Some((probe, answers.next()?))) else { return Ok(false) };
+        let Some((probe, answer)) = probe.and_then(|probe| Some((probe, answers.next()?))) else {
+            return Ok(false);
+        };
         question.answered(&answer);
         match &answer {
             Ok(1) => request.attempt.free(node.place),
@@ -133,23 +178,32 @@ pub(super) async fn release(node: Arc<Node>, requests: Requests) -> Vec<Outcome<
     answers.collect()
 }
 
-/// Starts the leases of all values again. Says for each request whether the server still has its value.
+/// Starts the leases of all values again. Says for each request whether the server still has its
+/// value.
 pub(super) async fn renew(node: Arc<Node>, requests: Requests) -> Vec<Outcome<bool>> {
     let question = node.ask(timeout_of(&requests));
-    let probes: Vec<_> = requests.iter().map(|request| request.attempt.probe(node.place)).collect();
+    let probes: Vec<_> = requests
+        .iter()
+        .map(|request| request.attempt.probe(node.place))
+        .collect();
     let answers = node.server.renew_all(&locks_of(&requests)).await;
-    let answers = answers.into_iter().zip(probes).zip(requests.iter()).map(|((answer, probe), request)| {
-        if answer.as_ref().is_err_and(StoreError::is_revoked) {
-            // The value is still there, and has to be released.
-            question.answered(&Ok(()));
-            request.attempt.was_revoked();
-            return Ok(false);
-        }
-        question.answered(&answer);
-        if let Ok(Renewed::Lost) = answer {
-            probe.found_nothing();
-        }
-        answer.map(|renewed| renewed == Renewed::Extended)
-    });
+    let answers =
+        answers
+            .into_iter()
+            .zip(probes)
+            .zip(requests.iter())
+            .map(|((answer, probe), request)| {
+                if answer.as_ref().is_err_and(StoreError::is_revoked) {
+                    // The value is still there, and has to be released.
+                    question.answered(&Ok(()));
+                    request.attempt.was_revoked();
+                    return Ok(false);
+                }
+                question.answered(&answer);
+                if let Ok(Renewed::Lost) = answer {
+                    probe.found_nothing();
+                }
+                answer.map(|renewed| renewed == Renewed::Extended)
+            });
     answers.collect()
 }

@@ -14,9 +14,11 @@ use crate::stores::redis::Outcome;
 use crate::stores::redis::topology::server::Server;
 use crate::sync::Mutex;
 
-/// For how long a server may owe an answer. After that, it is asked only if the others can't decide.
+/// For how long a server may owe an answer. After that, it is asked only if the others can't
+/// decide.
 const SILENCE: Duration = Duration::from_millis(50);
-/// For how long a server may fail before that is logged. An idle connection that was closed isn't worth a message.
+/// For how long a server may fail before that is logged. An idle connection that was closed isn't
+/// worth a message.
 const GRACE: Duration = Duration::from_secs(1);
 
 /// One of the servers.
@@ -24,7 +26,8 @@ pub(super) struct Node {
     pub(super) server: Server,
     /// Its place among the servers.
     pub(super) place: usize,
-    /// Each runtime has its own. A runtime that is blocked hears no answers, which says nothing about the server.
+    /// Each runtime has its own. A runtime that is blocked hears no answers, which says nothing
+    /// about the server.
     pending: Mutex<Vec<Pending>>,
     /// When the server began to fail, in nanoseconds. 0 if it works.
     fails_since: AtomicU64,
@@ -54,8 +57,8 @@ impl Node {
         }
     }
 
-    /// Whether the server can probably answer at once. If there is no connection, this begins to open one, so that a server that comes back is
-    /// found.
+    /// Whether the server can probably answer at once. If there is no connection, this begins to
+    /// open one, so that a server that comes back is found.
     pub(super) fn is_ready(&self) -> bool {
         if self.server.pool.is_ready() {
             let silent = self.is_silent();
@@ -78,8 +81,12 @@ impl Node {
             return false;
         }
         let (now, runtime) = (Time::now(), runtime());
-        let silent = |pending: &Pending| now.saturating_since(pending.heard) > SILENCE && now < pending.until;
-        pending.iter().any(|pending| pending.runtime == runtime && silent(pending))
+        let silent = |pending: &Pending| {
+            now.saturating_since(pending.heard) > SILENCE && now < pending.until
+        };
+        pending
+            .iter()
+            .any(|pending| pending.runtime == runtime && silent(pending))
     }
 
     /// Counts a request until the result is dropped. The request is over after `timeout`.
@@ -87,20 +94,36 @@ impl Node {
         let (now, runtime) = (Time::now(), runtime());
         let until = now.saturating_add(timeout);
         let mut pending = self.pending.lock();
-        match pending.iter_mut().find(|pending| pending.runtime == runtime) {
+        match pending
+            .iter_mut()
+            .find(|pending| pending.runtime == runtime)
+        {
             Some(pending) => {
                 pending.open += 1;
                 pending.until = pending.until.max(until);
             }
-            None => pending.push(Pending { runtime, open: 1, heard: now, until }),
+            None => pending.push(Pending {
+                runtime,
+                open: 1,
+                heard: now,
+                until,
+            }),
         }
-        Question { node: self.clone(), runtime }
+        Question {
+            node: self.clone(),
+            runtime,
+        }
     }
 
     /// Notes that the server has failed. If that goes on for a while, it is logged.
     pub(super) fn fails(&self, why: &StoreError) {
         let now = Time::now();
-        let since = self.fails_since.compare_exchange(0, now.as_nanos(), Ordering::Relaxed, Ordering::Relaxed);
+        let since = self.fails_since.compare_exchange(
+            0,
+            now.as_nanos(),
+            Ordering::Relaxed,
+            Ordering::Relaxed,
+        );
         if since.is_err_and(|since| now.saturating_since(Time::from_nanos(since)) >= GRACE) {
             self.has_no_vote(why);
         }
@@ -109,7 +132,12 @@ impl Node {
     /// Logs that the server has no vote, once.
     pub(super) fn has_no_vote(&self, why: &StoreError) {
         if !self.logged.swap(true, Ordering::Relaxed) {
-            let _ = self.fails_since.compare_exchange(0, Time::now().as_nanos(), Ordering::Relaxed, Ordering::Relaxed);
+            let _ = self.fails_since.compare_exchange(
+                0,
+                Time::now().as_nanos(),
+                Ordering::Relaxed,
+                Ordering::Relaxed,
+            );
             let (server, error) = (self.server.address(), why);
             warn!(target: "distlock", server, %error, "one of the servers doesn't answer, or refuses requests; locks now need a majority of the others");
         }
@@ -155,7 +183,13 @@ impl Question {
             }
             _ => self.node.works(),
         }
-        if let Some(pending) = self.node.pending.lock().iter_mut().find(|pending| pending.runtime == self.runtime) {
+        if let Some(pending) = self
+            .node
+            .pending
+            .lock()
+            .iter_mut()
+            .find(|pending| pending.runtime == self.runtime)
+        {
             pending.heard = Time::now();
         }
     }
@@ -164,7 +198,10 @@ impl Question {
 impl Drop for Question {
     fn drop(&mut self) {
         let mut pending = self.node.pending.lock();
-        if let Some(own) = pending.iter_mut().find(|pending| pending.runtime == self.runtime) {
+        if let Some(own) = pending
+            .iter_mut()
+            .find(|pending| pending.runtime == self.runtime)
+        {
             own.open = own.open.saturating_sub(1);
         }
         pending.retain(|pending| pending.open > 0);

@@ -10,36 +10,66 @@ use crate::stores::redis::Outcome;
 use crate::stores::redis::protocol::scripts::{STATUS, Script};
 
 impl Redlock {
-    /// Runs `STATUS` or `REVOKE` on all servers. A majority must answer: then a revoked holder can't renew on one.
-    pub(super) async fn inspect(&self, script: &'static Script, lock: &Lock<'_>) -> Outcome<LockStatus> {
+    /// Runs `STATUS` or `REVOKE` on all servers. A majority must answer: then a revoked holder
+    /// can't renew on one.
+    pub(super) async fn inspect(
+        &self,
+        script: &'static Script,
+        lock: &Lock<'_>,
+    ) -> Outcome<LockStatus> {
         let mut answers = FuturesUnordered::new();
         for node in &self.nodes {
             answers.push(async move { (node.place, node.server.inspect(script, lock).await) });
         }
-        let (mut count, mut copies, mut unknown) = (Count::new(self.nodes.len()), Vec::new(), self.nodes.len());
+        let (mut count, mut copies, mut unknown) =
+            (Count::new(self.nodes.len()), Vec::new(), self.nodes.len());
         while let Some((node, answer)) = answers.next().await {
             unknown -= usize::from(answer.is_ok());
-            count.add(node, answer.map(|status| copies.extend(status.holders)).map(|()| true));
+            count.add(
+                node,
+                answer
+                    .map(|status| copies.extend(status.holders))
+                    .map(|()| true),
+            );
             // A look needn't wait for a server that can't change the outcome.
-            let is_certain = self.holder(&copies, 0).is_some() || self.holder(&copies, unknown).is_none();
-            if std::ptr::eq(script, &raw const STATUS) && count.verdict() == Verdict::Yes && is_certain {
+            let is_certain =
+                self.holder(&copies, 0).is_some() || self.holder(&copies, unknown).is_none();
+            if std::ptr::eq(script, &raw const STATUS)
+                && count.verdict() == Verdict::Yes
+                && is_certain
+            {
                 break;
             }
         }
         if count.verdict() != Verdict::Yes {
             return Err(count.unanswered(&self.nodes));
         }
-        Ok(LockStatus { holders: self.holder(&copies, unknown).into_iter().collect(), ..LockStatus::new(lock.key) })
+        Ok(LockStatus {
+            holders: self.holder(&copies, unknown).into_iter().collect(),
+            ..LockStatus::new(lock.key)
+        })
     }
 
-    /// The holder with the most copies, if these make a majority with the servers that are `unknown`.
+    /// The holder with the most copies, if these make a majority with the servers that are
+    /// `unknown`.
     fn holder(&self, copies: &[Holder], unknown: usize) -> Option<Holder> {
         let of = |one: &Holder| -> Vec<_> {
-            copies.iter().filter(|copy| (&copy.token, &copy.owner) == (&one.token, &one.owner)).collect()
+            copies
+                .iter()
+                .filter(|copy| (&copy.token, &copy.owner) == (&one.token, &one.owner))
+                .collect()
         };
-        let own =
-            copies.iter().map(of).max_by_key(Vec::len).filter(|own| own.len() + unknown > self.nodes.len() / 2)?;
+        let own = copies
+            .iter()
+            .map(of)
+            .max_by_key(Vec::len)
+            .filter(|own| own.len() + unknown > self.nodes.len() / 2)?;
         let is_revoked = own.iter().any(|copy| copy.is_revoked);
-        own.into_iter().max_by_key(|copy| copy.remaining).map(|copy| Holder { is_revoked, ..copy.clone() })
+        own.into_iter()
+            .max_by_key(|copy| copy.remaining)
+            .map(|copy| Holder {
+                is_revoked,
+                ..copy.clone()
+            })
     }
 }

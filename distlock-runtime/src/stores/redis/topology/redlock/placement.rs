@@ -1,7 +1,8 @@
 //! Where the values of a lock may stand.
 //!
-//! Each attempt to acquire a lock has a value of its own. An attempt that failed is taken back while the next one goes on, and a release that
-//! arrives late must not free what the next one has set.
+//! Each attempt to acquire a lock has a value of its own. An attempt that failed is taken back
+//! while the next one goes on, and a release that arrives late must not free what the next one has
+//! set.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -26,10 +27,12 @@ struct Placement {
 
 /// An attempt to acquire a lock: its value, and where that may stand.
 ///
-/// Only one request at a time sets the value on a server, unless it is repeated because its connection was closed. And none does once the
-/// value is being taken back. So when it was deleted on a server, nothing can set it there again.
+/// Only one request at a time sets the value on a server, unless it is repeated because its
+/// connection was closed. And none does once the value is being taken back. So when it was deleted
+/// on a server, nothing can set it there again.
 pub(super) struct Attempt {
-    /// The token in the value: that of the lock, with a number behind it from the second attempt on.
+    /// The token in the value: that of the lock, with a number behind it from the second attempt
+    /// on.
     pub(super) token: String,
     pub(super) asked_at: u64,
     /// Whether a server has said so.
@@ -49,13 +52,15 @@ struct Vote {
     stands: bool,
     /// The request to set it has had no answer.
     awaited: bool,
-    /// Two requests were sent, because the connection of the first was closed. One of them had no answer.
+    /// Two requests were sent, because the connection of the first was closed. One of them had no
+    /// answer.
     doubtful: bool,
     /// How often the value was sent.
     sets: u64,
 }
 
-/// A request that looks for a value. It may overtake any request to set the value that is in flight at the same time.
+/// A request that looks for a value. It may overtake any request to set the value that is in flight
+/// at the same time.
 pub(super) struct Probe<'a> {
     attempt: &'a Attempt,
     server: usize,
@@ -65,14 +70,24 @@ pub(super) struct Probe<'a> {
 
 impl Placements {
     pub(super) fn new(servers: usize) -> Placements {
-        Placements { notes: Notes::new(), servers }
+        Placements {
+            notes: Notes::new(),
+            servers,
+        }
     }
 
-    /// Begins an attempt. Returns it with the earlier attempts, whose values may still stand somewhere.
+    /// Begins an attempt. Returns it with the earlier attempts, whose values may still stand
+    /// somewhere.
     pub(super) fn begin(&self, lock: &Lock<'_>) -> (Arc<Attempt>, Vec<Arc<Attempt>>) {
         self.notes.change(lock, |placement| {
-            let placement = placement.get_or_insert(Placement { attempts: Vec::new(), count: 0 });
-            placement.attempts.iter().for_each(|attempt| attempt.close());
+            let placement = placement.get_or_insert(Placement {
+                attempts: Vec::new(),
+                count: 0,
+            });
+            placement
+                .attempts
+                .iter()
+                .for_each(|attempt| attempt.close());
             placement.attempts.retain(|attempt| !attempt.is_free());
             let earlier = placement.attempts.clone();
             placement.count += 1;
@@ -86,14 +101,22 @@ impl Placements {
         })
     }
 
-    /// All attempts for a lock. If none is known, there is one whose value may stand on all servers: the lock may be another store's.
+    /// All attempts for a lock. If none is known, there is one whose value may stand on all
+    /// servers: the lock may be another store's.
     pub(super) fn of(&self, lock: &Lock<'_>) -> Vec<Arc<Attempt>> {
         self.notes.change(lock, |placement| {
             let unknown = || {
                 let attempt = Attempt::new(lock.token.to_owned(), self.servers);
-                attempt.votes.lock().iter_mut().for_each(|vote| vote.stands = true);
+                attempt
+                    .votes
+                    .lock()
+                    .iter_mut()
+                    .for_each(|vote| vote.stands = true);
                 attempt.granted.store(true, Ordering::SeqCst);
-                Placement { attempts: vec![Arc::new(attempt)], count: 1 }
+                Placement {
+                    attempts: vec![Arc::new(attempt)],
+                    count: 1,
+                }
             };
             placement.get_or_insert_with(unknown).attempts.clone()
         })
@@ -109,12 +132,14 @@ impl Placements {
         attempts
     }
 
-    /// The attempts by which a lock may be held. These are two while a lock that is held is acquired again.
+    /// The attempts by which a lock may be held. These are two while a lock that is held is
+    /// acquired again.
     pub(super) fn holding(&self, lock: &Lock<'_>) -> Vec<Arc<Attempt>> {
         let mut attempts = self.of(lock);
         let last = attempts.last().cloned();
         attempts.retain(|attempt| {
-            attempt.granted.load(Ordering::SeqCst) || last.as_ref().is_some_and(|last| Arc::ptr_eq(attempt, last))
+            attempt.granted.load(Ordering::SeqCst)
+                || last.as_ref().is_some_and(|last| Arc::ptr_eq(attempt, last))
         });
         attempts
     }
@@ -122,7 +147,8 @@ impl Placements {
     /// Whether no value of a lock is left anywhere. Then the lock is forgotten.
     pub(super) fn is_settled(&self, lock: &Lock<'_>) -> bool {
         self.notes.change(lock, |placement| {
-            placement.take_if(|placement| placement.attempts.iter().all(|attempt| attempt.is_free()));
+            placement
+                .take_if(|placement| placement.attempts.iter().all(|attempt| attempt.is_free()));
             placement.is_none()
         })
     }
@@ -132,15 +158,27 @@ impl Attempt {
     fn new(token: String, servers: usize) -> Attempt {
         let votes = Mutex::new(vec![Vote::default(); servers]);
         let (closed, granted, revoked) = Default::default();
-        Attempt { token, asked_at: unix_millis(), revoked, votes, closed, granted }
+        Attempt {
+            token,
+            asked_at: unix_millis(),
+            revoked,
+            votes,
+            closed,
+            granted,
+        }
     }
 
     fn with<T: Default>(&self, server: usize, change: impl FnOnce(&mut Vote) -> T) -> T {
-        self.votes.lock().get_mut(server).map(change).unwrap_or_default()
+        self.votes
+            .lock()
+            .get_mut(server)
+            .map(change)
+            .unwrap_or_default()
     }
 
-    /// Notes that a request to set the value is about to be sent. Not if the value is being taken back: whoever does that closes the attempt
-    /// before looking where the value may stand. So either this server is seen then, or the request isn't sent.
+    /// Notes that a request to set the value is about to be sent. Not if the value is being taken
+    /// back: whoever does that closes the attempt before looking where the value may stand. So
+    /// either this server is seen then, or the request isn't sent.
     #[must_use = "nothing may be sent if this says no"]
     pub(super) fn asks(&self, server: usize) -> bool {
         self.with(server, |vote| {
@@ -184,14 +222,19 @@ impl Attempt {
         self.with(server, |vote| vote.awaited &= vote.doubtful);
     }
 
-    /// The value doesn't stand on the server, and nothing will set it there. If two requests were sent, this is certain of one of them.
+    /// The value doesn't stand on the server, and nothing will set it there. If two requests were
+    /// sent, this is certain of one of them.
     pub(super) fn free(&self, server: usize) {
         self.with(server, Vote::free);
     }
 
     /// Call this before sending a request that may find the value absent.
     pub(super) fn probe(&self, server: usize) -> Probe<'_> {
-        Probe { attempt: self, server, sets: self.with(server, |vote| (!vote.awaited).then_some(vote.sets)) }
+        Probe {
+            attempt: self,
+            server,
+            sets: self.with(server, |vote| (!vote.awaited).then_some(vote.sets)),
+        }
     }
 
     pub(super) fn may_stand(&self, server: usize) -> bool {
@@ -234,7 +277,11 @@ mod tests {
     use super::{Attempt, Placements};
     use crate::store::Lock;
 
-    const LOCK: Lock<'_> = Lock::new("k", "0f8fad5b-d9cb-469f-a165-70867728950e", Duration::from_secs(1));
+    const LOCK: Lock<'_> = Lock::new(
+        "k",
+        "0f8fad5b-d9cb-469f-a165-70867728950e",
+        Duration::from_secs(1),
+    );
 
     #[test]
     fn nothing_is_set_once_it_is_taken_back() {
@@ -263,7 +310,10 @@ mod tests {
         let last = attempt.probe(0);
         assert!(attempt.asks(1));
         last.found_nothing();
-        assert!(!attempt.may_stand(0), "a request to another server doesn't count");
+        assert!(
+            !attempt.may_stand(0),
+            "a request to another server doesn't count"
+        );
     }
 
     #[test]
@@ -273,7 +323,10 @@ mod tests {
         attempt.was_set(3);
         attempt.free(3);
         attempt.probe(3).found_nothing();
-        assert!(attempt.may_stand(3), "one of them was freed, and the other may come");
+        assert!(
+            attempt.may_stand(3),
+            "one of them was freed, and the other may come"
+        );
         attempt.free(3);
         assert!(attempt.is_free());
     }

@@ -29,7 +29,13 @@ pub(super) struct Count {
 
 impl Count {
     pub(super) fn new(nodes: usize) -> Count {
-        Count { nodes, yes: 0, no: 0, foreign: Vec::new(), failed: Vec::new() }
+        Count {
+            nodes,
+            yes: 0,
+            no: 0,
+            foreign: Vec::new(),
+            failed: Vec::new(),
+        }
     }
 
     fn quorum(&self) -> usize {
@@ -56,7 +62,10 @@ impl Count {
 
     /// Counts a server that was not asked, because it was away.
     pub(super) fn not_asked(&mut self, node: usize) {
-        self.failed.push((node, StoreError::transient("it is not connected or has not answered lately")));
+        self.failed.push((
+            node,
+            StoreError::transient("it is not connected or has not answered lately"),
+        ));
     }
 
     pub(super) fn verdict(&self) -> Verdict {
@@ -69,29 +78,55 @@ impl Count {
         }
     }
 
-    /// Whether more answers would change nothing, because a majority says yes, or none can any more. If that is only because servers failed, it is
-    /// no decision.
+    /// Whether more answers would change nothing, because a majority says yes, or none can any
+    /// more. If that is only because servers failed, it is no decision.
     pub(super) fn is_decided(&self) -> bool {
         self.yes >= self.quorum() || self.rule_it_out(self.against())
     }
 
     /// What the majority says, or why that can't be known.
     pub(super) fn outcome(self, nodes: &[impl fmt::Debug]) -> Outcome<bool> {
-        if self.is_decided() { Ok(self.yes >= self.quorum()) } else { Err(self.unanswered(nodes)) }
+        if self.is_decided() {
+            Ok(self.yes >= self.quorum())
+        } else {
+            Err(self.unanswered(nodes))
+        }
     }
 
-    /// Why it can't be known. The error is permanent only if permanent failures alone rule out a majority.
+    /// Why it can't be known. The error is permanent only if permanent failures alone rule out a
+    /// majority.
     pub(super) fn unanswered(&self, nodes: &[impl fmt::Debug]) -> StoreError {
         let mut reasons = Vec::with_capacity(1 + self.foreign.len() + self.failed.len());
         if self.no > 0 {
             reasons.push(format!("{} said no", self.no));
         }
-        let name = |node: usize| nodes.get(node).map(|node| format!("{node:?}")).unwrap_or_default();
-        let held = self.foreign.iter().map(|(node, found)| format!("{}: the key holds {found}", name(*node)));
+        let name = |node: usize| {
+            nodes
+                .get(node)
+                .map(|node| format!("{node:?}"))
+                .unwrap_or_default()
+        };
+        let held = self
+            .foreign
+            .iter()
+            .map(|(node, found)| format!("{}: the key holds {found}", name(*node)));
         reasons.extend(held);
-        reasons.extend(self.failed.iter().map(|(node, error)| format!("{}: {error}", name(*node))));
-        let text = format!("of {} servers {} are needed, but {}", self.nodes, self.quorum(), reasons.join("; "));
-        let permanent = self.failed.iter().filter(|(_, error)| !error.is_transient()).count();
+        reasons.extend(
+            self.failed
+                .iter()
+                .map(|(node, error)| format!("{}: {error}", name(*node))),
+        );
+        let text = format!(
+            "of {} servers {} are needed, but {}",
+            self.nodes,
+            self.quorum(),
+            reasons.join("; ")
+        );
+        let permanent = self
+            .failed
+            .iter()
+            .filter(|(_, error)| !error.is_transient())
+            .count();
         if self.rule_it_out(permanent + self.foreign.len()) {
             StoreError::permanent(text)
         } else {
@@ -111,7 +146,11 @@ pub(super) struct Attempts {
 
 impl Attempts {
     pub(super) fn new(count: Count) -> Attempts {
-        Attempts { count, minted: BTreeSet::new(), refusal: None }
+        Attempts {
+            count,
+            minted: BTreeSet::new(),
+            refusal: None,
+        }
     }
 
     /// Counts the answer of a server.
@@ -123,7 +162,11 @@ impl Attempts {
             }
             Ok(Reply::Refused { refusal, .. }) => {
                 // Leases of several holders may be in the way. The shortest is a safe guess.
-                if self.refusal.as_ref().is_none_or(|known| refusal.remaining < known.remaining) {
+                if self
+                    .refusal
+                    .as_ref()
+                    .is_none_or(|known| refusal.remaining < known.remaining)
+                {
                     self.refusal = Some(refusal);
                 }
                 Ok(false)
@@ -135,14 +178,14 @@ impl Attempts {
         self.count.add(node, answer);
     }
 
-    /// Whether to ask the servers that would take their time, too. Not if somebody else has a vote. Then it is better to give back soon what was
-    /// granted.
+    /// Whether to ask the servers that would take their time, too. Not if somebody else has a vote.
+    /// Then it is better to give back soon what was granted.
     pub(super) fn wants_more(&self) -> bool {
         self.count.verdict() == Verdict::Open && self.count.no == 0
     }
 
-    /// Why the locks were not granted. Somebody else holds one, unless too many servers failed for that. If a key holds something else on a few
-    /// servers, that keeps nobody from the lock.
+    /// Why the locks were not granted. Somebody else holds one, unless too many servers failed for
+    /// that. If a key holds something else on a few servers, that keeps nobody from the lock.
     pub(super) fn refusal(mut self, nodes: &[impl fmt::Debug]) -> Outcome<Acquired> {
         if self.count.rule_it_out(self.count.foreign.len())
             && let Some((_, foreign)) = self.count.foreign.pop()
@@ -165,10 +208,13 @@ pub(super) struct Tally {
 
 impl Tally {
     pub(super) fn new(locks: usize, servers: usize) -> Tally {
-        Tally { counts: (0..locks).map(|_| Some(Count::new(servers))).collect() }
+        Tally {
+            counts: (0..locks).map(|_| Some(Count::new(servers))).collect(),
+        }
     }
 
-    /// Counts the answers of a server, one for each lock. Returns the locks that are decided by them, each once.
+    /// Counts the answers of a server, one for each lock. Returns the locks that are decided by
+    /// them, each once.
     pub(super) fn add(&mut self, node: usize, answers: Vec<Outcome<bool>>) -> Vec<(usize, bool)> {
         let mut decided = Vec::new();
         for (index, (slot, answer)) in self.counts.iter_mut().zip(answers).enumerate() {
@@ -188,8 +234,15 @@ impl Tally {
     }
 
     /// Why the other locks can't be decided.
-    pub(super) fn rest(self, nodes: &[impl fmt::Debug]) -> impl Iterator<Item = (usize, StoreError)> {
-        let open = self.counts.into_iter().enumerate().filter_map(|(index, count)| Some((index, count?)));
+    pub(super) fn rest(
+        self,
+        nodes: &[impl fmt::Debug],
+    ) -> impl Iterator<Item = (usize, StoreError)> {
+        let open = self
+            .counts
+            .into_iter()
+            .enumerate()
+            .filter_map(|(index, count)| Some((index, count?)));
         open.map(|(index, count)| (index, count.unanswered(nodes)))
     }
 }
@@ -233,13 +286,24 @@ mod tests {
         ];
         for (nodes, answers, verdict, decided) in table {
             let count = count(nodes, answers);
-            assert_eq!((count.verdict(), count.is_decided()), (verdict, decided), "{answers} of {nodes}");
+            assert_eq!(
+                (count.verdict(), count.is_decided()),
+                (verdict, decided),
+                "{answers} of {nodes}"
+            );
         }
     }
 
     #[test]
     fn an_error_lasts_if_what_lasts_rules_out_a_majority() {
-        let table = [("l??", true), ("ll?", true), ("lll", false), ("nnl?", true), ("nfl", true), ("ffl", false)];
+        let table = [
+            ("l??", true),
+            ("ll?", true),
+            ("lll", false),
+            ("nnl?", true),
+            ("nfl", true),
+            ("ffl", false),
+        ];
         for (answers, transient) in table {
             let mut count = Count::new(5);
             for (node, answer) in answers.chars().enumerate() {
@@ -255,7 +319,11 @@ mod tests {
             }
             let error = count.unanswered(&[0; 5]);
             assert_eq!(error.is_transient(), transient, "{answers}: {error}");
-            assert_eq!(error.to_string().contains("said no"), answers.contains('n'), "{answers}: {error}");
+            assert_eq!(
+                error.to_string().contains("said no"),
+                answers.contains('n'),
+                "{answers}: {error}"
+            );
         }
     }
 
@@ -267,15 +335,26 @@ mod tests {
             remaining: Duration::from_secs(remaining),
             unsettled: false,
         };
-        let held = |refusal| Ok(Reply::Refused { refusal, ahead: None });
+        let held = |refusal| {
+            Ok(Reply::Refused {
+                refusal,
+                ahead: None,
+            })
+        };
         let mut attempts = Attempts::new(Count::new(3));
         attempts.add(0, held(refusal(1, "b", 50)));
         attempts.add(1, held(refusal(0, "a", 10)));
-        assert_eq!(attempts.refusal(&[0; 3]).unwrap(), Acquired::Refused(refusal(0, "a", 10)));
+        assert_eq!(
+            attempts.refusal(&[0; 3]).unwrap(),
+            Acquired::Refused(refusal(0, "a", 10))
+        );
         let mut attempts = Attempts::new(Count::new(3));
         attempts.add(0, Err(StoreError::foreign("a list")));
         attempts.add(1, held(refusal(0, "a", 10)));
-        assert!(attempts.refusal(&[0; 3]).is_ok(), "one server with something else leaves two");
+        assert!(
+            attempts.refusal(&[0; 3]).is_ok(),
+            "one server with something else leaves two"
+        );
         let mut attempts = Attempts::new(Count::new(3));
         attempts.add(0, Err(StoreError::foreign("a list")));
         attempts.add(1, Err(StoreError::foreign("a list").at(1)));
@@ -289,7 +368,10 @@ mod tests {
         assert_eq!(tally.add(0, vec![Ok(true), Ok(false)]), []);
         assert_eq!(tally.add(1, vec![Ok(true), Ok(true)]), [(0, true)]);
         assert!(!tally.is_over());
-        let rest: Vec<_> = tally.rest(&[0; 3]).map(|(index, error)| (index, error.is_unanswered())).collect();
+        let rest: Vec<_> = tally
+            .rest(&[0; 3])
+            .map(|(index, error)| (index, error.is_unanswered()))
+            .collect();
         assert_eq!(rest, [(1, true)]);
     }
 }

@@ -8,7 +8,8 @@ use crate::clock::Time;
 use crate::store::Lock;
 use crate::stores::redis::Outcome;
 
-/// A request about one value of a lock. It outlives the call, because servers may answer after a majority has.
+/// A request about one value of a lock. It outlives the call, because servers may answer after a
+/// majority has.
 pub(super) struct Request {
     /// The place of the lock among those that the caller asks for.
     pub(super) index: usize,
@@ -26,26 +27,59 @@ pub(super) struct Request {
 
 impl Request {
     fn new(index: usize, lock: &Lock<'_>, attempt: Arc<Attempt>) -> Request {
-        let (key, owner, until) = (lock.key.to_owned(), lock.owner.to_owned(), Time::after(lock.timeout));
-        let Lock { ttl, timeout, fenced, .. } = *lock;
-        Request { index, key, owner, ttl, timeout, until, fenced, attempt, earlier: Vec::new() }
+        let (key, owner, until) = (
+            lock.key.to_owned(),
+            lock.owner.to_owned(),
+            Time::after(lock.timeout),
+        );
+        let Lock {
+            ttl,
+            timeout,
+            fenced,
+            ..
+        } = *lock;
+        Request {
+            index,
+            key,
+            owner,
+            ttl,
+            timeout,
+            until,
+            fenced,
+            attempt,
+            earlier: Vec::new(),
+        }
     }
 
     /// Begins an attempt for each lock.
     ///
-    /// One server has a small part of the ttl for its answer. A frozen server must not use up the lease.
+    /// One server has a small part of the ttl for its answer. A frozen server must not use up the
+    /// lease.
     pub(super) fn begin(placements: &Placements, locks: &[Lock<'_>]) -> Arc<[Request]> {
         let of_one = |(index, lock): (usize, &Lock<'_>)| {
-            let timeout = lock.timeout.min((lock.ttl / 10).max(Duration::from_millis(50)));
+            let timeout = lock
+                .timeout
+                .min((lock.ttl / 10).max(Duration::from_millis(50)));
             let (attempt, earlier) = placements.begin(lock);
-            Request { timeout, earlier, ..Request::new(index, lock, attempt) }
+            Request {
+                timeout,
+                earlier,
+                ..Request::new(index, lock, attempt)
+            }
         };
         locks.iter().enumerate().map(of_one).collect()
     }
 
     /// Requests about locks that were acquired, for those attempts of each that `attempts` returns.
-    pub(super) fn about(locks: &[Lock<'_>], attempts: impl Fn(&Lock<'_>) -> Vec<Arc<Attempt>>) -> Arc<[Request]> {
-        let of_one = |(index, lock)| attempts(lock).into_iter().map(move |attempt| Request::new(index, lock, attempt));
+    pub(super) fn about(
+        locks: &[Lock<'_>],
+        attempts: impl Fn(&Lock<'_>) -> Vec<Arc<Attempt>>,
+    ) -> Arc<[Request]> {
+        let of_one = |(index, lock)| {
+            attempts(lock)
+                .into_iter()
+                .map(move |attempt| Request::new(index, lock, attempt))
+        };
         locks.iter().enumerate().flat_map(of_one).collect()
     }
 
@@ -53,7 +87,13 @@ impl Request {
     pub(super) fn lock(&self) -> Lock<'_> {
         let timeout = self.timeout.min(self.until.remaining());
         let lock = Lock::new(&self.key, &self.attempt.token, self.ttl);
-        Lock { owner: &self.owner, timeout, fenced: self.fenced, asked_at: self.attempt.asked_at, ..lock }
+        Lock {
+            owner: &self.owner,
+            timeout,
+            fenced: self.fenced,
+            asked_at: self.attempt.asked_at,
+            ..lock
+        }
     }
 }
 
@@ -64,10 +104,13 @@ pub(super) fn locks_of(requests: &[Request]) -> Vec<Lock<'_>> {
 
 /// How long the requests may take.
 pub(super) fn timeout_of(requests: &[Request]) -> Duration {
-    requests.first().map_or(Duration::ZERO, |request| request.timeout)
+    requests
+        .first()
+        .map_or(Duration::ZERO, |request| request.timeout)
 }
 
-/// Makes one answer for each lock of the answers about its values. A lock is held if one of its values is.
+/// Makes one answer for each lock of the answers about its values. A lock is held if one of its
+/// values is.
 pub(super) fn by_lock(
     locks: usize,
     requests: &[Request],

@@ -12,11 +12,13 @@ use crate::store::Boxed;
 
 /// A question to all servers.
 ///
-/// The caller polls the requests itself, because a task for each of them would cost more than the rest of an acquire. When the round is dropped,
-/// a task waits for the missing answers, so that each of them is noted.
+/// The caller polls the requests itself, because a task for each of them would cost more than the
+/// rest of an acquire. When the round is dropped, a task waits for the missing answers, so that
+/// each of them is noted.
 pub(super) struct Round<A, T: Send + 'static> {
     ask: A,
-    /// Each answer comes with the place of its server. The futures are in boxes, because they are large and are moved around.
+    /// Each answer comes with the place of its server. The futures are in boxes, because they are
+    /// large and are moved around.
     pending: FuturesUnordered<Boxed<'static, (usize, T)>>,
     /// The servers that would keep the caller waiting. They are asked if the others can't decide.
     pub(super) deferred: Vec<Arc<Node>>,
@@ -30,9 +32,18 @@ where
     A: Fn(Arc<Node>, Ready) -> F,
     F: Future<Output = T> + Send + 'static,
 {
-    /// Asks those of the `wanted` servers that can answer at once, or all of them if these are too few for a majority.
-    pub(super) fn begin(nodes: &[Arc<Node>], wanted: impl Fn(&Node) -> bool, ask: A) -> Round<A, T> {
-        let mut round = Round { ask, pending: FuturesUnordered::new(), deferred: Vec::new() };
+    /// Asks those of the `wanted` servers that can answer at once, or all of them if these are too
+    /// few for a majority.
+    pub(super) fn begin(
+        nodes: &[Arc<Node>],
+        wanted: impl Fn(&Node) -> bool,
+        ask: A,
+    ) -> Round<A, T> {
+        let mut round = Round {
+            ask,
+            pending: FuturesUnordered::new(),
+            deferred: Vec::new(),
+        };
         for node in nodes.iter().filter(|node| wanted(node)).cloned() {
             if node.is_ready() {
                 round.ask_node(node, true);
@@ -47,9 +58,17 @@ where
     }
 
     /// Asks all `wanted` servers.
-    pub(super) fn with_all(nodes: &[Arc<Node>], wanted: impl Fn(&Node) -> bool, ask: A) -> Round<A, T> {
+    pub(super) fn with_all(
+        nodes: &[Arc<Node>],
+        wanted: impl Fn(&Node) -> bool,
+        ask: A,
+    ) -> Round<A, T> {
         let deferred = nodes.iter().filter(|node| wanted(node)).cloned().collect();
-        let mut round = Round { ask, pending: FuturesUnordered::new(), deferred };
+        let mut round = Round {
+            ask,
+            pending: FuturesUnordered::new(),
+            deferred,
+        };
         round.ask_deferred();
         round
     }
@@ -63,11 +82,13 @@ where
 
     fn ask_node(&mut self, node: Arc<Node>, ready: Ready) {
         let place = node.place;
-        self.pending.push(Box::pin((self.ask)(node, ready).map(move |answer| (place, answer))));
+        self.pending.push(Box::pin(
+            (self.ask)(node, ready).map(move |answer| (place, answer)),
+        ));
     }
 
-    /// The next answer, with the place of its server. Once the others have answered, this asks the servers that were deferred. Nothing
-    /// when all have answered.
+    /// The next answer, with the place of its server. Once the others have answered, this asks the
+    /// servers that were deferred. Nothing when all have answered.
     ///
     /// # Cancel safety
     ///
@@ -84,7 +105,8 @@ where
         !self.pending.is_empty()
     }
 
-    /// Takes in the answers that are there by now, and doesn't wait for others. They are noted, and not returned.
+    /// Takes in the answers that are there by now, and doesn't wait for others. They are noted, and
+    /// not returned.
     pub(super) fn note_ready(&mut self) {
         while let Some(Some(_)) = self.pending.next().now_or_never() {}
     }

@@ -11,7 +11,11 @@ use crate::stores::redis::operations::diagnose::Replication;
 
 impl Server {
     /// `is_one_of_a_quorum` says whether Redlock uses the server.
-    pub(crate) async fn findings(&self, is_one_of_a_quorum: bool, timeout: Duration) -> Vec<Finding> {
+    pub(crate) async fn findings(
+        &self,
+        is_one_of_a_quorum: bool,
+        timeout: Duration,
+    ) -> Vec<Finding> {
         let replication = match &self.replicas {
             _ if is_one_of_a_quorum => Replication::Quorum,
             replicas => Replication::Acks(replicas.as_ref().map_or(0, |replicas| replicas.count)),
@@ -19,7 +23,9 @@ impl Server {
         let fix = "start the server, or check the network";
         let mut findings = match self.connected().await {
             Ok(connection) => connection.diagnose(replication, timeout).await,
-            Err(error) if is_one_of_a_quorum => vec![Finding::warning("connection", error.to_string(), fix)],
+            Err(error) if is_one_of_a_quorum => {
+                vec![Finding::warning("connection", error.to_string(), fix)]
+            }
             Err(error) => vec![Finding::error("connection", error.to_string(), fix)],
         };
         findings.push(self.pool.connector.transport());
@@ -32,8 +38,16 @@ impl Server {
         timeout: Duration,
     ) -> Vec<Finding> {
         let of_one = async |server: &Server| {
-            let named = |finding| Finding { server: Some(server.address().to_owned()), ..finding };
-            server.findings(are_a_quorum, timeout).await.into_iter().map(named).collect::<Vec<_>>()
+            let named = |finding| Finding {
+                server: Some(server.address().to_owned()),
+                ..finding
+            };
+            server
+                .findings(are_a_quorum, timeout)
+                .await
+                .into_iter()
+                .map(named)
+                .collect::<Vec<_>>()
         };
         let all: Vec<_> = servers.iter().map(Borrow::borrow).map(of_one).collect();
         join_all(all).await.concat()

@@ -1,4 +1,5 @@
-//! The two questions of a search: which server does a sentinel name, and does that server call itself a primary?
+//! The two questions of a search: which server does a sentinel name, and does that server call
+//! itself a primary?
 
 use std::time::Duration;
 
@@ -17,7 +18,10 @@ use crate::stores::redis::transport::link::{Link, open, over};
 use crate::stores::redis::transport::stream::connect;
 
 /// Asks a sentinel over a new connection, and also returns that. The caller sets the time limit.
-pub(super) async fn ask(service: &Service, sentinel: &ConnectionInfo) -> Result<(Vote, Link), RedisError> {
+pub(super) async fn ask(
+    service: &Service,
+    sentinel: &ConnectionInfo,
+) -> Result<(Vote, Link), RedisError> {
     let greet = |stream| async move {
         let link = over(stream, sentinel).await?;
         Ok((question(&link, &service.name).await?, link))
@@ -25,33 +29,59 @@ pub(super) async fn ask(service: &Service, sentinel: &ConnectionInfo) -> Result<
     connect(sentinel, &service.setup, greet).await
 }
 
-/// Asks for address and epoch together, so that both belong to the same failover. `SENTINEL MASTER` also names an address, but during a
-/// failover that is out of date.
+/// Asks for address and epoch together, so that both belong to the same failover. `SENTINEL MASTER`
+/// also names an address, but during a failover that is out of date.
 pub(super) async fn question(sentinel: &Link, service: &str) -> Result<Vote, RedisError> {
-    let questions = ["GET-MASTER-ADDR-BY-NAME", "MASTER"].map(|name| Command::new("SENTINEL").arg(name).arg(service));
-    let mut answers = sentinel.send_all(&questions, Duration::MAX).await?.into_iter().map(Value::extract_error);
+    let questions = ["GET-MASTER-ADDR-BY-NAME", "MASTER"]
+        .map(|name| Command::new("SENTINEL").arg(name).arg(service));
+    let mut answers = sentinel
+        .send_all(&questions, Duration::MAX)
+        .await?
+        .into_iter()
+        .map(Value::extract_error);
     let (address, details) = (answers.next().unwrap_or(Ok(Value::Nil))?, answers.next());
     if address == Value::Nil {
         return Ok(Vote::Unknown);
     }
-    let address = address_in(&address).ok_or((ErrorKind::UnexpectedReturnType, "it answers as no sentinel does"))?;
-    Ok(Vote::For(address, epoch_in(&details.unwrap_or(Ok(Value::Nil))?)))
+    let address = address_in(&address).ok_or((
+        ErrorKind::UnexpectedReturnType,
+        "it answers as no sentinel does",
+    ))?;
+    Ok(Vote::For(
+        address,
+        epoch_in(&details.unwrap_or(Ok(Value::Nil))?),
+    ))
 }
 
 pub(super) fn failure_of_sentinel(error: RedisError, sentinel: &ConnectionInfo) -> StoreError {
     let address = format!("the sentinel {}", sentinel.addr());
     if error.code() == Some("NOAUTH") {
-        let text = format!("{address} wants a password, as in `?sentinel_user=..&sentinel_password=..` (NOAUTH)");
+        let text = format!(
+            "{address} wants a password, as in `?sentinel_user=..&sentinel_password=..` (NOAUTH)"
+        );
         return StoreError::permanent(text);
     }
     explain_connect(error, &address)
 }
 
 /// Connects to a server, and checks that it calls itself a primary.
-pub(super) async fn primary(service: &Service, address: &Host, login: Option<&Credentials>) -> Outcome<Link> {
+pub(super) async fn primary(
+    service: &Service,
+    address: &Host,
+    login: Option<&Credentials>,
+) -> Outcome<Link> {
     let failed = |error| explain_connect(error, &address.to_string());
-    let link = open(&address.with_settings(&service.primary), &service.setup, login).await.map_err(failed)?;
-    let answer = link.send(&Command::new("ROLE"), Duration::MAX).await.map_err(failed)?;
+    let link = open(
+        &address.with_settings(&service.primary),
+        &service.setup,
+        login,
+    )
+    .await
+    .map_err(failed)?;
+    let answer = link
+        .send(&Command::new("ROLE"), Duration::MAX)
+        .await
+        .map_err(failed)?;
     let role = elements(&answer).first().and_then(text);
     match role.as_deref() {
         Some("master") => Ok(link),
@@ -64,13 +94,23 @@ pub(super) async fn primary(service: &Service, address: &Host, login: Option<&Cr
 }
 
 fn address_in(answer: &Value) -> Option<Host> {
-    let [host, port, ..] = elements(answer) else { return None };
-    Some(Host { name: text(host)?, port: text(port)?.parse().ok()? })
+    let [host, port, ..] = elements(answer) else {
+        return None;
+    };
+    Some(Host {
+        name: text(host)?,
+        port: text(port)?.parse().ok()?,
+    })
 }
 
-/// The epoch of the failover. Zero if the answer doesn't name it, as that of a proxy that imitates a sentinel.
+/// The epoch of the failover. Zero if the answer doesn't name it, as that of a proxy that imitates
+/// a sentinel.
 fn epoch_in(answer: &Value) -> u64 {
-    let mut pairs =
-        elements(answer).chunks_exact(2).filter_map(|pair| Some((text(pair.first()?)?, text(pair.last()?)?)));
-    pairs.find(|(name, _)| name == "config-epoch").and_then(|(_, epoch)| epoch.parse().ok()).unwrap_or(0)
+    let mut pairs = elements(answer)
+        .chunks_exact(2)
+        .filter_map(|pair| Some((text(pair.first()?)?, text(pair.last()?)?)));
+    pairs
+        .find(|(name, _)| name == "config-epoch")
+        .and_then(|(_, epoch)| epoch.parse().ok())
+        .unwrap_or(0)
 }

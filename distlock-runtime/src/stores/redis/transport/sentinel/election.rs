@@ -9,7 +9,8 @@ use crate::stores::redis::Outcome;
 /// What a sentinel says.
 #[derive(Clone)]
 pub(super) enum Vote {
-    /// The primary, and the epoch of the failover that promoted it. A later failover has a higher epoch.
+    /// The primary, and the epoch of the failover that promoted it. A later failover has a higher
+    /// epoch.
     For(Host, u64),
     /// It has never heard of the service.
     Unknown,
@@ -55,22 +56,39 @@ struct Support {
 
 impl<C: Clone> PrimaryElection<C> {
     pub(super) fn new(sentinels: usize) -> PrimaryElection<C> {
-        PrimaryElection { votes: vec![None; sentinels], servers: Vec::new() }
+        PrimaryElection {
+            votes: vec![None; sentinels],
+            servers: Vec::new(),
+        }
     }
 
-    /// Counts the vote of a sentinel. Returns the server that it names, if no other sentinel has named it.
+    /// Counts the vote of a sentinel. Returns the server that it names, if no other sentinel has
+    /// named it.
     pub(super) fn vote(&mut self, sentinel: usize, vote: Vote) -> Option<Host> {
         *self.votes.get_mut(sentinel)? = Some(vote.clone());
-        let Vote::For(address, epoch) = vote else { return None };
+        let Vote::For(address, epoch) = vote else {
+            return None;
+        };
         let first = Reverse(sentinel);
-        if let Some(Candidate { support, .. }) = self.servers.iter_mut().find(|server| server.address == address) {
-            *support =
-                Support { epoch: support.epoch.max(epoch), votes: support.votes + 1, first: support.first.max(first) };
+        if let Some(Candidate { support, .. }) = self
+            .servers
+            .iter_mut()
+            .find(|server| server.address == address)
+        {
+            *support = Support {
+                epoch: support.epoch.max(epoch),
+                votes: support.votes + 1,
+                first: support.first.max(first),
+            };
             return None;
         }
         self.servers.push(Candidate {
             address: address.clone(),
-            support: Support { epoch, votes: 1, first },
+            support: Support {
+                epoch,
+                votes: 1,
+                first,
+            },
             met: Met::NotYet,
         });
         Some(address)
@@ -78,29 +96,46 @@ impl<C: Clone> PrimaryElection<C> {
 
     /// Notes what came of asking a server.
     pub(super) fn met(&mut self, address: &Host, outcome: Outcome<C>) {
-        if let Some(server) = self.servers.iter_mut().find(|server| server.address == *address) {
+        if let Some(server) = self
+            .servers
+            .iter_mut()
+            .find(|server| server.address == *address)
+        {
             server.met = outcome.map_or_else(Met::Not, Met::Primary);
         }
     }
 
     pub(super) fn has_primary(&self) -> bool {
-        self.servers.iter().any(|server| matches!(&server.met, Met::Primary(_)))
+        self.servers
+            .iter()
+            .any(|server| matches!(&server.met, Met::Primary(_)))
     }
 
-    /// Returns the primary, if it is certain by now. If the election `is_over`, missing answers don't matter any more.
+    /// Returns the primary, if it is certain by now. If the election `is_over`, missing answers
+    /// don't matter any more.
     ///
-    /// An old primary that comes back calls itself a primary for some seconds, and a sentinel that missed the failover names it. So the
-    /// latest epoch counts, even if a single sentinel names it. A server with an earlier epoch needs a majority of the sentinels. Earlier
-    /// means: than that of a server that can't be reached, or than that of the primary that was found before. A majority can name it if the
-    /// sentinels were set up again.
-    pub(super) fn winner(&self, before: Option<&Predecessor>, is_over: bool) -> Option<(Host, u64, C)> {
+    /// An old primary that comes back calls itself a primary for some seconds, and a sentinel that
+    /// missed the failover names it. So the latest epoch counts, even if a single sentinel names
+    /// it. A server with an earlier epoch needs a majority of the sentinels. Earlier means: than
+    /// that of a server that can't be reached, or than that of the primary that was found before. A
+    /// majority can name it if the sentinels were set up again.
+    pub(super) fn winner(
+        &self,
+        before: Option<&Predecessor>,
+        is_over: bool,
+    ) -> Option<(Host, u64, C)> {
         if !is_over && self.votes.iter().any(Option::is_none) {
             return None;
         }
         let mut order: Vec<_> = self.servers.iter().collect();
         order.sort_unstable_by_key(|server| Reverse(server.support));
         let mut latest = 0;
-        for Candidate { address, support, met } in order {
+        for Candidate {
+            address,
+            support,
+            met,
+        } in order
+        {
             match met {
                 Met::NotYet if !is_over => return None,
                 Met::Primary(connection) if self.may_be(*support, latest, before) => {
@@ -114,33 +149,59 @@ impl<C: Clone> PrimaryElection<C> {
 
     fn may_be(&self, support: Support, latest: u64, before: Option<&Predecessor>) -> bool {
         let has_majority = support.votes * 2 > self.votes.len();
-        let succeeds = |before: &Predecessor| support.epoch >= before.epoch || has_majority && before.is_older;
+        let succeeds =
+            |before: &Predecessor| support.epoch >= before.epoch || has_majority && before.is_older;
         (support.epoch >= latest || has_majority) && before.is_none_or(succeeds)
     }
 
     /// What each sentinel says, and what came of asking the servers that they name.
     pub(super) fn explain(&self, service: &str, sentinels: &[String]) -> StoreError {
-        let votes = self.votes.iter().zip(sentinels).map(|(vote, name)| match vote {
-            Some(Vote::For(address, _)) => format!("the sentinel {name} names {address}"),
-            Some(Vote::Unknown) => format!("the sentinel {name} does not know the service"),
-            Some(Vote::Failed(failure)) => failure.to_string(),
-            None => format!("the sentinel {name} did not answer in time"),
-        });
-        let met = self.servers.iter().map(|Candidate { address, met, .. }| match met {
-            Met::NotYet => format!("{address} did not answer in time"),
-            Met::Primary(_) => format!("{address} is out of date: others were named with a later epoch"),
-            Met::Not(failure) => failure.to_string(),
-        });
-        let text = format!("no primary of `{service}` was found: {}", votes.chain(met).collect::<Vec<_>>().join("; "));
-        if self.will_last() { StoreError::permanent(text) } else { StoreError::transient(text) }
+        let votes = self
+            .votes
+            .iter()
+            .zip(sentinels)
+            .map(|(vote, name)| match vote {
+                Some(Vote::For(address, _)) => format!("the sentinel {name} names {address}"),
+                Some(Vote::Unknown) => format!("the sentinel {name} does not know the service"),
+                Some(Vote::Failed(failure)) => failure.to_string(),
+                None => format!("the sentinel {name} did not answer in time"),
+            });
+        let met = self
+            .servers
+            .iter()
+            .map(|Candidate { address, met, .. }| match met {
+                Met::NotYet => format!("{address} did not answer in time"),
+                Met::Primary(_) => {
+                    format!("{address} is out of date: others were named with a later epoch")
+                }
+                Met::Not(failure) => failure.to_string(),
+            });
+        let text = format!(
+            "no primary of `{service}` was found: {}",
+            votes.chain(met).collect::<Vec<_>>().join("; ")
+        );
+        if self.will_last() {
+            StoreError::permanent(text)
+        } else {
+            StoreError::transient(text)
+        }
     }
 
     /// Whether another try would be useless, because somebody has to fix something.
     fn will_last(&self) -> bool {
-        let servers =
-            self.servers.iter().all(|server| matches!(&server.met, Met::Not(failure) if !failure.is_transient()));
-        let refused = self.votes.iter().flatten().any(|vote| matches!(vote, Vote::Failed(f) if !f.is_transient()));
-        let unknown = self.votes.iter().all(|vote| matches!(vote, Some(Vote::Unknown)));
+        let servers = self
+            .servers
+            .iter()
+            .all(|server| matches!(&server.met, Met::Not(failure) if !failure.is_transient()));
+        let refused = self
+            .votes
+            .iter()
+            .flatten()
+            .any(|vote| matches!(vote, Vote::Failed(f) if !f.is_transient()));
+        let unknown = self
+            .votes
+            .iter()
+            .all(|vote| matches!(vote, Some(Vote::Unknown)));
         servers && (!self.servers.is_empty() || refused || unknown)
     }
 }
@@ -149,9 +210,16 @@ impl<C: Clone> PrimaryElection<C> {
 mod tests {
     use super::*;
 
-    /// The winner of an election. In `votes`, `A4` names server A with epoch 4, `?` doesn't know the service, `x` is down, and `.` hasn't
-    /// answered. Servers in `primaries` call themselves primaries, and servers in `silent` haven't answered.
-    fn winner(votes: &str, primaries: &str, silent: &str, before: Option<(u64, bool)>, is_over: bool) -> String {
+    /// The winner of an election. In `votes`, `A4` names server A with epoch 4, `?` doesn't know
+    /// the service, `x` is down, and `.` hasn't answered. Servers in `primaries` call themselves
+    /// primaries, and servers in `silent` haven't answered.
+    fn winner(
+        votes: &str,
+        primaries: &str,
+        silent: &str,
+        before: Option<(u64, bool)>,
+        is_over: bool,
+    ) -> String {
         let before = before.map(|(epoch, is_older)| Predecessor { epoch, is_older });
         election(votes, primaries, silent)
             .winner(before.as_ref(), is_over)
@@ -169,7 +237,9 @@ mod tests {
                 "!" => Vote::Failed(StoreError::permanent("no right")),
                 named => Vote::For(address(&named[..1]), named[1..].parse().unwrap()),
             };
-            let Some(new) = election.vote(sentinel, vote) else { continue };
+            let Some(new) = election.vote(sentinel, vote) else {
+                continue;
+            };
             if primaries.contains(&new.name) {
                 election.met(&new, Ok(()));
             } else if !silent.contains(&new.name) {
@@ -180,7 +250,10 @@ mod tests {
     }
 
     fn address(host: &str) -> Host {
-        Host { name: host.to_owned(), port: 6379 }
+        Host {
+            name: host.to_owned(),
+            port: 6379,
+        }
     }
 
     #[test]
@@ -218,16 +291,33 @@ mod tests {
 
     #[test]
     fn a_failure_lasts_if_somebody_must_fix_something_and_nothing_else_is_wrong() {
-        let lasts = |votes, primaries| !election(votes, primaries, "").explain("m", &[]).is_transient();
+        let lasts = |votes, primaries| {
+            !election(votes, primaries, "")
+                .explain("m", &[])
+                .is_transient()
+        };
         assert!(lasts("? ? ?", "") && lasts("! x x", "") && lasts("! ? !", ""));
-        assert!(!lasts("? ? x", "") && !lasts("x x x", "") && !lasts("A4 ! !", "") && !lasts("? ? .", ""));
+        assert!(
+            !lasts("? ? x", "")
+                && !lasts("x x x", "")
+                && !lasts("A4 ! !", "")
+                && !lasts("? ? .", "")
+        );
     }
 
     #[test]
     fn a_failure_says_what_each_sentinel_has_said() {
         let names = ["h1", "h2", "h3", "h4"].map(str::to_owned);
-        let text = election("A4 x ? .", "", "").explain("m", &names).to_string();
-        for part in ["h1 names A:6379", "it is down", "h3 does not know", "h4 did not answer", "it is a replica"] {
+        let text = election("A4 x ? .", "", "")
+            .explain("m", &names)
+            .to_string();
+        for part in [
+            "h1 names A:6379",
+            "it is down",
+            "h3 does not know",
+            "h4 did not answer",
+            "it is a replica",
+        ] {
             assert!(text.contains(part), "{part}: {text}");
         }
     }

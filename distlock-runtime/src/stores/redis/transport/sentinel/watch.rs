@@ -1,8 +1,9 @@
 //! Looks out for failovers that break no connection.
 //!
-//! After a failover, the old primary accepts writes for some more seconds over its connections. That lasts until `SENTINEL FAILOVER` makes
-//! it a replica or, after a freeze, until sentinels notice that it is back. All these writes are lost, also locks. So while there are
-//! connections, we keep asking sentinels whether the primary has moved.
+//! After a failover, the old primary accepts writes for some more seconds over its connections.
+//! That lasts until `SENTINEL FAILOVER` makes it a replica or, after a freeze, until sentinels
+//! notice that it is back. All these writes are lost, also locks. So while there are connections,
+//! we keep asking sentinels whether the primary has moved.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -20,13 +21,15 @@ use crate::stores::redis::transport::link::Link;
 /// How often sentinels are asked. They notice a promotion within a second.
 const PERIOD: Duration = Duration::from_millis(500);
 
-/// If sentinels haven't been asked for this long, the process was paused, and another server may be the primary by now.
+/// If sentinels haven't been asked for this long, the process was paused, and another server may be
+/// the primary by now.
 const OVERDUE: Duration = Duration::from_secs(2);
 
 /// How long each answer may take in a search that begins because sentinels name another server.
 const SEARCH: Duration = Duration::from_secs(2);
 
-/// If a search finds the same primary as before, the same contradiction starts no new search for this long.
+/// If a search finds the same primary as before, the same contradiction starts no new search for
+/// this long.
 const SETTLED: Duration = Duration::from_secs(5);
 
 /// A sentinel's place in the list, and the server and epoch that it names.
@@ -46,7 +49,12 @@ impl Primary {
     /// Returns when another server was found to be the primary.
     pub(crate) async fn moved(&self) {
         // The sender is ours, so there is no error.
-        let _ = self.service.known.subscribe().wait_for(|known| self.is_other_than(known.as_ref())).await;
+        let _ = self
+            .service
+            .known
+            .subscribe()
+            .wait_for(|known| self.is_other_than(known.as_ref()))
+            .await;
     }
 
     fn is_other_than(&self, known: Option<&Known>) -> bool {
@@ -55,46 +63,64 @@ impl Primary {
 }
 
 impl Service {
-    /// Asks the sentinels again and again, for as long as it is polled. If there are several watchers, one of them asks.
+    /// Asks the sentinels again and again, for as long as it is polled. If there are several
+    /// watchers, one of them asks.
     pub(crate) async fn watch(self: Arc<Self>) {
         let mut connections = vec![None; self.sentinels.len()];
         let mut settled: Option<(Vec<Naming>, Instant)> = None;
         let mut next = Instant::now() + PERIOD;
         loop {
             sleep_until(next).await;
-            // The period counts from the beginning, so that a slow sentinel doesn't delay the next question.
+            // The period counts from the beginning, so that a slow sentinel doesn't delay the next
+            // question.
             next = Instant::now() + PERIOD;
             let known = self.known.borrow().clone();
-            let Some(known) = known.filter(|_| self.since_asked() >= PERIOD * 3 / 4) else { continue };
+            let Some(known) = known.filter(|_| self.since_asked() >= PERIOD * 3 / 4) else {
+                continue;
+            };
             let begin = Time::now();
             let mut others = self.poll(&mut connections).await;
             others.retain(|(_, address, _)| *address != known.address);
-            let is_settled = |(before, at): &(Vec<Naming>, Instant)| *before == others && at.elapsed() < SETTLED;
+            let is_settled =
+                |(before, at): &(Vec<Naming>, Instant)| *before == others && at.elapsed() < SETTLED;
             if others.is_empty() || settled.as_ref().is_some_and(is_settled) {
                 self.note_asked(begin);
                 continue;
             }
-            // Sentinels contradict what we know. Until a search has found the same primary again, it isn't confirmed. The search also
-            // remembers a new one.
-            let Ok(login) = self.setup.config.credentials().await else { continue };
+            // Sentinels contradict what we know. Until a search has found the same primary again,
+            // it isn't confirmed. The search also remembers a new one.
+            let Ok(login) = self.setup.config.credentials().await else {
+                continue;
+            };
             settled = match self.find(SEARCH, login.as_ref()).await {
-                Ok((primary, _)) if primary.address == known.address => Some((others, Instant::now())),
+                Ok((primary, _)) if primary.address == known.address => {
+                    Some((others, Instant::now()))
+                }
                 _ => None,
             };
         }
     }
 
-    /// Asks all sentinels at once, over connections that are kept. Returns what they name, in the order of the list.
+    /// Asks all sentinels at once, over connections that are kept. Returns what they name, in the
+    /// order of the list.
     async fn poll(&self, connections: &mut [Option<Link>]) -> Vec<Naming> {
         let mut questions = Vec::new();
         for (place, (sentinel, connection)) in self.sentinels.iter().zip(connections).enumerate() {
             questions.push(async move {
                 let (vote, link) = match connection.take() {
-                    Some(link) => (timeout(PERIOD, ask::question(&link, &self.name)).await.ok()?.ok()?, link),
+                    Some(link) => (
+                        timeout(PERIOD, ask::question(&link, &self.name))
+                            .await
+                            .ok()?
+                            .ok()?,
+                        link,
+                    ),
                     None => timeout(PERIOD, ask::ask(self, sentinel)).await.ok()?.ok()?,
                 };
                 *connection = Some(link);
-                let Vote::For(address, epoch) = vote else { return None };
+                let Vote::For(address, epoch) = vote else {
+                    return None;
+                };
                 Some((place, address, epoch))
             });
         }

@@ -1,7 +1,9 @@
-//! The commands of a socket that have no answer yet, and group commit: scripts that are ready at the same time share one command.
+//! The commands of a socket that have no answer yet, and group commit: scripts that are ready at
+//! the same time share one command.
 //!
-//! A batch stays open only until the next write, so nobody waits for company. Any other command closes all batches first. Of those that
-//! close together, releases go first, so no acquisition overtakes one.
+//! A batch stays open only until the next write, so nobody waits for company. Any other command
+//! closes all batches first. Of those that close together, releases go first, so no acquisition
+//! overtakes one.
 
 use std::collections::VecDeque;
 use std::time::Duration;
@@ -19,7 +21,8 @@ const MOST_MEMBERS: usize = 16;
 /// A longer command gains nothing from a batch.
 const MOST_BYTES: usize = 4 << 10;
 
-/// For how long there are no batches after the server has refused one. A proxy may not take keys of several shards.
+/// For how long there are no batches after the server has refused one. A proxy may not take keys of
+/// several shards.
 const PAUSE: Duration = Duration::from_secs(10);
 
 #[derive(Default)]
@@ -36,7 +39,8 @@ pub(super) struct Queue {
 
 /// If a sender is dropped, its caller gets an error.
 pub(super) enum Callers {
-    /// The error is set for a release whose batch has failed with it, perhaps after it ran. If the lock is gone now, the error stands.
+    /// The error is set for a release whose batch has failed with it, perhaps after it ran. If the
+    /// lock is gone now, the error stands.
     One(Sender<Value>, Option<Value>),
     Batch(Batch),
 }
@@ -74,19 +78,31 @@ impl Queue {
     }
 
     pub(super) fn add(&mut self, command: &Command, caller: Sender<Value>) {
-        let Some(script) = command.batch.filter(|_| command.bytes() <= MOST_BYTES && !self.is_paused()) else {
+        let Some(script) = command
+            .batch
+            .filter(|_| command.bytes() <= MOST_BYTES && !self.is_paused())
+        else {
             self.close_batches();
             return self.add_alone(command, caller, None);
         };
         let (keys, arguments) = command.of_script();
-        let common = arguments.skip(keys).enumerate().filter(|(place, _)| !(script.is_own)(*place));
+        let common = arguments
+            .skip(keys)
+            .enumerate()
+            .filter(|(place, _)| !(script.is_own)(*place));
         let common = common.map(|(_, argument)| argument);
         let fits = |batch: &&mut Batch| {
             std::ptr::eq(batch.script, script)
                 && batch.keys == keys
-                && common.clone().try_fold(&*batch.common, <[u8]>::strip_prefix).is_some_and(<[u8]>::is_empty)
+                && common
+                    .clone()
+                    .try_fold(&*batch.common, <[u8]>::strip_prefix)
+                    .is_some_and(<[u8]>::is_empty)
         };
-        let member = Member { command: command.clone(), caller };
+        let member = Member {
+            command: command.clone(),
+            caller,
+        };
         match self.open.iter_mut().find(fits) {
             Some(batch) => {
                 batch.members.push(member);
@@ -95,8 +111,17 @@ impl Queue {
                 }
             }
             None => self.open.insert(
-                if script.is_release { 0 } else { self.open.len() },
-                Batch { script, keys, common: common.flatten().copied().collect(), members: vec![member] },
+                if script.is_release {
+                    0
+                } else {
+                    self.open.len()
+                },
+                Batch {
+                    script,
+                    keys,
+                    common: common.flatten().copied().collect(),
+                    members: vec![member],
+                },
             ),
         }
     }
@@ -114,7 +139,10 @@ impl Queue {
     pub(super) fn close_batches(&mut self) {
         for mut batch in std::mem::take(&mut self.open) {
             if batch.members.len() > 1 {
-                let is_loaded = self.loaded.iter().any(|known| std::ptr::eq(*known, batch.script));
+                let is_loaded = self
+                    .loaded
+                    .iter()
+                    .any(|known| std::ptr::eq(*known, batch.script));
                 self.loaded.extend((!is_loaded).then_some(batch.script));
                 batch.command(is_loaded).write_to(&mut self.unsent);
                 self.callers.push_back(Callers::Batch(batch));
@@ -133,11 +161,21 @@ impl Queue {
         let mut doubt = None;
         match failed.refusal.clone().map(Value::extract_error) {
             Some(Err(error)) if is_noscript(&error) => self.loaded.clear(),
-            Some(_) => (self.refused_at, doubt) = (Some(Time::now()), failed.refusal.filter(|_| failed.are_releases)),
+            Some(_) => {
+                (self.refused_at, doubt) = (
+                    Some(Time::now()),
+                    failed.refusal.filter(|_| failed.are_releases),
+                )
+            }
             None => {}
         }
-        // A caller that has gone may have sent a release already, which its acquisition must not follow.
-        for Member { command, caller } in failed.members.into_iter().filter(|member| !member.caller.is_closed()) {
+        // A caller that has gone may have sent a release already, which its acquisition must not
+        // follow.
+        for Member { command, caller } in failed
+            .members
+            .into_iter()
+            .filter(|member| !member.caller.is_closed())
+        {
             self.add_alone(&command, caller, doubt.clone());
         }
     }
@@ -145,11 +183,27 @@ impl Queue {
 
 impl Batch {
     fn command(&self, is_loaded: bool) -> Command {
-        let BatchScript { text, hash, has_key, is_own, .. } = self.script;
-        let (name, script) = if is_loaded { ("EVALSHA", hash) } else { ("EVAL", text) };
-        let bytes = self.members.iter().map(|member| member.command.bytes()).sum();
+        let BatchScript {
+            text,
+            hash,
+            has_key,
+            is_own,
+            ..
+        } = self.script;
+        let (name, script) = if is_loaded {
+            ("EVALSHA", hash)
+        } else {
+            ("EVAL", text)
+        };
+        let bytes = self
+            .members
+            .iter()
+            .map(|member| member.command.bytes())
+            .sum();
         let count = (0..self.keys).filter(|place| has_key(*place)).count();
-        let mut command = Command::with_capacity(name, bytes).arg(script).number((count * self.members.len()) as u64);
+        let mut command = Command::with_capacity(name, bytes)
+            .arg(script)
+            .number((count * self.members.len()) as u64);
         let mut others = Vec::with_capacity(self.members.len());
         for member in &self.members {
             let mut arguments = member.command.of_script().1;
@@ -157,7 +211,11 @@ impl Batch {
             others.push(arguments);
         }
         command = command.number(count as u64);
-        pick(&mut command, others.first().cloned().into_iter().flatten(), |place| !is_own(place));
+        pick(
+            &mut command,
+            others.first().cloned().into_iter().flatten(),
+            |place| !is_own(place),
+        );
         for arguments in others {
             pick(&mut command, arguments, is_own);
         }
@@ -166,8 +224,15 @@ impl Batch {
 }
 
 /// Adds the arguments whose place is wanted.
-fn pick<'a>(command: &mut Command, arguments: impl Iterator<Item = &'a [u8]>, is_wanted: impl Fn(usize) -> bool) {
-    arguments.enumerate().filter(|(place, _)| is_wanted(*place)).for_each(|(_, argument)| command.push(argument));
+fn pick<'a>(
+    command: &mut Command,
+    arguments: impl Iterator<Item = &'a [u8]>,
+    is_wanted: impl Fn(usize) -> bool,
+) {
+    arguments
+        .enumerate()
+        .filter(|(place, _)| is_wanted(*place))
+        .for_each(|(_, argument)| command.push(argument));
 }
 
 impl Callers {
@@ -177,7 +242,9 @@ impl Callers {
         match (self, answer) {
             (Callers::One(caller, Some(error)), Value::Int(0)) => drop(caller.send(error)),
             (Callers::One(caller, _), answer) => drop(caller.send(answer)),
-            (Callers::Batch(batch), Value::Array(answers)) if answers.len() == batch.members.len() => {
+            (Callers::Batch(batch), Value::Array(answers))
+                if answers.len() == batch.members.len() =>
+            {
                 for (member, answer) in batch.members.into_iter().zip(answers) {
                     match answer {
                         Value::Nil => failed.members.push(member),
@@ -186,8 +253,11 @@ impl Callers {
                 }
             }
             (Callers::Batch(batch), refusal) => {
-                failed =
-                    Failed { members: batch.members, refusal: Some(refusal), are_releases: batch.script.is_release }
+                failed = Failed {
+                    members: batch.members,
+                    refusal: Some(refusal),
+                    are_releases: batch.script.is_release,
+                }
             }
         }
         failed
@@ -211,8 +281,14 @@ mod tests {
     }
 
     fn add(queue: &mut Queue, script: Option<&'static BatchScript>, key: &str) -> Receiver<Value> {
-        let (mut command, (caller, answer)) =
-            (Command::new("EVALSHA").arg("one").number(1).arg(key).arg("v"), channel());
+        let (mut command, (caller, answer)) = (
+            Command::new("EVALSHA")
+                .arg("one")
+                .number(1)
+                .arg(key)
+                .arg("v"),
+            channel(),
+        );
         command.batch = script;
         queue.add(&command, caller);
         answer
@@ -222,30 +298,58 @@ mod tests {
     fn written(queue: &mut Queue) -> String {
         queue.close_batches();
         let text = String::from_utf8(std::mem::take(&mut queue.unsent)).unwrap();
-        text.lines().filter(|line| !line.starts_with(['*', '$'])).collect::<Vec<_>>().join(" ")
+        text.lines()
+            .filter(|line| !line.starts_with(['*', '$']))
+            .collect::<Vec<_>>()
+            .join(" ")
     }
 
     #[test]
     fn only_a_release_overtakes_and_only_a_batch() {
-        let (mut queue, acquire, release) = (Queue::default(), Some(script(false)), Some(script(true)));
-        for (script, key) in [(acquire, "a"), (release, "b"), (acquire, "c"), (None, "d"), (release, "e")] {
+        let (mut queue, acquire, release) =
+            (Queue::default(), Some(script(false)), Some(script(true)));
+        for (script, key) in [
+            (acquire, "a"),
+            (release, "b"),
+            (acquire, "c"),
+            (None, "d"),
+            (release, "e"),
+        ] {
             add(&mut queue, script, key);
         }
-        assert_eq!(written(&mut queue), "EVALSHA one 1 b v EVAL text 2 a c 1 v v EVALSHA one 1 d v EVALSHA one 1 e v");
+        assert_eq!(
+            written(&mut queue),
+            "EVALSHA one 1 b v EVAL text 2 a c 1 v v EVALSHA one 1 d v EVALSHA one 1 e v"
+        );
     }
 
     /// Otherwise a member would get another's ttl.
     #[test]
     fn members_share_a_batch_only_if_their_common_arguments_are_equal() {
         let (mut queue, script) = (Queue::default(), Some(script(false)));
-        for (key, common) in [("a", &["30"][..]), ("b", &["300"]), ("c", &[]), ("d", &["30", "1"]), ("e", &["30"])] {
-            let command = Command::new("EVALSHA").arg("one").number(1).arg(key).arg("v");
-            let mut command = common.iter().fold(command, |command, argument| command.arg(argument));
+        for (key, common) in [
+            ("a", &["30"][..]),
+            ("b", &["300"]),
+            ("c", &[]),
+            ("d", &["30", "1"]),
+            ("e", &["30"]),
+        ] {
+            let command = Command::new("EVALSHA")
+                .arg("one")
+                .number(1)
+                .arg(key)
+                .arg("v");
+            let mut command = common
+                .iter()
+                .fold(command, |command, argument| command.arg(argument));
             command.batch = script;
             queue.add(&command, channel().0);
         }
         let alone = "EVALSHA one 1 b v 300 EVALSHA one 1 c v EVALSHA one 1 d v 30 1";
-        assert_eq!(written(&mut queue), format!("EVAL text 2 a e 1 30 v v {alone}"));
+        assert_eq!(
+            written(&mut queue),
+            format!("EVAL text 2 a e 1 30 v v {alone}")
+        );
     }
 
     #[test]
@@ -254,9 +358,16 @@ mod tests {
         let [mut answered, _failed, gone] = ["a", "b", "c"].map(|key| add(&mut queue, script, key));
         written(&mut queue);
         drop(gone);
-        let failed = queue.next_callers().unwrap().answer(Value::Array(vec![Value::Int(1), Value::Nil, Value::Nil]));
+        let failed = queue.next_callers().unwrap().answer(Value::Array(vec![
+            Value::Int(1),
+            Value::Nil,
+            Value::Nil,
+        ]));
         queue.repeat(failed);
-        assert_eq!((answered.try_recv(), written(&mut queue).as_str()), (Ok(Value::Int(1)), "EVALSHA one 1 b v"));
+        assert_eq!(
+            (answered.try_recv(), written(&mut queue).as_str()),
+            (Ok(Value::Int(1)), "EVALSHA one 1 b v")
+        );
     }
 
     #[test]
@@ -270,6 +381,9 @@ mod tests {
         for freed in [0, 1] {
             queue.next_callers().unwrap().answer(Value::Int(freed));
         }
-        assert_eq!(answers.map(|mut answer| answer.try_recv().unwrap()), [error, Value::Int(1)]);
+        assert_eq!(
+            answers.map(|mut answer| answer.try_recv().unwrap()),
+            [error, Value::Int(1)]
+        );
     }
 }

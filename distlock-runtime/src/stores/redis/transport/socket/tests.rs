@@ -12,7 +12,11 @@ fn share(size: usize) -> (Socket, Arc<AtomicBool>, DuplexStream) {
     let (ours, server) = duplex(size);
     let (reader, writer) = tokio::io::split(ours);
     let broken = Arc::new(AtomicBool::new(false));
-    (Socket::new(Stream::new((reader, writer)), broken.clone()), broken, server)
+    (
+        Socket::new(Stream::new((reader, writer)), broken.clone()),
+        broken,
+        server,
+    )
 }
 
 fn ask(number: u64) -> Command {
@@ -27,7 +31,10 @@ async fn echo(mut server: DuplexStream) {
         let lines: Vec<&str> = text.split_terminator("\r\n").collect();
         if text.ends_with("\r\n") && lines.len() == 5 * (answered + 1) {
             answered += 1;
-            for part in format!(":{}\r\n", lines[lines.len() - 1]).as_bytes().chunks(2) {
+            for part in format!(":{}\r\n", lines[lines.len() - 1])
+                .as_bytes()
+                .chunks(2)
+            {
                 server.write_all(part).await.unwrap();
             }
         }
@@ -43,7 +50,11 @@ async fn each_caller_gets_its_own_answer_also_over_a_socket_that_is_always_full(
             let socket = socket.clone();
             tokio::spawn(async move {
                 let answer = socket.send(&ask(number), PATIENT).await.unwrap();
-                assert_eq!(answer, Value::Int(i64::try_from(number).unwrap()), "over {size} bytes");
+                assert_eq!(
+                    answer,
+                    Value::Int(i64::try_from(number).unwrap()),
+                    "over {size} bytes"
+                );
             })
         });
         for call in join_all(calls).await {
@@ -56,7 +67,10 @@ async fn each_caller_gets_its_own_answer_also_over_a_socket_that_is_always_full(
 async fn several_commands_have_their_answers_in_order() {
     let (socket, _, server) = share(64);
     tokio::spawn(echo(server));
-    let answers = socket.send_all(&[0, 1, 2, 3, 4, 5, 6, 7, 8].map(ask), PATIENT).await.unwrap();
+    let answers = socket
+        .send_all(&[0, 1, 2, 3, 4, 5, 6, 7, 8].map(ask), PATIENT)
+        .await
+        .unwrap();
     assert_eq!(answers, (0..9).map(Value::Int).collect::<Vec<_>>());
     assert_eq!(socket.send_all(&[], PATIENT).await.unwrap(), []);
 }
@@ -64,7 +78,13 @@ async fn several_commands_have_their_answers_in_order() {
 #[tokio::test]
 async fn a_late_answer_goes_to_nobody_else() {
     let (socket, _, mut server) = share(1_000);
-    assert!(socket.send(&ask(1), Duration::from_millis(1)).await.unwrap_err().is_timeout());
+    assert!(
+        socket
+            .send(&ask(1), Duration::from_millis(1))
+            .await
+            .unwrap_err()
+            .is_timeout()
+    );
     let next = tokio::spawn({
         let socket = socket.clone();
         async move { socket.send(&ask(2), PATIENT).await }
@@ -82,9 +102,19 @@ async fn when_the_connection_ends_all_callers_get_an_error_and_later_ones_too() 
         drop(server);
     };
     let (answers, ()) = futures_util::future::join(calls, end).await;
-    assert_eq!(answers.iter().filter(|answer| answer.is_ok()).count(), 1, "{answers:?}");
+    assert_eq!(
+        answers.iter().filter(|answer| answer.is_ok()).count(),
+        1,
+        "{answers:?}"
+    );
     assert!(broken.load(Ordering::Acquire));
-    assert!(socket.send(&ask(9), PATIENT).await.unwrap_err().is_connection_dropped());
+    assert!(
+        socket
+            .send(&ask(9), PATIENT)
+            .await
+            .unwrap_err()
+            .is_connection_dropped()
+    );
 }
 
 #[tokio::test]
@@ -93,7 +123,10 @@ async fn a_lone_command_gets_through_a_socket_that_is_full() {
     tokio::spawn(echo(server));
     // When the first one is sent, the reader hasn't run yet.
     for number in [1, 2] {
-        assert_eq!(socket.send(&ask(number), PATIENT).await.unwrap(), Value::Int(i64::try_from(number).unwrap()));
+        assert_eq!(
+            socket.send(&ask(number), PATIENT).await.unwrap(),
+            Value::Int(i64::try_from(number).unwrap())
+        );
     }
 }
 
@@ -104,7 +137,11 @@ struct Busy<S> {
 }
 
 impl<S: AsyncWrite + Unpin> AsyncWrite for Busy<S> {
-    fn poll_write(mut self: Pin<&mut Self>, cx: &mut Context<'_>, bytes: &[u8]) -> Poll<io::Result<usize>> {
+    fn poll_write(
+        mut self: Pin<&mut Self>,
+        cx: &mut Context<'_>,
+        bytes: &[u8],
+    ) -> Poll<io::Result<usize>> {
         let other = self.other.lock().take();
         if let Some((socket, command)) = other {
             // This sends the command, and doesn't wait.
@@ -127,7 +164,16 @@ async fn what_is_added_while_somebody_writes_is_written_too() {
     let (ours, mut server) = duplex(10_000);
     let (reader, stream) = tokio::io::split(ours);
     let other = Arc::new(Mutex::new(None));
-    let socket = Socket::new(Stream::new((reader, Busy { stream, other: other.clone() })), Arc::default());
+    let socket = Socket::new(
+        Stream::new((
+            reader,
+            Busy {
+                stream,
+                other: other.clone(),
+            },
+        )),
+        Arc::default(),
+    );
     // So large that its caller would write it at once.
     let large = Command::new("ECHO").arg(&"x".repeat(2 * ENOUGH));
     let mut commands = Vec::new();
@@ -136,7 +182,9 @@ async fn what_is_added_while_somebody_writes_is_written_too() {
     *other.lock() = Some((socket.clone(), large));
     let first = tokio::spawn(async move { socket.send(&ask(1), PATIENT).await });
     let received = tokio::time::timeout(PATIENT, server.read_exact(&mut commands)).await;
-    received.expect("the second command was left behind").unwrap();
+    received
+        .expect("the second command was left behind")
+        .unwrap();
     server.write_all(b":1\r\n").await.unwrap();
     assert_eq!(first.await.unwrap().unwrap(), Value::Int(1));
 }
@@ -145,10 +193,18 @@ async fn what_is_added_while_somebody_writes_is_written_too() {
 struct FailsLater(usize);
 
 impl AsyncWrite for FailsLater {
-    fn poll_write(mut self: Pin<&mut Self>, _: &mut Context<'_>, bytes: &[u8]) -> Poll<io::Result<usize>> {
+    fn poll_write(
+        mut self: Pin<&mut Self>,
+        _: &mut Context<'_>,
+        bytes: &[u8],
+    ) -> Poll<io::Result<usize>> {
         let taken = bytes.len().min(self.0);
         self.0 -= taken;
-        Poll::Ready(if taken > 0 { Ok(taken) } else { Err(io::ErrorKind::OutOfMemory.into()) })
+        Poll::Ready(if taken > 0 {
+            Ok(taken)
+        } else {
+            Err(io::ErrorKind::OutOfMemory.into())
+        })
     }
 
     fn poll_flush(self: Pin<&mut Self>, _: &mut Context<'_>) -> Poll<io::Result<()>> {
@@ -167,7 +223,13 @@ async fn a_command_that_can_not_be_written_ends_the_connection() {
     let broken = Arc::new(AtomicBool::new(false));
     let socket = Socket::new(Stream::new((reader, FailsLater(10))), broken.clone());
     for number in 0..3 {
-        assert!(socket.send(&ask(number), PATIENT).await.unwrap_err().is_connection_dropped());
+        assert!(
+            socket
+                .send(&ask(number), PATIENT)
+                .await
+                .unwrap_err()
+                .is_connection_dropped()
+        );
     }
     assert!(broken.load(Ordering::Acquire));
 }

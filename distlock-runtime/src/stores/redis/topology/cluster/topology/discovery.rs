@@ -33,10 +33,12 @@ const TURN: Duration = Duration::from_millis(500);
 impl Cluster {
     /// Finds the nodes of the cluster.
     pub(crate) async fn discover(&self) -> Outcome<()> {
-        self.refresh(usize::MAX, PAUSE, self.connect_timeout()).await
+        self.refresh(usize::MAX, PAUSE, self.connect_timeout())
+            .await
     }
 
-    /// Returns the node that has a slot. If none is known, or if that may be out of date, it asks the nodes first, within `timeout`.
+    /// Returns the node that has a slot. If none is known, or if that may be out of date, it asks
+    /// the nodes first, within `timeout`.
     ///
     /// # Errors
     ///
@@ -47,17 +49,23 @@ impl Cluster {
         }
         Box::pin(self.ask_all(PAUSE, timeout)).await?;
         let nobody = || format!("of {self:?}, no node is known to have slot {slot}");
-        self.known_owner(slot).ok_or_else(|| StoreError::transient(nobody()))
+        self.known_owner(slot)
+            .ok_or_else(|| StoreError::transient(nobody()))
     }
 
     /// The first node with slots that answers.
     pub(crate) async fn answering(&self) -> Outcome<Arc<Server>> {
         let owners = self.owners();
         if owners.is_empty() {
-            return Err(StoreError::transient(format!("of {self:?}, no node is known to have slots")));
+            return Err(StoreError::transient(format!(
+                "of {self:?}, no node is known to have slots"
+            )));
         }
-        let ask = |node: Arc<Server>| Box::pin(async move { node.cluster(PERIOD).await.map(|_| node) });
-        select_ok(owners.into_iter().map(ask)).await.map(|(node, _)| node)
+        let ask =
+            |node: Arc<Server>| Box::pin(async move { node.cluster(PERIOD).await.map(|_| node) });
+        select_ok(owners.into_iter().map(ask))
+            .await
+            .map(|(node, _)| node)
     }
 
     /// Returns when a node has no slots any more, or doesn't answer.
@@ -81,8 +89,13 @@ impl Cluster {
                 continue;
             }
             let most = if hurried { usize::MAX } else { SAMPLE };
-            if self.refresh(most, PAUSE, self.connect_timeout()).await.is_err() {
-                // Callers that need a node get the error themselves. The pause keeps us from asking without end while many commands fail.
+            if self
+                .refresh(most, PAUSE, self.connect_timeout())
+                .await
+                .is_err()
+            {
+                // Callers that need a node get the error themselves. The pause keeps us from asking
+                // without end while many commands fail.
                 tokio::time::sleep(PAUSE).await;
             }
         }
@@ -90,21 +103,29 @@ impl Cluster {
 
     /// Asks all nodes, unless somebody did so less than `age` ago.
     pub(crate) async fn ask_all(&self, age: Duration, within: Duration) -> Outcome<()> {
-        let late = |_| StoreError::transient(format!("{self:?} could not be found out about in time"));
-        timeout(within, self.refresh(usize::MAX, age, within)).await.map_err(late)?
+        let late =
+            |_| StoreError::transient(format!("{self:?} could not be found out about in time"));
+        timeout(within, self.refresh(usize::MAX, age, within))
+            .await
+            .map_err(late)?
     }
 
-    /// Asks up to `most` nodes, unless somebody did so less than `age` ago. Each answer may take `within`.
+    /// Asks up to `most` nodes, unless somebody did so less than `age` ago. Each answer may take
+    /// `within`.
     async fn refresh(&self, most: usize, age: Duration, within: Duration) -> Outcome<()> {
         let called = Time::now();
         let is_done = || self.asked().saturating_add(age) >= called;
         if is_done() {
             return Ok(());
         }
-        // The caller that asks may be on a runtime that is blocked, so the others don't wait for it for ever. When they have waited long enough,
-        // one of them asks, too.
+        // The caller that asks may be on a runtime that is blocked, so the others don't wait for it
+        // for ever. When they have waited long enough, one of them asks, too.
         let turn = timeout(TURN, self.asking.lock()).await;
-        let _urgent = if turn.is_err() && !is_done() { Some(self.urgent.lock().await) } else { None };
+        let _urgent = if turn.is_err() && !is_done() {
+            Some(self.urgent.lock().await)
+        } else {
+            None
+        };
         if is_done() {
             return Ok(());
         }
@@ -115,8 +136,13 @@ impl Cluster {
         let mut views = of_one_cluster(views, &ids);
         let mut is_new = false;
         if !has_claims(&views) {
-            // None of the known nodes has an answer. The nodes that the URL names are the cluster, whatever it was before.
-            let seeds = self.seeds.iter().map(|seed| (seed.clone(), self.node_at(seed))).collect();
+            // None of the known nodes has an answer. The nodes that the URL names are the cluster,
+            // whatever it was before.
+            let seeds = self
+                .seeds
+                .iter()
+                .map(|seed| (seed.clone(), self.node_at(seed)))
+                .collect();
             let (all, failures) = ask(seeds, within).await;
             views = of_one_cluster(all.clone(), &ids);
             is_new = views.is_empty();
@@ -133,8 +159,13 @@ impl Cluster {
 
     /// Returns up to `most` nodes, in random order.
     fn some_nodes(&self, most: usize) -> Vec<(Host, Arc<Server>)> {
-        let mut nodes: Vec<_> =
-            self.state.read().nodes.iter().map(|(address, node)| (address.clone(), node.server.clone())).collect();
+        let mut nodes: Vec<_> = self
+            .state
+            .read()
+            .nodes
+            .iter()
+            .map(|(address, node)| (address.clone(), node.server.clone()))
+            .collect();
         fastrand::shuffle(&mut nodes);
         nodes.truncate(most);
         nodes
@@ -150,7 +181,10 @@ impl Cluster {
         }
         reasons.dedup();
         let text = format!("{self:?} can't be found out about: {}", reasons.join("; "));
-        if views.is_empty() && !failures.is_empty() && failures.iter().all(|failure| !failure.is_transient()) {
+        if views.is_empty()
+            && !failures.is_empty()
+            && failures.iter().all(|failure| !failure.is_transient())
+        {
             StoreError::permanent(text)
         } else {
             StoreError::transient(text)
@@ -174,8 +208,13 @@ impl Server {
     async fn cluster(&self, timeout: Duration) -> Outcome<(String, Value)> {
         let connection = self.connection(timeout).await?;
         let questions = ["NODES", "SLOTS"].map(|what| Command::new("CLUSTER").arg(what));
-        let answers: Result<Vec<_>, _> = connection.send_all(&questions, timeout).await.and_then(Result::from_iter);
-        let mut answers = answers.map_err(|error| connection.explain(error))?.into_iter();
+        let answers: Result<Vec<_>, _> = connection
+            .send_all(&questions, timeout)
+            .await
+            .and_then(Result::from_iter);
+        let mut answers = answers
+            .map_err(|error| connection.explain(error))?
+            .into_iter();
         let nodes = connection.text(&answers.next().unwrap_or(Value::Nil))?;
         Ok((nodes, answers.next().unwrap_or(Value::Nil)))
     }
