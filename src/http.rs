@@ -94,7 +94,7 @@ impl IdempotencyLayer {
             at_most_once: false,
             definite: Arc::new(is_refusal),
             max_request: 2 << 20,
-            max_response: saved::MAX_RESPONSE,
+            max_response: saved::MAX_RESPONSE_BYTES,
             save_if: Arc::new(is_final),
             fingerprint: Arc::new(request::content),
         }

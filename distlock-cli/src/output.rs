@@ -28,7 +28,7 @@ impl Output {
         // JSON escapes only some of these characters by itself.
         print(
             &(escaped(&json().to_string(), |text, c| {
-                _ = write!(text, "\\u{:04x}", u32::from(c))
+                _ = write!(text, "\\u{:04x}", u32::from(c));
             }) + "\n"),
         )
     }

@@ -15,7 +15,7 @@ use crate::unfilled;
 use crate::varying::Varying;
 
 /// The bytes that the fixed parts of a key may take up, because the whole may not be longer.
-const LONGEST: usize = 1024;
+const MAX_KEY_BYTES: usize = 1024;
 
 pub(crate) enum Key {
     Template(Vec<Piece>),
@@ -197,9 +197,9 @@ fn too_long_or_empty(pieces: &[Piece]) -> Option<String> {
     let fixed: usize = fixed.sum();
     if pieces.is_empty() {
         Some("the key is empty; say what is locked, as in `key = \"order:<id>\"`".to_owned())
-    } else if fixed > LONGEST {
+    } else if fixed > MAX_KEY_BYTES {
         Some(format!(
-            "the key is too long; it has {fixed} bytes, and at most {LONGEST} are allowed"
+            "the key is too long; it has {fixed} bytes, and at most {MAX_KEY_BYTES} are allowed"
         ))
     } else {
         None

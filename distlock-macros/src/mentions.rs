@@ -72,7 +72,7 @@ impl Mentions {
                     self.push(word.unraw().to_string(), place.bound);
                 }
                 TokenTree::Literal(literal) if place.formats => {
-                    self.read_text(literal, place.bound)
+                    self.read_text(literal, place.bound);
                 }
                 TokenTree::Punct(_) if is(token, '|') && starts_operand(before) => {
                     at += self.read_closure(after, place);

@@ -10,10 +10,10 @@ use crate::literal::Literal;
 use crate::mistakes::Mistakes;
 use crate::words::Word;
 
-const SHORTEST_LEASE: u64 = 100;
-const MOST_PERMITS: u32 = 10_000;
-const SHORTEST_KEEP: u64 = 1_000;
-const LONGEST_KEEP: u64 = 365 * DAY;
+const MIN_TTL_MILLIS: u64 = 100;
+const MAX_PERMITS: u32 = 10_000;
+const MIN_KEEP_MILLIS: u64 = 1_000;
+const MAX_KEEP_MILLIS: u64 = 365 * DAY;
 
 pub(crate) enum Value {
     Millis(u64),
@@ -43,21 +43,21 @@ pub(crate) fn judge(name: &str, value: &Expr) -> Result<Value, String> {
         _ => Err(format!("`{name}` is out of range; {rule}")),
     };
     match (name, literal.lit) {
-        ("ttl", _) => within(SHORTEST_LEASE..=DAY, "a lease lasts from 100ms to 24h"),
+        ("ttl", _) => within(MIN_TTL_MILLIS..=DAY, "a lease lasts from 100ms to 24h"),
         ("wait", _) => within(1..=DAY, "a call waits for 1ms to 24h"),
         ("settle", _) => within(0..=DAY, "it is at most 24h"),
         ("min_hold", _) => within(
             0..=DAY / 2,
             "it is at most 12h. For a job, use `#[scheduled]`",
         ),
-        ("max_hold", _) => within(SHORTEST_LEASE..=u64::MAX, "it is at least 100ms"),
+        ("max_hold", _) => within(MIN_TTL_MILLIS..=u64::MAX, "it is at least 100ms"),
         ("start_within", _) => within(1_000..=u64::MAX, "it is at least 1s"),
         ("idempotent", Lit::Bool(_)) => Err(
             "`idempotent` says for how long the result is kept, as in `idempotent = \"24h\"`"
                 .to_owned(),
         ),
         ("idempotent", _) => within(
-            SHORTEST_KEEP..=LONGEST_KEEP,
+            MIN_KEEP_MILLIS..=MAX_KEEP_MILLIS,
             "a result is kept for 1s to 365 days",
         ),
         ("every", _) => every(literal),
@@ -78,7 +78,7 @@ fn every(literal: &Literal<'_>) -> Result<Value, String> {
         );
     }
     let millis = duration("every", literal)?;
-    if !(1_000..=LONGEST_KEEP).contains(&millis) || millis % 1_000 != 0 {
+    if !(1_000..=MAX_KEEP_MILLIS).contains(&millis) || millis % 1_000 != 0 {
         return Err(
             "`every` is out of range; it takes whole seconds, from 1s to 365 days".to_owned(),
         );
@@ -134,7 +134,7 @@ fn permits(literal: &Literal<'_>) -> Result<Value, String> {
         Ok(0) => Err(
             "`permits = 0` would let nobody hold the lock; a lock has from 1 to 10,000".to_owned(),
         ),
-        Ok(count) if count <= MOST_PERMITS => Ok(Value::Count(count)),
+        Ok(count) if count <= MAX_PERMITS => Ok(Value::Count(count)),
         _ => Err("`permits` is out of range; a lock has from 1 to 10,000".to_owned()),
     }
 }

@@ -225,7 +225,7 @@ pub(crate) fn mutable(params: &[Param]) -> impl Iterator<Item = &Ident> {
 pub(crate) fn borrows_mutably(pat: &Pat) -> bool {
     let mut found = false;
     walk(&mut pat.clone(), &mut |binding| {
-        found |= binding.by_ref.is_some() && binding.mutability.is_some()
+        found |= binding.by_ref.is_some() && binding.mutability.is_some();
     });
     found
 }

@@ -123,7 +123,7 @@ impl Text {
             match piece {
                 Piece::Literal(text) if self.place == Place::Format => format.push_str(text),
                 Piece::Literal(text) => {
-                    format.push_str(&text.replace('{', "{{").replace('}', "}}"))
+                    format.push_str(&text.replace('{', "{{").replace('}', "}}"));
                 }
                 Piece::Placeholder(placeholder) => {
                     let value = placeholder.value();

@@ -93,7 +93,7 @@ impl Admission {
                 Ok(permit) => return permit,
                 Err(outage) => {
                     on_outage(&outage);
-                    outage.ended(&request.terms, lane).await;
+                    outage.ended(&request.settings, lane).await;
                 }
             }
         }

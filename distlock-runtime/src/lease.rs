@@ -42,7 +42,7 @@ pub(crate) use self::weak::WeakLease;
 use crate::clock::Time;
 use crate::events::Reporter;
 use crate::key::Key;
-use crate::options::Terms;
+use crate::options::Settings;
 use crate::request::{Acquisition, Request};
 use crate::sync::{Mutex, MutexGuard, when};
 use crate::{FencingToken, LockError, LostReason, events};
@@ -178,7 +178,7 @@ impl Lease {
     /// from then on this method returns that for the outer call, too.
     pub fn fencing_token(&self) -> Option<FencingToken> {
         self.any_fencing_token()
-            .filter(|_| self.terms().fencing_token)
+            .filter(|_| self.settings().fencing_token)
     }
 
     /// Returns the time until the lease ends, if no renewal succeeds. It is zero if the lock was
@@ -253,8 +253,8 @@ impl Lease {
         &self.0.acquisition.request
     }
 
-    pub(crate) fn terms(&self) -> &Terms {
-        &self.request().terms
+    pub(crate) fn settings(&self) -> &Settings {
+        &self.request().settings
     }
 
     pub(crate) fn reporter(&self) -> Reporter<'_> {
@@ -285,7 +285,7 @@ impl Lease {
             return Ok(());
         }
         // Unless the watchdog has extended it in this very moment, it is over.
-        let reason = match self.terms().max_hold {
+        let reason = match self.settings().max_hold {
             Some(max_hold) if self.0.acquired.saturating_add(max_hold) <= now => {
                 LostReason::HeldTooLong
             }
@@ -362,7 +362,7 @@ impl Lease {
         self.0.lost_at.get_or_init(Time::now);
         // Log first: the caller may exit the process as soon as it wakes. If the log panics, the
         // caller must still wake.
-        let (reporter, leads) = (self.reporter(), self.terms().leads);
+        let (reporter, leads) = (self.reporter(), self.settings().leads);
         let _ = events::contained(|| match reason {
             LostReason::Shutdown if leads => reporter.leader_stopped(self.held_for()),
             _ => reporter.lost(reason, self.held_for()),

@@ -1,12 +1,12 @@
 mod release;
-mod terms;
+mod settings;
 
 use std::fmt::Display;
 use std::ops::RangeBounds;
 use std::time::Duration;
 
 pub use self::release::Release;
-pub(crate) use self::terms::{COMMAND_TIMEOUT, Defaults, Terms};
+pub(crate) use self::settings::{COMMAND_TIMEOUT, Defaults, Settings};
 use crate::error::invalid;
 use crate::store::LockMode;
 use crate::{Backoff, LockError};
@@ -338,7 +338,7 @@ impl Options {
         Ok(mode)
     }
 
-    pub(crate) fn resolve(&self, defaults: &Defaults) -> Result<Terms, LockError> {
+    pub(crate) fn resolve(&self, defaults: &Defaults) -> Result<Settings, LockError> {
         check_range(
             "max_hold",
             self.max_hold,
@@ -380,7 +380,7 @@ impl Options {
             "a result is kept for 1 s to 365 days",
         )?;
         check_wait("settle", self.settle)?;
-        Ok(Terms {
+        Ok(Settings {
             mode: self.lock_mode()?,
             ttl,
             retry: self.retry.unwrap_or(defaults.retry),
@@ -452,7 +452,7 @@ fn check_range(
 mod tests {
     use super::*;
 
-    fn ttl_of(ttl: Duration) -> Result<Terms, LockError> {
+    fn ttl_of(ttl: Duration) -> Result<Settings, LockError> {
         Options::new().ttl(ttl).resolve(&Defaults::default())
     }
 
@@ -515,12 +515,12 @@ mod tests {
                 .to_string()
                 .contains("`max_hold`")
         );
-        let terms = Options::new()
+        let settings = Options::new()
             .max_hold(Duration::from_secs(1))
             .resolve(&Defaults::default())
             .unwrap();
         assert_eq!(
-            terms.ttl,
+            settings.ttl,
             Duration::from_secs(1),
             "the manager's ttl gives way"
         );

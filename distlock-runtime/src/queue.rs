@@ -7,6 +7,6 @@ mod local;
 mod store_wait;
 
 pub(crate) use self::local::{
-    Front, HandOver, HandOvers, LONGEST_SILENCE, LocalQueue, LocalQueues, LocalWaiter, PassedLock,
+    Front, HandOver, HandOvers, LocalQueue, LocalQueues, LocalWaiter, MAX_SILENCE, PassedLock,
 };
 pub(crate) use self::store_wait::StoreWait;

@@ -12,7 +12,7 @@ pub(crate) use self::identity::{Identity, ResultType};
 use crate::clock::unix_millis;
 use crate::events::{CallContext, Reporter};
 use crate::key::{Key, Keys};
-use crate::options::Terms;
+use crate::options::Settings;
 use crate::store::{Lock, Save};
 use crate::token::Token;
 
@@ -23,7 +23,7 @@ pub(crate) struct Request {
     /// `None` without the attribute.
     pub(crate) site: Option<&'static Site>,
     pub(crate) keys: Keys,
-    pub(crate) terms: Terms,
+    pub(crate) settings: Settings,
     /// The name of the holder, for people.
     pub(crate) owner: Arc<str>,
     /// Where the functions for transactions are, if the store is a PostgreSQL.
@@ -43,7 +43,7 @@ impl Request {
             engine: u64::MAX,
             site: None,
             keys: Key::nothing().into(),
-            terms: Terms::nothing(),
+            settings: Settings::nothing(),
             owner: "".into(),
             schema: None,
             longest_result: 0,
@@ -54,7 +54,7 @@ impl Request {
 
     /// The key that has the saved result. Nothing if the call isn't idempotent.
     pub(crate) fn result_key(&self) -> Option<&Key> {
-        self.terms.idempotent.map(|_| self.keys.given_first())
+        self.settings.idempotent.map(|_| self.keys.given_first())
     }
 
     /// The same for one of its keys, until the call has all of them. No function runs under that
@@ -62,26 +62,26 @@ impl Request {
     pub(crate) fn for_key(&self, key: &Key) -> Request {
         self.part(
             key.clone().into(),
-            &Terms {
+            &Settings {
                 watchdog: true,
                 max_hold: None,
-                ..self.terms
+                ..self.settings
             },
         )
     }
 
     /// The same for some of its keys.
-    pub(crate) fn part(&self, keys: Keys, terms: &Terms) -> Request {
-        let idempotent = terms
+    pub(crate) fn part(&self, keys: Keys, settings: &Settings) -> Request {
+        let idempotent = settings
             .idempotent
             .filter(|_| self.result_key() == Some(keys.given_first()));
         Request {
             engine: self.engine,
             site: self.site,
             keys,
-            terms: Terms {
+            settings: Settings {
                 idempotent,
-                ..*terms
+                ..*settings
             },
             owner: self.owner.clone(),
             schema: self.schema.clone(),
@@ -94,19 +94,19 @@ impl Request {
     /// One of the locks as a store sees it.
     pub(crate) fn lock<'a>(&'a self, key: &'a Key, token: &'a str, timeout: Duration) -> Lock<'a> {
         Lock {
-            mode: self.terms.mode,
+            mode: self.settings.mode,
             owner: &self.owner,
             timeout,
-            fenced: self.terms.fencing_token,
+            fenced: self.settings.fencing_token,
             idempotent: self.result_key() == Some(key),
-            ..Lock::new(key.as_str(), token, self.terms.ttl)
+            ..Lock::new(key.as_str(), token, self.settings.ttl)
         }
     }
 
     /// How soon the call tries again if the next attempt is refused. Nothing if that's the last
     /// one.
     pub(crate) fn next_try(&self) -> Option<Duration> {
-        let Terms { retry, backoff, .. } = self.terms;
+        let Settings { retry, backoff, .. } = self.settings;
         let attempt = self.context.attempts() + 1;
         (attempt <= retry).then(|| backoff.longest_pause_after(attempt))
     }
@@ -282,7 +282,7 @@ impl Acquisition {
     pub(crate) fn reporter(&self) -> Reporter<'_> {
         let Request {
             keys,
-            terms,
+            settings,
             context,
             ..
         } = &*self.request;
@@ -290,10 +290,10 @@ impl Acquisition {
             context,
             keys,
             token: &self.token,
-            mode: terms.mode,
-            ttl: terms.ttl,
+            mode: settings.mode,
+            ttl: settings.ttl,
             result_key: self.request.result_key(),
-            at_most_once: terms.at_most_once,
+            at_most_once: settings.at_most_once,
         }
     }
 }

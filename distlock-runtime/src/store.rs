@@ -205,7 +205,7 @@ pub trait Store: fmt::Debug + Send + Sync + 'static {
     /// The longest result that the store can save, in bytes of JSON. Its record has some hundred
     /// bytes more, and the call's keys. Default and maximum: 1 MiB.
     fn longest_result(&self) -> usize {
-        LONGEST_RESULT
+        MAX_RESULT_BYTES
     }
 
     /// The schema of the functions that a transaction can call, if the store is a PostgreSQL.
@@ -352,7 +352,7 @@ pub trait Store: fmt::Debug + Send + Sync + 'static {
     }
 }
 
-pub(crate) const LONGEST_RESULT: usize = 1 << 20;
+pub(crate) const MAX_RESULT_BYTES: usize = 1 << 20;
 
 /// A longer result is read and saved under a limit on the bytes in flight. The Lua scripts have
 /// this number, too.

@@ -1,4 +1,4 @@
-//! What keeps locks.
+//! The built-in implementations of [`Store`](crate::store::Store).
 
 pub(crate) mod memory;
 #[cfg(all(unix, feature = "file"))]
@@ -22,7 +22,7 @@ mod config;
 pub(crate) mod wait;
 mod net;
 mod downloads;
-mod notes;
+mod expiring_map;
 #[cfg(fuzzing)]
 pub mod fuzz;
 
@@ -35,3 +35,6 @@ pub(crate) use self::net::credentials::CredentialsProvider;
 pub(crate) use self::net::url::unquoted;
 pub use self::record::backend::{Backend, Change, Found, Search};
 pub use self::record::store::RecordStore;
+
+/// The result of a request to a store.
+pub(crate) type Result<T, E = crate::store::StoreError> = std::result::Result<T, E>;

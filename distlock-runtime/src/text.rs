@@ -1,7 +1,7 @@
 use std::fmt::{self, Write};
 
 /// In characters. No key is longer.
-const LONGEST: usize = 1_024;
+const MAX_CHARS: usize = 1_024;
 
 /// A text that others have chosen. It stays in one line, so that it can't look like another entry
 /// of a log, and it's cut if it's too long.
@@ -10,7 +10,7 @@ pub(crate) struct OneLine<'a>(pub(crate) &'a str);
 impl fmt::Display for OneLine<'_> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let mut rest = self.0.chars();
-        for character in rest.by_ref().take(LONGEST) {
+        for character in rest.by_ref().take(MAX_CHARS) {
             if character.is_control() || reorders(character) {
                 write!(f, "{}", character.escape_default())?;
             } else {

@@ -18,7 +18,7 @@ pub(super) type BoxError = Box<dyn Error + Send + Sync>;
 
 pub(super) const IDEMPOTENCY_KEY: HeaderName = HeaderName::from_static("idempotency-key");
 
-const LONGEST_KEY: usize = 255;
+const MAX_KEY_BYTES: usize = 255;
 
 pub(super) fn idempotency_key(headers: &HeaderMap) -> Result<Vec<u8>, Problem> {
     let mut values = headers.get_all(IDEMPOTENCY_KEY).iter();
@@ -44,7 +44,7 @@ fn parse(value: &[u8]) -> Option<Vec<u8>> {
         bare if bare.iter().all(u8::is_ascii_graphic) => bare.to_vec(),
         _ => return None,
     };
-    Some(key).filter(|key| key.len() <= LONGEST_KEY && !key.trim_ascii().is_empty())
+    Some(key).filter(|key| key.len() <= MAX_KEY_BYTES && !key.trim_ascii().is_empty())
 }
 
 /// The hash keeps a scope of any length, and a secret in it, out of the store and the log. A key

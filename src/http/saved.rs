@@ -14,7 +14,7 @@ use serde::{Deserialize, Serialize};
 use super::problem::Problem;
 use super::request::BoxError;
 
-pub(super) const MAX_RESPONSE: usize = 256 << 10;
+pub(super) const MAX_RESPONSE_BYTES: usize = 256 << 10;
 
 const FORMAT: u32 = 1;
 
@@ -65,7 +65,7 @@ impl SavedResponse {
     pub async fn of<B: Body<Error: Into<BoxError>> + From<Bytes>>(
         response: &mut Response<B>,
     ) -> SavedResponse {
-        SavedResponse::up_to(MAX_RESPONSE, response).await.0
+        SavedResponse::up_to(MAX_RESPONSE_BYTES, response).await.0
     }
 
     /// Reads a body of known length, and puts a copy in its place. Also returns its trailers.

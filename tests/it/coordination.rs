@@ -121,7 +121,7 @@ async fn a_renewal_in_flight_keeps_its_node(locks: &LockManager) {
         // The renewal comes late in the lease.
         tokio::time::sleep(SHORT * 3 / 4).await;
         let answer = |_, renewed| {
-            _ = is_extended.set(matches!(renewed, Ok(distlock::store::Renewed::Extended)))
+            _ = is_extended.set(matches!(renewed, Ok(distlock::store::Renewed::Extended)));
         };
         let (sent, mut renewal) = (Instant::now(), store.renew(&held, &answer));
         if futures_util::FutureExt::now_or_never(&mut renewal).is_some() {

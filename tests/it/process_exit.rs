@@ -17,13 +17,13 @@ type Case = fn(Runtime, LockManager, Vec<LockGuard>);
 
 const CASES: &[(&str, Case)] = &[
     ("shutdown_timeout", |runtime, _manager, _guards| {
-        runtime.shutdown_timeout(Duration::from_millis(200))
+        runtime.shutdown_timeout(Duration::from_millis(200));
     }),
     ("shutdown_background", |runtime, _manager, _guards| {
-        runtime.shutdown_background()
+        runtime.shutdown_background();
     }),
     ("runtime dropped", |runtime, _manager, _guards| {
-        drop(runtime)
+        drop(runtime);
     }),
     (
         "runtime dropped before the guards",
@@ -42,13 +42,13 @@ const CASES: &[(&str, Case)] = &[
     ),
     ("exit", |_runtime, _manager, _guards| std::process::exit(0)),
     ("plain thread", |_runtime, _manager, guards| {
-        std::thread::spawn(move || drop(guards)).join().unwrap()
+        std::thread::spawn(move || drop(guards)).join().unwrap();
     }),
     ("block_in_place", |runtime, _manager, guards| {
         runtime.block_on(async {
             tokio::spawn(async { tokio::task::block_in_place(|| drop(guards)) })
                 .await
-                .unwrap()
+                .unwrap();
         });
     }),
     ("inside another runtime", |runtime, _manager, guards| {

@@ -86,7 +86,7 @@ impl Descendants {
             .map_err(|error| {
                 self.warn(format!(
                     "the command's processes can't be listed: {error}; {consequence}"
-                ))
+                ));
             })
             .ok()
     }

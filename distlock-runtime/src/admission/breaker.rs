@@ -16,7 +16,7 @@ use super::lanes::{Lane, Lanes};
 use crate::clock::Time;
 use crate::events::{FailureLog, OutageLog};
 use crate::key::{Key, Keys};
-use crate::options::Terms;
+use crate::options::Settings;
 use crate::store::{Lock, Released, Store, StoreError};
 use crate::sync::Mutex;
 use crate::task;
@@ -72,11 +72,11 @@ impl Outage {
     /// Returns when a request may go on. After a long outage, a finished call elsewhere may have
     /// lost its lock before it could save its result. An idempotent call lets that save go first,
     /// or it would repeat the work.
-    pub(crate) async fn ended(&self, terms: &Terms, lane: Lane) {
+    pub(crate) async fn ended(&self, settings: &Settings, lane: Lane) {
         let _closed = self.incident.end.acquire().await;
         // The lease may have been a third over, and the first failure may have taken another third.
-        let may_have_expired = self.incident.begin.age() > terms.ttl / 3;
-        if may_have_expired && terms.idempotent.is_some() && !lane.frees_locks() {
+        let may_have_expired = self.incident.begin.age() > settings.ttl / 3;
+        if may_have_expired && settings.idempotent.is_some() && !lane.frees_locks() {
             let _closed = self.incident.saves_done.acquire().await;
         }
     }

@@ -112,8 +112,8 @@ async fn find(engine: Arc<Engine>, acquisition: &Acquisition) -> Result<LockGuar
                 .await?;
         }
     }
-    let mut acquiring = Acquiring::new(call, acquisition, request.terms.wait);
-    let (lease, front) = if request.terms.wait.is_none() {
+    let mut acquiring = Acquiring::new(call, acquisition, request.settings.wait);
+    let (lease, front) = if request.settings.wait.is_none() {
         (acquiring.with_retries().await?, None)
     } else if request.keys.len() == 1 {
         acquiring.wait_for_one().await?

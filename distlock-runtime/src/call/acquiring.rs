@@ -12,17 +12,17 @@ use crate::LockError;
 use crate::admission::Lane;
 use crate::clock::Time;
 use crate::lease::Lease;
-use crate::queue::{LONGEST_SILENCE, LocalQueue};
+use crate::queue::{LocalQueue, MAX_SILENCE};
 use crate::request::{Acquisition, Request};
 use crate::store::StoreError;
 
 /// A wait isn't shorter than this once the store is asked, so that a free lock is found in any
 /// case.
-pub(super) const SHORTEST_WAIT: Duration = Duration::from_millis(100);
+pub(super) const MIN_WAIT: Duration = Duration::from_millis(100);
 
 /// How long a request may take, with the time that it takes to connect. Others of this process
 /// don't wait for longer.
-const LONGEST_REQUEST: Duration = Duration::from_secs(5);
+const MAX_REQUEST_TIME: Duration = Duration::from_secs(5);
 
 /// How often the caller at the front shows the others that somebody polls it.
 const HEARTBEAT: Duration = Duration::from_millis(500);
@@ -56,7 +56,7 @@ impl<'a> Acquiring<'a> {
     ) -> Acquiring<'a> {
         let started = Time::now();
         let deadline = wait.map_or(started, |wait| {
-            started.saturating_add(acquisition.request.terms.wait_budget(wait))
+            started.saturating_add(acquisition.request.settings.wait_budget(wait))
         });
         let claim = Claim {
             engine: call.engine.clone(),
@@ -85,7 +85,7 @@ impl<'a> Acquiring<'a> {
 
     /// Returns the deadline, or a later time that leaves room for one more answer.
     pub(super) fn deadline_for_an_answer(&self) -> Time {
-        self.deadline.max(Time::after(SHORTEST_WAIT))
+        self.deadline.max(Time::after(MIN_WAIT))
     }
 
     /// Tells the callers behind this one of a refusal.
@@ -100,7 +100,7 @@ impl<'a> Acquiring<'a> {
     /// Tells the callers behind this one for how long they may hear nothing.
     pub(super) fn announce_request(&self) {
         if let Some(queue) = &self.front {
-            queue.expect_within(LONGEST_REQUEST);
+            queue.expect_within(MAX_REQUEST_TIME);
         }
     }
 
@@ -122,7 +122,7 @@ impl<'a> Acquiring<'a> {
             return Ok(Attempt::OutOfTime);
         }
         self.announce_request();
-        let timeout = self.request().terms.command_timeout;
+        let timeout = self.request().settings.command_timeout;
         Ok(
             match engine
                 .until_or_closed(until, Box::pin(self.claim.ask(admitted, timeout, next_try)))
@@ -158,7 +158,7 @@ impl<'a> Acquiring<'a> {
         let burst = begin.saturating_add(2 * engine.defaults.command_timeout);
         loop {
             if let Some(outage) = admission.outage(&request.keys, self.call.lane) {
-                if until.is_none() && request.terms.retry == 0 {
+                if until.is_none() && request.settings.retry == 0 {
                     return Ok(Err(outage.error.into()));
                 }
                 self.call.begin_to_wait(request)?;
@@ -167,10 +167,10 @@ impl<'a> Acquiring<'a> {
                 // An attempt of `retry` takes as long as its request would, so the call outlasts
                 // the same outages.
                 let until = until.unwrap_or(
-                    begin.saturating_add(outage.latency.min(request.terms.command_timeout)),
+                    begin.saturating_add(outage.latency.min(request.settings.command_timeout)),
                 );
                 if self
-                    .wait_with_heartbeat(until, outage.ended(&request.terms, Lane::Backlog))
+                    .wait_with_heartbeat(until, outage.ended(&request.settings, Lane::Backlog))
                     .await?
                     .is_none()
                 {
@@ -222,7 +222,7 @@ impl<'a> Acquiring<'a> {
                 } else {
                     HEARTBEAT
                 };
-                queue.expect_within(interval + LONGEST_SILENCE);
+                queue.expect_within(interval + MAX_SILENCE);
                 until.min(Time::after(interval))
             });
             let happened = engine.until_or_closed(look, event.as_mut()).await?;

@@ -4,18 +4,18 @@ use std::time::Duration;
 
 use futures_util::FutureExt;
 
-use super::acquiring::{Acquiring, Attempt, SHORTEST_WAIT};
+use super::acquiring::{Acquiring, Attempt, MIN_WAIT};
 use super::claim::{NoLock, Refused};
 use super::engine::AGAIN;
 use crate::admission::Lane;
 use crate::clock::Time;
 use crate::lease::Lease;
-use crate::queue::{LONGEST_SILENCE, LocalQueue};
+use crate::queue::{LocalQueue, MAX_SILENCE};
 use crate::request::Acquisition;
 use crate::store::WILL_QUEUE;
 
 /// The longest pause between two attempts of a call with `wait`.
-const LONGEST_PAUSE: Duration = Duration::from_millis(300);
+const MAX_PAUSE: Duration = Duration::from_millis(300);
 
 impl Acquiring<'_> {
     /// Asks until the locks are granted, the attempts are used up, or an answer says that asking is
@@ -28,18 +28,22 @@ impl Acquiring<'_> {
             let admitted = self.admit(None).await?;
             let refused = match self
                 .claim
-                .ask(admitted, request.terms.command_timeout, request.next_try())
+                .ask(
+                    admitted,
+                    request.settings.command_timeout,
+                    request.next_try(),
+                )
                 .await
             {
                 Ok(lease) => return Ok(lease),
                 Err(refused) => refused,
             };
-            if request.context.attempts() > request.terms.retry || refused.is_permanent() {
+            if request.context.attempts() > request.settings.retry || refused.is_permanent() {
                 return Err(self.give_up(refused));
             }
             refused.report(self.acquisition, false);
             let pause = pauses
-                .get_or_insert_with(|| request.terms.backoff.pauses())
+                .get_or_insert_with(|| request.settings.backoff.pauses())
                 .next(refused.remaining());
             self.call
                 .engine
@@ -55,12 +59,12 @@ impl Acquiring<'_> {
     /// It overtakes nobody, because a lock goes to those who wait when it's released. Only after
     /// its holder has crashed can this be faster than the first of them.
     pub(super) async fn try_first(&mut self) -> Result<Option<Lease>, NoLock> {
-        let half_of_the_wait = self
-            .deadline
-            .saturating_since(self.started)
-            .max(SHORTEST_WAIT)
-            / 2;
-        let timeout = self.request().terms.command_timeout.min(half_of_the_wait);
+        let half_of_the_wait = self.deadline.saturating_since(self.started).max(MIN_WAIT) / 2;
+        let timeout = self
+            .request()
+            .settings
+            .command_timeout
+            .min(half_of_the_wait);
         let admitted = self.admit(Some(self.deadline)).await?;
         self.announce_request();
         let was_sent = admitted.is_ok();
@@ -91,11 +95,11 @@ impl Acquiring<'_> {
                 .engine
                 .pause(jittered.min(until.remaining()))
                 .await?;
-            pause = (2 * pause).clamp(AGAIN, LONGEST_PAUSE);
+            pause = (2 * pause).clamp(AGAIN, MAX_PAUSE);
             match self.attempt(until, WILL_QUEUE).await? {
                 Attempt::Granted(lease) => return Ok(Some(lease)),
                 Attempt::Refused(refused @ (Refused::Failed(_) | Refused::Done(_))) => {
-                    failure = refused
+                    failure = refused;
                 }
                 Attempt::Refused(refused) => return Ok(self.must_wait(&refused)),
                 Attempt::OutOfTime => {
@@ -116,7 +120,7 @@ impl Acquiring<'_> {
     /// Asks a store without a queue again and again.
     pub(super) async fn poll_store(&mut self, queue: &LocalQueue) -> Result<Lease, NoLock> {
         let request = self.request();
-        let mut pauses = request.terms.backoff.pauses();
+        let mut pauses = request.settings.backoff.pauses();
         if queue.was_ours() || request.context.attempts() > 0 {
             // Callers of other processes get a chance to ask.
             self.call.engine.pause(pauses.jitter()).await?;
@@ -139,9 +143,9 @@ impl Acquiring<'_> {
             refused.report(self.acquisition, false);
             let pause = pauses
                 .next(refused.remaining())
-                .min(LONGEST_PAUSE + pauses.jitter())
+                .min(MAX_PAUSE + pauses.jitter())
                 + spread(&refused, asked);
-            queue.expect_within(pause + LONGEST_SILENCE);
+            queue.expect_within(pause + MAX_SILENCE);
             self.call
                 .engine
                 .pause(pause.min(self.deadline.saturating_since(now)))
@@ -154,7 +158,7 @@ impl Acquiring<'_> {
 /// would otherwise do so again, and the farther the servers are, the more often.
 fn spread(refused: &Refused, asked: Time) -> Duration {
     match refused {
-        Refused::Held(_) => asked.age().min(LONGEST_PAUSE).mul_f64(fastrand::f64()),
+        Refused::Held(_) => asked.age().min(MAX_PAUSE).mul_f64(fastrand::f64()),
         Refused::Late | Refused::Done(_) | Refused::Failed(_) => Duration::ZERO,
     }
 }

@@ -30,7 +30,7 @@ use crate::{Lease, LockError};
 
 /// Inside a task, `yield_now` in a store of the application leaves its wake-up to the scheduler
 /// that is blocked here.
-const LONGEST_PARK: Duration = Duration::from_millis(250);
+const MAX_PARK: Duration = Duration::from_millis(250);
 
 /// Runs `body` under a lock, on this thread. The application's code sees the caller's runtime, if
 /// there is one, and never ours.
@@ -140,9 +140,9 @@ struct Parker {
 
 impl Parker {
     fn park(&self) {
-        let woken =
-            self.changed
-                .wait_timeout_while(self.is_woken.lock(), LONGEST_PARK, |is_woken| !*is_woken);
+        let woken = self
+            .changed
+            .wait_timeout_while(self.is_woken.lock(), MAX_PARK, |is_woken| !*is_woken);
         if let Ok((mut is_woken, _)) = woken {
             *is_woken = false;
         }

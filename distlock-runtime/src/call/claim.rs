@@ -173,11 +173,11 @@ pub(super) fn accept(
     grant: Grant,
     sent: Time,
 ) -> Result<Lease, Refused> {
-    let terms = &acquisition.request.terms;
-    if Time::now() >= deadline(sent, terms.ttl) {
+    let settings = &acquisition.request.settings;
+    if Time::now() >= deadline(sent, settings.ttl) {
         return Err(Refused::Late);
     }
-    if terms.fencing_token && grant.fencing_token.is_none() {
+    if settings.fencing_token && grant.fencing_token.is_none() {
         return Err(Refused::Failed(StoreError::permanent(
             "the store has no fencing tokens",
         )));

@@ -19,7 +19,7 @@ use crate::lease::Watchdog;
 use crate::options::{Defaults, Options};
 use crate::queue::LocalQueues;
 use crate::request::{Identity, Request, Site};
-use crate::store::{LONGEST_RESULT, Lock, Store, StoreError};
+use crate::store::{Lock, MAX_RESULT_BYTES, Store, StoreError};
 use crate::sync::when;
 use crate::task::IoThread;
 use crate::{LockError, LostReason};
@@ -125,7 +125,7 @@ impl Engine {
         site: Option<&'static Site>,
         identity: Identity,
     ) -> Result<Arc<Request>, LockError> {
-        let terms = options.resolve(&self.defaults)?;
+        let settings = options.resolve(&self.defaults)?;
         let key = keys.given_first().as_str();
         let function = site.map(|site| site.function);
         let mut context = CallContext::of_call(
@@ -135,26 +135,28 @@ impl Engine {
             self.listener.as_ref(),
             self.failures.clone(),
         );
-        if terms.at_most_once {
+        if settings.at_most_once {
             // The call needs the rest of its `wait` after it has got the lock.
             context.asked = Time::now();
         }
         let (owner, schema) = (self.owner.clone(), self.store.schema());
-        let longest_result = self.store.longest_result().min(LONGEST_RESULT);
+        let longest_result = self.store.longest_result().min(MAX_RESULT_BYTES);
         let request = Request {
             engine: self.number,
             site,
             keys,
-            terms,
+            settings,
             owner,
             schema,
             longest_result,
             identity,
             context,
         };
-        let checked =
-            self.store
-                .check(&request.lock(request.keys.given_first(), "", terms.command_timeout));
+        let checked = self.store.check(&request.lock(
+            request.keys.given_first(),
+            "",
+            settings.command_timeout,
+        ));
         checked.map_err(|why| LockError::InvalidOption {
             option: why.option,
             reason: why.reason,
@@ -244,7 +246,7 @@ impl Engine {
         self.admission().breaker.record(&request.keys, Some(error));
         match self.admission().outage(&request.keys, Lane::Backlog) {
             Some(outage) => self
-                .until_or_closed(until, outage.ended(&request.terms, Lane::Backlog))
+                .until_or_closed(until, outage.ended(&request.settings, Lane::Backlog))
                 .await
                 .map(drop),
             None => self.pause(AGAIN).await,

@@ -18,7 +18,7 @@ pub(super) async fn issue(
 ) -> Result<FencingToken, LockError> {
     let mut issued = Vec::new();
     for root in lease.roots() {
-        let locks = root.acquisition().locks(root.terms().command_timeout);
+        let locks = root.acquisition().locks(root.settings().command_timeout);
         for (index, lock) in locks.iter().enumerate() {
             let held = HeldLock {
                 root,

@@ -155,7 +155,7 @@ pub(crate) fn held() -> Vec<(String, LockMode)> {
     for lease in leases().iter().filter(|lease| lease.check().is_ok()) {
         for key in lease.keys() {
             if held.iter().all(|(known, _)| known != key) {
-                held.push((key.to_owned(), lease.terms().mode));
+                held.push((key.to_owned(), lease.settings().mode));
             }
         }
     }

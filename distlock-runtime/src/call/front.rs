@@ -10,7 +10,7 @@ use super::claim::NoLock;
 use super::engine::Engine;
 use super::result_poll::result_for_queue;
 use crate::clock::Time;
-use crate::queue::{Front, LONGEST_SILENCE, LocalWaiter};
+use crate::queue::{Front, LocalWaiter, MAX_SILENCE};
 use crate::request::Request;
 
 /// For how long a queue must stay stuck. After a stall of the whole runtime, the caller at the
@@ -28,7 +28,7 @@ impl Acquiring<'_> {
             let queue = waiter.queue().clone();
             let mut turn = pin!(turn(engine, request, waiter));
             let mut was_stuck = false;
-            let interval = stretched(LONGEST_SILENCE, queue.waiting());
+            let interval = stretched(MAX_SILENCE, queue.waiting());
             loop {
                 let is_stuck = queue.is_stuck();
                 if is_stuck && was_stuck {
@@ -62,7 +62,7 @@ async fn turn(
     // In this order: the caller that has the result leaves the front at the same moment.
     match select(
         pin!(result_for_queue(engine, request, &queue)),
-        pin!(waiter.front(request.terms.mode)),
+        pin!(waiter.front(request.settings.mode)),
     )
     .await
     {

@@ -14,7 +14,7 @@ use super::release::{NotReleased, release_in_background, report};
 use crate::admission::Lane;
 use crate::clock::Time;
 use crate::lease::{Lease, Mark, Outcome, Parked, Progress, release};
-use crate::queue::{Front, HandOver, HandOvers, LONGEST_SILENCE, PassedLock};
+use crate::queue::{Front, HandOver, HandOvers, MAX_SILENCE, PassedLock};
 use crate::request::{Acquisition, CallResult};
 use crate::store::StoreError;
 use crate::{FencingToken, LockError, LostReason, Release};
@@ -120,7 +120,7 @@ impl LockGuard {
     pub(super) fn save(&mut self, result: Option<String>) {
         let request = self.lease.request();
         let saved = result
-            .zip(request.terms.idempotent)
+            .zip(request.settings.idempotent)
             .zip(request.result_key());
         self.result = saved.map(|((text, keep), key)| CallResult::new(key.clone(), text, keep));
         let has_result = self.result.is_some() || self.lease.is_saved_in_transaction();
@@ -152,7 +152,7 @@ impl LockGuard {
     /// Returns the length of the lease. This is the `ttl` of the request, or else that of the lock
     /// manager. If the request sets only a `max_hold` that is shorter, that counts.
     pub fn ttl(&self) -> Duration {
-        self.lease.terms().ttl
+        self.lease.settings().ttl
     }
 
     /// Frees the lock, and waits until the store has confirmed it. This takes no longer than the
@@ -219,7 +219,7 @@ impl LockGuard {
         let request = self.lease.request().clone();
         let mut admitted = pin!(engine.admission().admit(&request.keys, lane));
         let mut _permit = None;
-        while let Some(spare) = self.lease.remaining().checked_sub(request.terms.ttl / 3) {
+        while let Some(spare) = self.lease.remaining().checked_sub(request.settings.ttl / 3) {
             let until = Time::after(spare + Duration::from_millis(1));
             if let Some(admitted) = engine
                 .until_or_closed(until, admitted.as_mut())
@@ -258,7 +258,7 @@ impl LockGuard {
         }
         // As with a release, the caller doesn't wait out an outage. The watchdog goes on saving.
         let _ = engine
-            .until(Time::after(self.lease.terms().command_timeout), saving)
+            .until(Time::after(self.lease.settings().command_timeout), saving)
             .await;
         if let (Some((front, _)), true) = (&self.front, self.lease.is_held()) {
             front.queue().publish(result.text.clone());
@@ -350,14 +350,14 @@ impl LockGuard {
     /// Without an answer, the call still ends before others can have the lock.
     fn release_timeout(&self, remaining: Duration) -> Duration {
         self.lease
-            .terms()
+            .settings()
             .command_timeout
             .min(remaining.mul_f64(0.9))
     }
 
     async fn send_release(&mut self, timeout: Duration) -> Result<Outcome, StoreError> {
         if let Some((front, _)) = &self.front {
-            front.queue().expect_within(LONGEST_SILENCE);
+            front.queue().expect_within(MAX_SILENCE);
         }
         // If there is no answer, the watchdog releases the lock again when this guard is dropped.
         let answer = release(&*self.call.engine.store, &self.acquisition(), timeout).await;
@@ -375,14 +375,14 @@ impl LockGuard {
     /// Leaves the lock to the next caller of this process, if one waits and may have it. `progress`
     /// is how far the lease has come, and `remaining` is how long it lasts.
     fn pass_on(&mut self, progress: Option<Progress>, remaining: Duration) -> bool {
-        let terms = self.lease.terms();
+        let settings = self.lease.settings();
         let (Some((front, hand_overs)), Some(progress)) = (&self.front, progress) else {
             return false;
         };
         // An idempotent call leaves its result, if it has one. An open transaction keeps other
         // callers from the lock only in the store.
-        let stays_here = terms.idempotent.is_none() && !self.lease.is_held_in_transaction();
-        let is_fresh = remaining > terms.ttl / 2 && stays_here && !self.call.engine.is_closing();
+        let stays_here = settings.idempotent.is_none() && !self.lease.is_held_in_transaction();
+        let is_fresh = remaining > settings.ttl / 2 && stays_here && !self.call.engine.is_closing();
         let Some(hand_overs) = hand_overs
             .next()
             .filter(|_| is_fresh && front.queue().waiting() > 0)
@@ -396,8 +396,8 @@ impl LockGuard {
         let passed = PassedLock {
             parked,
             progress,
-            mode: terms.mode,
-            ttl: terms.ttl,
+            mode: settings.mode,
+            ttl: settings.ttl,
             fencing_token,
             hand_overs,
         };

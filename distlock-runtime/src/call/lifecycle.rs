@@ -123,14 +123,14 @@ pub(super) fn with_steps<
 /// Releases the lock of a function that has ended. Fails if the lock was lost before, and the
 /// function should have been stopped.
 pub(super) async fn free(mut guard: LockGuard) -> Result<(), LockError> {
-    let release = guard.lease().terms().release;
+    let release = guard.lease().settings().release;
     let released = guard.free(release).await;
     if let Some(refusal) = guard.mark.as_ref().and_then(|mark| mark.take_refusal()) {
         return Err(refusal);
     }
     let lease = guard.lease();
     match released {
-        Err(NotReleased::Lost(reason)) if lease.terms().on_lost == OnLost::Cancel => {
+        Err(NotReleased::Lost(reason)) if lease.settings().on_lost == OnLost::Cancel => {
             Err(lease.lost_error(reason))
         }
         _ => Ok(()),
@@ -270,8 +270,8 @@ struct Running(Option<LockGuard>);
 impl Drop for Running {
     fn drop(&mut self) {
         if let Some(lease) = self.0.as_ref().map(LockGuard::lease)
-            && lease.terms().idempotent.is_some()
-            && !lease.terms().at_most_once
+            && lease.settings().idempotent.is_some()
+            && !lease.settings().at_most_once
             && lease.is_held()
         {
             // The caller may be unwinding, and a second panic would abort the process.
@@ -343,7 +343,7 @@ fn poll_body(
     cx: &mut Context<'_>,
 ) -> Poll<Result<(), LockError>> {
     let lease = guard.lease();
-    let cancels = lease.terms().on_lost == OnLost::Cancel;
+    let cancels = lease.settings().on_lost == OnLost::Cancel;
     if !judged && let (Err(error), true) = (lease.ensure_held(), cancels) {
         return Poll::Ready(Err(error));
     }

@@ -14,7 +14,7 @@ use crate::clock::Time;
 use crate::error::invalid;
 use crate::key::{Key, Keys};
 use crate::lease::Lease;
-use crate::options::Terms;
+use crate::options::Settings;
 use crate::request::{Acquisition, Request};
 use crate::store::{LockMode, Refusal};
 
@@ -44,7 +44,7 @@ impl<'a> NestedCall<'a> {
             .collect();
         (!held.is_empty()).then(|| {
             let started = Time::now();
-            let until = started.saturating_add(request.terms.nested_wait_budget());
+            let until = started.saturating_add(request.settings.nested_wait_budget());
             let covering = frames::find(engine.number, |lease| {
                 request.keys.iter().all(|key| lease.has_key(key))
             });
@@ -85,7 +85,7 @@ impl<'a> NestedCall<'a> {
         let request = self.request;
         request.context.count_attempt();
         for (key, outer) in &self.held {
-            let Some((lock, permits)) = outer.nested_lock(key, request.terms.mode) else {
+            let Some((lock, permits)) = outer.nested_lock(key, request.settings.mode) else {
                 continue;
             };
             let mut taken = lock.clone().try_acquire_many_owned(permits).ok();
@@ -115,20 +115,20 @@ impl<'a> NestedCall<'a> {
 
     /// The locks that the call still needs from the store, if any.
     pub(super) fn missing(&self) -> Option<Acquisition> {
-        let Request { keys, terms, .. } = &**self.request;
+        let Request { keys, settings, .. } = &**self.request;
         let missing = keys
             .given()
             .iter()
             .filter(|key| self.held.iter().all(|(held, _)| held != key));
         let missing = Keys::new(missing.cloned().collect()).ok()?;
-        let wait = terms.wait.map(|_| self.until.remaining());
-        let terms = Terms {
+        let wait = settings.wait.map(|_| self.until.remaining());
+        let settings = Settings {
             wait,
             fencing_token: false,
-            ..*terms
+            ..*settings
         };
         Some(Acquisition::new(Arc::new(
-            self.request.part(missing, &terms),
+            self.request.part(missing, &settings),
         )))
     }
 
@@ -145,7 +145,7 @@ impl<'a> NestedCall<'a> {
         // While this waited, an outer function may have ended or lost its lock.
         lease.ensure_held()?;
         self.look_for_result(&engine).await?;
-        if request.terms.fencing_token && lease.any_fencing_token().is_none() {
+        if request.settings.fencing_token && lease.any_fencing_token().is_none() {
             lease.raise_fencing_token(fencing::issue(&engine, &lease, self.until).await?);
         }
         lease.reporter().nested();
@@ -183,7 +183,7 @@ impl<'a> NestedCall<'a> {
         loop {
             let error = match engine
                 .store
-                .result(request.lock(key, "", request.terms.command_timeout))
+                .result(request.lock(key, "", request.settings.command_timeout))
                 .await
             {
                 Ok(None) => return Ok(()),
@@ -201,7 +201,7 @@ impl<'a> NestedCall<'a> {
 /// Fails if a call can't use the lease that holds `key`. It doesn't wait for the lock then: the
 /// caller would wait for itself.
 fn check_reentry(key: &Key, outer: &Lease, request: &Request) -> Result<(), LockError> {
-    let suits = match (outer.terms().mode, request.terms.mode) {
+    let suits = match (outer.settings().mode, request.settings.mode) {
         (LockMode::Exclusive, _) | (LockMode::Read, LockMode::Read) => true,
         // Others may hold theirs already, so a nested call can't ask for fewer of them.
         (LockMode::Permits(held), LockMode::Permits(wanted)) => held <= wanted,
@@ -212,12 +212,12 @@ fn check_reentry(key: &Key, outer: &Lease, request: &Request) -> Result<(), Lock
         }
         _ => false,
     };
-    if !suits || !request.terms.reentrant {
+    if !suits || !request.settings.reentrant {
         return Err(LockError::WouldDeadlock {
             key: key.to_string(),
         });
     }
-    if request.terms.min_hold.is_some() {
+    if request.settings.min_hold.is_some() {
         let reason = format!("the calling function holds `{key}`, and decides when it is released");
         return Err(invalid("min_hold", reason));
     }

@@ -41,7 +41,7 @@ impl LockOrder {
     /// Records the order in which a call with `wait` takes its keys, after those that its task
     /// holds.
     pub(super) fn record(&self, request: &Request) {
-        let Some(site) = request.site.filter(|_| request.terms.wait.is_some()) else {
+        let Some(site) = request.site.filter(|_| request.settings.wait.is_some()) else {
             return;
         };
         let mut held = frames::leases();

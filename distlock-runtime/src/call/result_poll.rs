@@ -66,8 +66,13 @@ pub(super) async fn look_for_result(
     let Some(key) = request.result_key() else {
         return Ok(());
     };
-    let timeout = request.terms.command_timeout;
-    let until = Time::after(request.terms.wait.map_or(timeout, |wait| wait.min(timeout)));
+    let timeout = request.settings.command_timeout;
+    let until = Time::after(
+        request
+            .settings
+            .wait
+            .map_or(timeout, |wait| wait.min(timeout)),
+    );
     let look = Box::pin(async {
         let _permit = engine
             .admission()

@@ -26,7 +26,7 @@ use std::sync::Arc;
 
 use futures_util::FutureExt;
 
-use super::acquiring::{Acquiring, SHORTEST_WAIT};
+use super::acquiring::{Acquiring, MIN_WAIT};
 use super::claim::{NoLock, Refused, accept, granted};
 use super::engine::{AGAIN, Engine};
 use crate::lease::Lease;
@@ -60,7 +60,7 @@ impl Acquiring<'_> {
             .engine
             .queues
             .join(request.keys.first())
-            .front_at_once(request.terms.mode)
+            .front_at_once(request.settings.mode)
         {
             Ok(front) => front,
             // Box the slow paths to keep the future small.
@@ -80,7 +80,7 @@ impl Acquiring<'_> {
         let front = at_front
             .front
             .take()
-            .filter(|_| !request.terms.mode.is_shared());
+            .filter(|_| !request.settings.mode.is_shared());
         if front.is_some() {
             queue.held_by(&lease);
         }
@@ -108,9 +108,7 @@ impl Acquiring<'_> {
             }
             None => {}
         }
-        self.deadline = self
-            .deadline
-            .max(self.started.saturating_add(SHORTEST_WAIT));
+        self.deadline = self.deadline.max(self.started.saturating_add(MIN_WAIT));
         if at_front.waiting.is_none() && queue.is_new() {
             if let Some(lease) = self.try_first().await? {
                 return Ok((lease, HandOvers::new(false, queue.waiting())));
@@ -216,13 +214,14 @@ fn take_over(
         fencing_token,
         hand_overs,
     } = passed;
-    let terms = &request.terms;
+    let settings = &request.settings;
     let remaining = progress.end().remaining();
-    let is_alike =
-        mode == terms.mode && ttl == terms.ttl && (fencing_token.is_some() || !terms.fencing_token);
+    let is_alike = mode == settings.mode
+        && ttl == settings.ttl
+        && (fencing_token.is_some() || !settings.fencing_token);
     // An idempotent call first has to look for a saved result. Without renewals, the function would
     // have less than its ttl.
-    if !is_alike || terms.idempotent.is_some() || !terms.watchdog || remaining < ttl / 2 {
+    if !is_alike || settings.idempotent.is_some() || !settings.watchdog || remaining < ttl / 2 {
         return None;
     }
     let acquisition = parked.take()?.taken_over(request.clone());

@@ -25,7 +25,7 @@ use crate::{FencingToken, task};
 const HEARTBEAT: Duration = Duration::from_millis(300);
 
 /// The pause of a waiting caller near the end of the holder's lease.
-const SHORTEST_PAUSE: Duration = Duration::from_millis(50);
+const MIN_PAUSE: Duration = Duration::from_millis(50);
 
 /// A backend reserves a shared lock for exactly the time that it is given, and a retry may be late
 /// by this much.
@@ -188,7 +188,7 @@ impl BackendStore {
             let woken = async {
                 while matches!(wakeups.recv().await, Ok(Some(token)) if token != lock.token) {}
             };
-            let _ = timeout(refusal.remaining.clamp(SHORTEST_PAUSE, HEARTBEAT), woken).await;
+            let _ = timeout(refusal.remaining.clamp(MIN_PAUSE, HEARTBEAT), woken).await;
         };
         ask_until_granted(report, ask, pause, std::future::pending).await
     }

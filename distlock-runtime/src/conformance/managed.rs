@@ -92,7 +92,7 @@ async fn freed(guard: LockGuard) {
 fn is_lost(result: Result<(), LockError>, expected: LostReason) {
     match result {
         Err(LockError::Lost { reason, .. }) => {
-            assert_eq!(reason, expected, "the loss has its reason")
+            assert_eq!(reason, expected, "the loss has its reason");
         }
         other => panic!("a function is stopped with {expected:?}, not {other:?}"),
     }

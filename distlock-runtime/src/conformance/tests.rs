@@ -175,7 +175,7 @@ impl Store for Flawed {
                 } else {
                     renewed
                 },
-            )
+            );
         };
         Box::pin(async move { self.memory.renew(&self.read(locks), &answer).await })
     }

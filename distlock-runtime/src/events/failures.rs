@@ -16,7 +16,7 @@ const PERIOD: Duration = Duration::from_secs(10);
 
 /// The time between two reports of one outage doubles within these bounds.
 const FIRST_REPORT: Duration = Duration::from_secs(5);
-const LONGEST_SILENCE: Duration = Duration::from_secs(60);
+const MAX_SILENCE: Duration = Duration::from_secs(60);
 
 #[derive(Default)]
 pub(crate) struct FailureLog {
@@ -81,7 +81,7 @@ impl OutageLog<'_> {
     pub(crate) fn still_down(&mut self, error: &StoreError) {
         if Time::now() >= self.next {
             let (down_for, failures) = (self.since.age(), self.log.take_count());
-            self.next = Time::after(down_for.min(LONGEST_SILENCE));
+            self.next = Time::after(down_for.min(MAX_SILENCE));
             warn!(target: "distlock", %error, ?down_for, failures, "the store is still down");
         }
     }

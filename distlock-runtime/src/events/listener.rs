@@ -145,7 +145,7 @@ pub enum LockEventKind {
 }
 
 /// How many events wait for a listener at most.
-const MOST_WAITING: usize = 4_096;
+const MAX_QUEUED_EVENTS: usize = 4_096;
 
 /// What an application does with an event.
 pub(crate) type Callback = Box<dyn Fn(&LockEvent) + Send>;
@@ -159,7 +159,7 @@ pub(crate) struct Listener {
 
 impl Listener {
     pub(crate) fn start(hear: Callback) -> io::Result<Listener> {
-        let (events, heard) = sync_channel(MOST_WAITING);
+        let (events, heard) = sync_channel(MAX_QUEUED_EVENTS);
         thread::Builder::new()
             .name("distlock-listener".to_owned())
             .spawn(move || listen(&hear, &heard))?;

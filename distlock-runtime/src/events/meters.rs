@@ -16,7 +16,7 @@ pub(super) fn count(subject: Reporter<'_>, event: &LockEventKind) {
     let locks = u32::try_from(subject.keys.len()).unwrap_or(u32::MAX);
     let count_locks = |name, labels: Vec<Label>| counter!(name, labels).increment(locks.into());
     let time_locks = |name, time: Duration| {
-        histogram!(name, labels(subject)).record_many(time, subject.keys.len())
+        histogram!(name, labels(subject)).record_many(time, subject.keys.len());
     };
     record(|| match *event {
         // These are about a call, and are counted once.
@@ -27,22 +27,22 @@ pub(super) fn count(subject: Reporter<'_>, event: &LockEventKind) {
         LockEventKind::Dropped {} => count_call("distlock_calls_dropped_total", labels(subject)),
         LockEventKind::InDoubt { outcome } => count_call("distlock_doubts_total", result(outcome)),
         LockEventKind::NotSaved { .. } => {
-            count_call("distlock_results_unsaved_total", labels(subject))
+            count_call("distlock_results_unsaved_total", labels(subject));
         }
 
         LockEventKind::Acquired { .. } => gauge!("distlock_held", labels(subject)).increment(locks),
         LockEventKind::Refused { .. } => {
-            count_locks("distlock_attempts_failed_total", result("busy"))
+            count_locks("distlock_attempts_failed_total", result("busy"));
         }
         LockEventKind::Failed { .. } => {
-            count_locks("distlock_attempts_failed_total", result("store"))
+            count_locks("distlock_attempts_failed_total", result("store"));
         }
         LockEventKind::Renewed { late } => {
             count_locks("distlock_renewals_total", result("extended"));
             time_locks("distlock_renewal_lateness_seconds", late);
         }
         LockEventKind::RenewalFailed { .. } => {
-            count_locks("distlock_renewals_total", result("failed"))
+            count_locks("distlock_renewals_total", result("failed"));
         }
         LockEventKind::Lost { reason, .. } => {
             count_locks(
@@ -55,7 +55,7 @@ pub(super) fn count(subject: Reporter<'_>, event: &LockEventKind) {
             gauge!("distlock_held", labels(subject)).decrement(locks);
         }
         LockEventKind::ReleaseFailed { .. } => {
-            count_locks("distlock_releases_failed_total", labels(subject))
+            count_locks("distlock_releases_failed_total", labels(subject));
         }
         LockEventKind::Reclaimed { freed } => {
             count_locks(
@@ -64,7 +64,7 @@ pub(super) fn count(subject: Reporter<'_>, event: &LockEventKind) {
             );
         }
         LockEventKind::LeftToExpire => {
-            count_locks("distlock_reclaims_total", result("left_to_expire"))
+            count_locks("distlock_reclaims_total", result("left_to_expire"));
         }
     });
 }

@@ -24,9 +24,9 @@ use crate::{Lease, LockError, LostReason, Release};
 const TAKEOVER: Duration = Duration::from_secs(30 * 60);
 
 /// The longest wait for a run that has outlasted its period.
-const LONGEST_WAIT: Duration = Duration::from_secs(10 * 60);
+const MAX_WAIT: Duration = Duration::from_secs(10 * 60);
 
-const SHORTEST_WAIT: Duration = Duration::from_millis(100);
+const MIN_WAIT: Duration = Duration::from_millis(100);
 
 /// The time for the requests around a run.
 const MARGIN: Duration = Duration::from_secs(5);
@@ -65,8 +65,8 @@ impl Attempt<'_> {
         work: &mut impl FnMut(JobRun) -> F,
     ) -> Result<Option<Outcome>, LockError> {
         loop {
-            let wait = until(self.next_due).unwrap_or(self.takeover_left().min(LONGEST_WAIT));
-            let wait = wait.clamp(SHORTEST_WAIT, Options::MAX_WAIT);
+            let wait = until(self.next_due).unwrap_or(self.takeover_left().min(MAX_WAIT));
+            let wait = wait.clamp(MIN_WAIT, Options::MAX_WAIT);
             let end_of_wait = Time::after(wait);
             match self.ask(wait, work).await {
                 Ok(outcome) => return Ok(Some(outcome)),
@@ -109,7 +109,7 @@ impl Attempt<'_> {
         let decided = OnceLock::new();
         let asked = Time::now();
         let decide = async {
-            if asked.age() > SHORTEST_WAIT && !self.time_left().is_zero() {
+            if asked.age() > MIN_WAIT && !self.time_left().is_zero() {
                 // This call has waited, so a holder may have crashed. Its other lock may take
                 // another ttl to expire.
                 self.saw_run(Time::now());
@@ -164,7 +164,7 @@ impl Attempt<'_> {
         let request = self.job.own_lock().release(Release::Background);
         let call = pin!(
             request
-                .wait(self.time_to_start().clamp(SHORTEST_WAIT, max_wait))
+                .wait(self.time_to_start().clamp(MIN_WAIT, max_wait))
                 .run(run)
         );
         let ended = match select(pin!(outer.stopping()), call).await {

@@ -10,7 +10,7 @@ use crate::LockError;
 use crate::error::invalid;
 use crate::options::Options;
 
-const MOST_ATTEMPTS: u32 = 100;
+const MAX_ATTEMPTS: u32 = 100;
 
 /// The clocks of the replicas may differ by this much, also if the job is due each second.
 pub(super) const SKEW: Duration = Duration::from_secs(3_600);
@@ -139,9 +139,9 @@ impl Schedule {
                 "start_within",
                 format!("{time:?}; it must be at least 1 s"),
             )),
-            _ if !(1..=MOST_ATTEMPTS).contains(&self.attempts) => Err(invalid(
+            _ if !(1..=MAX_ATTEMPTS).contains(&self.attempts) => Err(invalid(
                 "attempts",
-                format!("{}; there must be from 1 to {MOST_ATTEMPTS}", self.attempts),
+                format!("{}; there must be from 1 to {MAX_ATTEMPTS}", self.attempts),
             )),
             _ => Ok(()),
         }

@@ -131,7 +131,7 @@ impl Releases {
         };
         let (acquisition, is_reported) = (leftover.acquisition.clone(), leftover.is_reported);
         let (store, subject) = (self.shared.store.clone(), acquisition.reporter());
-        let timeout = acquisition.request.terms.command_timeout;
+        let timeout = acquisition.request.settings.command_timeout;
         let released = release(&*store, &acquisition, timeout).await;
         let answer = released.map(|outcome| outcome.released);
         self.shared

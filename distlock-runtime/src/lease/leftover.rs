@@ -10,7 +10,7 @@ use crate::store::{Released, StoreError};
 
 /// For how long a request that had no answer may still be on its way, counted from when the store
 /// answers again.
-const LONGEST_DELAY: Duration = Duration::from_secs(10);
+const MAX_DELAY: Duration = Duration::from_secs(10);
 
 /// The pause before a release is repeated for the first time.
 pub(super) const FIRST_PAUSE: Duration = Duration::from_millis(50);
@@ -62,7 +62,7 @@ impl Leftover {
     /// Locks that nobody has released yet.
     pub(super) fn new(acquisition: Acquisition) -> Leftover {
         // With a result to save, the lock is kept until that is done.
-        let ttl = acquisition.request.terms.ttl;
+        let ttl = acquisition.request.settings.ttl;
         let lasts = acquisition
             .result()
             .map_or(ttl, |result| result.keep.max(ttl));
@@ -87,7 +87,7 @@ impl Leftover {
     /// repeated for one ttl at most.
     pub(super) fn forget_result(&mut self) {
         self.acquisition = self.acquisition.saving(None);
-        self.expires = Time::after(self.acquisition.request.terms.ttl);
+        self.expires = Time::after(self.acquisition.request.settings.ttl);
     }
 
     /// An outage that holds the first attempt back counts as its failure.
@@ -101,7 +101,7 @@ impl Leftover {
     /// refusal, as after a crash.
     pub(super) fn is_refused_for_a_ttl(&mut self, now: Time) -> bool {
         now.saturating_since(*self.refused_at.get_or_insert(now))
-            >= self.acquisition.request.terms.ttl
+            >= self.acquisition.request.settings.ttl
     }
 
     /// Locks that were released, while a request for them may still be on its way.
@@ -133,7 +133,7 @@ impl Leftover {
             (Err(_), Streak::Unanswered(times)) => Streak::Unanswered(times.saturating_add(1)),
             (Err(_), Streak::Unsettled(_)) => Streak::Unanswered(0),
         };
-        let at = now.saturating_add(self.streak.pause(self.acquisition.request.terms.ttl));
+        let at = now.saturating_add(self.streak.pause(self.acquisition.request.settings.ttl));
         let until = if self.is_urgent() {
             self.expires
         } else {
@@ -147,7 +147,7 @@ impl Leftover {
     }
 
     fn store_answers(&mut self, now: Time) -> Streak {
-        self.until = self.expires.min(now.saturating_add(LONGEST_DELAY));
+        self.until = self.expires.min(now.saturating_add(MAX_DELAY));
         Streak::Unsettled(0)
     }
 }

@@ -7,7 +7,7 @@ use std::time::Duration;
 use futures_util::future::{Either, join, join_all, select};
 use tokio::time::sleep;
 
-use super::schedule::MOST_RENEWALS;
+use super::schedule::MAX_RENEWALS;
 use super::shared::Shared;
 use super::timing::Answer;
 use super::{Lease, Mark};
@@ -44,7 +44,7 @@ impl Renewals {
         leases.sort_by_cached_key(magnitude);
         for batch in leases
             .chunk_by(|a, b| magnitude(a) == magnitude(b))
-            .flat_map(|alike| alike.chunks(MOST_RENEWALS))
+            .flat_map(|alike| alike.chunks(MAX_RENEWALS))
         {
             let renewal = |(lease, due): &(Lease, Time)| {
                 let marks = lease.marks();
@@ -79,7 +79,7 @@ impl Renewals {
             .map(|renewal| time_left(&renewal.lease, self.sent))
             .min()
             .unwrap_or_default();
-        let command_timeout = first.terms.command_timeout;
+        let command_timeout = first.settings.command_timeout;
         // Without pings, only the timeout can end a request whose connection is dead, so it has to
         // leave time for another try.
         let has_pings = self
@@ -202,7 +202,7 @@ impl Renewals {
         let (lease, subject) = (&renewal.lease, renewal.lease.reporter());
         match answer {
             // The call may have handed the lock over while this renewal was in flight.
-            Ok(Renewed::Lost) if lease.has_ended() && lease.terms().wait.is_some() => {
+            Ok(Renewed::Lost) if lease.has_ended() && lease.settings().wait.is_some() => {
                 self.shared.lose(lease.token(), reason);
             }
             // Another lock of the lease may have had its answer before.

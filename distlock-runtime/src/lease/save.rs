@@ -18,7 +18,7 @@ pub(super) async fn renew_unsaved(
     acquisition: &Acquisition,
     error: &StoreError,
 ) -> bool {
-    let timeout = acquisition.request.terms.command_timeout;
+    let timeout = acquisition.request.settings.command_timeout;
     renew(store, &acquisition.saving(None).locks(timeout))
         .await
         .is_ok()
@@ -32,7 +32,7 @@ pub(crate) async fn save(
     acquisition: &Acquisition,
     text: Option<&str>,
 ) -> Result<bool, StoreError> {
-    let locks = acquisition.locks(acquisition.request.terms.command_timeout);
+    let locks = acquisition.locks(acquisition.request.settings.command_timeout);
     let Some((lock, save)) = locks.iter().find_map(|lock| Some((lock, lock.save?))) else {
         return Ok(true);
     };

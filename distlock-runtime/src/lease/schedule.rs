@@ -9,11 +9,11 @@ use crate::clock::Time;
 
 /// How many leftovers may wait to be released. To get there, the store must be away for long, and
 /// calls must go on failing.
-const MOST_LEFTOVERS: usize = 65_536;
+const MAX_CLEANUPS: usize = 65_536;
 
 /// How many leases are renewed in one request. While a server works on that, it answers nobody
 /// else.
-pub(super) const MOST_RENEWALS: usize = 256;
+pub(super) const MAX_RENEWALS: usize = 256;
 
 /// What the watchdog has to do, in the order of time.
 #[derive(Default)]
@@ -102,7 +102,7 @@ impl Schedule {
 
     /// Adds a leftover, and returns where it is. Hands it back if there are too many.
     pub(super) fn add(&mut self, leftover: Leftover, at: Time) -> Result<Due, Box<Leftover>> {
-        if self.leftovers.len() >= MOST_LEFTOVERS {
+        if self.leftovers.len() >= MAX_CLEANUPS {
             return Err(Box::new(leftover));
         }
         self.last_leftover += 1;
@@ -134,7 +134,7 @@ impl Schedule {
         while let Some(first) = self.leases.first_entry() {
             // What isn't due yet may fill up four requests. Each wake-up finds the processor's
             // caches cold, but eight are no cheaper.
-            let is_next = first.key().0 <= now || work.renewals.len() < 4 * MOST_RENEWALS;
+            let is_next = first.key().0 <= now || work.renewals.len() < 4 * MAX_RENEWALS;
             let Some(mut progress) = *first.get().progress() else {
                 // Nobody watches it any more.
                 first.remove();
@@ -211,17 +211,17 @@ mod tests {
 
     use super::*;
     use crate::lease::phase::Phase;
-    use crate::options::Terms;
+    use crate::options::Settings;
     use crate::request::{Acquisition, Request};
 
     #[test]
     fn a_lease_that_nobody_watches_keeps_no_other_one_from_being_renewed() {
-        let (now, terms) = (
+        let (now, settings) = (
             Time::now(),
-            Terms {
+            Settings {
                 ttl: Duration::from_secs(3),
                 watchdog: true,
-                ..Terms::nothing()
+                ..Settings::nothing()
             },
         );
         let lease = || {
@@ -235,10 +235,10 @@ mod tests {
         };
         let (twice, other, mut schedule) = (lease(), lease(), Schedule::default());
         for spread in [0.0, 0.5] {
-            schedule.watch(twice.clone(), Progress::start(now, &terms, spread));
+            schedule.watch(twice.clone(), Progress::start(now, &settings, spread));
         }
         schedule.unwatch(&twice);
-        schedule.watch(other, Progress::start(now, &terms, 1.0));
+        schedule.watch(other, Progress::start(now, &settings, 1.0));
         assert_eq!(
             schedule
                 .take_due(now.saturating_add(Duration::from_secs(1)))

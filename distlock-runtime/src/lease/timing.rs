@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use crate::LostReason;
 use crate::clock::Time;
-use crate::options::Terms;
+use crate::options::Settings;
 
 /// The time by which a lease, set or extended by a request that was sent at `sent`, has to be given
 /// up.
@@ -61,16 +61,16 @@ pub(crate) struct Progress {
 impl Progress {
     /// Starts with a grant that was asked for at `sent`. `spread` is a random number from 0 to 1:
     /// locks that were taken together are renewed apart.
-    pub(crate) fn start(sent: Time, terms: &Terms, spread: f64) -> Progress {
-        let half = period(terms.ttl) / 2;
+    pub(crate) fn start(sent: Time, settings: &Settings, spread: f64) -> Progress {
+        let half = period(settings.ttl) / 2;
         let first = sent
             .saturating_add(half)
             .saturating_add(half.mul_f64(spread));
         Progress {
-            ttl: terms.ttl,
-            deadline: deadline(sent, terms.ttl),
-            longest: longest(sent, terms),
-            renewal: terms.watchdog.then_some(first),
+            ttl: settings.ttl,
+            deadline: deadline(sent, settings.ttl),
+            longest: longest(sent, settings),
+            renewal: settings.watchdog.then_some(first),
             is_sent: false,
             renewed_until: Time::FAR_FUTURE,
         }
@@ -86,12 +86,12 @@ impl Progress {
 
     /// Goes on for another holder of this process, from `now` on. A renewal that was on its way
     /// answers to the earlier one, so another one is due.
-    pub(crate) fn passed_on(self, now: Time, terms: &Terms) -> Progress {
-        let renewal = terms
+    pub(crate) fn passed_on(self, now: Time, settings: &Settings) -> Progress {
+        let renewal = settings
             .watchdog
             .then(|| self.renewal.filter(|_| !self.is_sent).unwrap_or(now));
         Progress {
-            longest: longest(now, terms),
+            longest: longest(now, settings),
             renewal,
             is_sent: false,
             renewed_until: Time::FAR_FUTURE,
@@ -173,8 +173,8 @@ fn period(ttl: Duration) -> Duration {
     ttl / 3
 }
 
-fn longest(acquired: Time, terms: &Terms) -> Time {
-    terms.max_hold.map_or(Time::FAR_FUTURE, |max_hold| {
+fn longest(acquired: Time, settings: &Settings) -> Time {
+    settings.max_hold.map_or(Time::FAR_FUTURE, |max_hold| {
         acquired.saturating_add(max_hold)
     })
 }
@@ -193,7 +193,7 @@ mod tests {
 
     const SENT: Time = Time::from_nanos(1_000_000_000_000);
 
-    fn terms(options: Options) -> Terms {
+    fn settings(options: Options) -> Settings {
         options
             .ttl(Duration::from_secs(3))
             .resolve(&Defaults::default())
@@ -228,9 +228,9 @@ mod tests {
 
     #[test]
     fn first_renewals_are_spread_over_half_a_period() {
-        let terms = terms(Options::new());
+        let settings = settings(Options::new());
         for (spread, expected) in [(0.0, 500), (0.5, 750), (1.0, 1_000)] {
-            let progress = Progress::start(SENT, &terms, spread);
+            let progress = Progress::start(SENT, &settings, spread);
             assert_eq!(progress.next(), after(expected));
             assert_eq!(progress.duty(after(expected)), Some(Duty::Renew));
             assert_eq!(
@@ -244,8 +244,8 @@ mod tests {
 
     #[test]
     fn an_extension_counts_from_the_request_and_never_shortens() {
-        let terms = terms(Options::new());
-        let mut progress = Progress::start(SENT, &terms, 1.0);
+        let settings = settings(Options::new());
+        let mut progress = Progress::start(SENT, &settings, 1.0);
         progress.sent(after(1_000));
         assert_eq!(
             progress.next(),
@@ -261,8 +261,8 @@ mod tests {
 
     #[test]
     fn an_unknown_answer_is_no_loss_and_is_tried_again_until_the_deadline() {
-        let terms = terms(Options::new());
-        let mut progress = Progress::start(SENT, &terms, 1.0);
+        let settings = settings(Options::new());
+        let mut progress = Progress::start(SENT, &settings, 1.0);
         progress.sent(after(1_000));
         assert_eq!(progress.duty(after(2_000)), Some(Duty::Await));
         progress.awaits();
@@ -280,8 +280,8 @@ mod tests {
 
     #[test]
     fn a_renewal_that_is_due_is_not_sent_for_a_lease_that_is_over() {
-        let terms = terms(Options::new());
-        let progress = Progress::start(SENT, &terms, 1.0);
+        let settings = settings(Options::new());
+        let progress = Progress::start(SENT, &settings, 1.0);
         assert_eq!(
             progress.duty(after(5_000)),
             Some(Duty::GiveUp(LostReason::Expired))
@@ -290,16 +290,16 @@ mod tests {
 
     #[test]
     fn without_the_watchdog_only_the_deadline_is_left() {
-        let terms = terms(Options::new().watchdog(false));
-        let progress = Progress::start(SENT, &terms, 0.5);
+        let settings = settings(Options::new().watchdog(false));
+        let progress = Progress::start(SENT, &settings, 0.5);
         assert_eq!(progress.next(), after(2_968));
         assert_eq!(progress.duty(after(2_967)), None);
     }
 
     #[test]
     fn a_lease_whose_renewals_have_an_end_runs_out_behind_it() {
-        let terms = terms(Options::new());
-        let mut progress = Progress::start(SENT, &terms, 1.0).renewed_until(after(1_500));
+        let settings = settings(Options::new());
+        let mut progress = Progress::start(SENT, &settings, 1.0).renewed_until(after(1_500));
         assert_eq!(progress.duty(after(1_000)), Some(Duty::Renew));
         progress.answered(Answer::Extended, after(1_000), after(1_001), 0.0);
         assert_eq!(progress.duty(after(2_500)), None);
@@ -308,8 +308,8 @@ mod tests {
 
     #[test]
     fn max_hold_ends_a_lease_that_is_renewed() {
-        let terms = terms(Options::new().max_hold(Duration::from_secs(4)));
-        let mut progress = Progress::start(SENT, &terms, 1.0);
+        let settings = settings(Options::new().max_hold(Duration::from_secs(4)));
+        let mut progress = Progress::start(SENT, &settings, 1.0);
         progress.answered(Answer::Extended, after(3_500), after(3_500), 0.0);
         assert_eq!(progress.next(), after(4_000));
         assert_eq!(

@@ -26,7 +26,7 @@ use crate::sync::when;
 use crate::{FencingToken, LockError, LostReason, task};
 
 /// For how long a lock waits to be taken over by the next caller of this process.
-const LONGEST_PARKING: Duration = Duration::from_secs(1);
+const MAX_PARKED_TIME: Duration = Duration::from_secs(1);
 
 /// The handle to a lock manager's watchdog. Its thread ends some time after this is dropped, once
 /// all locks are free.
@@ -93,7 +93,7 @@ impl Watchdog {
     pub(crate) async fn connect(&self) -> Result<(), LockError> {
         let (store, (connected, answer)) = (self.shared.store.clone(), oneshot::channel());
         task::spawn_on(self.ensure_running()?, async move {
-            drop(connected.send(store.connect().await))
+            drop(connected.send(store.connect().await));
         });
         let answer = answer.await.unwrap_or_else(|_| {
             Err(StoreError::permanent(
@@ -111,7 +111,7 @@ impl Watchdog {
         token: Option<FencingToken>,
         sent: Time,
     ) -> Lease {
-        let progress = Progress::start(sent, &acquisition.request.terms, fastrand::f64());
+        let progress = Progress::start(sent, &acquisition.request.settings, fastrand::f64());
         self.add(acquisition, token, sent, progress)
     }
 
@@ -123,7 +123,7 @@ impl Watchdog {
         progress: Progress,
     ) -> Lease {
         let now = Time::now();
-        let progress = progress.passed_on(now, &acquisition.request.terms);
+        let progress = progress.passed_on(now, &acquisition.request.settings);
         self.add(acquisition, token, now, progress)
     }
 
@@ -148,7 +148,7 @@ impl Watchdog {
 
     /// Keeps a lease from being released until its `min_hold` has passed, counted from now.
     pub(crate) fn hold_at_least(&self, lease: &Lease) {
-        let (Some(min_hold), Ok(runtime)) = (lease.terms().min_hold, &self.runtime) else {
+        let (Some(min_hold), Ok(runtime)) = (lease.settings().min_hold, &self.runtime) else {
             return;
         };
         let retention = lease.retain();
@@ -181,7 +181,7 @@ impl Watchdog {
                 is_parked: true,
                 ..Leftover::new(acquisition.clone())
             },
-            LONGEST_PARKING,
+            MAX_PARKED_TIME,
         )
     }
 
@@ -194,7 +194,7 @@ impl Watchdog {
                 pending,
                 ..Leftover::new(acquisition.clone())
             },
-            LONGEST_PARKING,
+            MAX_PARKED_TIME,
         )
     }
 
@@ -230,7 +230,7 @@ impl Watchdog {
     /// Waits for the releases of these locks up to the one with the number `last`, for as long as
     /// two attempts may take.
     pub(crate) async fn released(&self, request: &Request, last: u64) {
-        let time = LONGEST_PARKING.saturating_add(request.terms.command_timeout);
+        let time = MAX_PARKED_TIME.saturating_add(request.settings.command_timeout);
         if let Ok(ended) = self.timeout(time, self.pending.ended(&request.keys, last)) {
             let _ = ended.await;
         }

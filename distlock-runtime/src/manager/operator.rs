@@ -13,7 +13,7 @@ use crate::store::{Holder, Lock, LockStatus, StoreError};
 use crate::{LockError, LockManager, events};
 
 /// These requests do more than those of a call, and no lease depends on them.
-const SHORTEST_TIMEOUT: Duration = Duration::from_secs(5);
+const MIN_TIMEOUT: Duration = Duration::from_secs(5);
 
 impl LockManager {
     /// Tells who holds the lock on `key`, since when and for how long yet, who waits for it, and
@@ -154,7 +154,7 @@ impl LockManager {
     }
 
     pub(super) fn operator_timeout(&self) -> Duration {
-        self.engine.defaults.command_timeout.max(SHORTEST_TIMEOUT)
+        self.engine.defaults.command_timeout.max(MIN_TIMEOUT)
     }
 
     fn about<'a>(&self, key: &'a Key) -> Lock<'a> {

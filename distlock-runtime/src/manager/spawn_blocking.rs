@@ -78,7 +78,7 @@ impl Lease {
         match Handle::try_current() {
             Ok(runtime) => drop(runtime.spawn_blocking(job)),
             Err(_) => drop(task::start("distlock-blocking", async {
-                drop(tokio::task::spawn_blocking(job).await)
+                drop(tokio::task::spawn_blocking(job).await);
             })),
         }
         async {

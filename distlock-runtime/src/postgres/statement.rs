@@ -171,7 +171,7 @@ pub fn hold_parameter(lease: &Lease) -> String {
 #[cfg(feature = "idempotent")]
 pub fn save_parameter<T: serde::Serialize>(lease: &Lease, result: &T) -> Result<String, LockError> {
     let request = lease.request();
-    let (Some(key), Some(keep)) = (request.result_key(), request.terms.idempotent) else {
+    let (Some(key), Some(keep)) = (request.result_key(), request.settings.idempotent) else {
         return Err(invalid(
             "idempotent",
             "this call saves no result, because it doesn't have this option",
@@ -195,7 +195,7 @@ fn locks(lease: &Lease) -> Value {
         locks.extend_from_slice(
             &root
                 .acquisition()
-                .locks(root.request().terms.command_timeout),
+                .locks(root.request().settings.command_timeout),
         );
     }
     // After the call, another one of this process may have its token.

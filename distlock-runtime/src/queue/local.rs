@@ -16,17 +16,17 @@ use crate::sync::Mutex;
 
 /// For how long the caller at the front may do nothing. After that, nobody polls it, and the others
 /// pass it by.
-pub(crate) const LONGEST_SILENCE: Duration = Duration::from_secs(1);
+pub(crate) const MAX_SILENCE: Duration = Duration::from_secs(1);
 
 /// How many callers that share a lock may be at the front together.
 const WIDTH: u32 = 64;
 
 /// How often a lock is handed over within a process before other processes get a chance. Each time
 /// takes one number of those between two fencing tokens.
-const MOST_HAND_OVERS: u64 = FencingToken::STEP - 1;
+const MAX_HAND_OVERS: u64 = FencingToken::STEP - 1;
 
 /// For how long a lock is handed over within a process while others may wait.
-const LONGEST_PASSING: Duration = Duration::from_millis(250);
+const MAX_HAND_OVER_TIME: Duration = Duration::from_millis(250);
 
 /// The queues of this process: one for each key that callers wait for.
 ///
@@ -190,7 +190,7 @@ impl LocalQueue {
         let held = self.held.lock();
         held.as_ref()
             .and_then(WeakLease::upgrade)
-            .is_some_and(|lease| lease.lost_for() > LONGEST_SILENCE)
+            .is_some_and(|lease| lease.lost_for() > MAX_SILENCE)
     }
 
     /// The caller at the front holds the lock now. Its function may take its time.
@@ -293,7 +293,7 @@ impl LocalWaiter {
     }
 
     fn at_front(self, room: OwnedSemaphorePermit) -> Front {
-        self.queue.expect_within(LONGEST_SILENCE);
+        self.queue.expect_within(MAX_SILENCE);
         Front {
             room,
             queue: self.queue.clone(),
@@ -348,7 +348,7 @@ impl Front {
 impl Drop for Front {
     fn drop(&mut self) {
         // The next caller has to take it.
-        self.queue.expect_within(LONGEST_SILENCE);
+        self.queue.expect_within(MAX_SILENCE);
     }
 }
 
@@ -358,12 +358,12 @@ impl HandOvers {
     pub(crate) fn new(contended: bool, waiting: usize) -> HandOvers {
         let waiting = u64::try_from(waiting).unwrap_or(u64::MAX);
         let left = if contended {
-            waiting.min(MOST_HAND_OVERS)
+            waiting.min(MAX_HAND_OVERS)
         } else {
-            MOST_HAND_OVERS
+            MAX_HAND_OVERS
         };
         HandOvers {
-            until: Time::after(LONGEST_PASSING),
+            until: Time::after(MAX_HAND_OVER_TIME),
             left,
         }
     }

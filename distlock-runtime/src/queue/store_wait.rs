@@ -6,7 +6,7 @@ use super::LocalQueue;
 use crate::admission::{Admission, Outage};
 use crate::clock::Time;
 use crate::lease::{Parked, Watchdog};
-use crate::options::Terms;
+use crate::options::Settings;
 use crate::request::{Acquisition, Request};
 use crate::store::{Acquired, Boxed, Lock, Store, StoreError, WaitEvent};
 
@@ -63,15 +63,15 @@ impl StoreWait {
 
     /// Whether a call that asks for the same lock can go on with this place.
     pub(crate) fn suits(&self, request: &Request) -> bool {
-        let asks_for = |terms: &Terms| {
+        let asks_for = |settings: &Settings| {
             (
-                terms.mode,
-                terms.ttl,
-                terms.fencing_token,
-                terms.idempotent.is_some(),
+                settings.mode,
+                settings.ttl,
+                settings.fencing_token,
+                settings.idempotent.is_some(),
             )
         };
-        asks_for(&self.acquisition.request.terms) == asks_for(&request.terms)
+        asks_for(&self.acquisition.request.settings) == asks_for(&request.settings)
     }
 
     /// The lock that was granted, now for `request`, and the time from which its lease counts.
@@ -112,7 +112,7 @@ async fn wait(
     asked: Arc<AtomicU64>,
 ) -> Waited {
     let request = &acquisition.request;
-    let locks = acquisition.locks(request.terms.command_timeout);
+    let locks = acquisition.locks(request.settings.command_timeout);
     let is_asking = AtomicBool::new(false);
     let report = |event: WaitEvent<'_>| {
         let was_asking = is_asking.swap(matches!(event, WaitEvent::Asking), Ordering::Relaxed);

@@ -5,7 +5,7 @@ use crate::LockError;
 use crate::error::invalid;
 
 /// The longest name, in bytes.
-const LONGEST_NAME: usize = 1_024;
+const MAX_NAME_BYTES: usize = 1_024;
 
 /// What tells an idempotent call from others with the same key.
 #[derive(Debug, Default)]
@@ -19,10 +19,10 @@ pub(crate) struct Identity {
 
 impl Identity {
     pub(crate) fn named(self, name: Cow<'static, str>) -> Result<Identity, LockError> {
-        if name.trim().is_empty() || name.len() > LONGEST_NAME {
+        if name.trim().is_empty() || name.len() > MAX_NAME_BYTES {
             return Err(invalid(
                 "name",
-                format!("it must have 1 to {LONGEST_NAME} bytes, and not be blank"),
+                format!("it must have 1 to {MAX_NAME_BYTES} bytes, and not be blank"),
             ));
         }
         Ok(Identity {

@@ -311,7 +311,7 @@ impl Store for Link {
                 }
                 let released = Mutex::new(None);
                 let answer = |_, answer: Result<Released, StoreError>| {
-                    *released.lock().unwrap() = answer.ok()
+                    *released.lock().unwrap() = answer.ok();
                 };
                 let anybody = server.locks.holders(lock.get().key).pop();
                 if let (Some(Flaw::SavesForAnybody), Some(token)) = (flaw, &anybody) {
@@ -322,7 +322,7 @@ impl Store for Link {
                                 ..lock.get()
                             }],
                             &|_, _| (),
-                        ))
+                        ));
                     });
                 }
                 let anybody = anybody.filter(|_| flaw == Some(Flaw::ReleasesAnybody));
@@ -334,7 +334,7 @@ impl Store for Link {
                             ..lock.get()
                         }],
                         &answer,
-                    ))
+                    ));
                 });
                 let released = released.into_inner().unwrap().unwrap();
                 Released {

@@ -205,7 +205,7 @@ fn simulate(seed: u64, flaw: Option<Flaw>) -> Outcome {
                 let found = || {
                     world
                         .judge()
-                        .found(&format!("`{key}` was left to {holders:?}"))
+                        .found(&format!("`{key}` was left to {holders:?}"));
                 };
                 world.link.server.process.enter(0, found);
             }

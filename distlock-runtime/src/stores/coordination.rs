@@ -29,5 +29,5 @@ mod entry;
 
 pub(super) use self::entry::{Entry, State};
 pub(super) use self::fencing::{Base, Stored};
-pub(super) use self::service::{Container, First, Listed, Node, Page, Reply, Service, View};
+pub(super) use self::service::{Container, First, Listed, Node, Page, Service, View};
 pub(super) use self::store::CoordinatedStore;

@@ -14,7 +14,7 @@ use tokio::time::timeout;
 use crate::store::StoreError;
 use crate::sync::Mutex;
 
-const MOST_BYTES: u32 = 1 << 20;
+const MAX_BYTES: u32 = 1 << 20;
 
 /// A read that times out does so before those that wait for it.
 const MARGIN: Duration = Duration::from_millis(100);
@@ -53,7 +53,7 @@ impl Downloads {
         let _permit = loop {
             if let Some(permit) = self
                 .admit(
-                    u32::try_from(bytes).unwrap_or(MOST_BYTES).min(MOST_BYTES),
+                    u32::try_from(bytes).unwrap_or(MAX_BYTES).min(MAX_BYTES),
                     time,
                 )
                 .await?
@@ -101,7 +101,7 @@ impl Downloads {
 }
 
 fn all_bytes() -> Arc<Semaphore> {
-    Arc::new(Semaphore::new(MOST_BYTES as usize))
+    Arc::new(Semaphore::new(MAX_BYTES as usize))
 }
 
 #[cfg(test)]

@@ -19,11 +19,12 @@ use self::tree::Tree;
 use super::config::Setting::{ConnectTimeout, Credentials, PoolSize, Prefix, SkipCheck};
 use super::config::StoreConfig;
 use super::net::url::decoded;
-use super::record::backend::{Backend, Change, Found, Page, Reply, Search, damaged};
+use super::record::backend::{Backend, Change, Found, Page, Search, damaged};
 use super::record::store::RecordStore;
 use crate::LockError;
 use crate::error::invalid;
 use crate::store::{Finding, Store, StoreError};
+use crate::stores::Result;
 
 /// Makes a store. Nothing is created before the store is used.
 pub(super) fn open(config: &StoreConfig) -> Result<Arc<dyn Store>, LockError> {
@@ -64,7 +65,11 @@ struct Files(Arc<Folder>);
 impl Files {
     /// Ends a request: it takes back the spare descriptors that it has used, and names `path` in
     /// its error.
-    fn finish<T>(&self, outcome: io::Result<T>, path: impl FnOnce(&Folder) -> PathBuf) -> Reply<T> {
+    fn finish<T>(
+        &self,
+        outcome: io::Result<T>,
+        path: impl FnOnce(&Folder) -> PathBuf,
+    ) -> Result<T> {
         self.0.tree.keep_spares();
         outcome.map_err(|error| explain(&path(&self.0), &error))
     }
@@ -81,20 +86,20 @@ impl Backend for Files {
     /// would take longer.
     const MAY_BLOCK: bool = true;
 
-    async fn connect(&self) -> Reply<()> {
+    async fn connect(&self) -> Result<()> {
         self.finish(self.0.connect(), |folder| folder.tree.root.clone())
     }
 
-    async fn ping(&self) -> Reply<()> {
+    async fn ping(&self) -> Result<()> {
         self.finish(self.0.ping().await, |folder| folder.tree.records())
     }
 
-    async fn get(&self, key: &str) -> Reply<Found<Vec<u8>>> {
+    async fn get(&self, key: &str) -> Result<Found<Vec<u8>>> {
         self.finish(self.0.get(key).await, |folder| folder.path(key))?
             .ok_or_else(|| damaged(&self.locate(key)))
     }
 
-    async fn put_if(&self, key: &str, old: Option<Vec<u8>>, change: Change) -> Reply<bool> {
+    async fn put_if(&self, key: &str, old: Option<Vec<u8>>, change: Change) -> Result<bool> {
         match self.finish(
             self.0.put_if(key, old.as_deref(), &change).await,
             |folder| folder.path(key),
@@ -107,7 +112,7 @@ impl Backend for Files {
         Ok(true)
     }
 
-    async fn keys(&self, search: Search, from: Option<u8>) -> Reply<Page<u8>> {
+    async fn keys(&self, search: Search, from: Option<u8>) -> Result<Page<u8>> {
         // A process that ends soon sweeps only one page.
         let number = from.unwrap_or_else(|| {
             if search == Search::Expired {

@@ -12,10 +12,12 @@ use futures_util::task::AtomicWaker;
 use super::record::rules::{self, Now, Record};
 use crate::FencingToken;
 use crate::clock::{Time, unix_micros};
+use crate::store::Reply;
 use crate::store::{
     Acquired, Answer, Boxed, Finding, Holder, Lock, LockStatus, OnWaitEvent, Pages, Released,
-    Renewed, Reply, Store, Unsupported, WaitEvent, each, paged, pages,
+    Renewed, Store, Unsupported, WaitEvent, each, paged, pages,
 };
+use crate::stores::Result;
 use crate::sync::Mutex;
 
 /// Keeps locks in the memory of this process, for tests and first steps. It excludes nobody in
@@ -292,7 +294,7 @@ mod tests {
             store
                 .release(&[lock(token)], &|_, _| ())
                 .now_or_never()
-                .unwrap()
+                .unwrap();
         };
         assert!(matches!(acquire("holder"), Acquired::Granted(_)));
         let mut first = store.wait(lock("first"), &|_| ()).unwrap();

@@ -18,7 +18,7 @@ use self::pool::Pool;
 use self::table::Table;
 use super::config::Setting::{ConnectTimeout, Credentials, PoolSize, Prefix, Tls};
 use super::config::StoreConfig;
-use super::net::dial::MOST_ROUND_TRIPS;
+use super::net::dial::MAX_ROUND_TRIPS;
 use super::record::store::RecordStore;
 use crate::LockError;
 use crate::store::Store;
@@ -34,6 +34,6 @@ pub(super) fn open(config: &StoreConfig) -> Result<Arc<dyn Store>, LockError> {
     // A silent server is given up after one `connect_timeout`.
     Ok(Arc::new(RecordStore::new(
         table,
-        config.connect_timeout() * MOST_ROUND_TRIPS,
+        config.connect_timeout() * MAX_ROUND_TRIPS,
     )?))
 }

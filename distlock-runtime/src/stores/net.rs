@@ -21,5 +21,3 @@ pub(super) mod tls;
 pub(super) mod certificates;
 pub(super) mod credentials;
 pub(super) mod url;
-
-type Reply<T> = Result<T, crate::store::StoreError>;

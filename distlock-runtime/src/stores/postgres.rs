@@ -36,13 +36,11 @@ use self::target::Target;
 use self::url::Parameters;
 use super::config::Setting::{ConnectTimeout, Credentials, PoolSize, Schema, Tls};
 use super::config::StoreConfig;
-use super::notes::Notes;
+use super::expiring_map::ExpiringMap;
 use super::wait::waiters::Waiters;
 use crate::LockError;
 use crate::error::invalid;
-use crate::store::{Store, StoreError};
-
-type Outcome<T> = Result<T, StoreError>;
+use crate::store::Store;
 
 /// Keeps locks in PostgreSQL.
 struct PostgresStore {
@@ -53,7 +51,7 @@ struct PostgresStore {
     checks: Checks,
     cleaning_is_due: Notify,
     /// The locks for which a request had no answer, so that it may still be on its way.
-    in_doubt: Notes<()>,
+    in_doubt: ExpiringMap<()>,
 }
 
 /// Makes a store. Nothing is sent before the store is used. The builder's settings come before
@@ -101,6 +99,6 @@ pub(super) fn open(config: &StoreConfig) -> Result<Arc<dyn Store>, LockError> {
         waiters,
         checks: Checks::new(chosen.is_none()),
         cleaning_is_due: Notify::new(),
-        in_doubt: Notes::new(),
+        in_doubt: ExpiringMap::new(),
     }))
 }

@@ -31,10 +31,8 @@ use super::net::certificates::Certificates;
 use super::net::tls::{Tls, Trust};
 use crate::LockError;
 use crate::error::invalid;
-use crate::store::{Store, StoreError};
+use crate::store::Store;
 use crate::sync::Mutex;
-
-type Outcome<T> = Result<T, StoreError>;
 
 /// Makes a store. Nothing is sent before the store is used.
 pub(super) fn open(config: &StoreConfig) -> Result<Arc<dyn Store>, LockError> {

@@ -99,7 +99,7 @@ async fn drop_and_panic_wait_for_the_release(cx: &Context) {
                 .lock("k")
                 .acquire_blocking()
                 .and_then(BlockingGuard::release)
-                .unwrap()
+                .unwrap();
         };
         for _ in 0..5 {
             drop(locks.lock("k").wait(LONG).acquire_blocking().unwrap());

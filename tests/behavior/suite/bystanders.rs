@@ -160,7 +160,7 @@ async fn long_results_over_a_slow_link(cx: &Context) {
             );
         };
         beside(cx, async {
-            drop(tokio::join!(join_all((0..CALLS).map(call)), other_call))
+            drop(tokio::join!(join_all((0..CALLS).map(call)), other_call));
         })
         .await;
     }

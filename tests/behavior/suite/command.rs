@@ -113,7 +113,7 @@ async fn run_show_and_revoke(cx: &Context) {
     );
     let ((mut child, token), ()) =
         tokio::join!(running(cx, "order:42 --ttl 8s --wait 60"), async {
-            drop(guard)
+            drop(guard);
         });
     let _input = child.stdin.take();
     assert_eq!(refused(cx.locks.lock("order:42")).await, "command");

@@ -81,7 +81,7 @@ async fn after_local_hand_over(cx: &Context) {
         let mut tokens = vec![token(&first)];
         // The second caller has no token of its own, but its nested call needs one.
         let mut second = under(cx.locks.lock("k").wait(LONG), async {
-            tokens.push(token_of(&cx.locks, &["k"]).await)
+            tokens.push(token_of(&cx.locks, &["k"]).await);
         })
         .boxed_local();
         poll_until(&mut second, yield_now()).await;

@@ -118,7 +118,7 @@ pub(crate) async fn replica(arguments: &[String]) {
             emit(
                 event,
                 format!("{due} {}", UNIX_EPOCH.elapsed().unwrap().as_micros()),
-            )
+            );
         };
         note("starts");
         let count = std::fs::read_dir(folder).unwrap().count();

@@ -25,7 +25,7 @@ async fn all_are_held(cx: &Context) {
         under(all(&cx.locks), async {
             if mode.is_shared() {
                 under(all(&cx.other), async {
-                    assert_eq!(holders(cx).await, [2; 3])
+                    assert_eq!(holders(cx).await, [2; 3]);
                 })
                 .await;
             }
@@ -95,7 +95,7 @@ async fn lost_answer_is_retried(cx: &Context) {
     for turn in 0..2 {
         spy.inject(Fault::DropNextAnswer);
         under(wait_or_retry(locks.lock_all(["a", "b"]), turn), async {
-            assert_eq!(holders(cx).await, [1, 1, 0])
+            assert_eq!(holders(cx).await, [1, 1, 0]);
         })
         .await;
     }

@@ -145,7 +145,7 @@ async fn reader_overtakes_waiting_writer(cx: &Context) {
         writer = Some(waiter(cx.other.lock("k")).await);
         cx.until_waiters("k", 1).await;
         under(Read.of(cx.locks.lock("k")), async {
-            assert_eq!(cx.holders("k").await, 1)
+            assert_eq!(cx.holders("k").await, 1);
         })
         .await;
     })

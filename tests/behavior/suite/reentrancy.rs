@@ -16,7 +16,7 @@ async fn added_keys_are_held_for_the_nested_call(cx: &Context) {
     let holders = || join_all(["a", "b", "c"].map(|key| cx.holders(key)));
     under(cx.locks.lock("b"), async {
         under(cx.locks.lock_all(["a", "b", "c"]), async {
-            assert_eq!(holders().await, [1, 1, 1])
+            assert_eq!(holders().await, [1, 1, 1]);
         })
         .await;
         assert_eq!(holders().await, [0, 1, 0]);
@@ -42,7 +42,7 @@ async fn keys_of_two_outer_calls(cx: &Context) {
     under(
         cx.locks.lock("a"),
         under(cx.locks.lock("b"), async {
-            token = token_of(&cx.locks, &["a", "b"]).await
+            token = token_of(&cx.locks, &["a", "b"]).await;
         }),
     )
     .await;

@@ -33,7 +33,7 @@ async fn lease_outlives_ended_and_blocked_runtimes(cx: &Context) {
     let guard = on_new_runtime(hold(cx.locks.lock("ended").ttl(SHORT_TTL))).await;
     // This blocks the only thread of the test's runtime for longer than both leases.
     under(cx.locks.lock("blocked").ttl(SHORT_TTL), async {
-        std::thread::sleep(SHORT_TTL)
+        std::thread::sleep(SHORT_TTL);
     })
     .await;
     assert!(guard.lease().is_held());

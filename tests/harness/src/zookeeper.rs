@@ -180,10 +180,10 @@ async fn leaves(client: &Client, root: &str) -> Result<Vec<(String, Vec<u8>, Sta
         for (path, data, children) in requests {
             match (data.await, children.await) {
                 (Ok((data, stat)), Ok(children)) if children.is_empty() => {
-                    found.push((path.clone(), data, stat))
+                    found.push((path.clone(), data, stat));
                 }
                 (Ok(_), Ok(children)) => {
-                    level.extend(children.iter().map(|child| format!("{path}/{child}")))
+                    level.extend(children.iter().map(|child| format!("{path}/{child}")));
                 }
                 (Err(Error::NoNode), _) | (_, Err(Error::NoNode)) => {}
                 (Err(error), _) | (_, Err(error)) => return Err(error),

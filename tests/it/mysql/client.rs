@@ -152,7 +152,7 @@ async fn a_proxy_or_an_old_server_gives_no_lock_two_holders() {
     }
 
     let old = editing(&server, |_, query| {
-        _ = replace(query, "SKIP LOCKED", "SKIP_LOCKED")
+        _ = replace(query, "SKIP LOCKED", "SKIP_LOCKED");
     })
     .await;
     assert!(

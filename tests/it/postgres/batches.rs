@@ -209,7 +209,7 @@ async fn a_batch_of_releases_frees_only_what_is_held() {
         let held = Mutex::new(None);
         store
             .release(&[lock], &|_, released| {
-                *held.lock().unwrap() = Some(released.unwrap().held)
+                *held.lock().unwrap() = Some(released.unwrap().held);
             })
             .await;
         held.into_inner().unwrap().unwrap()

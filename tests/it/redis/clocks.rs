@@ -68,7 +68,7 @@ async fn a_renewal_follows_a_server_clock_that_was_set_back() {
         manager
             .store()
             .renew(&[lock], &|_, answer| {
-                assert_eq!(answer.unwrap(), Renewed::Extended, "{mode:?}")
+                assert_eq!(answer.unwrap(), Renewed::Extended, "{mode:?}");
             })
             .await;
         // By the old clock, it would last for an hour.

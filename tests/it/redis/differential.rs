@@ -58,7 +58,7 @@ impl Step {
                 let answers = Answers::default();
                 store
                     .renew(&locks, &|index, renewed| {
-                        answers.add(index, renewed.unwrap() == Renewed::Extended)
+                        answers.add(index, renewed.unwrap() == Renewed::Extended);
                     })
                     .await;
                 answers.text()
@@ -68,7 +68,7 @@ impl Step {
                 let held = |released: Released| released.held;
                 store
                     .release(&locks, &|index, released| {
-                        answers.add(index, held(released.unwrap()))
+                        answers.add(index, held(released.unwrap()));
                     })
                     .await;
                 answers.text()

@@ -34,7 +34,7 @@ async fn released(store: &dyn Store, locks: &[Lock<'_>]) -> Vec<Released> {
     let answers = Mutex::new(Vec::new());
     store
         .release(locks, &|index, answer| {
-            answers.lock().unwrap().push((index, answer.unwrap()))
+            answers.lock().unwrap().push((index, answer.unwrap()));
         })
         .await;
     in_order(answers, locks.len())
@@ -44,7 +44,7 @@ async fn renewed(store: &dyn Store, locks: &[Lock<'_>]) -> Vec<Renewed> {
     let answers = Mutex::new(Vec::new());
     store
         .renew(locks, &|index, answer| {
-            answers.lock().unwrap().push((index, answer.unwrap()))
+            answers.lock().unwrap().push((index, answer.unwrap()));
         })
         .await;
     in_order(answers, locks.len())

@@ -164,7 +164,7 @@ impl Coverage {
                 What::Replayed => self.count("a response replayed"),
                 What::Finished(_) => self.count("a due time finished"),
                 What::Saved { key, .. } if key.starts_with(JOB) => {
-                    self.count("an outcome of a job saved")
+                    self.count("an outcome of a job saved");
                 }
                 What::Counted(_) => self.count("counted under a lock alone"),
                 What::Got { key, .. } => {

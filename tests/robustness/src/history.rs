@@ -242,7 +242,7 @@ pub(crate) fn leased(events: &[Event]) -> BTreeMap<&str, Leased> {
     for event in events {
         match &event.what {
             What::Call(what) if what.starts_with("Unwatched ") => {
-                drop(unwatched.insert(&*event.who))
+                unwatched.insert(&*event.who);
             }
             What::Call(_) => drop(unwatched.remove(&*event.who)),
             What::Grant { holder, .. } => {

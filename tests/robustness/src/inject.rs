@@ -183,7 +183,7 @@ async fn strike(world: &World, server: &Server, fault: &Fault) {
             replace(world, server, fault).await;
         }
         FaultKind::Restart | FaultKind::RestartWithData | FaultKind::ShutDown => {
-            restart(world, server, fault).await
+            restart(world, server, fault).await;
         }
         FaultKind::Flush => {
             let (keys, from) = (world.locks_of(server).await, now());

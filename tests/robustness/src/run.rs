@@ -59,15 +59,15 @@ pub(crate) async fn run(settings: &Settings) -> ExitCode {
     match (settings.plant, worst) {
         (Some(plant), Verdict::Good) => println!("the planted fault `{}` was found", plant.name()),
         (Some(plant), Verdict::Broken) => {
-            println!("NOT FOUND: the planted fault `{}`", plant.name())
+            println!("NOT FOUND: the planted fault `{}`", plant.name());
         }
         (None, Verdict::Good) => println!("all promises were kept"),
         (None, Verdict::Broken) => println!("NOT ALL PROMISES WERE KEPT; again with --seed {seed}"),
         (_, Verdict::TooSlow) => {
-            println!("TOO SLOW even with the longest lease; again with --seed {seed}")
+            println!("TOO SLOW even with the longest lease; again with --seed {seed}");
         }
         (_, Verdict::TooLittle) => {
-            println!("TOO LITTLE HAPPENED to prove anything; try more --minutes")
+            println!("TOO LITTLE HAPPENED to prove anything; try more --minutes");
         }
     }
     if worst == Verdict::Good {

@@ -37,8 +37,9 @@ impl<'a> Scene<'a> {
             What::Late { key, .. }
             | What::Saved { key, .. }
             | What::Got { key, .. }
-            | What::Effect { key, .. } => *key == violation.key,
-            What::Began(key) | What::Finished(key) => *key == violation.key,
+            | What::Effect { key, .. }
+            | What::Began(key)
+            | What::Finished(key) => *key == violation.key,
             What::Grant { holder, .. } => holds.iter().any(|hold| hold.token == *holder),
             _ => false,
         };

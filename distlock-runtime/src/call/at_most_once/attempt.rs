@@ -47,7 +47,7 @@ impl Attempt {
         let request = lease.request();
         let key = request
             .result_key()
-            .filter(|_| request.terms.at_most_once)?;
+            .filter(|_| request.settings.at_most_once)?;
         let root = lease.root_of(key);
         let locks = root.acquisition().locks(Duration::ZERO);
         let token = locks
@@ -57,7 +57,7 @@ impl Attempt {
         let attempt = Arc::new(Attempt {
             lease: lease.clone(),
             slot: Slot::of(guard.engine().clone(), request),
-            mark: OwnMark::new(request, token, root.terms().ttl),
+            mark: OwnMark::new(request, token, root.settings().ttl),
             phase: Mutex::new(Phase::Unmarked),
             found: Mutex::default(),
             refusal: Mutex::default(),
@@ -223,7 +223,7 @@ impl Mark for Attempt {
                 pause = self
                     .lease
                     .root_of(self.lease.request().keys.given_first())
-                    .terms()
+                    .settings()
                     .ttl
                     / 3;
             }
@@ -239,7 +239,7 @@ impl Mark for Attempt {
     }
 
     fn body_ended(&self, has_result: bool) {
-        let expires_first = Some(self.mark.keep) == self.lease.terms().idempotent;
+        let expires_first = Some(self.mark.keep) == self.lease.settings().idempotent;
         match (self.phase(), has_result) {
             (Phase::Running, true) => {
                 self.enter(if expires_first {

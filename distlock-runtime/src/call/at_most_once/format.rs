@@ -100,8 +100,8 @@ impl OwnMark {
 /// also has to outlast the lock of a crashed call and `settle`. So a short `idempotent` gets that
 /// time on top, and then a successful call clears its mark.
 fn keep(request: &Request, ttl: Duration) -> Duration {
-    let keep = request.terms.idempotent.unwrap_or_default();
-    let margin = ttl + request.terms.settle.unwrap_or_default();
+    let keep = request.settings.idempotent.unwrap_or_default();
+    let margin = ttl + request.settings.settle.unwrap_or_default();
     if keep >= 10 * margin {
         keep
     } else {

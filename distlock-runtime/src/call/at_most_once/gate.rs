@@ -135,7 +135,7 @@ async fn question(attempt: &Attempt, mark: StoredMark) -> Result<Question, LockE
             reason,
         });
     }
-    let (Some(settle), Ok(None)) = (request.terms.settle, difference) else {
+    let (Some(settle), Ok(None)) = (request.settings.settle, difference) else {
         attempt.report(
             "refused",
             "the key is in doubt, so the function didn't run; `resolve` or `forget` the key",
@@ -186,16 +186,16 @@ async fn pause(attempt: &Attempt, Question { mark, left, at }: &Question) -> Res
 /// that to the body.
 fn deadline(attempt: &Attempt) -> Time {
     let request = attempt.lease.request();
-    let terms = &request.terms;
+    let settings = &request.settings;
     let end_of_wait = request.context.asked.saturating_add(
-        terms
+        settings
             .wait
-            .map_or(Duration::ZERO, |wait| terms.wait_budget(wait)),
+            .map_or(Duration::ZERO, |wait| settings.wait_budget(wait)),
     );
-    let limit = if terms.watchdog {
-        terms.max_hold
+    let limit = if settings.watchdog {
+        settings.max_hold
     } else {
-        Some(terms.ttl)
+        Some(settings.ttl)
     };
     let spare = limit.map_or(Duration::MAX, |limit| {
         (limit / 2).saturating_sub(attempt.lease.held_for())

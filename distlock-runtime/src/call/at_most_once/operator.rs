@@ -178,7 +178,7 @@ impl Engine {
     ) -> Result<bool, LockError> {
         let request = lease.request();
         let key = request.keys.given_first();
-        let timeout = request.terms.command_timeout;
+        let timeout = request.settings.command_timeout;
         let result =
             to_json(result, request.longest_result).map_err(|why| invalid("result", why))?;
         let resolving = async {

@@ -13,7 +13,7 @@ use crate::call::claim::Claim;
 use crate::call::engine::Engine;
 use crate::clock::Time;
 use crate::lease::{release, save};
-use crate::options::Terms;
+use crate::options::Settings;
 use crate::request::{Acquisition, CallResult, Request};
 use crate::store::{Acquired, Cause, Lock, StoreError};
 
@@ -38,19 +38,19 @@ pub(super) struct Slot {
 impl Slot {
     pub(super) fn of(engine: Arc<Engine>, call: &Request) -> Slot {
         let key = mark_key(call.keys.given_first().as_str());
-        let terms = Terms {
+        let settings = Settings {
             fencing_token: false,
-            ..call.terms
+            ..call.settings
         };
         Slot {
             engine,
-            request: Arc::new(call.part(key.into(), &terms)),
+            request: Arc::new(call.part(key.into(), &settings)),
             turn: tokio::sync::Mutex::default(),
         }
     }
 
     pub(super) fn timeout(&self) -> Duration {
-        self.request.terms.command_timeout
+        self.request.settings.command_timeout
     }
 
     /// Saves a mark in one request if the key has none, not even a cleared one. Returns whether it

@@ -15,7 +15,7 @@ use serde_json::value::RawValue;
 use serde_json::{Error, Result};
 
 /// Raw JSON that is nested deeper is taken as it is, so that it can't overflow the stack.
-const DEEPEST: usize = 128;
+const MAX_DEPTH: usize = 128;
 
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(super) enum Form {
@@ -84,14 +84,14 @@ impl Encoder {
 
     /// Encodes JSON text like the value that it stands for.
     fn raw(&mut self, json: &str, depth: usize) -> Result<()> {
-        if depth < DEEPEST && json.starts_with('{') {
+        if depth < MAX_DEPTH && json.starts_with('{') {
             let mut entries = self.begin("{", "}", true);
             for (key, value) in serde_json::from_str::<BTreeMap<String, &RawValue>>(json)? {
                 entries.key(&key)?;
                 entries.member(|encoder| encoder.raw(value.get(), depth + 1))?;
             }
             entries.finish();
-        } else if depth < DEEPEST && json.starts_with('[') {
+        } else if depth < MAX_DEPTH && json.starts_with('[') {
             let mut entries = self.begin("[", "]", false);
             for value in serde_json::from_str::<Vec<&RawValue>>(json)? {
                 entries.encoder.raw(value.get(), depth + 1)?;

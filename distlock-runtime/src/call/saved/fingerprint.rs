@@ -11,7 +11,7 @@ use crate::error::invalid;
 use crate::request::{Fingerprint, Identity};
 
 /// The longest fingerprint that format 1 has in clear.
-const LONGEST_IN_CLEAR: usize = 100;
+const MAX_CLEAR_BYTES: usize = 100;
 
 impl Identity {
     pub(crate) fn with_fingerprint<T: Serialize + ?Sized>(
@@ -30,7 +30,7 @@ impl Identity {
 impl Fingerprint {
     fn of<T: Serialize + ?Sized>(value: &T) -> serde_json::Result<Fingerprint> {
         let mut in_format_1 = serde_json::to_string(value)?;
-        if in_format_1.len() > LONGEST_IN_CLEAR {
+        if in_format_1.len() > MAX_CLEAR_BYTES {
             in_format_1 = format!(
                 "\"{}\"",
                 Uuid::new_v5(&Uuid::NAMESPACE_OID, in_format_1.as_bytes())

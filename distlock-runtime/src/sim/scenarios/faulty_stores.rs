@@ -161,7 +161,7 @@ fn a_late_extension_ends_the_call() {
         assert_eq!(
             loss(locks.lock("k").run(hang())).await.0,
             LostReason::Expired
-        )
+        );
     });
 }
 

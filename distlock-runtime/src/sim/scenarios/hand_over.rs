@@ -38,7 +38,7 @@ fn a_held_lock_is_handed_over() {
 #[test]
 fn not_after_a_loss() {
     scenario(async |locks, store| {
-        assert!(!is_handed_over(&locks, async |_holder| assert!(store.lose("k"))).await)
+        assert!(!is_handed_over(&locks, async |_holder| assert!(store.lose("k"))).await);
     });
 }
 

@@ -6,15 +6,16 @@ use futures_util::future::join_all;
 
 use super::attempt::OnRefusal;
 use super::registry::Record;
-use super::{CoordinatedStore, Entry, Reply, Service};
+use super::{CoordinatedStore, Entry, Service};
 use crate::store::{Acquired, Grant, Lock, Refusal, StoreError};
+use crate::stores::Result;
 
 /// A reservation lasts for at most this pause, and for the time that the next request may take.
-const LONGEST_RESERVATION: Duration = Duration::from_secs(1);
+const MAX_RESERVATION: Duration = Duration::from_secs(1);
 const DELAY: Duration = Duration::from_millis(500);
 
 impl<S: Service> CoordinatedStore<S> {
-    pub(super) async fn acquire_all(&self, locks: &[Lock<'_>]) -> Reply<Acquired> {
+    pub(super) async fn acquire_all(&self, locks: &[Lock<'_>]) -> Result<Acquired> {
         let acquired = self.acquire_or_undo(locks).await;
         // A reservation needs no release: the background removes it when it expires.
         let needs_release = |record: Record| {
@@ -36,7 +37,7 @@ impl<S: Service> CoordinatedStore<S> {
         }
     }
 
-    async fn acquire_or_undo(&self, locks: &[Lock<'_>]) -> Reply<Acquired> {
+    async fn acquire_or_undo(&self, locks: &[Lock<'_>]) -> Result<Acquired> {
         let outcomes = join_all(
             locks
                 .iter()
@@ -51,7 +52,7 @@ impl<S: Service> CoordinatedStore<S> {
                     contended |= grant.contended;
                 }
                 Ok(Acquired::Refused(refusal)) => {
-                    others.push(Ok(Acquired::Refused(Refusal { index, ..refusal })))
+                    others.push(Ok(Acquired::Refused(Refusal { index, ..refusal })));
                 }
                 Ok(done) => others.insert(0, Ok(done)),
                 Err(error) => others.push(Err(error.at(index))),
@@ -92,7 +93,7 @@ impl<S: Service> CoordinatedStore<S> {
         &self,
         lock: Option<&Lock<'_>>,
         contended: bool,
-    ) -> Reply<Acquired> {
+    ) -> Result<Acquired> {
         let mut grant = Grant {
             fencing_token: None,
             contended,
@@ -109,7 +110,7 @@ fn stay(lock: &Lock<'_>) -> OnRefusal {
     let ttl = lock
         .next_try
         .filter(|pause| !pause.is_zero())
-        .map(|pause| pause.min(LONGEST_RESERVATION) + DELAY);
+        .map(|pause| pause.min(MAX_RESERVATION) + DELAY);
     ttl.map_or(OnRefusal::Never, |ttl| {
         OnRefusal::Reserving(Entry::waiting(lock, ttl, ttl))
     })

@@ -5,9 +5,10 @@ use std::time::Duration;
 use futures_util::future::try_join_all;
 
 use super::registry::Record;
-use super::{CoordinatedStore, Entry, First, Node, Reply, Service, State, View, rules};
+use super::{CoordinatedStore, Entry, First, Node, Service, State, View, rules};
 use crate::clock::Time;
 use crate::store::{Acquired, Grant, Lock, StoreError};
+use crate::stores::Result;
 
 /// How often a step is repeated that has lost a race.
 pub(super) const ROUNDS: usize = 12;
@@ -35,7 +36,7 @@ impl<S: Service> CoordinatedStore<S> {
     /// # Cancel safety
     ///
     /// The registry knows what a dropped attempt may have left.
-    pub(super) async fn attempt(&self, lock: &Lock<'_>, stay: &OnRefusal) -> Reply<Outcome> {
+    pub(super) async fn attempt(&self, lock: &Lock<'_>, stay: &OnRefusal) -> Result<Outcome> {
         let lock = &Lock {
             save: None,
             ..*lock
@@ -48,7 +49,7 @@ impl<S: Service> CoordinatedStore<S> {
         outcome
     }
 
-    async fn decide(&self, lock: &Lock<'_>, stay: &OnRefusal, is_new: bool) -> Reply<Outcome> {
+    async fn decide(&self, lock: &Lock<'_>, stay: &OnRefusal, is_new: bool) -> Result<Outcome> {
         let holding = Entry::holding(lock);
         let view = if is_new {
             match self
@@ -81,7 +82,7 @@ impl<S: Service> CoordinatedStore<S> {
         stay: &OnRefusal,
         mut view: View,
         is_fresh: bool,
-    ) -> Reply<Step> {
+    ) -> Result<Step> {
         let is_ours = |node: &&Node| node.entry.is_of(lock);
         let own = view
             .nodes
@@ -193,7 +194,7 @@ impl<S: Service> CoordinatedStore<S> {
         own: Option<&Node>,
         view: &View,
         is_fresh: bool,
-    ) -> Reply<Step> {
+    ) -> Result<Step> {
         let contended = view
             .nodes
             .iter()
@@ -221,7 +222,7 @@ impl<S: Service> CoordinatedStore<S> {
         entry: &Entry,
         view: &View,
         end: Outcome,
-    ) -> Reply<Step> {
+    ) -> Result<Step> {
         let Some(node) = own else {
             return self.append(lock, entry, view).await;
         };
@@ -234,7 +235,7 @@ impl<S: Service> CoordinatedStore<S> {
         Ok(Step::End(end))
     }
 
-    async fn leave(&self, lock: &Lock<'_>, own: Option<&Node>, end: Outcome) -> Reply<Step> {
+    async fn leave(&self, lock: &Lock<'_>, own: Option<&Node>, end: Outcome) -> Result<Step> {
         if let Some(node) = own {
             if !self.service.remove(lock, node).await? {
                 return self.read_again(lock).await;
@@ -244,7 +245,7 @@ impl<S: Service> CoordinatedStore<S> {
         Ok(Step::End(end))
     }
 
-    async fn append(&self, lock: &Lock<'_>, entry: &Entry, seen: &View) -> Reply<Step> {
+    async fn append(&self, lock: &Lock<'_>, entry: &Entry, seen: &View) -> Result<Step> {
         let (is_created, view) = self
             .create(lock, self.service.append(lock, entry, seen))
             .await?;
@@ -255,7 +256,7 @@ impl<S: Service> CoordinatedStore<S> {
         Ok(Step::Again(view, is_created && !entry.waits()))
     }
 
-    async fn read_again(&self, lock: &Lock<'_>) -> Reply<Step> {
+    async fn read_again(&self, lock: &Lock<'_>) -> Result<Step> {
         self.service
             .read(lock)
             .await
@@ -266,8 +267,8 @@ impl<S: Service> CoordinatedStore<S> {
     async fn create<T>(
         &self,
         lock: &Lock<'_>,
-        request: impl Future<Output = Reply<T>>,
-    ) -> Reply<T> {
+        request: impl Future<Output = Result<T>>,
+    ) -> Result<T> {
         let doubt = self
             .registry
             .creating(lock, |used| self.service.charge(lock.key, used))?;

@@ -17,7 +17,7 @@ const UNKNOWN: Duration = Duration::from_secs(10);
 const MEMORY: Duration = Duration::from_secs(60);
 
 /// The nodes of further keys are left to the server.
-const MOST_KEYS: usize = 50_000;
+const MAX_KEYS: usize = 50_000;
 
 #[derive(Default)]
 pub(super) struct Observations {
@@ -66,7 +66,7 @@ impl Observations {
             remaining.push(observation.remaining(node, now));
             observed.nodes.insert(id, observation);
         }
-        if by_key.len() < MOST_KEYS {
+        if by_key.len() < MAX_KEYS {
             by_key.insert(key.to_owned(), observed);
         }
         remaining

@@ -12,10 +12,11 @@
 use tokio::time::timeout;
 
 use super::attempt::{ROUNDS, races};
-use super::{CoordinatedStore, Reply, Service};
+use super::{CoordinatedStore, Service};
 use crate::FencingToken;
 use crate::clock::unix_micros;
 use crate::store::{Lock, StoreError};
+use crate::stores::Result;
 
 /// How far a raise goes beyond the present, in microseconds. So there is at most one a second.
 const LEAD: i128 = 1_000_000;
@@ -40,7 +41,7 @@ pub(crate) struct Stored {
 }
 
 impl Stored {
-    pub(crate) fn parse(value: &[u8], last: Option<&str>, version: String) -> Reply<Stored> {
+    pub(crate) fn parse(value: &[u8], last: Option<&str>, version: String) -> Result<Stored> {
         let damaged = || {
             StoreError::permanent(
                 "the stored base of the fencing tokens is no number; restore or delete it",
@@ -57,7 +58,7 @@ impl Stored {
 
 impl<S: Service> CoordinatedStore<S> {
     /// Returns `None` if the lock isn't held.
-    pub(super) async fn mint(&self, lock: &Lock<'_>) -> Reply<Option<FencingToken>> {
+    pub(super) async fn mint(&self, lock: &Lock<'_>) -> Result<Option<FencingToken>> {
         let lock = &Lock {
             save: None,
             ..*lock
@@ -83,7 +84,7 @@ impl<S: Service> CoordinatedStore<S> {
             .ok_or_else(used_up)
     }
 
-    async fn next_base(&self, revision: Option<i64>, lock: &Lock<'_>) -> Reply<Base> {
+    async fn next_base(&self, revision: Option<i64>, lock: &Lock<'_>) -> Result<Base> {
         let mut turn = None;
         // The clock is read once. On a slow store, callers would otherwise outbid each other in
         // every round.

@@ -4,12 +4,13 @@ use futures_util::future::try_join_all;
 
 use super::attempt::{OnRefusal, ROUNDS, races};
 use super::registry::Record;
-use super::{CoordinatedStore, Node, Reply, Service};
+use super::{CoordinatedStore, Node, Service};
 use crate::clock::Time;
 use crate::store::{Acquired, Lock, LockMode, Released, Renewed, StoreError, is_mark};
+use crate::stores::Result;
 
 impl<S: Service> CoordinatedStore<S> {
-    pub(super) async fn renew_one(&self, lock: &Lock<'_>) -> Reply<Renewed> {
+    pub(super) async fn renew_one(&self, lock: &Lock<'_>) -> Result<Renewed> {
         let is_late = lock.save.is_some_and(|save| save.late);
         let is_extended = if is_late && is_mark(lock.key) {
             // Nobody waits for the key of a mark, so this needs no reads before.
@@ -34,7 +35,7 @@ impl<S: Service> CoordinatedStore<S> {
     /// Writes a holder's node again. Returns `None` if it is gone: another node with the same token
     /// is no substitute. A revoked node stays revoked, and is left alone unless the caller
     /// `must_write`.
-    pub(super) async fn rewrite(&self, lock: &Lock<'_>, must_write: bool) -> Reply<Option<Node>> {
+    pub(super) async fn rewrite(&self, lock: &Lock<'_>, must_write: bool) -> Result<Option<Node>> {
         let Some(granted) = self
             .registry
             .get(lock)
@@ -53,7 +54,7 @@ impl<S: Service> CoordinatedStore<S> {
         lock: &Lock<'_>,
         node: Node,
         must_write: bool,
-    ) -> Reply<Option<Node>> {
+    ) -> Result<Option<Node>> {
         let mut known = Some(node);
         for _ in 0..ROUNDS {
             let Some(node) = known.filter(|node| !self.service.is_orphaned(node)) else {
@@ -65,7 +66,7 @@ impl<S: Service> CoordinatedStore<S> {
             // The write may arrive long before its answer. Meanwhile the node must not be cleaned
             // up as expired.
             self.registry.change(lock, |record| {
-                record.needed = record.needed.max(Time::after(lock.ttl))
+                record.needed = record.needed.max(Time::after(lock.ttl));
             });
             if let Some(node) = self
                 .service
@@ -84,7 +85,7 @@ impl<S: Service> CoordinatedStore<S> {
         Err(races())
     }
 
-    pub(super) async fn release_one(&self, lock: &Lock<'_>) -> Reply<Released> {
+    pub(super) async fn release_one(&self, lock: &Lock<'_>) -> Result<Released> {
         self.keep_for_result(lock);
         let record = self.registry.get(lock).unwrap_or_default();
         let held = match &record.node {
@@ -111,7 +112,7 @@ impl<S: Service> CoordinatedStore<S> {
     }
 
     /// Removes every node with the caller's token. Returns whether it held the lock by one of them.
-    async fn remove_all(&self, lock: &Lock<'_>, record: &Record) -> Reply<bool> {
+    async fn remove_all(&self, lock: &Lock<'_>, record: &Record) -> Result<bool> {
         let mut held = false;
         for _ in 0..ROUNDS {
             let mut is_complete = true;
@@ -127,7 +128,7 @@ impl<S: Service> CoordinatedStore<S> {
         Err(races())
     }
 
-    async fn remove_own(&self, lock: &Lock<'_>, node: &Node, record: &Record) -> Reply<bool> {
+    async fn remove_own(&self, lock: &Lock<'_>, node: &Node, record: &Record) -> Result<bool> {
         let save = lock.save.filter(|_| self.holds_by(node, record));
         self.service.remove(&Lock { save, ..*lock }, node).await
     }
@@ -139,7 +140,7 @@ impl<S: Service> CoordinatedStore<S> {
             && !self.service.is_orphaned(node)
     }
 
-    pub(super) async fn nodes_of(&self, lock: &Lock<'_>) -> Reply<Vec<Node>> {
+    pub(super) async fn nodes_of(&self, lock: &Lock<'_>) -> Result<Vec<Node>> {
         let view = self
             .service
             .read(&Lock {
@@ -156,14 +157,14 @@ impl<S: Service> CoordinatedStore<S> {
     }
 
     /// Whether the lock has a result, and an earlier request has saved it.
-    async fn is_saved(&self, lock: &Lock<'_>) -> Reply<bool> {
+    async fn is_saved(&self, lock: &Lock<'_>) -> Result<bool> {
         let Some(save) = lock.save else {
             return Ok(false);
         };
         Ok(self.saved_result(lock).await?.as_deref() == Some(save.result))
     }
 
-    pub(super) async fn saved_result(&self, lock: &Lock<'_>) -> Reply<Option<String>> {
+    pub(super) async fn saved_result(&self, lock: &Lock<'_>) -> Result<Option<String>> {
         self.service
             .read(&Lock {
                 idempotent: true,
@@ -175,7 +176,7 @@ impl<S: Service> CoordinatedStore<S> {
 
     /// Saves a result whose lock has ended, by taking and releasing the lock once more. Waiters
     /// give way, or they would repeat the work.
-    async fn save_late(&self, lock: &Lock<'_>) -> Reply<bool> {
+    async fn save_late(&self, lock: &Lock<'_>) -> Result<bool> {
         let plain = &Lock {
             mode: LockMode::Exclusive,
             idempotent: true,
@@ -201,7 +202,7 @@ impl<S: Service> CoordinatedStore<S> {
     }
 
     /// Saves a result if its key is free and has none.
-    async fn lock_and_save(&self, lock: &Lock<'_>) -> Reply<bool> {
+    async fn lock_and_save(&self, lock: &Lock<'_>) -> Result<bool> {
         let plain = &Lock {
             mode: LockMode::Exclusive,
             idempotent: true,

@@ -6,9 +6,10 @@ use futures_util::future::try_join_all;
 use futures_util::{StreamExt, TryStreamExt, stream};
 
 use super::attempt::{ROUNDS, races};
-use super::{CoordinatedStore, Entry, Listed, Node, Reply, Service, View, rules};
+use super::{CoordinatedStore, Entry, Listed, Node, Service, View, rules};
 use crate::clock::{from_unix_millis, unix_millis};
 use crate::store::{Holder, Lock, LockStatus, Pages, Waiter, paged};
+use crate::stores::Result;
 
 /// How many locks a page has at most.
 const PAGE: usize = 1_000;
@@ -17,7 +18,11 @@ const PAGE: usize = 1_000;
 const CONCURRENCY: usize = 64;
 
 impl<S: Service> CoordinatedStore<S> {
-    pub(super) async fn status_of(&self, lock: &Lock<'_>, view: Option<View>) -> Reply<LockStatus> {
+    pub(super) async fn status_of(
+        &self,
+        lock: &Lock<'_>,
+        view: Option<View>,
+    ) -> Result<LockStatus> {
         let view = match view {
             Some(view) => view,
             None => self.service.read(lock).await?,
@@ -71,7 +76,7 @@ impl<S: Service> CoordinatedStore<S> {
         )
     }
 
-    pub(super) async fn revoke_holders(&self, lock: &Lock<'_>) -> Reply<Vec<Holder>> {
+    pub(super) async fn revoke_holders(&self, lock: &Lock<'_>) -> Result<Vec<Holder>> {
         let view = self.service.read(lock).await?;
         let nodes: Vec<_> = holding(&view)
             .filter(|(_, holds)| *holds)
@@ -93,7 +98,7 @@ impl<S: Service> CoordinatedStore<S> {
 
     /// The write starts the node's ttl again, which only delays the next holder. Returns `None` if
     /// the node is gone.
-    async fn revoke_node(&self, lock: &Lock<'_>, mut node: Node) -> Reply<Option<Holder>> {
+    async fn revoke_node(&self, lock: &Lock<'_>, mut node: Node) -> Result<Option<Holder>> {
         for _ in 0..ROUNDS {
             if node.entry.is_revoked || node.entry.token.is_empty() {
                 return Ok(Some(holder(&node.entry)));

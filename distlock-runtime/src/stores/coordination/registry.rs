@@ -3,9 +3,10 @@
 use std::collections::HashMap;
 use std::time::Duration;
 
-use super::{Node, Reply};
+use super::Node;
 use crate::clock::Time;
 use crate::store::Lock;
+use crate::stores::Result;
 use crate::sync::Mutex;
 
 #[derive(Default)]
@@ -139,8 +140,8 @@ impl Registry {
     pub(super) fn creating(
         &self,
         lock: &Lock<'_>,
-        charge: impl FnOnce(usize) -> Reply<usize>,
-    ) -> Reply<Option<Time>> {
+        charge: impl FnOnce(usize) -> Result<usize>,
+    ) -> Result<Option<Time>> {
         let (mut state, now) = (self.0.lock(), Time::now());
         let State { records, used } = &mut *state;
         let record = records.entry(id(lock)).or_default();

@@ -8,9 +8,8 @@ use tokio::sync::Notify;
 use super::Entry;
 use super::fencing::{Base, Stored};
 use crate::clock::Time;
-use crate::store::{Finding, LONGEST_RESULT, Lock, SavedResult, StoreError, Unsupported};
-
-pub(crate) type Reply<T> = Result<T, StoreError>;
+use crate::store::{Finding, Lock, MAX_RESULT_BYTES, SavedResult, Unsupported};
+use crate::stores::Result;
 
 /// A part of a list, and the cursor of the next part.
 pub(crate) type Page<T> = (Vec<T>, Option<String>);
@@ -25,7 +24,7 @@ pub(crate) trait Service: Send + Sync + 'static {
     /// How many concurrent requests keep the service busy.
     const MAX_IN_FLIGHT: usize;
 
-    const LONGEST_RESULT: usize = LONGEST_RESULT;
+    const MAX_RESULT_BYTES: usize = MAX_RESULT_BYTES;
 
     /// Whether revisions may be of any size, so that fencing tokens may need a
     /// [counter](Base::last).
@@ -33,20 +32,20 @@ pub(crate) trait Service: Send + Sync + 'static {
 
     fn check(&self, lock: &Lock<'_>) -> Result<(), Unsupported>;
 
-    fn connect(&self) -> impl Future<Output = Reply<()>> + Send;
+    fn connect(&self) -> impl Future<Output = Result<()>> + Send;
 
-    fn ping(&self, lock: &Lock<'_>) -> impl Future<Output = Reply<()>> + Send;
+    fn ping(&self, lock: &Lock<'_>) -> impl Future<Output = Result<()>> + Send;
 
     /// Reads the nodes of a key. For an idempotent lock, it also reads the result, and no earlier
     /// than the nodes.
-    fn read(&self, lock: &Lock<'_>) -> impl Future<Output = Reply<View>> + Send;
+    fn read(&self, lock: &Lock<'_>) -> impl Future<Output = Result<View>> + Send;
 
     /// Creates a node if the key has none and, for an idempotent lock, no result.
     fn create_first(
         &self,
         lock: &Lock<'_>,
         entry: &Entry,
-    ) -> impl Future<Output = Reply<First>> + Send;
+    ) -> impl Future<Output = Result<First>> + Send;
 
     /// Creates a node behind all others, and reads. Also returns whether it has created one: a race
     /// may prevent that.
@@ -55,7 +54,7 @@ pub(crate) trait Service: Send + Sync + 'static {
         lock: &Lock<'_>,
         entry: &Entry,
         seen: &View,
-    ) -> impl Future<Output = Reply<(bool, View)>> + Send;
+    ) -> impl Future<Output = Result<(bool, View)>> + Send;
 
     /// Writes a node unless it has changed or is gone. It saves the lock's result in the same step.
     fn update(
@@ -63,7 +62,7 @@ pub(crate) trait Service: Send + Sync + 'static {
         lock: &Lock<'_>,
         node: &Node,
         entry: &Entry,
-    ) -> impl Future<Output = Reply<Option<Node>>> + Send;
+    ) -> impl Future<Output = Result<Option<Node>>> + Send;
 
     /// Writes the node of another process unless it has changed or is gone.
     fn overwrite(
@@ -71,7 +70,7 @@ pub(crate) trait Service: Send + Sync + 'static {
         lock: &Lock<'_>,
         node: &Node,
         entry: &Entry,
-    ) -> impl Future<Output = Reply<bool>> + Send {
+    ) -> impl Future<Output = Result<bool>> + Send {
         async {
             self.update(lock, node, entry)
                 .await
@@ -81,9 +80,9 @@ pub(crate) trait Service: Send + Sync + 'static {
 
     /// Deletes a node unless it has changed or is gone. It saves the lock's result in the same
     /// step.
-    fn remove(&self, lock: &Lock<'_>, node: &Node) -> impl Future<Output = Reply<bool>> + Send;
+    fn remove(&self, lock: &Lock<'_>, node: &Node) -> impl Future<Output = Result<bool>> + Send;
 
-    fn base(&self, timeout: Duration) -> impl Future<Output = Reply<Option<Stored>>> + Send;
+    fn base(&self, timeout: Duration) -> impl Future<Output = Result<Option<Stored>>> + Send;
 
     /// Replaces the base of the fencing tokens. If it isn't `old` any more, this does nothing, and
     /// returns `false`.
@@ -92,13 +91,13 @@ pub(crate) trait Service: Send + Sync + 'static {
         old: Option<&Stored>,
         new: Base,
         timeout: Duration,
-    ) -> impl Future<Output = Reply<bool>> + Send;
+    ) -> impl Future<Output = Result<bool>> + Send;
 
     /// Deletes a result, and says whether there was one.
-    fn forget(&self, lock: &Lock<'_>) -> impl Future<Output = Reply<bool>> + Send;
+    fn forget(&self, lock: &Lock<'_>) -> impl Future<Output = Result<bool>> + Send;
 
     /// Tells whether the key has a result, and until when.
-    fn saved(&self, lock: &Lock<'_>) -> impl Future<Output = Reply<Option<SavedResult>>> + Send;
+    fn saved(&self, lock: &Lock<'_>) -> impl Future<Output = Result<Option<SavedResult>>> + Send;
 
     /// Lists some keys that may have nodes, each once, and returns the cursor of the next ones. The
     /// first cursor is empty. Keys without the prefix may be among them.
@@ -107,7 +106,7 @@ pub(crate) trait Service: Send + Sync + 'static {
         prefix: &str,
         cursor: &str,
         timeout: Duration,
-    ) -> impl Future<Output = Reply<Page<Listed>>> + Send;
+    ) -> impl Future<Output = Result<Page<Listed>>> + Send;
 
     /// Lists some keys that have a result, and returns the cursor of the next ones. All listed keys
     /// with the prefix are among them.
@@ -116,7 +115,7 @@ pub(crate) trait Service: Send + Sync + 'static {
         prefix: &str,
         cursor: &str,
         timeout: Duration,
-    ) -> impl Future<Output = Reply<Page<String>>> + Send;
+    ) -> impl Future<Output = Result<Page<String>>> + Send;
 
     fn diagnose(&self, timeout: Duration) -> impl Future<Output = Vec<Finding>> + Send;
 
@@ -138,7 +137,7 @@ pub(crate) trait Service: Send + Sync + 'static {
     /// # Errors
     ///
     /// If there is no room for it.
-    fn charge(&self, _key: &str, _used: usize) -> Reply<usize> {
+    fn charge(&self, _key: &str, _used: usize) -> Result<usize> {
         Ok(0)
     }
 

@@ -13,10 +13,12 @@ use super::registry::{Record, Registry};
 use crate::FencingToken;
 use crate::clock::Time;
 use crate::gauge::Gauge;
+use crate::store::Reply;
 use crate::store::{
     Acquired, Answer, Boxed, Finding, Holder, Lock, LockStatus, Lost, OnWaitEvent, Pages, Released,
-    Renewed, Reply, Shard, Store, StoreError, Unsupported, pages,
+    Renewed, Shard, Store, StoreError, Unsupported, pages,
 };
+use crate::stores::Result;
 
 /// How often the background looks for lost and expired nodes of its own.
 const TICK: Duration = Duration::from_millis(250);
@@ -70,7 +72,7 @@ impl<S: Service> CoordinatedStore<S> {
             for (key, token, _) in self.registry.select(is_lost) {
                 self.registry
                     .change(&Lock::new(&key, &token, Duration::ZERO), |record| {
-                        record.is_granted &= !is_lost(record)
+                        record.is_granted &= !is_lost(record);
                     });
                 lost(&token);
             }
@@ -177,7 +179,7 @@ impl<S: Service> Store for CoordinatedStore<S> {
     }
 
     fn longest_result(&self) -> usize {
-        S::LONGEST_RESULT
+        S::MAX_RESULT_BYTES
     }
 
     fn acquire<'a>(&'a self, locks: &'a [Lock<'a>]) -> Reply<'a, Acquired> {

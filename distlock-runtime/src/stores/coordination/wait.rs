@@ -12,14 +12,15 @@ use tokio::sync::Notify;
 use tokio::time::{sleep, timeout};
 
 use super::attempt::OnRefusal;
-use super::{CoordinatedStore, Entry, Reply, Service};
+use super::{CoordinatedStore, Entry, Service};
 use crate::store::{Acquired, Lock, OnWaitEvent, Refusal};
+use crate::stores::Result;
 use crate::stores::wait::ask_until_granted;
 use crate::stores::wait::pace::waiter_timeout;
 
 /// The ttl of a waiter's node. Those behind it don't wait for that: they evict it when it misses
 /// its turn.
-const SHORTEST_TTL: u64 = 21;
+const MIN_TTL_SECS: u64 = 21;
 
 /// The ttl is a second for this many waiters, which bounds their writes to three times as many a
 /// second.
@@ -34,14 +35,14 @@ const POLL: Duration = Duration::from_millis(300);
 
 /// A caller without a node reads at least this often, because a watch on a dead connection tells
 /// nothing.
-const LONGEST_PAUSE: Duration = Duration::from_secs(20);
+const MAX_PAUSE: Duration = Duration::from_secs(20);
 
 impl<S: Service> CoordinatedStore<S> {
     pub(super) async fn wait_for(
         &self,
         lock: &Lock<'_>,
         report: OnWaitEvent<'_>,
-    ) -> Reply<Acquired> {
+    ) -> Result<Acquired> {
         let lock = &Lock {
             asked_before: true,
             ..*lock
@@ -63,16 +64,16 @@ impl<S: Service> CoordinatedStore<S> {
             } else {
                 refusal.remaining
             };
-            timeout(pause.min(LONGEST_PAUSE), wakeup.notified()).map(drop)
+            timeout(pause.min(MAX_PAUSE), wakeup.notified()).map(drop)
         };
         let asking = ask_until_granted(report, || self.ask_in_queue(lock), pause, pending);
         select(pin!(asking), pin!(watching)).await.factor_first().0
     }
 
     /// With a refusal, this also returns when to ask again.
-    async fn ask_in_queue(&self, lock: &Lock<'_>) -> Reply<(Acquired, Duration)> {
+    async fn ask_in_queue(&self, lock: &Lock<'_>) -> Result<(Acquired, Duration)> {
         let ttl =
-            Duration::from_secs((self.waiters.get() as u64 / WAITERS_PER_SECOND).max(SHORTEST_TTL));
+            Duration::from_secs((self.waiters.get() as u64 / WAITERS_PER_SECOND).max(MIN_TTL_SECS));
         let entry = || OnRefusal::Waiting(Entry::waiting(lock, ttl, waiter_timeout(lock)));
         let (mut acquired, recheck) = self
             .attempt(

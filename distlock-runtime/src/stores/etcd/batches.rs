@@ -11,10 +11,10 @@ use std::collections::{HashSet, VecDeque};
 use std::hash::{DefaultHasher, Hash, Hasher};
 
 /// A transaction may have 128 operations, with those that are nested in one of them.
-const MOST_OPERATIONS: usize = 120;
+const MAX_OPERATIONS: usize = 120;
 
 /// etcd takes 1.5 MiB.
-const MOST_BYTES: usize = 1 << 20;
+const MAX_BYTES: usize = 1 << 20;
 
 /// What a request needs for itself: a whole key, or one node. A collision of the hashes only delays
 /// a request.
@@ -127,7 +127,7 @@ impl<T> Queue<T> {
                 let (more_operations, more_bytes) =
                     (operations + next.operation_count, bytes + next.bytes);
                 is_full = !batch.is_empty()
-                    && (more_operations > MOST_OPERATIONS || more_bytes > MOST_BYTES);
+                    && (more_operations > MAX_OPERATIONS || more_bytes > MAX_BYTES);
                 if !is_full && taken.take(next.scope) {
                     (operations, bytes) = (more_operations, more_bytes);
                     batch.push(next);

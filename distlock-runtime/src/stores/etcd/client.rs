@@ -16,7 +16,7 @@ use super::messages::{
     Authenticate, Authenticated, KeyValue, Range, Txn, TxnAnswer, WatchRequest, Watched,
 };
 use crate::store::{Cause, StoreError};
-use crate::stores::coordination::Reply;
+use crate::stores::Result;
 use crate::stores::net::http2::{Broken, Http2, Stream, broken, read_into};
 use crate::stores::net::link::{Attempt, Link};
 use crate::stores::net::target::Target;
@@ -28,7 +28,7 @@ const TXN: &str = "/etcdserverpb.KV/Txn";
 const FRAME_HEADER: usize = 5;
 
 /// Each repeat goes over a new connection.
-const MOST_REPEATS: usize = 3;
+const MAX_REPEATS: usize = 3;
 
 pub(super) struct Member {
     http: Http2,
@@ -44,14 +44,14 @@ enum Failure {
 
 impl Client {
     /// Reads a range in a transaction of its own.
-    pub(super) async fn get(&self, range: Range, time: Duration) -> Reply<Vec<KeyValue>> {
+    pub(super) async fn get(&self, range: Range, time: Duration) -> Result<Vec<KeyValue>> {
         Ok(self
             .txn(&Txn::of(vec![range.get()]), time)
             .await?
             .take_range(0))
     }
 
-    pub(super) async fn txn(&self, txn: &Txn, time: Duration) -> Reply<TxnAnswer> {
+    pub(super) async fn txn(&self, txn: &Txn, time: Duration) -> Result<TxnAnswer> {
         self.call(TXN, txn, time).await
     }
 
@@ -62,9 +62,9 @@ impl Client {
         path: &str,
         request: &impl Message,
         time: Duration,
-    ) -> Reply<A> {
+    ) -> Result<A> {
         let body = frame(request);
-        let mut repeats = 0..MOST_REPEATS;
+        let mut repeats = 0..MAX_REPEATS;
         loop {
             let member = self.link.get_within(time).await?;
             let mut answer = member.within(time, member.call(path, body.clone())).await?;
@@ -121,7 +121,7 @@ impl Client {
 /// `probe` is a key that the user may read.
 pub(super) fn link(target: Arc<Target>, probe: Range, runtime: Handle) -> Link<Member> {
     Link::new(target.to_string(), move |attempt| {
-        drop(runtime.spawn(connect(attempt, target.clone(), probe.clone())))
+        drop(runtime.spawn(connect(attempt, target.clone(), probe.clone())));
     })
 }
 
@@ -147,7 +147,7 @@ async fn connect(attempt: Attempt<Member>, target: Arc<Target>, probe: Range) {
 }
 
 impl Member {
-    async fn log_in(&self, target: &Target) -> Reply<()> {
+    async fn log_in(&self, target: &Target) -> Result<()> {
         let Some((user, password)) = target.login().await? else {
             return Ok(());
         };

@@ -5,7 +5,7 @@ use std::time::Duration;
 use super::Client;
 use super::messages::{Alarms, Members, Range, Status, Txn};
 use crate::store::{Cause, Finding};
-use crate::stores::coordination::Reply;
+use crate::stores::Result;
 
 /// A history of this many revisions should have been compacted.
 const LONG_HISTORY: i64 = 10_000;
@@ -51,7 +51,7 @@ fn version(Status { version }: Status) -> Finding {
 }
 
 /// etcd doesn't tell its flags. But without compaction, its first revision can still be read.
-async fn compaction(client: &Client, time: Duration) -> Reply<Finding> {
+async fn compaction(client: &Client, time: Duration) -> Result<Finding> {
     let fix = "run etcd with `--auto-compaction-retention=1h`";
     // Only root may ask in later versions. With an alarm, taking a lock fails and says why.
     let alarms: Alarms = client

@@ -18,16 +18,16 @@ use super::Client;
 use super::messages::{Granted, Op, Txn};
 use crate::clock::Time;
 use crate::store::{Cause, StoreError, is_mark};
-use crate::stores::coordination::Reply;
+use crate::stores::Result;
 
 const HOUR: i64 = 3_600;
 
 /// A lease with more keys stalls etcd when it ends.
-const MOST_KEYS: u32 = 1_000;
+const MAX_KEYS: u32 = 1_000;
 
 /// At each put of a user other than root, a current etcd checks the right to every key of the
 /// lease.
-const MOST_CHECKED_KEYS: u32 = 50;
+const MAX_CHECKED_KEYS: u32 = 50;
 
 /// Further callers don't wait for a grant that takes longer than this. Its connection may be dead.
 const SLOW_GRANT: Duration = Duration::from_secs(2);
@@ -47,7 +47,7 @@ pub(super) struct Shared {
 
 /// The store's thread asks for a lease, so a stalled caller delays no other.
 #[derive(Clone)]
-pub(super) struct Grant(watch::Receiver<Option<Reply<Lease>>>);
+pub(super) struct Grant(watch::Receiver<Option<Result<Lease>>>);
 
 pub(super) struct Hour {
     number: i64,
@@ -69,9 +69,9 @@ impl Client {
         let class = (lease, self.layout.is_result(name) || lease > HOUR);
         let length = |seconds: i64| Duration::from_secs(seconds.unsigned_abs());
         let most_keys = if self.target.has_identity {
-            MOST_CHECKED_KEYS
+            MAX_CHECKED_KEYS
         } else {
-            MOST_KEYS
+            MAX_KEYS
         };
         let is_usable = |shared: &&mut Shared| {
             let age = now.saturating_since(shared.asked);
@@ -125,12 +125,12 @@ impl Client {
         Grant(receiver)
     }
 
-    async fn grant(&self, seconds: i64, time: Duration) -> Reply<Granted> {
+    async fn grant(&self, seconds: i64, time: Duration) -> Result<Granted> {
         self.call("/etcdserverpb.Lease/LeaseGrant", &seconds, time)
             .await
     }
 
-    async fn read_hour(&self, time: Duration) -> Reply<Hour> {
+    async fn read_hour(&self, time: Duration) -> Result<Hour> {
         let read = Txn::of(vec![self.layout.hours().get(), self.layout.hour().get()]);
         let mut answer = self.txn(&read, time).await?;
         let number = answer
@@ -155,7 +155,7 @@ impl Client {
         &self,
         seen: &mut Option<Hour>,
         time: Duration,
-    ) -> Reply<()> {
+    ) -> Result<()> {
         let found = self.read_hour(time).await?;
         seen.take_if(|seen| seen.revision != found.revision || seen.number != found.number);
         let Hour {
@@ -190,7 +190,7 @@ impl Client {
 }
 
 impl Grant {
-    pub(super) async fn lease(mut self) -> Reply<Lease> {
+    pub(super) async fn lease(mut self) -> Result<Lease> {
         match self.0.wait_for(Option::is_some).await.as_deref() {
             Ok(Some(Ok(lease))) => Ok(*lease),
             Ok(Some(Err(error))) => Err(error.clone().nothing_done()),

@@ -19,7 +19,7 @@ use super::messages::{Op, Txn, TxnAnswer};
 use super::{Client, Etcd};
 use crate::clock::Time;
 use crate::store::{Cause, StoreError};
-use crate::stores::coordination::Reply;
+use crate::stores::Result;
 
 /// One transaction is prepared while the other waits for the disks.
 const IN_FLIGHT: usize = 2;
@@ -28,7 +28,7 @@ const IN_FLIGHT: usize = 2;
 const HEAD_START: Duration = Duration::from_millis(100);
 
 /// A caller may give up sooner, but a transaction without an answer puts all its callers in doubt.
-const SHORTEST_TIMEOUT: Duration = Duration::from_millis(500);
+const MIN_TIMEOUT: Duration = Duration::from_millis(500);
 
 pub(super) struct Request {
     operations: Vec<Op>,
@@ -36,7 +36,7 @@ pub(super) struct Request {
     /// write a key only once.
     listings: Vec<(String, i64)>,
     timeout: Duration,
-    answer: oneshot::Sender<Reply<TxnAnswer>>,
+    answer: oneshot::Sender<Result<TxnAnswer>>,
 }
 
 /// Writes a key that must last for `ttl`. Until the request has its leases, the put has the
@@ -55,7 +55,7 @@ impl Etcd {
         scope: Scope,
         operations: Vec<Op>,
         time: Duration,
-    ) -> Reply<TxnAnswer> {
+    ) -> Result<TxnAnswer> {
         match self.send_once(scope, operations.clone(), time).await {
             Err(error) if error.is(Cause::LeaseNotFound) => {
                 // Somebody has revoked a lease.
@@ -72,7 +72,7 @@ impl Etcd {
         scope: Scope,
         mut operations: Vec<Op>,
         time: Duration,
-    ) -> Reply<TxnAnswer> {
+    ) -> Result<TxnAnswer> {
         let late = || {
             StoreError::unanswered(format!(
                 "{} did not answer within {time:?}",
@@ -225,11 +225,11 @@ impl Client {
         drop(request.answer.send(answer));
     }
 
-    async fn send(&self, batch: &[Request]) -> Reply<TxnAnswer> {
+    async fn send(&self, batch: &[Request]) -> Result<TxnAnswer> {
         let time = batch
             .iter()
             .map(|request| request.timeout)
-            .fold(SHORTEST_TIMEOUT, Duration::max);
+            .fold(MIN_TIMEOUT, Duration::max);
         let listings: BTreeMap<_, _> = batch
             .iter()
             .flat_map(|request| request.listings.iter().cloned())

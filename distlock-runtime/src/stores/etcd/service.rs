@@ -14,9 +14,8 @@ use super::messages::{KeyValue, Op, Range, TimeToLive, Txn, TxnAnswer};
 use super::sender::put;
 use crate::clock::Time;
 use crate::store::{Finding, Lock, SHORT_RESULT, SavedResult, StoreError, Unsupported};
-use crate::stores::coordination::{
-    Base, Entry, First, Listed, Node, Page, Reply, Service, Stored, View,
-};
+use crate::stores::Result;
+use crate::stores::coordination::{Base, Entry, First, Listed, Node, Page, Service, Stored, View};
 use crate::stores::net::http2::STREAM_WINDOW;
 
 /// How many nodes one request lists.
@@ -46,7 +45,7 @@ impl Etcd {
     }
 
     /// Makes a view of the reads from the operation `first` on.
-    async fn view(&self, lock: &Lock<'_>, mut answer: TxnAnswer, first: usize) -> Reply<View> {
+    async fn view(&self, lock: &Lock<'_>, mut answer: TxnAnswer, first: usize) -> Result<View> {
         let mut nodes: Vec<_> = answer.take_range(first).iter().map(node).collect();
         nodes.sort_by_key(|node| node.created);
         let mut found = answer.take_nested(first + 1);
@@ -64,7 +63,7 @@ impl Etcd {
 
     /// Reads a result. etcd doesn't tell its length before, but flow control bounds the bytes that
     /// are in flight.
-    async fn download(&self, lock: &Lock<'_>) -> Reply<Option<KeyValue>> {
+    async fn download(&self, lock: &Lock<'_>) -> Result<Option<KeyValue>> {
         let read = self.client.get(self.layout.result(lock.key), lock.timeout);
         Ok(self
             .downloads
@@ -81,7 +80,7 @@ impl Etcd {
         lock: &Lock<'_>,
         node: &Node,
         change: Op,
-    ) -> Reply<Option<i64>> {
+    ) -> Result<Option<i64>> {
         let save = lock.save.map(|save| {
             put(
                 self.layout.result(lock.key).key,
@@ -122,13 +121,13 @@ impl Service for Etcd {
         Ok(())
     }
 
-    async fn connect(&self) -> Reply<()> {
+    async fn connect(&self) -> Result<()> {
         self.client.link.get().await.map(drop)
     }
 
     /// No key has this revision. etcd still needs its quorum, and checks the right and the space to
     /// write, unless the put is nested.
-    async fn ping(&self, lock: &Lock<'_>) -> Reply<()> {
+    async fn ping(&self, lock: &Lock<'_>) -> Result<()> {
         let base = self.layout.base();
         let success = vec![Op::put(base.key.clone(), String::new(), 0)];
         let never = Txn {
@@ -139,7 +138,7 @@ impl Service for Etcd {
         self.client.txn(&never, lock.timeout).await.map(drop)
     }
 
-    async fn read(&self, lock: &Lock<'_>) -> Reply<View> {
+    async fn read(&self, lock: &Lock<'_>) -> Result<View> {
         let reads = self.reads(lock).collect();
         self.view(
             lock,
@@ -150,7 +149,7 @@ impl Service for Etcd {
         .await
     }
 
-    async fn create_first(&self, lock: &Lock<'_>, entry: &Entry) -> Reply<First> {
+    async fn create_first(&self, lock: &Lock<'_>, entry: &Entry) -> Result<First> {
         let name = self.layout.node(lock.key, 0);
         let result = lock.idempotent.then(|| self.layout.result(lock.key));
         let is_free = [self.layout.nodes(lock.key)]
@@ -176,7 +175,7 @@ impl Service for Etcd {
         })
     }
 
-    async fn append(&self, lock: &Lock<'_>, entry: &Entry, seen: &View) -> Reply<(bool, View)> {
+    async fn append(&self, lock: &Lock<'_>, entry: &Entry, seen: &View) -> Result<(bool, View)> {
         let name = self
             .layout
             .node(lock.key, fastrand::usize(..64 + 4 * seen.nodes.len()));
@@ -198,7 +197,7 @@ impl Service for Etcd {
         ))
     }
 
-    async fn update(&self, lock: &Lock<'_>, node: &Node, entry: &Entry) -> Reply<Option<Node>> {
+    async fn update(&self, lock: &Lock<'_>, node: &Node, entry: &Entry) -> Result<Option<Node>> {
         let kind = if node.is_renewed_by(lock, entry) {
             Kind::Renewal
         } else {
@@ -216,7 +215,7 @@ impl Service for Etcd {
             .map(|revision| Node::new(node.name.clone(), entry.clone(), node.created, revision)))
     }
 
-    async fn remove(&self, lock: &Lock<'_>, node: &Node) -> Reply<bool> {
+    async fn remove(&self, lock: &Lock<'_>, node: &Node) -> Result<bool> {
         Ok(self
             .change(
                 Kind::Other,
@@ -228,7 +227,7 @@ impl Service for Etcd {
             .is_some())
     }
 
-    async fn base(&self, time: Duration) -> Reply<Option<Stored>> {
+    async fn base(&self, time: Duration) -> Result<Option<Stored>> {
         let base = self.layout.base();
         let found = self
             .send(Scope::read(&base.key), vec![base.get()], time)
@@ -240,7 +239,7 @@ impl Service for Etcd {
             .transpose()
     }
 
-    async fn set_base(&self, old: Option<&Stored>, new: Base, time: Duration) -> Reply<bool> {
+    async fn set_base(&self, old: Option<&Stored>, new: Base, time: Duration) -> Result<bool> {
         let base = self.layout.base();
         let (scope, write) = (
             Scope::key(&base.key),
@@ -255,7 +254,7 @@ impl Service for Etcd {
             .succeeded)
     }
 
-    async fn forget(&self, lock: &Lock<'_>) -> Reply<bool> {
+    async fn forget(&self, lock: &Lock<'_>) -> Result<bool> {
         let deletes = vec![
             self.layout.result(lock.key).delete(),
             self.layout.long_mark(lock.key).delete(),
@@ -271,7 +270,7 @@ impl Service for Etcd {
             .any(|deleted| deleted.count > 0))
     }
 
-    async fn saved(&self, lock: &Lock<'_>) -> Reply<Option<SavedResult>> {
+    async fn saved(&self, lock: &Lock<'_>) -> Result<Option<SavedResult>> {
         let exists = Range {
             keys_only: true,
             ..self.layout.result(lock.key)
@@ -301,7 +300,7 @@ impl Service for Etcd {
 
     /// Lists the keys that have nodes, from the name `from` on. It reads none of distlock's own
     /// keys, since results may be large.
-    async fn keys(&self, prefix: &str, from: &str, time: Duration) -> Reply<Page<Listed>> {
+    async fn keys(&self, prefix: &str, from: &str, time: Duration) -> Result<Page<Listed>> {
         let mut ranges = self.layout.nodes_from(prefix, from).into_iter();
         let Some(range) = ranges.next() else {
             return Ok((Vec::new(), None));
@@ -338,7 +337,7 @@ impl Service for Etcd {
     }
 
     /// Lists the keys that have a result, from the name `from` on.
-    async fn results(&self, prefix: &str, from: &str, time: Duration) -> Reply<Page<String>> {
+    async fn results(&self, prefix: &str, from: &str, time: Duration) -> Result<Page<String>> {
         let first = self.layout.result(prefix).key;
         let range = Range::between(
             first.as_str().max(from).to_owned(),

@@ -8,7 +8,7 @@ use crate::stores::record::format::{unword, word};
 const VERSION: &str = "distlock file 1 ";
 
 /// A key has 1,024 bytes, and each may be percent-encoded.
-pub(super) const LONGEST_HEAD: u64 = 4_096;
+pub(super) const MAX_HEAD_BYTES: u64 = 4_096;
 
 static CHECKSUM: Crc<u32> = Crc::<u32>::new(&CRC_32_ISCSI);
 

@@ -23,14 +23,14 @@ use rustix::io::Errno;
 use sha2::{Digest, Sha256};
 
 use super::disk::Disk;
-use super::envelope::{self, LONGEST_HEAD};
+use super::envelope::{self, MAX_HEAD_BYTES};
 use super::tree::{Tree, existing, temporary_name};
 use crate::clock::unix_micros;
 use crate::stores::record::backend::{Change, Found, Search};
 use crate::sync::Mutex;
 
 /// A record with the longest result and 10,000 holders has less than a quarter of this.
-const LONGEST_FILE: u64 = 64 << 20;
+const MAX_FILE_BYTES: u64 = 64 << 20;
 
 /// After this many seconds, a temporary file is one that a killed process has left.
 const ABANDONED: u64 = 3_600;
@@ -86,7 +86,7 @@ impl Folder {
         let found = self
             .tree
             .subfolder(number, false)?
-            .map(|folder| self.read(&folder, &name, LONGEST_FILE));
+            .map(|folder| self.read(&folder, &name, MAX_FILE_BYTES));
         let Some((bytes, file)) = found.transpose()?.flatten() else {
             return Ok(Some(Found { record: None, now }));
         };
@@ -178,7 +178,7 @@ impl Folder {
             let entry = entry?;
             let name = entry.file_name().to_str().unwrap_or_default();
             if name.len() == 64 && name.bytes().all(|digit| digit.is_ascii_hexdigit()) {
-                let file = self.read(&folder, name, LONGEST_HEAD);
+                let file = self.read(&folder, name, MAX_HEAD_BYTES);
                 // A list must not leave out a lock in silence, and one file must not stop the
                 // sweep.
                 let file = if search == Search::Held {
@@ -289,7 +289,7 @@ impl Folder {
     /// or is being replaced.
     fn claim(&self, folder: &File, name: &str, old: &[u8]) -> io::Result<Option<File>> {
         let Some((_, file)) = self
-            .read(folder, name, LONGEST_FILE)?
+            .read(folder, name, MAX_FILE_BYTES)?
             .filter(|(bytes, _)| bytes == old)
         else {
             return Ok(None);

@@ -1,6 +1,6 @@
 //! The check of envelopes for `tests/fuzz`.
 
-use super::envelope::{LONGEST_HEAD, head, unwrap, wrap};
+use super::envelope::{MAX_HEAD_BYTES, head, unwrap, wrap};
 use crate::stores::record::backend::Change;
 
 /// Reads `data` as a file. Then checks the round trip of a file that has `data` as its key and its
@@ -43,7 +43,7 @@ pub fn envelope(data: &[u8]) {
     // A search reads only the beginning of each file.
     let beginning = &file[..file
         .len()
-        .min(LONGEST_HEAD.try_into().unwrap_or(usize::MAX))];
+        .min(MAX_HEAD_BYTES.try_into().unwrap_or(usize::MAX))];
     assert_eq!(
         head(beginning).map(|head| (head.key, head.held_until, head.expires)),
         Some((key, held_until, expires))

@@ -15,7 +15,7 @@ use super::throttle::Throttle;
 use crate::LockError;
 use crate::clock::Time;
 use crate::store::StoreError;
-use crate::stores::coordination::Reply;
+use crate::stores::Result;
 use crate::stores::net::http2::Response;
 use crate::stores::net::link::Link;
 use crate::stores::net::target::Target;
@@ -26,7 +26,7 @@ use crate::task::IoThread;
 const TOKEN_AGE: Duration = Duration::from_secs(60);
 
 /// With less time left, a request isn't repeated.
-const SHORTEST_REPEAT: Duration = Duration::from_millis(100);
+const MIN_REPEAT_TIME: Duration = Duration::from_millis(100);
 
 pub(super) const ROLE: &str = "a Role must grant `create` on `leases`, and `get`, `patch` and `delete` on the Lease of each key; fencing \
                                tokens need the Lease `distlock-tokens`, too";
@@ -101,7 +101,7 @@ impl Kubernetes {
             runtime.spawn(async move {
                 target
                     .serve(attempt, |stream| Client::open(stream, &target))
-                    .await
+                    .await;
             });
         });
         Ok(Kubernetes {
@@ -116,11 +116,11 @@ impl Kubernetes {
 
     /// Sends a request to the path of the Leases plus `rest`. Returns `None` if the Lease is
     /// missing, exists already or has changed.
-    pub(super) async fn call(&self, rest: &str, call: Call) -> Reply<Option<Found>> {
+    pub(super) async fn call(&self, rest: &str, call: Call) -> Result<Option<Found>> {
         self.call_path(&self.path(rest), call).await
     }
 
-    pub(super) async fn server_version(&self, time: Duration) -> Reply<String> {
+    pub(super) async fn server_version(&self, time: Duration) -> Result<String> {
         let found = self.call_path("/version", Call::get(time)).await?;
         let version = found.and_then(|found| found.text("/gitVersion").map(str::to_owned));
         version.ok_or_else(|| {
@@ -159,7 +159,7 @@ impl Kubernetes {
         )
     }
 
-    pub(super) async fn call_path(&self, path: &str, call: Call) -> Reply<Option<Found>> {
+    pub(super) async fn call_path(&self, path: &str, call: Call) -> Result<Option<Found>> {
         let mut response = self.send(path, &call).await?;
         if response.status() == StatusCode::UNAUTHORIZED {
             *self.token.lock() = None;
@@ -188,7 +188,7 @@ impl Kubernetes {
 
     /// Repeats a request that the server hasn't looked at, or has put off, for as long as there is
     /// time.
-    async fn send(&self, path: &str, call: &Call) -> Reply<Response> {
+    async fn send(&self, path: &str, call: &Call) -> Result<Response> {
         let deadline = Time::after(call.time);
         let mut time = call.time;
         loop {
@@ -217,7 +217,7 @@ impl Kubernetes {
                 Err(broken) => broken.is_unprocessed,
             };
             time = deadline.remaining();
-            if !may_repeat || time < SHORTEST_REPEAT {
+            if !may_repeat || time < MIN_REPEAT_TIME {
                 return response.map_err(|broken| broken.explain(&connection.name));
             }
         }
@@ -225,7 +225,7 @@ impl Kubernetes {
 
     /// Pauses, and returns for how long. A holder can't put off its renewal or release, so it
     /// pauses for at most half of its `time`.
-    async fn keep_to_retry_after(&self, is_of_holder: bool, time: Duration) -> Reply<Duration> {
+    async fn keep_to_retry_after(&self, is_of_holder: bool, time: Duration) -> Result<Duration> {
         let asked = self.throttle.pause();
         if asked > time / 2 && !is_of_holder {
             let seconds = asked.as_secs() + 1;
@@ -248,7 +248,7 @@ impl Kubernetes {
         method: &Method,
         path: &str,
         time: Duration,
-    ) -> Reply<Builder> {
+    ) -> Result<Builder> {
         let kind = if method == Method::PATCH {
             "application/merge-patch+json"
         } else {
@@ -265,7 +265,7 @@ impl Kubernetes {
 
     /// One request refreshes an old token. If that fails or takes long, the old one is used: only a
     /// 401 says that it has expired.
-    async fn token(&self, time: Duration) -> Reply<Option<String>> {
+    async fn token(&self, time: Duration) -> Result<Option<String>> {
         let (now, old) = (Time::now(), self.token.lock().clone());
         let new = match old {
             Some((token, read)) if now.saturating_since(read) < TOKEN_AGE => {
@@ -287,7 +287,7 @@ impl Kubernetes {
     }
 
     /// The token of the callback, or else of the file.
-    async fn read_token(&self) -> Reply<Option<String>> {
+    async fn read_token(&self) -> Result<Option<String>> {
         let unreadable = |error| {
             StoreError::permanent(format!(
                 "the file of `token_file`, or the pod's token, can't be read: {error}"

@@ -14,10 +14,10 @@ use tokio::runtime::Handle;
 
 use crate::gauge::Gauge;
 use crate::store::StoreError;
-use crate::stores::coordination::Reply;
+use crate::stores::Result;
 use crate::stores::net::dial;
 use crate::stores::net::http2::{
-    BAD_TOKEN, Broken, Driver, Http2, LONGEST_BODY, Peer, Response, Stream, USER_AGENT, broken,
+    BAD_TOKEN, Broken, Driver, Http2, MAX_BODY_BYTES, Peer, Response, Stream, USER_AGENT, broken,
     read_into, unprocessed,
 };
 use crate::stores::net::link::Task;
@@ -26,7 +26,7 @@ use crate::sync::Mutex;
 
 /// How many connections of HTTP/1.1 may be idle, and how many may have a watch. Further waiters
 /// poll.
-const MOST_CONNECTIONS: usize = 32;
+const MAX_CONNECTIONS: usize = 32;
 
 type Sender = SendRequest<Full<Bytes>>;
 
@@ -46,7 +46,7 @@ pub(super) struct Http1 {
 }
 
 impl Client {
-    pub(super) async fn open(stream: Stream, target: &Arc<Target>) -> Reply<(Client, Driver)> {
+    pub(super) async fn open(stream: Stream, target: &Arc<Target>) -> Result<(Client, Driver)> {
         if stream.is_http2 {
             return Http2::open(stream)
                 .await
@@ -84,14 +84,14 @@ impl Client {
         };
         let (response, sender) = http.send(request, body).await?;
         let (head, body) = response.into_parts();
-        let body = Limited::new(body, LONGEST_BODY)
+        let body = Limited::new(body, MAX_BODY_BYTES)
             .collect()
             .await
             .map_err(broken)?
             .to_bytes()
             .into();
         let mut idle = http.idle.lock();
-        if idle.len() < MOST_CONNECTIONS {
+        if idle.len() < MAX_CONNECTIONS {
             idle.push(sender);
         }
         Ok(Response::from_parts(head, body))
@@ -118,7 +118,7 @@ impl Client {
             }
             Client::Http1(http) => {
                 let _counted =
-                    (http.watches.get() < MOST_CONNECTIONS).then(|| http.watches.count())?;
+                    (http.watches.get() < MAX_CONNECTIONS).then(|| http.watches.count())?;
                 let (response, _open) = http.send(request, Bytes::new()).await.ok()?;
                 let (head, mut events) = response.into_parts();
                 let mut goes_on = head.status.is_success();
@@ -174,7 +174,7 @@ impl Http1 {
 }
 
 /// The connection ends when its sender is dropped.
-async fn sender(Stream { socket, peer, .. }: Stream) -> Reply<Sender> {
+async fn sender(Stream { socket, peer, .. }: Stream) -> Result<Sender> {
     let failed =
         |error| StoreError::transient(format!("{} could not be connected to ({error})", peer.name));
     let (sender, connection) = handshake(TokioIo::new(socket)).await.map_err(failed)?;

@@ -9,7 +9,8 @@ use sha2::{Digest, Sha256};
 
 use super::api::Found;
 use crate::store::{Save, StoreError};
-use crate::stores::coordination::{Container, Entry, Node, Reply, State, View};
+use crate::stores::Result;
+use crate::stores::coordination::{Container, Entry, Node, State, View};
 
 /// Marks the Leases that distlock has created. It deletes no others.
 pub(super) const LABEL: &str = "app.kubernetes.io/managed-by";
@@ -114,7 +115,7 @@ fn identity(entry: &Entry) -> String {
 /// Reads a Lease.
 impl Found {
     /// Kubernetes doesn't promise that this is a number of 64 bits.
-    pub(super) fn version(&self) -> Reply<String> {
+    pub(super) fn version(&self) -> Result<String> {
         let version = self
             .text("/metadata/resourceVersion")
             .filter(|text| !text.is_empty());
@@ -124,7 +125,7 @@ impl Found {
         version.map(str::to_owned).ok_or_else(missing)
     }
 
-    pub(super) fn view(&self) -> Reply<View> {
+    pub(super) fn view(&self) -> Result<View> {
         let text = |path| self.text(path).unwrap_or_default();
         let number = |path| self.object.pointer(path).and_then(Value::as_u64);
         let version = self.version()?;

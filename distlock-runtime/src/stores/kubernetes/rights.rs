@@ -6,7 +6,7 @@ use serde_json::{Value, json};
 
 use super::api::{Call, Kubernetes, ROLE};
 use crate::store::StoreError;
-use crate::stores::coordination::Reply;
+use crate::stores::Result;
 
 const REVIEWS: &str = "/apis/authorization.k8s.io/v1/selfsubjectrulesreviews";
 
@@ -15,7 +15,7 @@ const VERBS: [&str; 3] = ["get", "patch", "delete"];
 impl Kubernetes {
     /// A Role may be limited to the Leases of its keys. Without a `name`, a right to any Lease
     /// counts.
-    pub(super) async fn read_rights(&self, name: Option<&str>) -> Reply<()> {
+    pub(super) async fn read_rights(&self, name: Option<&str>) -> Result<()> {
         let review = json!({ "spec": { "namespace": self.cluster.namespace } });
         let found = self
             .call_path(
@@ -43,7 +43,7 @@ impl Kubernetes {
 
     /// No Role can limit `create` by name, so we could create a Lease that we can't release. The
     /// Role may have changed since it was read.
-    pub(super) async fn check_rights(&self, name: &str) -> Reply<()> {
+    pub(super) async fn check_rights(&self, name: &str) -> Result<()> {
         if self.missing_right(Some(name)).is_some() {
             Box::pin(self.read_rights(Some(name))).await
         } else {

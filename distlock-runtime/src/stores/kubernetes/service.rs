@@ -14,8 +14,9 @@ use super::api::{Call, Found, Kubernetes};
 use super::lease;
 use crate::clock::Time;
 use crate::store::{Finding, Lock, LockMode, SHORT_RESULT, SavedResult, StoreError, Unsupported};
+use crate::stores::Result;
 use crate::stores::coordination::{
-    Base, Container, Entry, First, Listed, Node, Page, Reply, Service, State, Stored, View,
+    Base, Container, Entry, First, Listed, Node, Page, Service, State, Stored, View,
 };
 
 /// The Lease that has the base of the fencing tokens. No key has this name.
@@ -29,13 +30,13 @@ const POLL: Duration = Duration::from_secs(2);
 const POLLS_WITHOUT_RIGHT: u32 = 300;
 
 impl Kubernetes {
-    async fn create(&self, lease: &Value, time: Duration) -> Reply<Option<View>> {
+    async fn create(&self, lease: &Value, time: Duration) -> Result<Option<View>> {
         self.view("", Call::with_body(Method::POST, lease, time))
             .await
     }
 
     /// A patch never creates a Lease. A PUT would bring a deleted one back.
-    async fn patch(&self, name: &str, patch: &Value, time: Duration) -> Reply<Option<View>> {
+    async fn patch(&self, name: &str, patch: &Value, time: Duration) -> Result<Option<View>> {
         self.view(
             &format!("/{name}"),
             Call::with_body(Method::PATCH, patch, time),
@@ -43,7 +44,7 @@ impl Kubernetes {
         .await
     }
 
-    async fn view(&self, rest: &str, call: Call) -> Reply<Option<View>> {
+    async fn view(&self, rest: &str, call: Call) -> Result<Option<View>> {
         self.call(rest, call)
             .await?
             .map(|found| found.view())
@@ -54,7 +55,7 @@ impl Kubernetes {
         format!("{}{}", self.cluster.prefix, lock.key)
     }
 
-    async fn get(&self, lock: &Lock<'_>) -> Reply<Option<Found>> {
+    async fn get(&self, lock: &Lock<'_>) -> Result<Option<Found>> {
         self.call(
             &format!("/{}", lease::name(&self.key(lock))),
             Call::get(lock.timeout).of_holder(lock.is_of_holder),
@@ -64,7 +65,7 @@ impl Kubernetes {
 
     /// Deletes the Leases that crashed holders have left, and the free ones whose results have
     /// expired.
-    async fn delete_expired(&self, time: Duration) -> Reply<()> {
+    async fn delete_expired(&self, time: Duration) -> Result<()> {
         let (lock, mut next) = (
             Lock {
                 timeout: time,
@@ -98,7 +99,7 @@ impl Kubernetes {
         Ok(())
     }
 
-    async fn page(&self, selector: &str, cursor: &str, time: Duration) -> Reply<Page<Found>> {
+    async fn page(&self, selector: &str, cursor: &str, time: Duration) -> Result<Page<Found>> {
         let query = format!(
             "?limit=500&labelSelector={selector}&continue={}",
             utf8_percent_encode(cursor, NON_ALPHANUMERIC)
@@ -133,7 +134,7 @@ impl Service for Kubernetes {
     const HAS_COUNTER: bool = true;
     /// Each request for a Lease carries its result, so a long one would delay the renewals of other
     /// locks.
-    const LONGEST_RESULT: usize = SHORT_RESULT;
+    const MAX_RESULT_BYTES: usize = SHORT_RESULT;
 
     fn check(&self, lock: &Lock<'_>) -> Result<(), Unsupported> {
         let option = match lock.mode {
@@ -146,7 +147,7 @@ impl Service for Kubernetes {
         Err(Unsupported { option, reason })
     }
 
-    async fn connect(&self) -> Reply<()> {
+    async fn connect(&self) -> Result<()> {
         self.link.get().await?;
         self.ping(&Lock {
             timeout: self.cluster.target.connect_timeout,
@@ -157,7 +158,7 @@ impl Service for Kubernetes {
     }
 
     /// A dry run checks the namespace, the right to create and the server's own store.
-    async fn ping(&self, lock: &Lock<'_>) -> Reply<()> {
+    async fn ping(&self, lock: &Lock<'_>) -> Result<()> {
         let lease = json!({ "metadata": { "name": "distlock-ping" } });
         self.call(
             "?dryRun=All",
@@ -167,7 +168,7 @@ impl Service for Kubernetes {
         .map(drop)
     }
 
-    async fn read(&self, lock: &Lock<'_>) -> Reply<View> {
+    async fn read(&self, lock: &Lock<'_>) -> Result<View> {
         let Some(found) = self.get(lock).await? else {
             return Ok(View::default());
         };
@@ -182,7 +183,7 @@ impl Service for Kubernetes {
     }
 
     /// A caller that was refused before only reads, because the Lease is probably still held.
-    async fn create_first(&self, lock: &Lock<'_>, entry: &Entry) -> Reply<First> {
+    async fn create_first(&self, lock: &Lock<'_>, entry: &Entry) -> Result<First> {
         self.check_rights(&lease::name(&self.key(lock))).await?;
         if !lock.asked_before
             && let Some(mut view) = self
@@ -198,7 +199,7 @@ impl Service for Kubernetes {
             .map_err(StoreError::nothing_done)
     }
 
-    async fn append(&self, lock: &Lock<'_>, entry: &Entry, seen: &View) -> Reply<(bool, View)> {
+    async fn append(&self, lock: &Lock<'_>, entry: &Entry, seen: &View) -> Result<(bool, View)> {
         let written = match &seen.container {
             Some(Container {
                 version,
@@ -219,7 +220,7 @@ impl Service for Kubernetes {
         }
     }
 
-    async fn update(&self, lock: &Lock<'_>, node: &Node, entry: &Entry) -> Reply<Option<Node>> {
+    async fn update(&self, lock: &Lock<'_>, node: &Node, entry: &Entry) -> Result<Option<Node>> {
         let patch = lease::saving(
             lease::held(&self.key(lock), entry, &node.version, None),
             lock.save,
@@ -231,7 +232,7 @@ impl Service for Kubernetes {
             .and_then(|mut view| view.nodes.pop()))
     }
 
-    async fn remove(&self, lock: &Lock<'_>, node: &Node) -> Reply<bool> {
+    async fn remove(&self, lock: &Lock<'_>, node: &Node) -> Result<bool> {
         let call = if node.owns_container && lock.save.is_none() {
             change(Method::DELETE, &lease::unchanged(&node.version), lock, node)
         } else {
@@ -245,7 +246,7 @@ impl Service for Kubernetes {
         Ok(self.call(&format!("/{}", node.name), call).await?.is_some())
     }
 
-    async fn forget(&self, lock: &Lock<'_>) -> Reply<bool> {
+    async fn forget(&self, lock: &Lock<'_>) -> Result<bool> {
         let found = self
             .get(lock)
             .await?
@@ -259,7 +260,7 @@ impl Service for Kubernetes {
             .ok_or_else(changed)
     }
 
-    async fn saved(&self, lock: &Lock<'_>) -> Reply<Option<SavedResult>> {
+    async fn saved(&self, lock: &Lock<'_>) -> Result<Option<SavedResult>> {
         let found = self
             .get(lock)
             .await?
@@ -270,7 +271,7 @@ impl Service for Kubernetes {
         }))
     }
 
-    async fn base(&self, time: Duration) -> Reply<Option<Stored>> {
+    async fn base(&self, time: Duration) -> Result<Option<Stored>> {
         let Some(found) = self.call(&format!("/{TOKENS}"), Call::get(time)).await? else {
             return Ok(None);
         };
@@ -285,7 +286,7 @@ impl Service for Kubernetes {
         .map(Some)
     }
 
-    async fn set_base(&self, old: Option<&Stored>, new: Base, time: Duration) -> Reply<bool> {
+    async fn set_base(&self, old: Option<&Stored>, new: Base, time: Duration) -> Result<bool> {
         let mut annotations =
             Map::from_iter([("distlock/base".to_owned(), new.value.to_string().into())]);
         annotations.extend(
@@ -302,7 +303,7 @@ impl Service for Kubernetes {
         Ok(written?.is_some())
     }
 
-    async fn keys(&self, _: &str, cursor: &str, time: Duration) -> Reply<Page<Listed>> {
+    async fn keys(&self, _: &str, cursor: &str, time: Duration) -> Result<Page<Listed>> {
         let (leases, next) = self.page("", cursor, time).await?;
         let listed = leases.iter().filter_map(|found| {
             let key = found.key()?.strip_prefix(&self.cluster.prefix)?.to_owned();
@@ -311,10 +312,10 @@ impl Service for Kubernetes {
                 view: Some(view),
             }))
         });
-        Ok((listed.collect::<Reply<_>>()?, next))
+        Ok((listed.collect::<Result<_>>()?, next))
     }
 
-    async fn results(&self, _: &str, cursor: &str, time: Duration) -> Reply<Page<String>> {
+    async fn results(&self, _: &str, cursor: &str, time: Duration) -> Result<Page<String>> {
         let (leases, next) = self.page("", cursor, time).await?;
         let saved = leases.iter().filter(|found| found.result().is_some());
         let keys = saved.filter_map(|found| found.key()?.strip_prefix(&self.cluster.prefix));

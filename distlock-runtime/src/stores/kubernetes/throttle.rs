@@ -7,10 +7,10 @@ use http::{HeaderMap, StatusCode};
 use crate::clock::Time;
 use crate::sync::Mutex;
 
-const SHORTEST: Duration = Duration::from_secs(1);
+const MIN_PAUSE: Duration = Duration::from_secs(1);
 
 /// A wrong header must not stop all locks for longer.
-const LONGEST: Duration = Duration::from_secs(60);
+const MAX_PAUSE: Duration = Duration::from_secs(60);
 
 /// Until when all requests pause.
 #[derive(Default)]
@@ -50,7 +50,7 @@ fn retry_after(header: &str, now: SystemTime) -> Duration {
         .ok()
         .map(Duration::from_secs)
         .or_else(date);
-    pause.unwrap_or_default().clamp(SHORTEST, LONGEST)
+    pause.unwrap_or_default().clamp(MIN_PAUSE, MAX_PAUSE)
 }
 
 #[cfg(test)]

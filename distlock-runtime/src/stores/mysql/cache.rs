@@ -3,7 +3,7 @@
 
 use std::collections::HashMap;
 
-use super::sql::MAX_GUESS_LAG;
+use super::sql::MAX_GUESS_LAG_MICROS;
 use crate::clock::Time;
 use crate::stores::record::backend::Found;
 
@@ -47,7 +47,7 @@ impl Cache {
     pub(super) fn set_clock(&mut self, reading: Option<u64>, sent: Time) {
         self.clock = reading
             .zip(Some(sent))
-            .filter(|_| sent.age().as_micros() < MAX_GUESS_LAG.into());
+            .filter(|_| sent.age().as_micros() < MAX_GUESS_LAG_MICROS.into());
     }
 
     pub(super) fn note(&mut self, key: &str, row: Option<&(String, u64)>) {

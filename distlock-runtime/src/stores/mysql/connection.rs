@@ -18,10 +18,10 @@ use super::sql::IS_READ_ONLY;
 use super::url::Address;
 use crate::gauge::{Counted, Gauge};
 use crate::store::StoreError;
+use crate::stores::Result;
 use crate::stores::net::dial::handshake;
 use crate::stores::net::tls::{Tls, Trust, provider};
 use crate::stores::net::url::Host;
-use crate::stores::record::backend::Reply;
 use crate::sync::Mutex;
 
 /// `READ COMMITTED` takes no gap locks. With `wait_timeout`, a client that vanishes leaves nothing
@@ -80,7 +80,7 @@ impl Dialer {
         }
     }
 
-    pub(super) async fn connect(&self, endpoint: &Endpoint) -> Reply<Connection> {
+    pub(super) async fn connect(&self, endpoint: &Endpoint) -> Result<Connection> {
         let Address {
             target, database, ..
         } = &self.address;
@@ -178,7 +178,7 @@ impl Connection {
         server: String,
         is_relayed: bool,
         open: Counted,
-    ) -> Reply<Connection> {
+    ) -> Result<Connection> {
         let (major, minor, patch) = client.server_version();
         let mut connection = Connection {
             client: Some(client),

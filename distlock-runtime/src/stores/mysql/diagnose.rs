@@ -7,8 +7,8 @@ use futures_util::future::try_join;
 use super::servers::{FIX, Servers};
 use super::url::Address;
 use crate::store::{Finding, Severity};
+use crate::stores::Result;
 use crate::stores::net::tls::Trust;
-use crate::stores::record::backend::Reply;
 
 pub(super) const ENGINE: &str = "SELECT engine FROM information_schema.tables WHERE table_schema = DATABASE() AND table_name = 'distlock_records'";
 
@@ -20,7 +20,7 @@ const SEMI_SYNC: &str = "SHOW GLOBAL STATUS LIKE 'Rpl_semi_sync_%'";
 
 type Variables = HashMap<String, String>;
 
-pub(super) async fn diagnose<F: Future<Output = Reply<Vec<Vec<Vec<u8>>>>>>(
+pub(super) async fn diagnose<F: Future<Output = Result<Vec<Vec<Vec<u8>>>>>>(
     servers: &Servers,
     query: impl Fn(&'static str) -> F,
 ) -> Vec<Finding> {

@@ -15,7 +15,7 @@ use super::pool::Pool;
 use super::sql::{Compose, Request};
 use crate::clock::Time;
 use crate::store::StoreError;
-use crate::stores::record::backend::Reply;
+use crate::stores::Result;
 use crate::sync::Mutex;
 
 /// After this time, the next batch takes another connection. So a dead connection or a slow link
@@ -23,11 +23,11 @@ use crate::sync::Mutex;
 const STALL: Duration = Duration::from_millis(100);
 
 /// The most batches of one lane that are under way.
-const MOST_STALLED: u32 = 4;
+const MAX_IN_FLIGHT: u32 = 4;
 
 struct Queued {
     request: Request,
-    reply: oneshot::Sender<Reply<Answer>>,
+    reply: oneshot::Sender<Result<Answer>>,
 }
 
 #[derive(Clone)]
@@ -71,7 +71,7 @@ impl Lane {
     }
 
     /// A request that is dropped in the queue is never sent.
-    pub(super) async fn ask(&self, request: Request) -> Reply<Answer> {
+    pub(super) async fn ask(&self, request: Request) -> Result<Answer> {
         let queue = self.queue.get_or_init(|| {
             let (sender, requests) = mpsc::unbounded_channel();
             tokio::spawn(self.shared.clone().serve(requests));
@@ -87,7 +87,7 @@ impl Lane {
 
 impl Shared {
     async fn serve(self: Arc<Self>, mut queue: mpsc::UnboundedReceiver<Queued>) {
-        let slots = Arc::new(Semaphore::new(MOST_STALLED as usize));
+        let slots = Arc::new(Semaphore::new(MAX_IN_FLIGHT as usize));
         while let Ok(slot) = slots.clone().acquire_owned().await {
             let (shared, mut batch) = (self.clone(), Vec::new());
             if queue.recv_many(&mut batch, self.kind.most_requests).await == 0 {
@@ -104,7 +104,7 @@ impl Shared {
             }
             batch.sort_by(|one, other| one.request.name.cmp(&other.request.name));
             let is_crowded =
-                batch.len() > 1 || slots.available_permits() + 1 < MOST_STALLED as usize;
+                batch.len() > 1 || slots.available_permits() + 1 < MAX_IN_FLIGHT as usize;
             let task = tokio::spawn(async move {
                 let answer = shared.send(connection, &mut batch, is_crowded).await;
                 for Queued { reply, .. } in batch {
@@ -113,17 +113,17 @@ impl Shared {
                 drop(slot);
             });
             // On a slow link, the batches spread over a round trip.
-            let spacing = *self.round_trip.lock() / MOST_STALLED;
+            let spacing = *self.round_trip.lock() / MAX_IN_FLIGHT;
             let _ = timeout(STALL.max(spacing), task).await;
         }
     }
 
     async fn send(
         &self,
-        mut next: Reply<Connection>,
+        mut next: Result<Connection>,
         batch: &mut Vec<Queued>,
         is_crowded: bool,
-    ) -> Reply<Answer> {
+    ) -> Result<Answer> {
         loop {
             let mut connection = next?;
             let may_repeat =

@@ -13,13 +13,13 @@ use super::errors::is_refusal;
 use super::servers::Servers;
 use super::url::Address;
 use crate::store::StoreError;
-use crate::stores::record::backend::Reply;
+use crate::stores::Result;
 use crate::sync::Mutex;
 
 /// It is less than the session's `wait_timeout`.
-const LONGEST_IDLE: Duration = Duration::from_secs(15);
+const MAX_IDLE_TIME: Duration = Duration::from_secs(15);
 
-const MOST_CONNECTING: usize = 8;
+const MAX_CONNECTING: usize = 8;
 
 /// After a refused login, no other one is tried for this time.
 const LOGIN_PAUSE: Duration = Duration::from_secs(1);
@@ -55,7 +55,7 @@ impl Pool {
 
     /// Returns an idle connection. If there is none, this makes one, and takes whichever is free
     /// first.
-    pub(super) async fn get(self: &Arc<Self>) -> Reply<Connection> {
+    pub(super) async fn get(self: &Arc<Self>) -> Result<Connection> {
         let mut connecting = None;
         loop {
             let returned = pin!(self.returned.notified());
@@ -79,7 +79,7 @@ impl Pool {
         }
     }
 
-    async fn grow(self: Arc<Self>) -> Reply<()> {
+    async fn grow(self: Arc<Self>) -> Result<()> {
         let _turn = self.connecting.acquire().await;
         if !self.idle.lock().is_empty() {
             return Ok(());
@@ -98,14 +98,14 @@ impl Pool {
         }
         self.give_back(connected?);
         self.has_logged_in
-            .call_once(|| self.connecting.add_permits(MOST_CONNECTING - 1));
+            .call_once(|| self.connecting.add_permits(MAX_CONNECTING - 1));
         Ok(())
     }
 
     fn take(&self) -> Option<Connection> {
         let mut idle = self.idle.lock();
         idle.retain(|(connection, since)| {
-            since.elapsed() < LONGEST_IDLE && self.servers.is_chosen(connection)
+            since.elapsed() < MAX_IDLE_TIME && self.servers.is_chosen(connection)
         });
         idle.pop().map(|(connection, _)| connection)
     }

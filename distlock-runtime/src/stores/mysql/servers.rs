@@ -17,9 +17,9 @@ use super::connection::{Connection, Dialer, Endpoint};
 use super::errors::{is_refusal, read_only};
 use super::url::Address;
 use crate::store::StoreError;
+use crate::stores::Result;
 use crate::stores::net::dial::resolve;
 use crate::stores::net::url::Host;
-use crate::stores::record::backend::Reply;
 use crate::sync::Mutex;
 
 pub(super) const FIX: &str =
@@ -57,7 +57,7 @@ impl Servers {
             && self.conflict.lock().is_none()
     }
 
-    pub(super) async fn connect(&self) -> Reply<Connection> {
+    pub(super) async fn connect(&self) -> Result<Connection> {
         if let Some(rival) = self.conflict.lock().as_ref() {
             return Err(StoreError::transient(format!(
                 "{rival}, and other processes may use it; {FIX}"
@@ -92,7 +92,7 @@ impl Servers {
         endpoint: Endpoint,
         connection: Connection,
         before: Option<&Vec<u8>>,
-    ) -> Reply<Connection> {
+    ) -> Result<Connection> {
         let Connection {
             server,
             identity,

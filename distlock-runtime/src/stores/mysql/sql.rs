@@ -18,7 +18,7 @@ pub(super) const SHORT: usize = 16 << 10;
 
 /// A write that rests on a guess fails if the server's clock is more than this many microseconds
 /// ahead of it.
-pub(super) const MAX_GUESS_LAG: u64 = 100_000;
+pub(super) const MAX_GUESS_LAG_MICROS: u64 = 100_000;
 
 #[derive(Default)]
 pub(super) struct Request {
@@ -133,7 +133,7 @@ fn guard(batch: &[&Request]) -> String {
     };
     format!(
         "NOT ({IS_READ_ONLY}) AND {NOW} BETWEEN {last} AND {}",
-        first.saturating_add(MAX_GUESS_LAG)
+        first.saturating_add(MAX_GUESS_LAG_MICROS)
     )
 }
 

@@ -15,7 +15,8 @@ use super::lane::{Answer, Kind, Lane};
 use super::pool::Pool;
 use super::sql::{self, Compose, NOW, Request, SHORT, literal, select, verbatim};
 use crate::store::{Cause, Finding, StoreError};
-use crate::stores::record::backend::{Backend, Change, Found, Page, Reply, Search, damaged};
+use crate::stores::Result;
+use crate::stores::record::backend::{Backend, Change, Found, Page, Search, damaged};
 use crate::sync::Mutex;
 
 const PAGE: usize = 1_000;
@@ -79,7 +80,7 @@ impl Table {
     }
 
     /// Returns the rows of the first statement. It also reads the clock.
-    async fn query(&self, sql: String) -> Reply<Vec<Vec<Vec<u8>>>> {
+    async fn query(&self, sql: String) -> Result<Vec<Vec<Vec<u8>>>> {
         let Answer { outcomes, sent } = self
             .other
             .ask(whole(format!("SELECT {NOW}; {sql}")))
@@ -95,7 +96,7 @@ impl Table {
     }
 
     /// No lock is acquired that our user couldn't renew or release.
-    async fn check_rights(&self) -> Reply<()> {
+    async fn check_rights(&self) -> Result<()> {
         if !self.has_rights.load(Ordering::Relaxed) {
             self.query(RIGHTS.to_owned())
                 .await
@@ -116,7 +117,7 @@ impl Table {
     }
 
     /// Reads the answer to [`select`]. Returns `None` if the record is too long for it.
-    fn found(&self, key: &str, Answer { outcomes, sent }: &Answer) -> Reply<Option<Found<u64>>> {
+    fn found(&self, key: &str, Answer { outcomes, sent }: &Answer) -> Result<Option<Found<u64>>> {
         let unreadable = || damaged(&self.locate(key));
         let rows = outcomes.first().map_or(&[][..], |first| &first.rows);
         let Some([now, is_read_only, ..]) = rows.first().map(Vec::as_slice) else {
@@ -153,7 +154,7 @@ impl Backend for Table {
         self.cache.lock().guess(key)
     }
 
-    async fn get(&self, key: &str) -> Reply<Found<u64>> {
+    async fn get(&self, key: &str) -> Result<Found<u64>> {
         if let Some(found) = self.found(
             key,
             &self
@@ -174,7 +175,7 @@ impl Backend for Table {
             .ok_or_else(|| damaged(&self.locate(key)))
     }
 
-    async fn put_if(&self, key: &str, old: Option<u64>, change: Change) -> Reply<bool> {
+    async fn put_if(&self, key: &str, old: Option<u64>, change: Change) -> Result<bool> {
         self.check_rights().await?;
         let Change {
             record,
@@ -239,7 +240,7 @@ impl Backend for Table {
     }
 
     /// It goes by the primary key. An index on the times would deadlock with the writers.
-    async fn keys(&self, search: Search, from: Option<String>) -> Reply<Page<String>> {
+    async fn keys(&self, search: Search, from: Option<String>) -> Result<Page<String>> {
         if search == Search::Expired {
             self.survey(SURVEY_PERIOD, Duration::ZERO).await;
         }
@@ -263,7 +264,7 @@ impl Backend for Table {
         Ok((found.filter_map(|row| parse(row.first()?)).collect(), next))
     }
 
-    async fn connect(&self) -> Reply<()> {
+    async fn connect(&self) -> Result<()> {
         self.query("DO 0".to_owned())
             .await
             .map_err(StoreError::nothing_done)?;
@@ -283,7 +284,7 @@ impl Backend for Table {
     }
 
     /// It looks first, so that a user without the right to create tables may call it.
-    async fn migrate(&self) -> Reply<()> {
+    async fn migrate(&self) -> Result<()> {
         if self.query(diagnose::ENGINE.to_owned()).await?.is_empty() {
             self.query(
                 include_str!("table.sql")

@@ -9,7 +9,7 @@ use crate::error::invalid;
 use crate::text::OneLine;
 
 /// A system's whole bundle has a tenth of this.
-const LONGEST_FILE: u64 = 4 << 20;
+const MAX_FILE_BYTES: u64 = 4 << 20;
 
 #[derive(Clone, Default, PartialEq, Eq)]
 pub(crate) struct Certificates {
@@ -53,9 +53,9 @@ impl Pem {
         if let Some((name, path)) = self.file.as_ref().filter(|_| !self.is_pipe) {
             self.text.clear();
             match File::open(path)
-                .and_then(|file| file.take(LONGEST_FILE + 1).read_to_end(&mut self.text))
+                .and_then(|file| file.take(MAX_FILE_BYTES + 1).read_to_end(&mut self.text))
             {
-                Ok(length) if length as u64 > LONGEST_FILE => {
+                Ok(length) if length as u64 > MAX_FILE_BYTES => {
                     return Err(self.wrong("it is larger than 4 MiB"));
                 }
                 Ok(_) => self.is_pipe = path.metadata().is_ok_and(|file| !file.is_file()),

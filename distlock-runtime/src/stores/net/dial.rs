@@ -19,7 +19,7 @@ use crate::store::StoreError;
 const HEAD_START: Duration = Duration::from_millis(250);
 
 /// TLS and a login take fewer round trips than this.
-pub(crate) const MOST_ROUND_TRIPS: u32 = 8;
+pub(crate) const MAX_ROUND_TRIPS: u32 = 8;
 
 pub(crate) trait DialError {
     /// Whether the server has answered with something that somebody has to fix, such as a wrong
@@ -110,7 +110,7 @@ pub(crate) async fn first_of<I, C, E, F: Future<Output = Result<C, E>>>(
 ///
 /// Each wake-up counts as an answer, so nothing else may share the waker.
 pub(crate) async fn handshake<F: Future>(time: Duration, steps: F) -> Option<F::Output> {
-    let end = Instant::now() + time * MOST_ROUND_TRIPS;
+    let end = Instant::now() + time * MAX_ROUND_TRIPS;
     let mut steps = pin!(steps);
     let mut silence = pin!(sleep(time));
     poll_fn(|cx| {

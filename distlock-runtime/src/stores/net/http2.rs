@@ -17,7 +17,6 @@ use tokio::net::TcpStream;
 use tokio::task::JoinHandle;
 use tokio_rustls::TlsConnector;
 
-use super::Reply;
 use super::certificates::hint;
 use super::dial::{dial, first_of, handshake};
 use super::link::{Attempt, Connection, Task};
@@ -26,12 +25,13 @@ use super::tls::is_about_certificates;
 use super::url::Host;
 use crate::gauge::{Counted, Gauge};
 use crate::store::StoreError;
+use crate::stores::Result;
 
 /// How many bytes of one answer may be in flight.
 pub(crate) const STREAM_WINDOW: u32 = 256 << 10;
 
 /// No answer that distlock asks for is nearly as long.
-pub(crate) const LONGEST_BODY: usize = 256 << 20;
+pub(crate) const MAX_BODY_BYTES: usize = 256 << 20;
 
 /// The error of `http` would quote the header.
 pub(crate) const BAD_TOKEN: &str = "the token has characters that HTTP doesn't allow";
@@ -89,7 +89,7 @@ pub(crate) struct Peer {
 impl Target {
     /// Connects to the first server that passes `greet`, and offers that connection until it ends.
     /// The next attempt begins behind that server.
-    pub(crate) async fn serve<C, F: Future<Output = Reply<(C, Driver)>>>(
+    pub(crate) async fn serve<C, F: Future<Output = Result<(C, Driver)>>>(
         &self,
         attempt: Attempt<C>,
         greet: impl Fn(Stream) -> F,
@@ -126,7 +126,7 @@ impl Target {
         }
     }
 
-    pub(crate) async fn secure(&self, host: &Host, tcp: TcpStream) -> Reply<Stream> {
+    pub(crate) async fn secure(&self, host: &Host, tcp: TcpStream) -> Result<Stream> {
         let failed = |error| self.not_connected(host, &error);
         let address = tcp.peer_addr().map_err(failed)?;
         let scheme = if self.tls.is_some() { "https" } else { "http" };
@@ -179,7 +179,7 @@ impl Target {
 }
 
 impl Http2 {
-    pub(crate) async fn open(Stream { socket, peer, .. }: Stream) -> Reply<(Http2, Driver)> {
+    pub(crate) async fn open(Stream { socket, peer, .. }: Stream) -> Result<(Http2, Driver)> {
         let mut builder = h2::client::Builder::new();
         // A watch that nobody polls must not use up the connection's window, and each that ends is
         // a reset.
@@ -262,7 +262,7 @@ pub(crate) async fn read_into(stream: &mut RecvStream, body: &mut Vec<u8>) -> Re
         .release_capacity(chunk.len())
         .map_err(broken)?;
     body.extend_from_slice(&chunk);
-    if body.len() > LONGEST_BODY {
+    if body.len() > MAX_BODY_BYTES {
         Err(broken("the answer is too long"))
     } else {
         Ok(true)

@@ -13,15 +13,15 @@ use tokio::sync::watch;
 use tokio::task::{AbortHandle, JoinHandle};
 use tokio::time::{sleep, timeout};
 
-use super::Reply;
 use super::reconnect::{Outcome, Reconnect, Usable};
 use crate::clock::Time;
 use crate::gauge::Gauge;
 use crate::store::StoreError;
+use crate::stores::Result;
 use crate::sync::Mutex;
 
 /// A shorter silence says nothing about a connection.
-const SHORTEST_SILENCE: Duration = Duration::from_millis(250);
+const MIN_SILENCE: Duration = Duration::from_millis(250);
 
 /// How long the requests on a retired connection may go on.
 const DRAIN: Duration = Duration::from_secs(60);
@@ -76,7 +76,7 @@ impl<C> Link<C> {
     /// # Errors
     ///
     /// If it fails, nothing was sent.
-    pub(crate) async fn get(&self) -> Reply<Arc<Connection<C>>> {
+    pub(crate) async fn get(&self) -> Result<Arc<Connection<C>>> {
         let (mut attempt, sender) = self.attempt.lock().join();
         if let Some(sender) = sender {
             (self.begin)(Attempt(sender));
@@ -91,7 +91,7 @@ impl<C> Link<C> {
     }
 
     /// The same within a timeout.
-    pub(crate) async fn get_within(&self, time: Duration) -> Reply<Arc<Connection<C>>> {
+    pub(crate) async fn get_within(&self, time: Duration) -> Result<Arc<Connection<C>>> {
         let late = |_| {
             Err(StoreError::transient(format!(
                 "{} could not be connected to within {time:?}",
@@ -157,7 +157,7 @@ impl<C> Connection<C> {
         &self,
         time: Duration,
         request: impl Future<Output = T>,
-    ) -> Reply<T> {
+    ) -> Result<T> {
         let _counted = self.requests.count();
         self.silent_since
             .fetch_min(Time::now().as_nanos(), Ordering::Relaxed);
@@ -184,8 +184,7 @@ impl<C> Connection<C> {
     }
 
     pub(crate) fn is_silent_for(&self, time: Duration) -> bool {
-        Time::from_nanos(self.silent_since.load(Ordering::Relaxed)).age()
-            >= time.max(SHORTEST_SILENCE)
+        Time::from_nanos(self.silent_since.load(Ordering::Relaxed)).age() >= time.max(MIN_SILENCE)
     }
 
     /// Has further requests use a new connection, and lets those in flight end.

@@ -6,13 +6,13 @@ use std::fmt;
 use std::sync::atomic::AtomicUsize;
 use std::time::Duration;
 
-use super::Reply;
 use super::credentials::CredentialsProvider;
 use super::tls::{Tls, Trust};
 use super::url::{ENCODE, Host, Url, decoded};
 use crate::LockError;
 use crate::error::invalid;
 use crate::store::{Finding, StoreError};
+use crate::stores::Result;
 use crate::stores::config::StoreConfig;
 
 /// What a URL says.
@@ -147,7 +147,7 @@ impl Target {
     }
 
     /// The user and the password, from the callback or else from the URL.
-    pub(crate) async fn login(&self) -> Reply<Option<(String, String)>> {
+    pub(crate) async fn login(&self) -> Result<Option<(String, String)>> {
         let Some(credentials) = self.credentials.fetch(self.connect_timeout).await? else {
             return Ok(self.login.clone());
         };

@@ -3,21 +3,21 @@
 use tokio_postgres::types::FromSqlOwned;
 use tokio_postgres::{Error, Row};
 
-use super::Outcome;
 use crate::store::StoreError;
+use crate::stores::Result;
 
 /// The row that a server answers with.
 pub(super) struct Answered<'a>(pub(super) Option<&'a Row>);
 
 impl Answered<'_> {
-    pub(super) fn get<T: FromSqlOwned>(&self, column: &str) -> Outcome<Option<T>> {
+    pub(super) fn get<T: FromSqlOwned>(&self, column: &str) -> Result<Option<T>> {
         self.0
             .map_or(Ok(None), |row| row.try_get(column).map_err(unexpected))
     }
 }
 
 /// The first column of all rows.
-pub(super) fn column<T: FromSqlOwned>(rows: &[Row]) -> Outcome<Vec<T>> {
+pub(super) fn column<T: FromSqlOwned>(rows: &[Row]) -> Result<Vec<T>> {
     rows.iter()
         .map(|row| row.try_get(0).map_err(unexpected))
         .collect()

@@ -6,15 +6,15 @@ use std::time::Duration;
 use tokio::sync::oneshot;
 use tokio_postgres::Row;
 
-use super::Outcome;
 use super::connection::Connection;
 use super::limits::{LOCK_TIMEOUT, Limits, SPLIT_LOCK_TIMEOUT};
 use super::queries::{Query, Rows};
 use crate::gauge::Gauge;
 use crate::store::StoreError;
+use crate::stores::Result;
 use crate::sync::Mutex;
 
-pub(super) const MOST_MEMBERS: usize = 128;
+pub(super) const MAX_BATCH_LEN: usize = 128;
 
 /// The results in the answer of one batch fit into the buffer of a socket. The server commits only
 /// after it has written them, so a client that doesn't read would otherwise keep the rows of all
@@ -22,7 +22,7 @@ pub(super) const MOST_MEMBERS: usize = 128;
 const RESULT_BYTES: i64 = 32 << 10;
 
 /// A member's row, or `None` if its batch was rolled back.
-type Answer = Outcome<Option<Row>>;
+type Answer = Result<Option<Row>>;
 
 /// The batches of one pool.
 #[derive(Default)]
@@ -113,7 +113,7 @@ impl Batch {
             .map(|member| member.timeout)
             .max()
             .unwrap_or_default();
-        let lock_timeout = if self.size == MOST_MEMBERS {
+        let lock_timeout = if self.size == MAX_BATCH_LEN {
             LOCK_TIMEOUT
         } else {
             SPLIT_LOCK_TIMEOUT

@@ -3,12 +3,12 @@
 
 use std::time::Duration;
 
-use super::Outcome;
 use super::answers::Answered;
 use super::limits::Limits;
 use super::pool::Pooled;
 use super::queries::{Query, TEXT, in_schema};
 use crate::store::StoreError;
+use crate::stores::Result;
 
 pub(super) const SCHEMA: &str = include_str!("schema.sql");
 
@@ -37,7 +37,7 @@ impl<'a> Catalog<'a> {
         connection: &Pooled,
         schema: &'a str,
         time: Duration,
-    ) -> Outcome<Catalog<'a>> {
+    ) -> Result<Catalog<'a>> {
         let query = Query::new(include_str!("sql/catalog.sql"), schema, &[TEXT]);
         let rows = if connection.is_in_transaction {
             connection
@@ -74,7 +74,7 @@ impl<'a> Catalog<'a> {
 
     /// The statements that are needed, with names in `public`. What a newer version has made stays
     /// as it is.
-    pub(super) fn repairs(&self, functions: Functions) -> Outcome<Vec<String>> {
+    pub(super) fn repairs(&self, functions: Functions) -> Result<Vec<String>> {
         let found = self
             .details("table", "distlock_locks")
             .find_map(|comment| comment.strip_prefix("distlock ")?.parse().ok());
@@ -93,7 +93,7 @@ impl<'a> Catalog<'a> {
                     .next()
                     .is_none() =>
                 {
-                    repairs.push(create)
+                    repairs.push(create);
                 }
                 _ if is_newer => {}
                 None => repairs.extend(
@@ -122,7 +122,7 @@ impl<'a> Catalog<'a> {
 
     /// Adds the columns and constraints that a table lacks. Its statement has one in each indented
     /// line.
-    fn missing_parts(&self, table: &str, statement: &str) -> Outcome<Vec<String>> {
+    fn missing_parts(&self, table: &str, statement: &str) -> Result<Vec<String>> {
         let (mut missing, mut keys) = (Vec::new(), Vec::new());
         for line in statement
             .lines()
@@ -154,7 +154,7 @@ impl<'a> Catalog<'a> {
                     return refuse(format!("follows a missing column ({})", missing.join(", ")));
                 }
                 Some(_) => {
-                    keys.extend(line.ends_with("PRIMARY KEY").then(|| format!("({column})")))
+                    keys.extend(line.ends_with("PRIMARY KEY").then(|| format!("({column})")));
                 }
             }
         }

@@ -8,11 +8,11 @@ use tokio::time::{Instant, sleep, timeout};
 use tokio_postgres::error::SqlState;
 use tracing::warn;
 
-use super::Outcome;
 use super::answers::{Answered, column};
 use super::errors::has_code;
 use super::pools::{Pools, Purpose};
 use super::queries::{NUMBER, Query, TEXT, in_schema};
+use crate::stores::Result;
 
 /// The average time between two rounds.
 const PERIOD: Duration = Duration::from_secs(600);
@@ -42,7 +42,7 @@ pub(super) async fn run(pools: &Pools, schema: &str, due: &Notify) {
 
 /// The tables take turns, so that a short life is enough to clean some of each. One that fails
 /// doesn't stop the others.
-async fn round(pools: &Pools, schema: &str) -> Outcome<()> {
+async fn round(pools: &Pools, schema: &str) -> Result<()> {
     let sweep = |sql, cursor| Sweep {
         query: Query::new(sql, schema, &[TEXT, NUMBER]),
         cursor,
@@ -89,7 +89,7 @@ struct Sweep {
 
 impl Sweep {
     /// Returns whether there is more to do.
-    async fn next_batch(&mut self, pools: &Pools) -> Outcome<bool> {
+    async fn next_batch(&mut self, pools: &Pools) -> Result<bool> {
         let begin = Instant::now();
         let rows = match pools
             .query(

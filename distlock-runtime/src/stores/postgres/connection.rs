@@ -11,13 +11,14 @@ use tokio::time::timeout;
 use tokio_postgres::error::SqlState;
 use tokio_postgres::{Client, Error, Row, Statement};
 
+use super::backend_pid;
 use super::errors::explain;
 use super::limits::{Limits, settings};
 use super::queries::{COUNT, Query, Rows, Values};
-use super::{Outcome, backend_pid};
 use crate::clock::Time;
 use crate::options::COMMAND_TIMEOUT;
 use crate::store::StoreError;
+use crate::stores::Result;
 use crate::sync::Mutex;
 
 /// The least time for which the next request waits for the answer to the one before. After that, it
@@ -81,7 +82,7 @@ impl Connection {
         driver: AbortHandle,
         address: &str,
         health: Arc<Health>,
-    ) -> Outcome<Connection> {
+    ) -> Result<Connection> {
         let mut connection = Connection {
             client: Arc::new(client),
             address: address.to_owned(),
@@ -250,7 +251,7 @@ impl Connection {
     }
 
     /// Runs SQL without parameters.
-    pub(super) async fn run(&self, sql: &str, time: Duration) -> Outcome<()> {
+    pub(super) async fn run(&self, sql: &str, time: Duration) -> Result<()> {
         self.answer(self.client.batch_execute(sql), time).await
     }
 
@@ -258,7 +259,7 @@ impl Connection {
         &self,
         request: impl Future<Output = Result<T, Error>>,
         time: Duration,
-    ) -> Outcome<T> {
+    ) -> Result<T> {
         self.is_busy.store(true, Ordering::Relaxed);
         let late = |_| {
             self.health.timeouts.fetch_add(1, Ordering::Relaxed);
@@ -311,7 +312,7 @@ impl Drop for Connection {
 }
 
 /// Judges the answer to `look.sql`.
-fn check(row: &Row, address: &str, is_direct: bool) -> Outcome<()> {
+fn check(row: &Row, address: &str, is_direct: bool) -> Result<()> {
     if row.get(1) {
         return Err(StoreError::transient(format!(
             "{address} is a standby or read-only, so it takes no writes"

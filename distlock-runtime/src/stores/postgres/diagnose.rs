@@ -4,7 +4,6 @@ use std::time::Duration;
 
 use tokio_postgres::config::SslMode;
 
-use super::Outcome;
 use super::answers::Answered;
 use super::catalog::{Catalog, Functions};
 use super::limits::Limits;
@@ -12,10 +11,11 @@ use super::pools::{Pools, Purpose};
 use super::queries::{Query, TEXT};
 use super::target::Target;
 use crate::store::{Finding, Severity, StoreError};
+use crate::stores::Result;
 use crate::stores::net::tls::Trust;
 
 /// As `server_version_num`.
-const OLDEST: i32 = 120_000;
+const MIN_VERSION: i32 = 120_000;
 
 pub(super) async fn diagnose(pools: &Pools, schema: &str, time: Duration) -> Vec<Finding> {
     let unknown = |error: StoreError| {
@@ -30,7 +30,7 @@ pub(super) async fn diagnose(pools: &Pools, schema: &str, time: Duration) -> Vec
     findings
 }
 
-async fn of_server(pools: &Pools, schema: &str, time: Duration) -> Outcome<Vec<Finding>> {
+async fn of_server(pools: &Pools, schema: &str, time: Duration) -> Result<Vec<Finding>> {
     let connection = pools.get(Purpose::Other).await?;
     let limits = Limits::within(time);
     let settings = connection
@@ -85,12 +85,12 @@ async fn of_server(pools: &Pools, schema: &str, time: Duration) -> Outcome<Vec<F
     Ok(findings)
 }
 
-fn version(settings: &Answered<'_>) -> Outcome<Finding> {
+fn version(settings: &Answered<'_>) -> Result<Finding> {
     let found = format!(
         "PostgreSQL {}",
         settings.get::<String>("version")?.unwrap_or_default()
     );
-    let is_old = settings.get("version_number")? < Some(OLDEST);
+    let is_old = settings.get("version_number")? < Some(MIN_VERSION);
     Ok(if is_old {
         Finding::error("version", found, "upgrade to 12 or later")
     } else {
@@ -98,7 +98,7 @@ fn version(settings: &Answered<'_>) -> Outcome<Finding> {
     })
 }
 
-fn persistence(settings: &Answered<'_>, exposure: &Answered<'_>) -> Outcome<Vec<Finding>> {
+fn persistence(settings: &Answered<'_>, exposure: &Answered<'_>) -> Result<Vec<Finding>> {
     let lost = |cause: &str, fix| {
         Finding::error(
             "persistence",
@@ -135,7 +135,7 @@ fn persistence(settings: &Answered<'_>, exposure: &Answered<'_>) -> Outcome<Vec<
     })
 }
 
-fn replicas(settings: &Answered<'_>) -> Outcome<Finding> {
+fn replicas(settings: &Answered<'_>) -> Result<Finding> {
     let count: i64 = settings.get("replicas")?.unwrap_or_default();
     let waits = settings
         .get::<String>("synchronous_commit")?
@@ -173,7 +173,7 @@ fn pooler(is_direct: bool) -> Finding {
     )
 }
 
-fn vacuum(settings: &Answered<'_>) -> Outcome<Finding> {
+fn vacuum(settings: &Answered<'_>) -> Result<Finding> {
     if settings.get("autovacuum")? == Some(true) {
         return Ok(Finding::ok("compaction", "autovacuum is on"));
     }

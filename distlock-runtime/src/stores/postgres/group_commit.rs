@@ -15,16 +15,16 @@ use serde_json::Value;
 use tokio::time::sleep;
 use tokio_postgres::Row;
 
-use super::Outcome;
-use super::batch::MOST_MEMBERS;
+use super::batch::MAX_BATCH_LEN;
 use super::limits::{Limits, SPLIT_LOCK_TIMEOUT};
 use super::pool::Pool;
 use super::pools::{Pools, Purpose};
 use super::queries::{Query, Rows, Values};
 use crate::store::StoreError;
+use crate::stores::Result;
 
 /// A longer request gains nothing from a batch, and would delay the others.
-const MOST_BYTES: usize = 8 << 10;
+const MAX_BYTES: usize = 8 << 10;
 
 impl Pools {
     /// Sends a query, and doesn't repeat one that had no answer. `member` has the same `values` as
@@ -43,7 +43,7 @@ impl Pools {
             .batched
             .as_ref()
             .filter(|_| pool.batches.callers.get() > 1)
-            && let Some(member) = Some(member().to_string()).filter(|text| text.len() <= MOST_BYTES)
+            && let Some(member) = Some(member().to_string()).filter(|text| text.len() <= MAX_BYTES)
         {
             if let Some(row) =
                 Box::pin(self.query_in_batch(&pool, batched, member.into(), time)).await?
@@ -62,7 +62,7 @@ impl Pools {
         query: &Arc<Query>,
         member: Arc<str>,
         time: Duration,
-    ) -> Outcome<Option<Row>> {
+    ) -> Result<Option<Row>> {
         // A batch has the longest timeout of its members, so each has its own, too. A slow server
         // may need longer to connect.
         let mut deadline = pin!(async {
@@ -72,11 +72,11 @@ impl Pools {
             }
             sleep(time).await;
         });
-        for size in [MOST_MEMBERS, MOST_MEMBERS.isqrt()] {
+        for size in [MAX_BATCH_LEN, MAX_BATCH_LEN.isqrt()] {
             let start = || {
                 drop(tokio::spawn(
                     self.clone().send_batch(pool.clone(), query.clone()),
-                ))
+                ));
             };
             let answer = pool.batches.join(query, size, member.clone(), time, start);
             let Either::Left((Ok(answer), _)) = select(answer, deadline.as_mut()).await else {

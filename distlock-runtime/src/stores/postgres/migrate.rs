@@ -4,12 +4,12 @@ use std::time::Duration;
 
 use tokio_postgres::error::SqlState;
 
-use super::Outcome;
 use super::catalog::{BEYOND_REPAIR, Catalog, Functions, SCHEMA, VERSION};
 use super::errors::{db_error, has_code};
 use super::pools::{Pools, Purpose};
 use super::queries::{in_schema, quoted};
 use crate::store::StoreError;
+use crate::stores::Result;
 
 /// For how long a migration may wait for others.
 const TIMEOUT: Duration = Duration::from_secs(60);
@@ -49,7 +49,7 @@ END $$;\n\n"
 
 /// Creates what is missing, and replaces functions that differ. If nothing does, this needs no
 /// privileges.
-pub(super) async fn migrate(pools: &Pools, schema: &str) -> Outcome<()> {
+pub(super) async fn migrate(pools: &Pools, schema: &str) -> Result<()> {
     let migrated = match attempt(pools, schema, Functions::Replace).await {
         Err(error) if has_code(&error, &SqlState::INVALID_FUNCTION_DEFINITION) => {
             attempt(pools, schema, Functions::Recreate).await
@@ -60,7 +60,7 @@ pub(super) async fn migrate(pools: &Pools, schema: &str) -> Outcome<()> {
     migrated.map_err(explain)
 }
 
-async fn attempt(pools: &Pools, schema: &str, functions: Functions) -> Outcome<()> {
+async fn attempt(pools: &Pools, schema: &str, functions: Functions) -> Result<()> {
     let mut connection = pools.get(Purpose::Other).await?;
     if Catalog::read(&connection, schema, TIMEOUT)
         .await?

@@ -8,12 +8,12 @@ use std::time::Duration;
 use tokio::sync::{Notify, OwnedSemaphorePermit, Semaphore, oneshot};
 use tokio::time::{Instant, sleep};
 
-use super::Outcome;
 use super::batch::Batches;
 use super::connection::Connection;
 use crate::clock::Time;
 use crate::gauge::{Counted, Gauge};
 use crate::store::{OwnedLock, Renewed};
+use crate::stores::Result;
 use crate::stores::downloads::Downloads;
 use crate::sync::Mutex;
 
@@ -24,7 +24,7 @@ const IDLE_TIMEOUT: Duration = Duration::from_secs(10);
 pub(super) const UPKEEP: Duration = Duration::from_secs(2);
 
 /// What came of the renewal of each lock, in their order, unless the whole statement has failed.
-pub(super) type Outcomes = Outcome<Vec<Outcome<Renewed>>>;
+pub(super) type Outcomes = Result<Vec<Result<Renewed>>>;
 
 pub(super) struct Pool {
     /// Whoever uses or opens a connection has a slot.

@@ -12,13 +12,13 @@ use tokio::runtime;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, watch};
 use tokio::time::{Instant, sleep, timeout, timeout_at};
 
-use super::Outcome;
 use super::errors::{is_connection_limit, is_lock_timeout};
 use super::limits::{LOCK_TIMEOUT, Limits, RENEWAL_LOCK_TIMEOUT};
 use super::pool::{Open, Pool, Pooled, UPKEEP};
 use super::queries::{Query, Rows, Values};
 use super::target::Target;
 use crate::store::StoreError;
+use crate::stores::Result;
 use crate::stores::net::link::Task;
 use crate::stores::net::reconnect;
 use crate::sync::RwLock;
@@ -141,7 +141,7 @@ impl Pools {
     ///
     /// If the future is dropped while it connects, that goes on, and the next caller gets the
     /// connection.
-    pub(super) async fn get(&self, purpose: Purpose) -> Outcome<Pooled> {
+    pub(super) async fn get(&self, purpose: Purpose) -> Result<Pooled> {
         let (pool, deadline) = (self.pool()?, Instant::now() + self.target.connect_timeout);
         let unreserved = match pool
             .unreserved
@@ -177,7 +177,7 @@ impl Pools {
         mut slot: OwnedSemaphorePermit,
         purpose: Purpose,
         deadline: Instant,
-    ) -> Outcome<Pooled> {
+    ) -> Result<Pooled> {
         let (mut turn, mut is_urgent, mut failure) = (None, false, None);
         loop {
             if turn.is_none() && purpose != Purpose::Renewal && !pool.may_grow() {
@@ -247,7 +247,7 @@ impl Pools {
         &self,
         pool: &Arc<Pool>,
         slot: OwnedSemaphorePermit,
-    ) -> Outcome<Result<Pooled, (StoreError, OwnedSemaphorePermit)>> {
+    ) -> Result<Result<Pooled, (StoreError, OwnedSemaphorePermit)>> {
         let target = self.target.clone();
         let (pool, counted) = (pool.clone(), pool.connections.count());
         let opening = tokio::spawn(async move {
@@ -300,7 +300,7 @@ impl Pools {
         true
     }
 
-    pub(super) fn pool(&self) -> Outcome<Arc<Pool>> {
+    pub(super) fn pool(&self) -> Result<Arc<Pool>> {
         let runtime = reconnect::runtime()?;
         let known = |pools: &[OfRuntime]| {
             pools

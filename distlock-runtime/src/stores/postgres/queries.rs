@@ -7,8 +7,8 @@ use std::sync::Arc;
 use tokio_postgres::Row;
 use tokio_postgres::types::{ToSql, Type};
 
-use super::Outcome;
 use crate::store::SHORT_RESULT;
+use crate::stores::Result;
 
 pub(super) const TEXT: Type = Type::TEXT;
 pub(super) const NUMBER: Type = Type::INT8;
@@ -24,7 +24,7 @@ pub(super) const COUNT: usize = 18;
 pub(super) type Values<'a> = &'a [&'a (dyn ToSql + Sync)];
 
 /// The answer to a query.
-pub(super) type Rows = Outcome<Vec<Row>>;
+pub(super) type Rows = Result<Vec<Row>>;
 
 pub(super) struct Query {
     /// Its index among the prepared queries. The others are planned each time, so that their plans

@@ -12,19 +12,20 @@ use futures_util::future::join4;
 use serde_json::{Value, json};
 
 use super::answers::{Answered, column};
-use super::batch::MOST_MEMBERS;
+use super::batch::MAX_BATCH_LEN;
 use super::diagnose::diagnose;
 use super::migrate::migrate;
 use super::notifications::subscribe;
 use super::pools::Purpose;
 use super::queries::{Query, Rows, Values};
-use super::{Outcome, PostgresStore, cleaning, owner};
+use super::{PostgresStore, cleaning, owner};
 use crate::store::{
     Acquired, Answer, Boxed, Finding, Grant, Holder, Lock, LockMode, LockStatus, Lost, OnWaitEvent,
     Pages, Refusal, Released, Renewed, Shard, Store, StoreError, Unsupported, WILL_QUEUE, paged,
     pages,
 };
-use crate::stores::notes::Notes;
+use crate::stores::Result;
+use crate::stores::expiring_map::ExpiringMap;
 use crate::stores::wait::heartbeats::{Refusals, SendHeartbeats};
 use crate::stores::wait::pace::waiter_timeout;
 use crate::stores::wait::waiters::Reply;
@@ -32,7 +33,7 @@ use crate::{FencingToken, task};
 
 /// A caller that tries again after a pause reserves a lock for at most this time, and a quarter of
 /// a second for its request.
-const LONGEST_RESERVATION: Duration = Duration::from_secs(1);
+const MAX_RESERVATION: Duration = Duration::from_secs(1);
 
 impl PostgresStore {
     async fn query(&self, query: &Query, values: Values<'_>, time: Duration) -> Rows {
@@ -71,7 +72,7 @@ impl PostgresStore {
         rows
     }
 
-    async fn ask(&self, locks: &[Lock<'_>], waits: bool) -> Outcome<Reply> {
+    async fn ask(&self, locks: &[Lock<'_>], waits: bool) -> Result<Reply> {
         let Some(lock) = locks.first() else {
             return Ok(Reply::Granted(Grant::default()));
         };
@@ -84,7 +85,7 @@ impl PostgresStore {
         let patience = if waits {
             waiter_timeout(lock)
         } else {
-            lock.next_try.unwrap_or_default().min(LONGEST_RESERVATION)
+            lock.next_try.unwrap_or_default().min(MAX_RESERVATION)
         };
         let (owner, mode, ttl, patience) = (
             owner::stored(lock),
@@ -161,7 +162,7 @@ impl PostgresStore {
     }
 
     /// The result that an answer has. If it has only the length of one, this reads it.
-    async fn result_in(&self, row: &Answered<'_>, lock: &Lock<'_>) -> Outcome<Option<String>> {
+    async fn result_in(&self, row: &Answered<'_>, lock: &Lock<'_>) -> Result<Option<String>> {
         let (None, Some(bytes)) = (
             row.get::<String>("result")?,
             row.get::<i32>("result_bytes")?,
@@ -194,7 +195,7 @@ impl PostgresStore {
 }
 
 impl SendHeartbeats for PostgresStore {
-    async fn send(&self, locks: &[Lock<'_>], extra: Duration) -> Outcome<Refusals> {
+    async fn send(&self, locks: &[Lock<'_>], extra: Duration) -> Result<Refusals> {
         let (keys, tokens) = keys_and_tokens(locks);
         let idempotent: Vec<_> = locks
             .iter()
@@ -227,7 +228,7 @@ impl SendHeartbeats for PostgresStore {
 
 /// A request for locks that may have no answer.
 struct Request<'a> {
-    in_doubt: &'a Notes<()>,
+    in_doubt: &'a ExpiringMap<()>,
     locks: &'a [Lock<'a>],
 }
 
@@ -309,10 +310,10 @@ impl Store for PostgresStore {
 
     fn shard(&self, _: &str) -> Option<Shard> {
         // One batch is in flight, and the next one is ready.
-        Some(Shard::new(0, 2 * self.pools.size.max(MOST_MEMBERS)))
+        Some(Shard::new(0, 2 * self.pools.size.max(MAX_BATCH_LEN)))
     }
 
-    fn ping<'a>(&'a self, lock: Lock<'a>) -> Boxed<'a, Outcome<()>> {
+    fn ping<'a>(&'a self, lock: Lock<'a>) -> Boxed<'a, Result<()>> {
         Box::pin(async move {
             // No lock has the empty key. Unlike a read, this fails for a user or a session that
             // can't write.
@@ -324,7 +325,7 @@ impl Store for PostgresStore {
         })
     }
 
-    fn acquire<'a>(&'a self, locks: &'a [Lock<'a>]) -> Boxed<'a, Outcome<Acquired>> {
+    fn acquire<'a>(&'a self, locks: &'a [Lock<'a>]) -> Boxed<'a, Result<Acquired>> {
         Box::pin(async move {
             if let [lock] = locks
                 && !lock.mode.is_shared()
@@ -370,7 +371,7 @@ impl Store for PostgresStore {
         &'a self,
         lock: Lock<'a>,
         report: OnWaitEvent<'a>,
-    ) -> Option<Boxed<'a, Outcome<Acquired>>> {
+    ) -> Option<Boxed<'a, Result<Acquired>>> {
         Some(Box::pin(async move {
             self.waiters
                 .ask_until_granted(&lock, || self.ask(from_ref(&lock), true), report)
@@ -386,7 +387,7 @@ impl Store for PostgresStore {
         Box::pin(self.release(locks, answer))
     }
 
-    fn fencing_token<'a>(&'a self, lock: Lock<'a>) -> Boxed<'a, Outcome<Option<FencingToken>>> {
+    fn fencing_token<'a>(&'a self, lock: Lock<'a>) -> Boxed<'a, Result<Option<FencingToken>>> {
         Box::pin(async move {
             let rows = self
                 .query(&self.queries.fence, &[&lock.key, &lock.token], lock.timeout)
@@ -403,7 +404,7 @@ impl Store for PostgresStore {
         })
     }
 
-    fn result<'a>(&'a self, lock: Lock<'a>) -> Boxed<'a, Outcome<Option<String>>> {
+    fn result<'a>(&'a self, lock: Lock<'a>) -> Boxed<'a, Result<Option<String>>> {
         Box::pin(async move {
             let rows = self
                 .query(&self.queries.result, &[&lock.key], lock.timeout)
@@ -412,7 +413,7 @@ impl Store for PostgresStore {
         })
     }
 
-    fn forget<'a>(&'a self, lock: Lock<'a>) -> Boxed<'a, Outcome<bool>> {
+    fn forget<'a>(&'a self, lock: Lock<'a>) -> Boxed<'a, Result<bool>> {
         Box::pin(async move {
             let rows = self
                 .query(&self.queries.forget, &[&lock.key], lock.timeout)
@@ -421,7 +422,7 @@ impl Store for PostgresStore {
         })
     }
 
-    fn status<'a>(&'a self, lock: Lock<'a>) -> Boxed<'a, Outcome<LockStatus>> {
+    fn status<'a>(&'a self, lock: Lock<'a>) -> Boxed<'a, Result<LockStatus>> {
         Box::pin(async move {
             let found = self
                 .statuses(vec![lock.key.to_owned()], lock.timeout)
@@ -460,7 +461,7 @@ impl Store for PostgresStore {
         })
     }
 
-    fn revoke<'a>(&'a self, lock: Lock<'a>) -> Boxed<'a, Outcome<Vec<Holder>>> {
+    fn revoke<'a>(&'a self, lock: Lock<'a>) -> Boxed<'a, Result<Vec<Holder>>> {
         Box::pin(self.revoke_holders(lock))
     }
 

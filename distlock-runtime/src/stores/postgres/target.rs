@@ -15,10 +15,11 @@ use tokio_postgres_rustls::MakeRustlsConnect;
 
 use super::connection::{Connection, Health};
 use super::errors::explain_connect;
+use super::sslmode;
 use super::url::{Parameters, bad};
-use super::{Outcome, sslmode};
 use crate::LockError;
 use crate::store::StoreError;
+use crate::stores::Result;
 use crate::stores::config::{CONNECT_TIMEOUT, StoreConfig};
 use crate::stores::net::dial::{dial, first_of, handshake};
 use crate::stores::net::tls::Tls;
@@ -88,7 +89,7 @@ impl Target {
     }
 
     /// Opens a connection. It wakes those callers that a notification names.
-    pub(super) async fn connect(&self) -> Outcome<Connection> {
+    pub(super) async fn connect(&self) -> Result<Connection> {
         let mut config = self.config.clone();
         if let Some(Credentials { user, password }) =
             self.credentials.fetch(self.connect_timeout).await?
@@ -114,7 +115,7 @@ impl Target {
             .map_err(StoreError::of_all)
     }
 
-    async fn connect_to(&self, config: &Config, host: &Host) -> Outcome<Connection> {
+    async fn connect_to(&self, config: &Config, host: &Host) -> Result<Connection> {
         let failed = |error| {
             StoreError::transient(format!(
                 "{} could not be connected to ({error})",
@@ -150,7 +151,7 @@ impl Target {
         stream: S,
         config: &Config,
         host: &Host,
-    ) -> Outcome<Connection> {
+    ) -> Result<Connection> {
         let address = host.label.as_str();
         let tls = self
             .tls

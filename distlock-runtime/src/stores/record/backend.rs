@@ -5,8 +5,6 @@ use std::future::ready;
 
 use crate::store::{Finding, StoreError};
 
-pub(crate) type Reply<T> = Result<T, StoreError>;
-
 pub(crate) type Page<C> = (Vec<String>, Option<C>);
 
 /// A map from keys to texts, with compare-and-swap and a clock that all processes share. Times are

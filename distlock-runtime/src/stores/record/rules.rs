@@ -12,7 +12,7 @@ use crate::store::{
 use crate::stores::wait::pace::waiter_timeout;
 
 /// The longest pause of a retrying caller that a reservation covers.
-const LONGEST_RESERVATION: Duration = Duration::from_secs(1);
+const MAX_RESERVATION: Duration = Duration::from_secs(1);
 
 /// A caller that tries again may be later than it said by this much.
 const DELAY: Duration = Duration::from_millis(250);
@@ -333,7 +333,7 @@ impl Record {
     /// Reserves the key until the caller's next try if others share it. They may come and go
     /// without end, so it might never be free.
     fn reserve(&mut self, lock: &Lock<'_>, now: Now) {
-        let pause = lock.next_try.unwrap_or_default().min(LONGEST_RESERVATION);
+        let pause = lock.next_try.unwrap_or_default().min(MAX_RESERVATION);
         let is_shared = self
             .holders
             .iter()

@@ -14,11 +14,12 @@ use std::time::Duration;
 use futures_util::future::{join_all, try_join_all};
 use tokio::time::{Instant, sleep};
 
-use super::backend::{Backend, Change, Found, Reply, damaged};
+use super::backend::{Backend, Change, Found, damaged};
 use super::format;
 use super::rules::{Now, Record};
 use crate::clock::Time;
 use crate::store::{Lock, StoreError, is_listed};
+use crate::stores::Result;
 use crate::stores::wait::waiters::Waiters;
 use crate::sync::Mutex;
 
@@ -30,7 +31,7 @@ const TOKEN_LIFE: u64 = 3_600_000_000;
 const DOUBT: Duration = Duration::from_secs(60);
 
 /// The longest pause after a conflict, in milliseconds.
-const LONGEST_PAUSE: u64 = 20;
+const MAX_PAUSE_MILLIS: u64 = 20;
 
 /// The token of a step that deletes an expired record. Other steps that change nothing write
 /// nothing.
@@ -78,7 +79,7 @@ impl<B: Backend> Steps<B> {
         deadline: Instant,
         is_gone: impl Fn() -> bool,
         rule: impl Fn(&mut [Record], Now) -> T,
-    ) -> Reply<T> {
+    ) -> Result<T> {
         let mut keys: Vec<_> = locks.iter().map(|lock| lock.key).collect();
         keys.sort_unstable();
         let turns: Vec<_> = keys.iter().map(|key| Turn::new(self, key)).collect();
@@ -105,7 +106,7 @@ impl<B: Backend> Steps<B> {
                 // Usually, the server had closed an idle connection. An acquisition can simply be
                 // repeated, and a change can't: see below.
                 Err(error) if error.is_unanswered() && has_record => {
-                    (lost_answer, has_written) = (Some(error), false)
+                    (lost_answer, has_written) = (Some(error), false);
                 }
                 _ => {}
             }
@@ -128,7 +129,7 @@ impl<B: Backend> Steps<B> {
                 Ok(Attempt::Conflict(key)) => key,
                 Err(error) => break error,
             };
-            if Instant::now() + 2 * Duration::from_millis(LONGEST_PAUSE) >= deadline {
+            if Instant::now() + 2 * Duration::from_millis(MAX_PAUSE_MILLIS) >= deadline {
                 let place = self.backend.locate(conflict);
                 break StoreError::transient(format!(
                     "other processes keep {place} busy; one of them may be paused"
@@ -138,7 +139,7 @@ impl<B: Backend> Steps<B> {
             if longest_pause > 2 {
                 sleep(Duration::from_millis(fastrand::u64(..=longest_pause - 2))).await;
             }
-            longest_pause = (longest_pause + 1).min(LONGEST_PAUSE);
+            longest_pause = (longest_pause + 1).min(MAX_PAUSE_MILLIS);
         };
         Err(if has_written || lost_answer.is_some() {
             error.after_unanswered()
@@ -156,7 +157,7 @@ impl<B: Backend> Steps<B> {
         is_guess: bool,
         rule: impl Fn(&mut [Record], Now) -> T,
         has_written: &mut bool,
-    ) -> Reply<Attempt<'a, T>> {
+    ) -> Result<Attempt<'a, T>> {
         let now = clocks(
             found
                 .iter()
@@ -171,7 +172,7 @@ impl<B: Backend> Steps<B> {
             .zip(&found)
             .enumerate()
             .map(read)
-            .collect::<Reply<Vec<_>>>()?;
+            .collect::<Result<Vec<_>>>()?;
         let mut after = before.clone();
         let answer = rule(&mut after, now);
         let mut keys: Vec<_> = locks
@@ -222,7 +223,7 @@ impl<B: Backend> Steps<B> {
     }
 
     /// Reads a record. If the clock was set back since it was written, this corrects it first.
-    async fn get(&self, lock: &Lock<'_>) -> Reply<Found<B::Version>> {
+    async fn get(&self, lock: &Lock<'_>) -> Result<Found<B::Version>> {
         let first = self.backend.get(lock.key).await?;
         if corrected(lock, &first).is_none() {
             return Ok(first);
@@ -244,7 +245,7 @@ impl<B: Backend> Steps<B> {
         self.backend.get(lock.key).await
     }
 
-    fn read(&self, lock: &Lock<'_>, found: &Found<B::Version>, now: Now) -> Reply<Record> {
+    fn read(&self, lock: &Lock<'_>, found: &Found<B::Version>, now: Now) -> Result<Record> {
         let Some((text, _)) = &found.record else {
             return Ok(Record::default());
         };
@@ -254,7 +255,12 @@ impl<B: Backend> Steps<B> {
         Ok(record)
     }
 
-    async fn write(&self, lock: &Lock<'_>, old: Option<B::Version>, change: Change) -> Reply<bool> {
+    async fn write(
+        &self,
+        lock: &Lock<'_>,
+        old: Option<B::Version>,
+        change: Change,
+    ) -> Result<bool> {
         // At the timeout, this future is dropped.
         let mut doubt = Doubt(Some(&self.doubts), lock.token);
         let written = self.backend.put_if(lock.key, old, change).await;

@@ -11,13 +11,14 @@ use tokio::sync::oneshot;
 use tokio::time::{Instant, sleep, timeout};
 use tracing::{debug, warn};
 
-use super::backend::{Backend, Page, Reply, Search};
+use super::backend::{Backend, Page, Search};
 use super::rules::{self, Now, Record};
 use super::step::{REVOKER, SWEEPER, Steps};
 use crate::store::{
     Acquired, Answer, Boxed, Finding, Holder, Lock, LockStatus, Lost, OnWaitEvent, OwnedLock,
     Pages, Released, Renewed, Shard, Store, StoreError, Unsupported, is_listed, paged, pages,
 };
+use crate::stores::Result;
 use crate::stores::wait::heartbeats::{Refusals, SendHeartbeats};
 use crate::stores::wait::pace::waiter_timeout;
 use crate::stores::wait::waiters;
@@ -68,11 +69,11 @@ impl<B: Backend> RecordStore<B> {
         })
     }
 
-    async fn on_thread<T: Send + 'static, F: Future<Output = Reply<T>> + Send + 'static>(
+    async fn on_thread<T: Send + 'static, F: Future<Output = Result<T>> + Send + 'static>(
         &self,
         time: Duration,
         work: impl FnOnce(Arc<Steps<B>>) -> F,
-    ) -> Reply<T> {
+    ) -> Result<T> {
         let work = work(self.steps.clone());
         let task = self
             .thread
@@ -95,7 +96,7 @@ impl<B: Backend> RecordStore<B> {
         &self,
         locks: &[Lock<'_>],
         rule: impl Fn(&mut [Record], &[Lock<'_>], Now) -> T + Send + Sync + 'static,
-    ) -> Reply<T> {
+    ) -> Result<T> {
         let time = locks.first().map_or(LONG, |lock| lock.timeout);
         let locks: Vec<_> = locks.iter().map(OwnedLock::new).collect();
         let (caller, _is_here) = oneshot::channel::<()>();
@@ -118,7 +119,7 @@ impl<B: Backend> RecordStore<B> {
         &self,
         lock: Lock<'_>,
         rule: impl Fn(&mut Record, &Lock<'_>, Now) -> T + Send + Sync + 'static,
-    ) -> Reply<T> {
+    ) -> Result<T> {
         let first = move |records: &mut [Record], locks: &[Lock<'_>], now| {
             Some(rule(records.first_mut()?, locks.first()?, now))
         };
@@ -127,7 +128,7 @@ impl<B: Backend> RecordStore<B> {
             .ok_or_else(|| StoreError::permanent("a step has lost its record"))
     }
 
-    fn for_each<'a, T: 'a, F: Future<Output = Reply<T>> + Send + 'a>(
+    fn for_each<'a, T: 'a, F: Future<Output = Result<T>> + Send + 'a>(
         locks: &'a [Lock<'a>],
         answer: Answer<'a, T>,
         one: impl Fn(Lock<'a>) -> F + Send + 'a,
@@ -146,14 +147,14 @@ impl<B: Backend> RecordStore<B> {
         search: Search,
         from: Option<B::Cursor>,
         time: Duration,
-    ) -> Reply<Page<B::Cursor>> {
+    ) -> Result<Page<B::Cursor>> {
         self.on_thread(time, |steps| async move {
             steps.backend.keys(search, from).await
         })
         .await
     }
 
-    async fn sweep(&self, from: Option<B::Cursor>) -> Reply<Option<B::Cursor>> {
+    async fn sweep(&self, from: Option<B::Cursor>) -> Result<Option<B::Cursor>> {
         let (keys, next) = self.keys(Search::Expired, from, LONG).await?;
         let mut deleted = 0;
         for keys in keys.chunks(IN_BACKGROUND) {
@@ -163,7 +164,7 @@ impl<B: Backend> RecordStore<B> {
                 match outcome {
                     Ok(()) => deleted += 1,
                     Err(error) => {
-                        debug!(target: "distlock", %error, "an expired record was not deleted")
+                        debug!(target: "distlock", %error, "an expired record was not deleted");
                     }
                 }
             }
@@ -186,7 +187,7 @@ impl<B: Backend> Store for RecordStore<B> {
         Ok(())
     }
 
-    fn connect(&self) -> Boxed<'_, Reply<()>> {
+    fn connect(&self) -> Boxed<'_, Result<()>> {
         Box::pin(self.on_thread(self.connect_timeout, |steps| async move {
             steps.backend.connect().await
         }))
@@ -202,7 +203,7 @@ impl<B: Backend> Store for RecordStore<B> {
         )
     }
 
-    fn migrate(&self) -> Boxed<'_, Reply<()>> {
+    fn migrate(&self) -> Boxed<'_, Result<()>> {
         Box::pin(self.on_thread(LONG, |steps| async move { steps.backend.migrate().await }))
     }
 
@@ -210,14 +211,14 @@ impl<B: Backend> Store for RecordStore<B> {
         Some(Shard::new(0, MAX_IN_FLIGHT))
     }
 
-    fn ping<'a>(&'a self, lock: Lock<'a>) -> Boxed<'a, Reply<()>> {
+    fn ping<'a>(&'a self, lock: Lock<'a>) -> Boxed<'a, Result<()>> {
         Box::pin(self.on_thread(
             lock.timeout,
             |steps| async move { steps.backend.ping().await },
         ))
     }
 
-    fn acquire<'a>(&'a self, locks: &'a [Lock<'a>]) -> Boxed<'a, Reply<Acquired>> {
+    fn acquire<'a>(&'a self, locks: &'a [Lock<'a>]) -> Boxed<'a, Result<Acquired>> {
         self.is_disconnected.store(false, Ordering::Relaxed);
         let step = self.step(locks, |records, locks, now| {
             let answer = rules::acquire(records, locks, now);
@@ -241,7 +242,7 @@ impl<B: Backend> Store for RecordStore<B> {
         &'a self,
         lock: Lock<'a>,
         report: OnWaitEvent<'a>,
-    ) -> Option<Boxed<'a, Reply<Acquired>>> {
+    ) -> Option<Boxed<'a, Result<Acquired>>> {
         let ask = move || {
             self.step_of_one(lock, |record, lock, now| {
                 match record.wait(lock, waiter_timeout(lock) / 4, now) {
@@ -283,19 +284,19 @@ impl<B: Backend> Store for RecordStore<B> {
         })
     }
 
-    fn fencing_token<'a>(&'a self, lock: Lock<'a>) -> Boxed<'a, Reply<Option<FencingToken>>> {
+    fn fencing_token<'a>(&'a self, lock: Lock<'a>) -> Boxed<'a, Result<Option<FencingToken>>> {
         Box::pin(self.step_of_one(lock, Record::fencing_token))
     }
 
-    fn result<'a>(&'a self, lock: Lock<'a>) -> Boxed<'a, Reply<Option<String>>> {
+    fn result<'a>(&'a self, lock: Lock<'a>) -> Boxed<'a, Result<Option<String>>> {
         Box::pin(self.step_of_one(lock, |record, _, _| record.result()))
     }
 
-    fn forget<'a>(&'a self, lock: Lock<'a>) -> Boxed<'a, Reply<bool>> {
+    fn forget<'a>(&'a self, lock: Lock<'a>) -> Boxed<'a, Result<bool>> {
         Box::pin(self.step_of_one(lock, |record, _, _| record.result.take().is_some()))
     }
 
-    fn status<'a>(&'a self, lock: Lock<'a>) -> Boxed<'a, Reply<LockStatus>> {
+    fn status<'a>(&'a self, lock: Lock<'a>) -> Boxed<'a, Result<LockStatus>> {
         Box::pin(self.step_of_one(lock, |record, lock, now| record.status(lock.key, now)))
     }
 
@@ -316,7 +317,7 @@ impl<B: Backend> Store for RecordStore<B> {
                         Ok(status) => page.extend(Some(status).filter(LockStatus::is_held)),
                         Err(error) if error.is_transient() => return Err(error),
                         Err(error) => {
-                            warn!(target: "distlock", %error, "a lock is missing from the list")
+                            warn!(target: "distlock", %error, "a lock is missing from the list");
                         }
                     }
                 }
@@ -338,7 +339,7 @@ impl<B: Backend> Store for RecordStore<B> {
         })
     }
 
-    fn revoke<'a>(&'a self, lock: Lock<'a>) -> Boxed<'a, Reply<Vec<Holder>>> {
+    fn revoke<'a>(&'a self, lock: Lock<'a>) -> Boxed<'a, Result<Vec<Holder>>> {
         Box::pin(self.step_of_one(
             Lock {
                 token: REVOKER,
@@ -386,7 +387,7 @@ impl<B: Backend> Store for RecordStore<B> {
 }
 
 impl<B: Backend> SendHeartbeats for RecordStore<B> {
-    async fn send(&self, locks: &[Lock<'_>], extra: Duration) -> Reply<Refusals> {
+    async fn send(&self, locks: &[Lock<'_>], extra: Duration) -> Result<Refusals> {
         let mut refusals = Vec::new();
         for locks in locks.chunks(MAX_IN_FLIGHT) {
             let mut steps = Vec::new();

@@ -12,7 +12,7 @@ use redis::{ConnectionInfo, IntoConnectionInfo, ProtocolVersion};
 use tracing::warn;
 
 use self::query::{INSECURE, Query};
-use super::topology::redlock::MOST_SERVERS;
+use super::topology::redlock::MAX_SERVERS;
 use crate::LockError;
 use crate::error::invalid;
 use crate::stores::net::url::{ENCODE, Host, Url, unquoted};
@@ -276,10 +276,10 @@ fn quorum(all: Vec<ConnectionInfo>) -> Result<Servers, LockError> {
         );
         return Err(invalid("redlock", reason));
     }
-    if servers > MOST_SERVERS {
+    if servers > MAX_SERVERS {
         return Err(invalid(
             "redlock",
-            format!("at most {MOST_SERVERS} servers are possible"),
+            format!("at most {MAX_SERVERS} servers are possible"),
         ));
     }
     if servers.is_multiple_of(2) {

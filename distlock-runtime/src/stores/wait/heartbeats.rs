@@ -26,11 +26,11 @@ const TICK: Duration = Duration::from_millis(25);
 const SPACING: Duration = Duration::from_micros(100);
 
 /// Redis takes a heartbeat that is dated further ahead for a wrong clock.
-const LONGEST_INTERVAL: Duration = Duration::from_secs(1);
+const MAX_INTERVAL: Duration = Duration::from_secs(1);
 
 /// A lock manager polls each waiter more often than this. One that isn't polled must not keep its
 /// place for ever.
-const LONGEST_SILENCE: Duration = Duration::from_secs(15);
+const MAX_SILENCE: Duration = Duration::from_secs(15);
 
 /// For each waiter, who is still in its way. `None` if it has to ask.
 pub(crate) type Refusals = Vec<Option<Refusal>>;
@@ -140,8 +140,7 @@ impl Heartbeats {
     /// Sends one batch at a time, so that a renewal never waits for more. After a failure, the
     /// waiters ask by themselves, under the lock manager's admission control.
     async fn round(&self, store: &impl SendHeartbeats, due: Vec<Arc<Idle>>, wakeups: &Wakeups) {
-        let extra =
-            (SPACING * u32::try_from(wakeups.len()).unwrap_or(u32::MAX)).min(LONGEST_INTERVAL);
+        let extra = (SPACING * u32::try_from(wakeups.len()).unwrap_or(u32::MAX)).min(MAX_INTERVAL);
         let mut works = true;
         for batch in due.chunks(BATCH) {
             let refusals = if works {
@@ -175,7 +174,7 @@ impl Heartbeats {
     ) {
         let (now, pace) = (Time::now(), idle.pace);
         let stays = wakeups.len() > BATCH_THRESHOLD
-            && now.saturating_since(idle.state.lock().polled) < LONGEST_SILENCE;
+            && now.saturating_since(idle.state.lock().polled) < MAX_SILENCE;
         let Some(refusal) = obstacle.filter(|_| stays) else {
             return wakeups.wake(idle.lock.get().token);
         };

@@ -12,7 +12,7 @@ pub(crate) const BATCH_THRESHOLD: usize = 16;
 const HEARTBEAT: Duration = Duration::from_millis(300);
 
 /// The bounds for the pause of the first waiter, if no notifications come.
-const SHORTEST: Duration = Duration::from_millis(1);
+const MIN_PAUSE: Duration = Duration::from_millis(1);
 pub(crate) const UNHURRIED: Duration = Duration::from_millis(50);
 
 /// For how long a silent waiter keeps its position, in a store that forgets it afterwards. A
@@ -38,14 +38,14 @@ impl Pace {
         if is_notified {
             return HEARTBEAT;
         }
-        let of_first = (now.saturating_since(self.moved) / 8).clamp(SHORTEST, UNHURRIED);
+        let of_first = (now.saturating_since(self.moved) / 8).clamp(MIN_PAUSE, UNHURRIED);
         (of_first * self.ahead.saturating_mul(2).saturating_add(1)).min(HEARTBEAT)
     }
 
     /// Nobody is notified when a lease expires, so the first waiter asks then.
     pub(crate) fn before_expiry(self, pause: Duration, remaining: Duration) -> Duration {
         if self.ahead == 0 {
-            pause.min(remaining.saturating_add(SHORTEST))
+            pause.min(remaining.saturating_add(MIN_PAUSE))
         } else {
             pause
         }

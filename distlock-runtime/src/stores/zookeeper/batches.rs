@@ -24,7 +24,7 @@ use crate::gauge::Gauge;
 use crate::sync::Mutex;
 
 /// With results of up to `SHORT_RESULT`, a batch stays far below the megabyte that a server takes.
-const MOST_MEMBERS: usize = 32;
+const MAX_BATCH_LEN: usize = 32;
 
 /// Up to this many lookups at once go by themselves. In a batch, one that finds its znode needs a
 /// second request.
@@ -116,7 +116,7 @@ impl Batches {
             unsent.writes.push(Member {
                 operations,
                 caller: sender,
-            })
+            });
         });
         let Ok(written) = (&mut caller.answer).await else {
             return pending().await;
@@ -133,7 +133,7 @@ impl Batches {
                 unsent.lookups.push(Lookup {
                     path: path.to_owned(),
                     is_missing,
-                })
+                });
             });
             if answer.await.is_ok() {
                 return Ok(None);
@@ -166,7 +166,7 @@ impl Batches {
         let writing = async {
             // Most failures concern one member. A missing folder fails them all, so in the end they
             // go alone.
-            for size in [MOST_MEMBERS, MOST_MEMBERS, 1] {
+            for size in [MAX_BATCH_LEN, MAX_BATCH_LEN, 1] {
                 if writes.len() > 1 && Time::now() < *self.wary_until.lock() {
                     writes = self.refuse_existing(writes).await;
                 }
@@ -193,9 +193,9 @@ impl Batches {
         let exists = self.exists(creators.iter().map(|(path, _)| path)).await;
         for ((_, member), exists) in creators.into_iter().zip(exists) {
             if exists == Some(true) {
-                self.fail(member, 0, Error::NodeExists)
+                self.fail(member, 0, Error::NodeExists);
             } else {
-                others.push(member)
+                others.push(member);
             }
         }
         others
@@ -247,7 +247,7 @@ impl Batches {
                 (0..count).map(exists).collect::<Vec<_>>()
             }
         };
-        join_all(chunks(paths, MOST_MEMBERS).map(ask))
+        join_all(chunks(paths, MAX_BATCH_LEN).map(ask))
             .map(|answers| answers.concat())
             .boxed()
     }

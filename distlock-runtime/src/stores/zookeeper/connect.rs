@@ -20,7 +20,7 @@ use super::layout::Layout;
 use super::session::Session;
 use crate::clock::Time;
 use crate::store::StoreError;
-use crate::stores::coordination::Reply;
+use crate::stores::Result;
 use crate::stores::net::dial::{handshake, resolve};
 use crate::stores::net::link::{Attempt, Connection};
 use crate::stores::net::target::Target;
@@ -93,7 +93,7 @@ impl Ensemble {
 
     /// Tries one server after the other. Two connections at once would take the session from each
     /// other.
-    async fn connect(&self) -> Reply<Arc<Connection<Session>>> {
+    async fn connect(&self) -> Result<Arc<Connection<Session>>> {
         // A server with an older state refuses the session for ever.
         self.session
             .lock()
@@ -161,7 +161,7 @@ impl Ensemble {
         vec![host.clone()]
     }
 
-    async fn connect_to(&self, host: &Host, name: &str, connector: Connector) -> Reply<Client> {
+    async fn connect_to(&self, host: &Host, name: &str, connector: Connector) -> Result<Client> {
         let address = format!(
             "{}://{host}",
             if self.target.tls.is_some() {
@@ -193,7 +193,7 @@ impl Ensemble {
     }
 
     #[cfg_attr(not(feature = "zookeeper-tls"), allow(clippy::unnecessary_wraps))]
-    fn connector(&self, login: Option<&(String, String)>) -> Reply<Connector> {
+    fn connector(&self, login: Option<&(String, String)>) -> Result<Connector> {
         let connector = Client::connector()
             .with_fail_eagerly()
             .with_detached()

@@ -13,7 +13,7 @@ use crate::store::is_listed;
 const ESCAPED: &AsciiSet = &CONTROLS.add(b'%').add(b'/');
 
 /// A longer name is cut, and ends with a hash. All paths of a session must fit into one packet.
-const LONGEST_NAME: usize = 200;
+const MAX_NAME_BYTES: usize = 200;
 const CUT: &str = "%~";
 
 #[derive(Clone)]
@@ -29,7 +29,7 @@ impl Layout {
         let is_name = |name: &str| {
             !["", ".", ".."].contains(&name) && name.bytes().all(|byte| byte.is_ascii_graphic())
         };
-        if !path.split('/').all(is_name) || path.len() > LONGEST_NAME {
+        if !path.split('/').all(is_name) || path.len() > MAX_NAME_BYTES {
             return Err(invalid(
                 "url",
                 "the path must be names of printable ASCII between single slashes, in at most 200 bytes",
@@ -87,7 +87,7 @@ impl Layout {
 /// mark. A client can't tell a container from somebody's persistent znode in another way.
 pub(super) fn parent_data(key: &str) -> &[u8] {
     // Each byte may be escaped as three.
-    if 3 * key.len() > LONGEST_NAME && name(key).contains(CUT) {
+    if 3 * key.len() > MAX_NAME_BYTES && name(key).contains(CUT) {
         key.as_bytes()
     } else {
         b"distlock"
@@ -108,7 +108,7 @@ fn escaped(key: &str) -> String {
 
 fn name(key: &str) -> String {
     let mut name = escaped(key);
-    if name.len() > LONGEST_NAME {
+    if name.len() > MAX_NAME_BYTES {
         name.truncate(100);
         name.push_str(CUT);
         Sha256::digest(key)

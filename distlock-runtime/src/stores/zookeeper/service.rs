@@ -16,8 +16,9 @@ use super::operator;
 use super::session::Session;
 use crate::clock::Time;
 use crate::store::{Finding, Lock, SavedResult, StoreError, Unsupported};
+use crate::stores::Result;
 use crate::stores::coordination::{
-    Base, Entry, First, Listed, Node, Page, Reply, Service, State, Stored, View,
+    Base, Entry, First, Listed, Node, Page, Service, State, Stored, View,
 };
 use crate::stores::downloads::Downloads;
 use crate::stores::net::link::{Connection, Link, Task};
@@ -28,7 +29,7 @@ use crate::task;
 const SESSION_BUDGET: usize = 512 << 10;
 
 /// A longer request makes the server close the connection.
-const LONGEST_RECORD: usize = 1_000_000;
+const MAX_RECORD_BYTES: usize = 1_000_000;
 
 /// The pause before the next folder of results is looked at.
 const SWEEP_PAUSE: Duration = Duration::from_secs(5);
@@ -48,7 +49,7 @@ impl ZooKeeper {
             drop(task::start(
                 "distlock-zookeeper",
                 served.clone().serve(attempt),
-            ))
+            ));
         };
         ZooKeeper {
             link: Link::new(ensemble.target.to_string(), begin),
@@ -57,7 +58,7 @@ impl ZooKeeper {
         }
     }
 
-    async fn call(&self, time: Duration) -> Reply<Call<'_>> {
+    async fn call(&self, time: Duration) -> Result<Call<'_>> {
         Ok(Call {
             connection: self.link.get_within(time).await?,
             time,
@@ -70,13 +71,13 @@ impl ZooKeeper {
         lock: &Lock<'_>,
         node: &Node,
         entry: Option<&Entry>,
-    ) -> Reply<Option<Node>> {
+    ) -> Result<Option<Node>> {
         if lock
             .save
-            .is_some_and(|save| save.result.len() > LONGEST_RECORD)
+            .is_some_and(|save| save.result.len() > MAX_RECORD_BYTES)
         {
             return Err(StoreError::permanent(format!(
-                "ZooKeeper takes records of up to {LONGEST_RECORD} bytes"
+                "ZooKeeper takes records of up to {MAX_RECORD_BYTES} bytes"
             )));
         }
         let call = self.call(lock.timeout).await?;
@@ -114,7 +115,7 @@ impl ZooKeeper {
 impl Service for ZooKeeper {
     const HAS_QUEUE: bool = true;
     const MAX_IN_FLIGHT: usize = 256;
-    const LONGEST_RESULT: usize = 512 << 10;
+    const MAX_RESULT_BYTES: usize = 512 << 10;
 
     fn check(&self, lock: &Lock<'_>) -> Result<(), Unsupported> {
         let session = self.ensemble.session_timeout;
@@ -132,12 +133,12 @@ impl Service for ZooKeeper {
         })
     }
 
-    async fn connect(&self) -> Reply<()> {
+    async fn connect(&self) -> Result<()> {
         self.link.get().await.map(drop)
     }
 
     /// A check goes through the quorum as a write does.
-    async fn ping(&self, lock: &Lock<'_>) -> Reply<()> {
+    async fn ping(&self, lock: &Lock<'_>) -> Result<()> {
         let call = self.call(lock.timeout).await?;
         let connection = &call.connection;
         let check = async {
@@ -152,11 +153,11 @@ impl Service for ZooKeeper {
         answer
     }
 
-    async fn read(&self, lock: &Lock<'_>) -> Reply<View> {
+    async fn read(&self, lock: &Lock<'_>) -> Result<View> {
         self.call(lock.timeout).await?.view(lock, false).await
     }
 
-    async fn create_first(&self, lock: &Lock<'_>, entry: &Entry) -> Reply<First> {
+    async fn create_first(&self, lock: &Lock<'_>, entry: &Entry) -> Result<First> {
         let call = self.call(lock.timeout).await?;
         let result_length = async || {
             if lock.idempotent {
@@ -199,7 +200,7 @@ impl Service for ZooKeeper {
         }
     }
 
-    async fn append(&self, lock: &Lock<'_>, entry: &Entry, seen: &View) -> Reply<(bool, View)> {
+    async fn append(&self, lock: &Lock<'_>, entry: &Entry, seen: &View) -> Result<(bool, View)> {
         let call = self.call(lock.timeout).await?;
         call.write(
             Some(entry),
@@ -211,7 +212,7 @@ impl Service for ZooKeeper {
         Ok((true, view.map_err(StoreError::after_unanswered)?))
     }
 
-    async fn update(&self, lock: &Lock<'_>, node: &Node, entry: &Entry) -> Reply<Option<Node>> {
+    async fn update(&self, lock: &Lock<'_>, node: &Node, entry: &Entry) -> Result<Option<Node>> {
         // The session may have ended only with this connect.
         Ok(self
             .change(lock, node, Some(entry))
@@ -220,7 +221,7 @@ impl Service for ZooKeeper {
     }
 
     /// The node stays one of its own session, so ours needn't outlast it.
-    async fn overwrite(&self, lock: &Lock<'_>, node: &Node, entry: &Entry) -> Reply<bool> {
+    async fn overwrite(&self, lock: &Lock<'_>, node: &Node, entry: &Entry) -> Result<bool> {
         let call = self.call(lock.timeout).await?;
         Ok(call
             .send(call.connection.change(lock, node, Some(entry)))
@@ -228,11 +229,11 @@ impl Service for ZooKeeper {
             .is_some())
     }
 
-    async fn remove(&self, lock: &Lock<'_>, node: &Node) -> Reply<bool> {
+    async fn remove(&self, lock: &Lock<'_>, node: &Node) -> Result<bool> {
         Ok(self.change(lock, node, None).await?.is_some())
     }
 
-    async fn base(&self, time: Duration) -> Reply<Option<Stored>> {
+    async fn base(&self, time: Duration) -> Result<Option<Stored>> {
         let call = self.call(time).await?;
         let Session { client, layout, .. } = &**call.connection;
         let read = async {
@@ -247,7 +248,7 @@ impl Service for ZooKeeper {
             .transpose()
     }
 
-    async fn set_base(&self, old: Option<&Stored>, new: Base, time: Duration) -> Reply<bool> {
+    async fn set_base(&self, old: Option<&Stored>, new: Base, time: Duration) -> Result<bool> {
         let call = self.call(time).await?;
         let (session, path, data) = (
             &call.connection,
@@ -276,12 +277,12 @@ impl Service for ZooKeeper {
         call.send(write).await
     }
 
-    async fn forget(&self, lock: &Lock<'_>) -> Reply<bool> {
+    async fn forget(&self, lock: &Lock<'_>) -> Result<bool> {
         let call = self.call(lock.timeout).await?;
         call.send(call.connection.forget(lock.key)).await
     }
 
-    async fn saved(&self, lock: &Lock<'_>) -> Reply<Option<SavedResult>> {
+    async fn saved(&self, lock: &Lock<'_>) -> Result<Option<SavedResult>> {
         let call = self.call(lock.timeout).await?;
         let bytes = call.send(call.connection.result_length(lock.key)).await?;
         Ok(call
@@ -290,13 +291,13 @@ impl Service for ZooKeeper {
             .map(|(_, saved)| saved))
     }
 
-    async fn keys(&self, _: &str, _: &str, time: Duration) -> Reply<Page<Listed>> {
+    async fn keys(&self, _: &str, _: &str, time: Duration) -> Result<Page<Listed>> {
         let call = self.call(time).await?;
         Ok((call.send(operator::keys(&call.connection)).await?, None))
     }
 
     /// Each page is one folder, and the cursor is its number.
-    async fn results(&self, _: &str, cursor: &str, time: Duration) -> Reply<Page<String>> {
+    async fn results(&self, _: &str, cursor: &str, time: Duration) -> Result<Page<String>> {
         let number: u8 = cursor.parse().unwrap_or_default();
         let call = self.call(time).await?;
         let keys = call
@@ -341,7 +342,7 @@ impl Service for ZooKeeper {
         node.session != self.ensemble.session_id()
     }
 
-    fn charge(&self, key: &str, used: usize) -> Reply<usize> {
+    fn charge(&self, key: &str, used: usize) -> Result<usize> {
         // The name of a node, its sequence number and its length.
         let bytes = self.ensemble.layout.parent(key).len() + 60;
         let full = "this process has as many locks and waiters as one ZooKeeper session can have; use shorter keys, or another lock manager";
@@ -365,7 +366,7 @@ struct Call<'a> {
 }
 
 impl Call<'_> {
-    async fn view(&self, lock: &Lock<'_>, has_written: bool) -> Reply<View> {
+    async fn view(&self, lock: &Lock<'_>, has_written: bool) -> Result<View> {
         let (view, bytes) = self.send(self.connection.read(lock, has_written)).await?;
         Ok(View {
             result: self
@@ -381,7 +382,7 @@ impl Call<'_> {
         &self,
         key: &str,
         bytes: Option<usize>,
-    ) -> Reply<Option<(String, SavedResult)>> {
+    ) -> Result<Option<(String, SavedResult)>> {
         let Some(bytes) = bytes else { return Ok(None) };
         let read = self.send(self.connection.result(key));
         Box::pin(self.downloads.run(bytes, self.time, read)).await
@@ -392,7 +393,7 @@ impl Call<'_> {
         &self,
         entry: Option<&Entry>,
         request: impl Future<Output = Result<T, Error>>,
-    ) -> Reply<T> {
+    ) -> Result<T> {
         let (session, sent) = (&self.connection, Time::now());
         let ttl = entry
             .filter(|entry| entry.state == State::Holds)
@@ -410,7 +411,7 @@ impl Call<'_> {
         )))
     }
 
-    async fn send<T>(&self, request: impl Future<Output = Result<T, Error>>) -> Reply<T> {
+    async fn send<T>(&self, request: impl Future<Output = Result<T, Error>>) -> Result<T> {
         self.connection
             .within(self.time, request)
             .await?

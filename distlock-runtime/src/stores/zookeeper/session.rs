@@ -15,11 +15,11 @@ use super::layout::Layout;
 use super::liveness::{HEARTBEAT, Liveness, MARGIN};
 use crate::clock::Time;
 use crate::store::StoreError;
-use crate::stores::coordination::Reply;
+use crate::stores::Result;
 use crate::stores::net::link::Connection;
 use crate::sync::Mutex;
 
-const MOST_HEARTBEATS: usize = 8;
+const MAX_HEARTBEATS: usize = 8;
 
 pub(super) struct Session {
     pub(super) client: Client,
@@ -132,13 +132,13 @@ impl Session {
         let beats = stream::repeat(HEARTBEAT).then(sleep).map(Ok);
         drop(
             beats
-                .try_for_each_concurrent(MOST_HEARTBEATS, heartbeat)
+                .try_for_each_concurrent(MAX_HEARTBEATS, heartbeat)
                 .await,
         );
     }
 
     /// Refuses a lock whose ttl is too long for the session that the server has granted.
-    pub(super) fn check(&self, ttl: Duration) -> Reply<()> {
+    pub(super) fn check(&self, ttl: Duration) -> Result<()> {
         let granted = self.client.session_timeout();
         if ttl + MARGIN <= granted {
             return Ok(());

@@ -77,7 +77,7 @@ impl Progress {
         match state {
             State { number: 0, .. } => eprint!("{over}[{seconds:5.1} s] {text}{end}"),
             State { number, mode, .. } => {
-                eprint!("{over}[{seconds:5.1} s] {number}/{modes} {mode}: {text}{end}")
+                eprint!("{over}[{seconds:5.1} s] {number}/{modes} {mode}: {text}{end}");
             }
         }
     }

@@ -87,7 +87,7 @@ fn an_idle_runtime_costs_no_votes() {
             .unwrap()
             .release()
             .await
-            .unwrap()
+            .unwrap();
     });
     five.links.iter().for_each(Proxy::pass);
     runtime.block_on(async {

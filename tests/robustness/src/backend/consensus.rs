@@ -109,18 +109,18 @@ pub(super) async fn strike(quorum: &Quorum, api_server: Option<&Daemon>, fault: 
     }
     for victim in &victims {
         if is_killed {
-            victim.kill()
+            victim.kill();
         } else {
-            victim.freeze()
+            victim.freeze();
         }
     }
     sleep(fault.lasts * 4).await;
     quorum.rejoin();
     for victim in victims {
         if is_killed {
-            victim.relaunch().await
+            victim.relaunch().await;
         } else {
-            victim.thaw()
+            victim.thaw();
         }
     }
     quorum.ready().await;

@@ -12,9 +12,10 @@ use serde_json::{Value, json};
 use tokio::sync::oneshot;
 use tokio::time::timeout;
 
-use super::{Outcome, PostgresStore, keys_and_tokens, millis};
+use super::{PostgresStore, keys_and_tokens, millis};
 use crate::options::COMMAND_TIMEOUT;
 use crate::store::{Answer, Lock, OwnedLock, Released, Renewed, Save, StoreError, is_mark};
+use crate::stores::Result;
 use crate::stores::postgres::answers::column;
 use crate::stores::postgres::errors::is_lock_timeout;
 use crate::stores::postgres::limits::{Limits, RENEWAL_LOCK_TIMEOUT};
@@ -255,7 +256,7 @@ impl PostgresStore {
         locks: &[(usize, &Lock<'_>)],
         in_doubt: &[bool],
         time: Duration,
-    ) -> Outcome<Vec<bool>> {
+    ) -> Result<Vec<bool>> {
         if let ([(_, lock)], [in_doubt]) = (locks, in_doubt) {
             let (result, keep) = (
                 lock.save.map(|save| save.result),
@@ -290,7 +291,7 @@ impl PostgresStore {
 }
 
 /// Gives up after some time. If a new connection is needed, that takes a part of it.
-async fn within<T>(time: Duration, request: impl Future<Output = Outcome<T>>) -> Outcome<T> {
+async fn within<T>(time: Duration, request: impl Future<Output = Result<T>>) -> Result<T> {
     let late = |_| Err(StoreError::unanswered(format!("no answer within {time:?}")));
     timeout(time, request).await.unwrap_or_else(late)
 }

@@ -5,9 +5,10 @@ use std::time::Duration;
 
 use tokio::time::{Instant, sleep};
 
-use super::{Outcome, PostgresStore};
+use super::PostgresStore;
 use crate::clock::from_unix_millis;
 use crate::store::{Holder, Lock, LockMode, LockStatus, SavedResult, Store, StoreError, Waiter};
+use crate::stores::Result;
 use crate::stores::postgres::answers::{Answered, column};
 use crate::stores::postgres::owner;
 
@@ -19,7 +20,7 @@ impl PostgresStore {
         &self,
         keys: Vec<String>,
         time: Duration,
-    ) -> Outcome<Vec<LockStatus>> {
+    ) -> Result<Vec<LockStatus>> {
         let mut by_key = BTreeMap::new();
         for row in self.query(&self.queries.status, &[&keys], time).await? {
             let row = Answered(Some(&row));
@@ -35,7 +36,7 @@ impl PostgresStore {
     }
 
     /// Revokes those who hold the lock now, and nobody who gets it meanwhile.
-    pub(super) async fn revoke_holders(&self, lock: Lock<'_>) -> Outcome<Vec<Holder>> {
+    pub(super) async fn revoke_holders(&self, lock: Lock<'_>) -> Result<Vec<Holder>> {
         let (mut holders, deadline) = (
             self.status(lock).await?.holders,
             Instant::now() + lock.timeout,
@@ -78,7 +79,7 @@ fn revocable(holders: &[Holder]) -> HashSet<String> {
         .collect()
 }
 
-fn add(status: &mut LockStatus, row: &Answered<'_>) -> Outcome<()> {
+fn add(status: &mut LockStatus, row: &Answered<'_>) -> Result<()> {
     let text = |column| row.get::<String>(column).map(Option::unwrap_or_default);
     let ((name, asked_at), token) = (owner::split(text("owner")?), text("token")?);
     let remaining = row

@@ -9,7 +9,7 @@ use super::eval::too_few;
 use crate::FencingToken;
 use crate::clock::Time;
 use crate::store::{Boxed, Grant, Lock, Refusal, StoreError, WILL_QUEUE};
-use crate::stores::redis::Outcome;
+use crate::stores::Result;
 use crate::stores::redis::protocol::address::elements;
 use crate::stores::redis::protocol::command::Command;
 use crate::stores::redis::protocol::errors::is_wrong_type;
@@ -33,7 +33,7 @@ pub(crate) enum Ask {
 
 impl Connection {
     /// Acquires all locks, or none.
-    pub(crate) async fn acquire(&self, locks: &[Lock<'_>], ask: Ask) -> Outcome<Reply> {
+    pub(crate) async fn acquire(&self, locks: &[Lock<'_>], ask: Ask) -> Result<Reply> {
         let may_set = ask == Ask::First || ask == Ask::Again && !self.link.capabilities.has_scripts;
         match locks {
             [lock] if may_set && !lock.fenced && !lock.idempotent && !lock.mode.is_shared() => {
@@ -45,7 +45,7 @@ impl Connection {
     }
 
     /// Acquires a lock by a plain `SET`, which costs as much as in hand-written code.
-    async fn set(&self, lock: &Lock<'_>) -> Outcome<Reply> {
+    async fn set(&self, lock: &Lock<'_>) -> Result<Reply> {
         let name = self.identity().name_of(lock);
         let set = Command::new("SET")
             .name(&name, "")
@@ -69,7 +69,7 @@ impl Connection {
     /// Asks who holds a lock that was refused. The holder may change between the two requests. Then
     /// the answer is old, which does no harm: it is for people, and for the pause before the next
     /// try.
-    async fn ask_who_holds(&self, name: &Name<'_>, lock: &Lock<'_>) -> Outcome<Reply> {
+    async fn ask_who_holds(&self, name: &Name<'_>, lock: &Lock<'_>) -> Result<Reply> {
         let begin = Time::now();
         // The value of another program may be megabytes long.
         let holder = Command::new("GETRANGE")
@@ -118,7 +118,7 @@ impl Connection {
         }
     }
 
-    async fn acquire_by_script(&self, lock: &Lock<'_>, ask: Ask) -> Outcome<Reply> {
+    async fn acquire_by_script(&self, lock: &Lock<'_>, ask: Ask) -> Result<Reply> {
         let script = match ask {
             Ask::Wait => &WAIT,
             Ask::First | Ask::Again if lock.mode.is_shared() => &SHARE,
@@ -128,7 +128,7 @@ impl Connection {
         self.reply(&answer, from_ref(lock), ask).await
     }
 
-    async fn acquire_all(&self, locks: &[Lock<'_>]) -> Outcome<Reply> {
+    async fn acquire_all(&self, locks: &[Lock<'_>]) -> Result<Reply> {
         let Some(first) = locks.first() else {
             return Ok(Reply::Granted(Grant::default()));
         };
@@ -146,7 +146,7 @@ impl Connection {
     }
 
     /// Reads what a script answers that acquires locks.
-    async fn reply(&self, answer: &Answer, locks: &[Lock<'_>], ask: Ask) -> Outcome<Reply> {
+    async fn reply(&self, answer: &Answer, locks: &[Lock<'_>], ask: Ask) -> Result<Reply> {
         match elements(answer) {
             [] if *answer == Answer::Int(1) => Ok(Reply::Granted(Grant::default())),
             [Answer::Int(1), token, Answer::Int(others)] => {
@@ -193,7 +193,7 @@ impl Connection {
         locks: &'a [Lock<'a>],
         bytes: usize,
         ask: Ask,
-    ) -> Boxed<'a, Outcome<Reply>> {
+    ) -> Boxed<'a, Result<Reply>> {
         Box::pin(async move {
             let Some(lock) = locks.iter().find(|lock| lock.idempotent) else {
                 return too_few();
@@ -212,7 +212,7 @@ impl Connection {
         remaining: &Answer,
         index: usize,
         is_first: bool,
-    ) -> Outcome<Reply> {
+    ) -> Result<Reply> {
         let remaining = match remaining {
             Answer::Int(-1) if holder.is_empty() => {
                 return Err(StoreError::foreign("a value that is not a string").at(index));

@@ -6,8 +6,8 @@ use std::time::Duration;
 use redis::{RedisError, Value};
 
 use crate::clock::Time;
-use crate::store::{LONGEST_RESULT, Lock, SHORT_RESULT, StoreError};
-use crate::stores::redis::Outcome;
+use crate::store::{Lock, MAX_RESULT_BYTES, SHORT_RESULT, StoreError};
+use crate::stores::Result;
 use crate::stores::redis::protocol::batches;
 use crate::stores::redis::protocol::command::Command;
 use crate::stores::redis::protocol::errors::is_noscript;
@@ -16,7 +16,7 @@ use crate::stores::redis::transport::connection::{Connection, left, since, timeo
 
 impl Connection {
     /// Releases a lock behind all that was sent over this connection before.
-    pub(crate) async fn release_behind(&self, lock: &Lock<'_>) -> Outcome<i64> {
+    pub(crate) async fn release_behind(&self, lock: &Lock<'_>) -> Result<i64> {
         self.link.close_batches();
         match &self.endpoint.primary {
             // Whatever is left there is lost.
@@ -29,7 +29,7 @@ impl Connection {
     }
 
     /// Releases a lock that others may wait for.
-    pub(crate) async fn release(&self, lock: &Lock<'_>) -> Outcome<i64> {
+    pub(crate) async fn release(&self, lock: &Lock<'_>) -> Result<i64> {
         // Without scripts, nobody can wait.
         if self.link.capabilities.has_scripts {
             self.run(&RELEASE, lock).await
@@ -40,7 +40,7 @@ impl Connection {
 
     /// Runs a script that answers with a number. If the name holds something that is no lock, the
     /// answer is 0.
-    pub(crate) async fn run(&self, script: &'static Script, lock: &Lock<'_>) -> Outcome<i64> {
+    pub(crate) async fn run(&self, script: &'static Script, lock: &Lock<'_>) -> Result<i64> {
         match self.ask(script, lock).await {
             Err(error) if error.is_foreign() => Ok(0),
             answer => self.number(&answer?),
@@ -54,7 +54,7 @@ impl Connection {
         script: impl Fn(&Lock<'_>) -> &'static Script,
         locks: &[Lock<'_>],
         begin: Time,
-    ) -> Vec<Outcome<i64>> {
+    ) -> Vec<Result<i64>> {
         if let [lock] = locks {
             return vec![self.run(script(lock), &since(begin, lock)).await];
         }
@@ -104,7 +104,7 @@ impl Connection {
         &self,
         answer: Result<Value, RedisError>,
         script: &Script,
-    ) -> Outcome<i64> {
+    ) -> Result<i64> {
         match answer.map_err(|error| self.endpoint.explain(error, Some(&script.source))) {
             Ok(value) => self.number(&value),
             Err(error) if error.is_foreign() => Ok(0),
@@ -114,7 +114,7 @@ impl Connection {
 
     /// Sets the expiry of a key that never exists. Unlike `PING`, that needs no further ACL right,
     /// follows the slot in a cluster, and fails on a server that takes no writes.
-    pub(crate) async fn ping(&self, lock: &Lock<'_>) -> Outcome<()> {
+    pub(crate) async fn ping(&self, lock: &Lock<'_>) -> Result<()> {
         let command = |name| Command::new(name).name(&self.identity().name_of(lock), ":ping");
         // Without scripts, our user needn't have the right to `PEXPIRE`.
         let ping = if self.link.capabilities.has_scripts {
@@ -126,26 +126,26 @@ impl Connection {
     }
 
     /// Runs a command on the saved result of a lock.
-    pub(crate) async fn on_result(&self, command: &str, lock: &Lock<'_>) -> Outcome<Value> {
+    pub(crate) async fn on_result(&self, command: &str, lock: &Lock<'_>) -> Result<Value> {
         let command = scripts::on_result(command, lock, self.identity());
         self.request(&command, lock.timeout).await
     }
 
     /// Reads the saved result of a lock, whose length isn't known.
-    pub(crate) async fn result(&self, lock: &Lock<'_>) -> Outcome<Option<String>> {
+    pub(crate) async fn result(&self, lock: &Lock<'_>) -> Result<Option<String>> {
         let head = scripts::on_result("GETRANGE", lock, self.identity())
             .number(0)
             .number(SHORT_RESULT as u64);
         match self.request(&head, lock.timeout).await? {
             Value::BulkString(head) if head.len() > SHORT_RESULT => {
-                self.download(lock, LONGEST_RESULT).await
+                self.download(lock, MAX_RESULT_BYTES).await
             }
             whole => Ok(Some(self.text(&whole)?).filter(|result| !result.is_empty())),
         }
     }
 
     /// Reads a long result of about this many bytes.
-    pub(crate) async fn download(&self, lock: &Lock<'_>, bytes: usize) -> Outcome<Option<String>> {
+    pub(crate) async fn download(&self, lock: &Lock<'_>, bytes: usize) -> Result<Option<String>> {
         match self
             .downloads
             .run(bytes, lock.timeout, self.on_result("GET", lock))
@@ -156,7 +156,7 @@ impl Connection {
         }
     }
 
-    pub(crate) async fn ask(&self, script: &'static Script, lock: &Lock<'_>) -> Outcome<Value> {
+    pub(crate) async fn ask(&self, script: &'static Script, lock: &Lock<'_>) -> Result<Value> {
         let command = |eval| {
             self.in_batch(
                 script.command(eval, lock, self.identity()),
@@ -175,7 +175,7 @@ impl Connection {
         script: &Source,
         command: impl Fn(Command) -> Command,
         timeout: Duration,
-    ) -> Outcome<Value> {
+    ) -> Result<Value> {
         let begin = Time::now();
         let mut answer = self.send(&command(script.by_hash()), timeout).await;
         if answer.as_ref().is_err_and(is_noscript) {
@@ -201,6 +201,6 @@ impl Connection {
     }
 }
 
-pub(crate) fn too_few<T>() -> Outcome<T> {
+pub(crate) fn too_few<T>() -> Result<T> {
     Err(StoreError::unanswered("the server answered too few"))
 }

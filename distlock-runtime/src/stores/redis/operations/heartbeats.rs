@@ -7,7 +7,7 @@ use std::time::Duration;
 use redis::Value;
 
 use crate::store::{Lock, Refusal};
-use crate::stores::redis::Outcome;
+use crate::stores::Result;
 use crate::stores::redis::protocol::errors::{is_cross_slot, is_noscript};
 use crate::stores::redis::protocol::scripts::{HEARTBEAT, heartbeat};
 use crate::stores::redis::protocol::value::owner;
@@ -16,11 +16,7 @@ use crate::stores::wait::heartbeats::Refusals;
 
 impl Connection {
     /// Sends one command for all. If the keys may be in several slots, it pipelines one for each.
-    pub(crate) async fn heartbeats(
-        &self,
-        locks: &[Lock<'_>],
-        extra: Duration,
-    ) -> Outcome<Refusals> {
+    pub(crate) async fn heartbeats(&self, locks: &[Lock<'_>], extra: Duration) -> Result<Refusals> {
         let command = |eval, locks: &[Lock<'_>]| heartbeat(eval, locks, self.identity(), extra);
         if !self.has_slots.load(Ordering::Relaxed) {
             match self

@@ -10,16 +10,16 @@ use futures_util::future::join_all;
 
 use crate::clock::Time;
 use crate::store::{Lock, Released, StoreError};
-use crate::stores::notes::Notes;
-use crate::stores::redis::Outcome;
+use crate::stores::Result;
+use crate::stores::expiring_map::ExpiringMap;
 use crate::stores::redis::transport::connection::{Connection, since};
 use crate::stores::wait::waiters::Reply;
 
 /// Connections stay open while notes have them. So a note keeps the latest ones.
-const MOST_CONNECTIONS: usize = 4;
+const MAX_CONNECTIONS: usize = 4;
 
 /// The requests in doubt of a store.
-pub(crate) struct InDoubt(Notes<Note>);
+pub(crate) struct InDoubt(ExpiringMap<Note>);
 
 /// The requests in doubt for one lock.
 #[derive(Default)]
@@ -41,7 +41,7 @@ pub(crate) struct Request<'a> {
 
 impl InDoubt {
     pub(crate) fn new() -> InDoubt {
-        InDoubt(Notes::new())
+        InDoubt(ExpiringMap::new())
     }
 
     /// Whether a request for one of the locks is in doubt.
@@ -65,8 +65,8 @@ impl InDoubt {
     pub(crate) async fn release(
         &self,
         lock: &Lock<'_>,
-        release: impl Future<Output = Outcome<Released>>,
-    ) -> Outcome<Released> {
+        release: impl Future<Output = Result<Released>>,
+    ) -> Result<Released> {
         let begin = Time::now();
         // `release` ends before the old connections are asked. One of them might release the lock,
         // and its answer might get lost. Then `release` would find nothing, and the holder would
@@ -121,7 +121,7 @@ enum Explains {
 
 impl Request<'_> {
     /// Notes the end of the request. It stays in doubt if that was no answer.
-    pub(crate) fn ended(&mut self, reply: &Outcome<Reply>) {
+    pub(crate) fn ended(&mut self, reply: &Result<Reply>) {
         if reply.as_ref().is_err_and(StoreError::is_unanswered) {
             return;
         }
@@ -155,7 +155,7 @@ impl Drop for Request<'_> {
 
 impl Note {
     fn add(&mut self, connection: &Arc<Connection>) {
-        if self.connections().len() >= MOST_CONNECTIONS
+        if self.connections().len() >= MAX_CONNECTIONS
             && let Some(oldest) = self.requests.iter_mut().find(|request| request.is_some())
         {
             *oldest = None;

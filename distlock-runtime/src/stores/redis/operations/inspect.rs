@@ -6,7 +6,7 @@ use redis::from_redis_value_ref;
 
 use crate::key::{decode_hash_tag, encode_hash_tag};
 use crate::store::{Holder, Lock, LockMode, LockStatus, SavedResult, StoreError, Waiter};
-use crate::stores::redis::Outcome;
+use crate::stores::Result;
 use crate::stores::redis::protocol::command::Command;
 use crate::stores::redis::protocol::scripts::Script;
 use crate::stores::redis::protocol::value::{holder, owner};
@@ -32,7 +32,7 @@ impl Connection {
         &self,
         script: &'static Script,
         lock: &Lock<'_>,
-    ) -> Outcome<LockStatus> {
+    ) -> Result<LockStatus> {
         let answer = self.ask(script, lock).await?;
         let (holders, waiters, result): (Callers, Callers, i64) =
             from_redis_value_ref(&answer).map_err(|_| self.unexpected(&answer))?;
@@ -64,7 +64,7 @@ impl Connection {
         Pattern { prefix, suffix }: Pattern<'_>,
         cursor: u64,
         timeout: Duration,
-    ) -> Outcome<(u64, Vec<String>)> {
+    ) -> Result<(u64, Vec<String>)> {
         let names = format!("{}{{", self.identity().prefix);
         let (suffix, end) = suffix.map_or(("", "}"), |suffix| (suffix, "}:result"));
         let start = literal(&format!("{names}{}", encode_hash_tag(prefix)));

@@ -7,7 +7,7 @@ use redis::Value as Answer;
 
 use crate::clock::Time;
 use crate::store::Lock;
-use crate::stores::redis::Outcome;
+use crate::stores::Result;
 use crate::stores::redis::protocol::command::Command;
 use crate::stores::redis::protocol::errors::is_refusal;
 use crate::stores::redis::protocol::scripts::{FREE_UNWAITED, millis};
@@ -16,7 +16,7 @@ use crate::stores::redis::transport::connection::{Connection, left, timeout_of};
 impl Connection {
     /// Releases an exclusive lock that nobody waits for. The answer is 0 if it isn't ours, or if
     /// others wait.
-    pub(crate) async fn free_unwaited(&self, lock: &Lock<'_>) -> Outcome<i64> {
+    pub(crate) async fn free_unwaited(&self, lock: &Lock<'_>) -> Result<i64> {
         let name = self.identity().name_of(lock);
         if !self.refuses_native.load(Ordering::Relaxed)
             && let Some(delete) = self.link.capabilities.delete(&name, lock)
@@ -24,7 +24,7 @@ impl Connection {
             match self.send(&delete, lock.timeout).await {
                 // Our user may lack the right, or a proxy may not know the command.
                 Err(error) if is_refusal(&error) => {
-                    self.refuses_native.store(true, Ordering::Relaxed)
+                    self.refuses_native.store(true, Ordering::Relaxed);
                 }
                 answer => return self.judge_one(answer, &FREE_UNWAITED),
             }
@@ -38,7 +38,7 @@ impl Connection {
         &self,
         locks: &[Lock<'_>],
         begin: Time,
-    ) -> Vec<Outcome<i64>> {
+    ) -> Vec<Result<i64>> {
         let renew = |lock: &Lock<'_>| {
             let set = Command::new("SET")
                 .name(&self.identity().name_of(lock), "")

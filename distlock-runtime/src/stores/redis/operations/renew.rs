@@ -7,11 +7,11 @@ use redis::Value;
 use super::eval::too_few;
 use crate::clock::Time;
 use crate::store::Lock;
-use crate::stores::redis::Outcome;
+use crate::stores::Result;
 use crate::stores::redis::protocol::scripts::{RENEW_ALL, renew_all, renewal};
 use crate::stores::redis::transport::connection::{Connection, left, timeout_of};
 
-type Answers = Vec<Outcome<i64>>;
+type Answers = Vec<Result<i64>>;
 
 impl Connection {
     /// Renews exclusive locks in one command, and each share by its own. In a cluster each lock has

@@ -14,7 +14,7 @@ use redis::{RedisError, Value};
 
 use crate::clock::Time;
 use crate::store::{Lock, StoreError};
-use crate::stores::redis::Outcome;
+use crate::stores::Result;
 use crate::stores::redis::protocol::command::Command;
 use crate::stores::redis::protocol::scripts::{Script, millis};
 use crate::stores::redis::transport::ack_batch::Renewal;
@@ -39,7 +39,7 @@ pub(crate) struct Ready {
 
 impl Replicas {
     /// Opens the connection over which replicas will be asked.
-    pub(crate) async fn connect(&self, timeout: Duration) -> Outcome<Ready> {
+    pub(crate) async fn connect(&self, timeout: Duration) -> Result<Ready> {
         let connection = self.pool.get(timeout).await?;
         Ok(Ready {
             connection,
@@ -53,7 +53,7 @@ impl Replicas {
         write: Write,
         ready: &Ready,
         locks: &[Lock<'_>],
-    ) -> Outcome<()> {
+    ) -> Result<()> {
         let left = || left(timeout_of(locks), ready.sent);
         match self.ask(write, &ready.connection, locks, left()).await {
             // The server may have closed an idle connection.
@@ -71,7 +71,7 @@ impl Replicas {
         connection: &Connection,
         locks: &[Lock<'_>],
         timeout: Duration,
-    ) -> Outcome<()> {
+    ) -> Result<()> {
         let begin = Time::now();
         // Renewals go by their text. If the server didn't know a hash, WAIT would have no write to
         // wait for.
@@ -102,7 +102,7 @@ impl Replicas {
     ///
     /// If too few replicas confirm, only the caller that asks gets this answer. The others may have
     /// time left.
-    async fn ask_for_all(&self, connection: &Connection, timeout: Duration) -> Outcome<()> {
+    async fn ask_for_all(&self, connection: &Connection, timeout: Duration) -> Result<()> {
         let (patience, timeout) = patience(timeout);
         let askers = connection.acks.askers();
         let renewals = askers
@@ -157,7 +157,7 @@ fn are_held(
     connection: &Connection,
     renewals: &[Renewal],
     answers: &mut impl Iterator<Item = Result<Value, RedisError>>,
-) -> Outcome<()> {
+) -> Result<()> {
     // All answers are taken, so that the next caller finds its own.
     let answers: Vec<_> = renewals.iter().zip(answers).collect();
     for ((script, _), renewed) in answers {

@@ -136,7 +136,7 @@ fn write_count(kind: u8, count: usize, out: &mut Vec<u8>) {
     match u8::try_from(count) {
         Ok(count @ ..10) => out.extend_from_slice(&[kind, b'0' + count, b'\r', b'\n']),
         Ok(count @ ..100) => {
-            out.extend_from_slice(&[kind, b'0' + count / 10, b'0' + count % 10, b'\r', b'\n'])
+            out.extend_from_slice(&[kind, b'0' + count / 10, b'0' + count % 10, b'\r', b'\n']);
         }
         _ => {
             out.push(kind);

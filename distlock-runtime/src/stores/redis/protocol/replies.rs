@@ -40,7 +40,7 @@ impl End {
                     self.values = self
                         .values
                         .saturating_add(count().saturating_mul(2))
-                        .saturating_add(1)
+                        .saturating_add(1);
                 }
                 _ => {}
             }

@@ -22,7 +22,7 @@ use super::part::{Part, slot};
 use super::server::{Server, Servers};
 use crate::FencingToken;
 use crate::store::{Answer, Boxed, Finding, Lock, Released, Renewed, StoreError};
-use crate::stores::redis::Outcome;
+use crate::stores::Result;
 use crate::stores::redis::operations::acquire::Ask;
 use crate::stores::redis::transport::connection::{Connection, time_to_connect};
 use crate::stores::redis::transport::pool::Pool;
@@ -39,13 +39,13 @@ impl Cluster {
         locks: &[Lock<'_>],
         answer: Answer<'_, T>,
         all: for<'a> fn(&'a Server, &'a [Lock<'a>], Answer<'a, T>) -> Boxed<'a, ()>,
-        one: for<'a> fn(&'a Cluster, &'a Lock<'a>) -> Boxed<'a, Outcome<T>>,
+        one: for<'a> fn(&'a Cluster, &'a Lock<'a>) -> Boxed<'a, Result<T>>,
     ) {
         let parts = self.by_node(locks).into_iter().map(async |(node, part)| {
             let alone = match node {
                 Some(node) => {
                     let redirected = Mutex::new(Vec::new());
-                    let heard = |index, outcome: Outcome<T>| {
+                    let heard = |index, outcome: Result<T>| {
                         if outcome.as_ref().is_err_and(StoreError::is_transient) {
                             self.hurry();
                         }
@@ -92,7 +92,7 @@ impl SendHeartbeats for Cluster {
     }
 
     /// A waiter whose slot has moved asks by itself, and follows the redirect.
-    async fn send(&self, locks: &[Lock<'_>], extra: Duration) -> Outcome<Refusals> {
+    async fn send(&self, locks: &[Lock<'_>], extra: Duration) -> Result<Refusals> {
         Redirects::begin(self, locks, self.connect_timeout())
             .await?
             .node()
@@ -105,7 +105,7 @@ impl Servers for Cluster {
     /// Finds the nodes, and connects to those that have slots. If a node is down or frozen, this
     /// doesn't fail or wait for it: locks may be on other nodes, and the node may soon have a
     /// successor.
-    async fn connect(&self) -> Outcome<()> {
+    async fn connect(&self) -> Result<()> {
         self.discover().await?;
         let mut tries = JoinSet::new();
         for node in self.owners() {
@@ -133,7 +133,7 @@ impl Servers for Cluster {
         locks: &[Lock<'_>],
         ask: Ask,
         over: &mut Option<Arc<Connection>>,
-    ) -> Outcome<Reply> {
+    ) -> Result<Reply> {
         let mut redirects =
             Redirects::begin(self, locks, time_to_connect(locks, self.connect_timeout())).await?;
         loop {
@@ -182,7 +182,7 @@ impl Servers for Cluster {
         }
     }
 
-    async fn release_one(&self, lock: &Lock<'_>) -> Outcome<Released> {
+    async fn release_one(&self, lock: &Lock<'_>) -> Result<Released> {
         let mut redirects = Redirects::within(self, lock).await?;
         loop {
             let mut answer = redirects.node().release_one(&redirects.in_time(lock)).await;
@@ -205,8 +205,8 @@ impl Servers for Cluster {
     async fn ask_owner<T: Send>(
         &self,
         lock: &Lock<'_>,
-        ask: impl for<'a> Fn(&'a Server, &'a Lock<'a>) -> Boxed<'a, Outcome<T>> + Send,
-    ) -> Outcome<T> {
+        ask: impl for<'a> Fn(&'a Server, &'a Lock<'a>) -> Boxed<'a, Result<T>> + Send,
+    ) -> Result<T> {
         let mut redirects = Redirects::within(self, lock).await?;
         loop {
             match ask(redirects.node(), &redirects.in_time(lock)).await {
@@ -216,7 +216,7 @@ impl Servers for Cluster {
         }
     }
 
-    async fn pools(&self) -> Outcome<Vec<Arc<Pool>>> {
+    async fn pools(&self) -> Result<Vec<Arc<Pool>>> {
         self.discover().await?;
         Ok(self.owners().iter().map(|node| node.pool.clone()).collect())
     }
@@ -225,7 +225,7 @@ impl Servers for Cluster {
         Server::findings_of_all(&self.owners(), false, timeout).await
     }
 
-    async fn raise(&self, locks: &[Lock<'_>], token: FencingToken) -> Outcome<()> {
+    async fn raise(&self, locks: &[Lock<'_>], token: FencingToken) -> Result<()> {
         let mut redirects = Redirects::begin(self, locks, self.connect_timeout()).await?;
         loop {
             let in_time: Vec<_> = locks.iter().map(|lock| redirects.in_time(lock)).collect();

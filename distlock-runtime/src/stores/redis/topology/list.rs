@@ -7,7 +7,7 @@ use std::time::Duration;
 use futures_util::{StreamExt, TryStreamExt, stream};
 
 use crate::store::{Lock, LockStatus, Pages, StoreError, paged, pages};
-use crate::stores::redis::Outcome;
+use crate::stores::Result;
 use crate::stores::redis::operations::inspect::Pattern;
 use crate::stores::redis::transport::pool::Pool;
 
@@ -35,7 +35,7 @@ pub(super) fn list<'a, F>(
     status: impl Fn(String) -> F + Copy + Send + Sync + 'a,
 ) -> Pages<'a>
 where
-    F: Future<Output = Outcome<LockStatus>> + Send + 'a,
+    F: Future<Output = Result<LockStatus>> + Send + 'a,
 {
     let pattern = Pattern {
         prefix,
@@ -80,7 +80,7 @@ pub(super) fn list_keys(
 }
 
 impl Cursor<'_> {
-    async fn next_page(mut self) -> Outcome<(Vec<String>, Option<Self>)> {
+    async fn next_page(mut self) -> Result<(Vec<String>, Option<Self>)> {
         let Some(server) = self.servers.last() else {
             return Ok((Vec::new(), None));
         };

@@ -36,7 +36,7 @@ use crate::store::{
     Acquired, Answer, Boxed, Finding, Grant, Holder, Lock, LockMode, LockStatus, Pages, Refusal,
     Released, Renewed, Shard, Store, StoreError, Unsupported,
 };
-use crate::stores::redis::Outcome;
+use crate::stores::Result;
 use crate::stores::redis::protocol::scripts::{REVOKE, STATUS};
 use crate::stores::redis::transport::client::Setup;
 
@@ -44,7 +44,7 @@ use crate::stores::redis::transport::client::Setup;
 const GRACE: Duration = Duration::from_millis(250);
 
 /// The most servers that there may be. Each has a bit in [`placement`].
-pub(crate) const MOST_SERVERS: usize = 64;
+pub(crate) const MAX_SERVERS: usize = 64;
 
 /// Keeps locks on several independent servers.
 pub(crate) struct Redlock {
@@ -85,7 +85,7 @@ impl Store for Redlock {
 
     /// Connects to all servers. A majority is enough. The others have a moment more, and join later
     /// if they come back.
-    fn connect(&self) -> Boxed<'_, Outcome<()>> {
+    fn connect(&self) -> Boxed<'_, Result<()>> {
         Box::pin(async move {
             let mut round = Round::with_all(&self.nodes, |_| true, |node, _| ask::connect(node));
             let mut count = Count::new(self.nodes.len());
@@ -105,7 +105,7 @@ impl Store for Redlock {
         Some(Shard::new(0, MAX_IN_FLIGHT))
     }
 
-    fn ping<'a>(&'a self, lock: Lock<'a>) -> Boxed<'a, Outcome<()>> {
+    fn ping<'a>(&'a self, lock: Lock<'a>) -> Boxed<'a, Result<()>> {
         Box::pin(async move {
             let (mut pings, mut count) = (FuturesUnordered::new(), Count::new(self.nodes.len()));
             for node in &self.nodes {
@@ -122,7 +122,7 @@ impl Store for Redlock {
     }
 
     /// Acquires all locks on a majority of the servers. Each server grants all of them, or none.
-    fn acquire<'a>(&'a self, locks: &'a [Lock<'a>]) -> Boxed<'a, Outcome<Acquired>> {
+    fn acquire<'a>(&'a self, locks: &'a [Lock<'a>]) -> Boxed<'a, Result<Acquired>> {
         Box::pin(async move {
             let requests = Request::begin(&self.placements, locks);
             let ask = |node, ready| ask::acquire(node, requests.clone(), ready);
@@ -195,7 +195,7 @@ impl Store for Redlock {
             let ask = |node, _| ask::renew(node, requests.clone());
             let mut round = Round::with_all(&self.nodes, |node| may_stand(&requests, node), ask);
             let mut extended: Vec<Lock<'_>> = Vec::new();
-            let renewed = |index: usize, held: Outcome<bool>| {
+            let renewed = |index: usize, held: Result<bool>| {
                 // One revoked copy is enough: `set_missing` may have written an unrevoked one just
                 // after the revocation.
                 if requests
@@ -228,7 +228,7 @@ impl Store for Redlock {
             let requests = Request::about(locks, |lock| self.placements.close(lock));
             let ask = |node, _| ask::release(node, requests.clone());
             let mut round = Round::begin(&self.nodes, |node| may_stand(&requests, node), ask);
-            let released = |index: usize, held: Outcome<bool>| {
+            let released = |index: usize, held: Result<bool>| {
                 let settled = locks
                     .get(index)
                     .is_some_and(|lock| self.placements.is_settled(lock));
@@ -240,7 +240,7 @@ impl Store for Redlock {
     }
 
     /// Issues a fencing token for a lock that a majority still has.
-    fn fencing_token<'a>(&'a self, lock: Lock<'a>) -> Boxed<'a, Outcome<Option<FencingToken>>> {
+    fn fencing_token<'a>(&'a self, lock: Lock<'a>) -> Boxed<'a, Result<Option<FencingToken>>> {
         Box::pin(async move {
             let requests = Request::about(&[lock], |lock| self.placements.holding(lock));
             let mut round = Round::with_all(
@@ -264,7 +264,7 @@ impl Store for Redlock {
         })
     }
 
-    fn status<'a>(&'a self, lock: Lock<'a>) -> Boxed<'a, Outcome<LockStatus>> {
+    fn status<'a>(&'a self, lock: Lock<'a>) -> Boxed<'a, Result<LockStatus>> {
         Box::pin(async move { self.inspect(&STATUS, &lock).await })
     }
 
@@ -279,7 +279,7 @@ impl Store for Redlock {
         list(pools, (self.nodes.len() - 1) / 2, prefix, timeout, status)
     }
 
-    fn revoke<'a>(&'a self, lock: Lock<'a>) -> Boxed<'a, Outcome<Vec<Holder>>> {
+    fn revoke<'a>(&'a self, lock: Lock<'a>) -> Boxed<'a, Result<Vec<Holder>>> {
         Box::pin(async move {
             self.inspect(&REVOKE, &lock)
                 .await
@@ -331,7 +331,7 @@ impl Redlock {
         &self,
         requests: &Arc<[Request]>,
         minted: &BTreeSet<FencingToken>,
-    ) -> Outcome<Option<FencingToken>> {
+    ) -> Result<Option<FencingToken>> {
         for token in minted.iter().rev() {
             let mut count = Count::new(self.nodes.len());
             let mut round = Round::begin(
@@ -366,11 +366,11 @@ impl Redlock {
         &self,
         requests: &[Request],
         locks: usize,
-        round: &mut Round<A, Vec<Outcome<bool>>>,
-        mut answer: impl FnMut(usize, Outcome<bool>),
+        round: &mut Round<A, Vec<Result<bool>>>,
+        mut answer: impl FnMut(usize, Result<bool>),
     ) where
         A: Fn(Arc<Node>, Ready) -> F,
-        F: Future<Output = Vec<Outcome<bool>>> + Send + 'static,
+        F: Future<Output = Vec<Result<bool>>> + Send + 'static,
     {
         let mut tally = Tally::new(locks, self.nodes.len());
         for node in self.nodes.iter().filter(|node| !may_stand(requests, node)) {

@@ -16,7 +16,7 @@ use self::release::released;
 use crate::FencingToken;
 use crate::clock::Time;
 use crate::store::{Answer, Boxed, Finding, Lock, LockStatus, Released, Renewed, StoreError};
-use crate::stores::redis::Outcome;
+use crate::stores::Result;
 use crate::stores::redis::operations::acquire::Ask;
 use crate::stores::redis::operations::eval::too_few;
 use crate::stores::redis::operations::replicas::{Ready, Replicas};
@@ -52,7 +52,7 @@ impl fmt::Debug for Server {
 
 impl Server {
     /// Connects. The first time, this also checks the server, and our user's rights to `key`.
-    pub(super) async fn connect_and_check(&self, key: &str) -> Outcome<()> {
+    pub(super) async fn connect_and_check(&self, key: &str) -> Result<()> {
         let connection = self.connected().await?;
         if !self.is_checked.swap(true, Ordering::Relaxed) {
             connection.check().await;
@@ -93,7 +93,7 @@ impl Server {
         &self.pool.connector.endpoint.address
     }
 
-    pub(crate) async fn connection(&self, timeout: Duration) -> Outcome<Arc<Connection>> {
+    pub(crate) async fn connection(&self, timeout: Duration) -> Result<Arc<Connection>> {
         let connection = self.pool.get(timeout).await?;
         Ok(if self.asking {
             Arc::new(connection.asking())
@@ -103,7 +103,7 @@ impl Server {
     }
 
     /// The connection, for which this waits as long as connecting may take.
-    async fn connected(&self) -> Outcome<Arc<Connection>> {
+    async fn connected(&self) -> Result<Arc<Connection>> {
         self.connection(self.connect_timeout()).await
     }
 
@@ -117,7 +117,7 @@ impl Server {
         locks: &[Lock<'_>],
         ask: Ask,
         over: &mut Option<Arc<Connection>>,
-    ) -> Outcome<Reply> {
+    ) -> Result<Reply> {
         let connection = self
             .connection(time_to_connect(locks, self.connect_timeout()))
             .await?;
@@ -132,7 +132,7 @@ impl Server {
         locks: &[Lock<'_>],
         ask: Ask,
         over: &mut Option<Arc<Connection>>,
-    ) -> Outcome<Reply> {
+    ) -> Result<Reply> {
         // Both connections are opened first, so that this takes nothing of the time for an answer.
         let (begin, timeout) = (Time::now(), time_to_connect(locks, self.connect_timeout()));
         self.pool.get(timeout).await?;
@@ -181,7 +181,7 @@ impl Server {
         replicas: &Replicas,
         ready: &Ready,
         lock: &Lock<'_>,
-    ) -> Outcome<bool> {
+    ) -> Result<bool> {
         let unconfirmed = match replicas.confirm(|_| &KEEP, ready, from_ref(lock)).await {
             Ok(()) => return Ok(true),
             // The time for an answer is over.
@@ -196,7 +196,7 @@ impl Server {
 
     /// Raises the last fencing tokens of locks. Says whether the server accepts the token: it may
     /// be a day ahead of the server's clock at most.
-    pub(crate) async fn raise(&self, locks: &[Lock<'_>], token: FencingToken) -> Outcome<bool> {
+    pub(crate) async fn raise(&self, locks: &[Lock<'_>], token: FencingToken) -> Result<bool> {
         let connection = self.connected().await?;
         let answer = connection
             .call(
@@ -213,7 +213,7 @@ impl Server {
         &self,
         script: &'static Script,
         locks: &[Lock<'_>],
-    ) -> Vec<Outcome<i64>> {
+    ) -> Vec<Result<i64>> {
         let begin = Time::now();
         match self.connection(timeout_of(locks)).await {
             Ok(_) if locks.is_empty() => Vec::new(),
@@ -223,7 +223,7 @@ impl Server {
     }
 
     /// Starts the lease of each lock again.
-    pub(crate) async fn renew_all(&self, locks: &[Lock<'_>]) -> Vec<Outcome<Renewed>> {
+    pub(crate) async fn renew_all(&self, locks: &[Lock<'_>]) -> Vec<Result<Renewed>> {
         if let ([lock], Some(replicas)) = (locks, &self.replicas)
             && lock.save.is_some()
         {
@@ -240,7 +240,7 @@ impl Server {
             .collect()
     }
 
-    async fn renew_unconfirmed(&self, locks: &[Lock<'_>]) -> Vec<Outcome<i64>> {
+    async fn renew_unconfirmed(&self, locks: &[Lock<'_>]) -> Vec<Result<i64>> {
         let begin = Time::now();
         match self.connection(timeout_of(locks)).await {
             Ok(connection) => connection.renew(locks, begin).await,
@@ -250,7 +250,7 @@ impl Server {
 
     /// Saves the result of a call, and returns once enough replicas have it. The lock stays. The
     /// answer is that of a renewal.
-    async fn save_confirmed(&self, replicas: &Replicas, lock: &Lock<'_>) -> Outcome<i64> {
+    async fn save_confirmed(&self, replicas: &Replicas, lock: &Lock<'_>) -> Result<i64> {
         let ready = replicas.connect(lock.timeout).await?;
         let answer = self
             .renew_unconfirmed(from_ref(lock))
@@ -264,18 +264,18 @@ impl Server {
     }
 
     /// Starts the lease of one lock again.
-    pub(crate) async fn renew_one(&self, lock: &Lock<'_>) -> Outcome<Renewed> {
+    pub(crate) async fn renew_one(&self, lock: &Lock<'_>) -> Result<Renewed> {
         self.renew_all(&[*lock]).await.pop().unwrap_or_else(too_few)
     }
 
-    pub(crate) async fn ping(&self, lock: &Lock<'_>) -> Outcome<()> {
+    pub(crate) async fn ping(&self, lock: &Lock<'_>) -> Result<()> {
         match self.connected().await?.ping(lock).await {
             Err(error) if error.is_interrupted() => self.connected().await?.ping(lock).await,
             answer => answer,
         }
     }
 
-    pub(crate) async fn mint(&self, lock: &Lock<'_>) -> Outcome<Option<FencingToken>> {
+    pub(crate) async fn mint(&self, lock: &Lock<'_>) -> Result<Option<FencingToken>> {
         let token = self.connected().await?.run(&MINT, lock).await?;
         let token =
             FencingToken::new(token.unsigned_abs()).filter(|token| *token > FencingToken::MIN);
@@ -291,7 +291,7 @@ impl Server {
         Ok(token)
     }
 
-    pub(crate) async fn result(&self, lock: &Lock<'_>) -> Outcome<Option<String>> {
+    pub(crate) async fn result(&self, lock: &Lock<'_>) -> Result<Option<String>> {
         let connection = self.connected().await?;
         let Some(replicas) = &self.replicas else {
             return connection.result(lock).await;
@@ -306,7 +306,7 @@ impl Server {
             .then_some(saved))
     }
 
-    pub(crate) async fn forget(&self, lock: &Lock<'_>) -> Outcome<bool> {
+    pub(crate) async fn forget(&self, lock: &Lock<'_>) -> Result<bool> {
         let connection = self.connected().await?;
         let removed = connection.on_result("DEL", lock).await?;
         connection.number(&removed).map(|removed| removed == 1)
@@ -317,7 +317,7 @@ impl Server {
         &self,
         script: &'static Script,
         lock: &Lock<'_>,
-    ) -> Outcome<LockStatus> {
+    ) -> Result<LockStatus> {
         self.connected().await?.inspect(script, lock).await
     }
 
@@ -338,7 +338,7 @@ impl Server {
 
 /// What a renewal has answered. 2 means that the result is saved, though the lock isn't ours any
 /// more.
-fn renewed(answer: i64) -> Outcome<Renewed> {
+fn renewed(answer: i64) -> Result<Renewed> {
     match answer {
         1.. => Ok(Renewed::Extended),
         0 => Ok(Renewed::Lost),
@@ -348,7 +348,7 @@ fn renewed(answer: i64) -> Outcome<Renewed> {
 
 /// What a `RedisStore` asks: one server, or the nodes of a cluster.
 pub(crate) trait Servers: SendHeartbeats + fmt::Debug + Send + Sync + 'static {
-    fn connect(&self) -> impl Future<Output = Outcome<()>> + Send;
+    fn connect(&self) -> impl Future<Output = Result<()>> + Send;
 
     /// Acquires all locks, or none. They are in one slot. Before the request is sent, its
     /// connection is left in `over`.
@@ -357,7 +357,7 @@ pub(crate) trait Servers: SendHeartbeats + fmt::Debug + Send + Sync + 'static {
         locks: &[Lock<'_>],
         ask: Ask,
         over: &mut Option<Arc<Connection>>,
-    ) -> impl Future<Output = Outcome<Reply>> + Send;
+    ) -> impl Future<Output = Result<Reply>> + Send;
 
     fn renew(
         &self,
@@ -371,17 +371,17 @@ pub(crate) trait Servers: SendHeartbeats + fmt::Debug + Send + Sync + 'static {
         answer: Answer<'_, Released>,
     ) -> impl Future<Output = ()> + Send;
 
-    fn release_one(&self, lock: &Lock<'_>) -> impl Future<Output = Outcome<Released>> + Send;
+    fn release_one(&self, lock: &Lock<'_>) -> impl Future<Output = Result<Released>> + Send;
 
     /// Asks the server that has a lock. In a cluster, it asks again after each redirect.
     fn ask_owner<T: Send>(
         &self,
         lock: &Lock<'_>,
-        ask: impl for<'a> Fn(&'a Server, &'a Lock<'a>) -> Boxed<'a, Outcome<T>> + Send,
-    ) -> impl Future<Output = Outcome<T>> + Send;
+        ask: impl for<'a> Fn(&'a Server, &'a Lock<'a>) -> Boxed<'a, Result<T>> + Send,
+    ) -> impl Future<Output = Result<T>> + Send;
 
     /// The pools of the servers that have locks.
-    fn pools(&self) -> impl Future<Output = Outcome<Vec<Arc<Pool>>>> + Send;
+    fn pools(&self) -> impl Future<Output = Result<Vec<Arc<Pool>>>> + Send;
 
     fn diagnose(&self, timeout: Duration) -> impl Future<Output = Vec<Finding>> + Send;
 
@@ -390,7 +390,7 @@ pub(crate) trait Servers: SendHeartbeats + fmt::Debug + Send + Sync + 'static {
         &self,
         locks: &[Lock<'_>],
         token: FencingToken,
-    ) -> impl Future<Output = Outcome<()>> + Send;
+    ) -> impl Future<Output = Result<()>> + Send;
 
     /// Wakes callers for as long as the subscription lasts. Returns why it ended.
     fn subscribe(&self, wakeups: &Wakeups) -> impl Future<Output = StoreError> + Send;
@@ -402,7 +402,7 @@ pub(crate) trait Servers: SendHeartbeats + fmt::Debug + Send + Sync + 'static {
 }
 
 impl SendHeartbeats for Server {
-    async fn send(&self, locks: &[Lock<'_>], extra: Duration) -> Outcome<Refusals> {
+    async fn send(&self, locks: &[Lock<'_>], extra: Duration) -> Result<Refusals> {
         self.connection(timeout_of(locks))
             .await?
             .heartbeats(locks, extra)
@@ -411,7 +411,7 @@ impl SendHeartbeats for Server {
 }
 
 impl Servers for Server {
-    async fn connect(&self) -> Outcome<()> {
+    async fn connect(&self) -> Result<()> {
         self.connect_and_check("ping").await
     }
 
@@ -420,7 +420,7 @@ impl Servers for Server {
         locks: &[Lock<'_>],
         ask: Ask,
         over: &mut Option<Arc<Connection>>,
-    ) -> Outcome<Reply> {
+    ) -> Result<Reply> {
         match &self.replicas {
             None => self.ask(locks, ask, over).await,
             Some(replicas) => Box::pin(self.acquire_confirmed(replicas, locks, ask, over)).await,
@@ -447,7 +447,7 @@ impl Servers for Server {
     }
 
     /// Releases a lock as cheaply as hand-written code does, if nobody waits for it.
-    async fn release_one(&self, lock: &Lock<'_>) -> Outcome<Released> {
+    async fn release_one(&self, lock: &Lock<'_>) -> Result<Released> {
         let begin = Time::now();
         if let (Some(_), Some(replicas)) = (&lock.save, &self.replicas) {
             return match Box::pin(self.save_confirmed(replicas, lock)).await? {
@@ -482,7 +482,7 @@ impl Servers for Server {
         Box::pin(self.release_by_script(lock, answer, begin)).await
     }
 
-    async fn raise(&self, locks: &[Lock<'_>], token: FencingToken) -> Outcome<()> {
+    async fn raise(&self, locks: &[Lock<'_>], token: FencingToken) -> Result<()> {
         let apart = || {
             format!(
                 "the clock of {} is more than a day behind that of another node; set both right",
@@ -499,12 +499,12 @@ impl Servers for Server {
     async fn ask_owner<T: Send>(
         &self,
         lock: &Lock<'_>,
-        ask: impl for<'a> Fn(&'a Server, &'a Lock<'a>) -> Boxed<'a, Outcome<T>> + Send,
-    ) -> Outcome<T> {
+        ask: impl for<'a> Fn(&'a Server, &'a Lock<'a>) -> Boxed<'a, Result<T>> + Send,
+    ) -> Result<T> {
         ask(self, lock).await
     }
 
-    async fn pools(&self) -> Outcome<Vec<Arc<Pool>>> {
+    async fn pools(&self) -> Result<Vec<Arc<Pool>>> {
         Ok(vec![self.pool.clone()])
     }
 

@@ -18,7 +18,7 @@ use crate::store::{
     Acquired, Answer, Boxed, Finding, Grant, Holder, Lock, LockStatus, Lost, OnWaitEvent, Pages,
     Refusal, Released, Renewed, Shard, Store, StoreError, Unsupported,
 };
-use crate::stores::redis::Outcome;
+use crate::stores::Result;
 use crate::stores::redis::operations::acquire::Ask;
 use crate::stores::redis::operations::in_doubt::InDoubt;
 use crate::stores::redis::operations::inspect::Pattern;
@@ -59,7 +59,7 @@ impl<S: Servers> RedisStore<S> {
 
     /// Asks for locks that are in one slot. If the connection turns out to be closed, it asks once
     /// more over a new one.
-    async fn ask(&self, locks: &[Lock<'_>], ask: Ask) -> Outcome<Reply> {
+    async fn ask(&self, locks: &[Lock<'_>], ask: Ask) -> Result<Reply> {
         match self.ask_once(locks, ask).await {
             Err(error) if error.is_interrupted() => {
                 let again = if ask == Ask::Wait { ask } else { Ask::Again };
@@ -72,7 +72,7 @@ impl<S: Servers> RedisStore<S> {
         }
     }
 
-    async fn ask_once(&self, locks: &[Lock<'_>], ask: Ask) -> Outcome<Reply> {
+    async fn ask_once(&self, locks: &[Lock<'_>], ask: Ask) -> Result<Reply> {
         let mut request = self.in_doubt.begin(locks);
         let reply = self.servers.acquire(locks, ask, &mut request.over).await;
         request.ended(&reply);
@@ -82,11 +82,11 @@ impl<S: Servers> RedisStore<S> {
         reply
     }
 
-    async fn acquire_several(&self, locks: &[Lock<'_>], ask: Ask) -> Outcome<Reply> {
+    async fn acquire_several(&self, locks: &[Lock<'_>], ask: Ask) -> Result<Reply> {
         if !locks.is_empty() && !self.has_slots.load(Ordering::Relaxed) {
             match self.ask(locks, ask).await {
                 Err(error) if is_cross_slot(&error) => {
-                    self.has_slots.store(true, Ordering::Relaxed)
+                    self.has_slots.store(true, Ordering::Relaxed);
                 }
                 reply => return reply,
             }
@@ -96,7 +96,7 @@ impl<S: Servers> RedisStore<S> {
 
     /// Acquires the locks of one slot after those of another. All callers take the slots in the
     /// same order. If one lock is refused, the locks before it are released.
-    async fn acquire_by_slot(&self, locks: &[Lock<'_>], ask: Ask) -> Outcome<Reply> {
+    async fn acquire_by_slot(&self, locks: &[Lock<'_>], ask: Ask) -> Result<Reply> {
         let slots = Part::by(locks, |lock| slot(lock.key));
         let mut grants: Vec<Grant> = Vec::with_capacity(slots.len());
         for slot in &slots {
@@ -152,11 +152,11 @@ impl<S: Servers> RedisStore<S> {
     async fn give_back<'a>(
         &self,
         taken: impl Iterator<Item = &'a Part<'a>>,
-        refused: Outcome<Reply>,
-    ) -> Outcome<Reply> {
+        refused: Result<Reply>,
+    ) -> Result<Reply> {
         let taken: Vec<Lock<'_>> = taken.flat_map(|slot| &slot.locks).copied().collect();
         let left = AtomicUsize::new(taken.len());
-        let count = |_, released: Outcome<Released>| {
+        let count = |_, released: Result<Released>| {
             if released.is_ok_and(|released| released.settled) {
                 left.fetch_sub(1, Ordering::Relaxed);
             }
@@ -180,7 +180,7 @@ impl<S: Servers> RedisStore<S> {
     }
 
     /// Runs `STATUS` or `REVOKE`.
-    async fn inspect(&self, script: &'static Script, lock: &Lock<'_>) -> Outcome<LockStatus> {
+    async fn inspect(&self, script: &'static Script, lock: &Lock<'_>) -> Result<LockStatus> {
         self.servers
             .ask_owner(lock, |server, lock| Box::pin(server.inspect(script, lock)))
             .await
@@ -221,7 +221,7 @@ impl<S: Servers> Store for RedisStore<S> {
         Ok(())
     }
 
-    fn connect(&self) -> Boxed<'_, Outcome<()>> {
+    fn connect(&self) -> Boxed<'_, Result<()>> {
         Box::pin(self.servers.connect())
     }
 
@@ -229,7 +229,7 @@ impl<S: Servers> Store for RedisStore<S> {
         Some(Shard::new(self.servers.node(key), MAX_IN_FLIGHT))
     }
 
-    fn ping<'a>(&'a self, lock: Lock<'a>) -> Boxed<'a, Outcome<()>> {
+    fn ping<'a>(&'a self, lock: Lock<'a>) -> Boxed<'a, Result<()>> {
         Box::pin(async move {
             self.servers
                 .ask_owner(&lock, |server, lock| Box::pin(server.ping(lock)))
@@ -237,7 +237,7 @@ impl<S: Servers> Store for RedisStore<S> {
         })
     }
 
-    fn acquire<'a>(&'a self, locks: &'a [Lock<'a>]) -> Boxed<'a, Outcome<Acquired>> {
+    fn acquire<'a>(&'a self, locks: &'a [Lock<'a>]) -> Boxed<'a, Result<Acquired>> {
         Box::pin(async move {
             let ask = if locks.iter().any(|lock| lock.asked_before) {
                 Ask::Again
@@ -260,7 +260,7 @@ impl<S: Servers> Store for RedisStore<S> {
         &'a self,
         lock: Lock<'a>,
         report: OnWaitEvent<'a>,
-    ) -> Option<Boxed<'a, Outcome<Acquired>>> {
+    ) -> Option<Boxed<'a, Result<Acquired>>> {
         Some(Box::pin(async move {
             let ask = || self.ask(from_ref(&lock), Ask::Wait);
             self.waiters.ask_until_granted(&lock, ask, report).await
@@ -281,7 +281,7 @@ impl<S: Servers> Store for RedisStore<S> {
         })
     }
 
-    fn fencing_token<'a>(&'a self, lock: Lock<'a>) -> Boxed<'a, Outcome<Option<FencingToken>>> {
+    fn fencing_token<'a>(&'a self, lock: Lock<'a>) -> Boxed<'a, Result<Option<FencingToken>>> {
         Box::pin(async move {
             let token = self
                 .servers
@@ -292,7 +292,7 @@ impl<S: Servers> Store for RedisStore<S> {
         })
     }
 
-    fn result<'a>(&'a self, lock: Lock<'a>) -> Boxed<'a, Outcome<Option<String>>> {
+    fn result<'a>(&'a self, lock: Lock<'a>) -> Boxed<'a, Result<Option<String>>> {
         Box::pin(async move {
             self.servers
                 .ask_owner(&lock, |server, lock| Box::pin(server.result(lock)))
@@ -300,7 +300,7 @@ impl<S: Servers> Store for RedisStore<S> {
         })
     }
 
-    fn forget<'a>(&'a self, lock: Lock<'a>) -> Boxed<'a, Outcome<bool>> {
+    fn forget<'a>(&'a self, lock: Lock<'a>) -> Boxed<'a, Result<bool>> {
         Box::pin(async move {
             self.servers
                 .ask_owner(&lock, |server, lock| Box::pin(server.forget(lock)))
@@ -308,7 +308,7 @@ impl<S: Servers> Store for RedisStore<S> {
         })
     }
 
-    fn status<'a>(&'a self, lock: Lock<'a>) -> Boxed<'a, Outcome<LockStatus>> {
+    fn status<'a>(&'a self, lock: Lock<'a>) -> Boxed<'a, Result<LockStatus>> {
         Box::pin(async move {
             match self.inspect(&STATUS, &lock).await {
                 Err(error) if error.is_interrupted() => self.inspect(&STATUS, &lock).await,
@@ -346,7 +346,7 @@ impl<S: Servers> Store for RedisStore<S> {
         Box::pin(pages.try_flatten_stream())
     }
 
-    fn revoke<'a>(&'a self, lock: Lock<'a>) -> Boxed<'a, Outcome<Vec<Holder>>> {
+    fn revoke<'a>(&'a self, lock: Lock<'a>) -> Boxed<'a, Result<Vec<Holder>>> {
         Box::pin(async move {
             self.inspect(&REVOKE, &lock)
                 .await

@@ -4,7 +4,7 @@
 
 use std::sync::{Arc, Weak};
 
-use crate::stores::redis::Outcome;
+use crate::stores::Result;
 use crate::stores::redis::protocol::command::Command;
 use crate::stores::redis::protocol::scripts::Script;
 use crate::sync::Mutex;
@@ -25,7 +25,7 @@ pub(crate) type Renewal = (&'static Script, Command);
 /// One caller.
 pub(crate) struct Asker {
     pub(crate) renewals: Vec<Renewal>,
-    answer: Mutex<Option<Outcome<()>>>,
+    answer: Mutex<Option<Result<()>>>,
 }
 
 impl AckBatch {
@@ -53,12 +53,12 @@ impl AckBatch {
 }
 
 impl Asker {
-    pub(crate) fn settle(&self, answer: Outcome<()>) {
+    pub(crate) fn settle(&self, answer: Result<()>) {
         *self.answer.lock() = Some(answer);
     }
 
     /// The answer, if another caller has asked.
-    pub(crate) fn answer(&self) -> Option<Outcome<()>> {
+    pub(crate) fn answer(&self) -> Option<Result<()>> {
         self.answer.lock().take()
     }
 }

@@ -13,7 +13,7 @@ use crate::stores::redis::protocol::capabilities::older_than;
 use crate::stores::redis::protocol::command::Command;
 
 /// The oldest version on which locks work.
-const OLDEST: (u32, u32) = (6, 0);
+const MIN_VERSION: (u32, u32) = (6, 0);
 
 /// The oldest version that distlock is tested with.
 const TESTED: (u32, u32) = (7, 0);
@@ -123,7 +123,7 @@ impl Info<'_> {
 
     pub(crate) fn is_too_old(&self) -> bool {
         self.field("redis_version")
-            .is_some_and(|version| older_than(version, OLDEST))
+            .is_some_and(|version| older_than(version, MIN_VERSION))
     }
 
     /// What is dangerous. The fix follows the last semicolon.

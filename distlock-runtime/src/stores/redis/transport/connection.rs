@@ -15,9 +15,9 @@ use super::link::Link;
 use super::sentinel::Primary;
 use crate::clock::Time;
 use crate::store::{Lock, StoreError, WILL_QUEUE};
+use crate::stores::Result;
 use crate::stores::downloads::Downloads;
 use crate::stores::net::reconnect::Usable;
-use crate::stores::redis::Outcome;
 use crate::stores::redis::protocol::command::Command;
 use crate::stores::redis::protocol::errors::{explain_with, is_demoted, spoils_connection};
 use crate::stores::redis::protocol::identity::Identity;
@@ -101,14 +101,14 @@ impl Connection {
     }
 
     /// Publishes an empty message, to find out whether scripts can notify waiting callers.
-    pub(crate) async fn try_to_publish(&self, timeout: Duration) -> Outcome<()> {
+    pub(crate) async fn try_to_publish(&self, timeout: Duration) -> Result<()> {
         let publish = Command::new("PUBLISH")
             .arg(&self.identity().channel())
             .arg("");
         self.request(&publish, timeout).await.map(drop)
     }
 
-    pub(crate) fn text(&self, value: &Value) -> Outcome<String> {
+    pub(crate) fn text(&self, value: &Value) -> Result<String> {
         match value {
             Value::BulkString(bytes) => Ok(String::from_utf8_lossy(bytes).into_owned()),
             Value::SimpleString(text) | Value::VerbatimString { text, .. } => Ok(text.clone()),
@@ -117,7 +117,7 @@ impl Connection {
         }
     }
 
-    pub(crate) fn number(&self, answer: &Value) -> Outcome<i64> {
+    pub(crate) fn number(&self, answer: &Value) -> Result<i64> {
         match answer {
             Value::Int(answer) => Ok(*answer),
             other => Err(self.unexpected(other)),
@@ -136,7 +136,7 @@ impl Connection {
     }
 
     /// Sends a command, and explains its error.
-    pub(crate) async fn request(&self, command: &Command, timeout: Duration) -> Outcome<Value> {
+    pub(crate) async fn request(&self, command: &Command, timeout: Duration) -> Result<Value> {
         self.send(command, timeout)
             .await
             .map_err(|error| self.explain(error))

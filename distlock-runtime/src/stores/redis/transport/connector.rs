@@ -19,8 +19,8 @@ use super::sentinel::{Primary, Service};
 use super::stream::{Stream, connect};
 use crate::store::{Finding, StoreError};
 use crate::stores::Credentials;
+use crate::stores::Result;
 use crate::stores::net::dial::handshake;
-use crate::stores::redis::Outcome;
 use crate::stores::redis::protocol::errors::{explain_connect, not_connected_within};
 use crate::stores::redis::protocol::value;
 use crate::stores::wait::wakeups::Wakeups;
@@ -103,7 +103,7 @@ impl Connector {
     ///
     /// `again` says that there was an attempt before. Then it waits a little first, so that a
     /// failing server isn't flooded.
-    pub(crate) async fn connect(&self, again: bool) -> Outcome<Arc<Connection>> {
+    pub(crate) async fn connect(&self, again: bool) -> Result<Arc<Connection>> {
         if again {
             tokio::time::sleep(self.pause()).await;
         }
@@ -153,7 +153,7 @@ impl Connector {
         StoreError::transient(format!("the subscription at {} ended", endpoint.address))
     }
 
-    async fn subscription(&self) -> Outcome<(PubSub, Arc<Endpoint>)> {
+    async fn subscription(&self) -> Result<(PubSub, Arc<Endpoint>)> {
         let time = self.connect_timeout();
         let login = self.endpoint.setup.config.credentials().await?;
         let (info, endpoint) = match &self.target {
@@ -191,7 +191,7 @@ impl Connector {
         Duration::from_millis(fastrand::u64(20..50)).min(self.connect_timeout() / 8)
     }
 
-    async fn open(&self, login: Option<&Credentials>) -> Outcome<Arc<Connection>> {
+    async fn open(&self, login: Option<&Credentials>) -> Result<Arc<Connection>> {
         let (link, endpoint) = match &self.target {
             Target::Server(info) => {
                 let link = handshake(

@@ -15,8 +15,8 @@ use tokio::task::AbortHandle;
 use super::connection::Connection;
 use super::connector::Connector;
 use crate::store::StoreError;
+use crate::stores::Result;
 use crate::stores::net::reconnect::{Reconnect, runtime};
-use crate::stores::redis::Outcome;
 use crate::stores::redis::protocol::errors::not_connected_within;
 use crate::sync::RwLock;
 
@@ -37,7 +37,7 @@ struct Slot {
 }
 
 /// An attempt to connect. It has an outcome once it is over.
-type Attempt = watch::Receiver<Option<Outcome<Arc<Connection>>>>;
+type Attempt = watch::Receiver<Option<Result<Arc<Connection>>>>;
 
 impl Pool {
     pub(crate) fn new(connector: Connector) -> Arc<Pool> {
@@ -58,7 +58,7 @@ impl Pool {
     /// # Cancel safety
     ///
     /// If the future is dropped, the attempt to connect goes on, and the next caller joins it.
-    pub(crate) async fn get(self: &Arc<Self>, timeout: Duration) -> Outcome<Arc<Connection>> {
+    pub(crate) async fn get(self: &Arc<Self>, timeout: Duration) -> Result<Arc<Connection>> {
         match self.with_attempt(Reconnect::connection) {
             Some(connection) => Ok(connection),
             // The future is in a box, because it is larger than what each command should carry.
@@ -92,7 +92,7 @@ impl Pool {
         look(&self.slots.read().iter().find(|slot| slot.id == id)?.attempt)
     }
 
-    async fn connect(self: &Arc<Self>, timeout: Duration) -> Outcome<Arc<Connection>> {
+    async fn connect(self: &Arc<Self>, timeout: Duration) -> Result<Arc<Connection>> {
         let address = &self.connector.endpoint.address;
         let ended = || {
             StoreError::transient(format!(

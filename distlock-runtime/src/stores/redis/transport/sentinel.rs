@@ -20,9 +20,9 @@ use super::link::Link;
 use crate::clock::Time;
 use crate::store::Boxed;
 use crate::stores::Credentials;
+use crate::stores::Result;
 use crate::stores::net::dial::handshake;
 use crate::stores::net::url::Host;
-use crate::stores::redis::Outcome;
 
 /// For how long the search waits for the other sentinels once it has found a primary. One of them
 /// may know a later one. This is many round trips, and passes only if a sentinel is silent, or a
@@ -61,7 +61,7 @@ pub(crate) struct Primary {
 /// What came of a question.
 enum Answer {
     Sentinel(usize, Vote),
-    Server(Host, Outcome<Link>),
+    Server(Host, Result<Link>),
 }
 
 impl Service {
@@ -104,7 +104,7 @@ impl Service {
         self: &Arc<Self>,
         time: Duration,
         login: Option<&Credentials>,
-    ) -> Outcome<(Primary, Link)> {
+    ) -> Result<(Primary, Link)> {
         let begin = Time::now();
         let mut election = PrimaryElection::new(self.sentinels.len());
         let mut questions = FuturesUnordered::<Boxed<'_, _>>::new();

@@ -51,7 +51,7 @@ impl Query {
                 parameter.value.to_ascii_lowercase().as_str(),
             ) {
                 ("protocol", value @ ("2" | "resp2" | "3" | "resp3")) => {
-                    protocol = format!("?protocol={value}")
+                    protocol = format!("?protocol={value}");
                 }
                 ("protocol", _) => return wrong("is `resp2` or `resp3`"),
                 (name @ ("sentinel_user" | "sentinel_password"), _) if has_sentinels => {

@@ -147,7 +147,7 @@ async fn serve(router: Router) -> (String, Server) {
     (
         url,
         Server(tokio::spawn(async move {
-            axum::serve(listener, router).await.unwrap()
+            axum::serve(listener, router).await.unwrap();
         })),
     )
 }

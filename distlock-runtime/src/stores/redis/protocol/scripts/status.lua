@@ -14,7 +14,7 @@
 
 local lock, queue, now, waiters = KEYS[1], KEYS[2], milliseconds(), {}
 if redis.call('PTTL', queue) ~= -2 then
-  for _, place in ipairs(redis.call('ZRANGEBYSCORE', queue, 0, '+inf', 'LIMIT', 0, MOST_LISTED)) do
+  for _, place in ipairs(redis.call('ZRANGEBYSCORE', queue, 0, '+inf', 'LIMIT', 0, MAX_LISTED)) do
     local kind, value = string.match(place, '^([^:]*):(.*)$', 34)
     local seen = kind and redis.call('ZSCORE', queue, 's' .. string.sub(place, 2))
     -- A waiter whose process has ended stays in the queue for a while. One that has been handed the lock counts as a holder.

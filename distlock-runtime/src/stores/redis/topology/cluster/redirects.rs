@@ -10,18 +10,18 @@ use redis::{ErrorKind, RedisError, ServerErrorKind};
 use super::topology::Cluster;
 use crate::clock::Time;
 use crate::store::{Lock, StoreError};
+use crate::stores::Result;
 use crate::stores::net::url::Host;
-use crate::stores::redis::Outcome;
 use crate::stores::redis::protocol::errors::is_non_local;
 use crate::stores::redis::topology::part::slot;
 use crate::stores::redis::topology::server::Server;
 
 /// How often a command follows redirects without a pause. Usually one is enough. But two nodes may
 /// name each other for a moment.
-const MOST_HASTY: u32 = 4;
+const MAX_INSTANT_REDIRECTS: u32 = 4;
 
 /// How many redirects a command follows.
-const MOST: u32 = 100;
+const MAX_REDIRECTS: u32 = 100;
 
 /// The redirects of one command.
 pub(super) struct Redirects<'a> {
@@ -77,7 +77,7 @@ impl<'a> Redirects<'a> {
         cluster: &'a Cluster,
         locks: &[Lock<'_>],
         search: Duration,
-    ) -> Outcome<Self> {
+    ) -> Result<Self> {
         let lock = locks
             .first()
             .ok_or_else(|| StoreError::permanent("no lock was asked for"))?;
@@ -96,7 +96,7 @@ impl<'a> Redirects<'a> {
     }
 
     /// The same for a command whose timeout includes the search.
-    pub(super) async fn within(cluster: &'a Cluster, lock: &Lock<'_>) -> Outcome<Self> {
+    pub(super) async fn within(cluster: &'a Cluster, lock: &Lock<'_>) -> Result<Self> {
         let until = Time::after(lock.timeout);
         Ok(Redirects {
             until,
@@ -150,10 +150,10 @@ impl<'a> Redirects<'a> {
         };
         let Some(next) = next else { return false };
         self.node = next;
-        if self.followed > MOST_HASTY {
+        if self.followed > MAX_INSTANT_REDIRECTS {
             tokio::time::sleep(Duration::from_millis(fastrand::u64(5..20)).min(self.left())).await;
         }
-        self.followed <= MOST && !self.left().is_zero()
+        self.followed <= MAX_REDIRECTS && !self.left().is_zero()
     }
 
     /// The address that a node names, if the other nodes know it, too. A node that has joined
@@ -177,7 +177,7 @@ impl<'a> Redirects<'a> {
     }
 
     /// The final answer. If an earlier node may have carried out the command, an error says so.
-    pub(super) fn end<T>(&self, answer: Outcome<T>) -> Outcome<T> {
+    pub(super) fn end<T>(&self, answer: Result<T>) -> Result<T> {
         answer.map_err(|error| {
             let index = error.index();
             let slot = self.slot;

@@ -15,8 +15,8 @@ use tokio::time::{Instant, timeout_at};
 use super::view::{Map, View, ids_of};
 use crate::clock::Time;
 use crate::store::StoreError;
+use crate::stores::Result;
 use crate::stores::net::url::Host;
-use crate::stores::redis::Outcome;
 use crate::stores::redis::topology::server::Server;
 use crate::stores::redis::transport::client::Setup;
 use crate::stores::redis::transport::connector::Target;
@@ -173,7 +173,7 @@ impl Cluster {
 /// Returns the answers and the failures of some nodes. After the first answer, the others have only
 /// a moment more.
 pub(super) async fn gather<T: 'static>(
-    tries: &mut JoinSet<Outcome<T>>,
+    tries: &mut JoinSet<Result<T>>,
 ) -> (Vec<T>, Vec<StoreError>) {
     let (mut answers, mut failures, mut until) = (Vec::new(), Vec::new(), None);
     loop {

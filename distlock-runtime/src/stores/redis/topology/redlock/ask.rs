@@ -11,7 +11,7 @@ use super::request::{Request, locks_of, timeout_of};
 use super::round::Ready;
 use crate::FencingToken;
 use crate::store::{Lock, Renewed, StoreError};
-use crate::stores::redis::Outcome;
+use crate::stores::Result;
 use crate::stores::redis::operations::acquire::Ask;
 use crate::stores::redis::protocol::scripts::FREE;
 use crate::stores::redis::topology::server::Servers;
@@ -19,7 +19,7 @@ use crate::stores::wait::waiters::Reply;
 
 type Requests = Arc<[Request]>;
 
-pub(super) async fn connect(node: Arc<Node>) -> Outcome<()> {
+pub(super) async fn connect(node: Arc<Node>) -> Result<()> {
     let connected = node.server.connect().await;
     match &connected {
         Ok(()) => node.works(),
@@ -30,7 +30,7 @@ pub(super) async fn connect(node: Arc<Node>) -> Outcome<()> {
 
 /// Acquires all locks, or none. If values of earlier attempts may stand on the server, the script
 /// replaces them.
-pub(super) async fn acquire(node: Arc<Node>, requests: Requests, ready: Ready) -> Outcome<Reply> {
+pub(super) async fn acquire(node: Arc<Node>, requests: Requests, ready: Ready) -> Result<Reply> {
     let place = node.place;
     if !ready {
         // Connecting may take as long as a command.
@@ -92,7 +92,7 @@ fn all_go(requests: &[Request], place: usize, goes: fn(&Attempt, usize) -> bool)
     going == requests.len()
 }
 
-fn was_asked(attempt: &Attempt, place: usize, answer: &Outcome<Reply>) {
+fn was_asked(attempt: &Attempt, place: usize, answer: &Result<Reply>) {
     match answer {
         Ok(Reply::Granted(_)) => attempt.was_set(place),
         Err(error) if error.is_unanswered() => {}
@@ -120,7 +120,7 @@ pub(super) async fn set_missing(node: Arc<Node>, requests: Requests) {
 }
 
 /// Issues a fencing token if the server has one of the values of a lock.
-pub(super) async fn mint(node: Arc<Node>, requests: Requests) -> Outcome<Option<FencingToken>> {
+pub(super) async fn mint(node: Arc<Node>, requests: Requests) -> Result<Option<FencingToken>> {
     let question = node.ask(timeout_of(&requests));
     for request in requests.iter() {
         let answer = node.server.mint(&request.lock()).await;
@@ -137,7 +137,7 @@ pub(super) async fn raise(
     node: Arc<Node>,
     requests: Requests,
     token: FencingToken,
-) -> Outcome<bool> {
+) -> Result<bool> {
     let question = node.ask(timeout_of(&requests));
     let answer = node.server.raise(&locks_of(&requests), token).await;
     question.answered(&answer);
@@ -146,7 +146,7 @@ pub(super) async fn raise(
 
 /// Frees those values that may stand on the server. Says for each request whether its value was
 /// held there.
-pub(super) async fn release(node: Arc<Node>, requests: Requests) -> Vec<Outcome<bool>> {
+pub(super) async fn release(node: Arc<Node>, requests: Requests) -> Vec<Result<bool>> {
     let question = node.ask(timeout_of(&requests));
     let probes: Vec<_> = requests
         .iter()
@@ -180,7 +180,7 @@ pub(super) async fn release(node: Arc<Node>, requests: Requests) -> Vec<Outcome<
 
 /// Starts the leases of all values again. Says for each request whether the server still has its
 /// value.
-pub(super) async fn renew(node: Arc<Node>, requests: Requests) -> Vec<Outcome<bool>> {
+pub(super) async fn renew(node: Arc<Node>, requests: Requests) -> Vec<Result<bool>> {
     let question = node.ask(timeout_of(&requests));
     let probes: Vec<_> = requests
         .iter()

@@ -10,7 +10,7 @@ use tracing::{info, warn};
 
 use crate::clock::Time;
 use crate::store::StoreError;
-use crate::stores::redis::Outcome;
+use crate::stores::Result;
 use crate::stores::redis::topology::server::Server;
 use crate::sync::Mutex;
 
@@ -172,7 +172,7 @@ pub(super) struct Question {
 
 impl Question {
     /// Notes the answer.
-    pub(super) fn answered<T>(&self, answer: &Outcome<T>) {
+    pub(super) fn answered<T>(&self, answer: &Result<T>) {
         match answer {
             // If a key holds something that is no lock, that isn't the server's fault.
             Err(error) if !error.is_foreign() => {

@@ -6,7 +6,7 @@ use futures_util::stream::FuturesUnordered;
 use super::Redlock;
 use super::quorum::{Count, Verdict};
 use crate::store::{Holder, Lock, LockStatus};
-use crate::stores::redis::Outcome;
+use crate::stores::Result;
 use crate::stores::redis::protocol::scripts::{STATUS, Script};
 
 impl Redlock {
@@ -16,7 +16,7 @@ impl Redlock {
         &self,
         script: &'static Script,
         lock: &Lock<'_>,
-    ) -> Outcome<LockStatus> {
+    ) -> Result<LockStatus> {
         let mut answers = FuturesUnordered::new();
         for node in &self.nodes {
             answers.push(async move { (node.place, node.server.inspect(script, lock).await) });

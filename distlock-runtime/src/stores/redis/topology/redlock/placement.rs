@@ -9,12 +9,12 @@ use std::sync::atomic::{AtomicBool, Ordering};
 
 use crate::clock::unix_millis;
 use crate::store::Lock;
-use crate::stores::notes::Notes;
+use crate::stores::expiring_map::ExpiringMap;
 use crate::sync::Mutex;
 
 /// The locks of which values may stand on some server.
 pub(super) struct Placements {
-    notes: Notes<Placement>,
+    notes: ExpiringMap<Placement>,
     servers: usize,
 }
 
@@ -71,7 +71,7 @@ pub(super) struct Probe<'a> {
 impl Placements {
     pub(super) fn new(servers: usize) -> Placements {
         Placements {
-            notes: Notes::new(),
+            notes: ExpiringMap::new(),
             servers,
         }
     }

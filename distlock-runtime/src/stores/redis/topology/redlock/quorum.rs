@@ -5,7 +5,7 @@ use std::fmt;
 
 use crate::FencingToken;
 use crate::store::{Acquired, Refusal, StoreError};
-use crate::stores::redis::Outcome;
+use crate::stores::Result;
 use crate::stores::wait::waiters::Reply;
 
 /// What the majority of the servers says, as far as it is known.
@@ -42,7 +42,7 @@ impl Count {
         self.nodes / 2 + 1
     }
 
-    pub(super) fn add(&mut self, node: usize, answer: Outcome<bool>) {
+    pub(super) fn add(&mut self, node: usize, answer: Result<bool>) {
         match answer {
             Ok(true) => self.yes += 1,
             Ok(false) => self.no += 1,
@@ -85,7 +85,7 @@ impl Count {
     }
 
     /// What the majority says, or why that can't be known.
-    pub(super) fn outcome(self, nodes: &[impl fmt::Debug]) -> Outcome<bool> {
+    pub(super) fn outcome(self, nodes: &[impl fmt::Debug]) -> Result<bool> {
         if self.is_decided() {
             Ok(self.yes >= self.quorum())
         } else {
@@ -154,7 +154,7 @@ impl Attempts {
     }
 
     /// Counts the answer of a server.
-    pub(super) fn add(&mut self, node: usize, answer: Outcome<Reply>) {
+    pub(super) fn add(&mut self, node: usize, answer: Result<Reply>) {
         let answer = match answer {
             Ok(Reply::Granted(grant)) => {
                 self.minted.extend(grant.fencing_token);
@@ -186,7 +186,7 @@ impl Attempts {
 
     /// Why the locks were not granted. Somebody else holds one, unless too many servers failed for
     /// that. If a key holds something else on a few servers, that keeps nobody from the lock.
-    pub(super) fn refusal(mut self, nodes: &[impl fmt::Debug]) -> Outcome<Acquired> {
+    pub(super) fn refusal(mut self, nodes: &[impl fmt::Debug]) -> Result<Acquired> {
         if self.count.rule_it_out(self.count.foreign.len())
             && let Some((_, foreign)) = self.count.foreign.pop()
         {
@@ -215,7 +215,7 @@ impl Tally {
 
     /// Counts the answers of a server, one for each lock. Returns the locks that are decided by
     /// them, each once.
-    pub(super) fn add(&mut self, node: usize, answers: Vec<Outcome<bool>>) -> Vec<(usize, bool)> {
+    pub(super) fn add(&mut self, node: usize, answers: Vec<Result<bool>>) -> Vec<(usize, bool)> {
         let mut decided = Vec::new();
         for (index, (slot, answer)) in self.counts.iter_mut().zip(answers).enumerate() {
             let Some(count) = slot else { continue };

@@ -6,7 +6,7 @@ use std::time::Duration;
 use super::placement::{Attempt, Placements};
 use crate::clock::Time;
 use crate::store::Lock;
-use crate::stores::redis::Outcome;
+use crate::stores::Result;
 
 /// A request about one value of a lock. It outlives the call, because servers may answer after a
 /// majority has.
@@ -114,8 +114,8 @@ pub(super) fn timeout_of(requests: &[Request]) -> Duration {
 pub(super) fn by_lock(
     locks: usize,
     requests: &[Request],
-    answers: impl IntoIterator<Item = Outcome<bool>>,
-) -> Vec<Outcome<bool>> {
+    answers: impl IntoIterator<Item = Result<bool>>,
+) -> Vec<Result<bool>> {
     let mut all = vec![Ok(false); locks];
     for (request, answer) in requests.iter().zip(answers) {
         match (all.get_mut(request.index), answer) {

@@ -7,14 +7,14 @@
 use super::Server;
 use crate::clock::Time;
 use crate::store::{Answer, Lock, Released, StoreError};
-use crate::stores::redis::Outcome;
+use crate::stores::Result;
 use crate::stores::redis::protocol::scripts::{FREE, RELEASE};
 use crate::stores::redis::transport::connection::since;
 
 impl Server {
     /// Releases a lock without a look at its queue, which may be on another node of the cluster for
     /// a moment. Waiting callers find out when they ask again.
-    pub(crate) async fn release_alone(&self, lock: &Lock<'_>) -> Outcome<Released> {
+    pub(crate) async fn release_alone(&self, lock: &Lock<'_>) -> Result<Released> {
         self.connection(lock.timeout)
             .await?
             .run(&FREE, lock)
@@ -47,9 +47,9 @@ impl Server {
     pub(super) async fn release_by_script(
         &self,
         lock: &Lock<'_>,
-        mut answer: Outcome<i64>,
+        mut answer: Result<i64>,
         begin: Time,
-    ) -> Outcome<Released> {
+    ) -> Result<Released> {
         if answer.is_ok() {
             answer = self
                 .connection(lock.timeout)

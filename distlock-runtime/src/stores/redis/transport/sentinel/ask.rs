@@ -9,8 +9,8 @@ use super::Service;
 use super::election::Vote;
 use crate::store::StoreError;
 use crate::stores::Credentials;
+use crate::stores::Result;
 use crate::stores::net::url::Host;
-use crate::stores::redis::Outcome;
 use crate::stores::redis::protocol::address::{elements, text};
 use crate::stores::redis::protocol::command::Command;
 use crate::stores::redis::protocol::errors::explain_connect;
@@ -69,7 +69,7 @@ pub(super) async fn primary(
     service: &Service,
     address: &Host,
     login: Option<&Credentials>,
-) -> Outcome<Link> {
+) -> Result<Link> {
     let failed = |error| explain_connect(error, &address.to_string());
     let link = open(
         &address.with_settings(&service.primary),

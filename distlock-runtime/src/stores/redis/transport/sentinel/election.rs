@@ -3,8 +3,8 @@
 use std::cmp::Reverse;
 
 use crate::store::StoreError;
+use crate::stores::Result;
 use crate::stores::net::url::Host;
-use crate::stores::redis::Outcome;
 
 /// What a sentinel says.
 #[derive(Clone)]
@@ -95,7 +95,7 @@ impl<C: Clone> PrimaryElection<C> {
     }
 
     /// Notes what came of asking a server.
-    pub(super) fn met(&mut self, address: &Host, outcome: Outcome<C>) {
+    pub(super) fn met(&mut self, address: &Host, outcome: Result<C>) {
         if let Some(server) = self
             .servers
             .iter_mut()

@@ -16,10 +16,10 @@ use crate::stores::redis::protocol::command::{BatchScript, Command};
 use crate::stores::redis::protocol::errors::is_noscript;
 
 /// With more, the server would idle while a batch fills.
-const MOST_MEMBERS: usize = 16;
+const MAX_BATCH_LEN: usize = 16;
 
 /// A longer command gains nothing from a batch.
-const MOST_BYTES: usize = 4 << 10;
+const MAX_BYTES: usize = 4 << 10;
 
 /// For how long there are no batches after the server has refused one. A proxy may not take keys of
 /// several shards.
@@ -80,7 +80,7 @@ impl Queue {
     pub(super) fn add(&mut self, command: &Command, caller: Sender<Value>) {
         let Some(script) = command
             .batch
-            .filter(|_| command.bytes() <= MOST_BYTES && !self.is_paused())
+            .filter(|_| command.bytes() <= MAX_BYTES && !self.is_paused())
         else {
             self.close_batches();
             return self.add_alone(command, caller, None);
@@ -106,7 +106,7 @@ impl Queue {
         match self.open.iter_mut().find(fits) {
             Some(batch) => {
                 batch.members.push(member);
-                if batch.members.len() == MOST_MEMBERS {
+                if batch.members.len() == MAX_BATCH_LEN {
                     self.close_batches();
                 }
             }
@@ -165,7 +165,7 @@ impl Queue {
                 (self.refused_at, doubt) = (
                     Some(Time::now()),
                     failed.refusal.filter(|_| failed.are_releases),
-                )
+                );
             }
             None => {}
         }

@@ -1,7 +1,7 @@
 -- Who holds a lock. This needs the functions of `shares`.
 
 -- The most holders, and the most waiters, that a script looks at. The server serves nobody else meanwhile.
-local MOST_LISTED = 10000
+local MAX_LISTED = 10000
 
 -- For each holder its kind of share, its value, and the milliseconds that are left. These are -1 for something that is no lock.
 local function holders(lock, now)
@@ -10,7 +10,7 @@ local function holders(lock, now)
   if whole ~= nil then
     return whole and {{'', whole, remaining}} or {}
   end
-  local shares, found = ask('ZRANGE', lock, 0, MOST_LISTED, 'WITHSCORES') or {'', 0}, {}
+  local shares, found = ask('ZRANGE', lock, 0, MAX_LISTED, 'WITHSCORES') or {'', 0}, {}
   for i = 1, #shares, 2 do
     local kind, value = string.match(shares[i], '^([rp]%d*):(.*)$')
     local expires = tonumber(shares[i + 1])

@@ -10,7 +10,7 @@ local PATIENCE, CLAIM = 1000, 1000
 local MOST = 64
 
 -- How many places of silent callers one script looks at. The server serves nobody else meanwhile.
-local MOST_SILENT = 4096
+local MAX_SILENT = 4096
 
 local function kind_and_value(member)
   return string.match(member, '^([^:]*):(.*)$', 33)
@@ -19,7 +19,7 @@ end
 -- Calls a function for each caller that gave a sign of life lately, from the first one on, until the function returns true.
 local function each_live(queue, now, enough)
   local silent, score, same = {}, '0', 0
-  while #silent < MOST_SILENT do
+  while #silent < MAX_SILENT do
     -- From the last score on, behind the members that have that score too. An offset from the beginning would take longer each time.
     local places = redis.call('ZRANGEBYSCORE', queue, score, '+inf', 'WITHSCORES', 'LIMIT', same, 16)
     for i = 1, #places, 2 do

@@ -12,8 +12,8 @@ use tokio::time::timeout;
 use super::{Cluster, gather};
 use crate::clock::Time;
 use crate::store::StoreError;
+use crate::stores::Result;
 use crate::stores::net::url::Host;
-use crate::stores::redis::Outcome;
 use crate::stores::redis::protocol::command::Command;
 use crate::stores::redis::topology::cluster::view::{View, of_one_cluster};
 use crate::stores::redis::topology::server::Server;
@@ -32,7 +32,7 @@ const TURN: Duration = Duration::from_millis(500);
 
 impl Cluster {
     /// Finds the nodes of the cluster.
-    pub(crate) async fn discover(&self) -> Outcome<()> {
+    pub(crate) async fn discover(&self) -> Result<()> {
         self.refresh(usize::MAX, PAUSE, self.connect_timeout())
             .await
     }
@@ -43,7 +43,7 @@ impl Cluster {
     /// # Errors
     ///
     /// If it fails, nothing was sent to the node.
-    pub(crate) async fn owner(&self, slot: u16, timeout: Duration) -> Outcome<Arc<Server>> {
+    pub(crate) async fn owner(&self, slot: u16, timeout: Duration) -> Result<Arc<Server>> {
         if let Some(owner) = self.trusted_owner(slot) {
             return Ok(owner);
         }
@@ -54,7 +54,7 @@ impl Cluster {
     }
 
     /// The first node with slots that answers.
-    pub(crate) async fn answering(&self) -> Outcome<Arc<Server>> {
+    pub(crate) async fn answering(&self) -> Result<Arc<Server>> {
         let owners = self.owners();
         if owners.is_empty() {
             return Err(StoreError::transient(format!(
@@ -102,7 +102,7 @@ impl Cluster {
     }
 
     /// Asks all nodes, unless somebody did so less than `age` ago.
-    pub(crate) async fn ask_all(&self, age: Duration, within: Duration) -> Outcome<()> {
+    pub(crate) async fn ask_all(&self, age: Duration, within: Duration) -> Result<()> {
         let late =
             |_| StoreError::transient(format!("{self:?} could not be found out about in time"));
         timeout(within, self.refresh(usize::MAX, age, within))
@@ -112,7 +112,7 @@ impl Cluster {
 
     /// Asks up to `most` nodes, unless somebody did so less than `age` ago. Each answer may take
     /// `within`.
-    async fn refresh(&self, most: usize, age: Duration, within: Duration) -> Outcome<()> {
+    async fn refresh(&self, most: usize, age: Duration, within: Duration) -> Result<()> {
         let called = Time::now();
         let is_done = || self.asked().saturating_add(age) >= called;
         if is_done() {
@@ -205,7 +205,7 @@ async fn ask(nodes: Vec<(Host, Arc<Server>)>, within: Duration) -> (Vec<View>, V
 
 impl Server {
     /// What a node knows of its cluster: the answers to `CLUSTER NODES` and `CLUSTER SLOTS`.
-    async fn cluster(&self, timeout: Duration) -> Outcome<(String, Value)> {
+    async fn cluster(&self, timeout: Duration) -> Result<(String, Value)> {
         let connection = self.connection(timeout).await?;
         let questions = ["NODES", "SLOTS"].map(|what| Command::new("CLUSTER").arg(what));
         let answers: Result<Vec<_>, _> = connection

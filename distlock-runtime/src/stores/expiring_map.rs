@@ -17,7 +17,7 @@ const PERIOD: Duration = Duration::from_secs(1);
 
 /// Notes by lock. A note ends when nobody has changed it for the ttl of its lock and some seconds.
 /// So notes don't pile up, even if a lock is never released.
-pub(super) struct Notes<T> {
+pub(super) struct ExpiringMap<T> {
     /// How many notes there are. While there are none, a look costs no more than this.
     count: AtomicUsize,
     state: Mutex<State<T>>,
@@ -29,13 +29,13 @@ struct State<T> {
     looked_through: Time,
 }
 
-impl<T> Notes<T> {
-    pub(super) fn new() -> Notes<T> {
+impl<T> ExpiringMap<T> {
+    pub(super) fn new() -> ExpiringMap<T> {
         let state = State {
             notes: HashMap::new(),
             looked_through: Time::now(),
         };
-        Notes {
+        ExpiringMap {
             count: AtomicUsize::new(0),
             state: Mutex::new(state),
         }

@@ -42,7 +42,7 @@ impl Default for Defaults {
     clippy::struct_excessive_bools,
     reason = "each is an option of its own"
 )]
-pub(crate) struct Terms {
+pub(crate) struct Settings {
     pub(crate) mode: LockMode,
     pub(crate) ttl: Duration,
     pub(crate) retry: u32,
@@ -69,12 +69,12 @@ pub(crate) struct Terms {
     pub(crate) command_timeout: Duration,
 }
 
-impl Terms {
-    /// The terms of a call that will not be made.
-    pub(crate) fn nothing() -> Terms {
-        Terms {
+impl Settings {
+    /// The settings of a call that will not be made.
+    pub(crate) fn nothing() -> Settings {
+        Settings {
             reentrant: true,
-            ..Terms::default()
+            ..Settings::default()
         }
     }
 
@@ -83,7 +83,7 @@ impl Terms {
     pub(crate) fn nested_wait_budget(&self) -> Duration {
         match self.wait {
             Some(wait) => self.wait_budget(wait),
-            None => Terms {
+            None => Settings {
                 wait_retry: Some(self.retry),
                 ..*self
             }
