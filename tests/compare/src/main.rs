@@ -20,7 +20,6 @@ mod peers;
 mod statistics;
 mod report;
 mod summary;
-mod chart;
 mod machine;
 
 use std::process::ExitCode;
@@ -32,7 +31,7 @@ use self::report::Section;
 /// What ends a run, or the part of a contender.
 type Failure = Box<dyn std::error::Error>;
 
-/// Where the reports go. Their tables are copied to `docs/benchmarks.md`, and the chart to `docs/`.
+/// Where the reports go. Their tables are copied to `docs/benchmarks.md`.
 const REPORTS: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../../target/benchmarks");
 
 /// What holds for all tables.
@@ -92,7 +91,7 @@ fn run(options: &Options) -> Result<(), Failure> {
     };
     let tables: Vec<_> = sections.iter().map(Section::to_markdown).collect();
     let page = format!(
-        "# Comparison with other locks\n\n![The speed of distlock beside hand-written code](comparison.svg)\n\n{}\n## Method\n\n{ABOUT}\n\n`{command}` wrote this page:\n\n{}\n\n{}",
+        "# Comparison with other locks\n\n{}\n## Method\n\n{ABOUT}\n\n`{command}` wrote this page:\n\n{}\n\n{}",
         summary::summary(&sections),
         machine::description(),
         tables.join("\n")
@@ -103,7 +102,6 @@ fn run(options: &Options) -> Result<(), Failure> {
     }
     if options.writes() {
         write_report("comparison.md", &page)?;
-        write_report("comparison.svg", &chart::svg(&sections))?;
     }
     Ok(())
 }
