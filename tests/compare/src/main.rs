@@ -31,7 +31,7 @@ use self::report::Section;
 /// What ends a run, or the part of a contender.
 type Failure = Box<dyn std::error::Error>;
 
-/// Where the reports go. Their tables are copied to `docs/benchmarks.md`.
+/// Where the reports go. `docs/benchmarks.md` sums them up.
 const REPORTS: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../../target/benchmarks");
 
 /// What holds for all tables.
