@@ -54,7 +54,8 @@ pub(crate) enum Command {
     Run(Run),
     /// Runs a command at each due time, on one of the machines that run this line
     #[command(
-        after_help = "The command gets DISTLOCK_KEY, DISTLOCK_FENCING_TOKEN, and the due time in DISTLOCK_DUE."
+        after_help = "The command gets DISTLOCK_KEY, DISTLOCK_FENCING_TOKEN, and the due time in \
+                      DISTLOCK_DUE."
     )]
     Schedule(Schedule),
     /// Lists the locks that are held, the keys in doubt, or the jobs
@@ -126,7 +127,12 @@ pub(crate) struct Run {
     #[arg(long, conflicts_with = "permits")]
     pub(crate) read: bool,
     /// After a success, skips the command for this time
-    #[arg(long, value_name = "TIME", value_parser = duration, conflicts_with_all = ["permits", "read"])]
+    #[arg(
+        long,
+        value_name = "TIME",
+        value_parser = duration,
+        conflicts_with_all = ["permits", "read"]
+    )]
     pub(crate) idempotent: Option<Duration>,
     /// Never starts the command again after a crash or a failure, until somebody runs `resolve` or
     /// `forget`
@@ -134,7 +140,13 @@ pub(crate) struct Run {
     pub(crate) at_most_once: bool,
     /// The exit codes which prove that the command has had no effect, such as 1,64. After these, it
     /// may run again
-    #[arg(long, value_name = "CODES", value_delimiter = ',', requires = "at_most_once", value_parser = clap::value_parser!(u8).range(1..))]
+    #[arg(
+        long,
+        value_name = "CODES",
+        value_delimiter = ',',
+        requires = "at_most_once",
+        value_parser = clap::value_parser!(u8).range(1..)
+    )]
     pub(crate) definite: Vec<u8>,
     /// Names the saved result. An annotated function with this `name` or path shares it
     #[arg(long, requires = "idempotent", default_value = "distlock run")]
@@ -155,7 +167,13 @@ pub(crate) struct Schedule {
     #[arg(value_parser = name)]
     pub(crate) key: String,
     /// Due at each multiple of this time since 1970, such as 15m
-    #[arg(long, value_name = "TIME", value_parser = duration, required_unless_present = "cron", conflicts_with_all = ["cron", "tz"])]
+    #[arg(
+        long,
+        value_name = "TIME",
+        value_parser = duration,
+        required_unless_present = "cron",
+        conflicts_with_all = ["cron", "tz"]
+    )]
     pub(crate) every: Option<Duration>,
     /// Due at these times, such as '0 2 * * *'
     #[arg(long, value_name = "FIELDS")]
@@ -201,7 +219,13 @@ pub(crate) struct Store {
     pub(crate) url: Option<String>,
     /// The `prefix` of your services on Redis and etcd, with its colon. Default: `lock:` [env:
     /// DISTLOCK_STORE_PREFIX]
-    #[arg(long = "store-prefix", id = "store-prefix", global = true, value_name = "PREFIX", value_parser = prefix)]
+    #[arg(
+        long = "store-prefix",
+        id = "store-prefix",
+        global = true,
+        value_name = "PREFIX",
+        value_parser = prefix
+    )]
     pub(crate) prefix: Option<String>,
     /// How many replicas of Redis must confirm a lock [env: DISTLOCK_REPLICA_ACKS]
     #[arg(long, global = true, value_name = "NUMBER")]
@@ -233,18 +257,17 @@ impl Arguments {
                 if !error.use_stderr() {
                     error.exit();
                 }
-                let arguments: Vec<_> = std::env::args_os()
-                    .map(|text| text.to_string_lossy().into_owned())
-                    .collect();
-                let secrets = arguments
-                    .iter()
-                    .filter_map(|argument| argument.split_once("://"))
-                    .map(|(_, rest)| rest);
-                let text = secrets
-                    .filter(|rest| !rest.is_empty())
-                    .fold(error.to_string(), |text, rest| text.replace(rest, ".."));
-                text.lines()
-                    .for_each(|line| eprintln!("{}", printable(line)));
+                let mut text = error.to_string();
+                for argument in std::env::args_os() {
+                    if let Some((_, secret)) = argument.to_string_lossy().split_once("://")
+                        && !secret.is_empty()
+                    {
+                        text = text.replace(secret, "..");
+                    }
+                }
+                for line in text.lines() {
+                    eprintln!("{}", printable(line));
+                }
                 std::process::exit(error.exit_code())
             })
     }
@@ -279,13 +302,15 @@ fn name(text: &str) -> Result<String, &'static str> {
         Err("it is empty; check the variable that it comes from")
     } else if text.contains('\r') {
         Err(
-            "it has a carriage return; convert the script or the file that it comes from to Unix line endings",
+            "it has a carriage return; convert the script or the file that it comes from to Unix \
+             line endings",
         )
     } else if text.contains('\u{feff}') {
         Err("it has a byte order mark; save the file that it comes from as UTF-8 without one")
     } else if unquoted(text) != text {
         Err(
-            "it has white space or quotes around it, which would be part of the lock's name; remove them",
+            "it has white space or quotes around it, which would be part of the lock's name; \
+             remove them",
         )
     } else {
         Ok(text.to_owned())
@@ -302,10 +327,11 @@ pub(crate) fn unquoted(text: &str) -> &str {
 }
 
 /// A service may have the empty prefix, so `connect.rs` only warns of that.
-pub(crate) fn prefix(text: &str) -> Result<String, &'static str> {
+fn prefix(text: &str) -> Result<String, &'static str> {
     if text.contains(" #") {
         return Err(
-            "it has a comment, which would be part of the lock's name; move that to a line of its own",
+            "it has a comment, which would be part of the lock's name; move that to a line of its \
+             own",
         );
     }
     if text.is_empty() {
@@ -329,7 +355,9 @@ fn duration(text: &str) -> Result<Duration, String> {
 
 /// To `timeout`, 0 means no limit. Here it would stop every command at once.
 fn limit(text: &str) -> Result<Duration, String> {
-    Some(duration(text)?)
-        .filter(|time| !time.is_zero())
-        .ok_or_else(|| "it is 0; leave the option out for no limit".to_owned())
+    let time = duration(text)?;
+    if time.is_zero() {
+        return Err("it is 0; leave the option out for no limit".to_owned());
+    }
+    Ok(time)
 }

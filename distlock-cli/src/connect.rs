@@ -31,7 +31,8 @@ impl Store {
         if let Some(prefix) = &self.prefix {
             if prefix.is_empty() {
                 note(
-                    "warning: `--store-prefix` is empty, so services with the default prefix `lock:` aren't excluded",
+                    "warning: `--store-prefix` is empty, so services with the default prefix \
+                     `lock:` aren't excluded",
                 );
             }
             builder = builder.prefix(prefix);

@@ -3,7 +3,7 @@
 use distlock::{Finding, LockManager, Severity};
 use serde_json::{Value, json};
 
-use crate::failure::{NEGATIVE, Outcome, in_our_terms};
+use crate::failure::{NEGATIVE, Outcome, in_cli_terms};
 use crate::output::{Output, table};
 
 pub(crate) async fn doctor(locks: &LockManager, output: Output) -> Outcome {
@@ -28,36 +28,31 @@ pub(crate) async fn doctor(locks: &LockManager, output: Output) -> Outcome {
     Ok(if is_safe { 0 } else { NEGATIVE })
 }
 
-fn rows(finding: &Finding) -> impl Iterator<Item = [String; 3]> {
+fn rows(finding: &Finding) -> Vec<[String; 3]> {
     let server = finding
         .server
         .as_ref()
         .map(|server| format!("{server}: "))
         .unwrap_or_default();
-    let found = [
+    let mut rows = vec![[
         name(finding.severity).to_owned(),
         finding.check.to_owned(),
-        server + &in_our_terms(&finding.found),
-    ];
-    [found].into_iter().chain(
-        finding
-            .fix
-            .as_ref()
-            .map(|fix| [String::new(), String::new(), format!("fix: {fix}")]),
-    )
+        server + &in_cli_terms(&finding.found),
+    ]];
+    if let Some(fix) = &finding.fix {
+        rows.push([String::new(), String::new(), format!("fix: {fix}")]);
+    }
+    rows
 }
 
-fn to_json(
-    Finding {
-        check,
-        severity,
-        server,
-        found,
-        fix,
-        ..
-    }: &Finding,
-) -> Value {
-    json!({ "check": check, "severity": name(*severity), "server": server, "found": in_our_terms(found), "fix": fix })
+fn to_json(finding: &Finding) -> Value {
+    json!({
+        "check": finding.check,
+        "severity": name(finding.severity),
+        "server": finding.server,
+        "found": in_cli_terms(&finding.found),
+        "fix": finding.fix,
+    })
 }
 
 fn name(severity: Severity) -> &'static str {

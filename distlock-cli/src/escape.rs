@@ -9,7 +9,8 @@ pub(crate) fn escaped(text: &str, escape: impl Fn(&mut String, char)) -> String 
     let mut safe = String::with_capacity(text.len());
     for c in text.chars() {
         if c.is_control()
-            || matches!(c, '\u{61c}' | '\u{200e}' | '\u{200f}' | '\u{2028}'..='\u{202e}' | '\u{2066}'..='\u{2069}')
+            || matches!(c, '\u{61c}' | '\u{200e}' | '\u{200f}')
+            || matches!(c, '\u{2028}'..='\u{202e}' | '\u{2066}'..='\u{2069}')
         {
             escape(&mut safe, c);
         } else {

@@ -16,7 +16,7 @@ const IN_DOUBT: u8 = 77;
 pub(crate) const FAILED: u8 = 125;
 
 /// The library names its API, and the command has other names for that.
-const NAMES: [(&str, &str); 14] = [
+const CLI_TERMS: [(&str, &str); 14] = [
     ("use `every`", "use `--every`"),
     ("with `tz`", "with `--tz`"),
     (
@@ -90,7 +90,9 @@ impl Failure {
 
     /// Prints the message, and returns the exit code.
     pub(crate) fn report(self) -> u8 {
-        self.text.inspect(|text| note(text));
+        if let Some(text) = &self.text {
+            note(text);
+        }
         self.code
     }
 }
@@ -106,7 +108,7 @@ pub(crate) struct Log;
 
 impl Write for Log {
     fn write(&mut self, event: &[u8]) -> io::Result<usize> {
-        io::stderr().write_all(in_our_terms(&String::from_utf8_lossy(event)).as_bytes())?;
+        io::stderr().write_all(in_cli_terms(&String::from_utf8_lossy(event)).as_bytes())?;
         Ok(event.len())
     }
 
@@ -115,10 +117,12 @@ impl Write for Log {
     }
 }
 
-pub(crate) fn in_our_terms(text: &str) -> String {
-    NAMES.iter().fold(text.to_owned(), |text, (theirs, ours)| {
-        text.replace(theirs, ours)
-    })
+pub(crate) fn in_cli_terms(text: &str) -> String {
+    CLI_TERMS
+        .iter()
+        .fold(text.to_owned(), |text, (theirs, ours)| {
+            text.replace(theirs, ours)
+        })
 }
 
 impl From<LockError> for Failure {
@@ -130,7 +134,7 @@ impl From<LockError> for Failure {
             LockError::InvalidKey { .. } | LockError::InvalidOption { .. } => USAGE,
             _ => FAILED,
         };
-        Failure::with(code, in_our_terms(&error.to_string()))
+        Failure::with(code, in_cli_terms(&error.to_string()))
     }
 }
 

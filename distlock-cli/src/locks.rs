@@ -15,16 +15,16 @@ use crate::escape::printable;
 use crate::failure::{Failure, NEGATIVE, Outcome, note};
 use crate::output::{Output, timestamp};
 
-const INTERVAL: Duration = Duration::from_secs(2);
+const WATCH_INTERVAL: Duration = Duration::from_secs(2);
 
 /// How often `revoke --wait` asks.
-const POLL: Duration = Duration::from_millis(250);
+const POLL_INTERVAL: Duration = Duration::from_millis(250);
 
 /// Clears the terminal.
 const CLEAR: &str = "\u{1b}[H\u{1b}[2J";
 
 pub(crate) async fn list(locks: &LockManager, prefix: &str, output: Output) -> Outcome {
-    list_after(String::new, locks, prefix, output)
+    print_list(String::new, locks, prefix, output)
         .await?
         .map(|()| 0)
 }
@@ -43,16 +43,16 @@ pub(crate) async fn watch(locks: &LockManager, prefix: &str, output: Output) -> 
         )
     };
     loop {
-        match list_after(heading, locks, prefix, output).await {
+        match print_list(heading, locks, prefix, output).await {
             Ok(printed) => printed?,
-            Err(unread) => drop(unread.report()),
+            Err(failure) => _ = failure.report(),
         }
-        tokio::time::sleep(INTERVAL).await;
+        tokio::time::sleep(WATCH_INTERVAL).await;
     }
 }
 
 /// The outer error is the store's, and the inner one that of standard output.
-async fn list_after(
+async fn print_list(
     heading: impl FnOnce() -> String,
     locks: &LockManager,
     prefix: &str,
@@ -94,18 +94,16 @@ pub(crate) async fn show(
 ) -> Outcome {
     let status = locks.status(key).await?;
     // A user whose rights are limited to some keys may not see this one.
-    let job = locks
-        .job_status(key)
-        .await
-        .inspect_err(|_| note("can't tell whether this is a job"))
-        .unwrap_or_default();
+    let job = locks.job_status(key).await.unwrap_or_else(|_| {
+        note("can't tell whether this is a job");
+        None
+    });
     let saves_results = locks.store().check(&idempotent(key)).is_ok();
     let doubt = if saves_results && status.result.is_none() {
-        locks
-            .doubt(key)
-            .await
-            .inspect_err(|_| note("can't tell whether this key is in doubt"))
-            .unwrap_or_default()
+        locks.doubt(key).await.unwrap_or_else(|_| {
+            note("can't tell whether this key is in doubt");
+            None
+        })
     } else {
         None
     };
@@ -175,7 +173,7 @@ pub(crate) async fn revoke(locks: &LockManager, key: &str, wait: bool, output: O
     // A revoked lease isn't renewed, so this takes at most one ttl.
     let is_revoked = |holder: &Holder| holders.iter().any(|revoked| revoked.token == holder.token);
     while wait && locks.status(key).await?.holders.iter().any(is_revoked) {
-        tokio::time::sleep(POLL).await;
+        tokio::time::sleep(POLL_INTERVAL).await;
     }
     Ok(if holders.is_empty() { NEGATIVE } else { 0 })
 }

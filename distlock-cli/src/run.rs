@@ -25,12 +25,12 @@ use crate::arguments::{Run, Store, unquoted};
 use crate::failure::{Failure, Outcome, note};
 
 /// How long a release may take after the store has failed once.
-const LAST_REQUESTS: Duration = Duration::from_secs(3);
+const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// A shorter wait isn't worth a line.
-const NOTICEABLE: Duration = Duration::from_secs(1);
+const ANNOUNCE_AFTER: Duration = Duration::from_secs(1);
 
-struct Call<'a> {
+struct Invocation<'a> {
     locks: &'a LockManager,
     run: &'a Run,
     phase: Cell<Phase>,
@@ -50,7 +50,7 @@ pub(crate) async fn run(store: &Store, run: Run) -> Outcome {
         builder.build().await?
     };
     let mut signals = Signals::listen()?;
-    let call = Call {
+    let call = Invocation {
         locks: &locks,
         run: &run,
         phase: Cell::new(Phase::Waiting),
@@ -66,19 +66,24 @@ pub(crate) async fn run(store: &Store, run: Run) -> Outcome {
     // Without its result the job would run again, so that gets as long as the lease may last.
     let has_result =
         run.idempotent.is_some() && matches!((call.phase.get(), &outcome), (Phase::Ended, Ok(0)));
+    let timeout = if has_result {
+        run.program.ttl.max(SHUTDOWN_TIMEOUT)
+    } else {
+        SHUTDOWN_TIMEOUT
+    };
     tokio::select! {
         biased;
-        () = call.listen_during_shutdown(&mut signals, has_result) => note("the result may not be saved"),
-        () = locks.shutdown(if has_result { run.program.ttl.max(LAST_REQUESTS) } else { LAST_REQUESTS }) => {}
+        () = call.listen_during_shutdown(&mut signals, has_result) => {
+            note("the result may not be saved");
+        }
+        () = locks.shutdown(timeout) => {}
     }
     let code = outcome.unwrap_or_else(Failure::report);
     if call.is_interrupted.get() {
         end_by(libc::SIGINT);
     }
-    if let Some(signal) = call
-        .signal
-        .get()
-        .filter(|signal| code == exit_code(*signal))
+    if let Some(signal) = call.signal.get()
+        && code == exit_code(signal)
     {
         end_by(signal);
     }
@@ -92,13 +97,14 @@ fn builder(store: &Store) -> Result<LockManagerBuilder, Failure> {
         .starts_with("memory:")
     {
         note(
-            "warning: `memory://` excludes nothing outside this process; use the URL of a shared store",
+            "warning: `memory://` excludes nothing outside this process; use the URL of a shared \
+             store",
         );
     }
     Ok(builder)
 }
 
-impl Call<'_> {
+impl Invocation<'_> {
     /// Returns only if a signal ends the wait.
     async fn forward(&self, signals: &mut Signals) -> Outcome {
         loop {
@@ -106,11 +112,9 @@ impl Call<'_> {
             match self.phase.get() {
                 Phase::Running(supervisor) => {
                     let _ = kill_process(supervisor, signal);
-                    self.signal.set(
-                        self.signal
-                            .get()
-                            .or((signal == Signal::INT).then_some(signal.as_raw())),
-                    );
+                    if signal == Signal::INT && self.signal.get().is_none() {
+                        self.signal.set(Some(libc::SIGINT));
+                    }
                 }
                 Phase::Waiting if signal != Signal::WINCH => {
                     self.signal.set(Some(signal.as_raw()));
@@ -136,30 +140,24 @@ impl Call<'_> {
     }
 
     async fn locked(&self) -> Outcome {
-        let Call { run, .. } = self;
+        let Invocation { run, .. } = self;
         let held = OnceCell::new();
         let work = async {
             let lease = Lease::current().ok_or_else(|| Failure::new("the call has no lease"))?;
             self.execute(held.get_or_init(|| lease)).await
         };
         let outcome = match run.idempotent {
-            Some(keep) if run.at_most_once => {
-                let request = self
-                    .request()
-                    .idempotent(keep)
-                    .name(&run.name)
-                    .at_most_once();
-                request
-                    .definite(|failure: &Failure| failure.is_definite)
-                    .run(work)
-                    .await
-            }
             Some(keep) => {
-                self.request()
-                    .idempotent(keep)
-                    .name(&run.name)
-                    .run(work)
-                    .await
+                let request = self.request().idempotent(keep).name(&run.name);
+                if run.at_most_once {
+                    request
+                        .at_most_once()
+                        .definite(|failure: &Failure| failure.is_definite)
+                        .run(work)
+                        .await
+                } else {
+                    request.run(work).await
+                }
             }
             None => self.request().run(work).await,
         };
@@ -187,16 +185,18 @@ impl Call<'_> {
     /// Only a success is saved. It is a `Value`, so that the result of any function with the same
     /// `--name` can be read.
     async fn execute(&self, lease: &Lease) -> Result<Value, Failure> {
-        let status = Job {
+        let job = Job {
             program: &self.run.program,
             lease,
             due: None,
+        };
+        let status = job
+            .run(&self.phase)
+            .await
+            .map_err(|failure| failure.definite_if(self.phase.get() == Phase::Waiting))?;
+        if let Some(signal) = status.signal() {
+            self.signal.set(Some(signal));
         }
-        .run(&self.phase)
-        .await;
-        let status =
-            status.map_err(|failure| failure.definite_if(self.phase.get() == Phase::Waiting))?;
-        self.signal.set(status.signal().or(self.signal.get()));
         let is_definite = self
             .run
             .definite
@@ -213,13 +213,15 @@ impl Call<'_> {
     }
 
     fn request(&self) -> LockRequest {
-        let Call { locks, run, .. } = self;
+        let Invocation { locks, run, .. } = self;
         // The job ends the command itself, and the lock is released only after that.
-        let request = locks
+        let mut request = locks
             .lock(&run.key)
             .ttl(run.program.ttl)
             .on_lost(OnLost::Finish);
-        let request = run.wait.into_iter().fold(request, LockRequest::wait);
+        if let Some(wait) = run.wait {
+            request = request.wait(wait);
+        }
         match run.permits {
             Some(permits) => request.permits(permits),
             None if run.read => request.mode(Mode::Read),
@@ -236,28 +238,20 @@ impl Call<'_> {
 
     /// Tells a person at a terminal why nothing happens.
     async fn announce_wait(&self) -> Infallible {
-        let Call {
+        let Invocation {
             locks, run, phase, ..
         } = self;
         if io::stderr().is_terminal() && !run.quiet && run.wait.is_some() {
-            tokio::time::sleep(NOTICEABLE).await;
-            let status = if phase.get() == Phase::Waiting {
-                locks.status(&run.key).await.ok()
-            } else {
-                None
-            };
-            let holder = status.and_then(|status| {
-                Some(format!(
-                    ", which is held by {}",
-                    status.holders.first()?.owner
-                ))
-            });
+            tokio::time::sleep(ANNOUNCE_AFTER).await;
+            let mut held_by = String::new();
+            if phase.get() == Phase::Waiting
+                && let Ok(status) = locks.status(&run.key).await
+                && let Some(holder) = status.holders.first()
+            {
+                held_by = format!(", which is held by {}", holder.owner);
+            }
             if phase.get() == Phase::Waiting {
-                note(&format!(
-                    "waiting for lock `{}`{}",
-                    run.key,
-                    holder.unwrap_or_default()
-                ));
+                note(&format!("waiting for lock `{}`{held_by}", run.key));
             }
         }
         std::future::pending().await

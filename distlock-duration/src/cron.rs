@@ -6,7 +6,7 @@ use croner::parser::{CronParser, FixedTimeRule, Seconds, Year};
 use jiff::Timestamp;
 use jiff::tz::TimeZone;
 
-const MAX_BYTES: usize = 1_000;
+const MAX_EXPRESSION_BYTES: usize = 1_000;
 
 /// The name of each field, its number of values, and how to write them.
 const FIELDS: [(&str, u32, &str); 5] = [
@@ -40,12 +40,13 @@ pub fn parse(text: &str) -> Result<Expression, String> {
         .collect::<Vec<_>>()
         .join(" ")
         .to_uppercase();
-    if text.len() > MAX_BYTES {
+    if text.len() > MAX_EXPRESSION_BYTES {
         return Err("has more than 1,000 bytes".to_owned());
     }
     let (pattern, warning) = match *text.split(' ').collect::<Vec<_>>() {
         [nickname] if nickname.starts_with('@') => {
-            let unknown = "is no known nickname; write `@hourly`, `@daily`, `@weekly`, `@monthly` or `@yearly`";
+            let unknown = "is no known nickname; write `@hourly`, `@daily`, `@weekly`, `@monthly` \
+                           or `@yearly`";
             (read(nickname, false).ok_or(unknown)?, None)
         }
         [minute, hour, day, month, weekday]
@@ -85,7 +86,11 @@ fn five_fields(fields: [&str; 5]) -> Result<(Cron, Option<String>), String> {
     let is_ambiguous =
         !needs_both && !weekday.starts_with('+') && steps.iter().any(|(step, _)| step.is_some());
     let warning = if is_ambiguous {
-        Some("it is due on each of its days and on each of its weekdays; if a date must match both, write `+` before the weekday".to_owned())
+        Some(
+            "it is due on each of its days and on each of its weekdays; if a date must match both, \
+             write `+` before the weekday"
+                .to_owned(),
+        )
     } else if weekday
         .split(',')
         .any(|entry| entry.contains('/') && !entry.contains(['*', '-']))
@@ -107,7 +112,8 @@ fn five_fields(fields: [&str; 5]) -> Result<(Cron, Option<String>), String> {
             .find(|(field, (name, size, _))| !asks_for_both(name) && has_step_above(field, *size));
         long.map(|(_, (name, ..))| {
             format!(
-                "the step of its {name} is too long, so only the first {name} counts; for a fixed period, use `every`"
+                "the step of its {name} is too long, so only the first {name} counts; for a fixed \
+                 period, use `every`"
             )
         })
     };

@@ -82,7 +82,7 @@ fn terms(mut text: &str) -> Vec<&str> {
     loop {
         let unit = text.trim_start_matches(|c: char| !c.is_alphabetic());
         let rest = unit.trim_start_matches(|c: char| !c.is_ascii_digit());
-        terms.extend(text.strip_suffix(rest));
+        terms.push(text.split_at(text.len() - rest.len()).0);
         if rest.is_empty() {
             return terms;
         }

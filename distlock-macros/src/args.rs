@@ -10,7 +10,7 @@ use syn::parse::{Parse, ParseStream, Parser};
 use syn::{Error, Expr, Ident, Lit, Pat, Token, token};
 
 use crate::duration::{millis, seems_cron};
-use crate::mistakes::Mistakes;
+use crate::errors::Errors;
 use crate::names::{LOCK, Names, example};
 
 /// The arguments of one attribute, each under its name in `names.rs`.
@@ -21,7 +21,7 @@ pub(crate) struct Args {
     pub(crate) names: BTreeMap<String, Option<Ident>>,
     values: BTreeMap<String, Expr>,
     pub(crate) definite: Option<Definite>,
-    pub(crate) mistakes: Mistakes,
+    pub(crate) errors: Errors,
 }
 
 /// The value of `definite`, which is written like the left side of a match arm.
@@ -32,7 +32,7 @@ pub(crate) struct Definite {
 
 impl Args {
     /// Whether the argument is given or spoiled.
-    pub(crate) fn is_tried(&self, name: &str) -> bool {
+    pub(crate) fn is_present(&self, name: &str) -> bool {
         self.names.contains_key(name)
     }
 
@@ -49,23 +49,27 @@ impl Args {
     pub(crate) fn checked<T>(
         &mut self,
         name: &str,
-        judge: impl FnOnce(&str, &Expr) -> Result<T, String>,
+        parse: impl FnOnce(&str, &Expr) -> Result<T, String>,
     ) -> Option<T> {
         let value = self.values.get(name)?;
-        judge(name, value)
-            .map_err(|message| self.mistakes.under(value, message))
-            .ok()
+        match parse(name, value) {
+            Ok(parsed) => Some(parsed),
+            Err(message) => {
+                self.errors.at(value, message);
+                None
+            }
+        }
     }
 
     /// Notes a mistake under the name, if the argument is given.
-    pub(crate) fn refuse(&mut self, name: &str, message: impl AsRef<str>) {
+    pub(crate) fn reject(&mut self, name: &str, message: impl AsRef<str>) {
         if let Some(name) = self.name(name) {
-            self.mistakes.under(&name, message);
+            self.errors.at(&name, message);
         }
     }
 
     /// Keeps later checks from saying more about the argument.
-    pub(crate) fn spoil(&mut self, name: &str) {
+    pub(crate) fn invalidate(&mut self, name: &str) {
         self.names.insert(name.to_owned(), None);
         self.values.remove(name);
     }
@@ -84,9 +88,9 @@ impl Args {
         // What brackets hold beyond what was read is told at the end, and spoils nothing else. It
         // may be told already.
         if let Err(error) = read.parse2(with_precedence(tokens))
-            && args.mistakes.is_empty()
+            && args.errors.is_empty()
         {
-            args.mistakes.push(error);
+            args.errors.push(error);
         }
         args
     }
@@ -95,10 +99,10 @@ impl Args {
         let mut args = Self::default();
         while !input.is_empty() {
             if let Err(error) = args.read_one(names, input) {
-                args.mistakes.push(error);
+                args.errors.push(error);
                 skip_argument(input);
             }
-            let _: Result<Token![,], Error> = input.parse();
+            let _ = input.parse::<Token![,]>();
         }
         args
     }
@@ -111,7 +115,7 @@ impl Args {
                 Lit::Str(text) if names.has("every") && millis(&text.value()).is_ok() => "every",
                 _ => "key",
             };
-            self.note_tried(names, name);
+            self.mark_present(names, name);
             let message = format!(
                 "arguments have names here; write `{name} = {}`",
                 value.to_token_stream()
@@ -122,7 +126,7 @@ impl Args {
         let name = input.call(Ident::parse_any)?.unraw();
         let read = self.read_named(names, &name, input);
         if read.is_err() {
-            self.note_tried(names, &name.to_string());
+            self.mark_present(names, &name.to_string());
         }
         read
     }
@@ -139,18 +143,20 @@ impl Args {
             "global" | "blocking" | "at_most_once" => {
                 // With a value it is meant, too, and the key must not be told that it lacks a
                 // placeholder.
-                self.fill(name)
-                    .unwrap_or_else(|error| self.mistakes.push(error));
+                if let Err(error) = self.insert_name(name) {
+                    self.errors.push(error);
+                }
                 flag(name, input)?;
             }
             "definite" => {
                 self.definite.get_or_insert(definite(name, input)?);
-                self.fill(name)
-                    .unwrap_or_else(|error| self.mistakes.push(error));
+                if let Err(error) = self.insert_name(name) {
+                    self.errors.push(error);
+                }
             }
             _ => {
                 let value = value(name, input)?;
-                self.fill(name)?;
+                self.insert_name(name)?;
                 self.values.insert(text, value);
             }
         }
@@ -158,7 +164,7 @@ impl Args {
     }
 
     /// Notes that an argument is given, which it can be once.
-    fn fill(&mut self, name: &Ident) -> syn::Result<()> {
+    fn insert_name(&mut self, name: &Ident) -> syn::Result<()> {
         let place = self.names.entry(name.to_string()).or_default();
         if place.is_some() {
             return Err(Error::new_spanned(
@@ -172,7 +178,7 @@ impl Args {
 
     /// Takes the argument for tried, so that nobody is told that what they misspelled is also
     /// missing.
-    fn note_tried(&mut self, names: &Names, name: &str) {
+    fn mark_present(&mut self, names: &Names, name: &str) {
         self.names
             .entry(names.meant(name).unwrap_or(name).to_owned())
             .or_default();
@@ -209,15 +215,16 @@ fn with_precedence(tokens: TokenStream) -> TokenStream {
 
 fn value(name: &Ident, input: ParseStream<'_>) -> syn::Result<Expr> {
     equals_sign(name, input)?;
-    Expr::parse(input).map(handed_on)
+    Expr::parse(input).map(ungrouped)
 }
 
 fn definite(name: &Ident, input: ParseStream<'_>) -> syn::Result<Definite> {
     equals_sign(name, input)?;
     if input.peek(Token![|]) {
-        return Err(
-            input.error("`definite` takes a pattern, and no closure; write `definite = error if error.is_declined()`")
-        );
+        return Err(input.error(
+            "`definite` takes a pattern, and no closure; write \
+             `definite = error if error.is_declined()`",
+        ));
     }
     let pattern = Pat::parse_multi(input)?;
     let guard = input
@@ -242,9 +249,9 @@ fn equals_sign(name: &Ident, input: ParseStream<'_>) -> syn::Result<()> {
 
 /// The value without the group that a `macro_rules!` puts around what it hands on, as in
 /// `crate = $path`.
-fn handed_on(value: Expr) -> Expr {
+fn ungrouped(value: Expr) -> Expr {
     match value {
-        Expr::Group(group) => handed_on(*group.expr),
+        Expr::Group(group) => ungrouped(*group.expr),
         value => value,
     }
 }
@@ -266,7 +273,7 @@ fn end_of_argument(input: ParseStream<'_>) -> syn::Result<()> {
 
 fn skip_argument(input: ParseStream<'_>) {
     while !input.is_empty() && !input.peek(Token![,]) {
-        let _: Result<TokenTree, Error> = input.parse();
+        let _ = input.parse::<TokenTree>();
     }
 }
 
@@ -278,7 +285,7 @@ mod tests {
     use super::Args;
 
     fn messages(tokens: proc_macro2::TokenStream) -> Vec<String> {
-        match Args::read(tokens).mistakes.or(()) {
+        match Args::read(tokens).errors.or(()) {
             Ok(()) => Vec::new(),
             Err(error) => error.into_iter().map(|error| error.to_string()).collect(),
         }
@@ -295,7 +302,7 @@ mod tests {
         assert!(args.value("key").is_some());
         assert!(args.value("or_else").is_some());
         assert!(args.value("ttl").is_some());
-        assert!(args.mistakes.or(()).is_ok());
+        assert!(args.errors.or(()).is_ok());
     }
 
     #[test]
@@ -305,8 +312,8 @@ mod tests {
             messages(tokens),
             [
                 "`key` is given twice; keep one of them",
-                "unknown argument `timeout`; how long the lease lasts is `ttl`, how long to wait for the lock is `wait`, how \
-                 long to hold it at most is `max_hold`",
+                "unknown argument `timeout`; how long the lease lasts is `ttl`, how long to wait \
+                 for the lock is `wait`, how long to hold it at most is `max_hold`",
                 "`retry` needs a value, as in `retry = 3`",
                 "expected a `,` before the next argument",
                 "`global` has no value; write `global` alone, or leave it out",
@@ -339,7 +346,7 @@ mod tests {
                 .value("crate")
                 .map(|value| value.to_token_stream().to_string());
             assert_eq!(krate.as_deref(), Some("my :: distlock"));
-            args.mistakes.or(())?;
+            args.errors.or(())?;
         }
         Ok(())
     }
@@ -365,9 +372,9 @@ mod tests {
     #[test]
     fn a_key_without_its_name_is_not_also_missing() {
         let args = Args::read(quote!("order:<id>"));
-        assert!(args.is_tried("key"));
+        assert!(args.is_present("key"));
         assert_eq!(
-            args.mistakes
+            args.errors
                 .or(())
                 .map_err(|error| error.into_iter().count()),
             Err(1)

@@ -3,8 +3,8 @@
 use syn::{Expr, Pat};
 
 use crate::args::{Args, Definite};
+use crate::errors::Errors;
 use crate::literal::Literal;
-use crate::mistakes::Mistakes;
 use crate::params::is_capital;
 
 /// What a function with `at_most_once` does about doubt.
@@ -15,39 +15,43 @@ pub(crate) struct AtMostOnce {
 
 /// Returns `None` if the function has neither `at_most_once` nor `recover`.
 pub(crate) fn check(args: &mut Args) -> Option<AtMostOnce> {
-    let is_asked_for = args.is_tried("at_most_once") || args.is_tried("recover");
-    if !args.is_tried("recover") {
-        args.refuse(
+    let is_asked_for = args.is_present("at_most_once") || args.is_present("recover");
+    if !args.is_present("recover") {
+        args.reject(
             "settle",
-            "`settle` says when to believe `recover`; add `recover = find_charge(id)`, or leave it out",
+            "`settle` says when to believe `recover`; add `recover = find_charge(id)`, or leave it \
+             out",
         );
     }
     if let Some(name) = args.name("at_most_once").or(args.name("recover"))
-        && !args.is_tried("idempotent")
+        && !args.is_present("idempotent")
     {
         let message = format!(
-            "`{name}` needs a saved result to tell finished work from interrupted work; add `idempotent = \"24h\"`"
+            "`{name}` needs a saved result to tell finished work from interrupted work; add \
+             `idempotent = \"24h\"`"
         );
-        args.mistakes.under(&name, message);
+        args.errors.at(&name, message);
     }
-    if !args.is_tried("settle") {
-        let message = "`recover` needs `settle`: a request of the interrupted attempt may still be on its way, so `None` proves nothing at \
-                       first; add how long its effect can take to appear, as in `settle = \"20s\"`";
-        args.refuse("recover", message);
+    if !args.is_present("settle") {
+        let message = "`recover` needs `settle`: a request of the interrupted attempt may still be \
+                       on its way, so `None` proves nothing at first; add how long its effect can \
+                       take to appear, as in `settle = \"20s\"`";
+        args.reject("recover", message);
     }
     let recover = args.value("recover");
     if recover.as_ref().is_some_and(is_no_call) {
-        let message = "`recover` takes a call that can use the parameters, without `.await`, as in `recover = find_charge(id)`";
-        args.mistakes.under(&recover, message);
+        let message = "`recover` takes a call that can use the parameters, without `.await`, as in \
+                       `recover = find_charge(id)`";
+        args.errors.at(&recover, message);
     }
     if !is_asked_for {
-        args.refuse(
+        args.reject(
             "definite",
             "`definite` names the errors that leave no doubt; add `at_most_once`, or leave it out",
         );
     }
     if let Some(Definite { pattern, guard }) = &args.definite {
-        check_pattern(pattern, guard.is_some(), &mut args.mistakes);
+        check_pattern(pattern, guard.is_some(), &mut args.errors);
     }
     is_asked_for.then(|| AtMostOnce {
         recover,
@@ -62,17 +66,19 @@ fn is_no_call(value: &Expr) -> bool {
 
 /// A lone name that isn't in scope is a variable to the compiler. It would match every error, also
 /// a timeout.
-fn check_pattern(pattern: &Pat, has_guard: bool, mistakes: &mut Mistakes) {
+fn check_pattern(pattern: &Pat, has_guard: bool, errors: &mut Errors) {
     match pattern {
-        Pat::Or(or) => or
-            .cases
-            .iter()
-            .for_each(|case| check_pattern(case, has_guard, mistakes)),
-        Pat::Paren(paren) => check_pattern(&paren.pat, has_guard, mistakes),
+        Pat::Or(or) => {
+            for case in &or.cases {
+                check_pattern(case, has_guard, errors);
+            }
+        }
+        Pat::Paren(paren) => check_pattern(&paren.pat, has_guard, errors),
         Pat::Ident(name) if name.subpat.is_none() && (is_capital(&name.ident) || !has_guard) => {
-            let message = "a lone name can match every error; write the variant with its type, as in `PayError::Declined`, or a guard, \
-                           as in `error if error.is_declined()`";
-            mistakes.under(name, message);
+            let message = "a lone name can match every error; write the variant with its type, as \
+                           in `PayError::Declined`, or a guard, as in \
+                           `error if error.is_declined()`";
+            errors.at(name, message);
         }
         _ => {}
     }

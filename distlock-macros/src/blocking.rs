@@ -12,41 +12,43 @@ use crate::words::{ON_LOST, Word};
 pub(crate) fn check(args: &mut Args, function: &Function) {
     let name = &function.sig.ident;
     if function.shape != Shape::Blocking {
-        args.refuse(
+        args.reject(
             "blocking",
             format!("`blocking` is for a synchronous function, and `{name}` is async; remove it"),
         );
     } else if args.name("blocking").is_some() {
         cannot_be_stopped(args);
-    } else if !args.is_tried("blocking") {
+    } else if !args.is_present("blocking") {
         let message = if seems_future(&function.sig.output) {
             format!(
-                "a function that returns its future must say so in its return type; write `async fn {name}`, or return \
-                 `impl Future<Output = ..>`, `Pin<Box<dyn Future<Output = ..>>>` or `BoxFuture<..>`; if it returns no future, add `blocking`"
+                "a function that returns its future must say so in its return type; write \
+                 `async fn {name}`, or return `impl Future<Output = ..>`, \
+                 `Pin<Box<dyn Future<Output = ..>>>` or `BoxFuture<..>`; if it returns no future, \
+                 add `blocking`"
             )
         } else {
             format!(
-                "only an `async fn` can wait for a lock without blocking; write `async fn {name}`, or add `blocking` to the \
-                 attribute if it is synchronous; if it is async already, move `#[distributed_lock(..)]` above the other \
-                 attribute, which has changed it"
+                "only an `async fn` can wait for a lock without blocking; write `async fn {name}`, \
+                 or add `blocking` to the attribute if it is synchronous; if it is async already, \
+                 move `#[distributed_lock(..)]` above the other attribute, which has changed it"
             )
         };
-        args.mistakes.under(&function.sig.fn_token, message);
+        args.errors.at(&function.sig.fn_token, message);
     }
 }
 
 fn cannot_be_stopped(args: &mut Args) {
-    args.refuse(
+    args.reject(
         "on_drop",
         "a `blocking` call can't be dropped, and always runs to its end; remove `on_drop`",
     );
-    args.spoil("on_drop");
+    args.invalidate("on_drop");
     if let Some(on_lost) = args.value("on_lost")
-        && ON_LOST.judge(&on_lost) == Ok(Word::Cancel)
+        && ON_LOST.parse(&on_lost) == Ok(Word::Cancel)
     {
-        let message = "nothing can stop a `blocking` function; remove `on_lost`, add `lease = lease`, and call `lease.ensure_held()?` \
-                       between its steps";
-        args.mistakes.under(&on_lost, message);
+        let message = "nothing can stop a `blocking` function; remove `on_lost`, add \
+                       `lease = lease`, and call `lease.ensure_held()?` between its steps";
+        args.errors.at(&on_lost, message);
     }
 }
 

@@ -31,7 +31,6 @@ pub(crate) fn bind(
     mutable: bool,
 ) -> TokenStream {
     let Spec { krate, .. } = spec;
-    let mixed = Span::mixed_site();
     let name = function.name().to_string();
     let manager = manager(spec);
     let key = keys(spec);
@@ -39,13 +38,10 @@ pub(crate) fn bind(
     let (late_options, options) = options(spec);
     let here = spec
         .is_idempotent()
-        .then(|| quote_spanned!(mixed=> .in_function(|| ())));
-    let result_name = spec
-        .name
-        .as_ref()
-        .map(|name| quote_spanned!(mixed=> .name(#name)));
+        .then(|| quote_mixed!(.in_function(|| ())));
+    let result_name = spec.name.as_ref().map(|name| quote_mixed!(.name(#name)));
     let fingerprint = spec.fingerprint.as_ref().map(fingerprint);
-    let call = quote_spanned! {mixed=>
+    let call = quote_mixed! {
         #krate::__private::Call::new(
             #manager,
             __distlock_key,
@@ -56,20 +52,22 @@ pub(crate) fn bind(
         #result_name
         #fingerprint
     };
-    let before = quote_spanned!(mixed=> #key #late_options);
+    let before = quote_mixed!(#key #late_options);
     let mentions = spec.mentions();
-    let mutable = mutable.then(|| quote_spanned!(mixed=> mut));
-    if !params::are_in_view(params, &mentions) {
-        return quote_spanned!(mixed=> #before let #mutable __distlock_call = #call;);
+    let mutable = mutable.then(|| quote_mixed!(mut));
+    if !params::needs_bindings(params, &mentions) {
+        return quote_mixed!(#before let #mutable __distlock_call = #call;);
     }
-    let call = params::in_view(quote_spanned!(mixed=> { #before #call }), params, &mentions);
-    quote_spanned!(mixed=> let #mutable __distlock_call = #call;)
+    let call = params::with_bindings(quote_mixed!({ #before #call }), params, &mentions);
+    quote_mixed!(let #mutable __distlock_call = #call;)
 }
 
 /// The kinds of the keys, for the lock order. Without literal text, nothing shows that two
 /// functions lock the same kind.
 fn classes(keys: &Keys) -> Vec<TokenStream> {
-    let unique = |text: String| quote_spanned!(Span::mixed_site()=> ::core::concat!(#text, " at ", ::core::file!(), ":", ::core::line!()));
+    let unique = |text: String| {
+        quote_mixed!(::core::concat!(#text, " at ", ::core::file!(), ":", ::core::line!()))
+    };
     let class = |key: &Key| match key {
         Key::Template(pieces) => {
             if let [Piece::Placeholder(only)] = &pieces[..] {
@@ -120,7 +118,7 @@ pub(crate) fn private(krate: &Path, place: Span) -> TokenStream {
 /// Nothing, for the lock manager that is in scope when the function runs.
 fn manager(Spec { krate, manager, .. }: &Spec) -> TokenStream {
     let Some(manager) = manager else {
-        return quote_spanned!(Span::mixed_site()=> #krate::__private::Option::None);
+        return quote_mixed!(#krate::__private::Option::None);
     };
     let place = Span::mixed_site().located_at(manager.span());
     let private = private(krate, place);
@@ -150,20 +148,19 @@ pub(crate) fn operand(expr: &Expr, place: Span) -> TokenStream {
 //         { let __distlock_key = KEY; __distlock_key },
 //     ]);
 fn keys(Spec { krate, keys, .. }: &Spec) -> TokenStream {
-    let mixed = Span::mixed_site();
     match keys {
         Keys::One(one) => key(krate, one),
         Keys::Listed(list) => {
             let list = list.iter().map(|one| key(krate, one));
-            quote_spanned! {mixed=>
+            quote_mixed! {
                 let __distlock_key = #krate::__private::keys([#({ #list __distlock_key }),*]);
             }
         }
         Keys::Expression(expr) => {
-            let place = mixed.located_at(expr.span());
+            let place = Span::mixed_site().located_at(expr.span());
             let private = private(krate, place);
             let keys = quote_spanned!(place=> #private::keys_of(#expr));
-            quote_spanned!(mixed=> let __distlock_key = #keys;)
+            quote_mixed!(let __distlock_key = #keys;)
         }
     }
 }
@@ -180,51 +177,48 @@ fn keys(Spec { krate, keys, .. }: &Spec) -> TokenStream {
 //         .last_value("shard", &format_args!("{:02}", shard))
 //         .finish();
 pub(crate) fn key(krate: &Path, key: &Key) -> TokenStream {
-    let mixed = Span::mixed_site();
     match key {
         Key::Expression(expr) => {
-            let place = mixed.located_at(expr.span());
+            let place = Span::mixed_site().located_at(expr.span());
             let private = private(krate, place);
             let expr = operand(expr, place);
             let key = quote_spanned!(place=> #private::key_of(&#expr));
-            quote_spanned!(mixed=> let __distlock_key = #key;)
+            quote_mixed!(let __distlock_key = #key;)
         }
         Key::Template(pieces) => {
             let mut statements =
-                quote_spanned!(mixed=> let __distlock_key = #krate::__private::KeyBuilder::new());
+                quote_mixed!(let __distlock_key = #krate::__private::KeyBuilder::new());
             for (at, piece) in pieces.iter().enumerate() {
                 let (before, after) = pieces.split_at(at);
                 let is_value = |piece: &Piece| matches!(piece, Piece::Placeholder(_));
                 if is_value(piece) && before.iter().any(is_value) {
-                    statements
-                        .extend(quote_spanned!(mixed=> ; let __distlock_key = __distlock_key));
+                    statements.extend(quote_mixed!(; let __distlock_key = __distlock_key));
                 }
                 statements.extend(key_piece(krate, piece, after.get(1)));
             }
-            quote_spanned!(mixed=> #statements.finish();)
+            quote_mixed!(#statements.finish();)
         }
     }
 }
 
 fn key_piece(krate: &Path, piece: &Piece, next: Option<&Piece>) -> TokenStream {
-    let mixed = Span::mixed_site();
     match piece {
-        Piece::Literal(text) => quote_spanned!(mixed=> .literal(#text)),
+        Piece::Literal(text) => quote_mixed!(.literal(#text)),
         Piece::Placeholder(Placeholder {
             text, expr, format, ..
         }) => {
-            let place = mixed.located_at(format.span());
+            let place = Span::mixed_site().located_at(format.span());
             let value = if format.value() == "{}" {
                 operand(expr, place)
             } else {
-                quote_spanned!(mixed=> #krate::__private::format_args!(#format, #expr))
+                quote_mixed!(#krate::__private::format_args!(#format, #expr))
             };
             let value = quote_spanned!(place=> #text, &#value);
             if let Some(Piece::Literal(text)) = next {
                 let next = text.chars().next();
-                quote_spanned!(mixed=> .value(#value, #next))
+                quote_mixed!(.value(#value, #next))
             } else {
-                quote_spanned!(mixed=> .last_value(#value))
+                quote_mixed!(.last_value(#value))
             }
         }
     }
@@ -250,64 +244,62 @@ fn options(
         ..
     }: &Spec,
 ) -> (TokenStream, TokenStream) {
-    let mixed = Span::mixed_site();
     let mut constant = TokenStream::new();
     let mut late = TokenStream::new();
     if fencing_token.is_some() {
-        constant.extend(quote_spanned!(mixed=> .fencing_token(true)));
+        constant.extend(quote_mixed!(.fencing_token(true)));
     }
     if at_most_once.is_some() {
-        constant.extend(quote_spanned!(mixed=> .at_most_once()));
+        constant.extend(quote_mixed!(.at_most_once()));
     }
     for (name, value) in options {
-        let name = Ident::new(&name.to_string(), mixed.located_at(name.span()));
+        let name = Ident::new(
+            &name.to_string(),
+            Span::mixed_site().located_at(name.span()),
+        );
         let set = option_value(krate, value);
-        let set = quote_spanned!(mixed=> .#name(#set));
+        let set = quote_mixed!(.#name(#set));
         match value {
             Value::Expression(_) => {
-                late.extend(
-                    quote_spanned!(mixed=> let __distlock_options = __distlock_options #set;),
-                );
+                late.extend(quote_mixed!(let __distlock_options = __distlock_options #set;));
             }
             _ => constant.extend(set),
         }
     }
-    let constant = quote_spanned!(mixed=> const { #krate::__private::Options::new()#constant });
+    let constant = quote_mixed!(const { #krate::__private::Options::new()#constant });
     if late.is_empty() {
         return (late, constant);
     }
-    let statements = quote_spanned!(mixed=> let __distlock_options = #constant; #late);
-    (statements, quote_spanned!(mixed=> __distlock_options))
+    let statements = quote_mixed!(let __distlock_options = #constant; #late);
+    (statements, quote_mixed!(__distlock_options))
 }
 
 pub(crate) fn option_value(krate: &Path, value: &Value) -> TokenStream {
-    let mixed = Span::mixed_site();
     match value {
         Value::Millis(millis) => {
-            quote_spanned!(mixed=> #krate::__private::Duration::from_millis(#millis))
+            quote_mixed!(#krate::__private::Duration::from_millis(#millis))
         }
         Value::Count(count) => count.to_token_stream(),
         Value::Flag(flag) => flag.to_token_stream(),
-        Value::Delays(first, longest) => {
-            quote_spanned!(mixed=> #krate::__private::Backoff::from_millis(#first, #longest))
+        Value::Delays(first, max) => {
+            quote_mixed!(#krate::__private::Backoff::from_millis(#first, #max))
         }
         Value::Word(word) => {
             let variant = variant(*word);
-            quote_spanned!(mixed=> #krate::__private::#variant)
+            quote_mixed!(#krate::__private::#variant)
         }
         Value::Expression(expr) => expr.to_token_stream(),
     }
 }
 
 fn variant(word: Word) -> TokenStream {
-    let mixed = Span::mixed_site();
     match word {
-        Word::Cancel => quote_spanned!(mixed=> OnLost::Cancel),
-        Word::Finish => quote_spanned!(mixed=> OnLost::Finish),
-        Word::Confirmed => quote_spanned!(mixed=> Release::Confirmed),
-        Word::Background => quote_spanned!(mixed=> Release::Background),
-        Word::Exclusive => quote_spanned!(mixed=> Mode::Exclusive),
-        Word::Read => quote_spanned!(mixed=> Mode::Read),
-        Word::Write => quote_spanned!(mixed=> Mode::Write),
+        Word::Cancel => quote_mixed!(OnLost::Cancel),
+        Word::Finish => quote_mixed!(OnLost::Finish),
+        Word::Confirmed => quote_mixed!(Release::Confirmed),
+        Word::Background => quote_mixed!(Release::Background),
+        Word::Exclusive => quote_mixed!(Mode::Exclusive),
+        Word::Read => quote_mixed!(Mode::Read),
+        Word::Write => quote_mixed!(Mode::Write),
     }
 }

@@ -7,11 +7,11 @@ use syn::{Expr, Ident, Lit, Path, parse_quote};
 use crate::args::Args;
 use crate::at_most_once::{self, AtMostOnce};
 use crate::duration::millis;
+use crate::errors::Errors;
 use crate::function::Function;
 use crate::key::{self, Key, Keys};
 use crate::literal::Literal;
 use crate::mentions::Mentions;
-use crate::mistakes::Mistakes;
 use crate::names::example;
 use crate::options::{self, Value};
 use crate::returning;
@@ -71,8 +71,9 @@ impl Spec {
             match key {
                 Key::Expression(expr) => mentions.add(expr.to_token_stream()),
                 Key::Template(pieces) => {
-                    placeholders(pieces)
-                        .for_each(|placeholder| mentions.add(placeholder.expr.to_token_stream()));
+                    for placeholder in placeholders(pieces) {
+                        mentions.add(placeholder.expr.to_token_stream());
+                    }
                 }
             }
         }
@@ -96,12 +97,9 @@ impl Spec {
         for spec in self.all() {
             used.extend(spec.mentions());
             used.add(spec.or_else.to_token_stream());
-            used.add(
-                spec.at_most_once
-                    .as_ref()
-                    .and_then(|options| options.recover.as_ref())
-                    .to_token_stream(),
-            );
+            if let Some(options) = &spec.at_most_once {
+                used.add(options.recover.to_token_stream());
+            }
         }
         used
     }
@@ -115,17 +113,20 @@ pub(crate) fn check(mut args: Args, function: &Function) -> syn::Result<Spec> {
     let at_most_once = at_most_once::check(&mut args);
     let mut options = options::check(&mut args, OPTIONS);
     for words in [ON_LOST, RELEASE, MODE] {
-        let word = args.checked(words.option, |_, value| words.judge(value));
-        options.extend(args.name(words.option).zip(word.map(Value::Word)));
+        if let Some(word) = args.checked(words.option, |_, value| words.parse(value))
+            && let Some(name) = args.name(words.option)
+        {
+            options.push((name, Value::Word(word)));
+        }
     }
-    options::contradictions(&options, &mut args.mistakes);
-    if let (true, Some(reference)) = (
-        is_idempotent(&options),
-        returning::output(&function.sig).and_then(types::saved_reference),
-    ) {
-        args.mistakes.under(
+    options::contradictions(&options, &mut args.errors);
+    if is_idempotent(&options)
+        && let Some(reference) = returning::output(&function.sig).and_then(types::saved_reference)
+    {
+        args.errors.at(
             &reference,
-            "an idempotent call saves what it returns, and a reference can't be saved; return an owned value",
+            "an idempotent call saves what it returns, and a reference can't be saved; return an \
+             owned value",
         );
     }
     let spec = Spec {
@@ -142,13 +143,13 @@ pub(crate) fn check(mut args: Args, function: &Function) -> syn::Result<Spec> {
         name: args.checked("name", result_name),
         fingerprint: args.checked("fingerprint", expression),
         at_most_once,
-        finish_on_drop: match args.checked("on_drop", |_, value| ON_DROP.judge(value)) {
+        finish_on_drop: match args.checked("on_drop", |_, value| ON_DROP.parse(value)) {
             Some(Word::Finish) => args.name("on_drop"),
             _ => None,
         },
         lower: Vec::new(),
     };
-    args.mistakes.or(spec)
+    args.errors.or(spec)
 }
 
 /// What can't be said together of who holds the lock. A value that is wrong in itself does not keep
@@ -156,23 +157,23 @@ pub(crate) fn check(mut args: Args, function: &Function) -> syn::Result<Spec> {
 fn sharing(args: &mut Args) {
     let mode = args.value("mode");
     if mode.is_some() {
-        args.refuse(
+        args.reject(
             "permits",
-            "`mode` and `permits` can't be combined; `mode = read` lets any number of calls hold the lock at the same time, \
-             `permits = 5` lets five",
+            "`mode` and `permits` can't be combined; `mode = read` lets any number of calls hold \
+             the lock at the same time, `permits = 5` lets five",
         );
     }
     let shared_by = match (mode, args.name("permits")) {
         (_, Some(_)) => "permits",
-        (Some(mode), _) if MODE.judge(&mode) == Ok(Word::Read) => "mode = read",
+        (Some(mode), _) if MODE.parse(&mode) == Ok(Word::Read) => "mode = read",
         _ => return,
     };
     for name in ["fencing_token", "idempotent"] {
         let message = format!(
-            "`{name}` can't be combined with `{shared_by}`, which lets several calls hold the lock at the same time; \
-             keep one of them"
+            "`{name}` can't be combined with `{shared_by}`, which lets several calls hold the lock \
+             at the same time; keep one of them"
         );
-        args.refuse(name, message);
+        args.reject(name, message);
     }
 }
 
@@ -182,16 +183,19 @@ fn is_idempotent(options: &[(Ident, Value)]) -> bool {
 
 fn saving(args: &mut Args) {
     if !cfg!(feature = "idempotent") {
-        args.refuse(
+        args.reject(
             "idempotent",
             "`idempotent` needs the Cargo feature `idempotent` of distlock, which is on by default",
         );
     }
-    if !args.is_tried("idempotent") {
+    if !args.is_present("idempotent") {
         for name in ["name", "fingerprint"] {
-            args.refuse(
+            args.reject(
                 name,
-                format!("`{name}` belongs to a saved result; add `idempotent = \"24h\"`, or leave it out"),
+                format!(
+                    "`{name}` belongs to a saved result; add `idempotent = \"24h\"`, or leave it \
+                     out"
+                ),
             );
         }
     }
@@ -199,13 +203,13 @@ fn saving(args: &mut Args) {
 
 /// Other libraries call the key `name`.
 fn name_in_place_of_key(args: &mut Args) {
-    if args.name("name").is_some() && !args.is_tried("key") && !args.is_tried("keys") {
-        args.refuse(
+    if args.name("name").is_some() && !args.is_present("key") && !args.is_present("keys") {
+        args.reject(
             "name",
             "`name` identifies a saved result, and not the lock; did you mean `key`?",
         );
-        args.spoil("name");
-        args.spoil("key");
+        args.invalidate("name");
+        args.invalidate("key");
     }
 }
 
@@ -250,7 +254,11 @@ pub(crate) fn binding(args: &mut Args, name: &str, function: &Function) -> Optio
         Expr::Path(path) => path.path.get_ident().filter(|ident| is_name(ident)),
         _ => None,
     };
-    let message = match (ident, Literal::of(&value)) {
+    let text = match Literal::of(&value).map(|literal| literal.lit) {
+        Some(Lit::Str(text)) => Some(text.value()),
+        _ => None,
+    };
+    let message = match (ident, text) {
         (Some(ident), _) if function.names().contains(&ident.to_string()) => {
             format!("`{ident}` would hide the parameter `{ident}`; choose another name")
         }
@@ -259,47 +267,32 @@ pub(crate) fn binding(args: &mut Args, name: &str, function: &Function) -> Optio
                 && !returning::can_use_lease(&function.body, ident) =>
         {
             format!(
-                "a function that returns its future has `{ident}` only inside its `async` blocks, and none of them uses it; \
-                 do the work in an `async move {{ .. }}`"
+                "a function that returns its future has `{ident}` only inside its `async` blocks, \
+                 and none of them uses it; do the work in an `async move {{ .. }}`"
             )
         }
         (Some(ident), _) => return Some(ident.clone()),
-        (
-            None,
-            Some(Literal {
-                lit: Lit::Str(text),
-                ..
-            }),
-        ) if name != "due" && millis(&text.value()).is_ok() => format!(
-            "`{name}` takes a name for a variable; to set how long the lock is leased, write `ttl = \"{}\"`",
-            text.value()
+        (None, Some(text)) if name != "due" && millis(&text).is_ok() => format!(
+            "`{name}` takes a name for a variable; to set how long the lock is leased, write \
+             `ttl = \"{text}\"`"
         ),
-        (
-            None,
-            Some(Literal {
-                lit: Lit::Str(text),
-                ..
-            }),
-        ) if syn::parse_str::<Ident>(&text.value()).is_ok() => {
-            format!(
-                "`{name}` takes a name without quotes; write `{name} = {}`",
-                text.value()
-            )
+        (None, Some(text)) if syn::parse_str::<Ident>(&text).is_ok() => {
+            format!("`{name}` takes a name without quotes; write `{name} = {text}`")
         }
         (None, _) => format!("`{name}` takes a name for a variable, as in `{name} = {name}`"),
     };
-    args.mistakes.under(&value, message);
+    args.errors.at(&value, message);
     None
 }
 
 /// A value that is still at work when the function returns would go on without the lock.
-pub(crate) fn returned(function: &Function, mistakes: &mut Mistakes) {
+pub(crate) fn returned(function: &Function, errors: &mut Errors) {
     if let Some(work) = returning::output(&function.sig).and_then(types::unfinished_work) {
         let message = format!(
-            "the work of the returned `{work}` would run without the lock; finish it inside the function, or lock the \
-             function that does it"
+            "the work of the returned `{work}` would run without the lock; finish it inside the \
+             function, or lock the function that does it"
         );
-        mistakes.under(&work, message);
+        errors.at(&work, message);
     }
 }
 
@@ -308,7 +301,7 @@ pub(crate) fn returned(function: &Function, mistakes: &mut Mistakes) {
 pub(crate) fn bindings<'a>(
     specs: impl Iterator<Item = &'a Spec>,
     due: Option<&Ident>,
-    mistakes: &mut Mistakes,
+    errors: &mut Errors,
 ) {
     let mut seen = Vec::from_iter(due);
     for bound in specs.flat_map(|spec| spec.lease.iter().chain(&spec.fencing_token)) {
@@ -316,7 +309,7 @@ pub(crate) fn bindings<'a>(
             let message = format!(
                 "another argument already creates a variable `{bound}`; choose a different name"
             );
-            mistakes.under(bound, message);
+            errors.at(bound, message);
         }
         seen.push(bound);
     }

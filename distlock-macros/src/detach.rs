@@ -4,8 +4,8 @@ use proc_macro2::{Group, Ident, TokenStream, TokenTree};
 use quote::ToTokens;
 
 use crate::check::Spec;
+use crate::errors::Errors;
 use crate::function::Function;
-use crate::mistakes::Mistakes;
 use crate::returning::Shape;
 use crate::{params, types};
 
@@ -17,7 +17,7 @@ pub(crate) fn requested(spec: &Spec) -> Option<&Ident> {
 }
 
 /// Reports each parameter that visibly borrows. The compiler finds the others.
-pub(crate) fn check(function: &Function, mistakes: &mut Mistakes) {
+pub(crate) fn check(function: &Function, errors: &mut Errors) {
     // A function that returns a `'static` future may borrow while it makes that.
     let output = function.sig.output.to_token_stream().to_string();
     if function.shape != Shape::Async && !output.replace("'static", "").contains('\'') {
@@ -26,12 +26,12 @@ pub(crate) fn check(function: &Function, mistakes: &mut Mistakes) {
     if let Some(receiver) = function.sig.receiver() {
         let text = receiver.to_token_stream().to_string();
         if text.contains('&') && !text.contains("'static") {
-            mistakes.under(receiver, format!("{WHY} `self`; write `self: Arc<Self>`"));
+            errors.at(receiver, format!("{WHY} `self`; write `self: Arc<Self>`"));
         }
     }
     for typed in params::typed(&function.sig).filter(|typed| types::borrows(&typed.ty)) {
         let fix = "take an owned value, such as a `String`, a `Vec<T>` or an `Arc<T>`";
-        mistakes.under(&typed.ty, format!("{WHY} this argument; {fix}"));
+        errors.at(&typed.ty, format!("{WHY} this argument; {fix}"));
     }
 }
 

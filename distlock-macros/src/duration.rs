@@ -1,7 +1,7 @@
 //! Durations as they are written in the attribute: `"30s"`, `"1m 30s"`, `"50ms..800ms"`.
 
 /// The longest lease, and the longest pause between two tries.
-pub(crate) const DAY: u64 = 24 * 60 * 60 * 1000;
+pub(crate) const DAY_MILLIS: u64 = 24 * 60 * 60 * 1000;
 
 /// The milliseconds of a duration with units, or what is wrong with it, as the end of a sentence
 /// that names it.
@@ -15,19 +15,21 @@ pub(crate) fn millis(text: &str) -> Result<u64, String> {
 
 /// The first and the longest delay of `"50ms..800ms"`.
 pub(crate) fn delays(text: &str) -> Result<(u64, u64), String> {
-    let Some((first, longest)) = text.split_once("..") else {
+    let Some((first, max)) = text.split_once("..") else {
         return Err("lacks the longest delay; write both, as in `\"50ms..800ms\"`".to_owned());
     };
     let named =
         |part: &str| millis(part).map_err(|problem| format!("is wrong: `{part}` {problem}"));
-    let (first, longest) = (named(first)?, named(longest)?);
-    match () {
-        () if first < 1 => Err("starts too low; the first delay is at least 1ms".to_owned()),
-        () if longest < first => {
-            Err("is the wrong way round; the first delay is the shorter one".to_owned())
-        }
-        () if longest > DAY => Err("is out of range; no delay is longer than 24h".to_owned()),
-        () => Ok((first, longest)),
+    let first = named(first)?;
+    let max = named(max)?;
+    if first < 1 {
+        Err("starts too low; the first delay is at least 1ms".to_owned())
+    } else if max < first {
+        Err("is the wrong way round; the first delay is the shorter one".to_owned())
+    } else if max > DAY_MILLIS {
+        Err("is out of range; no delay is longer than 24h".to_owned())
+    } else {
+        Ok((first, max))
     }
 }
 
@@ -38,7 +40,7 @@ pub(crate) fn seems_cron(text: &str) -> bool {
 
 #[cfg(test)]
 mod tests {
-    use super::{DAY, delays, millis};
+    use super::{DAY_MILLIS, delays, millis};
 
     #[test]
     fn durations_are_sums_of_units() {
@@ -47,7 +49,7 @@ mod tests {
             ("1m 30s", 90_000),
             ("500ms", 500),
             ("1.5s", 1_500),
-            ("PT24H", DAY),
+            ("PT24H", DAY_MILLIS),
         ];
         for (text, expected) in table {
             assert_eq!(millis(text), Ok(expected), "for `{text}`");

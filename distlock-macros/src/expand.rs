@@ -35,10 +35,13 @@ use crate::{detach, neighbours, types};
 pub(crate) fn expand(mut function: Function, spec: &Spec) -> TokenStream {
     let used = spec.used(&function);
     let on_drop = detach::requested(spec);
-    let (params, warning) =
-        neighbours::params(&mut function, &spec.krate, neighbours::rule_of_lock(spec));
-    let seen = params::seen(&params, &function.hidden);
-    let output = output(&function);
+    let (params, warning) = neighbours::params(
+        &mut function,
+        &spec.krate,
+        neighbours::needs_whole_for(spec),
+    );
+    let seen = params::with_hidden_patterns(&params, &function.hidden);
+    let output = output_span(&function);
     let mut leases = Vec::new();
     for spec in spec.all() {
         leases.push(bind_leases(&mut function, spec));
@@ -50,10 +53,10 @@ pub(crate) fn expand(mut function: Function, spec: &Spec) -> TokenStream {
         }
     };
     if on_drop.is_some() {
-        inner = quote_spanned!(Span::mixed_site()=> __distlock_start.mark(#inner));
+        inner = quote_mixed!(__distlock_start.mark(#inner));
     }
     // The gates stand inside all locks. So a lock that is refused leaves no doubt.
-    let declared = declared(returning::output(&function.sig), &spec.krate);
+    let declared = return_type_hint(returning::output(&function.sig), &spec.krate);
     let gated = Gated {
         params: &seen,
         declared,
@@ -67,26 +70,21 @@ pub(crate) fn expand(mut function: Function, spec: &Spec) -> TokenStream {
         }
     }
     let awaited = (function.shape == Shape::Async).then(|| quote_spanned!(output=> .await));
-    let nested =
-        spec.lower
-            .iter()
-            .zip(leases.iter().skip(1))
-            .rev()
-            .fold(inner, |inner, (spec, leases)| {
-                let (call, run) = locked(&function, &seen, spec, leases, &inner, on_drop.is_some());
-                let call = quote_spanned!(output=> { #call #run #awaited });
-                match function.shape {
-                    Shape::Async => quote_spanned!(output=> async move #call),
-                    Shape::Blocking => synchronous(&call, &spec.krate),
-                    Shape::Opaque | Shape::Boxed => call,
-                }
-            });
+    for (spec, leases) in spec.lower.iter().zip(leases.iter().skip(1)).rev() {
+        let (call, run) = locked(&function, &seen, spec, leases, &inner, on_drop.is_some());
+        let call = quote_spanned!(output=> { #call #run #awaited });
+        inner = match function.shape {
+            Shape::Async => quote_spanned!(output=> async move #call),
+            Shape::Blocking => synchronous(&call, &spec.krate),
+            Shape::Opaque | Shape::Boxed => call,
+        };
+    }
     let (call, run) = locked(
         &function,
         &seen,
         spec,
         leases.first().map_or(&[], Vec::as_slice),
-        &nested,
+        &inner,
         on_drop.is_some(),
     );
     let run = finish_on_drop(run, on_drop, &spec.krate);
@@ -108,9 +106,15 @@ fn no_future(function: &Function, krate: &Path) -> Option<TokenStream> {
     // An `impl Trait` can't be named. If it is a future, the function isn't `blocking`.
     let is_named = matches!(**ty, Type::Path(_) | Type::Group(_))
         && returned(function)?.to_token_stream().to_string() == ty.to_token_stream().to_string();
-    let (place, private) = (output(function), private(krate, output(function)));
+    let place = output_span(function);
+    let private = private(krate, place);
     (function.shape == Shape::Blocking && is_named).then(|| {
-        quote_spanned!(place=> { use #private::AnyValue as _; #private::no_future(#private::Probe::<#ty>::NEW.kind()) };)
+        quote_spanned! {place=>
+            {
+                use #private::AnyValue as _;
+                #private::no_future(#private::Probe::<#ty>::NEW.kind())
+            };
+        }
     })
 }
 
@@ -143,21 +147,19 @@ pub(crate) fn braces(function: &Function, code: TokenStream) -> TokenStream {
 /// Names where the body gets the lease and the fencing token from, and binds them in the body if
 /// they are not bound around that.
 fn bind_leases(function: &mut Function, spec: &Spec) -> Vec<Ident> {
-    let (lease, token) = (spec.lease.as_ref(), spec.fencing_token.as_ref());
+    let lease = spec.lease.as_ref();
+    let token = spec.fencing_token.as_ref();
     if !function.shape.returns_future() {
         return lease.into_iter().chain(token).map(source).collect();
     }
     let mut sources = Vec::new();
-    for (name, is_token) in lease
-        .into_iter()
-        .map(|name| (name, false))
-        .chain(token.map(|name| (name, true)))
-    {
+    for (name, is_token) in [(lease, false), (token, true)] {
+        let Some(name) = name else { continue };
         let get = |source: &Ident| {
             let private = private(&spec.krate, Span::mixed_site());
-            let get = quote_spanned!(Span::mixed_site()=> #source.get());
+            let get = quote_mixed!(#source.get());
             if is_token {
-                quote_spanned!(Span::mixed_site()=> #private::fencing_token(#get))
+                quote_mixed!(#private::fencing_token(#get))
             } else {
                 get
             }
@@ -184,10 +186,9 @@ fn locked(
     inner: &TokenStream,
     may_detach: bool,
 ) -> (TokenStream, TokenStream) {
-    let mixed = Span::mixed_site();
     let call = call::bind(function, seen, spec, !leases.is_empty());
     let warning = rollback_warning(function, spec);
-    let bind = quote_spanned!(mixed=> #warning #call #(let #leases = __distlock_call.lease();)*);
+    let bind = quote_mixed!(#warning #call #(let #leases = __distlock_call.lease();)*);
     (bind, run(function, spec, inner, may_detach))
 }
 
@@ -199,13 +200,14 @@ fn rollback_warning(function: &Function, spec: &Spec) -> Option<TokenStream> {
     }
     let (transaction, attrs) = params::typed(&function.sig)
         .find_map(|typed| Some((types::transaction(&typed.ty)?, &typed.attrs)))?;
-    let (place, private) = (transaction.span(), private(&spec.krate, transaction.span()));
+    let place = transaction.span();
+    let private = private(&spec.krate, place);
     let allowed = attrs.iter().filter(|attr| attr.path().is_ident("allow"));
     Some(quote_spanned!(place=> #(#allowed)* #private::result_survives_rollback();))
 }
 
 fn run(function: &Function, spec: &Spec, inner: &TokenStream, may_detach: bool) -> TokenStream {
-    let output = output(function);
+    let output = output_span(function);
     let private = private(&spec.krate, output);
     let saving = spec.is_idempotent().then(|| {
         let saving = match returned(function) {
@@ -217,17 +219,16 @@ fn run(function: &Function, spec: &Spec, inner: &TokenStream, may_detach: bool) 
         };
         quote_spanned!(output=> .saving(#saving.saving()))
     });
-    let run = format_ident!(
-        "{}",
-        if function.shape == Shape::Blocking {
-            "run_blocking"
-        } else {
-            "run"
-        },
-        span = output
-    );
+    let run = if function.shape == Shape::Blocking {
+        "run_blocking"
+    } else {
+        "run"
+    };
+    let run = Ident::new(run, output);
     let Some(or_else) = &spec.or_else else {
-        return quote_spanned!(output=> #private::#run(__distlock_call, #inner, #private::by_outcome()#saving));
+        return quote_spanned! {output=>
+            #private::#run(__distlock_call, #inner, #private::by_outcome()#saving)
+        };
     };
     let owning = returning::owning(or_else);
     let or_else = if function.shape.returns_future() || may_detach {
@@ -252,17 +253,16 @@ fn returned(function: &Function) -> Option<Type> {
 
 /// Where the return type stands: the runtime asks something of it, and if that is not given, the
 /// error belongs there.
-pub(crate) fn output(function: &Function) -> Span {
-    let span = match (returning::output(&function.sig), &function.sig.output) {
+pub(crate) fn output_span(function: &Function) -> Span {
+    let span = match returning::output(&function.sig) {
         // Of several tokens, a span on stable is the first one's; the last name says more.
-        (Some(Type::Path(ty)), _) => ty
+        Some(Type::Path(ty)) => ty
             .path
             .segments
             .last()
             .map_or(ty.span(), |last| last.ident.span()),
-        (Some(ty), _) => ty.span(),
-        (None, ReturnType::Type(_, ty)) => ty.span(),
-        (None, ReturnType::Default) => function.sig.ident.span(),
+        Some(ty) => ty.span(),
+        None => function.sig.ident.span(),
     };
     Span::mixed_site().located_at(span)
 }
@@ -274,12 +274,14 @@ pub(crate) fn output(function: &Function) -> Span {
 fn block(function: &Function, params: &[Param], used: &Mentions, spec: &Spec) -> TokenStream {
     let Function { sig, body, .. } = function;
     let moves = params::move_all(sig, params, used);
-    let declared = declared(returning::output(sig), &spec.krate);
+    let declared = return_type_hint(returning::output(sig), &spec.krate);
     let leases = spec.all().map(|spec| {
-        let (mixed, private) = (Span::mixed_site(), private(&spec.krate, Span::mixed_site()));
-        let (lease, token) = (spec.lease.as_slice(), spec.fencing_token.as_slice());
-        let (lease_source, token_source) = (lease.iter().map(source), token.iter().map(source));
-        quote_spanned! {mixed=>
+        let private = private(&spec.krate, Span::mixed_site());
+        let lease = spec.lease.as_slice();
+        let token = spec.fencing_token.as_slice();
+        let lease_source = lease.iter().map(source);
+        let token_source = token.iter().map(source);
+        quote_mixed! {
             #(let #lease = #lease_source.get();)*
             #(let #token = #private::fencing_token(#token_source.get());)*
         }
@@ -287,23 +289,24 @@ fn block(function: &Function, params: &[Param], used: &Mentions, spec: &Spec) ->
     let block = braces(function, two_statements(body));
     // In braces of our own edition, which drops what is left of the body's last expression before
     // the parameters, as every edition does in the plain function.
-    let block = quote_spanned!(Span::mixed_site()=> { #declared #(#leases)* #moves #block });
+    let block = quote_mixed!({ #declared #(#leases)* #moves #block });
     match sig.asyncness {
-        Some(start) => quote_spanned!(Span::mixed_site()=> #start move #block),
+        Some(start) => quote_mixed!(#start move #block),
         None => synchronous(&block, &spec.krate),
     }
 }
 
 fn synchronous(block: &TokenStream, krate: &Path) -> TokenStream {
-    quote_spanned!(Span::mixed_site()=> #krate::__private::synchronous(move || #block))
+    quote_mixed!(#krate::__private::synchronous(move || #block))
 }
 
 /// An empty statement and the body: of a lone expression in braces the compiler would say that it
 /// needs none.
 pub(crate) fn two_statements(body: &TokenStream) -> TokenStream {
     // Of the user's own `;` it has something to say as well, and would not see it next to ours.
-    let starts_empty = matches!(body.clone().into_iter().next(), Some(TokenTree::Punct(punct)) if punct.as_char() == ';');
-    let empty = (!starts_empty).then(|| quote_spanned!(Span::mixed_site()=> ;));
+    let first = body.clone().into_iter().next();
+    let starts_empty = matches!(first, Some(TokenTree::Punct(punct)) if punct.as_char() == ';');
+    let empty = (!starts_empty).then(|| quote_mixed!(;));
     quote!(#empty #body)
 }
 
@@ -332,7 +335,7 @@ fn begin(
     may_detach: bool,
 ) -> TokenStream {
     let Function { sig, body, .. } = function;
-    let place = output(function);
+    let place = output_span(function);
     let moves = params::move_all(sig, params, used);
     let body = returning::touch(sig, body.clone(), used);
     let block = braces(function, two_statements(&body));
@@ -366,7 +369,7 @@ fn begin(
 
 /// A `return` that is never reached: without it the block would have the type of its first `return`
 /// or of its last expression, and what the declared type coerces or infers would be lost.
-pub(crate) fn declared(output: Option<&Type>, krate: &Path) -> TokenStream {
+pub(crate) fn return_type_hint(output: Option<&Type>, krate: &Path) -> TokenStream {
     let ty = match output {
         None => quote!(()),
         // No value of that type can be returned, and nothing is coerced to it.
@@ -377,8 +380,10 @@ pub(crate) fn declared(output: Option<&Type>, krate: &Path) -> TokenStream {
             ty.into_token_stream()
         }
     };
-    quote_spanned! {Span::mixed_site()=>
-        if let #krate::__private::Option::Some(__distlock_return) = #krate::__private::Option::None::<#ty> {
+    quote_mixed! {
+        if let #krate::__private::Option::Some(__distlock_return) =
+            #krate::__private::Option::None::<#ty>
+        {
             return __distlock_return;
         };
     }

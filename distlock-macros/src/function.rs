@@ -82,13 +82,10 @@ impl Function {
     /// Left in place, each would be expanded after this one, around it: the last one written would
     /// be the outermost lock.
     pub(crate) fn take_locks(&mut self) -> Vec<TokenStream> {
-        let is_ours = |attr: &Attribute| is_called(attr, "distributed_lock");
-        let (ours, others) = std::mem::take(&mut self.attrs)
-            .into_iter()
-            .partition(is_ours);
-        self.attrs = others;
-        let ours: Vec<Attribute> = ours;
-        let arguments = ours.into_iter().map(|attr| match attr.meta {
+        let ours = self
+            .attrs
+            .extract_if(.., |attr| is_called(attr, "distributed_lock"));
+        let arguments = ours.map(|attr| match attr.meta {
             Meta::List(list) => list.tokens,
             Meta::NameValue(pair) => pair.value.into_token_stream(),
             Meta::Path(_) => TokenStream::new(),
@@ -136,11 +133,9 @@ impl Function {
     /// `place`.
     pub(crate) fn resolve(&self, tokens: TokenStream, place: Span) -> TokenStream {
         let mut names: Vec<Ident> = self.bindings().collect();
-        names.extend(
-            self.sig
-                .receiver()
-                .map(|receiver| Ident::new("self", receiver.self_token.span)),
-        );
+        if let Some(receiver) = self.sig.receiver() {
+            names.push(Ident::new("self", receiver.self_token.span));
+        }
         hygiene::resolved(tokens, &names, place)
     }
 
@@ -219,7 +214,8 @@ fn lockable(sig: &Signature, rest: ParseStream<'_>) -> syn::Result<Shape> {
     }
     if let Some(abi) = &sig.abi {
         let message = format!(
-            "an `extern` function can't be locked; lock a Rust function that does the work, and call that from `{name}`"
+            "an `extern` function can't be locked; lock a Rust function that does the work, and \
+             call that from `{name}`"
         );
         return Err(Error::new_spanned(abi, message));
     }
@@ -237,11 +233,12 @@ pub(crate) fn mocked(item: &TokenStream) -> Option<Error> {
     let text = item.to_string();
     // `fn expect_pay(&mut self) -> &mut __mock_MockShop::__pay::Expectation` and
     // `mod __pay { use ::mockall::..; .. }`
-    ["__mock_", "mockall"].iter().any(|name| text.contains(name)).then(|| {
-        let message = "`#[automock]` can't copy a method with `#[distributed_lock]`; remove `#[automock]`, and declare the \
-                       mock with `mockall::mock!`";
-        Error::new(Span::call_site(), message)
-    })
+    if !text.contains("__mock_") && !text.contains("mockall") {
+        return None;
+    }
+    let message = "`#[automock]` can't copy a method with `#[distributed_lock]`; remove \
+                   `#[automock]`, and declare the mock with `mockall::mock!`";
+    Some(Error::new(Span::call_site(), message))
 }
 
 #[cfg(test)]

@@ -49,8 +49,7 @@ impl Gated<'_> {
         options: &AtMostOnce,
         source: &Ident,
     ) -> TokenStream {
-        let mixed = Span::mixed_site();
-        let private = private(&spec.krate, mixed);
+        let private = private(&spec.krate, Span::mixed_site());
         let Gated {
             declared,
             is_blocking,
@@ -61,16 +60,20 @@ impl Gated<'_> {
             .as_ref()
             .map(|recover| self.recover(recover, spec, source))
             .unzip();
-        let definite = options.definite.as_ref().map(|Definite { pattern, guard }| {
-            let guard = guard.as_slice();
-            quote_spanned! {mixed=>
-                match &__distlock_returned {
-                    #private::Result::Err(#pattern) #(if #guard)* => __distlock_gate.had_no_effect(),
-                    _ => {}
+        let definite = options
+            .definite
+            .as_ref()
+            .map(|Definite { pattern, guard }| {
+                let guard = guard.as_slice();
+                quote_mixed! {
+                    match &__distlock_returned {
+                        #private::Result::Err(#pattern) #(if #guard)* =>
+                            __distlock_gate.had_no_effect(),
+                        _ => {}
+                    }
                 }
-            }
-        });
-        quote_spanned! {mixed=>
+            });
+        quote_mixed! {
             async move {
                 #declared
                 #before
@@ -85,15 +88,14 @@ impl Gated<'_> {
 
     /// Returns the statements that bind what `recover` uses, and those that ask it once.
     fn recover(&self, recover: &Expr, spec: &Spec, source: &Ident) -> (TokenStream, TokenStream) {
-        let mixed = Span::mixed_site();
-        let place = mixed.located_at(recover.span());
+        let place = Span::mixed_site().located_at(recover.span());
         let private = private(&spec.krate, place);
-        let mentions = Mentions::of(quote_spanned!(mixed=> #recover));
+        let mentions = Mentions::of(quote_mixed!(#recover));
         let is_used = |name: &&Ident| mentions.contains(&name.to_string());
         let lease = spec.lease.iter().filter(is_used);
         let token = spec.fencing_token.iter().filter(is_used);
         let mutable = params::mutable(self.params).filter(is_used);
-        let before = quote_spanned! {mixed=>
+        let before = quote_mixed! {
             #(let #lease = #source.again().get();)*
             #(let #token = #private::fencing_token(#source.again().get());)*
             #(#[allow(unused_mut)] let mut #mutable = #mutable;)*
@@ -104,7 +106,7 @@ impl Gated<'_> {
         } else {
             quote_spanned!(place=> #call.await)
         };
-        let answer = params::in_view(answer, self.params, &mentions);
+        let answer = params::with_bindings(answer, self.params, &mentions);
         let ask = quote_spanned! {place=>
             let __distlock_found: #private::Result<#private::Option<_>, _> = #answer;
             if let #private::Option::Some(__distlock_found) = __distlock_found? {

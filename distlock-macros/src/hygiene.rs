@@ -9,7 +9,7 @@ use proc_macro2::{Group, Ident, Span, TokenStream, TokenTree};
 
 /// Makes all tokens ours, in the place where they have been written. What is no variable means the
 /// same as before.
-pub(crate) fn ours(tokens: TokenStream) -> TokenStream {
+pub(crate) fn as_generated(tokens: TokenStream) -> TokenStream {
     each(tokens, &mut |mut token| {
         let span = Span::mixed_site().located_at(token.span());
         match token {

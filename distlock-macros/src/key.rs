@@ -5,9 +5,9 @@ use quote::ToTokens;
 use syn::{Expr, ExprArray};
 
 use crate::args::Args;
+use crate::errors::Errors;
 use crate::function::Function;
 use crate::literal::Literal;
-use crate::mistakes::Mistakes;
 use crate::names::example;
 use crate::suggest;
 use crate::template::{self, Piece, Placeholder, placeholders};
@@ -49,15 +49,15 @@ impl Keys {
 }
 
 pub(crate) fn check(args: &mut Args, function: &Function) -> Option<Keys> {
-    if !args.is_tried("key") && !args.is_tried("keys") {
+    if !args.is_present("key") && !args.is_present("keys") {
         let example = example("key");
-        args.mistakes.missing(format!(
+        args.errors.missing(format!(
             "`key` is missing: say what is locked, as in `key = {example}`"
         ));
     }
     match (args.value("key"), args.value("keys")) {
         (Some(_), Some(_)) => {
-            args.refuse(
+            args.reject(
                 "keys",
                 "`key` and `keys` can't be combined; name all keys in `keys`",
             );
@@ -71,14 +71,15 @@ pub(crate) fn check(args: &mut Args, function: &Function) -> Option<Keys> {
 fn check_all(keys: Expr, args: &mut Args, function: &Function) -> Option<Keys> {
     match keys {
         Expr::Array(list) if list.elems.is_empty() => {
-            args.mistakes.under(
+            args.errors.at(
                 &list,
-                "`keys` is empty; say what is locked, as in `keys = [\"account:<from>\", \"account:<to>\"]`",
+                "`keys` is empty; say what is locked, as in \
+                 `keys = [\"account:<from>\", \"account:<to>\"]`",
             );
             None
         }
         Expr::Array(list) => {
-            repeated(&list, &mut args.mistakes);
+            repeated(&list, &mut args.errors);
             // All are looked at, so that all mistakes are found.
             let check = |key| check_one("keys", key, args, function);
             Some(Keys::Listed(
@@ -86,7 +87,7 @@ fn check_all(keys: Expr, args: &mut Args, function: &Function) -> Option<Keys> {
             ))
         }
         keys if Literal::of(&keys).is_some() => {
-            args.mistakes.under(
+            args.errors.at(
                 &keys,
                 "`keys` takes a list, as in `keys = [\"account:<from>\", \"account:<to>\"]`",
             );
@@ -100,12 +101,12 @@ fn check_all(keys: Expr, args: &mut Args, function: &Function) -> Option<Keys> {
 }
 
 /// A key that is written twice was copied, and should most likely name another parameter.
-fn repeated(keys: &ExprArray, mistakes: &mut Mistakes) {
+fn repeated(keys: &ExprArray, errors: &mut Errors) {
     let mut seen = Vec::new();
     for key in &keys.elems {
         let text = key.to_token_stream().to_string();
         if seen.contains(&text) {
-            mistakes.under(
+            errors.at(
                 key,
                 "this key is already in `keys`; name another parameter in it, or remove it",
             );
@@ -116,13 +117,13 @@ fn repeated(keys: &ExprArray, mistakes: &mut Mistakes) {
 
 /// Judges a key that is no template, or several.
 fn check_expression(key: &Expr, args: &mut Args, function: &Function) {
-    let unfilled = unfilled::check(key, function, &mut args.mistakes);
+    let unfilled = unfilled::check(key, function, &mut args.errors);
     if args.name("global").is_none()
         && !unfilled
-        && let Some(mistake) = Varying::of(key, function)
-            .mistake(function, |name| format!("format!(\"order:{{{name}}}\")"))
+        && let Some(error) = Varying::of(key, function)
+            .error(function, |name| format!("format!(\"order:{{{name}}}\")"))
     {
-        args.mistakes.under(key, mistake);
+        args.errors.at(key, error);
     }
 }
 
@@ -135,12 +136,14 @@ fn check_one(name: &str, key: Expr, args: &mut Args, function: &Function) -> Opt
     };
     let Some(text) = literal.string() else {
         let message = format!("`{name}` takes templates, as in `\"order:<id>\"`, or expressions");
-        args.mistakes.under(&key, message);
+        args.errors.at(&key, message);
         return None;
     };
     let (pieces, mut problems) = template::parse(&text.value(), text.span());
-    if problems.is_empty() {
-        problems.extend(too_long_or_empty(&pieces));
+    if problems.is_empty()
+        && let Some(problem) = too_long_or_empty(&pieces)
+    {
+        problems.push(problem);
     }
     let unknown: Vec<_> = placeholders(&pieces)
         .flat_map(|placeholder| unknown_names(placeholder, function))
@@ -148,15 +151,14 @@ fn check_one(name: &str, key: Expr, args: &mut Args, function: &Function) -> Opt
     if problems.is_empty() && unknown.is_empty() && args.name("global").is_none() {
         let varying = placeholders(&pieces)
             .map(|placeholder| Varying::of(&placeholder.expr, function))
-            .max();
-        problems.extend(
-            varying
-                .unwrap_or(Varying::Never)
-                .mistake(function, |name| format!("<{name}>")),
-        );
+            .max()
+            .unwrap_or(Varying::Never);
+        if let Some(problem) = varying.error(function, |name| format!("<{name}>")) {
+            problems.push(problem);
+        }
     }
     for problem in problems.into_iter().chain(unknown) {
-        args.mistakes.under(text, problem);
+        args.errors.at(text, problem);
     }
     let by_call =
         |placeholder: &&Placeholder| Varying::of(&placeholder.expr, function) == Varying::ByCall;
@@ -165,9 +167,10 @@ fn check_one(name: &str, key: Expr, args: &mut Args, function: &Function) -> Opt
         && let Some(Placeholder { shown, .. }) = placeholders(&pieces).find(by_call)
     {
         let message = format!(
-            "`global` means one lock for all arguments, but the key has the placeholder `{shown}`; remove one of the two"
+            "`global` means one lock for all arguments, but the key has the placeholder `{shown}`; \
+             remove one of the two"
         );
-        args.mistakes.under(&global, message);
+        args.errors.at(&global, message);
     }
     Some(Key::Template(resolved(
         pieces,
@@ -217,7 +220,8 @@ fn unknown_names(placeholder: &Placeholder, function: &Function) -> Vec<String> 
     let ambiguous = variables.iter().filter(|name| function.is_ambiguous(name));
     let ambiguous = ambiguous.map(|name| {
         format!(
-            "two parameters, of which a macro made one, are called `{name}`, as in the placeholder `{shown}`; rename one"
+            "two parameters, of which a macro made one, are called `{name}`, as in the placeholder \
+             `{shown}`; rename one"
         )
     });
     unknown

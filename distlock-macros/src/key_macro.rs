@@ -1,12 +1,12 @@
 //! `key!`: renders a template outside of the attribute, with the same code.
 
-use proc_macro2::{Span, TokenStream};
-use quote::{ToTokens, quote_spanned};
+use proc_macro2::TokenStream;
+use quote::ToTokens;
 use syn::parse::{ParseStream, Parser};
 use syn::{Error, LitStr, Path, Token};
 
+use crate::errors::Errors;
 use crate::key::Key;
-use crate::mistakes::Mistakes;
 use crate::template::{self, Piece};
 use crate::{call, hygiene};
 
@@ -19,16 +19,17 @@ pub(crate) fn expand(input: TokenStream) -> TokenStream {
     let statements = statements
         .parse2(input)
         .unwrap_or_else(Error::into_compile_error);
-    quote_spanned!(Span::mixed_site()=> { #statements })
+    quote_mixed!({ #statements })
 }
 
 fn statements(input: ParseStream<'_>) -> syn::Result<TokenStream> {
-    let (krate, _, text): (Path, Token![,], LitStr) =
-        (input.parse()?, input.parse()?, input.parse()?);
+    let krate: Path = input.parse()?;
+    input.parse::<Token![,]>()?;
+    let text: LitStr = input.parse()?;
     let (mut pieces, problems) = template::parse(&text.value(), text.span());
-    let mut mistakes = Mistakes::default();
+    let mut errors = Errors::default();
     for problem in problems {
-        mistakes.under(&text, problem);
+        errors.at(&text, problem);
     }
     for piece in &mut pieces {
         if let Piece::Placeholder(placeholder) = piece {
@@ -39,5 +40,5 @@ fn statements(input: ParseStream<'_>) -> syn::Result<TokenStream> {
         }
     }
     let key = call::key(&krate, &Key::Template(pieces));
-    mistakes.or(quote_spanned!(Span::mixed_site()=> #key __distlock_key))
+    errors.or(quote_mixed!(#key __distlock_key))
 }

@@ -4,10 +4,16 @@
 //! Read in this order: `args` is the syntax, `check` makes a `Spec` of it, `expand` writes the
 //! function. What one stage gives the next is a plain value, and all mistakes are reported at once.
 
+macro_rules! quote_mixed {
+    ($($tokens:tt)*) => {
+        quote::quote_spanned!(proc_macro2::Span::mixed_site()=> $($tokens)*)
+    };
+}
+
 mod args;
 mod names;
 mod suggest;
-mod mistakes;
+mod errors;
 mod function;
 mod returning;
 mod check;
@@ -38,8 +44,8 @@ use quote::{ToTokens, quote};
 
 use crate::args::Args;
 use crate::check::Spec;
+use crate::errors::Errors;
 use crate::function::Function;
-use crate::mistakes::Mistakes;
 
 // `tests/documents.rs` tests the programs in it. Here, the runtime and `redis` would be built once
 // more for them.
@@ -86,7 +92,7 @@ fn attribute(args: TokenStream, item: TokenStream) -> TokenStream {
     match check(args.clone(), lower, &function) {
         Ok(spec) => {
             let krate = &spec.krate;
-            let needs_whole = neighbours::rule_of_lock(&spec);
+            let needs_whole = neighbours::needs_whole_for(&spec);
             let reordered =
                 neighbours::reordered(item, quote!(#krate::distributed_lock), args, needs_whole);
             reordered.unwrap_or_else(|| expand::expand(function, &spec))
@@ -102,23 +108,31 @@ fn check(args: TokenStream, lower: Vec<TokenStream>, function: &Function) -> syn
         blocking::check(&mut args, function);
         check::check(args, function)
     };
-    let mut mistakes = Mistakes::default();
-    let lower = lower
-        .into_iter()
-        .filter_map(|args| check(args).map_err(|error| mistakes.push(error)).ok());
-    let lower: Vec<Spec> = lower.collect();
-    check::returned(function, &mut mistakes);
+    let mut errors = Errors::default();
+    let mut specs = Vec::new();
+    for args in lower {
+        match check(args) {
+            Ok(spec) => specs.push(spec),
+            Err(error) => errors.push(error),
+        }
+    }
+    check::returned(function, &mut errors);
     match check(args) {
         Ok(spec) => {
-            let spec = Spec { lower, ..spec };
-            check::bindings(spec.all(), None, &mut mistakes);
+            let spec = Spec {
+                lower: specs,
+                ..spec
+            };
+            check::bindings(spec.all(), None, &mut errors);
             if detach::requested(&spec).is_some() {
-                detach::check(function, &mut mistakes);
+                detach::check(function, &mut errors);
             }
-            mistakes.or(spec)
+            errors.or(spec)
         }
         Err(mut error) => {
-            error.extend(mistakes.or(()).err());
+            if let Err(more) = errors.or(()) {
+                error.combine(more);
+            }
             Err(error)
         }
     }

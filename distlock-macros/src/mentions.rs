@@ -15,7 +15,7 @@ pub(crate) struct Mentions(Vec<String>);
 
 /// What is known of the place where some tokens stand.
 #[derive(Clone, Copy, Default)]
-struct Place<'a> {
+struct Context<'a> {
     /// Whether only what is certain counts.
     strict: bool,
     /// Whether a macro sees the string literals, and may look for names in their braces.
@@ -34,17 +34,17 @@ impl Mentions {
     }
 
     pub(crate) fn add(&mut self, tokens: TokenStream) {
-        self.read(&flat(tokens), Place::default());
+        self.read(&flat(tokens), Context::default());
     }
 
     /// The same, without what a macro may leave as it is: only of those that format, the text
     /// counts.
-    pub(crate) fn add_what_varies(&mut self, tokens: TokenStream) {
+    pub(crate) fn add_strict(&mut self, tokens: TokenStream) {
         self.read(
             &flat(tokens),
-            Place {
+            Context {
                 strict: true,
-                ..Place::default()
+                ..Context::default()
             },
         );
     }
@@ -59,23 +59,23 @@ impl Mentions {
             .any(|mention| name.trim_start_matches("r#") == mention)
     }
 
-    fn read(&mut self, tokens: &[TokenTree], place: Place<'_>) {
+    fn read(&mut self, tokens: &[TokenTree], context: Context<'_>) {
         let mut at = 0;
         while let (before, [token, after @ ..]) = tokens.split_at(at) {
             at += 1;
             match token {
-                TokenTree::Group(group) => self.read_group(group, before, place),
+                TokenTree::Group(group) => self.read_group(group, before, context),
                 TokenTree::Ident(word) if word == "let" && starts_statement(before) => {
-                    return self.read_let(after, place);
+                    return self.read_let(after, context);
                 }
-                TokenTree::Ident(word) if is_variable(before, after, place) => {
-                    self.push(word.unraw().to_string(), place.bound);
+                TokenTree::Ident(word) if is_variable(before, after, context) => {
+                    self.push(word.unraw().to_string(), context.bound);
                 }
-                TokenTree::Literal(literal) if place.formats => {
-                    self.read_text(literal, place.bound);
+                TokenTree::Literal(literal) if context.formats => {
+                    self.read_text(literal, context.bound);
                 }
                 TokenTree::Punct(_) if is(token, '|') && starts_operand(before) => {
-                    at += self.read_closure(after, place);
+                    at += self.read_closure(after, context);
                 }
                 // The second half of an `||` starts no closure.
                 TokenTree::Punct(_) if is(token, '|') && starts_with(after, "|") => at += 1,
@@ -90,7 +90,7 @@ impl Mentions {
         }
     }
 
-    fn read_group(&mut self, group: &Group, before: &[TokenTree], place: Place<'_>) {
+    fn read_group(&mut self, group: &Group, before: &[TokenTree], context: Context<'_>) {
         let inner = flat(group.stream());
         let is_named = matches!(before, [.., TokenTree::Ident(_)]);
         let called = is_named && group.delimiter() != Delimiter::Brace;
@@ -98,37 +98,37 @@ impl Mentions {
         match macro_name(before).as_deref() {
             // Nothing in it is evaluated.
             Some("concat" | "stringify") => {}
-            Some("format" | "format_args") => self.read_format(&inner, place),
+            Some("format" | "format_args") => self.read_format(&inner, context),
             Some(name) => {
-                let formats = name != "vec" && (!place.strict || name.contains("format"));
+                let formats = name != "vec" && (!context.strict || name.contains("format"));
                 self.read(
                     &inner,
-                    Place {
+                    Context {
                         formats,
                         fields: false,
-                        ..place
+                        ..context
                     },
                 );
             }
             None => self.read(
                 &inner,
-                Place {
-                    formats: place.formats && !called,
+                Context {
+                    formats: context.formats && !called,
                     fields,
-                    ..place
+                    ..context
                 },
             ),
         }
     }
 
     /// Of `"{a}{b}", &c, b = 1` the names `a` and `c`. Only the first argument is a format.
-    fn read_format(&mut self, arguments: &[TokenTree], place: Place<'_>) {
-        let place = Place {
+    fn read_format(&mut self, arguments: &[TokenTree], context: Context<'_>) {
+        let context = Context {
             formats: false,
             fields: false,
-            ..place
+            ..context
         };
-        let mut bound = place.bound.to_vec();
+        let mut bound = context.bound.to_vec();
         for argument in arguments.split(|token| is(token, ',')) {
             let value = match argument {
                 [TokenTree::Ident(name), sign, value @ ..]
@@ -139,7 +139,7 @@ impl Mentions {
                 }
                 value => value,
             };
-            self.read(value, place);
+            self.read(value, context);
         }
         if let Some(TokenTree::Literal(text)) = arguments.first() {
             self.read_text(text, &bound);
@@ -183,32 +183,32 @@ impl Mentions {
     }
 
     /// Reads the rest of `|a, b: u8| body, ..` up to the end of the body, and returns its length.
-    fn read_closure(&mut self, rest: &[TokenTree], place: Place<'_>) -> usize {
+    fn read_closure(&mut self, rest: &[TokenTree], context: Context<'_>) -> usize {
         let (parameters, rest) = split_before(rest, |token| is(token, '|'));
         let (body, _) = split_before(rest, |token| is(token, ',') || is(token, ';'));
-        let mut bound = place.bound.to_vec();
+        let mut bound = context.bound.to_vec();
         bound.extend(parameters.split(|token| is(token, ',')).flat_map(bindings));
         self.read(
             body.get(1..).unwrap_or_default(),
-            Place {
+            Context {
                 bound: &bound,
-                ..place
+                ..context
             },
         );
         parameters.len() + body.len()
     }
 
     /// Reads the rest of `let pattern = value; ..` and of the block that it stands in.
-    fn read_let(&mut self, rest: &[TokenTree], place: Place<'_>) {
+    fn read_let(&mut self, rest: &[TokenTree], context: Context<'_>) {
         let (local, rest) = split_before(rest, |token| is(token, ';'));
         let (pattern, value) = split_before(local, |token| is_alone(token, '='));
-        self.read(value, place);
-        let bound = [place.bound, &bindings(pattern)].concat();
+        self.read(value, context);
+        let bound = [context.bound, &bindings(pattern)].concat();
         self.read(
             rest,
-            Place {
+            Context {
                 bound: &bound,
-                ..place
+                ..context
             },
         );
     }
@@ -219,7 +219,7 @@ fn bindings(pattern: &[TokenTree]) -> Vec<String> {
     let ends = |at: &usize| is_type_colon(pattern.split_at(*at));
     let (pattern, _) = pattern.split_at((0..pattern.len()).find(ends).unwrap_or(pattern.len()));
     let mut names = Mentions::default();
-    names.read(pattern, Place::default());
+    names.read(pattern, Context::default());
     names.0
 }
 
@@ -229,11 +229,11 @@ fn is_type_colon((before, rest): (&[TokenTree], &[TokenTree])) -> bool {
 }
 
 /// Whether the word between these tokens can be a variable.
-fn is_variable(before: &[TokenTree], after: &[TokenTree], place: Place<'_>) -> bool {
+fn is_variable(before: &[TokenTree], after: &[TokenTree], context: Context<'_>) -> bool {
     let member = ends_with(before, ".") && !ends_with(before, "..");
     let lifetime = ends_with(before, "'");
     let path = ends_with(before, "::") || starts_with(after, "::");
-    let field = place.fields && is_type_colon((before, after));
+    let field = context.fields && is_type_colon((before, after));
     let called = matches!(after, [sign, TokenTree::Group(_), ..] if is(sign, '!'));
     !(member || lifetime || path || field || called)
 }
@@ -298,7 +298,7 @@ fn is(token: &TokenTree, sign: char) -> bool {
 }
 
 fn is_alone(token: &TokenTree, sign: char) -> bool {
-    matches!(token, TokenTree::Punct(punct) if punct.as_char() == sign && punct.spacing() == Spacing::Alone)
+    is(token, sign) && matches!(token, TokenTree::Punct(it) if it.spacing() == Spacing::Alone)
 }
 
 /// The tokens without the groups that a `macro_rules!` puts around what it hands on, which have no

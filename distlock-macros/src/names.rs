@@ -1,6 +1,7 @@
 //! The names of the arguments, and the names that people will try.
 
-use crate::{suggest, words};
+use crate::suggest;
+use crate::words::MODE;
 
 /// The arguments that there are, with a value to show for each, in the order of the documentation.
 const ARGUMENTS: &[(&str, &str)] = &[
@@ -36,7 +37,7 @@ const ARGUMENTS: &[(&str, &str)] = &[
 ];
 
 /// The same for `scheduled`. Those without a value are shared.
-const OF_A_JOB: &[(&str, &str)] = &[
+const JOB_ARGUMENTS: &[(&str, &str)] = &[
     ("key", ""),
     ("every", "\"1h\""),
     ("cron", "\"0 2 * * *\""),
@@ -53,7 +54,7 @@ const OF_A_JOB: &[(&str, &str)] = &[
     ("crate", ""),
 ];
 
-const ALIASES_OF_A_JOB: &[(&str, &[&str])] = &[
+const JOB_ALIASES: &[(&str, &[&str])] = &[
     ("key", &["name", "id", "job"]),
     ("every", &["interval", "period", "fixed_rate", "rate"]),
     ("cron", &["schedule", "at", "expression"]),
@@ -66,7 +67,7 @@ const ALIASES_OF_A_JOB: &[(&str, &[&str])] = &[
     ("max_hold", &["timeout", "lock_at_most_for"]),
 ];
 
-const ADVICE_FOR_A_JOB: &[(&[&str], &str)] = &[
+const JOB_ADVICE: &[(&[&str], &str)] = &[
     (
         &["min_hold", "lock_at_least_for", "idempotent"],
         "each due time runs once without it; leave it out",
@@ -91,9 +92,9 @@ pub(crate) const LOCK: Names = Names {
 };
 
 pub(crate) const JOB: Names = Names {
-    arguments: OF_A_JOB,
-    aliases: ALIASES_OF_A_JOB,
-    advice: ADVICE_FOR_A_JOB,
+    arguments: JOB_ARGUMENTS,
+    aliases: JOB_ALIASES,
+    advice: JOB_ADVICE,
 };
 
 /// What other libraries, and habit, call our arguments.
@@ -202,8 +203,8 @@ const ALIASES: &[(&str, &[&str])] = &[
 const ADVICE: &[(&[&str], &str)] = &[
     (
         &["timeout"],
-        "how long the lease lasts is `ttl`, how long to wait for the lock is `wait`, how long to hold it at most is \
-         `max_hold`",
+        "how long the lease lasts is `ttl`, how long to wait for the lock is `wait`, how long to \
+         hold it at most is `max_hold`",
     ),
     (
         &["rate", "rate_limit"],
@@ -215,11 +216,13 @@ const ADVICE: &[(&[&str], &str)] = &[
     ),
     (
         &["every", "interval", "schedule", "cron"],
-        "to run a job at each due time on one replica, write `#[scheduled(key = \"report\", every = \"1h\")]`",
+        "to run a job at each due time on one replica, write \
+         `#[scheduled(key = \"report\", every = \"1h\")]`",
     ),
     (
         &["skip_if_busy", "skip", "on_busy"],
-        "to skip a call when the lock is busy, write `or_else = |error| ..`, and check `error.is_busy()` in it",
+        "to skip a call when the lock is busy, write `or_else = |error| ..`, and check \
+         `error.is_busy()` in it",
     ),
 ];
 
@@ -237,7 +240,7 @@ impl Names {
             .find(|(_, others)| others.contains(&name))
         {
             Some((meant, _)) => Some(meant),
-            None if self.has("mode") && words::mode_called(name).is_some() => Some("mode"),
+            None if self.has("mode") && MODE.canonical(name).is_some() => Some("mode"),
             None => suggest::nearest(name, self.arguments.iter().map(|(name, _)| *name)),
         }
     }
@@ -255,7 +258,8 @@ impl Names {
                 .collect();
             return format!("unknown argument `{name}`; there are {}", list.join(", "));
         };
-        let value = words::mode_called(name)
+        let value = MODE
+            .canonical(name)
             .map(|mode| format!(" = {mode}"))
             .unwrap_or_default();
         format!("unknown argument `{name}`; did you mean `{meant}{value}`?")
@@ -266,14 +270,14 @@ impl Names {
 pub(crate) fn example(name: &str) -> &'static str {
     let found = ARGUMENTS
         .iter()
-        .chain(OF_A_JOB)
+        .chain(JOB_ARGUMENTS)
         .find(|(known, _)| *known == name);
     found.map_or("..", |(_, example)| example)
 }
 
 #[cfg(test)]
 mod tests {
-    use super::{JOB, LOCK, words};
+    use super::{JOB, LOCK, MODE};
 
     #[test]
     fn an_argument_is_guessed_from_what_others_call_it() {
@@ -322,9 +326,7 @@ mod tests {
                     "of `{argument}`"
                 );
                 assert!(
-                    !aliases
-                        .iter()
-                        .any(|alias| words::mode_called(alias).is_some()),
+                    !aliases.iter().any(|alias| MODE.canonical(alias).is_some()),
                     "of `{argument}`"
                 );
             }

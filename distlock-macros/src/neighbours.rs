@@ -23,9 +23,9 @@ type NeedsWhole = fn(&Pat) -> bool;
 
 /// A body that may outlive its caller needs what its patterns leave out or borrow. That may be a
 /// guard, or a temporary file.
-pub(crate) fn rule_of_lock(spec: &Spec) -> NeedsWhole {
+pub(crate) fn needs_whole_for(spec: &Spec) -> NeedsWhole {
     if detach::requested(spec).is_some() {
-        params::leaves_a_rest
+        params::is_partial
     } else {
         |_| false
     }

@@ -5,15 +5,15 @@ use std::ops::RangeInclusive;
 use syn::{Expr, Ident, Lit, LitInt};
 
 use crate::args::Args;
-use crate::duration::{DAY, delays, millis, seems_cron};
+use crate::duration::{DAY_MILLIS, delays, millis, seems_cron};
+use crate::errors::Errors;
 use crate::literal::Literal;
-use crate::mistakes::Mistakes;
 use crate::words::Word;
 
 const MIN_TTL_MILLIS: u64 = 100;
 const MAX_PERMITS: u32 = 10_000;
 const MIN_KEEP_MILLIS: u64 = 1_000;
-const MAX_KEEP_MILLIS: u64 = 365 * DAY;
+const MAX_KEEP_MILLIS: u64 = 365 * DAY_MILLIS;
 
 pub(crate) enum Value {
     Millis(u64),
@@ -29,12 +29,12 @@ pub(crate) enum Value {
 pub(crate) fn check(args: &mut Args, names: &[&str]) -> Vec<(Ident, Value)> {
     names
         .iter()
-        .filter_map(|name| args.name(name).zip(args.checked(name, judge)))
+        .filter_map(|name| args.name(name).zip(args.checked(name, parse)))
         .collect()
 }
 
 /// Judges the value of the option `name`. An expression is left to the compiler.
-pub(crate) fn judge(name: &str, value: &Expr) -> Result<Value, String> {
+pub(crate) fn parse(name: &str, value: &Expr) -> Result<Value, String> {
     let Some(literal) = &Literal::of(value) else {
         return Ok(Value::Expression(value.clone()));
     };
@@ -43,11 +43,14 @@ pub(crate) fn judge(name: &str, value: &Expr) -> Result<Value, String> {
         _ => Err(format!("`{name}` is out of range; {rule}")),
     };
     match (name, literal.lit) {
-        ("ttl", _) => within(MIN_TTL_MILLIS..=DAY, "a lease lasts from 100ms to 24h"),
-        ("wait", _) => within(1..=DAY, "a call waits for 1ms to 24h"),
-        ("settle", _) => within(0..=DAY, "it is at most 24h"),
+        ("ttl", _) => within(
+            MIN_TTL_MILLIS..=DAY_MILLIS,
+            "a lease lasts from 100ms to 24h",
+        ),
+        ("wait", _) => within(1..=DAY_MILLIS, "a call waits for 1ms to 24h"),
+        ("settle", _) => within(0..=DAY_MILLIS, "it is at most 24h"),
         ("min_hold", _) => within(
-            0..=DAY / 2,
+            0..=DAY_MILLIS / 2,
             "it is at most 12h. For a job, use `#[scheduled]`",
         ),
         ("max_hold", _) => within(MIN_TTL_MILLIS..=u64::MAX, "it is at least 100ms"),
@@ -104,7 +107,8 @@ fn duration(name: &str, literal: &Literal<'_>) -> Result<u64, String> {
                 ["ms", "s"]
             };
             Err(format!(
-                "`{name}` is a duration with its unit; write `{name} = \"{number}{small}\"` or `{name} = \"{number}{large}\"`"
+                "`{name}` is a duration with its unit; write `{name} = \"{number}{small}\"` or \
+                 `{name} = \"{number}{large}\"`"
             ))
         }
         _ => Err(format!(
@@ -159,18 +163,19 @@ fn backoff(literal: &Literal<'_>) -> Result<Value, String> {
     let text = literal.text().ok_or(
         "`backoff` takes the first and the longest delay, as in `backoff = \"50ms..800ms\"`",
     )?;
-    let (first, longest) = delays(&text).map_err(|problem| format!("`backoff` {problem}"))?;
-    Ok(Value::Delays(first, longest))
+    let (first, max) = delays(&text).map_err(|problem| format!("`backoff` {problem}"))?;
+    Ok(Value::Delays(first, max))
 }
 
 /// What can't be said together.
-pub(crate) fn contradictions(options: &[(Ident, Value)], mistakes: &mut Mistakes) {
+pub(crate) fn contradictions(options: &[(Ident, Value)], errors: &mut Errors) {
     let find = |wanted: &str| options.iter().find(|(name, _)| name == wanted);
     if let Some((min_hold, hold)) = find("min_hold") {
         if find("idempotent").is_some() {
-            mistakes.under(
+            errors.at(
                 min_hold,
-                "`min_hold` can't be combined with `idempotent`, which already prevents a repeat; keep one of them",
+                "`min_hold` can't be combined with `idempotent`, which already prevents a repeat; \
+                 keep one of them",
             );
         }
         if let (Value::Millis(hold), Some((name, Value::Millis(limit)))) =
@@ -178,9 +183,10 @@ pub(crate) fn contradictions(options: &[(Ident, Value)], mistakes: &mut Mistakes
             && 2 * hold > *limit
         {
             let message = format!(
-                "`min_hold` can be at most half of `{name}`, so that it also holds after a crash; raise `{name}`, or leave it out"
+                "`min_hold` can be at most half of `{name}`, so that it also holds after a crash; \
+                 raise `{name}`, or leave it out"
             );
-            mistakes.under(min_hold, message);
+            errors.at(min_hold, message);
         }
     }
     let Some((max_hold, hold)) = find("max_hold") else {
@@ -189,15 +195,16 @@ pub(crate) fn contradictions(options: &[(Ident, Value)], mistakes: &mut Mistakes
     if let (Value::Millis(hold), Some((_, Value::Millis(ttl)))) = (hold, find("ttl"))
         && hold < ttl
     {
-        mistakes.under(
+        errors.at(
             max_hold,
             "`max_hold` is shorter than `ttl`; make it at least as long",
         );
     }
     if let Some((_, Value::Flag(false))) = find("watchdog") {
-        mistakes.under(
+        errors.at(
             max_hold,
-            "`max_hold` can't be combined with `watchdog = false`; without renewals, `ttl` already limits your function",
+            "`max_hold` can't be combined with `watchdog = false`; without renewals, `ttl` already \
+             limits your function",
         );
     }
 }

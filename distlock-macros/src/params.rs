@@ -1,7 +1,7 @@
 //! The parameters, and how they get into the locked body.
 
 use proc_macro2::{Ident, Span, TokenStream};
-use quote::{ToTokens, format_ident, quote, quote_spanned};
+use quote::{ToTokens, format_ident, quote};
 use syn::spanned::Spanned;
 use syn::{Attribute, FnArg, Pat, PatIdent, PatType, Signature, parse_quote};
 
@@ -85,7 +85,7 @@ pub(crate) fn bind_all(sig: &mut Signature) -> Vec<Param> {
 }
 
 /// Whether a part of the argument moves into no binding: the pattern has `_`, `..` or `ref`.
-pub(crate) fn leaves_a_rest(pat: &Pat) -> bool {
+pub(crate) fn is_partial(pat: &Pat) -> bool {
     let text = pat.to_token_stream().to_string();
     text.contains("..")
         || text
@@ -110,7 +110,7 @@ fn name(position: usize, typed: &mut PatType) -> Param {
 }
 
 /// The parameters with the patterns that stand in the body for some of the names in the signature.
-pub(crate) fn seen(params: &[Param], hidden: &[(Ident, Pat)]) -> Vec<Param> {
+pub(crate) fn with_hidden_patterns(params: &[Param], hidden: &[(Ident, Pat)]) -> Vec<Param> {
     let seen = params.iter().map(|param| {
         let pattern = hidden
             .iter()
@@ -179,36 +179,34 @@ pub(crate) fn move_all(sig: &Signature, params: &[Param], mentions: &Mentions) -
 fn move_one(param: &Param, mentions: &Mentions) -> TokenStream {
     let Param { attrs, ident, pat } = param;
     let attrs = quote!(#(#attrs)*);
-    let mixed = Span::mixed_site();
     if let Some(name) = named(pat) {
         if is_unused(name) {
             // To clippy, to use such a name is a mistake, and so is a lone `let _name = value`.
             // rustc does both for an async function. In braces of ours, the value is no concern of
             // clippy's second lint.
-            let value =
-                quote_spanned!(mixed=> { #[allow(clippy::used_underscore_binding)] #ident });
-            return quote_spanned!(mixed=> #attrs let #pat = #value;);
+            let value = quote_mixed!({ #[allow(clippy::used_underscore_binding)] #ident });
+            return quote_mixed!(#attrs let #pat = #value;);
         }
         let touched = mentions
             .contains(&name.to_string())
-            .then(|| quote_spanned!(mixed=> #attrs let _ = &#name;));
-        return quote_spanned!(mixed=> #attrs let #pat = #ident; #touched);
+            .then(|| quote_mixed!(#attrs let _ = &#name;));
+        return quote_mixed!(#attrs let #pat = #ident; #touched);
     }
     // What a pattern leaves unbound must move, too.
-    let mutable = borrows_mutably(pat).then(|| quote_spanned!(mixed=> mut));
+    let mutable = borrows_mutably(pat).then(|| quote_mixed!(mut));
     // What is expected, is expected of the pattern.
     let kept = param
         .attrs
         .iter()
         .filter(|attr| !attr.path().is_ident("expect"));
-    let whole = quote_spanned!(mixed=> #(#kept)* let #mutable #ident = #ident;);
+    let whole = quote_mixed!(#(#kept)* let #mutable #ident = #ident;);
     let bound = match pat {
         Pat::Wild(_) => None,
-        pat => Some(quote_spanned!(mixed=> #attrs let #pat = #ident;)),
+        pat => Some(quote_mixed!(#attrs let #pat = #ident;)),
     };
     let names = bindings(pat);
-    let touched = warned_of(&names).filter(|name| mentions.contains(&name.to_string()));
-    quote_spanned!(mixed=> #whole #bound #(#attrs let _ = &#touched;)*)
+    let touched = without_underscore(&names).filter(|name| mentions.contains(&name.to_string()));
+    quote_mixed!(#whole #bound #(#attrs let _ = &#touched;)*)
 }
 
 /// The names of the parameters that are declared as `mut name`.
@@ -245,14 +243,18 @@ pub(crate) fn borrows_mutably(pat: &Pat) -> bool {
 /// looks at what its pattern binds, and moves nothing. It always breaks out with the value, and
 /// says so in a way that makes no code unreachable; its arm is never entered. Only patterns that
 /// `value` mentions are wrapped around it.
-pub(crate) fn in_view(value: TokenStream, params: &[Param], mentions: &Mentions) -> TokenStream {
+pub(crate) fn with_bindings(
+    value: TokenStream,
+    params: &[Param],
+    mentions: &Mentions,
+) -> TokenStream {
     params.iter().rev().fold(value, |value, param| {
-        if !is_in_view(param, mentions) {
+        if !is_pattern_used(param, mentions) {
             return value;
         }
         let names = bindings(&param.pat);
         let ident = &param.ident;
-        let touched = warned_of(&names);
+        let touched = without_underscore(&names);
         let mut pat = param.pat.clone();
         // An alternative needs parentheses as a parameter, and here it must have none.
         while let Pat::Paren(paren) = pat {
@@ -271,11 +273,11 @@ pub(crate) fn in_view(value: TokenStream, params: &[Param], mentions: &Mentions)
 }
 
 /// Whether `in_view` has anything to do.
-pub(crate) fn are_in_view(params: &[Param], mentions: &Mentions) -> bool {
-    params.iter().any(|param| is_in_view(param, mentions))
+pub(crate) fn needs_bindings(params: &[Param], mentions: &Mentions) -> bool {
+    params.iter().any(|param| is_pattern_used(param, mentions))
 }
 
-fn is_in_view(param: &Param, mentions: &Mentions) -> bool {
+fn is_pattern_used(param: &Param, mentions: &Mentions) -> bool {
     named(&param.pat).is_none()
         && bindings(&param.pat)
             .iter()
@@ -284,7 +286,7 @@ fn is_in_view(param: &Param, mentions: &Mentions) -> bool {
 
 /// Those of the names that the compiler would call unused. The others must not be used behind the
 /// user's back.
-pub(crate) fn warned_of(names: &[Ident]) -> impl Iterator<Item = &Ident> {
+pub(crate) fn without_underscore(names: &[Ident]) -> impl Iterator<Item = &Ident> {
     names.iter().filter(|name| !is_unused(name))
 }
 

@@ -2,7 +2,7 @@
 //! and their like.
 
 use proc_macro2::{Delimiter, Group, Ident, Span, TokenStream, TokenTree};
-use quote::{ToTokens, format_ident, quote_spanned};
+use quote::{ToTokens, format_ident};
 use syn::ext::IdentExt;
 use syn::parse::Parser;
 use syn::{
@@ -125,13 +125,12 @@ pub(crate) fn hidden_patterns(sig: &Signature, body: &TokenStream) -> Vec<(Ident
     let mut hidden = Vec::new();
     if !names.is_empty() {
         in_async_blocks(body.clone(), &mut |block| {
-            let stmts = Block::parse_within
-                .parse2(block.inner())
-                .unwrap_or_default();
+            let stmts = block.statements();
             let found = hidden.len();
             for name in &names {
-                let local = stmts.iter().find_map(|stmt| binding_of(stmt, name));
-                hidden.extend(local.map(|local| ((*name).clone(), local.pat.clone())));
+                if let Some(local) = stmts.iter().find_map(|stmt| binding_of(stmt, name)) {
+                    hidden.push(((*name).clone(), local.pat.clone()));
+                }
             }
             if hidden.len() == found {
                 // `#[instrument]` puts one more async block around.
@@ -154,9 +153,7 @@ pub(crate) fn hidden_patterns(sig: &Signature, body: &TokenStream) -> Vec<(Ident
 /// used.
 pub(crate) fn touch(sig: &Signature, body: TokenStream, mentions: &Mentions) -> TokenStream {
     in_async_blocks(body, &mut |block| {
-        let stmts = Block::parse_within
-            .parse2(block.inner())
-            .unwrap_or_default();
+        let stmts = block.statements();
         if !stmts
             .iter()
             .any(|stmt| names(sig).any(|name| binding_of(stmt, name).is_some()))
@@ -168,9 +165,9 @@ pub(crate) fn touch(sig: &Signature, body: TokenStream, mentions: &Mentions) -> 
             let bound = local
                 .map(|local| params::bindings(&local.pat))
                 .unwrap_or_default();
-            let touched =
-                params::warned_of(&bound).filter(|name| mentions.contains(&name.to_string()));
-            quote_spanned!(Span::mixed_site()=> #stmt #(let _ = &#touched;)*)
+            let touched = params::without_underscore(&bound)
+                .filter(|name| mentions.contains(&name.to_string()));
+            quote_mixed!(#stmt #(let _ = &#touched;)*)
         });
         block.with(|_| touched.collect())
     })
@@ -222,16 +219,15 @@ pub(crate) fn bind_lease(
         if !Mentions::of(block.inner()).contains(&lease.to_string()) {
             return block.tokens();
         }
-        let mixed = Span::mixed_site();
         let source = format_ident!(
             "__distlock_{}{}",
             lease.unraw(),
             sources.len(),
-            span = mixed
+            span = Span::mixed_site()
         );
         let value = get(&source);
-        let bound = block.with(|inner| quote_spanned!(mixed=> let #lease = #value; #inner));
-        let bound = quote_spanned!(mixed=> ({ let #source = #source.again(); #bound }));
+        let bound = block.with(|inner| quote_mixed!(let #lease = #value; #inner));
+        let bound = quote_mixed!(({ let #source = #source.again(); #bound }));
         sources.push(source);
         bound
     });
@@ -255,7 +251,7 @@ impl AsyncBlock {
     /// The block, if that is how `head` goes on, and so the end of `before`, which is then taken
     /// from it.
     fn starting(before: &mut Vec<TokenTree>, next: &TokenTree) -> Option<Self> {
-        let is = |token: &TokenTree, word: &str| matches!(token, TokenTree::Ident(ident) if ident == word);
+        let is = |token: &_, word: &str| matches!(token, TokenTree::Ident(it) if it == word);
         let length = match before.as_slice() {
             [.., first, last] if is(last, "move") && is(first, "async") => 2,
             [.., last] if is(last, "async") => 1,
@@ -270,6 +266,10 @@ impl AsyncBlock {
 
     fn inner(&self) -> TokenStream {
         self.block.stream()
+    }
+
+    fn statements(&self) -> Vec<Stmt> {
+        Block::parse_within.parse2(self.inner()).unwrap_or_default()
     }
 
     fn tokens(self) -> TokenStream {

@@ -62,7 +62,7 @@ fn checked(args: TokenStream, item: TokenStream) -> syn::Result<(Function, Spec,
     let mut function: Function = syn::parse2(item).map_err(misplaced)?;
     let mut args = Args::read_as(&JOB, args);
     if let Some(lock) = function.take_locks().first() {
-        args.mistakes.under(
+        args.errors.at(
             lock,
             "this lock would be held between the runs, too; lock a function that the job calls",
         );
@@ -72,27 +72,31 @@ fn checked(args: TokenStream, item: TokenStream) -> syn::Result<(Function, Spec,
         .iter()
         .find(|attr| is_called(attr, "scheduled"))
     {
-        let message = "a function can have only one schedule; move its work into a plain function, and call that from two scheduled \
-                       functions with different keys";
-        args.mistakes.under(second, message);
+        let message = "a function can have only one schedule; move its work into a plain function, \
+                       and call that from two scheduled functions with different keys";
+        args.errors.at(second, message);
     }
     let schedule = schedule(&mut args, &function);
     // A job's key may have placeholders, and needs none.
     args.names
         .insert("global".to_owned(), Some(parse_quote!(scheduled)));
-    if !args.is_tried("key") {
-        args.mistakes
+    if !args.is_present("key") {
+        args.errors
             .missing("`key` is missing: name the job, as in `key = \"report\"`");
-        args.spoil("key");
+        args.invalidate("key");
     }
-    let mut mistakes = std::mem::take(&mut args.mistakes);
-    let spec = check::check(args, &function)
-        .map_err(|error| mistakes.push(error))
-        .ok();
+    let mut errors = std::mem::take(&mut args.errors);
+    let spec = match check::check(args, &function) {
+        Ok(spec) => Some(spec),
+        Err(error) => {
+            errors.push(error);
+            None
+        }
+    };
     check::bindings(
         spec.iter(),
         schedule.as_ref().and_then(|schedule| schedule.due.as_ref()),
-        &mut mistakes,
+        &mut errors,
     );
     // Each part is missing only after a mistake.
     let incomplete = || {
@@ -101,7 +105,7 @@ fn checked(args: TokenStream, item: TokenStream) -> syn::Result<(Function, Spec,
             "the arguments of `scheduled` are incomplete",
         )
     };
-    mistakes
+    errors
         .or(spec.zip(schedule))?
         .map(|(spec, schedule)| (function, spec, schedule))
         .ok_or_else(incomplete)
@@ -110,8 +114,9 @@ fn checked(args: TokenStream, item: TokenStream) -> syn::Result<(Function, Spec,
 fn signature(sig: &Signature) -> syn::Result<()> {
     if sig.asyncness.is_none() {
         let message = format!(
-            "only an `async fn` can be scheduled; write `async fn {}`; if it is async already, another attribute has changed it: move \
-             `#[scheduled(..)]` above that, or move the function out of `#[async_trait]`",
+            "only an `async fn` can be scheduled; write `async fn {}`; if it is async already, \
+             another attribute has changed it: move `#[scheduled(..)]` above that, or move the \
+             function out of `#[async_trait]`",
             sig.ident
         );
         return Err(Error::new_spanned(sig.fn_token, message));
@@ -143,17 +148,17 @@ fn schedule(args: &mut Args, function: &Function) -> Option<Schedule> {
 
 fn times(args: &mut Args) -> Option<Times> {
     match (args.value("every"), args.value("cron"), args.value("tz")) {
-        _ if !args.is_tried("every") && !args.is_tried("cron") => {
-            args.mistakes.missing(
+        _ if !args.is_present("every") && !args.is_present("cron") => {
+            args.errors.missing(
                 "the schedule is missing: write `every = \"1h\"` or `cron = \"0 2 * * *\"`",
             );
         }
-        (Some(_), Some(_), _) => args.refuse(
+        (Some(_), Some(_), _) => args.reject(
             "cron",
             "`every` and `cron` can't be combined; keep one of them",
         ),
         (Some(_), _, Some(_)) => {
-            args.refuse(
+            args.reject(
                 "tz",
                 "`every` counts from 1970 in UTC; for a local time, write `cron` in its place",
             );
@@ -166,7 +171,7 @@ fn times(args: &mut Args) -> Option<Times> {
                 tz: Box::new(tz),
             });
         }
-        _ => return args.checked("every", options::judge).map(Times::Every),
+        _ => return args.checked("every", options::parse).map(Times::Every),
     }
     None
 }

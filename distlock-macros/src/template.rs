@@ -70,7 +70,8 @@ impl<'a> Parser<'a> {
             '<' => self.placeholder(tail, first, '>'),
             '{' => self.placeholder(tail, first, '}'),
             '>' | '}' => self.problems.push(format!(
-                "`{first}` closes no placeholder in the key; write `{first}{first}` for the character itself"
+                "`{first}` closes no placeholder in the key; write `{first}{first}` for the \
+                 character itself"
             )),
             _ => self.literal(first),
         }
@@ -86,7 +87,8 @@ impl<'a> Parser<'a> {
     fn placeholder(&mut self, tail: &'a str, open: char, close: char) {
         let mut first_failure = None;
         for (end, _) in tail.match_indices(close) {
-            let (text, rest) = (&tail[..end], &tail[end + close.len_utf8()..]);
+            let text = &tail[..end];
+            let rest = &tail[end + close.len_utf8()..];
             match self.read(text, format!("{open}{text}{close}")) {
                 Ok(placeholder) => {
                     self.rest = rest;
@@ -97,7 +99,8 @@ impl<'a> Parser<'a> {
         }
         let (problem, rest) = first_failure.unwrap_or_else(|| {
             let problem = format!(
-                "`{open}{tail}` is not closed in the key; add `{close}`, or write `{open}{open}` for the character itself"
+                "`{open}{tail}` is not closed in the key; add `{close}`, or write `{open}{open}` \
+                 for the character itself"
             );
             (problem, "")
         });
@@ -109,7 +112,8 @@ impl<'a> Parser<'a> {
         let text = text.trim();
         if text.is_empty() {
             return Err(format!(
-                "the placeholder `{shown}` in the key is empty; name a parameter, as in `{{id}}` or `<id>`"
+                "the placeholder `{shown}` in the key is empty; name a parameter, as in `{{id}}` \
+                 or `<id>`"
             ));
         }
         let (expr, format) = match (self.expression(text), split_format(text)) {
@@ -131,7 +135,7 @@ impl<'a> Parser<'a> {
     }
 
     fn expression(&self, text: &str) -> syn::Result<Expr> {
-        match syn::parse2(hygiene::ours(LitStr::new(text, self.span).parse()?))? {
+        match syn::parse2(hygiene::as_generated(LitStr::new(text, self.span).parse()?))? {
             // It would name an argument of the format in place of making a value.
             Expr::Assign(_) => Err(syn::Error::new(self.span, "an assignment has no value")),
             expr => Ok(expr),
@@ -141,17 +145,21 @@ impl<'a> Parser<'a> {
     fn push(&mut self, placeholder: Placeholder) {
         let Placeholder { shown, text, .. } = &placeholder;
         match self.pieces.last() {
-            Some(Piece::Literal(before)) if shown.starts_with('{') && before.ends_with(['$', '#']) => {
+            Some(Piece::Literal(before))
+                if shown.starts_with('{') && before.ends_with(['$', '#']) =>
+            {
                 let sign = &before[before.len() - 1..];
                 self.problems.push(format!(
-                    "`{sign}{shown}` in the key is a placeholder of other languages; write `{shown}`, or `{sign}<{text}>` if the \
-                     `{sign}` belongs to the key"
+                    "`{sign}{shown}` in the key is a placeholder of other languages; write \
+                     `{shown}`, or `{sign}<{text}>` if the `{sign}` belongs to the key"
                 ));
             }
-            Some(Piece::Placeholder(Placeholder { shown: before, .. })) => self.problems.push(format!(
-                "there must be something between `{before}` and `{shown}` in the key, as in `{before}:{shown}`, or \
-                 different values would make the same key"
-            )),
+            Some(Piece::Placeholder(Placeholder { shown: before, .. })) => {
+                self.problems.push(format!(
+                    "there must be something between `{before}` and `{shown}` in the key, as in \
+                     `{before}:{shown}`, or different values would make the same key"
+                ));
+            }
             _ => {}
         }
         self.pieces.push(Piece::Placeholder(placeholder));
@@ -166,7 +174,8 @@ fn no_expression(shown: &str, error: &syn::Error) -> String {
         Ident::parse_any.parse_str(name).is_ok() && syn::parse_str::<Ident>(name).is_err();
     if is_keyword {
         return format!(
-            "`{name}` in the placeholder `{shown}` in the key is a keyword; a parameter is called `r#{name}`"
+            "`{name}` in the placeholder `{shown}` in the key is a keyword; a parameter is called \
+             `r#{name}`"
         );
     }
     format!("the placeholder `{shown}` in the key is not an expression: {error}")
@@ -174,16 +183,14 @@ fn no_expression(shown: &str, error: &syn::Error) -> String {
 
 fn no_format(shown: &str, format: &str) -> String {
     format!(
-        "the placeholder `{shown}` in the key has the unknown format `{format}`; formats are as in `{{:04}}` or `{{:?}}`"
+        "the placeholder `{shown}` in the key has the unknown format `{format}`; formats are as in \
+         `{{:04}}` or `{{:?}}`"
     )
 }
 
 /// Splits at the last `:` that has no other next to it.
 fn split_format(text: &str) -> Option<(&str, &str)> {
-    let single = |at: &usize| {
-        let (before, after) = (&text[..*at], &text[at + 1..]);
-        !before.ends_with(':') && !after.starts_with(':')
-    };
+    let single = |at: &usize| !text[..*at].ends_with(':') && !text[at + 1..].starts_with(':');
     let at = text.rmatch_indices(':').map(|(at, _)| at).find(single)?;
     Some((&text[..at], &text[at + 1..]))
 }

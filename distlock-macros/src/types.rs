@@ -154,7 +154,8 @@ pub(crate) fn saved_reference(returned: &Type) -> Option<Type> {
 
 /// Whether the type has a reference or a lifetime argument that isn't `'static`.
 pub(crate) fn borrows(ty: &Type) -> bool {
-    let is_borrow = |argument: &GenericArgument| matches!(argument, GenericArgument::Lifetime(it) if it.ident != "static");
+    let is_borrow =
+        |argument: &_| matches!(argument, GenericArgument::Lifetime(it) if it.ident != "static");
     parts(ty).iter().any(|ty| match ty {
         Type::Reference(reference) => reference
             .lifetime
@@ -183,7 +184,11 @@ fn each(ty: &mut Type, visit: &mut dyn FnMut(&mut Type)) {
         Type::Ptr(pointer) => each(&mut pointer.elem, visit),
         Type::Reference(reference) => each(&mut reference.elem, visit),
         Type::Slice(slice) => each(&mut slice.elem, visit),
-        Type::Tuple(tuple) => tuple.elems.iter_mut().for_each(|ty| each(ty, visit)),
+        Type::Tuple(tuple) => {
+            for ty in &mut tuple.elems {
+                each(ty, visit);
+            }
+        }
         Type::ImplTrait(opaque) => in_bounds(&mut opaque.bounds, visit),
         Type::TraitObject(object) => in_bounds(&mut object.bounds, visit),
         Type::Path(path) => {

@@ -5,35 +5,35 @@ use proc_macro2::{Delimiter, TokenTree};
 use quote::ToTokens;
 use syn::{Expr, Ident, LitStr};
 
+use crate::errors::Errors;
 use crate::function::Function;
 use crate::mentions::{flat, macro_name};
-use crate::mistakes::Mistakes;
 use crate::template::{self, Piece, Placeholder, placeholders};
 use crate::varying::Varying;
 
 /// Notes a mistake under each string literal that has a parameter in brackets, and returns whether
 /// there is one.
-pub(crate) fn check(key: &Expr, function: &Function, mistakes: &mut Mistakes) -> bool {
+pub(crate) fn check(key: &Expr, function: &Function, errors: &mut Errors) -> bool {
     let mut texts = Vec::new();
-    read(&flat(key.to_token_stream()), Place::Value, &mut texts);
-    let wrong: Vec<_> = texts
-        .iter()
-        .filter_map(|text| Some((text, text.mistake(function)?)))
-        .collect();
-    for (text, message) in &wrong {
-        mistakes.under(&text.literal, message);
+    read(&flat(key.to_token_stream()), Position::Value, &mut texts);
+    let mut found = false;
+    for text in texts {
+        if let Some(message) = text.error(function) {
+            errors.at(&text.literal, message);
+            found = true;
+        }
     }
-    !wrong.is_empty()
+    found
 }
 
 /// A string literal of an expression.
-struct Text {
+struct StringLiteral {
     literal: LitStr,
-    place: Place,
+    position: Position,
 }
 
 #[derive(Clone, Copy, PartialEq, Eq)]
-enum Place {
+enum Position {
     /// An ordinary value.
     Value,
     /// A macro sees it, and may fill in `{id}`.
@@ -43,13 +43,14 @@ enum Place {
 }
 
 /// Reads tokens, since the literals may stand inside macros.
-fn read(tokens: &[TokenTree], place: Place, texts: &mut Vec<Text>) {
+fn read(tokens: &[TokenTree], position: Position, texts: &mut Vec<StringLiteral>) {
     for (at, token) in tokens.iter().enumerate() {
         let (before, _) = tokens.split_at(at);
         match token {
             TokenTree::Literal(literal) => {
-                let literal = syn::parse2(literal.to_token_stream());
-                texts.extend(literal.map(|literal| Text { literal, place }));
+                if let Ok(literal) = syn::parse2(literal.to_token_stream()) {
+                    texts.push(StringLiteral { literal, position });
+                }
             }
             TokenTree::Group(group) if !fills_in(before) => {
                 let inner = flat(group.stream());
@@ -59,13 +60,17 @@ fn read(tokens: &[TokenTree], place: Place, texts: &mut Vec<Text>) {
                     Some("format" | "format_args") => {
                         // Only the first argument is a format.
                         let (format, values) = inner.split_at(inner.len().min(1));
-                        read(format, Place::Format, texts);
-                        read(values, Place::Value, texts);
+                        read(format, Position::Format, texts);
+                        read(values, Position::Value, texts);
                     }
-                    Some("concat") => read(&inner, Place::Concat, texts),
-                    Some("stringify" | "vec") => read(&inner, Place::Value, texts),
-                    Some(_) => read(&inner, Place::Format, texts),
-                    None => read(&inner, if called { Place::Value } else { place }, texts),
+                    Some("concat") => read(&inner, Position::Concat, texts),
+                    Some("stringify" | "vec") => read(&inner, Position::Value, texts),
+                    Some(_) => read(&inner, Position::Format, texts),
+                    None => read(
+                        &inner,
+                        if called { Position::Value } else { position },
+                        texts,
+                    ),
                 }
             }
             _ => {}
@@ -78,11 +83,11 @@ fn fills_in(before: &[TokenTree]) -> bool {
     matches!(before, [.., TokenTree::Ident(name)] if name == "replace" || name == "replacen")
 }
 
-impl Text {
-    fn mistake(&self, function: &Function) -> Option<String> {
+impl StringLiteral {
+    fn error(&self, function: &Function) -> Option<String> {
         let text = self.literal.value();
         // In a format, what stands in braces is filled in.
-        let template = if self.place == Place::Format {
+        let template = if self.position == Position::Format {
             text.replace('{', "{{").replace('}', "}}")
         } else {
             text
@@ -92,7 +97,7 @@ impl Text {
         // rest.
         let is_filled = |placeholder: &&Placeholder| {
             let name = placeholder.value();
-            self.place == Place::Format
+            self.position == Position::Format
                 && (name.contains('{') || self.literal.value().contains(&format!("{{{name}")))
         };
         let names_parameter =
@@ -101,12 +106,12 @@ impl Text {
             .filter(names_parameter)
             .find(|found| !is_filled(found))?
             .shown;
-        let written = match self.place {
-            Place::Concat => "`format!(..)` in place of `concat!(..)`".to_owned(),
-            Place::Value | Place::Format => format!("`{}`", self.written(&pieces)),
+        let replacement = match self.position {
+            Position::Concat => "`format!(..)` in place of `concat!(..)`".to_owned(),
+            Position::Value | Position::Format => format!("`{}`", self.replacement(&pieces)),
         };
         Some(format!(
-            "`{shown}` isn't filled in here, because this key is an expression; write {written}"
+            "`{shown}` isn't filled in here, because this key is an expression; write {replacement}"
         ))
     }
 
@@ -117,11 +122,12 @@ impl Text {
     //     format!("order:{id}:{:04}", shop.id)
     //
     /// What to write in place of the literal. Inside a format, that is another format.
-    fn written(&self, pieces: &[Piece]) -> String {
-        let (mut format, mut values) = (String::new(), Vec::new());
+    fn replacement(&self, pieces: &[Piece]) -> String {
+        let mut format = String::new();
+        let mut values = Vec::new();
         for piece in pieces {
             match piece {
-                Piece::Literal(text) if self.place == Place::Format => format.push_str(text),
+                Piece::Literal(text) if self.position == Position::Format => format.push_str(text),
                 Piece::Literal(text) => {
                     format.push_str(&text.replace('{', "{{").replace('}', "}}"));
                 }
@@ -143,7 +149,7 @@ impl Text {
             .chain(values)
             .collect::<Vec<_>>()
             .join(", ");
-        if self.place == Place::Format {
+        if self.position == Position::Format {
             arguments
         } else {
             format!("format!({arguments})")
@@ -156,16 +162,16 @@ mod tests {
     use quote::quote;
 
     use super::check;
-    use crate::mistakes::Mistakes;
+    use crate::errors::Errors;
 
     /// What to write in place of each literal that is refused.
     fn told(key: &str) -> syn::Result<Vec<String>> {
         let function = syn::parse2(quote!(
             async fn pay(&self, id: u64, kind: &str, order: Order, r#type: u8) {}
         ))?;
-        let mut mistakes = Mistakes::default();
-        check(&syn::parse_str(key)?, &function, &mut mistakes);
-        let told = mistakes.or(()).err().into_iter().flatten();
+        let mut errors = Errors::default();
+        check(&syn::parse_str(key)?, &function, &mut errors);
+        let told = errors.or(()).err().into_iter().flatten();
         Ok(told
             .map(|error| error.to_string().split("write ").skip(1).collect())
             .collect())
@@ -216,8 +222,8 @@ mod tests {
             (r#"f("\"<id>\"")"#, r#"`format!("\"{id}\"")`"#),
             (r#"f("{{<id>}}")"#, r#"`format!("{{{id}}}")`"#),
         ];
-        for (key, written) in table {
-            assert_eq!(told(key)?, [written], "`{key}`");
+        for (key, replacement) in table {
+            assert_eq!(told(key)?, [replacement], "`{key}`");
         }
         Ok(())
     }

@@ -20,7 +20,7 @@ pub(crate) enum Varying {
 impl Varying {
     pub(crate) fn of(key: &Expr, function: &Function) -> Self {
         let mut mentions = Mentions::default();
-        mentions.add_what_varies(key.to_token_stream());
+        mentions.add_strict(key.to_token_stream());
         if function.names().iter().any(|name| mentions.contains(name)) {
             Self::ByCall
         } else if mentions.contains("self") {
@@ -32,7 +32,7 @@ impl Varying {
 
     /// What is wrong with such a key if `global` is not given. `show` writes a parameter as the key
     /// would name it.
-    pub(crate) fn mistake(
+    pub(crate) fn error(
         self,
         function: &Function,
         show: impl Fn(String) -> String,
@@ -48,7 +48,8 @@ impl Varying {
             .map(|name| format!(", as in `{}`", show(name)))
             .unwrap_or_default();
         Some(format!(
-            "the key names {shared} would share one lock; name a parameter{example}, or add `global` if that is meant"
+            "the key names {shared} would share one lock; name a parameter{example}, or add \
+             `global` if that is meant"
         ))
     }
 }

@@ -90,13 +90,8 @@ pub(crate) const MODE: Words = Words {
     ],
 };
 
-/// The mode that goes by `name`, here or elsewhere.
-pub(crate) fn mode_called(name: &str) -> Option<&'static str> {
-    MODE.called(name)
-}
-
 impl Words {
-    pub(crate) fn judge(&self, value: &Expr) -> Result<Word, String> {
+    pub(crate) fn parse(&self, value: &Expr) -> Result<Word, String> {
         let path = match value {
             Expr::Path(path) => Some(&path.path),
             _ => None,
@@ -116,25 +111,21 @@ impl Words {
         let written = last.or(text).unwrap_or_default().to_lowercase();
         let Self { option, listed, .. } = self;
         let words = self.known.iter().map(|(word, ..)| *word);
-        Err(
-            match self
-                .called(&written)
-                .or_else(|| suggest::nearest(&written, words))
-            {
-                Some(meant) => {
-                    format!("`{option}` is {listed}; did you mean `{option} = {meant}`?")
-                }
-                None => format!("`{option}` is {listed}"),
-            },
-        )
+        let meant = self
+            .canonical(&written)
+            .or_else(|| suggest::nearest(&written, words));
+        Err(match meant {
+            Some(meant) => format!("`{option}` is {listed}; did you mean `{option} = {meant}`?"),
+            None => format!("`{option}` is {listed}"),
+        })
     }
 
-    fn called(&self, name: &str) -> Option<&'static str> {
-        let called = self
+    pub(crate) fn canonical(&self, name: &str) -> Option<&'static str> {
+        let canonical = self
             .known
             .iter()
             .find(|(word, _, aliases)| *word == name || aliases.contains(&name));
-        called.map(|(word, ..)| *word)
+        canonical.map(|(word, ..)| *word)
     }
 }
 
@@ -146,16 +137,16 @@ mod tests {
 
     #[test]
     fn a_word_stands_for_itself() {
-        assert_eq!(ON_LOST.judge(&parse_quote!(cancel)), Ok(Word::Cancel));
-        assert_eq!(ON_LOST.judge(&parse_quote!(finish)), Ok(Word::Finish));
-        assert_eq!(RELEASE.judge(&parse_quote!(confirmed)), Ok(Word::Confirmed));
+        assert_eq!(ON_LOST.parse(&parse_quote!(cancel)), Ok(Word::Cancel));
+        assert_eq!(ON_LOST.parse(&parse_quote!(finish)), Ok(Word::Finish));
+        assert_eq!(RELEASE.parse(&parse_quote!(confirmed)), Ok(Word::Confirmed));
         assert_eq!(
-            RELEASE.judge(&parse_quote!(background)),
+            RELEASE.parse(&parse_quote!(background)),
             Ok(Word::Background)
         );
-        assert_eq!(MODE.judge(&parse_quote!(exclusive)), Ok(Word::Exclusive));
-        assert_eq!(MODE.judge(&parse_quote!(read)), Ok(Word::Read));
-        assert_eq!(MODE.judge(&parse_quote!(write)), Ok(Word::Write));
+        assert_eq!(MODE.parse(&parse_quote!(exclusive)), Ok(Word::Exclusive));
+        assert_eq!(MODE.parse(&parse_quote!(read)), Ok(Word::Read));
+        assert_eq!(MODE.parse(&parse_quote!(write)), Ok(Word::Write));
     }
 
     #[test]
@@ -177,7 +168,7 @@ mod tests {
         for (written, meant) in table {
             let message =
                 format!("`mode` is `exclusive`, `read` or `write`; did you mean `mode = {meant}`?");
-            assert_eq!(MODE.judge(&written), Err(message));
+            assert_eq!(MODE.parse(&written), Err(message));
         }
     }
 
@@ -191,7 +182,7 @@ mod tests {
             parse_quote!(f()),
         ] {
             assert_eq!(
-                MODE.judge(&written),
+                MODE.parse(&written),
                 Err("`mode` is `exclusive`, `read` or `write`".to_owned())
             );
         }

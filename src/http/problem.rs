@@ -60,25 +60,78 @@ impl Problem {
         response
     }
 
-    #[rustfmt::skip]
     fn describe(self) -> (u16, &'static str, &'static str) {
         match self {
-            Problem::KeyMissing => (400, "key-missing", "This request needs an Idempotency-Key header."),
-            Problem::KeyInvalid => (400, "key-invalid", "Send one Idempotency-Key of 1 to 255 visible ASCII characters."),
-            Problem::RequestUnreadable => (400, "request-unreadable", "The body of the request could not be read."),
-            Problem::ScopeMissing => (403, "scope-missing", "An Idempotency-Key needs an authenticated client."),
-            Problem::InProgress => (409, "in-progress", "A request with this Idempotency-Key is still running. Try again."),
-            Problem::RequestTooLarge => (413, "request-too-large", "The body of the request is too large."),
-            Problem::KeyReused => (422, "key-reused", "This Idempotency-Key was used for a different request."),
-            Problem::OutcomeUnknown => (500, "outcome-unknown", "The request was interrupted, and may have been processed."),
-            Problem::InDoubt => (500, "in-doubt", "An earlier request with this Idempotency-Key may have been processed. It is not repeated."),
-            Problem::ResponseNotSaved => (500, "response-not-saved", "The request may have been processed, but its response is not available. It is not repeated."),
-            Problem::Misconfigured => (500, "misconfigured", "The request was not processed, because the server is misconfigured."),
-            Problem::Unavailable => (503, "unavailable", "The request was not processed. Try again with the same Idempotency-Key."),
+            Problem::KeyMissing => (
+                400,
+                "key-missing",
+                "This request needs an Idempotency-Key header.",
+            ),
+            Problem::KeyInvalid => (
+                400,
+                "key-invalid",
+                "Send one Idempotency-Key of 1 to 255 visible ASCII characters.",
+            ),
+            Problem::RequestUnreadable => (
+                400,
+                "request-unreadable",
+                "The body of the request could not be read.",
+            ),
+            Problem::ScopeMissing => (
+                403,
+                "scope-missing",
+                "An Idempotency-Key needs an authenticated client.",
+            ),
+            Problem::InProgress => (
+                409,
+                "in-progress",
+                "A request with this Idempotency-Key is still running. Try again.",
+            ),
+            Problem::RequestTooLarge => (
+                413,
+                "request-too-large",
+                "The body of the request is too large.",
+            ),
+            Problem::KeyReused => (
+                422,
+                "key-reused",
+                "This Idempotency-Key was used for a different request.",
+            ),
+            Problem::OutcomeUnknown => (
+                500,
+                "outcome-unknown",
+                "The request was interrupted, and may have been processed.",
+            ),
+            Problem::InDoubt => (
+                500,
+                "in-doubt",
+                "An earlier request with this Idempotency-Key may have been processed. It is not \
+                 repeated.",
+            ),
+            Problem::ResponseNotSaved => (
+                500,
+                "response-not-saved",
+                "The request may have been processed, but its response is not available. It is not \
+                 repeated.",
+            ),
+            Problem::Misconfigured => (
+                500,
+                "misconfigured",
+                "The request was not processed, because the server is misconfigured.",
+            ),
+            Problem::Unavailable => (
+                503,
+                "unavailable",
+                "The request was not processed. Try again with the same Idempotency-Key.",
+            ),
         }
     }
 }
 
 pub(super) fn report_mistake(error: &LockError) {
-    tracing::error!(target: "distlock", %error, "`IdempotencyLayer` runs no request until this is fixed");
+    tracing::error!(
+        target: "distlock",
+        %error,
+        "`IdempotencyLayer` runs no request until this is fixed"
+    );
 }

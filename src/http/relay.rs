@@ -30,7 +30,7 @@ use super::saved::{self, SavedResponse};
 use crate::{IdempotentRequest, Lease, LockError};
 
 /// What the task sends to the client.
-enum Part {
+enum Chunk {
     Frame(Result<Frame<Bytes>, Error>),
     /// What the task hasn't read. This comes last, also if it is empty.
     Rest(AxumBody),
@@ -63,17 +63,15 @@ where
         // With the token, a request whose key was forgotten doesn't get the stream of the one
         // before.
         let key = format!("{}:{}", lease.key(), lease.token());
-        let (client, parts) = mpsc::unbounded_channel();
-        let stream = mem::replace(body, AxumBody::new(Relayed { parts, rest: None }));
+        let (client, chunks) = mpsc::unbounded_channel();
+        let stream = mem::replace(body, AxumBody::new(Relayed { chunks, rest: None }));
         let (has_lock, locked) = oneshot::channel();
-        runtime.spawn(
-            Recorder {
-                stream,
-                limit,
-                client,
-            }
-            .run(call(key.clone()), head.clone(), has_lock),
-        );
+        let recorder = Recorder {
+            stream,
+            limit,
+            client,
+        };
+        runtime.spawn(recorder.run(call(key.clone()), head.clone(), has_lock));
         // From here on, a retry finds the stream's key held or saved. If the task gets no lock, the
         // stream is only passed on.
         let _ = locked.await;
@@ -93,7 +91,7 @@ fn as_axum(body: &mut dyn Any) -> Option<&mut AxumBody> {
 struct Recorder {
     stream: AxumBody,
     limit: usize,
-    client: mpsc::UnboundedSender<Part>,
+    client: mpsc::UnboundedSender<Chunk>,
 }
 
 impl Recorder {
@@ -112,7 +110,7 @@ impl Recorder {
         };
         // The lock manager has logged an error, and the client may be gone.
         let _ = call.run(record).await;
-        let _ = self.client.send(Part::Rest(self.stream));
+        let _ = self.client.send(Chunk::Rest(self.stream));
     }
 
     /// Sends frames to the client. Returns the stream's bytes, unless it fails or exceeds the
@@ -128,7 +126,7 @@ impl Recorder {
             if let Some(data) = frame.as_ref().ok().and_then(Frame::data_ref) {
                 bytes.extend_from_slice(data);
             }
-            let _ = self.client.send(Part::Frame(frame));
+            let _ = self.client.send(Chunk::Frame(frame));
             if has_failed {
                 break;
             }
@@ -139,7 +137,7 @@ impl Recorder {
 
 /// The body that the first client gets. It ends only after the response is saved.
 struct Relayed {
-    parts: mpsc::UnboundedReceiver<Part>,
+    chunks: mpsc::UnboundedReceiver<Chunk>,
     rest: Option<AxumBody>,
 }
 
@@ -155,9 +153,9 @@ impl Body for Relayed {
             if let Some(rest) = &mut self.rest {
                 return Pin::new(rest).poll_frame(cx);
             }
-            match ready!(self.parts.poll_recv(cx)) {
-                Some(Part::Frame(frame)) => return Poll::Ready(Some(frame)),
-                Some(Part::Rest(rest)) => self.rest = Some(rest),
+            match ready!(self.chunks.poll_recv(cx)) {
+                Some(Chunk::Frame(frame)) => return Poll::Ready(Some(frame)),
+                Some(Chunk::Rest(rest)) => self.rest = Some(rest),
                 None => {
                     return Poll::Ready(Some(Err(Error::new("the response's body has panicked"))));
                 }

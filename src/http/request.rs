@@ -50,14 +50,11 @@ fn parse(value: &[u8]) -> Option<Vec<u8>> {
 /// The hash keeps a scope of any length, and a secret in it, out of the store and the log. A key
 /// has no line break, so the last one separates the two.
 pub(super) fn lock_key(name: &str, scope: &str, key: &[u8]) -> String {
-    format!(
-        "{name}:{}",
-        hex(&Sha256::new()
-            .chain_update(scope)
-            .chain_update("\n")
-            .chain_update(key)
-            .finalize())
-    )
+    let hash = Sha256::new()
+        .chain_update(scope)
+        .chain_update("\n")
+        .chain_update(key);
+    format!("{name}:{}", hex(&hash.finalize()))
 }
 
 /// Reads nothing of a body that says that it is too large.
@@ -93,10 +90,10 @@ pub(super) fn content(head: &Parts, body: &[u8]) -> [u8; 32] {
         .get(CONTENT_TYPE)
         .map(HeaderValue::as_bytes)
         .unwrap_or_default();
-    let hash = Sha256::new()
+    Sha256::new()
         .chain_update(head.uri.query().unwrap_or_default())
-        .chain_update("\n");
-    hash.chain_update(content_type)
+        .chain_update("\n")
+        .chain_update(content_type)
         .chain_update("\n")
         .chain_update(body)
         .finalize()

@@ -41,7 +41,8 @@ const NOT_SAVED: &[&str] = &[
 /// commit it together with its work.
 #[derive(Clone, Serialize, Deserialize)]
 #[serde(
-    expecting = "a `SavedResponse`, which is all that a handler inside an `IdempotencyLayer` may save"
+    expecting = "a `SavedResponse`, which is all that a handler inside an `IdempotencyLayer` may \
+                 save"
 )]
 pub struct SavedResponse {
     format: u32,
@@ -81,28 +82,21 @@ impl SavedResponse {
             return (head.without_body(limit), None);
         };
         let body = std::mem::replace(response.body_mut(), Bytes::new().into());
-        let read = Limited::new(body, limit)
-            .collect()
-            .await
-            .ok()
-            .map(|collected| {
-                let trailers = collected.trailers().cloned();
-                (
-                    if length == 0 && has_no_body(response) {
-                        Bytes::new()
-                    } else {
-                        collected.to_bytes()
-                    },
-                    trailers,
-                )
-            });
-        // A stream that is shorter than its `Content-Length` was cut off.
-        let Some((body, trailers)) = read.filter(|(body, _)| body.len() as u64 == length) else {
-            *response = Problem::ResponseNotSaved.response();
-            return (head.without_body(limit), None);
-        };
-        *response.body_mut() = body.clone().into();
-        (head.with_body(&body), trailers)
+        if let Ok(collected) = Limited::new(body, limit).collect().await {
+            let trailers = collected.trailers().cloned();
+            let body = if length == 0 && has_no_body(response) {
+                Bytes::new()
+            } else {
+                collected.to_bytes()
+            };
+            // A stream that is shorter than its `Content-Length` was cut off.
+            if body.len() as u64 == length {
+                *response.body_mut() = body.clone().into();
+                return (head.with_body(&body), trailers);
+            }
+        }
+        *response = Problem::ResponseNotSaved.response();
+        (head.without_body(limit), None)
     }
 
     pub(super) fn head_of<B>(response: &Response<B>) -> SavedResponse {
@@ -131,7 +125,8 @@ impl SavedResponse {
     }
 
     pub(super) fn without_body(self, limit: usize) -> SavedResponse {
-        let text = "a response is too large, has failed, or is a stream that can't be saved, so a retry gets 500";
+        let text = "a response is too large, has failed, or is a stream that can't be saved, so a \
+                    retry gets 500";
         tracing::warn!(target: "distlock", status = self.status, limit, "{text}");
         SavedResponse {
             headers: Vec::new(),
@@ -152,10 +147,8 @@ impl SavedResponse {
                 .map(u8::try_from)
                 .collect::<Result<_, _>>()
                 .ok()?;
-            let (name, value) = (
-                HeaderName::try_from(name).ok()?,
-                HeaderValue::try_from(bytes).ok()?,
-            );
+            let name = HeaderName::try_from(name).ok()?;
+            let value = HeaderValue::try_from(bytes).ok()?;
             response.headers_mut().try_append(name, value).ok()?;
         }
         response

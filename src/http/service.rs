@@ -17,7 +17,7 @@ use super::problem::{Problem, report_mistake};
 use super::request::{self, BoxError, IDEMPOTENCY_KEY};
 use super::saved::SavedResponse;
 use super::{IdempotencyLayer, relay};
-use crate::{IdempotentRequest, Lease, LockError, LockRequest, OnDrop};
+use crate::{IdempotentRequest, Lease, LockError, OnDrop};
 
 /// The name of all results that the layer saves.
 const NAME: &str = "distlock http";
@@ -65,31 +65,29 @@ where
             && (self.config.is_required || request.headers().contains_key(IDEMPOTENCY_KEY));
         if !is_protected {
             return ResponseFuture {
-                way: Way::Passed {
+                dispatch: Dispatch::Passed {
                     future: self.inner.call(request),
                 },
             };
         }
         // Only this instance is ready, so its clone stays behind.
         let clone = self.inner.clone();
-        let (ready, config) = (
-            std::mem::replace(&mut self.inner, clone),
-            self.config.clone(),
-        );
+        let ready = std::mem::replace(&mut self.inner, clone);
+        let config = self.config.clone();
         let future = Box::pin(async {
-            match once(ready, config, request).await {
+            match call_once(ready, config, request).await {
                 Ok(response) | Err(NotSaved::Definite(response)) => Ok(response),
                 Err(NotSaved::Problem(problem)) => Ok(problem.response()),
                 Err(NotSaved::Returned(returned)) => returned,
             }
         });
         ResponseFuture {
-            way: Way::Protected { future },
+            dispatch: Dispatch::Protected { future },
         }
     }
 }
 
-async fn once<S, B, R>(
+async fn call_once<S, B, R>(
     mut inner: S,
     config: Arc<IdempotencyLayer>,
     request: Request<B>,
@@ -110,9 +108,9 @@ where
         .call(request::lock_key(&config.name, &scope, &key))
         .fingerprint(&fingerprint);
     let at_most_once = config.at_most_once;
-    let of_handler = config.clone();
+    let handler_config = config.clone();
     let handle = async move {
-        let config = of_handler;
+        let config = handler_config;
         if let Some(lease) = Lease::current() {
             head.extensions.insert(lease);
         }
@@ -159,12 +157,16 @@ where
 impl IdempotencyLayer {
     pub(super) fn validate(&self) -> Result<(), LockError> {
         if self.methods.is_empty() {
-            tracing::warn!(target: "distlock", "`IdempotencyLayer` has no methods, so it protects no request");
+            tracing::warn!(
+                target: "distlock",
+                "`IdempotencyLayer` has no methods, so it protects no request"
+            );
         }
         // Base64 adds a third.
         let fits = self.locks.store().longest_result() / 4 * 3;
         if self.max_response > fits {
-            let text = "`max_response` is above what the store can save, so a retry of a larger response gets 500";
+            let text = "`max_response` is above what the store can save, so a retry of a larger \
+                        response gets 500";
             tracing::warn!(target: "distlock", max_response = self.max_response, fits, "{text}");
         }
         self.call(request::lock_key(&self.name, "", b"")).check()
@@ -173,15 +175,14 @@ impl IdempotencyLayer {
     fn call(&self, key: String) -> IdempotentRequest {
         let request = self.locks.lock(key).on_lost(self.on_lost);
         // With a `retry` of its own, the call doesn't get the lock manager's `wait`.
-        let request = if let Some(wait) = self.wait {
+        let mut request = if let Some(wait) = self.wait {
             request.wait(wait)
         } else {
             request.retry(0)
         };
-        let request = self
-            .max_hold
-            .into_iter()
-            .fold(request, LockRequest::max_hold);
+        if let Some(max_hold) = self.max_hold {
+            request = request.max_hold(max_hold);
+        }
         request.idempotent(self.keep).name(NAME)
     }
 }
@@ -220,13 +221,13 @@ pin_project! {
     /// goes on in a task.
     pub struct ResponseFuture<F: Future> {
         #[pin]
-        way: Way<F, F::Output>,
+        dispatch: Dispatch<F, F::Output>,
     }
 }
 
 pin_project! {
-    #[project = WayProjection]
-    enum Way<F, T> {
+    #[project = DispatchProjection]
+    enum Dispatch<F, T> {
         Passed { #[pin] future: F },
         Protected { future: Pin<Box<dyn Future<Output = T> + Send>> },
     }
@@ -236,9 +237,9 @@ impl<F: Future> Future for ResponseFuture<F> {
     type Output = F::Output;
 
     fn poll(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<F::Output> {
-        match self.project().way.project() {
-            WayProjection::Passed { future } => future.poll(cx),
-            WayProjection::Protected { future } => future.as_mut().poll(cx),
+        match self.project().dispatch.project() {
+            DispatchProjection::Passed { future } => future.poll(cx),
+            DispatchProjection::Protected { future } => future.as_mut().poll(cx),
         }
     }
 }

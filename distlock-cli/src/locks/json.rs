@@ -47,7 +47,7 @@ pub(super) fn holder(holder: &Holder) -> Value {
         "mode": mode,
         "permits": permits,
         "since": timestamp(holder.since),
-        "remaining_ms": holder.remaining.and_then(|remaining| u64::try_from(remaining.as_millis()).ok()),
+        "remaining_ms": holder.remaining.and_then(|left| u64::try_from(left.as_millis()).ok()),
         "revoked": holder.is_revoked,
         "kept_by_transaction": holder.is_kept_by_transaction,
     })

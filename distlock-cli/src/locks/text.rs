@@ -16,14 +16,13 @@ pub(super) fn list(locks: &[LockStatus], prefix: &str) -> String {
         return none("locks are held", prefix);
     }
     let row = |lock: &LockStatus, holder: &Holder| {
-        let (key, waiters) = (quoted(&lock.key), lock.waiters.len().to_string());
         [
-            key,
+            quoted(&lock.key),
             holder.owner.clone(),
             mode(holder.mode),
             age(holder),
             lease(holder),
-            waiters,
+            lock.waiters.len().to_string(),
             lock.result.map_or("-", |_| "saved").to_owned(),
         ]
     };
@@ -62,13 +61,12 @@ pub(super) fn doubts(doubts: &[Doubt], prefix: &str) -> String {
         return none("keys are in doubt", prefix);
     }
     let row = |doubt: &Doubt| {
-        let [since, expires] = [Some(doubt.since), doubt.expires].map(timestamp).map(known);
         [
             quoted(&doubt.key),
-            known(doubt.name.clone()),
+            or_unknown(doubt.name.clone()),
             doubt.owner.clone(),
-            since,
-            expires,
+            or_unknown(timestamp(Some(doubt.since))),
+            or_unknown(timestamp(doubt.expires)),
         ]
     };
     with_heading(
@@ -78,8 +76,10 @@ pub(super) fn doubts(doubts: &[Doubt], prefix: &str) -> String {
 }
 
 pub(super) fn doubt(doubt: &Doubt) -> String {
-    let advice = "It is in doubt. If its function has `recover`, the next call decides. Otherwise wait until the work can no longer take effect.\n\
-         If it was done, run `distlock resolve` with the result. If not, run `distlock forget --in-doubt`.";
+    let advice = "It is in doubt. If its function has `recover`, the next call decides. Otherwise \
+                  wait until the work can no longer take effect.\n\
+                  If it was done, run `distlock resolve` with the result. If not, run \
+                  `distlock forget --in-doubt`.";
     format!("\n{advice}\n\n{}", doubts(std::slice::from_ref(doubt), ""))
 }
 
@@ -90,7 +90,9 @@ pub(super) fn status(status: &LockStatus, record: Option<&str>) -> String {
         printable(&status.key),
         result(status.result)
     )];
-    parts.extend(status.is_held().then(|| holders(&status.holders)));
+    if status.is_held() {
+        parts.push(holders(&status.holders));
+    }
     if !status.waiters.is_empty() {
         let rows = status
             .waiters
@@ -98,7 +100,9 @@ pub(super) fn status(status: &LockStatus, record: Option<&str>) -> String {
             .map(|waiter| [waiter.owner.clone(), mode(waiter.mode)]);
         parts.push(with_heading(["WAITER", "MODE"], rows));
     }
-    parts.extend(record.map(|record| printable(record) + "\n"));
+    if let Some(record) = record {
+        parts.push(printable(record) + "\n");
+    }
     parts.join("\n")
 }
 
@@ -110,7 +114,7 @@ pub(super) fn jobs(jobs: &[JobStatus], prefix: &str) -> String {
         [
             quoted(&job.key),
             job.schedule.clone(),
-            known(job.next_due_date.clone()),
+            or_unknown(job.next_due_date.clone()),
             last_run(job),
         ]
     };
@@ -123,7 +127,7 @@ pub(super) fn jobs(jobs: &[JobStatus], prefix: &str) -> String {
 pub(super) fn job(job: &JobStatus) -> String {
     let rows = [
         ("schedule", job.schedule.clone()),
-        ("next due", known(job.next_due_date.clone())),
+        ("next due", or_unknown(job.next_due_date.clone())),
         ("last run", last_run(job)),
         ("last success", or_never(job.last_success)),
     ];
@@ -177,14 +181,13 @@ fn quoted(key: &str) -> String {
 
 fn holders(holders: &[Holder]) -> String {
     let row = |holder: &Holder| {
-        let [since, token] = [timestamp(holder.since), holder.token.clone()].map(known);
         [
             holder.owner.clone(),
             mode(holder.mode),
-            since,
+            or_unknown(timestamp(holder.since)),
             age(holder),
             lease(holder),
-            token,
+            or_unknown(holder.token.clone()),
         ]
     };
     with_heading(
@@ -209,7 +212,7 @@ fn mode(mode: LockMode) -> String {
 }
 
 fn age(holder: &Holder) -> String {
-    known(
+    or_unknown(
         holder
             .since
             .map(|since| brief(SystemTime::now().duration_since(since).unwrap_or_default())),
@@ -217,20 +220,17 @@ fn age(holder: &Holder) -> String {
 }
 
 fn lease(holder: &Holder) -> String {
-    let remaining = known(holder.remaining.map(brief));
-    match holder {
-        Holder {
-            is_kept_by_transaction: true,
-            ..
-        } => "ended, transaction open".to_owned(),
-        Holder {
-            is_revoked: true, ..
-        } => format!("{remaining}, revoked"),
-        _ => remaining,
+    let remaining = or_unknown(holder.remaining.map(brief));
+    if holder.is_kept_by_transaction {
+        "ended, transaction open".to_owned()
+    } else if holder.is_revoked {
+        format!("{remaining}, revoked")
+    } else {
+        remaining
     }
 }
 
-fn known(text: Option<String>) -> String {
+fn or_unknown(text: Option<String>) -> String {
     text.unwrap_or_else(|| UNKNOWN.to_owned())
 }
 

@@ -9,12 +9,12 @@ use std::thread::{self, JoinHandle};
 use std::time::Duration;
 use std::{fs, io};
 
-use rustix::process::{self, Pid, Signal, WaitId, WaitIdOptions, WaitOptions, WaitStatus};
+use rustix::process::{self, Pid, Signal, WaitId, WaitIdOptions, WaitOptions};
 
 use crate::failure::note;
 
 /// The pause between two rounds of SIGKILL.
-pub(super) const ROUND: Duration = Duration::from_millis(5);
+pub(super) const KILL_INTERVAL: Duration = Duration::from_millis(5);
 
 #[derive(Clone, Copy)]
 pub(super) struct Process {
@@ -42,7 +42,7 @@ impl Process {
 /// The descendants that are started after [`adopt`](Self::adopt).
 #[derive(Default)]
 pub(super) struct Descendants {
-    older: Vec<Pid>,
+    excluded: Vec<Pid>,
     /// Whether this process becomes the parent of orphans. Only Linux has that, and QEMU's user
     /// mode refuses it.
     pub(super) is_subreaper: bool,
@@ -62,17 +62,14 @@ impl Descendants {
         if process::set_child_subreaper(Some(process::getpid())).is_ok() {
             descendants.is_subreaper = true;
         }
-        descendants.older = descendants
-            .walk()
-            .iter()
-            .flatten()
-            .map(|process| process.id)
-            .collect();
+        for process in descendants.walk().unwrap_or_default() {
+            descendants.exclude(process.id);
+        }
         descendants
     }
 
-    pub(super) fn spare(&mut self, child: Pid) {
-        self.older.push(child);
+    pub(super) fn exclude(&mut self, child: Pid) {
+        self.excluded.push(child);
     }
 
     /// Parents come first, so a script that is killed can't go on to its next step. Returns `None`
@@ -81,14 +78,14 @@ impl Descendants {
     /// A child stays in the list until it is reaped. So the list misses a fork, but a fork never
     /// makes it empty.
     pub(super) fn list(&self) -> Option<Vec<Process>> {
-        let consequence = "distlock waits for them, but may be unable to stop them";
-        self.walk()
-            .map_err(|error| {
-                self.warn(format!(
-                    "the command's processes can't be listed: {error}; {consequence}"
-                ));
-            })
-            .ok()
+        let listed = self.walk();
+        if let Err(error) = &listed {
+            self.warn(format!(
+                "the command's processes can't be listed: {error}; distlock waits for them, but \
+                 may be unable to stop them"
+            ));
+        }
+        listed.ok()
     }
 
     /// Prints only the first warning.
@@ -117,7 +114,7 @@ impl Descendants {
             };
             for child in children
                 .into_iter()
-                .filter(|child| !self.older.contains(&child.id))
+                .filter(|child| !self.excluded.contains(&child.id))
             {
                 parents.push(child.id);
                 found.push(child);
@@ -134,16 +131,17 @@ impl Descendants {
         };
         if all.is_empty() {
             return has_child(WaitId::All)
-                && !self.older.iter().any(|id| has_child(WaitId::Pid(*id)));
+                && !self.excluded.iter().any(|id| has_child(WaitId::Pid(*id)));
         }
         if !self.is_subreaper {
             self.signalled
                 .replace(all.iter().map(|process| process.id).collect());
         }
-        all.iter()
-            .filter(|process| process::kill_process(process.id, signal).is_ok())
-            .count()
-            > 0
+        let mut has_reached = false;
+        for process in all {
+            has_reached |= process::kill_process(process.id, signal).is_ok();
+        }
+        has_reached
     }
 }
 
@@ -166,11 +164,13 @@ pub(super) fn has_child(which: WaitId<'_>) -> bool {
 
 /// Reaps all children that have ended, and returns the status of `wanted` if it is among them.
 pub(super) fn reap(wanted: Pid) -> Option<i32> {
-    let ended: Vec<(Pid, WaitStatus)> =
-        std::iter::from_fn(|| process::wait(WaitOptions::NOHANG).ok()?).collect();
-    ended
-        .into_iter()
-        .find_map(|(id, status)| (id == wanted).then(|| status.as_raw()))
+    let mut found = None;
+    while let Ok(Some((id, status))) = process::wait(WaitOptions::NOHANG) {
+        if id == wanted {
+            found = Some(status.as_raw());
+        }
+    }
+    found
 }
 
 /// Lists all processes. That is slow on a busy machine, so this returns `None` if the kernel lists
@@ -220,10 +220,12 @@ fn from_proc() -> io::Result<Vec<Process>> {
         let stat = if_visible(fs::read(format!("/proc/{id}/stat")))?;
         // The name stands in parentheses, and may contain any bytes. The state follows it.
         let stat = String::from_utf8_lossy(&stat);
-        let fields = stat
-            .rsplit_once(") ")
-            .and_then(|(_, fields)| fields.split_once(' '));
-        all.extend(fields.and_then(|(_, ids)| parse(&format!("{id} {ids}"))));
+        if let Some((_, fields)) = stat.rsplit_once(") ")
+            && let Some((_, ids)) = fields.split_once(' ')
+            && let Some(process) = parse(&format!("{id} {ids}"))
+        {
+            all.push(process);
+        }
     }
     Ok(all)
 }
@@ -238,8 +240,7 @@ fn if_visible<T: Default>(read: io::Result<T>) -> io::Result<T> {
 }
 
 fn from_ps() -> io::Result<Vec<Process>> {
-    let mut ps = Command::new("/bin/ps");
-    let ps = ps
+    let ps = Command::new("/bin/ps")
         .args(["-A", "-o", "pid=", "-o", "ppid=", "-o", "pgid="])
         .stdout(Stdio::piped())
         .spawn()?;

@@ -10,14 +10,12 @@ use rustix::process::{Pid, Signal, kill_process};
 use tokio::signal::unix::{self, SignalKind, signal};
 use tokio::time::sleep;
 
-use super::descendants::{Descendants, ROUND, reap};
+use super::descendants::{Descendants, KILL_INTERVAL, reap};
+use super::signals::TIMED_OUT;
 use super::supervisor::{Report, Start, Supervisor, now};
 use crate::arguments::Program;
 use crate::failure::{Failure, LOST, note};
 use crate::output::brief;
-
-/// As for `timeout`.
-const TIMED_OUT: u8 = 124;
 
 /// A timer stops while the machine is suspended, so the job reads the clock at least this often.
 const TICK: Duration = Duration::from_secs(1);
@@ -38,7 +36,7 @@ pub(super) enum Phase {
 
 /// Why a command is stopped.
 #[derive(Clone, Copy)]
-enum Cause {
+enum StopCause {
     Lost,
     Suspended(Duration),
     HeldTooLong,
@@ -47,13 +45,14 @@ enum Cause {
 impl Job<'_> {
     /// Runs the command until it has ended, with its background processes.
     pub(super) async fn run(&self, phase: &Cell<Phase>) -> Result<ExitStatus, Failure> {
-        let (children, descendants) = (signal(SignalKind::child())?, Descendants::adopt());
-        let mut pauses = Pauses {
-            long: self.program.ttl / 3,
-            last_look: now(),
+        let children = signal(SignalKind::child())?;
+        let descendants = Descendants::adopt();
+        let mut pauses = PauseDetector {
+            threshold: self.program.ttl / 3,
+            last_sample: now(),
             latest: None,
         };
-        let deadline = self.last_moment();
+        let deadline = self.kill_deadline();
         self.lease.ensure_held()?;
         // The `kill 0` of a scheduled command must not end the schedule.
         let start = Start {
@@ -65,25 +64,25 @@ impl Job<'_> {
             .map_err(|error| Failure::new(format!("the supervisor can't start: {error}")))?;
         let id = supervisor.id;
         phase.set(Phase::Running(id));
-        let (status_of_supervisor, cause) = self
+        let (supervisor_status, cause) = self
             .watch(&mut supervisor, deadline, children, &mut pauses)
             .await;
         phase.set(Phase::Ended);
         let status = match supervisor.report() {
             Some(Report::Ended(status)) => status,
             Some(Report::Killed) => {
-                return Err(self.stopped(cause.unwrap_or_else(|| pauses.blame()), "killed"));
+                return Err(self.stopped(cause.unwrap_or_else(|| pauses.cause()), "killed"));
             }
             Some(Report::Failed(code, text)) => {
                 return Err(Failure::with(code, text).definite_if(matches!(code, 126 | 127)));
             }
             None => {
                 while descendants.signal(Signal::KILL) {
-                    sleep(ROUND).await;
+                    sleep(KILL_INTERVAL).await;
                     reap(id);
                 }
                 note("the supervisor was killed, and the command with it");
-                status_of_supervisor
+                supervisor_status
             }
         };
         match cause {
@@ -94,19 +93,15 @@ impl Job<'_> {
 
     fn variables(&self) -> Vec<(&'static str, Option<String>)> {
         let token = self.lease.fencing_token().map(|token| token.to_string());
-        let due = self.due.map(|due| {
-            (
-                "DISTLOCK_DUE",
-                Some(humantime::format_rfc3339_seconds(due).to_string()),
-            )
-        });
-        [
+        let mut variables = vec![
             ("DISTLOCK_KEY", Some(self.lease.key().to_owned())),
             ("DISTLOCK_FENCING_TOKEN", token),
-        ]
-        .into_iter()
-        .chain(due)
-        .collect()
+        ];
+        if let Some(due) = self.due {
+            let due = humantime::format_rfc3339_seconds(due).to_string();
+            variables.push(("DISTLOCK_DUE", Some(due)));
+        }
+        variables
     }
 
     /// Tells the supervisor of each renewal, and when to stop the command. Returns the supervisor's
@@ -116,8 +111,8 @@ impl Job<'_> {
         supervisor: &mut Supervisor,
         mut deadline: Duration,
         mut children: unix::Signal,
-        pauses: &mut Pauses,
-    ) -> (i32, Option<Cause>) {
+        pauses: &mut PauseDetector,
+    ) -> (i32, Option<StopCause>) {
         let Program {
             ttl,
             max_hold,
@@ -125,15 +120,16 @@ impl Job<'_> {
             ..
         } = *self.program;
         let end_of_hold = now().saturating_add(max_hold.unwrap_or(Duration::MAX));
-        let (mut cause, mut end_of_grace) = (None, Duration::MAX);
+        let mut cause = None;
+        let mut end_of_grace = Duration::MAX;
         loop {
-            pauses.look();
+            pauses.sample();
             if let Some(status) = reap(supervisor.id) {
                 return (status, cause);
             }
             let is_lost = !self.lease.is_held();
             if !is_lost {
-                deadline = deadline.max(self.last_moment());
+                deadline = deadline.max(self.kill_deadline());
             } else if self.lease.lost().await != LostReason::Revoked {
                 // Only a revoked lock is certain to stay ours for the rest of its lease.
                 deadline = Duration::ZERO;
@@ -144,9 +140,9 @@ impl Job<'_> {
             let is_late = self.lease.remaining() < ttl / 4;
             if cause.is_none() && (is_late || now() >= end_of_hold) {
                 cause = Some(if is_late {
-                    pauses.blame()
+                    pauses.cause()
                 } else {
-                    Cause::HeldTooLong
+                    StopCause::HeldTooLong
                 });
                 end_of_grace = now().saturating_add(kill_after);
                 supervisor.stop();
@@ -168,58 +164,58 @@ impl Job<'_> {
     }
 
     /// When the command has to be killed, if no renewal succeeds.
-    fn last_moment(&self) -> Duration {
+    fn kill_deadline(&self) -> Duration {
         // The clock is read first, so that a pause in between makes the result earlier.
         (now() + self.lease.remaining())
             .saturating_sub((self.program.ttl / 20).min(Duration::from_secs(1)))
     }
 
-    fn stopped(&self, cause: Cause, how: &str) -> Failure {
+    fn stopped(&self, cause: StopCause, how: &str) -> Failure {
         let key = self.lease.key();
         let (code, why) = match (cause, self.lease.ensure_held()) {
-            (Cause::HeldTooLong, _) => (
+            (StopCause::HeldTooLong, _) => (
                 TIMED_OUT,
                 format!("lock `{key}` was held for as long as `--max-hold` allows"),
             ),
-            (Cause::Suspended(pause), _) => (
+            (StopCause::Suspended(pause), _) => (
                 LOST,
                 format!(
                     "lock `{key}` wasn't renewed while distlock was suspended for {}",
                     brief(pause)
                 ),
             ),
-            (Cause::Lost, Err(lost)) => (LOST, lost.to_string()),
-            (Cause::Lost, Ok(())) => (LOST, format!("lock `{key}` wasn't renewed in time")),
+            (StopCause::Lost, Err(lost)) => (LOST, lost.to_string()),
+            (StopCause::Lost, Ok(())) => (LOST, format!("lock `{key}` wasn't renewed in time")),
         };
         Failure::with(code, format!("{why}, so the command was {how}"))
     }
 }
 
 /// Notices that this process was suspended, to name that as the cause of a loss.
-struct Pauses {
+struct PauseDetector {
     /// A pause of this length costs a renewal.
-    long: Duration,
-    last_look: Duration,
+    threshold: Duration,
+    last_sample: Duration,
     /// The start and the end of the latest long pause.
     latest: Option<(Duration, Duration)>,
 }
 
-impl Pauses {
-    fn look(&mut self) {
-        let before = std::mem::replace(&mut self.last_look, now());
-        if self.last_look > before + self.long {
-            self.latest = Some((before, self.last_look));
+impl PauseDetector {
+    fn sample(&mut self) {
+        let before = std::mem::replace(&mut self.last_sample, now());
+        if self.last_sample > before + self.threshold {
+            self.latest = Some((before, self.last_sample));
         }
     }
 
     /// Returns why the renewals are late.
-    fn blame(&mut self) -> Cause {
-        self.look();
+    fn cause(&mut self) -> StopCause {
+        self.sample();
         match self.latest {
-            Some((start, end)) if self.last_look < end + self.long => {
-                Cause::Suspended(end.saturating_sub(start))
+            Some((start, end)) if self.last_sample < end + self.threshold => {
+                StopCause::Suspended(end.saturating_sub(start))
             }
-            _ => Cause::Lost,
+            _ => StopCause::Lost,
         }
     }
 }

@@ -17,15 +17,12 @@ use crate::arguments::{self, Store, unquoted};
 use crate::failure::{Outcome, note};
 
 /// The command has got the signal, and decides how long it needs.
-const DEADLINE: Duration = Duration::from_secs(24 * 60 * 60);
+const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(24 * 60 * 60);
 
 pub(crate) async fn schedule(store: &Store, arguments: arguments::Schedule) -> Outcome {
     let times = times(&arguments)?;
-    if let Some(program) = arguments
-        .program
-        .command
-        .first()
-        .filter(|program| !is_executable(program))
+    if let Some(program) = arguments.program.command.first()
+        && !is_executable(program)
     {
         // It may be installed before the first due time.
         note(&format!(
@@ -40,7 +37,8 @@ pub(crate) async fn schedule(store: &Store, arguments: arguments::Schedule) -> O
         }
         connected => connected?,
     };
-    let (mut signals, phase) = (Signals::listen()?, Cell::new(Phase::Waiting));
+    let mut signals = Signals::listen()?;
+    let phase = Cell::new(Phase::Waiting);
     // The job ends the command itself, and the lock is released only after that.
     let request = locks
         .lock(&arguments.key)
@@ -48,7 +46,8 @@ pub(crate) async fn schedule(store: &Store, arguments: arguments::Schedule) -> O
         .on_lost(OnLost::Finish)
         .fencing_token(true);
     let mut schedule = pin!(request.schedule(times, |due| run(&arguments, due, &phase)));
-    let (mut shutdown, mut is_ending) = (pin!(locks.shutdown(DEADLINE)), false);
+    let mut shutdown = pin!(locks.shutdown(SHUTDOWN_TIMEOUT));
+    let mut is_ending = false;
     loop {
         // The signal and the shutdown come first, so that a command that the signal ends counts as
         // interrupted, and not as failed.
@@ -76,10 +75,11 @@ fn times(arguments: &arguments::Schedule) -> Result<Schedule, LockError> {
         )?,
         None => Schedule::every(arguments.every.unwrap_or_default()),
     };
-    Ok(arguments
-        .start_within
-        .into_iter()
-        .fold(times.attempts(arguments.attempts), Schedule::start_within))
+    let times = times.attempts(arguments.attempts);
+    Ok(match arguments.start_within {
+        Some(limit) => times.start_within(limit),
+        None => times,
+    })
 }
 
 /// Returns UTC. A crontab would take the zone from a variable, so this warns of one that names

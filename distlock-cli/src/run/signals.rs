@@ -24,6 +24,9 @@ pub(super) const FORWARDED: [Signal; 8] = [
 /// The signals that ask a program to end.
 pub(super) const ENDING: [Signal; 4] = [Signal::HUP, Signal::INT, Signal::QUIT, Signal::TERM];
 
+/// The exit code of `timeout` after it has stopped its command.
+pub(super) const TIMED_OUT: u8 = 124;
+
 pub(super) struct Signals(Vec<(Signal, unix::Signal)>);
 
 impl Signals {

@@ -68,9 +68,10 @@ impl Supervisor {
             .arg(ARGUMENT)
             .arg(theirs.as_raw_fd().to_string());
         for (name, value) in variables {
-            supervisor
-                .env_remove(name)
-                .envs(value.as_ref().map(|value| (name, value)));
+            match value {
+                Some(value) => supervisor.env(name, value),
+                None => supervisor.env_remove(name),
+            };
         }
         // SAFETY: between fork and exec, this only makes system calls. It allocates nothing, and
         // takes no lock.

@@ -4,7 +4,7 @@ use crate::args::Args;
 
 #[cfg(not(feature = "cron"))]
 pub(super) fn check(args: &mut Args) {
-    args.refuse(
+    args.reject(
         "cron",
         "`cron` needs the Cargo feature `cron` of distlock; turn it on, or write `every`",
     );
@@ -12,13 +12,13 @@ pub(super) fn check(args: &mut Args) {
 
 #[cfg(feature = "cron")]
 pub(super) fn check(args: &mut Args) {
-    for (name, judge) in [
+    for (name, parse) in [
         ("cron", expression as fn(&str) -> Result<(), String>),
         ("tz", zone),
     ] {
         args.checked(name, |_, value| {
             crate::literal::Literal::of(value)
-                .map_or(Ok(()), |text| judge(&text.text().unwrap_or_default()))
+                .map_or(Ok(()), |text| parse(&text.text().unwrap_or_default()))
         });
     }
 }

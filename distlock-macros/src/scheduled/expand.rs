@@ -7,7 +7,7 @@ use syn::Path;
 use super::{Schedule, Times};
 use crate::call::{self, operand, option_value, private};
 use crate::check::Spec;
-use crate::expand::{braces, declared, output, two_statements};
+use crate::expand::{braces, output_span, return_type_hint, two_statements};
 use crate::function::Function;
 use crate::hygiene::map_group;
 use crate::mentions::Mentions;
@@ -36,36 +36,38 @@ use crate::{neighbours, returning};
 //         .await
 //     }
 pub(super) fn expand(mut function: Function, spec: &Spec, schedule: &Schedule) -> TokenStream {
-    let (mixed, krate) = (Span::mixed_site(), &spec.krate);
+    let krate = &spec.krate;
     let mut used = spec.used(&function);
     let (params, warning) = neighbours::params(&mut function, krate, params::borrows_mutably);
     let call = call::bind(&function, &params, spec, false);
-    let (make_schedule, due) = (make_schedule(schedule, krate), schedule.due.as_slice());
-    let of_schedule = Mentions::of(make_schedule.clone());
-    let make_schedule = params::in_view(make_schedule, &params, &of_schedule);
-    used.extend(of_schedule);
+    let make_schedule = make_schedule(schedule, krate);
+    let due = schedule.due.as_slice();
+    let schedule_mentions = Mentions::of(make_schedule.clone());
+    let make_schedule = params::with_bindings(make_schedule, &params, &schedule_mentions);
+    used.extend(schedule_mentions);
     let Clones {
         mut before,
-        mut of_run,
+        mut in_closure,
         mut in_block,
     } = clone_all(&params, krate);
     if let Some(receiver) = own_self(&mut function) {
-        before.extend(quote_spanned!(mixed=> let mut __distlock_self = ::core::clone::Clone::clone(&#receiver);));
-        of_run.extend(
-            quote_spanned!(mixed=> let __distlock_self = #krate::__private::Owned::clone_of(&mut __distlock_self);),
-        );
-        in_block.extend(quote_spanned!(mixed=> let __distlock_self = __distlock_self.take();));
+        before.extend(quote_mixed! {
+            let mut __distlock_self = ::core::clone::Clone::clone(&#receiver);
+        });
+        in_closure.extend(quote_mixed! {
+            let __distlock_self = #krate::__private::Owned::clone_of(&mut __distlock_self);
+        });
+        in_block.extend(quote_mixed!(let __distlock_self = __distlock_self.take();));
     }
     let moves = params::move_all(&function.sig, &params, &used);
-    let (lease, token) = (spec.lease.as_slice(), spec.fencing_token.as_slice());
-    let (declared, body) = (
-        declared(returning::declared(&function.sig.output), krate),
-        braces(&function, two_statements(&function.body)),
-    );
-    let run = quote_spanned! {mixed=>
+    let lease = spec.lease.as_slice();
+    let token = spec.fencing_token.as_slice();
+    let declared = return_type_hint(returning::declared(&function.sig.output), krate);
+    let body = braces(&function, two_statements(&function.body));
+    let run = quote_mixed! {
         |__distlock_run| {
             let __distlock_run = #krate::__private::Owned(__distlock_run);
-            #of_run
+            #in_closure
             async {
                 #declared
                 let __distlock_run = __distlock_run.take();
@@ -78,10 +80,14 @@ pub(super) fn expand(mut function: Function, spec: &Spec, schedule: &Schedule) -
             }
         }
     };
-    let (place, private) = (output(&function), private(krate, output(&function)));
+    let place = output_span(&function);
+    let private = private(krate, place);
     let functions = quote_spanned!(place=> #private::job_functions());
-    let run = quote_spanned!(place=> #private::schedule(__distlock_call, __distlock_schedule, #functions, #run).await);
-    function.body = quote_spanned!(mixed=> #warning #call let __distlock_schedule = #make_schedule; #before #run);
+    let run = quote_spanned! {place=>
+        #private::schedule(__distlock_call, __distlock_schedule, #functions, #run).await
+    };
+    function.body =
+        quote_mixed!(#warning #call let __distlock_schedule = #make_schedule; #before #run);
     function.into_token_stream()
 }
 
@@ -92,7 +98,7 @@ struct Clones {
     /// argument isn't `Sync`.
     before: TokenStream,
     /// `let db = Owned::clone_of(&mut db);`, in the closure.
-    of_run: TokenStream,
+    in_closure: TokenStream,
     /// `let db = db.take();`, in the closure's async block.
     in_block: TokenStream,
 }
@@ -108,7 +114,7 @@ fn clone_all(params: &[Param], krate: &Path) -> Clones {
         clones
             .before
             .extend(quote_spanned!(place=> #attrs let mut #ident = { #ident };));
-        clones.of_run.extend(
+        clones.in_closure.extend(
             quote_spanned!(place=> #attrs let #ident = #private::Owned::clone_of(&mut #ident);),
         );
         clones
@@ -174,23 +180,23 @@ fn rename_moved_self(tokens: TokenStream, is_in_move: bool, is_renamed: &mut boo
 }
 
 fn make_schedule(Schedule { times, options, .. }: &Schedule, krate: &Path) -> TokenStream {
-    let mixed = Span::mixed_site();
     let times = match times {
         Times::Every(period) => {
             let period = option_value(krate, period);
-            quote_spanned!(mixed=> #krate::__private::every(#period))
+            quote_mixed!(#krate::__private::every(#period))
         }
         Times::Cron { expression, tz } => {
-            let [expression, tz] = [expression, tz].map(|text| operand(text, mixed));
-            quote_spanned!(mixed=> #krate::__private::Schedule::cron(&#expression, &#tz))
+            let [expression, tz] = [expression, tz].map(|text| operand(text, Span::mixed_site()));
+            quote_mixed!(#krate::__private::Schedule::cron(&#expression, &#tz))
         }
     };
     let options = options.iter().map(|(name, value)| {
-        let (name, value) = (
-            Ident::new(&name.to_string(), mixed.located_at(name.span())),
-            option_value(krate, value),
+        let name = Ident::new(
+            &name.to_string(),
+            Span::mixed_site().located_at(name.span()),
         );
-        quote_spanned!(mixed=> .map(|__distlock_schedule| __distlock_schedule.#name(#value)))
+        let value = option_value(krate, value);
+        quote_mixed!(.map(|__distlock_schedule| __distlock_schedule.#name(#value)))
     });
-    quote_spanned!(mixed=> #times #(#options)*)
+    quote_mixed!(#times #(#options)*)
 }

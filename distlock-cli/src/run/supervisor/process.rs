@@ -16,7 +16,7 @@ use super::program::Program;
 use super::relay::Relay;
 use super::{Report, STOP, Start, now, receive};
 use crate::failure::{FAILED, USAGE, note};
-use crate::run::descendants::{Descendants, ROUND};
+use crate::run::descendants::{Descendants, KILL_INTERVAL};
 
 /// A timer stops while the machine is suspended, and a daemon leaves its group without a signal. So
 /// the supervisor looks this often.
@@ -59,16 +59,17 @@ async fn supervise(socket: &UnixStream) -> io::Result<Report> {
         // a new session, a read from the terminal doesn't stop the command.
         setsid()?;
     }
-    let mut orders = Orders::new(socket, start.deadline)?;
+    let mut control = ControlSocket::new(socket, start.deadline)?;
     let mut children = signal(SignalKind::child())?;
     let descendants = Descendants::adopt();
     if cfg!(target_os = "linux") && !descendants.is_subreaper {
         note(
-            "warning: this kernel has no subreaper, so a process that outlives its parent is neither awaited nor stopped",
+            "warning: this kernel has no subreaper, so a process that outlives its parent is \
+             neither awaited nor stopped",
         );
     }
     let (mut relay, witness) = Relay::start().await?;
-    if orders.is_overdue() {
+    if control.is_overdue() {
         return Ok(Report::Killed);
     }
     let program = match Program::start(&start, descendants, witness) {
@@ -80,15 +81,20 @@ async fn supervise(socket: &UnixStream) -> io::Result<Report> {
     // shell, and let Ctrl-Z stop a command that nobody can continue.
     let _ = setsid();
     Ok(tokio::select! {
-        report = watch(&program, &mut orders, &mut children) => report,
+        report = watch(&program, &mut control, &mut children) => report,
         never = relay.forward_to(&program) => match never {},
     })
 }
 
-async fn watch(program: &Program, orders: &mut Orders, children: &mut unix::Signal) -> Report {
+async fn watch(
+    program: &Program,
+    control: &mut ControlSocket,
+    children: &mut unix::Signal,
+) -> Report {
     let mut is_stopping = false;
-    while !orders.is_overdue() {
-        if orders.must_stop && !std::mem::replace(&mut is_stopping, true) {
+    while !control.is_overdue() {
+        if control.must_stop && !is_stopping {
+            is_stopping = true;
             program.stop();
         }
         if let Some(status) = program.status() {
@@ -101,8 +107,8 @@ async fn watch(program: &Program, orders: &mut Orders, children: &mut unix::Sign
         }
         tokio::select! {
             _ = children.recv() => {}
-            () = orders.arrival() => {}
-            () = sleep(orders.deadline.saturating_sub(now()).min(TICK)) => {}
+            () = control.readable() => {}
+            () = sleep(control.deadline.saturating_sub(now()).min(TICK)) => {}
         }
     }
     kill(program).await;
@@ -117,12 +123,12 @@ async fn kill(program: &Program) {
         if program.status().is_some() && !must_repeat {
             return;
         }
-        sleep(if must_repeat { ROUND } else { TICK }).await;
+        sleep(if must_repeat { KILL_INTERVAL } else { TICK }).await;
     }
 }
 
 /// What `distlock` has sent.
-struct Orders {
+struct ControlSocket {
     socket: UnixStream,
     /// The same socket, only to wait. Tokio wouldn't read what has arrived since it last polled.
     readiness: tokio::net::UnixStream,
@@ -130,11 +136,11 @@ struct Orders {
     must_stop: bool,
 }
 
-impl Orders {
-    fn new(socket: &UnixStream, deadline: Duration) -> io::Result<Orders> {
+impl ControlSocket {
+    fn new(socket: &UnixStream, deadline: Duration) -> io::Result<ControlSocket> {
         socket.set_nonblocking(true)?;
         let readiness = tokio::net::UnixStream::from_std(socket.try_clone()?)?;
-        Ok(Orders {
+        Ok(ControlSocket {
             socket: socket.try_clone()?,
             readiness,
             deadline,
@@ -142,7 +148,7 @@ impl Orders {
         })
     }
 
-    async fn arrival(&self) {
+    async fn readable(&self) {
         let _ = self.readiness.readable().await;
         // This error clears the readiness.
         let _ = self

@@ -13,15 +13,13 @@ use rustix::process::{Pid, Signal, WaitId, getpid, kill_process, kill_process_gr
 
 use super::{Report, Start};
 use crate::run::descendants::{Descendants, Process, has_child, reap};
-use crate::run::signals::{ENDING, code_of, exit_code, pass_on_sigpipe};
+use crate::run::signals::{ENDING, TIMED_OUT, code_of, exit_code, pass_on_sigpipe};
 
-/// The exit code of `timeout` after it has stopped its command.
-const TIMED_OUT: u8 = 124;
 const NOT_EXECUTABLE: u8 = 126;
 const NOT_FOUND: u8 = 127;
 
 pub(super) struct Program {
-    pub(super) descendants: Descendants,
+    descendants: Descendants,
     id: Pid,
     /// The process group in which the command starts. A signal that has reached the witness has
     /// reached this group.
@@ -31,7 +29,7 @@ pub(super) struct Program {
     was_interrupted: Cell<bool>,
     /// When the other process groups got SIGTERM. What an interrupted command leaves may be
     /// unfinished work, as under `su -c`. So from then on, nothing counts as a daemon.
-    all_asked: Cell<Option<Instant>>,
+    terminated_at: Cell<Option<Instant>>,
     /// The witness is a child, too. So it has to end before the kernel can tell whether others are
     /// left.
     witness: Cell<Option<Shell>>,
@@ -44,7 +42,7 @@ impl Program {
         witness: Option<Shell>,
     ) -> Result<Program, Report> {
         if let Some(Shell(shell)) = &witness {
-            descendants.spare(Pid::from_child(shell));
+            descendants.exclude(Pid::from_child(shell));
         }
         let Start {
             command,
@@ -75,21 +73,22 @@ impl Program {
         } else {
             unsafe { libc::getpgrp() }
         };
-        let (status, was_interrupted, all_asked) = Default::default();
         Ok(Program {
             descendants,
             id,
             first_group,
-            status,
-            was_interrupted,
-            all_asked,
+            status: Cell::new(None),
+            was_interrupted: Cell::new(false),
+            terminated_at: Cell::new(None),
             witness: Cell::new(witness),
         })
     }
 
     /// Returns the status of `wait` once the command and its background processes have ended.
     pub(super) fn status(&self) -> Option<i32> {
-        self.status.set(reap(self.id).or(self.status.get()));
+        if let Some(status) = reap(self.id) {
+            self.status.set(Some(status));
+        }
         let status = self.status.get()?;
         // A signal may have reached the command alone, or before it reaches this process.
         let code = code_of(ExitStatus::from_raw(status));
@@ -97,23 +96,19 @@ impl Program {
             || ENDING
                 .iter()
                 .any(|signal| code == exit_code(signal.as_raw()));
-        if self.all_asked.get().is_none() && (self.was_interrupted.get() || is_by_signal) {
-            for process in self
-                .descendants
-                .list()
-                .iter()
-                .flatten()
-                .filter(|process| !self.is_member(process))
-            {
-                let _ = kill_process(process.id, Signal::TERM);
+        if self.terminated_at.get().is_none() && (self.was_interrupted.get() || is_by_signal) {
+            for process in self.descendants.list().unwrap_or_default() {
+                if !self.is_member(&process) {
+                    let _ = kill_process(process.id, Signal::TERM);
+                }
             }
-            self.all_asked.set(Some(Instant::now()));
+            self.terminated_at.set(Some(Instant::now()));
         }
         (!self.has_background_processes()).then_some(status)
     }
 
     /// Notes a signal for the command as soon as it arrives.
-    pub(super) fn note(&self, signal: Signal) {
+    pub(super) fn record(&self, signal: Signal) {
         // SIGHUP may only ask for a reload.
         if ENDING.contains(&signal) && signal != Signal::HUP {
             self.was_interrupted.set(true);
@@ -127,7 +122,7 @@ impl Program {
 
     fn has_background_processes(&self) -> bool {
         let all = self.descendants.list();
-        let awaits_all = self.all_asked.get().is_some();
+        let awaits_all = self.terminated_at.get().is_some();
         let is_own =
             |process: &Process| process.parent == getpid().as_raw_pid() && self.is_member(process);
         if all
@@ -148,7 +143,7 @@ impl Program {
             return true;
         }
         // The list may have gaps. Without one, daemons are awaited, too.
-        drop(self.witness.take());
+        self.witness.set(None);
         let mut groups = Pid::from_raw(self.first_group).into_iter().chain([self.id]);
         if all.is_none() || awaits_all {
             return has_child(WaitId::All);
@@ -167,20 +162,19 @@ impl Program {
             |process: &Process| has_reached_first_group && process.group == self.first_group;
         // A signal that has ended the command a moment ago has reached the other groups as SIGTERM.
         let is_for_all = self
-            .all_asked
+            .terminated_at
             .get()
             .is_some_and(|time| time.elapsed().as_secs() > 0);
-        for process in all
-            .iter()
-            .filter(|process| (is_for_all || self.is_member(process)) && !has_it(process))
-        {
-            let _ = kill_process(process.id, signal);
+        for process in &all {
+            if (is_for_all || self.is_member(process)) && !has_it(process) {
+                let _ = kill_process(process.id, signal);
+            }
         }
     }
 
     /// Asks all descendants to end, also those that are paused.
     pub(super) fn stop(&self) {
-        self.all_asked.set(Some(Instant::now()));
+        self.terminated_at.set(Some(Instant::now()));
         for signal in [Signal::TERM, Signal::CONT] {
             if self.descendants.list().is_some() {
                 self.descendants.signal(signal);
@@ -222,7 +216,8 @@ fn not_started(name: &OsStr, error: &io::Error) -> Report {
     let cause = match interpreter(name).filter(|_| is_missing) {
         Some(path) if path.ends_with('\r') => {
             format!(
-                "its interpreter `{path}` ends in a carriage return; convert the script to Unix line endings"
+                "its interpreter `{path}` ends in a carriage return; convert the script to Unix \
+                 line endings"
             )
         }
         Some(path) => format!("its interpreter `{path}` doesn't exist"),
@@ -248,8 +243,11 @@ fn interpreter(name: &OsStr) -> Option<String> {
             .map(|folder| folder.join(name))
             .find(|file| file.is_file())?
     };
+    if !file.is_file() {
+        return None;
+    }
     let mut start = Vec::new();
-    File::open(Some(file).filter(|file| file.is_file())?)
+    File::open(file)
         .ok()?
         .take(256)
         .read_to_end(&mut start)

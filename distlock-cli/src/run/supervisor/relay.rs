@@ -27,10 +27,10 @@ const WITNESS: &str =
     r#"for s; do trap "echo $s" "$s"; done; while read -r line; echo "$line"; do :; done"#;
 
 /// The time that a sender gets to reach the other processes.
-const SETTLE: Duration = Duration::from_millis(100);
+const SETTLE_TIME: Duration = Duration::from_millis(100);
 
 /// Within this time, a signal to the witness and one from `distlock` count as the same.
-const SAME: Duration = Duration::from_secs(1);
+const DUPLICATE_WINDOW: Duration = Duration::from_secs(1);
 
 pub(super) struct Relay {
     signals: Signals,
@@ -54,15 +54,20 @@ impl Relay {
         loop {
             let first = tokio::select! {
                 signal = self.signals.next() => signal,
-                line = self.witness.next_line() => if line.is_some() { continue } else { self.signals.next().await },
+                line = self.witness.next_line() => {
+                    if line.is_some() {
+                        continue;
+                    }
+                    self.signals.next().await
+                }
             };
             let arrived = Instant::now();
             let mut batch = vec![first];
-            program.note(first);
-            let _ = timeout(SETTLE, self.collect(&mut batch)).await;
+            program.record(first);
+            let _ = timeout(SETTLE_TIME, self.collect(&mut batch)).await;
             self.witness.catch_up().await;
             for signal in batch {
-                program.note(signal);
+                program.record(signal);
                 program.forward(signal, self.witness.has_seen(signal, arrived));
             }
         }
@@ -94,18 +99,15 @@ impl Witness {
         shell
             .args(["-c", WITNESS, "witness"])
             .args(FORWARDED.map(|signal| signal.as_raw().to_string()))
-            .env_clear();
-        shell
+            .env_clear()
             .stdin(OwnedFd::from(theirs.try_clone()?))
             .stdout(OwnedFd::from(theirs))
             .stderr(Stdio::null());
-        Ok((
-            Witness {
-                lines,
-                seen: HashMap::new(),
-            },
-            shell.spawn().ok().map(Shell),
-        ))
+        let witness = Witness {
+            lines,
+            seen: HashMap::new(),
+        };
+        Ok((witness, shell.spawn().ok().map(Shell)))
     }
 
     /// Reads the reports of all signals that the witness has got by now.
@@ -117,14 +119,15 @@ impl Witness {
     /// Returns `None` if the witness is gone.
     async fn next_line(&mut self) -> Option<String> {
         let line = self.lines.next_line().await.ok()??;
-        self.seen
-            .extend(line.parse().ok().map(|signal| (signal, Instant::now())));
+        if let Ok(signal) = line.parse() {
+            self.seen.insert(signal, Instant::now());
+        }
         Some(line)
     }
 
     fn has_seen(&self, signal: Signal, around: Instant) -> bool {
         self.seen
             .get(&signal.as_raw())
-            .is_some_and(|seen| around.saturating_duration_since(*seen) < SAME)
+            .is_some_and(|seen| around.saturating_duration_since(*seen) < DUPLICATE_WINDOW)
     }
 }

@@ -5,11 +5,11 @@ use quote::ToTokens;
 use syn::Error;
 
 #[derive(Default)]
-pub(crate) struct Mistakes(Option<Error>);
+pub(crate) struct Errors(Option<Error>);
 
-impl Mistakes {
+impl Errors {
     /// Notes a mistake under all of `tokens`.
-    pub(crate) fn under(&mut self, tokens: &impl ToTokens, message: impl AsRef<str>) {
+    pub(crate) fn at(&mut self, tokens: &impl ToTokens, message: impl AsRef<str>) {
         self.push(Error::new_spanned(tokens, message.as_ref()));
     }
 
