@@ -13,7 +13,9 @@
 //! struct User { id: u64 }
 //!
 //! fn app(locks: LockManager) -> Router {
-//!     let once = IdempotencyLayer::new(locks, "api", |request: &Parts| Some(request.extensions.get::<User>()?.id.to_string()));
+//!     let once = IdempotencyLayer::new(locks, "api", |request: &Parts| {
+//!         Some(request.extensions.get::<User>()?.id.to_string())
+//!     });
 //!     Router::new().route("/payments", post(async || "receipt")).route_layer(once.required(true))
 //! }
 //! ```
@@ -49,7 +51,7 @@ use crate::{LockError, LockManager, OnLost};
 #[derive(Clone)]
 #[must_use = "nothing is protected until the layer is added to a service"]
 pub struct IdempotencyLayer {
-    // The methods of the layer describe these.
+    // `new` and the setters document these fields.
     locks: LockManager,
     name: String,
     scope: Arc<Scope>,
@@ -67,7 +69,9 @@ pub struct IdempotencyLayer {
     fingerprint: Arc<Fingerprint>,
 }
 
+/// Returns the client to which a request belongs.
 type Scope = dyn Fn(&Parts) -> Option<String> + Send + Sync;
+/// Hashes the head and the body of a request.
 type Fingerprint = dyn Fn(&Parts, &[u8]) -> [u8; 32] + Send + Sync;
 
 impl IdempotencyLayer {
@@ -233,8 +237,8 @@ impl IdempotencyLayer {
     }
 }
 
-/// With `Retry-After`, a 409 asks for the same request again, as after a busy lock inside the
-/// handler.
+/// The default of `save_if`. A 409 with `Retry-After` isn't saved, because it asks for a retry, as
+/// after a busy lock inside the handler.
 fn is_final(response: &response::Parts) -> bool {
     match response.status.as_u16() {
         200..400 | 402 | 404 | 410 => true,
@@ -243,6 +247,7 @@ fn is_final(response: &response::Parts) -> bool {
     }
 }
 
+/// The default of `definite`: any 4xx but the timeouts 408 and 499.
 fn is_refusal(response: &response::Parts) -> bool {
     response.status.is_client_error() && !matches!(response.status.as_u16(), 408 | 499)
 }

@@ -6,9 +6,16 @@
 //! ```no_run
 //! use distlock::{LockError, LockManager, distributed_lock};
 //!
-//! #[distributed_lock(key = "order:<id>", ttl = "5s", wait = "10s", idempotent = "24h", on_drop = finish)]
+//! #[distributed_lock(
+//!     key = "order:<id>",
+//!     ttl = "5s",
+//!     wait = "10s",
+//!     idempotent = "24h",
+//!     on_drop = finish,
+//! )]
 //! async fn pay(id: u64) -> Result<String, LockError> {
-//!     // At most one call for each `id` is here at a time. If it succeeds, the others get its receipt.
+//!     // At most one call for each `id` is here at a time. If it succeeds, the others get its
+//!     // receipt.
 //!     Ok(format!("receipt for order {id}"))
 //! }
 //!
@@ -139,7 +146,7 @@ pub mod topologies {}
 #[deprecated(note = "read docs/guides/monitoring.md")]
 pub mod observability {}
 
-/// Has the programs in the documents compiled, and run where they need no server.
+/// Compiles the examples in the documents as doc tests, and runs those that need no server.
 #[cfg(doctest)]
 mod documents {
     macro_rules! documents {

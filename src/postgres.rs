@@ -3,16 +3,26 @@
 //! A lock with a `ttl` has one gap: a process may be paused until its lock has expired, and then go
 //! on, while another process has the lock. If the work is in the database that also keeps the
 //! locks, one statement closes this gap. [`hold`] holds on to the lock until your transaction ends.
-//! Nobody else gets the lock before.
+//! Nobody else gets the lock before then.
 //!
 //! ```no_run
 //! use distlock::{LockError, distributed_lock, postgres};
 //! use tokio_postgres::Client;
 //! # #[derive(Debug)] enum OrderError { Lock(LockError), Database(tokio_postgres::Error) }
-//! # impl From<LockError> for OrderError { fn from(error: LockError) -> Self { OrderError::Lock(error) } }
-//! # impl From<tokio_postgres::Error> for OrderError { fn from(error: tokio_postgres::Error) -> Self { OrderError::Database(error) } }
+//! # impl From<LockError> for OrderError {
+//! #     fn from(error: LockError) -> Self { OrderError::Lock(error) }
+//! # }
+//! # impl From<tokio_postgres::Error> for OrderError {
+//! #     fn from(error: tokio_postgres::Error) -> Self { OrderError::Database(error) }
+//! # }
 //!
-//! #[distributed_lock(key = "order:<id>", wait = "10s", idempotent = "24h", on_drop = finish, lease = lease)]
+//! #[distributed_lock(
+//!     key = "order:<id>",
+//!     wait = "10s",
+//!     idempotent = "24h",
+//!     on_drop = finish,
+//!     lease = lease,
+//! )]
 //! async fn pay(id: i64, mut database: Client) -> Result<String, OrderError> {
 //!     let transaction = database.transaction().await?;
 //!     postgres::hold(&transaction, &lease).await?;
@@ -46,7 +56,7 @@ pub use crate::__sqlx_save as sqlx_save;
 ///
 /// # Errors
 ///
-/// Those of [`hold`](crate::postgres::hold).
+/// The same as for [`hold`](crate::postgres::hold).
 ///
 /// # Cancel safety
 ///
@@ -61,10 +71,16 @@ pub use crate::__sqlx_save as sqlx_save;
 /// use distlock::{distributed_lock, postgres};
 ///
 /// #[distributed_lock(key = "order:<id>", on_drop = finish, on_lost = finish, lease = lease)]
-/// async fn ship(database: sqlx::PgPool, id: i64) -> Result<(), Box<dyn std::error::Error + Send + Sync>> {
+/// async fn ship(
+///     database: sqlx::PgPool,
+///     id: i64,
+/// ) -> Result<(), Box<dyn std::error::Error + Send + Sync>> {
 ///     let mut transaction = database.begin().await?;
 ///     postgres::sqlx_hold!(&mut transaction, &lease).await?;
-///     sqlx::query("UPDATE orders SET shipped = true WHERE id = $1").bind(id).execute(&mut *transaction).await?;
+///     sqlx::query("UPDATE orders SET shipped = true WHERE id = $1")
+///         .bind(id)
+///         .execute(&mut *transaction)
+///         .await?;
 ///     Ok(transaction.commit().await?)
 /// }
 /// ```
@@ -81,7 +97,7 @@ macro_rules! __sqlx_hold {
 ///
 /// # Errors
 ///
-/// Those of [`save`](crate::postgres::save).
+/// The same as for [`save`](crate::postgres::save).
 ///
 /// # Cancel safety
 ///
@@ -98,18 +114,20 @@ macro_rules! __sqlx_save {
     };
 }
 
+/// Executes a `Statement` in a transaction of sqlx. `sqlx_hold!` and `sqlx_save!` expand to this.
 #[doc(hidden)]
 #[macro_export]
 macro_rules! __sqlx_execute {
     ($transaction:expr, $statement:expr) => {
-        // As a call, this coerces its arguments, and keeps their temporaries until the `.await`.
+        // A function call coerces its arguments, and keeps their temporaries until the `.await`.
         ({
             async fn execute(
                 transaction: &mut ::sqlx::Transaction<'_, ::sqlx::Postgres>,
                 prepared: ::core::result::Result<$crate::postgres::Statement, $crate::LockError>,
             ) -> ::core::result::Result<(), $crate::LockError> {
                 let statement = prepared?;
-                // A pooler may know no prepared statement of an earlier transaction.
+                // Don't cache the statement: behind a pooler, the next transaction may run on
+                // another connection.
                 let query = ::sqlx::query(statement.sql())
                     .bind(statement.parameter())
                     .persistent(false);

@@ -1,4 +1,4 @@
-//! The command line.
+//! The command line. Doc comments on clap's items are the text of `--help`.
 
 use std::ffi::OsString;
 use std::path::PathBuf;
@@ -208,7 +208,8 @@ pub(crate) struct Program {
     pub(crate) command: Vec<OsString>,
 }
 
-// The library reads the variables, because clap can't clean them.
+// The library reads the environment variables, because clap can't strip their quotes and white
+// space.
 #[allow(clippy::doc_markdown, reason = "these comments are the help text")]
 #[derive(Args)]
 #[command(next_help_heading = "Store")]
@@ -248,12 +249,15 @@ pub(crate) struct Store {
 }
 
 impl Arguments {
-    /// Exits on a mistake. clap would quote it, and it may be a URL with a password in the wrong
-    /// place.
+    /// Parses the command line, or exits with a usage error.
+    ///
+    /// clap quotes a wrong argument, which may be a misplaced URL with a password. So whatever
+    /// follows `://` in an argument is redacted from the message.
     pub(crate) fn read() -> Arguments {
         Arguments::try_parse()
             .and_then(Arguments::with_key_checked)
             .unwrap_or_else(|error| {
+                // `--help` and `--version` are errors to clap, too.
                 if !error.use_stderr() {
                     error.exit();
                 }
@@ -272,8 +276,8 @@ impl Arguments {
             })
     }
 
-    /// A key that begins with `-` stands after `--`. Any other key there is the program of
-    /// `run $UNSET -- program argument`.
+    /// Rejects a key after `--`, unless it begins with `-`. In `run $UNSET -- program argument`,
+    /// clap would take the program for the key.
     fn with_key_checked(mut self) -> Result<Arguments, clap::Error> {
         if let Command::Run(Run { key, program, .. })
         | Command::Schedule(Schedule { key, program, .. }) = &mut self.command
@@ -286,6 +290,7 @@ impl Arguments {
                 let text = "the key is missing before `--`; check the variable that it comes from";
                 return Err(Arguments::command().error(ErrorKind::MissingRequiredArgument, text));
             }
+            // In `run -- -key -- program`, clap leaves the second `--` in the command.
             if program.command.len() > 1
                 && program.command.first().is_some_and(|first| first == "--")
             {
@@ -296,7 +301,8 @@ impl Arguments {
     }
 }
 
-/// Reads a key or a prefix. With a stray character it would name another lock, and exclude nobody.
+/// Parses a key or a prefix, and rejects stray characters. With one of them, the key would name
+/// another lock, and exclude nobody.
 fn name(text: &str) -> Result<String, &'static str> {
     if text.is_empty() {
         Err("it is empty; check the variable that it comes from")
@@ -317,7 +323,7 @@ fn name(text: &str) -> Result<String, &'static str> {
     }
 }
 
-/// Removes what comes along from files and terminals, as the library does for a URL.
+/// Strips a byte order mark, white space and surrounding quotes, as the library does for a URL.
 pub(crate) fn unquoted(text: &str) -> &str {
     let text = text.trim_start_matches('\u{feff}').trim();
     ['"', '\'']
@@ -326,7 +332,8 @@ pub(crate) fn unquoted(text: &str) -> &str {
         .map_or(text, str::trim)
 }
 
-/// A service may have the empty prefix, so `connect.rs` only warns of that.
+/// Parses `--store-prefix`. A service may use the empty prefix, so that is accepted, and
+/// `connect.rs` warns of it.
 fn prefix(text: &str) -> Result<String, &'static str> {
     if text.contains(" #") {
         return Err(
@@ -341,7 +348,7 @@ fn prefix(text: &str) -> Result<String, &'static str> {
     }
 }
 
-/// Keeps the text as it is, so that no digit of a large number is lost.
+/// Validates JSON and keeps its text, so that no digit of a large number is lost.
 fn json(text: &str) -> Result<Box<RawValue>, String> {
     let text = text.trim_start_matches('\u{feff}').to_owned();
     RawValue::from_string(text).map_err(|error| {
@@ -353,7 +360,8 @@ fn duration(text: &str) -> Result<Duration, String> {
     distlock_duration::parse_or_seconds(text).map_err(|problem| format!("it {problem}"))
 }
 
-/// To `timeout`, 0 means no limit. Here it would stop every command at once.
+/// Parses `--max-hold`, and rejects 0. To `timeout` that means no limit, but here it would stop
+/// every command at once.
 fn limit(text: &str) -> Result<Duration, String> {
     let time = duration(text)?;
     if time.is_zero() {

@@ -1,4 +1,5 @@
-//! From the options to a lock manager. The library reads the variables that stand in for them.
+//! Builds a lock manager from the command-line options. An option overrides its environment
+//! variable, which the library reads.
 
 use std::path::PathBuf;
 
@@ -12,6 +13,7 @@ impl Store {
         Ok(self.builder()?.build().await?)
     }
 
+    /// Returns the store's URL from `--url` or `DISTLOCK_URL`.
     pub(crate) fn url(&self) -> Result<String, Failure> {
         let unset = || {
             Failure::with(
@@ -26,6 +28,7 @@ impl Store {
             .ok_or_else(unset)
     }
 
+    /// Returns a builder with the environment's settings, and the options on top of them.
     pub(crate) fn builder(&self) -> Result<LockManagerBuilder, Failure> {
         let mut builder = LockManager::builder().url(self.url()?).env();
         if let Some(prefix) = &self.prefix {
@@ -52,6 +55,7 @@ impl Store {
         if self.cert.is_none() && self.cert_key.is_none() {
             return Ok(builder);
         }
+        // The builder takes both files at once, so a missing option comes from its variable here.
         let file = |option: &Option<PathBuf>, name| {
             option.clone().or_else(|| variable(name).map(PathBuf::from))
         };
@@ -65,6 +69,7 @@ impl Store {
     }
 }
 
+/// Reads an environment variable without quotes and white space. An empty one counts as unset.
 fn variable(name: &str) -> Option<String> {
     std::env::var(name)
         .ok()

@@ -1,4 +1,4 @@
-//! `doctor`.
+//! The subcommand `doctor`: prints the findings of `LockManager::diagnose`.
 
 use distlock::{Finding, LockManager, Severity};
 use serde_json::{Value, json};
@@ -6,6 +6,7 @@ use serde_json::{Value, json};
 use crate::failure::{NEGATIVE, Outcome, in_cli_terms};
 use crate::output::{Output, table};
 
+/// Prints the findings and a verdict. The exit code is [`NEGATIVE`] if a finding is an error.
 pub(crate) async fn doctor(locks: &LockManager, output: Output) -> Outcome {
     let findings = locks.diagnose().await;
     let worst = findings
@@ -28,6 +29,7 @@ pub(crate) async fn doctor(locks: &LockManager, output: Output) -> Outcome {
     Ok(if is_safe { 0 } else { NEGATIVE })
 }
 
+/// Returns the table row of a finding, and a second row if it has a fix.
 fn rows(finding: &Finding) -> Vec<[String; 3]> {
     let server = finding
         .server

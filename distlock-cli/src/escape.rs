@@ -1,10 +1,11 @@
 //! Escapes texts from the store, so that they can't control the terminal.
 
+/// Escapes unsafe characters as Rust does, such as `\n` or `\u{1b}`.
 pub(crate) fn printable(text: &str) -> String {
     escaped(text, |text, c| text.extend(c.escape_default()))
 }
 
-/// Escapes control characters, and those that end a line or change the direction of the text.
+/// Applies `escape` to control characters, line separators and bidirectional formatting characters.
 pub(crate) fn escaped(text: &str, escape: impl Fn(&mut String, char)) -> String {
     let mut safe = String::with_capacity(text.len());
     for c in text.chars() {

@@ -1,4 +1,4 @@
-//! Messages and exit codes.
+//! Error messages and exit codes.
 
 use std::io::{self, Write};
 
@@ -6,16 +6,17 @@ use distlock::LockError;
 
 use crate::escape::printable;
 
+/// The exit code if there was nothing to do, or `doctor` has found an error.
 pub(crate) const NEGATIVE: u8 = 1;
 pub(crate) const USAGE: u8 = 2;
-/// `EX_TEMPFAIL` of `sysexits.h`.
+/// The exit code for a busy lock: `EX_TEMPFAIL` of `sysexits.h`.
 pub(crate) const BUSY: u8 = 75;
 pub(crate) const LOST: u8 = 76;
 const IN_DOUBT: u8 = 77;
-/// As for `env` and `timeout`.
+/// The exit code for a failure of `distlock` itself, as in `env` and `timeout`.
 pub(crate) const FAILED: u8 = 125;
 
-/// The library names its API, and the command has other names for that.
+/// Phrases in the library's messages that name its API, each with its command-line equivalent.
 const CLI_TERMS: [(&str, &str); 14] = [
     ("use `every`", "use `--every`"),
     ("with `tz`", "with `--tz`"),
@@ -36,18 +37,20 @@ const CLI_TERMS: [(&str, &str); 14] = [
     ("option `mode`", "option `read`"),
 ];
 
-/// An exit code, or why there is another one.
+/// The result of a subcommand: its exit code, or a failure.
 pub(crate) type Outcome = Result<u8, Failure>;
 
+/// An exit code, with an optional message.
 pub(crate) struct Failure {
     code: u8,
-    /// `None` if there is nothing to add.
+    /// The message. `None` if the exit code says it all, as the command's own does.
     text: Option<String>,
     /// Whether it is certain that the command has had no effect.
     pub(crate) is_definite: bool,
 }
 
 impl Failure {
+    /// Creates a failure with the exit code [`FAILED`].
     pub(crate) fn new(text: impl Into<String>) -> Failure {
         Failure::with(FAILED, text)
     }
@@ -68,6 +71,7 @@ impl Failure {
         }
     }
 
+    /// Marks the failure as definite if `is_definite` is true. Never removes the mark.
     pub(crate) fn definite_if(self, is_definite: bool) -> Failure {
         Failure {
             is_definite: self.is_definite || is_definite,
@@ -79,7 +83,8 @@ impl Failure {
         self.code == BUSY
     }
 
-    /// A command may exit with the same code, but that has no text.
+    /// Returns whether the lock was lost. The command may exit with the same code, but that failure
+    /// has no message.
     pub(crate) fn is_lost(&self) -> bool {
         self.code == LOST && self.text.is_some()
     }
@@ -97,7 +102,7 @@ impl Failure {
     }
 }
 
-/// Prints a line to standard error. If that is closed, nobody can be told.
+/// Prints an escaped line to standard error, and ignores a failed write.
 pub(crate) fn note(text: &str) {
     let _ = writeln!(io::stderr(), "distlock: {}", printable(text));
 }
@@ -117,6 +122,7 @@ impl Write for Log {
     }
 }
 
+/// Replaces the names of the library's API in a message with those of the command line.
 pub(crate) fn in_cli_terms(text: &str) -> String {
     CLI_TERMS
         .iter()
@@ -140,7 +146,7 @@ impl From<LockError> for Failure {
 
 impl From<io::Error> for Failure {
     fn from(error: io::Error) -> Failure {
-        // That is how `head` ends a list.
+        // The reader has left, as `head` does. Exit silently with the code of SIGPIPE.
         if error.kind() == io::ErrorKind::BrokenPipe {
             Failure::silent(128 + 13)
         } else {

@@ -1,4 +1,4 @@
-//! `list`, `show`, `revoke`, `resolve`, `forget` and `migrate`.
+//! The subcommands `list`, `show`, `revoke`, `resolve`, `forget` and `migrate`.
 
 mod json;
 mod text;
@@ -17,10 +17,10 @@ use crate::output::{Output, timestamp};
 
 const WATCH_INTERVAL: Duration = Duration::from_secs(2);
 
-/// How often `revoke --wait` asks.
+/// The interval at which `revoke --wait` polls the lock's status.
 const POLL_INTERVAL: Duration = Duration::from_millis(250);
 
-/// Clears the terminal.
+/// The escape sequence that clears the terminal.
 const CLEAR: &str = "\u{1b}[H\u{1b}[2J";
 
 pub(crate) async fn list(locks: &LockManager, prefix: &str, output: Output) -> Outcome {
@@ -29,7 +29,8 @@ pub(crate) async fn list(locks: &LockManager, prefix: &str, output: Output) -> O
         .map(|()| 0)
 }
 
-/// Goes on through an outage of the store, and ends if it can't print.
+/// Lists the locks repeatedly. Continues through an outage of the store, and ends if printing
+/// fails.
 pub(crate) async fn watch(locks: &LockManager, prefix: &str, output: Output) -> Outcome {
     let clear = if io::stdout().is_terminal() {
         CLEAR
@@ -51,7 +52,8 @@ pub(crate) async fn watch(locks: &LockManager, prefix: &str, output: Output) -> 
     }
 }
 
-/// The outer error is the store's, and the inner one that of standard output.
+/// Prints the held locks, sorted by key. `heading` precedes the table, but not JSON. The outer
+/// error comes from the store, and the inner one from standard output.
 async fn print_list(
     heading: impl FnOnce() -> String,
     locks: &LockManager,
@@ -86,6 +88,7 @@ pub(crate) async fn jobs(locks: &LockManager, prefix: &str, output: Output) -> O
         .map(|()| 0)
 }
 
+/// Prints the status of a key, with its doubt and its job. `with_result` adds the saved record.
 pub(crate) async fn show(
     locks: &LockManager,
     key: &str,
@@ -93,7 +96,7 @@ pub(crate) async fn show(
     output: Output,
 ) -> Outcome {
     let status = locks.status(key).await?;
-    // A user whose rights are limited to some keys may not see this one.
+    // A job's status has a key of its own, which an ACL may hide from this user.
     let job = locks.job_status(key).await.unwrap_or_else(|_| {
         note("can't tell whether this is a job");
         None
@@ -140,12 +143,14 @@ pub(crate) async fn show(
     output.print(json, text).map(|()| 0)
 }
 
+/// Returns a request for an idempotent lock, to ask the store whether it saves results.
 fn idempotent(key: &str) -> Lock<'_> {
     let mut lock = Lock::new(key, "", Duration::from_secs(1));
     lock.idempotent = true;
     lock
 }
 
+/// Saves `result` for a key that is in doubt.
 pub(crate) async fn resolve(
     locks: &LockManager,
     key: &str,
@@ -165,6 +170,7 @@ pub(crate) async fn resolve(
     Ok(if resolved { 0 } else { NEGATIVE })
 }
 
+/// Revokes the lock's holders. With `wait`, returns only when none of them holds it any more.
 pub(crate) async fn revoke(locks: &LockManager, key: &str, wait: bool, output: Output) -> Outcome {
     let holders = locks.revoke(key).await?;
     let json =
@@ -178,6 +184,7 @@ pub(crate) async fn revoke(locks: &LockManager, key: &str, wait: bool, output: O
     Ok(if holders.is_empty() { NEGATIVE } else { 0 })
 }
 
+/// Deletes the saved result or the doubt of a key. With `only_doubt`, never deletes a result.
 pub(crate) async fn forget(
     locks: &LockManager,
     key: &str,

@@ -40,13 +40,14 @@ fn main() -> ExitCode {
         .build();
     let outcome = runtime.map_err(Failure::from).and_then(|runtime| {
         let outcome = runtime.block_on(execute(arguments));
-        // A lookup of a host name may hang.
+        // Dropping the runtime would wait for blocking tasks, and a DNS lookup may hang.
         runtime.shutdown_background();
         outcome
     });
     ExitCode::from(outcome.unwrap_or_else(Failure::report))
 }
 
+/// Runs the subcommand, and returns its exit code.
 async fn execute(
     Arguments {
         command,
@@ -66,13 +67,14 @@ async fn execute(
             Err(Failure::new("`run` and `schedule` need Unix"))
         }
         Command::Doctor => {
+            // Connect lazily, so that an unreachable store is a finding, and not a failure.
             let locks = store.builder()?.build_lazy()?;
             let outcome = doctor::doctor(&locks, output).await;
             locks.store().disconnect().await;
             outcome
         }
         Command::Completions { shell } => {
-            // The generator panics if it can't write.
+            // The generator panics if a write fails, as on a closed pipe, so give it a buffer.
             let mut script = Vec::new();
             clap_complete::generate(shell, &mut Arguments::command(), "distlock", &mut script);
             output::print(&String::from_utf8_lossy(&script)).map(|()| 0)
@@ -86,6 +88,7 @@ async fn execute(
     }
 }
 
+/// Runs a subcommand that needs a connected lock manager.
 async fn operate(locks: &LockManager, command: Command, output: Output) -> Outcome {
     match command {
         Command::List {
@@ -118,12 +121,15 @@ async fn operate(locks: &LockManager, command: Command, output: Output) -> Outco
     }
 }
 
-/// Without `--verbose` this shows only failures, mistakes and the start of `schedule`, so that a
-/// job under cron is silent on a good day. `run` reports a lost lock itself.
+/// Sends the library's log to standard error.
+///
+/// Without `--verbose` it shows only failures, misconfigurations and the start of `schedule`, so
+/// that a successful job under cron is silent. `all_warnings` adds the other warnings.
 fn log(verbose: bool, all_warnings: bool) {
     let filter = filter_fn(move |event| {
         let has = |field| event.fields().field(field).is_some();
         let is_shown = match *event.level() {
+            // `held_for` marks a lost lock, which `run` reports itself.
             Level::ERROR => !has("held_for"),
             Level::WARN => {
                 all_warnings || has("advice") || has("skipped") || has("result") && has("error")

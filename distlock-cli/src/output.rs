@@ -1,5 +1,5 @@
-//! Tables for people, and JSON for scripts. Texts from the store go through here, so that they
-//! can't control the terminal.
+//! Prints tables for people, and JSON for scripts. Text from the store is escaped, so that it can't
+//! control the terminal.
 
 use std::fmt::Write as _;
 use std::io::{self, Write};
@@ -11,12 +11,14 @@ use tabwriter::TabWriter;
 use crate::escape::{escaped, printable};
 use crate::failure::Failure;
 
+/// The output format that the user has chosen.
 #[derive(Clone, Copy)]
 pub(crate) struct Output {
     pub(crate) json: bool,
 }
 
 impl Output {
+    /// Prints the result of `json` or of `text`, depending on the format.
     pub(crate) fn print(
         self,
         json: impl FnOnce() -> Value,
@@ -25,7 +27,7 @@ impl Output {
         if !self.json {
             return print(&text());
         }
-        // JSON escapes only some of these characters by itself.
+        // `serde_json` escapes only some of the unsafe characters.
         print(
             &(escaped(&json().to_string(), |text, c| {
                 _ = write!(text, "\\u{:04x}", u32::from(c));
@@ -34,6 +36,7 @@ impl Output {
     }
 }
 
+/// Writes to standard output. Unlike `print!`, it doesn't panic on a closed pipe.
 pub(crate) fn print(text: &str) -> Result<(), Failure> {
     let mut stdout = io::stdout().lock();
     Ok(stdout
@@ -41,6 +44,7 @@ pub(crate) fn print(text: &str) -> Result<(), Failure> {
         .and_then(|()| stdout.flush())?)
 }
 
+/// Formats rows as aligned columns, and escapes each cell.
 pub(crate) fn table<const N: usize>(rows: impl IntoIterator<Item = [String; N]>) -> String {
     let mut table = TabWriter::new(Vec::new());
     for row in rows {
@@ -54,14 +58,15 @@ pub(crate) fn table<const N: usize>(rows: impl IntoIterator<Item = [String; N]>)
         .collect()
 }
 
-/// A time in UTC. `None` without a time, before 1970 and after 9999.
+/// Formats a time as RFC 3339 in UTC. Returns `None` for a time before 1970 or after 9999, which
+/// `humantime` can't format.
 pub(crate) fn timestamp(time: Option<SystemTime>) -> Option<String> {
     let time = time?;
     let seconds = time.duration_since(SystemTime::UNIX_EPOCH).ok()?.as_secs();
     (seconds < 253_402_300_800).then(|| humantime::format_rfc3339_seconds(time).to_string())
 }
 
-/// A duration in its two largest units.
+/// Formats a duration in its two largest units, such as `1h01m`.
 pub(crate) fn brief(time: Duration) -> String {
     match time.as_secs() {
         ..60 => format!("{:.1}s", time.as_secs_f64()),

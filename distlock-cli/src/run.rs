@@ -1,4 +1,40 @@
-//! `run`: gets the lock, and passes signals on to the command.
+//! The subcommand `run`: acquires a lock, runs the user's command under it, and exits as the
+//! command did. `schedule` runs its command in the same way.
+//!
+//! # Processes
+//!
+//! ```text
+//! distlock                   holds the lock and renews its lease (run.rs, job.rs)
+//! └─ distlock --supervise    kills the work at a deadline (supervisor/process.rs)
+//!    ├─ /bin/sh              the witness: reports the signals it gets (supervisor/relay.rs)
+//!    └─ the command          with its descendants, "the work" (supervisor/program.rs)
+//! ```
+//!
+//! Under `run`, the command and the witness share the process group of `distlock`, so prompts,
+//! Ctrl-C and Ctrl-Z work as under `flock`. The supervisor moves to a session of its own, where no
+//! signal to that group can pause or kill it.
+//!
+//! # Who signals whom
+//!
+//! - `distlock` forwards the signals that it receives to the supervisor. It also sends each new
+//!   deadline, and the request to stop, over a socket.
+//! - The supervisor forwards a signal to the work, unless the witness shows that the work has
+//!   received it directly. It sends SIGTERM when it is asked to stop, and SIGKILL at the deadline.
+//! - `distlock` signals the work itself only if the supervisor was killed.
+//!
+//! # Why the lock outlasts the work
+//!
+//! 1. The lock is requested with `OnLost::Finish`, so the library never cancels the future that
+//!    runs the command. The release follows the completion of that future.
+//! 2. The future completes only after the supervisor has exited. The supervisor exits only after
+//!    the command and its background processes have ended. Daemons are exempt: see `program.rs`.
+//! 3. The supervisor always has a deadline shortly before the end of the lease, and only a
+//!    successful renewal extends it. So the work is killed before the lock expires, even if
+//!    `distlock` is paused or the store is unreachable.
+//! 4. If `distlock` is killed, the socket closes, and the supervisor kills the work at once. If the
+//!    supervisor is killed, `distlock` inherits the work as its subreaper, and kills it.
+//!
+//! `docs/reference/command.md` lists the gaps, such as the processes of another user.
 
 mod job;
 mod schedule;
@@ -24,26 +60,29 @@ use self::signals::{Signals, code_of, end_by, exit_code};
 use crate::arguments::{Run, Store, unquoted};
 use crate::failure::{Failure, Outcome, note};
 
-/// How long a release may take after the store has failed once.
+/// The time that the lock manager gets at exit to retry a failed release.
 const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(3);
 
-/// A shorter wait isn't worth a line.
+/// The wait after which a terminal shows who holds the lock.
 const ANNOUNCE_AFTER: Duration = Duration::from_secs(1);
 
+/// One execution of `run`. The futures that share it run in one task, so cells suffice.
 struct Invocation<'a> {
     locks: &'a LockManager,
     run: &'a Run,
     phase: Cell<Phase>,
-    /// The signal that has ended the command or the wait, or an interrupt that the command may have
-    /// answered with 130.
+    /// The signal that ended the command or the wait, or a forwarded SIGINT, which the command may
+    /// turn into exit code 130. If the exit code matches this signal, `distlock` ends by it, too.
     signal: Cell<Option<i32>>,
-    /// Whether Ctrl-C has come when no command was left to answer it.
+    /// Whether SIGINT arrived after the command had ended. `distlock` then ends by SIGINT after the
+    /// release.
     is_interrupted: Cell<bool>,
 }
 
+/// Runs the subcommand, and returns its exit code. May end the process by a signal instead.
 pub(crate) async fn run(store: &Store, run: Run) -> Outcome {
     let builder = builder(store)?;
-    // The wait also covers an outage at the start.
+    // With `--wait`, connect lazily, so that the wait also covers an outage at startup.
     let locks = if run.wait.is_some_and(|wait| !wait.is_zero()) {
         builder.build_lazy()?
     } else {
@@ -63,7 +102,7 @@ pub(crate) async fn run(store: &Store, run: Run) -> Outcome {
         outcome = call.locked() => outcome,
         never = call.announce_wait() => match never {},
     };
-    // Without its result the job would run again, so that gets as long as the lease may last.
+    // If the result isn't saved, the command will run again. So saving it may take up to a ttl.
     let has_result =
         run.idempotent.is_some() && matches!((call.phase.get(), &outcome), (Phase::Ended, Ok(0)));
     let timeout = if has_result {
@@ -90,6 +129,7 @@ pub(crate) async fn run(store: &Store, run: Run) -> Outcome {
     Ok(code)
 }
 
+/// Returns the builder of the lock manager, and warns if the store is local to this process.
 fn builder(store: &Store) -> Result<LockManagerBuilder, Failure> {
     let builder = store.builder()?;
     if unquoted(&store.url()?)
@@ -105,7 +145,8 @@ fn builder(store: &Store) -> Result<LockManagerBuilder, Failure> {
 }
 
 impl Invocation<'_> {
-    /// Returns only if a signal ends the wait.
+    /// Handles signals according to the phase. Returns only if a signal cancels the wait for the
+    /// lock.
     async fn forward(&self, signals: &mut Signals) -> Outcome {
         loop {
             let signal = signals.next().await;
@@ -126,7 +167,8 @@ impl Invocation<'_> {
         }
     }
 
-    /// Returns only if a signal ends the long wait for a result to be saved.
+    /// Records SIGINT during the shutdown. Returns only if a result is being saved and a signal
+    /// cancels the wait for that.
     async fn listen_during_shutdown(&self, signals: &mut Signals, has_result: bool) {
         loop {
             let signal = signals.next().await;
@@ -139,8 +181,10 @@ impl Invocation<'_> {
         }
     }
 
+    /// Acquires the lock, runs the command, releases the lock, and returns the exit code.
     async fn locked(&self) -> Outcome {
         let Invocation { run, .. } = self;
+        // Stays empty if the work never starts, as with a busy lock or a saved result.
         let held = OnceCell::new();
         let work = async {
             let lease = Lease::current().ok_or_else(|| Failure::new("the call has no lease"))?;
@@ -162,7 +206,9 @@ impl Invocation<'_> {
             None => self.request().run(work).await,
         };
         match (held.get().map(Lease::ensure_held), outcome) {
+            // The job's message is preferred, because it also says how the command was stopped.
             (Some(_), Err(stopped)) if stopped.is_lost() => Err(stopped),
+            // With `OnLost::Finish` the call returns the work's outcome even after a loss.
             (Some(Err(lost @ LockError::Lost { reason, .. })), _)
                 if reason != LostReason::Released =>
             {
@@ -182,14 +228,17 @@ impl Invocation<'_> {
         }
     }
 
-    /// Only a success is saved. It is a `Value`, so that the result of any function with the same
-    /// `--name` can be read.
+    /// Runs the command. Any exit code but 0 is an error, so that only a success is saved.
+    ///
+    /// The result is a `Value`, so that the saved result of any function with the same `--name` can
+    /// be deserialized.
     async fn execute(&self, lease: &Lease) -> Result<Value, Failure> {
         let job = Job {
             program: &self.run.program,
             lease,
             due: None,
         };
+        // A failure before the supervisor has started proves that the command had no effect.
         let status = job
             .run(&self.phase)
             .await
@@ -212,9 +261,10 @@ impl Invocation<'_> {
         }
     }
 
+    /// Builds the lock request from the options.
     fn request(&self) -> LockRequest {
         let Invocation { locks, run, .. } = self;
-        // The job ends the command itself, and the lock is released only after that.
+        // `Job` stops the command after a loss. Cancelling its future would skip the wait for that.
         let mut request = locks
             .lock(&run.key)
             .ttl(run.program.ttl)
@@ -229,6 +279,7 @@ impl Invocation<'_> {
         }
     }
 
+    /// Prints why the command didn't run, unless `--quiet` is set, and returns `code`.
     fn skipped(&self, why: &str, code: u8) -> u8 {
         if !self.run.quiet {
             note(why);
@@ -236,7 +287,8 @@ impl Invocation<'_> {
         code
     }
 
-    /// Tells a person at a terminal why nothing happens.
+    /// Prints the lock's holder if the wait is long and standard error is a terminal. Never
+    /// returns.
     async fn announce_wait(&self) -> Infallible {
         let Invocation {
             locks, run, phase, ..
@@ -250,6 +302,7 @@ impl Invocation<'_> {
             {
                 held_by = format!(", which is held by {}", holder.owner);
             }
+            // The lock may have been acquired while the status request was in flight.
             if phase.get() == Phase::Waiting {
                 note(&format!("waiting for lock `{}`{held_by}", run.key));
             }

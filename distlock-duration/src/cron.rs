@@ -1,5 +1,5 @@
-//! Cron expressions as in a crontab. croner finds their times. This module adds the rules of
-//! crontabs that it lacks, and advice.
+//! Parses cron expressions as a crontab does. The crate `croner` finds their times. This module
+//! adds the crontab rules that it lacks, and error messages that say how to fix an expression.
 
 use croner::Cron;
 use croner::parser::{CronParser, FixedTimeRule, Seconds, Year};
@@ -20,20 +20,20 @@ const FIELDS: [(&str, u32, &str); 5] = [
 /// A cron expression that matches some date.
 #[derive(Debug)]
 pub struct Expression {
-    /// Finds its times.
+    /// The parsed expression, which finds the matching times.
     pub pattern: Cron,
     /// The expression in capitals, with single spaces.
     pub text: String,
-    /// Says how it is read, if its author may have meant something else.
+    /// An explanation of how the expression is read, if its author may have meant something else.
     pub warning: Option<String>,
 }
 
-/// Reads five fields, or a nickname such as `@daily`.
+/// Parses five fields, or a nickname such as `@daily`.
 ///
 /// # Errors
 ///
-/// What is wrong with the text. It quotes at most one field, because a whole line of a crontab may
-/// have a password.
+/// Returns a message that says what is wrong with the text. It quotes at most one field, because a
+/// whole line of a crontab may have a password.
 pub fn parse(text: &str) -> Result<Expression, String> {
     let text = text
         .split_whitespace()
@@ -70,6 +70,8 @@ pub fn parse(text: &str) -> Result<Expression, String> {
     })
 }
 
+/// Parses the five fields, and returns the pattern with an optional warning.
+///
 /// In a crontab, a date has to match the day or the weekday. If one of the two begins with `*`, it
 /// has to match both.
 ///
@@ -100,7 +102,7 @@ fn five_fields(fields: [&str; 5]) -> Result<(Cron, Option<String>), String> {
                 .to_owned(),
         )
     } else {
-        // A long step in the day or weekday is meant if it makes a date match both.
+        // A long step in the day or weekday is intended if it is what makes a date match both.
         let asks_for_both = |name| {
             needs_both
                 && steps.iter().all(|(step, _)| *step != Some(1))
@@ -120,7 +122,7 @@ fn five_fields(fields: [&str; 5]) -> Result<(Cron, Option<String>), String> {
     Ok((pattern, warning))
 }
 
-/// The step of a field that begins with `*` or `?`.
+/// Returns the step of a field that begins with `*` or `?`.
 fn step_of_star(field: &str) -> Option<u32> {
     match field.split(',').next()?.strip_prefix(['*', '?'])? {
         "" => Some(1),
@@ -135,6 +137,7 @@ fn has_step_above(field: &str, size: u32) -> bool {
         .any(|step| step > size)
 }
 
+/// Parses an expression with `croner`, configured as a crontab.
 fn read(text: &str, needs_day_and_weekday: bool) -> Option<Cron> {
     let parser = CronParser::builder()
         .seconds(Seconds::Disallowed)
@@ -148,6 +151,7 @@ fn read(text: &str, needs_day_and_weekday: bool) -> Option<Cron> {
         .ok()
 }
 
+/// Returns whether `field` is valid at position `index`, with `*` in all other fields.
 fn is_valid(index: usize, field: &str) -> bool {
     read(
         &format!("{}{field}{}", "* ".repeat(index), " *".repeat(4 - index)),
@@ -156,6 +160,7 @@ fn is_valid(index: usize, field: &str) -> bool {
     .is_some()
 }
 
+/// Returns the error message for the first invalid field.
 fn wrong_field(fields: [&str; 5]) -> String {
     let mut fields = fields.into_iter().zip(FIELDS).enumerate();
     let Some((index, (field, (name, _, values)))) =
@@ -175,6 +180,8 @@ fn wrong_field(fields: [&str; 5]) -> String {
     format!("has `{field}` as its {name}; write {values}, or `*`, a list, a range or a step")
 }
 
+/// Returns the end of the error message for a text that isn't five fields. Recognizes lines of a
+/// crontab, and the formats of other schedulers.
 fn advice_for_other_words(words: &[&str]) -> &'static str {
     let is_field = |word: &&str| {
         is_valid(4, word)

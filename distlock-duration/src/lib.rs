@@ -15,11 +15,11 @@ const OUT_OF_RANGE: &str = "is out of range";
 const NOT_ISO: &str =
     "is not a duration of ISO 8601; write it as in `\"PT30S\"`, `\"PT1H30M\"` or `\"P1D\"`";
 
-/// Reads a duration with units.
+/// Parses a duration with units.
 ///
 /// # Errors
 ///
-/// What is wrong with the text.
+/// Returns a message that says what is wrong with the text.
 pub fn parse(text: &str) -> Result<Duration, String> {
     let text = text.trim();
     if text.starts_with('-') {
@@ -37,7 +37,7 @@ pub fn parse(text: &str) -> Result<Duration, String> {
 ///
 /// # Errors
 ///
-/// What is wrong with the text.
+/// Returns a message that says what is wrong with the text.
 pub fn parse_or_seconds(text: &str) -> Result<Duration, String> {
     let seconds = text
         .trim()
@@ -47,7 +47,7 @@ pub fn parse_or_seconds(text: &str) -> Result<Duration, String> {
     seconds.map_or_else(|| parse(text), Ok)
 }
 
-/// Reads what follows the `P`.
+/// Parses what follows the `P` of an ISO 8601 duration.
 fn iso(text: &str) -> Result<Duration, String> {
     let text = text.to_ascii_lowercase().replace(',', ".");
     let parts = match text.split_once('t') {
@@ -58,7 +58,7 @@ fn iso(text: &str) -> Result<Duration, String> {
     sum(parts.into_iter().map(|(part, units)| iso_part(part, units)))
 }
 
-/// Each of the units may occur once, in their order.
+/// Parses the date or the time part. Each of `units` may occur once, in that order.
 fn iso_part(part: &str, units: &str) -> Result<Duration, String> {
     let mut allowed = units.chars();
     sum(terms(part).into_iter().map(|text| {
@@ -66,6 +66,7 @@ fn iso_part(part: &str, units: &str) -> Result<Duration, String> {
             .trim_start_matches(|c: char| c.is_ascii_digit() || c == '.')
             .parse::<char>()
         {
+            // `any` consumes the units up to the match, which enforces their order.
             Ok(unit) if allowed.any(|allowed| allowed == unit) => term(text),
             Ok('m' | 'y') if units == "wd" => Err(
                 "has months or years, whose length varies; write `\"PT10M\"` for minutes, or days"
@@ -90,10 +91,10 @@ fn terms(mut text: &str) -> Vec<&str> {
     }
 }
 
-/// Reads a number with its unit.
+/// Parses one number with its unit.
 fn term(text: &str) -> Result<Duration, String> {
     let unit = text.trim_matches(|c: char| !c.is_alphabetic());
-    // To humantime that is a month, and in ISO 8601's `PT10M` a minute.
+    // `M` is ambiguous: a month to humantime, and a minute in ISO 8601's `PT10M`.
     if unit == "M" {
         return Err("has the unknown unit `M`; write `m` for minutes, or `month`".to_owned());
     }
@@ -112,7 +113,7 @@ fn term(text: &str) -> Result<Duration, String> {
     })
 }
 
-/// humantime can add terms, too, but it panics if their sum is exactly 2^64 seconds.
+/// Adds the terms. humantime can do that, too, but panics if the sum is exactly 2^64 seconds.
 fn sum(mut terms: impl Iterator<Item = Result<Duration, String>>) -> Result<Duration, String> {
     terms.try_fold(Duration::ZERO, |sum, term| {
         sum.checked_add(term?)

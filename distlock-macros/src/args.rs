@@ -1,5 +1,8 @@
-//! The syntax of the attribute: `name = value` and flags, with their spans; nothing is judged but
-//! names.
+//! Parses the attribute's arguments: `name = value` and flags, with their spans. Only the syntax
+//! and the names are checked here.
+//!
+//! Parsing resumes at the next comma after an error. A malformed or misspelled argument counts as
+//! *present*, but has no value. So later checks report it neither as missing nor as wrong.
 
 use std::collections::BTreeMap;
 
@@ -16,8 +19,8 @@ use crate::names::{LOCK, Names, example};
 /// The arguments of one attribute, each under its name in `names.rs`.
 #[derive(Default)]
 pub(crate) struct Args {
-    /// Each argument that was tried, with its name as it was written. `None` if it is spoiled: what
-    /// is wrong with it is already said.
+    /// Each argument that is present, with the token of its name. `None` if the argument is
+    /// invalid, which has been reported already.
     pub(crate) names: BTreeMap<String, Option<Ident>>,
     values: BTreeMap<String, Expr>,
     pub(crate) definite: Option<Definite>,
@@ -31,12 +34,12 @@ pub(crate) struct Definite {
 }
 
 impl Args {
-    /// Whether the argument is given or spoiled.
+    /// Returns whether the argument was written, whether it is valid or not.
     pub(crate) fn is_present(&self, name: &str) -> bool {
         self.names.contains_key(name)
     }
 
-    /// The name as it was written, if the argument is given.
+    /// Returns the token of the argument's name, if the argument is present and valid.
     pub(crate) fn name(&self, name: &str) -> Option<Ident> {
         self.names.get(name)?.clone()
     }
@@ -45,7 +48,7 @@ impl Args {
         self.values.get(name).cloned()
     }
 
-    /// Judges the value, if the argument is given. A mistake is noted under the value.
+    /// Applies `parse` to the argument's value, if it has one. An error is reported at the value.
     pub(crate) fn checked<T>(
         &mut self,
         name: &str,
@@ -61,32 +64,33 @@ impl Args {
         }
     }
 
-    /// Notes a mistake under the name, if the argument is given.
+    /// Reports an error at the argument's name, if the argument is present and valid.
     pub(crate) fn reject(&mut self, name: &str, message: impl AsRef<str>) {
         if let Some(name) = self.name(name) {
             self.errors.at(&name, message);
         }
     }
 
-    /// Keeps later checks from saying more about the argument.
+    /// Marks the argument as present but invalid, which suppresses further errors about it.
     pub(crate) fn invalidate(&mut self, name: &str) {
         self.names.insert(name.to_owned(), None);
         self.values.remove(name);
     }
 
+    /// Parses the arguments of `#[distributed_lock]`.
     pub(crate) fn read(tokens: TokenStream) -> Self {
         Self::read_as(&LOCK, tokens)
     }
 
-    /// Reads all arguments, past those that are wrong.
+    /// Parses the arguments of the attribute that `names` describes, and collects the errors.
     pub(crate) fn read_as(names: &Names, tokens: TokenStream) -> Self {
         let mut args = Self::default();
         let read = |input: ParseStream<'_>| {
             args = Self::read_all(names, input);
             Ok(())
         };
-        // What brackets hold beyond what was read is told at the end, and spoils nothing else. It
-        // may be told already.
+        // syn reports unparsed tokens inside brackets only at the end. After another error, that
+        // may be a duplicate.
         if let Err(error) = read.parse2(with_precedence(tokens))
             && args.errors.is_empty()
         {
@@ -108,6 +112,7 @@ impl Args {
     }
 
     fn read_one(&mut self, names: &Names, input: ParseStream<'_>) -> syn::Result<()> {
+        // A value without a name: guess the name for the message.
         if input.peek(Lit) {
             let value: Lit = input.parse()?;
             let name = match &value {
@@ -122,7 +127,7 @@ impl Args {
             );
             return Err(Error::new_spanned(value, message));
         }
-        // A raw spelling is of the same name.
+        // `r#key` is the same name as `key`.
         let name = input.call(Ident::parse_any)?.unraw();
         let read = self.read_named(names, &name, input);
         if read.is_err() {
@@ -141,8 +146,8 @@ impl Args {
         match &*text {
             _ if !names.has(&text) => return Err(Error::new_spanned(name, names.unknown(&text))),
             "global" | "blocking" | "at_most_once" => {
-                // With a value it is meant, too, and the key must not be told that it lacks a
-                // placeholder.
+                // Record the flag even if it has a value. Otherwise `global = true` would cause a
+                // second error, that the key lacks a placeholder.
                 if let Err(error) = self.insert_name(name) {
                     self.errors.push(error);
                 }
@@ -163,7 +168,7 @@ impl Args {
         end_of_argument(input)
     }
 
-    /// Notes that an argument is given, which it can be once.
+    /// Records the argument's name. Fails if the argument was given before.
     fn insert_name(&mut self, name: &Ident) -> syn::Result<()> {
         let place = self.names.entry(name.to_string()).or_default();
         if place.is_some() {
@@ -176,8 +181,8 @@ impl Args {
         Ok(())
     }
 
-    /// Takes the argument for tried, so that nobody is told that what they misspelled is also
-    /// missing.
+    /// Marks the argument that `name` probably means as present, so that a misspelled argument
+    /// isn't also reported as missing.
     fn mark_present(&mut self, names: &Names, name: &str) {
         self.names
             .entry(names.meant(name).unwrap_or(name).to_owned())
@@ -185,8 +190,8 @@ impl Args {
     }
 }
 
-/// The tokens with parentheses around each operation that came through a macro as `$e:expr`:
-/// nothing else would keep `$e * 2` from meaning `id + 1 * 2`.
+/// Puts parentheses around each operation that a `macro_rules!` passed as `$e:expr`. Otherwise
+/// `$e * 2` would become `id + 1 * 2`.
 fn with_precedence(tokens: TokenStream) -> TokenStream {
     let kept = tokens.into_iter().map(|token| match token {
         TokenTree::Group(group) => {
@@ -213,11 +218,13 @@ fn with_precedence(tokens: TokenStream) -> TokenStream {
     kept.collect()
 }
 
+/// Parses `= expression`.
 fn value(name: &Ident, input: ParseStream<'_>) -> syn::Result<Expr> {
     equals_sign(name, input)?;
     Expr::parse(input).map(ungrouped)
 }
 
+/// Parses `= pattern`, with an optional `if guard`.
 fn definite(name: &Ident, input: ParseStream<'_>) -> syn::Result<Definite> {
     equals_sign(name, input)?;
     if input.peek(Token![|]) {
@@ -234,6 +241,7 @@ fn definite(name: &Ident, input: ParseStream<'_>) -> syn::Result<Definite> {
     Ok(Definite { pattern, guard })
 }
 
+/// Consumes the `=`, and checks that a value follows.
 fn equals_sign(name: &Ident, input: ParseStream<'_>) -> syn::Result<()> {
     let example = example(&name.to_string());
     let message = format!("`{name}` needs a value, as in `{name} = {example}`");
@@ -247,7 +255,7 @@ fn equals_sign(name: &Ident, input: ParseStream<'_>) -> syn::Result<()> {
     Ok(())
 }
 
-/// The value without the group that a `macro_rules!` puts around what it hands on, as in
+/// Removes the invisible groups that a `macro_rules!` puts around a fragment, as in
 /// `crate = $path`.
 fn ungrouped(value: Expr) -> Expr {
     match value {
@@ -256,6 +264,7 @@ fn ungrouped(value: Expr) -> Expr {
     }
 }
 
+/// Checks that no value follows the flag `name`.
 fn flag(name: &Ident, input: ParseStream<'_>) -> syn::Result<()> {
     if input.peek(Token![=]) || input.peek(token::Paren) {
         let message = format!("`{name}` has no value; write `{name}` alone, or leave it out");
@@ -271,6 +280,7 @@ fn end_of_argument(input: ParseStream<'_>) -> syn::Result<()> {
     Err(input.error("expected a `,` before the next argument"))
 }
 
+/// Skips to the next comma, to recover from an error.
 fn skip_argument(input: ParseStream<'_>) {
     while !input.is_empty() && !input.peek(Token![,]) {
         let _ = input.parse::<TokenTree>();

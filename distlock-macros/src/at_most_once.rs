@@ -7,13 +7,14 @@ use crate::errors::Errors;
 use crate::literal::Literal;
 use crate::params::is_capital;
 
-/// What a function with `at_most_once` does about doubt.
+/// The checked arguments that decide how a function with `at_most_once` handles doubt.
 pub(crate) struct AtMostOnce {
     pub(crate) recover: Option<Expr>,
     pub(crate) definite: Option<Definite>,
 }
 
-/// Returns `None` if the function has neither `at_most_once` nor `recover`.
+/// Checks these arguments against each other. Returns `None` if the function has neither
+/// `at_most_once` nor `recover`, which implies it.
 pub(crate) fn check(args: &mut Args) -> Option<AtMostOnce> {
     let is_asked_for = args.is_present("at_most_once") || args.is_present("recover");
     if !args.is_present("recover") {
@@ -59,13 +60,14 @@ pub(crate) fn check(args: &mut Args) -> Option<AtMostOnce> {
     })
 }
 
+/// Returns whether `value` is one of the usual mistakes in place of a call.
 fn is_no_call(value: &Expr) -> bool {
     Literal::of(value).is_some()
         || matches!(value, Expr::Path(_) | Expr::Closure(_) | Expr::Await(_))
 }
 
-/// A lone name that isn't in scope is a variable to the compiler. It would match every error, also
-/// a timeout.
+/// Rejects a lone name as the pattern of `definite`. If the name isn't in scope, it is a binding,
+/// and matches every error, even a timeout. A lowercase name with a guard is allowed.
 fn check_pattern(pattern: &Pat, has_guard: bool, errors: &mut Errors) {
     match pattern {
         Pat::Or(or) => {

@@ -1,5 +1,5 @@
-//! `blocking`: a synchronous function has to say so, or a forgotten `async` would block a worker
-//! thread.
+//! Checks the flag `blocking`. A synchronous function must have it, or a forgotten `async` would
+//! silently block a worker thread.
 
 use quote::ToTokens;
 use syn::ReturnType;
@@ -9,6 +9,7 @@ use crate::function::Function;
 use crate::returning::Shape;
 use crate::words::{ON_LOST, Word};
 
+/// Checks that `blocking` is given if and only if the function is synchronous.
 pub(crate) fn check(args: &mut Args, function: &Function) {
     let name = &function.sig.ident;
     if function.shape != Shape::Blocking {
@@ -37,6 +38,7 @@ pub(crate) fn check(args: &mut Args, function: &Function) {
     }
 }
 
+/// Rejects the options that assume that the body can be cancelled.
 fn cannot_be_stopped(args: &mut Args) {
     args.reject(
         "on_drop",
@@ -52,7 +54,8 @@ fn cannot_be_stopped(args: &mut Args) {
     }
 }
 
-/// Whether the type looks like a future, but like none that is known.
+/// Returns whether the return type looks like a future. `Shape` has recognized none, so this only
+/// selects the error message.
 fn seems_future(output: &ReturnType) -> bool {
     let text = output.to_token_stream().to_string();
     ["Fut", "Pin <", "Ready <", "JoinHandle <"]

@@ -1,4 +1,4 @@
-//! Writes what happens before the body runs: the key, the options and the call that has them.
+//! Generates the code that runs before the body: the key, the options, and the runtime's `Call`.
 
 use proc_macro2::{Ident, Span, TokenStream};
 use quote::{ToTokens, quote_spanned};
@@ -17,13 +17,15 @@ use crate::words::Word;
 //     key = "order:<id>", retry = self.retry
 //
 // Output:
-//     let __distlock_key = KEY; let __distlock_options = OPTIONS; let __distlock_call =
-//     Call::new(Option::None, __distlock_key, __distlock_options, site!("pay", "order:*"));
+//     let __distlock_key = KEY;
+//     let __distlock_options = OPTIONS;
+//     let __distlock_call =
+//         Call::new(Option::None, __distlock_key, __distlock_options, site!("pay", "order:*"));
 //
-/// All that is known before the body runs. Nothing of the parameters is moved for it.
+/// Generates the statements that bind `__distlock_call`. They only borrow the parameters.
 ///
-/// What an expression borrows lives until its statement ends, and would be kept while the next one
-/// awaits. So each has a statement of its own.
+/// Each of the user's expressions gets its own statement. Its temporaries live until the statement
+/// ends, and would otherwise be held across an `.await` in the next expression.
 pub(crate) fn bind(
     function: &Function,
     params: &[Param],
@@ -62,8 +64,10 @@ pub(crate) fn bind(
     quote_mixed!(let #mutable __distlock_call = #call;)
 }
 
-/// The kinds of the keys, for the lock order. Without literal text, nothing shows that two
-/// functions lock the same kind.
+/// Returns the class of each key, such as `order:*`, for the check of the lock order.
+///
+/// A key without literal text gets a class that is unique to its source line, because nothing shows
+/// that two functions lock the same kind of key.
 fn classes(keys: &Keys) -> Vec<TokenStream> {
     let unique = |text: String| {
         quote_mixed!(::core::concat!(#text, " at ", ::core::file!(), ":", ::core::line!()))
@@ -95,6 +99,9 @@ fn classes(keys: &Keys) -> Vec<TokenStream> {
 //
 // Output:
 //     .fingerprint(&(&amount, &currency))
+//
+/// Generates the call that sets the fingerprint. Borrows each element of a tuple, so that none is
+/// moved.
 fn fingerprint(fingerprint: &Expr) -> TokenStream {
     let place = Span::mixed_site().located_at(fingerprint.span());
     if let Expr::Tuple(tuple) = fingerprint {
@@ -105,8 +112,8 @@ fn fingerprint(fingerprint: &Expr) -> TokenStream {
     quote_spanned!(place=> .fingerprint(&#fingerprint))
 }
 
-/// The path to what the runtime keeps for us, as if it stood in `place`: an error about a call
-/// starts where its path does.
+/// Returns the path `distlock::__private`, located at `place`. The compiler reports an error in a
+/// call at the start of its path.
 pub(crate) fn private(krate: &Path, place: Span) -> TokenStream {
     let krate = krate.to_token_stream().into_iter().map(|mut token| {
         token.set_span(token.span().located_at(place));
@@ -115,7 +122,7 @@ pub(crate) fn private(krate: &Path, place: Span) -> TokenStream {
     quote_spanned!(place=> #(#krate)*::__private)
 }
 
-/// Nothing, for the lock manager that is in scope when the function runs.
+/// Generates the lock manager's argument. `None` selects the one that is in scope at run time.
 fn manager(Spec { krate, manager, .. }: &Spec) -> TokenStream {
     let Some(manager) = manager else {
         return quote_mixed!(#krate::__private::Option::None);
@@ -126,7 +133,7 @@ fn manager(Spec { krate, manager, .. }: &Spec) -> TokenStream {
     quote_spanned!(place=> #private::use_manager(&#manager))
 }
 
-/// The expression as what an operator is applied to.
+/// Returns `expr`, in parentheses if an operator such as `&` or `.await` may need them.
 pub(crate) fn operand(expr: &Expr, place: Span) -> TokenStream {
     match expr {
         Expr::Path(_)
@@ -147,6 +154,8 @@ pub(crate) fn operand(expr: &Expr, place: Span) -> TokenStream {
 //         { let __distlock_key = KEY; __distlock_key },
 //         { let __distlock_key = KEY; __distlock_key },
 //     ]);
+//
+/// Generates the statements that bind `__distlock_key` to one key or to several.
 fn keys(Spec { krate, keys, .. }: &Spec) -> TokenStream {
     match keys {
         Keys::One(one) => key(krate, one),
@@ -176,6 +185,8 @@ fn keys(Spec { krate, keys, .. }: &Spec) -> TokenStream {
 //     let __distlock_key = __distlock_key
 //         .last_value("shard", &format_args!("{:02}", shard))
 //         .finish();
+//
+/// Generates the statements that bind `__distlock_key` to one key.
 pub(crate) fn key(krate: &Path, key: &Key) -> TokenStream {
     match key {
         Key::Expression(expr) => {
@@ -191,6 +202,8 @@ pub(crate) fn key(krate: &Path, key: &Key) -> TokenStream {
             for (at, piece) in pieces.iter().enumerate() {
                 let (before, after) = pieces.split_at(at);
                 let is_value = |piece: &Piece| matches!(piece, Piece::Placeholder(_));
+                // One statement for each placeholder, so that its temporaries are dropped before
+                // the next one is evaluated.
                 if is_value(piece) && before.iter().any(is_value) {
                     statements.extend(quote_mixed!(; let __distlock_key = __distlock_key));
                 }
@@ -201,6 +214,8 @@ pub(crate) fn key(krate: &Path, key: &Key) -> TokenStream {
     }
 }
 
+/// Generates the `KeyBuilder` call for one piece. A value is passed with the character that follows
+/// it in the template.
 fn key_piece(krate: &Path, piece: &Piece, next: Option<&Piece>) -> TokenStream {
     match piece {
         Piece::Literal(text) => quote_mixed!(.literal(#text)),
@@ -233,8 +248,8 @@ fn key_piece(krate: &Path, piece: &Piece, next: Option<&Piece>) -> TokenStream {
 // and
 //     __distlock_options
 //
-/// The statements that make the options, and the options. What is constant alone needs no
-/// statement.
+/// Returns the statements that build the options, and the expression that names them. Literal
+/// options are set in a `const` block, and need no statement.
 fn options(
     Spec {
         krate,
@@ -274,6 +289,7 @@ fn options(
     (statements, quote_mixed!(__distlock_options))
 }
 
+/// Generates the argument for an option's setter.
 pub(crate) fn option_value(krate: &Path, value: &Value) -> TokenStream {
     match value {
         Value::Millis(millis) => {
@@ -292,6 +308,7 @@ pub(crate) fn option_value(krate: &Path, value: &Value) -> TokenStream {
     }
 }
 
+/// Returns the path of the runtime's enum variant for `word`.
 fn variant(word: Word) -> TokenStream {
     match word {
         Word::Cancel => quote_mixed!(OnLost::Cancel),

@@ -1,5 +1,5 @@
-//! Judges the arguments: what is a literal is checked here, what is an expression is left to the
-//! compiler.
+//! Validates the arguments, and builds a [`Spec`]. Literals are checked here, and expressions are
+//! left to the compiler.
 
 use quote::ToTokens;
 use syn::{Expr, Ident, Lit, Path, parse_quote};
@@ -34,32 +34,37 @@ const OPTIONS: &[&str] = &[
     "reentrant",
 ];
 
-/// What the attribute says, checked.
+/// The validated arguments of one attribute.
 pub(crate) struct Spec {
+    /// The path of the crate `distlock`.
     pub(crate) krate: Path,
     pub(crate) keys: Keys,
     pub(crate) manager: Option<Expr>,
-    /// The options that are given, each under the name of its method.
+    /// The options that are given, each with the name of its setter.
     pub(crate) options: Vec<(Ident, Value)>,
+    /// The variable to which the body's lease is bound.
     pub(crate) lease: Option<Ident>,
+    /// The variable to which the body's fencing token is bound.
     pub(crate) fencing_token: Option<Ident>,
     pub(crate) or_else: Option<Expr>,
+    /// The name of the saved result.
     pub(crate) name: Option<Expr>,
     pub(crate) fingerprint: Option<Expr>,
     pub(crate) at_most_once: Option<AtMostOnce>,
-    /// The name `on_drop`, if its value is `finish`.
+    /// The token `on_drop`, if its value is `finish`. Errors about it are reported there.
     pub(crate) finish_on_drop: Option<Ident>,
-    /// Those of the attributes below this one. Only the first attribute has any.
+    /// The specs of further lock attributes below this one, outermost first. Only the top spec has
+    /// any.
     pub(crate) lower: Vec<Spec>,
 }
 
 impl Spec {
-    /// This one and those below it.
+    /// Returns this spec and the lower ones, outermost first.
     pub(crate) fn all(&self) -> impl Iterator<Item = &Spec> {
         [self].into_iter().chain(&self.lower)
     }
 
-    /// The names that are used before the body runs.
+    /// Returns the names that are used to build the call, before the body runs.
     pub(crate) fn mentions(&self) -> Mentions {
         let mut mentions = Mentions::of(self.manager.to_token_stream());
         mentions.add(self.name.to_token_stream());
@@ -85,13 +90,13 @@ impl Spec {
         mentions
     }
 
-    /// Whether the function's result is saved.
+    /// Returns whether the function's result is saved.
     pub(crate) fn is_idempotent(&self) -> bool {
         is_idempotent(&self.options)
     }
 
-    /// The parameters that our arguments or another attribute use. The compiler must not call them
-    /// unused.
+    /// Returns the names that our arguments use, or that another attribute may use. The compiler
+    /// must not report these parameters as unused.
     pub(crate) fn used(&self, function: &Function) -> Mentions {
         let mut used = Mentions::of(function.used_by_others());
         for spec in self.all() {
@@ -105,6 +110,7 @@ impl Spec {
     }
 }
 
+/// Validates the arguments of one attribute. The error combines all that were found.
 pub(crate) fn check(mut args: Args, function: &Function) -> syn::Result<Spec> {
     name_in_place_of_key(&mut args);
     let keys = key::check(&mut args, function);
@@ -133,7 +139,7 @@ pub(crate) fn check(mut args: Args, function: &Function) -> syn::Result<Spec> {
         krate: args
             .checked("crate", krate)
             .unwrap_or_else(|| parse_quote!(::distlock)),
-        // Without a key there is a mistake, and then nobody sees what stands in its place.
+        // `keys` is `None` only after an error, and then the spec is discarded.
         keys: keys.unwrap_or_default(),
         manager: args.checked("manager", expression),
         options,
@@ -152,8 +158,8 @@ pub(crate) fn check(mut args: Args, function: &Function) -> syn::Result<Spec> {
     args.errors.or(spec)
 }
 
-/// What can't be said together of who holds the lock. A value that is wrong in itself does not keep
-/// that back, or it would be told only when the value is mended.
+/// Rejects the options that conflict with a shared lock. A conflict is reported even if a value is
+/// invalid, too, so that the user sees both errors at once.
 fn sharing(args: &mut Args) {
     let mode = args.value("mode");
     if mode.is_some() {
@@ -181,6 +187,7 @@ fn is_idempotent(options: &[(Ident, Value)]) -> bool {
     options.iter().any(|(name, _)| name == "idempotent")
 }
 
+/// Checks the arguments that need a saved result, and the Cargo feature for it.
 fn saving(args: &mut Args) {
     if !cfg!(feature = "idempotent") {
         args.reject(
@@ -201,7 +208,7 @@ fn saving(args: &mut Args) {
     }
 }
 
-/// Other libraries call the key `name`.
+/// Reports `name` without a key as one error, because other libraries call the key `name`.
 fn name_in_place_of_key(args: &mut Args) {
     if args.name("name").is_some() && !args.is_present("key") && !args.is_present("keys") {
         args.reject(
@@ -213,6 +220,7 @@ fn name_in_place_of_key(args: &mut Args) {
     }
 }
 
+/// Checks the value of `name`.
 fn result_name(_: &str, value: &Expr) -> Result<Expr, String> {
     let is_name = |text: String| !text.trim().is_empty() && text.len() <= 1_024;
     if Literal::of(value).is_none_or(|literal| literal.text().is_some_and(is_name)) {
@@ -221,6 +229,7 @@ fn result_name(_: &str, value: &Expr) -> Result<Expr, String> {
     Err("`name` takes a text of 1 to 1,024 bytes, as in `name = \"pay\"`".to_owned())
 }
 
+/// Checks a value that must be a closure.
 fn closure(name: &str, value: &Expr) -> Result<Expr, String> {
     if matches!(value, Expr::Path(path) if path.path.is_ident("None")) {
         return Err(format!(
@@ -230,6 +239,7 @@ fn closure(name: &str, value: &Expr) -> Result<Expr, String> {
     expression(name, value)
 }
 
+/// Checks a value that can be any expression but a literal.
 fn expression(name: &str, value: &Expr) -> Result<Expr, String> {
     if Literal::of(value).is_some() {
         return Err(format!(
@@ -247,7 +257,8 @@ fn krate(_: &str, value: &Expr) -> Result<Path, String> {
     }
 }
 
-/// The variable that the argument `name` creates.
+/// Checks an argument that declares a variable for the body, such as `lease = lease`, and returns
+/// the variable.
 pub(crate) fn binding(args: &mut Args, name: &str, function: &Function) -> Option<Ident> {
     let value = args.value(name)?;
     let ident = match &value {
@@ -285,7 +296,7 @@ pub(crate) fn binding(args: &mut Args, name: &str, function: &Function) -> Optio
     None
 }
 
-/// A value that is still at work when the function returns would go on without the lock.
+/// Rejects a return type such as `JoinHandle`, whose work would go on after the release.
 pub(crate) fn returned(function: &Function, errors: &mut Errors) {
     if let Some(work) = returning::output(&function.sig).and_then(types::unfinished_work) {
         let message = format!(
@@ -296,8 +307,7 @@ pub(crate) fn returned(function: &Function, errors: &mut Errors) {
     }
 }
 
-/// What is bound in the body can't have one name for several things: the body would see but one of
-/// them.
+/// Rejects two arguments that declare the same variable, because one would shadow the other.
 pub(crate) fn bindings<'a>(
     specs: impl Iterator<Item = &'a Spec>,
     due: Option<&Ident>,
@@ -315,6 +325,7 @@ pub(crate) fn bindings<'a>(
     }
 }
 
+/// Returns whether `ident` can name a variable, unlike the keywords that parse as a path.
 fn is_name(ident: &Ident) -> bool {
     ["self", "Self", "super", "crate"]
         .iter()

@@ -1,4 +1,4 @@
-//! `on_drop = finish`: the function may outlive its caller, so it can't borrow.
+//! Supports `on_drop = finish`. The function may then outlive its caller, so it can't borrow.
 
 use proc_macro2::{Group, Ident, TokenStream, TokenTree};
 use quote::ToTokens;
@@ -11,14 +11,15 @@ use crate::{params, types};
 
 const WHY: &str = "with `on_drop = finish` the function may outlive its caller, so it can't borrow";
 
-/// The first `on_drop = finish` among the attributes of a function. It applies to all of them.
+/// Returns the first `on_drop = finish` among the attributes of a function. It applies to all its
+/// locks.
 pub(crate) fn requested(spec: &Spec) -> Option<&Ident> {
     spec.all().find_map(|spec| spec.finish_on_drop.as_ref())
 }
 
 /// Reports each parameter that visibly borrows. The compiler finds the others.
 pub(crate) fn check(function: &Function, errors: &mut Errors) {
-    // A function that returns a `'static` future may borrow while it makes that.
+    // A function that returns a `'static` future may borrow while it builds the future.
     let output = function.sig.output.to_token_stream().to_string();
     if function.shape != Shape::Async && !output.replace("'static", "").contains('\'') {
         return;
@@ -41,7 +42,8 @@ pub(crate) fn check(function: &Function, errors: &mut Errors) {
 // Output:
 //     -> Pin<Box<dyn Future<Output = T> + Send + 'static>>
 //
-/// `#[async_trait]` gives its future a lifetime even if nothing is borrowed.
+/// Replaces each lifetime with `'static`. `#[async_trait]` gives its future a lifetime even if
+/// nothing is borrowed.
 pub(crate) fn with_static_lifetimes(tokens: TokenStream) -> TokenStream {
     let mut after_quote = false;
     let replace = |token| {

@@ -1,10 +1,10 @@
-//! Durations as they are written in the attribute: `"30s"`, `"1m 30s"`, `"50ms..800ms"`.
+//! Parses the durations in the attribute: `"30s"`, `"1m 30s"`, `"50ms..800ms"`.
 
-/// The longest lease, and the longest pause between two tries.
+/// One day, which is the maximum of a ttl, a wait and a backoff delay.
 pub(crate) const DAY_MILLIS: u64 = 24 * 60 * 60 * 1000;
 
-/// The milliseconds of a duration with units, or what is wrong with it, as the end of a sentence
-/// that names it.
+/// Parses a duration with units into milliseconds. The error is the end of a sentence whose subject
+/// is the argument.
 pub(crate) fn millis(text: &str) -> Result<u64, String> {
     let duration = distlock_duration::parse(text)?;
     if duration.subsec_nanos() % 1_000_000 != 0 {
@@ -13,7 +13,7 @@ pub(crate) fn millis(text: &str) -> Result<u64, String> {
     u64::try_from(duration.as_millis()).map_err(|_| "is out of range".to_owned())
 }
 
-/// The first and the longest delay of `"50ms..800ms"`.
+/// Parses `"50ms..800ms"` into the first and the maximum delay, in milliseconds.
 pub(crate) fn delays(text: &str) -> Result<(u64, u64), String> {
     let Some((first, max)) = text.split_once("..") else {
         return Err("lacks the longest delay; write both, as in `\"50ms..800ms\"`".to_owned());
@@ -33,7 +33,7 @@ pub(crate) fn delays(text: &str) -> Result<(u64, u64), String> {
     }
 }
 
-/// Whether a text is a cron expression, and no duration.
+/// Returns whether `text` looks like a cron expression, and not like a duration.
 pub(crate) fn seems_cron(text: &str) -> bool {
     text.contains(['*', '@'])
 }

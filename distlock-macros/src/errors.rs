@@ -1,19 +1,21 @@
-//! The mistakes found so far: all of them are reported at once, each at its own tokens.
+//! Collects compile errors, so that all are reported at once, each at its own tokens.
 
 use proc_macro2::Span;
 use quote::ToTokens;
 use syn::Error;
 
+/// The errors found so far, combined into one `syn::Error`.
 #[derive(Default)]
 pub(crate) struct Errors(Option<Error>);
 
 impl Errors {
-    /// Notes a mistake under all of `tokens`.
+    /// Adds an error that spans all of `tokens`.
     pub(crate) fn at(&mut self, tokens: &impl ToTokens, message: impl AsRef<str>) {
         self.push(Error::new_spanned(tokens, message.as_ref()));
     }
 
-    /// Notes something missing, for which there are no tokens.
+    /// Adds an error at the whole attribute, for something that has no tokens because it is
+    /// missing.
     pub(crate) fn missing(&mut self, message: impl AsRef<str>) {
         self.push(Error::new(Span::call_site(), message.as_ref()));
     }
@@ -29,7 +31,7 @@ impl Errors {
         }
     }
 
-    /// The error that holds all of them, or `value` if there is none.
+    /// Returns the combined error, or `value` if there is none.
     pub(crate) fn or<T>(self, value: T) -> syn::Result<T> {
         match self.0 {
             None => Ok(value),

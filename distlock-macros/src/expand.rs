@@ -1,5 +1,16 @@
-//! Writes the function that locks: one call of the runtime, with the body as a future. Nothing can
+//! Generates the locked function: one call of the runtime, with the body as a future. Nothing can
 //! fail here.
+//!
+//! The code is built from the inside out:
+//!
+//! 1. The body becomes a future that owns the parameters, so they are dropped before the release.
+//! 2. With `on_drop = finish`, that future is wrapped to mark when it starts.
+//! 3. Each attribute with `at_most_once` wraps it in a gate.
+//! 4. Each attribute wraps it in a call of `run`. The top attribute is the outermost lock.
+//!
+//! Spans matter throughout. `place` is the location at which the compiler reports an error in the
+//! generated tokens. `tests/ui` tests those errors, and `tests/macro_parity` that a locked function
+//! behaves as the plain one does.
 
 use proc_macro2::{Ident, Span, TokenStream, TokenTree};
 use quote::{ToTokens, format_ident, quote, quote_spanned};
@@ -21,17 +32,32 @@ use crate::{detach, neighbours, types};
 //     async fn pay(id: u64) -> Result<Receipt, OrderError> { BODY }
 //
 // Output, with `::distlock::__private::` before every name that is not the user's:
-//     async fn pay(id: u64) -> Result<Receipt, OrderError> { let __distlock_key = KEY; let mut
-//     __distlock_call = Call::new(Option::None, __distlock_key, OPTIONS, site!("pay", "order:*"));
-//     let __distlock_lease = __distlock_call.lease(); run( __distlock_call, async move { if let
-//     Option::Some(__distlock_return) = Option::None::<Result<Receipt, OrderError>> { return
-//     __distlock_return; } let lease = __distlock_lease.get(); let id = id; let _ = &id; { ; BODY }
-//     }, by_outcome(), ) .await }
+//     async fn pay(id: u64) -> Result<Receipt, OrderError> {
+//         let __distlock_key = KEY;
+//         let mut __distlock_call =
+//             Call::new(Option::None, __distlock_key, OPTIONS, site!("pay", "order:*"));
+//         let __distlock_lease = __distlock_call.lease();
+//         run(
+//             __distlock_call,
+//             async move {
+//                 RETURN_TYPE_HINT;
+//                 let lease = __distlock_lease.get();
+//                 let id = id;
+//                 let _ = &id;
+//                 { ; BODY }
+//             },
+//             by_outcome(),
+//         )
+//         .await
+//     }
 //
-// With further specs, which are those of attributes further down, BODY is again such a call. A
-// function that returns its future does not await: see `begin`. A blocking one calls
-// `run_blocking`, with `synchronous(move || { .. })` for the async block. What we bind has names
-// that nobody has, since a pattern may also be a unit struct or a constant of that name.
+/// Generates the locked function.
+///
+/// A function that returns its future doesn't await: see [`begin`]. A blocking one calls
+/// `run_blocking`, with `synchronous(move || { .. })` in place of the async block.
+///
+/// Generated variables begin with `__distlock_`. Hygiene alone wouldn't do, because a pattern still
+/// resolves to a unit struct or a constant of the same name.
 pub(crate) fn expand(mut function: Function, spec: &Spec) -> TokenStream {
     let used = spec.used(&function);
     let on_drop = detach::requested(spec);
@@ -42,6 +68,7 @@ pub(crate) fn expand(mut function: Function, spec: &Spec) -> TokenStream {
     );
     let seen = params::with_hidden_patterns(&params, &function.hidden);
     let output = output_span(&function);
+    // For each spec, the variables that need a `LeaseSource` from its call.
     let mut leases = Vec::new();
     for spec in spec.all() {
         leases.push(bind_leases(&mut function, spec));
@@ -55,7 +82,7 @@ pub(crate) fn expand(mut function: Function, spec: &Spec) -> TokenStream {
     if on_drop.is_some() {
         inner = quote_mixed!(__distlock_start.mark(#inner));
     }
-    // The gates stand inside all locks. So a lock that is refused leaves no doubt.
+    // The gates are inside all locks, so a failed acquisition leaves no key in doubt.
     let declared = return_type_hint(returning::output(&function.sig), &spec.krate);
     let gated = Gated {
         params: &seen,
@@ -97,8 +124,8 @@ pub(crate) fn expand(mut function: Function, spec: &Spec) -> TokenStream {
     Function { body, ..function }.into_token_stream()
 }
 
-/// Has the compiler refuse a `blocking` function that returns a future under another name. That
-/// future would run without the lock.
+/// Generates a compile-time check that a `blocking` function doesn't return a future under an
+/// alias. That future would run without the lock.
 fn no_future(function: &Function, krate: &Path) -> Option<TokenStream> {
     let ReturnType::Type(_, ty) = &function.sig.output else {
         return None;
@@ -124,6 +151,8 @@ fn no_future(function: &Function, krate: &Path) -> Option<TokenStream> {
 // Output:
 //     let (__distlock_started, __distlock_start) = Started::pair();
 //     finish_on_drop(__distlock_started, run(..))
+//
+/// Wraps `run` so that it goes on in a task if it is dropped after the body has started.
 fn finish_on_drop(run: TokenStream, on_drop: Option<&Ident>, krate: &Path) -> TokenStream {
     let Some(on_drop) = on_drop else { return run };
     let place = Span::mixed_site().located_at(on_drop.span());
@@ -134,8 +163,8 @@ fn finish_on_drop(run: TokenStream, on_drop: Option<&Ident>, krate: &Path) -> To
     }
 }
 
-/// The user's braces around code of ours. Where something starts and ends decides whose it is, and
-/// so which lints look into it; what stands between them does not count.
+/// Wraps `code` in the function's original braces. Their span makes the block count as the user's
+/// code, whatever is inside, so the user's lints apply to it.
 pub(crate) fn braces(function: &Function, code: TokenStream) -> TokenStream {
     let mut block = TokenStream::new();
     function
@@ -144,8 +173,10 @@ pub(crate) fn braces(function: &Function, code: TokenStream) -> TokenStream {
     block
 }
 
-/// Names where the body gets the lease and the fencing token from, and binds them in the body if
-/// they are not bound around that.
+/// Returns the `LeaseSource` variables from which the body gets its lease and its fencing token.
+///
+/// For a function that returns its future, this also binds both inside the body's async blocks. For
+/// any other, [`block`] binds them.
 fn bind_leases(function: &mut Function, spec: &Spec) -> Vec<Ident> {
     let lease = spec.lease.as_ref();
     let token = spec.fencing_token.as_ref();
@@ -171,13 +202,14 @@ fn bind_leases(function: &mut Function, spec: &Spec) -> Vec<Ident> {
     sources
 }
 
-/// What an async function's body gets the lease or the fencing token from, which is called `name`
-/// there. The user's name itself may say that it isn't used.
+/// Returns the `LeaseSource` variable for the user's variable `name`. It can't be `name` itself,
+/// which may begin with `_` to mark it as unused.
 fn source(name: &Ident) -> Ident {
     format_ident!("__distlock_{}", name.unraw(), span = Span::mixed_site())
 }
 
-/// The statements that make the call, and the future `inner` run under it.
+/// Returns the statements that build the call, and the expression that runs the future `inner`
+/// under its lock.
 fn locked(
     function: &Function,
     seen: &[Param],
@@ -192,8 +224,8 @@ fn locked(
     (bind, run(function, spec, inner, may_detach))
 }
 
-/// Without its lease, a function can't save its result in a transaction that it was given. A macro
-/// can warn only through a deprecation.
+/// Generates a warning if an idempotent function borrows a transaction and has no `lease`, because
+/// it then can't save its result in that transaction. A macro can warn only through a deprecation.
 fn rollback_warning(function: &Function, spec: &Spec) -> Option<TokenStream> {
     if !spec.is_idempotent() || spec.lease.is_some() {
         return None;
@@ -206,6 +238,7 @@ fn rollback_warning(function: &Function, spec: &Spec) -> Option<TokenStream> {
     Some(quote_spanned!(place=> #(#allowed)* #private::result_survives_rollback();))
 }
 
+/// Generates the call of `run`, `run_blocking`, or their variant with `or_else`.
 fn run(function: &Function, spec: &Spec, inner: &TokenStream, may_detach: bool) -> TokenStream {
     let output = output_span(function);
     let private = private(&spec.krate, output);
@@ -236,7 +269,7 @@ fn run(function: &Function, spec: &Spec, inner: &TokenStream, may_detach: bool) 
     } else {
         or_else
     };
-    // What the closure must satisfy is asked for where it stands.
+    // Report an unsatisfied bound of the closure at the closure.
     let place = Span::mixed_site().located_at(or_else.span());
     let asking = call::private(&spec.krate, place);
     let settled = quote_spanned!(place=> #asking::or_else(#inner, #or_else));
@@ -244,18 +277,18 @@ fn run(function: &Function, spec: &Spec, inner: &TokenStream, may_detach: bool) 
     quote_spanned!(output=> #private::#run(__distlock_call, #settled #saving))
 }
 
-/// The type of what the function returns in the end, if that is said.
+/// Returns the declared type of the function's result, with `_` for each `impl Trait`.
 fn returned(function: &Function) -> Option<Type> {
     let mut ty = returning::output(&function.sig)?.clone();
     types::erase_impl_traits(&mut ty);
     Some(ty)
 }
 
-/// Where the return type stands: the runtime asks something of it, and if that is not given, the
-/// error belongs there.
+/// Returns the span of the return type, at which an unsatisfied bound of the runtime is reported.
 pub(crate) fn output_span(function: &Function) -> Span {
     let span = match returning::output(&function.sig) {
-        // Of several tokens, a span on stable is the first one's; the last name says more.
+        // On stable Rust, the span of several tokens is that of the first. The last segment of a
+        // path says more.
         Some(Type::Path(ty)) => ty
             .path
             .segments
@@ -267,10 +300,10 @@ pub(crate) fn output_span(function: &Function) -> Span {
     Span::mixed_site().located_at(span)
 }
 
-/// The body as a future that owns the parameters and has the declared type.
+/// Generates the body as a future that owns the parameters and has the declared type.
 ///
-/// The user's braces are kept around the user's code: their edition says when the last expression's
-/// temporaries are dropped, which must be before the parameters are.
+/// The user's braces stay around the user's code. Their edition decides when the temporaries of the
+/// tail expression are dropped, which must be before the parameters are.
 fn block(function: &Function, params: &[Param], used: &Mentions, spec: &Spec) -> TokenStream {
     let Function { sig, body, .. } = function;
     let moves = params::move_all(sig, params, used);
@@ -287,8 +320,8 @@ fn block(function: &Function, params: &[Param], used: &Mentions, spec: &Spec) ->
         }
     });
     let block = braces(function, two_statements(body));
-    // In braces of our own edition, which drops what is left of the body's last expression before
-    // the parameters, as every edition does in the plain function.
+    // The outer braces have our edition, which drops the remaining temporaries of the tail
+    // expression before the parameters, as every edition does in the plain function.
     let block = quote_mixed!({ #declared #(#leases)* #moves #block });
     match sig.asyncness {
         Some(start) => quote_mixed!(#start move #block),
@@ -296,14 +329,15 @@ fn block(function: &Function, params: &[Param], used: &Mentions, spec: &Spec) ->
     }
 }
 
+/// Wraps a synchronous block in a future that completes in its first poll.
 fn synchronous(block: &TokenStream, krate: &Path) -> TokenStream {
     quote_mixed!(#krate::__private::synchronous(move || #block))
 }
 
-/// An empty statement and the body: of a lone expression in braces the compiler would say that it
-/// needs none.
+/// Prefixes the body with an empty statement. Around a lone expression, the compiler would warn of
+/// unnecessary braces.
 pub(crate) fn two_statements(body: &TokenStream) -> TokenStream {
-    // Of the user's own `;` it has something to say as well, and would not see it next to ours.
+    // If the body begins with a redundant `;`, ours would hide the compiler's warning about it.
     let first = body.clone().into_iter().next();
     let starts_empty = matches!(first, Some(TokenTree::Punct(punct)) if punct.as_char() == ';');
     let empty = (!starts_empty).then(|| quote_mixed!(;));
@@ -311,22 +345,22 @@ pub(crate) fn two_statements(body: &TokenStream) -> TokenStream {
 }
 
 // Input:
-//     fn pay(self: Arc<Self>, mut id: u64) -> Pin<Box<dyn Future<Output = Result<Receipt,
-//     OrderError>>>> { BODY }
+//     fn pay(self: Arc<Self>, mut id: u64) -> Pin<Box<dyn Future<Output = Receipt>>> { BODY }
 //
 // Output:
-//     begin(move || -> Pin<Box<dyn Future<Output = Result<Receipt, OrderError>>>> {
+//     begin(move || -> Pin<Box<dyn Future<Output = Receipt>>> {
 //         let _ = &self;
 //         let mut id = id;
 //         { BODY }
 //     })
 //
-/// The body of a function that returns its future. It runs when the function is called, as in the
-/// plain function, and is a closure, since a `return` in it would get past the lock.
+/// Generates the body of a function that returns its future. The body runs when the function is
+/// called, as in the plain function. It is a closure, because a `return` in it would otherwise
+/// bypass the lock.
 ///
-/// A closure has no caller for `#[track_caller]`. Where that is asked for, and the type of the
-/// future is not to be coerced, a block does as well: a `return` of another type than our future's
-/// is an error of the compiler.
+/// `#[track_caller]` doesn't reach into a closure. So with that attribute, and if the future needs
+/// no coercion to a boxed type, the body is a block. A `return` in it then has another type than
+/// our future, which is a compile error.
 fn begin(
     function: &Function,
     params: &[Param],
@@ -367,12 +401,13 @@ fn begin(
     }
 }
 
-/// A `return` that is never reached: without it the block would have the type of its first `return`
-/// or of its last expression, and what the declared type coerces or infers would be lost.
+/// Generates an unreachable `return` of the declared type. Without it, the async block would infer
+/// its type from its first `return` or its tail expression, and coercions to the declared type
+/// would fail.
 pub(crate) fn return_type_hint(output: Option<&Type>, krate: &Path) -> TokenStream {
     let ty = match output {
         None => quote!(()),
-        // No value of that type can be returned, and nothing is coerced to it.
+        // `!` can't be a type argument on stable Rust, and nothing is coerced to it.
         Some(Type::Never(_)) => return TokenStream::new(),
         Some(ty) => {
             let mut ty = ty.clone();

@@ -1,5 +1,4 @@
-//! The annotated item: an async function, or one that returns a future, or the reason why it can't
-//! be locked.
+//! Parses the annotated function, and rejects an item that can't be locked.
 
 use proc_macro2::{Ident, Span, TokenStream};
 use quote::{ToTokens, TokenStreamExt, quote};
@@ -13,15 +12,18 @@ use crate::hygiene;
 use crate::params;
 use crate::returning::{self, Shape};
 
-/// The body is kept as tokens: what of ours depends on it looks for little in it.
+/// The annotated function.
 pub(crate) struct Function {
     pub(crate) shape: Shape,
     pub(crate) attrs: Vec<Attribute>,
     pub(crate) vis: Visibility,
     pub(crate) sig: Signature,
     pub(crate) brace: token::Brace,
+    /// The body without its braces. It is kept as tokens, because the expansion needs little of its
+    /// syntax.
     pub(crate) body: TokenStream,
-    /// The patterns of parameters that have become names, and stand in the body.
+    /// The parameter patterns that `#[async_trait]` has moved into the body, each with the name
+    /// that replaces it in the signature.
     pub(crate) hidden: Vec<(Ident, Pat)>,
 }
 
@@ -77,10 +79,10 @@ impl ToTokens for Function {
 }
 
 impl Function {
-    /// Takes away the further attributes of ours, and returns the arguments of each.
+    /// Removes the further `#[distributed_lock]` attributes, and returns the arguments of each.
     ///
-    /// Left in place, each would be expanded after this one, around it: the last one written would
-    /// be the outermost lock.
+    /// Left in place, each would be expanded after this one and wrap it, so the last one written
+    /// would be the outermost lock.
     pub(crate) fn take_locks(&mut self) -> Vec<TokenStream> {
         let ours = self
             .attrs
@@ -93,7 +95,7 @@ impl Function {
         arguments.collect()
     }
 
-    /// The names that an argument of the attribute may use: what the parameters bind.
+    /// Returns the variables that the parameters bind, which the attribute's arguments may use.
     pub(crate) fn names(&self) -> Vec<String> {
         self.bindings().map(|name| name.to_string()).collect()
     }
@@ -107,20 +109,21 @@ impl Function {
         params.chain(hidden.filter(|name| !params::is_capital(name)))
     }
 
-    /// Whether an attribute of others stands between ours and the function. It sees what we write.
+    /// Returns whether another attribute macro is below ours, and so receives our output.
     pub(crate) fn has_foreign_attribute(&self) -> bool {
         self.attrs.iter().any(is_foreign)
     }
 
-    /// The parameters, if there is such an attribute: it may use any of them.
+    /// Returns all parameters if there is a foreign attribute, which may use any of them.
     pub(crate) fn used_by_others(&self) -> TokenStream {
         let names = self.bindings().filter(|_| self.has_foreign_attribute());
         quote!(#(#names),*)
     }
 
-    /// Whether several parameters have the name, told apart by macro hygiene alone, or not at all.
+    /// Returns whether several parameters have this name, so that only macro hygiene tells them
+    /// apart.
     pub(crate) fn is_ambiguous(&self, name: &str) -> bool {
-        // Of parameters under `#[cfg]` one may be there in place of another.
+        // Parameters under `#[cfg]` may be alternatives to each other.
         let kept = params::typed(&self.sig)
             .filter(|typed| !typed.attrs.iter().any(|attr| attr.path().is_ident("cfg")));
         kept.flat_map(params::certain_bindings)
@@ -129,8 +132,8 @@ impl Function {
             > 1
     }
 
-    /// Makes words mean the parameters of the same names. Within an expression, they stand in
-    /// `place`.
+    /// Makes the identifiers in `tokens` refer to the parameters of the same names. See
+    /// [`hygiene::resolved`].
     pub(crate) fn resolve(&self, tokens: TokenStream, place: Span) -> TokenStream {
         let mut names: Vec<Ident> = self.bindings().collect();
         if let Some(receiver) = self.sig.receiver() {
@@ -139,10 +142,12 @@ impl Function {
         hygiene::resolved(tokens, &names, place)
     }
 
+    /// Returns whether the function has a parameter other than `self`.
     pub(crate) fn has_params(&self) -> bool {
         params::typed(&self.sig).next().is_some()
     }
 
+    /// Returns whether `name` is a const generic of the function.
     pub(crate) fn has_generic(&self, name: &str) -> bool {
         let mut consts = self.sig.generics.const_params();
         consts.any(|param| param.ident == name)
@@ -153,6 +158,7 @@ impl Function {
     }
 }
 
+/// Returns whether the last segment of the attribute's path is `name`.
 pub(crate) fn is_called(attr: &Attribute, name: &str) -> bool {
     attr.path()
         .segments
@@ -160,7 +166,8 @@ pub(crate) fn is_called(attr: &Attribute, name: &str) -> bool {
         .is_some_and(|last| last.ident == name)
 }
 
-/// Inside the body it would be an attribute of an inner block, where none may be.
+/// Turns an inner attribute into an outer one. The body becomes a nested block, where inner
+/// attributes aren't allowed.
 fn outer(attr: Attribute) -> Attribute {
     Attribute {
         style: AttrStyle::Outer,
@@ -168,7 +175,8 @@ fn outer(attr: Attribute) -> Attribute {
     }
 }
 
-/// Whether the attribute is a macro, which may add code. One above ours has already been expanded.
+/// Returns whether the attribute may be a macro, which can add code. One above ours has already
+/// been expanded.
 fn is_foreign(attr: &Attribute) -> bool {
     const BUILT_IN: &[&str] = &[
         "allow",
@@ -194,7 +202,7 @@ fn is_foreign(attr: &Attribute) -> bool {
         .is_some_and(|first| BUILT_IN.iter().all(|name| first.ident != name))
 }
 
-/// Whether `[const] [async] [unsafe] [extern ["abi"]] fn` follows.
+/// Returns whether `[const] [async] [unsafe] [extern ["abi"]] fn` follows.
 fn starts_function(input: ParseStream<'_>) -> bool {
     let input = input.fork();
     let _ = input.parse::<Option<Token![const]>>();
@@ -206,6 +214,7 @@ fn starts_function(input: ParseStream<'_>) -> bool {
     input.peek(Token![fn])
 }
 
+/// Returns the function's shape, or the reason why it can't be locked.
 fn lockable(sig: &Signature, rest: ParseStream<'_>) -> syn::Result<Shape> {
     let name = &sig.ident;
     if let Some(constness) = &sig.constness {
@@ -227,8 +236,8 @@ fn lockable(sig: &Signature, rest: ParseStream<'_>) -> syn::Result<Shape> {
     Ok(Shape::of(sig))
 }
 
-/// What to say of an item that `#[automock]` of mockall has made for a method, and has given the
-/// method's attributes.
+/// Returns a specific error if `item` was generated by mockall's `#[automock]`, which copies a
+/// method's attributes to the items that it generates.
 pub(crate) fn mocked(item: &TokenStream) -> Option<Error> {
     let text = item.to_string();
     // `fn expect_pay(&mut self) -> &mut __mock_MockShop::__pay::Expectation` and

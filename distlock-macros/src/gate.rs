@@ -1,4 +1,5 @@
-//! Writes the gate that stands before the body of a function with `at_most_once`.
+//! Generates the gate of a function with `at_most_once`. Before the body, the gate writes the mark
+//! of this attempt, or calls `recover` if it finds an earlier one.
 
 use proc_macro2::{Ident, Span, TokenStream};
 use quote::quote_spanned;
@@ -12,7 +13,7 @@ use crate::check::Spec;
 use crate::mentions::Mentions;
 use crate::params::{self, Param};
 
-/// What the gate needs to know of its function.
+/// The properties of the function that its gates need.
 pub(crate) struct Gated<'a> {
     pub(crate) params: &'a [Param],
     /// The statement that tells the compiler the type of the result.
@@ -41,7 +42,8 @@ impl Gated<'_> {
     //         __distlock_returned
     //     }
     //
-    /// The parameters move into the body only behind the gate, so `recover` can borrow them.
+    /// Wraps the future `body` in a gate. The parameters move into the body only after the gate, so
+    /// `recover` can borrow them.
     pub(crate) fn around(
         &self,
         body: &TokenStream,
@@ -86,7 +88,8 @@ impl Gated<'_> {
         }
     }
 
-    /// Returns the statements that bind what `recover` uses, and those that ask it once.
+    /// Returns the statements that bind the variables that `recover` uses, and those that call it
+    /// once.
     fn recover(&self, recover: &Expr, spec: &Spec, source: &Ident) -> (TokenStream, TokenStream) {
         let place = Span::mixed_site().located_at(recover.span());
         let private = private(&spec.krate, place);

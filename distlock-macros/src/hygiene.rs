@@ -1,19 +1,20 @@
-//! Whose the tokens of a placeholder are.
+//! Sets the spans of the tokens in a placeholder.
 //!
 //! The parts of a string literal have no spans of their own. With the literal's span, an operator
-//! would be the user's, and whatever the compiler or clippy offered to write in place of it,
-//! `cargo fix` would write over the whole literal: `"order:{id as u64}"` would become a key without
-//! placeholder. They offer little for what a macro wrote.
+//! would count as the user's code, and `cargo fix` would write any suggestion for it over the whole
+//! literal: `"order:{id as u64}"` would become a key without a placeholder. The compiler and clippy
+//! suggest little for generated code. So the tokens are first marked as generated, and then only
+//! the names of variables are resolved in the user's scope.
 
 use proc_macro2::{Group, Ident, Span, TokenStream, TokenTree};
 
-/// Makes all tokens ours, in the place where they have been written. What is no variable means the
-/// same as before.
+/// Marks all tokens as generated code, at their original location. Everything but local variables
+/// resolves as before.
 pub(crate) fn as_generated(tokens: TokenStream) -> TokenStream {
     each(tokens, &mut |mut token| {
         let span = Span::mixed_site().located_at(token.span());
         match token {
-            // In our edition it is a keyword, and in the user's it may be none.
+            // `gen` is a keyword in our edition, but may be an identifier in the user's.
             TokenTree::Ident(name) if name == "gen" => Ident::new_raw("gen", span).into(),
             _ => {
                 token.set_span(span);
@@ -23,11 +24,11 @@ pub(crate) fn as_generated(tokens: TokenStream) -> TokenStream {
     })
 }
 
-/// Makes words mean the parameters of the same names, also if the one comes out of a macro and the
-/// other does not.
+/// Makes identifiers refer to the parameters in `names`, even if only one of the two comes from a
+/// macro.
 ///
-/// Such a word is the user's again. Within an expression it stands in another `place` than the
-/// literal: what is offered for a value that moves or is of the wrong type would be written there.
+/// Such an identifier counts as the user's code again. Within a larger expression it is located at
+/// `place`, so that a suggestion about a move or a type isn't written over the literal.
 pub(crate) fn resolved(tokens: TokenStream, names: &[Ident], place: Span) -> TokenStream {
     let alone = tokens.clone().into_iter().nth(1).is_none();
     each(tokens, &mut |token| match token {
@@ -38,7 +39,7 @@ pub(crate) fn resolved(tokens: TokenStream, names: &[Ident], place: Span) -> Tok
             }
             word.into()
         }
-        // What a format captures by name means what stands in the literal's view.
+        // A format string resolves the names that it captures in the scope of its own span.
         TokenTree::Literal(mut text) => {
             let captured = |name: &&Ident| text.to_string().contains(&format!("{{{name}"));
             if let Some(name) = names.iter().find(captured) {
@@ -50,7 +51,7 @@ pub(crate) fn resolved(tokens: TokenStream, names: &[Ident], place: Span) -> Tok
     })
 }
 
-/// Makes words mean the variables that are in scope at `place`.
+/// Makes identifiers and format strings refer to the variables that are in scope at `place`.
 pub(crate) fn in_scope_of(tokens: TokenStream, place: Span) -> TokenStream {
     each(tokens, &mut |mut token| {
         if let TokenTree::Ident(_) | TokenTree::Literal(_) = token {
@@ -60,6 +61,7 @@ pub(crate) fn in_scope_of(tokens: TokenStream, place: Span) -> TokenStream {
     })
 }
 
+/// Applies `change` to each token, recursively, and to a group after its contents.
 fn each(tokens: TokenStream, change: &mut dyn FnMut(TokenTree) -> TokenTree) -> TokenStream {
     let changed = tokens.into_iter().map(|token| {
         let TokenTree::Group(group) = token else {

@@ -1,4 +1,5 @@
-//! Judges the key: a template against the parameters that it may name, or any expression.
+//! Checks `key` and `keys`. A key is a template, whose placeholders must name parameters, or any
+//! expression.
 
 use proc_macro2::{Ident, Span};
 use quote::ToTokens;
@@ -14,15 +15,16 @@ use crate::template::{self, Piece, Placeholder, placeholders};
 use crate::unfilled;
 use crate::varying::Varying;
 
-/// The bytes that the fixed parts of a key may take up, because the whole may not be longer.
+/// The maximum length of a key. Only the literal parts of a template can be checked here.
 const MAX_KEY_BYTES: usize = 1024;
 
+/// One key, as it is written in the attribute.
 pub(crate) enum Key {
     Template(Vec<Piece>),
     Expression(Expr),
 }
 
-/// What a call locks.
+/// The keys that a call locks.
 pub(crate) enum Keys {
     One(Key),
     /// `keys = ["..", ..]`
@@ -38,7 +40,7 @@ impl Default for Keys {
 }
 
 impl Keys {
-    /// Those that are written one by one.
+    /// Returns the keys that are written one by one. An expression for all keys has none.
     pub(crate) fn each(&self) -> &[Key] {
         match self {
             Self::One(key) => std::slice::from_ref(key),
@@ -48,6 +50,8 @@ impl Keys {
     }
 }
 
+/// Checks that exactly one of `key` and `keys` is given, and checks its value. Returns `None` only
+/// after an error.
 pub(crate) fn check(args: &mut Args, function: &Function) -> Option<Keys> {
     if !args.is_present("key") && !args.is_present("keys") {
         let example = example("key");
@@ -68,6 +72,7 @@ pub(crate) fn check(args: &mut Args, function: &Function) -> Option<Keys> {
     }
 }
 
+/// Checks the value of `keys`.
 fn check_all(keys: Expr, args: &mut Args, function: &Function) -> Option<Keys> {
     match keys {
         Expr::Array(list) if list.elems.is_empty() => {
@@ -80,7 +85,7 @@ fn check_all(keys: Expr, args: &mut Args, function: &Function) -> Option<Keys> {
         }
         Expr::Array(list) => {
             repeated(&list, &mut args.errors);
-            // All are looked at, so that all mistakes are found.
+            // Go on after an invalid key, so that all errors are reported.
             let check = |key| check_one("keys", key, args, function);
             Some(Keys::Listed(
                 list.elems.into_iter().filter_map(check).collect(),
@@ -100,7 +105,7 @@ fn check_all(keys: Expr, args: &mut Args, function: &Function) -> Option<Keys> {
     }
 }
 
-/// A key that is written twice was copied, and should most likely name another parameter.
+/// Rejects a key that is listed twice. It is most likely a copy that should name another parameter.
 fn repeated(keys: &ExprArray, errors: &mut Errors) {
     let mut seen = Vec::new();
     for key in &keys.elems {
@@ -115,7 +120,8 @@ fn repeated(keys: &ExprArray, errors: &mut Errors) {
     }
 }
 
-/// Judges a key that is no template, or several.
+/// Checks an expression for one key or several: it must contain no template, and must vary by call
+/// unless `global` is given.
 fn check_expression(key: &Expr, args: &mut Args, function: &Function) {
     let unfilled = unfilled::check(key, function, &mut args.errors);
     if args.name("global").is_none()
@@ -127,8 +133,9 @@ fn check_expression(key: &Expr, args: &mut Args, function: &Function) {
     }
 }
 
-/// Judges a key under the argument `name`. One that is alone must not both vary and be global; of
-/// several, each may be either.
+/// Checks one key of the argument `name`, which is `key` or `keys`.
+///
+/// A single template that varies by call conflicts with `global`. A list may mix both kinds.
 fn check_one(name: &str, key: Expr, args: &mut Args, function: &Function) -> Option<Key> {
     let Some(literal) = Literal::of(&key) else {
         check_expression(&key, args, function);
@@ -162,6 +169,7 @@ fn check_one(name: &str, key: Expr, args: &mut Args, function: &Function) -> Opt
     }
     let by_call =
         |placeholder: &&Placeholder| Varying::of(&placeholder.expr, function) == Varying::ByCall;
+    // `#[scheduled]` implies `global` under another token, and its key may have placeholders.
     let is_written = |global: &Ident| name == "key" && global == "global";
     if let Some(global) = args.name("global").filter(is_written)
         && let Some(Placeholder { shown, .. }) = placeholders(&pieces).find(by_call)
@@ -179,7 +187,7 @@ fn check_one(name: &str, key: Expr, args: &mut Args, function: &Function) -> Opt
     )))
 }
 
-/// A template names parameters by their spelling.
+/// Makes the names in the placeholders refer to the function's parameters, regardless of hygiene.
 fn resolved(mut pieces: Vec<Piece>, place: Span, function: &Function) -> Vec<Piece> {
     for piece in &mut pieces {
         if let Piece::Placeholder(placeholder) = piece
@@ -209,6 +217,8 @@ fn too_long_or_empty(pieces: &[Piece]) -> Option<String> {
     }
 }
 
+/// Returns an error message for each variable in the placeholder that is no parameter, or is
+/// ambiguous.
 fn unknown_names(placeholder: &Placeholder, function: &Function) -> Vec<String> {
     let shown = &placeholder.shown;
     let names = function.names();
@@ -244,6 +254,7 @@ fn unknown_name(name: &str, shown: &str, names: &[String]) -> String {
     )
 }
 
+/// Lists the parameters for an error message.
 fn known(names: &[String]) -> String {
     let list: Vec<String> = names.iter().map(|name| format!("`{name}`")).collect();
     match list.as_slice() {

@@ -1,4 +1,4 @@
-//! `key!`: renders a template outside of the attribute, with the same code.
+//! The macro `key!`, which renders a template with the same generated code as the attribute.
 
 use proc_macro2::TokenStream;
 use quote::ToTokens;
@@ -15,6 +15,8 @@ use crate::{call, hygiene};
 //
 // Output:
 //     { let __distlock_key = KEY; __distlock_key }
+//
+/// Generates the block that builds the key from the variables in scope.
 pub(crate) fn expand(input: TokenStream) -> TokenStream {
     let statements = statements
         .parse2(input)

@@ -1,9 +1,14 @@
 //! Contains the attributes [`macro@distributed_lock`] and [`macro@scheduled`]. Use them through the
 //! crate `distlock`.
 //!
-//! Read in this order: `args` is the syntax, `check` makes a `Spec` of it, `expand` writes the
-//! function. What one stage gives the next is a plain value, and all mistakes are reported at once.
+//! An attribute is expanded in three stages, each of which passes a plain value to the next:
+//!
+//! 1. `args` parses the arguments, and `function` the annotated item.
+//! 2. `check` validates both, and builds a `Spec`. All errors are collected and reported at once.
+//! 3. `expand` generates the function. This stage can't fail.
 
+/// Like `quote!`, but with `Span::mixed_site()`. The local variables in these tokens are hygienic,
+/// and lints treat the tokens as generated code.
 macro_rules! quote_mixed {
     ($($tokens:tt)*) => {
         quote::quote_spanned!(proc_macro2::Span::mixed_site()=> $($tokens)*)
@@ -47,8 +52,8 @@ use crate::check::Spec;
 use crate::errors::Errors;
 use crate::function::Function;
 
-// `tests/documents.rs` tests the programs in it. Here, the runtime and `redis` would be built once
-// more for them.
+// `tests/documents.rs` runs the examples of this page. As doc tests of this crate, they would need
+// another build of the runtime.
 #[cfg_attr(not(doctest), doc = include_str!("attribute.md"))]
 #[proc_macro_attribute]
 pub fn distributed_lock(
@@ -67,14 +72,15 @@ pub fn scheduled(
     scheduled::attribute(args.into(), item.into()).into()
 }
 
-/// What `distlock::key!` expands to.
+/// The implementation of `distlock::key!`.
 #[doc(hidden)]
 #[proc_macro]
 pub fn key(input: proc_macro::TokenStream) -> proc_macro::TokenStream {
     key_macro::expand(input.into()).into()
 }
 
-/// What was written stays, also if it can't be locked, so that one mistake is one error.
+/// Expands `#[distributed_lock]`. After an error the item is emitted, too, so that its callers get
+/// no follow-up errors.
 fn attribute(args: TokenStream, item: TokenStream) -> TokenStream {
     let failed =
         |error: syn::Error, item| error.into_compile_error().into_iter().chain(item).collect();
@@ -83,7 +89,8 @@ fn attribute(args: TokenStream, item: TokenStream) -> TokenStream {
         Err(error) => return failed(function::mocked(&item).unwrap_or(error), item),
     };
     let lower = function.take_locks();
-    // The attributes below this one are judged here, and so must not be left to be judged again.
+    // The lower attributes are checked here. Left on the item, they would report their errors
+    // again.
     let kept = if lower.is_empty() {
         item.clone()
     } else {
@@ -101,7 +108,8 @@ fn attribute(args: TokenStream, item: TokenStream) -> TokenStream {
     }
 }
 
-/// Judges this attribute and those below it.
+/// Checks this attribute and the `lower` ones on the same function, and merges them into one
+/// `Spec`.
 fn check(args: TokenStream, lower: Vec<TokenStream>, function: &Function) -> syn::Result<Spec> {
     let check = |args| {
         let mut args = Args::read(args);

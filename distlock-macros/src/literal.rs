@@ -1,4 +1,4 @@
-//! Literals, as an argument may have them for a value.
+//! Recognizes a literal in an argument's value.
 
 use syn::{Expr, Lit, LitStr, UnOp};
 
@@ -9,14 +9,14 @@ pub(crate) struct Literal<'a> {
 }
 
 impl<'a> Literal<'a> {
+    /// Returns the literal that `expr` is, apart from parentheses and a sign.
     pub(crate) fn of(expr: &'a Expr) -> Option<Self> {
         match expr {
             Expr::Lit(literal) => Some(Self {
                 negative: false,
                 lit: &literal.lit,
             }),
-            // What a `macro_rules!` hands on as `$ttl:literal` or `$ttl:expr` comes in a group
-            // without brackets.
+            // A `macro_rules!` wraps `$ttl:literal` and `$ttl:expr` in an invisible group.
             Expr::Group(group) => Self::of(&group.expr),
             Expr::Paren(paren) => Self::of(&paren.expr),
             Expr::Unary(unary) if matches!(unary.op, UnOp::Neg(_)) => Some(Self {
@@ -27,6 +27,7 @@ impl<'a> Literal<'a> {
         }
     }
 
+    /// Returns the token of a string literal.
     pub(crate) fn string(&self) -> Option<&'a LitStr> {
         match self.lit {
             Lit::Str(text) if !self.negative => Some(text),
@@ -34,6 +35,7 @@ impl<'a> Literal<'a> {
         }
     }
 
+    /// Returns the value of a string literal.
     pub(crate) fn text(&self) -> Option<String> {
         self.string().map(LitStr::value)
     }

@@ -1,28 +1,31 @@
-//! Which names the arguments of the attribute use.
+//! Finds the variables that the attribute's arguments use.
+//!
+//! The scan works on tokens, because an argument may contain macros, whose input has no known
+//! syntax. It also finds the names that a format string captures: `format!("{id}")` uses `id`.
+//!
+//! The result is a heuristic. Most callers *touch* each mentioned parameter (`let _ = &id;`), so
+//! that the compiler doesn't report it as unused, and there a false positive is harmless. But a
+//! false positive would also hide that a key is the same for all calls. So the scan leaves out what
+//! only looks like a variable: members, paths, field names in a struct literal, a closure's
+//! parameters, and a block's own variables.
 
 use proc_macro2::{Delimiter, Group, Literal, Spacing, TokenStream, TokenTree};
 use syn::ext::IdentExt;
 
-/// The words in some tokens that can be variables, and those in the braces of a macro's text:
-/// `format!("{id}")` uses `id`.
-///
-/// It reads tokens, since arguments may hold macros. A name that is taken for used is touched,
-/// which does no harm, unless nothing else makes the key differ from call to call. So what looks
-/// like a variable and is none is left out: members, paths, fields of a struct's literal, a
-/// closure's own parameters and a block's own variables.
+/// The names that may be variables in some tokens, without `r#`.
 #[derive(Default)]
 pub(crate) struct Mentions(Vec<String>);
 
-/// What is known of the place where some tokens stand.
+/// The surroundings of the tokens that are being scanned.
 #[derive(Clone, Copy, Default)]
 struct Context<'a> {
-    /// Whether only what is certain counts.
+    /// Whether only macros with `format` in their name are assumed to capture variables in strings.
     strict: bool,
-    /// Whether a macro sees the string literals, and may look for names in their braces.
+    /// Whether string literals here are the input of a macro, which may capture names in braces.
     formats: bool,
-    /// Whether these are, perhaps, the fields of a struct's literal.
+    /// Whether the tokens may be the fields of a struct literal.
     fields: bool,
-    /// The names that mean something else here.
+    /// The names that a closure, a `let` or a named format argument shadows here.
     bound: &'a [String],
 }
 
@@ -37,8 +40,7 @@ impl Mentions {
         self.read(&flat(tokens), Context::default());
     }
 
-    /// The same, without what a macro may leave as it is: only of those that format, the text
-    /// counts.
+    /// Like [`add`](Self::add), but ignores the strings of a macro that isn't known to format them.
     pub(crate) fn add_strict(&mut self, tokens: TokenStream) {
         self.read(
             &flat(tokens),
@@ -59,6 +61,7 @@ impl Mentions {
             .any(|mention| name.trim_start_matches("r#") == mention)
     }
 
+    /// Scans one level of tokens, and descends into groups.
     fn read(&mut self, tokens: &[TokenTree], context: Context<'_>) {
         let mut at = 0;
         while let (before, [token, after @ ..]) = tokens.split_at(at) {
@@ -90,13 +93,15 @@ impl Mentions {
         }
     }
 
+    /// Scans a group. The tokens `before` it tell whether it belongs to a macro, a call or a struct
+    /// literal.
     fn read_group(&mut self, group: &Group, before: &[TokenTree], context: Context<'_>) {
         let inner = flat(group.stream());
         let is_named = matches!(before, [.., TokenTree::Ident(_)]);
         let called = is_named && group.delimiter() != Delimiter::Brace;
         let fields = group.delimiter() == Delimiter::Brace && (is_named || ends_with(before, ">"));
         match macro_name(before).as_deref() {
-            // Nothing in it is evaluated.
+            // These macros evaluate no variable.
             Some("concat" | "stringify") => {}
             Some("format" | "format_args") => self.read_format(&inner, context),
             Some(name) => {
@@ -121,7 +126,8 @@ impl Mentions {
         }
     }
 
-    /// Of `"{a}{b}", &c, b = 1` the names `a` and `c`. Only the first argument is a format.
+    /// Scans the arguments of `format!`. In `"{a}{b}", &c, b = 1`, it finds `a` and `c`. Only the
+    /// first argument is a format string.
     fn read_format(&mut self, arguments: &[TokenTree], context: Context<'_>) {
         let context = Context {
             formats: false,
@@ -146,7 +152,7 @@ impl Mentions {
         }
     }
 
-    /// Of `"{a:b$} {{c}}"` the names `a` and `b`.
+    /// Scans a format string. In `"{a:b$} {{c}}"`, it finds `a` and `b`.
     fn read_text(&mut self, literal: &Literal, bound: &[String]) {
         let text = literal.to_string().replace("{{", "");
         if !text.starts_with(['"', 'r']) {
@@ -182,7 +188,8 @@ impl Mentions {
         }
     }
 
-    /// Reads the rest of `|a, b: u8| body, ..` up to the end of the body, and returns its length.
+    /// Scans `|a, b: u8| body, ..` from after the first `|` to the end of the body. Returns the
+    /// number of tokens that it has consumed.
     fn read_closure(&mut self, rest: &[TokenTree], context: Context<'_>) -> usize {
         let (parameters, rest) = split_before(rest, |token| is(token, '|'));
         let (body, _) = split_before(rest, |token| is(token, ',') || is(token, ';'));
@@ -198,7 +205,7 @@ impl Mentions {
         parameters.len() + body.len()
     }
 
-    /// Reads the rest of `let pattern = value; ..` and of the block that it stands in.
+    /// Scans `let pattern = value; ..` from after the `let` to the end of the enclosing block.
     fn read_let(&mut self, rest: &[TokenTree], context: Context<'_>) {
         let (local, rest) = split_before(rest, |token| is(token, ';'));
         let (pattern, value) = split_before(local, |token| is_alone(token, '='));
@@ -214,7 +221,7 @@ impl Mentions {
     }
 }
 
-/// The names that a pattern binds, before the `:` of its type.
+/// Returns the names that a pattern binds. Ignores its type annotation.
 fn bindings(pattern: &[TokenTree]) -> Vec<String> {
     let ends = |at: &usize| is_type_colon(pattern.split_at(*at));
     let (pattern, _) = pattern.split_at((0..pattern.len()).find(ends).unwrap_or(pattern.len()));
@@ -223,12 +230,12 @@ fn bindings(pattern: &[TokenTree]) -> Vec<String> {
     names.0
 }
 
-/// Whether the second part starts with a `:` that is none of a path's.
+/// Returns whether `rest` starts with a single `:`, and not with a part of `::`.
 fn is_type_colon((before, rest): (&[TokenTree], &[TokenTree])) -> bool {
     starts_with(rest, ":") && !starts_with(rest, "::") && !ends_with(before, ":")
 }
 
-/// Whether the word between these tokens can be a variable.
+/// Returns whether the identifier between `before` and `after` can be a variable.
 fn is_variable(before: &[TokenTree], after: &[TokenTree], context: Context<'_>) -> bool {
     let member = ends_with(before, ".") && !ends_with(before, "..");
     let lifetime = ends_with(before, "'");
@@ -238,7 +245,7 @@ fn is_variable(before: &[TokenTree], after: &[TokenTree], context: Context<'_>) 
     !(member || lifetime || path || field || called)
 }
 
-/// The name of the macro of which the arguments follow.
+/// Returns the macro's name if `before` ends with `name!`.
 pub(crate) fn macro_name(before: &[TokenTree]) -> Option<String> {
     match before {
         [.., TokenTree::Ident(name), sign] if is(sign, '!') => {
@@ -250,6 +257,7 @@ pub(crate) fn macro_name(before: &[TokenTree]) -> Option<String> {
     }
 }
 
+/// Returns whether a statement can start after `before`.
 fn starts_statement(before: &[TokenTree]) -> bool {
     match before {
         [] => true,
@@ -258,7 +266,7 @@ fn starts_statement(before: &[TokenTree]) -> bool {
     }
 }
 
-/// Whether a value must follow, so that a `|` is not the operator.
+/// Returns whether an operand must follow `before`, so that a `|` opens a closure.
 fn starts_operand(before: &[TokenTree]) -> bool {
     match before {
         _ if ends_with(before, "=>") => true,
@@ -278,6 +286,7 @@ fn split_before(
     tokens.split_at(tokens.iter().position(matches).unwrap_or(tokens.len()))
 }
 
+/// Returns whether the tokens start with the punctuation characters `signs`.
 fn starts_with(tokens: &[TokenTree], signs: &str) -> bool {
     tokens.len() >= signs.len()
         && tokens
@@ -297,12 +306,12 @@ fn is(token: &TokenTree, sign: char) -> bool {
     matches!(token, TokenTree::Punct(punct) if punct.as_char() == sign)
 }
 
+/// Returns whether `token` is `sign`, and no further punctuation is joined to it.
 fn is_alone(token: &TokenTree, sign: char) -> bool {
     is(token, sign) && matches!(token, TokenTree::Punct(it) if it.spacing() == Spacing::Alone)
 }
 
-/// The tokens without the groups that a `macro_rules!` puts around what it hands on, which have no
-/// brackets.
+/// Returns the tokens with the invisible groups of `macro_rules!` fragments flattened.
 pub(crate) fn flat(tokens: TokenStream) -> Vec<TokenTree> {
     let flat = tokens.into_iter().flat_map(|token| match token {
         TokenTree::Group(group) if group.delimiter() == Delimiter::None => flat(group.stream()),

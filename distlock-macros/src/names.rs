@@ -1,9 +1,10 @@
-//! The names of the arguments, and the names that people will try.
+//! The names of the arguments, and the tables for suggestions after an unknown name.
 
 use crate::suggest;
 use crate::words::MODE;
 
-/// The arguments that there are, with a value to show for each, in the order of the documentation.
+/// The arguments of `#[distributed_lock]`, each with an example value, in the order of the
+/// documentation.
 const ARGUMENTS: &[(&str, &str)] = &[
     ("key", "\"order:<id>\""),
     ("global", ""),
@@ -36,7 +37,7 @@ const ARGUMENTS: &[(&str, &str)] = &[
     ("crate", "my::distlock"),
 ];
 
-/// The same for `scheduled`. Those without a value are shared.
+/// The arguments of `#[scheduled]`. Those with an empty example use the one in [`ARGUMENTS`].
 const JOB_ARGUMENTS: &[(&str, &str)] = &[
     ("key", ""),
     ("every", "\"1h\""),
@@ -78,7 +79,7 @@ const JOB_ADVICE: &[(&[&str], &str)] = &[
     ),
 ];
 
-/// The names of one attribute.
+/// The argument names of one attribute, with its aliases and advice for unknown names.
 pub(crate) struct Names {
     arguments: &'static [(&'static str, &'static str)],
     aliases: &'static [(&'static str, &'static [&'static str])],
@@ -97,7 +98,8 @@ pub(crate) const JOB: Names = Names {
     advice: JOB_ADVICE,
 };
 
-/// What other libraries, and habit, call our arguments.
+/// Each argument with the names that other libraries use for it. Aliases are only suggested, never
+/// accepted.
 const ALIASES: &[(&str, &[&str])] = &[
     ("key", &["id", "lock", "lock_name", "resource"]),
     (
@@ -199,7 +201,7 @@ const ALIASES: &[(&str, &[&str])] = &[
     ),
 ];
 
-/// Names that stand for no single argument of ours, with what to do instead.
+/// Names that correspond to no single argument, each with advice on what to write.
 const ADVICE: &[(&[&str], &str)] = &[
     (
         &["timeout"],
@@ -231,8 +233,8 @@ impl Names {
         self.arguments.iter().any(|(known, _)| *known == name)
     }
 
-    /// The argument that is meant by `name`: itself, one that goes by that name elsewhere, or the
-    /// nearest in spelling.
+    /// Guesses the argument that `name` means: by an alias, as a lock mode, or by the nearest
+    /// spelling.
     pub(crate) fn meant(&self, name: &str) -> Option<&'static str> {
         match self
             .aliases
@@ -245,7 +247,7 @@ impl Names {
         }
     }
 
-    /// What to say of an argument that doesn't exist.
+    /// Returns the error message for the unknown argument `name`.
     pub(crate) fn unknown(&self, name: &str) -> String {
         if let Some((_, advice)) = self.advice.iter().find(|(names, _)| names.contains(&name)) {
             return format!("unknown argument `{name}`; {advice}");
@@ -266,7 +268,7 @@ impl Names {
     }
 }
 
-/// A value to show for an argument.
+/// Returns an example value of an argument, for error messages.
 pub(crate) fn example(name: &str) -> &'static str {
     let found = ARGUMENTS
         .iter()

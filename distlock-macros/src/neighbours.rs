@@ -17,12 +17,13 @@ use crate::detach;
 use crate::function::{Function, is_called};
 use crate::params::{self, Param};
 
-/// Says whether the whole argument of a pattern has to move into the body, and not only its
-/// bindings.
+/// A predicate that says whether a pattern's whole argument has to move into the body, and not only
+/// its bindings.
 type NeedsWhole = fn(&Pat) -> bool;
 
-/// A body that may outlive its caller needs what its patterns leave out or borrow. That may be a
-/// guard, or a temporary file.
+/// Returns the predicate for a locked function. With `on_drop = finish` the body may outlive its
+/// caller, so it must also own what a pattern ignores or borrows, such as a guard or a temporary
+/// file.
 pub(crate) fn needs_whole_for(spec: &Spec) -> NeedsWhole {
     if detach::requested(spec).is_some() {
         params::is_partial
@@ -35,11 +36,11 @@ pub(crate) fn needs_whole_for(spec: &Spec) -> NeedsWhole {
 //     #[distributed_lock(ARGS)] #[instrument(parent = span)] async fn pay(span: &Span) { .. }
 //
 // Output:
-//     #[instrument(parent = span)] #[::distlock::distributed_lock(ARGS)] async fn pay(span: &Span)
-//     { .. }
+//     #[instrument(parent = span)] #[::distlock::distributed_lock(ARGS)]
+//     async fn pay(span: &Span) { .. }
 //
 /// Moves `#[instrument]` above our attribute, which has the path `ours`, if it can't work on our
-/// output.
+/// output. The compiler then expands both again. Returns `None` if the order can stay.
 pub(crate) fn reordered(
     item: TokenStream,
     mut ours: TokenStream,
@@ -52,8 +53,8 @@ pub(crate) fn reordered(
         .iter()
         .position(|attr| is_called(attr, "instrument"))?;
     let instrument = function.attrs.remove(index);
-    // It finds the future of a function only in a last `async` block, which our output doesn't
-    // have.
+    // `#[instrument]` finds a returned future only in a final `async` block, which our output
+    // doesn't have.
     let is_needed = function.shape.returns_future()
         || moves_an_argument(&instrument)
         || pattern_that_cannot_stay(&function, needs_whole).is_some();
@@ -61,6 +62,7 @@ pub(crate) fn reordered(
     is_needed.then(|| quote!(#instrument #[#ours] #function))
 }
 
+/// Returns whether `#[instrument]` has `parent` or `follows_from`, which may move a parameter.
 fn moves_an_argument(instrument: &Attribute) -> bool {
     let arguments = instrument
         .meta
@@ -72,6 +74,7 @@ fn moves_an_argument(instrument: &Attribute) -> bool {
     )
 }
 
+/// Returns the span of the first pattern of an `async fn` that has to be replaced by a name.
 fn pattern_that_cannot_stay(function: &Function, needs_whole: NeedsWhole) -> Option<Span> {
     function.sig.asyncness?;
     params::typed(&function.sig)
@@ -79,8 +82,8 @@ fn pattern_that_cannot_stay(function: &Function, needs_whole: NeedsWhole) -> Opt
         .map(|typed| typed.pat.span())
 }
 
-/// Returns the parameters that move into the body, and the code of a warning if a foreign attribute
-/// sees names of ours in their place.
+/// Rewrites the signature, and returns the parameters that move into the body. Also returns the
+/// code of a warning if a foreign attribute will see generated names in place of patterns.
 pub(crate) fn params(
     function: &mut Function,
     krate: &Path,

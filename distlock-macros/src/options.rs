@@ -1,4 +1,4 @@
-//! The options that can be checked while compiling, because they are literals.
+//! Parses the values of options, and checks the ranges and combinations of those that are literals.
 
 use std::ops::RangeInclusive;
 
@@ -12,20 +12,23 @@ use crate::words::Word;
 
 const MIN_TTL_MILLIS: u64 = 100;
 const MAX_PERMITS: u32 = 10_000;
+/// The minimum time for which a result is kept.
 const MIN_KEEP_MILLIS: u64 = 1_000;
 const MAX_KEEP_MILLIS: u64 = 365 * DAY_MILLIS;
 
+/// The checked value of an option.
 pub(crate) enum Value {
     Millis(u64),
     Count(u32),
     Flag(bool),
-    /// The first and the longest delay, in milliseconds.
+    /// The first and the maximum delay of a backoff, in milliseconds.
     Delays(u64, u64),
     Word(Word),
+    /// Any value that isn't a literal. Its range is checked at run time.
     Expression(Expr),
 }
 
-/// Judges those of these options that are given, and returns each with its name.
+/// Parses those of the options `names` that are given, and returns the valid ones with their names.
 pub(crate) fn check(args: &mut Args, names: &[&str]) -> Vec<(Ident, Value)> {
     names
         .iter()
@@ -33,7 +36,7 @@ pub(crate) fn check(args: &mut Args, names: &[&str]) -> Vec<(Ident, Value)> {
         .collect()
 }
 
-/// Judges the value of the option `name`. An expression is left to the compiler.
+/// Parses the value of the option `name`. An expression is left to the compiler.
 pub(crate) fn parse(name: &str, value: &Expr) -> Result<Value, String> {
     let Some(literal) = &Literal::of(value) else {
         return Ok(Value::Expression(value.clone()));
@@ -96,6 +99,7 @@ fn attempts(literal: &Literal<'_>) -> Result<Value, String> {
     }
 }
 
+/// Parses a duration into milliseconds. For a bare number, the error suggests units.
 fn duration(name: &str, literal: &Literal<'_>) -> Result<u64, String> {
     match (literal.text(), literal.lit) {
         (Some(text), _) => millis(&text).map_err(|problem| format!("`{name}` {problem}")),
@@ -143,7 +147,8 @@ fn permits(literal: &Literal<'_>) -> Result<Value, String> {
     }
 }
 
-/// The digits, of whatever sign and size, of a number of what `counted` names.
+/// Returns the integer literal, without checking its sign or range. `counted` names the unit for
+/// the error message.
 fn number<'a>(name: &str, counted: &str, literal: &Literal<'a>) -> Result<&'a LitInt, String> {
     match literal.lit {
         Lit::Int(number) if ["", "u32"].contains(&number.suffix()) => Ok(number),
@@ -167,7 +172,7 @@ fn backoff(literal: &Literal<'_>) -> Result<Value, String> {
     Ok(Value::Delays(first, max))
 }
 
-/// What can't be said together.
+/// Rejects combinations of `min_hold` and `max_hold` with options that contradict them.
 pub(crate) fn contradictions(options: &[(Ident, Value)], errors: &mut Errors) {
     let find = |wanted: &str| options.iter().find(|(name, _)| name == wanted);
     if let Some((min_hold, hold)) = find("min_hold") {

@@ -1,4 +1,15 @@
-//! The parameters, and how they get into the locked body.
+//! Moves the function's parameters into the locked body.
+//!
+//! An async block captures only the variables that it uses, but a plain `async fn` owns all its
+//! arguments. To keep that behaviour, the expansion has three steps:
+//!
+//! 1. [`name_all`] replaces each pattern in the signature with a name. Under a foreign attribute,
+//!    [`bind_all`] keeps the patterns instead.
+//! 2. [`with_bindings`] lets the key and the options borrow what a pattern binds.
+//! 3. [`move_all`] moves each argument into the body, and applies its pattern there.
+//!
+//! To *touch* a variable is to emit `let _ = &name;`, so that the compiler doesn't report it as
+//! unused.
 
 use proc_macro2::{Ident, Span, TokenStream};
 use quote::{ToTokens, format_ident, quote};
@@ -11,14 +22,15 @@ use crate::types::last_segment;
 /// A parameter other than `self`.
 #[derive(Clone)]
 pub(crate) struct Param {
-    /// Those of its attributes that matter for a `let`.
+    /// The parameter's attributes that also apply to its `let`.
     pub(crate) attrs: Vec<Attribute>,
-    /// The name that the signature binds: the user's own, or one of ours in place of a pattern.
+    /// The name that the signature binds: the user's, or a generated one in place of a pattern.
     pub(crate) ident: Ident,
+    /// The pattern that the body binds.
     pat: Pat,
 }
 
-/// The parameters other than `self`.
+/// Returns the parameters other than `self`.
 pub(crate) fn typed(sig: &Signature) -> impl Iterator<Item = &PatType> {
     sig.inputs.iter().filter_map(|input| match input {
         FnArg::Typed(typed) => Some(typed),
@@ -32,7 +44,8 @@ pub(crate) fn typed(sig: &Signature) -> impl Iterator<Item = &PatType> {
 // Output:
 //     (&mut self, id: u64, total: Cents, __distlock_arg3: Pair, __distlock_arg4: Audit, _log: Log)
 //
-/// Gives every parameter a name to move it by, and returns what each was before.
+/// Gives every parameter a plain name by which it can be moved, and returns the parameters with
+/// their original patterns.
 pub(crate) fn name_all(sig: &mut Signature) -> Vec<Param> {
     let mut params = Vec::new();
     for (position, input) in sig.inputs.iter_mut().enumerate() {
@@ -47,8 +60,11 @@ pub(crate) fn name_all(sig: &mut Signature) -> Vec<Param> {
 //     (Path(id): Path<u64>, Json(Payment { mut cents, .. }): Json<Payment>, _: Audit)
 //
 // Output, with the parameters `id` and `mut cents`:
-//     (Path(id): Path<u64>, #[allow(unused_mut)] Json(Payment { mut cents, .. }): Json<Payment>,
-//     ..)
+//     (
+//         Path(id): Path<u64>,
+//         #[allow(unused_mut)] Json(Payment { mut cents, .. }): Json<Payment>,
+//         ..
+//     )
 //
 /// Leaves the patterns in the signature, and returns each of their bindings as a parameter.
 pub(crate) fn bind_all(sig: &mut Signature) -> Vec<Param> {
@@ -59,7 +75,7 @@ pub(crate) fn bind_all(sig: &mut Signature) -> Vec<Param> {
         let attrs = attributes_of_let(&mut typed.attrs);
         walk(&mut typed.pat, &mut |binding| {
             let mutability = binding.mutability.filter(|_| binding.by_ref.is_none());
-            // An alternative binds its names once more.
+            // Each alternative of an or-pattern binds the same names, so take each name once.
             if let Some(index) = names.iter().position(|name| *name == binding.ident) {
                 let ident = names.remove(index);
                 let pat = Pat::Ident(PatIdent {
@@ -76,7 +92,7 @@ pub(crate) fn bind_all(sig: &mut Signature) -> Vec<Param> {
             }
         });
         // A `mut` has to stay, because it may decide whether a binding is a reference. But only the
-        // body's copy is changed.
+        // body's copy is mutated, so the compiler would call this one unused.
         if mutable(&params).next().is_some() {
             typed.attrs.push(parse_quote!(#[allow(unused_mut)]));
         }
@@ -84,7 +100,8 @@ pub(crate) fn bind_all(sig: &mut Signature) -> Vec<Param> {
     params
 }
 
-/// Whether a part of the argument moves into no binding: the pattern has `_`, `..` or `ref`.
+/// Returns whether a part of the argument moves into no binding: the pattern has `_`, `..` or
+/// `ref`.
 pub(crate) fn is_partial(pat: &Pat) -> bool {
     let text = pat.to_token_stream().to_string();
     text.contains("..")
@@ -93,6 +110,7 @@ pub(crate) fn is_partial(pat: &Pat) -> bool {
             .any(|word| word == "_" || word == "ref")
 }
 
+/// Replaces the parameter's pattern with a plain name, and returns the parameter.
 fn name(position: usize, typed: &mut PatType) -> Param {
     let span = Span::mixed_site().located_at(typed.pat.span());
     let ours = || format_ident!("__distlock_arg{position}", span = span);
@@ -109,7 +127,7 @@ fn name(position: usize, typed: &mut PatType) -> Param {
     Param { attrs, ident, pat }
 }
 
-/// The parameters with the patterns that stand in the body for some of the names in the signature.
+/// Returns the parameters with the patterns that `#[async_trait]` has moved into the body restored.
 pub(crate) fn with_hidden_patterns(params: &[Param], hidden: &[(Ident, Pat)]) -> Vec<Param> {
     let seen = params.iter().map(|param| {
         let pattern = hidden
@@ -124,19 +142,20 @@ pub(crate) fn with_hidden_patterns(params: &[Param], hidden: &[(Ident, Pat)]) ->
     seen.collect()
 }
 
-/// The name of `id`, `mut id` or `_id`. A capital may be a unit struct, which binds nothing.
+/// Returns the name if the pattern is `id`, `mut id` or `_id`. A capitalized name doesn't count: it
+/// may be a unit struct, which binds nothing.
 fn named(pat: &Pat) -> Option<&Ident> {
     let Pat::Ident(pat) = pat else { return None };
     (!is_capital(&pat.ident) && pat.by_ref.is_none() && pat.subpat.is_none()).then_some(&pat.ident)
 }
 
-/// Whether a leading `_` says that the name won't be used.
+/// Returns whether a leading `_` marks the name as unused.
 fn is_unused(name: &Ident) -> bool {
     name.to_string().starts_with('_')
 }
 
-/// `#[cfg]` and lint levels hold for the `let` as for the parameter; what `#[expect]` waits for is
-/// at the `let` alone.
+/// Returns the attributes for the parameter's `let`: `#[cfg]` and lint levels. Removes `#[expect]`
+/// from the parameter, because the expected lint now fires only at the `let`.
 fn attributes_of_let(attrs: &mut Vec<Attribute>) -> Vec<Attribute> {
     let of_let = |attr: &&Attribute| {
         let names = [
@@ -149,8 +168,8 @@ fn attributes_of_let(attrs: &mut Vec<Attribute>) -> Vec<Attribute> {
     copies
 }
 
-// Input:
-//     async fn pay(&self, id: u64, mut total: Cents, (from, _): Pair, _: Audit, _log: Log)      with `id` in the key
+// Input, with `id` in the key:
+//     async fn pay(&self, id: u64, mut total: Cents, (from, _): Pair, _: Audit, _log: Log)
 //
 // Output:
 //     let _ = &self;
@@ -162,28 +181,29 @@ fn attributes_of_let(attrs: &mut Vec<Attribute>) -> Vec<Attribute> {
 //     let __distlock_arg4 = __distlock_arg4;
 //     let _log = { #[allow(clippy::used_underscore_binding)] _log };
 //
-/// Moves all parameters into the block, in order and whole, as rustc does for every async function.
-/// So they are dropped in the plain function's order, and with the body, before the lock is
-/// released.
+/// Generates the statements that move all parameters into the block, whole and in order, as rustc
+/// does for an async function. So they are dropped in the same order as in the plain function, and
+/// before the lock is released.
 ///
-/// What the attribute's arguments mention is touched: it is used, and must not be called unused.
+/// Each parameter in `mentions` is touched, because the attribute uses it.
 pub(crate) fn move_all(sig: &Signature, params: &[Param], mentions: &Mentions) -> TokenStream {
-    // `self` can't be bound again; naming it captures it, and captures are dropped after the
-    // locals, as `self` is.
+    // `self` can't be rebound. Naming it captures it, and captures are dropped after the locals, as
+    // `self` is in the plain function.
     let receiver = sig.receiver().map(|receiver| receiver.self_token);
     let receiver = receiver.map(|this| quote!(let _ = &#this;));
     let moves = params.iter().map(|param| move_one(param, mentions));
     quote!(#receiver #(#moves)*)
 }
 
+/// Generates the statements that move one parameter into the block.
 fn move_one(param: &Param, mentions: &Mentions) -> TokenStream {
     let Param { attrs, ident, pat } = param;
     let attrs = quote!(#(#attrs)*);
     if let Some(name) = named(pat) {
         if is_unused(name) {
-            // To clippy, to use such a name is a mistake, and so is a lone `let _name = value`.
-            // rustc does both for an async function. In braces of ours, the value is no concern of
-            // clippy's second lint.
+            // clippy warns of using an underscore name, and of a lone `let _name = value`, although
+            // rustc does both for an async function. The `allow` silences the first lint, and the
+            // generated braces the second.
             let value = quote_mixed!({ #[allow(clippy::used_underscore_binding)] #ident });
             return quote_mixed!(#attrs let #pat = #value;);
         }
@@ -192,9 +212,9 @@ fn move_one(param: &Param, mentions: &Mentions) -> TokenStream {
             .then(|| quote_mixed!(#attrs let _ = &#name;));
         return quote_mixed!(#attrs let #pat = #ident; #touched);
     }
-    // What a pattern leaves unbound must move, too.
+    // Move the whole argument first, so that the block also owns what the pattern leaves unbound.
     let mutable = borrows_mutably(pat).then(|| quote_mixed!(mut));
-    // What is expected, is expected of the pattern.
+    // An `#[expect]` is fulfilled by the pattern, and not by this move.
     let kept = param
         .attrs
         .iter()
@@ -209,7 +229,7 @@ fn move_one(param: &Param, mentions: &Mentions) -> TokenStream {
     quote_mixed!(#whole #bound #(#attrs let _ = &#touched;)*)
 }
 
-/// The names of the parameters that are declared as `mut name`.
+/// Returns the names of the parameters that are declared as `mut name`.
 pub(crate) fn mutable(params: &[Param]) -> impl Iterator<Item = &Ident> {
     let is_mutable = |pat: &&Pat| matches!(pat, Pat::Ident(pat) if pat.mutability.is_some());
     params
@@ -219,7 +239,7 @@ pub(crate) fn mutable(params: &[Param]) -> impl Iterator<Item = &Ident> {
         .filter_map(named)
 }
 
-/// Whether the pattern has a `ref mut`.
+/// Returns whether the pattern has a `ref mut`.
 pub(crate) fn borrows_mutably(pat: &Pat) -> bool {
     let mut found = false;
     walk(&mut pat.clone(), &mut |binding| {
@@ -239,10 +259,11 @@ pub(crate) fn borrows_mutably(pat: &Pat) -> bool {
 //         }
 //     }
 //
-/// Lets `value` see the bindings of patterns, with their own types, before anything moves: a guard
-/// looks at what its pattern binds, and moves nothing. It always breaks out with the value, and
-/// says so in a way that makes no code unreachable; its arm is never entered. Only patterns that
-/// `value` mentions are wrapped around it.
+/// Wraps `value` so that it can use the bindings of the parameters' patterns, without moving them.
+///
+/// `value` is evaluated in a match guard, which sees the bindings with their own types and moves
+/// nothing. The guard always breaks out of the loop, so the arm is never entered. `if true` keeps
+/// the compiler from reporting unreachable code. Only patterns that `mentions` uses are matched.
 pub(crate) fn with_bindings(
     value: TokenStream,
     params: &[Param],
@@ -256,7 +277,7 @@ pub(crate) fn with_bindings(
         let ident = &param.ident;
         let touched = without_underscore(&names);
         let mut pat = param.pat.clone();
-        // An alternative needs parentheses as a parameter, and here it must have none.
+        // An or-pattern needs parentheses as a parameter, but they are redundant in a match arm.
         while let Pat::Paren(paren) = pat {
             pat = *paren.pat;
         }
@@ -272,11 +293,12 @@ pub(crate) fn with_bindings(
     })
 }
 
-/// Whether `in_view` has anything to do.
+/// Returns whether [`with_bindings`] would wrap anything.
 pub(crate) fn needs_bindings(params: &[Param], mentions: &Mentions) -> bool {
     params.iter().any(|param| is_pattern_used(param, mentions))
 }
 
+/// Returns whether the parameter is a pattern with a binding that `mentions` contains.
 fn is_pattern_used(param: &Param, mentions: &Mentions) -> bool {
     named(&param.pat).is_none()
         && bindings(&param.pat)
@@ -284,18 +306,18 @@ fn is_pattern_used(param: &Param, mentions: &Mentions) -> bool {
             .any(|name| mentions.contains(&name.to_string()))
 }
 
-/// Those of the names that the compiler would call unused. The others must not be used behind the
-/// user's back.
+/// Returns the names that the compiler could report as unused. Those with a leading `_` must not be
+/// touched, because clippy warns of their use.
 pub(crate) fn without_underscore(names: &[Ident]) -> impl Iterator<Item = &Ident> {
     names.iter().filter(|name| !is_unused(name))
 }
 
-/// The names that a pattern binds, and those of unqualified constants and unit structs in it, which
+/// Returns the names that a pattern binds. Includes unqualified constants and unit structs, which
 /// look the same.
 pub(crate) fn bindings(pat: &Pat) -> Vec<Ident> {
     let mut names: Vec<Ident> = Vec::new();
     walk(&mut pat.clone(), &mut |binding| {
-        // An alternative binds its names once more.
+        // Each alternative of an or-pattern binds the same names.
         if !names.contains(&binding.ident) {
             names.push(binding.ident.clone());
         }
@@ -303,8 +325,8 @@ pub(crate) fn bindings(pat: &Pat) -> Vec<Ident> {
     names
 }
 
-/// The names that a parameter binds for sure: what is spelled like a type is one, unless it stands
-/// alone and its type has another name.
+/// Returns the names that a parameter certainly binds. A capitalized name is taken for a unit
+/// struct or a constant, unless it is the whole pattern and differs from the type's name.
 pub(crate) fn certain_bindings(typed: &PatType) -> Vec<Ident> {
     let mut names = bindings(&typed.pat);
     let alone = matches!(&*typed.pat, Pat::Ident(pat) if pat.subpat.is_none());
@@ -317,6 +339,7 @@ pub(crate) fn is_capital(name: &Ident) -> bool {
     name.to_string().starts_with(char::is_uppercase)
 }
 
+/// Calls `visit` for each identifier pattern in `pat`.
 fn walk(pat: &mut Pat, visit: &mut dyn FnMut(&mut PatIdent)) {
     let mut inner: Vec<&mut Pat> = match pat {
         Pat::Ident(binding) => {

@@ -1,5 +1,5 @@
-//! The attribute `scheduled`. It checks the arguments that only a job has, and leaves the rest to
-//! `check`.
+//! The attribute `#[scheduled]`. This module checks the arguments that only a job has, and leaves
+//! the others to `check`.
 
 mod cron;
 mod expand;
@@ -15,14 +15,16 @@ use crate::names::JOB;
 use crate::options::{self, Value};
 use crate::{neighbours, params};
 
-/// What the attribute says of the schedule, checked.
+/// The validated arguments that only a job has.
 struct Schedule {
     times: Times,
-    /// Each under the name of its method.
+    /// `start_within` and `attempts`, each with the name of its setter.
     options: Vec<(Ident, Value)>,
+    /// The variable to which a run's due time is bound.
     due: Option<Ident>,
 }
 
+/// The definition of the due times.
 enum Times {
     Every(Value),
     Cron {
@@ -31,7 +33,8 @@ enum Times {
     },
 }
 
-/// The function stays, also if there is a mistake.
+/// Expands `#[scheduled]`. After an error the item is emitted, too, so that its callers get no
+/// follow-up errors.
 pub(crate) fn attribute(args: TokenStream, item: TokenStream) -> TokenStream {
     match checked(args.clone(), item.clone()) {
         Ok((function, spec, schedule)) => {
@@ -48,8 +51,9 @@ pub(crate) fn attribute(args: TokenStream, item: TokenStream) -> TokenStream {
     }
 }
 
+/// Parses and validates the function and the arguments.
 fn checked(args: TokenStream, item: TokenStream) -> syn::Result<(Function, Spec, Schedule)> {
-    // While the body is being typed, it may not parse. Then `Function` decides.
+    // In an editor, the body may not parse while it is being typed. `Function` accepts any body.
     if let Ok(ItemFn { sig, .. }) = syn::parse2(item.clone()) {
         signature(&sig)?;
     }
@@ -77,7 +81,8 @@ fn checked(args: TokenStream, item: TokenStream) -> syn::Result<(Function, Spec,
         args.errors.at(second, message);
     }
     let schedule = schedule(&mut args, &function);
-    // A job's key may have placeholders, and needs none.
+    // A job's key needs no placeholder, so `global` is implied. Its token isn't `global`, which
+    // tells `key::check_one` to allow placeholders.
     args.names
         .insert("global".to_owned(), Some(parse_quote!(scheduled)));
     if !args.is_present("key") {
@@ -98,7 +103,7 @@ fn checked(args: TokenStream, item: TokenStream) -> syn::Result<(Function, Spec,
         schedule.as_ref().and_then(|schedule| schedule.due.as_ref()),
         &mut errors,
     );
-    // Each part is missing only after a mistake.
+    // A part is `None` only after an error, so this is a fallback that avoids a panic.
     let incomplete = || {
         Error::new(
             Span::call_site(),
@@ -111,6 +116,7 @@ fn checked(args: TokenStream, item: TokenStream) -> syn::Result<(Function, Spec,
         .ok_or_else(incomplete)
 }
 
+/// Rejects a function that isn't `async`, or has a mutable receiver.
 fn signature(sig: &Signature) -> syn::Result<()> {
     if sig.asyncness.is_none() {
         let message = format!(
@@ -146,6 +152,7 @@ fn schedule(args: &mut Args, function: &Function) -> Option<Schedule> {
     })
 }
 
+/// Checks that exactly one of `every` and `cron` is given, and checks its value.
 fn times(args: &mut Args) -> Option<Times> {
     match (args.value("every"), args.value("cron"), args.value("tz")) {
         _ if !args.is_present("every") && !args.is_present("cron") => {

@@ -1,7 +1,7 @@
-//! Guesses what was meant by a name that doesn't exist.
+//! Suggests a correction for a misspelled name.
 
-/// The candidate that differs from `name` in the fewest letters, unless it differs in more than a
-/// third of them. Two letters that were swapped count once.
+/// Returns the candidate with the smallest edit distance to `name`, if that is at most a third of
+/// its length, or 1. A swap of two adjacent letters counts as one edit.
 pub(crate) fn nearest<'a>(
     name: &str,
     candidates: impl Iterator<Item = &'a str>,

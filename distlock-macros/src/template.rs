@@ -1,10 +1,10 @@
-//! The grammar of key templates, `"order:<order.id>:{shard:02}"`.
+//! Parses key templates such as `"order:<order.id>:{shard:02}"`.
 //!
-//! `<` and `{` open a placeholder, and their doubles stand for themselves, as `>>` and `}}` do. A
-//! placeholder ends at the first `>` or `}` before which an expression is complete, so that
-//! `<order.items::<u8>()>` ends where it seems to end. (`<a > b>` ends too early; `{a > b}`
-//! doesn't.) What follows the last single `:` is a format, unless all of it is an expression
-//! without that.
+//! - `<` and `{` open a placeholder. `<<`, `>>`, `{{` and `}}` stand for the character itself.
+//! - A placeholder ends at the first `>` or `}` before which its expression is complete. So
+//!   `<order.items::<u8>()>` is one placeholder. `<a > b>` ends too early, but `{a > b}` doesn't.
+//! - If the placeholder's text isn't an expression, what follows its last single `:` is a format
+//!   spec.
 
 use proc_macro2::Span;
 use syn::ext::IdentExt;
@@ -13,24 +13,26 @@ use syn::{Expr, Ident, LitStr};
 
 use crate::hygiene;
 
+/// A part of a template.
 pub(crate) enum Piece {
     Literal(String),
     Placeholder(Placeholder),
 }
 
+/// An expression in a template, with its format.
 pub(crate) struct Placeholder {
-    /// What stands between the brackets.
+    /// The trimmed text between the brackets.
     pub(crate) text: String,
-    /// With its brackets, to be named in a message: the parts of a literal have no spans.
+    /// The text with its brackets. Messages quote it, because a part of a literal has no span.
     pub(crate) shown: String,
     pub(crate) expr: Expr,
-    /// `{}`, or `{:04}`.
+    /// The format string, such as `{}` or `{:04}`.
     pub(crate) format: LitStr,
 }
 
-/// The pieces, in which no two literals follow each other, and all that is wrong with the template.
+/// Parses a template. Returns its pieces, with adjacent literals merged, and all error messages.
 ///
-/// The expressions are where the literal is, but a macro's: see [`hygiene`].
+/// The expressions are located at `span`, but count as generated code: see [`hygiene`].
 pub(crate) fn parse(template: &str, span: Span) -> (Vec<Piece>, Vec<String>) {
     let mut parser = Parser {
         rest: template,
@@ -52,6 +54,7 @@ pub(crate) fn placeholders(pieces: &[Piece]) -> impl Iterator<Item = &Placeholde
 }
 
 struct Parser<'a> {
+    /// The part of the template that isn't parsed yet.
     rest: &'a str,
     span: Span,
     pieces: Vec<Piece>,
@@ -59,6 +62,7 @@ struct Parser<'a> {
 }
 
 impl<'a> Parser<'a> {
+    /// Consumes one character, escape or placeholder. `first` is the next character.
     fn step(&mut self, first: char) {
         let tail = &self.rest[first.len_utf8()..];
         self.rest = tail;
@@ -84,6 +88,8 @@ impl<'a> Parser<'a> {
         }
     }
 
+    /// Parses a placeholder from `tail`, which follows its opening bracket. Tries each `close` in
+    /// turn. If none fits, reports the error of the first, and resumes after it.
     fn placeholder(&mut self, tail: &'a str, open: char, close: char) {
         let mut first_failure = None;
         for (end, _) in tail.match_indices(close) {
@@ -108,6 +114,7 @@ impl<'a> Parser<'a> {
         self.rest = rest;
     }
 
+    /// Parses the text between the brackets.
     fn read(&self, text: &str, shown: String) -> Result<Placeholder, String> {
         let text = text.trim();
         if text.is_empty() {
@@ -136,12 +143,13 @@ impl<'a> Parser<'a> {
 
     fn expression(&self, text: &str) -> syn::Result<Expr> {
         match syn::parse2(hygiene::as_generated(LitStr::new(text, self.span).parse()?))? {
-            // It would name an argument of the format in place of making a value.
+            // In `format_args!`, `a = b` would be a named argument, and not a value.
             Expr::Assign(_) => Err(syn::Error::new(self.span, "an assignment has no value")),
             expr => Ok(expr),
         }
     }
 
+    /// Adds a placeholder. Rejects `${id}` and `#{id}`, and two placeholders without a separator.
     fn push(&mut self, placeholder: Placeholder) {
         let Placeholder { shown, text, .. } = &placeholder;
         match self.pieces.last() {
@@ -195,9 +203,9 @@ fn split_format(text: &str) -> Option<(&str, &str)> {
     Some((&text[..at], &text[at + 1..]))
 }
 
-/// Whether `format` is `[[fill]align][sign]['#']['0'][width]['.' precision][type]` as `std::fmt`
-/// has it, without widths that are arguments, and without pointers, which no two processes have in
-/// common.
+/// Returns whether `format` is `[[fill]align][sign]['#']['0'][width]['.' precision][type]`, as in
+/// `std::fmt`. Widths from arguments aren't allowed, nor are pointers, which differ between
+/// processes.
 fn is_format(format: &str) -> bool {
     let rest = after_alignment(format);
     let rest = rest.strip_prefix(['+', '-']).unwrap_or(rest);
@@ -226,7 +234,7 @@ fn after_digits(format: &str) -> &str {
 }
 
 impl Placeholder {
-    /// The text without the format.
+    /// Returns the text without the format spec.
     pub(crate) fn value(&self) -> &str {
         let format = self.format.value();
         self.text
@@ -234,10 +242,10 @@ impl Placeholder {
             .unwrap_or(&self.text)
     }
 
-    /// The lone names that must be variables for the expression to compile, with `self`.
+    /// Returns the names that must be variables for the expression to compile, including `self`.
     ///
-    /// Only what is certain: names that a closure, a `match` or a block may bind, macros, and
-    /// functions that are called, are left to the compiler.
+    /// Macros, called functions, and names that a closure, a `match` or a block may bind, are left
+    /// to the compiler.
     pub(crate) fn variables(&self) -> Vec<String> {
         variables(&self.expr)
     }

@@ -1,4 +1,5 @@
-//! The types of a signature, with the types inside them.
+//! Inspects the types in a signature. A macro sees only their spelling, so an alias isn't
+//! recognized.
 
 use proc_macro2::Ident;
 use syn::punctuated::Punctuated;
@@ -12,7 +13,7 @@ use syn::{
 // Output:
 //     Result<_, Error>
 //
-/// Leaves every `impl Trait` to inference, since it can't be named inside the function.
+/// Replaces every `impl Trait` with `_`, because it can't be named inside the function.
 pub(crate) fn erase_impl_traits(ty: &mut Type) {
     each(ty, &mut |ty| {
         if let Type::ImplTrait(opaque) = ty {
@@ -30,7 +31,7 @@ pub(crate) fn erase_impl_traits(ty: &mut Type) {
 // Output:
 //     JoinHandle
 //
-/// The name of a type or trait whose values are work that may go on after the function has
+/// Returns the name of a type or trait in `ty` whose work may go on after the function has
 /// returned.
 pub(crate) fn unfinished_work(ty: &Type) -> Option<Ident> {
     const TYPES: &[&str] = &[
@@ -62,13 +63,13 @@ fn is_one_of(segment: &PathSegment, names: &[&str]) -> bool {
     names.iter().any(|name| segment.ident == name)
 }
 
-/// The end of the path, if the type is one.
+/// Returns the last segment, if the type is a path.
 pub(crate) fn last_segment(ty: &Type) -> Option<&PathSegment> {
     let Type::Path(ty) = ty else { return None };
     ty.path.segments.last()
 }
 
-/// The end of each trait's path, if the type is an `impl Trait` or a `dyn Trait`.
+/// Returns the last segment of each trait bound, if the type is an `impl Trait` or a `dyn Trait`.
 pub(crate) fn traits(ty: &Type) -> impl Iterator<Item = &PathSegment> {
     let bounds = match ty {
         Type::ImplTrait(opaque) => Some(&opaque.bounds),
@@ -84,7 +85,7 @@ pub(crate) fn traits(ty: &Type) -> impl Iterator<Item = &PathSegment> {
         })
 }
 
-/// What stands in angle brackets.
+/// Returns the generic arguments in angle brackets.
 pub(crate) fn arguments(segment: &PathSegment) -> impl Iterator<Item = &GenericArgument> {
     let arguments = match &segment.arguments {
         PathArguments::AngleBracketed(arguments) => Some(&arguments.args),
@@ -99,8 +100,8 @@ pub(crate) fn arguments(segment: &PathSegment) -> impl Iterator<Item = &GenericA
 // Output:
 //     Transaction
 //
-/// The name of a database's transaction that the function shares with its caller. One that it owns,
-/// it has to commit itself.
+/// Returns the name of a database transaction in `ty` that is behind a reference, an `Arc` or an
+/// `Rc`. An owned transaction doesn't count, because the function has to commit it itself.
 pub(crate) fn transaction(ty: &Type) -> Option<Ident> {
     let is_pointer = |ty: &Type| {
         matches!(ty, Type::Reference(_))
@@ -114,8 +115,8 @@ pub(crate) fn transaction(ty: &Type) -> Option<Ident> {
         .map(|last| last.ident.clone())
 }
 
-/// Many applications have a `Transaction` of their own, but that has no lifetime, or a name such as
-/// `SignedTransaction`.
+/// Returns whether the type looks like a database transaction. Many applications have a
+/// `Transaction` of their own, but that has no lifetime, or a name such as `SignedTransaction`.
 fn is_transaction(segment: &PathSegment) -> bool {
     const DATABASES: &[&str] = &[
         "", "Any", "Database", "Db", "MySql", "Pg", "Postgres", "Sql", "Sqlite",
@@ -128,12 +129,13 @@ fn is_transaction(segment: &PathSegment) -> bool {
     let database = ["Transaction", "Tx", "Txn"]
         .iter()
         .find_map(|end| name.strip_suffix(end));
-    // That of SeaORM has no lifetime.
+    // SeaORM's `DatabaseTransaction` has no lifetime.
     name == "DatabaseTransaction"
         || has_lifetime && database.is_some_and(|database| DATABASES.contains(&database))
 }
 
-/// The first reference in what a function saves: in the `Ok` of a `Result`, or in any other type.
+/// Returns the first reference in the type that would be saved: the `Ok` type of a `Result`, or
+/// else the whole type.
 pub(crate) fn saved_reference(returned: &Type) -> Option<Type> {
     let saved = match last_segment(returned) {
         Some(PathSegment {
@@ -152,7 +154,7 @@ pub(crate) fn saved_reference(returned: &Type) -> Option<Type> {
         .find(|ty| matches!(ty, Type::Reference(_)))
 }
 
-/// Whether the type has a reference or a lifetime argument that isn't `'static`.
+/// Returns whether the type has a reference or a lifetime argument that isn't `'static`.
 pub(crate) fn borrows(ty: &Type) -> bool {
     let is_borrow =
         |argument: &_| matches!(argument, GenericArgument::Lifetime(it) if it.ident != "static");
@@ -166,15 +168,15 @@ pub(crate) fn borrows(ty: &Type) -> bool {
     })
 }
 
-/// The type, and then each type inside it.
+/// Returns the type and all types inside it, in pre-order.
 fn parts(ty: &Type) -> Vec<Type> {
     let mut parts = Vec::new();
     each(&mut ty.clone(), &mut |ty| parts.push(ty.clone()));
     parts
 }
 
-/// Shows `visit` the type, and then each type inside what that has left. What a closure returns is
-/// not inside.
+/// Calls `visit` for the type, and then for each type inside what `visit` has left there. Skips the
+/// arguments and the output of `Fn(..) -> T`.
 fn each(ty: &mut Type, visit: &mut dyn FnMut(&mut Type)) {
     visit(ty);
     match ty {

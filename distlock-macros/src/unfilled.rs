@@ -1,5 +1,5 @@
-//! Finds templates inside a key that is an expression. Nobody fills them in there, so all calls
-//! would share a lock.
+//! Finds templates inside a key that is an expression, as in `format!("order:<id>")`. Their
+//! placeholders aren't filled in, so all calls would share one lock.
 
 use proc_macro2::{Delimiter, TokenTree};
 use quote::ToTokens;
@@ -11,8 +11,8 @@ use crate::mentions::{flat, macro_name};
 use crate::template::{self, Piece, Placeholder, placeholders};
 use crate::varying::Varying;
 
-/// Notes a mistake under each string literal that has a parameter in brackets, and returns whether
-/// there is one.
+/// Reports an error at each string literal whose placeholder names a parameter and isn't filled in.
+/// Returns whether there was one.
 pub(crate) fn check(key: &Expr, function: &Function, errors: &mut Errors) -> bool {
     let mut texts = Vec::new();
     read(&flat(key.to_token_stream()), Position::Value, &mut texts);
@@ -26,23 +26,25 @@ pub(crate) fn check(key: &Expr, function: &Function, errors: &mut Errors) -> boo
     found
 }
 
-/// A string literal of an expression.
+/// A string literal in a key expression.
 struct StringLiteral {
     literal: LitStr,
     position: Position,
 }
 
+/// The position of a string literal, which decides what happens to its braces.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Position {
     /// An ordinary value.
     Value,
-    /// A macro sees it, and may fill in `{id}`.
+    /// The input of a macro that may fill in `{id}`.
     Format,
-    /// `concat!` takes literals alone.
+    /// The input of `concat!`, which takes only literals.
     Concat,
 }
 
-/// Reads tokens, since the literals may stand inside macros.
+/// Collects the string literals into `texts`. It works on tokens, because they may be inside
+/// macros.
 fn read(tokens: &[TokenTree], position: Position, texts: &mut Vec<StringLiteral>) {
     for (at, token) in tokens.iter().enumerate() {
         let (before, _) = tokens.split_at(at);
@@ -78,15 +80,18 @@ fn read(tokens: &[TokenTree], position: Position, texts: &mut Vec<StringLiteral>
     }
 }
 
-/// Whether these tokens call `text.replace`, which finds the placeholder that it is given.
+/// Returns whether `before` ends with `replace` or `replacen`, whose argument is a placeholder on
+/// purpose.
 fn fills_in(before: &[TokenTree]) -> bool {
     matches!(before, [.., TokenTree::Ident(name)] if name == "replace" || name == "replacen")
 }
 
 impl StringLiteral {
+    /// Returns the error message if the literal has a placeholder for a parameter that isn't filled
+    /// in.
     fn error(&self, function: &Function) -> Option<String> {
         let text = self.literal.value();
-        // In a format, what stands in braces is filled in.
+        // A format string fills in its braces, so escape them, and look only for `<..>`.
         let template = if self.position == Position::Format {
             text.replace('{', "{{").replace('}', "}}")
         } else {
@@ -121,7 +126,8 @@ impl StringLiteral {
     // Output:
     //     format!("order:{id}:{:04}", shop.id)
     //
-    /// What to write in place of the literal. Inside a format, that is another format.
+    /// Returns the code to suggest in place of the literal. For a format string, that is another
+    /// format string with its arguments.
     fn replacement(&self, pieces: &[Piece]) -> String {
         let mut format = String::new();
         let mut values = Vec::new();

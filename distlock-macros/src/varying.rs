@@ -1,4 +1,5 @@
-//! What makes the key of one call differ from that of another.
+//! Decides whether a key differs between calls. A key that doesn't is usually a mistake, and needs
+//! `global`.
 
 use quote::ToTokens;
 use syn::{Expr, Pat, PatType, Type};
@@ -8,12 +9,14 @@ use crate::mentions::Mentions;
 use crate::params;
 use crate::returning::bare;
 
+/// How much a key varies, from least to most.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum Varying {
     /// All calls have the same key.
     Never,
-    /// The key names `self` alone, so all calls on one object have the same.
+    /// The key names only `self`, so all calls on one object have the same key.
     ByObject,
+    /// The key names a parameter.
     ByCall,
 }
 
@@ -30,8 +33,8 @@ impl Varying {
         }
     }
 
-    /// What is wrong with such a key if `global` is not given. `show` writes a parameter as the key
-    /// would name it.
+    /// Returns the error message for such a key without `global`, if it needs that flag. `show`
+    /// formats a parameter as the key would name it.
     pub(crate) fn error(
         self,
         function: &Function,
@@ -40,7 +43,7 @@ impl Varying {
         let id = likely_id(function);
         let shared = match self {
             Self::Never if function.has_params() => "no parameter, so all calls",
-            // Without another identifier, the object is what is locked.
+            // If no parameter looks like an id, the object is probably what should be locked.
             Self::ByObject if id.is_some() => "only `self`, so all calls on one object",
             _ => return None,
         };
@@ -54,8 +57,8 @@ impl Varying {
     }
 }
 
-/// The parameter that most likely says what is locked, by its name or type. An amount or a pool has
-/// no place in a key, so in doubt there is none.
+/// Returns the parameter that looks like an id, by its name or type. An amount or a pool doesn't
+/// belong in a key, so this suggests none if it is unsure.
 fn likely_id(function: &Function) -> Option<String> {
     let by_name = function
         .names()

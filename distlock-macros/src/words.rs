@@ -1,12 +1,12 @@
-//! The options whose values are words: `on_lost = finish`, `release = background`, `mode = read`.
-//! The words are no variables.
+//! The options whose values are keywords: `on_lost = finish`, `release = background`,
+//! `mode = read`. A keyword never refers to a variable.
 
 use syn::Expr;
 
 use crate::literal::Literal;
 use crate::suggest;
 
-/// What a word stands for: a variant of `OnLost`, `OnDrop`, `Release` or `Mode`.
+/// A keyword. It stands for a variant of `OnLost`, `OnDrop`, `Release` or `Mode`.
 #[derive(Clone, Copy, PartialEq)]
 #[cfg_attr(test, derive(Debug))]
 pub(crate) enum Word {
@@ -19,11 +19,12 @@ pub(crate) enum Word {
     Write,
 }
 
-/// The words of one option.
+/// The keywords of one option.
 pub(crate) struct Words {
     pub(crate) option: &'static str,
+    /// The keywords as an error message lists them.
     listed: &'static str,
-    /// Each with what it stands for, and with what other libraries, and habit, call that.
+    /// Each keyword with its variant, and with the aliases for which it is suggested.
     known: &'static [(&'static str, Word, &'static [&'static str])],
 }
 
@@ -81,7 +82,7 @@ pub(crate) const MODE: Words = Words {
                 "r",
             ],
         ),
-        // Who may read and write shares with nobody.
+        // `rw` and `read_write` mean the exclusive side of a read-write lock.
         (
             "write",
             Word::Write,
@@ -91,6 +92,7 @@ pub(crate) const MODE: Words = Words {
 };
 
 impl Words {
+    /// Parses the option's value. The error suggests a keyword if the value resembles one.
     pub(crate) fn parse(&self, value: &Expr) -> Result<Word, String> {
         let path = match value {
             Expr::Path(path) => Some(&path.path),
@@ -103,7 +105,7 @@ impl Words {
         if let Some((_, word, _)) = found {
             return Ok(*word);
         }
-        // `OnLost::Finish` is how the runtime spells it, and some will put it into quotes.
+        // For the suggestion, also understand the runtime's `OnLost::Finish`, and a quoted keyword.
         let last = path
             .and_then(|path| path.segments.last())
             .map(|last| last.ident.to_string());
@@ -120,6 +122,7 @@ impl Words {
         })
     }
 
+    /// Returns the keyword that `name` is, or is an alias of.
     pub(crate) fn canonical(&self, name: &str) -> Option<&'static str> {
         let canonical = self
             .known

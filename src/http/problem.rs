@@ -1,5 +1,5 @@
-//! The layer's own answers, as problem details of RFC 9457. They are constant, so they name no
-//! host, key or customer.
+//! The layer's own error responses, as problem details of RFC 9457. They are constant, so they leak
+//! no host, key or customer.
 
 use bytes::Bytes;
 use http::header::{CONTENT_TYPE, RETRY_AFTER};
@@ -7,6 +7,7 @@ use http::{HeaderValue, Response, StatusCode};
 
 use crate::LockError;
 
+/// A reason why the layer responds in place of the handler.
 #[derive(Clone, Copy)]
 pub(super) enum Problem {
     KeyMissing,
@@ -24,7 +25,8 @@ pub(super) enum Problem {
 }
 
 impl Problem {
-    /// The lock manager has logged what can go wrong in a correct program.
+    /// Maps a lock error to a problem. Logs only a misconfiguration, because the lock manager has
+    /// logged the other errors.
     pub(super) fn of(error: &LockError) -> Problem {
         match error {
             LockError::Busy { .. } => Problem::InProgress,
@@ -51,7 +53,7 @@ impl Problem {
             CONTENT_TYPE,
             HeaderValue::from_static("application/problem+json"),
         );
-        // The rest of the holder's lease would be too long: most handlers end within a second.
+        // Most handlers end within a second, so the rest of the holder's lease would be too long.
         if matches!(self, Problem::InProgress | Problem::Unavailable) {
             response
                 .headers_mut()
@@ -60,6 +62,7 @@ impl Problem {
         response
     }
 
+    /// Returns the status, the suffix of `type`, and the title.
     fn describe(self) -> (u16, &'static str, &'static str) {
         match self {
             Problem::KeyMissing => (
@@ -128,6 +131,7 @@ impl Problem {
     }
 }
 
+/// Logs a misconfiguration of the layer.
 pub(super) fn report_mistake(error: &LockError) {
     tracing::error!(
         target: "distlock",

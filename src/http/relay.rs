@@ -1,13 +1,20 @@
-//! Passes a response of unknown length on to its client, and records it meanwhile.
+//! Streams a response of unknown length to its client, and records it meanwhile.
 //!
-//! The request's own call saves that the handler has answered, before the client gets the head. So
-//! no end of the stream can make a retry run the handler again. That record names a second key. A
-//! task holds that key while it reads the body, sends each frame to the client, and saves the whole
-//! response there. It goes on if the client disconnects or doesn't read. Above the limit, or after
-//! a lost lock, it saves no body, and the client reads the rest of the body itself.
+//! Such a response uses two keys:
 //!
-//! Only axum's body can be made of a stream. With any other type, a response of unknown length is
-//! passed on and isn't saved.
+//! 1. A [`Recorder`] task acquires a second key, which is derived from the request's key and token.
+//! 2. The request's own call saves a record without a body, which names the second key. Only then
+//!    does the client get the head. So however the stream ends, a retry doesn't run the handler
+//!    again.
+//! 3. The task reads the body, sends each frame to the client, and saves the whole response under
+//!    the second key. It goes on if the client disconnects or doesn't read.
+//! 4. Above the size limit, or after a lost lock, the task saves no body. It hands the unread rest
+//!    of the stream to the client.
+//!
+//! The channel to the client is unbounded, but the task stops reading above the size limit.
+//!
+//! Only axum's body can be built from a stream. With any other body type, a response of unknown
+//! length is passed on and isn't saved.
 
 use std::any::Any;
 use std::future::ready;
@@ -29,15 +36,15 @@ use super::request::BoxError;
 use super::saved::{self, SavedResponse};
 use crate::{IdempotentRequest, Lease, LockError};
 
-/// What the task sends to the client.
+/// A message from the [`Recorder`] to the client's body.
 enum Chunk {
     Frame(Result<Frame<Bytes>, Error>),
-    /// What the task hasn't read. This comes last, also if it is empty.
+    /// The unread rest of the stream. It is always the last message, even if it is empty.
     Rest(AxumBody),
 }
 
-/// Returns what the request's call saves of a response. `call` makes the request for the key of a
-/// stream.
+/// Returns the record that the request's call saves, and leaves an equivalent body in `response`.
+/// `call` builds the idempotent request for the key of a stream.
 pub(super) async fn record<B>(
     response: &mut Response<B>,
     limit: usize,
@@ -46,7 +53,8 @@ pub(super) async fn record<B>(
 where
     B: Body<Data = Bytes, Error: Into<BoxError>> + From<Bytes> + 'static,
 {
-    // A stream of events may never end, and would keep its key after its client has left.
+    // Server-sent events may never end, so a recorder would hold their key after the client has
+    // left.
     let content_type = response.headers().get(CONTENT_TYPE);
     let has_events = content_type.is_some_and(|value| {
         value
@@ -60,8 +68,8 @@ where
         && let head = SavedResponse::head_of(response)
         && let Some(body) = as_axum(response.body_mut())
     {
-        // With the token, a request whose key was forgotten doesn't get the stream of the one
-        // before.
+        // The token makes the key unique to this run. After a `forget`, the next run doesn't find
+        // the stream of this one.
         let key = format!("{}:{}", lease.key(), lease.token());
         let (client, chunks) = mpsc::unbounded_channel();
         let stream = mem::replace(body, AxumBody::new(Relayed { chunks, rest: None }));
@@ -78,16 +86,19 @@ where
         return head.continued_in(key);
     }
     let (saved, trailers) = SavedResponse::up_to(limit, response).await;
+    // Buffering has removed the trailers. They aren't saved, but the first client gets them.
     if let Some((trailers, body)) = trailers.zip(as_axum(response.body_mut())) {
         *body = AxumBody::new(mem::take(body).with_trailers(ready(Some(Ok(trailers)))));
     }
     saved
 }
 
+/// Downcasts a generic body to axum's.
 fn as_axum(body: &mut dyn Any) -> Option<&mut AxumBody> {
     body.downcast_mut()
 }
 
+/// The task that reads a stream, forwards it to the client, and saves it.
 struct Recorder {
     stream: AxumBody,
     limit: usize,
@@ -95,6 +106,8 @@ struct Recorder {
 }
 
 impl Recorder {
+    /// Records the stream under the lock of `call`, and then hands its rest to the client.
+    /// `has_lock` fires when the lock is acquired, and is dropped if that fails.
     async fn run(
         mut self,
         call: IdempotentRequest,
@@ -108,17 +121,18 @@ impl Recorder {
                 None => head.without_body(self.limit),
             })
         };
-        // The lock manager has logged an error, and the client may be gone.
+        // Both errors can be ignored: the lock manager logs its own, and the client may be gone.
         let _ = call.run(record).await;
         let _ = self.client.send(Chunk::Rest(self.stream));
     }
 
-    /// Sends frames to the client. Returns the stream's bytes, unless it fails or exceeds the
-    /// limit.
+    /// Reads the stream, and sends each frame to the client. Returns all its bytes, or `None` if it
+    /// fails or exceeds the limit.
     async fn read(&mut self) -> Option<Vec<u8>> {
         let mut bytes = Vec::new();
         while bytes.len() <= self.limit {
             let Some(frame) = self.stream.frame().await else {
+                // The client polls the rest, and a finished stream must not be polled again.
                 self.stream = AxumBody::empty();
                 return Some(bytes);
             };
@@ -156,6 +170,7 @@ impl Body for Relayed {
             match ready!(self.chunks.poll_recv(cx)) {
                 Some(Chunk::Frame(frame)) => return Poll::Ready(Some(frame)),
                 Some(Chunk::Rest(rest)) => self.rest = Some(rest),
+                // The recorder was dropped before it sent `Rest`.
                 None => {
                     return Poll::Ready(Some(Err(Error::new("the response's body has panicked"))));
                 }

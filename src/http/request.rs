@@ -20,6 +20,7 @@ pub(super) const IDEMPOTENCY_KEY: HeaderName = HeaderName::from_static("idempote
 
 const MAX_KEY_BYTES: usize = 255;
 
+/// Returns the key from the `Idempotency-Key` header, which must occur exactly once.
 pub(super) fn idempotency_key(headers: &HeaderMap) -> Result<Vec<u8>, Problem> {
     let mut values = headers.get_all(IDEMPOTENCY_KEY).iter();
     match (values.next(), values.next()) {
@@ -29,7 +30,8 @@ pub(super) fn idempotency_key(headers: &HeaderMap) -> Result<Vec<u8>, Problem> {
     }
 }
 
-/// Stripe's clients send the key bare, and those of the IETF draft as a string of RFC 8941.
+/// Parses the header's value. Stripe's clients send the key bare, and those of the IETF draft as a
+/// quoted string of RFC 8941.
 fn parse(value: &[u8]) -> Option<Vec<u8>> {
     let key = match value.trim_ascii() {
         // The draft defines no parameters, so they are ignored.
@@ -40,15 +42,17 @@ fn parse(value: &[u8]) -> Option<Vec<u8>> {
             .as_string()?
             .as_str()
             .into(),
-        // A proxy joins two headers with a comma and a space.
+        // Spaces are rejected, because a proxy joins two headers with a comma and a space.
         bare if bare.iter().all(u8::is_ascii_graphic) => bare.to_vec(),
         _ => return None,
     };
     Some(key).filter(|key| key.len() <= MAX_KEY_BYTES && !key.trim_ascii().is_empty())
 }
 
-/// The hash keeps a scope of any length, and a secret in it, out of the store and the log. A key
-/// has no line break, so the last one separates the two.
+/// Returns the lock's key: the layer's name, and a hash of the scope and the idempotency key.
+///
+/// The hash bounds the length, and keeps a secret in the scope out of the store and the log. An
+/// idempotency key has no line break, so the input is unambiguous.
 pub(super) fn lock_key(name: &str, scope: &str, key: &[u8]) -> String {
     let hash = Sha256::new()
         .chain_update(scope)
@@ -57,7 +61,7 @@ pub(super) fn lock_key(name: &str, scope: &str, key: &[u8]) -> String {
     format!("{name}:{}", hex(&hash.finalize()))
 }
 
-/// Reads nothing of a body that says that it is too large.
+/// Buffers the body, up to `limit` bytes. A body that declares a larger size is rejected unread.
 pub(super) async fn body<B: Body<Error: Into<BoxError>>>(
     head: &Parts,
     body: B,
@@ -77,13 +81,13 @@ pub(super) async fn body<B: Body<Error: Into<BoxError>>>(
     }
 }
 
-/// It may be the limit of an outer layer.
+/// Returns whether the error or one of its sources is a length limit, possibly of an outer layer.
 fn is_over_limit(error: &(dyn Error + 'static)) -> bool {
     error.is::<LengthLimitError>() || error.source().is_some_and(is_over_limit)
 }
 
-/// The part of the fingerprint that the application can replace. Only the body can have a line
-/// break.
+/// Hashes the query, the `Content-Type` and the body. This is the part of the fingerprint that the
+/// application can replace. Only the body can have a line break, so the input is unambiguous.
 pub(super) fn content(head: &Parts, body: &[u8]) -> [u8; 32] {
     let content_type = head
         .headers
@@ -100,6 +104,7 @@ pub(super) fn content(head: &Parts, body: &[u8]) -> [u8; 32] {
         .into()
 }
 
+/// Returns the request's fingerprint: a hash of its method, its path and `content`.
 pub(super) fn fingerprint(head: &Parts, content: [u8; 32]) -> String {
     let hash = Sha256::new()
         .chain_update(head.method.as_str())

@@ -14,13 +14,16 @@ use serde::{Deserialize, Serialize};
 use super::problem::Problem;
 use super::request::BoxError;
 
+/// The default limit for a saved body.
 pub(super) const MAX_RESPONSE_BYTES: usize = 256 << 10;
 
+/// The version of the stored format.
 const FORMAT: u32 = 1;
 
 const REPLAYED: HeaderName = HeaderName::from_static("idempotent-replayed");
 
-/// Cookies, what the server sets anew, and the headers of one connection.
+/// The headers that aren't saved: cookies, those that the server sets on each response, and
+/// hop-by-hop headers.
 const NOT_SAVED: &[&str] = &[
     "set-cookie",
     "set-cookie2",
@@ -47,9 +50,9 @@ const NOT_SAVED: &[&str] = &[
 pub struct SavedResponse {
     format: u32,
     status: u16,
-    /// Each character of a value stands for one byte.
+    /// Names and values. A value is in Latin-1: each character stands for one byte.
     headers: Vec<(String, String)>,
-    /// In base64. `None` if only the handler is known to have answered.
+    /// The body in base64. `None` if the record only says that the handler has responded.
     body: Option<String>,
     /// The key under which the whole response is saved once its stream has ended.
     #[serde(default, skip_serializing_if = "Option::is_none")]
@@ -57,7 +60,7 @@ pub struct SavedResponse {
 }
 
 impl SavedResponse {
-    /// Copies a response, without its cookies. Of a body above 256 KiB or of unknown length, it
+    /// Copies a response, without its cookies. For a body above 256 KiB or of unknown length, it
     /// saves only that the work is done. A body that it copies loses its trailers.
     ///
     /// # Cancel safety
@@ -69,7 +72,8 @@ impl SavedResponse {
         SavedResponse::up_to(MAX_RESPONSE_BYTES, response).await.0
     }
 
-    /// Reads a body of known length, and puts a copy in its place. Also returns its trailers.
+    /// Buffers a body of known length up to `limit`, and puts a copy in its place. Also returns its
+    /// trailers. If the body fails or is truncated, `response` becomes an error response.
     pub(super) async fn up_to<B>(
         limit: usize,
         response: &mut Response<B>,
@@ -99,6 +103,7 @@ impl SavedResponse {
         (head.without_body(limit), None)
     }
 
+    /// Copies the status and the headers.
     pub(super) fn head_of<B>(response: &Response<B>) -> SavedResponse {
         SavedResponse {
             format: FORMAT,
@@ -116,6 +121,7 @@ impl SavedResponse {
         }
     }
 
+    /// Turns this into a record that only points to `key`, where the whole response is saved.
     pub(super) fn continued_in(self, key: String) -> SavedResponse {
         SavedResponse {
             headers: Vec::new(),
@@ -124,6 +130,7 @@ impl SavedResponse {
         }
     }
 
+    /// Turns this into a record that can't be replayed, and logs a warning.
     pub(super) fn without_body(self, limit: usize) -> SavedResponse {
         let text = "a response is too large, has failed, or is a stream that can't be saved, so a \
                     retry gets 500";
@@ -134,7 +141,8 @@ impl SavedResponse {
         }
     }
 
-    /// Returns `None` if the body wasn't saved, or this version can't read the response.
+    /// Rebuilds the response. Returns `None` if the body wasn't saved, or this version can't read
+    /// the record.
     pub(super) fn replay<B: From<Bytes>>(self) -> Option<Response<B>> {
         let body = STANDARD
             .decode(self.body.filter(|_| self.format == FORMAT)?)
@@ -159,7 +167,7 @@ impl SavedResponse {
     }
 }
 
-/// The length of a response's body, if the body, the header or the status tells it.
+/// Returns the length of the body, if its size hint, the status or `Content-Length` tells it.
 pub(super) fn length<B: Body>(response: &Response<B>) -> Option<u64> {
     let declared = || {
         response
@@ -182,6 +190,7 @@ fn has_no_body<B>(response: &Response<B>) -> bool {
     matches!(response.status().as_u16(), 204 | 304)
 }
 
+/// Returns the headers to save: all but [`NOT_SAVED`], and those that `Connection` names.
 fn headers(headers: &HeaderMap) -> Vec<(String, String)> {
     let listed = || {
         headers
@@ -204,7 +213,7 @@ fn headers(headers: &HeaderMap) -> Vec<(String, String)> {
         .collect()
 }
 
-/// Headers and body may have secrets.
+/// Shows only the status, because the headers and the body may contain secrets.
 impl fmt::Debug for SavedResponse {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("SavedResponse")

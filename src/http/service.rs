@@ -1,4 +1,14 @@
-//! The way of a request: check it, make an idempotent call of the handler, and answer.
+//! The tower service, which runs the inner service as an idempotent call.
+//!
+//! A protected request goes through these steps:
+//!
+//! 1. The `Idempotency-Key` and the scope are checked, and hashed into the lock's key.
+//! 2. The body is buffered, and hashed into the fingerprint.
+//! 3. The handler runs as an idempotent call with `OnDrop::Finish`, so a disconnect doesn't cancel
+//!    it. A response that `save_if` accepts is the call's `Ok`, and is saved. Anything else is a
+//!    [`NotSaved`].
+//! 4. The request that ran the handler gets the original response. A retry gets the saved one,
+//!    which for a streamed body takes a second call: see `relay.rs`.
 
 use std::fmt;
 use std::pin::Pin;
@@ -70,7 +80,7 @@ where
                 },
             };
         }
-        // Only this instance is ready, so its clone stays behind.
+        // `poll_ready` was called on this instance, so take it, and leave the clone behind.
         let clone = self.inner.clone();
         let ready = std::mem::replace(&mut self.inner, clone);
         let config = self.config.clone();
@@ -87,6 +97,7 @@ where
     }
 }
 
+/// Runs `inner` as an idempotent call, or replays the saved response.
 async fn call_once<S, B, R>(
     mut inner: S,
     config: Arc<IdempotencyLayer>,
@@ -145,7 +156,8 @@ where
     if first.is_none()
         && let Some(key) = saved.stream.take()
     {
-        // The function runs only if the stream has ended without a record.
+        // This second call only fetches the streamed response. Its body runs if the key is free and
+        // has no result, which means that the stream was never saved.
         let not_saved = async { Err(NotSaved::from(Problem::ResponseNotSaved)) };
         saved = config.call(key).run(not_saved).await?;
     }
@@ -155,6 +167,7 @@ where
 }
 
 impl IdempotencyLayer {
+    /// Checks the options against the store. Logs a warning for those that are valid but doubtful.
     pub(super) fn validate(&self) -> Result<(), LockError> {
         if self.methods.is_empty() {
             tracing::warn!(
@@ -172,9 +185,10 @@ impl IdempotencyLayer {
         self.call(request::lock_key(&self.name, "", b"")).check()
     }
 
+    /// Builds the idempotent request for `key` from the layer's options.
     fn call(&self, key: String) -> IdempotentRequest {
         let request = self.locks.lock(key).on_lost(self.on_lost);
-        // With a `retry` of its own, the call doesn't get the lock manager's `wait`.
+        // An explicit `retry` keeps the call from inheriting the lock manager's default `wait`.
         let mut request = if let Some(wait) = self.wait {
             request.wait(wait)
         } else {
@@ -187,20 +201,23 @@ impl IdempotencyLayer {
     }
 }
 
-/// The result of the call. A replay has only the part that was saved.
+/// The result of the idempotent call. Only `saved` is serialized.
 #[derive(Serialize, Deserialize)]
 #[serde(transparent, bound = "")]
 struct Done<R> {
     saved: SavedResponse,
+    /// The handler's original response. `None` in a replay.
     #[serde(skip)]
     first: Option<Response<R>>,
 }
 
+/// The error of the idempotent call: an outcome that isn't saved.
 enum NotSaved<R, E> {
+    /// An error response of the layer itself.
     Problem(Problem),
     /// A response which proves that the handler has had no effect.
     Definite(Response<R>),
-    /// What the inner service has returned.
+    /// Any other response or error of the inner service.
     Returned(Result<Response<R>, E>),
 }
 
@@ -228,6 +245,7 @@ pin_project! {
 pin_project! {
     #[project = DispatchProjection]
     enum Dispatch<F, T> {
+        // The request isn't protected, and goes straight to the inner service.
         Passed { #[pin] future: F },
         Protected { future: Pin<Box<dyn Future<Output = T> + Send>> },
     }

@@ -1,4 +1,5 @@
-//! Locks as JSON. Scripts rely on these names, so members may only be added.
+//! Formats locks, doubts and jobs as JSON. Scripts rely on these names, so members may only be
+//! added.
 
 use distlock::{Doubt, Holder, JobStatus, LockMode, LockStatus, Waiter};
 use serde_json::{Value, json};
@@ -58,6 +59,7 @@ fn waiter(waiter: &Waiter) -> Value {
     json!({ "owner": waiter.owner, "mode": mode, "permits": permits })
 }
 
+/// Returns the name of a mode, and the number of permits of a semaphore.
 pub(super) fn mode(mode: LockMode) -> (&'static str, Option<u32>) {
     match mode {
         LockMode::Exclusive => ("exclusive", None),

@@ -1,4 +1,4 @@
-//! Locks as tables.
+//! Formats locks, doubts and jobs as text and tables.
 
 use std::time::SystemTime;
 
@@ -8,9 +8,10 @@ use super::json;
 use crate::escape::printable;
 use crate::output::{brief, table, timestamp};
 
-/// What an older version or another client hasn't stored.
+/// The placeholder for a value that an older version or another client hasn't stored.
 const UNKNOWN: &str = "?";
 
+/// Returns a table with a row for each holder.
 pub(super) fn list(locks: &[LockStatus], prefix: &str) -> String {
     if locks.is_empty() {
         return none("locks are held", prefix);
@@ -44,6 +45,7 @@ fn with_heading<const N: usize>(
     table([heading.map(str::to_owned)].into_iter().chain(rows))
 }
 
+/// Returns the message for an empty list.
 fn none(what: &str, prefix: &str) -> String {
     let hint = if prefix.contains('*') {
         "; a prefix is no pattern, so leave out the `*`"
@@ -75,6 +77,7 @@ pub(super) fn doubts(doubts: &[Doubt], prefix: &str) -> String {
     )
 }
 
+/// Returns the section of `show` for a key in doubt.
 pub(super) fn doubt(doubt: &Doubt) -> String {
     let advice = "It is in doubt. If its function has `recover`, the next call decides. Otherwise \
                   wait until the work can no longer take effect.\n\
@@ -83,6 +86,7 @@ pub(super) fn doubt(doubt: &Doubt) -> String {
     format!("\n{advice}\n\n{}", doubts(std::slice::from_ref(doubt), ""))
 }
 
+/// Returns the main section of `show`. `record` is the saved result, if it is to be printed.
 pub(super) fn status(status: &LockStatus, record: Option<&str>) -> String {
     let state = if status.is_held() { "held" } else { "free" };
     let mut parts = vec![format!(
@@ -124,6 +128,7 @@ pub(super) fn jobs(jobs: &[JobStatus], prefix: &str) -> String {
     )
 }
 
+/// Returns the section of `show` for a job.
 pub(super) fn job(job: &JobStatus) -> String {
     let rows = [
         ("schedule", job.schedule.clone()),
@@ -171,7 +176,8 @@ pub(super) fn revoked(key: &str, revoked: &[Holder]) -> String {
     format!("`{key}` is revoked. {when}.\n\n{}", holders(revoked))
 }
 
-/// A key that would be misread is written as bash reads it.
+/// Returns the key as it is, or in bash's `$'..'` quoting if it could be mistaken for another key.
+/// `table` escapes the control characters.
 fn quoted(key: &str) -> String {
     if key == key.trim() && key == printable(key) && !key.starts_with("$'") {
         return key.to_owned();
@@ -211,6 +217,7 @@ fn mode(mode: LockMode) -> String {
     }
 }
 
+/// Returns how long the holder has held the lock.
 fn age(holder: &Holder) -> String {
     or_unknown(
         holder
@@ -219,6 +226,7 @@ fn age(holder: &Holder) -> String {
     )
 }
 
+/// Returns the remaining time and the state of the holder's lease.
 fn lease(holder: &Holder) -> String {
     let remaining = or_unknown(holder.remaining.map(brief));
     if holder.is_kept_by_transaction {

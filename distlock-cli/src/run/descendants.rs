@@ -1,5 +1,16 @@
-//! Finds the descendants of this process. They can't be told by their process group, which they
-//! share with the caller of `distlock`.
+//! Lists, signals and reaps the descendants of this process.
+//!
+//! A process group can't identify them: they share theirs with the caller of `distlock`, and may
+//! create others. So this module walks the process tree, from the first source that is available:
+//!
+//! 1. `/proc/<pid>/task/<tid>/children`, which costs only reads for the descendants.
+//! 2. All of `/proc/<pid>/stat`, on a Linux without those files.
+//! 3. `ps`, on any other Unix.
+//!
+//! On Linux this process becomes a child subreaper, so orphans stay in its tree.
+//!
+//! A walk isn't atomic, and misses a process that is forked meanwhile. So callers repeat SIGKILL
+//! until it reaches nobody, and confirm with [`has_child`], which asks the kernel.
 
 use std::cell::{OnceCell, RefCell};
 use std::fmt::Display;
@@ -16,17 +27,18 @@ use crate::failure::note;
 /// The pause between two rounds of SIGKILL.
 pub(super) const KILL_INTERVAL: Duration = Duration::from_millis(5);
 
+/// An entry of the process table.
 #[derive(Clone, Copy)]
 pub(super) struct Process {
     pub(super) id: Pid,
     pub(super) parent: i32,
-    /// It is 0 for a group that was made outside this PID namespace.
+    /// The process group id. 0 for a group that was created outside this PID namespace.
     pub(super) group: i32,
 }
 
 impl Process {
-    /// Whether its standard output or error still goes where ours does. A daemon closes them, or
-    /// redirects them.
+    /// Returns whether the process has the same standard output or error as this one, other than
+    /// `/dev/null`. A daemon closes or redirects both.
     pub(super) fn shares_output(&self) -> bool {
         let target = |process: &dyn Display, stream| {
             fs::read_link(format!("/proc/{process}/fd/{stream}")).ok()
@@ -42,20 +54,22 @@ impl Process {
 /// The descendants that are started after [`adopt`](Self::adopt).
 #[derive(Default)]
 pub(super) struct Descendants {
+    /// Processes that the walk skips, with their subtrees: those that existed before `adopt`, and
+    /// the witness.
     excluded: Vec<Pid>,
     /// Whether this process becomes the parent of orphans. Only Linux has that, and QEMU's user
     /// mode refuses it.
     pub(super) is_subreaper: bool,
-    /// Without a subreaper, nothing else leads to a process whose parent has ended on the same
-    /// signal.
+    /// The processes that were last signalled, if there is no subreaper. They are further roots of
+    /// the walk, because a process leaves the tree if the same signal kills its parent.
     signalled: RefCell<Vec<Pid>>,
-    /// A thread prints the warning, because a full pipe must not hold up the killing.
+    /// The thread that prints the warning. A write to a full pipe must not delay the killing.
     warning: OnceCell<io::Result<JoinHandle<()>>>,
 }
 
 impl Descendants {
-    /// Makes this process the parent of descendants that outlive their own, so that a double fork
-    /// hides none.
+    /// Makes this process a child subreaper, so that a double fork hides no descendant. Descendants
+    /// that exist already are excluded.
     pub(super) fn adopt() -> Descendants {
         let mut descendants = Descendants::default();
         #[cfg(target_os = "linux")]
@@ -68,15 +82,16 @@ impl Descendants {
         descendants
     }
 
+    /// Leaves `child` and its subtree out of all later lists.
     pub(super) fn exclude(&mut self, child: Pid) {
         self.excluded.push(child);
     }
 
-    /// Parents come first, so a script that is killed can't go on to its next step. Returns `None`
-    /// if the list can't be read.
+    /// Lists the descendants. Warns and returns `None` if the process table can't be read.
     ///
-    /// A child stays in the list until it is reaped. So the list misses a fork, but a fork never
-    /// makes it empty.
+    /// Parents come first, so a script is killed before it can react to the death of its child. A
+    /// child is listed until it is reaped, so a concurrent fork may be missed, but never makes the
+    /// list empty.
     pub(super) fn list(&self) -> Option<Vec<Process>> {
         let listed = self.walk();
         if let Err(error) = &listed {
@@ -88,13 +103,14 @@ impl Descendants {
         listed.ok()
     }
 
-    /// Prints only the first warning.
+    /// Prints a warning without blocking. Only the first call has an effect.
     pub(super) fn warn(&self, text: String) {
         self.warning.get_or_init(|| {
             thread::Builder::new().spawn(move || note(&format!("warning: {text}")))
         });
     }
 
+    /// Walks the process tree down from this process and from those in `signalled`.
     fn walk(&self) -> io::Result<Vec<Process>> {
         let mut table = table()?;
         let mut signalled = self.signalled.borrow_mut();
@@ -102,7 +118,7 @@ impl Descendants {
             .iter_mut()
             .flat_map(|rest| rest.extract_if(.., |process| signalled.contains(&process.id)))
             .collect();
-        // The id of a process that has ended may be given to another one.
+        // Forget the processes that have ended, because their pids may be reused.
         *signalled = found.iter().map(|process| process.id).collect();
         let mut parents = [&signalled[..], &[process::getpid()]].concat();
         while let Some(parent) = parents.pop() {
@@ -123,13 +139,14 @@ impl Descendants {
         Ok(found)
     }
 
-    /// Returns whether the signal has reached any process, or may have missed one that isn't
-    /// listed.
+    /// Sends `signal` to all descendants. Returns whether it reached any process, or may have
+    /// missed one that isn't listed.
     pub(super) fn signal(&self, signal: Signal) -> bool {
         let Some(all) = self.list() else {
             return has_child(WaitId::All);
         };
         if all.is_empty() {
+            // A child that isn't listed was missed, unless it may be an excluded one.
             return has_child(WaitId::All)
                 && !self.excluded.iter().any(|id| has_child(WaitId::Pid(*id)));
         }
@@ -153,7 +170,8 @@ impl Drop for Descendants {
     }
 }
 
-/// Asks the kernel, so it needs no list. A child counts until it is reaped.
+/// Returns whether a matching child exists. It asks the kernel, so it works without a process
+/// table. A zombie counts until it is reaped.
 pub(super) fn has_child(which: WaitId<'_>) -> bool {
     process::waitid(
         which,
@@ -162,7 +180,7 @@ pub(super) fn has_child(which: WaitId<'_>) -> bool {
     .is_ok()
 }
 
-/// Reaps all children that have ended, and returns the status of `wanted` if it is among them.
+/// Reaps all children that have exited. Returns the wait status of `wanted` if it is among them.
 pub(super) fn reap(wanted: Pid) -> Option<i32> {
     let mut found = None;
     while let Ok(Some((id, status))) = process::wait(WaitOptions::NOHANG) {
@@ -173,13 +191,13 @@ pub(super) fn reap(wanted: Pid) -> Option<i32> {
     found
 }
 
-/// Lists all processes. That is slow on a busy machine, so this returns `None` if the kernel lists
-/// the children of each process.
+/// Reads the whole process table. That is slow on a busy machine, so this returns `None` if
+/// [`children_of`] works.
 fn table() -> io::Result<Option<Vec<Process>>> {
     if cfg!(not(target_os = "linux")) {
         return from_ps().map(Some);
     }
-    // The `/proc` of another PID namespace has other processes under the same ids.
+    // The `/proc` of another PID namespace shows other processes under the same pids.
     if fs::read_link("/proc/self")? != Path::new(&std::process::id().to_string()) {
         return Err(io::Error::other("`/proc` belongs to another PID namespace"));
     }
@@ -190,6 +208,7 @@ fn table() -> io::Result<Option<Vec<Process>>> {
     }
 }
 
+/// Lists the children of `parent`. Linux keeps a list for each thread.
 fn children_of(parent: Pid) -> io::Result<Vec<Process>> {
     let mut children = Vec::new();
     let threads = fs::read_dir(format!("/proc/{parent}/task"))
@@ -211,6 +230,7 @@ fn children_of(parent: Pid) -> io::Result<Vec<Process>> {
     Ok(children)
 }
 
+/// Reads the process table from `/proc`.
 fn from_proc() -> io::Result<Vec<Process>> {
     let mut all = Vec::new();
     for entry in fs::read_dir("/proc")? {
@@ -218,7 +238,7 @@ fn from_proc() -> io::Result<Vec<Process>> {
             continue;
         };
         let stat = if_visible(fs::read(format!("/proc/{id}/stat")))?;
-        // The name stands in parentheses, and may contain any bytes. The state follows it.
+        // The format is `pid (name) state ppid pgrp ..`. The name may contain any bytes, also `) `.
         let stat = String::from_utf8_lossy(&stat);
         if let Some((_, fields)) = stat.rsplit_once(") ")
             && let Some((_, ids)) = fields.split_once(' ')
@@ -230,8 +250,8 @@ fn from_proc() -> io::Result<Vec<Process>> {
     Ok(all)
 }
 
-/// A process may have ended, or be hidden by `hidepid`. Any other error would leave a gap in the
-/// list.
+/// Turns a read from `/proc` into an empty value if the process has exited or is hidden by
+/// `hidepid`. Other errors are kept, because they would leave a gap in the list.
 fn if_visible<T: Default>(read: io::Result<T>) -> io::Result<T> {
     match read.as_ref().map_err(io::Error::raw_os_error) {
         Err(Some(libc::ENOENT | libc::ESRCH | libc::EACCES | libc::EPERM)) => Ok(T::default()),
@@ -239,6 +259,7 @@ fn if_visible<T: Default>(read: io::Result<T>) -> io::Result<T> {
     }
 }
 
+/// Reads the process table from `ps`, without `ps` itself.
 fn from_ps() -> io::Result<Vec<Process>> {
     let ps = Command::new("/bin/ps")
         .args(["-A", "-o", "pid=", "-o", "ppid=", "-o", "pgid="])
@@ -259,7 +280,7 @@ fn from_ps() -> io::Result<Vec<Process>> {
         .collect())
 }
 
-/// Reads the ids of a process, its parent and its group.
+/// Parses a line that begins with `pid ppid pgid`.
 fn parse(line: &str) -> Option<Process> {
     let mut ids = line.split_whitespace().map(|id| id.parse().ok());
     Some(Process {

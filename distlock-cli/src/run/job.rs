@@ -1,4 +1,16 @@
-//! Keeps a command within its lease.
+//! Runs the command once under a lease. This is the side of `distlock`; `supervisor/` has the
+//! other.
+//!
+//! A [`Job`] starts the supervisor with a kill deadline, and then polls the lease until the
+//! supervisor exits. Each round does this:
+//!
+//! 1. It moves the deadline to shortly before the end of the lease. If the lock is lost, another
+//!    holder may be running, so the deadline becomes "now". A revoked lock keeps its deadline.
+//! 2. It asks the supervisor to stop the command (SIGTERM) if less than a quarter of the ttl is
+//!    left, or if `--max-hold` is over. From then on, `--kill-after` caps the deadline.
+//!
+//! Invariant: the deadline that the supervisor knows is before the end of the lease. So safety
+//! doesn't depend on this loop running on time.
 
 use std::cell::Cell;
 use std::os::unix::process::ExitStatusExt;
@@ -17,34 +29,47 @@ use crate::arguments::Program;
 use crate::failure::{Failure, LOST, note};
 use crate::output::brief;
 
-/// A timer stops while the machine is suspended, so the job reads the clock at least this often.
+/// The maximum time between two rounds. Tokio's timers stop while the machine is suspended, so one
+/// long sleep could overshoot.
 const TICK: Duration = Duration::from_secs(1);
 
+/// One run of the command under a lease.
 pub(super) struct Job<'a> {
     pub(super) program: &'a Program,
     pub(super) lease: &'a Lease,
+    /// The due time of a scheduled run. `None` under `run`.
     pub(super) due: Option<SystemTime>,
 }
 
+/// The progress of a job, which decides what a signal does.
 #[derive(Clone, Copy, PartialEq)]
 pub(super) enum Phase {
+    /// The supervisor hasn't been started.
     Waiting,
-    /// Signals for the command go to this supervisor.
+    /// The supervisor with this pid is running. Signals for the command go there.
     Running(Pid),
+    /// The supervisor has exited.
     Ended,
 }
 
-/// Why a command is stopped.
+/// The reason for stopping a command.
 #[derive(Clone, Copy)]
 enum StopCause {
+    /// The lock was lost or revoked, or wasn't renewed in time.
     Lost,
+    /// Renewals are late because this process was paused for this long.
     Suspended(Duration),
+    /// `--max-hold` is over.
     HeldTooLong,
 }
 
 impl Job<'_> {
-    /// Runs the command until it has ended, with its background processes.
+    /// Runs the command, and waits until it and its background processes have ended.
+    ///
+    /// Fails if the command can't be started, or had to be stopped.
     pub(super) async fn run(&self, phase: &Cell<Phase>) -> Result<ExitStatus, Failure> {
+        // Both come before the spawn: no SIGCHLD is missed, and if the supervisor is killed, its
+        // orphans become children of this process.
         let children = signal(SignalKind::child())?;
         let descendants = Descendants::adopt();
         let mut pauses = PauseDetector {
@@ -54,7 +79,7 @@ impl Job<'_> {
         };
         let deadline = self.kill_deadline();
         self.lease.ensure_held()?;
-        // The `kill 0` of a scheduled command must not end the schedule.
+        // A scheduled command gets its own process group, so its `kill 0` can't end `distlock`.
         let start = Start {
             command: self.program.command.clone(),
             deadline,
@@ -74,8 +99,10 @@ impl Job<'_> {
                 return Err(self.stopped(cause.unwrap_or_else(|| pauses.cause()), "killed"));
             }
             Some(Report::Failed(code, text)) => {
+                // 126 and 127 mean that the command couldn't be executed, so it had no effect.
                 return Err(Failure::with(code, text).definite_if(matches!(code, 126 | 127)));
             }
+            // The supervisor died without a report. Kill its orphans before the lock is released.
             None => {
                 while descendants.signal(Signal::KILL) {
                     sleep(KILL_INTERVAL).await;
@@ -91,6 +118,7 @@ impl Job<'_> {
         }
     }
 
+    /// Returns the command's environment variables. `None` removes an inherited variable.
     fn variables(&self) -> Vec<(&'static str, Option<String>)> {
         let token = self.lease.fencing_token().map(|token| token.to_string());
         let mut variables = vec![
@@ -104,8 +132,8 @@ impl Job<'_> {
         variables
     }
 
-    /// Tells the supervisor of each renewal, and when to stop the command. Returns the supervisor's
-    /// status, and why the command was stopped, if it was.
+    /// Runs the loop of the module's documentation until the supervisor exits. Returns the
+    /// supervisor's wait status, and the cause if the command was asked to stop.
     async fn watch(
         &self,
         supervisor: &mut Supervisor,
@@ -135,8 +163,8 @@ impl Job<'_> {
                 deadline = Duration::ZERO;
             }
             supervisor.kill_at(deadline.min(end_of_grace));
-            // Renewals keep more than half of the ttl. With a quarter left they have failed, and
-            // the command needs its time to end.
+            // Successful renewals keep more than half of the ttl. With a quarter left they have
+            // failed, and the command needs the rest to shut down. A lost lock has no time left.
             let is_late = self.lease.remaining() < ttl / 4;
             if cause.is_none() && (is_late || now() >= end_of_hold) {
                 cause = Some(if is_late {
@@ -146,9 +174,10 @@ impl Job<'_> {
                 });
                 end_of_grace = now().saturating_add(kill_after);
                 supervisor.stop();
+                // Send the deadline that `end_of_grace` has shortened before sleeping.
                 continue;
             }
-            // Somebody may have paused the supervisor.
+            // A supervisor that somebody has paused with SIGSTOP couldn't enforce the deadline.
             let _ = kill_process(supervisor.id, Signal::CONT);
             let hold_left = if cause.is_none() {
                 end_of_hold.saturating_sub(now())
@@ -163,13 +192,15 @@ impl Job<'_> {
         }
     }
 
-    /// When the command has to be killed, if no renewal succeeds.
+    /// Returns when the command must be killed if no further renewal succeeds: the end of the
+    /// lease, minus a margin for the killing.
     fn kill_deadline(&self) -> Duration {
         // The clock is read first, so that a pause in between makes the result earlier.
         (now() + self.lease.remaining())
             .saturating_sub((self.program.ttl / 20).min(Duration::from_secs(1)))
     }
 
+    /// Returns the failure for a command that was stopped. `how` is "stopped" or "killed".
     fn stopped(&self, cause: StopCause, how: &str) -> Failure {
         let key = self.lease.key();
         let (code, why) = match (cause, self.lease.ensure_held()) {
@@ -191,12 +222,13 @@ impl Job<'_> {
     }
 }
 
-/// Notices that this process was suspended, to name that as the cause of a loss.
+/// Detects that this process was paused (SIGSTOP, VM suspend), from gaps between clock samples. It
+/// only affects the error message.
 struct PauseDetector {
-    /// A pause of this length costs a renewal.
+    /// The gap that counts as a pause: one renewal interval.
     threshold: Duration,
     last_sample: Duration,
-    /// The start and the end of the latest long pause.
+    /// The start and the end of the latest pause.
     latest: Option<(Duration, Duration)>,
 }
 
@@ -208,7 +240,7 @@ impl PauseDetector {
         }
     }
 
-    /// Returns why the renewals are late.
+    /// Returns why the renewals are late: a pause if one has just ended, or else a loss.
     fn cause(&mut self) -> StopCause {
         self.sample();
         match self.latest {

@@ -1,4 +1,6 @@
-//! `schedule`: runs the command at each due time, until a signal ends it.
+//! The subcommand `schedule`: runs the command at each due time, until a signal ends `distlock`.
+//!
+//! The library decides which machine runs a due time. Each run is a [`Job`], as under `run`.
 
 use std::cell::Cell;
 use std::env;
@@ -16,15 +18,17 @@ use super::signals::{ENDING, Signals, code_of};
 use crate::arguments::{self, Store, unquoted};
 use crate::failure::{Outcome, note};
 
-/// The command has got the signal, and decides how long it needs.
+/// The deadline of the shutdown, in effect none. A running command has received the signal, and
+/// decides how long it needs.
 const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(24 * 60 * 60);
 
+/// Runs the subcommand, and returns its exit code.
 pub(crate) async fn schedule(store: &Store, arguments: arguments::Schedule) -> Outcome {
     let times = times(&arguments)?;
     if let Some(program) = arguments.program.command.first()
         && !is_executable(program)
     {
-        // It may be installed before the first due time.
+        // This is only a warning, because the program may be installed before the first due time.
         note(&format!(
             "warning: `{}` doesn't exist or can't be executed, so its runs will fail",
             program.display()
@@ -39,13 +43,14 @@ pub(crate) async fn schedule(store: &Store, arguments: arguments::Schedule) -> O
     };
     let mut signals = Signals::listen()?;
     let phase = Cell::new(Phase::Waiting);
-    // The job ends the command itself, and the lock is released only after that.
+    // `Job` stops the command after a loss. Cancelling its future would skip the wait for that.
     let request = locks
         .lock(&arguments.key)
         .ttl(arguments.program.ttl)
         .on_lost(OnLost::Finish)
         .fencing_token(true);
     let mut schedule = pin!(request.schedule(times, |due| run(&arguments, due, &phase)));
+    // The shutdown starts with the first poll of this future, after a terminating signal.
     let mut shutdown = pin!(locks.shutdown(SHUTDOWN_TIMEOUT));
     let mut is_ending = false;
     loop {
@@ -62,11 +67,13 @@ pub(crate) async fn schedule(store: &Store, arguments: arguments::Schedule) -> O
             let _ = kill_process(supervisor, signal);
         }
     }
-    // Without its outcome the job would run again, so that gets as long as the lease may last.
+    // If the outcome of the last run isn't saved, it will run again. So saving may take up to a
+    // ttl.
     let _ = tokio::time::timeout(arguments.program.ttl, shutdown).await;
     Ok(0)
 }
 
+/// Builds the schedule from the options.
 fn times(arguments: &arguments::Schedule) -> Result<Schedule, LockError> {
     let times = match &arguments.cron {
         Some(expression) => Schedule::cron(
@@ -82,8 +89,8 @@ fn times(arguments: &arguments::Schedule) -> Result<Schedule, LockError> {
     })
 }
 
-/// Returns UTC. A crontab would take the zone from a variable, so this warns of one that names
-/// another.
+/// Returns `"UTC"`. Warns if `CRON_TZ` or `TZ` names another zone, because a crontab would use
+/// that.
 fn default_zone<'a>() -> &'a str {
     let is_other = |zone: String| {
         !["", "UTC", "UTC0", "Etc/UTC", "GMT"].contains(&unquoted(&zone).trim_start_matches(':'))
@@ -99,7 +106,7 @@ fn default_zone<'a>() -> &'a str {
     "UTC"
 }
 
-/// Looks for a program as `execvp` does.
+/// Returns whether the program exists and is executable. Searches `PATH` as `execvp` does.
 fn is_executable(program: &OsStr) -> bool {
     let is_program = |path: &Path| path.is_file() && access(path, Access::EXEC_OK).is_ok();
     if program.as_encoded_bytes().contains(&b'/') {
@@ -110,6 +117,8 @@ fn is_executable(program: &OsStr) -> bool {
     })
 }
 
+/// Runs the command for one due time. Restarts it if it was stopped for late renewals and the lease
+/// has survived.
 async fn run(
     arguments: &arguments::Schedule,
     run: JobRun,

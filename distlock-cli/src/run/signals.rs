@@ -1,4 +1,4 @@
-//! The signals that are passed on to the command.
+//! Signal handling that `distlock` and the supervisor share, and the mapping to exit codes.
 
 use std::future::poll_fn;
 use std::os::unix::process::ExitStatusExt;
@@ -10,6 +10,7 @@ use std::{io, mem, ptr};
 use rustix::process::{Resource, Rlimit, Signal, setrlimit};
 use tokio::signal::unix::{self, SignalKind};
 
+/// The signals that are forwarded to the command.
 pub(super) const FORWARDED: [Signal; 8] = [
     Signal::HUP,
     Signal::INT,
@@ -21,16 +22,18 @@ pub(super) const FORWARDED: [Signal; 8] = [
     Signal::WINCH,
 ];
 
-/// The signals that ask a program to end.
+/// The signals that ask a program to terminate.
 pub(super) const ENDING: [Signal; 4] = [Signal::HUP, Signal::INT, Signal::QUIT, Signal::TERM];
 
 /// The exit code of `timeout` after it has stopped its command.
 pub(super) const TIMED_OUT: u8 = 124;
 
+/// A merged stream of the [`FORWARDED`] signals.
 pub(super) struct Signals(Vec<(Signal, unix::Signal)>);
 
 impl Signals {
-    /// A signal that is ignored, as by `nohup`, stays so. The command inherits that.
+    /// Installs the handlers. An ignored signal, as under `nohup`, gets none, so the command
+    /// inherits it as ignored.
     pub(super) fn listen() -> io::Result<Signals> {
         let listen =
             |signal: Signal| Ok((signal, unix::signal(SignalKind::from_raw(signal.as_raw()))?));
@@ -42,6 +45,7 @@ impl Signals {
             .map(Signals)
     }
 
+    /// Waits for the next signal. This is cancel safe.
     pub(super) async fn next(&mut self) -> Signal {
         poll_fn(|cx| {
             let arrived = self
@@ -64,8 +68,8 @@ fn is_ignored(signal: Signal) -> bool {
     }
 }
 
-/// Whether this process has inherited an ignored SIGPIPE, as from systemd. Rust ignores it before
-/// `main`, and resets it for a child.
+/// Whether this process inherited SIGPIPE as ignored, as from systemd. Rust's runtime ignores
+/// SIGPIPE before `main` and resets it in a child, so a constructor reads the original setting.
 static IGNORES_SIGPIPE: AtomicBool = AtomicBool::new(false);
 
 // SAFETY: the function makes one system call and sets an atomic, which needs nothing that is set up
@@ -80,7 +84,7 @@ static BEFORE_MAIN: extern "C" fn() = {
     read_sigpipe
 };
 
-/// Call it between fork and exec.
+/// Ignores SIGPIPE again if this process inherited it as ignored. Call it between fork and exec.
 pub(super) fn pass_on_sigpipe() {
     if IGNORES_SIGPIPE.load(Ordering::Relaxed) {
         // SAFETY: this installs no handler.
@@ -88,11 +92,13 @@ pub(super) fn pass_on_sigpipe() {
     }
 }
 
-/// Ends this process by the signal. Only so does a shell take Ctrl-C as the end of its script, and
-/// systemd SIGTERM as a clean stop.
+/// Terminates this process by `signal`, without a core dump.
+///
+/// An exit code wouldn't do: a shell aborts its script on Ctrl-C only if the child died of SIGINT,
+/// and systemd takes death by SIGTERM as a clean stop, but not the code 143.
 pub(super) fn end_by(signal: i32) {
-    // A core dump of this process would replace the command's. Linux ignores the limit if it hands
-    // dumps to a program.
+    // A core dump of this process would overwrite the command's. Linux ignores the limit if it
+    // pipes dumps to a program, so the process is also marked as not dumpable.
     let _ = setrlimit(
         Resource::Core,
         Rlimit {
@@ -109,7 +115,7 @@ pub(super) fn end_by(signal: i32) {
     }
 }
 
-/// What a shell reports for this status.
+/// Returns the exit code that a shell reports for `status`.
 pub(super) fn code_of(status: ExitStatus) -> u8 {
     status
         .signal()
@@ -118,7 +124,7 @@ pub(super) fn code_of(status: ExitStatus) -> u8 {
         .unwrap_or(u8::MAX)
 }
 
-/// What a shell reports for a process that this signal has ended.
+/// Returns the exit code that a shell reports for a process that died of `signal`.
 pub(super) fn exit_code(signal: i32) -> u8 {
     (128 + signal).try_into().unwrap_or(u8::MAX)
 }

@@ -1,9 +1,21 @@
-//! A second process, which is the command's parent. It kills the command and its descendants at a
-//! deadline, or when `distlock` is gone. So they end within the lease also if `distlock` is paused
-//! or killed.
+//! The supervisor's handle in `distlock`, and the protocol between the two processes.
 //!
-//! The two share a socket. `distlock` sends a [`Start`], and then 64-bit numbers: a deadline in
-//! nanoseconds, or [`STOP`]. The supervisor ends with a [`Report`].
+//! The supervisor is this executable, started again with `--supervise <fd>`. It is the command's
+//! parent, and kills the command and its descendants at a deadline, or when `distlock` is gone. It
+//! is a separate process so that it can do so while `distlock` is paused, or after it was killed.
+//!
+//! # Protocol
+//!
+//! The two processes share a Unix socket pair.
+//!
+//! 1. `distlock` sends a [`Start`], with the command and the first deadline.
+//! 2. `distlock` sends any number of `u64`: a new deadline in nanoseconds, or [`STOP`].
+//! 3. The supervisor writes a [`Report`] and exits. `distlock` reads it after reaping the
+//!    supervisor.
+//!
+//! Deadlines are absolute times of [`now`], so a message that is delayed never extends one. End of
+//! file tells the supervisor that `distlock` is gone, and a missing report tells `distlock` that
+//! the supervisor was killed.
 
 mod process;
 mod program;
@@ -25,13 +37,14 @@ use rustix::time::{ClockId, clock_gettime};
 pub(crate) use self::process::main;
 use super::signals::pass_on_sigpipe;
 
+/// The first argument that makes this executable a supervisor. The socket's descriptor follows.
 const ARGUMENT: &str = "--supervise";
 
-/// Asks all descendants to end, by SIGTERM.
+/// The message that asks the supervisor to send SIGTERM to all descendants.
 const STOP: u64 = 0;
 
-/// The first message. The command isn't among the supervisor's arguments, because
-/// `pkill -9 -f backup.sh` would match those.
+/// The first message. The command is sent here, because `pkill -9 -f backup.sh` would kill a
+/// supervisor that had it in its arguments.
 pub(super) struct Start {
     pub(super) command: Vec<OsString>,
     pub(super) deadline: Duration,
@@ -39,24 +52,27 @@ pub(super) struct Start {
     pub(super) has_own_group: bool,
 }
 
-/// What has become of the command.
+/// The supervisor's last message: how the command ended.
 pub(super) enum Report {
-    /// It has ended before the deadline, with this status of `wait`.
+    /// The command ended before the deadline, with this wait status.
     Ended(i32),
+    /// The deadline passed, and the command was killed or never started.
     Killed,
-    /// It couldn't be started. This has the exit code and the message.
+    /// The command couldn't be started. Has the exit code and the message for `distlock`.
     Failed(u8, String),
 }
 
-/// The handle in `distlock`. If it is dropped, the command is killed.
+/// The handle of a running supervisor. Dropping it closes the socket, which kills the command.
 pub(super) struct Supervisor {
     pub(super) id: Pid,
     socket: UnixStream,
+    /// The last deadline that was sent.
     deadline: Duration,
 }
 
 impl Supervisor {
-    /// `variables` are set for the command, or removed.
+    /// Spawns the supervisor and sends it `start`. The command inherits `variables`; `None` removes
+    /// one.
     pub(super) fn start(
         start: &Start,
         variables: &[(&str, Option<String>)],
@@ -78,14 +94,17 @@ impl Supervisor {
         unsafe {
             supervisor.pre_exec(move || {
                 pass_on_sigpipe();
+                // Clear close-on-exec only in the child, so that no other child inherits the
+                // socket.
                 Ok(fcntl_setfd(&theirs, FdFlags::empty())?)
             });
         }
         let id = Pid::from_child(&supervisor.spawn()?);
-        // This closes the other end here, so the write fails if the supervisor has ended. The
-        // caller sees that end.
+        // The `pre_exec` closure owns the other end of the socket. With that closed, the write
+        // fails and doesn't block if the supervisor has exited. The caller then reaps it.
         drop(supervisor);
         let _ = start.write(&socket);
+        // A supervisor that doesn't read must not block `distlock`.
         socket.set_nonblocking(true)?;
         Ok(Supervisor {
             id,
@@ -94,7 +113,8 @@ impl Supervisor {
         })
     }
 
-    /// If the supervisor can't be told, it has ended, or it keeps the last deadline.
+    /// Sends a new deadline, unless it is within a millisecond of the last one. If the write fails,
+    /// the supervisor has exited or keeps the last deadline, and the next call retries.
     pub(super) fn kill_at(&mut self, deadline: Duration) {
         if self.deadline.abs_diff(deadline) >= Duration::from_millis(1)
             && send(&self.socket, nanos(deadline)).is_ok()
@@ -103,20 +123,21 @@ impl Supervisor {
         }
     }
 
+    /// Asks the supervisor to send SIGTERM to the command and its descendants.
     pub(super) fn stop(&self) {
         let _ = send(&self.socket, STOP);
     }
 
-    /// Call it when the supervisor has ended. Returns `None` if it was killed.
+    /// Reads the report of a supervisor that has exited. Returns `None` if it was killed.
     pub(super) fn report(mut self) -> Option<Report> {
         let mut text = Vec::new();
-        // An error follows the report if the supervisor has left a deadline unread.
+        // The read fails after the report if the supervisor exited with a deadline unread.
         let _ = self.socket.read_to_end(&mut text);
         Report::decode(str::from_utf8(&text).ok()?)
     }
 }
 
-/// Returns the command that starts this program again.
+/// Returns a `Command` that starts this executable again.
 fn this_program() -> Command {
     let as_called = std::env::args_os().next().unwrap_or_default();
     match std::env::current_exe() {
@@ -130,7 +151,7 @@ fn this_program() -> Command {
             command.arg(as_called);
             command
         }
-        // The file may have been replaced during the wait.
+        // `/proc/self/exe` still works if the file was replaced during the wait for the lock.
         Ok(_) if cfg!(target_os = "linux") => Command::new("/proc/self/exe"),
         found => Command::new(found.map_or(as_called, Into::into)),
     }
@@ -146,6 +167,7 @@ fn receive(mut socket: &UnixStream) -> io::Result<u64> {
     Ok(u64::from_ne_bytes(message))
 }
 
+/// Encodes a deadline as a message, which is never [`STOP`].
 fn nanos(deadline: Duration) -> u64 {
     deadline
         .as_nanos()
@@ -156,7 +178,7 @@ fn nanos(deadline: Duration) -> u64 {
 
 impl Start {
     fn write(&self, mut socket: &UnixStream) -> io::Result<()> {
-        // No argument can contain a NUL.
+        // NUL is a safe separator, because no argument can contain it.
         let command = self.command.join(OsStr::new("\0"));
         send(socket, nanos(self.deadline))?;
         send(socket, self.has_own_group.into())?;
@@ -199,8 +221,8 @@ impl Report {
     }
 }
 
-/// A clock that all processes share, and that goes on during a suspend. If it fails, every deadline
-/// has passed.
+/// Reads a monotonic clock that all processes share, and that keeps running during a suspend. If
+/// the reading is invalid, this returns a time at which every deadline has passed.
 pub(super) fn now() -> Duration {
     #[cfg(target_os = "linux")]
     const CLOCK: ClockId = ClockId::Boottime;
@@ -209,6 +231,7 @@ pub(super) fn now() -> Duration {
     Duration::try_from(clock_gettime(CLOCK)).unwrap_or(Duration::MAX / 2)
 }
 
+/// Returns whether this process was started as a supervisor.
 pub(crate) fn is_this_process() -> bool {
     std::env::args_os()
         .nth(1)

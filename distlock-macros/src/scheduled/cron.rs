@@ -23,6 +23,7 @@ pub(super) fn check(args: &mut Args) {
     }
 }
 
+/// Checks a cron expression.
 #[cfg(feature = "cron")]
 fn expression(text: &str) -> Result<(), String> {
     distlock_duration::cron::parse(text)
@@ -30,6 +31,8 @@ fn expression(text: &str) -> Result<(), String> {
         .map_err(|problem| format!("`cron` {problem}"))
 }
 
+/// Checks the name of a time zone. The error suggests the zone of that city, or the nearest
+/// spelling.
 #[cfg(feature = "cron")]
 fn zone(name: &str) -> Result<(), String> {
     let zones = jiff::tz::TimeZoneDatabase::bundled();

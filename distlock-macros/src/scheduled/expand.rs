@@ -1,4 +1,4 @@
-//! Writes the function that runs its body at each due time. Nothing can fail here.
+//! Generates the function that runs its body at each due time. Nothing can fail here.
 
 use proc_macro2::{Ident, Span, TokenStream, TokenTree};
 use quote::{ToTokens, quote_spanned};
@@ -35,6 +35,8 @@ use crate::{neighbours, returning};
 //         })
 //         .await
 //     }
+//
+/// Generates the scheduled function. Each run gets its own clones of the arguments.
 pub(super) fn expand(mut function: Function, spec: &Spec, schedule: &Schedule) -> TokenStream {
     let krate = &spec.krate;
     let mut used = spec.used(&function);
@@ -130,8 +132,9 @@ fn clone_all(params: &[Param], krate: &Path) -> Clones {
 // Output:
 //     async fn report(self: Arc<Self>) { spawn(async move { __distlock_self.write() }); }
 //
-/// Lets each run move its own clone of a shared `self` into a closure or block. `self` itself can't
-/// be bound again. Returns the receiver's name if the body needs such a clone.
+/// Renames `self` in `move` closures and blocks if the receiver is an `Arc` or an `Rc`, so that
+/// each run can move its own clone. `self` itself can't be rebound. Returns the receiver's token if
+/// anything was renamed.
 fn own_self(function: &mut Function) -> Option<Ident> {
     let receiver = function.sig.receiver()?;
     let is_shared = receiver
@@ -147,8 +150,8 @@ fn own_self(function: &mut Function) -> Option<Ident> {
     is_renamed.then_some(name)
 }
 
-/// Renames `self` from each `move` to the end of its statement. It stops at a nested `fn`, which
-/// has its own.
+/// Renames `self` from each `move` to the end of its statement. Stops at a nested `fn`, which has
+/// its own `self`.
 fn rename_moved_self(tokens: TokenStream, is_in_move: bool, is_renamed: &mut bool) -> TokenStream {
     let mut tokens: Vec<TokenTree> = tokens.into_iter().collect();
     let mut is_moved = is_in_move;
@@ -179,6 +182,7 @@ fn rename_moved_self(tokens: TokenStream, is_in_move: bool, is_renamed: &mut boo
     tokens.into_iter().collect()
 }
 
+/// Generates the expression that builds the runtime's `Schedule`.
 fn make_schedule(Schedule { times, options, .. }: &Schedule, krate: &Path) -> TokenStream {
     let times = match times {
         Times::Every(period) => {

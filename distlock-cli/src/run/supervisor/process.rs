@@ -1,4 +1,12 @@
-//! What the supervisor does.
+//! The main function and the event loop of the supervisor process.
+//!
+//! 1. It reads the [`Start`] message, becomes a subreaper, and starts the witness.
+//! 2. It starts the command, unless the deadline has passed already.
+//! 3. It leaves the session of `distlock`. The witness and the command stay in their process group.
+//!    For a command with its own group, the supervisor leaves before step 2.
+//! 4. It waits until the work has ended, and meanwhile forwards signals and reads new deadlines. If
+//!    the deadline passes or the socket closes, it sends SIGKILL until no descendant is left.
+//! 5. It writes its [`Report`] and exits. Only then does `distlock` release the lock.
 
 use std::io::{self, ErrorKind, Write};
 use std::os::fd::FromRawFd;
@@ -18,10 +26,11 @@ use super::{Report, STOP, Start, now, receive};
 use crate::failure::{FAILED, USAGE, note};
 use crate::run::descendants::{Descendants, KILL_INTERVAL};
 
-/// A timer stops while the machine is suspended, and a daemon leaves its group without a signal. So
-/// the supervisor looks this often.
+/// The maximum time between two checks. Polling is needed because timers stop while the machine is
+/// suspended, and no signal tells that a daemon has left its process group.
 const TICK: Duration = Duration::from_millis(250);
 
+/// Runs the supervisor. The command's outcome is in the report, and not in the exit code.
 pub(crate) fn main() -> ExitCode {
     let Some(mut socket) = std::env::args_os()
         .nth(2)
@@ -29,8 +38,8 @@ pub(crate) fn main() -> ExitCode {
     else {
         return ExitCode::from(USAGE);
     };
-    // The parent-death signal of the command is tied to the thread that starts it, so that has to
-    // be this one.
+    // The command's parent-death signal fires when the thread that spawned it exits, so that must
+    // be the main thread.
     let runtime = tokio::runtime::Builder::new_current_thread()
         .enable_all()
         .build();
@@ -42,7 +51,8 @@ pub(crate) fn main() -> ExitCode {
     ExitCode::SUCCESS
 }
 
-/// Takes the socket, and keeps it from the command.
+/// Takes ownership of the inherited socket, and sets close-on-exec, so that the command doesn't
+/// inherit it.
 fn inherited(number: i32) -> Option<UnixStream> {
     // SAFETY: `fcntl` fails unless the descriptor is open, and nothing else in this process knows
     // of it.
@@ -52,11 +62,13 @@ fn inherited(number: i32) -> Option<UnixStream> {
     }
 }
 
+/// Starts the command, and supervises it until the work has ended.
 async fn supervise(socket: &UnixStream) -> io::Result<Report> {
     let start = Start::read(socket)?;
     if start.has_own_group {
-        // The witness has to miss a signal to the group of `distlock`, as the command does. And in
-        // a new session, a read from the terminal doesn't stop the command.
+        // A signal to the group of `distlock` misses this command, so it must miss the witness,
+        // too. And without a controlling terminal, reading the terminal doesn't stop the command
+        // with SIGTTIN.
         setsid()?;
     }
     let mut control = ControlSocket::new(socket, start.deadline)?;
@@ -69,6 +81,7 @@ async fn supervise(socket: &UnixStream) -> io::Result<Report> {
         );
     }
     let (mut relay, witness) = Relay::start().await?;
+    // This process or `distlock` may have been paused since the deadline was computed.
     if control.is_overdue() {
         return Ok(Report::Killed);
     }
@@ -76,9 +89,10 @@ async fn supervise(socket: &UnixStream) -> io::Result<Report> {
         Ok(program) => program,
         Err(report) => return Ok(report),
     };
-    // The command may share the group of `distlock`, and no signal to that group reaches a process
-    // in another session. Another group wouldn't do: the kernel would take this process for a
-    // shell, and let Ctrl-Z stop a command that nobody can continue.
+    // Leave the group of `distlock`, which the command may share, so that no signal to that group
+    // reaches this process. A new group in the same session wouldn't do: the command's group would
+    // never count as orphaned, so Ctrl-Z could stop a command that no shell can continue. The call
+    // fails harmlessly if this process leads a session already.
     let _ = setsid();
     Ok(tokio::select! {
         report = watch(&program, &mut control, &mut children) => report,
@@ -86,6 +100,7 @@ async fn supervise(socket: &UnixStream) -> io::Result<Report> {
     })
 }
 
+/// Waits until the work has ended, or kills it at the deadline.
 async fn watch(
     program: &Program,
     control: &mut ControlSocket,
@@ -98,8 +113,8 @@ async fn watch(
             program.stop();
         }
         if let Some(status) = program.status() {
-            // SIGKILL to the whole group may end the command before the socket of `distlock` is
-            // closed.
+            // SIGKILL to the whole group may kill the command before `distlock`, whose socket then
+            // still looks open. Kill the descendants in other groups as if it had closed.
             if ExitStatus::from_raw(status).signal() == Some(libc::SIGKILL) {
                 kill(program).await;
             }
@@ -115,8 +130,10 @@ async fn watch(
     Report::Killed
 }
 
-/// A process may fork while it is being listed, so this repeats. A process that isn't listed, or is
-/// another user's, can only be waited for.
+/// Kills the work, and waits until it has ended.
+///
+/// SIGKILL is repeated, because a process may fork between the listing and the signal. A process
+/// that isn't listed, or belongs to another user, can only be waited for.
 async fn kill(program: &Program) {
     loop {
         let must_repeat = program.kill();
@@ -127,12 +144,14 @@ async fn kill(program: &Program) {
     }
 }
 
-/// What `distlock` has sent.
+/// The supervisor's end of the socket, and the latest state that `distlock` has sent.
 struct ControlSocket {
     socket: UnixStream,
-    /// The same socket, only to wait. Tokio wouldn't read what has arrived since it last polled.
+    /// A duplicate of `socket`, only to wait for input. Reads bypass Tokio, whose cached readiness
+    /// would hide what has arrived since its last poll.
     readiness: tokio::net::UnixStream,
     deadline: Duration,
+    /// Whether [`STOP`] has arrived.
     must_stop: bool,
 }
 
@@ -148,17 +167,20 @@ impl ControlSocket {
         })
     }
 
+    /// Waits until a message may have arrived.
     async fn readable(&self) {
         let _ = self.readiness.readable().await;
-        // This error clears the readiness.
+        // `WouldBlock` clears Tokio's cached readiness, so that the next call waits again.
         let _ = self
             .readiness
             .try_io::<()>(Interest::READABLE, || Err(ErrorKind::WouldBlock.into()));
     }
 
-    /// Reads what has arrived first, so a late supervisor acts on the last deadline. It is overdue
-    /// also if `distlock` is gone.
+    /// Reads all pending messages. Returns whether the latest deadline has passed, or `distlock` is
+    /// gone.
     fn is_overdue(&mut self) -> bool {
+        // Read the clock first. Otherwise a pause after the last read would compare a new time with
+        // a deadline that `distlock` has extended meanwhile.
         let time = now();
         loop {
             match receive(&self.socket) {

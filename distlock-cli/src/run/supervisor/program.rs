@@ -1,4 +1,18 @@
-//! The command, as its parent sees it.
+//! The command and its descendants as the supervisor sees them: starts them, signals them, and
+//! decides when the work has ended.
+//!
+//! A *member* is a descendant in the command's initial process group, or in a group that the
+//! command leads. After the command has exited, the work goes on while one of these is left:
+//!
+//! - a member, such as a background job of a script;
+//! - any other descendant that still shares our standard output or error.
+//!
+//! All others count as daemons, and may outlive the lock. That exemption ends once the command was
+//! interrupted or stopped: what it leaves in other groups may be unfinished work, as under `su -c`.
+//! Those processes then get SIGTERM, and are waited for.
+//!
+//! A list of processes may have gaps, so it can only prove that work is left. The end of the work
+//! is always confirmed with `waitid`.
 
 use std::cell::Cell;
 use std::ffi::{OsStr, OsString};
@@ -18,24 +32,28 @@ use crate::run::signals::{ENDING, TIMED_OUT, code_of, exit_code, pass_on_sigpipe
 const NOT_EXECUTABLE: u8 = 126;
 const NOT_FOUND: u8 = 127;
 
+/// The running command. The event loop and the relay share it within one task.
 pub(super) struct Program {
     descendants: Descendants,
+    /// The pid of the command.
     id: Pid,
-    /// The process group in which the command starts. A signal that has reached the witness has
-    /// reached this group.
+    /// The process group in which the command starts. A signal that reached the witness has reached
+    /// this group, too.
     first_group: i32,
+    /// The command's wait status, once it is reaped.
     status: Cell<Option<i32>>,
-    /// Whether the command was asked to end.
+    /// Whether the supervisor has received SIGINT, SIGQUIT or SIGTERM.
     was_interrupted: Cell<bool>,
-    /// When the other process groups got SIGTERM. What an interrupted command leaves may be
-    /// unfinished work, as under `su -c`. So from then on, nothing counts as a daemon.
+    /// When the descendants in other process groups were sent SIGTERM. From then on, none counts as
+    /// a daemon.
     terminated_at: Cell<Option<Instant>>,
-    /// The witness is a child, too. So it has to end before the kernel can tell whether others are
-    /// left.
+    /// The witness. It is a child, too, so it must be killed before `waitid` can tell whether other
+    /// children are left.
     witness: Cell<Option<Shell>>,
 }
 
 impl Program {
+    /// Spawns the command. The error is the report that says why it can't be run.
     pub(super) fn start(
         start: &Start,
         mut descendants: Descendants,
@@ -58,7 +76,8 @@ impl Program {
         // takes no lock.
         unsafe {
             program.args(command.iter().skip(1)).pre_exec(|| {
-                // `pkill -9 -f distlock` ends both `distlock` and the supervisor.
+                // Have the kernel kill the command if the supervisor dies. `pkill -9 -f distlock`
+                // leaves no process of ours to do that.
                 #[cfg(target_os = "linux")]
                 rustix::process::set_parent_process_death_signal(Some(Signal::KILL))?;
                 pass_on_sigpipe();
@@ -84,13 +103,15 @@ impl Program {
         })
     }
 
-    /// Returns the status of `wait` once the command and its background processes have ended.
+    /// Reaps children, and returns the command's wait status once the work has ended. Sends SIGTERM
+    /// to the other process groups when it first finds that an interrupted command has exited.
     pub(super) fn status(&self) -> Option<i32> {
         if let Some(status) = reap(self.id) {
             self.status.set(Some(status));
         }
         let status = self.status.get()?;
-        // A signal may have reached the command alone, or before it reaches this process.
+        // The exit code also shows an interruption: the signal may have reached only the command,
+        // or may not have reached this process yet.
         let code = code_of(ExitStatus::from_raw(status));
         let is_by_signal = code == TIMED_OUT
             || ENDING
@@ -107,7 +128,7 @@ impl Program {
         (!self.has_background_processes()).then_some(status)
     }
 
-    /// Notes a signal for the command as soon as it arrives.
+    /// Records that `signal` has arrived for the command, before it is forwarded.
     pub(super) fn record(&self, signal: Signal) {
         // SIGHUP may only ask for a reload.
         if ENDING.contains(&signal) && signal != Signal::HUP {
@@ -120,6 +141,7 @@ impl Program {
         }
     }
 
+    /// Returns whether work is left after the command has exited.
     fn has_background_processes(&self) -> bool {
         let all = self.descendants.list();
         let awaits_all = self.terminated_at.get().is_some();
@@ -132,7 +154,7 @@ impl Program {
         {
             return true;
         }
-        // After SIGKILL, the supervisor kills what is left.
+        // After SIGKILL there is no need to wait for these processes: the supervisor kills them.
         if self.status.get() != Some(libc::SIGKILL)
             && let Some(Process { id, .. }) =
                 all.iter().flatten().find(|process| process.shares_output())
@@ -142,7 +164,8 @@ impl Program {
             ));
             return true;
         }
-        // The list may have gaps. Without one, daemons are awaited, too.
+        // The list shows no work, but may have gaps, so ask the kernel. Without a list, daemons
+        // can't be told apart, and are waited for, too.
         self.witness.set(None);
         let mut groups = Pid::from_raw(self.first_group).into_iter().chain([self.id]);
         if all.is_none() || awaits_all {
@@ -151,8 +174,9 @@ impl Program {
         groups.any(|group| has_child(WaitId::Pgid(Some(group))))
     }
 
-    /// Sends a signal to the command and its descendants, but for those that have it already. While
-    /// the command runs, it is left to pass the signal on to other process groups.
+    /// Forwards `signal` to the members, except for those that have received it directly. Other
+    /// process groups get it only after they were sent SIGTERM. Until then, passing it on is up to
+    /// the command.
     pub(super) fn forward(&self, signal: Signal, has_reached_first_group: bool) {
         let all = self.descendants.list().unwrap_or_default();
         if all.is_empty() && !has_reached_first_group {
@@ -160,7 +184,8 @@ impl Program {
         }
         let has_it =
             |process: &Process| has_reached_first_group && process.group == self.first_group;
-        // A signal that has ended the command a moment ago has reached the other groups as SIGTERM.
+        // If this signal ended the command within the last second, the other groups have just been
+        // sent SIGTERM for it. Don't signal them twice.
         let is_for_all = self
             .terminated_at
             .get()
@@ -172,7 +197,7 @@ impl Program {
         }
     }
 
-    /// Asks all descendants to end, also those that are paused.
+    /// Sends SIGTERM to all descendants, and SIGCONT, so that paused ones can handle it.
     pub(super) fn stop(&self) {
         self.terminated_at.set(Some(Instant::now()));
         for signal in [Signal::TERM, Signal::CONT] {
@@ -184,35 +209,38 @@ impl Program {
         }
     }
 
-    /// Returns whether SIGKILL has reached any process, or may have missed one.
+    /// Sends one round of SIGKILL. Returns whether it reached any process, or may have missed one.
     pub(super) fn kill(&self) -> bool {
-        // Outside Linux, the descendants are found only while their parents live.
+        // List before killing the command: without a subreaper, its children then leave the tree.
         let must_repeat = self.descendants.signal(Signal::KILL);
         self.signal_command(Signal::KILL);
-        // A group needs no list. The child in it shows that its id hasn't been given to another
-        // group.
+        // A process group can be killed without a list. Our child in it proves that the group's id
+        // hasn't been reused.
         if has_child(WaitId::Pgid(Some(self.id))) {
             let _ = kill_process_group(self.id, Signal::KILL);
         }
         must_repeat
     }
 
-    /// This works also where no processes can be listed.
+    /// Signals only the command, which needs no list. Does nothing once the command is reaped,
+    /// because its pid may be reused.
     fn signal_command(&self, signal: Signal) {
         if self.status.get().is_none() {
             let _ = kill_process(self.id, signal);
         }
     }
 
-    /// A command such as `timeout` makes a group of its own. A process in any other group may be a
-    /// daemon.
+    /// Returns whether `process` is in the command's initial group, or in one that the command
+    /// leads, as `timeout` does. A process in any other group may be a daemon.
     fn is_member(&self, process: &Process) -> bool {
         [self.first_group, self.id.as_raw_pid()].contains(&process.group)
     }
 }
 
+/// Returns the report for a failed spawn, with a hint for the common mistakes.
 fn not_started(name: &OsStr, error: &io::Error) -> Report {
     let is_missing = error.kind() == io::ErrorKind::NotFound;
+    // `exec` also fails with "not found" if the script exists and its interpreter doesn't.
     let cause = match interpreter(name).filter(|_| is_missing) {
         Some(path) if path.ends_with('\r') => {
             format!(
@@ -234,7 +262,7 @@ fn not_started(name: &OsStr, error: &io::Error) -> Report {
     Report::Failed(code, format!("`{}` can't be run: {cause}", name.display()))
 }
 
-/// The path after the `#!` of a script.
+/// Returns the path after the `#!`, if `name` is a script.
 fn interpreter(name: &OsStr) -> Option<String> {
     let file = if name.as_encoded_bytes().contains(&b'/') {
         Path::new(name).to_owned()
@@ -259,13 +287,13 @@ fn interpreter(name: &OsStr) -> Option<String> {
         .map(str::to_owned)
 }
 
-/// The relay's witness. It is killed on drop.
+/// The witness's process. Dropping it kills and reaps the process.
 pub(super) struct Shell(pub(super) Child);
 
 impl Drop for Shell {
     fn drop(&mut self) {
-        // `try_wait` fails if the shell was reaped with the other children, and its id may be
-        // another process's by now.
+        // `try_wait` fails if the shell was reaped with the other children. Its pid may have been
+        // reused by now, so it must not be killed then.
         if matches!(self.0.try_wait(), Ok(None)) && self.0.kill().is_ok() {
             let _ = self.0.wait();
         }

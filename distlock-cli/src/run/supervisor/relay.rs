@@ -1,10 +1,19 @@
-//! Forwards signals so that the command gets each one once. Many programs take a second SIGINT or
-//! SIGTERM as the order to abort.
+//! Forwards signals so that the command receives each one once. Many programs take a second SIGINT
+//! or SIGTERM as a request to abort.
 //!
 //! A signal doesn't tell whether it was sent to `distlock` alone, or also to the command, as by a
-//! terminal, `kill %1`, `timeout` or systemd. So a witness stands beside the command, with the same
-//! parent and group, and reports the signals that it gets. The witness is a shell, because
-//! `kill $(pidof distlock)` would reach another process of this program.
+//! terminal, `kill %1`, `timeout` or systemd. So the supervisor starts a *witness*: a process with
+//! the same parent and the same initial process group as the command under `run`, which reports
+//! each signal that it receives. The witness is a shell, because `kill $(pidof distlock)` would
+//! reach another instance of this executable.
+//!
+//! When a signal arrives, the relay does this:
+//!
+//! 1. It collects further signals for [`SETTLE_TIME`], so that a sender that signals one process
+//!    after the other reaches the witness.
+//! 2. It sends the witness a line, and reads up to the echo. Earlier reports come before that.
+//! 3. It forwards each signal. If the witness has reported the same one within
+//!    [`DUPLICATE_WINDOW`], the command's initial process group is left out.
 
 use std::collections::HashMap;
 use std::convert::Infallible;
@@ -21,39 +30,44 @@ use tokio::time::timeout;
 use super::program::{Program, Shell};
 use crate::run::signals::{FORWARDED, Signals};
 
-/// Prints the number of each signal, and repeats each line. A signal interrupts `read`, so only a
-/// closed output ends the loop.
+/// The witness's script. It prints the number of each signal, and echoes each line of input. A
+/// signal makes `read` fail, so the loop ends only when `echo` does, on a closed socket.
 const WITNESS: &str =
     r#"for s; do trap "echo $s" "$s"; done; while read -r line; echo "$line"; do :; done"#;
 
 /// The time that a sender gets to reach the other processes.
 const SETTLE_TIME: Duration = Duration::from_millis(100);
 
-/// Within this time, a signal to the witness and one from `distlock` count as the same.
+/// The time within which a signal to the witness and a signal to the supervisor count as one.
 const DUPLICATE_WINDOW: Duration = Duration::from_secs(1);
 
+/// The supervisor's signal handlers, and its connection to the witness.
 pub(super) struct Relay {
     signals: Signals,
     witness: Witness,
 }
 
 impl Relay {
-    /// Without a shell, every signal is forwarded.
+    /// Installs the handlers and starts the witness. If `/bin/sh` can't be started, there is no
+    /// [`Shell`], and every signal is forwarded.
     pub(super) async fn start() -> io::Result<(Relay, Option<Shell>)> {
         let signals = Signals::listen()?;
         let (mut witness, shell) = Witness::start()?;
+        // The echo proves that the shell has installed its traps.
         witness.catch_up().await;
         Ok((Relay { signals, witness }, shell))
     }
 
+    /// Forwards signals to `program`, until the future is dropped.
     pub(super) async fn forward_to(&mut self, program: &Program) -> Infallible {
-        // These signals may have come before the command existed. One at its very start is better
-        // repeated than lost.
+        // Discard the reports so far: those signals may have arrived before the command existed. A
+        // signal at the moment of its start is better delivered twice than lost.
         self.witness.catch_up().await;
         self.witness.seen.clear();
         loop {
             let first = tokio::select! {
                 signal = self.signals.next() => signal,
+                // Read reports as they arrive, so that their timestamps are accurate.
                 line = self.witness.next_line() => {
                     if line.is_some() {
                         continue;
@@ -63,6 +77,7 @@ impl Relay {
             };
             let arrived = Instant::now();
             let mut batch = vec![first];
+            // Record it before the delay, during which the command may exit.
             program.record(first);
             let _ = timeout(SETTLE_TIME, self.collect(&mut batch)).await;
             self.witness.catch_up().await;
@@ -73,7 +88,8 @@ impl Relay {
         }
     }
 
-    /// A signal to all processes arrives twice: from its sender, and from `distlock`.
+    /// Adds arriving signals to `batch`, without duplicates. A signal to all processes arrives
+    /// twice: from its sender, and from `distlock`.
     async fn collect(&mut self, batch: &mut Vec<Signal>) {
         while batch.len() < FORWARDED.len() {
             let signal = self.signals.next().await;
@@ -84,6 +100,7 @@ impl Relay {
     }
 }
 
+/// The connection to the witness's standard input and output.
 struct Witness {
     lines: Lines<BufReader<UnixStream>>,
     /// When each signal was last reported.
@@ -110,13 +127,13 @@ impl Witness {
         Ok((witness, shell.spawn().ok().map(Shell)))
     }
 
-    /// Reads the reports of all signals that the witness has got by now.
+    /// Reads the reports of all signals that the witness has received so far.
     async fn catch_up(&mut self) {
         let _ = self.lines.get_mut().write_all(b"?\n").await;
         while self.next_line().await.is_some_and(|line| line != "?") {}
     }
 
-    /// Returns `None` if the witness is gone.
+    /// Reads a line, and records it if it reports a signal. Returns `None` if the witness is gone.
     async fn next_line(&mut self) -> Option<String> {
         let line = self.lines.next_line().await.ok()??;
         if let Ok(signal) = line.parse() {
@@ -125,6 +142,7 @@ impl Witness {
         Some(line)
     }
 
+    /// Returns whether the witness reported `signal` after `around`, or shortly before.
     fn has_seen(&self, signal: Signal, around: Instant) -> bool {
         self.seen
             .get(&signal.as_raw())
