@@ -9,16 +9,15 @@ mod timing;
 mod watchdog;
 mod thread;
 mod renewals;
-mod cleanup;
+mod cleanup_task;
 mod release;
 mod save;
 mod shared;
 mod schedule;
-mod leftover;
+mod cleanup;
 mod pending;
 mod unsaved;
 mod transaction;
-mod weak;
 
 use std::fmt;
 use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
@@ -32,13 +31,12 @@ use tokio::sync::{Notify, Semaphore};
 
 pub(crate) use self::mark::Mark;
 use self::phase::{AtomicPhase, Phase};
-pub(crate) use self::release::{Outcome, release};
+pub(crate) use self::release::{ReleaseOutcome, release};
 pub(crate) use self::retention::Retention;
 #[cfg(feature = "idempotent")]
 pub(crate) use self::save::{TOMBSTONE, save};
 pub(crate) use self::timing::{Progress, deadline};
 pub(crate) use self::watchdog::{Parked, Watchdog};
-pub(crate) use self::weak::WeakLease;
 use crate::clock::Time;
 use crate::events::Reporter;
 use crate::key::Key;
@@ -362,9 +360,11 @@ impl Lease {
         self.0.lost_at.get_or_init(Time::now);
         // Log first: the caller may exit the process as soon as it wakes. If the log panics, the
         // caller must still wake.
-        let (reporter, leads) = (self.reporter(), self.settings().leads);
+        let reporter = self.reporter();
         let _ = events::contained(|| match reason {
-            LostReason::Shutdown if leads => reporter.leader_stopped(self.held_for()),
+            LostReason::Shutdown if self.settings().leads => {
+                reporter.leader_stopped(self.held_for());
+            }
             _ => reporter.lost(reason, self.held_for()),
         });
         self.0.body.wake();
@@ -413,6 +413,19 @@ impl Lease {
     /// Has the task woken that polls the function, if the lock is lost.
     pub(crate) fn watch_body(&self, waker: &Waker) {
         self.0.body.register(waker);
+    }
+
+    pub(crate) fn downgrade(&self) -> WeakLease {
+        WeakLease(Arc::downgrade(&self.0))
+    }
+}
+
+/// A lease that may be gone by now.
+pub(crate) struct WeakLease(Weak<Inner>);
+
+impl WeakLease {
+    pub(crate) fn upgrade(&self) -> Option<Lease> {
+        self.0.upgrade().map(Lease)
     }
 }
 

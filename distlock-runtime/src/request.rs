@@ -27,10 +27,8 @@ pub(crate) struct Request {
     /// The name of the holder, for people.
     pub(crate) owner: Arc<str>,
     /// Where the functions for transactions are, if the store is a PostgreSQL.
-    #[cfg_attr(not(feature = "postgres"), allow(dead_code))]
     pub(crate) schema: Option<Arc<str>>,
-    #[cfg_attr(not(feature = "idempotent"), allow(dead_code))]
-    pub(crate) longest_result: usize,
+    pub(crate) max_result_bytes: usize,
     #[cfg_attr(not(feature = "idempotent"), allow(dead_code))]
     pub(crate) identity: Identity,
     pub(crate) context: CallContext,
@@ -46,7 +44,7 @@ impl Request {
             settings: Settings::nothing(),
             owner: "".into(),
             schema: None,
-            longest_result: 0,
+            max_result_bytes: 0,
             identity: Identity::default(),
             context: CallContext::nobody(),
         }
@@ -85,7 +83,7 @@ impl Request {
             },
             owner: self.owner.clone(),
             schema: self.schema.clone(),
-            longest_result: self.longest_result,
+            max_result_bytes: self.max_result_bytes,
             identity: Identity::default(),
             context: self.context.for_another_lock(),
         }
@@ -184,12 +182,8 @@ impl Acquisition {
 
     /// One that waits in the store's queue.
     pub(crate) fn waiting(request: Arc<Request>) -> Acquisition {
-        let mut acquisition = Acquisition {
-            request,
-            token: Token::new(true),
-            others: Vec::new(),
-            result: None,
-        };
+        let mut acquisition = Acquisition::new(request);
+        acquisition.token.waits = true;
         acquisition.note_time();
         acquisition
     }
@@ -248,11 +242,10 @@ impl Acquisition {
         let keys = &self.request.keys;
         let asked_before = self.request.context.attempts() > 1 || !self.others.is_empty();
         let save = |key: &Key| {
-            let CallResult { text, keep, .. } =
-                &**self.result().filter(|result| result.key == *key)?;
+            let result = self.result().filter(|result| result.key == *key)?;
             Some(Save {
-                result: text,
-                keep: *keep,
+                result: &result.text,
+                keep: result.keep,
                 late: false,
             })
         };
@@ -295,6 +288,13 @@ impl Acquisition {
             result_key: self.request.result_key(),
             at_most_once: settings.at_most_once,
         }
+    }
+}
+
+pub(crate) fn key_only(key: &str, timeout: Duration) -> Lock<'_> {
+    Lock {
+        timeout,
+        ..Lock::new(key, "", Duration::ZERO)
     }
 }
 

@@ -17,7 +17,8 @@ use crate::clock::Time;
 use crate::events::{FailureLog, OutageLog};
 use crate::key::{Key, Keys};
 use crate::options::Settings;
-use crate::store::{Lock, Released, Store, StoreError};
+use crate::request::key_only;
+use crate::store::{Released, Store, StoreError};
 use crate::sync::Mutex;
 use crate::task;
 
@@ -44,7 +45,7 @@ pub(crate) struct Breaker {
 /// A shard that is suspect or down.
 struct Incident {
     shard: u64,
-    state: Mutex<State>,
+    health: Mutex<Health>,
     /// It has no permits, and is closed at the end. That wakes the calls in their order.
     end: Semaphore,
     /// The same, [`HEAD_START`] later.
@@ -52,7 +53,7 @@ struct Incident {
     begin: Time,
 }
 
-struct State {
+struct Health {
     /// The next ping's key. It follows the calls, so one broken key can't keep its shard down.
     key: Key,
     has_answered: bool,
@@ -89,12 +90,11 @@ impl Breaker {
         lanes: Arc<Lanes>,
         log: Arc<FailureLog>,
     ) -> Breaker {
-        let (incidents, has_incidents) = Default::default();
         Breaker {
             store,
             timeout,
-            incidents,
-            has_incidents,
+            incidents: Mutex::default(),
+            has_incidents: false.into(),
             lanes,
             log,
         }
@@ -125,7 +125,7 @@ impl Breaker {
         if error.is_some_and(StoreError::is_transient) {
             self.suspect(key);
         } else if let Some(incident) = self.incident(key) {
-            incident.state.lock().has_answered = true;
+            incident.health.lock().has_answered = true;
         }
     }
 
@@ -142,9 +142,9 @@ impl Breaker {
     /// Returns the outage of a key's shard. `index` is the key's among those of its call.
     pub(super) fn outage(&self, key: &Key, index: usize) -> Option<Outage> {
         let incident = self.incident(key)?;
-        let mut state = incident.state.lock();
-        state.key = key.clone();
-        let (error, latency) = state.down.as_ref()?;
+        let mut health = incident.health.lock();
+        health.key = key.clone();
+        let (error, latency) = health.down.as_ref()?;
         let error = StoreError::transient(format!("the store is down: {error}")).at(index);
         Some(Outage {
             incident: incident.clone(),
@@ -170,14 +170,14 @@ impl Breaker {
         if incidents.iter().any(|incident| incident.shard == shard) {
             return;
         }
-        let state = Mutex::new(State {
+        let health = Mutex::new(Health {
             key: key.clone(),
             has_answered: false,
             down: None,
         });
         let incident = Arc::new(Incident {
             shard,
-            state,
+            health,
             end: Semaphore::new(0),
             saves_done: Semaphore::new(0),
             begin: Time::now(),
@@ -205,19 +205,14 @@ impl Breaker {
     }
 
     async fn send_ping(&self, key: &Key) -> Result<(), StoreError> {
-        self.store
-            .ping(Lock {
-                timeout: self.timeout,
-                ..Lock::new(key.as_str(), "", Duration::ZERO)
-            })
-            .await
+        self.store.ping(key_only(key.as_str(), self.timeout)).await
     }
 
     fn incident(&self, key: &Key) -> Option<Arc<Incident>> {
-        let shard = self
-            .has_incidents
-            .load(Ordering::Relaxed)
-            .then(|| self.shard(key))??;
+        if !self.has_incidents.load(Ordering::Relaxed) {
+            return None;
+        }
+        let shard = self.shard(key)?;
         self.incidents
             .lock()
             .iter()
@@ -232,8 +227,8 @@ impl Breaker {
 
 impl Incident {
     fn is_over(&self) -> bool {
-        let state = self.state.lock();
-        self.end.is_closed() || state.has_answered && state.down.is_none()
+        let health = self.health.lock();
+        self.end.is_closed() || health.has_answered && health.down.is_none()
     }
 }
 
@@ -246,16 +241,19 @@ struct Probe {
 impl Probe {
     async fn run(self) {
         let Probe { breaker, incident } = &self;
-        let (begin, mut log) = (incident.begin, None);
+        let mut log: Option<OutageLog<'_>> = None;
         while let Some((error, latency)) = self.next_failure().await {
             // Calls must see a permanent error, and waiting won't fix it.
             if !error.is_transient() {
-                return log.into_iter().for_each(OutageLog::back_but_refusing);
+                if let Some(log) = log {
+                    log.back_but_refusing();
+                }
+                return;
             }
-            if begin.age() >= GRACE {
-                incident.state.lock().down = Some((error.clone(), latency));
+            if incident.begin.age() >= GRACE {
+                incident.health.lock().down = Some((error.clone(), latency));
                 breaker.lanes.reset(incident.shard);
-                log.get_or_insert_with(|| breaker.log.down(begin, &error))
+                log.get_or_insert_with(|| breaker.log.down(incident.begin, &error))
                     .still_down(&error);
             }
         }
@@ -269,21 +267,23 @@ impl Probe {
     async fn next_failure(&self) -> Option<(StoreError, Duration)> {
         let Probe { breaker, incident } = self;
         tokio::time::sleep(Duration::from_millis(fastrand::u64(PAUSE))).await;
-        let (key, sent) = (incident.state.lock().key.clone(), Time::now());
+        let key = incident.health.lock().key.clone();
+        let sent = Time::now();
         // After a failover, another shard has the key.
         if incident.is_over() || breaker.shard(&key) != Some(incident.shard) {
             return None;
         }
         // The ping may have to connect first, and the connect timeout may be long.
-        let (time, store) = (3 * breaker.timeout, &breaker.store);
-        let silent = |_| {
+        let time = 3 * breaker.timeout;
+        let store = &breaker.store;
+        let timed_out = |_| {
             Err(StoreError::unanswered(format!(
                 "{store:?} did not answer within {time:?}"
             )))
         };
         let answer = tokio::time::timeout(time, breaker.send_ping(&key))
             .await
-            .unwrap_or_else(silent);
+            .unwrap_or_else(timed_out);
         let error = answer.err().filter(|_| !incident.is_over())?;
         Some((error, sent.age()))
     }

@@ -32,14 +32,14 @@ pub(crate) enum Lane {
 }
 
 /// Other requests on the connection queue behind this many bytes of results.
-const UPLOAD_BYTES: u32 = 1 << 20;
+const MAX_UPLOAD_BYTES: u32 = 1 << 20;
 
 impl Lane {
     /// The lane in which a result is saved.
     pub(crate) fn of_result(result: &str) -> Lane {
         let bytes = u32::try_from(result.len())
-            .unwrap_or(UPLOAD_BYTES)
-            .min(UPLOAD_BYTES);
+            .unwrap_or(MAX_UPLOAD_BYTES)
+            .min(MAX_UPLOAD_BYTES);
         if result.len() > SHORT_RESULT {
             Lane::Upload(bytes)
         } else {
@@ -65,14 +65,15 @@ impl Lane {
             Lane::Waiter => 2,
             Lane::Backlog => 4,
             Lane::Yielding => 8,
-            Lane::Upload(_) => return UPLOAD_BYTES as usize,
+            Lane::Upload(_) => return MAX_UPLOAD_BYTES as usize,
         };
         (shard.max_in_flight / divisor).clamp(1, Semaphore::MAX_PERMITS)
     }
 }
 
+#[derive(Default)]
 pub(super) struct Lanes {
-    limiters: Mutex<Vec<(Id, Weak<Limiter>)>>,
+    limiters: Mutex<Vec<(LaneId, Weak<Limiter>)>>,
     queued_cleanups: Gauge,
     timeout: Duration,
     /// Runs the timers of the lanes, and the probes of the circuit breaker.
@@ -81,7 +82,7 @@ pub(super) struct Lanes {
 
 /// Each runtime has its own lanes, as it has its own connections. So a blocked one delays no other.
 #[derive(Clone, Copy, PartialEq, Eq)]
-struct Id {
+struct LaneId {
     shard: u64,
     lane: Lane,
     runtime: Option<runtime::Id>,
@@ -96,16 +97,14 @@ struct Limiter {
 
 pub(super) struct Slot {
     limiter: Arc<Limiter>,
-    permits: u32,
+    lane: Lane,
 }
 
 impl Lanes {
     pub(super) fn new(timeout: Duration) -> Lanes {
         Lanes {
-            limiters: Mutex::default(),
-            queued_cleanups: Gauge::default(),
             timeout,
-            runtime: OnceLock::new(),
+            ..Lanes::default()
         }
     }
 
@@ -129,10 +128,7 @@ impl Lanes {
             .try_acquire_many(lane.permits())
             .ok()?
             .forget();
-        Some(Slot {
-            limiter,
-            permits: lane.permits(),
-        })
+        Some(Slot { limiter, lane })
     }
 
     /// Returns `None` if the lane is reset meanwhile.
@@ -141,10 +137,8 @@ impl Lanes {
             return Some(slot);
         }
         let limiter = self.limiter(shard, lane);
-        if let Some(runtime) = self
-            .runtime
-            .get()
-            .filter(|_| !limiter.is_watched.swap(true, Ordering::Relaxed))
+        if let Some(runtime) = self.runtime.get()
+            && !limiter.is_watched.swap(true, Ordering::Relaxed)
         {
             task::spawn_on(
                 runtime,
@@ -158,10 +152,7 @@ impl Lanes {
             .await
             .ok()?
             .forget();
-        Some(Slot {
-            limiter,
-            permits: lane.permits(),
-        })
+        Some(Slot { limiter, lane })
     }
 
     /// Wakes all that queue for a shard.
@@ -171,10 +162,9 @@ impl Lanes {
             .lock()
             .extract_if(.., |(id, _)| id.shard == shard)
             .collect();
-        removed
-            .iter()
-            .filter_map(|(_, limiter)| limiter.upgrade())
-            .for_each(|limiter| limiter.slots.close());
+        for limiter in removed.iter().filter_map(|(_, limiter)| limiter.upgrade()) {
+            limiter.slots.close();
+        }
     }
 
     fn limiter(&self, shard: Shard, lane: Lane) -> Arc<Limiter> {
@@ -183,29 +173,26 @@ impl Lanes {
         } else {
             lane
         };
-        let id = Id {
+        let id = LaneId {
             shard: shard.id,
             lane,
             runtime: Handle::try_current().ok().map(|runtime| runtime.id()),
         };
         let mut limiters = self.limiters.lock();
-        let known = limiters
-            .iter()
-            .find(|known| known.0 == id)
-            .and_then(|known| known.1.upgrade());
-        known
-            .filter(|limiter| !limiter.slots.is_closed())
-            .unwrap_or_else(|| {
-                let slots = Semaphore::new(lane.limit(shard));
-                let limiter = Arc::new(Limiter {
-                    slots,
-                    has_moved: false.into(),
-                    is_watched: false.into(),
-                });
-                limiters.retain(|known| known.0 != id && known.1.strong_count() > 0);
-                limiters.push((id, Arc::downgrade(&limiter)));
-                limiter
-            })
+        if let Some((_, known)) = limiters.iter().find(|known| known.0 == id)
+            && let Some(limiter) = known.upgrade()
+            && !limiter.slots.is_closed()
+        {
+            return limiter;
+        }
+        let limiter = Arc::new(Limiter {
+            slots: Semaphore::new(lane.limit(shard)),
+            has_moved: false.into(),
+            is_watched: false.into(),
+        });
+        limiters.retain(|known| known.0 != id && known.1.strong_count() > 0);
+        limiters.push((id, Arc::downgrade(&limiter)));
+        limiter
     }
 }
 
@@ -232,6 +219,6 @@ async fn reset_if_stuck(limiter: Weak<Limiter>, timeout: Duration) {
 impl Drop for Slot {
     fn drop(&mut self) {
         self.limiter.has_moved.store(true, Ordering::Relaxed);
-        self.limiter.slots.add_permits(self.permits as usize);
+        self.limiter.slots.add_permits(self.lane.permits() as usize);
     }
 }

@@ -25,30 +25,39 @@ impl Admission {
             is_woken: true.into(),
             task: AtomicWaker::new(),
         });
-        let (waker, mut permit, mut queued) = (Waker::from(signal.clone()), None, None);
+        let waker = Waker::from(signal.clone());
+        let mut permit = None;
+        let mut queued = None;
         poll_fn(|cx| {
             signal.task.register(cx.waker());
             if permit.is_none() && queued.is_none() {
                 permit = self.try_admit(&request.keys, Lane::Waiter);
                 // If any poll queued, the waiters of one task would wake each other for ever.
-                let must_queue = || {
-                    signal.is_woken.load(Ordering::Acquire)
-                        || self.outage(&request.keys, Lane::Waiter).is_some()
-                };
-                queued = (permit.is_none() && must_queue())
-                    .then(|| Box::pin(self.admit_when_up(request, Lane::Waiter, &on_outage)));
+                if permit.is_none()
+                    && (signal.is_woken.load(Ordering::Acquire)
+                        || self.outage(&request.keys, Lane::Waiter).is_some())
+                {
+                    queued = Some(Box::pin(self.admit_when_up(
+                        request,
+                        Lane::Waiter,
+                        &on_outage,
+                    )));
+                }
             }
             if let Some(Poll::Ready(admitted)) =
                 queued.as_mut().map(|queued| queued.as_mut().poll(cx))
             {
-                (permit, queued) = (Some(admitted), None);
+                permit = Some(admitted);
+                queued = None;
             }
             if permit.is_none() {
                 return Poll::Pending;
             }
             signal.is_woken.swap(false, Ordering::AcqRel);
             let polled = waiting.as_mut().poll(&mut Context::from_waker(&waker));
-            permit.take_if(|_| !is_asking.load(Ordering::Relaxed));
+            if !is_asking.load(Ordering::Relaxed) {
+                permit = None;
+            }
             polled
         })
         .await

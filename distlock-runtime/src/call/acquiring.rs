@@ -41,13 +41,6 @@ pub(super) struct Acquiring<'a> {
     pub(super) front: Option<Arc<LocalQueue>>,
 }
 
-pub(super) enum Attempt {
-    Granted(Lease),
-    Refused(Refused),
-    /// The time was over before an answer. That says nothing about the store.
-    OutOfTime,
-}
-
 impl<'a> Acquiring<'a> {
     pub(super) fn new(
         call: ActiveCall,
@@ -110,7 +103,7 @@ impl<'a> Acquiring<'a> {
         &mut self,
         until: Time,
         next_try: Option<Duration>,
-    ) -> Result<Attempt, LockError> {
+    ) -> Result<Option<Result<Lease, Refused>>, LockError> {
         let admitted = self.admit(Some(until)).await?;
         let engine = &self.call.engine;
         if admitted.is_err()
@@ -119,20 +112,13 @@ impl<'a> Acquiring<'a> {
                 .outage(&self.request().keys, self.call.lane)
                 .is_none()
         {
-            return Ok(Attempt::OutOfTime);
+            return Ok(None);
         }
         self.announce_request();
         let timeout = self.request().settings.command_timeout;
-        Ok(
-            match engine
-                .until_or_closed(until, Box::pin(self.claim.ask(admitted, timeout, next_try)))
-                .await?
-            {
-                Some(Ok(lease)) => Attempt::Granted(lease),
-                Some(Err(refused)) => Attempt::Refused(refused),
-                None => Attempt::OutOfTime,
-            },
-        )
+        engine
+            .until_or_closed(until, Box::pin(self.claim.ask(admitted, timeout, next_try)))
+            .await
     }
 
     /// Gets the permit for one request. A call without `wait` has no time `until` which it waits
@@ -211,7 +197,8 @@ impl<'a> Acquiring<'a> {
         let engine = &self.call.engine;
         let mut event = pin!(event);
         loop {
-            let look = self.front.as_ref().map_or(until, |queue| {
+            let mut wake_at = until;
+            if let Some(queue) = &self.front {
                 // A store without shards may rely on being polled.
                 let has_timers = engine
                     .store
@@ -223,9 +210,9 @@ impl<'a> Acquiring<'a> {
                     HEARTBEAT
                 };
                 queue.expect_within(interval + MAX_SILENCE);
-                until.min(Time::after(interval))
-            });
-            let happened = engine.until_or_closed(look, event.as_mut()).await?;
+                wake_at = until.min(Time::after(interval));
+            }
+            let happened = engine.until_or_closed(wake_at, event.as_mut()).await?;
             if happened.is_some() || Time::now() >= until {
                 return Ok(happened);
             }
@@ -234,10 +221,11 @@ impl<'a> Acquiring<'a> {
 
     /// Why a caller whose time is over hasn't got the lock.
     pub(super) fn last_refusal(&self, queue: &LocalQueue) -> Refused {
-        let refusal = queue.refusal(&self.call.engine.owner);
-        refusal.map_or_else(Refused::out_of_time, |refusal| {
-            refusal.map_or_else(Refused::Failed, Refused::Held)
-        })
+        match queue.refusal(&self.call.engine.owner) {
+            Some(Ok(refusal)) => Refused::Held(refusal),
+            Some(Err(error)) => Refused::Failed(error),
+            None => Refused::out_of_time(),
+        }
     }
 }
 

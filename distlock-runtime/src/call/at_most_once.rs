@@ -34,6 +34,6 @@ mod format;
 #[cfg(fuzzing)]
 pub mod fuzz;
 
-pub(crate) use self::attempt::Attempt;
+pub(crate) use self::attempt::MarkedAttempt;
 pub use self::gate::Gate;
 pub use self::operator::Doubt;

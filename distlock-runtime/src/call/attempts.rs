@@ -4,9 +4,9 @@ use std::time::Duration;
 
 use futures_util::FutureExt;
 
-use super::acquiring::{Acquiring, Attempt, MIN_WAIT};
+use super::acquiring::{Acquiring, MIN_WAIT};
 use super::claim::{NoLock, Refused};
-use super::engine::AGAIN;
+use super::engine::RETRY_PAUSE;
 use crate::admission::Lane;
 use crate::clock::Time;
 use crate::lease::Lease;
@@ -47,7 +47,7 @@ impl Acquiring<'_> {
                 .next(refused.remaining());
             self.call
                 .engine
-                .pause(pause + spread(&refused, asked))
+                .pause(pause + jitter(&refused, asked))
                 .await?;
             asked = Time::now();
         }
@@ -95,14 +95,14 @@ impl Acquiring<'_> {
                 .engine
                 .pause(jittered.min(until.remaining()))
                 .await?;
-            pause = (2 * pause).clamp(AGAIN, MAX_PAUSE);
+            pause = (2 * pause).clamp(RETRY_PAUSE, MAX_PAUSE);
             match self.attempt(until, WILL_QUEUE).await? {
-                Attempt::Granted(lease) => return Ok(Some(lease)),
-                Attempt::Refused(refused @ (Refused::Failed(_) | Refused::Done(_))) => {
+                Some(Ok(lease)) => return Ok(Some(lease)),
+                Some(Err(refused @ (Refused::Failed(_) | Refused::Done(_)))) => {
                     failure = refused;
                 }
-                Attempt::Refused(refused) => return Ok(self.must_wait(&refused)),
-                Attempt::OutOfTime => {
+                Some(Err(refused)) => return Ok(self.must_wait(&refused)),
+                None => {
                     return Err(failure.into_no_lock(self.request(), self.started));
                 }
             }
@@ -131,9 +131,9 @@ impl Acquiring<'_> {
             let asked = Time::now();
             self.call.lane = Lane::Waiter;
             let refused = match self.attempt(self.deadline, None).await? {
-                Attempt::Granted(lease) => return Ok(lease),
-                Attempt::Refused(refused) => refused,
-                Attempt::OutOfTime => self.last_refusal(queue),
+                Some(Ok(lease)) => return Ok(lease),
+                Some(Err(refused)) => refused,
+                None => self.last_refusal(queue),
             };
             let now = Time::now();
             self.share(&refused);
@@ -144,7 +144,7 @@ impl Acquiring<'_> {
             let pause = pauses
                 .next(refused.remaining())
                 .min(MAX_PAUSE + pauses.jitter())
-                + spread(&refused, asked);
+                + jitter(&refused, asked);
             queue.expect_within(pause + MAX_SILENCE);
             self.call
                 .engine
@@ -156,7 +156,7 @@ impl Acquiring<'_> {
 
 /// A random part of the time that a refusal took. Callers that split the votes of several servers
 /// would otherwise do so again, and the farther the servers are, the more often.
-fn spread(refused: &Refused, asked: Time) -> Duration {
+fn jitter(refused: &Refused, asked: Time) -> Duration {
     match refused {
         Refused::Held(_) => asked.age().min(MAX_PAUSE).mul_f64(fastrand::f64()),
         Refused::Late | Refused::Done(_) | Refused::Failed(_) => Duration::ZERO,

@@ -37,12 +37,12 @@ const MAX_PARK: Duration = Duration::from_millis(250);
 pub(crate) fn run_blocking<F: Future, G>(
     prepared: Result<Prepared, LockError>,
     body: F,
-    settle: Fallback<F::Output, G>,
+    fallback: Fallback<F::Output, G>,
 ) -> F::Output {
-    let mut function = pin!(Function::new(body, settle));
+    let mut function = pin!(Function::new(body, fallback));
     let ended = run_to_end(prepared, function.as_mut());
     function
-        .settle(ended)
+        .output(ended)
         .unwrap_or_else(|| unreachable!("a call is settled once"))
 }
 
@@ -106,7 +106,8 @@ impl Engine {
         self.watchdog.ensure_not_forked()?;
         // In the destructor of a thread-local, `enter` would panic.
         if Handle::try_current().is_err_and(|error| error.is_thread_local_destroyed()) {
-            let reason = "a call can't begin in the destructor of a thread-local value; make it before the thread ends";
+            let reason = "a call can't begin in the destructor of a thread-local value; \
+                          make it before the thread ends";
             return Err(invalid("blocking", reason));
         }
         if let Some(thread) = self.blocking_thread.get() {

@@ -109,7 +109,9 @@ impl Claim {
         }
         let sent = Time::now();
         let mut locks = self.acquisition.locks(timeout);
-        locks.iter_mut().for_each(|lock| lock.next_try = next_try);
+        for lock in &mut *locks {
+            lock.next_try = next_try;
+        }
         let answer = self.engine.store.acquire(&locks).await;
         self.engine
             .admission()
@@ -212,12 +214,12 @@ impl Refused {
     }
 
     pub(super) fn report(&self, acquisition: &Acquisition, last: bool) {
-        let subject = acquisition.reporter();
+        let reporter = acquisition.reporter();
         match self {
-            Refused::Held(refusal) => subject.refused(refusal, last),
-            Refused::Late => subject.late_grant(),
+            Refused::Held(refusal) => reporter.refused(refusal, last),
+            Refused::Late => reporter.late_grant(),
             Refused::Done(_) => {}
-            Refused::Failed(error) => subject.failed(error),
+            Refused::Failed(error) => reporter.failed(error),
         }
     }
 

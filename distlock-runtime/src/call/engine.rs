@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use tokio::sync::Notify;
 
-use super::holders::{self, Guards};
+use super::holders::Guards;
 use super::order::LockOrder;
 use crate::admission::{Admission, Lane};
 use crate::clock::Time;
@@ -18,8 +18,8 @@ use crate::key::{Key, Keys};
 use crate::lease::Watchdog;
 use crate::options::{Defaults, Options};
 use crate::queue::LocalQueues;
-use crate::request::{Identity, Request, Site};
-use crate::store::{Lock, MAX_RESULT_BYTES, Store, StoreError};
+use crate::request::{Identity, Request, Site, key_only};
+use crate::store::{MAX_RESULT_BYTES, Store, StoreError};
 use crate::sync::when;
 use crate::task::IoThread;
 use crate::{LockError, LostReason};
@@ -28,7 +28,7 @@ use crate::{LockError, LostReason};
 const GRACE: Duration = Duration::from_secs(1);
 
 /// The pause after a failed request, where the caller goes on at once.
-pub(super) const AGAIN: Duration = Duration::from_millis(50);
+pub(super) const RETRY_PAUSE: Duration = Duration::from_millis(50);
 
 /// What the calls of a lock manager share.
 pub(crate) struct Engine {
@@ -139,16 +139,15 @@ impl Engine {
             // The call needs the rest of its `wait` after it has got the lock.
             context.asked = Time::now();
         }
-        let (owner, schema) = (self.owner.clone(), self.store.schema());
-        let longest_result = self.store.longest_result().min(MAX_RESULT_BYTES);
+
         let request = Request {
             engine: self.number,
             site,
             keys,
             settings,
-            owner,
-            schema,
-            longest_result,
+            owner: self.owner.clone(),
+            schema: self.store.schema(),
+            max_result_bytes: self.store.longest_result().min(MAX_RESULT_BYTES),
             identity,
             context,
         };
@@ -167,12 +166,8 @@ impl Engine {
     /// Removes a saved result, and says whether there was one.
     pub(crate) async fn forget(&self, key: &Key) -> Result<bool, LockError> {
         self.ensure_open()?;
-        let lock = Lock {
-            timeout: self.defaults.command_timeout,
-            ..Lock::new(key.as_str(), "", Duration::ZERO)
-        };
         self.store
-            .forget(lock)
+            .forget(key_only(key.as_str(), self.defaults.command_timeout))
             .await
             .map_err(|source| LockError::store(format!("forget the result of `{key}`"), source))
     }
@@ -206,8 +201,7 @@ impl Engine {
         self.watchdog.ensure_running()?;
         // A holder may need further locks to finish its work.
         let is_refused = self.is_closing()
-            && (self.is_closed.load(Ordering::SeqCst)
-                || !holders::is_holder(self.number, &self.guards));
+            && (self.is_closed.load(Ordering::SeqCst) || !self.guards.is_holder(self.number));
         if is_refused {
             Err(LockError::ShuttingDown)
         } else {
@@ -249,7 +243,7 @@ impl Engine {
                 .until_or_closed(until, outage.ended(&request.settings, Lane::Backlog))
                 .await
                 .map(drop),
-            None => self.pause(AGAIN).await,
+            None => self.pause(RETRY_PAUSE).await,
         }
     }
 
@@ -315,7 +309,7 @@ impl Engine {
         // Until then, results may still be saved.
         self.wait_for(until.remaining().max(GRACE), self.watchdog.settled())
             .await;
-        self.watchdog.report_unsaved_results();
+        self.watchdog.unsaved.report();
         if self.watchdog.ensure_not_forked().is_ok() {
             self.wait_for(GRACE, self.store.disconnect()).await;
         }
@@ -361,10 +355,8 @@ impl ActiveCall {
     /// Counts the call against `max_waiters`, until it has its lock.
     pub(super) fn begin_to_wait(&mut self, request: &Request) -> Result<(), LockError> {
         if self.waiting.is_none() {
-            let (counted, max_waiters) = (
-                self.engine.waiters.count(),
-                self.engine.defaults.max_waiters,
-            );
+            let counted = self.engine.waiters.count();
+            let max_waiters = self.engine.defaults.max_waiters;
             if self.engine.waiters.get() > max_waiters {
                 return Err(LockError::Overloaded {
                     key: request.keys.given_first().to_string(),

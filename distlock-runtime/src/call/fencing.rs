@@ -38,7 +38,8 @@ pub(super) async fn issue(
         .unwrap_or(FencingToken::MIN);
     for (token, held) in issued {
         if token < highest && held.next_token(engine, until).await? < highest {
-            let text = "its tokens lag behind those of another key of the call; lock all keys in the calling function";
+            let text = "its tokens lag behind those of another key of the call; \
+                        lock all keys in the calling function";
             return Err(held.error(1, StoreError::permanent(text)));
         }
     }

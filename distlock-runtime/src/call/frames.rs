@@ -49,7 +49,7 @@ impl Polling {
 impl Drop for Polling {
     fn drop(&mut self) {
         // The borrow ends first: dropping the frame may run code that borrows the frames again.
-        drop(FRAMES.try_with(|frames| frames.borrow_mut().pop()));
+        let _ = FRAMES.try_with(|frames| frames.borrow_mut().pop());
     }
 }
 

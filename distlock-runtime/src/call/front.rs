@@ -25,8 +25,8 @@ impl Acquiring<'_> {
         let engine = &self.call.engine;
         let grace = GRACE.min(self.deadline.saturating_since(self.started) / 2);
         loop {
-            let queue = waiter.queue().clone();
-            let mut turn = pin!(turn(engine, request, waiter));
+            let queue = waiter.queue.clone();
+            let mut waiting = pin!(front_or_result(engine, request, waiter));
             let mut was_stuck = false;
             let interval = stretched(MAX_SILENCE, queue.waiting());
             loop {
@@ -35,10 +35,10 @@ impl Acquiring<'_> {
                     queue.abandon();
                 }
                 was_stuck = is_stuck;
-                let look = self
-                    .deadline
-                    .min(Time::after(if is_stuck { grace } else { interval }));
-                match engine.until_or_closed(look, turn.as_mut()).await? {
+                let wake_at =
+                    self.deadline
+                        .min(Time::after(if is_stuck { grace } else { interval }));
+                match engine.until_or_closed(wake_at, waiting.as_mut()).await? {
                     Some(Some(reached)) => return reached,
                     _ if Time::now() >= self.deadline => {
                         return Err(self.give_up(self.last_refusal(&queue)));
@@ -53,12 +53,12 @@ impl Acquiring<'_> {
 }
 
 /// Ends with the front or with a saved result. Returns `None` if the queue is abandoned.
-async fn turn(
+async fn front_or_result(
     engine: &Engine,
     request: &Request,
     waiter: LocalWaiter,
 ) -> Option<Result<Front, NoLock>> {
-    let queue = waiter.queue().clone();
+    let queue = waiter.queue.clone();
     // In this order: the caller that has the result leaves the front at the same moment.
     match select(
         pin!(result_for_queue(engine, request, &queue)),

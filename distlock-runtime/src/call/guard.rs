@@ -13,7 +13,7 @@ use super::holders::CountedGuard;
 use super::release::{NotReleased, release_in_background, report};
 use crate::admission::Lane;
 use crate::clock::Time;
-use crate::lease::{Lease, Mark, Outcome, Parked, Progress, release};
+use crate::lease::{Lease, Mark, Parked, Progress, ReleaseOutcome, release};
 use crate::queue::{Front, HandOver, HandOvers, MAX_SILENCE, PassedLock};
 use crate::request::{Acquisition, CallResult};
 use crate::store::StoreError;
@@ -111,8 +111,9 @@ impl LockGuard {
         added: Option<LockGuard>,
     ) -> LockGuard {
         let mut guard = LockGuard::new(call, lease, None);
-        (guard.is_released, guard.nested_locks, guard.added) =
-            (true, nested_locks, added.map(Box::new));
+        guard.is_released = true;
+        guard.nested_locks = nested_locks;
+        guard.added = added.map(Box::new);
         guard
     }
 
@@ -126,10 +127,8 @@ impl LockGuard {
         let has_result = self.result.is_some() || self.lease.is_saved_in_transaction();
         // After a failed body, work that retains the lease may go on. So an open mark learns of
         // that end only with the release.
-        if let Some(mark) = self
-            .mark
-            .as_ref()
-            .filter(|mark| has_result || !mark.is_open())
+        if let Some(mark) = &self.mark
+            && (has_result || !mark.is_open())
         {
             mark.body_ended(has_result);
         }
@@ -194,7 +193,7 @@ impl LockGuard {
             .as_ref()
             .map(|result| Lane::of_result(&result.text))
         {
-            Some(lane @ Lane::Upload(_)) => self.release_in_turn(lane).boxed().await,
+            Some(lane @ Lane::Upload(_)) => self.upload_and_release(lane).boxed().await,
             Some(_) => self.save_and_release().await,
             None => self.release_in_store(how).await,
         }
@@ -214,7 +213,7 @@ impl LockGuard {
 
     /// Waits until the store has room for a long result, and renews the lease meanwhile. If
     /// renewals fail, or in a shutdown, the result can't wait.
-    async fn release_in_turn(&mut self, lane: Lane) -> Result<(), NotReleased> {
+    async fn upload_and_release(&mut self, lane: Lane) -> Result<(), NotReleased> {
         let engine = self.call.engine.clone();
         let request = self.lease.request().clone();
         let mut admitted = pin!(engine.admission().admit(&request.keys, lane));
@@ -260,8 +259,10 @@ impl LockGuard {
         let _ = engine
             .until(Time::after(self.lease.settings().command_timeout), saving)
             .await;
-        if let (Some((front, _)), true) = (&self.front, self.lease.is_held()) {
-            front.queue().publish(result.text.clone());
+        if let Some((front, _)) = &self.front
+            && self.lease.is_held()
+        {
+            front.queue.publish(result.text.clone());
         }
     }
 
@@ -355,9 +356,9 @@ impl LockGuard {
             .min(remaining.mul_f64(0.9))
     }
 
-    async fn send_release(&mut self, timeout: Duration) -> Result<Outcome, StoreError> {
+    async fn send_release(&mut self, timeout: Duration) -> Result<ReleaseOutcome, StoreError> {
         if let Some((front, _)) = &self.front {
-            front.queue().expect_within(MAX_SILENCE);
+            front.queue.expect_within(MAX_SILENCE);
         }
         // If there is no answer, the watchdog releases the lock again when this guard is dropped.
         let answer = release(&*self.call.engine.store, &self.acquisition(), timeout).await;
@@ -368,7 +369,7 @@ impl LockGuard {
     /// Gives the result of an idempotent call to those of this process that wait for it.
     fn publish_result(&self) {
         if let (Some(result), Some((front, _))) = (&self.result, &self.front) {
-            front.queue().publish(result.text.clone());
+            front.queue.publish(result.text.clone());
         }
     }
 
@@ -381,11 +382,11 @@ impl LockGuard {
         };
         // An idempotent call leaves its result, if it has one. An open transaction keeps other
         // callers from the lock only in the store.
-        let stays_here = settings.idempotent.is_none() && !self.lease.is_held_in_transaction();
-        let is_fresh = remaining > settings.ttl / 2 && stays_here && !self.call.engine.is_closing();
+        let can_pass = settings.idempotent.is_none() && !self.lease.is_held_in_transaction();
+        let is_fresh = remaining > settings.ttl / 2 && can_pass && !self.call.engine.is_closing();
         let Some(hand_overs) = hand_overs
             .next()
-            .filter(|_| is_fresh && front.queue().waiting() > 0)
+            .filter(|_| is_fresh && front.queue.waiting() > 0)
         else {
             return false;
         };

@@ -10,19 +10,19 @@ use super::frames;
 use crate::lease::Lease;
 use crate::sync::Mutex;
 
-/// Whether the caller is a function under a lock, a closure of `Lease::spawn_blocking`, or a task
-/// with a guard.
-pub(super) fn is_holder(manager: u64, guards: &Guards) -> bool {
-    frames::find(manager, Lease::is_held).is_some()
-        || guards.0.lock().contains_key(&Caller::current())
-}
-
 /// How many guards each caller has acquired, and not yet dropped. A guard can't tell when it moves
 /// to another task.
 #[derive(Default)]
 pub(super) struct Guards(Mutex<HashMap<Caller, usize>>);
 
 impl Guards {
+    /// Whether the caller is a function under a lock, a closure of `Lease::spawn_blocking`, or a
+    /// task with a guard.
+    pub(super) fn is_holder(&self, engine: u64) -> bool {
+        frames::find(engine, Lease::is_held).is_some()
+            || self.0.lock().contains_key(&Caller::current())
+    }
+
     pub(super) fn count(self: &Arc<Self>) -> CountedGuard {
         let caller = Caller::current();
         *self.0.lock().entry(caller).or_default() += 1;

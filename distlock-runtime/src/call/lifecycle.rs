@@ -10,7 +10,7 @@ use tracing::Span;
 
 use super::acquire::acquire;
 #[cfg(feature = "idempotent")]
-use super::at_most_once::Attempt;
+use super::at_most_once::MarkedAttempt;
 use super::claim::NoLock;
 use super::engine::Engine;
 use super::frames::Polling;
@@ -27,7 +27,7 @@ pub(crate) struct Held {
     pub(crate) lease: Lease,
     /// Set for a call with `at_most_once`.
     #[cfg(feature = "idempotent")]
-    pub(crate) attempt: Option<Arc<Attempt>>,
+    pub(crate) attempt: Option<Arc<MarkedAttempt>>,
 }
 
 /// A call that can be made.
@@ -107,7 +107,7 @@ pub(super) fn with_steps<
     let phase = Phase::Preparing {
         prepare: Some(prepare),
     };
-    let state = State {
+    let state = CallState {
         phase,
         span: Span::none(),
         part: Span::none(),
@@ -138,7 +138,7 @@ pub(super) async fn free(mut guard: LockGuard) -> Result<(), LockError> {
 }
 
 pin_project! {
-    struct State<P, A, R, Steps> {
+    struct CallState<P, A, R, Steps> {
         #[pin]
         phase: Phase<P, A, R>,
         // The call's span, and of that the part that is under way.
@@ -161,7 +161,7 @@ pin_project! {
 }
 
 fn poll_state<P, A, R, Acquire, Free>(
-    state: Pin<&mut State<P, A, R, (Acquire, Free)>>,
+    state: Pin<&mut CallState<P, A, R, (Acquire, Free)>>,
     mut body: Pin<&mut dyn Body>,
     cx: &mut Context<'_>,
 ) -> Poll<Ended>
@@ -185,8 +185,9 @@ where
                 lease,
             }) => {
                 let context = &acquisition.request.context;
-                (*this.span, *this.part, *this.lease) =
-                    (context.span.clone(), context.acquiring(), lease);
+                *this.span = context.span.clone();
+                *this.part = context.acquiring();
+                *this.lease = lease;
                 let acquiring = acquire(engine, acquisition.clone());
                 this.phase.set(Phase::Acquiring {
                     acquiring,
@@ -204,7 +205,7 @@ where
         }
     }
     let in_span = this.span.enter();
-    let mut judged = false;
+    let mut checked = false;
     let how = loop {
         // Each arm sets the next phase by itself: what is moved then is as large as that, and not
         // as the largest.
@@ -223,12 +224,12 @@ where
                     Err(NoLock::Failed(error)) => break Ending::Failed(error),
                     Err(NoLock::Done(saved)) => break Ending::Replayed(saved, acquisition.clone()),
                 }
-                judged = true;
+                checked = true;
             }
             PhaseProjection::Holding { guard } => {
                 match ready!(
                     this.part
-                        .in_scope(|| poll_holding(guard, body.as_mut(), judged, cx))
+                        .in_scope(|| poll_holding(guard, body.as_mut(), checked, cx))
                 ) {
                     Ok(mut guard) => {
                         *this.part = Span::none();
@@ -293,7 +294,7 @@ fn begin_to_hold(
         let _ = cell.set(Held {
             lease: guard.lease().clone(),
             #[cfg(feature = "idempotent")]
-            attempt: Attempt::attach(&mut guard),
+            attempt: MarkedAttempt::attach(&mut guard),
         });
     }
     *part = guard.lease().request().context.holding();
@@ -306,7 +307,7 @@ fn begin_to_hold(
 fn poll_holding(
     Running(place): &mut Running,
     body: Pin<&mut dyn Body>,
-    judged: bool,
+    checked: bool,
     cx: &mut Context<'_>,
 ) -> Poll<Result<LockGuard, LockError>> {
     // Out of its place while the body is polled: if the body panics, the lock is released on the
@@ -315,7 +316,7 @@ fn poll_holding(
         return Poll::Pending;
     };
     let mut stopping = StopsBody(body);
-    let polled = poll_body(&guard, stopping.0.as_mut(), judged, cx)?;
+    let polled = poll_body(&guard, stopping.0.as_mut(), checked, cx)?;
     std::mem::forget(stopping);
     if polled.is_ready() {
         return Poll::Ready(Ok(guard));
@@ -339,12 +340,15 @@ impl Drop for StopsBody<'_, '_> {
 fn poll_body(
     guard: &LockGuard,
     mut body: Pin<&mut dyn Body>,
-    judged: bool,
+    checked: bool,
     cx: &mut Context<'_>,
 ) -> Poll<Result<(), LockError>> {
     let lease = guard.lease();
     let cancels = lease.settings().on_lost == OnLost::Cancel;
-    if !judged && let (Err(error), true) = (lease.ensure_held(), cancels) {
+    if !checked
+        && let Err(error) = lease.ensure_held()
+        && cancels
+    {
         return Poll::Ready(Err(error));
     }
     let polling = Polling::begin(lease);

@@ -42,20 +42,21 @@ impl<'a> NestedCall<'a> {
                 ))
             })
             .collect();
-        (!held.is_empty()).then(|| {
-            let started = Time::now();
-            let until = started.saturating_add(request.settings.nested_wait_budget());
-            let covering = frames::find(engine.number, |lease| {
-                request.keys.iter().all(|key| lease.has_key(key))
-            });
-            NestedCall {
-                request,
-                held,
-                covering,
-                locks: Vec::new(),
-                started,
-                until,
-            }
+        if held.is_empty() {
+            return None;
+        }
+        let started = Time::now();
+        let until = started.saturating_add(request.settings.nested_wait_budget());
+        let covering = frames::find(engine.number, |lease| {
+            request.keys.iter().all(|key| lease.has_key(key))
+        });
+        Some(NestedCall {
+            request,
+            held,
+            covering,
+            locks: Vec::new(),
+            started,
+            until,
         })
     }
 
@@ -229,7 +230,8 @@ fn check_reentry(key: &Key, outer: &Lease, request: &Request) -> Result<(), Lock
             .any(|lease| saves_here(lease.request()))
     {
         let reason = format!(
-            "the calling function saves its own result under `{key}`; give each of them a key of its own"
+            "the calling function saves its own result under `{key}`; \
+             give each of them a key of its own"
         );
         return Err(invalid("idempotent", reason));
     }

@@ -113,7 +113,8 @@ impl Graph {
                 .filter_map(|pair| self.report(pair))
                 .collect();
             self.warnings.push(format!(
-                "nested locks can deadlock: {}; take the locks in one call with `keys = [..]`, or nest different kinds of keys in one order",
+                "nested locks can deadlock: {}; take the locks in one call with `keys = [..]`, \
+                 or nest different kinds of keys in one order",
                 steps.join(", and ")
             ));
         }

@@ -105,13 +105,13 @@ impl<F: Future, G> BodyOrElse<F, G> {
 /// Puts the closure beside the body. The compiler looks at the body first, and so knows what the
 /// closure must return before it looks at that.
 pub fn or_else<F: Future, G: OrElse<F::Output>>(body: F, or_else: G) -> BodyOrElse<F, G> {
-    let settling = Fallback {
+    let fallback = Fallback {
         given: or_else,
         failed: |or_else: G, error| or_else(error),
         lost: |or_else, _, error| or_else(error),
         saving: None,
     };
-    BodyOrElse(body, settling)
+    BodyOrElse(body, fallback)
 }
 
 impl<R, G> Fallback<R, G> {
@@ -161,13 +161,12 @@ impl<R, G> Fallback<R, G> {
 
     /// What an earlier call with the same key has returned.
     pub(super) fn replay(&self, saved: &str, request: &Request) -> Result<R, LockError> {
-        let not_idempotent = || LockError::UnreadableResult {
-            key: request.keys.given_first().to_string(),
-            reason: "this call isn't idempotent".to_owned(),
-        };
-        self.saving
-            .as_ref()
-            .ok_or_else(not_idempotent)
-            .and_then(|saving| (saving.read)(saved, request))
+        match &self.saving {
+            Some(saving) => (saving.read)(saved, request),
+            None => Err(LockError::UnreadableResult {
+                key: request.keys.given_first().to_string(),
+                reason: "this call isn't idempotent".to_owned(),
+            }),
+        }
     }
 }

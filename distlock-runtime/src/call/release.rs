@@ -6,7 +6,7 @@ use futures_util::FutureExt;
 use tokio::runtime::Handle;
 
 use super::engine::{ActiveCall, Engine};
-use crate::lease::{Lease, Outcome, Parked, release};
+use crate::lease::{Lease, Parked, ReleaseOutcome, release};
 use crate::store::StoreError;
 use crate::{LostReason, task};
 
@@ -21,22 +21,21 @@ pub(super) enum NotReleased {
 pub(super) fn report(
     engine: &Engine,
     lease: &Lease,
-    answer: Result<Outcome, StoreError>,
+    answer: Result<ReleaseOutcome, StoreError>,
 ) -> Result<(), NotReleased> {
-    let acquisition = lease.acquisition();
     engine.admission().breaker.record_release(
-        &acquisition.request.keys,
+        &lease.request().keys,
         answer.as_ref().map(|outcome| &outcome.released),
     );
-    let Outcome {
+    let ReleaseOutcome {
         released, lost_key, ..
     } = answer.map_err(|error| {
-        acquisition.reporter().release_failed(&error);
+        lease.reporter().release_failed(&error);
         NotReleased::Failed(error)
     })?;
-    acquisition.reporter().released(released);
+    lease.reporter().released(released);
     if !released.settled {
-        engine.watchdog.release_again(acquisition.clone());
+        engine.watchdog.release_again(lease.acquisition().clone());
     }
     if released.held {
         return Ok(());

@@ -38,7 +38,9 @@ pub async fn track_replay<F: Future>(future: F) -> (F::Output, bool) {
         })
         .await;
     // A middleware around the caller may track the same call.
-    replayed.into_iter().for_each(note);
+    if let Some(replayed) = replayed {
+        note(replayed);
+    }
     (output, replayed == Some(true))
 }
 

@@ -15,8 +15,8 @@ use crate::queue::LocalQueue;
 use crate::request::Request;
 
 /// A call that gets its lock at once has it by then.
-const FIRST_LOOK: Duration = Duration::from_millis(100);
-const BETWEEN_LOOKS: Duration = Duration::from_secs(1);
+const FIRST_POLL: Duration = Duration::from_millis(100);
+const POLL_INTERVAL: Duration = Duration::from_secs(1);
 
 /// The average time between two repeated looks of the whole lock manager, at least.
 const SPACING: Duration = Duration::from_millis(20);
@@ -44,7 +44,8 @@ pub(super) async fn result_for_queue(
 
 /// Ends with a result, or with the lock manager.
 pub(super) async fn poll_for_result(engine: &Engine, request: &Request) -> NoLock {
-    let (_counted, mut pause) = (engine.result_pollers.count(), FIRST_LOOK);
+    let _counted = engine.result_pollers.count();
+    let mut pause = FIRST_POLL;
     loop {
         if let Err(error) = engine.pause(pause).await {
             return error.into();
@@ -53,7 +54,7 @@ pub(super) async fn poll_for_result(engine: &Engine, request: &Request) -> NoLoc
             return no_lock;
         }
         let pollers = u32::try_from(engine.result_pollers.get()).unwrap_or(u32::MAX);
-        pause = BETWEEN_LOOKS.max((SPACING * pollers).mul_f64(0.5 + fastrand::f64()));
+        pause = POLL_INTERVAL.max((SPACING * pollers).mul_f64(0.5 + fastrand::f64()));
     }
 }
 
@@ -73,7 +74,7 @@ pub(super) async fn look_for_result(
             .wait
             .map_or(timeout, |wait| wait.min(timeout)),
     );
-    let look = Box::pin(async {
+    let lookup = Box::pin(async {
         let _permit = engine
             .admission()
             .admit(&key.clone().into(), lane)
@@ -87,7 +88,7 @@ pub(super) async fn look_for_result(
     });
     // If there was no answer, the call learns of the result when it asks for the lock.
     engine
-        .until_or_closed(until, look)
+        .until_or_closed(until, lookup)
         .await?
         .flatten()
         .map_or(Ok(()), |result| Err(NoLock::Done(result.into())))

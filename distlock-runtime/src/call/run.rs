@@ -16,13 +16,13 @@ use crate::lease::Lease;
 pub(crate) fn run<F: Future, G, S>(
     lifecycle: Lifecycle<S>,
     body: F,
-    settle: Fallback<F::Output, G>,
+    fallback: Fallback<F::Output, G>,
 ) -> impl Future<Output = F::Output> {
     // Each step that hands a future on may copy it onto the stack. Without the box, a future would
     // contain those of all its nested calls, and the stack would grow with the square of their
     // depth.
     Run {
-        function: Function::new(Box::pin(body), settle),
+        function: Function::new(Box::pin(body), fallback),
         lifecycle,
     }
 }
@@ -50,7 +50,7 @@ impl<F: Future, G, S> Future for Run<F, G, S> {
         let mut this = self.project();
         let ended = ready!(this.lifecycle.poll(this.function.as_mut(), cx));
         this.function
-            .settle(ended)
+            .output(ended)
             .map_or(Poll::Pending, Poll::Ready)
     }
 }
@@ -60,22 +60,22 @@ pin_project! {
     pub(super) struct Function<F: Future, G> {
         #[pin]
         body: MaybeDone<F>,
-        settle: Option<Fallback<F::Output, G>>,
+        fallback: Option<Fallback<F::Output, G>>,
     }
 }
 
 impl<F: Future, G> Function<F, G> {
-    pub(super) fn new(body: F, settle: Fallback<F::Output, G>) -> Function<F, G> {
+    pub(super) fn new(body: F, fallback: Fallback<F::Output, G>) -> Function<F, G> {
         Function {
             body: MaybeDone::Future(body),
-            settle: Some(settle),
+            fallback: Some(fallback),
         }
     }
 
     /// Returns `None` if this was done before.
-    pub(super) fn settle(self: Pin<&mut Self>, ended: Ended) -> Option<F::Output> {
+    pub(super) fn output(self: Pin<&mut Self>, ended: Ended) -> Option<F::Output> {
         let this = self.project();
-        settle(ended, this.body.take_output(), this.settle)
+        output(ended, this.body.take_output(), this.fallback)
     }
 }
 
@@ -90,32 +90,33 @@ impl<F: Future, G> Body for Function<F, G> {
 
     fn result_to_save(self: Pin<&mut Self>, lease: &Lease) -> Option<String> {
         let this = self.project();
-        this.settle.as_ref()?.save(this.body.output_mut()?, lease)
+        this.fallback.as_ref()?.save(this.body.output_mut()?, lease)
     }
 }
 
 /// All functions with the same return type share this.
 #[inline(never)]
-fn settle<T, G>(
+fn output<T, G>(
     Ended { how, span }: Ended,
     returned: Option<T>,
-    settle: &mut Option<Fallback<T, G>>,
+    fallback: &mut Option<Fallback<T, G>>,
 ) -> Option<T> {
-    let (settle, _in_span) = (settle.take()?, span.entered());
-    settle.note_replay(false);
+    let fallback = fallback.take()?;
+    let _in_span = span.entered();
+    fallback.note_replay(false);
     Some(match how {
         Ending::Returned(Ok(())) => returned?,
         Ending::Returned(Err(error)) => match returned {
-            Some(returned) => settle.lost(returned, error),
-            None => settle.failed(error),
+            Some(returned) => fallback.lost(returned, error),
+            None => fallback.failed(error),
         },
         Ending::Replayed(saved, acquisition) => {
-            let replayed = settle.replay(&saved, &acquisition.request);
-            settle.note_replay(replayed.is_ok());
+            let replayed = fallback.replay(&saved, &acquisition.request);
+            fallback.note_replay(replayed.is_ok());
             acquisition.reporter().replayed(replayed.as_ref().err());
-            replayed.unwrap_or_else(|error| settle.failed(error))
+            replayed.unwrap_or_else(|error| fallback.failed(error))
         }
-        Ending::Failed(error) => settle.failed(error),
+        Ending::Failed(error) => fallback.failed(error),
     })
 }
 

@@ -28,7 +28,7 @@ use futures_util::FutureExt;
 
 use super::acquiring::{Acquiring, MIN_WAIT};
 use super::claim::{NoLock, Refused, accept, granted};
-use super::engine::{AGAIN, Engine};
+use super::engine::{Engine, RETRY_PAUSE};
 use crate::lease::Lease;
 use crate::queue::{Front, HandOver, HandOvers, LocalQueue, PassedLock, StoreWait};
 use crate::request::{Acquisition, Request};
@@ -66,7 +66,7 @@ impl Acquiring<'_> {
             // Box the slow paths to keep the future small.
             Err(waiter) => self.reach_front(waiter).boxed().await?,
         };
-        let queue = self.front.insert(front.queue().clone()).clone();
+        let queue = self.front.insert(front.queue.clone()).clone();
         let mut at_front = AtFront {
             front: Some(front),
             waiting: None,
@@ -155,7 +155,7 @@ impl Acquiring<'_> {
                 Some(Err(Refused::Failed(error))) if error.is_unsettled() => {
                     self.acquisition.reporter().failed(&error);
                     drop(ended);
-                    engine.pause(AGAIN).await?;
+                    engine.pause(RETRY_PAUSE).await?;
                     continue;
                 }
                 Some(Err(refused)) => {
@@ -228,7 +228,7 @@ fn take_over(
     Some((
         engine
             .watchdog
-            .watch_on(acquisition, fencing_token, progress),
+            .take_over(acquisition, fencing_token, progress),
         hand_overs,
     ))
 }

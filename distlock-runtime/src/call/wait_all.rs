@@ -6,9 +6,9 @@ use std::time::Duration;
 
 use futures_util::future::select;
 
-use super::acquiring::{Acquiring, Attempt};
+use super::acquiring::Acquiring;
 use super::claim::{NoLock, Refused};
-use super::engine::AGAIN;
+use super::engine::RETRY_PAUSE;
 use super::guard::LockGuard;
 use super::result_poll::poll_for_result;
 use crate::admission::Lane;
@@ -67,7 +67,9 @@ impl Acquiring<'_> {
             let together = self.acquire_together(&parts).await;
             self.claim.undo();
             if let Some(lease) = together? {
-                parts.into_iter().for_each(LockGuard::merge);
+                for part in parts {
+                    part.merge();
+                }
                 return Ok(lease);
             }
         }
@@ -86,9 +88,9 @@ impl Acquiring<'_> {
         self.claim.replace(all);
         loop {
             let refused = match self.attempt(self.deadline_for_an_answer(), None).await? {
-                Attempt::Granted(lease) => return Ok(Some(lease)),
-                Attempt::Refused(refused) => refused,
-                Attempt::OutOfTime => Refused::out_of_time(),
+                Some(Ok(lease)) => return Ok(Some(lease)),
+                Some(Err(refused)) => refused,
+                None => Refused::out_of_time(),
             };
             if refused.is_permanent() || Time::now() >= self.deadline {
                 return Err(self.give_up(refused));
@@ -97,7 +99,7 @@ impl Acquiring<'_> {
             if let Refused::Held(_) = refused {
                 return Ok(None);
             }
-            self.call.engine.pause(AGAIN).await?;
+            self.call.engine.pause(RETRY_PAUSE).await?;
         }
     }
 }

@@ -1,203 +1,166 @@
-use std::ops::ControlFlow;
-use std::sync::Arc;
-use std::sync::atomic::Ordering;
+use std::time::Duration;
 
-use super::leftover::{Leftover, Next};
-use super::release::release;
-use super::save::{TOMBSTONE, renew_unsaved, save};
-use super::shared::Shared;
-use crate::admission::{Lane, Permit};
+use tokio::sync::oneshot;
+
+use super::pending::PendingRelease;
+use super::{Lease, Retention};
 use crate::clock::Time;
 use crate::request::Acquisition;
 use crate::store::{Released, StoreError};
-use crate::task;
 
-const NOT_ACCEPTED: &str = "the store didn't accept it in time";
-const NO_ANSWER: &str = "no answer within its ttl";
+/// For how long a request that had no answer may still be on its way, counted from when the store
+/// answers again.
+const MAX_DELAY: Duration = Duration::from_secs(10);
 
-/// The release of a leftover on its way. It counts until its outcome is known.
-pub(super) struct Releases {
-    shared: Arc<Shared>,
-    leftover: Option<Leftover>,
+/// The pause before a release is repeated for the first time.
+pub(super) const FIRST_PAUSE: Duration = Duration::from_millis(50);
+
+/// Locks that a call has left in the store, or may have. If the call has a result, that is saved
+/// first.
+pub(super) struct Cleanup {
+    pub(super) acquisition: Acquisition,
+    /// Set if only the result is left, and a call still holds the locks. It learns whether the
+    /// result was saved.
+    pub(super) holder: Option<(Option<Retention>, oneshot::Sender<bool>)>,
+    /// The lease of a call that has ended with a result. It is renewed until the result is saved or
+    /// given up.
+    pub(super) lease: Option<Lease>,
+    /// When the store first refused the result.
+    pub(super) refused_at: Option<Time>,
+    /// Set if a call is releasing the locks in the background. It's dropped when they are free.
+    pub(super) pending: Option<PendingRelease>,
+    /// Whether the next local caller may take the locks over.
+    pub(super) is_parked: bool,
+    /// Whether the release has been reported, so that repeating it says nothing new.
+    pub(super) is_reported: bool,
+    /// Whether the locks were already left to expire once, during an outage that has now ended.
+    pub(super) is_overdue: bool,
+    /// When the store frees the locks by itself.
+    pub(super) expires: Time,
+    /// Until when a request may still be on its way.
+    pub(super) until: Time,
+    pub(super) streak: Streak,
 }
 
-impl Releases {
-    pub(super) fn send(shared: &Arc<Shared>, leftovers: Vec<Leftover>) {
-        for leftover in leftovers {
-            task::spawn(
-                Releases {
-                    shared: shared.clone(),
-                    leftover: Some(leftover),
-                }
-                .run(),
-            );
-        }
-    }
+/// How many answers in a row were of the last one's kind.
+#[derive(Clone, Copy, PartialEq)]
+pub(super) enum Streak {
+    Unanswered(u32),
+    Unsettled(u32),
+}
 
-    async fn run(mut self) {
-        let Some(_permit) = self.admit().await else {
-            return;
-        };
-        if Box::pin(self.save_result()).await.is_continue() {
-            Box::pin(self.release_locks()).await;
-        }
-    }
+/// What follows on an answer.
+#[derive(PartialEq)]
+pub(super) enum Next {
+    Done,
+    At(Time),
+    /// The locks expire before another release would be due.
+    LeftToExpire,
+}
 
-    /// Waits until the store takes the request, or until the locks have expired.
-    async fn admit(&mut self) -> Option<Permit> {
-        let leftover = self.leftover.as_mut()?;
-        let (acquisition, time) = (leftover.acquisition.clone(), leftover.expires.remaining());
-        let lane = acquisition
+impl Cleanup {
+    /// Locks that nobody has released yet.
+    pub(super) fn new(acquisition: Acquisition) -> Cleanup {
+        // With a result to save, the lock is kept until that is done.
+        let ttl = acquisition.request.settings.ttl;
+        let lasts = acquisition
             .result()
-            .map_or(Lane::Cleanup, |result| Lane::of_result(&result.text));
-        let admitted = self
-            .shared
-            .admission
-            .admit_when_up(&acquisition.request, lane, |_| leftover.delay());
-        let permit = tokio::time::timeout(time, admitted).await.ok();
-        let is_reported = leftover.is_reported;
-        if permit.is_none() && self.settle(Err(&StoreError::transient("the store is down"))) {
-            match acquisition.result() {
-                Some(_) => acquisition.reporter().result_lost(NOT_ACCEPTED),
-                None if is_reported => {}
-                None => acquisition.reporter().left_to_expire(NO_ANSWER),
-            }
-        }
-        permit
-    }
+            .map_or(ttl, |result| result.keep.max(ttl));
+        let expires = Time::after(lasts);
 
-    /// Saves the result, if there is one. Breaks if the locks are to stay.
-    async fn save_result(&mut self) -> ControlFlow<()> {
-        let Some(leftover) = &mut self.leftover else {
-            return ControlFlow::Break(());
-        };
-        let (store, acquisition) = (&*self.shared.store, leftover.acquisition.clone());
-        let Some(result) = acquisition.result() else {
-            return ControlFlow::Continue(());
-        };
-        let subject = acquisition.reporter();
-        let is_shutting_down = self.shared.lock().schedule.is_shutting_down;
-        let is_saved = match save(store, &acquisition, None).await {
-            Ok(is_saved) => is_saved,
-            Err(error) => {
-                let is_refusal = renew_unsaved(store, &acquisition, &error).await;
-                let gives_up =
-                    is_refusal && (is_shutting_down || leftover.is_refused_for_a_ttl(Time::now()));
-                if !gives_up {
-                    self.shared
-                        .admission
-                        .breaker
-                        .record(&acquisition.request.keys, Some(&error));
-                    subject.saving_failed(&error);
-                    if self.settle(Err(&error)) {
-                        subject.result_lost(NOT_ACCEPTED);
-                    }
-                    return ControlFlow::Break(());
-                }
-                // A tombstone gets one try in place of the refused result. The report says what
-                // later calls get.
-                let has_tombstone = save(store, &acquisition, Some(TOMBSTONE))
-                    .await
-                    .unwrap_or(false);
-                subject.saving_refused(&error, has_tombstone);
-                true
-            }
-        };
-        result.is_saved.store(is_saved, Ordering::Release);
-        result.is_settled.store(true, Ordering::Release);
-        if let Some(lease) = leftover.lease.take() {
-            self.shared.lock().schedule.unwatch(&lease);
-        }
-        if !is_saved {
-            subject.result_lost("the lock was lost before, and another call has taken it");
-        }
-        let Some((retention, holder)) = leftover.holder.take() else {
-            leftover.forget_result();
-            return ControlFlow::Continue(());
-        };
-        drop(retention);
-        // The call may be gone.
-        let _ = holder.send(is_saved);
-        self.settle(Ok(Released {
-            held: true,
-            settled: true,
-        }));
-        ControlFlow::Break(())
-    }
-
-    async fn release_locks(&mut self) {
-        let Some(leftover) = &self.leftover else {
-            return;
-        };
-        let (acquisition, is_reported) = (leftover.acquisition.clone(), leftover.is_reported);
-        let (store, subject) = (self.shared.store.clone(), acquisition.reporter());
-        let timeout = acquisition.request.settings.command_timeout;
-        let released = release(&*store, &acquisition, timeout).await;
-        let answer = released.map(|outcome| outcome.released);
-        self.shared
-            .admission
-            .breaker
-            .record_release(&acquisition.request.keys, answer.as_ref());
-        let is_given_up = self.settle(answer.as_ref().copied());
-        match answer {
-            _ if is_reported => {}
-            Ok(released) => subject.cleaned_up(released),
-            Err(_) if is_given_up => subject.left_to_expire(NO_ANSWER),
-            Err(error) => subject.release_failed(&error),
+        Cleanup {
+            acquisition,
+            holder: None,
+            lease: None,
+            refused_at: None,
+            pending: None,
+            is_parked: false,
+            is_reported: false,
+            is_overdue: false,
+            expires,
+            until: expires,
+            streak: Streak::Unanswered(0),
         }
     }
 
-    /// Ends the release, or has it repeated. Returns whether the locks are left to expire.
-    fn settle(&mut self, answer: Result<Released, &StoreError>) -> bool {
-        let Some(mut leftover) = self.leftover.take() else {
-            return false;
-        };
-        let next = leftover.answered(answer, Time::now());
-        if next == Next::LeftToExpire && answer.is_err() && !leftover.is_overdue {
-            task::spawn(release_after_outage(
-                self.shared.clone(),
-                leftover.acquisition.saving(None),
-            ));
+    /// Notes that the result is saved or given up. What is left is a plain release, which is
+    /// repeated for one ttl at most.
+    pub(super) fn forget_result(&mut self) {
+        self.acquisition = self.acquisition.saving(None);
+        self.expires = Time::after(self.acquisition.request.settings.ttl);
+    }
+
+    /// An outage that holds the first attempt back counts as its failure.
+    pub(super) fn note_outage(&mut self) {
+        if self.streak == Streak::Unanswered(0) {
+            self.streak = Streak::Unanswered(1);
         }
-        let mut state = self.shared.lock();
-        state.releasing = state.releasing.saturating_sub(1);
-        let left = match next {
-            Next::Done => None,
-            Next::LeftToExpire => Some(Box::new(leftover)),
-            Next::At(at) => state.schedule.add(leftover, at).err(),
+    }
+
+    /// Notes a refusal of the result. Other callers are kept out for one ttl from the first
+    /// refusal, as after a crash.
+    pub(super) fn is_refused_for_a_ttl(&mut self, now: Time) -> bool {
+        now.saturating_since(*self.refused_at.get_or_insert(now))
+            >= self.acquisition.request.settings.ttl
+    }
+
+    /// Locks that were released, while a request for them may still be on its way.
+    pub(super) fn unsettled(acquisition: Acquisition) -> Cleanup {
+        let mut cleanup = Cleanup {
+            is_reported: true,
+            ..Cleanup::new(acquisition)
         };
-        if let Some(lease) = left.as_ref().and_then(|left| left.lease.as_ref()) {
-            state.schedule.unwatch(lease);
+        cleanup.streak = cleanup.begin_unsettled(Time::now());
+        cleanup
+    }
+
+    /// Whether the locks may be held now, as far as is known. Otherwise a request that is late may
+    /// still bring them.
+    pub(super) fn is_urgent(&self) -> bool {
+        matches!(self.streak, Streak::Unanswered(_))
+    }
+
+    /// Takes in an answer, known at `now`, and says what follows.
+    pub(super) fn answered(&mut self, answer: Result<Released, &StoreError>, now: Time) -> Next {
+        if answer.is_ok() {
+            self.is_reported = true;
+            self.pending = None;
         }
-        drop(state);
-        self.shared.wake.notify_one();
-        self.shared.settled.notify_waiters();
-        left.is_some()
+        self.streak = match (answer, self.streak) {
+            (Ok(Released { settled: true, .. }), _) => return Next::Done,
+            (Ok(_), Streak::Unsettled(count)) => Streak::Unsettled(count.saturating_add(1)),
+            (Ok(_), Streak::Unanswered(_)) => self.begin_unsettled(now),
+            (Err(_), Streak::Unanswered(count)) => Streak::Unanswered(count.saturating_add(1)),
+            (Err(_), Streak::Unsettled(_)) => Streak::Unanswered(0),
+        };
+        let at = now.saturating_add(self.streak.pause(self.acquisition.request.settings.ttl));
+        let until = if self.is_urgent() {
+            self.expires
+        } else {
+            self.until
+        };
+        if at > until {
+            Next::LeftToExpire
+        } else {
+            Next::At(at)
+        }
+    }
+
+    fn begin_unsettled(&mut self, now: Time) -> Streak {
+        self.until = self.expires.min(now.saturating_add(MAX_DELAY));
+        Streak::Unsettled(0)
     }
 }
 
-/// A paused server runs its pending requests when it resumes, however old they are. So an expired
-/// lock may appear only then. Neither a shutdown nor the watchdog's thread waits for this.
-async fn release_after_outage(shared: Arc<Shared>, acquisition: Acquisition) {
-    if shared
-        .admission
-        .breaker
-        .recovery(&acquisition.request.keys)
-        .await
-    {
-        shared.release(
-            Leftover {
-                is_overdue: true,
-                ..Leftover::unsettled(acquisition)
-            },
-            Time::now(),
-        );
-    }
-}
-
-impl Drop for Releases {
-    /// If the store panics, the release is repeated.
-    fn drop(&mut self) {
-        self.settle(Err(&StoreError::unanswered("the store panicked")));
+impl Streak {
+    fn pause(self, ttl: Duration) -> Duration {
+        let (count, max_pause) = match self {
+            Streak::Unanswered(count) => (count, Duration::from_millis(500).min(ttl / 4)),
+            // The longer nothing has come, the less likely something still will.
+            Streak::Unsettled(count) => (count, ttl / 4),
+        };
+        FIRST_PAUSE
+            .saturating_mul(2_u32.saturating_pow(count))
+            .min(max_pause)
     }
 }

@@ -9,14 +9,14 @@ use std::time::Duration;
 
 use super::Lease;
 use crate::LockError;
-use crate::store::{Boxed, Renewed, StoreError};
+use crate::store::{Renewed, Reply};
 use crate::sync::Mutex;
 
 /// What leases and guards need of an at-most-once call. `call/at_most_once/attempt.rs` implements
 /// it.
 pub(crate) trait Mark: Send + Sync {
     /// Writes the mark again. Answers `Lost` if somebody else has replaced it.
-    fn refresh(&self, timeout: Duration) -> Boxed<'_, Result<Renewed, StoreError>>;
+    fn refresh(&self, timeout: Duration) -> Reply<'_, Renewed>;
 
     /// Goes on refreshing the mark for as long as the body runs, although its lease is lost.
     fn outlive_lease(self: Arc<Self>);
@@ -34,7 +34,7 @@ pub(crate) trait Mark: Send + Sync {
     fn is_open(&self) -> bool;
 
     /// Tries once to clear or end the mark.
-    fn close(&self) -> Boxed<'_, Result<(), StoreError>>;
+    fn close(&self) -> Reply<'_, ()>;
 
     /// Closes the mark on the watchdog's runtime, and then drops `guard`.
     fn close_in_background(self: Arc<Self>, guard: Box<dyn Send>);

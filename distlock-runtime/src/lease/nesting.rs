@@ -30,10 +30,8 @@ impl Lease {
             .filter(has_all_keys)
             .filter_map(Lease::any_fencing_token)
             .max();
-        let (acquired, acquisition) = (
-            first.0.acquired,
-            first.0.acquisition.clone().taken_over(request),
-        );
+        let acquired = first.0.acquired;
+        let acquisition = first.0.acquisition.clone().taken_over(request);
         let lease = Lease::new(
             acquisition,
             token,
@@ -63,7 +61,8 @@ impl Lease {
 
     /// This lease and all that it depends on, each once.
     pub(crate) fn with_outer(&self) -> Vec<&Lease> {
-        let (mut all, mut open) = (Vec::<&Lease>::new(), vec![self]);
+        let mut all = Vec::<&Lease>::new();
+        let mut open = vec![self];
         while let Some(lease) = open.pop() {
             if !all.iter().any(|known| lease.is(known)) {
                 all.push(lease);

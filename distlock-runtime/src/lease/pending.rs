@@ -17,7 +17,7 @@ use crate::sync::{Mutex, when};
 pub(crate) struct PendingReleases {
     /// For each key its hash and the number of the release. Two keys with one hash cost a needless
     /// request, and nothing else.
-    under_way: Mutex<BTreeSet<(u64, u64)>>,
+    in_flight: Mutex<BTreeSet<(u64, u64)>>,
     /// The number of the last release. It stays 0 where nobody releases in the background, and then
     /// calls look no further.
     last: AtomicU64,
@@ -34,7 +34,7 @@ pub(super) struct PendingRelease {
 impl PendingReleases {
     pub(super) fn begin(self: &Arc<Self>, request: Arc<Request>) -> PendingRelease {
         let number = self.last.fetch_add(1, Ordering::Relaxed) + 1;
-        self.under_way
+        self.in_flight
             .lock()
             .extend(request.keys.iter().map(|key| (hash(key), number)));
         PendingRelease {
@@ -56,20 +56,20 @@ impl PendingReleases {
     }
 
     fn has(&self, keys: &Keys, last: u64) -> bool {
-        let under_way = self.under_way.lock();
+        let in_flight = self.in_flight.lock();
         keys.iter()
             .map(hash)
-            .any(|hash| under_way.range((hash, 0)..=(hash, last)).next().is_some())
+            .any(|hash| in_flight.range((hash, 0)..=(hash, last)).next().is_some())
     }
 }
 
 impl Drop for PendingRelease {
     fn drop(&mut self) {
-        let mut under_way = self.releases.under_way.lock();
+        let mut in_flight = self.releases.in_flight.lock();
         for key in self.request.keys.iter() {
-            under_way.remove(&(hash(key), self.number));
+            in_flight.remove(&(hash(key), self.number));
         }
-        drop(under_way);
+        drop(in_flight);
         self.releases.ended.notify_waiters();
     }
 }

@@ -4,11 +4,12 @@ use std::task::Poll;
 use std::time::Duration;
 
 use crate::request::Acquisition;
-use crate::store::{Lock, Released, Store, StoreError};
+use crate::store::{Released, Store, StoreError};
 use crate::sync::Mutex;
 
 /// What came of releasing all locks of one acquisition.
-pub(crate) struct Outcome {
+#[derive(Clone)]
+pub(crate) struct ReleaseOutcome {
     pub(crate) released: Released,
     /// Which lock wasn't held any more, if one wasn't.
     pub(crate) lost_key: usize,
@@ -16,21 +17,10 @@ pub(crate) struct Outcome {
     pub(crate) is_saved: bool,
 }
 
-impl Outcome {
-    const ALL_FREE: Outcome = Outcome {
-        released: Released {
-            held: true,
-            settled: true,
-        },
-        lost_key: 0,
-        is_saved: false,
-    };
-}
-
-struct Answers {
+struct Tally {
     /// How many locks have had no answer yet.
     open: usize,
-    outcome: Result<Outcome, StoreError>,
+    outcome: Result<ReleaseOutcome, StoreError>,
 }
 
 /// Releases all locks of one acquisition. Returns as soon as each has its answer, also if the store
@@ -47,37 +37,39 @@ pub(crate) async fn release(
     store: &dyn Store,
     acquisition: &Acquisition,
     timeout: Duration,
-) -> Result<Outcome, StoreError> {
+) -> Result<ReleaseOutcome, StoreError> {
     let locks = acquisition.locks(timeout);
-    let answers = Mutex::new(Answers {
+    let tally = Mutex::new(Tally {
         open: locks.len(),
-        outcome: Ok(Outcome::ALL_FREE),
+        outcome: Ok(ReleaseOutcome {
+            released: Released {
+                held: true,
+                settled: true,
+            },
+            lost_key: 0,
+            is_saved: false,
+        }),
     });
-    let answer = |key, answer| {
-        let saves = locks
-            .get(key)
-            .is_some_and(|lock: &Lock<'_>| lock.save.is_some());
-        answers.lock().add(key, saves, answer);
+    let answer = |key: usize, answer| {
+        let saves = locks.get(key).is_some_and(|lock| lock.save.is_some());
+        tally.lock().add(key, saves, answer);
     };
     let mut releasing = pin!(store.release(&locks, &answer));
     poll_fn(|cx| {
         let is_over = releasing.as_mut().poll(cx).is_ready();
-        let mut answers = answers.lock();
-        if !is_over && answers.open > 0 {
+        let mut tally = tally.lock();
+        if !is_over && tally.open > 0 {
             return Poll::Pending;
         }
-        if answers.open > 0 && answers.outcome.is_ok() {
-            answers.outcome = Err(StoreError::unanswered("the store left out an answer"));
+        if tally.open > 0 && tally.outcome.is_ok() {
+            tally.outcome = Err(StoreError::unanswered("the store left out an answer"));
         }
-        Poll::Ready(std::mem::replace(
-            &mut answers.outcome,
-            Ok(Outcome::ALL_FREE),
-        ))
+        Poll::Ready(tally.outcome.clone())
     })
     .await
 }
 
-impl Answers {
+impl Tally {
     fn add(&mut self, key: usize, saves: bool, answer: Result<Released, StoreError>) {
         self.open = self.open.saturating_sub(1);
         match (answer, &mut self.outcome) {

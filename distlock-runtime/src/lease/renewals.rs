@@ -9,10 +9,11 @@ use tokio::time::sleep;
 
 use super::schedule::MAX_RENEWALS;
 use super::shared::Shared;
-use super::timing::Answer;
+use super::timing::Verdict;
 use super::{Lease, Mark};
 use crate::clock::Time;
 use crate::options::COMMAND_TIMEOUT;
+use crate::request::key_only;
 use crate::store::{Lock, Renewed, StoreError};
 use crate::{LostReason, task};
 
@@ -88,15 +89,15 @@ impl Renewals {
             .shard(first.keys.first().as_str())
             .is_some();
         let timeout = if has_pings { left } else { left / 2 }.max(command_timeout);
-        let mut locks: Vec<Lock<'_>> = Vec::with_capacity(self.batch.len());
-        let mut places: Vec<(&Renewal, usize)> = Vec::with_capacity(self.batch.len());
+        let mut locks = Vec::with_capacity(self.batch.len());
+        let mut origins = Vec::with_capacity(self.batch.len());
         for renewal in &self.batch {
             let ours = renewal.lease.acquisition().locks(timeout);
-            places.extend((0..ours.len()).map(|key| (renewal, key)));
+            origins.extend((0..ours.len()).map(|key| (renewal, key)));
             locks.extend_from_slice(&ours);
         }
         let answer = |index: usize, answer| {
-            if let Some((renewal, key)) = places.get(index) {
+            if let Some((renewal, key)) = origins.get(index) {
                 self.answered(renewal, *key, answer);
             }
         };
@@ -157,9 +158,8 @@ impl Renewals {
             };
             let sent = Time::now();
             let lock = Lock {
-                timeout,
                 is_of_holder: true,
-                ..Lock::new(key.as_str(), "", Duration::ZERO)
+                ..key_only(key.as_str(), timeout)
             };
             let Err(error) = self.shared.store.ping(lock).await else {
                 // The renewal may need one more round trip than the ping.
@@ -193,13 +193,14 @@ impl Renewals {
         }
         let verdict = match answer {
             Ok(Renewed::Extended) if renewal.open.fetch_sub(1, Ordering::AcqRel) > 1 => return,
-            Ok(Renewed::Extended) => Answer::Extended,
-            Ok(Renewed::Lost) => Answer::Lost,
-            Err(_) => Answer::Unknown,
+            Ok(Renewed::Extended) => Verdict::Extended,
+            Ok(Renewed::Lost) => Verdict::Lost,
+            Err(_) => Verdict::Unknown,
         };
         let now = Time::now();
         let first = self.end(renewal, verdict, now);
-        let (lease, subject) = (&renewal.lease, renewal.lease.reporter());
+        let lease = &renewal.lease;
+        let reporter = lease.reporter();
         match answer {
             // The call may have handed the lock over while this renewal was in flight.
             Ok(Renewed::Lost) if lease.has_ended() && lease.settings().wait.is_some() => {
@@ -211,20 +212,20 @@ impl Renewals {
             Ok(Renewed::Extended) => match lease.remaining() {
                 // An extension that comes too late extends nothing. This is what notices the loss
                 // then.
-                Duration::ZERO => drop(lease.check()),
-                remaining => subject.renewed(now.saturating_since(renewal.due), remaining),
+                Duration::ZERO => _ = lease.check(),
+                remaining => reporter.renewed(now.saturating_since(renewal.due), remaining),
             },
-            Err(error) => subject.renewal_failed(&error, lease.remaining()),
+            Err(error) => reporter.renewal_failed(&error, lease.remaining()),
         }
     }
 
     /// Puts the lease back into the schedule, unless that was done before.
-    fn end(&self, renewal: &Renewal, answer: Answer, now: Time) -> bool {
+    fn end(&self, renewal: &Renewal, verdict: Verdict, now: Time) -> bool {
         let first = !renewal.is_over.swap(true, Ordering::AcqRel);
         if first {
             self.shared.add(|schedule| {
                 (
-                    schedule.answered(&renewal.lease, answer, self.sent, now),
+                    schedule.answered(&renewal.lease, verdict, self.sent, now),
                     (),
                 )
             });
@@ -244,7 +245,7 @@ impl Drop for Renewals {
     /// A store may panic, or leave out answers. Then the renewal is tried again.
     fn drop(&mut self) {
         for renewal in &self.batch {
-            self.end(renewal, Answer::Unknown, Time::now());
+            self.end(renewal, Verdict::Unknown, Time::now());
         }
     }
 }

@@ -41,15 +41,11 @@ pub(crate) async fn save(
         late: true,
         ..save
     };
-    Ok(renew(
-        store,
-        &[Lock {
-            save: Some(save),
-            ..*lock
-        }],
-    )
-    .await?
-        == Renewed::Extended)
+    let lock = Lock {
+        save: Some(save),
+        ..*lock
+    };
+    Ok(renew(store, &[lock]).await? == Renewed::Extended)
 }
 
 /// Returns the last answer.

@@ -2,8 +2,8 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use super::Lease;
-use super::leftover::Leftover;
-use super::timing::{Answer, Duty, Progress};
+use super::cleanup::Cleanup;
+use super::timing::{Action, Progress, Verdict};
 use crate::LostReason;
 use crate::clock::Time;
 
@@ -20,8 +20,8 @@ pub(super) const MAX_RENEWALS: usize = 256;
 pub(super) struct Schedule {
     /// Each lease that is watched, by the time at which there is something to do, and its number.
     leases: BTreeMap<(Time, u64), Lease>,
-    leftovers: BTreeMap<Due, Leftover>,
-    last_leftover: u64,
+    cleanups: BTreeMap<Due, Cleanup>,
+    last_cleanup: u64,
     pub(super) is_shutting_down: bool,
 }
 
@@ -36,7 +36,7 @@ pub(super) struct Work {
     /// With when each was due.
     pub(super) renewals: Vec<(Lease, Time)>,
     pub(super) losses: Vec<(Lease, LostReason)>,
-    pub(super) leftovers: Vec<Leftover>,
+    pub(super) cleanups: Vec<Cleanup>,
 }
 
 impl Schedule {
@@ -64,7 +64,7 @@ impl Schedule {
     pub(super) fn answered(
         &mut self,
         lease: &Lease,
-        answer: Answer,
+        verdict: Verdict,
         sent: Time,
         now: Time,
     ) -> Time {
@@ -73,12 +73,14 @@ impl Schedule {
         };
         let due = progress.next();
         let end = progress.end();
-        progress.answered(answer, sent, now, fastrand::f64());
-        let goes_on = match answer {
+        progress.answered(verdict, sent, now, fastrand::f64());
+        let goes_on = match verdict {
             // A lease that has ended is still watched only while its result is unsaved.
-            Answer::Extended => lease.extend(progress.end(), now) || lease.has_ended() && now < end,
-            Answer::Unknown => true,
-            Answer::Lost => false,
+            Verdict::Extended => {
+                lease.extend(progress.end(), now) || lease.has_ended() && now < end
+            }
+            Verdict::Unknown => true,
+            Verdict::Lost => false,
         };
         if goes_on && progress.next() == due {
             *lease.progress() = Some(progress);
@@ -101,28 +103,28 @@ impl Schedule {
     }
 
     /// Adds a leftover, and returns where it is. Hands it back if there are too many.
-    pub(super) fn add(&mut self, leftover: Leftover, at: Time) -> Result<Due, Box<Leftover>> {
-        if self.leftovers.len() >= MAX_CLEANUPS {
-            return Err(Box::new(leftover));
+    pub(super) fn add(&mut self, cleanup: Cleanup, at: Time) -> Result<Due, Box<Cleanup>> {
+        if self.cleanups.len() >= MAX_CLEANUPS {
+            return Err(Box::new(cleanup));
         }
-        self.last_leftover += 1;
-        let due = (at, self.last_leftover);
-        self.leftovers.insert(due, leftover);
+        self.last_cleanup += 1;
+        let due = (at, self.last_cleanup);
+        self.cleanups.insert(due, cleanup);
         Ok(due)
     }
 
     /// Takes back the lock with this token, if it waits for the next local caller.
-    pub(super) fn take_parked(&mut self, token: &str) -> Option<Leftover> {
+    pub(super) fn take_parked(&mut self, token: &str) -> Option<Cleanup> {
         let (due, _) = self
-            .leftovers
+            .cleanups
             .iter()
-            .find(|(_, one)| one.is_parked && one.acquisition.has_token(token))?;
+            .find(|(_, cleanup)| cleanup.is_parked && cleanup.acquisition.has_token(token))?;
         self.take_back(*due)
     }
 
     /// Takes back what was added, unless it was due meanwhile.
-    pub(super) fn take_back(&mut self, due: Due) -> Option<Leftover> {
-        self.leftovers.remove(&due)
+    pub(super) fn take_back(&mut self, due: Due) -> Option<Cleanup> {
+        self.cleanups.remove(&due)
     }
 
     /// Takes out what has to be done at `now`.
@@ -140,49 +142,48 @@ impl Schedule {
                 first.remove();
                 continue;
             };
-            let Some(duty) = progress.duty(now).filter(|_| is_next) else {
+            let Some(action) = progress.action(now).filter(|_| is_next) else {
                 break;
             };
             let lease = first.remove();
-            match duty {
-                Duty::GiveUp(reason) => {
+            match action {
+                Action::GiveUp(reason) => {
                     *lease.progress() = None;
                     work.losses.push((lease, reason));
                     continue;
                 }
-                Duty::Renew => {
+                Action::Renew => {
                     work.renewals
                         .push((lease.clone(), progress.renewal().unwrap_or(now)));
                     progress.sent(now);
                 }
-                Duty::Await => progress.awaits(),
+                Action::Await => progress.awaits(),
             }
             self.watch(lease, progress);
         }
         let later = self
-            .leftovers
+            .cleanups
             .split_off(&(now.saturating_add(Duration::from_nanos(1)), 0));
-        work.leftovers
-            .extend(std::mem::replace(&mut self.leftovers, later).into_values());
+        work.cleanups
+            .extend(std::mem::replace(&mut self.cleanups, later).into_values());
         work
     }
 
     /// Notes a shutdown in each lease, also in later ones. Returns the present ones.
     pub(super) fn begin_shutdown(&mut self) -> Vec<Lease> {
         self.is_shutting_down = true;
-        self.leases
-            .values()
-            .inspect(|lease| lease.note_shutdown())
-            .cloned()
-            .collect()
+        for lease in self.leases.values() {
+            lease.note_shutdown();
+        }
+        self.leases.values().cloned().collect()
     }
 
     /// Removes all leases, and returns them.
     pub(super) fn take_all(&mut self) -> Vec<Lease> {
-        std::mem::take(&mut self.leases)
-            .into_values()
-            .inspect(|lease| *lease.progress() = None)
-            .collect()
+        for lease in self.leases.values() {
+            *lease.progress() = None;
+        }
+        std::mem::take(&mut self.leases).into_values().collect()
     }
 
     /// When there is something to do next.
@@ -192,16 +193,16 @@ impl Schedule {
             .keys()
             .next()
             .into_iter()
-            .chain(self.leftovers.keys().next());
+            .chain(self.cleanups.keys().next());
         firsts.min().map_or(Time::FAR_FUTURE, |(at, _)| *at)
     }
 
-    pub(super) fn has_urgent_leftovers(&self) -> bool {
-        self.leftovers.values().any(Leftover::is_urgent)
+    pub(super) fn has_urgent_cleanups(&self) -> bool {
+        self.cleanups.values().any(Cleanup::is_urgent)
     }
 
-    pub(super) fn has_leftovers(&self) -> bool {
-        !self.leftovers.is_empty()
+    pub(super) fn has_cleanups(&self) -> bool {
+        !self.cleanups.is_empty()
     }
 }
 

@@ -2,7 +2,7 @@ use std::sync::Arc;
 
 use tokio::sync::Notify;
 
-use super::leftover::Leftover;
+use super::cleanup::Cleanup;
 use super::schedule::{Schedule, Work};
 use crate::LostReason;
 use crate::admission::Admission;
@@ -14,7 +14,7 @@ use crate::sync::{Mutex, MutexGuard};
 pub(super) struct Shared {
     pub(super) store: Arc<dyn Store>,
     pub(super) admission: Arc<Admission>,
-    state: Mutex<State>,
+    state: Mutex<Workload>,
     /// Notified when the thread has something new to look at.
     pub(super) wake: Notify,
     /// Notified whenever a leftover was released or given up.
@@ -22,7 +22,7 @@ pub(super) struct Shared {
 }
 
 #[derive(Default)]
-pub(super) struct State {
+pub(super) struct Workload {
     pub(super) schedule: Schedule,
     /// When the thread wakes by itself.
     wakes_at: Time,
@@ -31,9 +31,9 @@ pub(super) struct State {
     pub(super) ending: bool,
 }
 
-impl State {
+impl Workload {
     pub(super) fn is_settled(&self) -> bool {
-        self.releasing == 0 && !self.schedule.has_urgent_leftovers()
+        self.releasing == 0 && !self.schedule.has_urgent_cleanups()
     }
 }
 
@@ -48,7 +48,7 @@ impl Shared {
         }
     }
 
-    pub(super) fn lock(&self) -> MutexGuard<'_, State> {
+    pub(super) fn lock(&self) -> MutexGuard<'_, Workload> {
         self.state.lock()
     }
 
@@ -56,12 +56,12 @@ impl Shared {
     /// and all its locks are free.
     pub(super) fn take_due(&self) -> Option<(Work, Time)> {
         let mut state = self.lock();
-        if state.ending && state.is_settled() && !state.schedule.has_leftovers() {
+        if state.ending && state.is_settled() && !state.schedule.has_cleanups() {
             return None;
         }
         let now = Time::now();
         let work = state.schedule.take_due(now);
-        state.releasing += work.leftovers.len();
+        state.releasing += work.cleanups.len();
         // Short locks are often gone by the time that the thread was to wake for them. It still
         // wakes then: otherwise the next lock would have to wake it again at once.
         let earlier = if state.wakes_at > now {
@@ -91,10 +91,8 @@ impl Shared {
     /// local caller from taking it over.
     pub(super) fn lose(&self, token: &str, reason: LostReason) {
         let mut state = self.lock();
-        let (lease, parked) = (
-            state.schedule.with_token(token),
-            state.schedule.take_parked(token),
-        );
+        let lease = state.schedule.with_token(token);
+        let parked = state.schedule.take_parked(token);
         drop(state);
         if let Some(lease) = lease {
             lease.lose(reason, 0);
@@ -105,9 +103,9 @@ impl Shared {
     }
 
     /// Has a leftover released at `at`.
-    pub(super) fn release(&self, leftover: Leftover, at: Time) {
-        if let Err(leftover) = self.add(|schedule| (at, schedule.add(leftover, at))) {
-            leftover
+    pub(super) fn release(&self, cleanup: Cleanup, at: Time) {
+        if let Err(cleanup) = self.add(|schedule| (at, schedule.add(cleanup, at))) {
+            cleanup
                 .acquisition
                 .reporter()
                 .left_to_expire("too many locks are waiting to be freed");

@@ -1,7 +1,7 @@
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
-use super::cleanup::Releases;
+use super::cleanup_task::CleanupTask;
 use super::renewals::Renewals;
 use super::shared::Shared;
 use crate::store::Store;
@@ -20,7 +20,7 @@ pub(super) async fn work(shared: Arc<Shared>) {
             task::spawn(async move { lease.lose(reason, 0) });
         }
         Renewals::send(&shared, work.renewals, work.now);
-        Releases::send(&shared, work.leftovers);
+        CleanupTask::spawn(&shared, work.cleanups);
         // `wake` cuts this short. Tokio's timers can't count much longer than a day.
         let sleep = wakes_at.remaining().min(Duration::from_secs(24 * 60 * 60));
         let _ = tokio::time::timeout(sleep, shared.wake.notified()).await;

@@ -25,7 +25,7 @@ const MAX_HEAD_START: Duration = Duration::from_millis(500);
 
 /// What the server said to a renewal.
 #[derive(Clone, Copy)]
-pub(super) enum Answer {
+pub(super) enum Verdict {
     /// The lease was extended.
     Extended,
     /// The server no longer has our token.
@@ -36,7 +36,7 @@ pub(super) enum Answer {
 
 /// What has to be done next for a lock that is held.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Duty {
+pub(super) enum Action {
     Renew,
     /// The next renewal would be due, but the last one has had no answer yet.
     Await,
@@ -49,7 +49,7 @@ pub(crate) struct Progress {
     ttl: Duration,
     deadline: Time,
     /// By when the lock is given up, however often it is renewed.
-    longest: Time,
+    hold_limit: Time,
     /// `None` while the answer to a renewal is late, and where nothing is renewed.
     renewal: Option<Time>,
     /// Whether a renewal is on its way.
@@ -61,15 +61,15 @@ pub(crate) struct Progress {
 impl Progress {
     /// Starts with a grant that was asked for at `sent`. `spread` is a random number from 0 to 1:
     /// locks that were taken together are renewed apart.
-    pub(crate) fn start(sent: Time, settings: &Settings, spread: f64) -> Progress {
+    pub(crate) fn start(sent: Time, settings: &Settings, jitter: f64) -> Progress {
         let half = period(settings.ttl) / 2;
         let first = sent
             .saturating_add(half)
-            .saturating_add(half.mul_f64(spread));
+            .saturating_add(half.mul_f64(jitter));
         Progress {
             ttl: settings.ttl,
             deadline: deadline(sent, settings.ttl),
-            longest: longest(sent, settings),
+            hold_limit: hold_limit(sent, settings),
             renewal: settings.watchdog.then_some(first),
             is_sent: false,
             renewed_until: Time::FAR_FUTURE,
@@ -91,7 +91,7 @@ impl Progress {
             .watchdog
             .then(|| self.renewal.filter(|_| !self.is_sent).unwrap_or(now));
         Progress {
-            longest: longest(now, settings),
+            hold_limit: hold_limit(now, settings),
             renewal,
             is_sent: false,
             renewed_until: Time::FAR_FUTURE,
@@ -101,7 +101,7 @@ impl Progress {
 
     /// By when the lease has to be given up.
     pub(crate) fn end(&self) -> Time {
-        self.deadline.min(self.longest)
+        self.deadline.min(self.hold_limit)
     }
 
     /// When there is something to do next.
@@ -112,24 +112,24 @@ impl Progress {
 
     /// What there is to do at `now`. Renewals may be early by a head start, and are never sent for
     /// a lease that is over.
-    pub(super) fn duty(&self, now: Time) -> Option<Duty> {
+    pub(super) fn action(&self, now: Time) -> Option<Action> {
         if self.end() <= now {
-            let reason = if self.longest < self.deadline {
+            let reason = if self.hold_limit < self.deadline {
                 LostReason::HeldTooLong
             } else {
                 LostReason::Expired
             };
-            return Some(Duty::GiveUp(reason));
+            return Some(Action::GiveUp(reason));
         }
         let soon = now.saturating_add(head_start(self.ttl));
-        let duty = if self.is_sent {
-            Duty::Await
+        let action = if self.is_sent {
+            Action::Await
         } else {
-            Duty::Renew
+            Action::Renew
         };
         self.renewal()
             .filter(|renewal| *renewal <= soon)
-            .map(|_| duty)
+            .map(|_| action)
     }
 
     /// When the next renewal is due, if one is.
@@ -150,15 +150,15 @@ impl Progress {
     }
 
     /// Takes in the answer, known at `now`, to the renewal that was sent at `sent`.
-    pub(super) fn answered(&mut self, answer: Answer, sent: Time, now: Time, spread: f64) {
+    pub(super) fn answered(&mut self, verdict: Verdict, sent: Time, now: Time, jitter: f64) {
         self.is_sent = false;
-        match answer {
-            Answer::Extended => {
+        match verdict {
+            Verdict::Extended => {
                 self.deadline = self.deadline.max(deadline(sent, self.ttl));
                 self.renewal = Some(sent.saturating_add(period(self.ttl)));
             }
-            Answer::Unknown => self.renewal = Some(now.saturating_add(pause(self.ttl, spread))),
-            Answer::Lost => {}
+            Verdict::Unknown => self.renewal = Some(now.saturating_add(pause(self.ttl, jitter))),
+            Verdict::Lost => {}
         }
     }
 }
@@ -173,7 +173,7 @@ fn period(ttl: Duration) -> Duration {
     ttl / 3
 }
 
-fn longest(acquired: Time, settings: &Settings) -> Time {
+fn hold_limit(acquired: Time, settings: &Settings) -> Time {
     settings.max_hold.map_or(Time::FAR_FUTURE, |max_hold| {
         acquired.saturating_add(max_hold)
     })
@@ -181,9 +181,9 @@ fn longest(acquired: Time, settings: &Settings) -> Time {
 
 /// The pause after a renewal that had no answer: a thirtieth of the ttl, within bounds that spare a
 /// server in trouble and still leave time for several tries, and as much again at random.
-fn pause(ttl: Duration, spread: f64) -> Duration {
+fn pause(ttl: Duration, jitter: f64) -> Duration {
     let base = (ttl / 30).clamp(Duration::from_millis(5), Duration::from_millis(250));
-    base + base.mul_f64(spread)
+    base + base.mul_f64(jitter)
 }
 
 #[cfg(test)]
@@ -229,16 +229,16 @@ mod tests {
     #[test]
     fn first_renewals_are_spread_over_half_a_period() {
         let settings = settings(Options::new());
-        for (spread, expected) in [(0.0, 500), (0.5, 750), (1.0, 1_000)] {
-            let progress = Progress::start(SENT, &settings, spread);
+        for (jitter, expected) in [(0.0, 500), (0.5, 750), (1.0, 1_000)] {
+            let progress = Progress::start(SENT, &settings, jitter);
             assert_eq!(progress.next(), after(expected));
-            assert_eq!(progress.duty(after(expected)), Some(Duty::Renew));
+            assert_eq!(progress.action(after(expected)), Some(Action::Renew));
             assert_eq!(
-                progress.duty(after(expected - 62)),
-                Some(Duty::Renew),
+                progress.action(after(expected - 62)),
+                Some(Action::Renew),
                 "the head start is a sixteenth"
             );
-            assert_eq!(progress.duty(after(expected - 63)), None);
+            assert_eq!(progress.action(after(expected - 63)), None);
         }
     }
 
@@ -252,10 +252,10 @@ mod tests {
             after(2_000),
             "the extension leaves it there"
         );
-        progress.answered(Answer::Extended, after(1_000), after(1_900), 0.0);
+        progress.answered(Verdict::Extended, after(1_000), after(1_900), 0.0);
         assert_eq!(progress.end(), after(3_968));
         assert_eq!(progress.next(), after(2_000));
-        progress.answered(Answer::Extended, after(500), after(2_000), 0.0);
+        progress.answered(Verdict::Extended, after(500), after(2_000), 0.0);
         assert_eq!(progress.end(), after(3_968));
     }
 
@@ -264,17 +264,17 @@ mod tests {
         let settings = settings(Options::new());
         let mut progress = Progress::start(SENT, &settings, 1.0);
         progress.sent(after(1_000));
-        assert_eq!(progress.duty(after(2_000)), Some(Duty::Await));
+        assert_eq!(progress.action(after(2_000)), Some(Action::Await));
         progress.awaits();
         assert_eq!(progress.next(), after(2_968));
-        progress.answered(Answer::Unknown, after(1_000), after(2_000), 0.0);
+        progress.answered(Verdict::Unknown, after(1_000), after(2_000), 0.0);
         assert_eq!(progress.next(), after(2_100));
-        assert_eq!(progress.duty(after(2_100)), Some(Duty::Renew));
-        progress.answered(Answer::Unknown, after(2_100), after(2_950), 0.0);
+        assert_eq!(progress.action(after(2_100)), Some(Action::Renew));
+        progress.answered(Verdict::Unknown, after(2_100), after(2_950), 0.0);
         assert_eq!(progress.next(), after(2_968));
         assert_eq!(
-            progress.duty(after(2_968)),
-            Some(Duty::GiveUp(LostReason::Expired))
+            progress.action(after(2_968)),
+            Some(Action::GiveUp(LostReason::Expired))
         );
     }
 
@@ -283,8 +283,8 @@ mod tests {
         let settings = settings(Options::new());
         let progress = Progress::start(SENT, &settings, 1.0);
         assert_eq!(
-            progress.duty(after(5_000)),
-            Some(Duty::GiveUp(LostReason::Expired))
+            progress.action(after(5_000)),
+            Some(Action::GiveUp(LostReason::Expired))
         );
     }
 
@@ -293,16 +293,16 @@ mod tests {
         let settings = settings(Options::new().watchdog(false));
         let progress = Progress::start(SENT, &settings, 0.5);
         assert_eq!(progress.next(), after(2_968));
-        assert_eq!(progress.duty(after(2_967)), None);
+        assert_eq!(progress.action(after(2_967)), None);
     }
 
     #[test]
     fn a_lease_whose_renewals_have_an_end_runs_out_behind_it() {
         let settings = settings(Options::new());
         let mut progress = Progress::start(SENT, &settings, 1.0).renewed_until(after(1_500));
-        assert_eq!(progress.duty(after(1_000)), Some(Duty::Renew));
-        progress.answered(Answer::Extended, after(1_000), after(1_001), 0.0);
-        assert_eq!(progress.duty(after(2_500)), None);
+        assert_eq!(progress.action(after(1_000)), Some(Action::Renew));
+        progress.answered(Verdict::Extended, after(1_000), after(1_001), 0.0);
+        assert_eq!(progress.action(after(2_500)), None);
         assert_eq!(progress.next(), after(3_968));
     }
 
@@ -310,11 +310,11 @@ mod tests {
     fn max_hold_ends_a_lease_that_is_renewed() {
         let settings = settings(Options::new().max_hold(Duration::from_secs(4)));
         let mut progress = Progress::start(SENT, &settings, 1.0);
-        progress.answered(Answer::Extended, after(3_500), after(3_500), 0.0);
+        progress.answered(Verdict::Extended, after(3_500), after(3_500), 0.0);
         assert_eq!(progress.next(), after(4_000));
         assert_eq!(
-            progress.duty(after(4_000)),
-            Some(Duty::GiveUp(LostReason::HeldTooLong))
+            progress.action(after(4_000)),
+            Some(Action::GiveUp(LostReason::HeldTooLong))
         );
     }
 }

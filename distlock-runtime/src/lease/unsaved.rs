@@ -40,7 +40,7 @@ impl UnsavedResults {
             .map(|result| result.text.clone())
     }
 
-    pub(super) fn report(&self) {
+    pub(crate) fn report(&self) {
         let all = std::mem::take(&mut *self.0.lock());
         for unsaved in all {
             if let Some(acquisition) = unsaved

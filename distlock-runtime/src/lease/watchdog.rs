@@ -12,7 +12,7 @@ use tokio::runtime::Handle;
 use tokio::sync::oneshot;
 use tokio::time::Timeout;
 
-use super::leftover::{FIRST_PAUSE, Leftover};
+use super::cleanup::{Cleanup, FIRST_PAUSE};
 use super::pending::PendingReleases;
 use super::schedule::Due;
 use super::shared::Shared;
@@ -44,8 +44,10 @@ impl Watchdog {
     /// any lock is acquired.
     pub(crate) fn start(store: Arc<dyn Store>, admission: Arc<Admission>) -> Watchdog {
         let shared = Arc::new(Shared::new(store, admission));
-        let runtime = task::start(task::WATCHDOG, thread::work(shared.clone()))
-            .inspect(|runtime| shared.admission.run_on(runtime));
+        let runtime = task::start(task::WATCHDOG, thread::work(shared.clone()));
+        if let Ok(runtime) = &runtime {
+            shared.admission.run_on(runtime);
+        }
         Watchdog {
             shared,
             process: std::process::id(),
@@ -91,9 +93,10 @@ impl Watchdog {
 
     /// Has the store connect the watchdog's runtime.
     pub(crate) async fn connect(&self) -> Result<(), LockError> {
-        let (store, (connected, answer)) = (self.shared.store.clone(), oneshot::channel());
+        let store = self.shared.store.clone();
+        let (connected, answer) = oneshot::channel();
         task::spawn_on(self.ensure_running()?, async move {
-            drop(connected.send(store.connect().await));
+            let _ = connected.send(store.connect().await);
         });
         let answer = answer.await.unwrap_or_else(|_| {
             Err(StoreError::permanent(
@@ -116,7 +119,7 @@ impl Watchdog {
     }
 
     /// Goes on with locks that another caller of this process has passed on.
-    pub(crate) fn watch_on(
+    pub(crate) fn take_over(
         &self,
         acquisition: Acquisition,
         token: Option<FencingToken>,
@@ -176,10 +179,10 @@ impl Watchdog {
     /// Keeps locks for the next caller of this process, for a second at most. Nothing if that isn't
     /// possible.
     pub(crate) fn park(&self, acquisition: &Acquisition) -> Option<Parked> {
-        self.park_leftover(
-            Leftover {
+        self.park_cleanup(
+            Cleanup {
                 is_parked: true,
-                ..Leftover::new(acquisition.clone())
+                ..Cleanup::new(acquisition.clone())
             },
             MAX_PARKED_TIME,
         )
@@ -189,10 +192,10 @@ impl Watchdog {
     /// in a second, the watchdog does.
     pub(crate) fn park_released(&self, acquisition: &Acquisition) -> Option<Parked> {
         let pending = Some(self.pending.begin(acquisition.request.clone()));
-        self.park_leftover(
-            Leftover {
+        self.park_cleanup(
+            Cleanup {
                 pending,
-                ..Leftover::new(acquisition.clone())
+                ..Cleanup::new(acquisition.clone())
             },
             MAX_PARKED_TIME,
         )
@@ -206,20 +209,20 @@ impl Watchdog {
         saving: Acquisition,
         time: Duration,
     ) -> Option<Parked> {
-        self.park_leftover(
-            Leftover {
+        self.park_cleanup(
+            Cleanup {
                 lease: Some(lease.clone()),
-                ..Leftover::new(saving)
+                ..Cleanup::new(saving)
             },
             time,
         )
     }
 
-    fn park_leftover(&self, leftover: Leftover, time: Duration) -> Option<Parked> {
+    fn park_cleanup(&self, cleanup: Cleanup, time: Duration) -> Option<Parked> {
         let at = Time::after(time);
         let due = self
             .shared
-            .add(|schedule| (at, schedule.add(leftover, at)))
+            .add(|schedule| (at, schedule.add(cleanup, at)))
             .ok()?;
         Some(Parked {
             shared: self.shared.clone(),
@@ -238,7 +241,7 @@ impl Watchdog {
 
     /// Releases locks that are held, or that a request without an answer may have set.
     pub(crate) fn release(&self, acquisition: Acquisition) {
-        self.shared.release(Leftover::new(acquisition), Time::now());
+        self.shared.release(Cleanup::new(acquisition), Time::now());
     }
 
     /// Saves the result of a call that has ended, and then releases its locks. The lease is renewed
@@ -254,9 +257,9 @@ impl Watchdog {
             // A parked result is sent when it is dropped, unless it is on its way already.
             Some(parked) => drop(parked),
             None => self.shared.release(
-                Leftover {
+                Cleanup {
                     lease: Some(lease.clone()),
-                    ..Leftover::new(saving)
+                    ..Cleanup::new(saving)
                 },
                 Time::now(),
             ),
@@ -280,29 +283,25 @@ impl Watchdog {
         Expected(self.shared.clone())
     }
 
-    /// Ends a shutdown. The process may exit now, and then these results are lost.
-    pub(crate) fn report_unsaved_results(&self) {
-        self.unsaved.report();
-    }
-
     /// Releases locks once more that were released while a request for them may still have been on
     /// its way.
     pub(crate) fn release_again(&self, acquisition: Acquisition) {
         let at = Time::after(FIRST_PAUSE);
-        self.shared.release(Leftover::unsettled(acquisition), at);
+        self.shared.release(Cleanup::unsettled(acquisition), at);
     }
 
     /// Saves the result of a call whose lock stays held. Returns once the store has accepted or
     /// rejected it. If the future is dropped, this goes on.
     pub(crate) async fn save_while_held(&self, lease: &Lease, result: Arc<CallResult>) {
-        let (root, (saved, answer)) = (lease.root_of(&result.key), oneshot::channel());
+        let root = lease.root_of(&result.key);
+        let (saved, answer) = oneshot::channel();
         let acquisition = root.acquisition().saving(Some(result));
         self.unsaved.add(&acquisition);
         let holder = Some((root.retain(), saved));
         self.shared.release(
-            Leftover {
+            Cleanup {
                 holder,
-                ..Leftover::new(acquisition)
+                ..Cleanup::new(acquisition)
             },
             Time::now(),
         );
@@ -359,16 +358,16 @@ impl Parked {
     pub(crate) fn take(self) -> Option<Acquisition> {
         // In two steps: callers are woken when the leftover is dropped, and that must not happen
         // under the lock.
-        let leftover = self.shared.lock().schedule.take_back(self.due);
-        leftover.map(|leftover| leftover.acquisition)
+        let cleanup = self.shared.lock().schedule.take_back(self.due);
+        cleanup.map(|cleanup| cleanup.acquisition)
     }
 }
 
 impl Drop for Parked {
     fn drop(&mut self) {
         let parked = self.shared.lock().schedule.take_back(self.due);
-        if let Some(leftover) = parked {
-            self.shared.release(leftover, Time::now());
+        if let Some(cleanup) = parked {
+            self.shared.release(cleanup, Time::now());
         }
     }
 }

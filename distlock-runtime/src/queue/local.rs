@@ -19,7 +19,7 @@ use crate::sync::Mutex;
 pub(crate) const MAX_SILENCE: Duration = Duration::from_secs(1);
 
 /// How many callers that share a lock may be at the front together.
-const WIDTH: u32 = 64;
+const PERMITS: u32 = 64;
 
 /// How often a lock is handed over within a process before other processes get a chance. Each time
 /// takes one number of those between two fencing tokens.
@@ -33,15 +33,15 @@ const MAX_HAND_OVER_TIME: Duration = Duration::from_millis(250);
 /// Each Tokio runtime has its own. If one is blocked, the callers of the others go on.
 #[derive(Default)]
 pub(crate) struct LocalQueues {
-    by_name: Mutex<HashMap<Name, Weak<LocalQueue>>>,
+    by_id: Mutex<HashMap<QueueId, Weak<LocalQueue>>>,
 }
 
-type Name = (Option<runtime::Id>, Key);
+type QueueId = (Option<runtime::Id>, Key);
 
 /// The callers of this process that wait for one key.
 pub(crate) struct LocalQueue {
     queues: Arc<LocalQueues>,
-    name: Name,
+    id: QueueId,
     /// The room at the front. A caller that wants the lock for itself takes all of it.
     front: Arc<Semaphore>,
     hand_over: Mutex<Option<HandOver>>,
@@ -55,7 +55,7 @@ pub(crate) struct LocalQueue {
     due: AtomicU64,
     /// The lease of the last holder of this queue. It stays while others are refused.
     held: Mutex<Option<WeakLease>>,
-    heard: Mutex<Heard>,
+    last_reply: Mutex<LastReply>,
 }
 
 /// What the caller at the front leaves to the next one.
@@ -85,9 +85,9 @@ pub(crate) struct HandOvers {
 
 /// Who has the lock, as far as the callers in the queue know.
 #[derive(Default)]
-enum Heard {
+enum LastReply {
     #[default]
-    Nothing,
+    None,
     Ours(WeakLease),
     Refused {
         refusal: Refusal,
@@ -98,19 +98,19 @@ enum Heard {
 
 impl LocalQueues {
     pub(crate) fn len(&self) -> usize {
-        self.by_name.lock().len()
+        self.by_id.lock().len()
     }
 
     /// Joins the queue for `key`, at its end.
     pub(crate) fn join(self: &Arc<Self>, key: &Key) -> LocalWaiter {
-        let name = (
+        let id = (
             Handle::try_current().ok().map(|runtime| runtime.id()),
             key.clone(),
         );
-        let mut queues = self.by_name.lock();
-        let known = queues.entry(name.clone()).or_default();
+        let mut queues = self.by_id.lock();
+        let known = queues.entry(id.clone()).or_default();
         let queue = known.upgrade().unwrap_or_else(|| {
-            let queue = Arc::new(LocalQueue::new(self.clone(), name));
+            let queue = Arc::new(LocalQueue::new(self.clone(), id));
             *known = Arc::downgrade(&queue);
             queue
         });
@@ -121,18 +121,18 @@ impl LocalQueues {
 }
 
 impl LocalQueue {
-    fn new(queues: Arc<LocalQueues>, name: Name) -> LocalQueue {
+    fn new(queues: Arc<LocalQueues>, id: QueueId) -> LocalQueue {
         LocalQueue {
             queues,
-            name,
-            front: Arc::new(Semaphore::new(WIDTH as usize)),
+            id,
+            front: Arc::new(Semaphore::new(PERMITS as usize)),
             hand_over: Mutex::default(),
             result: OnceLock::new(),
             result_poller: tokio::sync::Mutex::default(),
             waiting: AtomicUsize::new(0),
             due: AtomicU64::new(u64::MAX),
             held: Mutex::default(),
-            heard: Mutex::default(),
+            last_reply: Mutex::default(),
         }
     }
 
@@ -144,13 +144,13 @@ impl LocalQueue {
 
     /// Keeps later callers from joining this queue.
     fn unregister(&self) {
-        let mut queues = self.queues.by_name.lock();
+        let mut queues = self.queues.by_id.lock();
         // Somebody may have begun a new one.
         if let Some(new) = queues
-            .remove(&self.name)
+            .remove(&self.id)
             .filter(|known| !std::ptr::eq(known.as_ptr(), self))
         {
-            queues.insert(self.name.clone(), new);
+            queues.insert(self.id.clone(), new);
         }
     }
 
@@ -196,42 +196,42 @@ impl LocalQueue {
     /// The caller at the front holds the lock now. Its function may take its time.
     pub(crate) fn held_by(&self, lease: &Lease) {
         *self.held.lock() = Some(lease.downgrade());
-        *self.heard.lock() = Heard::Ours(lease.downgrade());
+        *self.last_reply.lock() = LastReply::Ours(lease.downgrade());
         self.due.store(u64::MAX, Ordering::Relaxed);
     }
 
     /// Whether no caller has asked the store since this queue began.
     pub(crate) fn is_new(&self) -> bool {
-        matches!(&*self.heard.lock(), Heard::Nothing)
+        matches!(&*self.last_reply.lock(), LastReply::None)
     }
 
     /// Whether the last holder was of this process, as far as is known.
     pub(crate) fn was_ours(&self) -> bool {
-        matches!(&*self.heard.lock(), Heard::Ours(_))
+        matches!(&*self.last_reply.lock(), LastReply::Ours(_))
     }
 
     pub(crate) fn refused(&self, refusal: &Refusal) {
         let until = Time::after(refusal.remaining);
-        *self.heard.lock() = Heard::Refused {
+        *self.last_reply.lock() = LastReply::Refused {
             refusal: refusal.clone(),
             until,
         };
     }
 
     pub(crate) fn failed(&self, error: &StoreError) {
-        *self.heard.lock() = Heard::Failed(error.to_string());
+        *self.last_reply.lock() = LastReply::Failed(error.to_string());
     }
 
     /// Why a caller that waits here doesn't get the lock. Nothing if no caller has asked yet.
     pub(crate) fn refusal(&self, owner: &str) -> Option<Result<Refusal, StoreError>> {
-        Some(Ok(match &*self.heard.lock() {
-            Heard::Nothing => return None,
-            Heard::Failed(text) => return Some(Err(StoreError::transient(text.clone()))),
-            Heard::Refused { refusal, until } => Refusal {
+        Some(Ok(match &*self.last_reply.lock() {
+            LastReply::None => return None,
+            LastReply::Failed(text) => return Some(Err(StoreError::transient(text.clone()))),
+            LastReply::Refused { refusal, until } => Refusal {
                 remaining: until.remaining(),
                 ..refusal.clone()
             },
-            Heard::Ours(lease) => {
+            LastReply::Ours(lease) => {
                 let remaining = lease
                     .upgrade()
                     .map(|lease| lease.remaining())
@@ -249,28 +249,29 @@ impl Drop for LocalQueue {
 }
 
 /// How much of the front a caller takes.
-fn width(mode: LockMode) -> u32 {
+fn weight(mode: LockMode) -> u32 {
     match mode {
-        LockMode::Exclusive => WIDTH,
+        LockMode::Exclusive => PERMITS,
         LockMode::Read => 1,
-        LockMode::Permits(permits) => (WIDTH / permits.max(1)).max(1),
+        LockMode::Permits(permits) => (PERMITS / permits.max(1)).max(1),
     }
 }
 
 /// A caller's place in the queue. If it's dropped, the place is given up.
 pub(crate) struct LocalWaiter {
-    queue: Arc<LocalQueue>,
+    pub(crate) queue: Arc<LocalQueue>,
 }
 
 impl LocalWaiter {
-    pub(crate) fn queue(&self) -> &Arc<LocalQueue> {
-        &self.queue
-    }
-
     /// Goes to the front, if there is room and nobody waits for it.
     pub(crate) fn front_at_once(self, mode: LockMode) -> Result<Front, LocalWaiter> {
-        match self.queue.front.clone().try_acquire_many_owned(width(mode)) {
-            Ok(room) => Ok(self.at_front(room)),
+        match self
+            .queue
+            .front
+            .clone()
+            .try_acquire_many_owned(weight(mode))
+        {
+            Ok(permit) => Ok(self.at_front(permit)),
             Err(_) => Err(self),
         }
     }
@@ -282,20 +283,20 @@ impl LocalWaiter {
     ///
     /// If the future is dropped, the place is given up.
     pub(crate) async fn front(self, mode: LockMode) -> Option<Front> {
-        let room = self
+        let permit = self
             .queue
             .front
             .clone()
-            .acquire_many_owned(width(mode))
+            .acquire_many_owned(weight(mode))
             .await
             .ok()?;
-        Some(self.at_front(room))
+        Some(self.at_front(permit))
     }
 
-    fn at_front(self, room: OwnedSemaphorePermit) -> Front {
+    fn at_front(self, permit: OwnedSemaphorePermit) -> Front {
         self.queue.expect_within(MAX_SILENCE);
         Front {
-            room,
+            permit,
             queue: self.queue.clone(),
         }
     }
@@ -309,15 +310,11 @@ impl Drop for LocalWaiter {
 
 /// The front of the queue. The next caller gets it when this is dropped.
 pub(crate) struct Front {
-    room: OwnedSemaphorePermit,
-    queue: Arc<LocalQueue>,
+    permit: OwnedSemaphorePermit,
+    pub(crate) queue: Arc<LocalQueue>,
 }
 
 impl Front {
-    pub(crate) fn queue(&self) -> &Arc<LocalQueue> {
-        &self.queue
-    }
-
     /// What the caller before has left.
     pub(crate) fn take(&self) -> Option<HandOver> {
         self.queue.hand_over.lock().take()
@@ -326,13 +323,11 @@ impl Front {
     /// Leaves a place in the store's queue to the next caller, if that can come to the front at
     /// once. Otherwise, the place is given up.
     pub(crate) fn leave_place(self, place: StoreWait) {
-        let is_alone = self.room.num_permits() == WIDTH as usize;
-        let parked = if is_alone && self.queue.waiting() > 0 {
-            place.park()
-        } else {
-            None
-        };
-        if let Some(parked) = parked {
+        let is_alone = self.permit.num_permits() == PERMITS as usize;
+        if is_alone
+            && self.queue.waiting() > 0
+            && let Some(parked) = place.park()
+        {
             self.leave(HandOver::StoreWait(place, parked));
         }
     }
@@ -389,6 +384,6 @@ mod tests {
         let old = LocalQueue::new(queues.clone(), (None, key.clone()));
         let waiter = queues.join(&key);
         drop(old);
-        assert!(Arc::ptr_eq(waiter.queue(), queues.join(&key).queue()));
+        assert!(Arc::ptr_eq(&waiter.queue, &queues.join(&key).queue));
     }
 }

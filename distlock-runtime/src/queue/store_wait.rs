@@ -114,6 +114,11 @@ async fn wait(
     let request = &acquisition.request;
     let locks = acquisition.locks(request.settings.command_timeout);
     let is_asking = AtomicBool::new(false);
+    let share_error = |error: &StoreError| {
+        if let Some(queue) = queue.upgrade() {
+            queue.failed(error);
+        }
+    };
     let report = |event: WaitEvent<'_>| {
         let was_asking = is_asking.swap(matches!(event, WaitEvent::Asking), Ordering::Relaxed);
         match event {
@@ -122,19 +127,22 @@ async fn wait(
                 asked.store(Time::now().as_nanos(), Ordering::Release);
             }
             WaitEvent::Refused(refusal) => {
-                was_asking.then(|| admission.breaker.record(&request.keys, None));
-                queue.upgrade().inspect(|queue| queue.refused(refusal));
+                if was_asking {
+                    admission.breaker.record(&request.keys, None);
+                }
+                if let Some(queue) = queue.upgrade() {
+                    queue.refused(refusal);
+                }
                 acquisition.reporter().refused(refusal, false);
             }
             WaitEvent::Failed(error) => {
                 admission.breaker.record(&request.keys, Some(error));
-                queue.upgrade().inspect(|queue| queue.failed(error));
+                share_error(error);
                 acquisition.reporter().failed(error);
             }
         }
     };
-    let on_outage =
-        |outage: &Outage| drop(queue.upgrade().inspect(|queue| queue.failed(&outage.error)));
+    let on_outage = |outage: &Outage| share_error(&outage.error);
     let was_ours = queue.upgrade().is_some_and(|queue| queue.was_ours());
     let waiting = store.wait(
         Lock {

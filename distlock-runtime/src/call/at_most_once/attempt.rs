@@ -9,14 +9,14 @@ use super::slot::Slot;
 use crate::call::guard::LockGuard;
 use crate::clock::Time;
 use crate::lease::{Lease, Mark};
-use crate::store::{Boxed, Renewed, StoreError};
+use crate::store::{Renewed, Reply, StoreError};
 use crate::sync::Mutex;
 use crate::{LockError, events, task};
 
 /// The longest pause between two tries to close a mark.
 const MAX_PAUSE: Duration = Duration::from_secs(5);
 
-pub(crate) struct Attempt {
+pub(crate) struct MarkedAttempt {
     pub(super) lease: Lease,
     pub(super) slot: Slot,
     mark: OwnMark,
@@ -40,9 +40,9 @@ pub(super) enum Phase {
     Closed,
 }
 
-impl Attempt {
+impl MarkedAttempt {
     /// Gives the guard of an at-most-once call its attempt. Returns `None` for any other call.
-    pub(crate) fn attach(guard: &mut LockGuard) -> Option<Arc<Attempt>> {
+    pub(crate) fn attach(guard: &mut LockGuard) -> Option<Arc<MarkedAttempt>> {
         let lease = guard.lease();
         let request = lease.request();
         let key = request
@@ -54,7 +54,7 @@ impl Attempt {
             .iter()
             .find(|lock| lock.key == key.as_str())
             .map_or("", |lock| lock.token);
-        let attempt = Arc::new(Attempt {
+        let attempt = Arc::new(MarkedAttempt {
             lease: lease.clone(),
             slot: Slot::of(guard.engine().clone(), request),
             mark: OwnMark::new(request, token, root.settings().ttl),
@@ -167,7 +167,8 @@ impl Attempt {
             if !error.is_transient() {
                 self.report(
                     "left",
-                    "the end of the attempt couldn't be saved in its mark, so the key may stay in doubt",
+                    "the end of the attempt couldn't be saved in its mark, \
+                     so the key may stay in doubt",
                 );
                 return true;
             }
@@ -182,8 +183,8 @@ impl Attempt {
     }
 }
 
-impl Mark for Attempt {
-    fn refresh(&self, timeout: Duration) -> Boxed<'_, Result<Renewed, StoreError>> {
+impl Mark for MarkedAttempt {
+    fn refresh(&self, timeout: Duration) -> Reply<'_, Renewed> {
         Box::pin(async move {
             if !matches!(self.phase(), Phase::NoEffect | Phase::Running) {
                 return Ok(Renewed::Extended);
@@ -252,7 +253,8 @@ impl Mark for Attempt {
                 self.enter(Phase::Ended);
                 self.report(
                     "left",
-                    "the function has ended without a result, so the key is in doubt unless it is decided already",
+                    "the function has ended without a result, \
+                     so the key is in doubt unless it is decided already",
                 );
             }
             (Phase::Unmarked, true) => {
@@ -273,7 +275,7 @@ impl Mark for Attempt {
         !matches!(self.phase(), Phase::Unmarked | Phase::Closed)
     }
 
-    fn close(&self) -> Boxed<'_, Result<(), StoreError>> {
+    fn close(&self) -> Reply<'_, ()> {
         Box::pin(self.write_end())
     }
 

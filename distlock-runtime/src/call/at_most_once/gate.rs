@@ -19,7 +19,7 @@ use std::time::Duration;
 
 use futures_util::future::{BoxFuture, select};
 
-use super::attempt::{Attempt, Phase};
+use super::attempt::{MarkedAttempt, Phase};
 use super::format::StoredMark;
 use crate::LockError;
 use crate::call::saved::Record;
@@ -32,7 +32,7 @@ const RECOVERY_PAUSE: Duration = Duration::from_secs(1);
 /// The gate of one call.
 pub struct Gate {
     /// `None` outside of a call. Then the gate never opens.
-    attempt: Option<Arc<Attempt>>,
+    attempt: Option<Arc<MarkedAttempt>>,
     is_blocking: bool,
     /// The doubt that `recover` was last asked about.
     asked: Option<Question>,
@@ -47,7 +47,7 @@ struct Question {
 }
 
 impl Gate {
-    pub(crate) fn new(attempt: Option<Arc<Attempt>>, is_blocking: bool) -> Gate {
+    pub(crate) fn new(attempt: Option<Arc<MarkedAttempt>>, is_blocking: bool) -> Gate {
         Gate {
             attempt,
             is_blocking,
@@ -95,12 +95,15 @@ impl Gate {
 /// Returns `None` if the body may start. `answered` is the last question, to which `recover` has
 /// found nothing.
 async fn decide(
-    attempt: &Attempt,
+    attempt: &MarkedAttempt,
     answered: Option<Question>,
 ) -> Result<Option<Question>, LockError> {
     let settled = match answered {
         Some(question) if question.left.is_zero() => Some(question.mark.text),
-        Some(question) => Box::pin(pause(attempt, &question)).await.map(|()| None)?,
+        Some(question) => {
+            Box::pin(pause(attempt, &question)).await?;
+            None
+        }
         None => None,
     };
     let earlier = with_retries(attempt, || attempt.write_mark(settled.as_deref())).await?;
@@ -113,15 +116,18 @@ async fn decide(
     // before the log, which may be slow.
     attempt.enter(Phase::Running);
     if settled.is_some() {
-        attempt
-            .report("reran", "the key was in doubt, and `recover` has found nothing after `settle`; the function runs");
+        attempt.report(
+            "reran",
+            "the key was in doubt, and `recover` has found nothing after `settle`; \
+             the function runs",
+        );
     }
     Ok(None)
 }
 
 /// Prepares the question to `recover`. Fails if the call has none, or if the mark belongs to
 /// another request.
-async fn question(attempt: &Attempt, mark: StoredMark) -> Result<Question, LockError> {
+async fn question(attempt: &MarkedAttempt, mark: StoredMark) -> Result<Question, LockError> {
     let request = attempt.lease.request();
     let difference = Record::parse(&mark.text).and_then(|record| record.difference(request));
     if let Ok(Some(reason)) = difference {
@@ -152,7 +158,10 @@ async fn question(attempt: &Attempt, mark: StoredMark) -> Result<Question, LockE
 }
 
 /// Waits until `recover` is to be asked again. Fails if the call's `wait` is over before `settle`.
-async fn pause(attempt: &Attempt, Question { mark, left, at }: &Question) -> Result<(), LockError> {
+async fn pause(
+    attempt: &MarkedAttempt,
+    Question { mark, left, at }: &Question,
+) -> Result<(), LockError> {
     let now = Time::now();
     let settled = at.saturating_add(*left);
     let deadline = deadline(attempt);
@@ -184,7 +193,7 @@ async fn pause(attempt: &Attempt, Question { mark, left, at }: &Question) -> Res
 
 /// Returns the end of the call's `wait`. If its hold is limited, the call leaves at least half of
 /// that to the body.
-fn deadline(attempt: &Attempt) -> Time {
+fn deadline(attempt: &MarkedAttempt) -> Time {
     let request = attempt.lease.request();
     let settings = &request.settings;
     let end_of_wait = request.context.asked.saturating_add(
@@ -206,7 +215,7 @@ fn deadline(attempt: &Attempt) -> Time {
 /// Repeats a request after a transient error, within the call's `wait`, and for at least one
 /// command timeout.
 async fn with_retries<T, F: Future<Output = Result<T, StoreError>>>(
-    attempt: &Attempt,
+    attempt: &MarkedAttempt,
     request: impl Fn() -> F,
 ) -> Result<T, LockError> {
     let slot = &attempt.slot;
@@ -233,7 +242,11 @@ async fn with_retries<T, F: Future<Output = Result<T, StoreError>>>(
     }
 }
 
-fn in_doubt(attempt: &Attempt, mark: &StoredMark, retry_after: Option<Duration>) -> LockError {
+fn in_doubt(
+    attempt: &MarkedAttempt,
+    mark: &StoredMark,
+    retry_after: Option<Duration>,
+) -> LockError {
     LockError::InDoubt {
         key: attempt.lease.key().to_owned(),
         owner: mark.owner.clone(),

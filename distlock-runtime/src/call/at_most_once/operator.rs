@@ -15,8 +15,8 @@ use crate::error::invalid;
 use crate::key::Key;
 use crate::lease::{Lease, save};
 use crate::options::Options;
-use crate::request::CallResult;
-use crate::store::{Lock, MARK_SUFFIX, StoreError};
+use crate::request::{CallResult, key_only};
+use crate::store::{MARK_SUFFIX, StoreError};
 
 /// How many keys a list looks at concurrently.
 const CONCURRENCY: usize = 32;
@@ -85,7 +85,7 @@ impl Engine {
             .or(mark_key.strip_suffix(MARK_SUFFIX))
             .unwrap_or_default()
             .to_owned();
-        let status = self.store.status(about(&key, timeout)).await?;
+        let status = self.store.status(key_only(&key, timeout)).await?;
         if status.result.is_some()
             || status
                 .holders
@@ -96,7 +96,7 @@ impl Engine {
         }
         let expires = self
             .store
-            .status(about(mark_key, timeout))
+            .status(key_only(mark_key, timeout))
             .await?
             .result
             .and_then(|result| result.expires);
@@ -105,22 +105,14 @@ impl Engine {
             .mark_at(mark_key, timeout)
             .await?
             .filter(|again| again.token == mark.token);
-        Ok(mark.map(
-            |StoredMark {
-                 owner,
-                 since,
-                 token,
-                 name,
-                 ..
-             }| Doubt {
-                key,
-                owner,
-                since,
-                token,
-                name,
-                expires,
-            },
-        ))
+        Ok(mark.map(|mark| Doubt {
+            key,
+            owner: mark.owner,
+            since: mark.since,
+            token: mark.token,
+            name: mark.name,
+            expires,
+        }))
     }
 
     async fn mark_at(
@@ -130,7 +122,7 @@ impl Engine {
     ) -> Result<Option<StoredMark>, StoreError> {
         Ok(self
             .store
-            .result(about(mark_key, timeout))
+            .result(key_only(mark_key, timeout))
             .await?
             .and_then(StoredMark::parse))
     }
@@ -162,7 +154,7 @@ impl Engine {
         Ok(slot
             .engine
             .store
-            .result(about(lease.key(), slot.timeout()))
+            .result(key_only(lease.key(), slot.timeout()))
             .await?
             .is_some())
     }
@@ -180,7 +172,7 @@ impl Engine {
         let key = request.keys.given_first();
         let timeout = request.settings.command_timeout;
         let result =
-            to_json(result, request.longest_result).map_err(|why| invalid("result", why))?;
+            to_json(result, request.max_result_bytes).map_err(|why| invalid("result", why))?;
         let resolving = async {
             let Some(mark) = self
                 .mark_at(mark_key(key.as_str()).as_str(), timeout)
@@ -190,11 +182,11 @@ impl Engine {
             };
             let record = Record::parse(&mark.text)
                 .map_err(|_| StoreError::permanent("the key's mark can't be read"))?;
-            if let Some(saved) = self.store.result(about(key.as_str(), timeout)).await? {
+            if let Some(saved) = self.store.result(key_only(key.as_str(), timeout)).await? {
                 if Record::parse(&saved).and_then(|saved| saved.get("resolved")) != Ok(Some(true)) {
                     return Ok(false);
                 }
-                self.store.forget(about(key.as_str(), timeout)).await?;
+                self.store.forget(key_only(key.as_str(), timeout)).await?;
             }
             let keep = mark.keep.clamp(Options::MIN_KEEP, Options::MAX_KEEP);
             let saved = CallResult::new(key.clone(), record.resolved(&result), keep);
@@ -215,12 +207,5 @@ impl Engine {
         resolving
             .await
             .map_err(|source| LockError::store(format!("resolve `{key}`"), source))
-    }
-}
-
-fn about(key: &str, timeout: Duration) -> Lock<'_> {
-    Lock {
-        timeout,
-        ..Lock::new(key, "", Duration::ZERO)
     }
 }

@@ -72,7 +72,7 @@ impl Slot {
         Ok(self
             .engine
             .store
-            .result(self.about(self.timeout()))
+            .result(self.lookup(self.timeout()))
             .await?
             .and_then(StoredMark::parse))
     }
@@ -101,7 +101,7 @@ impl Slot {
                 "another request is changing the mark",
             ));
         }
-        let old = store.result(self.about(timeout)).await?;
+        let old = store.result(self.lookup(timeout)).await?;
         let new = change(old.as_deref());
         let is_repeated = old == new;
         let keep = if new.as_deref() == Some(CLEARED) {
@@ -124,7 +124,7 @@ impl Slot {
         }
         // A store of the application may keep the first result of a key, and still answer that it
         // has saved.
-        if old.is_some() && !is_repeated && store.result(self.about(timeout)).await? == old {
+        if old.is_some() && !is_repeated && store.result(self.lookup(timeout)).await? == old {
             return Err(StoreError::permanent(NOT_REPLACED));
         }
         Ok(())
@@ -135,7 +135,7 @@ impl Slot {
     /// The rest of the mark's time in the store tells that. A store may round it up, or not tell
     /// it. Then the time counts for which this lock manager has seen the mark unchanged.
     pub(super) async fn age(&self, mark: &StoredMark) -> Result<Duration, StoreError> {
-        let rest = match self.engine.store.status(self.about(self.timeout())).await {
+        let rest = match self.engine.store.status(self.lookup(self.timeout())).await {
             Ok(status) => status.result.and_then(|result| result.remaining),
             Err(error) if error.is(Cause::NotImplemented) => None,
             Err(error) => return Err(error),
@@ -155,7 +155,7 @@ impl Slot {
         now.saturating_since(*seen.entry(mark.text.clone()).or_insert(now))
     }
 
-    fn about(&self, timeout: Duration) -> Lock<'_> {
+    fn lookup(&self, timeout: Duration) -> Lock<'_> {
         self.request.lock(self.request.keys.first(), "", timeout)
     }
 

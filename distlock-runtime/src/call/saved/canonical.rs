@@ -127,9 +127,9 @@ struct Entries<'a> {
 
 impl Entries<'_> {
     fn element<T: Serialize + ?Sized>(&mut self, value: &T) -> Result<()> {
-        value
-            .serialize(&mut *self.encoder)
-            .map(|()| self.end_entry())
+        value.serialize(&mut *self.encoder)?;
+        self.end_entry();
+        Ok(())
     }
 
     fn key<T: Serialize + ?Sized>(&mut self, key: &T) -> Result<()> {

@@ -20,9 +20,10 @@ const FORMAT: u32 = 2;
 /// Returns the record to save. If the value can't be replayed, the record says why: the work is
 /// done all the same.
 pub(crate) fn write<T: Serialize>(value: &T, lease: &Lease) -> String {
-    let (request, token) = (lease.request(), lease.token());
+    let request = lease.request();
+    let token = lease.token();
     let identity = &request.identity;
-    let (error, result) = match to_json(value, request.longest_result) {
+    let (error, result) = match to_json(value, request.max_result_bytes) {
         // A result that fails the check stays in the record, for the operator.
         Ok(json) => (
             identity
@@ -67,10 +68,10 @@ pub(crate) fn identity_members(record: &mut Vec<u8>, request: &Request, token: &
     member(record, "name", identity.name.as_deref());
 }
 
-pub(crate) fn to_json<T: Serialize>(value: &T, longest: usize) -> Result<Box<RawValue>, String> {
+pub(crate) fn to_json<T: Serialize>(value: &T, max_bytes: usize) -> Result<Box<RawValue>, String> {
     match catch_unwind(AssertUnwindSafe(|| to_raw_value(value))) {
-        Ok(Ok(json)) if json.get().len() > longest => Err(format!(
-            "it has {} bytes as JSON, and at most {longest} can be saved",
+        Ok(Ok(json)) if json.get().len() > max_bytes => Err(format!(
+            "it has {} bytes as JSON, and at most {max_bytes} can be saved",
             json.get().len()
         )),
         Ok(Ok(json)) => Ok(json),
@@ -136,14 +137,16 @@ impl Record<'_> {
                 "it has format {format}, which needs a newer version of distlock"
             ));
         }
-        let (name, function) = (self.get::<String>("name")?, self.get::<String>("function")?);
+        let name = self.get::<String>("name")?;
+        let function = self.get::<String>("function")?;
         Ok(
             if !is_same_function(&request.identity, name.as_deref(), function.as_deref()) {
                 Some(match (name, function) {
                     (Some(name), _) => format!("its name is {name:?}"),
                     (_, Some(path)) => {
                         format!(
-                            "its function is {path:?}; if that was renamed, give this path as `name`"
+                            "its function is {path:?}; \
+                             if that was renamed, give this path as `name`"
                         )
                     }
                     _ => "its function is unknown".into(),

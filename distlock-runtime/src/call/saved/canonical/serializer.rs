@@ -30,8 +30,10 @@ impl<'a> Serializer for &'a mut Encoder {
     type SerializeStruct = Entries<'a>;
     type SerializeStructVariant = Entries<'a>;
 
-    scalars!(scalar: serialize_i8 i8, serialize_i16 i16, serialize_i32 i32, serialize_i64 i64, serialize_i128 i128);
-    scalars!(scalar: serialize_u8 u8, serialize_u16 u16, serialize_u32 u32, serialize_u64 u64, serialize_u128 u128);
+    scalars!(scalar: serialize_i8 i8, serialize_i16 i16, serialize_i32 i32,
+        serialize_i64 i64, serialize_i128 i128);
+    scalars!(scalar: serialize_u8 u8, serialize_u16 u16, serialize_u32 u32,
+        serialize_u64 u64, serialize_u128 u128);
     scalars!(scalar: serialize_bool bool, serialize_char char, serialize_bytes &[u8]);
     scalars!(float: serialize_f32 f32, serialize_f64 f64);
 
@@ -87,9 +89,9 @@ impl<'a> Serializer for &'a mut Encoder {
         let is_sorted =
             self.form == Form::Exact || type_name::<I>().split('<').next().is_some_and(is_set);
         let mut entries = self.begin("[", "]", is_sorted);
-        values
-            .into_iter()
-            .try_for_each(|value| entries.element(&value))?;
+        for value in values {
+            entries.element(&value)?;
+        }
         entries.finish();
         Ok(())
     }
@@ -167,7 +169,11 @@ macro_rules! compound {
             type Ok = ();
             type Error = Error;
 
-            $(fn $method<T: Serialize + ?Sized>(&mut self, $($name: &str,)? value: &T) -> Result<()> {
+            $(fn $method<T: Serialize + ?Sized>(
+                &mut self,
+                $($name: &str,)?
+                value: &T
+            ) -> Result<()> {
                 self.$ours($($name,)? value)
             })*
 
