@@ -1,8 +1,9 @@
 //! Admission control: decides when a request may go to the store.
 //!
-//! Each shard has a circuit breaker, and limits on its requests in flight. Renewals and the
-//! releases of running calls bypass both, so they never queue behind more than a few acquisitions.
-//! Only a release with a long result waits for its turn.
+//! Each shard has a circuit breaker (`breaker.rs`), and limits on its requests in flight
+//! (`lanes.rs`). Renewals and the releases of running calls bypass both, so they never queue behind
+//! more than a few acquisitions. The exception is a release with a long result, which waits for a
+//! slot. If the store has no shards, every request is admitted at once.
 
 mod waiter;
 mod breaker;
@@ -22,20 +23,22 @@ use crate::key::Keys;
 use crate::request::Request;
 use crate::store::Store;
 
+/// The circuit breaker and the lanes of one lock manager.
 pub(crate) struct Admission {
     pub(crate) breaker: Arc<Breaker>,
     lanes: Arc<Lanes>,
     store: Arc<dyn Store>,
 }
 
-/// Allows one request. Keep it until the request has ended.
+/// The permission to send one request. Keep it until the request has ended.
 #[derive(Default)]
 pub(crate) struct Permit {
+    /// The slot in the request's own lane, and one in [`Lane::Yielding`] if that was needed.
     _slots: [Option<Slot>; 2],
 }
 
 impl Admission {
-    /// `timeout` is the lock manager's command timeout.
+    /// Creates the admission control for a store. `timeout` is the lock manager's command timeout.
     pub(crate) fn new(store: Arc<dyn Store>, timeout: Duration, log: Arc<FailureLog>) -> Admission {
         let lanes = Arc::new(Lanes::new(timeout));
         Admission {
@@ -45,12 +48,12 @@ impl Admission {
         }
     }
 
-    /// Sets the runtime of probes and timers.
+    /// Sets the runtime on which probes and timers run.
     pub(crate) fn run_on(&self, runtime: &Handle) {
         let _ = self.lanes.runtime.set(runtime.clone());
     }
 
-    /// Admits a request if that needs no waiting.
+    /// Returns a permit if one is available without waiting.
     pub(crate) fn try_admit(&self, keys: &Keys, lane: Lane) -> Option<Permit> {
         let Some(shard) = self.store.shard(keys.first().as_str()) else {
             return Some(Permit::default());
@@ -67,10 +70,11 @@ impl Admission {
     ///
     /// # Errors
     ///
-    /// As soon as the store is known to be down.
+    /// Fails as soon as the store is known to be down.
     pub(crate) async fn admit(&self, keys: &Keys, lane: Lane) -> Result<Permit, Outage> {
         let mut permit = None;
         loop {
+            // Also checked after `enter`: the shard may have gone down while this request queued.
             if let Some(outage) = self.outage(keys, lane) {
                 return Err(outage);
             }
@@ -81,7 +85,8 @@ impl Admission {
         }
     }
 
-    /// Does the same, but waits out outages, and tells `on_outage` of each.
+    /// Waits for a free slot, and also for the end of each outage. Calls `on_outage` before it
+    /// waits one out.
     pub(crate) async fn admit_when_up(
         &self,
         request: &Request,
@@ -99,7 +104,7 @@ impl Admission {
         }
     }
 
-    /// Returns `None` if the lane is reset meanwhile.
+    /// Queues for the slots of one request. Returns `None` if the lane is reset meanwhile.
     async fn enter(&self, keys: &Keys, lane: Lane) -> Option<Permit> {
         let Some(shard) = self.store.shard(keys.first().as_str()) else {
             return Some(Permit::default());
@@ -115,8 +120,8 @@ impl Admission {
         })
     }
 
-    /// An acquisition needs the shards of all its keys. A release is useful while one of them is
-    /// up.
+    /// Returns the outage that blocks a request, if there is one. An acquisition needs the shards
+    /// of all its keys. A release is useful as long as one of the shards is up.
     pub(crate) fn outage(&self, keys: &Keys, lane: Lane) -> Option<Outage> {
         let mut outages = keys
             .iter()

@@ -1,4 +1,27 @@
-//! One call, from its keys to its end.
+//! One call of a locked function: acquire the locks, run the body, release the locks.
+//!
+//! # Steps
+//!
+//! 1. [`Engine::request`] resolves and checks the options. Nothing is sent yet.
+//! 2. `acquire.rs` gets the locks. Without `wait`, it retries with backoff (`attempts.rs`). With
+//!    `wait`, it queues (`wait.rs`, `wait_all.rs`). Keys that the task already holds are reentered
+//!    (`nested.rs`). An idempotent call may get a saved result instead, and skips steps 3 and 4.
+//! 3. `lifecycle.rs` polls the body, and checks the lease before each poll. The watchdog renews the
+//!    lease meanwhile.
+//! 4. `guard.rs` releases the locks and saves the result, or hands the lock over to the next local
+//!    caller.
+//! 5. `run.rs` turns the outcome into the function's return value (`outcome.rs`).
+//!
+//! # Invariants
+//!
+//! - A call can be dropped at any `.await`. So whatever it may have in the store has an owner whose
+//!   `Drop` passes it to the watchdog: `Claim` or `StoreWait` before the grant, and [`LockGuard`]
+//!   after it.
+//! - The body starts only under a lease that is held, and is dropped before its lock is released.
+//! - Several keys are awaited in sorted order. So calls with several keys don't deadlock each
+//!   other. Nested calls that add keys can, and `order.rs` warns of that.
+//! - Only `run.rs` and the conversions of the result are compiled for each locked function. The
+//!   rest sees the body as a trait object.
 
 mod run;
 mod lifecycle;

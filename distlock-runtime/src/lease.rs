@@ -1,4 +1,38 @@
-//! Keeping a lock that was acquired: its deadline, its renewals, and what becomes of it in the end.
+//! Leases: how long a held lock can be relied on, how it is renewed, and how it is released if its
+//! call can't do that.
+//!
+//! # Data
+//!
+//! A [`Lease`] is shared by a call and the [`Watchdog`]. Its state is one atomic [`Phase`]:
+//!
+//! ```text
+//!               ┌─ the call ends ─▶ Ended ─ the release finds the lock gone ─┐
+//! Until(time) ──┤                                                            ▼
+//!   ▲   │       └─ the time passes, the store reports a loss, shutdown ─▶ Lost(reason)
+//!   └───┘ a renewal succeeds in time
+//! ```
+//!
+//! The watchdog is a thread with a schedule (`schedule.rs`) of leases to renew and of *cleanups*. A
+//! cleanup (`cleanup.rs`) is a release that is retried in the background.
+//!
+//! # Steps
+//!
+//! 1. After a grant, [`Watchdog::watch`] creates the lease and schedules its first renewal.
+//! 2. The watchdog renews it about every third of its ttl (`timing.rs`, `renewals.rs`).
+//! 3. The call takes the lease out of the schedule, ends it, and releases the lock (`release.rs`).
+//!    With a result to save, the lease is renewed until the store has the result.
+//! 4. If the call is dropped or its release fails, the lock becomes a cleanup (`cleanup_task.rs`).
+//!
+//! # Invariants
+//!
+//! - The deadline counts from before the request was sent, minus a margin for clock drift. So the
+//!   lease ends here before the lock expires in the store.
+//! - Expiry doesn't depend on the watchdog: every check compares the deadline with the clock.
+//! - Each change of phase is a compare-and-swap, and none leads from `Ended` or `Lost` back to
+//!   `Until`. So a late renewal can't revive a lease, and a loss is announced exactly once.
+//!
+//! A nested call's lease has no deadline of its own (`nesting.rs`). Work that outlives its call can
+//! delay the release (`retention.rs`).
 
 mod phase;
 mod nesting;
@@ -69,45 +103,48 @@ use crate::{FencingToken, LockError, LostReason, events};
 #[derive(Clone)]
 pub struct Lease(Arc<Inner>);
 
-/// What a renewal needs comes first, and so in few cache lines. With thousands of leases, renewals
-/// mostly wait for memory.
+/// The shared state of a lease. The fields that a renewal needs come first, to fit in few cache
+/// lines: with thousands of leases, renewals mostly wait for memory.
 #[repr(C)]
 struct Inner {
-    /// How far this has come, while it is in the watchdog's schedule. It only changes under the
-    /// schedule's lock.
+    /// The renewal state, while the lease is in the watchdog's schedule. Changes only under the
+    /// schedule's mutex.
     progress: Mutex<Option<Progress>>,
-    /// No two leases have the same. It puts those in order that are due at the same time.
+    /// A unique number. It orders the leases that are due at the same time.
     number: u64,
     state: AtomicPhase,
     acquisition: Acquisition,
+    /// The marks of at-most-once calls, which each renewal refreshes.
     marks: OnceLock<mark::Marks>,
     /// The leases that hold the locks of a nested call. Empty for any other call.
     outer: Box<[Lease]>,
-    /// A nested call may add one, or raise it.
+    /// The fencing token. A nested call may set or raise it.
     fencing_token: Mutex<Option<FencingToken>>,
+    /// The time from which `max_hold` counts.
     acquired: Time,
     /// When the lock was lost, if it was.
     lost_at: OnceLock<Time>,
-    /// Which of the keys was lost first.
+    /// The index of the key that was lost first.
     lost_key: AtomicUsize,
-    /// Notified of the loss, and of the beginning of a shutdown.
+    /// Notified of the loss, of the start of a shutdown and, for [`Lease::stopping`], of the
+    /// release.
     lost: Notify,
     stop: stopping::Stop,
-    /// Whom to wake if the lock is lost while the function waits for something.
+    /// The task that polls the function. Woken if the lock is lost.
     body: AtomicWaker,
-    /// The calls that use this lease. They are woken when it ends, since another task may poll them
-    /// by then.
+    /// The leases of nested calls. Their tasks are woken when this lease ends, because a nested
+    /// call may have moved to another task.
     nested: Mutex<Vec<Weak<Inner>>>,
     transaction: transaction::Transaction,
-    /// What the retentions share. `None` once the lease is sealed, which is when its release
-    /// begins.
+    /// The state that all [`Retention`]s share. `None` once the lease is *sealed*: its release has
+    /// begun, and it can't be retained any more.
     retention: Mutex<Option<Weak<retention::Retained>>>,
-    /// For each key, what its nested calls lock among themselves.
+    /// For each key, the read-write lock with which concurrent nested calls exclude each other.
     nested_locks: OnceLock<Box<[Arc<Semaphore>]>>,
 }
 
 impl Lease {
-    /// What a function sees as its lease when it runs outside of its call.
+    /// Returns an ended lease, for a function body that runs outside of its call.
     pub(crate) fn none() -> Lease {
         let acquisition = Acquisition::new(Arc::new(Request::nothing()));
         Lease::new(
@@ -119,7 +156,7 @@ impl Lease {
         )
     }
 
-    /// The lease of locks that were acquired at `acquired`.
+    /// Creates a lease, without adding it to the schedule.
     fn new(
         acquisition: Acquisition,
         fencing_token: Option<FencingToken>,
@@ -227,6 +264,7 @@ impl Lease {
         .0
     }
 
+    /// Waits until this root lease is lost.
     async fn own_loss(&self) -> LostReason {
         when(&self.0.lost, || {
             self.check()
@@ -236,8 +274,8 @@ impl Lease {
         .await
     }
 
-    /// Returns whether the store still has the locks of a lease that has ended, and that is renewed
-    /// for its unsaved result.
+    /// Returns whether an ended lease is still being renewed for its unsaved result, so that the
+    /// store still has its locks.
     pub(crate) fn is_kept_for_result(&self) -> bool {
         self.progress()
             .is_some_and(|progress| Time::now() < progress.end())
@@ -263,12 +301,13 @@ impl Lease {
         &self.0.acquisition
     }
 
-    /// The token that the store has given with the lock, also if this call didn't ask for one.
+    /// Returns the fencing token that came with the lock, even if this call didn't ask for one.
     pub(crate) fn any_fencing_token(&self) -> Option<FencingToken> {
         *self.0.fencing_token.lock()
     }
 
-    /// Judges the lease by the clock. The reason is [`LostReason::Released`] once it has ended.
+    /// Checks that the lock is held, and marks the lease as lost if its deadline has passed. After
+    /// a release, the error is [`LostReason::Released`].
     pub(crate) fn check(&self) -> Result<(), LostReason> {
         match (self.0.state.phase(), &*self.0.outer) {
             (Phase::Ended, _) => Err(LostReason::Released),
@@ -278,17 +317,19 @@ impl Lease {
         }
     }
 
+    /// Marks the lease as lost if `deadline` has passed at `now`.
     fn check_at(&self, deadline: Time, now: Time) -> Result<(), LostReason> {
         if now < deadline {
             return Ok(());
         }
-        // Unless the watchdog has extended it in this very moment, it is over.
         let reason = match self.settings().max_hold {
             Some(max_hold) if self.0.acquired.saturating_add(max_hold) <= now => {
                 LostReason::HeldTooLong
             }
             _ => LostReason::Expired,
         };
+        // The watchdog may have extended the lease since `deadline` was read, so the
+        // compare-and-swap tests the current deadline again.
         let is_over = |phase| matches!(phase, Phase::Until(deadline) if deadline <= now);
         match self.0.state.change_if(is_over, Phase::Lost(reason)) {
             Ok(_) => {
@@ -301,15 +342,15 @@ impl Lease {
         }
     }
 
-    /// Moves the deadline, unless the lease is over by now: a lost lock is never taken up again
-    /// behind the function's back.
+    /// Moves the deadline to `until`. Returns `false` if the lease is over at `now`: the function
+    /// may already have seen the loss, so the lease must stay lost.
     fn extend(&self, until: Time, now: Time) -> bool {
         let lasts = |phase| matches!(phase, Phase::Until(deadline) if now < deadline);
         self.0.state.change_if(lasts, Phase::Until(until)).is_ok()
     }
 
-    /// Ends the lease since the lock is lost, unless it has ended before. `key` says which one, if
-    /// there are several.
+    /// Marks the lease as lost, unless it is already lost or ended. `key` is the index of the lost
+    /// key.
     pub(crate) fn lose(&self, reason: LostReason, key: usize) {
         self.lose_if(|phase| matches!(phase, Phase::Until(_)), reason, key);
     }
@@ -321,11 +362,11 @@ impl Lease {
         }
     }
 
-    /// Ends the lease since the call ends. Returns how long it would have lasted.
+    /// Ends the lease because its call ends. Returns the time that it had left.
     ///
     /// # Errors
     ///
-    /// How the lock was lost before.
+    /// The reason, if the lock was lost before.
     pub(crate) fn end(&self) -> Result<Duration, LostReason> {
         let now = Time::now();
         if let Phase::Until(deadline) = self.0.state.phase() {
@@ -346,16 +387,18 @@ impl Lease {
         }
     }
 
-    /// The release has shown that the lock was lost before.
+    /// Marks an ended lease as lost, because its release has found the lock gone.
     pub(crate) fn was_gone(&self, key: usize) {
         self.lose_if(|phase| phase == Phase::Ended, LostReason::Gone, key);
     }
 
-    /// Whether the lock was released before it was lost.
+    /// Returns whether the call has ended the lease, and no loss is known.
     pub(crate) fn has_ended(&self) -> bool {
         self.0.state.phase() == Phase::Ended
     }
 
+    /// Reports a loss, and wakes everything that depends on the lease. Only the thread that has
+    /// changed the phase calls this.
     fn announce(&self, reason: LostReason) {
         self.0.lost_at.get_or_init(Time::now);
         // Log first: the caller may exit the process as soon as it wakes. If the log panics, the
@@ -375,7 +418,7 @@ impl Lease {
         }
     }
 
-    /// How long the lock has been held, or was held until it was lost.
+    /// Returns how long the lock has been held, or was held until its loss.
     pub(crate) fn held_for(&self) -> Duration {
         self.0
             .lost_at
@@ -385,7 +428,7 @@ impl Lease {
             .saturating_since(self.0.acquired)
     }
 
-    /// How long the lock has been known to be lost.
+    /// Returns the time since the loss was noticed, or zero if there was none.
     pub(crate) fn lost_for(&self) -> Duration {
         self.0
             .lost_at
@@ -393,6 +436,8 @@ impl Lease {
             .map_or(Duration::ZERO, |lost_at| lost_at.age())
     }
 
+    /// Returns the error for a loss. In a nested call, it names the key of the outer lease that was
+    /// lost.
     pub(crate) fn lost_error(&self, reason: LostReason) -> LockError {
         let lease = self
             .roots()
@@ -410,7 +455,7 @@ impl Lease {
         }
     }
 
-    /// Has the task woken that polls the function, if the lock is lost.
+    /// Registers the task that polls the function, to be woken if the lock is lost.
     pub(crate) fn watch_body(&self, waker: &Waker) {
         self.0.body.register(waker);
     }
@@ -420,7 +465,7 @@ impl Lease {
     }
 }
 
-/// A lease that may be gone by now.
+/// A weak reference to a [`Lease`].
 pub(crate) struct WeakLease(Weak<Inner>);
 
 impl WeakLease {

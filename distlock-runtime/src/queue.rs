@@ -1,7 +1,8 @@
-//! The callers of this process that want the same lock, in the order in which they came.
+//! The local FIFO queues: the callers of this process that wait for the same key.
 //!
-//! Only the one at the front asks the store. When it has finished, it hands its lock over to the
-//! next one, without a request.
+//! Only the caller at the front sends requests to the store. When it has finished, it may hand its
+//! lock over to the next caller without a request. `local.rs` has the queue, and `store_wait.rs`
+//! the front's place in the store's own queue. `call/wait.rs` drives both.
 
 mod local;
 mod store_wait;

@@ -1,3 +1,6 @@
+//! What a call asks for ([`Request`]), and the tokens under which the store knows its locks
+//! ([`Acquisition`]).
+
 #[cfg_attr(not(feature = "idempotent"), allow(dead_code))]
 mod identity;
 
@@ -16,17 +19,18 @@ use crate::options::Settings;
 use crate::store::{Lock, Save};
 use crate::token::Token;
 
-/// What a call asks for. Only its context changes, which counts the attempts.
+/// The keys and resolved options of one call. Immutable, except for `context`, which counts the
+/// attempts.
 pub(crate) struct Request {
-    /// The number of the lock manager's engine.
+    /// The number of the lock manager's engine. Only calls of the same engine are reentrant.
     pub(crate) engine: u64,
-    /// `None` without the attribute.
+    /// The annotated function. `None` for a call without the attribute.
     pub(crate) site: Option<&'static Site>,
     pub(crate) keys: Keys,
     pub(crate) settings: Settings,
-    /// The name of the holder, for people.
+    /// The holder's display name.
     pub(crate) owner: Arc<str>,
-    /// Where the functions for transactions are, if the store is a PostgreSQL.
+    /// The schema of the SQL functions that a transaction can call, if the store is PostgreSQL.
     pub(crate) schema: Option<Arc<str>>,
     pub(crate) max_result_bytes: usize,
     #[cfg_attr(not(feature = "idempotent"), allow(dead_code))]
@@ -35,7 +39,7 @@ pub(crate) struct Request {
 }
 
 impl Request {
-    /// The request of a call that is never made.
+    /// Returns a placeholder for a call that is never made.
     pub(crate) fn nothing() -> Request {
         Request {
             engine: u64::MAX,
@@ -50,13 +54,13 @@ impl Request {
         }
     }
 
-    /// The key that has the saved result. Nothing if the call isn't idempotent.
+    /// Returns the key under which the result is saved, or `None` if the call isn't idempotent.
     pub(crate) fn result_key(&self) -> Option<&Key> {
         self.settings.idempotent.map(|_| self.keys.given_first())
     }
 
-    /// The same for one of its keys, until the call has all of them. No function runs under that
-    /// lock alone.
+    /// Returns a request for one of the keys, to hold until the call has all of them. No function
+    /// runs under that lock alone, so it is always renewed and has no `max_hold`.
     pub(crate) fn for_key(&self, key: &Key) -> Request {
         self.part(
             key.clone().into(),
@@ -68,7 +72,8 @@ impl Request {
         )
     }
 
-    /// The same for some of its keys.
+    /// Returns a request for other `keys` on behalf of the same call. It is idempotent only if it
+    /// has the call's result key.
     pub(crate) fn part(&self, keys: Keys, settings: &Settings) -> Request {
         let idempotent = settings
             .idempotent
@@ -89,7 +94,7 @@ impl Request {
         }
     }
 
-    /// One of the locks as a store sees it.
+    /// Describes one of the locks to the store.
     pub(crate) fn lock<'a>(&'a self, key: &'a Key, token: &'a str, timeout: Duration) -> Lock<'a> {
         Lock {
             mode: self.settings.mode,
@@ -101,8 +106,8 @@ impl Request {
         }
     }
 
-    /// How soon the call tries again if the next attempt is refused. Nothing if that's the last
-    /// one.
+    /// Returns the longest backoff that follows if the next attempt is refused, or `None` if that
+    /// attempt is the last one.
     pub(crate) fn next_try(&self) -> Option<Duration> {
         let Settings { retry, backoff, .. } = self.settings;
         let attempt = self.context.attempts() + 1;
@@ -110,18 +115,19 @@ impl Request {
     }
 }
 
-/// What is known of an annotated function at compile time.
+/// The compile-time description of an annotated function.
 #[derive(Debug)]
 pub struct Site {
-    /// Its path.
+    /// The function's path.
     pub function: &'static str,
-    /// The template of each key as it is given, with `*` for the placeholders. A computed key has
-    /// its expression and its line.
+    /// The template of each key in the given order, with `*` for the placeholders. A computed key
+    /// has its expression and its line instead.
     pub classes: &'static [&'static str],
 }
 
 impl Site {
-    /// The kind of a key, for the lock order. All keys of one expression are of one kind.
+    /// Returns the class of a key, for deadlock detection. All keys of one expression have the same
+    /// class.
     pub(crate) fn class(&self, keys: &Keys, key: &Key) -> &'static str {
         let index = keys
             .given()
@@ -135,19 +141,20 @@ impl Site {
     }
 }
 
-/// What an idempotent call has returned, as it's saved under one of its keys.
+/// The serialized result of an idempotent call, with the key under which it is saved.
 pub(crate) struct CallResult {
     pub(crate) key: Key,
     pub(crate) text: Arc<str>,
+    /// How long the store keeps the result.
     pub(crate) keep: Duration,
-    /// Whether the store has saved it, or refused that.
+    /// Whether the watchdog has finished with the result: the store has saved or refused it.
     pub(crate) is_settled: AtomicBool,
-    /// Whether the watchdog has saved it.
+    /// Whether the watchdog has saved the result.
     pub(crate) is_saved: AtomicBool,
 }
 
 impl CallResult {
-    /// Many may get the result: all calls that wait in this process.
+    /// Creates an unsaved result. The call and the watchdog share it.
     pub(crate) fn new(key: Key, text: String, keep: Duration) -> Arc<CallResult> {
         Arc::new(CallResult {
             key,
@@ -159,18 +166,21 @@ impl CallResult {
     }
 }
 
-/// The locks of a request as the store knows them: each key with a token.
+/// The locks of a request as the store knows them: each key with a token. The locks may be held, or
+/// only asked for.
 #[derive(Clone)]
 pub(crate) struct Acquisition {
     pub(crate) request: Arc<Request>,
+    /// The token of the first key, and of all keys if `others` is empty.
     token: Token,
     /// The tokens of the other keys, if the locks were acquired one after the other.
     others: Vec<Token>,
-    /// What is saved when the locks are released.
+    /// The result to save when the locks are released.
     result: Option<Arc<CallResult>>,
 }
 
 impl Acquisition {
+    /// Creates an acquisition with a new random token.
     pub(crate) fn new(request: Arc<Request>) -> Acquisition {
         Acquisition {
             request,
@@ -180,7 +190,7 @@ impl Acquisition {
         }
     }
 
-    /// One that waits in the store's queue.
+    /// Creates an acquisition that waits in the store's queue.
     pub(crate) fn waiting(request: Arc<Request>) -> Acquisition {
         let mut acquisition = Acquisition::new(request);
         acquisition.token.waits = true;
@@ -188,15 +198,15 @@ impl Acquisition {
         acquisition
     }
 
-    /// Notes that the store is asked now. It must have nothing of this acquisition, except for
-    /// locks that were acquired one after the other.
+    /// Sets `Lock::asked_at` to now. Call this only while no request can have set the lock. Does
+    /// nothing for locks that were acquired one after the other, which are already held.
     pub(crate) fn note_time(&mut self) {
         if self.others.is_empty() {
             self.token.asked_at = unix_millis();
         }
     }
 
-    /// The same, with a result to save.
+    /// Returns a copy that saves `result` with its release.
     pub(crate) fn saving(&self, result: Option<Arc<CallResult>>) -> Acquisition {
         Acquisition {
             result,
@@ -208,12 +218,13 @@ impl Acquisition {
         self.result.as_ref()
     }
 
-    /// What another call of this process has in the store, now for `request`.
+    /// Returns the same tokens on behalf of another call of this process.
     pub(crate) fn taken_over(self, request: Arc<Request>) -> Acquisition {
         Acquisition { request, ..self }
     }
 
-    /// Locks that were acquired one after the other, in the order of the request's keys.
+    /// Joins locks that were acquired one after the other. `parts` are in the order of the
+    /// request's keys.
     pub(crate) fn of_parts<'a>(
         request: Arc<Request>,
         parts: impl IntoIterator<Item = &'a Acquisition>,
@@ -232,12 +243,12 @@ impl Acquisition {
         self.token.as_str()
     }
 
-    /// Whether the store knows one of these locks by `token`.
+    /// Returns whether the store knows one of these locks by `token`.
     pub(crate) fn has_token(&self, token: &str) -> bool {
         self.token() == token || self.others.iter().any(|other| other.as_str() == token)
     }
 
-    /// The locks as a store sees them. An answer is of use for as long as `timeout`.
+    /// Describes the locks to the store, for a request with this `timeout`.
     pub(crate) fn locks<'a>(&'a self, timeout: Duration) -> Locks<'a> {
         let keys = &self.request.keys;
         let asked_before = self.request.context.attempts() > 1 || !self.others.is_empty();
@@ -259,6 +270,8 @@ impl Acquisition {
         if keys.len() == 1 {
             return Locks::One([lock(keys.first(), &self.token)]);
         }
+        // Each key has its own token if there are `others`. Otherwise all keys share the first
+        // token.
         let tokens = [&self.token]
             .into_iter()
             .chain(&self.others)
@@ -271,7 +284,7 @@ impl Acquisition {
         )
     }
 
-    /// What events say of these locks.
+    /// Returns the reporter for logs, metrics and events about these locks.
     pub(crate) fn reporter(&self) -> Reporter<'_> {
         let Request {
             keys,
@@ -291,6 +304,7 @@ impl Acquisition {
     }
 }
 
+/// Describes a key to the store, for a request that needs no token, such as a ping or a read.
 pub(crate) fn key_only(key: &str, timeout: Duration) -> Lock<'_> {
     Lock {
         timeout,
@@ -298,7 +312,7 @@ pub(crate) fn key_only(key: &str, timeout: Duration) -> Lock<'_> {
     }
 }
 
-/// One lock or several. The usual call has one, which needs no memory of its own.
+/// A slice of locks that doesn't allocate in the usual case of one lock.
 pub(crate) enum Locks<'a> {
     One([Lock<'a>; 1]),
     Several(Vec<Lock<'a>>),

@@ -1,10 +1,15 @@
-//! The circuit breaker.
+//! A circuit breaker for each shard of the store.
 //!
 //! ```text
 //! up ── a request fails ──▶ suspect ── pings fail, and no request succeeds ──▶ down
 //!  ▲                           │ a request or a ping succeeds                    │ a ping succeeds
 //!  └───────────────────────────┴─────────────────────────────────────────────────┘
 //! ```
+//!
+//! A shard that is up has no state. A transient error opens an [`Incident`], and starts one
+//! [`Probe`] that pings the shard. Requests still pass while the shard is suspect. If pings still
+//! fail after [`GRACE`], the shard is down: requests fail at once or wait for the end of the
+//! incident, so their retries don't overload a server that is recovering.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -22,46 +27,53 @@ use crate::store::{Released, Store, StoreError};
 use crate::sync::Mutex;
 use crate::task;
 
-/// For how long a shard must fail to be down. A closed connection is replaced faster.
+/// How long a shard must fail before it counts as down. Replacing a closed connection takes less.
 const GRACE: Duration = Duration::from_millis(300);
 
-/// The pause before each ping, in milliseconds. The jitter keeps processes from returning all at
-/// once.
+/// The pause before each ping, in milliseconds. The jitter keeps all processes from returning to
+/// the store at once.
 const PAUSE: std::ops::Range<u64> = 100..200;
 
 /// How long other processes need to notice the end of an outage, and to save their results.
 const HEAD_START: Duration = Duration::from_millis(500);
 
+/// Tracks which shards are suspect or down.
 pub(crate) struct Breaker {
     store: Arc<dyn Store>,
+    /// The timeout of a ping.
     timeout: Duration,
+    /// At most one incident for each shard.
     incidents: Mutex<Vec<Arc<Incident>>>,
-    /// Spares the usual request the mutex.
+    /// Whether `incidents` has an entry. Lets requests skip the mutex while all shards are up.
     has_incidents: AtomicBool,
     lanes: Arc<Lanes>,
     log: Arc<FailureLog>,
 }
 
-/// A shard that is suspect or down.
+/// The period during which a shard is suspect or down.
 struct Incident {
     shard: u64,
     health: Mutex<Health>,
-    /// It has no permits, and is closed at the end. That wakes the calls in their order.
+    /// A latch: it has no permits, and is closed when the incident ends. That wakes the waiters in
+    /// FIFO order.
     end: Semaphore,
-    /// The same, [`HEAD_START`] later.
+    /// A second latch. After an outage, it is closed [`HEAD_START`] later than `end`.
     saves_done: Semaphore,
     begin: Time,
 }
 
+/// The mutable part of an [`Incident`].
 struct Health {
-    /// The next ping's key. It follows the calls, so one broken key can't keep its shard down.
+    /// The key of the next ping. Each call replaces it, so one broken key can't keep its shard
+    /// down.
     key: Key,
+    /// Whether a request has had a reply since the incident began.
     has_answered: bool,
-    /// Set while the shard is down: the error of the last ping, and how long that took.
+    /// Set while the shard is down: the error of the last ping, and its latency.
     down: Option<(StoreError, Duration)>,
 }
 
-/// A shard is down.
+/// The reason why a request isn't admitted: its shard is down.
 pub(crate) struct Outage {
     incident: Arc<Incident>,
     pub(crate) error: StoreError,
@@ -70,12 +82,15 @@ pub(crate) struct Outage {
 }
 
 impl Outage {
-    /// Returns when a request may go on. After a long outage, a finished call elsewhere may have
-    /// lost its lock before it could save its result. An idempotent call lets that save go first,
-    /// or it would repeat the work.
+    /// Waits until the outage is over.
+    ///
+    /// During a long outage, a call in another process may have finished, and lost its lock before
+    /// it could save its result. So an idempotent acquisition waits for [`HEAD_START`] more.
+    /// Otherwise it could overtake that save, and repeat the work.
     pub(crate) async fn ended(&self, settings: &Settings, lane: Lane) {
         let _closed = self.incident.end.acquire().await;
-        // The lease may have been a third over, and the first failure may have taken another third.
+        // When the outage began, a third of the ttl may have passed since the last renewal. The
+        // first failure may have taken another third to time out.
         let may_have_expired = self.incident.begin.age() > settings.ttl / 3;
         if may_have_expired && settings.idempotent.is_some() && !lane.frees_locks() {
             let _closed = self.incident.saves_done.acquire().await;
@@ -104,13 +119,15 @@ impl Breaker {
     pub(crate) fn record(self: &Arc<Self>, keys: &Keys, error: Option<&StoreError>) {
         match error {
             Some(error) => self.record_key(keys.at(error.index()), Some(error)),
-            // A refusal of several keys may have reached only some of their shards.
+            // A refused request for several keys may have reached only some of their shards, so it
+            // proves nothing about any one of them.
             None if keys.len() > 1 => {}
             None => self.record_key(keys.first(), None),
         }
     }
 
-    /// A store may know without a request that a lock isn't held.
+    /// Records the outcome of a release. The reply "not held" doesn't count as a success, because a
+    /// store may give it without a request.
     pub(crate) fn record_release(
         self: &Arc<Self>,
         keys: &Keys,
@@ -121,6 +138,7 @@ impl Breaker {
         }
     }
 
+    /// Records the outcome of a request for one key. A permanent error counts as a reply.
     pub(crate) fn record_key(self: &Arc<Self>, key: &Key, error: Option<&StoreError>) {
         if error.is_some_and(StoreError::is_transient) {
             self.suspect(key);
@@ -129,7 +147,8 @@ impl Breaker {
         }
     }
 
-    /// Pings the shard of a key for the application. After a success, the next call is admitted.
+    /// Pings the shard of a key for the application. A success ends the shard's incident, so the
+    /// next call is admitted.
     pub(crate) async fn ping(self: &Arc<Self>, key: &Key) -> Result<(), StoreError> {
         let answer = self.send_ping(key).await;
         match self.incident(key) {
@@ -139,7 +158,8 @@ impl Breaker {
         answer
     }
 
-    /// Returns the outage of a key's shard. `index` is the key's among those of its call.
+    /// Returns the outage of a key's shard, if it is down. `index` is the key's position in its
+    /// call.
     pub(super) fn outage(&self, key: &Key, index: usize) -> Option<Outage> {
         let incident = self.incident(key)?;
         let mut health = incident.health.lock();
@@ -153,7 +173,7 @@ impl Breaker {
         })
     }
 
-    /// Waits for each shard that is suspect or down. Returns whether there was one.
+    /// Waits until the incidents of these keys' shards have ended. Returns whether there was one.
     pub(crate) async fn recovery(&self, keys: &Keys) -> bool {
         let incidents: Vec<_> = keys.iter().filter_map(|key| self.incident(key)).collect();
         for incident in &incidents {
@@ -162,6 +182,7 @@ impl Breaker {
         !incidents.is_empty()
     }
 
+    /// Opens an incident for the key's shard and starts its probe, unless there is one.
     fn suspect(self: &Arc<Self>, key: &Key) {
         let (Some(shard), Some(runtime)) = (self.shard(key), self.lanes.runtime.get()) else {
             return;
@@ -195,6 +216,7 @@ impl Breaker {
         );
     }
 
+    /// Removes an incident, and wakes its waiters. May be called more than once.
     fn end(&self, incident: &Arc<Incident>) {
         let mut incidents = self.incidents.lock();
         incidents.retain(|other| !Arc::ptr_eq(other, incident));
@@ -208,6 +230,7 @@ impl Breaker {
         self.store.ping(key_only(key.as_str(), self.timeout)).await
     }
 
+    /// Returns the open incident of the key's shard.
     fn incident(&self, key: &Key) -> Option<Arc<Incident>> {
         if !self.has_incidents.load(Ordering::Relaxed) {
             return None;
@@ -226,13 +249,15 @@ impl Breaker {
 }
 
 impl Incident {
+    /// Returns whether probing can stop. Any reply clears a suspect shard, but only a ping clears a
+    /// shard that is down.
     fn is_over(&self) -> bool {
         let health = self.health.lock();
         self.end.is_closed() || health.has_answered && health.down.is_none()
     }
 }
 
-/// Pings a shard until it answers.
+/// The task that pings a shard until it replies. Dropping it ends the incident.
 struct Probe {
     breaker: Arc<Breaker>,
     incident: Arc<Incident>,
@@ -252,6 +277,7 @@ impl Probe {
             }
             if incident.begin.age() >= GRACE {
                 incident.health.lock().down = Some((error.clone(), latency));
+                // Wakes the requests that queue for a slot, so that they see the outage.
                 breaker.lanes.reset(incident.shard);
                 log.get_or_insert_with(|| breaker.log.down(incident.begin, &error))
                     .still_down(&error);
@@ -260,10 +286,13 @@ impl Probe {
         if let Some(log) = log {
             breaker.end(incident);
             log.back();
+            // Delays the drop of this probe, which closes `saves_done`.
             tokio::time::sleep(HEAD_START).await;
         }
     }
 
+    /// Pauses, and pings once. Returns the error and the latency, or `None` if the incident is
+    /// over.
     async fn next_failure(&self) -> Option<(StoreError, Duration)> {
         let Probe { breaker, incident } = self;
         tokio::time::sleep(Duration::from_millis(fastrand::u64(PAUSE))).await;
@@ -290,7 +319,8 @@ impl Probe {
 }
 
 impl Drop for Probe {
-    /// A panic of the store or of the log must not keep the shard down.
+    /// Ends the incident on every path: a panic of the store or of the log must not keep the shard
+    /// down.
     fn drop(&mut self) {
         self.breaker.end(&self.incident);
         self.incident.saves_done.close();

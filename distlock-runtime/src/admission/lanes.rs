@@ -1,5 +1,12 @@
 //! Limits the requests in flight. Each kind of request has a lane with its own limit, so that no
 //! kind queues behind another.
+//!
+//! A lane is a FIFO semaphore ([`Limiter`]). There is one for each shard, [`Lane`] and Tokio
+//! runtime, and it lives only while a request holds or awaits one of its slots.
+//!
+//! A lane is *reset* by closing its semaphore: the waiters wake up, and queue again in a new
+//! limiter. That happens when the shard goes down, and when no slot has been freed for longer than
+//! a request can take.
 
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, OnceLock, Weak};
@@ -13,30 +20,35 @@ use crate::store::{SHORT_RESULT, Shard};
 use crate::sync::Mutex;
 use crate::task;
 
+/// The kind of a request, for admission.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Lane {
+    /// Acquisitions of calls that haven't waited for a holder or for an outage.
     New,
     /// Calls that have waited out an outage, and other requests that aren't urgent.
     Backlog,
-    /// Calls that already wait for a held lock. The store keeps a free lock for them only briefly.
+    /// Calls that already wait for a held lock. The store reserves a free lock for them only
+    /// briefly.
     Waiter,
     /// The watchdog's releases.
     Cleanup,
-    /// The watchdog's releases with a result. Nothing renews their locks while they queue.
+    /// The watchdog's releases with a short result. They must not queue behind plain releases.
     Save,
     /// Releases with a long result, of this many bytes. The limit of this lane is in bytes.
     Upload(u32),
-    /// While the watchdog's releases queue, acquisitions need a slot here, too. Otherwise they
-    /// would outrun the releases.
+    /// A second slot that acquisitions need while the watchdog's releases queue. Otherwise,
+    /// acquisitions would outrun the releases.
     Yielding,
 }
 
-/// Other requests on the connection queue behind this many bytes of results.
+/// The limit on bytes of long results in flight. Other requests on the connection may have to wait
+/// behind this many.
 const MAX_UPLOAD_BYTES: u32 = 1 << 20;
 
 impl Lane {
-    /// The lane in which a result is saved.
+    /// Returns the lane in which a result is saved.
     pub(crate) fn of_result(result: &str) -> Lane {
+        // A result above the limit takes the whole lane. It would never be admitted otherwise.
         let bytes = u32::try_from(result.len())
             .unwrap_or(MAX_UPLOAD_BYTES)
             .min(MAX_UPLOAD_BYTES);
@@ -51,6 +63,7 @@ impl Lane {
         matches!(self, Lane::Cleanup | Lane::Save | Lane::Upload(_))
     }
 
+    /// Returns how many permits of the lane's semaphore one request takes.
     fn permits(self) -> u32 {
         if let Lane::Upload(bytes) = self {
             bytes
@@ -59,6 +72,7 @@ impl Lane {
         }
     }
 
+    /// Returns how many permits the lane's semaphore has.
     fn limit(self, shard: Shard) -> usize {
         let divisor = match self {
             Lane::New | Lane::Cleanup | Lane::Save => 1,
@@ -71,16 +85,20 @@ impl Lane {
     }
 }
 
+/// All lanes of a lock manager.
 #[derive(Default)]
 pub(super) struct Lanes {
     limiters: Mutex<Vec<(LaneId, Weak<Limiter>)>>,
+    /// The releases that wait for a slot, on any shard.
     queued_cleanups: Gauge,
+    /// The lock manager's command timeout.
     timeout: Duration,
     /// Runs the timers of the lanes, and the probes of the circuit breaker.
     pub(super) runtime: OnceLock<Handle>,
 }
 
-/// Each runtime has its own lanes, as it has its own connections. So a blocked one delays no other.
+/// The key of a limiter. Each runtime has its own lanes, as it has its own connections. So a
+/// blocked runtime delays no other.
 #[derive(Clone, Copy, PartialEq, Eq)]
 struct LaneId {
     shard: u64,
@@ -88,13 +106,16 @@ struct LaneId {
     runtime: Option<runtime::Id>,
 }
 
-/// One lane. It exists while requests are in it.
+/// The semaphore of one lane.
 struct Limiter {
     slots: Semaphore,
+    /// Whether a slot was freed since [`reset_if_stuck`] last checked.
     has_moved: AtomicBool,
+    /// Whether [`reset_if_stuck`] was started for this limiter.
     is_watched: AtomicBool,
 }
 
+/// The permits of one request in a lane. Dropping the slot returns them.
 pub(super) struct Slot {
     limiter: Arc<Limiter>,
     lane: Lane,
@@ -108,6 +129,8 @@ impl Lanes {
         }
     }
 
+    /// Returns whether a request also needs a slot in [`Lane::Yielding`], because releases queue
+    /// and one of their lanes on this shard is full.
     pub(super) fn must_yield(&self, shard: Shard, lane: Lane) -> bool {
         let is_full = |limiter: &Weak<Limiter>| {
             limiter
@@ -131,7 +154,7 @@ impl Lanes {
         Some(Slot { limiter, lane })
     }
 
-    /// Returns `None` if the lane is reset meanwhile.
+    /// Waits for a slot. Returns `None` if the lane is reset meanwhile.
     pub(super) async fn enter(&self, shard: Shard, lane: Lane) -> Option<Slot> {
         if let Some(slot) = self.try_enter(shard, lane) {
             return Some(slot);
@@ -155,8 +178,9 @@ impl Lanes {
         Some(Slot { limiter, lane })
     }
 
-    /// Wakes all that queue for a shard.
+    /// Resets all lanes of a shard, which wakes their waiters.
     pub(super) fn reset(&self, shard: u64) {
+        // Collected first, so that no waker runs under the mutex.
         let removed: Vec<_> = self
             .limiters
             .lock()
@@ -167,7 +191,10 @@ impl Lanes {
         }
     }
 
+    /// Returns the limiter of a lane for the current runtime. Creates one if there is none, or if
+    /// it was reset.
     fn limiter(&self, shard: Shard, lane: Lane) -> Arc<Limiter> {
+        // Uploads of all sizes share one limiter.
         let lane = if let Lane::Upload(_) = lane {
             Lane::Upload(0)
         } else {
@@ -196,8 +223,8 @@ impl Lanes {
     }
 }
 
-/// If no request ends for longer than its timeout, the slots belong to futures that nobody polls.
-/// The others then move to a new limiter.
+/// Resets a lane in which no slot is freed for longer than `timeout`. No request takes that long,
+/// so the slots belong to futures that nobody polls.
 async fn reset_if_stuck(limiter: Weak<Limiter>, timeout: Duration) {
     let mut quarters = 0;
     loop {

@@ -1,5 +1,6 @@
-//! Admission for the requests that a store's `wait` sends by itself. It sends only while it is
-//! polled, so it is polled only with a permit.
+//! Admission for the requests that `Store::wait` sends by itself. Its future sends only while it is
+//! polled, so it is polled only with a permit. The permit is kept while a request is in flight, and
+//! returned between requests.
 
 use std::future::poll_fn;
 use std::pin::Pin;
@@ -13,7 +14,8 @@ use super::{Admission, Lane, Outage};
 use crate::request::Request;
 
 impl Admission {
-    /// Drives `waiting` to its end. `is_asking` says whether it has a request in flight.
+    /// Polls `waiting` to completion, each time with a permit. `is_asking` says whether it has a
+    /// request in flight.
     pub(crate) async fn drive<F: Future>(
         &self,
         request: &Request,
@@ -22,6 +24,7 @@ impl Admission {
         on_outage: impl Fn(&Outage),
     ) -> F::Output {
         let signal = Arc::new(Signal {
+            // The first poll counts as a wake-up.
             is_woken: true.into(),
             task: AtomicWaker::new(),
         });
@@ -32,7 +35,9 @@ impl Admission {
             signal.task.register(cx.waker());
             if permit.is_none() && queued.is_none() {
                 permit = self.try_admit(&request.keys, Lane::Waiter);
-                // If any poll queued, the waiters of one task would wake each other for ever.
+                // Queue only if the store's future was woken, or to wait out an outage. If every
+                // poll queued, waiters that share a task would wake each other for ever, by passing
+                // permits around.
                 if permit.is_none()
                     && (signal.is_woken.load(Ordering::Acquire)
                         || self.outage(&request.keys, Lane::Waiter).is_some())
@@ -64,8 +69,9 @@ impl Admission {
     }
 }
 
-/// Tells the store's own wake-ups from other polls of its task.
+/// The waker of the store's future. It tells that future's wake-ups from other polls of the task.
 struct Signal {
+    /// Whether the future was woken since its last poll.
     is_woken: AtomicBool,
     task: AtomicWaker,
 }

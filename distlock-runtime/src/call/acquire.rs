@@ -1,3 +1,5 @@
+//! The entry points for acquiring locks. They choose the strategy: reentry, retries, or a queue.
+
 use std::sync::Arc;
 
 use futures_util::FutureExt;
@@ -14,7 +16,7 @@ use crate::request::Acquisition;
 use crate::store::StoreError;
 use crate::{LockError, events};
 
-/// Gets the locks that a function asks for.
+/// Acquires the locks of a function. Keys that the calling task already holds are reentered.
 ///
 /// # Cancel safety
 ///
@@ -32,8 +34,8 @@ pub(super) fn acquire(
         if frames::any() || acquisition.request.keys.len() > 1 {
             engine.order.record(&acquisition.request);
         }
-        // The rare paths are trait objects. That keeps the future small, and the compiler needn't
-        // prove for each function that they are `Send`.
+        // The rare paths are boxed trait objects. That keeps the future small, and the compiler
+        // needn't prove for each locked function that they are `Send`.
         let nested = NestedCall::of(&engine, &acquisition.request)
             .map(|call| reenter(engine.clone(), call).boxed());
         let found = match nested {
@@ -48,15 +50,15 @@ pub(super) fn acquire(
     }
 }
 
-/// The same for a guard. It could outlive the lock of the calling function, and so it never uses
-/// that.
+/// Acquires locks for a guard that the application keeps. A guard could outlive the calling
+/// function's lock, so it never reenters that lock, and fails instead.
 pub(crate) async fn acquire_guard(
     engine: Arc<Engine>,
     acquisition: Acquisition,
 ) -> Result<LockGuard, LockError> {
     let search = Search::begin(acquisition.reporter());
-    // If later guards counted, a loop that hands its guards to other tasks would start new work
-    // until the deadline.
+    // Only a guard from before the shutdown lets its task take further locks. Otherwise, a loop
+    // that hands its guards to other tasks could start new work until the deadline.
     let makes_a_holder = !engine.is_closing();
     let found = match NestedCall::of(&engine, &acquisition.request) {
         Some(nested) => Err(nested.refusal_of_guard().into()),
@@ -73,7 +75,7 @@ pub(crate) async fn acquire_guard(
             })
         }
         Err(NoLock::Failed(error)) => Err(error),
-        // A guard can't be answered by a result, so it never asks for one.
+        // A request for a guard is never idempotent, so only a faulty store replies with a result.
         Err(NoLock::Done(_)) => Err(LockError::store(
             "acquire a lock",
             StoreError::permanent("the store returned a saved result, for which nobody has asked"),
@@ -81,6 +83,7 @@ pub(crate) async fn acquire_guard(
     }
 }
 
+/// Reports how the acquisition has ended.
 fn end(search: Search<'_>, found: &Result<LockGuard, NoLock>) {
     match found {
         Ok(guard) => search.found(guard.lease().is_nested()),
@@ -89,7 +92,7 @@ fn end(search: Search<'_>, found: &Result<LockGuard, NoLock>) {
     }
 }
 
-/// Uses the locks that the calling task holds, and acquires the others.
+/// Reenters the locks that the calling task holds, and acquires the other ones.
 async fn reenter(engine: Arc<Engine>, mut call: NestedCall<'_>) -> Result<LockGuard, NoLock> {
     call.exclude_siblings(&engine).await?;
     let added = match call.missing() {
@@ -99,10 +102,13 @@ async fn reenter(engine: Arc<Engine>, mut call: NestedCall<'_>) -> Result<LockGu
     call.enter(engine, added).await
 }
 
+/// Acquires locks from the store, or finds the saved result of an idempotent call.
 async fn find(engine: Arc<Engine>, acquisition: &Acquisition) -> Result<LockGuard, NoLock> {
     let call = engine.enter()?;
     let request = &acquisition.request;
     if let Some(key) = request.result_key() {
+        // An earlier call of this process has done the work, but the store doesn't have its result
+        // yet.
         if let Some(result) = call.engine.watchdog.unsaved.find(key) {
             return Err(NoLock::Done(result));
         }

@@ -1,4 +1,10 @@
-//! A call on its way to its locks, and the one way in which it asks the store for them.
+//! The state of a call while it acquires its locks, and the steps that all strategies share:
+//! admission, one attempt, and waiting.
+//!
+//! `attempts.rs`, `front.rs`, `wait.rs` and `wait_all.rs` add the strategies as methods of
+//! [`Acquiring`]. At the front of a local queue, a call has two duties to the waiters behind it. It
+//! shares each refusal with them. And before it waits, it announces when it will act next, so that
+//! they can tell whether it is still polled.
 
 use std::pin::pin;
 use std::sync::Arc;
@@ -16,26 +22,28 @@ use crate::queue::{LocalQueue, MAX_SILENCE};
 use crate::request::{Acquisition, Request};
 use crate::store::StoreError;
 
-/// A wait isn't shorter than this once the store is asked, so that a free lock is found in any
-/// case.
+/// The minimum time that a call waits for the store's reply, so that even a very short `wait` finds
+/// a free lock.
 pub(super) const MIN_WAIT: Duration = Duration::from_millis(100);
 
-/// How long a request may take, with the time that it takes to connect. Others of this process
-/// don't wait for longer.
+/// How long the local waiters allow for one request of the caller at the front, including the time
+/// to connect.
 const MAX_REQUEST_TIME: Duration = Duration::from_secs(5);
 
-/// How often the caller at the front shows the others that somebody polls it.
+/// How often the caller at the front shows the local waiters that it is still polled.
 const HEARTBEAT: Duration = Duration::from_millis(500);
 
-/// From this many callers on, each wakes less often, so that their wake-ups together stay cheap.
+/// The number of callers by which [`stretched`] scales an interval.
 const CROWD: usize = 256;
 
+/// A call that is acquiring its locks.
 pub(super) struct Acquiring<'a> {
     pub(super) claim: Claim,
     pub(super) call: ActiveCall,
+    /// The call's original acquisition, for reports. `claim` has the token that is in use.
     pub(super) acquisition: &'a Acquisition,
     pub(super) started: Time,
-    /// The end of the call's `wait`. Without one, it is `started`.
+    /// The end of the call's `wait`. Equals `started` for a call without `wait`.
     pub(super) deadline: Time,
     /// The local queue, once the call is at its front.
     pub(super) front: Option<Arc<LocalQueue>>,
@@ -76,12 +84,12 @@ impl<'a> Acquiring<'a> {
         refused.into_no_lock(self.request(), self.started)
     }
 
-    /// Returns the deadline, or a later time that leaves room for one more answer.
+    /// Returns the deadline, or a later time that leaves room for one more reply.
     pub(super) fn deadline_for_an_answer(&self) -> Time {
         self.deadline.max(Time::after(MIN_WAIT))
     }
 
-    /// Tells the callers behind this one of a refusal.
+    /// Records a refusal in the local queue, for the waiters behind this call.
     pub(super) fn share(&self, refused: &Refused) {
         match (&self.front, refused) {
             (Some(queue), Refused::Held(refusal)) => queue.refused(refusal),
@@ -90,15 +98,15 @@ impl<'a> Acquiring<'a> {
         }
     }
 
-    /// Tells the callers behind this one for how long they may hear nothing.
+    /// Tells the local waiters that this call is about to wait for a reply.
     pub(super) fn announce_request(&self) {
         if let Some(queue) = &self.front {
             queue.expect_within(MAX_REQUEST_TIME);
         }
     }
 
-    /// Asks the store once, and waits for its answer `until` some time. `next_try` is that of
-    /// [`Lock`](crate::store::Lock).
+    /// Gets a permit and sends one request. Returns `None` if `until` passes first, which says
+    /// nothing about the lock or the store. For `next_try`, see [`Lock`](crate::store::Lock).
     pub(super) async fn attempt(
         &mut self,
         until: Time,
@@ -106,6 +114,7 @@ impl<'a> Acquiring<'a> {
     ) -> Result<Option<Result<Lease, Refused>>, LockError> {
         let admitted = self.admit(Some(until)).await?;
         let engine = &self.call.engine;
+        // No permit and no outage: the time ran out in the lane's queue.
         if admitted.is_err()
             && engine
                 .admission()
@@ -121,8 +130,7 @@ impl<'a> Acquiring<'a> {
             .await
     }
 
-    /// Gets the permit for one request. A call without `wait` has no time `until` which it waits
-    /// for that.
+    /// Gets the permit for one request. `until` is the deadline of a call with `wait`.
     pub(super) async fn admit(&mut self, until: Option<Time>) -> Result<Admitted, LockError> {
         match self
             .call
@@ -135,12 +143,15 @@ impl<'a> Acquiring<'a> {
         }
     }
 
+    /// The slow path of [`admit`](Self::admit): waits for the end of an outage, and then for a free
+    /// slot.
     async fn wait_for_admission(&mut self, until: Option<Time>) -> Result<Admitted, LockError> {
         let engine = self.call.engine.clone();
         let admission = engine.admission();
         let request = self.request();
         let begin = Time::now();
-        // A burst must not fail calls for free locks, however short their `wait` is.
+        // A first attempt may queue for a slot until this time, however short its `wait` is.
+        // Otherwise a burst of calls would fail although their locks are free.
         let burst = begin.saturating_add(2 * engine.defaults.command_timeout);
         loop {
             if let Some(outage) = admission.outage(&request.keys, self.call.lane) {
@@ -150,8 +161,9 @@ impl<'a> Acquiring<'a> {
                 self.call.begin_to_wait(request)?;
                 self.call.lane = Lane::Backlog;
                 self.share(&Refused::Failed(outage.error.clone()));
-                // An attempt of `retry` takes as long as its request would, so the call outlasts
-                // the same outages.
+                // With `retry`, an attempt waits for as long as its request would have taken to
+                // fail. So the circuit breaker doesn't use up the retries faster than the outage
+                // itself would.
                 let until = until.unwrap_or(
                     begin.saturating_add(outage.latency.min(request.settings.command_timeout)),
                 );
@@ -187,8 +199,8 @@ impl<'a> Acquiring<'a> {
         }
     }
 
-    /// Waits for an event until some time. Meanwhile, it shows the callers behind the front that
-    /// this one is polled.
+    /// Waits for `event`. Returns `None` if `until` passes first. At the front of a local queue, it
+    /// wakes regularly to show the waiters that this call is still polled.
     pub(super) async fn wait_with_heartbeat<F: Future>(
         &self,
         until: Time,
@@ -199,7 +211,7 @@ impl<'a> Acquiring<'a> {
         loop {
             let mut wake_at = until;
             if let Some(queue) = &self.front {
-                // A store without shards may rely on being polled.
+                // The `wait` of a store without shards may have no timer, and rely on these polls.
                 let has_timers = engine
                     .store
                     .shard(self.request().keys.first().as_str())
@@ -219,7 +231,7 @@ impl<'a> Acquiring<'a> {
         }
     }
 
-    /// Why a caller whose time is over hasn't got the lock.
+    /// Returns the reason to report for a call that has timed out in `queue`.
     pub(super) fn last_refusal(&self, queue: &LocalQueue) -> Refused {
         match queue.refusal(&self.call.engine.owner) {
             Some(Ok(refusal)) => Refused::Held(refusal),
@@ -229,6 +241,8 @@ impl<'a> Acquiring<'a> {
     }
 }
 
+/// Multiplies a wake-up interval by the number of callers in units of [`CROWD`], from 1 to 20. That
+/// keeps the total cost of wake-ups low.
 pub(super) fn stretched(interval: Duration, callers: usize) -> Duration {
     interval
         * u32::try_from(callers / CROWD)

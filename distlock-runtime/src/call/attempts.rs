@@ -1,4 +1,6 @@
-//! Attempts that take no place in the store's queue.
+//! Acquisition by plain requests, without a place in the store's queue: the retries of a call
+//! without `wait`, the first attempt of a call with `wait`, and polling for a store that has no
+//! queue.
 
 use std::time::Duration;
 
@@ -18,8 +20,8 @@ use crate::store::WILL_QUEUE;
 const MAX_PAUSE: Duration = Duration::from_millis(300);
 
 impl Acquiring<'_> {
-    /// Asks until the locks are granted, the attempts are used up, or an answer says that asking is
-    /// of no use.
+    /// Retries with backoff until the locks are granted, the attempts are used up, or the refusal
+    /// is permanent.
     pub(super) async fn with_retries(&mut self) -> Result<Lease, NoLock> {
         let request = self.request();
         let mut pauses = None;
@@ -53,11 +55,11 @@ impl Acquiring<'_> {
         }
     }
 
-    /// Asks for locks that are probably free, which costs the store much less than its queue.
-    /// Returns `None` if the call has to wait.
+    /// Makes one plain attempt, which costs the store much less than its queue if the locks are
+    /// free. Returns `None` if the call has to queue.
     ///
-    /// It overtakes nobody, because a lock goes to those who wait when it's released. Only after
-    /// its holder has crashed can this be faster than the first of them.
+    /// This doesn't overtake waiters, because a release gives the lock to the first of them. Only
+    /// after a holder has crashed can this attempt win against them.
     pub(super) async fn try_first(&mut self) -> Result<Option<Lease>, NoLock> {
         let half_of_the_wait = self.deadline.saturating_since(self.started).max(MIN_WAIT) / 2;
         let timeout = self
@@ -76,14 +78,13 @@ impl Acquiring<'_> {
         }
     }
 
-    /// Repeats a failed attempt with the same token. With a new one, the call might wait for the
-    /// lock that its own late request has set.
+    /// Retries a failed first attempt with the same token, until the store replies. With a new
+    /// token, the call might wait for a lock that its own delayed request has set.
     async fn repeat_until_answered(
         &mut self,
         mut failure: Refused,
     ) -> Result<Option<Lease>, NoLock> {
-        // The timeout may have been this process's own stall, so there is one more attempt in any
-        // case.
+        // The timeout may have been caused by a stall of this process, so retry at least once.
         let until = self.deadline_for_an_answer();
         let mut pause = Duration::ZERO;
         while !failure.is_permanent() && Time::now() < until {
@@ -110,22 +111,25 @@ impl Acquiring<'_> {
         Err(self.give_up(failure))
     }
 
-    /// The refusal isn't reported yet, because the store says the same when the call waits there.
+    /// Ends the first attempt after a refusal, and returns `None`. The refusal isn't reported,
+    /// because the store repeats it when the call queues.
     fn must_wait(&mut self, refused: &Refused) -> Option<Lease> {
         self.claim.undo();
         self.share(refused);
         None
     }
 
-    /// Asks a store without a queue again and again.
+    /// Polls a store that has no queue, with backoff, until the lock is granted or the deadline has
+    /// passed.
     pub(super) async fn poll_store(&mut self, queue: &LocalQueue) -> Result<Lease, NoLock> {
         let request = self.request();
         let mut pauses = request.settings.backoff.pauses();
         if queue.was_ours() || request.context.attempts() > 0 {
-            // Callers of other processes get a chance to ask.
+            // This process has just held or asked for the lock. Give other processes a chance to
+            // ask.
             self.call.engine.pause(pauses.jitter()).await?;
         }
-        // The call may have asked before, and what that has left is released meanwhile.
+        // Use a new token: the watchdog may still be releasing the token of an earlier attempt.
         self.claim.replace(Acquisition::new(request.clone()));
         loop {
             let asked = Time::now();
@@ -154,8 +158,9 @@ impl Acquiring<'_> {
     }
 }
 
-/// A random part of the time that a refusal took. Callers that split the votes of several servers
-/// would otherwise do so again, and the farther the servers are, the more often.
+/// Returns a random part of a refusal's latency, to add to the backoff. Callers that have split the
+/// votes of a quorum would otherwise collide again, and more often the farther away the servers
+/// are.
 fn jitter(refused: &Refused, asked: Time) -> Duration {
     match refused {
         Refused::Held(_) => asked.age().min(MAX_PAUSE).mul_f64(fastrand::f64()),

@@ -3,7 +3,7 @@
 //!
 //! Tokio's `block_on` would panic inside a runtime, and the caller's runtime can't drive I/O while
 //! its only thread is parked here. So sockets and timers belong to a thread of the lock manager.
-//! That isn't the watchdog's, whose renewals must not queue behind calls.
+//! This I/O thread isn't the watchdog's thread, because renewals must not queue behind calls.
 
 use std::future::poll_fn;
 use std::panic::{AssertUnwindSafe, catch_unwind, resume_unwind};
@@ -28,8 +28,8 @@ use crate::sync::Mutex;
 use crate::task::IoThread;
 use crate::{Lease, LockError};
 
-/// Inside a task, `yield_now` in a store of the application leaves its wake-up to the scheduler
-/// that is blocked here.
+/// The longest time between two polls. Inside a task, a custom store's `yield_now` leaves its
+/// wake-up to the scheduler, which is blocked here. So that wake-up never comes.
 const MAX_PARK: Duration = Duration::from_millis(250);
 
 /// Runs `body` under a lock, on this thread. The application's code sees the caller's runtime, if
@@ -46,6 +46,7 @@ pub(crate) fn run_blocking<F: Future, G>(
         .unwrap_or_else(|| unreachable!("a call is settled once"))
 }
 
+/// Drives the call's lifecycle on this thread. Not generic, so it is compiled once.
 fn run_to_end(prepared: Result<Prepared, LockError>, mut body: Pin<&mut dyn Body>) -> Ended {
     let engine = prepared
         .as_ref()
@@ -73,6 +74,8 @@ async fn acquire_with_io(
     engine.with_io(acquire(engine.clone(), acquisition)).await?
 }
 
+/// Releases the lock. If the I/O thread is unavailable, the guard is dropped, and the watchdog
+/// releases the lock.
 async fn free_with_io(guard: LockGuard) -> Result<(), LockError> {
     guard
         .engine()
@@ -83,17 +86,17 @@ async fn free_with_io(guard: LockGuard) -> Result<(), LockError> {
 }
 
 impl Engine {
-    /// Blocks this thread until a future of this lock manager has ended.
+    /// Blocks this thread until one of the lock manager's own futures has completed.
     pub(crate) fn block_on<F: Future>(&self, future: F) -> Result<F::Output, LockError> {
         park_on(self.with_io(future))
     }
 
-    /// Polls a future in the context of this lock manager's thread. After an error the future is
-    /// dropped, and the watchdog cleans up.
+    /// Polls `future` inside the runtime context of the I/O thread, so that its sockets and timers
+    /// register there. If that thread is unavailable, the future is dropped without a poll.
     pub(super) async fn with_io<F: Future>(&self, future: F) -> Result<F::Output, LockError> {
         let runtime = self.blocking_runtime()?;
-        // Inside a task, Tokio's budget would run out, and only a return to its scheduler refills
-        // it.
+        // Inside a task, Tokio's cooperative budget would run out. Only a return to the scheduler
+        // refills it.
         let mut future = pin!(unconstrained(future));
         let poll = |cx: &mut Context<'_>| {
             let _entered = runtime.enter();
@@ -102,6 +105,7 @@ impl Engine {
         Ok(poll_fn(poll).await)
     }
 
+    /// Returns the runtime of the I/O thread, and starts the thread on first use.
     fn blocking_runtime(&self) -> Result<&Handle, LockError> {
         self.watchdog.ensure_not_forked()?;
         // In the destructor of a thread-local, `enter` would panic.
@@ -115,10 +119,12 @@ impl Engine {
         }
         let thread = IoThread::start("distlock-io")
             .map_err(|error| LockError::no_thread("blocking calls", &error))?;
+        // If another caller has started a thread meanwhile, this one is dropped, and ends.
         Ok(&self.blocking_thread.get_or_init(|| thread).runtime)
     }
 }
 
+/// Polls a future to completion, and parks the thread in between.
 fn park_on<F: Future>(future: F) -> F::Output {
     let mut future = pin!(future);
     let parker = Arc::new(Parker::default());
@@ -131,8 +137,8 @@ fn park_on<F: Future>(future: F) -> F::Output {
     }
 }
 
-/// Blocks a thread until it is woken. `thread::park` would use up an `unpark` that is meant for the
-/// application's code.
+/// A waker that blocks a thread on a condition variable. `thread::park` would consume an `unpark`
+/// that is meant for the application's code.
 #[derive(Default)]
 struct Parker {
     is_woken: Mutex<bool>,
@@ -188,7 +194,7 @@ impl BlockingGuard {
     ///
     /// # Errors
     ///
-    /// Those of [`LockGuard::release`].
+    /// The same as for [`LockGuard::release`].
     pub fn release(mut self) -> Result<(), LockError> {
         self.free()
     }

@@ -1,3 +1,12 @@
+//! Sends one acquisition request, and tracks whether it may have left a lock in the store.
+//!
+//! A [`Claim`] is *unsettled* from just before a request is sent, until a reply proves that nothing
+//! is there, or a lease takes the lock over. If it is dropped while unsettled, the watchdog
+//! releases its token. So a cancelled call or a lost reply doesn't leave a lock behind.
+//!
+//! A retry keeps the token, so the store recognizes a lock that an earlier attempt has set. A token
+//! that was released is never used again, because a delayed release could free the new lock.
+
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -12,30 +21,31 @@ use crate::lease::{Lease, deadline};
 use crate::request::{Acquisition, Request};
 use crate::store::{Acquired, Grant, Refusal, StoreError, WILL_QUEUE};
 
-/// Without a permit, an attempt fails, and nothing is sent. The box keeps the futures small.
+/// The permit for an attempt, or the error with which the attempt fails unsent. The box keeps the
+/// futures small.
 pub(super) type Admitted = Result<Permit, Box<StoreError>>;
 
-/// The locks that a call asks for. If this is dropped, the watchdog releases what a request may
-/// have left in the store.
+/// The locks that a call is asking for. Dropping it releases what a request may have left in the
+/// store.
 pub(super) struct Claim {
     pub(super) engine: Arc<Engine>,
     pub(super) acquisition: Acquisition,
-    /// Whether a request may have left something.
+    /// Whether a request may have set a lock that no lease is responsible for.
     pub(super) is_unsettled: bool,
 }
 
-/// Why a call didn't get its locks.
+/// The reason why one attempt didn't get the locks.
 pub(super) enum Refused {
-    /// Somebody else holds one of them.
+    /// Somebody else holds one of the locks.
     Held(Refusal),
-    /// The store granted them, but only after the lease had ended.
+    /// The grant arrived after its lease had already ended.
     Late,
     /// The work was done before, and this is its saved result.
     Done(String),
     Failed(StoreError),
 }
 
-/// Why a call goes on without locks.
+/// The final outcome of a call that doesn't get its locks.
 pub(crate) enum NoLock {
     /// The work was done before, and this is its saved result.
     Done(Arc<str>),
@@ -49,14 +59,14 @@ impl From<LockError> for NoLock {
 }
 
 impl Claim {
-    /// Asks the store once. `next_try` is how soon this is repeated if the store refuses.
+    /// Makes one attempt. `next_try` is how soon the caller retries after a refusal.
     ///
     /// If the lock is refused while an earlier call of this process is releasing it in the
     /// background, this waits for the release, and asks again.
     ///
     /// # Cancel safety
     ///
-    /// If the future is dropped, the claim knows that it may have left something.
+    /// If the future is dropped while a request is in flight, the claim stays unsettled.
     pub(super) fn ask(
         &mut self,
         admitted: Admitted,
@@ -67,13 +77,14 @@ impl Claim {
         // An async function would store its arguments twice.
         async move {
             let _permit = admitted.map_err(|error| Refused::Failed(*error))?;
-            // This looks before the request is sent: when the refusal comes, the release may have
-            // ended.
+            // Checked before the request is sent: the release may end between the store's refusal
+            // and the arrival of that reply.
             let mut pending = self
                 .engine
                 .watchdog
                 .pending
                 .find(&self.acquisition.request.keys);
+            // The request could arrive before the release, so wait first and save the refusal.
             if self.engine.store.may_overtake()
                 && let Some(last) = pending.take()
             {
@@ -98,11 +109,13 @@ impl Claim {
         }
     }
 
+    /// Sends one request, and updates `is_unsettled` from its reply.
     async fn ask_once(
         &mut self,
         timeout: Duration,
         next_try: Option<Duration>,
     ) -> Result<Lease, Refused> {
+        // Set before the request is sent, because this future may be dropped at the `.await`.
         let was_unsettled = std::mem::replace(&mut self.is_unsettled, true);
         if !was_unsettled {
             self.acquisition.note_time();
@@ -120,6 +133,7 @@ impl Claim {
         let refused = match granted(answer) {
             Ok(grant) => {
                 let lease = accept(&self.engine, self.acquisition.clone(), grant, sent);
+                // A grant that isn't accepted has still set the lock.
                 self.is_unsettled = lease.is_err();
                 return lease;
             }
@@ -130,7 +144,9 @@ impl Claim {
             Refused::Failed(error) => error.is_unanswered(),
             Refused::Late | Refused::Done(_) => false,
         };
+        // This reply says nothing about an earlier request, which may still be in flight.
         self.is_unsettled = was_unsettled || is_unsettled;
+        // A release of this token may still be in flight, and would hit the next attempt.
         if matches!(&refused, Refused::Failed(error) if error.is_unsettled()) {
             self.replace(Acquisition::new(self.acquisition.request.clone()));
         }
@@ -144,7 +160,7 @@ impl Claim {
         }
     }
 
-    /// Goes on with other tokens.
+    /// Releases what the old token may have left, and continues with `acquisition`.
     pub(super) fn replace(&mut self, acquisition: Acquisition) {
         self.undo();
         self.acquisition = acquisition;
@@ -157,7 +173,7 @@ impl Drop for Claim {
     }
 }
 
-/// What the store has granted, or else why it hasn't.
+/// Splits the store's reply into a grant or a refusal.
 pub(super) fn granted(answer: Result<Acquired, StoreError>) -> Result<Grant, Refused> {
     Err(match answer {
         Ok(Acquired::Granted(grant)) => return Ok(grant),
@@ -167,8 +183,8 @@ pub(super) fn granted(answer: Result<Acquired, StoreError>) -> Result<Grant, Ref
     })
 }
 
-/// Takes locks that were granted by a request sent at `sent`. If the lease is over by now, they
-/// aren't used.
+/// Starts the lease of locks that were granted to a request sent at `sent`. Fails if the lease is
+/// already over, or if the fencing token is missing. The caller then has to release the locks.
 pub(super) fn accept(
     engine: &Engine,
     acquisition: Acquisition,
@@ -190,13 +206,14 @@ pub(super) fn accept(
 }
 
 impl Refused {
+    /// Returns the refusal of a call whose `wait` has ended without any reply.
     pub(super) fn out_of_time() -> Refused {
         Refused::Failed(StoreError::unanswered(
             "the server did not answer within the time to wait",
         ))
     }
 
-    /// Whether asking again is of no use.
+    /// Returns whether a retry is pointless.
     pub(super) fn is_permanent(&self) -> bool {
         match self {
             Refused::Held(_) | Refused::Late => false,
@@ -205,6 +222,7 @@ impl Refused {
         }
     }
 
+    /// Returns the time that the other holder's lease has left, if known.
     pub(super) fn remaining(&self) -> Option<Duration> {
         if let Refused::Held(refusal) = self {
             Some(refusal.remaining)
@@ -213,6 +231,7 @@ impl Refused {
         }
     }
 
+    /// Reports the refusal. `last` says whether the call gives up.
     pub(super) fn report(&self, acquisition: &Acquisition, last: bool) {
         let reporter = acquisition.reporter();
         match self {
@@ -223,9 +242,10 @@ impl Refused {
         }
     }
 
+    /// Converts the last refusal into the call's outcome.
     pub(super) fn into_no_lock(self, request: &Request, started: Time) -> NoLock {
         let key = |index| request.keys.at(index).to_string();
-        // A caller that waited behind another one of its process hasn't asked by itself.
+        // A caller that has only waited in the local queue has sent no request itself.
         let attempts = request.context.attempts().max(1);
         let source = match self {
             Refused::Held(Refusal {

@@ -1,3 +1,16 @@
+//! The state that all calls of a lock manager share, and its graceful shutdown.
+//!
+//! A shutdown has these steps:
+//!
+//! 1. *Closing*: new and waiting calls are refused. Holders may finish, and may take further locks
+//!    (`holders.rs`). This lasts until no call is active, or until the deadline.
+//! 2. *Closed*: all remaining leases are lost, which stops their functions. Nobody gets a lock.
+//! 3. The watchdog saves the remaining results, and releases the remaining locks.
+//! 4. The store disconnects.
+//!
+//! A call is counted before it checks the flags, and a shutdown sets a flag before it reads the
+//! count. So either the call is refused, or the shutdown waits for it.
+
 use std::fmt;
 use std::future::poll_fn;
 use std::pin::pin;
@@ -24,17 +37,18 @@ use crate::sync::when;
 use crate::task::IoThread;
 use crate::{LockError, LostReason};
 
-/// For how long a shutdown waits in each of its last two steps.
+/// How long a shutdown waits in each step after its deadline.
 const GRACE: Duration = Duration::from_secs(1);
 
-/// The pause after a failed request, where the caller goes on at once.
+/// The pause before a failed request is retried, where the call's own backoff doesn't apply.
 pub(super) const RETRY_PAUSE: Duration = Duration::from_millis(50);
 
-/// What the calls of a lock manager share.
+/// The shared state behind a `LockManager` and its clones.
 pub(crate) struct Engine {
-    /// No two of a process have the same.
+    /// Identifies the engine within the process.
     pub(crate) number: u64,
     pub(crate) store: Arc<dyn Store>,
+    /// The holder's display name.
     pub(crate) owner: Arc<str>,
     pub(crate) watchdog: Arc<Watchdog>,
     pub(crate) queues: Arc<LocalQueues>,
@@ -46,12 +60,13 @@ pub(crate) struct Engine {
     failures: Arc<FailureLog>,
     listener: Option<Arc<Listener>>,
     pub(crate) shown_keys: ShownKeys,
+    /// The tasks that count as holders during a shutdown because they have a guard.
     pub(super) guards: Arc<Guards>,
     pub(crate) order: LockOrder,
-    /// When this lock manager first read each mark that is in doubt, by the mark's text.
+    /// For the text of each mark in doubt, when this lock manager first read it.
     #[cfg(feature = "idempotent")]
     pub(super) seen_marks: crate::sync::Mutex<std::collections::HashMap<String, Time>>,
-    /// It starts with the first blocking call.
+    /// The I/O thread of blocking calls. The first such call starts it.
     pub(super) blocking_thread: OnceLock<IoThread>,
     /// Whether a shutdown has begun. From then on, only holders get locks.
     is_closing: AtomicBool,
@@ -60,7 +75,7 @@ pub(crate) struct Engine {
     is_closed: AtomicBool,
     /// How many calls are acquiring, holding or releasing.
     calls: AtomicUsize,
-    /// Notified of both steps of a shutdown and, from the first on, of each call that ends.
+    /// Notified when a flag above is set and, during a shutdown, whenever a call ends.
     changed: Notify,
 }
 
@@ -97,7 +112,7 @@ impl Engine {
         }
     }
 
-    /// The same, for an application that listens, or says where keys are shown.
+    /// Sets the application's event listener, and where keys are shown.
     pub(crate) fn observed(self, listener: Option<Listener>, shown_keys: ShownKeys) -> Engine {
         Engine {
             listener: listener.map(Arc::new),
@@ -117,7 +132,8 @@ impl Engine {
         self.watchdog.admission()
     }
 
-    /// Makes a request in which every option has its value. Nothing is sent.
+    /// Builds a request: applies the defaults, validates the options, and checks that the store
+    /// supports them. Sends nothing.
     pub(crate) fn request(
         &self,
         keys: Keys,
@@ -136,7 +152,8 @@ impl Engine {
             self.failures.clone(),
         );
         if settings.at_most_once {
-            // The call needs the rest of its `wait` after it has got the lock.
+            // The gate of such a call may use the rest of `wait` after the lock is acquired, so it
+            // needs the start time.
             context.asked = Time::now();
         }
 
@@ -163,7 +180,7 @@ impl Engine {
         Ok(Arc::new(request))
     }
 
-    /// Removes a saved result, and says whether there was one.
+    /// Removes a saved result, and returns whether there was one.
     pub(crate) async fn forget(&self, key: &Key) -> Result<bool, LockError> {
         self.ensure_open()?;
         self.store
@@ -172,16 +189,16 @@ impl Engine {
             .map_err(|source| LockError::store(format!("forget the result of `{key}`"), source))
     }
 
-    /// Counts a call, if the lock manager takes any.
+    /// Registers a new call. Fails during a shutdown, and in a forked child.
     pub(crate) fn enter(self: Arc<Self>) -> Result<ActiveCall, LockError> {
         self.watchdog.ensure_not_forked()?;
-        // In this order: a shutdown that this misses counts this call.
+        // Count first, then check: a shutdown that begins after the check waits for this call.
         let entered = self.enter_again();
         entered.engine.ensure_open()?;
         Ok(entered)
     }
 
-    /// Counts a call that goes on inside of another, also while the lock manager shuts down.
+    /// Registers work that belongs to an active call. A shutdown doesn't refuse it.
     pub(crate) fn enter_again(self: Arc<Self>) -> ActiveCall {
         self.calls.fetch_add(1, Ordering::SeqCst);
         ActiveCall {
@@ -191,12 +208,13 @@ impl Engine {
         }
     }
 
-    /// Has a shutdown wait for the calling task, and grant it locks, until the result is dropped.
+    /// Makes the calling task count as a holder until the returned value is dropped. A shutdown
+    /// waits for it, and still grants it locks.
     pub(crate) fn delay_shutdown(self: &Arc<Self>) -> impl Send + Sync + use<> {
         (self.guards.count(), self.clone().enter_again())
     }
 
-    /// Fails if a shutdown refuses the caller.
+    /// Fails if a shutdown refuses the caller, or if the watchdog couldn't start.
     pub(crate) fn ensure_open(&self) -> Result<(), LockError> {
         self.watchdog.ensure_running()?;
         // A holder may need further locks to finish its work.
@@ -217,7 +235,7 @@ impl Engine {
         self.is_closing.load(Ordering::SeqCst)
     }
 
-    /// Waits for some time.
+    /// Sleeps for `time`.
     ///
     /// # Errors
     ///
@@ -229,8 +247,8 @@ impl Engine {
             .map_or(Ok(()), Err)
     }
 
-    /// Pauses before a holder repeats a failed request. During an outage, that is until the store
-    /// is back, or `until` some time.
+    /// Records a holder's failed request in the circuit breaker, and pauses before the retry.
+    /// During an outage, waits until the store is back or `until` has passed.
     pub(super) async fn pause_after(
         &self,
         error: &StoreError,
@@ -247,7 +265,7 @@ impl Engine {
         }
     }
 
-    /// Waits for `event`, until some time. Returns `None` if the time comes first.
+    /// Waits for `event`. Returns `None` if `until` passes first.
     ///
     /// # Errors
     ///
@@ -270,7 +288,7 @@ impl Engine {
         self.watchdog.timeout(time, first)?.await.ok().transpose()
     }
 
-    /// The same, also while the lock manager shuts down.
+    /// Waits like [`until_or_closed`](Self::until_or_closed), but a shutdown doesn't interrupt it.
     pub(crate) async fn until<F: Future>(
         &self,
         until: Time,
@@ -279,15 +297,17 @@ impl Engine {
         Ok(self.watchdog.timeout(until.remaining(), event)?.await.ok())
     }
 
+    /// Waits until a shutdown refuses the caller, and returns that error.
     async fn closed(&self) -> LockError {
         when(&self.changed, || self.ensure_open().err()).await
     }
 
-    /// Returns once a shutdown has begun, also to a holder.
+    /// Waits until a shutdown has begun, even if the caller is a holder.
     pub(crate) async fn closing(&self) {
         when(&self.changed, || self.is_closing().then_some(())).await;
     }
 
+    /// Shuts down in the steps that the module describes. Holders get `deadline` to finish.
     pub(crate) async fn shutdown(&self, deadline: Duration) {
         self.is_closing.store(true, Ordering::SeqCst);
         self.watchdog.begin_shutdown();
@@ -295,18 +315,19 @@ impl Engine {
         let until = Time::after(deadline);
         self.wait_for(deadline, self.idle()).await;
 
-        // In this order: a lock that comes too late for `lose_all` is refused.
+        // Set before `lose_all`: a call whose lease is added after that sees the flag in
+        // `LockGuard::reported`, and releases its lock.
         self.is_closed.store(true, Ordering::SeqCst);
         let stopped = self.watchdog.lose_all(LostReason::Shutdown);
         self.changed.notify_waiters();
-        // Most functions that were stopped release their locks themselves. This does it for those
-        // that nobody polls.
+        // A stopped call releases its own locks when it is polled. Release those of calls that
+        // nobody polls.
         if !self.wait_for(GRACE, self.idle()).await {
             for lease in stopped.iter().filter(|lease| !lease.has_ended()) {
                 self.watchdog.release(lease.acquisition().clone());
             }
         }
-        // Until then, results may still be saved.
+        // Saving results may use what is left of the deadline.
         self.wait_for(until.remaining().max(GRACE), self.watchdog.settled())
             .await;
         self.watchdog.unsaved.report();
@@ -315,7 +336,7 @@ impl Engine {
         }
     }
 
-    /// Returns whether the event has happened in time.
+    /// Waits for `event` for at most `time`. Returns `false` after a timeout.
     pub(super) async fn wait_for(&self, time: Duration, event: impl Future<Output = ()>) -> bool {
         match self.watchdog.timeout(time, event) {
             Ok(event) => event.await.is_ok(),
@@ -324,7 +345,7 @@ impl Engine {
         }
     }
 
-    /// Returns once no call is under way.
+    /// Waits until no call is active.
     async fn idle(&self) {
         when(&self.changed, || {
             (self.calls.load(Ordering::SeqCst) == 0).then_some(())
@@ -343,18 +364,21 @@ impl fmt::Debug for Engine {
     }
 }
 
-/// A call that counts until this is dropped.
+/// Counts a call as active until it is dropped. A shutdown waits for all active calls.
 pub(crate) struct ActiveCall {
     pub(crate) engine: Arc<Engine>,
-    /// The lane of its next request.
+    /// The admission lane of the call's next request.
     pub(super) lane: Lane,
+    /// Set while the call counts against `max_waiters`.
     pub(super) waiting: Option<Counted>,
 }
 
 impl ActiveCall {
-    /// Counts the call against `max_waiters`, until it has its lock.
+    /// Counts the call against `max_waiters` until it has its lock. Fails if that exceeds the
+    /// limit.
     pub(super) fn begin_to_wait(&mut self, request: &Request) -> Result<(), LockError> {
         if self.waiting.is_none() {
+            // Count first, then compare, so that concurrent calls can't all pass the limit.
             let counted = self.engine.waiters.count();
             let max_waiters = self.engine.defaults.max_waiters;
             if self.engine.waiters.get() > max_waiters {

@@ -1,4 +1,4 @@
-//! The fencing token of a nested call, if no outer call has one for all of its keys.
+//! Issues the fencing token of a nested call, if no outer call has one for all of its keys.
 
 use super::engine::Engine;
 use crate::clock::Time;
@@ -9,8 +9,8 @@ use crate::{FencingToken, LockError, LostReason};
 /// Gets one token for all locks under `lease`: above each earlier token of these keys, and below
 /// each later one.
 ///
-/// The keys may be on different servers. So each issues a token, the highest one counts, and the
-/// other keys then catch up with it.
+/// The keys may be on different servers. So each key issues a token, and the highest one is the
+/// result. The other keys then issue a second token, which must have caught up with the result.
 pub(super) async fn issue(
     engine: &Engine,
     lease: &Lease,
@@ -46,6 +46,7 @@ pub(super) async fn issue(
     Ok(highest)
 }
 
+/// One key of a root lease. `index` is its position among that lease's keys.
 struct HeldLock<'a> {
     root: &'a Lease,
     index: usize,
@@ -53,6 +54,7 @@ struct HeldLock<'a> {
 }
 
 impl HeldLock<'_> {
+    /// Has the store issue a new token for this lock. Retries transient errors until `until`.
     async fn next_token(&self, engine: &Engine, until: Time) -> Result<FencingToken, LockError> {
         let mut attempts = 0;
         loop {

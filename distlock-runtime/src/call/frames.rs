@@ -1,8 +1,11 @@
-//! Which locks the calling task holds.
+//! Tracks which locks the calling task holds, for reentrancy.
 //!
-//! That is known from the functions that are being polled: the outer function polls the nested
-//! call. If the function has spawned a task, the runtime polls that. If a runtime inside of the
-//! function polls a task, that has another id.
+//! A thread-local stack has a frame for each locked function that is being polled. A nested call is
+//! polled by its outer function, so it finds that function's frame. A spawned task is polled by the
+//! runtime, so it finds none, and doesn't inherit the locks.
+//!
+//! A function may also run a runtime of its own, which polls other tasks above its frame. So each
+//! frame has a task id, and counts only for that task.
 
 use std::cell::RefCell;
 use std::future::poll_fn;
@@ -18,6 +21,7 @@ thread_local! {
     static FRAMES: RefCell<Vec<Frame>> = const { RefCell::new(Vec::new()) };
 }
 
+/// A locked function that is being polled, and the task that polls it.
 #[derive(Clone)]
 struct Frame {
     lease: Lease,
@@ -31,7 +35,7 @@ impl Frame {
     }
 }
 
-/// The calling task counts as the holder of a lock for as long as this exists.
+/// A frame on the stack. The calling task counts as the holder of its lease until this is dropped.
 pub(super) struct Polling(());
 
 impl Polling {
@@ -40,7 +44,7 @@ impl Polling {
             lease: lease.clone(),
             task: task::try_id(),
         };
-        // While a thread ends, nothing is nested.
+        // This fails only while the thread exits. Then no call is treated as nested.
         let _ = FRAMES.try_with(|frames| frames.borrow_mut().push(frame));
         Polling(())
     }
@@ -48,12 +52,13 @@ impl Polling {
 
 impl Drop for Polling {
     fn drop(&mut self) {
-        // The borrow ends first: dropping the frame may run code that borrows the frames again.
+        // The frame is dropped after the borrow has ended, because its drop may run code that reads
+        // the frames.
         let _ = FRAMES.try_with(|frames| frames.borrow_mut().pop());
     }
 }
 
-/// The locks that a task held at some moment, for work that goes on outside of that task.
+/// A snapshot of a task's leases, for work that continues outside of that task.
 pub(crate) struct HeldLocks(Vec<Lease>);
 
 impl HeldLocks {
@@ -61,13 +66,15 @@ impl HeldLocks {
         HeldLocks(leases())
     }
 
-    /// A lease that is there keeps its position, because the innermost one of a key counts.
+    /// Adds a lease as the outermost one. A lease that is already there keeps its position, because
+    /// the innermost lease of a key counts.
     pub(crate) fn add(&mut self, lease: &Lease) {
         if !self.0.iter().any(|known| known.is(lease)) {
             self.0.insert(0, lease.clone());
         }
     }
 
+    /// Delays the release of each lock that is still held.
     pub(crate) fn retain(&self) -> Vec<Retention> {
         self.0
             .iter()
@@ -98,24 +105,24 @@ impl HeldLocks {
     }
 }
 
-/// Whether this thread is inside a locked function.
+/// Returns whether this thread is polling a locked function.
 pub(super) fn any() -> bool {
     read(|frames| !frames.is_empty())
 }
 
-/// The leases of the calling task, from the outermost to the innermost.
+/// Returns the leases of the calling task, from the outermost to the innermost.
 pub(super) fn leases() -> Vec<Lease> {
     read(|frames| frames.iter().filter_map(Frame::own_lease).collect())
 }
 
-/// While a thread ends, nothing is held, and this returns the default.
+/// Calls `look` with this thread's frames. Returns the default while the thread exits.
 fn read<T: Default>(look: impl FnOnce(&[Frame]) -> T) -> T {
     FRAMES
         .try_with(|frames| look(&frames.borrow()))
         .unwrap_or_default()
 }
 
-/// The innermost lease of the calling task that belongs to this engine and `is_wanted`.
+/// Returns the innermost lease of the calling task that belongs to `engine` and passes `is_wanted`.
 pub(super) fn find(engine: u64, is_wanted: impl Fn(&Lease) -> bool) -> Option<Lease> {
     let matches = |Frame { lease, task }: &&Frame| {
         lease.request().engine == engine && *task == task::try_id() && is_wanted(lease)
@@ -139,7 +146,9 @@ impl Lease {
     ///
     /// # #[tokio::main(flavor = "current_thread")] async fn main() -> Result<(), LockError> {
     /// let locks = LockManager::in_memory();
-    /// let token = async { Ok::<_, LockError>(Lease::current().and_then(|lease| lease.fencing_token())) };
+    /// let token = async {
+    ///     Ok::<_, LockError>(Lease::current().and_then(|lease| lease.fencing_token()))
+    /// };
     /// assert!(locks.lock("order:42").fencing_token(true).run(token).await?.is_some());
     /// assert!(Lease::current().is_none());
     /// # Ok(()) }
@@ -149,7 +158,7 @@ impl Lease {
     }
 }
 
-/// The locks that the calling task holds, each once, from the outermost to the innermost.
+/// Returns the locks that the calling task holds, each once, from the outermost to the innermost.
 pub(crate) fn held() -> Vec<(String, LockMode)> {
     let mut held: Vec<(String, LockMode)> = Vec::new();
     for lease in leases().iter().filter(|lease| lease.check().is_ok()) {
@@ -162,7 +171,7 @@ pub(crate) fn held() -> Vec<(String, LockMode)> {
     held
 }
 
-/// The lease of the innermost function that is being polled.
+/// Returns the lease of the innermost function that is being polled.
 #[cfg(test)]
 pub(crate) fn innermost() -> Option<Lease> {
     FRAMES.with_borrow(|frames| frames.last().map(|frame| frame.lease.clone()))

@@ -1,4 +1,5 @@
-//! The way to the front of the local queue, and past a caller there that nobody polls.
+//! Waits for the front of the local queue, and replaces the queue if nobody polls the caller at its
+//! front.
 
 use std::pin::pin;
 use std::time::Duration;
@@ -13,12 +14,13 @@ use crate::clock::Time;
 use crate::queue::{Front, LocalWaiter, MAX_SILENCE};
 use crate::request::Request;
 
-/// For how long a queue must stay stuck. After a stall of the whole runtime, the caller at the
-/// front needs a moment to run again.
+/// How long a queue must stay stuck before it is abandoned. After a stall of the whole runtime, the
+/// caller at the front needs a moment to run again.
 const GRACE: Duration = Duration::from_millis(250);
 
 impl Acquiring<'_> {
-    /// Waits until the caller is at the front of this process's queue.
+    /// Waits until the caller is at the front of the local queue. Also ends at the deadline, on a
+    /// shutdown, and with a saved result.
     pub(super) async fn reach_front(&mut self, mut waiter: LocalWaiter) -> Result<Front, NoLock> {
         let request = self.request();
         self.call.begin_to_wait(request)?;
@@ -31,6 +33,7 @@ impl Acquiring<'_> {
             let interval = stretched(MAX_SILENCE, queue.waiting());
             loop {
                 let is_stuck = queue.is_stuck();
+                // Stuck at two checks that are `grace` apart.
                 if is_stuck && was_stuck {
                     queue.abandon();
                 }
@@ -43,6 +46,8 @@ impl Acquiring<'_> {
                     _ if Time::now() >= self.deadline => {
                         return Err(self.give_up(self.last_refusal(&queue)));
                     }
+                    // The queue was abandoned, by this waiter or by another one. Join its
+                    // replacement.
                     Some(None) => break,
                     None => {}
                 }
@@ -52,14 +57,15 @@ impl Acquiring<'_> {
     }
 }
 
-/// Ends with the front or with a saved result. Returns `None` if the queue is abandoned.
+/// Waits for the front, or for a saved result. Returns `None` if the queue is abandoned.
 async fn front_or_result(
     engine: &Engine,
     request: &Request,
     waiter: LocalWaiter,
 ) -> Option<Result<Front, NoLock>> {
     let queue = waiter.queue.clone();
-    // In this order: the caller that has the result leaves the front at the same moment.
+    // The result is polled first: a call publishes its result and leaves the front at the same
+    // moment, so both may be ready.
     match select(
         pin!(result_for_queue(engine, request, &queue)),
         pin!(waiter.front(request.settings.mode)),

@@ -1,3 +1,22 @@
+//! [`LockGuard`], the owner of acquired locks, and all ways to release them.
+//!
+//! [`LockGuard::free`] takes the first case that applies:
+//!
+//! 1. The call has an open at-most-once mark. The mark is closed first, and then the cases below
+//!    apply.
+//! 2. The call is nested, its lease is retained, or it has a result but has lost its lock. The
+//!    watchdog saves the result, and the locks are left to the outer call or to `Drop`.
+//! 3. The call has a result. One request saves it and releases the locks.
+//! 4. A local caller waits, and may have the lock. The lock is handed over without a request.
+//! 5. Otherwise, the locks are released in the store.
+//!
+//! `Drop` does whatever `free` hasn't done, without blocking: it passes the work to the last
+//! retention, to the next local caller, or to the watchdog. So `free` may fail or be cancelled at
+//! any point.
+//!
+//! Invariant: the lease ends before the lock is released or handed over. So `Lease::is_held` is
+//! already false when this guard lets the next holder in.
+
 use std::pin::pin;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -42,24 +61,25 @@ use crate::{FencingToken, LockError, LostReason, Release};
 pub struct LockGuard {
     lease: Lease,
     call: ActiveCall,
-    /// Whether nothing is left to release.
+    /// Whether this guard has nothing left to release.
     is_released: bool,
-    /// Whether the lock was reported. One that a call has acquired on the way to several is not.
+    /// Whether the acquisition was reported, so that its end has to be reported, too. False for the
+    /// single locks of a call that waits for several.
     is_reported: bool,
-    /// What is saved when the lock is released.
+    /// The result to save with the release.
     result: Option<Arc<CallResult>>,
-    /// The watchdog's copy of the result, while this call saves it.
+    /// The parked cleanup that takes over if this call doesn't manage to save its result.
     backup: Option<Parked>,
     /// The mark of a call with `at_most_once`.
     pub(super) mark: Option<Arc<dyn Mark>>,
-    /// The front of the queue in which this call has waited. The next caller there can take over
-    /// the lock.
+    /// The front of the local queue in which this call has waited, and the lock's hand-over budget.
     front: Option<(Front, HandOvers)>,
-    /// What a nested call holds, so that others of the same function wait for it.
+    /// The permits with which a nested call excludes its siblings.
     nested_locks: Vec<OwnedSemaphorePermit>,
     /// The locks that a nested call has acquired on top of those of the outer calls.
     added: Option<Box<LockGuard>>,
-    /// Boxed to keep the futures of locked functions small, which never have one.
+    /// Makes the acquiring task a holder during a shutdown. Boxed to keep the futures of locked
+    /// functions small, which never have one.
     counted: Option<Box<CountedGuard>>,
 }
 
@@ -69,6 +89,7 @@ impl LockGuard {
         lease: Lease,
         front: Option<(Front, HandOvers)>,
     ) -> LockGuard {
+        // The call no longer counts against `max_waiters`.
         call.waiting = None;
         LockGuard {
             lease,
@@ -85,8 +106,8 @@ impl LockGuard {
         }
     }
 
-    /// Reports that the lock was acquired. If a shutdown refuses the caller by now, the lock is
-    /// released.
+    /// Reports the acquisition. Fails, and releases the lock, if a shutdown refuses the caller by
+    /// now.
     pub(super) fn reported(mut self) -> Result<LockGuard, LockError> {
         self.is_reported = true;
         // The application's log may panic. Then this guard releases the lock.
@@ -103,7 +124,7 @@ impl LockGuard {
         self
     }
 
-    /// A guard of a nested call. The outer calls keep their locks when it ends.
+    /// Creates the guard of a nested call. The outer calls keep their locks when it ends.
     pub(super) fn nested(
         call: ActiveCall,
         lease: Lease,
@@ -117,7 +138,7 @@ impl LockGuard {
         guard
     }
 
-    /// Has the result of an idempotent call saved when the lock is released.
+    /// Sets the result that the release saves, and tells the mark that the body has ended.
     pub(super) fn save(&mut self, result: Option<String>) {
         let request = self.lease.request();
         let saved = result
@@ -125,8 +146,8 @@ impl LockGuard {
             .zip(request.result_key());
         self.result = saved.map(|((text, keep), key)| CallResult::new(key.clone(), text, keep));
         let has_result = self.result.is_some() || self.lease.is_saved_in_transaction();
-        // After a failed body, work that retains the lease may go on. So an open mark learns of
-        // that end only with the release.
+        // After a failed body, work that retains the lease may still have effects. So an open mark
+        // without a result is told of the end only at the release.
         if let Some(mark) = &self.mark
             && (has_result || !mark.is_open())
         {
@@ -134,7 +155,7 @@ impl LockGuard {
         }
     }
 
-    /// The locks, with what to save when they are released.
+    /// Returns the locks, with the result to save.
     fn acquisition(&self) -> Acquisition {
         self.lease.acquisition().saving(self.result.clone())
     }
@@ -178,7 +199,8 @@ impl LockGuard {
             })
     }
 
-    /// Releases the lock. What this leaves undone is done when the guard is dropped.
+    /// Releases the locks, in one of the ways that the module lists. `Drop` finishes what this
+    /// leaves undone.
     pub(super) async fn free(&mut self, how: Release) -> Result<(), NotReleased> {
         if self.mark.as_ref().is_some_and(|mark| mark.is_open()) && !self.close_mark().boxed().await
         {
@@ -211,8 +233,9 @@ impl LockGuard {
         mark.close().await.is_ok()
     }
 
-    /// Waits until the store has room for a long result, and renews the lease meanwhile. If
-    /// renewals fail, or in a shutdown, the result can't wait.
+    /// Waits for a slot in the upload lane, and then saves and releases. The lease is renewed
+    /// meanwhile. Stops waiting on a shutdown or an outage, or if only a third of the ttl is left
+    /// because renewals fail.
     async fn upload_and_release(&mut self, lane: Lane) -> Result<(), NotReleased> {
         let engine = self.call.engine.clone();
         let request = self.lease.request().clone();
@@ -232,8 +255,8 @@ impl LockGuard {
         self.save_and_release().await
     }
 
-    /// Ends a call whose locks stay held, for an outer call or for work that retains them, or whose
-    /// locks are lost.
+    /// Ends a call without releasing its lease's locks: an outer call or a retention keeps them, or
+    /// they are lost. Only the keys that a nested call has added are released.
     async fn leave(&mut self, how: Release) -> Result<(), NotReleased> {
         self.save_while_held().await;
         self.lease.check().map_err(NotReleased::Lost)?;
@@ -243,14 +266,15 @@ impl LockGuard {
         }
     }
 
-    /// Has the watchdog save the result, if there is one. After the lock was lost, that succeeds
-    /// unless another call has taken it.
+    /// Has the watchdog save the result, if there is one. After a loss of the lock, that still
+    /// succeeds unless another call has taken the lock or saved a result.
     async fn save_while_held(&mut self) {
         let Some(result) = self.result.take() else {
             return;
         };
         let engine = &self.call.engine;
         let saving = pin!(engine.watchdog.save_while_held(&self.lease, result.clone()));
+        // A nested call waits for the save for as long as the outer lock is held.
         if self.lease.is_nested() && self.lease.is_held() {
             select(saving, pin!(self.lease.lost())).await;
             return;
@@ -266,6 +290,7 @@ impl LockGuard {
         }
     }
 
+    /// Ends the lease of a call without a result, and hands its lock over or releases it.
     async fn release_in_store(&mut self, how: Release) -> Result<(), NotReleased> {
         let progress = self.call.engine.watchdog.unwatch(&self.lease);
         let remaining = self.lease.end().map_err(NotReleased::Lost)?;
@@ -290,9 +315,9 @@ impl LockGuard {
 
     /// Saves the result and releases the locks in one request.
     ///
-    /// The caller's runtime may be blocked before it sends that, and the store may be slow. So the
-    /// lease stays in the watchdog's schedule until the result is saved, and the watchdog takes
-    /// over if the answer is overdue.
+    /// The caller's runtime may be blocked before it sends the request, and the store may be slow.
+    /// So the lease stays in the watchdog's schedule until the result is saved, and the watchdog
+    /// takes over if the reply is overdue.
     async fn save_and_release(&mut self) -> Result<(), NotReleased> {
         let remaining = self.lease.end().map_err(NotReleased::Lost)?;
         let lease_end = Time::after(remaining);
@@ -311,8 +336,8 @@ impl LockGuard {
                 .take()
                 .is_some_and(|backup| backup.take().is_none());
             if was_taken_over && is_saved {
-                // The watchdog may have released the call's other keys, which then only seem to be
-                // lost.
+                // The watchdog's release raced with this one, and may have freed the call's other
+                // keys first. They only seem to be lost.
                 self.publish_result();
                 return Ok(());
             }
@@ -324,13 +349,13 @@ impl LockGuard {
                 }
                 Err(NotReleased::Lost(reason))
             }
-            // This process was paused, and others may have done the work meanwhile. If they
-            // haven't, the watchdog still saves the result.
+            // The lease has run out, for example while this process was paused, so others may have
+            // repeated the work. If they haven't, the watchdog still saves the result.
             Err(NotReleased::Failed(_)) if Time::now() >= lease_end && !self.is_result_safe() => {
                 Err(NotReleased::Lost(LostReason::Expired))
             }
             released => {
-                // The function has done its work, whenever its result is saved.
+                // Local waiters get the result even if the watchdog has yet to save it.
                 self.publish_result();
                 released
             }
@@ -339,8 +364,8 @@ impl LockGuard {
 
     /// Returns whether the result is saved, or its lock still keeps others from repeating the work.
     fn is_result_safe(&self) -> bool {
-        // The watchdog notes the save before it stops the renewals, so this looks in the opposite
-        // order.
+        // The watchdog sets `is_saved` before it stops the renewals. Reading in the opposite order
+        // can't miss both.
         self.lease.is_kept_for_result()
             || self
                 .result
@@ -348,7 +373,8 @@ impl LockGuard {
                 .is_some_and(|result| result.is_saved.load(Ordering::Acquire))
     }
 
-    /// Without an answer, the call still ends before others can have the lock.
+    /// Returns the timeout of a release. It is shorter than the rest of the lease, so that without
+    /// a reply the call still returns before others can get the lock.
     fn release_timeout(&self, remaining: Duration) -> Duration {
         self.lease
             .settings()
@@ -360,28 +386,28 @@ impl LockGuard {
         if let Some((front, _)) = &self.front {
             front.queue.expect_within(MAX_SILENCE);
         }
-        // If there is no answer, the watchdog releases the lock again when this guard is dropped.
+        // After an error, the watchdog retries the release when this guard is dropped.
         let answer = release(&*self.call.engine.store, &self.acquisition(), timeout).await;
         self.is_released = answer.is_ok();
         answer
     }
 
-    /// Gives the result of an idempotent call to those of this process that wait for it.
+    /// Sends the result of an idempotent call to the local waiters.
     fn publish_result(&self) {
         if let (Some(result), Some((front, _))) = (&self.result, &self.front) {
             front.queue.publish(result.text.clone());
         }
     }
 
-    /// Leaves the lock to the next caller of this process, if one waits and may have it. `progress`
-    /// is how far the lease has come, and `remaining` is how long it lasts.
+    /// Hands the lock over to the next local caller, if one waits and may have it. Returns whether
+    /// it did. `progress` is the lease's renewal state, and `remaining` the time that it had left.
     fn pass_on(&mut self, progress: Option<Progress>, remaining: Duration) -> bool {
         let settings = self.lease.settings();
         let (Some((front, hand_overs)), Some(progress)) = (&self.front, progress) else {
             return false;
         };
-        // An idempotent call leaves its result, if it has one. An open transaction keeps other
-        // callers from the lock only in the store.
+        // An idempotent call has to release in the store, which saves its result. An open
+        // transaction keeps out only callers that ask the store.
         let can_pass = settings.idempotent.is_none() && !self.lease.is_held_in_transaction();
         let is_fresh = remaining > settings.ttl / 2 && can_pass && !self.call.engine.is_closing();
         let Some(hand_overs) = hand_overs
@@ -410,20 +436,21 @@ impl LockGuard {
         true
     }
 
-    /// Ends the lease without a release: the lock goes on as one of several in another guard.
+    /// Drops the guard without a release, because another guard now holds this lock as one of
+    /// several.
     pub(super) fn merge(mut self) {
         self.call.engine.watchdog.unwatch(&self.lease);
         self.is_released = true;
     }
 
-    /// Moves all duties of this guard into a new one, while this one is dropped.
+    /// Moves the duties of this guard into the returned one, so that `drop` can defer them.
     fn take(&mut self) -> LockGuard {
         let mut rest = LockGuard::new(
             self.call.engine.clone().enter_again(),
             self.lease.clone(),
             None,
         );
-        // The calling task stops being a holder now.
+        // `counted` stays behind, so the calling task stops being a holder now.
         rest.counted = self.counted.take();
         mem::replace(self, rest)
     }
@@ -431,9 +458,11 @@ impl LockGuard {
 
 impl Drop for LockGuard {
     fn drop(&mut self) {
+        // If the lease is retained, the last retention drops the moved guard, and this runs again.
         if !self.lease.clone().seal_or_defer(|| Box::new(self.take())) {
             return;
         }
+        // The mark has to be closed before the next caller can get the lock.
         if let Some(mark) = self.mark.take().filter(|mark| mark.is_open()) {
             mark.body_ended(false);
             return mark.close_in_background(Box::new(self.take()));
@@ -449,8 +478,8 @@ impl Drop for LockGuard {
             );
         } else {
             let progress = self.call.engine.watchdog.unwatch(&self.lease);
-            // Also if the lock is gone: others of several may still be there, or a part of it on a
-            // minority of servers.
+            // Release even if the lease is lost: other keys of the call may still be held, or the
+            // lock may remain on a minority of servers.
             if !self
                 .lease
                 .end()

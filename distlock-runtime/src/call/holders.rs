@@ -1,4 +1,4 @@
-//! Who counts as a holder during a shutdown, and may therefore take further locks.
+//! Decides who counts as a holder during a shutdown, and may therefore take further locks.
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -10,19 +10,20 @@ use super::frames;
 use crate::lease::Lease;
 use crate::sync::Mutex;
 
-/// How many guards each caller has acquired, and not yet dropped. A guard can't tell when it moves
-/// to another task.
+/// The number of live guards that each task or thread has acquired. A guard can't tell when it
+/// moves to another task, so it counts for the one that acquired it.
 #[derive(Default)]
 pub(super) struct Guards(Mutex<HashMap<Caller, usize>>);
 
 impl Guards {
-    /// Whether the caller is a function under a lock, a closure of `Lease::spawn_blocking`, or a
-    /// task with a guard.
+    /// Returns whether the caller is a function under a lock of `engine`, a closure of
+    /// `Lease::spawn_blocking`, or a task with a guard.
     pub(super) fn is_holder(&self, engine: u64) -> bool {
         frames::find(engine, Lease::is_held).is_some()
             || self.0.lock().contains_key(&Caller::current())
     }
 
+    /// Counts a guard for the calling task or thread.
     pub(super) fn count(self: &Arc<Self>) -> CountedGuard {
         let caller = Caller::current();
         *self.0.lock().entry(caller).or_default() += 1;
@@ -48,10 +49,11 @@ impl Drop for CountedGuard {
     }
 }
 
+/// The task or thread that has acquired a guard.
 #[derive(Clone, Copy, PartialEq, Eq, Hash)]
 enum Caller {
     Task(task::Id),
-    /// The future of `block_on`, such as `main`, is no task.
+    /// A caller outside of any task, such as the future of `block_on` in `main`.
     Thread(ThreadId),
 }
 

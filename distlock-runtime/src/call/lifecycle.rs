@@ -1,5 +1,19 @@
-//! A call under a lock: acquire, hold, release. It sees the body through a trait object, so it is
-//! compiled once, in this crate.
+//! The state machine of a call. It sees the body as a trait object, so it is compiled once, in this
+//! crate.
+//!
+//! ```text
+//! Preparing ──▶ Acquiring ──────▶ Holding ──▶ Releasing ──▶ Done
+//!     │ invalid     │ no lock, or    │ the lock is lost      ▲
+//!     │ options     │ a saved result │                       │
+//!     └─────────────┴────────────────┴───────────────────────┘
+//! ```
+//!
+//! While `Holding`, the lease is checked against the clock before each poll of the body. So a
+//! process that was paused for longer than its lease takes no further step, unless the call has
+//! `on_lost = finish`.
+//!
+//! Invariant: the body is dropped before its guard, also after a loss or a panic. So the body's
+//! destructors run before the lock is released.
 
 use std::pin::Pin;
 use std::sync::{Arc, OnceLock};
@@ -20,9 +34,10 @@ use crate::lease::Lease;
 use crate::request::Acquisition;
 use crate::{LockError, OnLost, events};
 
-/// Where a function finds its lease once it runs.
+/// The cell through which a function's body gets its lease. Set before the body's first poll.
 pub(crate) type LeaseCell = Arc<OnceLock<Held>>;
 
+/// The content of a [`LeaseCell`].
 pub(crate) struct Held {
     pub(crate) lease: Lease,
     /// Set for a call with `at_most_once`.
@@ -30,39 +45,47 @@ pub(crate) struct Held {
     pub(crate) attempt: Option<Arc<MarkedAttempt>>,
 }
 
-/// A call that can be made.
+/// A call whose options are resolved and valid.
 pub(crate) struct Prepared {
     pub(crate) engine: Arc<Engine>,
     pub(crate) acquisition: Acquisition,
+    /// Set if the body needs its lease or its gate.
     pub(crate) lease: Option<LeaseCell>,
 }
 
+/// A function's body, with its type erased.
 pub(crate) trait Body {
-    /// Once the body is ready, it is dropped, and what it has returned is kept.
+    /// Polls the body. Once it is ready, the body is dropped, and its output is kept.
     fn poll(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<()>;
 
     /// Drops the body.
     fn stop(self: Pin<&mut Self>);
 
+    /// Serializes the output, if this is an idempotent call that has something to save.
     fn result_to_save(self: Pin<&mut Self>, lease: &Lease) -> Option<String>;
 }
 
+/// The output of a [`Lifecycle`].
 pub(super) struct Ended {
     pub(super) how: Ending,
     /// The call's span.
     pub(super) span: Span,
 }
 
+/// The way in which a call has ended.
 pub(super) enum Ending {
-    /// With how the lock was lost, if it was, or why the body didn't start.
+    /// The call went through its release. The error says that the lock had been lost, or why the
+    /// at-most-once gate didn't start the body.
     Returned(Result<(), LockError>),
+    /// The call has found this saved result, so the body didn't run.
     Replayed(Arc<str>, Acquisition),
+    /// The call didn't get its locks, or its body was stopped.
     Failed(LockError),
 }
 
 pin_project! {
-    /// The type of the state has no name. Through a trait, the user's crate would compile its
-    /// `poll` again, so this has a pointer to it.
+    /// A call's state machine. `S` can't be named. With a trait bound on it, the user's crate would
+    /// compile `poll` again, so this stores a function pointer instead.
     pub(crate) struct Lifecycle<S> {
         #[pin]
         state: S,
@@ -81,21 +104,25 @@ impl<S> Lifecycle<S> {
     }
 }
 
-/// The lifecycle of a call that is prepared already.
+/// Returns the lifecycle of a call that is already prepared.
 #[inline(never)]
 pub(crate) fn of_prepared(prepared: Result<Prepared, LockError>) -> Lifecycle<impl Send> {
     lifecycle(|| prepared)
 }
 
-/// `prepare` is called at the first poll, since only then is it known which manager is in scope.
-/// Call this from a function that is neither generic nor inlined.
+/// Returns the lifecycle of a call. `prepare` runs at the first poll, because only then is it known
+/// which lock manager is in scope.
+///
+/// Call this from a function that is neither generic nor inlined, so that the state machine is
+/// compiled in this crate.
 pub(crate) fn lifecycle(
     prepare: impl FnOnce() -> Result<Prepared, LockError>,
 ) -> Lifecycle<impl Sized> {
     with_steps(prepare, acquire, free)
 }
 
-/// The same, with the steps that talk to the store.
+/// Returns a lifecycle with custom steps to acquire and release. Blocking calls use that to enter
+/// their I/O runtime.
 pub(super) fn with_steps<
     A: Future<Output = Result<LockGuard, NoLock>>,
     R: Future<Output = Result<(), LockError>>,
@@ -120,8 +147,9 @@ pub(super) fn with_steps<
     }
 }
 
-/// Releases the lock of a function that has ended. Fails if the lock was lost before, and the
-/// function should have been stopped.
+/// Releases the lock of a function that has ended. Fails if the at-most-once gate has refused the
+/// body, or if the lock was lost and the call has `on_lost = cancel`. A failed release is no error,
+/// because the watchdog retries it.
 pub(super) async fn free(mut guard: LockGuard) -> Result<(), LockError> {
     let release = guard.lease().settings().release;
     let released = guard.free(release).await;
@@ -141,7 +169,7 @@ pin_project! {
     struct CallState<P, A, R, Steps> {
         #[pin]
         phase: Phase<P, A, R>,
-        // The call's span, and of that the part that is under way.
+        // The call's span, and its child span for the current phase.
         span: Span,
         part: Span,
         lease: Option<LeaseCell>,
@@ -160,6 +188,7 @@ pin_project! {
     }
 }
 
+/// Advances the state machine as far as possible.
 fn poll_state<P, A, R, Acquire, Free>(
     state: Pin<&mut CallState<P, A, R, (Acquire, Free)>>,
     mut body: Pin<&mut dyn Body>,
@@ -205,10 +234,11 @@ where
         }
     }
     let in_span = this.span.enter();
+    // Whether `begin_to_hold` has checked the lease in this poll, which saves a read of the clock.
     let mut checked = false;
     let how = loop {
-        // Each arm sets the next phase by itself: what is moved then is as large as that, and not
-        // as the largest.
+        // Each arm sets the next phase itself, so that only that variant's bytes are moved, and not
+        // those of the largest one.
         match this.phase.as_mut().project() {
             PhaseProjection::Acquiring {
                 acquiring,
@@ -244,8 +274,8 @@ where
             PhaseProjection::Releasing { releasing } => {
                 break Ending::Returned(ready!(releasing.poll(cx)));
             }
-            // It was polled after its end, or after it panicked: a mistake of the caller's, but
-            // none to panic for.
+            // The future was polled after it had completed or panicked. That is the caller's bug,
+            // but no reason to panic.
             PhaseProjection::Preparing { .. } | PhaseProjection::Done => {
                 events::polled_after_its_end();
                 return Poll::Pending;
@@ -265,10 +295,12 @@ where
 }
 
 /// The guard of a function that has started. It is taken out when the function ends, is stopped or
-/// panics.
+/// panics. So if it is still here at the drop, the call was cancelled.
 struct Running(Option<LockGuard>);
 
 impl Drop for Running {
+    /// Reports the cancellation of an idempotent function, which may have done its work without
+    /// saving a result.
     fn drop(&mut self) {
         if let Some(lease) = self.0.as_ref().map(LockGuard::lease)
             && lease.settings().idempotent.is_some()
@@ -281,8 +313,7 @@ impl Drop for Running {
     }
 }
 
-/// Gets ready for the function. None begins under a lock that is lost by now, also if losses don't
-/// stop it.
+/// Prepares the body's first poll. Fails if the lock is already lost, even with `on_lost = finish`.
 #[cfg_attr(not(feature = "idempotent"), allow(unused_mut))]
 fn begin_to_hold(
     mut guard: LockGuard,
@@ -290,7 +321,7 @@ fn begin_to_hold(
     part: &mut Span,
 ) -> Result<LockGuard, NoLock> {
     if let Some(cell) = cell {
-        // It is empty: a call gets its lock once.
+        // The cell is empty, because a call gets its lock only once.
         let _ = cell.set(Held {
             lease: guard.lease().clone(),
             #[cfg(feature = "idempotent")]
@@ -303,15 +334,15 @@ fn begin_to_hold(
     Ok(guard)
 }
 
-/// Polls the body while its lock is held. The guard comes back after the body is gone.
+/// Polls the body while its lock is held. Returns the guard after the body has completed.
 fn poll_holding(
     Running(place): &mut Running,
     body: Pin<&mut dyn Body>,
     checked: bool,
     cx: &mut Context<'_>,
 ) -> Poll<Result<LockGuard, LockError>> {
-    // Out of its place while the body is polled: if the body panics, the lock is released on the
-    // way.
+    // The guard is a local while the body is polled, so that a panic releases the lock during
+    // unwinding. `stopping` is declared later, and so drops the body first.
     let Some(guard) = place.take() else {
         return Poll::Pending;
     };
@@ -334,9 +365,7 @@ impl Drop for StopsBody<'_, '_> {
     }
 }
 
-/// Polls the body if its lease is good. The lease is judged by the clock before every poll, unless
-/// that was done just now, so that a process that was paused for longer than its lease does not
-/// take another step.
+/// Checks the lease, unless it was just `checked`, and polls the body.
 fn poll_body(
     guard: &LockGuard,
     mut body: Pin<&mut dyn Body>,
@@ -356,13 +385,14 @@ fn poll_body(
         return Poll::Ready(Ok(()));
     }
     drop(polling);
+    // The at-most-once gate stays pending for ever after a refusal. `free` returns its error.
     if guard.mark.as_ref().is_some_and(|mark| mark.is_refused()) {
         body.stop();
         return Poll::Ready(Ok(()));
     }
     if cancels {
         lease.watch_body(cx.waker());
-        // A loss before this line woke nobody.
+        // A loss between the check above and the registration of the waker has woken nobody.
         lease.ensure_held()?;
     }
     Poll::Pending

@@ -1,5 +1,13 @@
 //! Reentrancy: a call inside a function that holds some of its keys uses that function's lease for
 //! them.
+//!
+//! 1. [`NestedCall::of`] finds the outer leases in the task's frames.
+//! 2. [`NestedCall::exclude_siblings`] checks that the modes are compatible. Then it takes an
+//!    in-process lock for each held key, because the outer function may poll several nested calls
+//!    concurrently, as with `join!`.
+//! 3. The caller acquires the [`missing`](NestedCall::missing) keys from the store.
+//! 4. [`NestedCall::enter`] joins all leases into one. The store sees no acquisition of the held
+//!    keys, so this step looks up the saved result and gets the fencing token itself.
 
 use std::sync::Arc;
 
@@ -21,16 +29,19 @@ use crate::store::{LockMode, Refusal};
 /// A call whose task already holds at least one of its keys.
 pub(super) struct NestedCall<'a> {
     request: &'a Arc<Request>,
-    /// Each of these keys, with the innermost lease that has it.
+    /// Each key that the task holds, with the innermost lease that has it.
     held: Vec<(&'a Key, Lease)>,
     /// The innermost lease that has all keys of the call. If there is one, its mode counts.
     covering: Option<Lease>,
+    /// The permits that exclude the siblings.
     locks: Vec<OwnedSemaphorePermit>,
     started: Time,
+    /// The deadline for all waiting and retrying in this call.
     until: Time,
 }
 
 impl<'a> NestedCall<'a> {
+    /// Returns `None` if the calling task holds none of the request's keys.
     pub(super) fn of(engine: &Engine, request: &'a Arc<Request>) -> Option<NestedCall<'a>> {
         let held: Vec<_> = request
             .keys
@@ -60,7 +71,7 @@ impl<'a> NestedCall<'a> {
         })
     }
 
-    /// Why there is no guard for a lock that the calling function holds.
+    /// Returns the error for a request for a guard, which can't reenter a lock.
     pub(super) fn refusal_of_guard(&self) -> LockError {
         let key = self
             .held
@@ -73,14 +84,15 @@ impl<'a> NestedCall<'a> {
             })
     }
 
+    /// Checks that each held key can be reentered.
     fn check(&self) -> Result<(), LockError> {
         self.held.iter().try_for_each(|(key, outer)| {
             check_reentry(key, self.covering.as_ref().unwrap_or(outer), self.request)
         })
     }
 
-    /// Waits until no other nested call of the same function uses the keys, for as long as the call
-    /// would wait for any other holder.
+    /// Waits until no other nested call of the same function uses the keys in a conflicting mode.
+    /// Waits as long as the call would for any other holder.
     pub(super) async fn exclude_siblings(&mut self, engine: &Engine) -> Result<(), NoLock> {
         self.check()?;
         let request = self.request;
@@ -114,7 +126,7 @@ impl<'a> NestedCall<'a> {
         Ok(())
     }
 
-    /// The locks that the call still needs from the store, if any.
+    /// Returns the locks that the call still needs from the store, if any.
     pub(super) fn missing(&self) -> Option<Acquisition> {
         let Request { keys, settings, .. } = &**self.request;
         let missing = keys
@@ -125,6 +137,7 @@ impl<'a> NestedCall<'a> {
         let wait = settings.wait.map(|_| self.until.remaining());
         let settings = Settings {
             wait,
+            // `enter` gets one token for all keys, old and new.
             fencing_token: false,
             ..*settings
         };
@@ -135,7 +148,7 @@ impl<'a> NestedCall<'a> {
 
     /// Joins the outer leases and the `added` locks into one guard.
     ///
-    /// This isn't a new call for the lock manager, so it goes on while that shuts down.
+    /// The lock manager doesn't count this as a new call, so a shutdown doesn't refuse it.
     pub(super) async fn enter(
         self,
         engine: Arc<Engine>,
@@ -143,7 +156,7 @@ impl<'a> NestedCall<'a> {
     ) -> Result<LockGuard, NoLock> {
         let request = self.request;
         let lease = Lease::nested(request.clone(), self.outer_leases(added.as_ref()));
-        // While this waited, an outer function may have ended or lost its lock.
+        // While this call waited, an outer function may have ended or lost its lock.
         lease.ensure_held()?;
         self.look_for_result(&engine).await?;
         if request.settings.fencing_token && lease.any_fencing_token().is_none() {
@@ -158,6 +171,7 @@ impl<'a> NestedCall<'a> {
         ))
     }
 
+    /// Returns the leases that hold the call's keys, each once.
     fn outer_leases(&self, added: Option<&LockGuard>) -> Vec<Lease> {
         let mut leases: Vec<Lease> = added
             .map(|guard| guard.lease().clone())
@@ -171,8 +185,8 @@ impl<'a> NestedCall<'a> {
         leases
     }
 
-    /// Looks for the saved result of an idempotent call. While the outer function has the lock,
-    /// nobody else saves one.
+    /// Looks up the saved result of an idempotent call, and returns it as [`NoLock::Done`]. One
+    /// lookup is enough: while the outer function has the lock, nobody else saves a result.
     async fn look_for_result(&self, engine: &Engine) -> Result<(), NoLock> {
         let request = self.request;
         let Some(key) = request.result_key() else {
@@ -199,12 +213,12 @@ impl<'a> NestedCall<'a> {
     }
 }
 
-/// Fails if a call can't use the lease that holds `key`. It doesn't wait for the lock then: the
-/// caller would wait for itself.
+/// Fails if a call can't reenter the lease that holds `key`. Waiting for the lock is no
+/// alternative, because the task would wait for itself.
 fn check_reentry(key: &Key, outer: &Lease, request: &Request) -> Result<(), LockError> {
     let suits = match (outer.settings().mode, request.settings.mode) {
         (LockMode::Exclusive, _) | (LockMode::Read, LockMode::Read) => true,
-        // Others may hold theirs already, so a nested call can't ask for fewer of them.
+        // Others may already hold their permits, so a nested call can't demand a lower limit.
         (LockMode::Permits(held), LockMode::Permits(wanted)) => held <= wanted,
         (_, LockMode::Exclusive) => {
             return Err(LockError::UpgradeNotSupported {

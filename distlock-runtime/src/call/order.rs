@@ -1,6 +1,10 @@
 //! Finds nested calls that can deadlock, before they do. Like Linux's lockdep, it records in which
 //! order classes of keys are taken.
 //!
+//! The nodes of the graph are key classes, such as `order:*`. An edge says that some call waits for
+//! one class while it holds another. A cycle with a nested call in it is a possible deadlock, and
+//! is logged once. Only annotated functions with `wait` add edges.
+//!
 //! Replicas run the same code, so one process that has run both paths also finds a deadlock between
 //! processes.
 
@@ -12,24 +16,28 @@ use crate::key::Key;
 use crate::request::Request;
 use crate::sync::RwLock;
 
-/// A class that is held, and one that is waited for meanwhile. The program's text bounds their
-/// number.
+/// A class that is held, and a class that is awaited meanwhile. Classes come from the source code,
+/// so their number is bounded.
 type Pair = (&'static str, &'static str);
 
+/// The lock order graph of one lock manager.
 #[derive(Default)]
 pub(crate) struct LockOrder(RwLock<Graph>);
 
 #[derive(Default)]
 struct Graph {
     edges: BTreeMap<Pair, Edge>,
+    /// The text of each cycle found so far.
     warnings: Vec<String>,
 }
 
+/// The reason why one class is taken before another.
 #[derive(Clone, Copy)]
 enum Edge {
-    /// One call of this function has both keys. Such calls agree on an order, so they form no cycle
-    /// among themselves.
+    /// One call of this function takes both keys. Such calls sort their keys, so they can't
+    /// deadlock among themselves.
     Sorted(&'static str),
+    /// The function `inner` waits for a key while `outer` holds one.
     Nested {
         outer: &'static str,
         inner: &'static str,
@@ -75,6 +83,7 @@ impl LockOrder {
         }
     }
 
+    /// Adds an edge, and logs the cycles that it completes. A known edge needs only the read lock.
     fn add(&self, pair: Pair, edge: Edge) {
         if self.0.read().has(pair, edge) {
             return;
@@ -93,7 +102,8 @@ impl LockOrder {
 }
 
 impl Graph {
-    /// A nested call replaces a sorted one, because only it can complete a cycle.
+    /// Returns whether adding `edge` would change nothing. A nested edge replaces a sorted one,
+    /// because only a nested edge makes a cycle a deadlock.
     fn has(&self, pair: Pair, edge: Edge) -> bool {
         matches!(
             (self.edges.get(&pair), edge),
@@ -101,7 +111,7 @@ impl Graph {
         )
     }
 
-    /// Returns a warning for each new cycle.
+    /// Adds an edge, and returns a warning for each new cycle.
     fn add(&mut self, pair: Pair, edge: Edge) -> Vec<String> {
         if !self.has(pair, edge) {
             self.edges.insert(pair, edge);
@@ -121,6 +131,7 @@ impl Graph {
         self.warnings.iter().skip(known).cloned().collect()
     }
 
+    /// Returns a cycle through a nested edge that no warning has named yet.
     fn unreported_cycle(&self) -> Option<Vec<Pair>> {
         let mut unreported = self.edges.iter().filter(|(_, edge)| {
             matches!(
@@ -138,7 +149,8 @@ impl Graph {
         })
     }
 
-    /// Appends the edges from `from` to `goal`, if there is such a path.
+    /// Searches depth-first for a path from `from` to `goal`, and appends its edges. Returns
+    /// whether there is one.
     fn extend_path(
         &self,
         path: &mut Vec<Pair>,
@@ -159,6 +171,7 @@ impl Graph {
         false
     }
 
+    /// Marks an edge as reported, and describes it.
     fn report(&mut self, pair @ (from, to): Pair) -> Option<String> {
         Some(match self.edges.get_mut(&pair)? {
             Edge::Sorted(function) => format!("`{function}` takes `{from}` before `{to}`"),

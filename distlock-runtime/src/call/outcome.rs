@@ -1,32 +1,33 @@
-//! What a call returns if its function doesn't run to its end under the lock.
+//! Converts a lock error or a saved result into the return type of a locked function.
 
 use super::replay;
 use crate::LockError;
 use crate::lease::Lease;
 use crate::request::{Request, ResultType};
 
-/// What a function may return whose lock can fail.
+/// A return type that can represent a [`LockError`].
 #[diagnostic::on_unimplemented(
     message = "a function with `#[distributed_lock]` must be able to return that it did not get its lock",
     label = "this has no place for a `LockError`",
     note = "return a `Result<T, E>` with `E: From<LockError>`, or say with `or_else = |error| ..` what to return instead"
 )]
 pub trait Outcome {
-    /// The lock failed.
+    /// Converts the error of a lock.
     fn lock_failed(error: LockError) -> Self;
 
-    /// Whether the body failed by itself, so that its own error comes first.
+    /// Returns whether the body itself has failed. Its own error then takes precedence over the
+    /// loss of its lock.
     fn is_failure(&self) -> bool;
 }
 
-/// The error that such a function returns.
+/// The error type of a locked function that returns a `Result`.
 #[diagnostic::on_unimplemented(
     message = "a function with `#[distributed_lock]` returns a `LockError` if it does not get its lock, and `{Self}` can't be made of one",
     label = "its error needs `From<LockError>`",
     note = "add `impl From<distlock::LockError> for ..` (`#[from]` with thiserror), or say what to return instead, as in `or_else = |error| Err(..)`"
 )]
 pub trait Failure {
-    /// The lock failed.
+    /// Converts the error of a lock.
     fn lock_failed(error: LockError) -> Self;
 }
 
@@ -47,7 +48,7 @@ impl<T, E: Failure> Outcome for Result<T, E> {
     }
 }
 
-/// What `or_else` may be.
+/// The closure of the option `or_else`.
 #[diagnostic::on_unimplemented(
     message = "`or_else` must be a closure of one argument that returns what the function returns",
     label = "this takes no `LockError`, or returns something else",
@@ -57,16 +58,18 @@ pub trait OrElse<R>: FnOnce(LockError) -> R {}
 
 impl<R, G: FnOnce(LockError) -> R> OrElse<R> for G {}
 
-/// What a call returns where its lock fails.
+/// The functions that produce a call's return value if its lock fails, or if it finds a saved
+/// result.
 pub struct Fallback<R, G> {
+    /// The closure of `or_else`, or `()`.
     given: G,
     failed: fn(G, LockError) -> R,
     lost: fn(G, R, LockError) -> R,
-    /// Nothing if the call isn't idempotent.
+    /// `None` if the call isn't idempotent.
     saving: Option<Saving<R>>,
 }
 
-/// How an idempotent call saves what its function returns, and reads it again.
+/// The functions with which an idempotent call serializes its return value, and replays it.
 pub struct Saving<R> {
     pub(super) is_failure: fn(&R) -> bool,
     pub(super) write: fn(&R, &Lease) -> Option<String>,
@@ -74,7 +77,7 @@ pub struct Saving<R> {
     pub(super) result_type: ResultType,
 }
 
-/// The way to settle that a return type brings with it.
+/// Returns the fallback of a function without `or_else`, which converts errors through [`Outcome`].
 pub fn by_outcome<R: Outcome>() -> Fallback<R, ()> {
     let lost = |(), returned: R, error| {
         if returned.is_failure() {
@@ -91,19 +94,19 @@ pub fn by_outcome<R: Outcome>() -> Fallback<R, ()> {
     }
 }
 
-/// A body, and beside it the way to settle by a closure.
+/// A body, paired with the fallback that its `or_else` closure defines.
 pub struct BodyOrElse<F: Future, G>(pub(crate) F, pub(crate) Fallback<F::Output, G>);
 
 impl<F: Future, G> BodyOrElse<F, G> {
-    /// The same for an idempotent call.
+    /// Makes the call save and replay its result.
     #[must_use]
     pub fn saving(self, saving: Saving<F::Output>) -> BodyOrElse<F, G> {
         BodyOrElse(self.0, self.1.saving(saving))
     }
 }
 
-/// Puts the closure beside the body. The compiler looks at the body first, and so knows what the
-/// closure must return before it looks at that.
+/// Pairs a body with its `or_else` closure. The body comes first, so that the compiler knows the
+/// return type when it checks the closure.
 pub fn or_else<F: Future, G: OrElse<F::Output>>(body: F, or_else: G) -> BodyOrElse<F, G> {
     let fallback = Fallback {
         given: or_else,
@@ -115,7 +118,7 @@ pub fn or_else<F: Future, G: OrElse<F::Output>>(body: F, or_else: G) -> BodyOrEl
 }
 
 impl<R, G> Fallback<R, G> {
-    /// The same for an idempotent call.
+    /// Makes the call save and replay its result.
     #[must_use]
     pub fn saving(self, saving: Saving<R>) -> Fallback<R, G> {
         Fallback {
@@ -124,18 +127,19 @@ impl<R, G> Fallback<R, G> {
         }
     }
 
-    /// The function did not run, or not to its end.
+    /// Returns the value of a call whose function didn't run, or was stopped.
     pub(super) fn failed(self, error: LockError) -> R {
         (self.failed)(self.given, error)
     }
 
-    /// The function ran to its end, but its lock was lost before it was released.
+    /// Returns the value of a call whose function has completed, but whose lock was lost before the
+    /// release.
     pub(super) fn lost(self, returned: R, error: LockError) -> R {
         (self.lost)(self.given, returned, error)
     }
 
-    /// What an idempotent call saves of what its function has returned. Nothing of a failure, or if
-    /// a transaction has saved it.
+    /// Serializes the result of an idempotent call. Returns `None` for a failure, and if a
+    /// transaction has saved the result.
     pub(super) fn save(&self, returned: &R, lease: &Lease) -> Option<String> {
         let saving = self.saving.as_ref()?;
         if (saving.is_failure)(returned) {
@@ -153,13 +157,14 @@ impl<R, G> Fallback<R, G> {
         self.saving.as_ref().map(|saving| saving.result_type)
     }
 
+    /// Tells `track_replay` whether this call was a replay, if it is idempotent.
     pub(super) fn note_replay(&self, replayed: bool) {
         if self.saving.is_some() {
             replay::note(replayed);
         }
     }
 
-    /// What an earlier call with the same key has returned.
+    /// Deserializes the result that an earlier call with the same key has saved.
     pub(super) fn replay(&self, saved: &str, request: &Request) -> Result<R, LockError> {
         match &self.saving {
             Some(saving) => (saving.read)(saved, request),

@@ -1,4 +1,4 @@
-//! What comes of a release, and `release = background`.
+//! Handles the reply to a call's release, and implements `release = background`.
 
 use std::time::Duration;
 
@@ -10,14 +10,14 @@ use crate::lease::{Lease, Parked, ReleaseOutcome, release};
 use crate::store::StoreError;
 use crate::{LostReason, task};
 
-/// Why a lock wasn't released by its holder.
+/// The reason why a holder couldn't release its lock.
 pub(super) enum NotReleased {
     Lost(LostReason),
     Failed(StoreError),
 }
 
-/// Reports what came of a release. If a request for the lock may still be on its way, the watchdog
-/// releases the lock again later.
+/// Passes the outcome of a release to the circuit breaker, the log and the lease. If a request for
+/// the lock may still be in flight, schedules another release.
 pub(super) fn report(
     engine: &Engine,
     lease: &Lease,
@@ -44,11 +44,10 @@ pub(super) fn report(
     Err(NotReleased::Lost(LostReason::Gone))
 }
 
-/// Releases the locks of a call that has ended, and returns as soon as the request is on its way.
-/// The rest goes on in a task.
+/// Starts the release of a call that has ended, and lets a task wait for the reply.
 ///
-/// The first poll sends the request, and not the task. So the next request of this runtime comes
-/// after it.
+/// The first poll happens here and not in the task. So the release is sent before the caller's next
+/// request.
 pub(super) async fn release_in_background(
     call: ActiveCall,
     lease: Lease,
@@ -59,6 +58,7 @@ pub(super) async fn release_in_background(
     if let Some(released) = releasing.as_mut().now_or_never() {
         return released;
     }
+    // Without a runtime, no task can be spawned.
     if Handle::try_current().is_err() {
         return releasing.await;
     }
@@ -66,7 +66,8 @@ pub(super) async fn release_in_background(
     Ok(())
 }
 
-/// If this is dropped, fails or gets no further for a second, the watchdog releases the locks.
+/// Sends the release. If this future is dropped, fails, or takes more than a second, `parked` has
+/// the watchdog release the locks.
 async fn finish(
     call: ActiveCall,
     lease: Lease,
@@ -75,7 +76,8 @@ async fn finish(
 ) -> Result<(), NotReleased> {
     let answer = release(&*call.engine.store, lease.acquisition(), timeout).await;
     if answer.is_ok() && parked.take().is_none() {
-        // The watchdog was faster. Then this answer says nothing about the lock.
+        // The watchdog has taken over, and may have released the lock first. So "not held" wouldn't
+        // mean that the lock was lost.
         return Ok(());
     }
     report(&call.engine, &lease, answer)

@@ -3,6 +3,7 @@
 use std::cell::Cell;
 
 tokio::task_local! {
+    // Whether the last idempotent call in the scope was a replay. `None` if there was no such call.
     static REPLAYED: Cell<Option<bool>>;
 }
 
@@ -44,7 +45,7 @@ pub async fn track_replay<F: Future>(future: F) -> (F::Output, bool) {
     (output, replayed == Some(true))
 }
 
-/// Notes how an idempotent call has ended, if somebody tracks that.
+/// Records whether an idempotent call was a replay, if it runs inside `track_replay`.
 pub(super) fn note(replayed: bool) {
     let _ = REPLAYED.try_with(|last| last.set(Some(replayed)));
 }

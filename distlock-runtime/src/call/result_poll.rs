@@ -1,5 +1,7 @@
-//! An idempotent call may wait behind other work of its process, or for another one of its keys.
-//! Then the store's queue doesn't tell it of a saved result, so it polls for one.
+//! Polls the store for a saved result while an idempotent call waits.
+//!
+//! The store's queue reports a result only to a caller that waits there for the result's key. A
+//! call that waits behind other local callers, or for another one of its keys, has to poll.
 
 use std::future::pending;
 use std::pin::pin;
@@ -14,14 +16,16 @@ use crate::clock::Time;
 use crate::queue::LocalQueue;
 use crate::request::Request;
 
-/// A call that gets its lock at once has it by then.
+/// The delay of the first poll. A call that gets its lock quickly never polls.
 const FIRST_POLL: Duration = Duration::from_millis(100);
+/// The minimum interval between two polls of one caller.
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
 
-/// The average time between two repeated looks of the whole lock manager, at least.
+/// The minimum average interval between repeated polls, over all callers of a lock manager.
 const SPACING: Duration = Duration::from_millis(20);
 
-/// Waits for a result in a local queue. One of its callers polls for all.
+/// Waits in a local queue for a saved result. One caller polls the store, and publishes the result
+/// to the others. Never returns for a call that isn't idempotent.
 pub(super) async fn result_for_queue(
     engine: &Engine,
     request: &Request,
@@ -42,7 +46,7 @@ pub(super) async fn result_for_queue(
     select(published, polled).await.factor_first().0
 }
 
-/// Ends with a result, or with the lock manager.
+/// Polls until there is a saved result, or until a shutdown refuses the caller.
 pub(super) async fn poll_for_result(engine: &Engine, request: &Request) -> NoLock {
     let _counted = engine.result_pollers.count();
     let mut pause = FIRST_POLL;
@@ -58,7 +62,7 @@ pub(super) async fn poll_for_result(engine: &Engine, request: &Request) -> NoLoc
     }
 }
 
-/// Looks once for the saved result of a call.
+/// Looks up the saved result once, and returns it as [`NoLock::Done`].
 pub(super) async fn look_for_result(
     engine: &Engine,
     request: &Request,
@@ -86,7 +90,8 @@ pub(super) async fn look_for_result(
             .await
             .ok()?
     });
-    // If there was no answer, the call learns of the result when it asks for the lock.
+    // A failed lookup can be ignored: the store also replies with the result when the call asks for
+    // the lock.
     engine
         .until_or_closed(until, lookup)
         .await?

@@ -12,15 +12,15 @@ use super::lifecycle::{Body, Ended, Ending, Lifecycle};
 use super::outcome::Fallback;
 use crate::lease::Lease;
 
-/// Runs `body` under a lock, and settles by `settle` what comes of it.
+/// Runs `body` under a lock. `fallback` produces the output if the lock fails or a result is
+/// replayed.
 pub(crate) fn run<F: Future, G, S>(
     lifecycle: Lifecycle<S>,
     body: F,
     fallback: Fallback<F::Output, G>,
 ) -> impl Future<Output = F::Output> {
-    // Each step that hands a future on may copy it onto the stack. Without the box, a future would
-    // contain those of all its nested calls, and the stack would grow with the square of their
-    // depth.
+    // Each move of a future may copy it onto the stack. Without the box, a future would contain
+    // those of all its nested calls, and the stack would grow with the square of their depth.
     Run {
         function: Function::new(Box::pin(body), fallback),
         lifecycle,
@@ -28,8 +28,8 @@ pub(crate) fn run<F: Future, G, S>(
 }
 
 pin_project! {
-    /// This is no async function, since that would store the body twice, as its argument and as
-    /// what it awaits.
+    /// The future of a call. It is written by hand, because an async function would store the body
+    /// twice: as its argument, and as the future that it awaits.
     struct Run<F: Future, G, S> {
         // Fields are dropped in this order, so the lock is freed after the body is gone.
         #[pin]
@@ -39,8 +39,8 @@ pin_project! {
     }
 }
 
-/// A panic in the middle of a call leaves nothing half done: what is ours is freed on the way. So
-/// it is for the user's own parts to say, as it is without the lock.
+/// A panic leaves no state of distlock half updated, because unwinding releases the lock. So unwind
+/// safety depends only on the user's body and closure, as it would without the lock.
 impl<F: Future + UnwindSafe, G: UnwindSafe, S> UnwindSafe for Run<F, G, S> {}
 
 impl<F: Future, G, S> Future for Run<F, G, S> {
@@ -56,7 +56,7 @@ impl<F: Future, G, S> Future for Run<F, G, S> {
 }
 
 pin_project! {
-    /// A body, or what it has returned.
+    /// A body or its output, with the fallback.
     pub(super) struct Function<F: Future, G> {
         #[pin]
         body: MaybeDone<F>,
@@ -72,7 +72,7 @@ impl<F: Future, G> Function<F, G> {
         }
     }
 
-    /// Returns `None` if this was done before.
+    /// Returns the call's output. Returns `None` if it was taken before.
     pub(super) fn output(self: Pin<&mut Self>, ended: Ended) -> Option<F::Output> {
         let this = self.project();
         output(ended, this.body.take_output(), this.fallback)
@@ -94,7 +94,8 @@ impl<F: Future, G> Body for Function<F, G> {
     }
 }
 
-/// All functions with the same return type share this.
+/// Combines the end of the lifecycle with what the body has `returned`. Not generic over the body,
+/// so all functions with the same return type and fallback share one copy.
 #[inline(never)]
 fn output<T, G>(
     Ended { how, span }: Ended,

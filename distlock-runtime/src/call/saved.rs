@@ -1,4 +1,5 @@
-//! What an idempotent call saves of the value that its function returns.
+//! Chooses which part of a function's return value an idempotent call saves. The submodules have
+//! the record's format, and the checks before a replay.
 
 mod record;
 mod function;
@@ -19,7 +20,7 @@ pub(super) use self::record::{Record, identity_members, member, to_json};
 use super::outcome::Saving;
 use crate::request::ResultType;
 
-/// What an idempotent function may return.
+/// A type that an idempotent call can save and replay.
 #[diagnostic::on_unimplemented(
     message = "an idempotent call saves what it returns, and `{Self}` can't be saved",
     label = "this needs `Serialize` and `Deserialize`",
@@ -31,20 +32,20 @@ pub trait Savable: Serialize + DeserializeOwned {}
 #[diagnostic::do_not_recommend]
 impl<T: Serialize + DeserializeOwned> Savable for T {}
 
-/// The type that a function returns, to choose what is saved: of a `Result` only what is in an
-/// `Ok`, and of any other type everything.
+/// Selects what is saved of the return type `R`: the `Ok` value of a `Result`, and the whole value
+/// of any other type.
 ///
-/// The compiler looks for [`saving`](Self::saving) here, which only a `Result` has, and then in
-/// [`Plain`].
+/// This is specialization by auto-deref. The compiler first looks for [`saving`](Self::saving)
+/// here, where only a `Result` has it, and then in [`Plain`].
 #[derive(Debug)]
 pub struct Returned<R>(Plain<R>);
 
-/// A type that a function returns.
+/// Selects that the whole value of the return type `R` is saved.
 #[derive(Debug)]
 pub struct Plain<R>(PhantomData<fn() -> R>);
 
 impl<R> Returned<R> {
-    /// Names a type.
+    /// Creates the selector for `R`.
     #[allow(clippy::new_without_default)]
     pub fn new() -> Returned<R> {
         Returned(Plain::new())
@@ -52,7 +53,8 @@ impl<R> Returned<R> {
 }
 
 impl<R> Plain<R> {
-    /// The same for a type that has no name: an `impl Trait`, which is no `Result`.
+    /// Creates the selector for `R`. Used directly for an `impl Trait`, which can't be named, and
+    /// is no `Result`.
     #[allow(clippy::new_without_default)]
     pub fn new() -> Plain<R> {
         Plain(PhantomData)
@@ -68,7 +70,7 @@ impl<R> Deref for Returned<R> {
 }
 
 impl<T, E> Returned<Result<T, E>> {
-    /// Saves what is in an `Ok`. The next call after an `Err` runs the function again.
+    /// Saves the `Ok` value. After an `Err`, the next call runs the function again.
     pub fn saving(&self) -> Saving<Result<T, E>>
     where
         T: Savable,

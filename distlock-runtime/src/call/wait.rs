@@ -1,5 +1,4 @@
-//! Calls that wait for a lock: in the queue of this process, and from its front on in the store's
-//! queue.
+//! Waits for one lock: first in the local queue and then, from its front, in the store's queue.
 //!
 //! ```text
 //! LocalWaiter ──▶ AtFront ─┬─ the predecessor left its lock (Parked) ─────────────────────┐
@@ -12,6 +11,8 @@
 //!
 //! A timeout, a shutdown or a saved result ends the wait. If nobody polls the caller at the front,
 //! the others move to a new queue.
+//!
+//! The call can be cancelled in every state, because each state cleans up what it owns:
 //!
 //! | State | Owns | When it is dropped |
 //! |---|---|---|
@@ -34,8 +35,8 @@ use crate::queue::{Front, HandOver, HandOvers, LocalQueue, PassedLock, StoreWait
 use crate::request::{Acquisition, Request};
 
 impl Acquiring<'_> {
-    /// Waits for one lock. Also returns the front of the local queue, if that goes on to the next
-    /// caller when the lock is released.
+    /// Waits for one lock. For an exclusive lock, also returns the front of the local queue, which
+    /// the holder keeps until its release.
     ///
     /// # Cancel safety
     ///
@@ -51,8 +52,8 @@ impl Acquiring<'_> {
                 .try_admit(&request.keys, self.call.lane)
                 .is_none()
         {
-            // This refuses the call before it has built a local queue. Under overload, refusals
-            // take time from the other calls.
+            // Refuse the call before it allocates a local queue. Under overload, the cost of
+            // refusals slows down the other calls.
             self.call.begin_to_wait(request)?;
         }
         let front = match self
@@ -76,7 +77,8 @@ impl Acquiring<'_> {
             queue.publish(result.clone());
         }
         let (lease, hand_overs) = found?;
-        // Of a lock that several may hold, the next caller can get its own share at once.
+        // The holder of a shared lock leaves the front, so that the next caller can acquire its own
+        // share at once.
         let front = at_front
             .front
             .take()
@@ -87,7 +89,7 @@ impl Acquiring<'_> {
         Ok((lease, front.zip(Some(hand_overs))))
     }
 
-    /// Takes what the caller before has left, or else waits in the store's queue.
+    /// Gets the lock from the predecessor, by one plain attempt, or from the store's queue.
     async fn wait_at_front(
         &mut self,
         queue: &Arc<LocalQueue>,
@@ -96,11 +98,13 @@ impl Acquiring<'_> {
         let request = self.request();
         match at_front.front.as_ref().and_then(Front::take) {
             Some(HandOver::Lock(passed)) => {
+                // A lock that doesn't suit this call is dropped here, and the watchdog releases it.
                 if let Some(taken) = take_over(&self.call.engine, request, passed) {
                     return Ok(taken);
                 }
             }
             Some(HandOver::StoreWait(waiting, parked)) => {
+                // The watchdog has given the place up if this call came too late.
                 let is_ours = parked.take().is_some();
                 if is_ours && waiting.suits(request) {
                     at_front.waiting = Some(Box::new(waiting));
@@ -109,11 +113,13 @@ impl Acquiring<'_> {
             None => {}
         }
         self.deadline = self.deadline.max(self.started.saturating_add(MIN_WAIT));
+        // In a new queue, nothing is known about the lock, and it is usually free.
         if at_front.waiting.is_none() && queue.is_new() {
             if let Some(lease) = self.try_first().await? {
                 return Ok((lease, HandOvers::new(false, queue.waiting())));
             }
-            // The store has time to name the holder, also if nobody polled this call for long.
+            // Leave the store time to name the holder, even if this call wasn't polled until after
+            // its deadline.
             self.deadline = self.deadline_for_an_answer();
         }
         self.call.begin_to_wait(request)?;
@@ -124,7 +130,8 @@ impl Acquiring<'_> {
         Ok((lease, HandOvers::new(is_contended, queue.waiting())))
     }
 
-    /// Waits in the store's queue. Also returns whether others wait for the lock.
+    /// Waits in the store's queue. Continues with `place`, if it is set. Also returns whether other
+    /// processes may wait for the lock.
     async fn wait_in_store(
         &mut self,
         queue: &Arc<LocalQueue>,
@@ -148,12 +155,14 @@ impl Acquiring<'_> {
             else {
                 return Err(self.give_up(self.last_refusal(queue)));
             };
-            // The next caller must not go on with a future that has ended.
+            // Take the place out, so that the next caller doesn't inherit a completed future.
             let Some(ended) = place.take() else { continue };
             let grant = match answer.map(granted) {
                 Some(Ok(grant)) => grant,
                 Some(Err(Refused::Failed(error))) if error.is_unsettled() => {
                     self.acquisition.reporter().failed(&error);
+                    // A release of this token may still be in flight. Give it up, and queue again
+                    // with a new one.
                     drop(ended);
                     engine.pause(RETRY_PAUSE).await?;
                     continue;
@@ -167,7 +176,8 @@ impl Acquiring<'_> {
                 }
                 None => {
                     ended.forget();
-                    // Without a queue, nobody can tell whether others wait elsewhere.
+                    // The store has no queue, so it can't tell whether other processes wait. Assume
+                    // that they do.
                     return Ok((Box::pin(self.poll_store(queue)).await?, true));
                 }
             };
@@ -176,6 +186,7 @@ impl Acquiring<'_> {
                 Ok(lease) => return Ok((lease, grant.contended)),
                 Err(refused) => refused,
             };
+            // The store has granted the lock, but this call can't use it.
             engine.watchdog.release(acquisition.clone());
             if refused.is_permanent() {
                 return Err(self.give_up(refused));
@@ -185,8 +196,8 @@ impl Acquiring<'_> {
     }
 }
 
-/// What a caller has at the front of the queue. If it's dropped, the next caller goes on with the
-/// wait.
+/// The front of the local queue, and the caller's place in the store's queue. Dropping it hands the
+/// place over to the next local waiter.
 struct AtFront {
     front: Option<Front>,
     waiting: Option<Box<StoreWait>>,
@@ -200,7 +211,8 @@ impl Drop for AtFront {
     }
 }
 
-/// Takes over a lock that the caller before has left, if it's as good as one of this call's own.
+/// Takes over the predecessor's lock, if it has the options that this call needs, and enough time
+/// left.
 fn take_over(
     engine: &Engine,
     request: &Arc<Request>,
@@ -219,8 +231,8 @@ fn take_over(
     let is_alike = mode == settings.mode
         && ttl == settings.ttl
         && (fencing_token.is_some() || !settings.fencing_token);
-    // An idempotent call first has to look for a saved result. Without renewals, the function would
-    // have less than its ttl.
+    // An idempotent call has to ask the store for a saved result. Without renewals, the function
+    // would get less than its ttl.
     if !is_alike || settings.idempotent.is_some() || !settings.watchdog || remaining < ttl / 2 {
         return None;
     }

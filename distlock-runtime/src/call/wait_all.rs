@@ -1,4 +1,12 @@
-//! Calls that wait for several locks.
+//! Waits for several locks.
+//!
+//! 1. One plain attempt asks for all keys at once.
+//! 2. If that is refused, the call queues for one key after the other, and keeps those that it has.
+//!    All callers use the same sorted order, so they can't deadlock.
+//! 3. With all keys held, it asks for all of them again, under the tokens that they have. That
+//!    gives them one lease and one fencing token.
+//!
+//! If a key was lost before step 3, the call releases the others, and repeats from step 2.
 
 use std::pin::pin;
 use std::sync::Arc;
@@ -25,8 +33,7 @@ impl Acquiring<'_> {
         if request.result_key().is_none() {
             return waiting.await;
         }
-        // Both go on at the same time. If the store is slow to answer one of them, the other
-        // doesn't wait for that.
+        // Run both concurrently, so that a slow reply to one doesn't delay the other.
         select(
             waiting,
             pin!(async { Err(poll_for_result(&engine, request).await) }),
@@ -36,15 +43,14 @@ impl Acquiring<'_> {
         .0
     }
 
-    /// Waits for one lock after the other, in the order that is the same for everybody. So no two
-    /// callers wait for each other.
+    /// Acquires the locks in the steps that the module describes.
     async fn wait_for_each(&mut self) -> Result<Lease, NoLock> {
         if let Some(lease) = self.try_first().await? {
             return Ok(lease);
         }
         let request = self.request();
-        // Each part counts as a waiter by itself.
         self.call.lane = Lane::Waiter;
+        // Each part counts against `max_waiters` by itself.
         self.call.waiting = None;
         loop {
             let mut parts = Vec::with_capacity(request.keys.len());
@@ -55,9 +61,9 @@ impl Acquiring<'_> {
                 let mut part =
                     Acquiring::new(self.call.engine.clone().enter()?, &acquisition, Some(left));
                 let (lease, _front) = Box::pin(part.wait_for_one()).await?;
-                // Without the front, the lock goes back to the store in any case.
+                // The guard doesn't get the front, so this lock is never handed over.
                 let part = LockGuard::new(part.call, lease, None);
-                // If nobody polls this call any more, its locks are free a ttl later.
+                // If nobody polls this call any more, its locks expire one ttl after its deadline.
                 self.call
                     .engine
                     .watchdog
@@ -75,11 +81,11 @@ impl Acquiring<'_> {
         }
     }
 
-    /// Asks once more for locks that are held, for all of them at once. So they get one lease,
-    /// which counts from now, and one fencing token.
+    /// Acquires the held `parts` again in one request. So they get one lease, which counts from
+    /// now, and one fencing token.
     ///
-    /// Returns `None` if somebody else has got one of them meanwhile. That happens if a server
-    /// fails just now.
+    /// Returns `None` if somebody else has got one of the keys meanwhile, for example after a
+    /// failover.
     async fn acquire_together(&mut self, parts: &[LockGuard]) -> Result<Option<Lease>, NoLock> {
         let all = Acquisition::of_parts(
             self.request().clone(),

@@ -1,3 +1,21 @@
+//! The state and the retry policy of a release that the watchdog does in the background.
+//! `cleanup_task.rs` sends the requests.
+//!
+//! A [`Cleanup`] stands for locks that are in the store, or may be: those of a dropped call, a
+//! failed release, or an acquisition without a reply. A release compares the token, so it is safe
+//! to send one for a lock that isn't held, and to send it again.
+//!
+//! Each reply decides what follows ([`Cleanup::answered`]):
+//!
+//! 1. The store says that the release is *settled*: nothing can bring the lock back. The cleanup is
+//!    done.
+//! 2. The release fails. The lock may be held and block others, so the cleanup is *urgent*. It is
+//!    retried with a backoff of at most 500 ms, until the lock has expired.
+//! 3. The release succeeds, but is *unsettled*: a delayed acquisition may still arrive and set the
+//!    lock. The release is repeated with a longer backoff, for at most [`MAX_DELAY`].
+//!
+//! A shutdown waits for urgent cleanups, but not for the next retry of an unsettled one.
+
 use std::time::Duration;
 
 use tokio::sync::oneshot;
@@ -8,60 +26,64 @@ use crate::clock::Time;
 use crate::request::Acquisition;
 use crate::store::{Released, StoreError};
 
-/// For how long a request that had no answer may still be on its way, counted from when the store
-/// answers again.
+/// How long an unanswered request may still be in flight, counted from when the store replies
+/// again.
 const MAX_DELAY: Duration = Duration::from_secs(10);
 
-/// The pause before a release is repeated for the first time.
+/// The initial backoff of a release.
 pub(super) const FIRST_PAUSE: Duration = Duration::from_millis(50);
 
-/// Locks that a call has left in the store, or may have. If the call has a result, that is saved
-/// first.
+/// Locks that the watchdog has to release. If their call has a result, that is saved first.
 pub(super) struct Cleanup {
     pub(super) acquisition: Acquisition,
-    /// Set if only the result is left, and a call still holds the locks. It learns whether the
-    /// result was saved.
+    /// Set if a call still holds the locks, so that only the result is to be saved. The retention
+    /// delays the call's release, and the channel tells the call whether the result was saved.
     pub(super) holder: Option<(Option<Retention>, oneshot::Sender<bool>)>,
     /// The lease of a call that has ended with a result. It is renewed until the result is saved or
     /// given up.
     pub(super) lease: Option<Lease>,
     /// When the store first refused the result.
     pub(super) refused_at: Option<Time>,
-    /// Set if a call is releasing the locks in the background. It's dropped when they are free.
+    /// Set if a call is releasing the locks in the background. Dropped at the first successful
+    /// release, which wakes the local calls that wait for it.
     pub(super) pending: Option<PendingRelease>,
     /// Whether the next local caller may take the locks over.
     pub(super) is_parked: bool,
-    /// Whether the release has been reported, so that repeating it says nothing new.
+    /// Whether a successful release has been reported. Further ones aren't.
     pub(super) is_reported: bool,
-    /// Whether the locks were already left to expire once, during an outage that has now ended.
+    /// Whether this is the last try after an outage, for locks that were already left to expire.
     pub(super) is_overdue: bool,
-    /// When the store frees the locks by itself.
+    /// The time at which an urgent cleanup is given up: the locks, and the result if there is one,
+    /// would have expired by then.
     pub(super) expires: Time,
-    /// Until when a request may still be on its way.
+    /// The time at which an unsettled cleanup is given up.
     pub(super) until: Time,
     pub(super) streak: Streak,
 }
 
-/// How many answers in a row were of the last one's kind.
+/// The kind of the last outcome, and the exponent of the backoff.
 #[derive(Clone, Copy, PartialEq)]
 pub(super) enum Streak {
+    /// The release has failed, or hasn't been sent yet.
     Unanswered(u32),
+    /// The release has succeeded, but a delayed request may still set the lock.
     Unsettled(u32),
 }
 
-/// What follows on an answer.
+/// The next step of a cleanup.
 #[derive(PartialEq)]
 pub(super) enum Next {
     Done,
+    /// Send the release again at this time.
     At(Time),
-    /// The locks expire before another release would be due.
+    /// Give up: the next retry would come after the time limit.
     LeftToExpire,
 }
 
 impl Cleanup {
-    /// Locks that nobody has released yet.
+    /// Creates a cleanup for locks that nobody has released yet.
     pub(super) fn new(acquisition: Acquisition) -> Cleanup {
-        // With a result to save, the lock is kept until that is done.
+        // A result is worth saving for as long as the store would keep it.
         let ttl = acquisition.request.settings.ttl;
         let lasts = acquisition
             .result()
@@ -83,28 +105,29 @@ impl Cleanup {
         }
     }
 
-    /// Notes that the result is saved or given up. What is left is a plain release, which is
-    /// repeated for one ttl at most.
+    /// Drops the result after it was saved or given up. The plain release that remains is retried
+    /// for at most one ttl.
     pub(super) fn forget_result(&mut self) {
         self.acquisition = self.acquisition.saving(None);
         self.expires = Time::after(self.acquisition.request.settings.ttl);
     }
 
-    /// An outage that holds the first attempt back counts as its failure.
+    /// Counts an outage that delays the first attempt as a failed attempt, for the backoff.
     pub(super) fn note_outage(&mut self) {
         if self.streak == Streak::Unanswered(0) {
             self.streak = Streak::Unanswered(1);
         }
     }
 
-    /// Notes a refusal of the result. Other callers are kept out for one ttl from the first
-    /// refusal, as after a crash.
+    /// Records that the store has refused the result. Returns whether the first refusal was at
+    /// least one ttl ago. Until then, the lock keeps other callers out, as it would after a crash.
     pub(super) fn is_refused_for_a_ttl(&mut self, now: Time) -> bool {
         now.saturating_since(*self.refused_at.get_or_insert(now))
             >= self.acquisition.request.settings.ttl
     }
 
-    /// Locks that were released, while a request for them may still be on its way.
+    /// Creates a cleanup for locks that were released while a request for them may still be in
+    /// flight.
     pub(super) fn unsettled(acquisition: Acquisition) -> Cleanup {
         let mut cleanup = Cleanup {
             is_reported: true,
@@ -114,13 +137,13 @@ impl Cleanup {
         cleanup
     }
 
-    /// Whether the locks may be held now, as far as is known. Otherwise a request that is late may
-    /// still bring them.
+    /// Returns whether the locks may be held now. Otherwise they are free, and only a delayed
+    /// request can set them.
     pub(super) fn is_urgent(&self) -> bool {
         matches!(self.streak, Streak::Unanswered(_))
     }
 
-    /// Takes in an answer, known at `now`, and says what follows.
+    /// Records the outcome of a release, and returns the next step.
     pub(super) fn answered(&mut self, answer: Result<Released, &StoreError>, now: Time) -> Next {
         if answer.is_ok() {
             self.is_reported = true;
@@ -146,6 +169,7 @@ impl Cleanup {
         }
     }
 
+    /// Starts the period in which a delayed request may still arrive.
     fn begin_unsettled(&mut self, now: Time) -> Streak {
         self.until = self.expires.min(now.saturating_add(MAX_DELAY));
         Streak::Unsettled(0)
@@ -153,10 +177,11 @@ impl Cleanup {
 }
 
 impl Streak {
+    /// Returns the exponential backoff before the next release.
     fn pause(self, ttl: Duration) -> Duration {
         let (count, max_pause) = match self {
             Streak::Unanswered(count) => (count, Duration::from_millis(500).min(ttl / 4)),
-            // The longer nothing has come, the less likely something still will.
+            // The more time has passed, the less likely a delayed request is to arrive.
             Streak::Unsettled(count) => (count, ttl / 4),
         };
         FIRST_PAUSE

@@ -1,3 +1,14 @@
+//! One attempt of a [`Cleanup`], as a task on the watchdog's runtime.
+//!
+//! 1. Wait for a permit, also through an outage.
+//! 2. Save the result, if there is one. The lock isn't released before the result is saved or given
+//!    up, because another call would then repeat the work.
+//! 3. Release the locks, unless a call still holds them.
+//! 4. Schedule a retry, or drop the cleanup.
+//!
+//! Step 4 ([`CleanupTask::finish`]) happens exactly once on every path, also after a panic. It
+//! decrements the count of releases in flight that a shutdown waits for.
+
 use std::ops::ControlFlow;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -15,13 +26,15 @@ use crate::task;
 const NOT_ACCEPTED: &str = "the store didn't accept it in time";
 const NO_ANSWER: &str = "no answer within its ttl";
 
-/// The release of a leftover on its way. It counts until its outcome is known.
+/// One attempt to save and release. It counts in `Workload::releasing` until it has finished.
 pub(super) struct CleanupTask {
     shared: Arc<Shared>,
+    /// `None` once the attempt has finished.
     cleanup: Option<Cleanup>,
 }
 
 impl CleanupTask {
+    /// Spawns a task for each cleanup.
     pub(super) fn spawn(shared: &Arc<Shared>, cleanups: Vec<Cleanup>) {
         for cleanup in cleanups {
             task::spawn(
@@ -38,12 +51,13 @@ impl CleanupTask {
         let Some(_permit) = self.admit().await else {
             return;
         };
+        // Boxed, so that a task that only waits for its permit stays small.
         if Box::pin(self.save_result()).await.is_continue() {
             Box::pin(self.release_locks()).await;
         }
     }
 
-    /// Waits until the store takes the request, or until the locks have expired.
+    /// Waits for a permit. Returns `None`, and finishes the attempt, if the locks expire first.
     async fn admit(&mut self) -> Option<Permit> {
         let cleanup = self.cleanup.as_mut()?;
         let acquisition = cleanup.acquisition.clone();
@@ -67,7 +81,7 @@ impl CleanupTask {
         permit
     }
 
-    /// Saves the result, if there is one. Breaks if the locks are to stay.
+    /// Saves the result, if there is one. Returns `Break` if the locks must not be released now.
     async fn save_result(&mut self) -> ControlFlow<()> {
         let Some(cleanup) = &mut self.cleanup else {
             return ControlFlow::Break(());
@@ -96,8 +110,8 @@ impl CleanupTask {
                     }
                     return ControlFlow::Break(());
                 }
-                // A tombstone gets one try in place of the refused result. The report says what
-                // later calls get.
+                // Try once to save a tombstone in place of the refused result, so that later calls
+                // don't repeat the work. The report says whether that has worked.
                 let has_tombstone = save(store, &acquisition, Some(TOMBSTONE))
                     .await
                     .unwrap_or(false);
@@ -105,6 +119,8 @@ impl CleanupTask {
                 true
             }
         };
+        // Set before the renewals stop. `LockGuard::is_result_safe` reads the two in the opposite
+        // order, so it can't miss both.
         result.is_saved.store(is_saved, Ordering::Release);
         result.is_settled.store(true, Ordering::Release);
         if let Some(lease) = cleanup.lease.take() {
@@ -118,7 +134,7 @@ impl CleanupTask {
             return ControlFlow::Continue(());
         };
         drop(retention);
-        // The call may be gone.
+        // The call may have been dropped, or have stopped waiting.
         let _ = holder.send(is_saved);
         self.finish(Ok(Released {
             held: true,
@@ -127,6 +143,7 @@ impl CleanupTask {
         ControlFlow::Break(())
     }
 
+    /// Sends the release, finishes the attempt, and reports the outcome.
     async fn release_locks(&mut self) {
         let Some(cleanup) = &self.cleanup else {
             return;
@@ -150,7 +167,8 @@ impl CleanupTask {
         }
     }
 
-    /// Ends the release, or has it repeated. Returns whether the locks are left to expire.
+    /// Ends this attempt, and schedules the next one if needed. Returns whether the locks are left
+    /// to expire. Only the first call has an effect.
     fn finish(&mut self, answer: Result<Released, &StoreError>) -> bool {
         let Some(mut cleanup) = self.cleanup.take() else {
             return false;
@@ -169,6 +187,7 @@ impl CleanupTask {
             Next::LeftToExpire => Some(Box::new(cleanup)),
             Next::At(at) => state.schedule.add(cleanup, at).err(),
         };
+        // A lease that is kept for its result would otherwise be renewed for ever.
         if let Some(lease) = left.as_ref().and_then(|left| left.lease.as_ref()) {
             state.schedule.unwatch(lease);
         }
@@ -179,8 +198,11 @@ impl CleanupTask {
     }
 }
 
-/// A paused server runs its pending requests when it resumes, however old they are. So an expired
-/// lock may appear only then. Neither a shutdown nor the watchdog's thread waits for this.
+/// Releases the locks once more when an outage ends.
+///
+/// A paused server executes its pending requests when it resumes, however old they are. So it may
+/// set a lock long after the ttl has passed. Neither a shutdown nor the watchdog's thread waits for
+/// this task.
 async fn release_after_outage(shared: Arc<Shared>, acquisition: Acquisition) {
     if shared
         .admission
@@ -199,7 +221,7 @@ async fn release_after_outage(shared: Arc<Shared>, acquisition: Acquisition) {
 }
 
 impl Drop for CleanupTask {
-    /// If the store panics, the release is repeated.
+    /// Schedules a retry if the store has panicked.
     fn drop(&mut self) {
         self.finish(Err(&StoreError::unanswered("the store panicked")));
     }

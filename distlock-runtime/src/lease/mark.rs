@@ -12,13 +12,13 @@ use crate::LockError;
 use crate::store::{Renewed, Reply};
 use crate::sync::Mutex;
 
-/// What leases and guards need of an at-most-once call. `call/at_most_once/attempt.rs` implements
-/// it.
+/// The interface of an at-most-once call for leases and guards. `call/at_most_once/attempt.rs`
+/// implements it.
 pub(crate) trait Mark: Send + Sync {
-    /// Writes the mark again. Answers `Lost` if somebody else has replaced it.
+    /// Writes the mark again. Returns `Lost` if somebody else has replaced it.
     fn refresh(&self, timeout: Duration) -> Reply<'_, Renewed>;
 
-    /// Goes on refreshing the mark for as long as the body runs, although its lease is lost.
+    /// Keeps refreshing the mark for as long as the body runs, although its lease is lost.
     fn outlive_lease(self: Arc<Self>);
 
     /// Returns whether the body must not start.
@@ -27,7 +27,7 @@ pub(crate) trait Mark: Send + Sync {
     /// Returns why the body must not start.
     fn take_refusal(&self) -> Option<LockError>;
 
-    /// Notes that the body is gone.
+    /// Records that the body has returned or was dropped.
     fn body_ended(&self, has_result: bool);
 
     /// Returns whether the mark has to be cleared or ended before the lock is released.
@@ -44,6 +44,7 @@ pub(crate) trait Mark: Send + Sync {
 pub(super) type Marks = Box<Mutex<Vec<Weak<dyn Mark>>>>;
 
 impl Lease {
+    /// Has each renewal of this lease refresh `mark`, for as long as the mark exists.
     #[cfg(feature = "idempotent")]
     pub(crate) fn add_mark(&self, mark: Weak<dyn Mark>) {
         let mut marks = self.0.marks.get_or_init(Marks::default).lock();

@@ -1,5 +1,8 @@
-//! The lease of a nested call. It has no deadline of its own, and lasts while all its outer leases
-//! do.
+//! The lease of a nested (reentrant) call.
+//!
+//! It has no deadline, and isn't renewed. Instead it refers to the *outer* leases that hold its
+//! keys, and is held while all of them are. Outer leases may be nested themselves. Those that
+//! aren't are the *roots*, which the watchdog renews.
 
 use std::sync::{Arc, Weak};
 
@@ -13,11 +16,12 @@ use crate::key::Key;
 use crate::request::Request;
 use crate::store::LockMode;
 
-/// The permits of a key's nested lock. Tokio's `RwLock` has as many.
+/// The permits of the semaphore that serves as a key's read-write lock. Tokio's `RwLock` has as
+/// many.
 const PERMITS: u32 = u32::MAX >> 3;
 
 impl Lease {
-    /// The lease of a call whose keys are held by the `outer` leases.
+    /// Creates the lease of a call whose keys are held by the `outer` leases.
     pub(crate) fn nested(request: Arc<Request>, outer: Vec<Lease>) -> Lease {
         let Some(first) = outer.first() else {
             return Lease::none();
@@ -51,6 +55,7 @@ impl Lease {
         !self.0.outer.is_empty()
     }
 
+    /// Returns whether both are the same lease.
     pub(crate) fn is(&self, other: &Lease) -> bool {
         Arc::ptr_eq(&self.0, &other.0)
     }
@@ -59,7 +64,7 @@ impl Lease {
         self.request().keys.iter().any(|held| held == key)
     }
 
-    /// This lease and all that it depends on, each once.
+    /// Returns this lease and all leases that it depends on, each once.
     pub(crate) fn with_outer(&self) -> Vec<&Lease> {
         let mut all = Vec::<&Lease>::new();
         let mut open = vec![self];
@@ -72,7 +77,8 @@ impl Lease {
         all
     }
 
-    /// Those of [`with_outer`](Self::with_outer) that the watchdog renews. There is at least one.
+    /// Returns the leases of [`with_outer`](Self::with_outer) that the watchdog renews. There is at
+    /// least one.
     pub(crate) fn roots(&self) -> Vec<&Lease> {
         self.with_outer()
             .into_iter()
@@ -80,7 +86,7 @@ impl Lease {
             .collect()
     }
 
-    /// The root that holds `key`.
+    /// Returns the root lease that holds `key`.
     pub(crate) fn root_of(&self, key: &Key) -> &Lease {
         self.0
             .outer
@@ -89,8 +95,8 @@ impl Lease {
             .map_or(self, |outer| outer.root_of(key))
     }
 
-    /// Sets a token that was issued for the keys of all roots. The outer calls get it too, or their
-    /// later writes would be refused.
+    /// Sets a token that was issued for the keys of all roots. The outer calls get it too.
+    /// Otherwise, their later writes would be refused as stale.
     pub(crate) fn raise_fencing_token(&self, token: FencingToken) {
         for lease in self.with_outer() {
             let mut known = lease.0.fencing_token.lock();
@@ -98,6 +104,7 @@ impl Lease {
         }
     }
 
+    /// Wakes the functions of all calls that depend on this lease, so that they notice its end.
     pub(super) fn wake_nested(&self) {
         let nested = std::mem::take(&mut *self.0.nested.lock());
         for nested in nested.iter().filter_map(Weak::upgrade).map(Lease) {
@@ -106,8 +113,8 @@ impl Lease {
         }
     }
 
-    /// What nested calls for `key` lock among themselves, and how many permits a call takes of
-    /// that. Readers have it together.
+    /// Returns the semaphore with which nested calls for `key` exclude each other, and how many
+    /// permits a call takes: one for a reader, and all for any other mode.
     pub(crate) fn nested_lock(&self, key: &Key, mode: LockMode) -> Option<(&Arc<Semaphore>, u32)> {
         let keys = &self.request().keys;
         let create = |_| Arc::new(Semaphore::new(PERMITS as usize));

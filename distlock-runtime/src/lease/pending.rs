@@ -1,3 +1,10 @@
+//! Tracks the releases that are still in flight after their calls have returned
+//! (`release = background`).
+//!
+//! Until such a release reaches the store, the next call of this process can be refused by its
+//! predecessor's lock. That call waits for the release, and asks again. Releases are numbered, and
+//! a call waits only for those that began before its request. So later ones can't starve it.
+
 use std::collections::BTreeSet;
 use std::hash::{DefaultHasher, Hash, Hasher};
 use std::sync::Arc;
@@ -9,22 +16,19 @@ use crate::key::{Key, Keys};
 use crate::request::Request;
 use crate::sync::{Mutex, when};
 
-/// The releases that go on although their calls have returned.
-///
-/// Until such a release has reached the store, the next call of this process may be refused because
-/// of its own process. That call waits for the release, and asks again.
+/// The background releases in flight.
 #[derive(Default)]
 pub(crate) struct PendingReleases {
-    /// For each key its hash and the number of the release. Two keys with one hash cost a needless
-    /// request, and nothing else.
+    /// An entry for each key of each release: the key's hash, and the release's number. A hash
+    /// collision only costs a needless wait and request.
     in_flight: Mutex<BTreeSet<(u64, u64)>>,
-    /// The number of the last release. It stays 0 where nobody releases in the background, and then
-    /// calls look no further.
+    /// The number of the latest release. While it is 0, calls skip the mutex.
     last: AtomicU64,
+    /// Notified whenever a release ends.
     ended: Notify,
 }
 
-/// A release that is under way until this is dropped.
+/// Registers one release as in flight, until it is dropped.
 pub(super) struct PendingRelease {
     releases: Arc<PendingReleases>,
     request: Arc<Request>,
@@ -44,13 +48,14 @@ impl PendingReleases {
         }
     }
 
-    /// Returns the number of the last release, if one of these locks is being released.
+    /// Returns the number to pass to [`ended`](Self::ended), if one of these keys is being
+    /// released.
     pub(crate) fn find(&self, keys: &Keys) -> Option<u64> {
         let last = self.last.load(Ordering::Relaxed);
         (last > 0 && self.has(keys, last)).then_some(last)
     }
 
-    /// Waits for all releases of these locks up to the one with the number `last`.
+    /// Waits until all releases of these keys with a number up to `last` have ended.
     pub(super) async fn ended(&self, keys: &Keys, last: u64) {
         when(&self.ended, || (!self.has(keys, last)).then_some(())).await;
     }

@@ -1,21 +1,24 @@
+//! The state of a lease, packed into one atomic integer.
+
 use std::sync::atomic::{AtomicU64, Ordering};
 
 use crate::LostReason;
 use crate::clock::Time;
 
-/// What has become of a lease.
+/// The state of a lease.
 #[derive(Clone, Copy, PartialEq)]
 pub(super) enum Phase {
     /// The lock is held until this time, unless the lease is extended.
     Until(Time),
     Lost(LostReason),
-    /// The lock was released.
+    /// The call has ended the lease, to release the lock or to hand it over.
     Ended,
 }
 
-/// A [`Phase`] in one number, so that a lease is judged, extended and ended in one atomic step: a
-/// time in nanoseconds, or one of the marks below. The clock starts with the machine, so no real
-/// time is as small as a mark.
+/// An atomic [`Phase`], so that a lease is checked, extended or ended in one compare-and-swap.
+///
+/// The value is a deadline in nanoseconds, or one of the codes below. The clock starts when the
+/// machine boots, so no real deadline is as small as a code.
 pub(super) struct AtomicPhase(AtomicU64);
 
 const GONE: u64 = 1;
@@ -34,8 +37,8 @@ impl AtomicPhase {
         Phase::decode(self.0.load(Ordering::Acquire))
     }
 
-    /// Moves on to `next`, if the present phase passes the `test`. Returns the phase that was there
-    /// before.
+    /// Sets the phase to `next` if the current one passes `test`. Returns the previous phase, as
+    /// `Err` if it stays.
     pub(super) fn change_if(
         &self,
         test: impl Fn(Phase) -> bool,

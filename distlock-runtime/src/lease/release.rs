@@ -1,3 +1,5 @@
+//! Sends one release for all locks of an acquisition, and merges the store's replies.
+
 use std::future::poll_fn;
 use std::pin::pin;
 use std::task::Poll;
@@ -7,28 +9,30 @@ use crate::request::Acquisition;
 use crate::store::{Released, Store, StoreError};
 use crate::sync::Mutex;
 
-/// What came of releasing all locks of one acquisition.
+/// The merged replies to a release.
 #[derive(Clone)]
 pub(crate) struct ReleaseOutcome {
+    /// `held` and `settled` are true if they are true for every lock.
     pub(crate) released: Released,
-    /// Which lock wasn't held any more, if one wasn't.
+    /// The index of the first lock that was reported as no longer held, or 0.
     pub(crate) lost_key: usize,
     /// Whether the result of the call was saved.
     pub(crate) is_saved: bool,
 }
 
+/// The replies so far.
 struct Tally {
-    /// How many locks have had no answer yet.
+    /// How many locks have had no reply yet.
     open: usize,
     outcome: Result<ReleaseOutcome, StoreError>,
 }
 
-/// Releases all locks of one acquisition. Returns as soon as each has its answer, also if the store
-/// has more to do.
+/// Releases all locks of one acquisition. Returns as soon as each lock has its reply, even if the
+/// store's future has more to do.
 ///
 /// # Errors
 ///
-/// That of the first lock that the store couldn't release, or had no answer for.
+/// The error of the first lock that the store couldn't release, or gave no reply for.
 ///
 /// # Cancel safety
 ///
@@ -70,6 +74,8 @@ pub(crate) async fn release(
 }
 
 impl Tally {
+    /// Merges the reply for the lock with the index `key`. `saves` says whether that lock carries
+    /// the result.
     fn add(&mut self, key: usize, saves: bool, answer: Result<Released, StoreError>) {
         self.open = self.open.saturating_sub(1);
         match (answer, &mut self.outcome) {

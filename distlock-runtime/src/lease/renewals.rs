@@ -1,3 +1,18 @@
+//! Sends the renewals that are due, in batches, and applies the replies.
+//!
+//! 1. The leases are grouped by the time that they have left, and split into batches. Each batch is
+//!    one task and one `Store::renew`.
+//! 2. A lease is extended when all its locks and marks are. It is lost if one of them is. After an
+//!    error, the schedule retries it until its deadline.
+//! 3. A slow reply isn't given up early, because a retry would be no faster. So the timeout is all
+//!    the time that the leases have left. Meanwhile, pings tell a slow store from a dead
+//!    connection: if a later ping is answered and the renewal isn't, the renewal is retried.
+//!
+//! A store without shards has no pings. Its timeout is half of the time left instead.
+//!
+//! Invariant: the schedule gets exactly one [`Verdict`] for each renewal, even if the store panics
+//! or leaves out a reply. Until then, it sends no other renewal for that lease.
+
 use std::future::pending;
 use std::pin::pin;
 use std::sync::Arc;
@@ -20,25 +35,30 @@ use crate::{LostReason, task};
 /// The pause after a ping that has failed.
 const PING_PAUSE: Duration = Duration::from_millis(200);
 
-/// Renewals on their way. Each lease gets an answer, whatever the store does.
+/// One batch of renewals in flight.
 pub(super) struct Renewals {
     shared: Arc<Shared>,
+    /// A time before the request was sent. The extended leases count from it.
     sent: Time,
     batch: Vec<Renewal>,
 }
 
+/// The renewal of one lease.
 struct Renewal {
     lease: Lease,
+    /// When the renewal was due, to report its delay.
     due: Time,
     marks: Vec<Arc<dyn Mark>>,
-    /// How many of the lease's locks and marks have had no answer yet.
+    /// How many of the lease's locks and marks haven't been extended yet.
     open: AtomicUsize,
+    /// Whether the schedule has its verdict.
     is_over: AtomicBool,
 }
 
 impl Renewals {
-    /// Sends renewals that were due at `now`. Leases with about the same time left go together, so
-    /// that a short one makes no other give up early.
+    /// Spawns the batches for leases that were due at `now`. A batch has one timeout, so its leases
+    /// have about the same time left, within a factor of two. Otherwise a short lease would make
+    /// the others time out early.
     pub(super) fn send(shared: &Arc<Shared>, mut leases: Vec<(Lease, Time)>, now: Time) {
         let magnitude =
             |(lease, _): &(Lease, Time)| time_left(lease, now).as_millis().checked_ilog2();
@@ -90,6 +110,7 @@ impl Renewals {
             .is_some();
         let timeout = if has_pings { left } else { left / 2 }.max(command_timeout);
         let mut locks = Vec::with_capacity(self.batch.len());
+        // The renewal and the key index of each entry of `locks`.
         let mut origins = Vec::with_capacity(self.batch.len());
         for renewal in &self.batch {
             let ours = renewal.lease.acquisition().locks(timeout);
@@ -113,7 +134,8 @@ impl Renewals {
         }
         let ping_timeout = (timeout / 4).min(command_timeout.max(COMMAND_TIMEOUT));
         let overtaken = pin!(async {
-            // A store that works through a large batch is still answering.
+            // Go on as long as replies arrive: a store that works through a large batch is not
+            // stuck.
             let mut unanswered = usize::MAX;
             while self.unanswered().count() < unanswered {
                 unanswered = self.unanswered().count();
@@ -130,6 +152,7 @@ impl Renewals {
         }
     }
 
+    /// Writes the marks of at-most-once calls again, concurrently.
     async fn refresh_marks(&self, timeout: Duration) {
         let mut refreshes = Vec::new();
         for renewal in &self.batch {
@@ -141,14 +164,16 @@ impl Renewals {
         join_all(refreshes).await;
     }
 
-    /// Tells a dead connection from a slow store. A ping that times out makes the store replace its
-    /// connection, and the next one that is answered shows that the renewal is lost. If no ping
-    /// fails, the store may be slow only to write, and has until `half_time`.
+    /// Returns once a later ping was answered, and the renewal should have been answered, too.
+    ///
+    /// A ping that times out makes the store replace its connection. The next successful ping then
+    /// shows that the renewal was lost with the old connection. If no ping fails, the store may
+    /// only be slow to write, so it gets at least `half_time` from when the renewal was sent.
     async fn until_overtaken(&self, timeout: Duration, half_time: Duration) {
         let mut earliest = self.sent.saturating_add(half_time);
         sleep(timeout).await;
         loop {
-            // The keys may be on several shards, and each needs its pings.
+            // The keys may be on several shards. A random choice gives each shard its pings.
             let keys: Vec<_> = self
                 .unanswered()
                 .flat_map(|renewal| renewal.lease.request().keys.iter())
@@ -178,8 +203,7 @@ impl Renewals {
             .filter(|renewal| !renewal.is_over.load(Ordering::Acquire))
     }
 
-    /// Takes in the answer for one lock. A lease with several locks is extended when all of them
-    /// are.
+    /// Applies the reply for one lock or mark. `key` is the lock's index in its lease.
     fn answered(&self, renewal: &Renewal, key: usize, answer: Result<Renewed, StoreError>) {
         let (answer, reason) = match answer {
             Err(error) if error.is_revoked() => (Ok(Renewed::Lost), LostReason::Revoked),
@@ -202,16 +226,18 @@ impl Renewals {
         let lease = &renewal.lease;
         let reporter = lease.reporter();
         match answer {
-            // The call may have handed the lock over while this renewal was in flight.
+            // The call may have handed the lock over while this renewal was in flight. Then the
+            // loss concerns its successor, which has the same token.
             Ok(Renewed::Lost) if lease.has_ended() && lease.settings().wait.is_some() => {
                 self.shared.lose(lease.token(), reason);
             }
-            // Another lock of the lease may have had its answer before.
+            // A loss counts even if another lock of the lease has already ended the renewal with an
+            // error.
             Ok(Renewed::Lost) => lease.lose(reason, key),
             _ if !first => {}
             Ok(Renewed::Extended) => match lease.remaining() {
-                // An extension that comes too late extends nothing. This is what notices the loss
-                // then.
+                // The reply came after the deadline, so the lease wasn't extended and has left the
+                // schedule. This check announces the loss.
                 Duration::ZERO => _ = lease.check(),
                 remaining => reporter.renewed(now.saturating_since(renewal.due), remaining),
             },
@@ -219,7 +245,7 @@ impl Renewals {
         }
     }
 
-    /// Puts the lease back into the schedule, unless that was done before.
+    /// Gives the schedule the verdict on a renewal. Returns `false` if it already has one.
     fn end(&self, renewal: &Renewal, verdict: Verdict, now: Time) -> bool {
         let first = !renewal.is_over.swap(true, Ordering::AcqRel);
         if first {
@@ -234,6 +260,7 @@ impl Renewals {
     }
 }
 
+/// Returns the time until a lease in the schedule has to be given up.
 fn time_left(lease: &Lease, now: Time) -> Duration {
     lease
         .progress()
@@ -242,7 +269,8 @@ fn time_left(lease: &Lease, now: Time) -> Duration {
 }
 
 impl Drop for Renewals {
-    /// A store may panic, or leave out answers. Then the renewal is tried again.
+    /// Schedules a retry of each renewal that has no verdict: a store may panic, or leave out
+    /// replies.
     fn drop(&mut self) {
         for renewal in &self.batch {
             self.end(renewal, Verdict::Unknown, Time::now());

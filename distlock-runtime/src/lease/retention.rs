@@ -1,24 +1,30 @@
-//! Work that outlives its call keeps the locks: a blocking closure, a nested call that finishes, a
-//! result that is being saved.
+//! Delays the release of a lock for work that outlives its call: a blocking closure, a detached
+//! nested call, a result that is being saved, or `min_hold`.
+//!
+//! This is reference counting. All [`Retention`]s of a lease share one [`Retained`]. If the call
+//! ends while one exists, its guard moves into the `Retained`, and the last retention drops it. If
+//! none exists, the lease is *sealed* instead. One mutex decides between retaining and sealing, so
+//! nothing can retain a lock whose release has begun.
 
 use std::sync::{Arc, Weak};
 
 use super::Lease;
 use crate::sync::Mutex;
 
-/// Keeps a lease from being released. It can still be lost.
+/// Keeps a lease and its outer leases from being released. They can still be lost.
 pub(crate) struct Retention {
     // Fields drop in this order, so a nested call ends before its outer calls do.
     _own: Arc<Retained>,
     _outer: Vec<Retention>,
 }
 
-/// Has the guard of a call that has ended. The last retention drops it, which releases the locks.
+/// Holds the guard of a call that has ended. The last retention drops it, which releases the locks.
 #[derive(Default)]
 pub(super) struct Retained(Mutex<Option<Box<dyn Send>>>);
 
 impl Lease {
-    /// Returns `None` if the release has already begun.
+    /// Delays the release until the result is dropped. Returns `None` if the release has already
+    /// begun.
     pub(crate) fn retain(&self) -> Option<Retention> {
         let outer = self
             .0
@@ -37,12 +43,14 @@ impl Lease {
         })
     }
 
-    /// Returns whether the locks may be released now. If so, nothing can retain them any more.
+    /// Seals the lease unless it is retained. Returns whether it is sealed, so that the locks may
+    /// be released.
     pub(crate) fn seal(&self) -> bool {
         self.seal_unless_retained().is_none()
     }
 
-    /// Does the same. If the lease is retained, the last retention drops what `guard` returns.
+    /// Seals the lease like [`seal`](Self::seal). If it is retained, calls `guard`, and leaves the
+    /// result for the last retention to drop.
     pub(crate) fn seal_or_defer(&self, guard: impl FnOnce() -> Box<dyn Send>) -> bool {
         let Some(retained) = self.seal_unless_retained() else {
             return true;

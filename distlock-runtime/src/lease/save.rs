@@ -1,18 +1,18 @@
-//! Saves a result that the release of its call couldn't save.
+//! Saves a result without a release, by sending it with a renewal. The watchdog does that if a
+//! call's own release couldn't save the result, or if the lock stays held.
 
 use crate::request::Acquisition;
 use crate::store::{Lock, Renewed, Save, Store, StoreError};
 use crate::sync::Mutex;
 
-/// The record that says only that the work is done. It is short and plain ASCII, so a store may
-/// accept it in place of a result.
+/// A record that says only that the work is done. It is short and plain ASCII, so a store that
+/// refuses a result may accept this instead.
 pub(crate) const TOMBSTONE: &str = r#"{"error":"the store refused to save it","format":2}"#;
 
-/// Renews the locks of a call whose result may be saved or not, so that nobody else does the work
-/// meanwhile.
+/// Renews the locks after a failed save, so that nobody else repeats the work meanwhile.
 ///
-/// Returns whether the `error` of the save is a refusal: it is permanent, while renewals get an
-/// answer. So this is no outage, and waiting won't end it.
+/// Returns whether the save's `error` is a refusal: it is permanent, although the store replies to
+/// a plain renewal. Then there is no outage to wait out.
 pub(super) async fn renew_unsaved(
     store: &dyn Store,
     acquisition: &Acquisition,
@@ -25,8 +25,9 @@ pub(super) async fn renew_unsaved(
         && !error.is_transient()
 }
 
-/// Saves the result of an acquisition, or `text` in its place, under its lock, which stays. Returns
-/// whether that was possible. If the lock isn't held, the key must be free and have no result.
+/// Saves the result of an acquisition, or `text` in its place, and keeps the lock. Returns whether
+/// it was saved. If the lock is no longer held, that succeeds only if the key is free and has no
+/// result.
 pub(crate) async fn save(
     store: &dyn Store,
     acquisition: &Acquisition,
@@ -48,7 +49,7 @@ pub(crate) async fn save(
     Ok(renew(store, &[lock]).await? == Renewed::Extended)
 }
 
-/// Returns the last answer.
+/// Renews locks, and returns the last of their replies.
 async fn renew(store: &dyn Store, locks: &[Lock<'_>]) -> Result<Renewed, StoreError> {
     let last = Mutex::new(Err(StoreError::unanswered("the store left out an answer")));
     store.renew(locks, &|_, answer| *last.lock() = answer).await;

@@ -1,3 +1,13 @@
+//! The watchdog's timer queue: leases and cleanups, each in a map that is ordered by due time. It
+//! does no I/O, and lives under the mutex in `shared.rs`.
+//!
+//! Invariant: a watched lease has a `Progress`, and its map key is `(progress.next(), number)`. So
+//! the lease itself tells where to find it, and its `Progress` must not change its `next()` while
+//! it is in the map.
+//!
+//! A lease stays in the map while its renewal is in flight, so that it expires on time without a
+//! reply. A cleanup leaves the map while a task works on it.
+
 use std::collections::BTreeMap;
 use std::time::Duration;
 
@@ -7,40 +17,42 @@ use super::timing::{Action, Progress, Verdict};
 use crate::LostReason;
 use crate::clock::Time;
 
-/// How many leftovers may wait to be released. To get there, the store must be away for long, and
-/// calls must go on failing.
+/// The maximum number of scheduled cleanups. Reaching it takes a long outage during which calls
+/// keep failing.
 const MAX_CLEANUPS: usize = 65_536;
 
-/// How many leases are renewed in one request. While a server works on that, it answers nobody
-/// else.
+/// The maximum number of leases in one renewal request. A server answers nobody else while it works
+/// on a batch.
 pub(super) const MAX_RENEWALS: usize = 256;
 
-/// What the watchdog has to do, in the order of time.
+/// The watchdog's work, ordered by time.
 #[derive(Default)]
 pub(super) struct Schedule {
-    /// Each lease that is watched, by the time at which there is something to do, and its number.
+    /// The watched leases, by the time of their next action and their number.
     leases: BTreeMap<(Time, u64), Lease>,
     cleanups: BTreeMap<Due, Cleanup>,
+    /// The sequence number of the latest cleanup.
     last_cleanup: u64,
     pub(super) is_shutting_down: bool,
 }
 
-/// Where a leftover is in the schedule: when it's due, and a number of its own.
+/// The key of a cleanup in the schedule: its due time, and a unique number.
 pub(super) type Due = (Time, u64);
 
-/// What is due.
+/// The work that is due at one wake-up.
 #[derive(Default)]
 pub(super) struct Work {
-    /// The time for which this was taken out.
+    /// The time at which the work was taken from the schedule.
     pub(super) now: Time,
-    /// With when each was due.
+    /// The leases to renew, each with its due time.
     pub(super) renewals: Vec<(Lease, Time)>,
+    /// The leases that have run out.
     pub(super) losses: Vec<(Lease, LostReason)>,
     pub(super) cleanups: Vec<Cleanup>,
 }
 
 impl Schedule {
-    /// Adds a lease. Returns when the first thing has to be done for it.
+    /// Adds a lease. Returns the time of its next action.
     pub(super) fn watch(&mut self, lease: Lease, progress: Progress) -> Time {
         let at = progress.next();
         *lease.progress() = Some(progress);
@@ -51,16 +63,17 @@ impl Schedule {
         at
     }
 
-    /// Removes a lease. Returns how far it had come, if it was there.
+    /// Removes a lease. Returns its renewal state, if it was watched.
     pub(super) fn unwatch(&mut self, lease: &Lease) -> Option<Progress> {
         let progress = lease.progress().take()?;
         self.leases.remove(&(progress.next(), lease.0.number));
         Some(progress)
     }
 
-    /// Takes in the answer to a renewal. Leases that were removed meanwhile are left alone. If an
-    /// extension comes after the lease is over, the lease leaves the schedule, and the caller has
-    /// to report the loss. Returns when the next thing has to be done for the lease.
+    /// Applies the verdict on a renewal, and returns the time of the lease's next action.
+    ///
+    /// Ignores a lease that was removed meanwhile. If the lock is lost, or the extension comes
+    /// after the deadline, the lease leaves the schedule, and the caller has to report the loss.
     pub(super) fn answered(
         &mut self,
         lease: &Lease,
@@ -82,6 +95,7 @@ impl Schedule {
             Verdict::Unknown => true,
             Verdict::Lost => false,
         };
+        // The usual case: `Progress::sent` has already set this time, so the map key stays valid.
         if goes_on && progress.next() == due {
             *lease.progress() = Some(progress);
             return due;
@@ -94,7 +108,7 @@ impl Schedule {
         }
     }
 
-    /// The lease of a lock that the store knows by `token`.
+    /// Returns the watched lease that has a lock with this token.
     pub(super) fn with_token(&self, token: &str) -> Option<Lease> {
         self.leases
             .values()
@@ -102,7 +116,8 @@ impl Schedule {
             .cloned()
     }
 
-    /// Adds a leftover, and returns where it is. Hands it back if there are too many.
+    /// Schedules a cleanup, and returns its key. Returns the cleanup as the error if the schedule
+    /// is full.
     pub(super) fn add(&mut self, cleanup: Cleanup, at: Time) -> Result<Due, Box<Cleanup>> {
         if self.cleanups.len() >= MAX_CLEANUPS {
             return Err(Box::new(cleanup));
@@ -113,7 +128,7 @@ impl Schedule {
         Ok(due)
     }
 
-    /// Takes back the lock with this token, if it waits for the next local caller.
+    /// Removes the lock with this token, if it is parked for the next local caller.
     pub(super) fn take_parked(&mut self, token: &str) -> Option<Cleanup> {
         let (due, _) = self
             .cleanups
@@ -122,23 +137,23 @@ impl Schedule {
         self.take_back(*due)
     }
 
-    /// Takes back what was added, unless it was due meanwhile.
+    /// Removes a cleanup. Returns `None` if it is gone, for example because it became due.
     pub(super) fn take_back(&mut self, due: Due) -> Option<Cleanup> {
         self.cleanups.remove(&due)
     }
 
-    /// Takes out what has to be done at `now`.
+    /// Returns the work that is due at `now`, and marks its renewals as sent.
     pub(super) fn take_due(&mut self, now: Time) -> Work {
         let mut work = Work {
             now,
             ..Work::default()
         };
         while let Some(first) = self.leases.first_entry() {
-            // What isn't due yet may fill up four requests. Each wake-up finds the processor's
-            // caches cold, but eight are no cheaper.
+            // Renewals that are almost due are sent early, up to four full batches. That saves
+            // wake-ups, each of which starts with cold CPU caches. Eight batches save no more.
             let is_next = first.key().0 <= now || work.renewals.len() < 4 * MAX_RENEWALS;
             let Some(mut progress) = *first.get().progress() else {
-                // Nobody watches it any more.
+                // A stale entry: the lease is no longer watched.
                 first.remove();
                 continue;
             };
@@ -169,7 +184,8 @@ impl Schedule {
         work
     }
 
-    /// Notes a shutdown in each lease, also in later ones. Returns the present ones.
+    /// Flags a shutdown in every lease, also in those that are added later. Returns the current
+    /// leases.
     pub(super) fn begin_shutdown(&mut self) -> Vec<Lease> {
         self.is_shutting_down = true;
         for lease in self.leases.values() {
@@ -186,7 +202,7 @@ impl Schedule {
         std::mem::take(&mut self.leases).into_values().collect()
     }
 
-    /// When there is something to do next.
+    /// Returns the earliest due time.
     pub(super) fn next(&self) -> Time {
         let firsts = self
             .leases

@@ -1,3 +1,5 @@
+//! The state that the watchdog's thread shares with its handle and with its tasks.
+
 use std::sync::Arc;
 
 use tokio::sync::Notify;
@@ -10,28 +12,32 @@ use crate::clock::Time;
 use crate::store::Store;
 use crate::sync::{Mutex, MutexGuard};
 
-/// What the watchdog's thread shares with its handle, and with the requests that are under way.
+/// The watchdog's shared state.
 pub(super) struct Shared {
     pub(super) store: Arc<dyn Store>,
     pub(super) admission: Arc<Admission>,
     state: Mutex<Workload>,
-    /// Notified when the thread has something new to look at.
+    /// Wakes the watchdog's thread before its timer does.
     pub(super) wake: Notify,
-    /// Notified whenever a leftover was released or given up.
+    /// Notified whenever an attempt of a cleanup has finished.
     pub(super) settled: Notify,
 }
 
+/// The part of [`Shared`] that its mutex protects.
 #[derive(Default)]
 pub(super) struct Workload {
     pub(super) schedule: Schedule,
-    /// When the thread wakes by itself.
+    /// The time for which the thread has set its timer.
     wakes_at: Time,
-    /// How many leftovers are being released, or wait for the store.
+    /// How many cleanups are out of the schedule, in flight or waiting for a permit. Includes those
+    /// that `Watchdog::expect_release` has announced.
     pub(super) releasing: usize,
+    /// Whether the handle was dropped, so that the thread should end.
     pub(super) ending: bool,
 }
 
 impl Workload {
+    /// Returns whether no release is in flight, and no cleanup is urgent.
     pub(super) fn is_settled(&self) -> bool {
         self.releasing == 0 && !self.schedule.has_urgent_cleanups()
     }
@@ -52,8 +58,8 @@ impl Shared {
         self.state.lock()
     }
 
-    /// What is due, and when the thread has to look again. Nothing once the lock manager is gone
-    /// and all its locks are free.
+    /// Returns the work that is due, and the time of the next wake-up. Returns `None` once the lock
+    /// manager is gone and all cleanups are done.
     pub(super) fn take_due(&self) -> Option<(Work, Time)> {
         let mut state = self.lock();
         if state.ending && state.is_settled() && !state.schedule.has_cleanups() {
@@ -62,8 +68,9 @@ impl Shared {
         let now = Time::now();
         let work = state.schedule.take_due(now);
         state.releasing += work.cleanups.len();
-        // Short locks are often gone by the time that the thread was to wake for them. It still
-        // wakes then: otherwise the next lock would have to wake it again at once.
+        // A short lock is often released before the wake-up that was planned for it. Keep that
+        // wake-up: otherwise the next lock would have to wake the thread at once, to set a new
+        // timer.
         let earlier = if state.wakes_at > now {
             state.wakes_at
         } else {
@@ -73,8 +80,8 @@ impl Shared {
         Some((work, state.wakes_at))
     }
 
-    /// Changes the schedule. Wakes the thread if it would sleep past the time that `change`
-    /// returns.
+    /// Applies `change` to the schedule. Wakes the thread if it would sleep past the time that
+    /// `change` returns.
     pub(super) fn add<T>(&self, change: impl FnOnce(&mut Schedule) -> (Time, T)) -> T {
         let mut state = self.lock();
         let (at, changed) = change(&mut state.schedule);
@@ -87,8 +94,8 @@ impl Shared {
         changed
     }
 
-    /// The lock with this token is lost. Stops the call that holds the lock now, or keeps the next
-    /// local caller from taking it over.
+    /// Handles the loss of the lock with this token. Stops the call that holds the lock, or keeps
+    /// the next local caller from taking it over.
     pub(super) fn lose(&self, token: &str, reason: LostReason) {
         let mut state = self.lock();
         let lease = state.schedule.with_token(token);
@@ -102,7 +109,7 @@ impl Shared {
         }
     }
 
-    /// Has a leftover released at `at`.
+    /// Schedules a cleanup for `at`. If the schedule is full, its locks are left to expire.
     pub(super) fn release(&self, cleanup: Cleanup, at: Time) {
         if let Err(cleanup) = self.add(|schedule| (at, schedule.add(cleanup, at))) {
             cleanup

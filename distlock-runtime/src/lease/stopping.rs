@@ -1,4 +1,4 @@
-//! Tells long-running work that it should end.
+//! Tells long-running work that it should end: on a shutdown, a loss or a release.
 
 use std::sync::atomic::{AtomicBool, Ordering, fence};
 
@@ -7,10 +7,12 @@ use futures_util::future::select_all;
 use super::Lease;
 use crate::sync::when;
 
+/// The flags behind [`Lease::stopping`].
 #[derive(Default)]
 pub(super) struct Stop {
     is_shutting_down: AtomicBool,
-    /// Most leases have nobody to wake at their release.
+    /// Whether somebody has called `stopping`. Lets the release of most leases skip the
+    /// notification.
     is_awaited: AtomicBool,
 }
 
@@ -42,13 +44,16 @@ impl Lease {
                 .any(|root| root.0.stop.is_shutting_down.load(Ordering::SeqCst))
     }
 
+    /// Waits until work under this root lease should end.
     async fn own_stop(&self) {
         self.0.stop.is_awaited.store(true, Ordering::Relaxed);
-        // With the other fence, either this sees the release, or the release sees this.
+        // Pairs with the fence in `wake_stopping`: either this task sees the ended lease, or the
+        // release sees `is_awaited`.
         fence(Ordering::SeqCst);
         when(&self.0.lost, || self.is_stopping().then_some(())).await;
     }
 
+    /// Wakes the tasks in `stopping`, after the lease has ended.
     pub(super) fn wake_stopping(&self) {
         fence(Ordering::SeqCst);
         if self.0.stop.is_awaited.load(Ordering::Relaxed) {

@@ -1,3 +1,5 @@
+//! The event loop of the watchdog's thread. It only spawns tasks, so no request can delay it.
+
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
@@ -7,7 +9,8 @@ use super::shared::Shared;
 use crate::store::Store;
 use crate::{LostReason, task};
 
-/// The loop of the watchdog's thread.
+/// Starts the work that is due, and sleeps until more is. Returns once the lock manager is gone and
+/// all cleanups are done.
 pub(super) async fn work(shared: Arc<Shared>) {
     task::spawn(run_in_background(
         shared.store.clone(),
@@ -15,8 +18,8 @@ pub(super) async fn work(shared: Arc<Shared>) {
     ));
     while let Some((work, wakes_at)) = shared.take_due() {
         for (lease, reason) in work.losses {
-            // A waker or a subscriber of the application may panic. In a task, that doesn't end
-            // this thread.
+            // A waker or a subscriber of the application may panic. In a task, the panic doesn't
+            // end this thread.
             task::spawn(async move { lease.lose(reason, 0) });
         }
         Renewals::send(&shared, work.renewals, work.now);
@@ -27,7 +30,7 @@ pub(super) async fn work(shared: Arc<Shared>) {
     }
 }
 
-/// Runs what the store does in the background, and tells the leases that it reports as lost.
+/// Runs the store's background work, and passes on the losses that it reports.
 async fn run_in_background(store: Arc<dyn Store>, shared: Weak<Shared>) {
     let lost = move |token: &str| {
         if let Some(shared) = shared.upgrade() {

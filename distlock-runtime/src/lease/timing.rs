@@ -1,7 +1,12 @@
 //! The arithmetic of a lease, without a clock and without I/O.
 //!
-//! A lease counts from before the request that set it was sent, since the server may have set it at
-//! any time from then on. So the holder's deadline lies before the server's, by at least the drift.
+//! - A lease counts from before its request was sent, because the server may have set the lock at
+//!   any time after that. So the holder's deadline is earlier than the server's, by at least the
+//!   drift margin.
+//! - A renewal is due a third of the ttl (one *period*) after the previous one was sent. The first
+//!   one comes after half a period to a full one, at random.
+//! - Only one renewal is in flight at a time. A failed one is retried after a short pause, until
+//!   the deadline.
 
 use std::time::Duration;
 
@@ -9,58 +14,59 @@ use crate::LostReason;
 use crate::clock::Time;
 use crate::options::Settings;
 
-/// The time by which a lease, set or extended by a request that was sent at `sent`, has to be given
-/// up.
+/// Returns the deadline of a lease that was set or extended by a request sent at `sent`.
 ///
-/// The drift allows for clocks of different speed, by the rule of the Redlock description
-/// (<https://redis.io/docs/latest/develop/clients/patterns/distributed-locks/>): a hundredth of the
-/// ttl and 2 ms.
+/// The drift margin allows for clocks of different speed: a hundredth of the ttl plus 2 ms, as in
+/// the Redlock description
+/// (<https://redis.io/docs/latest/develop/clients/patterns/distributed-locks/>).
 pub(crate) fn deadline(sent: Time, ttl: Duration) -> Time {
     let drift = (ttl / 100).saturating_add(Duration::from_millis(2));
     sent.saturating_add(ttl.saturating_sub(drift))
 }
 
-/// The longest head start that a renewal may have.
+/// The upper limit of [`head_start`].
 const MAX_HEAD_START: Duration = Duration::from_millis(500);
 
-/// What the server said to a renewal.
+/// The outcome of a renewal.
 #[derive(Clone, Copy)]
 pub(super) enum Verdict {
     /// The lease was extended.
     Extended,
     /// The server no longer has our token.
     Lost,
-    /// Nothing that could be relied on: no answer, or one that says nothing about the lock.
+    /// The request has failed or timed out, which says nothing about the lock.
     Unknown,
 }
 
-/// What has to be done next for a lock that is held.
+/// The watchdog's next step for a lease.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Action {
     Renew,
-    /// The next renewal would be due, but the last one has had no answer yet.
+    /// The next renewal is due, but the previous one is still in flight.
     Await,
     GiveUp(LostReason),
 }
 
-/// How far a held lock has come.
+/// The renewal state of a held lock.
 #[derive(Clone, Copy)]
 pub(crate) struct Progress {
     ttl: Duration,
+    /// The end of the lease, unless it is renewed.
     deadline: Time,
-    /// By when the lock is given up, however often it is renewed.
+    /// The end of `max_hold`, which no renewal moves.
     hold_limit: Time,
-    /// `None` while the answer to a renewal is late, and where nothing is renewed.
+    /// When the next renewal is due. `None` while a reply is overdue, and if renewals are turned
+    /// off.
     renewal: Option<Time>,
-    /// Whether a renewal is on its way.
+    /// Whether a renewal is in flight.
     is_sent: bool,
-    /// From when on nothing is renewed.
+    /// No renewal is due from this time on.
     renewed_until: Time,
 }
 
 impl Progress {
-    /// Starts with a grant that was asked for at `sent`. `spread` is a random number from 0 to 1:
-    /// locks that were taken together are renewed apart.
+    /// Returns the state after a grant whose request was sent at `sent`. `jitter` is a random
+    /// number from 0 to 1, which spreads the renewals of locks that were acquired together.
     pub(crate) fn start(sent: Time, settings: &Settings, jitter: f64) -> Progress {
         let half = period(settings.ttl) / 2;
         let first = sent
@@ -76,7 +82,7 @@ impl Progress {
         }
     }
 
-    /// Goes on, but without renewals from `until` on.
+    /// Returns the same state without renewals from `until` on.
     pub(crate) fn renewed_until(self, until: Time) -> Progress {
         Progress {
             renewed_until: until,
@@ -84,8 +90,9 @@ impl Progress {
         }
     }
 
-    /// Goes on for another holder of this process, from `now` on. A renewal that was on its way
-    /// answers to the earlier one, so another one is due.
+    /// Returns the state for the next local holder, whose `max_hold` counts from `now`. The reply
+    /// to a renewal in flight goes to the previous holder's lease, so in that case another renewal
+    /// is due at once.
     pub(crate) fn passed_on(self, now: Time, settings: &Settings) -> Progress {
         let renewal = settings
             .watchdog
@@ -99,19 +106,19 @@ impl Progress {
         }
     }
 
-    /// By when the lease has to be given up.
+    /// Returns the time at which the lease has to be given up.
     pub(crate) fn end(&self) -> Time {
         self.deadline.min(self.hold_limit)
     }
 
-    /// When there is something to do next.
+    /// Returns the time of the next action: a renewal, or the end.
     pub(crate) fn next(&self) -> Time {
         self.renewal()
             .map_or(self.end(), |renewal| renewal.min(self.end()))
     }
 
-    /// What there is to do at `now`. Renewals may be early by a head start, and are never sent for
-    /// a lease that is over.
+    /// Returns the action that is due at `now`, if any. A renewal may be early by [`head_start`],
+    /// and is never sent for a lease that is over.
     pub(super) fn action(&self, now: Time) -> Option<Action> {
         if self.end() <= now {
             let reason = if self.hold_limit < self.deadline {
@@ -132,24 +139,24 @@ impl Progress {
             .map(|_| action)
     }
 
-    /// When the next renewal is due, if one is.
+    /// Returns when the next renewal is due, if one is planned.
     pub(crate) fn renewal(&self) -> Option<Time> {
         self.renewal.filter(|renewal| *renewal < self.renewed_until)
     }
 
-    /// A renewal is sent at `now`. The next one already gets the time that it has after an
-    /// extension. So the usual answer doesn't move the lease in the schedule.
+    /// Records that a renewal is sent at `now`. Plans the next one as if this one had succeeded, so
+    /// the usual reply doesn't move the lease in the schedule.
     pub(super) fn sent(&mut self, now: Time) {
         self.is_sent = true;
         self.renewal = Some(now.saturating_add(period(self.ttl)));
     }
 
-    /// The answer to a renewal is late. There is no other renewal before it.
+    /// Records that a reply is overdue. No renewal is planned until it arrives.
     pub(super) fn awaits(&mut self) {
         self.renewal = None;
     }
 
-    /// Takes in the answer, known at `now`, to the renewal that was sent at `sent`.
+    /// Applies the verdict, known at `now`, on the renewal that was sent at `sent`.
     pub(super) fn answered(&mut self, verdict: Verdict, sent: Time, now: Time, jitter: f64) {
         self.is_sent = false;
         match verdict {
@@ -163,24 +170,26 @@ impl Progress {
     }
 }
 
-/// How far ahead of its time a renewal is sent, at most, along with another one that is due. It
-/// turns thousands of single commands into a few batches.
+/// Returns how early a renewal may be sent, to share a batch with one that is due. That turns
+/// thousands of single commands into a few batches.
 fn head_start(ttl: Duration) -> Duration {
     (period(ttl) / 16).min(MAX_HEAD_START)
 }
 
+/// Returns the interval between two renewals.
 fn period(ttl: Duration) -> Duration {
     ttl / 3
 }
 
+/// Returns the end of `max_hold` for a lock that was acquired at `acquired`.
 fn hold_limit(acquired: Time, settings: &Settings) -> Time {
     settings.max_hold.map_or(Time::FAR_FUTURE, |max_hold| {
         acquired.saturating_add(max_hold)
     })
 }
 
-/// The pause after a renewal that had no answer: a thirtieth of the ttl, within bounds that spare a
-/// server in trouble and still leave time for several tries, and as much again at random.
+/// Returns the backoff after a failed renewal: a thirtieth of the ttl, plus up to as much jitter.
+/// The bounds spare a struggling server, and still leave time for several retries.
 fn pause(ttl: Duration, jitter: f64) -> Duration {
     let base = (ttl / 30).clamp(Duration::from_millis(5), Duration::from_millis(250));
     base + base.mul_f64(jitter)

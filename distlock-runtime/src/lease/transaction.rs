@@ -1,14 +1,17 @@
+//! Records that a function has used its locks in a PostgreSQL transaction of its own.
+
 use std::sync::atomic::{AtomicBool, Ordering, fence};
 
 use super::Lease;
 
-/// What a transaction of the function does with its locks. Nobody says when it ends, so this counts
-/// until the end of the call.
+/// The flags that the function's transaction sets. distlock doesn't learn when the transaction
+/// ends, so they last until the call ends.
 #[derive(Default)]
 pub(super) struct Transaction {
-    /// Whether it may hold on to the locks, in the database that keeps them.
+    /// Whether the transaction may hold on to the locks in the database. Such a lock isn't handed
+    /// over.
     holds: AtomicBool,
-    /// Whether it saves the result of the call.
+    /// Whether the transaction saves the call's result, so that the release needn't.
     saves: AtomicBool,
 }
 
@@ -16,8 +19,8 @@ impl Lease {
     #[cfg(feature = "postgres")]
     pub(crate) fn hold_in_transaction(&self) {
         self.0.transaction.holds.store(true, Ordering::Relaxed);
-        // Who calls this looks at the lease next, and the end of a call ends the lease before it
-        // looks here. One of them sees the other.
+        // Pairs with the fence below. The caller checks the lease next, and a call ends its lease
+        // before it reads this flag. So at least one of them sees the other's write.
         fence(Ordering::SeqCst);
     }
 

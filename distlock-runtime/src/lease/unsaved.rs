@@ -1,3 +1,6 @@
+//! The results that the watchdog has yet to save. Later calls of this process replay them from
+//! here, and a shutdown reports those that remain.
+
 use std::sync::atomic::Ordering;
 use std::sync::{Arc, Weak};
 
@@ -7,7 +10,7 @@ use crate::request::{Acquisition, CallResult, Request};
 use crate::sync::Mutex;
 use crate::token::Token;
 
-/// The results that are still to be saved. A release that is under way owns each of them.
+/// Weak references to the unsaved results. Their cleanups own them.
 #[derive(Default)]
 pub(crate) struct UnsavedResults(Mutex<Vec<Unsaved>>);
 
@@ -18,6 +21,7 @@ struct Unsaved {
 }
 
 impl UnsavedResults {
+    /// Registers the result of an acquisition, if it has one.
     pub(super) fn add(&self, acquisition: &Acquisition) {
         if let Some(result) = acquisition.result().map(Arc::downgrade) {
             let mut all = self.0.lock();
@@ -30,7 +34,7 @@ impl UnsavedResults {
         }
     }
 
-    /// The result of a call of this process that isn't saved yet.
+    /// Returns the unsaved result for `key`, if there is one.
     pub(crate) fn find(&self, key: &Key) -> Option<Arc<str>> {
         self.0
             .lock()
@@ -40,6 +44,8 @@ impl UnsavedResults {
             .map(|result| result.text.clone())
     }
 
+    /// Reports all unsaved results as lost. Called at the end of a shutdown, after which the
+    /// process may exit.
     pub(crate) fn report(&self) {
         let all = std::mem::take(&mut *self.0.lock());
         for unsaved in all {
@@ -60,6 +66,7 @@ impl UnsavedResults {
 }
 
 impl Unsaved {
+    /// Returns the result, unless it was saved, refused or dropped.
     fn result(&self) -> Option<Arc<CallResult>> {
         self.result
             .upgrade()

@@ -1,8 +1,12 @@
-//! Keeps leases alive, reports their loss, and releases what calls have left behind. This is the
-//! handle: `thread.rs` has the loop, and `timing.rs` says when a lease is renewed.
+//! The handle of the watchdog, which renews leases, reports their loss, and releases what calls
+//! have left behind. `thread.rs` has its loop.
 //!
-//! It has a thread, a runtime and, as stores connect, a connection of its own. So whatever the
-//! application does to its own runtime, renewals go on: it may block that, starve it or end it.
+//! The watchdog has its own thread and runtime, and with most stores its own connections. So
+//! renewals go on if the application blocks, starves or shuts down its runtime.
+//!
+//! A call that is about to release or hand over a lock can *park* it: it schedules a cleanup for a
+//! moment later, and takes that back if all goes well ([`Parked`]). So the lock is released even if
+//! the call is never polled again.
 
 use std::io;
 use std::sync::Arc;
@@ -25,23 +29,25 @@ use crate::store::{Store, StoreError};
 use crate::sync::when;
 use crate::{FencingToken, LockError, LostReason, task};
 
-/// For how long a lock waits to be taken over by the next caller of this process.
+/// How long a lock stays parked for a hand-over or a background release, before the watchdog
+/// releases it.
 const MAX_PARKED_TIME: Duration = Duration::from_secs(1);
 
-/// The handle to a lock manager's watchdog. Its thread ends some time after this is dropped, once
-/// all locks are free.
+/// The handle of a lock manager's watchdog. After it is dropped, the thread ends once all cleanups
+/// are done.
 pub(crate) struct Watchdog {
     shared: Arc<Shared>,
-    /// The process that has the thread. A fork of it doesn't.
+    /// The id of the process that started the thread. A forked child has no such thread.
     process: u32,
+    /// The watchdog's runtime, or why its thread couldn't start.
     runtime: io::Result<Handle>,
     pub(crate) unsaved: UnsavedResults,
     pub(crate) pending: Arc<PendingReleases>,
 }
 
 impl Watchdog {
-    /// Starts the thread. If that fails, [`ensure_running`](Self::ensure_running) says so before
-    /// any lock is acquired.
+    /// Starts the thread. If that fails, [`ensure_running`](Self::ensure_running) returns the error
+    /// before any lock is acquired.
     pub(crate) fn start(store: Arc<dyn Store>, admission: Arc<Admission>) -> Watchdog {
         let shared = Arc::new(Shared::new(store, admission));
         let runtime = task::start(task::WATCHDOG, thread::work(shared.clone()));
@@ -61,7 +67,7 @@ impl Watchdog {
         &self.shared.admission
     }
 
-    /// Fails in a forked child, which has no thread of ours.
+    /// Fails in a forked child process, where nothing would renew the locks.
     pub(crate) fn ensure_not_forked(&self) -> Result<(), LockError> {
         if self.process == std::process::id() {
             return Ok(());
@@ -74,8 +80,8 @@ impl Watchdog {
         ))
     }
 
-    /// Bounds `future` by a time that the watchdog's runtime counts. The caller's may have no
-    /// timers, or there may be none.
+    /// Bounds `future` with a timer of the watchdog's runtime. The caller may have no runtime, or
+    /// one without timers.
     pub(crate) fn timeout<F: Future>(
         &self,
         time: Duration,
@@ -85,13 +91,14 @@ impl Watchdog {
         Ok(tokio::time::timeout(time, future))
     }
 
+    /// Returns the watchdog's runtime, or an error if its thread couldn't start.
     pub(crate) fn ensure_running(&self) -> Result<&Handle, LockError> {
         self.runtime
             .as_ref()
             .map_err(|error| LockError::no_thread("the watchdog", error))
     }
 
-    /// Has the store connect the watchdog's runtime.
+    /// Connects the store on the watchdog's runtime.
     pub(crate) async fn connect(&self) -> Result<(), LockError> {
         let store = self.shared.store.clone();
         let (connected, answer) = oneshot::channel();
@@ -106,8 +113,8 @@ impl Watchdog {
         answer.map_err(|source| LockError::store("connect the watchdog", source))
     }
 
-    /// Takes charge of locks that were granted by a request sent at `sent`. The thread wakes only
-    /// if it would otherwise sleep for too long, which is once in a third of the ttl at most.
+    /// Creates and schedules the lease of locks that were granted to a request sent at `sent`.
+    /// Wakes the thread only if it would sleep past the first renewal.
     pub(crate) fn watch(
         &self,
         acquisition: Acquisition,
@@ -118,7 +125,8 @@ impl Watchdog {
         self.add(acquisition, token, sent, progress)
     }
 
-    /// Goes on with locks that another caller of this process has passed on.
+    /// Creates and schedules the lease of a lock that another local caller has handed over. The
+    /// deadline stays the same.
     pub(crate) fn take_over(
         &self,
         acquisition: Acquisition,
@@ -161,7 +169,7 @@ impl Watchdog {
         });
     }
 
-    /// Stops renewing a lease at `until`, so that its locks are free a ttl later at the latest.
+    /// Stops renewing a lease at `until`, so that its locks expire at most one ttl later.
     pub(crate) fn renew_until(&self, lease: &Lease, until: Time) {
         let mut state = self.shared.lock();
         if let Some(progress) = state.schedule.unwatch(lease) {
@@ -171,13 +179,13 @@ impl Watchdog {
         }
     }
 
-    /// Stops renewing a lease at once. Returns how far it had come, if it was renewed.
+    /// Stops renewing a lease. Returns its renewal state, if it was watched.
     pub(crate) fn unwatch(&self, lease: &Lease) -> Option<Progress> {
         self.shared.lock().schedule.unwatch(lease)
     }
 
-    /// Keeps locks for the next caller of this process, for a second at most. Nothing if that isn't
-    /// possible.
+    /// Parks locks for the next local caller, for at most [`MAX_PARKED_TIME`]. Like all `park`
+    /// methods, returns `None` if the schedule is full.
     pub(crate) fn park(&self, acquisition: &Acquisition) -> Option<Parked> {
         self.park_cleanup(
             Cleanup {
@@ -188,8 +196,8 @@ impl Watchdog {
         )
     }
 
-    /// Does the same while a call releases the locks in the background. If it doesn't get that done
-    /// in a second, the watchdog does.
+    /// Parks locks while their call releases them in the background, and registers that release as
+    /// pending.
     pub(crate) fn park_released(&self, acquisition: &Acquisition) -> Option<Parked> {
         let pending = Some(self.pending.begin(acquisition.request.clone()));
         self.park_cleanup(
@@ -201,7 +209,7 @@ impl Watchdog {
         )
     }
 
-    /// Stands by while a call saves its result. After `time`, the watchdog saves the result and
+    /// Parks a result while its call saves it. After `time`, the watchdog saves the result and
     /// releases the locks.
     pub(crate) fn park_result(
         &self,
@@ -230,8 +238,8 @@ impl Watchdog {
         })
     }
 
-    /// Waits for the releases of these locks up to the one with the number `last`, for as long as
-    /// two attempts may take.
+    /// Waits for the background releases of these keys, up to the one with the number `last`. Gives
+    /// up after the time for the call's attempt and one attempt of the watchdog.
     pub(crate) async fn released(&self, request: &Request, last: u64) {
         let time = MAX_PARKED_TIME.saturating_add(request.settings.command_timeout);
         if let Ok(ended) = self.timeout(time, self.pending.ended(&request.keys, last)) {
@@ -239,13 +247,13 @@ impl Watchdog {
         }
     }
 
-    /// Releases locks that are held, or that a request without an answer may have set.
+    /// Schedules the release of locks that are held, or that an unanswered request may have set.
     pub(crate) fn release(&self, acquisition: Acquisition) {
         self.shared.release(Cleanup::new(acquisition), Time::now());
     }
 
-    /// Saves the result of a call that has ended, and then releases its locks. The lease is renewed
-    /// until then.
+    /// Schedules a cleanup that saves the result of an ended call, and then releases its locks. The
+    /// lease is renewed until then.
     pub(crate) fn save_and_release(
         &self,
         lease: &Lease,
@@ -254,7 +262,7 @@ impl Watchdog {
     ) {
         self.unsaved.add(&saving);
         match parked {
-            // A parked result is sent when it is dropped, unless it is on its way already.
+            // Dropping it makes the parked cleanup due now, unless it is already running.
             Some(parked) => drop(parked),
             None => self.shared.release(
                 Cleanup {
@@ -266,8 +274,8 @@ impl Watchdog {
         }
     }
 
-    /// Counts as a release that is under way, until the result is dropped. So
-    /// [`settled`](Self::settled) waits for work before a release.
+    /// Counts a release as in flight until the returned value is dropped. So
+    /// [`settled`](Self::settled) also waits for work that precedes a release.
     #[cfg(feature = "idempotent")]
     pub(crate) fn expect_release(&self) -> impl Send + use<> {
         struct Expected(Arc<Shared>);
@@ -283,15 +291,14 @@ impl Watchdog {
         Expected(self.shared.clone())
     }
 
-    /// Releases locks once more that were released while a request for them may still have been on
-    /// its way.
+    /// Schedules another release of locks that a request in flight may still set again.
     pub(crate) fn release_again(&self, acquisition: Acquisition) {
         let at = Time::after(FIRST_PAUSE);
         self.shared.release(Cleanup::unsettled(acquisition), at);
     }
 
-    /// Saves the result of a call whose lock stays held. Returns once the store has accepted or
-    /// rejected it. If the future is dropped, this goes on.
+    /// Saves a result without releasing its lock, and waits until the store has accepted or
+    /// rejected it. If the future is dropped, the watchdog still saves the result.
     pub(crate) async fn save_while_held(&self, lease: &Lease, result: Arc<CallResult>) {
         let root = lease.root_of(&result.key);
         let (saved, answer) = oneshot::channel();
@@ -305,13 +312,14 @@ impl Watchdog {
             },
             Time::now(),
         );
+        // The store rejects the result only if the lock is no longer ours.
         if answer.await == Ok(false) {
             root.lose(LostReason::Gone, 0);
         }
     }
 
-    /// Tells the holders. From now on, a refused result is given up at once: the process may not
-    /// live for another ttl.
+    /// Tells all holders that a shutdown has begun. From now on, a refused result is given up at
+    /// once, because the process may not live for another ttl.
     pub(crate) fn begin_shutdown(&self) {
         let held = self.shared.lock().schedule.begin_shutdown();
         for lease in held {
@@ -319,7 +327,7 @@ impl Watchdog {
         }
     }
 
-    /// Ends all leases, and returns them.
+    /// Marks all watched leases as lost, and returns them.
     pub(crate) fn lose_all(&self, reason: LostReason) -> Vec<Lease> {
         let held = self.shared.lock().schedule.take_all();
         for lease in &held {
@@ -328,8 +336,8 @@ impl Watchdog {
         held
     }
 
-    /// Returns once everything is released that may be held. Requests that may still be on their
-    /// way aren't waited for.
+    /// Waits until no cleanup is in flight or urgent. Doesn't wait for the retries that guard
+    /// against delayed requests.
     pub(crate) async fn settled(&self) {
         when(&self.shared.settled, || {
             self.shared.lock().is_settled().then_some(())
@@ -345,19 +353,21 @@ impl Drop for Watchdog {
     }
 }
 
-/// Locks that are kept for the next caller of this process. If nobody takes them in time, or this
-/// is dropped, they are released: a caller whose runtime is blocked must not keep them from
-/// everybody else.
+/// A scheduled cleanup that a caller can still take back.
+///
+/// The watchdog releases the locks when the cleanup becomes due, or at once if this is dropped. So
+/// a caller whose runtime is blocked can't keep the locks from everybody else.
 pub(crate) struct Parked {
     shared: Arc<Shared>,
     due: Due,
 }
 
 impl Parked {
-    /// Takes the locks over, unless they were released meanwhile.
+    /// Cancels the cleanup, and returns its locks. Returns `None` if the watchdog has begun to
+    /// release them.
     pub(crate) fn take(self) -> Option<Acquisition> {
-        // In two steps: callers are woken when the leftover is dropped, and that must not happen
-        // under the lock.
+        // Two statements, so that the cleanup is dropped outside of the mutex: that may wake
+        // callers.
         let cleanup = self.shared.lock().schedule.take_back(self.due);
         cleanup.map(|cleanup| cleanup.acquisition)
     }

@@ -1,3 +1,42 @@
+//! A FIFO semaphore for the callers of this process that wait for one key, with lock hand-over.
+//!
+//! # Data
+//!
+//! A [`LocalQueue`] is a fair Tokio semaphore with [`PERMITS`] permits, and a slot for one
+//! [`HandOver`]. A caller joins as a [`LocalWaiter`]. Once it has its permits, it is *at the
+//! front*, and owns a [`Front`]. An exclusive caller takes all permits. Callers of a shared lock
+//! take fewer ([`weight`]), so several of them can be at the front together.
+//!
+//! The registry, [`LocalQueues`], has only weak references. A queue lives as long as its callers.
+//!
+//! # Steps
+//!
+//! 1. A caller joins the queue, and waits for its permits.
+//! 2. At the front, it takes its predecessor's hand-over, if there is one. Otherwise it asks the
+//!    store, and records each reply, so that a waiter that times out can name the holder.
+//! 3. The holder of an exclusive lock keeps the front while its function runs. The holder of a
+//!    shared lock leaves at once, because the next caller needs a share of its own.
+//! 4. When the caller leaves, it may put its lock into the slot, or, if it gave up, its place in
+//!    the store's queue. Then its permits go to the next waiter.
+//!
+//! # Invariants
+//!
+//! - The queue never decides who holds a lock. The store does, and a handed-over lock keeps its
+//!   token and its lease deadline. So two queues for one key cost fairness, not mutual exclusion.
+//! - Only a caller with all permits fills the slot, and it does so before it returns them. So its
+//!   successor always finds the hand-over.
+//! - The slot's content is [`Parked`] with the watchdog, which releases it after a second. So a
+//!   successor that nobody polls doesn't keep the lock.
+//! - [`HandOvers`] bounds a chain of hand-overs in number and time. So other processes don't
+//!   starve, and the fencing tokens stay below the store's next one.
+//!
+//! # Callers that nobody polls
+//!
+//! A future that is neither polled nor dropped keeps its permits. So the caller at the front
+//! announces by when it will act next ([`LocalQueue::expect_within`]). If it misses that time, a
+//! waiter closes the semaphore ([`LocalQueue::abandon`]), and all waiters that are still polled
+//! join a new queue.
+
 use std::collections::HashMap;
 use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
 use std::sync::{Arc, OnceLock, Weak};
@@ -14,23 +53,24 @@ use crate::lease::{Lease, Parked, Progress, WeakLease};
 use crate::store::{LockMode, Refusal, StoreError};
 use crate::sync::Mutex;
 
-/// For how long the caller at the front may do nothing. After that, nobody polls it, and the others
-/// pass it by.
+/// How long the caller at the front may be inactive. After that, the waiters assume that nobody
+/// polls it, and move to a new queue.
 pub(crate) const MAX_SILENCE: Duration = Duration::from_secs(1);
 
-/// How many callers that share a lock may be at the front together.
+/// The permits of a queue's semaphore. So this many readers can be at the front together.
 const PERMITS: u32 = 64;
 
-/// How often a lock is handed over within a process before other processes get a chance. Each time
-/// takes one number of those between two fencing tokens.
+/// The maximum number of hand-overs in a row. Each uses up one of the numbers between two fencing
+/// tokens of the store.
 const MAX_HAND_OVERS: u64 = FencingToken::STEP - 1;
 
-/// For how long a lock is handed over within a process while others may wait.
+/// How long after its grant a lock may be handed over. Then it goes back to the store, where other
+/// processes may wait.
 const MAX_HAND_OVER_TIME: Duration = Duration::from_millis(250);
 
-/// The queues of this process: one for each key that callers wait for.
+/// The registry of a lock manager's queues: one for each key that callers wait for.
 ///
-/// Each Tokio runtime has its own. If one is blocked, the callers of the others go on.
+/// Each Tokio runtime has its own queues, so a blocked runtime delays no caller of another one.
 #[derive(Default)]
 pub(crate) struct LocalQueues {
     by_id: Mutex<HashMap<QueueId, Weak<LocalQueue>>>,
@@ -38,36 +78,42 @@ pub(crate) struct LocalQueues {
 
 type QueueId = (Option<runtime::Id>, Key);
 
-/// The callers of this process that wait for one key.
+/// The queue of the callers that wait for one key.
 pub(crate) struct LocalQueue {
+    /// The registry, from which this queue removes itself.
     queues: Arc<LocalQueues>,
     id: QueueId,
-    /// The room at the front. A caller that wants the lock for itself takes all of it.
+    /// The semaphore whose permits admit a caller to the front. Closed if the queue is abandoned.
     front: Arc<Semaphore>,
+    /// The slot for what the last caller at the front has left to its successor.
     hand_over: Mutex<Option<HandOver>>,
-    /// The last result of an idempotent call, once a caller waits for one. The callers get it that
-    /// wait at that moment.
+    /// Broadcasts the result of an idempotent call to the callers that wait at that moment. Created
+    /// when the first caller waits for a result.
     result: OnceLock<watch::Sender<Arc<str>>>,
     /// Held by the caller that polls the store for a result.
     pub(crate) result_poller: tokio::sync::Mutex<()>,
+    /// The number of [`LocalWaiter`]s.
     waiting: AtomicUsize,
-    /// By when the caller at the front does something, in nanoseconds on the monotonic clock.
+    /// The [`Time`] by which the caller at the front will act next, in nanoseconds. `u64::MAX`
+    /// before the first caller, and while the front holds the lock.
     due: AtomicU64,
-    /// The lease of the last holder of this queue. It stays while others are refused.
+    /// The lease of this queue's last holder. Unlike `last_reply`, a later refusal doesn't replace
+    /// it.
     held: Mutex<Option<WeakLease>>,
     last_reply: Mutex<LastReply>,
 }
 
-/// What the caller at the front leaves to the next one.
+/// The lock or the place that the caller at the front leaves to its successor.
 pub(crate) enum HandOver {
     Lock(PassedLock),
     /// A place in the store's queue, which is given up if nobody takes it in time.
     StoreWait(StoreWait, Parked),
 }
 
-/// A lock that goes from caller to caller within a process.
+/// A held lock between two callers of this process.
 pub(crate) struct PassedLock {
     pub(crate) parked: Parked,
+    /// The lease's deadline and renewal time, with which the next caller continues.
     pub(crate) progress: Progress,
     pub(crate) mode: LockMode,
     pub(crate) ttl: Duration,
@@ -76,23 +122,24 @@ pub(crate) struct PassedLock {
     pub(crate) hand_overs: HandOvers,
 }
 
-/// How often, and until when, a lock may still be handed over.
+/// The remaining budget of a chain of hand-overs: a deadline and a count.
 #[derive(Clone, Copy)]
 pub(crate) struct HandOvers {
     until: Time,
     left: u64,
 }
 
-/// Who has the lock, as far as the callers in the queue know.
+/// The latest news about the lock, from the caller at the front.
 #[derive(Default)]
 enum LastReply {
+    /// No caller has had a reply yet.
     #[default]
     None,
+    /// A caller of this queue got the lock.
     Ours(WeakLease),
-    Refused {
-        refusal: Refusal,
-        until: Time,
-    },
+    /// Somebody else holds the lock, and that lease ends at `until` unless it is renewed.
+    Refused { refusal: Refusal, until: Time },
+    /// The last request failed with this message.
     Failed(String),
 }
 
@@ -101,7 +148,7 @@ impl LocalQueues {
         self.by_id.lock().len()
     }
 
-    /// Joins the queue for `key`, at its end.
+    /// Joins the current runtime's queue for `key`, and creates the queue if there is none.
     pub(crate) fn join(self: &Arc<Self>, key: &Key) -> LocalWaiter {
         let id = (
             Handle::try_current().ok().map(|runtime| runtime.id()),
@@ -136,8 +183,10 @@ impl LocalQueue {
         }
     }
 
-    /// Wakes all waiters, so that they form a new queue. Callers that nobody polls stay behind.
+    /// Closes the queue and wakes all waiters, so that they form a new one. Callers that nobody
+    /// polls stay behind.
     pub(crate) fn abandon(&self) {
+        // Unregister first, or a woken waiter could join this queue again.
         self.unregister();
         self.front.close();
     }
@@ -145,7 +194,8 @@ impl LocalQueue {
     /// Keeps later callers from joining this queue.
     fn unregister(&self) {
         let mut queues = self.queues.by_id.lock();
-        // Somebody may have begun a new one.
+        // Another caller may have registered a new queue for the key: after this one was abandoned,
+        // or between the drop of its last reference and this call. That entry must stay.
         if let Some(new) = queues
             .remove(&self.id)
             .filter(|known| !std::ptr::eq(known.as_ptr(), self))
@@ -154,7 +204,7 @@ impl LocalQueue {
         }
     }
 
-    /// Gives the result of an idempotent call to all that wait here for one.
+    /// Sends the result of an idempotent call to all callers in [`next_result`](Self::next_result).
     pub(crate) fn publish(&self, result: Arc<str>) {
         if let Some(waiting) = self.result.get() {
             waiting.send_replace(result);
@@ -169,47 +219,50 @@ impl LocalQueue {
         result.borrow().clone()
     }
 
-    /// How many callers wait behind the front.
+    /// Returns how many callers wait behind the front.
     pub(crate) fn waiting(&self) -> usize {
         self.waiting.load(Ordering::Relaxed)
     }
 
-    /// The caller at the front will do something within this time.
+    /// Announces that the caller at the front will act again within `time`.
     pub(crate) fn expect_within(&self, time: Duration) {
         self.due
             .store(Time::after(time).as_nanos(), Ordering::Relaxed);
     }
 
-    /// Whether the caller at the front hasn't done in time what it had to.
+    /// Returns whether the caller at the front has missed its announced time, or keeps the front
+    /// although its lock is lost.
     pub(crate) fn is_stuck(&self) -> bool {
         let due = self.due.load(Ordering::Relaxed);
         if due < u64::MAX {
             return Time::now().as_nanos() > due;
         }
-        // A guard may be kept although its lock is lost.
+        // A holder has no due time. But an application may keep a guard whose lock is lost.
         let held = self.held.lock();
         held.as_ref()
             .and_then(WeakLease::upgrade)
             .is_some_and(|lease| lease.lost_for() > MAX_SILENCE)
     }
 
-    /// The caller at the front holds the lock now. Its function may take its time.
+    /// Records that the caller at the front holds the lock. Clears the due time, because its
+    /// function may run for any time.
     pub(crate) fn held_by(&self, lease: &Lease) {
         *self.held.lock() = Some(lease.downgrade());
         *self.last_reply.lock() = LastReply::Ours(lease.downgrade());
         self.due.store(u64::MAX, Ordering::Relaxed);
     }
 
-    /// Whether no caller has asked the store since this queue began.
+    /// Returns whether no reply of the store has been recorded in this queue yet.
     pub(crate) fn is_new(&self) -> bool {
         matches!(&*self.last_reply.lock(), LastReply::None)
     }
 
-    /// Whether the last holder was of this process, as far as is known.
+    /// Returns whether the last known holder was a caller of this queue.
     pub(crate) fn was_ours(&self) -> bool {
         matches!(&*self.last_reply.lock(), LastReply::Ours(_))
     }
 
+    /// Records that the store has refused the lock.
     pub(crate) fn refused(&self, refusal: &Refusal) {
         let until = Time::after(refusal.remaining);
         *self.last_reply.lock() = LastReply::Refused {
@@ -218,11 +271,13 @@ impl LocalQueue {
         };
     }
 
+    /// Records that a request has failed.
     pub(crate) fn failed(&self, error: &StoreError) {
         *self.last_reply.lock() = LastReply::Failed(error.to_string());
     }
 
-    /// Why a caller that waits here doesn't get the lock. Nothing if no caller has asked yet.
+    /// Returns the holder or the error that keeps this queue's waiters from the lock, or `None` if
+    /// there was no reply yet. `owner` is this lock manager's name.
     pub(crate) fn refusal(&self, owner: &str) -> Option<Result<Refusal, StoreError>> {
         Some(Ok(match &*self.last_reply.lock() {
             LastReply::None => return None,
@@ -248,7 +303,8 @@ impl Drop for LocalQueue {
     }
 }
 
-/// How much of the front a caller takes.
+/// Returns how many of the semaphore's permits a caller takes. About as many callers fit at the
+/// front as can hold the lock, up to [`PERMITS`].
 fn weight(mode: LockMode) -> u32 {
     match mode {
         LockMode::Exclusive => PERMITS,
@@ -257,13 +313,13 @@ fn weight(mode: LockMode) -> u32 {
     }
 }
 
-/// A caller's place in the queue. If it's dropped, the place is given up.
+/// A caller that has joined a queue and isn't at its front yet. Dropping it leaves the queue.
 pub(crate) struct LocalWaiter {
     pub(crate) queue: Arc<LocalQueue>,
 }
 
 impl LocalWaiter {
-    /// Goes to the front, if there is room and nobody waits for it.
+    /// Moves to the front if that needs no waiting. Otherwise returns the waiter.
     pub(crate) fn front_at_once(self, mode: LockMode) -> Result<Front, LocalWaiter> {
         match self
             .queue
@@ -276,8 +332,7 @@ impl LocalWaiter {
         }
     }
 
-    /// Waits until the caller is at the front. Callers that share the lock are there together.
-    /// Returns `None` if the queue is abandoned.
+    /// Waits until the caller is at the front. Returns `None` if the queue is abandoned.
     ///
     /// # Cancel safety
     ///
@@ -308,20 +363,21 @@ impl Drop for LocalWaiter {
     }
 }
 
-/// The front of the queue. The next caller gets it when this is dropped.
+/// A caller's permits for the front of the queue. Dropping it admits the next waiter.
 pub(crate) struct Front {
     permit: OwnedSemaphorePermit,
     pub(crate) queue: Arc<LocalQueue>,
 }
 
 impl Front {
-    /// What the caller before has left.
+    /// Takes the predecessor's hand-over out of the slot.
     pub(crate) fn take(&self) -> Option<HandOver> {
         self.queue.hand_over.lock().take()
     }
 
-    /// Leaves a place in the store's queue to the next caller, if that can come to the front at
-    /// once. Otherwise, the place is given up.
+    /// Leaves the front, and hands a place in the store's queue over to the next waiter. Gives the
+    /// place up if nobody waits, or if this caller shares the front: then the next waiter might not
+    /// get there at once.
     pub(crate) fn leave_place(self, place: StoreWait) {
         let is_alone = self.permit.num_permits() == PERMITS as usize;
         if is_alone
@@ -332,24 +388,26 @@ impl Front {
         }
     }
 
-    /// Leaves something to the next caller. If there is none, the queue ends, and gives it back.
+    /// Leaves the front with a hand-over. If no successor takes it, the watchdog releases it when
+    /// the queue is dropped, or after a second.
     pub(crate) fn leave(self, hand_over: HandOver) {
         let earlier = self.queue.hand_over.lock().replace(hand_over);
-        // Not under the lock: dropping it has more to do.
+        // Dropped outside of the mutex, because that locks the watchdog's schedule.
         drop(earlier);
     }
 }
 
 impl Drop for Front {
     fn drop(&mut self) {
-        // The next caller has to take it.
+        // The next waiter gets the permits even if nobody polls it. This lets the others notice
+        // that.
         self.queue.expect_within(MAX_SILENCE);
     }
 }
 
 impl HandOvers {
-    /// Those that follow on a grant. While others wait in other processes, only callers that are
-    /// there already get the lock.
+    /// Returns the budget of a lock that the store has just granted. If other processes may wait
+    /// (`contended`), it covers only as many callers as are `waiting` here now.
     pub(crate) fn new(contended: bool, waiting: usize) -> HandOvers {
         let waiting = u64::try_from(waiting).unwrap_or(u64::MAX);
         let left = if contended {
@@ -363,7 +421,8 @@ impl HandOvers {
         }
     }
 
-    /// Those of the next caller. Nothing if the lock has to go back to the store.
+    /// Returns the budget that remains after one hand-over, or `None` if the lock has to go back to
+    /// the store.
     pub(crate) fn next(self) -> Option<HandOvers> {
         let left = self.left.checked_sub(1)?;
         (Time::now() < self.until).then_some(HandOvers { left, ..self })

@@ -1,3 +1,9 @@
+//! A place in the store's queue that can outlive its caller.
+//!
+//! [`StoreWait`] owns the future of `Store::wait`. If its caller times out or is cancelled, the
+//! next local caller can continue to poll the same future. So the process keeps its position among
+//! the other processes.
+
 use std::pin::pin;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Weak};
@@ -10,21 +16,22 @@ use crate::options::Settings;
 use crate::request::{Acquisition, Request};
 use crate::store::{Acquired, Boxed, Lock, Store, StoreError, WaitEvent};
 
-/// What came of waiting in the store's queue. Nothing if the store has no queue.
+/// The result of waiting in the store's queue. `None` if the store has no queue.
 pub(crate) type Waited = Option<Result<Acquired, StoreError>>;
 
-/// Stands for the time of the last request while the store can't know of the caller.
+/// The value of `StoreWait::asked` before the store's future is first polled. Until then, the store
+/// can't know of the caller, and nothing has to be released.
 const NOT_ADMITTED: u64 = 0;
 
-/// A place in the store's queue, with a future that ends with the lock.
+/// A place in the store's queue, with the future that resolves to the lock.
 ///
-/// When its caller gives up, the next one of this process can go on with it. If it's dropped, the
-/// store gives up the place.
+/// Dropping it cancels the future, and has the watchdog release the place or the lock.
 pub(crate) struct StoreWait {
-    // Dropped before the release is sent.
+    /// The future. `None` once there is nothing to release.
     waiting: Option<Boxed<'static, Waited>>,
     acquisition: Acquisition,
-    /// When the store was last asked, in nanoseconds.
+    /// The [`Time`] at which the last request was sent, in nanoseconds. The lease of a grant counts
+    /// from then.
     asked: Arc<AtomicU64>,
     watchdog: Arc<Watchdog>,
 }
@@ -52,16 +59,18 @@ impl StoreWait {
         }
     }
 
-    /// Waits for the store's answer.
+    /// Waits for the store's final reply.
     ///
     /// # Cancel safety
     ///
-    /// If the future is dropped, the place stays, and the next call of this goes on with the wait.
+    /// If the future is dropped, the place stays, and the next call of this method continues the
+    /// wait.
     pub(crate) async fn answer(&mut self) -> Waited {
         self.waiting.as_mut()?.await
     }
 
-    /// Whether a call that asks for the same lock can go on with this place.
+    /// Returns whether `request` asks for the same kind of lock, so that its call can take this
+    /// place over.
     pub(crate) fn suits(&self, request: &Request) -> bool {
         let asks_for = |settings: &Settings| {
             (
@@ -74,7 +83,8 @@ impl StoreWait {
         asks_for(&self.acquisition.request.settings) == asks_for(&request.settings)
     }
 
-    /// The lock that was granted, now for `request`, and the time from which its lease counts.
+    /// Ends the wait after a grant. Returns the lock on behalf of `request`, and the time from
+    /// which its lease counts.
     pub(crate) fn granted(self, request: Arc<Request>) -> (Acquisition, Time) {
         let asked = Time::from_nanos(self.asked.load(Ordering::Acquire));
         let acquisition = self.acquisition.clone().taken_over(request);
@@ -82,14 +92,15 @@ impl StoreWait {
         (acquisition, asked)
     }
 
-    /// Gives up the place without a release: there is nothing in the store, or somebody else takes
-    /// care of it.
+    /// Ends the wait without a release: the store has nothing, or the caller is now responsible for
+    /// it.
     pub(crate) fn forget(mut self) {
         self.waiting = None;
     }
 
-    /// Has the store give up the place if no other caller of this process takes it in time. A
-    /// request that is under way may have brought the lock by then. Nothing if that isn't possible.
+    /// Has the watchdog release the place unless another local caller takes it in time. That also
+    /// covers a lock that a request in flight has acquired. Returns `None` if the watchdog's
+    /// schedule is full.
     pub(super) fn park(&self) -> Option<Parked> {
         self.watchdog.park(&self.acquisition)
     }
@@ -97,13 +108,17 @@ impl StoreWait {
 
 impl Drop for StoreWait {
     fn drop(&mut self) {
+        // The future is dropped first, so that it sends no request after the release.
         if self.waiting.take().is_some() && self.asked.load(Ordering::Acquire) != NOT_ADMITTED {
             self.watchdog.release(self.acquisition.clone());
         }
     }
 }
 
-/// It doesn't keep the queue: the queue may keep it.
+/// Runs `Store::wait` under admission control, and passes its events to the circuit breaker, the
+/// local queue and the log.
+///
+/// `queue` is weak, because the queue's hand-over slot may own this future.
 async fn wait(
     store: Arc<dyn Store>,
     admission: Arc<Admission>,
@@ -127,6 +142,7 @@ async fn wait(
                 asked.store(Time::now().as_nanos(), Ordering::Release);
             }
             WaitEvent::Refused(refusal) => {
+                // Only the reply to a request shows that the shard is up.
                 if was_asking {
                     admission.breaker.record(&request.keys, None);
                 }

@@ -1,4 +1,16 @@
-//! One attempt of an at-most-once call, and what becomes of its mark.
+//! One attempt of an at-most-once call, and the life cycle of its mark.
+//!
+//! ```text
+//! Unmarked ◀─▶ NoEffect ◀─▶ Running ──▶ Ended ──▶ Closed
+//! ```
+//!
+//! 1. The attempt enters `NoEffect` *before* it sends its mark, because a write without a reply may
+//!    still arrive. It goes back to `Unmarked` if it finds an earlier attempt's mark.
+//! 2. The gate enters `Running` before the body starts. A definite error leads back to `NoEffect`.
+//! 3. A result leads to `Closed` without a write, if the mark expires before the result. Any other
+//!    end of the body leads to `Ended`, as does a result from `recover`.
+//! 4. Before the lock is released, a mark in `NoEffect` is cleared. One in `Ended` is cleared if
+//!    the key has a result, and otherwise rewritten as ended. Both lead to `Closed`.
 
 use std::future::pending;
 use std::sync::{Arc, Weak};
@@ -13,9 +25,10 @@ use crate::store::{Renewed, Reply, StoreError};
 use crate::sync::Mutex;
 use crate::{LockError, events, task};
 
-/// The longest pause between two tries to close a mark.
+/// The maximum backoff between two tries to close a mark.
 const MAX_PAUSE: Duration = Duration::from_secs(5);
 
+/// The state of an at-most-once call while it holds its lock.
 pub(crate) struct MarkedAttempt {
     pub(super) lease: Lease,
     pub(super) slot: Slot,
@@ -23,25 +36,28 @@ pub(crate) struct MarkedAttempt {
     phase: Mutex<Phase>,
     /// The mark of an earlier attempt, if this call has found one.
     found: Mutex<Option<StoredMark>>,
-    /// Why the gate keeps the body from starting.
+    /// The error with which the gate keeps the body from starting.
     pub(super) refusal: Mutex<Option<LockError>>,
 }
 
+/// The progress of an attempt, which decides what happens to its mark.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(super) enum Phase {
-    /// The store has no mark of this attempt, and gets none.
+    /// The store has no mark of this attempt, and won't get one.
     Unmarked,
     /// The store may have the mark. The body hasn't started, or has returned a definite error.
     NoEffect,
+    /// The store has confirmed the mark, and the body may be running.
     Running,
     /// The body or `recover` has ended, and may have had an effect.
     Ended,
-    /// The mark stays as it is.
+    /// The mark needs no further write.
     Closed,
 }
 
 impl MarkedAttempt {
-    /// Gives the guard of an at-most-once call its attempt. Returns `None` for any other call.
+    /// Creates the attempt of an at-most-once call, and ties it to the guard and the lease. Returns
+    /// `None` for any other call.
     pub(crate) fn attach(guard: &mut LockGuard) -> Option<Arc<MarkedAttempt>> {
         let lease = guard.lease();
         let request = lease.request();
@@ -69,14 +85,19 @@ impl MarkedAttempt {
         Some(attempt)
     }
 
-    /// Writes the mark of this attempt. If an earlier attempt has left one, this returns that
-    /// instead, unless it is the `settled` one.
+    /// Writes the mark of this attempt, and returns `None`. If an earlier attempt has left a mark,
+    /// returns that instead.
+    ///
+    /// `settled` is the text of an earlier mark that may be replaced, because `recover` has found
+    /// nothing after `settle`.
     pub(super) async fn write_mark(
         &self,
         settled: Option<&str>,
     ) -> Result<Option<StoredMark>, StoreError> {
         let found = self.found.lock().clone().filter(|_| settled.is_none());
         let before = self.enter(Phase::NoEffect);
+        // The fast path takes one request. A retry skips it, because the store may already have
+        // this attempt's own mark.
         if before == Phase::Unmarked && settled.is_none() {
             if found.is_none()
                 && self
@@ -90,15 +111,15 @@ impl MarkedAttempt {
                 return Ok(Some(self.note_earlier(earlier)));
             }
         }
-        // A mark with a longer time than its text says only seems younger, which is safe.
+        // If a mark is kept for longer than its text says, it only seems younger. That is safe.
         let keep = found
             .as_ref()
             .map_or(self.mark.keep, |found| found.keep.max(self.mark.keep));
         let mut earlier = None;
         let replace = |stored: Option<&str>| {
             if let (None, Some(found)) = (stored, found) {
-                // The lost mark may have been newer than the one that this call has seen, so
-                // `settle` begins again.
+                // The store has lost the earlier mark, so restore it. The lost mark may have been
+                // newer than the one that this call has seen, so `settle` starts again.
                 self.slot.engine.seen_marks.lock().remove(&found.text);
                 self.report(
                     "left",
@@ -114,12 +135,13 @@ impl MarkedAttempt {
         Ok(earlier.map(|earlier| self.note_earlier(earlier)))
     }
 
+    /// Remembers an earlier attempt's mark, which means that this attempt has written none.
     fn note_earlier(&self, earlier: StoredMark) -> StoredMark {
         self.enter(Phase::Unmarked);
         self.found.lock().insert(earlier).clone()
     }
 
-    /// Returns the phase before.
+    /// Sets the phase, and returns the previous one.
     pub(super) fn enter(&self, phase: Phase) -> Phase {
         std::mem::replace(&mut *self.phase.lock(), phase)
     }
@@ -128,13 +150,14 @@ impl MarkedAttempt {
         *self.phase.lock()
     }
 
+    /// Reports an event about a key in doubt.
     pub(super) fn report(&self, outcome: &'static str, text: &str) {
         // The caller may be unwinding, and a second panic would abort the process.
         let _ = events::contained(|| self.lease.reporter().doubt(outcome, text));
     }
 
-    /// Clears the mark if the attempt had no effect or its result is saved. Otherwise it notes the
-    /// end, from which `settle` counts.
+    /// Closes the mark. Clears it if the attempt had no effect or its result is saved. Otherwise
+    /// records the end, from which `settle` counts.
     async fn write_end(&self) -> Result<(), StoreError> {
         let request = self.lease.request();
         let timeout = self.slot.timeout();
@@ -142,6 +165,7 @@ impl MarkedAttempt {
         let key = request.lock(request.keys.given_first(), "", timeout);
         let is_saved = !had_no_effect && self.slot.engine.store.result(key).await?.is_some();
         let end = |stored: Option<&str>| {
+            // This write may be late. It must not touch the mark of a successor.
             let is_ours = stored.is_none_or(|text| self.mark.is(text));
             let is_recovered =
                 is_saved && stored == self.found.lock().as_ref().map(|found| &*found.text);
@@ -156,7 +180,8 @@ impl MarkedAttempt {
         Ok(())
     }
 
-    /// Tries to close the mark `until` some time. Returns `false` if a later try may succeed.
+    /// Tries to close the mark, with backoff. Returns `false` if `until` has passed and a later try
+    /// may succeed.
     async fn close_until(&self, until: Time) -> bool {
         let engine = &self.slot.engine;
         let mut pause = Duration::from_millis(10);
@@ -190,7 +215,8 @@ impl Mark for MarkedAttempt {
                 return Ok(Renewed::Extended);
             }
             let mut is_replaced = false;
-            // The phase is read under the mark's lock, so this never undoes the attempt's end.
+            // The phase is read again under the lock of the mark's key, so this never overwrites
+            // the end of the attempt.
             let rewrite = |stored: Option<&str>| {
                 let phase = self.phase();
                 let is_ours = stored.map_or(phase == Phase::Running, |text| self.mark.is(text));
@@ -284,7 +310,8 @@ impl Mark for MarkedAttempt {
         let Ok(runtime) = watchdog.ensure_running().cloned() else {
             return;
         };
-        // An outer call must not release the key before, either. These are dropped in their order.
+        // An outer call must not release the key before the mark is closed, either. The tuple's
+        // fields are dropped in order.
         let outer: Vec<_> = self
             .lease
             .roots()
@@ -298,8 +325,8 @@ impl Mark for MarkedAttempt {
                 .close_until(start.saturating_add(self.lease.remaining()))
                 .await;
             drop(locks);
-            // A mark that stays running only delays a recovery. One that isn't cleared is a false
-            // doubt.
+            // A mark that stays "running" only delays a recovery. But a mark that should be cleared
+            // puts the key in doubt for no reason, so keep trying without the lock.
             if !is_over && self.phase() == Phase::NoEffect {
                 self.close_until(start.saturating_add(self.mark.keep)).await;
             }

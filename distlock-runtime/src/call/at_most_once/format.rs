@@ -16,9 +16,11 @@ use crate::store::MARK_SUFFIX;
 /// The text of a mark whose attempt has had no effect. It counts as no mark.
 pub(super) const CLEARED: &str = r#"{"mark":1,"state":"cleared"}"#;
 
-/// A longer key is cut, and gets its hash, so that the suffix fits.
+/// The longest key that its mark's key contains in full. A longer one is truncated and gets its
+/// hash appended, so that the suffix fits.
 const MAX_WHOLE_KEY_BYTES: usize = 900;
 
+/// Returns the key under which the mark of `key` is saved.
 pub(super) fn mark_key(key: &str) -> Key {
     let start = cut(key);
     let hash = if start == key {
@@ -29,7 +31,7 @@ pub(super) fn mark_key(key: &str) -> Key {
     Key::new([start, &hash, MARK_SUFFIX].concat()).unwrap_or_else(|_| Key::nothing())
 }
 
-/// Returns the part of a key that the key of its mark begins with.
+/// Truncates a key to [`MAX_WHOLE_KEY_BYTES`], at a character boundary.
 pub(super) fn cut(key: &str) -> &str {
     (0..=MAX_WHOLE_KEY_BYTES)
         .rev()
@@ -39,17 +41,20 @@ pub(super) fn cut(key: &str) -> &str {
 
 /// The mark of one attempt of this process.
 pub(super) struct OwnMark {
-    /// The members that never change, without the closing brace.
+    /// The JSON members that never change, without the closing brace.
     head: String,
-    /// For how long each write is kept.
+    /// How long the store keeps each write.
     pub(super) keep: Duration,
+    /// The sequence number of the next write.
     writes: AtomicU64,
 }
 
 impl OwnMark {
-    /// `token` and `ttl` are those of the key's lock. In a nested call, an outer call holds that.
+    /// Creates the mark of a new attempt. `token` and `ttl` belong to the key's lock, which in a
+    /// nested call is that of an outer call.
     pub(super) fn new(request: &Request, token: &str, ttl: Duration) -> OwnMark {
-        // Nested calls share the token of their outer call.
+        // Nested calls share the token of their outer call, so the token alone doesn't identify an
+        // attempt.
         static ATTEMPTS: AtomicU64 = AtomicU64::new(0);
         let key = request.keys.given_first().as_str();
         let keep = keep(request, ttl);
@@ -89,16 +94,17 @@ impl OwnMark {
         )
     }
 
+    /// Returns whether `text` is a write of this mark.
     pub(super) fn is(&self, text: &str) -> bool {
         text.starts_with(&self.head)
     }
 }
 
-/// Returns for how long a mark is kept.
+/// Returns how long a mark is kept.
 ///
-/// With the time of `idempotent`, the mark expires before the result, and needs no clean-up. But it
-/// also has to outlast the lock of a crashed call and `settle`. So a short `idempotent` gets that
-/// time on top, and then a successful call clears its mark.
+/// If it is kept for the time of `idempotent`, the mark expires before the result, and needn't be
+/// cleared. But it also has to outlast the lock of a crashed call, plus `settle`. So a short
+/// `idempotent` gets that margin on top, and then a successful call clears its mark.
 fn keep(request: &Request, ttl: Duration) -> Duration {
     let keep = request.settings.idempotent.unwrap_or_default();
     let margin = ttl + request.settings.settle.unwrap_or_default();
@@ -109,25 +115,25 @@ fn keep(request: &Request, ttl: Duration) -> Duration {
     }
 }
 
-/// A mark that was read. A member that can't be read gets the value that keeps the doubt for
-/// longest.
+/// A mark that was read from the store. An unreadable member gets the value that keeps the key in
+/// doubt for longest.
 #[derive(Clone)]
 pub(super) struct StoredMark {
     pub(super) text: String,
     pub(super) token: String,
-    /// Set if the mark's own key has only a part of it.
+    /// The call's key, if the mark's own key has only its beginning.
     pub(super) key: Option<String>,
     pub(super) owner: String,
     /// The call's `name`, or else the path of its function.
     pub(super) name: Option<String>,
     pub(super) since: SystemTime,
     pub(super) keep: Duration,
-    /// For how long after this write the body may still have run.
+    /// How long after this write the body may still have run.
     pub(super) runs_for: Duration,
 }
 
 impl StoredMark {
-    /// Returns `None` for a cleared mark.
+    /// Parses a mark. Returns `None` for a cleared one.
     pub(super) fn parse(text: String) -> Option<StoredMark> {
         if text == CLEARED {
             return None;

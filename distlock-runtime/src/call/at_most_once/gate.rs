@@ -26,23 +26,25 @@ use crate::call::saved::Record;
 use crate::clock::Time;
 use crate::store::StoreError;
 
-/// The pause before `recover` is asked again.
+/// The pause before `recover` is called again.
 const RECOVERY_PAUSE: Duration = Duration::from_secs(1);
 
-/// The gate of one call.
+/// The check that an at-most-once call makes before its body.
 pub struct Gate {
     /// `None` outside of a call. Then the gate never opens.
     attempt: Option<Arc<MarkedAttempt>>,
     is_blocking: bool,
-    /// The doubt that `recover` was last asked about.
+    /// The mark for which `recover` was last called.
     asked: Option<Question>,
 }
 
+/// One call of `recover`, for the mark of an earlier attempt.
 struct Question {
     mark: StoredMark,
-    /// What was left of `settle` before `recover` began. Only if this is zero does its `None` prove
-    /// that nothing has happened.
+    /// The rest of `settle` before `recover` began. Only if this is zero does a `None` from
+    /// `recover` prove that nothing has happened.
     left: Duration,
+    /// When `left` was measured.
     at: Time,
 }
 
@@ -58,8 +60,8 @@ impl Gate {
     /// Returns `false` once the store has confirmed the mark, and `true` if the caller has to ask
     /// `recover` and then call this again.
     ///
-    /// If the body must not start, this never returns. The call then drops it, and ends with the
-    /// error.
+    /// If the body must not start, this never returns. The call then drops this future, and ends
+    /// with the error.
     pub fn needs_recovery(&mut self) -> BoxFuture<'_, bool> {
         Box::pin(async {
             let Some(attempt) = &self.attempt else {
@@ -84,7 +86,7 @@ impl Gate {
         })
     }
 
-    /// Notes that the body has returned a `definite` error.
+    /// Records that the body has returned a `definite` error.
     pub fn had_no_effect(&self) {
         if let Some(attempt) = &self.attempt {
             attempt.enter(Phase::NoEffect);
@@ -92,8 +94,8 @@ impl Gate {
     }
 }
 
-/// Returns `None` if the body may start. `answered` is the last question, to which `recover` has
-/// found nothing.
+/// Writes the mark, and returns `None` if the body may start. Otherwise returns the next question
+/// for `recover`. `answered` is the previous question, for which `recover` has found nothing.
 async fn decide(
     attempt: &MarkedAttempt,
     answered: Option<Question>,
@@ -112,8 +114,8 @@ async fn decide(
     if let Some(mark) = earlier {
         return Box::pin(question(attempt, mark)).await.map(Some);
     }
-    // After the loss of the lease, only the mark of a running attempt is refreshed. So this comes
-    // before the log, which may be slow.
+    // Set before the report, because the log may be slow: if the lease is lost meanwhile, only the
+    // mark of a running attempt is still refreshed.
     attempt.enter(Phase::Running);
     if settled.is_some() {
         attempt.report(
@@ -125,7 +127,7 @@ async fn decide(
     Ok(None)
 }
 
-/// Prepares the question to `recover`. Fails if the call has none, or if the mark belongs to
+/// Prepares a call of `recover`. Fails if the call has no `recover`, or if the mark belongs to
 /// another request.
 async fn question(attempt: &MarkedAttempt, mark: StoredMark) -> Result<Question, LockError> {
     let request = attempt.lease.request();
@@ -157,7 +159,8 @@ async fn question(attempt: &MarkedAttempt, mark: StoredMark) -> Result<Question,
     })
 }
 
-/// Waits until `recover` is to be asked again. Fails if the call's `wait` is over before `settle`.
+/// Waits until `recover` is to be called again. Fails if the call's `wait` ends before `settle` has
+/// passed.
 async fn pause(
     attempt: &MarkedAttempt,
     Question { mark, left, at }: &Question,
@@ -191,8 +194,8 @@ async fn pause(
     }
 }
 
-/// Returns the end of the call's `wait`. If its hold is limited, the call leaves at least half of
-/// that to the body.
+/// Returns the end of the call's `wait`. If the hold time is limited, the gate leaves at least half
+/// of it to the body.
 fn deadline(attempt: &MarkedAttempt) -> Time {
     let request = attempt.lease.request();
     let settings = &request.settings;
@@ -212,8 +215,8 @@ fn deadline(attempt: &MarkedAttempt) -> Time {
     end_of_wait.min(Time::after(spare))
 }
 
-/// Repeats a request after a transient error, within the call's `wait`, and for at least one
-/// command timeout.
+/// Retries a request after transient errors, within the call's `wait`, and for at least one command
+/// timeout.
 async fn with_retries<T, F: Future<Output = Result<T, StoreError>>>(
     attempt: &MarkedAttempt,
     request: impl Fn() -> F,

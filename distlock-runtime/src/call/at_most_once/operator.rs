@@ -1,4 +1,4 @@
-//! Finds the keys in doubt, and ends a doubt by a person's decision.
+//! The operator's API for at-most-once calls: lists the keys in doubt, and resolves or clears them.
 
 use std::sync::Arc;
 use std::time::{Duration, SystemTime};
@@ -18,18 +18,18 @@ use crate::options::Options;
 use crate::request::{CallResult, key_only};
 use crate::store::{MARK_SUFFIX, StoreError};
 
-/// How many keys a list looks at concurrently.
+/// How many keys a listing checks concurrently.
 const CONCURRENCY: usize = 32;
 
 /// Describes a key in doubt: a call with `at_most_once` has begun, and has ended without a result.
 ///
-/// Its texts come from the store. Escape them before you show them.
+/// The texts come from the store. Escape them before you show them.
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct Doubt {
     /// The key of the call.
     pub key: String,
-    /// Who began the attempt: `host/pid`, or the name that its process has set.
+    /// The process that began the attempt: `host/pid`, or the name that it has set.
     pub owner: String,
     /// When the attempt began, by that process's clock.
     pub since: SystemTime,
@@ -42,6 +42,7 @@ pub struct Doubt {
 }
 
 impl Engine {
+    /// Lists the keys in doubt that begin with `prefix`, oldest first.
     pub(crate) async fn doubts(
         &self,
         prefix: &str,
@@ -57,11 +58,13 @@ impl Engine {
             .try_buffer_unordered(CONCURRENCY)
             .try_filter_map(|doubt| std::future::ready(Ok(doubt)));
         let mut doubts: Vec<Doubt> = found.try_collect().await?;
+        // The store was asked for a prefix that may have been truncated.
         doubts.retain(|doubt| doubt.key.starts_with(prefix));
         doubts.sort_by(|a, b| (a.since, &a.key).cmp(&(b.since, &b.key)));
         Ok(doubts)
     }
 
+    /// Returns the doubt about `key`, if it is in doubt.
     pub(crate) async fn doubt(
         &self,
         key: &Key,
@@ -71,6 +74,8 @@ impl Engine {
             .await
     }
 
+    /// Returns the doubt that a mark stands for. There is none if the key has a result, or if the
+    /// mark's author still holds the lock.
     async fn doubt_at(
         &self,
         mark_key: &str,
@@ -127,8 +132,8 @@ impl Engine {
             .and_then(StoredMark::parse))
     }
 
-    /// Returns `false` also if the store refuses the read. Then it has no results, or this user has
-    /// no right to marks.
+    /// Returns whether `key` has a mark. A permanent error counts as `false`: then the store saves
+    /// no results, or this user may not read marks.
     pub(crate) async fn has_mark(&self, key: &Key) -> Result<bool, StoreError> {
         match self
             .mark_at(
@@ -183,6 +188,7 @@ impl Engine {
             let record = Record::parse(&mark.text)
                 .map_err(|_| StoreError::permanent("the key's mark can't be read"))?;
             if let Some(saved) = self.store.result(key_only(key.as_str(), timeout)).await? {
+                // Only an operator's earlier result may be replaced, never that of the function.
                 if Record::parse(&saved).and_then(|saved| saved.get("resolved")) != Ok(Some(true)) {
                     return Ok(false);
                 }

@@ -1,9 +1,13 @@
-//! The place of a key's mark in the store: create, read, and compare-and-swap, built from what
-//! every store with results can do.
+//! Create, read and compare-and-swap for a key's mark, built from the operations that every store
+//! with results has.
 //!
-//! A store saves a result only for the holder of the key's lock. So a swap acquires the lock of the
-//! mark's key, reads the mark, and saves the new text with the release. A request of a swap that
-//! arrives late finds that lock gone, and changes nothing.
+//! A store saves a result only for the holder of the key's lock. So a swap has three steps:
+//!
+//! 1. Acquire the lock of the mark's key.
+//! 2. Read the mark, which is that key's saved result.
+//! 3. Release the lock, and save the new text in the same request.
+//!
+//! If the request of step 3 arrives late, it finds the lock gone, and changes nothing.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -17,25 +21,28 @@ use crate::options::Settings;
 use crate::request::{Acquisition, CallResult, Request};
 use crate::store::{Acquired, Cause, Lock, StoreError};
 
-/// For how long a cleared mark is kept. Meanwhile the store refuses a [`Slot::create`] that was
-/// still on its way.
+/// How long a cleared mark is kept. Meanwhile, the store refuses a [`Slot::create`] that was still
+/// in flight.
 const CLEARED_KEEP: Duration = Duration::from_secs(60);
 
 const NOT_REPLACED: &str =
     "`Store::release` didn't save the mark in place of the key's earlier result";
 
-/// How many marks a lock manager remembers to have seen.
+/// The maximum size of `Engine::seen_marks`.
 const MAX_SEEN_MARKS: usize = 10_000;
 
+/// The place of one key's mark in the store.
 pub(super) struct Slot {
     pub(super) engine: Arc<Engine>,
     /// The request for the lock of the mark's key.
     pub(super) request: Arc<Request>,
-    /// Keeps a refresh and the end of one attempt from refusing each other.
+    /// Serializes the swaps of one attempt, so that a refresh and the final write don't refuse each
+    /// other.
     turn: tokio::sync::Mutex<()>,
 }
 
 impl Slot {
+    /// Returns the slot for the result key of `call`.
     pub(super) fn of(engine: Arc<Engine>, call: &Request) -> Slot {
         let key = mark_key(call.keys.given_first().as_str());
         let settings = Settings {
@@ -56,7 +63,7 @@ impl Slot {
     /// Saves a mark in one request if the key has none, not even a cleared one. Returns whether it
     /// did.
     pub(super) async fn create(&self, text: String, keep: Duration) -> Result<bool, StoreError> {
-        // A store may take the lock for this.
+        // A store may take the lock to do this save. After an error, the claim releases it.
         let mut claim = self.claim();
         let is_created = save(
             &*self.engine.store,
@@ -77,7 +84,8 @@ impl Slot {
             .and_then(StoredMark::parse))
     }
 
-    /// Replaces the mark by the text that `change` returns for it, if any.
+    /// Replaces the mark by the text that `change` returns for the stored one. `None` leaves it as
+    /// it is.
     ///
     /// Each request takes at most `timeout`.
     pub(super) async fn swap(
@@ -87,7 +95,7 @@ impl Slot {
         change: impl FnOnce(Option<&str>) -> Option<String>,
     ) -> Result<(), StoreError> {
         let store = &*self.engine.store;
-        // After this time, the lock in the store decides.
+        // After a timeout, go on without the mutex. The lock in the store still keeps swaps apart.
         let _turn = self
             .engine
             .until(Time::after(timeout), self.turn.lock())
@@ -122,8 +130,8 @@ impl Slot {
         if !released.held {
             return Err(StoreError::transient(NOT_REPLACED));
         }
-        // A store of the application may keep the first result of a key, and still answer that it
-        // has saved.
+        // Verify the write: a custom store may keep the first result of a key, and still reply that
+        // it has saved the new one.
         if old.is_some() && !is_repeated && store.result(self.lookup(timeout)).await? == old {
             return Err(StoreError::permanent(NOT_REPLACED));
         }
@@ -132,8 +140,9 @@ impl Slot {
 
     /// Returns a lower bound for the time since a mark was written.
     ///
-    /// The rest of the mark's time in the store tells that. A store may round it up, or not tell
-    /// it. Then the time counts for which this lock manager has seen the mark unchanged.
+    /// The age is the mark's `keep` minus its remaining time in the store. A store may round that
+    /// time up, or not report it. So the result is at least the time for which this lock manager
+    /// has seen the mark unchanged.
     pub(super) async fn age(&self, mark: &StoredMark) -> Result<Duration, StoreError> {
         let rest = match self.engine.store.status(self.lookup(self.timeout())).await {
             Ok(status) => status.result.and_then(|result| result.remaining),
@@ -146,21 +155,24 @@ impl Slot {
             .max(self.seen_for(mark)))
     }
 
+    /// Returns the time since this lock manager first saw exactly this write of the mark.
     fn seen_for(&self, mark: &StoredMark) -> Duration {
         let now = Time::now();
         let mut seen = self.engine.seen_marks.lock();
         if seen.len() >= MAX_SEEN_MARKS {
+            // Forgetting only makes marks seem younger, which is safe.
             seen.clear();
         }
         now.saturating_since(*seen.entry(mark.text.clone()).or_insert(now))
     }
 
+    /// Describes the mark's key to the store, for a read.
     fn lookup(&self, timeout: Duration) -> Lock<'_> {
         self.request.lock(self.request.keys.first(), "", timeout)
     }
 
-    /// The lock of the mark's key. If this is dropped before it is known to be free, the watchdog
-    /// releases it.
+    /// Returns a claim for the lock of the mark's key. If it is dropped before the lock is known to
+    /// be free, the watchdog releases the lock.
     fn claim(&self) -> Claim {
         Claim {
             engine: self.engine.clone(),

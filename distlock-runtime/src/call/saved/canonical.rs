@@ -1,6 +1,10 @@
-//! Encodes a value so that equal values give equal bytes.
+//! A canonical encoding: equal values give equal bytes. Fingerprints hash it, and the round-trip
+//! check compares it.
 //!
-//! `serde_json::Value` can't serve: its order depends on a Cargo feature, it has one `null` for
+//! The encoder writes JSON-like text into one buffer. For a map or a set, it remembers the byte
+//! range of each entry, and sorts the entries by their bytes when the container ends.
+//!
+//! `serde_json::Value` isn't suitable: its order depends on a Cargo feature, it has one `null` for
 //! NaN, infinity, `None` and `Some(())`, and it can't tell a set from a list.
 
 mod serializer;
@@ -14,16 +18,17 @@ use serde::Serialize;
 use serde_json::value::RawValue;
 use serde_json::{Error, Result};
 
-/// Raw JSON that is nested deeper is taken as it is, so that it can't overflow the stack.
+/// The depth from which raw JSON is copied unchanged, so that it can't overflow the stack.
 const MAX_DEPTH: usize = 128;
 
+/// The variant of the encoding.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(super) enum Form {
-    /// JSON with sorted members and sets, and without null members. Records depend on it, so it
-    /// must never change.
+    /// JSON with sorted members and sets, and without null members. Saved records depend on this
+    /// form, so it must never change.
     Fingerprint,
-    /// Also has nulls, each `Some`, and the names of types. All sequences are sorted, since any of
-    /// them may come from a hash table.
+    /// A form that also has nulls, each `Some`, and the names of types. All sequences are sorted,
+    /// because any of them may come from a hash table.
     Exact,
 }
 
@@ -47,7 +52,7 @@ impl Encoder {
         self
     }
 
-    /// Adds what JSON doesn't show.
+    /// Writes type information that JSON doesn't have, in the exact form only.
     fn tag(&mut self, name: &str) -> &mut Encoder {
         if self.form == Form::Exact {
             self.push(name).push(" ")
@@ -60,8 +65,8 @@ impl Encoder {
         serde_json::to_writer(&mut self.out, &value)
     }
 
-    /// `Display` writes 1.0 as 1 and uses no exponent, whose notation differs between versions of
-    /// `serde_json`.
+    /// Writes a float with `Display`, which prints 1.0 as 1 and uses no exponent. The exponent
+    /// notation of `serde_json` differs between its versions.
     fn float<F: Display + Default + PartialEq>(&mut self, value: F) -> Result<()> {
         let without_negative_zero = if value == F::default() {
             F::default()
@@ -71,6 +76,7 @@ impl Encoder {
         write!(self.out, "{without_negative_zero}").map_err(Error::io)
     }
 
+    /// Opens an array or object. If `is_sorted`, its entries are sorted when it is finished.
     fn begin(&mut self, open: &str, close: &'static str, is_sorted: bool) -> Entries<'_> {
         let start = self.push(open).out.len();
         Entries {
@@ -109,6 +115,7 @@ impl Encoder {
     }
 }
 
+/// Parses a JSON number, if it has few enough digits for an `f64` to keep them all.
 fn lossless_float(json: &str) -> Option<f64> {
     let float = json.parse().ok().filter(|float: &f64| float.is_finite())?;
     (json.bytes().filter(u8::is_ascii_digit).count() <= f64::DIGITS as usize).then_some(float)
@@ -118,10 +125,12 @@ fn lossless_float(json: &str) -> Option<f64> {
 struct Entries<'a> {
     encoder: &'a mut Encoder,
     close: &'static str,
-    /// Where the first entry and the current one begin.
+    /// The offset of the first entry in the output.
     start: usize,
+    /// The offset of the current entry.
     entry: usize,
-    /// The entries so far, counted from `start`. `None` if their order counts.
+    /// The byte ranges of the finished entries, relative to `start`. `None` if they keep their
+    /// order.
     to_sort: Option<Vec<Range<usize>>>,
 }
 
@@ -143,6 +152,7 @@ impl Entries<'_> {
         Ok(())
     }
 
+    /// Writes the value after a key. In a fingerprint, a null removes the whole member.
     fn member(&mut self, write_value: impl FnOnce(&mut Encoder) -> Result<()>) -> Result<()> {
         let value = self.encoder.out.len();
         write_value(self.encoder)?;
@@ -163,6 +173,7 @@ impl Entries<'_> {
         self.entry = end;
     }
 
+    /// Sorts the entries if needed, removes the trailing comma, and closes the container.
     fn finish(self) {
         let out = &mut self.encoder.out;
         if let Some(entries) = self.to_sort.filter(|entries| entries.len() > 1) {

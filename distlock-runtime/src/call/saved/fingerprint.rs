@@ -1,4 +1,5 @@
-//! Hashes what makes two calls with the same key the same request.
+//! Hashes the option `fingerprint`: the arguments that must be equal for two calls with the same
+//! key to be the same request.
 
 use serde::Serialize;
 use serde_json::value::RawValue;
@@ -10,7 +11,7 @@ use crate::LockError;
 use crate::error::invalid;
 use crate::request::{Fingerprint, Identity};
 
-/// The longest fingerprint that format 1 has in clear.
+/// The longest fingerprint that format 1 stores as plain JSON. It hashes longer ones.
 const MAX_CLEAR_BYTES: usize = 100;
 
 impl Identity {
@@ -42,8 +43,8 @@ impl Fingerprint {
         })
     }
 
-    /// What the record with this token stores. With the salt, nobody sees that two records have the
-    /// same card.
+    /// Returns the hash that a record stores, salted with the record's token. So nobody can see
+    /// that two records have the same arguments, such as a card number.
     pub(super) fn salted(&self, token: &str) -> String {
         hex(&Sha256::new()
             .chain_update(token)
@@ -51,7 +52,8 @@ impl Fingerprint {
             .finalize())
     }
 
-    /// A fingerprint in clear also matches in another order. A hashed one can't.
+    /// Compares with the fingerprint of a format 1 record. Plain JSON also matches with its members
+    /// in another order. A hash can't.
     pub(super) fn matches_format_1(&self, stored: &RawValue) -> bool {
         stored.get() == self.in_format_1 || digest(stored).is_ok_and(|digest| digest == self.digest)
     }

@@ -1,11 +1,12 @@
-//! Whether a record belongs to the function that is called.
+//! Decides whether a record was saved by the function that is being called.
 
 use crate::request::Identity;
 
 /// Compares a call with the `name` and the `function` of a record.
 ///
-/// Two names decide by themselves. Otherwise the paths do, so that a name can be added in a rolling
-/// deployment. A name may also be the path that the function had before it moved.
+/// If both have a name, only the names count. Otherwise the paths are compared, so that a name can
+/// be added in a rolling deployment. A name also matches an equal path, so that a function can keep
+/// its old path as its name after a move.
 pub(super) fn is_same_function(
     call: &Identity,
     name: Option<&str>,

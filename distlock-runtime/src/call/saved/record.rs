@@ -1,4 +1,5 @@
-//! The record of a result, as a store keeps it. `docs/reference/formats.md` describes both formats.
+//! The JSON record in which a store keeps a result. `docs/reference/formats.md` describes both of
+//! its formats.
 
 use std::collections::BTreeMap;
 use std::panic::{AssertUnwindSafe, catch_unwind};
@@ -15,10 +16,11 @@ use crate::lease::{Lease, TOMBSTONE};
 use crate::request::Request;
 use crate::text::OneLine;
 
+/// The format that this version writes, and the newest one that it reads.
 const FORMAT: u32 = 2;
 
-/// Returns the record to save. If the value can't be replayed, the record says why: the work is
-/// done all the same.
+/// Returns the record to save. If the value can't be replayed, the record says why, and is still
+/// saved, because the work is done and must not be repeated.
 pub(crate) fn write<T: Serialize>(value: &T, lease: &Lease) -> String {
     let request = lease.request();
     let token = lease.token();
@@ -41,7 +43,7 @@ pub(crate) fn write<T: Serialize>(value: &T, lease: &Lease) -> String {
     member(&mut record, "error", error);
     identity_members(&mut record, request, token);
     member(&mut record, "result", result);
-    // No two calls save the same text, so a release that is repeated knows its own.
+    // The token makes the text unique, so a retried release recognizes its own record.
     member(&mut record, "token", Some(token));
     record.push(b'}');
     String::from_utf8(record).unwrap_or_default()
@@ -68,6 +70,8 @@ pub(crate) fn identity_members(record: &mut Vec<u8>, request: &Request, token: &
     member(record, "name", identity.name.as_deref());
 }
 
+/// Serializes a result. Fails if it is longer than `max_bytes`, or if its `Serialize` fails or
+/// panics.
 pub(crate) fn to_json<T: Serialize>(value: &T, max_bytes: usize) -> Result<Box<RawValue>, String> {
     match catch_unwind(AssertUnwindSafe(|| to_raw_value(value))) {
         Ok(Ok(json)) if json.get().len() > max_bytes => Err(format!(
@@ -80,7 +84,8 @@ pub(crate) fn to_json<T: Serialize>(value: &T, max_bytes: usize) -> Result<Box<R
     }
 }
 
-/// Adds a member to a JSON object, which it opens if it is the first.
+/// Appends a member to a JSON object, unless `value` is `None`. The first member also opens the
+/// object.
 pub(crate) fn member(object: &mut Vec<u8>, name: &str, value: Option<impl Serialize>) {
     let Some(value) = value else { return };
     object.extend_from_slice(if object.is_empty() { b"{\"" } else { b",\"" });
@@ -90,16 +95,19 @@ pub(crate) fn member(object: &mut Vec<u8>, name: &str, value: Option<impl Serial
     let _ = serde_json::to_writer(object, &value);
 }
 
-/// In the given order: a transfer from one account to another isn't the one back.
+/// Returns the keys of a call that has several, in the given order: a transfer from A to B isn't
+/// the same request as one from B to A.
 fn keys(request: &Request) -> Vec<&str> {
     request.keys.given().iter().map(Key::as_str).collect()
 }
 
-/// Returns what an earlier call has returned.
+/// Returns the value that an earlier call has saved. Fails if the record belongs to a different
+/// request, or can't be read.
 pub(super) fn read<T: DeserializeOwned>(saved: &str, request: &Request) -> Result<T, LockError> {
     let key = || request.keys.given_first().to_string();
     let unreadable = |reason: String| LockError::UnreadableResult { key: key(), reason };
     let record = Record::parse(saved).map_err(unreadable)?;
+    // A tombstone has no identity to compare.
     if saved != TOMBSTONE
         && let Some(reason) = record.difference(request).map_err(unreadable)?
     {
@@ -108,6 +116,7 @@ pub(super) fn read<T: DeserializeOwned>(saved: &str, request: &Request) -> Resul
     record.result().map_err(unreadable)
 }
 
+/// The members of a record or a mark, each still as raw JSON.
 pub(crate) struct Record<'a>(BTreeMap<&'a str, &'a RawValue>);
 
 impl Record<'_> {
@@ -117,7 +126,8 @@ impl Record<'_> {
             .map_err(|error| error.to_string())
     }
 
-    /// Returns the record that the same call would have saved for `result`.
+    /// Returns the record that this mark's call would have saved for `result`, flagged as resolved
+    /// by an operator.
     pub(crate) fn resolved(&self, result: &RawValue) -> String {
         let mut record = Vec::new();
         for name in ["fingerprint", "format", "function", "keys", "name", "token"] {
@@ -129,7 +139,7 @@ impl Record<'_> {
         String::from_utf8(record).unwrap_or_default()
     }
 
-    /// How `request` differs from the one that has saved this record, if it does.
+    /// Returns how `request` differs from the call that has saved this record, if it does.
     pub(crate) fn difference(&self, request: &Request) -> Result<Option<String>, String> {
         let format = self.get("format")?.unwrap_or(1);
         if format > FORMAT {
@@ -186,6 +196,7 @@ impl Record<'_> {
         }
     }
 
+    /// Parses one member. Returns `None` if it is absent.
     pub(crate) fn get<T: DeserializeOwned>(&self, member: &str) -> Result<Option<T>, String> {
         self.0.get(member).map(|json| parse(json.get())).transpose()
     }

@@ -1,4 +1,4 @@
-//! Checks at the first call that a replay would return the same value.
+//! Checks, before a result is saved, that a replay would return the same value.
 
 use std::any::type_name;
 use std::hash::{BuildHasher, BuildHasherDefault, DefaultHasher};
@@ -42,19 +42,21 @@ impl ResultType {
     }
 }
 
+/// Deserializes JSON, and turns a panic of `Deserialize` into an error.
 pub(super) fn parse<T: DeserializeOwned>(json: &str) -> Result<T, String> {
     let parsed =
         catch_unwind(|| serde_json::from_str(json)).map_err(|_| "its `Deserialize` panicked")?;
     parsed.map_err(|error| error.to_string())
 }
 
-/// Results need no `PartialEq`, so they are compared by all that `Serialize` shows of them.
+/// Returns bytes by which two results can be compared. Results needn't implement `PartialEq`, so
+/// this has everything that `Serialize` shows of them.
 fn exact_form<T: Serialize>(value: &T) -> Result<Vec<u8>, String> {
     let form = catch_unwind(AssertUnwindSafe(|| encode(value, Form::Exact)))
         .map_err(|_| "its `Serialize` panicked")?;
     let mut form = form.map_err(|error| error.to_string())?;
-    // `Serialize` doesn't show the variant of an untagged enum. The variant of a `Cow` isn't part
-    // of its value.
+    // Add the discriminant, because `Serialize` doesn't show the variant of an untagged enum. Not
+    // for a `Cow`, whose variant isn't part of its value.
     if !type_name::<T>()
         .split('<')
         .next()

@@ -7,8 +7,8 @@ use serde_json::{Error, Result};
 
 use super::{Encoder, Entries, Form};
 
-/// `serde_json` passes a `RawValue`, and a number of arbitrary precision, as a struct of such a
-/// name with its JSON text.
+/// The prefix of the struct names under which `serde_json` passes the JSON text of a `RawValue`, or
+/// of a number of arbitrary precision.
 const RAW: &str = "$serde_json::private::";
 
 macro_rules! scalars {
@@ -65,7 +65,8 @@ impl<'a> Serializer for &'a mut Encoder {
         value.serialize(self.tag(name))
     }
 
-    /// A null stays here, or `Card(None)` would equal `Cash(None)`.
+    /// Writes `{variant: value}`, and keeps a null value. Otherwise `Card(None)` would equal
+    /// `Cash(None)`.
     fn serialize_newtype_variant<T: Serialize + ?Sized>(
         self,
         name: &str,
@@ -83,7 +84,8 @@ impl<'a> Serializer for &'a mut Encoder {
         Ok(self.begin("[", "]", self.form == Form::Exact))
     }
 
-    /// serde has no sets, so only the name of the type tells them from lists.
+    /// Writes a sequence, sorted if it is a set. serde has no sets, so only the type's name tells
+    /// them from lists.
     fn collect_seq<I: IntoIterator<Item: Serialize>>(self, values: I) -> Result<()> {
         let is_set = |path: &str| path.ends_with("::HashSet") || path.ends_with("::BTreeSet");
         let is_sorted =
@@ -141,7 +143,7 @@ impl<'a> Serializer for &'a mut Encoder {
 }
 
 impl Encoder {
-    /// Two variants may be renamed to the same text, so the index counts.
+    /// Tags an enum variant by its index, because two variants may be renamed to the same text.
     fn variant(&mut self, name: &str, index: u32) -> &mut Encoder {
         self.tag(name).tag(itoa::Buffer::new().format(index))
     }
