@@ -7,9 +7,11 @@ use crate::request::{Request, ResultType};
 
 /// A return type that can represent a [`LockError`].
 #[diagnostic::on_unimplemented(
-    message = "a function with `#[distributed_lock]` must be able to return that it did not get its lock",
+    message = "a function with `#[distributed_lock]` must be able to return that it did not get \
+               its lock",
     label = "this has no place for a `LockError`",
-    note = "return a `Result<T, E>` with `E: From<LockError>`, or say with `or_else = |error| ..` what to return instead"
+    note = "return a `Result<T, E>` with `E: From<LockError>`, or say with `or_else = |error| ..` \
+            what to return instead"
 )]
 pub trait Outcome {
     /// Converts the error of a lock.
@@ -22,9 +24,11 @@ pub trait Outcome {
 
 /// The error type of a locked function that returns a `Result`.
 #[diagnostic::on_unimplemented(
-    message = "a function with `#[distributed_lock]` returns a `LockError` if it does not get its lock, and `{Self}` can't be made of one",
+    message = "a function with `#[distributed_lock]` returns a `LockError` if it does not get its \
+               lock, and `{Self}` can't be made of one",
     label = "its error needs `From<LockError>`",
-    note = "add `impl From<distlock::LockError> for ..` (`#[from]` with thiserror), or say what to return instead, as in `or_else = |error| Err(..)`"
+    note = "add `impl From<distlock::LockError> for ..` (`#[from]` with thiserror), or say what \
+            to return instead, as in `or_else = |error| Err(..)`"
 )]
 pub trait Failure {
     /// Converts the error of a lock.

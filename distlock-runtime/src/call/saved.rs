@@ -24,8 +24,10 @@ use crate::request::ResultType;
 #[diagnostic::on_unimplemented(
     message = "an idempotent call saves what it returns, and `{Self}` can't be saved",
     label = "this needs `Serialize` and `Deserialize`",
-    note = "for a response type such as `Json<T>` or `StatusCode`, lock an inner function that returns the `T`, and build the response in the handler",
-    note = "for a type of your own, add `#[derive(serde::Serialize, serde::Deserialize)]`; a generic type needs `serde::Serialize + serde::de::DeserializeOwned`"
+    note = "for a response type such as `Json<T>` or `StatusCode`, lock an inner function that \
+            returns the `T`, and build the response in the handler",
+    note = "for a type of your own, add `#[derive(serde::Serialize, serde::Deserialize)]`; a \
+            generic type needs `serde::Serialize + serde::de::DeserializeOwned`"
 )]
 pub trait Savable: Serialize + DeserializeOwned {}
 
