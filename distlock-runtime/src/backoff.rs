@@ -51,8 +51,8 @@ impl Backoff {
         Err(invalid(
             "backoff",
             format!(
-                "from {first:?} to {longest:?}; the first pause is at least 1 ms, the longest at most 24 h and not \
-                 below the first"
+                "from {first:?} to {longest:?}; the first pause is at least 1 ms, the longest at \
+                 most 24 h and not below the first"
             ),
         ))
     }

@@ -22,7 +22,6 @@ mod managed;
 #[cfg(test)]
 mod tests;
 
-use std::any::Any;
 use std::fmt::Display;
 use std::ops::Deref;
 use std::panic::resume_unwind;
@@ -35,6 +34,7 @@ use tokio::time::{sleep, timeout};
 #[doc(hidden)]
 #[allow(deprecated)]
 pub use crate::compat::conformance::check_backend;
+use crate::events::panic_text;
 use crate::store::{
     Acquired, Grant, Lock, LockMode, Refusal, Released, Renewed, Store, StoreError,
 };
@@ -48,7 +48,7 @@ const SHORT: Duration = Duration::from_millis(4_500);
 const LONG: Duration = Duration::from_secs(60);
 
 /// How long a rule waits for something that must happen.
-const PATIENCE: Duration = Duration::from_secs(30);
+const MAX_WAIT: Duration = Duration::from_secs(30);
 
 /// Checks all rules on the running Tokio runtime.
 ///
@@ -65,9 +65,8 @@ pub async fn check(store: Arc<dyn Store>) {
         .connect()
         .await
         .unwrap_or_else(|error| panic!("`connect` returned an error: {error}"));
-    let attended = store.clone();
-    let background =
-        tokio::spawn(async move { attended.run_in_background(Arc::new(|_| ())).await });
+    let runner = store.clone();
+    let background = tokio::spawn(async move { runner.run_in_background(Arc::new(|_| ())).await });
     let store = Tested {
         store,
         key: "conformance",
@@ -79,38 +78,24 @@ pub async fn check(store: Arc<dyn Store>) {
         results::rules(&store),
         operator::rules(&store),
     ];
-    all_hold(rules.into_iter().flatten()).await;
+    check_all(rules.into_iter().flatten()).await;
     // These shut a lock manager down, which may remove the reservations that other rules expect.
-    all_hold(managed::rules(&store)).await;
+    check_all(managed::rules(&store)).await;
     // A waiter whose heartbeat queues behind the requests of other rules may lose its position.
-    all_hold(waiting::rules(&store)).await;
+    check_all(waiting::rules(&store)).await;
     background.abort();
 }
 
-async fn all_hold(rules: impl IntoIterator<Item = Rule>) {
+async fn check_all(rules: impl IntoIterator<Item = Rule>) {
     for Rule { name, task } in rules {
         if let Err(error) = task.await {
             panic!(
                 "the store breaks the rule `{}`: {}",
                 name.replace('_', " "),
-                text(error.into_panic())
+                panic_text(&*error.into_panic()).unwrap_or("a panic")
             );
         }
     }
-}
-
-/// The text of a panic.
-fn text(panic: Box<dyn Any + Send>) -> String {
-    panic.downcast().map_or_else(
-        |panic| {
-            panic
-                .downcast_ref()
-                .copied()
-                .unwrap_or("a panic")
-                .to_owned()
-        },
-        |text| *text,
-    )
 }
 
 /// Waits for a task. If it panics, so does this.
@@ -121,7 +106,11 @@ async fn joined<T>(task: impl Future<Output = Result<T, JoinError>>) -> T {
 
 /// Waits for something that must happen. If it doesn't, this panics with `rule`.
 async fn in_time<T>(future: impl Future<Output = T>, rule: &str) -> T {
-    timeout(PATIENCE, future).await.expect(rule)
+    timeout(MAX_WAIT, future).await.expect(rule)
+}
+
+fn short(lock: Lock<'_>) -> Lock<'_> {
+    Lock { ttl: SHORT, ..lock }
 }
 
 /// A rule that is being checked.
@@ -134,7 +123,10 @@ struct Rule {
 /// after the rule.
 macro_rules! rules {
     ($store:expr, $($rule:ident),+ $(,)?) => {
-        vec![$(Rule { name: stringify!($rule), task: tokio::spawn($rule($store.on(stringify!($rule)))) }),+]
+        vec![$(Rule {
+            name: stringify!($rule),
+            task: tokio::spawn($rule($store.on(stringify!($rule)))),
+        }),+]
     };
 }
 use rules;
@@ -224,7 +216,8 @@ impl Tested {
             Acquired::Granted(grant) => Ok(grant),
             Acquired::Refused(refusal) => Err(refusal),
             Acquired::Done(result) => panic!(
-                "`acquire` answered `{}` with the result `{result}`; only an idempotent lock has one, until its time is over",
+                "`acquire` answered `{}` with the result `{result}`; only an idempotent lock has \
+                 one, until its time is over",
                 locks[0].key
             ),
         }
@@ -243,11 +236,14 @@ impl Tested {
         } else {
             ""
         };
-        self.attempt(&[lock]).await.unwrap_or_else(|Refusal { holder, .. }| {
-            panic!(
-                "`acquire` must grant `{key}` to {owner} ({mode:?}){option}. It answered that {holder} holds the lock"
-            )
-        })
+        self.attempt(&[lock])
+            .await
+            .unwrap_or_else(|Refusal { holder, .. }| {
+                panic!(
+                    "`acquire` must grant `{key}` to {owner} ({mode:?}){option}. It answered that \
+                     {holder} holds the lock"
+                )
+            })
     }
 
     async fn refused(&self, lock: Lock<'_>) -> Refusal {
@@ -261,7 +257,7 @@ impl Tested {
 
     /// Asks until all locks are granted. What a refused attempt has left is released first, as
     /// distlock does it.
-    async fn granted_in_the_end(&self, locks: &[Lock<'_>]) -> Grant {
+    async fn eventually_granted(&self, locks: &[Lock<'_>]) -> Grant {
         let begun = Instant::now();
         loop {
             let Refusal {
@@ -275,7 +271,7 @@ impl Tested {
             };
             let key = locks[index].key;
             assert!(
-                begun.elapsed() < PATIENCE,
+                begun.elapsed() < MAX_WAIT,
                 "`{key}` must be free by now, but `acquire` answers that {holder} holds it"
             );
             if unsettled {
@@ -293,7 +289,7 @@ impl Tested {
     /// Checks that nobody holds the lock on the key, by acquiring it alone.
     async fn free(&self) {
         let last = self.lock("last");
-        self.granted_in_the_end(&[last]).await;
+        self.eventually_granted(&[last]).await;
         self.released(last).await;
     }
 
@@ -414,10 +410,12 @@ fn check_answers<T>(
             [Err(error)] => format!("the error `{error}`"),
             answers => format!("{} answers", answers.len()),
         };
-        let (Lock { key, owner, .. }, expected) = (locks[index], names[usize::from(*held)]);
+        let Lock { key, owner, .. } = locks[index];
+        let expected = names[usize::from(*held)];
         let holds = if *held { "holds" } else { "doesn't hold" };
         panic!(
-            "`{method}` must answer `{expected}` for `locks[{index}]`, and not {answer}: {owner} {holds} `{key}`"
+            "`{method}` must answer `{expected}` for `locks[{index}]`, and not {answer}: {owner} \
+             {holds} `{key}`"
         );
     }
 }

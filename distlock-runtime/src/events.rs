@@ -15,6 +15,7 @@ mod revocation;
 #[cfg(feature = "metrics")]
 mod meters;
 
+use std::any::Any;
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::time::Duration;
 
@@ -48,17 +49,17 @@ pub(crate) struct Reporter<'a> {
 }
 
 macro_rules! event {
-    ($level:ident, $subject:expr, $result:expr, { $($fields:tt)* }, $($text:tt)+) => {
-        for key in $subject.keys.iter() {
+    ($level:ident, $reporter:expr, $result:expr, { $($fields:tt)* }, $($text:tt)+) => {
+        for key in $reporter.keys.iter() {
             $level!(
                 target: "distlock",
-                parent: &$subject.context.span,
-                key = &*$subject.context.shown.in_event(key.as_str()),
-                token = $subject.token.as_str(),
-                ttl = ?$subject.ttl,
-                kind = $subject.kind(),
-                permits = $subject.permits(),
-                attempt = $subject.context.attempts(),
+                parent: &$reporter.context.span,
+                key = &*$reporter.context.shown.in_event(key.as_str()),
+                token = $reporter.token.as_str(),
+                ttl = ?$reporter.ttl,
+                kind = $reporter.kind(),
+                permits = $reporter.permits(),
+                attempt = $reporter.context.attempts(),
                 result = $result,
                 $($fields)*
                 $($text)+
@@ -70,8 +71,14 @@ macro_rules! event {
 impl Reporter<'_> {
     pub(crate) fn acquired(self, fencing_token: Option<FencingToken>) {
         self.context.answered();
-        event!(debug, self, "acquired", { fencing_token = fencing_token.map(u64::from), }, "lock acquired");
-        self.tell(|| LockEventKind::Acquired {
+        event!(
+            debug,
+            self,
+            "acquired",
+            { fencing_token = fencing_token.map(u64::from), },
+            "lock acquired"
+        );
+        self.emit(|| LockEventKind::Acquired {
             waited: self.context.waited(),
             fencing_token,
         });
@@ -97,7 +104,7 @@ impl Reporter<'_> {
             {},
             "the calling task already holds the lock"
         );
-        self.tell(|| LockEventKind::Nested);
+        self.emit(|| LockEventKind::Nested);
     }
 
     /// The call has found a saved result. It returns that, or else an error, since it can't be
@@ -110,7 +117,8 @@ impl Reporter<'_> {
                     "the saved result belongs to another request; the function didn't run"
                 }
                 _ => {
-                    "the work was done before, but its saved result can't be read; the function didn't run"
+                    "the work was done before, but its saved result can't be read; the function \
+                     didn't run"
                 }
             };
             if self.context.has_other_fingerprint() {
@@ -127,11 +135,11 @@ impl Reporter<'_> {
             {},
             "the work was done before; its saved result is returned"
         );
-        self.tell(|| LockEventKind::Replayed { waited });
+        self.emit(|| LockEventKind::Replayed { waited });
     }
 
     fn gave_up(self, error: &LockError, waited: Duration) {
-        self.tell(|| LockEventKind::GaveUp {
+        self.emit(|| LockEventKind::GaveUp {
             error: error.to_string(),
             reason: error.label(),
             waited,
@@ -140,25 +148,30 @@ impl Reporter<'_> {
 
     /// An idempotent call was dropped while its function ran.
     pub(crate) fn dropped(self) {
-        self.tell(|| LockEventKind::Dropped {});
-        let text = "an idempotent call was dropped while its function ran, so the next call may repeat the work; \
-                    set `on_drop = finish`, and call `shutdown` before the runtime ends";
-        event!(warn, self, "dropped", {}, "{text}");
+        self.emit(|| LockEventKind::Dropped {});
+        event!(
+            warn,
+            self,
+            "dropped",
+            {},
+            "an idempotent call was dropped while its function ran, so the next call may repeat \
+             the work; set `on_drop = finish`, and call `shutdown` before the runtime ends"
+        );
     }
 
     /// Reports what a call with `at_most_once` has done about a doubt.
     #[cfg(feature = "idempotent")]
     pub(crate) fn doubt(self, outcome: &'static str, text: &str) {
-        self.tell(|| LockEventKind::InDoubt { outcome });
+        self.emit(|| LockEventKind::InDoubt { outcome });
         event!(warn, self, "in doubt", { outcome, }, "{text}");
     }
 
     /// The store has kept refusing a result.
     pub(crate) fn saving_refused(self, error: &StoreError, has_tombstone: bool) {
         if has_tombstone {
-            self.result_unusable(&self.text(error));
+            self.result_unusable(&self.redact(error));
         } else {
-            self.result_lost(&self.text(error));
+            self.result_lost(&self.redact(error));
         }
     }
 
@@ -185,7 +198,7 @@ impl Reporter<'_> {
 
     /// A result could not be saved, or not as it is.
     fn not_saved(self, why: &str) {
-        self.tell(|| LockEventKind::NotSaved {
+        self.emit(|| LockEventKind::NotSaved {
             reason: why.to_owned(),
         });
         event!(
@@ -203,7 +216,7 @@ impl Reporter<'_> {
         } = refusal;
         // A caller that has only waited behind others of its process hasn't asked.
         if self.context.attempts() > 0 {
-            self.tell(|| LockEventKind::Refused {
+            self.emit(|| LockEventKind::Refused {
                 holder: holder.clone(),
                 remaining: *remaining,
             });
@@ -212,7 +225,13 @@ impl Reporter<'_> {
             && self.result_key.is_some()
             && self.result_key == self.keys.iter().nth(refusal.index)
         {
-            event!(info, self, "refused", { holder, ?remaining, }, "lock refused: the same work is in progress");
+            event!(
+                info,
+                self,
+                "refused",
+                { holder, ?remaining, },
+                "lock refused: the same work is in progress"
+            );
         } else if last {
             event!(warn, self, "refused", { holder, ?remaining, }, "lock refused: it is held");
         } else {
@@ -221,7 +240,7 @@ impl Reporter<'_> {
     }
 
     pub(crate) fn failed(self, error: &StoreError) {
-        self.tell(|| LockEventKind::Failed {
+        self.emit(|| LockEventKind::Failed {
             error: error.to_string(),
         });
         let text = "request for the lock failed";
@@ -229,7 +248,7 @@ impl Reporter<'_> {
     }
 
     pub(crate) fn late_grant(self) {
-        self.tell(|| LockEventKind::Failed {
+        self.emit(|| LockEventKind::Failed {
             error: "it was granted after its lease had ended".to_owned(),
         });
         self.warn_within_budget("late", "lock granted after its lease had ended; not used");
@@ -238,12 +257,12 @@ impl Reporter<'_> {
     /// The renewal was this much later than it was due.
     pub(crate) fn renewed(self, late: Duration, remaining: Duration) {
         self.context.answered();
-        self.tell(|| LockEventKind::Renewed { late });
+        self.emit(|| LockEventKind::Renewed { late });
         event!(debug, self, "renewed", { ?remaining, }, "lease extended");
     }
 
     pub(crate) fn renewal_failed(self, error: &StoreError, remaining: Duration) {
-        self.tell(|| LockEventKind::RenewalFailed {
+        self.emit(|| LockEventKind::RenewalFailed {
             error: error.to_string(),
             remaining,
         });
@@ -252,23 +271,29 @@ impl Reporter<'_> {
     }
 
     pub(crate) fn lost(self, reason: LostReason, held_for: Duration) {
-        self.tell(|| LockEventKind::Lost { reason, held_for });
+        self.emit(|| LockEventKind::Lost { reason, held_for });
         event!(error, self, "lost", { ?reason, ?held_for, }, "lock lost: {reason}");
     }
 
     /// Every deployment stops a leader, so that is no error.
     pub(crate) fn leader_stopped(self, held_for: Duration) {
-        self.tell(|| LockEventKind::Lost {
+        self.emit(|| LockEventKind::Lost {
             reason: LostReason::Shutdown,
             held_for,
         });
-        let text = "the leader didn't return before the deadline of the shutdown; have it await `lease.stopping()`";
-        event!(warn, self, "lost", { reason = ?LostReason::Shutdown, ?held_for, }, "{text}");
+        event!(
+            warn,
+            self,
+            "lost",
+            { reason = ?LostReason::Shutdown, ?held_for, },
+            "the leader didn't return before the deadline of the shutdown; have it await \
+             `lease.stopping()`"
+        );
     }
 
     /// The lock isn't held any more, whatever became of it.
     pub(crate) fn ended(self, held_for: impl FnOnce() -> Duration) {
-        self.tell(|| LockEventKind::Ended {
+        self.emit(|| LockEventKind::Ended {
             held_for: held_for(),
         });
     }
@@ -283,7 +308,7 @@ impl Reporter<'_> {
     }
 
     pub(crate) fn release_failed(self, error: &StoreError) {
-        self.tell(|| LockEventKind::ReleaseFailed {
+        self.emit(|| LockEventKind::ReleaseFailed {
             error: error.to_string(),
         });
         let warning = "release failed, trying again until the key has expired";
@@ -293,13 +318,13 @@ impl Reporter<'_> {
     /// The watchdog has released what a call had left behind, or may have.
     pub(crate) fn cleaned_up(self, released: Released) {
         self.released(released);
-        self.tell(|| LockEventKind::Reclaimed {
+        self.emit(|| LockEventKind::Reclaimed {
             freed: released.held,
         });
     }
 
     pub(crate) fn left_to_expire(self, why: &str) {
-        self.tell(|| LockEventKind::LeftToExpire);
+        self.emit(|| LockEventKind::LeftToExpire);
         self.warn_within_budget(
             "left",
             &format!("lock could not be freed and is left to expire: {why}"),
@@ -317,9 +342,9 @@ impl Reporter<'_> {
     ) {
         let remaining = remaining.map(field::debug);
         if self.context.warns_of_failure(error) {
-            event!(warn, self, result, { error = self.text(error), remaining, }, "{warning}");
+            event!(warn, self, result, { error = self.redact(error), remaining, }, "{warning}");
         } else {
-            event!(debug, self, result, { error = self.text(error), remaining, }, "{text}");
+            event!(debug, self, result, { error = self.redact(error), remaining, }, "{text}");
         }
     }
 
@@ -349,22 +374,19 @@ impl Reporter<'_> {
     }
 
     /// What went wrong. A server may name the key in it, which the log is perhaps not to show.
-    fn text(self, error: &StoreError) -> String {
-        let (shown, text) = (self.context.shown, error.to_string());
-        if shown.in_events {
-            return text;
+    fn redact(self, error: &StoreError) -> String {
+        let shown = self.context.shown;
+        let mut text = error.to_string();
+        if !shown.in_events {
+            for key in self.keys.iter().map(Key::as_str) {
+                text = text.replace(&*encode_hash_tag(key), &shown.in_event(key));
+            }
         }
-        let hide = |text: String, key: &Key| {
-            text.replace(
-                &*encode_hash_tag(key.as_str()),
-                &shown.in_event(key.as_str()),
-            )
-        };
-        self.keys.iter().fold(text, hide)
+        text
     }
 
     /// Tells the meters and the listener. Without either, the event isn't made.
-    fn tell(self, make: impl FnOnce() -> LockEventKind) {
+    fn emit(self, make: impl FnOnce() -> LockEventKind) {
         if !self.context.listens() {
             return;
         }
@@ -373,7 +395,7 @@ impl Reporter<'_> {
         meters::count(self, &kind);
         if let Some(listener) = &self.context.listener {
             for key in self.keys.iter() {
-                listener.tell(self.event(key, kind.clone()));
+                listener.send(self.event(key, kind.clone()));
             }
         }
     }
@@ -401,17 +423,17 @@ impl Reporter<'_> {
 pub(crate) struct Search<'a>(Option<Reporter<'a>>);
 
 impl<'a> Search<'a> {
-    pub(crate) fn begin(subject: Reporter<'a>) -> Search<'a> {
-        Search(subject.context.listens().then_some(subject))
+    pub(crate) fn begin(reporter: Reporter<'a>) -> Search<'a> {
+        Search(reporter.context.listens().then_some(reporter))
     }
 
     /// The call has its locks: new ones, or those that its task holds already.
     pub(crate) fn found(mut self, nested: bool) {
-        if let Some(subject) = self.0.take() {
+        if let Some(reporter) = self.0.take() {
             #[cfg(feature = "metrics")]
-            meters::found(subject, nested);
+            meters::found(reporter, nested);
             // A listener gets an event for each lock instead.
-            let _ = (subject, nested);
+            let _ = (reporter, nested);
         }
     }
 
@@ -421,17 +443,17 @@ impl<'a> Search<'a> {
     }
 
     pub(crate) fn gave_up(mut self, error: &LockError) {
-        if let Some(subject) = self.0.take() {
-            subject.gave_up(error, subject.context.waited());
+        if let Some(reporter) = self.0.take() {
+            reporter.gave_up(error, reporter.context.waited());
         }
     }
 }
 
 impl Drop for Search<'_> {
     fn drop(&mut self) {
-        if let Some(subject) = self.0.take() {
-            subject.tell(|| LockEventKind::Cancelled {
-                waited: subject.context.waited(),
+        if let Some(reporter) = self.0.take() {
+            reporter.emit(|| LockEventKind::Cancelled {
+                waited: reporter.context.waited(),
             });
         }
     }
@@ -440,15 +462,16 @@ impl Drop for Search<'_> {
 /// Runs code of the application. If that panics, this returns the text of the panic.
 pub(crate) fn contained<T>(work: impl FnOnce() -> T) -> Result<T, String> {
     catch_unwind(AssertUnwindSafe(work)).map_err(|panic| {
-        let text = panic.downcast_ref::<String>().map(String::as_str);
-        let text = text
-            .or_else(|| panic.downcast_ref::<&str>().copied())
-            .unwrap_or("not with a text")
-            .to_owned();
+        let text = panic_text(&*panic).unwrap_or("not with a text").to_owned();
         // Dropping the panic's value may panic, too, and so may the value of that panic.
         if let Err(again) = catch_unwind(AssertUnwindSafe(|| drop(panic))) {
             std::mem::forget(again);
         }
         text
     })
+}
+
+pub(crate) fn panic_text(panic: &dyn Any) -> Option<&str> {
+    let text = panic.downcast_ref().map(String::as_str);
+    text.or(panic.downcast_ref().copied())
 }

@@ -24,20 +24,21 @@ mod running;
 use std::fmt::Display;
 use std::time::{Duration, SystemTime};
 
-use self::attempt::Attempt;
+use self::attempt::JobAttempt;
 pub use self::operator::JobStatus;
 use self::order::FutureRun;
 use self::records::Records;
-use self::running::Running;
+use self::running::RunningGuard;
 pub use self::schedule::Schedule;
 use crate::clock::unix_millis;
+use crate::error::invalid;
 use crate::events::{JobLog, Outcome};
 use crate::options::Options;
 use crate::sync::Mutex;
 use crate::{Lease, LockError, LockManager, LockRequest};
 
 /// The name of all results that jobs save. So a function and a command can share a job.
-const NAME: &str = "distlock job";
+const RESULT_NAME: &str = "distlock job";
 
 /// A timer doesn't notice that the wall clock was set, or that the machine was suspended.
 const MAX_SLEEP: Duration = Duration::from_secs(60);
@@ -176,10 +177,10 @@ impl Job {
             Err(LockError::InvalidOption {
                 option: "idempotent",
                 reason,
-            }) => Err(LockError::InvalidOption {
-                option: "schedule",
-                reason: format!("a job has to save the outcome of each run, and {reason}"),
-            }),
+            }) => Err(invalid(
+                "schedule",
+                format!("a job has to save the outcome of each run, and {reason}"),
+            )),
             checked => checked,
         }
     }
@@ -188,7 +189,7 @@ impl Job {
         self,
         mut work: impl FnMut(JobRun) -> F,
     ) -> Result<(), LockError> {
-        let _running = Running::enter(&self);
+        let _running = RunningGuard::enter(&self);
         let mut after = self.register().await?;
         let first = self
             .schedule
@@ -215,12 +216,13 @@ impl Job {
                 next = self.schedule.next(after);
                 self.report_success(after, None);
             }
-            let left = match next.map(|next| (next, until(next))) {
-                Some((next, None)) => return Ok(self.schedule.latest(next, now())),
-                Some((_, Some(left))) => left.min(MAX_SLEEP),
-                None => MAX_SLEEP,
-            };
-            self.records.locks.sleep(left).await?;
+            let left = next.map_or(MAX_SLEEP, until);
+            if let Some(next) = next
+                && left.is_zero()
+            {
+                return Ok(self.schedule.latest(next, now()));
+            }
+            self.records.locks.sleep(left.min(MAX_SLEEP)).await?;
             if era != records::era() {
                 era = records::era();
                 self.register().await?;
@@ -234,7 +236,7 @@ impl Job {
         work: &mut impl FnMut(JobRun) -> F,
     ) -> Result<(), LockError> {
         for number in 1..=self.schedule.attempts {
-            let attempt = Attempt::new(self, due, number);
+            let attempt = JobAttempt::new(self, due, number);
             match attempt.outcome(work).await? {
                 Some(Outcome::Succeeded { ended }) => self.report_success(due, Some(ended)),
                 Some(Outcome::Failed { .. }) if number < self.schedule.attempts => {
@@ -272,13 +274,13 @@ impl Job {
 
     /// Pauses after an error that may pass, or that somebody may fix in the store. Returns any
     /// other.
-    async fn recover(&self, error: LockError) -> Result<(), LockError> {
-        let pause = match error {
-            _ if error.is_transient() || error.is_lost() => {
-                Duration::from_millis(fastrand::u64(500..1_000))
-            }
-            LockError::Store { .. } => PAUSE_AFTER_REFUSAL,
-            error => return Err(error),
+    async fn back_off(&self, error: LockError) -> Result<(), LockError> {
+        let pause = if error.is_transient() || error.is_lost() {
+            Duration::from_millis(fastrand::u64(500..1_000))
+        } else if let LockError::Store { .. } = error {
+            PAUSE_AFTER_REFUSAL
+        } else {
+            return Err(error);
         };
         self.records.locks.sleep(pause).await
     }
@@ -289,7 +291,6 @@ fn now() -> u64 {
 }
 
 /// Returns `None` once the wall clock has reached `time`.
-fn until(time: u64) -> Option<Duration> {
-    Some(Duration::from_secs(time).saturating_sub(Duration::from_millis(unix_millis())))
-        .filter(|left| !left.is_zero())
+fn until(time: u64) -> Duration {
+    Duration::from_secs(time).saturating_sub(Duration::from_millis(unix_millis()))
 }

@@ -67,7 +67,8 @@ impl fmt::Display for Key {
 #[diagnostic::on_unimplemented(
     message = "`{Self}` can't be part of a key, because it doesn't implement `Display`",
     label = "use a value that identifies the work, such as an id",
-    note = "for an `Option`, handle `None` in the caller and pass the inner value: with `{{:?}}`, all calls with `None` would share one lock and one result"
+    note = "for an `Option`, handle `None` in the caller and pass the inner value: with `{{:?}}`, \
+            all calls with `None` would share one lock and one result"
 )]
 pub trait KeyPart: fmt::Display {}
 
@@ -158,7 +159,8 @@ impl KeyBuilder {
             Some(name) => Err(invalid(
                 self.text,
                 format!(
-                    "its placeholder `<{name}>` rendered to nothing, so all such calls would share one lock"
+                    "its placeholder `<{name}>` rendered to nothing, so all such calls would share \
+                     one lock"
                 ),
             )),
             None => Key::new(self.text),
@@ -258,9 +260,11 @@ impl Keys {
             ));
         }
         let mut keys = keys.into_iter();
-        let none = || invalid(String::new(), "there are no keys to lock");
+
         Ok(Keys {
-            first: keys.next().ok_or_else(none)?,
+            first: keys
+                .next()
+                .ok_or_else(|| invalid(String::new(), "there are no keys to lock"))?,
             others: keys.collect(),
             given,
         })

@@ -126,13 +126,13 @@ impl LockManager {
         if std::env::var("DISTLOCK_STORE_PREFIX").is_ok_and(is_ignored) {
             events::prefix_ignored();
         }
-        let unset = || {
+        let url = url.ok_or_else(|| {
             crate::error::invalid(
                 "url",
                 "set the environment variable `DISTLOCK_URL`, e.g. to `redis://host`",
             )
-        };
-        LockManager::connect(url.ok_or_else(unset)?).await
+        })?;
+        LockManager::connect(url).await
     }
 
     /// Lets all lock managers of this process open a [store of your own](crate::store) by a URL
@@ -203,10 +203,9 @@ impl LockManager {
     /// All callers take the locks in the same order, so that no two wait for each other. With
     /// [`wait`](LockRequest::wait), a call holds its first locks while it waits for the rest.
     pub fn lock_all<K: Into<String>>(&self, keys: impl IntoIterator<Item = K>) -> LockRequest {
-        let keys = keys.into_iter().map(Into::into).collect();
         LockRequest {
             engine: self.engine.clone(),
-            keys,
+            keys: keys.into_iter().map(Into::into).collect(),
             options: Options::new(),
         }
     }
@@ -309,7 +308,10 @@ impl LockManager {
             .engine
             .until(Time::after(time), self.engine.closing())
             .await?;
-        closing.map_or(Ok(()), |()| Err(LockError::ShuttingDown))
+        match closing {
+            Some(()) => Err(LockError::ShuttingDown),
+            None => Ok(()),
+        }
     }
 
     /// Makes the calling task a holder until the returned value is dropped: a
@@ -330,10 +332,9 @@ impl LockManager {
 
 impl fmt::Debug for LockManager {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let Engine { store, owner, .. } = &*self.engine;
         f.debug_struct("LockManager")
-            .field("owner", owner)
-            .field("store", store)
+            .field("owner", &self.engine.owner)
+            .field("store", &self.engine.store)
             .finish_non_exhaustive()
     }
 }

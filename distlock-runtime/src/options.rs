@@ -217,16 +217,20 @@ impl Options {
 
     /// The same for a leader, which waits without a deadline.
     pub(crate) fn leading(self) -> Result<Options, LockError> {
-        match self.wait.map(|_| "wait").or(self.retry.map(|_| "retry")) {
-            Some(option) => Err(invalid(
-                option,
-                "`lead` waits without a deadline; leave it out",
-            )),
-            None => Ok(Options {
-                leads: true,
-                ..self
-            }),
-        }
+        let option = match (self.wait, self.retry) {
+            (Some(_), _) => "wait",
+            (_, Some(_)) => "retry",
+            _ => {
+                return Ok(Options {
+                    leads: true,
+                    ..self
+                });
+            }
+        };
+        Err(invalid(
+            option,
+            "`lead` waits without a deadline; leave it out",
+        ))
     }
 
     /// The same for the locks of a scheduled job. Not all of them have its `max_hold`, so that is
@@ -270,8 +274,10 @@ impl Options {
                 "each due time runs once without it; leave it out",
             ),
         ];
-        if let Some((_, option, reason)) = given.into_iter().find(|(is_given, ..)| *is_given) {
-            return Err(invalid(option, reason));
+        for (is_given, option, reason) in given {
+            if is_given {
+                return Err(invalid(option, reason));
+            }
         }
         // A job may have a `max_hold` below its ttl, and a lock may not.
         let max_hold = self.max_hold.map(|max_hold| max_hold.max(Options::MIN_TTL));
@@ -293,14 +299,20 @@ impl Options {
                 "an idempotent call already keeps others from repeating its work; leave it out",
             ));
         }
-        let rule = "it can be at most 12 h; for work once a day, use `idempotent` or `schedule`";
-        check_range("min_hold", self.min_hold, ..=Options::MAX_TTL / 2, rule)?;
+
+        check_range(
+            "min_hold",
+            self.min_hold,
+            ..=Options::MAX_TTL / 2,
+            "it can be at most 12 h; for work once a day, use `idempotent` or `schedule`",
+        )?;
         check_range(
             "min_hold",
             self.min_hold,
             ..=ttl / 2,
             format_args!(
-                "it can be at most half of the ttl, which is {ttl:?}, so that it also holds after a crash"
+                "it can be at most half of the ttl, which is {ttl:?}, so that it also holds after \
+                 a crash"
             ),
         )
     }
@@ -320,20 +332,27 @@ impl Options {
                 ));
             }
             (Some(mode), Some(_)) => {
-                let reason =
-                    format!("a lock has either permits or a mode, and here the mode is {mode:?}");
-                return Err(invalid("permits", reason));
+                return Err(invalid(
+                    "permits",
+                    format!("a lock has either permits or a mode, and here the mode is {mode:?}"),
+                ));
             }
             (Some(Mode::Read), None) => LockMode::Read,
             (Some(Mode::Write | Mode::Exclusive) | None, None) => LockMode::Exclusive,
         };
         if self.fencing_token && mode.is_shared() {
-            let reason = "asked for a lock that others may hold at the same time: a token tells later holders from earlier ones";
-            return Err(invalid("fencing_token", reason));
+            return Err(invalid(
+                "fencing_token",
+                "asked for a lock that others may hold at the same time: a token tells later \
+                 holders from earlier ones",
+            ));
         }
         if self.idempotent.is_some() && mode.is_shared() {
-            let reason = "asked for a lock that others may hold at the same time, so they would all do the work";
-            return Err(invalid("idempotent", reason));
+            return Err(invalid(
+                "idempotent",
+                "asked for a lock that others may hold at the same time, so they would all do the \
+                 work",
+            ));
         }
         Ok(mode)
     }
@@ -347,7 +366,7 @@ impl Options {
         )?;
         // A lock that limits its hold and sets no ttl means the former: the manager's ttl gives
         // way.
-        let shortest = self
+        let min_ttl = self
             .min_hold
             .unwrap_or_default()
             .saturating_mul(2)
@@ -355,7 +374,7 @@ impl Options {
         let ttl = self.ttl.unwrap_or(
             defaults
                 .ttl
-                .max(shortest)
+                .max(min_ttl)
                 .min(self.max_hold.unwrap_or(Duration::MAX)),
         );
         check_ttl(Some(ttl))?;
@@ -372,11 +391,11 @@ impl Options {
             .wait
             .or(defaults.wait.filter(|_| self.retry.is_none()))
             .filter(|wait| !wait.is_zero());
-        let keep = Options::MIN_KEEP..=Options::MAX_KEEP;
+
         check_range(
             "idempotent",
             self.idempotent,
-            keep,
+            Options::MIN_KEEP..=Options::MAX_KEEP,
             "a result is kept for 1 s to 365 days",
         )?;
         check_wait("settle", self.settle)?;

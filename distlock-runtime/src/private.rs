@@ -39,7 +39,10 @@ use crate::request::{Acquisition, Identity, ResultType};
 #[macro_export]
 macro_rules! __site {
     ($name:literal $(, $class:expr)*) => {
-        &$crate::private::Site { function: ::core::concat!(::core::module_path!(), "::", $name), classes: &[$($class),*] }
+        &$crate::private::Site {
+            function: ::core::concat!(::core::module_path!(), "::", $name),
+            classes: &[$($class),*],
+        }
     };
 }
 
@@ -47,16 +50,19 @@ pub use __site as site;
 
 /// The attribute names this to get a warning.
 #[deprecated(
-    note = "this idempotent function works in its caller's transaction, so after a rollback it would replay the result of work that was \
-            undone; begin and commit the transaction inside the function, or add `lease = lease` and save the result in the transaction \
-            with `distlock::postgres::save` or `sqlx_save!`; if this is no database transaction, add `#[allow(deprecated)]`"
+    note = "this idempotent function works in its caller's transaction, so after a rollback it \
+            would replay the result of work that was undone; begin and commit the transaction \
+            inside the function, or add `lease = lease` and save the result in the transaction \
+            with `distlock::postgres::save` or `sqlx_save!`; if this is no database transaction, \
+            add `#[allow(deprecated)]`"
 )]
 pub const fn result_survives_rollback() {}
 
 /// The attribute names this to get a warning.
 #[deprecated(
-    note = "this whole argument has to move into the locked body, so the attribute below ours sees a generated name in place of its pattern, and \
-            may log all of it; move that attribute above ours, or give the parameter a plain name"
+    note = "this whole argument has to move into the locked body, so the attribute below ours sees \
+            a generated name in place of its pattern, and may log all of it; move that attribute \
+            above ours, or give the parameter a plain name"
 )]
 pub const fn pattern_is_hidden() {}
 
@@ -158,32 +164,24 @@ impl Call {
     }
 
     fn prepare(self, result_type: Option<ResultType>) -> Result<Prepared, LockError> {
-        let Call {
-            manager,
-            keys,
-            options,
-            site,
-            identity,
-            lease,
-        } = self;
         let prepare = || {
-            let engine = manager.map_or_else(scope::manager, Ok)?.engine;
+            let engine = self.manager.map_or_else(scope::manager, Ok)?.engine;
             let request = engine.request(
-                keys?,
-                &options,
-                Some(site),
+                self.keys?,
+                &self.options,
+                Some(self.site),
                 Identity {
                     result_type,
-                    ..identity?
+                    ..self.identity?
                 },
             )?;
             Ok(Prepared {
                 engine,
                 acquisition: Acquisition::new(request),
-                lease,
+                lease: self.lease,
             })
         };
-        prepare().inspect_err(|error| events::not_run(Some(site.function), error))
+        prepare().inspect_err(|error| events::not_run(Some(self.site.function), error))
     }
 }
 

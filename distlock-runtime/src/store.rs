@@ -281,7 +281,8 @@ pub trait Store: fmt::Debug + Send + Sync + 'static {
         &'a self,
         lock: Lock<'a>,
     ) -> Boxed<'a, Result<Option<FencingToken>, StoreError>> {
-        let text = "this store issues no fencing token for a lock that is held; ask for one in the calling function";
+        let text = "this store issues no fencing token for a lock that is held; ask for one in the \
+                    calling function";
         Box::pin(ready(Err(
             StoreError::permanent(text).because(Cause::NotImplemented)
         )))

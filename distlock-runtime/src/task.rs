@@ -21,14 +21,14 @@ pub(crate) fn is_watchdog() -> bool {
 pub(crate) fn spawn(work: impl Future<Output = ()> + Send + 'static) {
     #[cfg(test)]
     let work = crate::sim::beside(work);
-    drop(tokio::spawn(work));
+    tokio::spawn(work);
 }
 
 /// Runs `work` as a task of another runtime.
 pub(crate) fn spawn_on(runtime: &Handle, work: impl Future<Output = ()> + Send + 'static) {
     #[cfg(test)]
     let work = crate::sim::on_watchdog(work);
-    drop(runtime.spawn(work));
+    runtime.spawn(work);
 }
 
 /// Runs `work` on a thread with a runtime of its own.
@@ -38,7 +38,7 @@ pub(crate) fn start(
 ) -> io::Result<Handle> {
     #[cfg(test)]
     if crate::sim::now().is_some() {
-        drop(tokio::spawn(crate::sim::on_watchdog(work)));
+        tokio::spawn(crate::sim::on_watchdog(work));
         return Ok(Handle::current());
     }
     #[cfg(feature = "test-util")]
@@ -69,7 +69,7 @@ impl IoThread {
     pub(crate) fn start(name: &str) -> io::Result<IoThread> {
         let (alive, dropped) = oneshot::channel();
         Ok(IoThread {
-            runtime: start(name, async { drop(dropped.await) })?,
+            runtime: start(name, async { _ = dropped.await })?,
             _alive: alive,
         })
     }

@@ -127,11 +127,19 @@ macro_rules! assert_locked {
         assert!(!held.is_empty(), "this code must run under a lock, and runs under none");
     }};
     (exclusive: $($key:tt)+) => {{
-        let (key, held) = (::std::format!($($key)+), $crate::test_util::exclusively_held_keys());
-        assert!(held.contains(&key), "this code must run under the lock on `{key}` alone, and has exclusively {held:?}");
+let key = ::std::format!($($key)+);
+let held = $crate::test_util::exclusively_held_keys();
+        assert!(
+            held.contains(&key),
+            "this code must run under the lock on `{key}` alone, and has exclusively {held:?}"
+        );
     }};
     ($($key:tt)+) => {{
-        let (key, held) = (::std::format!($($key)+), $crate::test_util::held_keys());
-        assert!(held.contains(&key), "this code must run under the lock on `{key}`, and runs under {held:?}");
+let key = ::std::format!($($key)+);
+let held = $crate::test_util::held_keys();
+        assert!(
+            held.contains(&key),
+            "this code must run under the lock on `{key}`, and runs under {held:?}"
+        );
     }};
 }

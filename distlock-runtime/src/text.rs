@@ -11,7 +11,7 @@ impl fmt::Display for OneLine<'_> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let mut rest = self.0.chars();
         for character in rest.by_ref().take(MAX_CHARS) {
-            if character.is_control() || reorders(character) {
+            if character.is_control() || is_break_or_bidi(character) {
                 write!(f, "{}", character.escape_default())?;
             } else {
                 f.write_char(character)?;
@@ -27,6 +27,6 @@ impl fmt::Display for OneLine<'_> {
 
 /// Whether a character ends a line, or changes the direction of the text behind it, without being a
 /// control character.
-fn reorders(character: char) -> bool {
+fn is_break_or_bidi(character: char) -> bool {
     matches!(character, '\u{2028}'..='\u{202e}' | '\u{2066}'..='\u{2069}')
 }

@@ -12,10 +12,10 @@ use crate::token::Token;
 
 /// Has a record, by token and key, for each lock that the backend may have.
 #[derive(Default)]
-pub(super) struct Attempts(Mutex<HashMap<String, Record>>);
+pub(super) struct Attempts(Mutex<HashMap<String, LockRecord>>);
 
 #[derive(Clone)]
-pub(super) struct Record {
+pub(super) struct LockRecord {
     pub(super) value: String,
     pub(super) granted: bool,
     /// How many requests may still set the lock.
@@ -27,7 +27,7 @@ pub(super) struct Record {
 
 /// A request in flight. It updates the records when it is dropped, so that a cancelled one counts
 /// as unanswered.
-pub(super) struct Request<'a> {
+pub(super) struct InFlight<'a> {
     attempts: &'a Attempts,
     locks: &'a [Lock<'a>],
     pub(super) values: Vec<String>,
@@ -40,7 +40,7 @@ pub(super) struct Request<'a> {
 impl Attempts {
     /// Begins a request. Unless it `reuses_values`, a lock that was refused before gets a new
     /// value.
-    pub(super) fn begin<'a>(&'a self, locks: &'a [Lock<'a>], reuses_values: bool) -> Request<'a> {
+    pub(super) fn begin<'a>(&'a self, locks: &'a [Lock<'a>], reuses_values: bool) -> InFlight<'a> {
         let mut records = self.0.lock();
         if records.len() + locks.len() > records.capacity() {
             // A lock that expires is never released, so its record has to expire, too.
@@ -51,24 +51,25 @@ impl Attempts {
             .iter()
             .any(|lock| lock.asked_before || records.contains_key(&id(lock)));
         let fresh = (is_repeated && !reuses_values).then(|| Token::new(false));
-        let values = locks.iter().map(|lock| {
+        let mut values = Vec::new();
+        for lock in locks {
             let token = fresh.as_ref().map_or(lock.token, Token::as_str);
             let record = records
                 .entry(id(lock))
-                .or_insert_with(|| Record::new(&Lock { token, ..*lock }));
+                .or_insert_with(|| LockRecord::new(&Lock { token, ..*lock }));
             record.unanswered = record.unanswered.saturating_add(1);
             record.expires = expiry(lock);
-            record.value.clone()
-        });
+            values.push(record.value.clone());
+        }
         let attempt = if is_repeated {
             Attempt::Repeated
         } else {
             Attempt::First
         };
-        Request {
+        InFlight {
             attempts: self,
             locks,
-            values: values.collect(),
+            values,
             attempt,
             route: None,
             granted: None,
@@ -76,10 +77,10 @@ impl Attempts {
     }
 
     /// Returns the record of a lock, and keeps it for another lease.
-    pub(super) fn get(&self, lock: &Lock<'_>) -> Record {
+    pub(super) fn get(&self, lock: &Lock<'_>) -> LockRecord {
         let mut records = self.0.lock();
         let Some(record) = records.get_mut(&id(lock)) else {
-            return Record::new(lock);
+            return LockRecord::new(lock);
         };
         record.expires = expiry(lock);
         record.clone()
@@ -90,9 +91,9 @@ impl Attempts {
     }
 }
 
-impl Record {
-    fn new(lock: &Lock<'_>) -> Record {
-        Record {
+impl LockRecord {
+    fn new(lock: &Lock<'_>) -> LockRecord {
+        LockRecord {
             value: value(lock),
             granted: false,
             unanswered: 0,
@@ -102,7 +103,7 @@ impl Record {
     }
 }
 
-impl Drop for Request<'_> {
+impl Drop for InFlight<'_> {
     fn drop(&mut self) {
         let mut records = self.attempts.0.lock();
         for id in self.locks.iter().map(id) {

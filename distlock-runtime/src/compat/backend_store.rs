@@ -8,11 +8,12 @@ use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use futures_util::future::join_all;
-use tokio::sync::{Notify, broadcast};
+use tokio::sync::Notify;
+use tokio::sync::broadcast::{Receiver, Sender};
 use tokio::time::{sleep, timeout};
 use tracing::debug;
 
-use super::attempts::{Attempts, Request};
+use super::attempts::{Attempts, InFlight};
 use super::backend::{self, AcquiredAll, Backend, Entry, Fencing, Listener, Turn, WeakLost, split};
 use crate::store::{
     Acquired, Answer, Boxed, Grant, Lock, LockMode, Lost, OnWaitEvent, Refusal, Released, Renewed,
@@ -42,7 +43,7 @@ pub(super) struct BackendStore {
     /// Starts the subscription, which nobody needs before a caller waits.
     subscribe: Notify,
     /// Wakes the waiting caller that has a token, or with `None` all of them.
-    wakeups: broadcast::Sender<Option<String>>,
+    wakeups: Sender<Option<String>>,
     lost: OnceLock<WeakLost>,
 }
 
@@ -152,7 +153,11 @@ impl Store for BackendStore {
             self.subscribe.notified().await;
             loop {
                 let error = self.backend.listen(&self.waiter, self).await;
-                debug!(target: "distlock", %error, "can't subscribe to notifications, so waiting callers poll");
+                debug!(
+                    target: "distlock",
+                    %error,
+                    "can't subscribe to notifications, so waiting callers poll"
+                );
                 sleep(Duration::from_millis(if error.is_transient() {
                     500
                 } else {
@@ -173,7 +178,7 @@ impl BackendStore {
             highest_token: AtomicU64::new(0),
             waiter: task::uuid().simple().to_string(),
             subscribe: Notify::new(),
-            wakeups: broadcast::Sender::new(256),
+            wakeups: Sender::new(256),
             lost: OnceLock::new(),
         }
     }
@@ -184,7 +189,7 @@ impl BackendStore {
             let wakeups = self.wakeups.subscribe();
             Ok((self.ask(from_ref(&lock), true).await?, wakeups))
         };
-        let pause = |refusal: Refusal, mut wakeups: broadcast::Receiver<Option<String>>| async move {
+        let pause = |refusal: Refusal, mut wakeups: Receiver<Option<String>>| async move {
             let woken = async {
                 while matches!(wakeups.recv().await, Ok(Some(token)) if token != lock.token) {}
             };
@@ -206,7 +211,7 @@ impl BackendStore {
         &self,
         locks: &[Lock<'_>],
         in_queue: bool,
-        request: &mut Request<'_>,
+        request: &mut InFlight<'_>,
     ) -> Result<Acquired, StoreError> {
         let granted = |token, contended| {
             Acquired::Granted(Grant {

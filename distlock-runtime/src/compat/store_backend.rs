@@ -48,10 +48,9 @@ impl<S: Default> StoreBackend<S> {
 
 impl StoreBackend<Arc<dyn Store>> {
     pub(super) fn of(manager: &LockManager) -> Self {
-        let (store, manager) = (manager.store(), Some(manager.clone()));
         StoreBackend {
-            store,
-            manager,
+            store: manager.store(),
+            manager: Some(manager.clone()),
             waiters: Arc::default(),
             registered: Arc::default(),
         }
@@ -165,9 +164,12 @@ impl<S: Store> Backend for StoreBackend<S> {
                 };
                 highest = highest.max(Some(token));
             }
+            if entries.len() == 1 {
+                return Ok(highest);
+            }
             // The keys may be on different servers, and the later tokens of each must be above the
             // result.
-            for entry in entries.iter().filter(|_| entries.len() > 1) {
+            for entry in entries {
                 let Some(token) = self.store.fencing_token(self.lock(entry)).await? else {
                     return Ok(None);
                 };
@@ -228,8 +230,8 @@ impl<S: Store> StoreBackend<S> {
         let (sender, mut answers) = mpsc::channel(1);
         let report = |event: WaitEvent<'_>| match event {
             WaitEvent::Asking => {}
-            WaitEvent::Refused(refusal) => drop(sender.try_send(Ok(Err(refusal.clone())))),
-            WaitEvent::Failed(error) => drop(sender.try_send(Err(error.clone()))),
+            WaitEvent::Refused(refusal) => _ = sender.try_send(Ok(Err(refusal.clone()))),
+            WaitEvent::Failed(error) => _ = sender.try_send(Err(error.clone())),
         };
         let Some(mut waiting) = self.store.wait(lock, &report) else {
             return self.ask(&[lock]).await;
@@ -317,10 +319,9 @@ impl<S: Store> StoreBackend<S> {
         registered.retain(|known| known.strong_count() > 0);
         if !registered.iter().any(|known| known.ptr_eq(lost)) {
             registered.push(lost.clone());
-            drop(
-                lost.upgrade()
-                    .map(|lost| self.store.run_in_background(lost)),
-            );
+            if let Some(lost) = lost.upgrade() {
+                drop(self.store.run_in_background(lost));
+            }
         }
     }
 }

@@ -23,16 +23,16 @@ struct Waiter {
 impl Waiters {
     /// Adds a caller, or keeps its place. Returns whether it is the first.
     pub(super) fn join(&self, entry: &Entry<'_>) -> bool {
-        let (mut queue, seen) = (self.queue.lock(), Time::now());
+        let mut queue = self.queue.lock();
+        let seen = Time::now();
         queue.retain(|waiter| seen.saturating_since(waiter.seen) < FORGET);
         if let Some(waiter) = queue.iter_mut().find(|waiter| waiter.is(entry)) {
             waiter.seen = seen;
         } else {
-            let manager = entry.waiter.map(str::to_owned);
             queue.push(Waiter {
                 key: entry.key.to_owned(),
                 value: entry.value.to_owned(),
-                manager,
+                manager: entry.waiter.map(str::to_owned),
                 seen,
             });
         }

@@ -6,7 +6,7 @@ use futures_util::FutureExt;
 use futures_util::future::join_all;
 use tokio::time::sleep;
 
-use super::{LONG, Rule, SHORT, Tested, joined, rules};
+use super::{LONG, Rule, SHORT, Tested, joined, rules, short};
 use crate::store::Lock;
 
 pub(super) fn rules(store: &Tested) -> Vec<Rule> {
@@ -27,7 +27,8 @@ pub(super) fn rules(store: &Tested) -> Vec<Rule> {
 }
 
 async fn a_lock_has_one_holder(store: Tested) {
-    let (anna, ben) = (store.lock("anna"), store.lock("ben"));
+    let anna = store.lock("anna");
+    let ben = store.lock("ben");
     store.granted(anna).await;
     let refusal = store.refused(ben).await;
     assert_eq!(
@@ -46,14 +47,15 @@ async fn a_lock_has_one_holder(store: Tested) {
         "`renew` must start the lease again, and not add to it"
     );
     store.released(anna).await;
-    store.granted_in_the_end(&[ben]).await;
+    store.eventually_granted(&[ben]).await;
     store.released(ben).await;
 }
 
 async fn a_free_lock_goes_to_one_of_many_callers(store: Tested) {
     for _ in 0..10 {
         let race = [(); 10].map(|()| {
-            let (store, lock) = (store.clone(), store.lock("anna"));
+            let lock = store.lock("anna");
+            let store = store.clone();
             tokio::spawn(async move { (lock, store.is_granted(lock).await) })
         });
         let (callers, held): (Vec<_>, Vec<_>) =
@@ -82,7 +84,8 @@ async fn each_text_of_up_to_1024_bytes_is_a_key_of_its_own(store: Tested) {
         })
         .collect();
     for lock in &locks {
-        let (key, length) = (lock.key, lock.key.len());
+        let key = lock.key;
+        let length = lock.key.len();
         let is_free = store.is_granted(*lock).await;
         assert!(
             is_free,
@@ -95,7 +98,7 @@ async fn each_text_of_up_to_1024_bytes_is_a_key_of_its_own(store: Tested) {
 /// An answer may be lost, so that the caller asks again.
 async fn a_lock_with_our_token_is_ours(store: Tested) {
     let anna = store.lock("anna");
-    store.granted(Lock { ttl: SHORT, ..anna }).await;
+    store.granted(short(anna)).await;
     store.granted(anna).await;
     sleep(SHORT * 4 / 3).await;
     store.held().await;
@@ -104,7 +107,8 @@ async fn a_lock_with_our_token_is_ours(store: Tested) {
 }
 
 async fn only_the_holder_releases_a_lock(store: Tested) {
-    let (anna, ben) = (store.lock("anna"), store.lock("ben"));
+    let anna = store.lock("anna");
+    let ben = store.lock("ben");
     store.granted(anna).await;
     store.not_released(ben).await;
     store.released(anna).await;
@@ -113,7 +117,8 @@ async fn only_the_holder_releases_a_lock(store: Tested) {
 }
 
 async fn only_the_holder_renews_a_lock(store: Tested) {
-    let (anna, ben) = (store.lock("anna"), store.lock("ben"));
+    let anna = store.lock("anna");
+    let ben = store.lock("ben");
     store.not_renewed(ben).await;
     store.granted(anna).await;
     store.not_renewed(ben).await;
@@ -122,13 +127,8 @@ async fn only_the_holder_renews_a_lock(store: Tested) {
 }
 
 async fn a_lock_ends_unless_it_is_renewed(store: Tested) {
-    let (anna, ben) = (
-        Lock {
-            ttl: SHORT,
-            ..store.lock("anna")
-        },
-        store.lock("ben"),
-    );
+    let anna = short(store.lock("anna"));
+    let ben = store.lock("ben");
     store.granted(anna).await;
     let mut begun = Instant::now();
     for _ in 0..4 {
@@ -152,13 +152,9 @@ async fn a_lock_ends_unless_it_is_renewed(store: Tested) {
 }
 
 async fn a_lease_lasts_for_its_ttl(store: Tested) {
-    let (begun, ben) = (Instant::now(), store.lock("ben"));
-    store
-        .granted(Lock {
-            ttl: SHORT,
-            ..store.lock("anna")
-        })
-        .await;
+    let begun = Instant::now();
+    let ben = store.lock("ben");
+    store.granted(short(store.lock("anna"))).await;
     granted_after_the_ttl(&store, ben, begun).await;
     store.released(ben).await;
 }
@@ -170,7 +166,7 @@ async fn granted_after_the_ttl(store: &Tested, lock: Lock<'_>, begun: Instant) {
         .await
         .err()
         .map_or(SHORT, |refusal| begun.elapsed() + refusal.remaining);
-    store.granted_in_the_end(&[lock]).await;
+    store.eventually_granted(&[lock]).await;
     let lease = promised.min(begun.elapsed());
     // The clock of a server may count in milliseconds.
     let is_whole = lease + Duration::from_millis(10) > SHORT;
@@ -191,7 +187,8 @@ async fn a_dropped_acquire_sets_no_lock_after_its_release(store: Tested) {
     let is_free = store.is_granted(ben).await;
     assert!(
         is_free,
-        "a dropped `acquire` set the lock after `release`; wait for it there, or answer `settled: false`"
+        "a dropped `acquire` set the lock after `release`; wait for it there, or answer `settled: \
+         false`"
     );
     store.released(ben).await;
 }
@@ -213,7 +210,7 @@ async fn several_locks_are_acquired_or_none(store: Tested) {
     let anna = none_if_one_is_held(&store, store.lock("anna")).await;
     // An answer may be lost, so that the caller asks again.
     for _ in 0..2 {
-        store.granted_in_the_end(&anna).await;
+        store.eventually_granted(&anna).await;
     }
     store.release_all(&anna, &[true; 3]).await;
 }
@@ -221,7 +218,8 @@ async fn several_locks_are_acquired_or_none(store: Tested) {
 /// Checks that a caller gets `lock` on none of three keys while ben holds the second one. Returns
 /// the caller's locks.
 pub(super) async fn none_if_one_is_held(store: &Tested, lock: Lock<'static>) -> [Lock<'static>; 3] {
-    let (locks, ben) = (store.several(lock), store.on(2).lock("ben"));
+    let locks = store.several(lock);
+    let ben = store.on(2).lock("ben");
     store.granted(ben).await;
     let refusal = store
         .attempt(&locks)

@@ -29,7 +29,8 @@ fn token(grant: Grant, last: u64) -> u64 {
     let token = grant
         .fencing_token
         .expect("`acquire` must return a fencing token, or refuse this option in `check`");
-    let (token, lowest) = (token.get(), last + FencingToken::STEP);
+    let token = token.get();
+    let lowest = last + FencingToken::STEP;
     assert!(
         token >= lowest,
         "`acquire` must return a higher fencing token: at least {lowest}, and not {token}"
@@ -59,7 +60,7 @@ async fn the_token_of_several_locks_is_above_those_of_each(store: Tested) {
             store.released(lock).await;
         }
         let both = store.several::<2>(fenced(&store, "anna"));
-        last = token(store.granted_in_the_end(&both).await, last);
+        last = token(store.eventually_granted(&both).await, last);
         store.release_all(&both, &[true; 2]).await;
     }
 }

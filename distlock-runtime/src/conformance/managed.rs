@@ -55,7 +55,8 @@ async fn manager(store: &Tested) -> LockManager {
 
 /// Returns what makes requests for the key, all of one lock manager.
 async fn requests(store: &Tested) -> impl Fn() -> LockRequest {
-    let (locks, key) = (manager(store).await, store.key);
+    let locks = manager(store).await;
+    let key = store.key;
     move || locks.lock(key)
 }
 
@@ -175,7 +176,8 @@ async fn max_hold_stops_the_function(store: Tested) {
 }
 
 async fn a_shutdown_frees_all_locks(store: Tested) {
-    let (locks, key) = (manager(&store).await, store.key);
+    let locks = manager(&store).await;
+    let key = store.key;
     let started = Arc::new(Notify::new());
     let starts = started.clone();
     let call = tokio::spawn(locks.lock(key).run(async move {
@@ -196,7 +198,8 @@ async fn a_shutdown_frees_all_locks(store: Tested) {
 async fn readers_exclude_writers_until_all_have_released_the_lock(store: Tested) {
     let request = requests(&store).await;
     let reader = || request().mode(Mode::Read);
-    let (one, other) = (acquired(reader()).await, acquired(reader()).await);
+    let one = acquired(reader()).await;
+    let other = acquired(reader()).await;
     let (holder, _) = is_busy(request().mode(Mode::Write)).await;
     assert_eq!(
         holder,
@@ -217,7 +220,8 @@ async fn readers_exclude_writers_until_all_have_released_the_lock(store: Tested)
 async fn a_lost_read_lock_stops_no_other_reader(store: Tested) {
     let request = requests(&store).await;
     let reader = || request().mode(Mode::Read).ttl(SHORT);
-    let (kept, deleted) = (acquired(reader()).await, acquired(reader()).await);
+    let kept = acquired(reader()).await;
+    let deleted = acquired(reader()).await;
     delete_and_await_the_loss(&store, &deleted, LockMode::Read).await;
     is_lost(
         reader().watchdog(false).run(pending()).await,
@@ -268,7 +272,8 @@ async fn a_read_lock_becomes_no_write_lock(store: Tested) {
 async fn a_call_gets_a_free_permit_and_no_other(store: Tested) {
     let request = requests(&store).await;
     let permit = || request().permits(2).ttl(SHORT);
-    let (one, other) = (acquired(permit()).await, acquired(permit()).await);
+    let one = acquired(permit()).await;
+    let other = acquired(permit()).await;
     // Two leases pass.
     sleep(SHORT * 2).await;
     is_busy(permit()).await;
@@ -279,7 +284,8 @@ async fn a_call_gets_a_free_permit_and_no_other(store: Tested) {
 }
 
 async fn a_shutdown_frees_permits(store: Tested) {
-    let (locks, closing) = (manager(&store).await, manager(&store).await);
+    let locks = manager(&store).await;
+    let closing = manager(&store).await;
     let permit = |locks: &LockManager| locks.lock(store.key).permits(3);
     let kept = acquired(permit(&locks)).await;
     let guards = [

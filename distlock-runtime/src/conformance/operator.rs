@@ -3,7 +3,7 @@
 
 use futures_util::TryStreamExt;
 
-use super::{PATIENCE, Rule, Tested, in_time, rules};
+use super::{MAX_WAIT, Rule, Tested, in_time, rules};
 use crate::store::{Cause, Lock, StoreError};
 
 pub(super) fn rules(store: &Tested) -> Vec<Rule> {
@@ -28,7 +28,7 @@ pub(super) fn implemented<T>(method: &str, answer: Result<T, StoreError>) -> Opt
 
 async fn a_ping_takes_no_lock(store: Tested) {
     let probe = Lock {
-        timeout: PATIENCE,
+        timeout: MAX_WAIT,
         ..store.lock("anna")
     };
     implemented("ping", store.ping(probe).await);
@@ -44,7 +44,7 @@ async fn a_ping_takes_no_lock(store: Tested) {
 
 async fn status_names_the_holder(store: Tested) {
     let held = Lock {
-        timeout: PATIENCE,
+        timeout: MAX_WAIT,
         ..store.lock("anna")
     };
     let owners = async || {
@@ -78,7 +78,7 @@ async fn a_list_has_the_held_locks(store: Tested) {
     if let Some(listed) = implemented(
         "list",
         store
-            .list(store.on("list:").key, PATIENCE)
+            .list(store.on("list:").key, MAX_WAIT)
             .try_concat()
             .await,
     ) {
@@ -95,7 +95,7 @@ async fn a_list_has_the_held_locks(store: Tested) {
 
 async fn a_revoked_lock_stays_held(store: Tested) {
     let held = Lock {
-        timeout: PATIENCE,
+        timeout: MAX_WAIT,
         ..store.lock("anna")
     };
     store.granted(held).await;
@@ -123,7 +123,7 @@ async fn a_migration_and_a_diagnosis_keep_locks(store: Tested) {
             .unwrap_or_else(|error| panic!("`migrate` must work a second time, too: {error}"));
     }
     in_time(
-        store.diagnose(PATIENCE / 10),
+        store.diagnose(MAX_WAIT / 10),
         "`diagnose` must keep to its timeout",
     )
     .await;

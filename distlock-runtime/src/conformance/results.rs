@@ -45,6 +45,13 @@ fn idempotent(store: &Tested, owner: &'static str) -> Lock<'static> {
     }
 }
 
+fn saving<'a>(save: Save<'a>, lock: Lock<'a>) -> Lock<'a> {
+    Lock {
+        save: Some(save),
+        ..lock
+    }
+}
+
 /// The saved result of the key, and nothing if the lock is granted instead.
 async fn result(store: &Tested) -> Option<String> {
     let last = idempotent(store, "last");
@@ -87,12 +94,7 @@ async fn has_result(store: &Tested, expected: Option<Save<'_>>, rule: &str) {
 async fn saved(store: &Tested, save: Save<'_>) -> Lock<'static> {
     let anna = idempotent(store, "anna");
     store.granted(anna).await;
-    store
-        .released(Lock {
-            save: Some(save),
-            ..anna
-        })
-        .await;
+    store.released(saving(save, anna)).await;
     anna
 }
 
@@ -119,15 +121,11 @@ async fn a_release_saves_the_result(store: Tested) {
 }
 
 async fn a_result_is_found_whoever_holds_the_lock(store: Tested) {
-    let (anna, ben) = (idempotent(&store, "anna"), store.lock("ben"));
+    let anna = idempotent(&store, "anna");
+    let ben = store.lock("ben");
     store.granted(anna).await;
     store.refused(idempotent(&store, "cara")).await;
-    store
-        .released(Lock {
-            save: Some(ONE),
-            ..anna
-        })
-        .await;
+    store.released(saving(ONE, anna)).await;
     store.granted(ben).await;
     has_result(&store, Some(ONE), "a holder hides no result").await;
     store.renewed(ben).await;
@@ -136,20 +134,11 @@ async fn a_result_is_found_whoever_holds_the_lock(store: Tested) {
 }
 
 async fn only_the_holder_saves_a_result(store: Tested) {
-    let (anna, ben) = (idempotent(&store, "anna"), idempotent(&store, "ben"));
+    let anna = idempotent(&store, "anna");
+    let ben = idempotent(&store, "ben");
     store.granted(ben).await;
-    store
-        .not_released(Lock {
-            save: Some(ONE),
-            ..anna
-        })
-        .await;
-    store
-        .not_renewed(Lock {
-            save: Some(ONE),
-            ..anna
-        })
-        .await;
+    store.not_released(saving(ONE, anna)).await;
+    store.not_renewed(saving(ONE, anna)).await;
     store.released(ben).await;
     has_result(
         &store,
@@ -160,22 +149,14 @@ async fn only_the_holder_saves_a_result(store: Tested) {
 }
 
 async fn a_repeated_release_knows_its_result(store: Tested) {
-    let anna = Lock {
-        save: Some(ONE),
-        ..idempotent(&store, "anna")
-    };
+    let anna = saving(ONE, idempotent(&store, "anna"));
     store.granted(anna).await;
     // The answer to the first one may be lost.
     for _ in 0..2 {
         store.released(anna).await;
     }
     store.renewed(anna).await;
-    store
-        .not_released(Lock {
-            save: Some(OTHER),
-            ..anna
-        })
-        .await;
+    store.not_released(saving(OTHER, anna)).await;
     has_result(&store, Some(ONE), "the first result stays").await;
     forgotten(&store).await;
 }
@@ -183,12 +164,7 @@ async fn a_repeated_release_knows_its_result(store: Tested) {
 async fn a_renewal_saves_the_result_and_keeps_the_lock(store: Tested) {
     let anna = idempotent(&store, "anna");
     store.granted(anna).await;
-    store
-        .renewed(Lock {
-            save: Some(ONE),
-            ..anna
-        })
-        .await;
+    store.renewed(saving(ONE, anna)).await;
     store.held().await;
     has_result(&store, Some(ONE), "`renew` must save the result").await;
     store.released(anna).await;
@@ -196,11 +172,9 @@ async fn a_renewal_saves_the_result_and_keeps_the_lock(store: Tested) {
 }
 
 async fn a_late_result_is_saved_unless_somebody_came_first(store: Tested) {
-    let (anna, ben) = (idempotent(&store, "anna"), idempotent(&store, "ben"));
-    let late = |save, lock| Lock {
-        save: Some(Save { late: true, ..save }),
-        ..lock
-    };
+    let anna = idempotent(&store, "anna");
+    let ben = idempotent(&store, "ben");
+    let late = |save, lock| saving(Save { late: true, ..save }, lock);
     store.granted(ben).await;
     store.not_renewed(late(ONE, anna)).await;
     store.released(ben).await;
@@ -239,7 +213,8 @@ async fn a_result_is_kept_for_its_time(store: Tested) {
 }
 
 async fn the_result_of_one_of_several_keys_is_found(store: Tested) {
-    let (store, other) = (store.on(1), store.on(2));
+    let other = store.on(2);
+    let store = store.on(1);
     let first = saved(&store, ONE).await;
     let ben = store.lock("ben");
     store.granted(ben).await;
@@ -271,13 +246,11 @@ async fn waiting_callers_get_the_result(store: Tested) {
     };
     store.granted(anna).await;
     let waiting = ["ben", "cara"].map(|owner| {
-        let (store, lock) = (
-            store.clone(),
-            Lock {
-                waits: true,
-                ..idempotent(&store, owner)
-            },
-        );
+        let store = store.clone();
+        let lock = Lock {
+            waits: true,
+            ..idempotent(&store, owner)
+        };
         tokio::spawn(async move {
             let answer = store
                 .wait(lock, &|_| ())
@@ -288,12 +261,7 @@ async fn waiting_callers_get_the_result(store: Tested) {
         })
     });
     sleep(Duration::from_millis(100)).await;
-    store
-        .released(Lock {
-            save: Some(ONE),
-            ..anna
-        })
-        .await;
+    store.released(saving(ONE, anna)).await;
     for waiting in waiting {
         let answer = in_time(waiting, "`wait` must end when there is a result").await;
         assert!(matches!(answer, Ok(Ok(Acquired::Done(result))) if result == ONE.result));

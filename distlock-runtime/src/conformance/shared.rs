@@ -4,7 +4,7 @@
 use std::time::{Duration, Instant};
 
 use super::exclusive::none_if_one_is_held;
-use super::{LONG, PATIENCE, Rule, SHORT, Tested, rules};
+use super::{LONG, MAX_WAIT, Rule, SHORT, Tested, rules, short};
 use crate::store::{Lock, LockMode};
 
 pub(super) fn rules(store: &Tested) -> Vec<Rule> {
@@ -43,7 +43,8 @@ async fn callers_share_a_lock_in_one_mode(store: Tested) {
     let modes = [modes(&store, 2), vec![LockMode::Exclusive]].concat();
     for first in &modes {
         for second in &modes {
-            let (anna, ben) = (store.shared(*first, "anna"), store.shared(*second, "ben"));
+            let anna = store.shared(*first, "anna");
+            let ben = store.shared(*second, "ben");
             store.granted(anna).await;
             if first.is_shared() && first == second {
                 store.granted(ben).await;
@@ -72,13 +73,8 @@ async fn each_holder_has_its_own_lease(store: Tested) {
     let mut leases = Vec::new();
     for (number, (mode, short_comes_first)) in cases.enumerate() {
         let store = store.on(number);
-        let (short, long) = (
-            Lock {
-                ttl: SHORT,
-                ..store.shared(mode, "anna")
-            },
-            store.shared(mode, "ben"),
-        );
+        let short = short(store.shared(mode, "anna"));
+        let long = store.shared(mode, "ben");
         for lock in if short_comes_first {
             [short, long]
         } else {
@@ -101,7 +97,8 @@ async fn each_holder_has_its_own_lease(store: Tested) {
 
 async fn each_holder_renews_and_releases_for_itself(store: Tested) {
     for mode in modes(&store, 3) {
-        let (anna, ben) = (store.shared(mode, "anna"), store.shared(mode, "ben"));
+        let anna = store.shared(mode, "anna");
+        let ben = store.shared(mode, "ben");
         store.not_renewed(anna).await;
         store.granted(anna).await;
         store.not_renewed(ben).await;
@@ -118,7 +115,8 @@ async fn each_holder_renews_and_releases_for_itself(store: Tested) {
 /// An answer may be lost, so that the caller asks again.
 async fn a_holder_counts_once(store: Tested) {
     for mode in modes(&store, 2) {
-        let (anna, ben) = (store.shared(mode, "anna"), store.shared(mode, "ben"));
+        let anna = store.shared(mode, "anna");
+        let ben = store.shared(mode, "ben");
         for lock in [anna, anna, anna, ben] {
             store.granted(lock).await;
         }
@@ -146,7 +144,7 @@ async fn several_shared_locks_are_acquired_or_none(store: Tested) {
         let anna = none_if_one_is_held(&store, store.shared(mode, "anna")).await;
         let cara = store.on(3).shared(mode, "cara");
         store.granted(cara).await;
-        store.granted_in_the_end(&anna).await;
+        store.eventually_granted(&anna).await;
         store.release_all(&anna, &[true; 3]).await;
         store.released(cara).await;
         for number in 1..=3 {
@@ -164,7 +162,8 @@ async fn held_back(store: &Tested, lock: Lock<'_>, begun: Instant) -> bool {
         let Lock { key, owner, .. } = lock;
         assert!(
             begun.elapsed() > Duration::from_secs(1),
-            "`acquire` granted `{key}` to {owner}, but another caller tries again soon (see `Lock::next_try`)"
+            "`acquire` granted `{key}` to {owner}, but another caller tries again soon (see \
+             `Lock::next_try`)"
         );
         store.released(lock).await;
         return false;
@@ -178,7 +177,7 @@ async fn a_caller_that_tries_again_gets_its_turn(store: Tested) {
         let begun = Instant::now();
         while !keeps_a_turn(&store, mode).await {
             assert!(
-                begun.elapsed() < PATIENCE,
+                begun.elapsed() < MAX_WAIT,
                 "`acquire` must refuse newcomers until `Lock::next_try`"
             );
         }
@@ -188,7 +187,8 @@ async fn a_caller_that_tries_again_gets_its_turn(store: Tested) {
 /// Returns `false` if the machine was too slow to tell.
 async fn keeps_a_turn(store: &Tested, mode: LockMode) -> bool {
     let store = store.on(fastrand::u64(..));
-    let (anna, cara) = (store.shared(mode, "anna"), store.shared(mode, "cara"));
+    let anna = store.shared(mode, "anna");
+    let cara = store.shared(mode, "cara");
     let writer = Lock {
         next_try: Some(NEXT_TRY),
         ..store.lock("ben")
@@ -203,7 +203,7 @@ async fn keeps_a_turn(store: &Tested, mode: LockMode) -> bool {
     let while_free = held_back(&store, cara, begun).await;
     store.granted(writer).await;
     store.released(writer).await;
-    store.granted_in_the_end(&[cara]).await;
+    store.eventually_granted(&[cara]).await;
     store.released(cara).await;
     beside_a_holder && while_free
 }
@@ -223,20 +223,18 @@ async fn a_caller_that_gives_up_holds_others_back_for_a_moment(store: Tested) {
             })
             .await;
         held_back(&store, readers[2], begun).await;
-        store.granted_in_the_end(&[readers[2]]).await;
+        store.eventually_granted(&[readers[2]]).await;
         store.release_all(&readers, &[true; 3]).await;
         store.free().await;
     }
 }
 
 async fn a_writer_hears_of_the_last_reader(store: Tested) {
-    let (anna, ben) = (
-        store.shared(LockMode::Read, "anna"),
-        store.shared(LockMode::Read, "ben"),
-    );
+    let anna = store.shared(LockMode::Read, "anna");
+    let ben = store.shared(LockMode::Read, "ben");
     let writer = store.lock("cara");
     store.granted(anna).await;
-    store.granted(Lock { ttl: SHORT, ..ben }).await;
+    store.granted(short(ben)).await;
     let refusal = store.refused(writer).await;
     assert!(
         refusal.holder.starts_with("anna") && refusal.remaining > SHORT,
@@ -254,7 +252,8 @@ async fn a_writer_hears_of_the_last_reader(store: Tested) {
 
 async fn the_smallest_number_of_permits_counts(store: Tested) {
     let permit = |permits, owner| store.shared(LockMode::Permits(permits), owner);
-    let (two, three) = ([permit(5, "anna"), permit(5, "ben")], permit(3, "cara"));
+    let two = [permit(5, "anna"), permit(5, "ben")];
+    let three = permit(3, "cara");
     store.granted(two[0]).await;
     store.granted(two[1]).await;
     store.refused(permit(2, "dan")).await;
@@ -265,15 +264,10 @@ async fn the_smallest_number_of_permits_counts(store: Tested) {
     store.granted(five).await;
     store.release_all(&[two[0], two[1], five], &[true; 3]).await;
     // A number counts until its holder's lease ends.
-    store
-        .granted(Lock {
-            ttl: SHORT,
-            ..permit(1, "anna")
-        })
-        .await;
+    store.granted(short(permit(1, "anna"))).await;
     let both = [permit(5, "ben"), permit(5, "cara")];
     store.refused(both[0]).await;
-    store.granted_in_the_end(&[both[0]]).await;
+    store.eventually_granted(&[both[0]]).await;
     store.granted(both[1]).await;
     store.release_all(&both, &[true; 2]).await;
     store.free().await;

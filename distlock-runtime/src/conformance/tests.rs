@@ -6,8 +6,9 @@ use std::time::Duration;
 
 use futures_util::future::join_all;
 
-use super::{check, text};
+use super::check;
 use crate::MemoryStore;
+use crate::events::panic_text;
 use crate::store::{
     Acquired, Answer, Boxed, Lock, Released, Renewed, Store, StoreError, Unsupported,
 };
@@ -73,12 +74,11 @@ async fn each_flaw_is_found_and_explained() {
             memory: Arc::default(),
             is_migrated: false.into(),
         };
-        let found = text(
-            tokio::spawn(check(Arc::new(store)))
-                .await
-                .unwrap_err()
-                .into_panic(),
-        );
+        let panic = tokio::spawn(check(Arc::new(store)))
+            .await
+            .unwrap_err()
+            .into_panic();
+        let found = panic_text(&*panic).unwrap();
         assert!(found.contains(expected), "{flaw:?}: {found}");
     });
     join_all(checks).await;

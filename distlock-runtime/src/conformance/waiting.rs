@@ -10,11 +10,11 @@ use tokio::sync::Notify;
 use tokio::task::JoinHandle;
 use tokio::time::timeout;
 
-use super::{Rule, SHORT, Tested, in_time, joined, rules};
+use super::{Rule, Tested, in_time, joined, rules, short};
 use crate::store::{Acquired, Grant, Lock, LockMode, WaitEvent};
 
 /// How often a waiting caller is polled at least.
-const BEAT: Duration = Duration::from_millis(500);
+const POLL_INTERVAL: Duration = Duration::from_millis(500);
 
 pub(super) fn rules(store: &Tested) -> Vec<Rule> {
     if !store.has_queue() {
@@ -105,16 +105,16 @@ impl Waiting {
 
 async fn wait(store: Tested, lock: Lock<'static>, refused: Arc<Notify>) -> Grant {
     let asks = AtomicBool::new(false);
-    let news = |news: WaitEvent<'_>| match news {
+    let report = |event: WaitEvent<'_>| match event {
         WaitEvent::Asking => asks.store(true, Ordering::Relaxed),
         WaitEvent::Refused(_) => refused.notify_one(),
         WaitEvent::Failed(error) => panic!("`wait` reported an error for `{}`: {error}", lock.key),
     };
     let mut waiting = store
-        .wait(lock, &news)
+        .wait(lock, &report)
         .expect("a store with a queue has one for each lock");
     loop {
-        if let Ok(acquired) = timeout(BEAT, &mut waiting).await {
+        if let Ok(acquired) = timeout(POLL_INTERVAL, &mut waiting).await {
             assert!(
                 asks.load(Ordering::Relaxed),
                 "a store says when it asks, because the lease counts from there"
@@ -162,14 +162,7 @@ async fn a_waiting_caller_can_give_up(store: Tested) {
 }
 
 async fn a_lock_that_ends_goes_to_the_first_caller(store: Tested) {
-    let (mut ben, cara) = two_behind(
-        &store,
-        Lock {
-            ttl: SHORT,
-            ..store.lock("anna")
-        },
-    )
-    .await;
+    let (mut ben, cara) = two_behind(&store, short(store.lock("anna"))).await;
     ben.granted().await;
     assert!(cara.still_waits(), "a lock has one holder");
     ben.release().await;
@@ -177,21 +170,19 @@ async fn a_lock_that_ends_goes_to_the_first_caller(store: Tested) {
 }
 
 async fn a_caller_that_is_not_polled_is_passed_over(store: Tested) {
-    let (anna, silent) = (
-        store.lock("anna"),
-        Lock {
-            waits: true,
-            ..store.lock("ben")
-        },
-    );
+    let anna = store.lock("anna");
+    let silent = Lock {
+        waits: true,
+        ..store.lock("ben")
+    };
     store.granted(anna).await;
     let refused = Notify::new();
-    let news = |news: WaitEvent<'_>| {
-        if let WaitEvent::Refused(_) = news {
+    let report = |event: WaitEvent<'_>| {
+        if let WaitEvent::Refused(_) = event {
             refused.notify_one();
         }
     };
-    let ben = store.wait(silent, &news).expect("the store has a queue");
+    let ben = store.wait(silent, &report).expect("the store has a queue");
     let Either::Left(((), ben)) = select(pin!(refused.notified()), ben).await else {
         panic!("a lock has one holder")
     };
@@ -231,12 +222,7 @@ async fn readers_get_the_lock_together_and_writers_in_their_turn(store: Tested) 
 async fn each_permit_goes_to_the_next_caller(store: Tested) {
     let permit = |owner| store.shared(LockMode::Permits(2), owner);
     let ben = permit("ben");
-    store
-        .granted(Lock {
-            ttl: SHORT,
-            ..permit("anna")
-        })
-        .await;
+    store.granted(short(permit("anna"))).await;
     store.granted(ben).await;
     let mut cara = Waiting::begin(&store, permit("cara")).await;
     let mut dan = Waiting::begin(&store, permit("dan")).await;

@@ -38,39 +38,78 @@ impl LockError {
 }
 
 impl fmt::Display for LockError {
+    #[allow(clippy::too_many_lines, reason = "one arm for each variant")]
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
-            LockError::Busy { key, holder, remaining, attempts, waited, held } => {
-                write!(f, "lock `{}` is {}", OneLine(key), by(holder, *remaining))?;
-                write!(f, "; gave up after {} in {}", times(*attempts), brief(*waited))?;
+            LockError::Busy {
+                key,
+                holder,
+                remaining,
+                attempts,
+                waited,
+                held,
+            } => {
+                write!(
+                    f,
+                    "lock `{}` is {}",
+                    OneLine(key),
+                    held_by(holder, *remaining)
+                )?;
+                write!(
+                    f,
+                    "; gave up after {} in {}",
+                    times(*attempts),
+                    brief(*waited)
+                )?;
                 if let Some((first, others)) = held.split_first() {
                     write!(f, ", while this task holds `{}`", OneLine(first))?;
-                    others.iter().take(7).try_for_each(|key| write!(f, ", `{}`", OneLine(key)))?;
-                    f.write_str(if others.len() > 7 { " and more" } else { "" })?;
+                    for key in others.iter().take(7) {
+                        write!(f, ", `{}`", OneLine(key))?;
+                    }
+                    if others.len() > 7 {
+                        f.write_str(" and more")?;
+                    }
                     f.write_str("; if the holder waits for that, this is a deadlock")?;
                 }
                 Ok(())
             }
-            LockError::Lost { key, reason, held_for } => {
-                write!(f, "lock `{}` was lost after {}: {reason}", OneLine(key), brief(*held_for))
+            LockError::Lost {
+                key,
+                reason,
+                held_for,
+            } => {
+                write!(
+                    f,
+                    "lock `{}` was lost after {}: {reason}",
+                    OneLine(key),
+                    brief(*held_for)
+                )
             }
             LockError::WouldDeadlock { key } => {
-                write!(f, "lock `{}` is already held by the calling task, which would wait for itself", OneLine(key))
+                write!(
+                    f,
+                    "lock `{}` is already held by the calling task, which would wait for itself",
+                    OneLine(key)
+                )
             }
             LockError::UpgradeNotSupported { key } => {
                 write!(
                     f,
-                    "lock `{}` is shared by the calling task with others, so the task can't have it alone; lock it for writing \
-                     from the start",
+                    "lock `{}` is shared by the calling task with others, so the task can't have \
+                     it alone; lock it for writing from the start",
                     OneLine(key)
                 )
             }
-            LockError::InvalidKey { key, reason } => write!(f, "lock key `{}` can't be used: {reason}", OneLine(key)),
-            LockError::InvalidOption { option, reason } => write!(f, "option `{option}` can't be used: {reason}"),
+            LockError::InvalidKey { key, reason } => {
+                write!(f, "lock key `{}` can't be used: {reason}", OneLine(key))
+            }
+            LockError::InvalidOption { option, reason } => {
+                write!(f, "option `{option}` can't be used: {reason}")
+            }
             LockError::ForeignValue { key, found } => write!(
                 f,
-                "lock `{}` can't be taken: its key holds {}, which is no lock, and was left as it is; \
-                 use another key or another prefix",
+                "lock `{}` can't be taken: its key holds {}, which is no lock, and was left as it \
+                 is; use another key or another prefix",
                 OneLine(key),
                 OneLine(found)
             ),
@@ -86,29 +125,60 @@ impl fmt::Display for LockError {
                 OneLine(key),
                 OneLine(reason)
             ),
-            LockError::InDoubt { key, owner, since, retry_after } => {
+            LockError::InDoubt {
+                key,
+                owner,
+                since,
+                retry_after,
+            } => {
                 let age = brief(wall_time().duration_since(*since).unwrap_or_default());
-                write!(f, "`{}` is in doubt: {} began its work {age} ago, and saved no result; ", OneLine(key), OneLine(owner))?;
+                write!(
+                    f,
+                    "`{}` is in doubt: {} began its work {age} ago, and saved no result; ",
+                    OneLine(key),
+                    OneLine(owner)
+                )?;
                 match retry_after {
-                    Some(left) => write!(f, "its effect may still appear, so try again in {}", brief(*left)),
-                    None => f.write_str("find out whether the work was done, and then `resolve` or `forget` the key"),
+                    Some(left) => write!(
+                        f,
+                        "its effect may still appear, so try again in {}",
+                        brief(*left)
+                    ),
+                    None => f.write_str(
+                        "find out whether the work was done, and then `resolve` or `forget` the \
+                         key",
+                    ),
                 }
             }
-            LockError::Store { operation, attempts, source } => {
-                write!(f, "could not {} ({}): {source}", OneLine(operation), times(*attempts))
+            LockError::Store {
+                operation,
+                attempts,
+                source,
+            } => {
+                write!(
+                    f,
+                    "could not {} ({}): {source}",
+                    OneLine(operation),
+                    times(*attempts)
+                )
             }
             LockError::Overloaded { key, max_waiters } => write!(
                 f,
-                "can't wait for lock `{}`: {max_waiters} calls are waiting already; shed load, or raise `max_waiters`",
+                "can't wait for lock `{}`: {max_waiters} calls are waiting already; shed load, or \
+                 raise `max_waiters`",
                 OneLine(key)
             ),
             LockError::NotInstalled => f.write_str(
-                "no lock manager is installed; call `.install()` on one when the program starts, or `.scope(..)` in a test",
+                "no lock manager is installed; call `.install()` on one when the program starts, \
+                 or `.scope(..)` in a test",
             ),
-            LockError::AlreadyInstalled => {
-                f.write_str("a lock manager is already installed in this process; install only one, and use `.scope(..)` in tests")
+            LockError::AlreadyInstalled => f.write_str(
+                "a lock manager is already installed in this process; install only one, and use \
+                 `.scope(..)` in tests",
+            ),
+            LockError::ShuttingDown => {
+                f.write_str("the lock manager is shutting down and takes no new calls")
             }
-            LockError::ShuttingDown => f.write_str("the lock manager is shutting down and takes no new calls"),
         }
     }
 }
@@ -117,8 +187,7 @@ impl fmt::Display for LockError {
 /// `unwrap`, `assert`.
 impl fmt::Debug for LockError {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let (kind, _) = self.names();
-        write!(f, "{kind}: {self}")
+        write!(f, "{}: {self}", self.names().0)
     }
 }
 
@@ -136,10 +205,10 @@ impl fmt::Display for LostReason {
 }
 
 /// By whom a lock is held, and for how long yet; or for whom it is kept.
-fn by(holder: &str, remaining: Duration) -> String {
+fn held_by(holder: &str, remaining: Duration) -> String {
     match holder {
-        waiting if waiting.ends_with(", which waits for it") => {
-            format!("kept for {}", OneLine(waiting))
+        _ if holder.ends_with(", which waits for it") => {
+            format!("kept for {}", OneLine(holder))
         }
         "" => "busy, and its holder is no longer known".to_owned(),
         _ if holder.ends_with(", whose transaction is still open") => {

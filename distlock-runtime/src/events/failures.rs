@@ -11,7 +11,7 @@ use crate::store::StoreError;
 use crate::sync::Mutex;
 
 /// How many calls may warn of a failure in each period.
-const WARNINGS: u32 = 10;
+const MAX_WARNINGS: u32 = 10;
 const PERIOD: Duration = Duration::from_secs(10);
 
 /// The time between two reports of one outage doubles within these bounds.
@@ -36,13 +36,21 @@ impl FailureLog {
         }
         let failures = self.take_count();
         if failures > 0 {
-            warn!(target: "distlock", failures, "further requests have failed, and were logged at debug level");
+            warn!(
+                target: "distlock",
+                failures,
+                "further requests have failed, and were logged at debug level"
+            );
         }
         true
     }
 
     pub(crate) fn down(&self, since: Time, error: &StoreError) -> OutageLog<'_> {
-        warn!(target: "distlock", %error, "the store is down: calls wait for it, or fail at once without `wait` or `retry`");
+        warn!(
+            target: "distlock",
+            %error,
+            "the store is down: calls wait for it, or fail at once without `wait` or `retry`"
+        );
         OutageLog {
             log: self,
             cause: error.to_string(),
@@ -53,13 +61,14 @@ impl FailureLog {
     }
 
     fn take_from_budget(&self) -> bool {
-        let (now, mut period) = (Time::now(), self.period.lock());
-        *period = if now < period.0 {
-            (period.0, period.1.saturating_add(1))
-        } else {
-            (now.saturating_add(PERIOD), 1)
-        };
-        period.1 <= WARNINGS
+        let now = Time::now();
+        let (end, warnings) = &mut *self.period.lock();
+        if now >= *end {
+            *end = now.saturating_add(PERIOD);
+            *warnings = 0;
+        }
+        *warnings = warnings.saturating_add(1);
+        *warnings <= MAX_WARNINGS
     }
 
     fn take_count(&self) -> u64 {
@@ -80,7 +89,8 @@ pub(crate) struct OutageLog<'a> {
 impl OutageLog<'_> {
     pub(crate) fn still_down(&mut self, error: &StoreError) {
         if Time::now() >= self.next {
-            let (down_for, failures) = (self.since.age(), self.log.take_count());
+            let down_for = self.since.age();
+            let failures = self.log.take_count();
             self.next = Time::after(down_for.min(MAX_SILENCE));
             warn!(target: "distlock", %error, ?down_for, failures, "the store is still down");
         }
@@ -88,11 +98,17 @@ impl OutageLog<'_> {
 
     pub(crate) fn back_but_refusing(self) {
         let failures = self.log.take_count();
-        warn!(target: "distlock", outage = self.cause, failures, "the store answers again, but with a permanent error; see the next failed call");
+        warn!(
+            target: "distlock",
+            outage = self.cause,
+            failures,
+            "the store answers again, but with a permanent error; see the next failed call"
+        );
     }
 
     pub(crate) fn back(self) {
-        let (down_for, failures) = (self.since.age(), self.log.take_count());
+        let down_for = self.since.age();
+        let failures = self.log.take_count();
         info!(target: "distlock", outage = self.cause, ?down_for, failures, "the store is back");
     }
 }

@@ -19,6 +19,7 @@ pub(crate) struct JobLog {
     key: String,
 }
 
+#[cfg_attr(not(feature = "metrics"), allow(unused_variables, clippy::unused_self))]
 impl JobLog {
     pub(crate) fn new(key: &str, shown: ShownKeys) -> JobLog {
         let log = JobLog {
@@ -58,11 +59,28 @@ impl JobLog {
                 self.count("succeeded", 1);
             }
             Outcome::Failed { error, .. } => {
-                error!(target: "distlock", key, due, date, attempt, error = %OneLine(error), "job failed");
+                error!(
+                    target: "distlock",
+                    key,
+                    due,
+                    date,
+                    attempt,
+                    error = %OneLine(error),
+                    "job failed"
+                );
                 self.count("failed", 1);
             }
             Outcome::Skipped => {
-                warn!(target: "distlock", key, due, date, attempt, skipped = 1, "job was skipped, because it couldn't start in time, or a later due time has run");
+                warn!(
+                    target: "distlock",
+                    key,
+                    due,
+                    date,
+                    attempt,
+                    skipped = 1,
+                    "job was skipped, because it couldn't start in time, or a later due time has \
+                     run"
+                );
                 self.count("skipped", 1);
             }
         }
@@ -70,36 +88,47 @@ impl JobLog {
 
     pub(crate) fn missed(&self, before: u64, date: &str, skipped: usize) {
         if skipped > 0 {
-            let text =
-                "job was skipped, because a run took too long, or no replica could reach the store";
-            warn!(target: "distlock", key = self.key, before, date, skipped, "{text}");
+            warn!(
+                target: "distlock",
+                key = self.key,
+                before,
+                date,
+                skipped,
+                "job was skipped, because a run took too long, or no replica could reach the store"
+            );
             self.count("skipped", skipped as u64);
         }
     }
 
     pub(crate) fn status_not_saved(&self, error: &LockError) {
-        warn!(target: "distlock", key = self.key, kind = error.label(), "the status of a job could not be saved");
+        warn!(
+            target: "distlock",
+            key = self.key,
+            kind = error.label(),
+            "the status of a job could not be saved"
+        );
     }
 
-    #[cfg_attr(not(feature = "metrics"), allow(unused_variables, clippy::unused_self))]
     pub(crate) fn last_success(&self, ended: Option<u64>, overdue: Option<u64>) {
         #[cfg(feature = "metrics")]
         for (name, time) in [
             ("distlock_job_last_success_timestamp_seconds", ended),
             ("distlock_job_overdue_timestamp_seconds", overdue),
         ] {
-            let Some(time) = time.map(std::time::Duration::from_secs) else {
-                continue;
-            };
-            super::meters::record(|| metrics::gauge!(name, "key" => self.key.clone()).set(time));
+            if let Some(time) = time.map(std::time::Duration::from_secs) {
+                super::meters::record(|| {
+                    metrics::gauge!(name, "key" => self.key.clone()).set(time);
+                });
+            }
         }
     }
 
-    #[cfg_attr(not(feature = "metrics"), allow(unused_variables, clippy::unused_self))]
     fn count(&self, result: &'static str, runs: u64) {
         #[cfg(feature = "metrics")]
         super::meters::record(|| {
-            metrics::counter!("distlock_job_runs_total", "key" => self.key.clone(), "result" => result).increment(runs);
+            let key = self.key.clone();
+            metrics::counter!("distlock_job_runs_total", "key" => key, "result" => result)
+                .increment(runs);
         });
     }
 }

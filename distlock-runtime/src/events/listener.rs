@@ -158,11 +158,11 @@ pub(crate) struct Listener {
 }
 
 impl Listener {
-    pub(crate) fn start(hear: Callback) -> io::Result<Listener> {
-        let (events, heard) = sync_channel(MAX_QUEUED_EVENTS);
+    pub(crate) fn start(callback: Callback) -> io::Result<Listener> {
+        let (events, receiver) = sync_channel(MAX_QUEUED_EVENTS);
         thread::Builder::new()
             .name("distlock-listener".to_owned())
-            .spawn(move || listen(&hear, &heard))?;
+            .spawn(move || listen(&callback, &receiver))?;
         Ok(Listener {
             events,
             missed: AtomicU64::new(0),
@@ -170,7 +170,7 @@ impl Listener {
     }
 
     /// Passes an event on, unless too many wait already: no lock waits for a listener.
-    pub(super) fn tell(&self, event: LockEvent) {
+    pub(super) fn send(&self, event: LockEvent) {
         let missed = self.missed.swap(0, Ordering::Relaxed);
         if let Err(TrySendError::Full(_)) = self.events.try_send(LockEvent { missed, ..event })
             && self.missed.fetch_add(missed + 1, Ordering::Relaxed) == 0
@@ -184,21 +184,26 @@ impl Listener {
 /// Between two looks at what has come in. Where events come one after the other, the calls that
 /// they come from need not wake this thread each time, which would cost them up to a sixth of what
 /// a lock costs.
-const BREATH: Duration = Duration::from_millis(2);
+const BATCH_DELAY: Duration = Duration::from_millis(2);
 
 /// Until nobody is left who could tell of something.
-fn listen(hear: &Callback, heard: &Receiver<LockEvent>) {
+fn listen(callback: &Callback, receiver: &Receiver<LockEvent>) {
     let mut panicked = false;
-    let mut next = heard.recv();
+    let mut next = receiver.recv();
     while let Ok(event) = next {
-        if let Err(panic) = contained(|| hear(&event))
-            && !std::mem::replace(&mut panicked, true)
+        if let Err(panic) = contained(|| callback(&event))
+            && !panicked
         {
-            warn!(target: "distlock", panic, "the listener panicked; it gets the next event all the same");
+            panicked = true;
+            warn!(
+                target: "distlock",
+                panic,
+                "the listener panicked; it gets the next event all the same"
+            );
         }
-        next = heard.try_recv().or_else(|_| {
-            thread::sleep(BREATH);
-            heard.recv()
+        next = receiver.try_recv().or_else(|_| {
+            thread::sleep(BATCH_DELAY);
+            receiver.recv()
         });
     }
 }

@@ -9,28 +9,30 @@ use tracing::warn;
 use super::{LockEventKind, Reporter, contained};
 use crate::LostReason;
 
-pub(super) fn count(subject: Reporter<'_>, event: &LockEventKind) {
-    let result = |value| with(subject, "result", value);
+pub(super) fn count(reporter: Reporter<'_>, event: &LockEventKind) {
+    let result = |value| with(reporter, "result", value);
     let count_call = |name, labels: Vec<Label>| counter!(name, labels).increment(1);
     // Each lock counts, however many a call has.
-    let locks = u32::try_from(subject.keys.len()).unwrap_or(u32::MAX);
+    let locks = u32::try_from(reporter.keys.len()).unwrap_or(u32::MAX);
     let count_locks = |name, labels: Vec<Label>| counter!(name, labels).increment(locks.into());
     let time_locks = |name, time: Duration| {
-        histogram!(name, labels(subject)).record_many(time, subject.keys.len());
+        histogram!(name, labels(reporter)).record_many(time, reporter.keys.len());
     };
     record(|| match *event {
         // These are about a call, and are counted once.
-        LockEventKind::GaveUp { reason, waited, .. } => search_ended(subject, reason, waited),
-        LockEventKind::Cancelled { waited } => search_ended(subject, "cancelled", waited),
-        LockEventKind::Replayed { waited } => search_ended(subject, "replayed", waited),
+        LockEventKind::GaveUp { reason, waited, .. } => search_ended(reporter, reason, waited),
+        LockEventKind::Cancelled { waited } => search_ended(reporter, "cancelled", waited),
+        LockEventKind::Replayed { waited } => search_ended(reporter, "replayed", waited),
         LockEventKind::Nested => {}
-        LockEventKind::Dropped {} => count_call("distlock_calls_dropped_total", labels(subject)),
+        LockEventKind::Dropped {} => count_call("distlock_calls_dropped_total", labels(reporter)),
         LockEventKind::InDoubt { outcome } => count_call("distlock_doubts_total", result(outcome)),
         LockEventKind::NotSaved { .. } => {
-            count_call("distlock_results_unsaved_total", labels(subject));
+            count_call("distlock_results_unsaved_total", labels(reporter));
         }
 
-        LockEventKind::Acquired { .. } => gauge!("distlock_held", labels(subject)).increment(locks),
+        LockEventKind::Acquired { .. } => {
+            gauge!("distlock_held", labels(reporter)).increment(locks);
+        }
         LockEventKind::Refused { .. } => {
             count_locks("distlock_attempts_failed_total", result("busy"));
         }
@@ -47,15 +49,15 @@ pub(super) fn count(subject: Reporter<'_>, event: &LockEventKind) {
         LockEventKind::Lost { reason, .. } => {
             count_locks(
                 "distlock_losses_total",
-                with(subject, "reason", word(reason)),
+                with(reporter, "reason", reason_label(reason)),
             );
         }
         LockEventKind::Ended { held_for } => {
             time_locks("distlock_held_seconds", held_for);
-            gauge!("distlock_held", labels(subject)).decrement(locks);
+            gauge!("distlock_held", labels(reporter)).decrement(locks);
         }
         LockEventKind::ReleaseFailed { .. } => {
-            count_locks("distlock_releases_failed_total", labels(subject));
+            count_locks("distlock_releases_failed_total", labels(reporter));
         }
         LockEventKind::Reclaimed { freed } => {
             count_locks(
@@ -70,9 +72,9 @@ pub(super) fn count(subject: Reporter<'_>, event: &LockEventKind) {
 }
 
 /// A call has found its locks.
-pub(super) fn found(subject: Reporter<'_>, nested: bool) {
+pub(super) fn found(reporter: Reporter<'_>, nested: bool) {
     let result = if nested { "nested" } else { "acquired" };
-    record(|| search_ended(subject, result, subject.context.waited()));
+    record(|| search_ended(reporter, result, reporter.context.waited()));
 }
 
 /// The recorder is the application's. If it panics, no lock, call or renewal fails.
@@ -81,32 +83,35 @@ pub(super) fn record(work: impl FnOnce()) {
     if let Err(panic) = contained(work)
         && !HAS_PANICKED.swap(true, Ordering::Relaxed)
     {
-        warn!(target: "distlock", panic, "the recorder of metrics panicked; locks go on, and what they do may not be counted");
+        warn!(
+            target: "distlock",
+            panic,
+            "the recorder of metrics panicked; locks go on, and what they do may not be counted"
+        );
     }
 }
 
-fn search_ended(subject: Reporter<'_>, result: &'static str, waited: Duration) {
-    counter!("distlock_acquires_total", with(subject, "result", result)).increment(1);
-    histogram!("distlock_wait_seconds", with(subject, "result", result))
-        .record(waited.as_secs_f64());
+fn search_ended(reporter: Reporter<'_>, result: &'static str, waited: Duration) {
+    counter!("distlock_acquires_total", with(reporter, "result", result)).increment(1);
+    histogram!("distlock_wait_seconds", with(reporter, "result", result)).record(waited);
 }
 
-fn labels(subject: Reporter<'_>) -> Vec<Label> {
-    let kind = subject.kind().unwrap_or("exclusive");
-    let function = subject.context.function.unwrap_or("without attribute");
+fn labels(reporter: Reporter<'_>) -> Vec<Label> {
+    let kind = reporter.kind().unwrap_or("exclusive");
+    let function = reporter.context.function.unwrap_or("without attribute");
     vec![
         Label::from_static_parts("function", function),
         Label::from_static_parts("kind", kind),
     ]
 }
 
-fn with(subject: Reporter<'_>, name: &'static str, value: &'static str) -> Vec<Label> {
-    let mut labels = labels(subject);
+fn with(reporter: Reporter<'_>, name: &'static str, value: &'static str) -> Vec<Label> {
+    let mut labels = labels(reporter);
     labels.push(Label::from_static_parts(name, value));
     labels
 }
 
-fn word(reason: LostReason) -> &'static str {
+fn reason_label(reason: LostReason) -> &'static str {
     match reason {
         LostReason::Gone => "gone",
         LostReason::Expired => "expired",

@@ -11,7 +11,7 @@ use std::time::{Duration, UNIX_EPOCH};
 use futures_util::future::{Either, select};
 
 use super::status::{decode, encode};
-use super::{Job, JobRun, NAME, now, until};
+use super::{Job, JobRun, RESULT_NAME, now, until};
 use crate::clock::Time;
 use crate::events::{Outcome, contained};
 use crate::options::Options;
@@ -21,7 +21,7 @@ use crate::{Lease, LockError, LostReason, Release};
 /// For how long after a run was last seen a replica may take it over. It is well below the time for
 /// which an outcome is kept. So a replica that was paused doesn't repeat a run whose outcome has
 /// expired.
-const TAKEOVER: Duration = Duration::from_secs(30 * 60);
+const TAKEOVER_WINDOW: Duration = Duration::from_secs(30 * 60);
 
 /// The longest wait for a run that has outlasted its period.
 const MAX_WAIT: Duration = Duration::from_secs(10 * 60);
@@ -31,7 +31,7 @@ const MIN_WAIT: Duration = Duration::from_millis(100);
 /// The time for the requests around a run.
 const MARGIN: Duration = Duration::from_secs(5);
 
-pub(super) struct Attempt<'a> {
+pub(super) struct JobAttempt<'a> {
     job: &'a Job,
     due: u64,
     number: u32,
@@ -41,14 +41,13 @@ pub(super) struct Attempt<'a> {
     has_run: AtomicBool,
 }
 
-impl Attempt<'_> {
-    pub(super) fn new(job: &Job, due: u64, number: u32) -> Attempt<'_> {
-        let next_due = job.schedule.next(due).unwrap_or(u64::MAX);
-        Attempt {
+impl JobAttempt<'_> {
+    pub(super) fn new(job: &Job, due: u64, number: u32) -> JobAttempt<'_> {
+        JobAttempt {
             job,
             due,
             number,
-            next_due,
+            next_due: job.schedule.next(due).unwrap_or(u64::MAX),
             takeover: Mutex::default(),
             has_run: AtomicBool::new(false),
         }
@@ -65,15 +64,18 @@ impl Attempt<'_> {
         work: &mut impl FnMut(JobRun) -> F,
     ) -> Result<Option<Outcome>, LockError> {
         loop {
-            let wait = until(self.next_due).unwrap_or(self.takeover_left().min(MAX_WAIT));
+            let mut wait = until(self.next_due);
+            if wait.is_zero() {
+                wait = self.takeover_left().min(MAX_WAIT);
+            }
             let wait = wait.clamp(MIN_WAIT, Options::MAX_WAIT);
             let end_of_wait = Time::after(wait);
-            match self.ask(wait, work).await {
+            match self.run_or_wait(wait, work).await {
                 Ok(outcome) => return Ok(Some(outcome)),
-                Err(LockError::Busy { .. }) => self.saw_run(end_of_wait),
+                Err(LockError::Busy { .. }) => self.extend_takeover(end_of_wait),
                 // The store has refused the outcome, and keeps a tombstone in its place.
                 Err(LockError::UnreadableResult { .. }) => return Ok(None),
-                Err(error) => self.job.recover(error).await?,
+                Err(error) => self.job.back_off(error).await?,
             }
             if self.time_left().is_zero() {
                 return Ok(None);
@@ -81,12 +83,12 @@ impl Attempt<'_> {
         }
     }
 
-    async fn ask<F: Future<Output = Result<(), String>>>(
+    async fn run_or_wait<F: Future<Output = Result<(), String>>>(
         &self,
         wait: Duration,
         work: &mut impl FnMut(JobRun) -> F,
     ) -> Result<Outcome, LockError> {
-        let Attempt {
+        let JobAttempt {
             job, due, number, ..
         } = *self;
         let mut request = match number {
@@ -98,11 +100,7 @@ impl Attempt<'_> {
         // the run before may hold for `max_hold` beyond the next due time, and then this run.
         let mut max_wait = Options::MAX_WAIT;
         if let Some(max_hold) = job.max_hold {
-            max_wait = max_wait.min(
-                until(self.next_due)
-                    .unwrap_or_default()
-                    .saturating_add(max_hold),
-            );
+            max_wait = max_wait.min(until(self.next_due).saturating_add(max_hold));
             request = request.max_hold(max_hold.saturating_add(max_wait + MARGIN));
         }
         // Set if this replica has decided the outcome. A shutdown then waits for the status, too.
@@ -112,9 +110,9 @@ impl Attempt<'_> {
             if asked.age() > MIN_WAIT && !self.time_left().is_zero() {
                 // This call has waited, so a holder may have crashed. Its other lock may take
                 // another ttl to expire.
-                self.saw_run(Time::now());
+                self.extend_takeover(Time::now());
             }
-            let outcome = self.run_alone(max_wait, work).await?;
+            let outcome = self.run_locked(max_wait, work).await?;
             decided.get_or_init(|| job.records.locks.delay_shutdown());
             job.log
                 .attempt_ended(due, &job.schedule.date(due), number, &outcome);
@@ -123,7 +121,7 @@ impl Attempt<'_> {
         let outcome = match request
             .wait(wait)
             .idempotent(job.schedule.keep(due))
-            .name(NAME)
+            .name(RESULT_NAME)
             .run(decide)
             .await
         {
@@ -136,14 +134,14 @@ impl Attempt<'_> {
             saved => decode(&saved?),
         };
         if decided.get().is_some() {
-            job.record(due, number, &outcome).await;
+            job.record_outcome(due, number, &outcome).await;
         }
         Ok(outcome)
     }
 
     /// Runs the job under its own lock, if there is still time. An error saves nothing, so the next
     /// replica runs it.
-    async fn run_alone<F: Future<Output = Result<(), String>>>(
+    async fn run_locked<F: Future<Output = Result<(), String>>>(
         &self,
         max_wait: Duration,
         work: &mut impl FnMut(JobRun) -> F,
@@ -200,7 +198,7 @@ impl Attempt<'_> {
         };
         let mut work = pin!(async { work(run).await });
         let running = poll_fn(|cx| {
-            self.saw_run(Time::now());
+            self.extend_takeover(Time::now());
             contained(|| work.as_mut().poll(cx))
                 .unwrap_or_else(|panic| Poll::Ready(Err(format!("panicked: {panic}"))))
         });
@@ -220,8 +218,8 @@ impl Attempt<'_> {
         }
     }
 
-    fn saw_run(&self, time: Time) {
-        *self.takeover.lock() = time.saturating_add(TAKEOVER);
+    fn extend_takeover(&self, time: Time) {
+        *self.takeover.lock() = time.saturating_add(TAKEOVER_WINDOW);
     }
 
     fn takeover_left(&self) -> Duration {
@@ -231,9 +229,7 @@ impl Attempt<'_> {
     /// For how long this due time matters: until the next one, or for as long as its run may need a
     /// takeover.
     fn time_left(&self) -> Duration {
-        until(self.next_due)
-            .unwrap_or_default()
-            .max(self.takeover_left())
+        until(self.next_due).max(self.takeover_left())
     }
 
     fn time_to_start(&self) -> Duration {
@@ -241,9 +237,10 @@ impl Attempt<'_> {
             .job
             .schedule
             .start_within
-            .map(|time| until(self.due.saturating_add(time.as_secs())));
-        self.time_left()
-            .min(limit.map_or(Duration::MAX, Option::unwrap_or_default))
+            .map_or(Duration::MAX, |time| {
+                until(self.due.saturating_add(time.as_secs()))
+            });
+        self.time_left().min(limit)
     }
 }
 

@@ -20,33 +20,27 @@ pub(super) struct Cron {
 
 impl Cron {
     pub(super) fn new(expression: &str, tz: &str) -> Result<Cron, LockError> {
-        let wrong = |problem: String| invalid("cron", format!("it {}", OneLine(&problem)));
-        let distlock_duration::cron::Expression {
-            pattern,
-            text,
-            warning,
-        } = distlock_duration::cron::parse(expression).map_err(wrong)?;
+        let parsed = distlock_duration::cron::parse(expression)
+            .map_err(|problem| invalid("cron", format!("it {}", OneLine(&problem))))?;
         // With the machine's database, the replicas could disagree.
         let zone = TimeZoneDatabase::bundled()
             .get(tz.trim())
             .ok()
-            .filter(|zone| !zone.is_unknown());
-        let unknown = || {
-            invalid(
-                "tz",
-                format!(
-                    "`{}` is no time zone; write one such as `Europe/Berlin`",
-                    OneLine(tz)
-                ),
-            )
-        };
-        let zone = zone.ok_or_else(unknown)?;
-        let text = format!("{text} in {}", zone.iana_name().unwrap_or("UTC"));
+            .filter(|zone| !zone.is_unknown())
+            .ok_or_else(|| {
+                invalid(
+                    "tz",
+                    format!(
+                        "`{}` is no time zone; write one such as `Europe/Berlin`",
+                        OneLine(tz)
+                    ),
+                )
+            })?;
         Ok(Cron {
-            pattern,
+            pattern: parsed.pattern,
+            text: format!("{} in {}", parsed.text, zone.iana_name().unwrap_or("UTC")),
             zone,
-            text,
-            warning,
+            warning: parsed.warning,
         })
     }
 

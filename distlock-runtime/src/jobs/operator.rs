@@ -75,11 +75,12 @@ impl LockManager {
         let reached = number(&status, "/reached")
             .max(number(&status, "/since"))
             .unwrap_or(0);
-        let overdue = parsed
+        let is_overdue = parsed
             .as_ref()
-            .and_then(|schedule| schedule.after(reached).nth(1));
+            .and_then(|schedule| schedule.after(reached).nth(1))
+            .is_some_and(|due| due <= now());
         Ok(Some(JobStatus {
-            is_overdue: overdue.is_some_and(|overdue| overdue <= now()),
+            is_overdue,
             key: records.name,
             schedule,
             next_due: time(next_due),
@@ -104,15 +105,17 @@ impl LockManager {
     ///
     /// You can drop the future at any time.
     pub async fn jobs(&self, prefix: &str) -> Result<Vec<JobStatus>, LockError> {
-        let listed = self
+        let keys = self
             .store()
             .list_results(prefix, LISTED, TIMEOUT)
             .try_concat()
-            .await;
-        let keys = listed.map_err(|source| LockError::store("list the jobs", source))?;
+            .await
+            .map_err(|source| LockError::store("list the jobs", source))?;
         let mut jobs = Vec::new();
         for key in keys {
-            jobs.extend(self.job_status(key.trim_end_matches(LISTED)).await?);
+            if let Some(job) = self.job_status(key.trim_end_matches(LISTED)).await? {
+                jobs.push(job);
+            }
         }
         jobs.sort_by(|a, b| a.key.cmp(&b.key));
         Ok(jobs)

@@ -13,7 +13,7 @@
 use std::time::Duration;
 
 use super::records::{STARTED, number};
-use super::schedule::SKEW;
+use super::schedule::MAX_SKEW;
 use super::{Job, now};
 use crate::LockError;
 use crate::clock::Time;
@@ -42,7 +42,7 @@ impl Job {
         // it must not hold up this run.
         let ended = self
             .records
-            .status_at_once()
+            .try_status()
             .await
             .and_then(|status| number(&status, "/last/due"));
         if started
@@ -57,7 +57,7 @@ impl Job {
 
     /// Whether the run for `due` keeps earlier due times from running.
     fn run_counts(&self, due: u64) -> bool {
-        self.note_run(due);
+        self.track_run(due);
         due <= now()
             || self
                 .future_run
@@ -67,10 +67,10 @@ impl Job {
     }
 
     /// Starts the period for which a run counts, if it is in the future and new to this process.
-    pub(super) fn note_run(&self, due: u64) {
+    pub(super) fn track_run(&self, due: u64) {
         let mut run = self.future_run.lock();
         if due > now() && run.due != due {
-            let is_credible = run.due != 0 || due <= now() + SKEW.as_secs();
+            let is_credible = run.due != 0 || due <= now() + MAX_SKEW.as_secs();
             let period = Duration::from_secs(self.schedule.next(due).unwrap_or(due) - due);
             *run = FutureRun {
                 due,

@@ -9,7 +9,7 @@ use std::time::Duration;
 
 use serde_json::Value;
 
-use super::{NAME, now};
+use super::{RESULT_NAME, now};
 use crate::options::Options;
 use crate::{LockError, LockManager, LockRequest, Release};
 
@@ -21,6 +21,7 @@ pub(super) const LISTED: &str = "%distlock.job";
 /// The length of an [`era`]. It is well below the 365 days for which a record is kept.
 const ERA_SECS: u64 = 100 * 24 * 60 * 60;
 
+#[derive(Clone)]
 pub(super) struct Records {
     pub(super) locks: LockManager,
     /// The job's key.
@@ -29,10 +30,14 @@ pub(super) struct Records {
 }
 
 impl Records {
+    fn key(&self, suffix: impl Display) -> String {
+        format!("{}{suffix}", self.name)
+    }
+
     /// Asks for the lock on the job's key with this suffix.
     pub(super) fn lock(&self, suffix: impl Display) -> LockRequest {
         self.locks
-            .lock(format!("{}{suffix}", self.name))
+            .lock(self.key(suffix))
             .with(|_| self.options)
             .fencing_token(false)
     }
@@ -40,13 +45,17 @@ impl Records {
     /// Looks without a lock, so it needs no right to write.
     pub(super) async fn has_status(&self) -> Result<bool, LockError> {
         for suffix in [STATUS, COPY] {
-            match self.locks.status(format!("{}{suffix}", self.name)).await {
-                Ok(found) if found.result.is_some() || found.is_held() => return Ok(true),
-                Ok(_) | Err(LockError::InvalidKey { .. }) => {}
-                Err(error) => return Err(error),
+            match self.exists(suffix).await {
+                Ok(false) | Err(LockError::InvalidKey { .. }) => {}
+                found => return found,
             }
         }
         Ok(false)
+    }
+
+    pub(super) async fn exists(&self, suffix: impl Display) -> Result<bool, LockError> {
+        let found = self.locks.status(self.key(suffix)).await?;
+        Ok(found.result.is_some() || found.is_held())
     }
 
     pub(super) async fn status(&self) -> Result<Option<Value>, LockError> {
@@ -57,16 +66,13 @@ impl Records {
     }
 
     /// Returns `None` also if the status is being replaced, or can't be read now.
-    pub(super) async fn status_at_once(&self) -> Option<Value> {
+    pub(super) async fn try_status(&self) -> Option<Value> {
         let options = self.options.wait(Duration::ZERO).retry(0);
-        Records {
-            locks: self.locks.clone(),
-            name: self.name.clone(),
+        let records = Records {
             options,
-        }
-        .read(STATUS)
-        .await
-        .ok()?
+            ..self.clone()
+        };
+        records.read(STATUS).await.ok()?
     }
 
     /// Replaces the status by what `change` returns for it, and returns that. The lock keeps other
@@ -77,9 +83,11 @@ impl Records {
     ) -> Result<Value, LockError> {
         let replace = async {
             self.replace(LISTED, era().into()).await?;
-            let (status, copy) = match self.read(STATUS).await? {
-                None => (None, self.read(COPY).await?),
-                status => (status, None),
+            let status = self.read(STATUS).await?;
+            let copy = if status.is_none() {
+                self.read(COPY).await?
+            } else {
+                None
             };
             let new = change(status.clone().or(copy.clone()).unwrap_or_default());
             // Without a status, the copy is all that a crash has left, so it stays until the status
@@ -100,7 +108,7 @@ impl Records {
     pub(super) async fn read(&self, suffix: &str) -> Result<Option<Value>, LockError> {
         // The call's function runs only if there is no record. It then fails with `None`, so
         // nothing is saved. The call's own errors are `Some`.
-        match self.call(suffix, Err(None)).await {
+        match self.get_or_save(suffix, Err(None)).await {
             Ok(saved) => Ok(Some(saved)),
             Err(None | Some(LockError::UnreadableResult { .. })) => Ok(None),
             Err(Some(error)) => Err(error),
@@ -108,23 +116,20 @@ impl Records {
     }
 
     pub(super) async fn replace(&self, suffix: &str, new: Value) -> Result<(), LockError> {
-        match self.call(suffix, Ok(new.clone())).await {
+        match self.get_or_save(suffix, Ok(new.clone())).await {
             Ok(saved) if saved == new => return Ok(()),
             Ok(_) | Err(LockError::UnreadableResult { .. }) => self.forget(suffix).await?,
             Err(error) => return Err(error),
         }
-        self.call(suffix, Ok(new)).await.map(drop)
+        self.get_or_save(suffix, Ok(new)).await.map(drop)
     }
 
     async fn forget(&self, suffix: &str) -> Result<(), LockError> {
-        self.locks
-            .forget(format!("{}{suffix}", self.name))
-            .await
-            .map(drop)
+        self.locks.forget(self.key(suffix)).await.map(drop)
     }
 
     /// Returns the saved record. If there is none, this returns `otherwise`, and saves an `Ok`.
-    async fn call<E: From<LockError>>(
+    async fn get_or_save<E: From<LockError>>(
         &self,
         suffix: &str,
         otherwise: Result<Value, E>,
@@ -132,14 +137,10 @@ impl Records {
         let request = self
             .lock(suffix)
             .reentrant(true)
-            .release(Release::Confirmed);
-        Box::pin(
-            request
-                .idempotent(Options::MAX_KEEP)
-                .name(NAME)
-                .run(async { otherwise }),
-        )
-        .await
+            .release(Release::Confirmed)
+            .idempotent(Options::MAX_KEEP)
+            .name(RESULT_NAME);
+        Box::pin(request.run(async { otherwise })).await
     }
 }
 

@@ -14,10 +14,10 @@ type JobId = (usize, String);
 static RUNNING: Mutex<BTreeMap<JobId, usize>> = Mutex::new(BTreeMap::new());
 
 /// Counts a job as running until this is dropped.
-pub(super) struct Running(JobId);
+pub(super) struct RunningGuard(JobId);
 
-impl Running {
-    pub(super) fn enter(job: &Job) -> Running {
+impl RunningGuard {
+    pub(super) fn enter(job: &Job) -> RunningGuard {
         let id = (
             Arc::as_ptr(&job.records.locks.store()).addr(),
             job.records.name.clone(),
@@ -29,13 +29,16 @@ impl Running {
             .or_insert(1);
         if count > 1 {
             job.log.advise(
-                "another job of this process has the same key, so only one of them runs at a due time of both",
-                "give each job its own key; to make them exclude each other, schedule them with `lock_all([own, shared])`",
+                "another job of this process has the same key, so only one of them runs at a due \
+                 time of both",
+                "give each job its own key; to make them exclude each other, schedule them with \
+                 `lock_all([own, shared])`",
             );
         }
         if Lease::current().is_some() {
             job.log.advise(
-                "a job was started inside a locked function or another job, which can't end before the shutdown",
+                "a job was started inside a locked function or another job, which can't end before \
+                 the shutdown",
                 "spawn the job as a task of its own, unless the function is a leader",
             );
         }
@@ -43,11 +46,11 @@ impl Running {
             job.log
                 .advise("the cron expression may not mean what it seems to", advice);
         }
-        Running(id)
+        RunningGuard(id)
     }
 }
 
-impl Drop for Running {
+impl Drop for RunningGuard {
     fn drop(&mut self) {
         let mut running = RUNNING.lock();
         if let Some(count) = running.remove(&self.0).filter(|count| *count > 1) {

@@ -13,7 +13,7 @@ use crate::options::Options;
 const MAX_ATTEMPTS: u32 = 100;
 
 /// The clocks of the replicas may differ by this much, also if the job is due each second.
-pub(super) const SKEW: Duration = Duration::from_secs(3_600);
+pub(super) const MAX_SKEW: Duration = Duration::from_secs(3_600);
 
 const FIRST_PAUSE: Duration = Duration::from_secs(10);
 
@@ -165,23 +165,23 @@ impl Schedule {
     /// The last due time from `first` to `now`. It looks ever further back, because `first` may be
     /// long ago.
     pub(super) fn latest(&self, first: u64, now: u64) -> u64 {
-        let spans = successors(Some(64_u64), |span| {
+        let mut spans = successors(Some(64_u64), |span| {
             span.checked_mul(2)
                 .filter(|span| span / 2 < now.saturating_sub(first))
         });
-        let mut found = spans.filter_map(|span| {
+        let found = spans.find_map(|span| {
             self.after(now.saturating_sub(span))
                 .take_while(|due| *due <= now)
                 .last()
         });
-        found.next().unwrap_or(first).max(first)
+        found.unwrap_or(first).max(first)
     }
 
     /// For how long the outcome of a run is kept: for three periods, and for the replica whose
     /// clock is last.
     pub(super) fn keep(&self, due: u64) -> Duration {
         let periods = self.after(due).take(3).last().unwrap_or(due) - due;
-        (Duration::from_secs(periods) + SKEW).min(Options::MAX_KEEP)
+        (Duration::from_secs(periods) + MAX_SKEW).min(Options::MAX_KEEP)
     }
 
     /// The pause after a failed attempt. All pauses together take at most half of the time in which
@@ -191,10 +191,10 @@ impl Schedule {
     /// also if its clock is a little ahead.
     pub(super) fn pause_after(&self, due: u64, attempt: u32, has_failed: bool) -> Duration {
         let period = Duration::from_secs(self.next(due).unwrap_or(u64::MAX) - due);
-        let longest = period.min(self.start_within.unwrap_or(period)) / (2 * self.attempts);
+        let max_pause = period.min(self.start_within.unwrap_or(period)) / (2 * self.attempts);
         let pause = FIRST_PAUSE
             .saturating_mul(2_u32.saturating_pow(attempt - 1))
-            .min(longest);
+            .min(max_pause);
         if has_failed {
             pause
         } else {

@@ -11,7 +11,7 @@ use std::collections::BTreeMap;
 use serde_json::{Value, json};
 
 use super::records::{STATUS, era, number, text};
-use super::schedule::SKEW;
+use super::schedule::MAX_SKEW;
 use super::{Job, Schedule, now};
 use crate::LockError;
 use crate::events::Outcome;
@@ -34,12 +34,11 @@ impl Job {
             match self.register_once(start).await {
                 Ok(status) => break status,
                 Err(error) => {
-                    if !std::mem::replace(&mut has_failed, true)
-                        && !matches!(error, LockError::ShuttingDown)
-                    {
+                    if !has_failed && !matches!(error, LockError::ShuttingDown) {
                         self.log.status_not_saved(&error);
                     }
-                    self.recover(error).await?;
+                    has_failed = true;
+                    self.back_off(error).await?;
                 }
             }
         };
@@ -49,7 +48,7 @@ impl Job {
             .max(since)
             .min(start);
         self.report_success(success, number(&status, "/success/ended"));
-        self.note_run(number(&status, "/last/due").unwrap_or(0));
+        self.track_run(number(&status, "/last/due").unwrap_or(0));
         Ok(self
             .missed_due_time(&status, start)
             .map_or(start, |missed| missed - 1))
@@ -109,7 +108,7 @@ impl Job {
 
     /// Notes an outcome that this replica has decided, and reports the due times before it that
     /// nobody has reached.
-    pub(super) async fn record(&self, due: u64, attempt: u32, outcome: &Outcome) {
+    pub(super) async fn record_outcome(&self, due: u64, attempt: u32, outcome: &Outcome) {
         let mut reached = due;
         let change = |old: Value| {
             let mut schedules = schedules(&old);
@@ -125,8 +124,8 @@ impl Job {
                     || next_due(schedule, reached_by_any.max(*since))
                         .is_some_and(|next| next >= due)
             });
-            let news = self.news(&old, due, attempt, outcome);
-            merged(self.with_own_schedule(schedules, old, due - 1), news)
+            let changes = self.changed_fields(&old, due, attempt, outcome);
+            merged(self.with_own_schedule(schedules, old, due - 1), changes)
         };
         match self.records.change_status(change).await {
             Ok(_) => self.log.missed(
@@ -139,35 +138,36 @@ impl Job {
     }
 
     /// Returns the members of the status that an outcome changes.
-    fn news(&self, old: &Value, due: u64, attempt: u32, outcome: &Outcome) -> Value {
+    fn changed_fields(&self, old: &Value, due: u64, attempt: u32, outcome: &Outcome) -> Value {
         let run = merged(encode(outcome), json!({ "due": due }));
         let has_run = !matches!(outcome, Outcome::Skipped);
         let has_failed = matches!(outcome, Outcome::Failed { .. });
-        let news = [
-            ("reached", "/reached", json!(due), true),
-            (
-                "done",
-                "/done",
-                json!(due),
-                !has_failed || attempt == self.schedule.attempts,
-            ),
-            ("last", "/last/due", run.clone(), has_run),
-            ("success", "/success/due", run, has_run && !has_failed),
-        ];
+
         // A late outcome must not replace that of a later due time. But a due time in the future
         // may come from a clock that has since been corrected. If this one has run, `start_run` has
         // decided so. If it was skipped, only a time beyond the allowed skew is replaced.
         let horizon = if has_run {
             now()
         } else {
-            now() + SKEW.as_secs()
+            now() + MAX_SKEW.as_secs()
         };
-        let has_later =
-            |path| number(old, path).is_some_and(|later| later > due && later <= horizon);
-        let news = news
-            .into_iter()
-            .filter(|(_, path, _, applies)| *applies && !has_later(path));
-        news.map(|(name, _, value, _)| (name, value)).collect()
+        let mut fields = Vec::new();
+        let mut set = |name, due_path, value| {
+            if !number(old, due_path).is_some_and(|later| later > due && later <= horizon) {
+                fields.push((name, value));
+            }
+        };
+        set("reached", "/reached", json!(due));
+        if !has_failed || attempt == self.schedule.attempts {
+            set("done", "/done", json!(due));
+        }
+        if has_run {
+            set("last", "/last/due", run.clone());
+        }
+        if has_run && !has_failed {
+            set("success", "/success/due", run);
+        }
+        Value::from_iter(fields)
     }
 
     /// The status lacks a run that still goes on, and one whose process has crashed after saving
@@ -179,12 +179,8 @@ impl Job {
             .take_while(|missed| *missed < due)
             .take(MAX_SKIPPED);
         while let Some(first) = missed.next() {
-            let found = self
-                .records
-                .locks
-                .status(format!("{}@{first}", self.records.name))
-                .await;
-            if !found.is_ok_and(|found| found.result.is_some() || found.is_held()) {
+            let exists = self.records.exists(format!("@{first}")).await;
+            if !exists.unwrap_or(false) {
                 return 1 + missed.count();
             }
         }
@@ -199,8 +195,8 @@ fn schedules(status: &Value) -> BTreeMap<String, u64> {
         .get("schedules")
         .and_then(Value::as_object)
         .into_iter()
-        .flatten();
-    let known = known.filter_map(|(schedule, since)| Some((schedule.clone(), since.as_u64()?)));
+        .flatten()
+        .filter_map(|(schedule, since)| Some((schedule.clone(), since.as_u64()?)));
     text(status, "/schedule")
         .zip(number(status, "/since"))
         .into_iter()
@@ -216,7 +212,8 @@ pub(super) fn encode(outcome: &Outcome) -> Value {
     match outcome {
         Outcome::Succeeded { ended } => json!({ "result": "succeeded", "ended": ended }),
         Outcome::Failed { ended, error } => {
-            json!({ "result": "failed", "ended": ended, "error": error.chars().take(MAX_ERROR_CHARS).collect::<String>() })
+            let error: String = error.chars().take(MAX_ERROR_CHARS).collect();
+            json!({ "result": "failed", "ended": ended, "error": error })
         }
         Outcome::Skipped => json!({ "result": "skipped" }),
     }

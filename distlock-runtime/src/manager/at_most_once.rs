@@ -118,37 +118,32 @@ impl<'a, T, E> AtMostOnceRequest<'a, T, E> {
     ///
     /// If the returned future is dropped while `future` runs, the key is in doubt.
     /// [`on_drop`](Self::on_drop) prevents that.
-    pub async fn run<F>(self, future: F) -> Result<T, E>
+    pub async fn run<F>(mut self, future: F) -> Result<T, E>
     where
         F: Future<Output = Result<T, E>>,
         T: Serialize + DeserializeOwned,
         E: From<LockError>,
     {
-        let AtMostOnceRequest {
-            request,
-            definite,
-            mut recover,
-        } = self;
         let cell = LeaseCell::default();
         let held = cell.clone();
         let gated = async move {
             let mut gate = Gate::new(held.get().and_then(|held| held.attempt.clone()), false);
             while gate.needs_recovery().await {
-                if let Some(recover) = &mut recover
+                if let Some(recover) = &mut self.recover
                     && let Some(found) = recover().await?
                 {
                     return Ok(found);
                 }
             }
             let returned = future.await;
-            if let (Err(error), Some(is_definite)) = (&returned, definite)
+            if let (Err(error), Some(is_definite)) = (&returned, self.definite)
                 && is_definite(error)
             {
                 gate.had_no_effect();
             }
             returned
         };
-        request.run_with(Some(cell), gated).await
+        self.request.run_with(Some(cell), gated).await
     }
 }
 

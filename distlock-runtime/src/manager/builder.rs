@@ -321,16 +321,17 @@ impl LockManagerBuilder {
         };
         let config = given.or(*self.file);
         let defaults = config.defaults(self.defaults)?;
-        let unset = || {
-            invalid(
-                "url",
-                "none is set; call `.url(\"redis://host\")` on the builder, or `.env()` with DISTLOCK_URL",
-            )
-        };
+
         let source = self
             .source
             .or(config.url.clone().map(Source::Url))
-            .ok_or_else(unset)?;
+            .ok_or_else(|| {
+                invalid(
+                    "url",
+                    "none is set; call `.url(\"redis://host\")` on the builder, or `.env()` with \
+                     DISTLOCK_URL",
+                )
+            })?;
         let owner = config.owner.clone().unwrap_or_else(default_owner);
         let store = source.open(config.store(self.store)?)?;
         check_owner(&owner)?;
@@ -353,12 +354,10 @@ impl LockManagerBuilder {
 impl fmt::Debug for LockManagerBuilder {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         // A URL, a client and a certificate may have a secret in them.
-        let LockManagerBuilder {
-            given, shown_keys, ..
-        } = self;
+
         f.debug_struct("LockManagerBuilder")
-            .field("given", given)
-            .field("shown_keys", shown_keys)
+            .field("given", &self.given)
+            .field("shown_keys", &self.shown_keys)
             .finish_non_exhaustive()
     }
 }

@@ -35,7 +35,12 @@ macro_rules! config {
             const NAMES: &[&str] = &[$(stringify!($name)),*];
 
             /// Sets a setting that has no value yet. `origin` is what messages call a file.
-            fn fill(&mut self, name: &str, origin: &'static str, value: &OsString) -> Result<(), String> {
+            fn fill(
+                &mut self,
+                name: &str,
+                origin: &'static str,
+                value: &OsString,
+            ) -> Result<(), String> {
                 $(if name == stringify!($name) && self.$name.is_none() {
                     self.$name = Some($parse(Value { origin, value })?);
                 })*
@@ -90,8 +95,8 @@ impl Config {
                 crate::events::prefix_cleaned();
             }
             if let Some(value) = value {
-                let wrong = |why| invalid(name, format!("invalid value in {variable}: {why}"));
-                self.fill(name, variable, &value).map_err(wrong)?;
+                self.fill(name, variable, &value)
+                    .map_err(|why| invalid(name, format!("invalid value in {variable}: {why}")))?;
             }
         }
         Ok(self)
@@ -100,9 +105,10 @@ impl Config {
 
 /// Removes what comes along from files and terminals. An empty value is unset.
 fn cleaned(value: OsString) -> Option<OsString> {
-    let value = value
-        .into_string()
-        .map_or_else(|bytes| bytes, |text| unquoted(&text).into());
+    let value = match value.into_string() {
+        Ok(text) => unquoted(&text).into(),
+        Err(bytes) => bytes,
+    };
     (!value.is_empty()).then_some(value)
 }
 
@@ -125,11 +131,13 @@ impl Value<'_> {
     fn prefix(self) -> Result<String, String> {
         let text = self.text()?;
         let why = if text.contains(" #") {
-            "it has a comment, which would be part of the lock's name; move that to a line of its own"
+            "it has a comment, which would be part of the lock's name; move that to a line of its \
+             own"
         } else if text.contains('\r') {
             "it has a carriage return; convert the file that it comes from to Unix line endings"
         } else if text.contains('\u{feff}') || unquoted(&text) != text {
-            "it has a byte order mark, white space or quotes, which would be part of the lock's name; remove them"
+            "it has a byte order mark, white space or quotes, which would be part of the lock's \
+             name; remove them"
         } else {
             return Ok(text);
         };
@@ -166,19 +174,11 @@ impl Value<'_> {
 /// The URL may have a password.
 impl fmt::Debug for Config {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let Config {
-            owner,
-            ttl,
-            wait,
-            retry,
-            ..
-        } = self;
-        let mut fields = f.debug_struct("Config");
-        fields
-            .field("owner", owner)
-            .field("ttl", ttl)
-            .field("wait", wait)
-            .field("retry", retry)
+        f.debug_struct("Config")
+            .field("owner", &self.owner)
+            .field("ttl", &self.ttl)
+            .field("wait", &self.wait)
+            .field("retry", &self.retry)
             .finish_non_exhaustive()
     }
 }
@@ -197,8 +197,10 @@ impl<'de> serde::Deserialize<'de> for Config {
             ));
         };
         for (given, value) in settings {
-            let name = Config::NAMES.iter().find(|name| **name == given);
-            let name = name.ok_or_else(|| Error::unknown_field(&given, Config::NAMES))?;
+            let name = Config::NAMES
+                .iter()
+                .find(|name| **name == given)
+                .ok_or_else(|| Error::unknown_field(&given, Config::NAMES))?;
             let wrong = |why: &str| Error::custom(format!("invalid value of `{name}`: {why}"));
             let text = match value {
                 Value::Null => continue,

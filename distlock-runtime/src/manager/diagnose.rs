@@ -1,10 +1,10 @@
 //! Checks a store's setup: its own settings, and what every store must allow.
 
-use std::slice::from_ref;
 use std::sync::OnceLock;
 use std::time::Duration;
 
 use futures_util::TryStreamExt;
+use futures_util::future::ok;
 
 use crate::clock::Time;
 use crate::store::{Acquired, Cause, Finding, Lock, LockMode, Save, Severity, Store, StoreError};
@@ -17,7 +17,7 @@ const PINGS: usize = 9;
 const PROBE_TTL: Duration = Duration::from_secs(20);
 
 /// The checks whose errors keep a lock from being acquired.
-const CAUSES: [&str; 3] = ["version", "tables", "replicas"];
+const ROOT_CAUSES: [&str; 3] = ["version", "tables", "replicas"];
 
 impl LockManager {
     /// Checks whether the store is set up for locks, and says what to change: version, permissions,
@@ -32,7 +32,8 @@ impl LockManager {
     ///
     /// If the future is dropped, such a lock may stay for 20 seconds.
     pub async fn diagnose(&self) -> Vec<Finding> {
-        let (store, timeout) = (&*self.engine.store, self.operator_timeout());
+        let store = &*self.engine.store;
+        let timeout = self.operator_timeout();
         // The checks below name a missing right.
         if let Err(error) = store.connect().await
             && !error.is(Cause::IncompleteRights)
@@ -44,16 +45,14 @@ impl LockManager {
             )];
         }
         let mut findings = store.diagnose(timeout).await;
-        let (key, token) = (
-            format!("distlock-doctor:{}", task::uuid()),
-            Token::new(false),
-        );
+        let key = format!("distlock-doctor:{}", task::uuid());
+        let token = Token::new(false);
         let lock = Lock {
             owner: &self.engine.owner,
             timeout,
             ..Lock::new(&key, token.as_str(), PROBE_TTL)
         };
-        match cycle(store, lock, async || Ok(())).await {
+        match probe(store, lock, ok(())).await {
             Ok(_) => {
                 findings.extend(features(store, lock).await);
                 findings.push(latency(store, lock, self.engine.defaults.command_timeout).await);
@@ -61,7 +60,7 @@ impl LockManager {
             // An old version, a missing table or a replica explains that, and no right is missing.
             Err(_)
                 if findings.iter().any(|finding| {
-                    CAUSES.contains(&finding.check) && finding.severity == Severity::Error
+                    ROOT_CAUSES.contains(&finding.check) && finding.severity == Severity::Error
                 }) => {}
             Err(error) => findings.push(refused(Severity::Error, "locks", &error)),
         }
@@ -79,92 +78,66 @@ async fn features(store: &dyn Store, lock: Lock<'_>) -> Vec<Finding> {
         keep: PROBE_TTL,
         late: false,
     });
-    let nothing = async || Ok(());
     let mut findings = Vec::new();
-    let mut failures = Vec::new();
-    match fencing(
-        store,
-        Lock {
-            fenced: true,
-            ..fenced
-        },
-    )
-    .await
-    {
-        Ok(finding) => findings.extend(finding),
-        Err(error) => failures.push(("fencing tokens", error)),
+    let mut results = Vec::new();
+    let fenced = Lock {
+        fenced: true,
+        ..fenced
+    };
+    match fencing(store, fenced).await {
+        Ok(Some(finding)) => findings.push(finding),
+        Ok(None) => {}
+        Err(error) => results.push(("fencing tokens", Err(error))),
     }
+    let shared = Lock {
+        mode: LockMode::Permits(2),
+        ..shared
+    };
+    let result = Lock {
+        idempotent: true,
+        save,
+        ..result
+    };
     for (feature, lock) in [
-        (
-            "readers and permits",
-            Lock {
-                mode: LockMode::Permits(2),
-                ..shared
-            },
-        ),
-        (
-            "idempotent calls",
-            Lock {
-                idempotent: true,
-                save,
-                ..result
-            },
-        ),
+        ("readers and permits", shared),
+        ("idempotent calls", result),
     ] {
         if store.check(&lock).is_ok() {
-            failures.extend(
-                cycle(store, lock, nothing)
-                    .await
-                    .err()
-                    .map(|error| (feature, error)),
-            );
+            results.push((feature, probe(store, lock, ok(())).await.map(drop)));
         }
     }
-    let inspect = async || {
+    let inspect = async {
         store
             .status(revoked)
             .await
             .and(store.revoke(revoked).await)
             .map(drop)
     };
-    failures.extend(
-        cycle(store, revoked, inspect)
-            .await
-            .err()
-            .map(|error| ("`status` and `revoke`", error)),
-    );
-    failures.extend(
-        store
-            .list(lock.key, lock.timeout)
-            .try_next()
-            .await
-            .err()
-            .map(|error| ("lists", error)),
-    );
-    failures.extend(
-        wait(
-            store,
-            Lock {
-                waits: true,
-                ..queue
-            },
-        )
-        .await
-        .err()
-        .map(|error| ("queues", error)),
-    );
-    failures.retain(|(_, error)| !error.is(Cause::NotImplemented));
-    if failures.is_empty() {
+    let inspected = probe(store, revoked, inspect).await;
+    results.push(("`status` and `revoke`", inspected.map(drop)));
+    let listed = store.list(lock.key, lock.timeout).try_next().await;
+    results.push(("lists", listed.map(drop)));
+    let queue = Lock {
+        waits: true,
+        ..queue
+    };
+    results.push(("queues", wait(store, queue).await));
+
+    let mut all_work = true;
+    for (feature, result) in results {
+        if let Err(error) = result
+            && !error.is(Cause::NotImplemented)
+        {
+            all_work = false;
+            findings.push(refused(Severity::Warning, feature, &error));
+        }
+    }
+    if all_work {
         findings.push(Finding::ok(
             "permissions",
             "locks and all their features work",
         ));
     }
-    findings.extend(
-        failures
-            .iter()
-            .map(|(feature, error)| refused(Severity::Warning, feature, error)),
-    );
     findings
 }
 
@@ -175,14 +148,14 @@ async fn fencing(store: &dyn Store, lock: Lock<'_>) -> Result<Option<Finding>, S
         return Ok(None);
     }
     let token = Token::new(false);
-    let first = cycle(store, lock, async || Ok(())).await?;
-    let second = cycle(
+    let first = probe(store, lock, ok(())).await?;
+    let second = probe(
         store,
         Lock {
             token: token.as_str(),
             ..lock
         },
-        async || Ok(()),
+        ok(()),
     )
     .await?;
     let found = match first.zip(second) {
@@ -203,24 +176,24 @@ async fn fencing(store: &dyn Store, lock: Lock<'_>) -> Result<Option<Finding>, S
 
 /// Acquires, renews and releases a lock, and does `held` in between. A result is saved and
 /// forgotten. Returns the fencing token.
-async fn cycle<F: Future<Output = Result<(), StoreError>>>(
+async fn probe(
     store: &dyn Store,
     lock: Lock<'_>,
-    held: impl FnOnce() -> F,
+    while_held: impl Future<Output = Result<(), StoreError>>,
 ) -> Result<Option<FencingToken>, StoreError> {
-    let (plain, locks) = ([Lock { save: None, ..lock }], [lock]);
+    let plain = [Lock { save: None, ..lock }];
     let worked = async {
         let fencing_token = granted(&store.acquire(&plain).await?)?;
         let failure = OnceLock::new();
         store
-            .renew(&plain, &|_, answer| note(&failure, answer))
+            .renew(&plain, &|_, answer| keep_error(&failure, answer))
             .await;
         failure.into_inner().map_or(Ok(()), Err)?;
-        held().await?;
+        while_held.await?;
         Ok(fencing_token)
-    };
-    let worked = worked.await;
-    let released = release(store, &locks).await;
+    }
+    .await;
+    let released = release(store, lock).await;
     let forgotten = if lock.save.is_some() {
         store.forget(lock).await.map(drop)
     } else {
@@ -234,24 +207,24 @@ async fn wait(store: &dyn Store, lock: Lock<'_>) -> Result<(), StoreError> {
     let Some(waiting) = store.wait(lock, &|_| ()) else {
         return Ok(());
     };
-    let late = |_| Err(StoreError::unanswered("a free lock wasn't granted in time"));
+
     let waited = tokio::time::timeout(lock.timeout, waiting)
         .await
-        .unwrap_or_else(late);
+        .unwrap_or_else(|_| Err(StoreError::unanswered("a free lock wasn't granted in time")));
     waited
         .and_then(|acquired| granted(&acquired))
-        .and(release(store, from_ref(&lock)).await)
+        .and(release(store, lock).await)
 }
 
-async fn release(store: &dyn Store, locks: &[Lock<'_>]) -> Result<(), StoreError> {
+async fn release(store: &dyn Store, lock: Lock<'_>) -> Result<(), StoreError> {
     let failure = OnceLock::new();
     store
-        .release(locks, &|_, answer| note(&failure, answer))
+        .release(&[lock], &|_, answer| keep_error(&failure, answer))
         .await;
     failure.into_inner().map_or(Ok(()), Err)
 }
 
-fn note<T>(failure: &OnceLock<StoreError>, answer: Result<T, StoreError>) {
+fn keep_error<T>(failure: &OnceLock<StoreError>, answer: Result<T, StoreError>) {
     if let Err(error) = answer {
         failure.get_or_init(|| error);
     }
@@ -284,13 +257,15 @@ async fn latency(store: &dyn Store, lock: Lock<'_>, command_timeout: Duration) -
         return Finding::ok("latency", found);
     }
     let fix = format!(
-        "move the store closer, or raise `command_timeout` from {command_timeout:?}, and `ttl` with it"
+        "move the store closer, or raise `command_timeout` from {command_timeout:?}, and `ttl` \
+         with it"
     );
     Finding::warning("latency", found, fix)
 }
 
 fn refused(severity: Severity, what: &str, error: &StoreError) -> Finding {
-    let fix = "grant the right or change the setting that the store names; the guide to the store lists what it needs";
+    let fix = "grant the right or change the setting that the store names; the guide to the store \
+               lists what it needs";
     Finding::problem(
         severity,
         "permissions",

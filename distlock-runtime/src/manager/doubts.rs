@@ -33,8 +33,10 @@ impl LockManager {
     /// # Ok(()) }
     /// ```
     pub async fn doubts(&self, prefix: &str) -> Result<Vec<Doubt>, LockError> {
-        let doubts = self.engine.doubts(prefix, self.operator_timeout()).await;
-        doubts.map_err(|source| LockError::store("list the keys in doubt", source))
+        self.engine
+            .doubts(prefix, self.operator_timeout())
+            .await
+            .map_err(|source| LockError::store("list the keys in doubt", source))
     }
 
     /// Tells who has left `key` in doubt, and when. Returns `None` if the key has a result, if its
@@ -45,8 +47,10 @@ impl LockManager {
     /// [`LockError::InvalidKey`] if it isn't a key, and those of [`doubts`](Self::doubts).
     pub async fn doubt(&self, key: impl Into<String>) -> Result<Option<Doubt>, LockError> {
         let key = Key::new(key.into())?;
-        let doubt = self.engine.doubt(&key, self.operator_timeout()).await;
-        doubt.map_err(|source| LockError::store(format!("read the mark of `{key}`"), source))
+        self.engine
+            .doubt(&key, self.operator_timeout())
+            .await
+            .map_err(|source| LockError::store(format!("read the mark of `{key}`"), source))
     }
 
     /// Ends a doubt with the result that you have found out. Later calls get `result` as if their

@@ -114,25 +114,19 @@ impl Caller {
     }
 
     fn spawn(self, call: BoxFuture<'static, ()>) {
-        let Caller {
-            runtime,
-            span,
-            subscriber,
-            manager,
-            locks,
-        } = self;
-        let call = locks.lend_to(call);
+        let call = self.locks.lend_to(call);
         let call = async move {
-            match manager {
+            match self.manager {
                 Some(manager) => manager.scope(call).await,
                 None => call.await,
             }
         };
-        let call = call.instrument(span).with_subscriber(subscriber);
-        match runtime {
-            Some(runtime) => task::spawn_on(&runtime, call),
+        let call = call.instrument(self.span).with_subscriber(self.subscriber);
+        if let Some(runtime) = self.runtime {
+            task::spawn_on(&runtime, call);
+        } else {
             // If no thread can be started, the call is dropped as with `on_drop = cancel`.
-            None => drop(task::start("distlock-finish", call)),
+            let _ = task::start("distlock-finish", call);
         }
     }
 }

@@ -55,16 +55,17 @@ impl LockManager {
             .values()
             .map(|key| Box::pin(self.engine.admission().breaker.ping(key)))
             .collect();
-        let failed = |source| LockError::store("ping the store", source);
-        select_ok(pings).await.map(drop).map_err(failed)
+
+        select_ok(pings)
+            .await
+            .map(drop)
+            .map_err(|source| LockError::store("ping the store", source))
     }
 
     pub(super) fn connect_in_background(&self) -> Result<(), LockError> {
-        let (store, breaker, key) = (
-            self.store(),
-            self.engine.admission().breaker.clone(),
-            sample(0)?,
-        );
+        let store = self.store();
+        let breaker = self.engine.admission().breaker.clone();
+        let key = sample(0)?;
         task::spawn_on(self.engine.watchdog.ensure_running()?, async move {
             let Err(error) = store.connect().await else {
                 return;
@@ -73,7 +74,7 @@ impl LockManager {
             events::not_connected(&error);
             // A store checks its server, and begins its upkeep, when it connects.
             if breaker.recovery(&key.into()).await {
-                drop(store.connect().await);
+                let _ = store.connect().await;
             }
         });
         Ok(())

@@ -131,11 +131,10 @@ impl IdempotentRequest {
         T: Serialize + DeserializeOwned,
         E: From<LockError>,
     {
-        let IdempotentRequest { request, identity } = self;
         let settling = by_outcome().saving(Returned::new().saving());
         let result_type = settling.result_type();
-        let prepared = identity.and_then(|identity| {
-            request.prepare(Identity {
+        let prepared = self.identity.and_then(|identity| {
+            self.request.prepare(Identity {
                 result_type,
                 ..identity
             })

@@ -6,7 +6,7 @@ use std::time::Duration;
 use futures_util::future::{Either, select};
 
 use super::LockRequest;
-use crate::call::{Engine, LeaseCell, Prepared, by_outcome, of_prepared, run};
+use crate::call::{Engine, LeaseCell, by_outcome, of_prepared, run};
 use crate::clock::Time;
 use crate::request::Identity;
 use crate::{Lease, LockError, LostReason};
@@ -61,28 +61,23 @@ impl LockRequest {
         self,
         mut task: impl FnMut(Lease) -> F,
     ) -> Result<Option<F::Output>, LockError> {
-        let LockRequest {
-            engine,
-            keys,
-            options,
-        } = self;
-        let options = options.leading()?;
+        let engine = self.engine;
+        let options = self.options.leading()?;
         engine.watchdog.ensure_not_forked()?;
         while !engine.is_closing() {
             let request = LockRequest {
                 engine: engine.clone(),
-                keys: keys.clone(),
+                keys: self.keys.clone(),
                 options,
             };
-            let (prepared, cell) = (request.prepare(Identity::default())?, LeaseCell::default());
+            let mut prepared = request.prepare(Identity::default())?;
+            let cell = LeaseCell::default();
+            prepared.lease = Some(cell.clone());
             let lease = || {
                 cell.get()
                     .map_or_else(Lease::none, |held| held.lease.clone())
             };
-            let prepared = Prepared {
-                lease: Some(cell.clone()),
-                ..prepared
-            };
+
             let campaign = run(
                 of_prepared(Ok(prepared)),
                 async { Ok(task(lease()).await) },

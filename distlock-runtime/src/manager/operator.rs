@@ -44,7 +44,7 @@ impl LockManager {
         let key = Key::new(key.into())?;
         self.engine
             .store
-            .status(self.about(&key))
+            .status(self.lock_for(&key))
             .await
             .map_err(|error| failed("look at", &key, error))
     }
@@ -73,12 +73,11 @@ impl LockManager {
     /// # Ok(()) }
     /// ```
     pub fn list<'a>(&'a self, prefix: &'a str) -> LockList<'a> {
-        let failed = |source| LockError::store("list the locks", source);
         let pages = self
             .engine
             .store
             .list(prefix, self.operator_timeout())
-            .map_err(failed);
+            .map_err(|source| LockError::store("list the locks", source));
         LockList(
             pages
                 .map_ok(|page| stream::iter(page).map(Ok))
@@ -126,7 +125,7 @@ impl LockManager {
         let holders = self
             .engine
             .store
-            .revoke(self.about(&key))
+            .revoke(self.lock_for(&key))
             .await
             .map_err(|error| failed("revoke", &key, error))?;
         let (revoked, others): (Vec<_>, Vec<_>) = holders
@@ -157,7 +156,7 @@ impl LockManager {
         self.engine.defaults.command_timeout.max(MIN_TIMEOUT)
     }
 
-    fn about<'a>(&self, key: &'a Key) -> Lock<'a> {
+    fn lock_for<'a>(&self, key: &'a Key) -> Lock<'a> {
         Lock {
             timeout: self.operator_timeout(),
             ..Lock::new(key.as_str(), "", Duration::ZERO)

@@ -206,7 +206,8 @@ impl LockRequest {
             ..
         } = self.prepare(Identity::default())?;
         let context = &acquisition.request.context;
-        let (call, part) = (context.span.clone(), context.acquiring());
+        let call = context.span.clone();
+        let part = context.acquiring();
         acquire_guard(engine, acquisition)
             .instrument(part)
             .instrument(call)

@@ -60,9 +60,12 @@ impl Lease {
         F: FnOnce() -> T + Send + 'static,
         T: Send + 'static,
     {
-        let (lease, span, (sender, receiver)) = (self.clone(), Span::current(), oneshot::channel());
+        let lease = self.clone();
+        let span = Span::current();
+        let (sender, receiver) = oneshot::channel();
         let mut locks = HeldLocks::of_this_task();
-        let (own, outer) = (self.retain(), locks.retain());
+        let own = self.retain();
+        let outer = locks.retain();
         locks.add(self);
         let manager = scope::manager().ok();
         let locked = move || {
@@ -74,12 +77,15 @@ impl Lease {
             );
             Ok(locks.in_scope(|| scope::sync_scope(manager, || span.in_scope(work))))
         };
-        let job = move || drop(sender.send(catch_unwind(AssertUnwindSafe(locked))));
-        match Handle::try_current() {
-            Ok(runtime) => drop(runtime.spawn_blocking(job)),
-            Err(_) => drop(task::start("distlock-blocking", async {
-                drop(tokio::task::spawn_blocking(job).await);
-            })),
+        let job = move || {
+            let _ = sender.send(catch_unwind(AssertUnwindSafe(locked)));
+        };
+        if let Ok(runtime) = Handle::try_current() {
+            runtime.spawn_blocking(job);
+        } else {
+            let _ = task::start("distlock-blocking", async {
+                let _ = tokio::task::spawn_blocking(job).await;
+            });
         }
         async {
             receiver

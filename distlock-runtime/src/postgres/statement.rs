@@ -35,9 +35,8 @@ pub struct Statement {
 /// [`LockError::Lost`] if the lease has ended, and [`LockError::InvalidOption`] if it is from
 /// another store than PostgreSQL.
 pub fn hold_statement(lease: &Lease) -> Result<Statement, LockError> {
-    let sql = sql("distlock_hold", lease)?;
     Ok(Statement {
-        sql,
+        sql: sql("distlock_hold", lease)?,
         parameter: hold_parameter(lease),
         lease: lease.clone(),
     })
@@ -55,9 +54,8 @@ pub fn save_statement<T: serde::Serialize>(
     lease: &Lease,
     result: &T,
 ) -> Result<Statement, LockError> {
-    let sql = sql("distlock_save", lease)?;
     Ok(Statement {
-        sql,
+        sql: sql("distlock_save", lease)?,
         parameter: save_parameter(lease, result)?,
         lease: lease.clone(),
     })
@@ -102,14 +100,12 @@ impl Statement {
         ]
         .into_iter()
         .any(says);
-        self.failed(
-            if needs_fix {
-                StoreError::permanent(text)
-            } else {
-                StoreError::transient(text)
-            }
-            .with_source(error),
-        )
+        let source = if needs_fix {
+            StoreError::permanent(text)
+        } else {
+            StoreError::transient(text)
+        };
+        self.failed(source.with_source(error))
     }
 
     pub(super) fn lost(&self) -> LockError {
@@ -121,11 +117,7 @@ impl Statement {
 
     pub(super) fn failed(&self, source: StoreError) -> LockError {
         let operation = format!("hold on to lock `{}` in a transaction", self.lease.key());
-        LockError::Store {
-            operation,
-            attempts: 1,
-            source,
-        }
+        LockError::store(operation, source)
     }
 }
 
@@ -144,7 +136,11 @@ fn sql(function: &str, lease: &Lease) -> Result<&'static str, LockError> {
 
     lease.ensure_held()?;
     let schema = lease.request().schema.as_deref().ok_or_else(|| {
-        invalid("url", "the locks aren't in PostgreSQL, so no transaction can hold on to them; use a `postgres://` URL")
+        invalid(
+            "url",
+            "the locks aren't in PostgreSQL, so no transaction can hold on to them; use a \
+             `postgres://` URL",
+        )
     })?;
     let sql = format!("SELECT \"{}\".{function}($1)", schema.replace('"', "\"\""));
     let mut texts = TEXTS.lock();

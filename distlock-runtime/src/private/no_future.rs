@@ -36,7 +36,8 @@ pub struct ReturnedFuture;
 /// The kind that is accepted.
 #[diagnostic::on_unimplemented(
     message = "this `blocking` function returns a future, which would run without the lock",
-    note = "remove `blocking`, and write an `async fn`, or return `impl Future<Output = ..>` or `Pin<Box<dyn Future<Output = ..>>>`"
+    note = "remove `blocking`, and write an `async fn`, or return `impl Future<Output = ..>` or \
+            `Pin<Box<dyn Future<Output = ..>>>`"
 )]
 pub trait NoFuture {}
 

@@ -35,9 +35,11 @@ impl JobOutput for () {
 
 /// The error that a scheduled function may return.
 #[diagnostic::on_unimplemented(
-    message = "a scheduled function returns a `LockError` if its schedule can't start, and `{Self}` can't be made of one",
+    message = "a scheduled function returns a `LockError` if its schedule can't start, and \
+               `{Self}` can't be made of one",
     label = "its error needs `Display` and `From<LockError>`",
-    note = "return `Result<(), Box<dyn std::error::Error + Send + Sync>>`, or an error of your own with `#[from] distlock::LockError`"
+    note = "return `Result<(), Box<dyn std::error::Error + Send + Sync>>`, or an error of your own \
+            with `#[from] distlock::LockError`"
 )]
 pub trait JobError: Display {
     /// Converts the reason why the schedule can't start.
@@ -85,7 +87,8 @@ pub struct Owned<T>(pub T);
 
 /// An argument that a scheduled function may have.
 #[diagnostic::on_unimplemented(
-    message = "each run of a scheduled function gets a clone of its arguments, and `{Self}` isn't `Clone`",
+    message = "each run of a scheduled function gets a clone of its arguments, and `{Self}` isn't \
+               `Clone`",
     note = "put it into an `Arc`, or pass a reference"
 )]
 pub trait JobArgument {
@@ -154,12 +157,19 @@ pub async fn schedule<F: Future>(
         .schedule(schedule?, work)
         .await
     };
-    let report = |error: &LockError| match error {
+    let ended = job.await;
+    match &ended {
         // That of another function may come from an end user, and is only a warning.
-        LockError::InvalidOption { .. } => {
-            tracing::error!(target: "distlock", function = site.function, %error, "job can't be scheduled");
+        Err(error @ LockError::InvalidOption { .. }) => {
+            tracing::error!(
+                target: "distlock",
+                function = site.function,
+                %error,
+                "job can't be scheduled"
+            );
         }
-        _ => events::not_run(Some(site.function), error),
-    };
-    at_end(job.await.inspect_err(report))
+        Err(error) => events::not_run(Some(site.function), error),
+        Ok(()) => {}
+    }
+    at_end(ended)
 }

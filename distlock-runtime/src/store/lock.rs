@@ -5,7 +5,8 @@ use std::time::Duration;
 /// `timeout`.
 #[derive(Clone, Copy, Debug)]
 #[non_exhaustive]
-#[allow(clippy::struct_excessive_bools)] // Each says something of its own, and most stores look at none of them.
+// The flags are independent, and most stores read none of them.
+#[allow(clippy::struct_excessive_bools)]
 pub struct Lock<'a> {
     /// What is locked, in 1 to 1,024 bytes.
     pub key: &'a str,

@@ -17,19 +17,13 @@ pub(crate) struct OwnedLock {
 
 impl OwnedLock {
     pub(crate) fn new(lock: &Lock<'_>) -> OwnedLock {
-        let (key, token, owner) = (
-            lock.key.to_owned(),
-            lock.token.to_owned(),
-            lock.owner.to_owned(),
-        );
-        let result = lock
-            .save
-            .map(|save| (save.result.to_owned(), save.keep, save.late));
         OwnedLock {
-            key,
-            token,
-            owner,
-            result,
+            key: lock.key.to_owned(),
+            token: lock.token.to_owned(),
+            owner: lock.owner.to_owned(),
+            result: lock
+                .save
+                .map(|save| (save.result.to_owned(), save.keep, save.late)),
             lock: Lock {
                 key: "",
                 token: "",

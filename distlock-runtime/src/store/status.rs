@@ -95,13 +95,12 @@ impl LockStatus {
 impl Holder {
     /// Describes a holder, for a store. The other fields can be set afterwards.
     pub fn new(owner: impl Into<String>, mode: LockMode) -> Holder {
-        let (owner, token, since, remaining) = (owner.into(), None, None, None);
         Holder {
-            owner,
-            token,
+            owner: owner.into(),
+            token: None,
             mode,
-            since,
-            remaining,
+            since: None,
+            remaining: None,
             is_revoked: false,
             is_kept_by_transaction: false,
         }

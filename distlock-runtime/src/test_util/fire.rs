@@ -53,12 +53,10 @@ impl TestStore {
                 let status = locks.job_status(key).await;
                 // A job saves its status first.
                 assert!(!matches!(status, Ok(None)), "no job has the key `{key}`");
-                let status = status.ok().flatten();
-                if status
-                    .as_ref()
-                    .is_some_and(|status| status.last_due > before)
+                if let Ok(Some(status)) = status
+                    && status.last_due > before
                 {
-                    return status;
+                    return Some(status);
                 }
             }
         };

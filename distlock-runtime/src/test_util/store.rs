@@ -100,10 +100,8 @@ impl TestStore {
 
     /// Begins a request. Returns whether it will be answered.
     async fn begin(&self, timeout: Duration) -> Result<bool, StoreError> {
-        if self
-            .has_crashed
-            .as_ref()
-            .is_some_and(|has_crashed| *has_crashed.borrow())
+        if let Some(has_crashed) = &self.has_crashed
+            && *has_crashed.borrow()
         {
             return pending().await;
         }
@@ -153,7 +151,7 @@ impl TestStore {
         let saves = locks
             .iter()
             .any(|lock| lock.save.is_some() && !is_mark(lock.key));
-        if let Some(has_crashed) = self.has_crashed.as_ref().filter(|_| saves) {
+        if saves && let Some(has_crashed) = &self.has_crashed {
             has_crashed.send_replace(true);
         }
         let error = match self.begin(timeout).await {
@@ -168,7 +166,9 @@ impl TestStore {
             }
             Err(error) => error,
         };
-        (0..locks.len()).for_each(|index| answer(index, Err(error.clone())));
+        for index in 0..locks.len() {
+            answer(index, Err(error.clone()));
+        }
     }
 }
 

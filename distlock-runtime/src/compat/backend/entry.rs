@@ -43,13 +43,12 @@ impl Fencing {
 
 impl<'a> Entry<'a> {
     pub fn new(key: &'a str, value: &'a str, ttl: Duration, timeout: Duration) -> Entry<'a> {
-        let kind = Kind::Exclusive;
         Entry {
             key,
             value,
             ttl,
             timeout,
-            kind,
+            kind: Kind::Exclusive,
             returning: None,
             fencing: None,
             waiter: None,
