@@ -1,3 +1,5 @@
+//! Exponential backoff with jitter, for the retries of a call.
+
 use std::time::Duration;
 
 use backon::{BackoffBuilder, ExponentialBackoff, ExponentialBuilder};
@@ -57,7 +59,8 @@ impl Backoff {
         ))
     }
 
-    /// For pairs that the attribute has already checked; the bounds hold for any others, too.
+    /// Creates a backoff from values that the attribute has already checked. Other values are
+    /// clamped to the limits.
     #[doc(hidden)]
     #[must_use]
     pub const fn from_millis(first: u64, longest: u64) -> Backoff {
@@ -82,14 +85,15 @@ impl Backoff {
         }
     }
 
-    /// How long the pause behind an attempt may be, with the random part. The first attempt has the
-    /// number 1.
+    /// Returns the upper bound of the pause after an attempt, including jitter. Attempts count
+    /// from 1.
     pub(crate) fn longest_pause_after(&self, attempt: u32) -> Duration {
         let doubled = attempt.saturating_sub(1);
         let pause = self.first.saturating_mul(2_u32.saturating_pow(doubled));
         pause.min(self.longest).saturating_add(self.jitter())
     }
 
+    /// Returns the upper bound of the jitter.
     fn jitter(&self) -> Duration {
         self.first.min(Backoff::MAX_JITTER)
     }
@@ -116,7 +120,7 @@ impl Default for Backoff {
     }
 }
 
-/// The pauses of one call, without end.
+/// The endless sequence of pauses of one call.
 pub(crate) struct Pauses {
     base: ExponentialBackoff,
     longest: Duration,
@@ -125,14 +129,15 @@ pub(crate) struct Pauses {
 }
 
 impl Pauses {
-    /// The next pause, where the holder's lease is known to last for `remaining`.
+    /// Returns the next pause. Before jitter is added, it is capped at `remaining`, the rest of the
+    /// holder's lease.
     pub(crate) fn next(&mut self, remaining: Option<Duration>) -> Duration {
         let pause = self.base.next().unwrap_or(self.longest);
         let pause = remaining.map_or(pause, |remaining| pause.min(remaining));
         pause + self.jitter.mul_f64(self.random.f64())
     }
 
-    /// The random part alone, of another draw.
+    /// Returns a random jitter alone, without advancing the sequence.
     pub(crate) fn jitter(&self) -> Duration {
         self.jitter.mul_f64(fastrand::f64())
     }

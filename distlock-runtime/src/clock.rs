@@ -1,13 +1,17 @@
+//! The monotonic clock for leases and timeouts, and the wall clock.
+//!
+//! The simulation and `test_util::follow_tokio_clock` replace both clocks with virtual time.
+
 #[cfg(feature = "test-util")]
 pub(crate) mod paused;
 
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
-/// A point on a monotonic clock that goes on while the machine is suspended.
+/// A point in nanoseconds on a monotonic clock that keeps running while the machine is suspended.
 ///
-/// Redis counts a lease down while our machine sleeps, so a clock that stops with it (as
-/// `CLOCK_MONOTONIC` and `std::time::Instant` do on Linux) would believe in a lease that has long
-/// ended. No lease depends on a wall clock, because NTP can set it back.
+/// The store counts a lease down while this machine sleeps. With a clock that stops, as
+/// `CLOCK_MONOTONIC` and `std::time::Instant` do on Linux, a holder would trust a lease that has
+/// long ended. No lease depends on a wall clock, because NTP can set that back.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) struct Time(u64);
 
@@ -29,7 +33,7 @@ impl Time {
         }
         #[cfg(feature = "test-util")]
         if let Some(now) = paused::now() {
-            // The second keeps times clear of the small numbers that `lease::phase` uses.
+            // The offset keeps times clear of the small numbers that `lease::phase` reserves.
             return Time(1_000_000_000).saturating_add(now);
         }
         Time::of_this_machine()
@@ -59,17 +63,17 @@ impl Time {
         Time(1_000_000_000).saturating_add(START.elapsed())
     }
 
-    /// The time that is `duration` from now.
+    /// Returns the time that is `duration` from now.
     pub(crate) fn after(duration: Duration) -> Time {
         Time::now().saturating_add(duration)
     }
 
-    /// The time from now until `self`, or zero if that has passed.
+    /// Returns the time from now until `self`, or zero if that has passed.
     pub(crate) fn remaining(self) -> Duration {
         self.saturating_since(Time::now())
     }
 
-    /// The time from `self` until now, or zero if that is yet to come.
+    /// Returns the time from `self` until now, or zero if that is yet to come.
     pub(crate) fn age(self) -> Duration {
         Time::now().saturating_since(self)
     }
@@ -82,14 +86,14 @@ impl Time {
         Time(self.0.saturating_sub(nanos(duration)))
     }
 
-    /// The time from `earlier` until `self`, or zero if `earlier` is the later one.
+    /// Returns the time from `earlier` until `self`, or zero if `earlier` is the later one.
     pub(crate) fn saturating_since(self, earlier: Time) -> Duration {
         Duration::from_nanos(self.0.saturating_sub(earlier.0))
     }
 }
 
-/// Microseconds since 1970 by the wall clock, for numbers that have to rise from one process to the
-/// next.
+/// Returns the wall clock in microseconds since 1970. Unlike a `Time`, it can be compared between
+/// processes.
 pub(crate) fn unix_micros() -> u64 {
     #[cfg(test)]
     if let Some(now) = crate::sim::now() {
@@ -105,7 +109,7 @@ pub(crate) fn unix_micros() -> u64 {
     u64::try_from(time.as_micros()).unwrap_or_default()
 }
 
-/// Milliseconds since 1970 by the wall clock, to show to people.
+/// Returns the wall clock in milliseconds since 1970.
 pub(crate) fn unix_millis() -> u64 {
     unix_micros() / 1_000
 }
@@ -114,7 +118,8 @@ pub(crate) fn wall_time() -> SystemTime {
     UNIX_EPOCH + Duration::from_micros(unix_micros())
 }
 
-/// Reads a stored time. 0 stands for an unknown one.
+/// Converts a stored timestamp. Returns `None` for 0, which means unknown, and if it is out of
+/// range.
 pub(crate) fn from_unix_millis(millis: u64) -> Option<SystemTime> {
     // Other programs may have written anything, and dates after the year 9999 can't be shown.
     (1..253_402_300_800_000)

@@ -40,14 +40,14 @@ use crate::store::{
 };
 use crate::sync::Mutex;
 
-/// The ttl of leases that end during a rule. It leaves room for a slow machine, and is no whole
-/// number of seconds.
+/// The ttl of leases that end during a rule. It leaves room for a slow machine, and isn't a whole
+/// number of seconds, to catch a store that rounds down.
 const SHORT: Duration = Duration::from_millis(4_500);
 
 /// The ttl of leases that must not end.
 const LONG: Duration = Duration::from_secs(60);
 
-/// How long a rule waits for something that must happen.
+/// The timeout for something that must happen.
 const MAX_WAIT: Duration = Duration::from_secs(30);
 
 /// Checks all rules on the running Tokio runtime.
@@ -86,6 +86,7 @@ pub async fn check(store: Arc<dyn Store>) {
     background.abort();
 }
 
+/// Waits for the rules, which run concurrently. Panics with the name of the first one that fails.
 async fn check_all(rules: impl IntoIterator<Item = Rule>) {
     for Rule { name, task } in rules {
         if let Err(error) = task.await {
@@ -98,7 +99,7 @@ async fn check_all(rules: impl IntoIterator<Item = Rule>) {
     }
 }
 
-/// Waits for a task. If it panics, so does this.
+/// Waits for a task, and propagates its panic.
 async fn joined<T>(task: impl Future<Output = Result<T, JoinError>>) -> T {
     task.await
         .unwrap_or_else(|error| resume_unwind(error.into_panic()))
@@ -109,6 +110,7 @@ async fn in_time<T>(future: impl Future<Output = T>, rule: &str) -> T {
     timeout(MAX_WAIT, future).await.expect(rule)
 }
 
+/// Returns `lock` with the ttl `SHORT`.
 fn short(lock: Lock<'_>) -> Lock<'_> {
     Lock { ttl: SHORT, ..lock }
 }
@@ -119,8 +121,8 @@ struct Rule {
     task: JoinHandle<()>,
 }
 
-/// Begins to check rules, each of which is a function. Each gets the store with a key that is named
-/// after the rule.
+/// Spawns a task for each rule, which is an async function. Each rule gets the store with a key
+/// that is named after the rule.
 macro_rules! rules {
     ($store:expr, $($rule:ident),+ $(,)?) => {
         vec![$(Rule {
@@ -132,7 +134,7 @@ macro_rules! rules {
 use rules;
 
 /// The store under test, and the key of a rule. Each async method below sends a request, and panics
-/// unless the answer is the one that its name says.
+/// unless the reply matches the method's name.
 #[derive(Clone)]
 struct Tested {
     store: Arc<dyn Store>,
@@ -148,8 +150,8 @@ impl Deref for Tested {
 }
 
 impl Tested {
-    /// The same store, with `name` appended to the key. The few keys that a test makes stay in
-    /// memory.
+    /// Returns the same store, with `name` appended to the key. The key is leaked, which is fine
+    /// for the few keys of a test.
     fn on(&self, name: impl Display) -> Tested {
         Tested {
             key: format!("{}:{name}", self.key).leak(),
@@ -157,7 +159,7 @@ impl Tested {
         }
     }
 
-    /// The locks of one acquisition, on the keys with the numbers 1 to `N`.
+    /// Returns the locks of one acquisition, on the keys with the numbers 1 to `N`.
     fn several<const N: usize>(&self, lock: Lock<'static>) -> [Lock<'static>; N] {
         std::array::from_fn(|index| Lock {
             key: self.on(index + 1).key,
@@ -165,9 +167,9 @@ impl Tested {
         })
     }
 
-    /// An exclusive lock for a new acquisition by `owner`.
+    /// Returns an exclusive lock for a new acquisition by `owner`.
     fn lock(&self, owner: &'static str) -> Lock<'static> {
-        // A UUID. The few that a test makes stay in memory.
+        // A random UUID, leaked like the keys.
         let token = format!(
             "{:08x}-0000-4000-8000-{:012x}",
             fastrand::u32(..),
@@ -187,7 +189,7 @@ impl Tested {
         }
     }
 
-    /// Whether the store has locks of a mode.
+    /// Returns whether the store supports `mode`.
     fn has(&self, mode: LockMode) -> bool {
         self.check(&self.shared(mode, "anna")).is_ok()
     }
@@ -196,6 +198,7 @@ impl Tested {
         self.wait(self.lock("anna"), &|_| ()).is_some()
     }
 
+    /// Sends `acquire`, and panics after an error or a timeout.
     async fn ask(&self, locks: &[Lock<'_>]) -> Acquired {
         let answer = in_time(
             self.acquire(locks),
@@ -255,8 +258,8 @@ impl Tested {
         self.attempt(&[lock]).await.expect_err(&text)
     }
 
-    /// Asks until all locks are granted. What a refused attempt has left is released first, as
-    /// distlock does it.
+    /// Retries until all locks are granted. An unsettled attempt is released first, as distlock
+    /// does.
     async fn eventually_granted(&self, locks: &[Lock<'_>]) -> Grant {
         let begun = Instant::now();
         loop {
@@ -359,8 +362,8 @@ impl Tested {
         }
     }
 
-    /// Repeats a release until it is settled, as distlock does. A store that can't tell never says
-    /// so.
+    /// Repeats a release until it is settled, as distlock does. The retries are bounded, because a
+    /// store that can't tell never reports `settled`.
     async fn settle(&self, locks: &[Lock<'_>]) {
         for pause in [1, 5, 20, 50, 100, 200, 300, 400, 0] {
             let answers = self.release_answers(locks).await;
@@ -390,11 +393,11 @@ impl Tested {
     }
 }
 
-/// All that a store has answered for one lock.
+/// All replies of a store for one lock. There should be exactly one.
 type Answers<T> = Vec<Result<T, StoreError>>;
 
-/// Checks that each lock has one answer, and the right one. `names` are those for a lock that isn't
-/// held, and for one that is.
+/// Checks that each lock has one answer, and the right one. `names` has the text of the expected
+/// answer for a lock that isn't held, and for a lock that is.
 fn check_answers<T>(
     method: &str,
     names: [&str; 2],

@@ -1,3 +1,5 @@
+//! `LockError` and `LostReason`. Their messages are in `text`.
+
 mod text;
 
 use std::error::Error;
@@ -20,7 +22,9 @@ use crate::store::StoreError;
 /// let _guard = locks.lock("order:42").acquire().await?;
 ///
 /// match locks.lock("order:42").acquire().await {
-///     Err(LockError::Busy { holder, remaining, .. }) => println!("{holder} has it for another {remaining:?}"),
+///     Err(LockError::Busy { holder, remaining, .. }) => {
+///         println!("{holder} has it for another {remaining:?}");
+///     }
 ///     other => panic!("held twice: {other:?}"),
 /// }
 /// # Ok(()) }
@@ -32,15 +36,16 @@ pub enum LockError {
     Busy {
         /// The key of the lock.
         key: String,
-        /// Who holds the lock: `host/pid`, or the name that this process has set. Of several
+        /// The holder of the lock: `host/pid`, or the name that this process has set. Of several
         /// holders, this names one: `web-1/3121 and 4 others`.
         ///
         /// If the lock is free but another caller is next, this names that caller:
         /// `web-1/3121, which waits for it`. If `wait` was over before the store had named anybody,
         /// this is `another caller`.
         holder: String,
-        /// After what time the lock is free, if its holder has crashed. A living holder renews it.
-        /// Of several readers this is the longest time, and of several permits the shortest.
+        /// The time until the lock is free if its holder has crashed. A living holder renews the
+        /// lock. With several readers this is the longest time, and with several permits the
+        /// shortest.
         remaining: Duration,
         /// How often distlock asked for the lock.
         attempts: u32,
@@ -83,7 +88,7 @@ pub enum LockError {
     InvalidKey {
         /// The key, or its beginning.
         key: String,
-        /// What is wrong with the key.
+        /// The reason why the key is invalid.
         reason: String,
     },
     /// An option has a value that can't be used. distlock sent no request.
@@ -91,7 +96,7 @@ pub enum LockError {
     InvalidOption {
         /// The option's name, as in the attribute and in the builders.
         option: &'static str,
-        /// What is wrong with the value, and what the limits are.
+        /// The reason why the value is invalid, and the limits.
         reason: String,
     },
     /// The key already contains something that isn't a lock. distlock didn't change it.
@@ -99,7 +104,7 @@ pub enum LockError {
     ForeignValue {
         /// The key of the lock.
         key: String,
-        /// What the key contains.
+        /// A description of the key's contents.
         found: String,
     },
     /// The key has the saved result of another request. The function didn't run. Two different
@@ -108,7 +113,7 @@ pub enum LockError {
     DifferentRequest {
         /// The key of the lock.
         key: String,
-        /// What is different: the name or function, the keys or the fingerprint.
+        /// The part that differs: the name or function, the keys or the fingerprint.
         reason: String,
     },
     /// The work was done before, but its saved result can't be used. The function didn't run again.
@@ -120,7 +125,7 @@ pub enum LockError {
     UnreadableResult {
         /// The key of the lock.
         key: String,
-        /// What is wrong with the result.
+        /// The reason why the result can't be used.
         reason: String,
     },
     /// An earlier call with `at_most_once` has begun, and has ended without a result. So its work
@@ -133,7 +138,7 @@ pub enum LockError {
     InDoubt {
         /// The key of the lock.
         key: String,
-        /// Who began the attempt: `host/pid`, or the name that its process has set.
+        /// The owner that began the attempt: `host/pid`, or the name that its process has set.
         owner: String,
         /// When the attempt began, by that process's clock.
         since: SystemTime,
@@ -144,16 +149,16 @@ pub enum LockError {
     /// The store couldn't be reached, didn't answer, or refused the request.
     #[non_exhaustive]
     Store {
-        /// What distlock tried, for example ``acquire lock `order:42` ``.
+        /// The operation that failed, for example ``acquire lock `order:42` ``.
         operation: String,
         /// How often distlock tried.
         attempts: u32,
-        /// What went wrong at the last attempt.
+        /// The error of the last attempt.
         source: StoreError,
     },
     /// No lock manager is installed, and none is in scope.
     NotInstalled,
-    /// The process already has an installed lock manager. That one stays.
+    /// The process already has an installed lock manager, which stays installed.
     AlreadyInstalled,
     /// The lock manager is shutting down, or has shut down.
     ShuttingDown,
@@ -186,7 +191,7 @@ pub enum LostReason {
     Revoked,
 }
 
-/// Refuses the value of an option.
+/// Returns a [`LockError::InvalidOption`].
 pub(crate) fn invalid(option: &'static str, reason: impl Into<String>) -> LockError {
     LockError::InvalidOption {
         option,
@@ -195,7 +200,8 @@ pub(crate) fn invalid(option: &'static str, reason: impl Into<String>) -> LockEr
 }
 
 impl LockError {
-    /// Says that the one attempt at an `operation` has failed. The text continues "could not".
+    /// Returns a [`LockError::Store`] for a single attempt. `operation` completes the sentence
+    /// "could not ..".
     pub(crate) fn store(operation: impl Into<String>, source: StoreError) -> LockError {
         LockError::Store {
             operation: operation.into(),
@@ -204,6 +210,7 @@ impl LockError {
         }
     }
 
+    /// Returns the error for a thread that couldn't be started. `user` names what needed it.
     pub(crate) fn no_thread(user: &str, error: &std::io::Error) -> LockError {
         LockError::store(
             format!("start a thread for {user}"),

@@ -1,9 +1,11 @@
-//! What distlock logs, counts and tells a listener, in one place. So fields have the same names
-//! everywhere: `key`, `token`, `ttl`, `attempt`, `result`, and for a shared lock `kind` and
+//! Observability: log events, metrics, and events for the application's listener.
+//!
+//! `Reporter` has a method for each thing that can happen to a lock. So log fields have the same
+//! names everywhere: `key`, `token`, `ttl`, `attempt`, `result`, and for a shared lock `kind` and
 //! `permits`.
 //!
-//! Levels: debug for what is usual, info for duplicates and for what works again, warn for what was
-//! refused or is late, error for a lost lock.
+//! Levels: debug for normal operation, info for duplicate calls and recoveries, warn for refusals
+//! and delays, error for a lost lock or result.
 
 mod context;
 mod failures;
@@ -36,7 +38,7 @@ use crate::store::{LockMode, Refusal, Released, StoreError};
 use crate::token::Token;
 use crate::{FencingToken, LockError, LostReason, Mode};
 
-/// The locks that an event is about.
+/// Reports events about the locks of one acquisition to the log, the metrics and the listener.
 #[derive(Clone, Copy)]
 pub(crate) struct Reporter<'a> {
     pub(crate) context: &'a CallContext,
@@ -44,10 +46,12 @@ pub(crate) struct Reporter<'a> {
     pub(crate) token: &'a Token,
     pub(crate) mode: LockMode,
     pub(crate) ttl: Duration,
+    /// The key under which an idempotent call saves its result.
     pub(crate) result_key: Option<&'a Key>,
     pub(crate) at_most_once: bool,
 }
 
+/// Logs one event for each key, with the common fields.
 macro_rules! event {
     ($level:ident, $reporter:expr, $result:expr, { $($fields:tt)* }, $($text:tt)+) => {
         for key in $reporter.keys.iter() {
@@ -84,7 +88,7 @@ impl Reporter<'_> {
         });
     }
 
-    /// A call of this process has left the lock to the next one.
+    /// Reports that the lock was handed to the next waiter of this process.
     pub(crate) fn passed_on(self) {
         event!(
             debug,
@@ -95,7 +99,7 @@ impl Reporter<'_> {
         );
     }
 
-    /// A call uses the lock that its task holds already.
+    /// Reports that a call reuses a lock that its task already holds.
     pub(crate) fn nested(self) {
         event!(
             debug,
@@ -107,8 +111,7 @@ impl Reporter<'_> {
         self.emit(|| LockEventKind::Nested);
     }
 
-    /// The call has found a saved result. It returns that, or else an error, since it can't be
-    /// used.
+    /// Reports that the call has found a saved result. `error` is set if the result can't be used.
     pub(crate) fn replayed(self, error: Option<&LockError>) {
         let waited = self.context.waited();
         if let Some(error) = error {
@@ -146,7 +149,7 @@ impl Reporter<'_> {
         });
     }
 
-    /// An idempotent call was dropped while its function ran.
+    /// Reports that an idempotent call was dropped while its function ran.
     pub(crate) fn dropped(self) {
         self.emit(|| LockEventKind::Dropped {});
         event!(
@@ -166,7 +169,8 @@ impl Reporter<'_> {
         event!(warn, self, "in doubt", { outcome, }, "{text}");
     }
 
-    /// The store has kept refusing a result.
+    /// Reports that the store has kept refusing a result. `has_tombstone` says whether a tombstone
+    /// was saved in its place.
     pub(crate) fn saving_refused(self, error: &StoreError, has_tombstone: bool) {
         if has_tombstone {
             self.result_unusable(&self.redact(error));
@@ -175,12 +179,12 @@ impl Reporter<'_> {
         }
     }
 
-    /// The store knows that the work is done, but has no result to replay.
+    /// Reports that the work is recorded as done, but has no result to replay.
     pub(crate) fn result_unusable(self, why: &str) {
         self.not_saved(&format!("{why}; further calls get an error"));
     }
 
-    /// The store doesn't know that the work is done.
+    /// Reports that the store has no record that the work is done.
     pub(crate) fn result_lost(self, why: &str) {
         let consequence = if self.at_most_once {
             "the key is in doubt"
@@ -190,13 +194,13 @@ impl Reporter<'_> {
         self.not_saved(&format!("{why}; {consequence}"));
     }
 
-    /// A result couldn't be saved yet.
+    /// Reports a failed attempt to save a result, which will be retried.
     pub(crate) fn saving_failed(self, error: &StoreError) {
         let text = "the result of the call couldn't be saved, trying again";
         self.log_failure("not saved yet", error, None, text, text);
     }
 
-    /// A result could not be saved, or not as it is.
+    /// Reports that later calls won't get the result.
     fn not_saved(self, why: &str) {
         self.emit(|| LockEventKind::NotSaved {
             reason: why.to_owned(),
@@ -210,17 +214,19 @@ impl Reporter<'_> {
         );
     }
 
+    /// Reports that the lock is held by somebody else. `last` says that the call now gives up.
     pub(crate) fn refused(self, refusal: &Refusal, last: bool) {
         let Refusal {
             holder, remaining, ..
         } = refusal;
-        // A caller that has only waited behind others of its process hasn't asked.
+        // A caller that has only waited in the local queue has made no attempt to report.
         if self.context.attempts() > 0 {
             self.emit(|| LockEventKind::Refused {
                 holder: holder.clone(),
                 remaining: *remaining,
             });
         }
+        // A refusal on the result's key is a duplicate of a running call, which is no warning.
         if last
             && self.result_key.is_some()
             && self.result_key == self.keys.iter().nth(refusal.index)
@@ -239,6 +245,7 @@ impl Reporter<'_> {
         }
     }
 
+    /// Reports that a request to acquire the lock has failed.
     pub(crate) fn failed(self, error: &StoreError) {
         self.emit(|| LockEventKind::Failed {
             error: error.to_string(),
@@ -247,6 +254,7 @@ impl Reporter<'_> {
         self.log_failure("failed", error, None, text, text);
     }
 
+    /// Reports a grant whose reply arrived after its lease had ended.
     pub(crate) fn late_grant(self) {
         self.emit(|| LockEventKind::Failed {
             error: "it was granted after its lease had ended".to_owned(),
@@ -254,7 +262,7 @@ impl Reporter<'_> {
         self.warn_within_budget("late", "lock granted after its lease had ended; not used");
     }
 
-    /// The renewal was this much later than it was due.
+    /// Reports a renewal. `late` is its delay after the scheduled time.
     pub(crate) fn renewed(self, late: Duration, remaining: Duration) {
         self.context.answered();
         self.emit(|| LockEventKind::Renewed { late });
@@ -275,7 +283,8 @@ impl Reporter<'_> {
         event!(error, self, "lost", { ?reason, ?held_for, }, "lock lost: {reason}");
     }
 
-    /// Every deployment stops a leader, so that is no error.
+    /// Reports that a shutdown has stopped a leader. This is a warning and not an error, because
+    /// every deployment stops a leader.
     pub(crate) fn leader_stopped(self, held_for: Duration) {
         self.emit(|| LockEventKind::Lost {
             reason: LostReason::Shutdown,
@@ -291,7 +300,7 @@ impl Reporter<'_> {
         );
     }
 
-    /// The lock isn't held any more, whatever became of it.
+    /// Reports that the call no longer holds the lock, whether it was released or lost.
     pub(crate) fn ended(self, held_for: impl FnOnce() -> Duration) {
         self.emit(|| LockEventKind::Ended {
             held_for: held_for(),
@@ -315,7 +324,7 @@ impl Reporter<'_> {
         self.log_failure("unknown", error, None, warning, "release failed");
     }
 
-    /// The watchdog has released what a call had left behind, or may have.
+    /// Reports that the watchdog has released a lock that a call had, or may have, left behind.
     pub(crate) fn cleaned_up(self, released: Released) {
         self.released(released);
         self.emit(|| LockEventKind::Reclaimed {
@@ -323,6 +332,7 @@ impl Reporter<'_> {
         });
     }
 
+    /// Reports that distlock has given up releasing the lock.
     pub(crate) fn left_to_expire(self, why: &str) {
         self.emit(|| LockEventKind::LeftToExpire);
         self.warn_within_budget(
@@ -331,7 +341,8 @@ impl Reporter<'_> {
         );
     }
 
-    /// Logs `warning` if the lock may warn of this failure, and otherwise `text` at debug level.
+    /// Logs `warning` for the call's first failure in a row, if the rate limit allows it. Otherwise
+    /// logs `text` at debug level.
     fn log_failure(
         self,
         result: &str,
@@ -348,6 +359,7 @@ impl Reporter<'_> {
         }
     }
 
+    /// Logs `text` as a warning if the rate limit allows it, and otherwise at debug level.
     fn warn_within_budget(self, result: &str, text: &str) {
         if self.context.failures.allows_warning(true) {
             event!(warn, self, result, {}, "{text}");
@@ -356,7 +368,7 @@ impl Reporter<'_> {
         }
     }
 
-    /// What the log calls a lock that several may hold.
+    /// Returns the log field `kind`, which only shared locks have.
     fn kind(self) -> Option<&'static str> {
         match self.mode {
             LockMode::Exclusive => None,
@@ -373,7 +385,8 @@ impl Reporter<'_> {
         }
     }
 
-    /// What went wrong. A server may name the key in it, which the log is perhaps not to show.
+    /// Returns the error's text for the log. A server may quote a key in it, so keys are replaced
+    /// by their hashes if the log must not show them.
     fn redact(self, error: &StoreError) -> String {
         let shown = self.context.shown;
         let mut text = error.to_string();
@@ -385,7 +398,7 @@ impl Reporter<'_> {
         text
     }
 
-    /// Tells the meters and the listener. Without either, the event isn't made.
+    /// Sends an event to the metrics and the listener. If there is neither, `make` isn't called.
     fn emit(self, make: impl FnOnce() -> LockEventKind) {
         if !self.context.listens() {
             return;
@@ -419,7 +432,8 @@ impl Reporter<'_> {
     }
 }
 
-/// A call's search for its locks. It ends once, also if the call is dropped.
+/// Tracks the phase in which a call tries to get its locks, and reports its end exactly once.
+/// Dropping this reports a cancellation. It holds `None` if there are no metrics and no listener.
 pub(crate) struct Search<'a>(Option<Reporter<'a>>);
 
 impl<'a> Search<'a> {
@@ -427,7 +441,7 @@ impl<'a> Search<'a> {
         Search(reporter.context.listens().then_some(reporter))
     }
 
-    /// The call has its locks: new ones, or those that its task holds already.
+    /// Reports that the call has its locks. `nested` says that its task already held them.
     pub(crate) fn found(mut self, nested: bool) {
         if let Some(reporter) = self.0.take() {
             #[cfg(feature = "metrics")]
@@ -437,7 +451,7 @@ impl<'a> Search<'a> {
         }
     }
 
-    /// The call has found a saved result. That is reported once it was read.
+    /// Ends the phase without a report. `Reporter::replayed` follows once the result is parsed.
     pub(crate) fn found_result(mut self) {
         self.0 = None;
     }
@@ -459,11 +473,12 @@ impl Drop for Search<'_> {
     }
 }
 
-/// Runs code of the application. If that panics, this returns the text of the panic.
+/// Runs application code, and catches a panic. The `Err` is the panic's message.
 pub(crate) fn contained<T>(work: impl FnOnce() -> T) -> Result<T, String> {
     catch_unwind(AssertUnwindSafe(work)).map_err(|panic| {
         let text = panic_text(&*panic).unwrap_or("not with a text").to_owned();
-        // Dropping the panic's value may panic, too, and so may the value of that panic.
+        // Dropping the payload may panic, too. Leak the second payload, whose drop could panic
+        // again.
         if let Err(again) = catch_unwind(AssertUnwindSafe(|| drop(panic))) {
             std::mem::forget(again);
         }
@@ -471,6 +486,7 @@ pub(crate) fn contained<T>(work: impl FnOnce() -> T) -> Result<T, String> {
     })
 }
 
+/// Returns the message of a panic, if its payload is a string.
 pub(crate) fn panic_text(panic: &dyn Any) -> Option<&str> {
     let text = panic.downcast_ref().map(String::as_str);
     text.or(panic.downcast_ref().copied())

@@ -1,12 +1,14 @@
+//! Fencing tokens, which let a database reject the writes of a former lock holder.
+
 use std::fmt;
 
 /// Lets your database refuse a write that comes too late. Each new lock on a key brings a higher
 /// token.
 ///
-/// Why you need it: a process may stand still until its lock has expired, and then go on. By then,
-/// another process may hold the lock and may have written newer data. So save the token with each
-/// write, and refuse lower ones ([details][article]). In SQL, with a column `fence` that starts at
-/// 0:
+/// Why you need it: a process may be paused (SIGSTOP, VM suspend) until its lock has expired, and
+/// then resume. By then, another process may hold the lock and may have written newer data. So save
+/// the token with each write, and refuse lower ones ([details][article]). In SQL, with a column
+/// `fence` that starts at 0:
 ///
 /// ```sql
 /// UPDATE orders SET status = 'paid', fence = $token WHERE id = $id AND fence <= $token
@@ -54,8 +56,8 @@ impl FencingToken {
     pub const MIN: FencingToken = FencingToken(0);
     /// The highest possible token: 2⁵³.
     pub const MAX: FencingToken = FencingToken(1 << 53);
-    /// How far apart a store keeps the tokens of one key. Callers of one process that pass a lock
-    /// on use the numbers between.
+    /// The minimum distance between two tokens that a store issues for one key. Callers of one
+    /// process use the numbers in between when they pass a lock on.
     pub const STEP: u64 = 16;
 
     /// Sets a value in Redis, unless a later holder has already set it. This is a Lua script for
@@ -83,7 +85,7 @@ impl FencingToken {
         }
     }
 
-    /// The token of the next caller of this process that takes over the lock.
+    /// Returns the token for the next caller of this process that takes over the lock.
     pub(crate) fn next(self) -> Option<FencingToken> {
         FencingToken::new(self.0 + 1)
     }

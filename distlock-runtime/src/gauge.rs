@@ -1,10 +1,13 @@
+//! A concurrent counter with RAII guards.
+
 use std::sync::Arc;
 
-/// Counts what is going on at the moment.
+/// Counts the live guards that `count` has returned. The counter is the reference count of an
+/// `Arc`.
 #[derive(Debug, Default)]
 pub(crate) struct Gauge(Arc<()>);
 
-/// Counts until it is dropped.
+/// A guard that is counted by its `Gauge` until it is dropped.
 pub(crate) struct Counted {
     _gauge: Arc<()>,
 }

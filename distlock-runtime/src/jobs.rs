@@ -1,15 +1,35 @@
-//! Scheduled jobs, on top of the public API of [`LockManager`]. Only the options of their request,
-//! and their log, are private.
+//! Scheduled jobs: a distributed cron, built on locks and idempotent calls.
 //!
-//! Each replica sleeps until the next due time, and then asks for an attempt. A job has these keys:
+//! There is no leader and no scheduler process. Every replica runs the same loop, and the replicas
+//! coordinate through these keys:
 //!
 //! | Key | Use |
 //! |---|---|
-//! | `<job>@<due time>` | An attempt is an idempotent call with this key. So one replica runs it, and the others wait for its outcome |
-//! | `<job>` | The lock around each run, so that runs never overlap |
-//! | `<job>@started` | The due time of the last run that has started, so that no earlier one runs after it |
-//! | `<job>@status` | What operators and new replicas need to know. `<job>@copy` has it while it is being replaced |
+//! | `<job>@<due>`, `<job>@<due>/<n>` | The idempotent call of the first, or the n-th, attempt at a due time. Its saved result is the attempt's outcome |
+//! | `<job>` | The job's lock, held around each run |
+//! | `<job>@started` | The due time of the last run that has started |
+//! | `<job>@status` | The schedules and the last outcomes, for operators and for replicas that start |
+//! | `<job>@copy` | A backup of the status while the status is being replaced |
 //! | `<job>%distlock.job` | The entry in the list of jobs |
+//!
+//! # The loop of a replica
+//!
+//! 1. Register the schedule in the status, and look for a missed due time to catch up (`status`).
+//! 2. Sleep until the next due time. If several have passed, only the latest one runs.
+//! 3. Make the attempt's idempotent call (`attempt`). One replica gets its lock and runs the job
+//!    under the job's lock. The other replicas wait, and get the saved outcome.
+//! 4. The replica that has decided the outcome writes it to the status.
+//! 5. After a failure with attempts left, back off and repeat step 3. Otherwise go to step 2.
+//!
+//! # Invariants
+//!
+//! - An attempt has one outcome, because only the holder of its lock can save a result. A crash
+//!   saves nothing, so a waiting replica takes over, and the job's function may start again.
+//! - Runs never overlap, because each holds the job's lock.
+//! - No run starts after a run with a later due time (`order`).
+//!
+//! Jobs use only the public API of [`LockManager`], apart from the options of their request and
+//! their log. So they work on every store that saves results.
 
 mod schedule;
 #[cfg(feature = "cron")]
@@ -37,20 +57,23 @@ use crate::options::Options;
 use crate::sync::Mutex;
 use crate::{Lease, LockError, LockManager, LockRequest};
 
-/// The name of all results that jobs save. So a function and a command can share a job.
+/// The name under which all jobs save their results. With one name, an annotated function and the
+/// command `distlock` can share a job.
 const RESULT_NAME: &str = "distlock job";
 
-/// A timer doesn't notice that the wall clock was set, or that the machine was suspended.
+/// The longest sleep between two reads of the wall clock. A timer doesn't notice that the clock was
+/// set, or that the machine was suspended.
 const MAX_SLEEP: Duration = Duration::from_secs(60);
 
-/// A smaller step of the clock only delays the next run.
+/// The threshold above which the wall clock counts as set back. A smaller step only delays the next
+/// run.
 const MIN_CLOCK_STEP_SECS: u64 = 2;
 
-/// For how long a request for a record waits. When many jobs are due together, it queues behind
-/// theirs.
+/// The `wait` for the lock of a record. When many jobs are due together, a request queues behind
+/// those of the other jobs.
 const RECORD_WAIT: Duration = Duration::from_secs(30);
 
-/// The pause after an error that only a change in the store can end. Each try is logged.
+/// The backoff after a permanent store error. It is long, because each retry is logged.
 const PAUSE_AFTER_REFUSAL: Duration = Duration::from_secs(10);
 
 /// Describes one run of a scheduled job.
@@ -69,7 +92,7 @@ pub struct JobRun {
 impl LockRequest {
     /// Runs `job` at each due time of `schedule`, until the lock manager [shuts
     /// down](crate::LockManager::shutdown). Of all processes that call this with the same key, one
-    /// runs each due time. Runs never overlap, and none follows that of a later due time. The
+    /// runs each due time. Runs never overlap, and no run follows a run with a later due time. The
     /// attribute `scheduled` does the same for a function.
     ///
     /// After a crash, a lost lock or a shutdown, another process runs the same due time. An `Err`,
@@ -81,8 +104,8 @@ impl LockRequest {
     ///
     /// Only those that each run would repeat: [`LockError::InvalidKey`],
     /// [`LockError::InvalidOption`] (also for `wait`, `retry`, `min_hold`, `watchdog(false)`,
-    /// shared locks and Redlock), and those that tell of another use of the job's keys. Failures of
-    /// the store are logged.
+    /// shared locks and Redlock), and errors that show that something else uses the job's keys.
+    /// Failures of the store are logged.
     ///
     /// # Cancel safety
     ///
@@ -95,7 +118,8 @@ impl LockRequest {
     /// use distlock::{LockError, LockManager, Schedule};
     /// use std::time::Duration;
     ///
-    /// # #[tokio::main(flavor = "current_thread")] async fn main() -> Result<(), Box<dyn std::error::Error>> {
+    /// # #[tokio::main(flavor = "current_thread")]
+    /// # async fn main() -> Result<(), Box<dyn std::error::Error>> {
     /// # let locks = LockManager::in_memory();
     /// let hourly = Schedule::every(Duration::from_secs(3_600)).attempts(3);
     /// let job = tokio::spawn(locks.lock("report").schedule(hourly, |run| async move {
@@ -126,11 +150,12 @@ impl LockRequest {
     }
 }
 
-/// A job on this replica. Its times are seconds since 1970.
+/// One replica's view of a job. All times are seconds since 1970.
 struct Job {
     records: Records,
-    /// The locks of a run. The first names the job.
+    /// The keys that each run locks. The first one names the job.
     keys: Vec<String>,
+    /// The time limit of a run. It isn't in `Records::options`, because records have no such limit.
     max_hold: Option<Duration>,
     schedule: Schedule,
     future_run: Mutex<FutureRun>,
@@ -167,12 +192,13 @@ impl Job {
         Ok(job)
     }
 
-    /// Finds now what would otherwise fail at the first due time.
+    /// Validates the keys and options now, so that a mistake doesn't wait for the first due time.
     fn check(&self) -> Result<(), LockError> {
         let longest_key =
             self.records
                 .lock(format_args!("@{}/{:02}", u32::MAX, self.schedule.attempts));
         let check = |request: LockRequest| request.idempotent(Options::MIN_KEEP).check();
+        // The user hasn't set `idempotent`, so the error names the option that needs it.
         match check(self.own_lock()).and_then(|()| check(longest_key)) {
             Err(LockError::InvalidOption {
                 option: "idempotent",
@@ -185,6 +211,8 @@ impl Job {
         }
     }
 
+    /// Runs the loop of this replica. It ends only with an error, which is `ShuttingDown` in the
+    /// normal case.
     async fn run<F: Future<Output = Result<(), String>>>(
         self,
         mut work: impl FnMut(JobRun) -> F,
@@ -203,13 +231,14 @@ impl Job {
         }
     }
 
-    /// Sleeps until a due time has come that is later than `after`. Returns the latest one that has
-    /// come.
+    /// Sleeps until a due time later than `after` has come. If several have, returns the latest.
     async fn wait_for_due_time(&self, mut after: u64) -> Result<u64, LockError> {
         let mut next = self.schedule.next(after);
         let mut era = records::era();
         loop {
             if now() + MIN_CLOCK_STEP_SECS < after {
+                // Without this reset, the job would sleep until the clock has reached `after`
+                // again.
                 self.log.clock_was_set_back(after - now());
                 self.forget_future_run(after);
                 after = now();
@@ -223,6 +252,7 @@ impl Job {
                 return Ok(self.schedule.latest(next, now()));
             }
             self.records.locks.sleep(left.min(MAX_SLEEP)).await?;
+            // Rewrite the records once in each era, so that they don't expire between rare runs.
             if era != records::era() {
                 era = records::era();
                 self.register().await?;
@@ -230,6 +260,7 @@ impl Job {
         }
     }
 
+    /// Makes attempts at one due time, until one doesn't fail or none is left.
     async fn run_due<F: Future<Output = Result<(), String>>>(
         &self,
         due: u64,
@@ -253,13 +284,14 @@ impl Job {
         Ok(())
     }
 
-    /// The job is overdue once a due time has passed without a success, and the one after it has
-    /// come.
+    /// Updates the gauges for the last success and for when the job is overdue. That is the second
+    /// due time after `due`: the first has then passed without a success.
     fn report_success(&self, due: u64, ended: Option<u64>) {
         self.log
             .last_success(ended, self.schedule.after(due).nth(1));
     }
 
+    /// Returns the request for the job's lock, which a run holds.
     fn own_lock(&self) -> LockRequest {
         let request = self
             .records
@@ -272,8 +304,8 @@ impl Job {
         }
     }
 
-    /// Pauses after an error that may pass, or that somebody may fix in the store. Returns any
-    /// other.
+    /// Sleeps before a retry if `error` is transient, or can be fixed in the store. Returns any
+    /// other error.
     async fn back_off(&self, error: LockError) -> Result<(), LockError> {
         let pause = if error.is_transient() || error.is_lost() {
             Duration::from_millis(fastrand::u64(500..1_000))
@@ -286,11 +318,12 @@ impl Job {
     }
 }
 
+/// Returns the wall clock in seconds since 1970.
 fn now() -> u64 {
     unix_millis() / 1_000
 }
 
-/// Returns `None` once the wall clock has reached `time`.
+/// Returns the time until the wall clock reaches `time`, or zero if it has.
 fn until(time: u64) -> Duration {
     Duration::from_secs(time).saturating_sub(Duration::from_millis(unix_millis()))
 }

@@ -1,3 +1,5 @@
+//! Lock keys: validation, rendering of the attribute's templates, and the sorted keys of one call.
+
 use std::borrow::Cow;
 use std::fmt::{self, Write as _};
 
@@ -15,7 +17,7 @@ impl Key {
     /// The length of the longest possible key, in bytes.
     pub const MAX_LEN: usize = 1_024;
 
-    /// The key as which a value shows itself.
+    /// Formats `value` as a key.
     pub(crate) fn render(value: &dyn fmt::Display) -> Result<Key, LockError> {
         let mut text = String::new();
         match write!(text, "{value}") {
@@ -24,6 +26,7 @@ impl Key {
         }
     }
 
+    /// Checks the length of `text`, and makes it a key.
     pub(crate) fn new(text: String) -> Result<Key, LockError> {
         if text.is_empty() {
             return Err(invalid(text, "it is empty"));
@@ -39,7 +42,7 @@ impl Key {
         Ok(Key(text))
     }
 
-    /// The key of a call that will not be made.
+    /// Returns an empty placeholder, which is no valid key.
     pub(crate) fn nothing() -> Key {
         Key(String::new())
     }
@@ -62,8 +65,8 @@ impl fmt::Display for Key {
     }
 }
 
-/// What a key may be made of. The compiler's own message would suggest `{:?}`, which gives every
-/// `None` the same key.
+/// A value that can be part of a key. This trait exists for its error message: the compiler's
+/// message for `Display` suggests `{:?}`, which gives every `None` the same key.
 #[diagnostic::on_unimplemented(
     message = "`{Self}` can't be part of a key, because it doesn't implement `Display`",
     label = "use a value that identifies the work, such as an id",
@@ -77,13 +80,15 @@ impl<T: fmt::Display + ?Sized> KeyPart for T {}
 
 /// Renders a key template, so that different values always give different keys.
 ///
-/// A value could otherwise run into the text behind it (`<a>:<b>` with `x:y` and `z`, or with `x`
-/// and `y:z`). So within a value the first character of the literal behind it is percent-encoded,
-/// and `%` with it, and control characters, which would garble a log.
+/// Without escaping, `<a>:<b>` would give the same key for `x:y` and `z` as for `x` and `y:z`. So
+/// these characters are percent-encoded within a value: the first character of the literal that
+/// follows it, `%` itself, and control characters, which would garble a log.
 #[derive(Debug, Default)]
 pub struct KeyBuilder {
     text: String,
+    /// The name of the first placeholder whose value was blank or failed to render.
     empty: Option<&'static str>,
+    /// Whether the last part was a value.
     after_value: bool,
 }
 
@@ -101,8 +106,7 @@ impl KeyBuilder {
     /// Appends a literal part of the template.
     #[must_use]
     pub fn literal(mut self, text: &str) -> KeyBuilder {
-        // Doubled, `%` can't be taken for the beginning of an encoded character of the value before
-        // it.
+        // Double a leading `%`, so that it can't be read as an escape in the preceding value.
         if std::mem::take(&mut self.after_value) && text.starts_with('%') {
             self.text.push('%');
         }
@@ -110,8 +114,7 @@ impl KeyBuilder {
         self
     }
 
-    /// Appends the value of the placeholder `name`, which the character `next` of the template
-    /// follows.
+    /// Appends the value of the placeholder `name`. `next` is the template's character after it.
     #[must_use]
     pub fn value<T: KeyPart + ?Sized>(
         self,
@@ -122,7 +125,7 @@ impl KeyBuilder {
         self.encode(name, format_args!("{value}"), Some(next))
     }
 
-    /// Appends the value of the placeholder `name`, with which the template ends.
+    /// Appends the value of the placeholder `name` at the end of the template.
     #[must_use]
     pub fn last_value<T: KeyPart + ?Sized>(self, name: &'static str, value: &T) -> KeyBuilder {
         self.encode(name, format_args!("{value}"), None)
@@ -168,15 +171,18 @@ impl KeyBuilder {
     }
 }
 
+/// Percent-encodes one value while it is formatted.
 struct Encoder<'a> {
     text: &'a mut String,
+    /// The template's character after the value, which has to be encoded.
     next: Option<char>,
+    /// Whether the value has had only white space so far.
     blank: bool,
 }
 
 impl fmt::Write for Encoder<'_> {
     fn write_str(&mut self, part: &str) -> fmt::Result {
-        // Most values are a number or a word.
+        // Fast path: most values are a number or a word, and need no encoding.
         if part.bytes().all(|byte| byte.is_ascii_alphanumeric())
             && self.next.is_none_or(|next| !part.contains(next))
         {
@@ -198,11 +204,10 @@ impl fmt::Write for Encoder<'_> {
     }
 }
 
-/// Encodes `%` and `}`, so that a key can stand between the braces of a Redis hash tag: the tag
-/// then ends where the key ends, no key can name another key's helper, and two keys never become
-/// one.
+/// Percent-encodes `%` and `}`, so that a key can be used as a Redis hash tag. The tag then ends
+/// where the key ends. So no key collides with another key, or with another key's auxiliary keys.
 pub(crate) fn encode_hash_tag(key: &str) -> Cow<'_, str> {
-    // Bytes suffice, and are faster: neither occurs within a longer character.
+    // Bytes suffice, and are faster: neither occurs within a multi-byte character.
     if !key.bytes().any(|byte| matches!(byte, b'%' | b'}')) {
         return Cow::Borrowed(key);
     }
@@ -214,8 +219,8 @@ pub(crate) fn decode_hash_tag(tag: &str) -> String {
     tag.replace("%7D", "}").replace("%25", "%")
 }
 
-/// What is wrong with a key. Of a long one this keeps the beginning: it may have come from a
-/// request of any size.
+/// Returns a [`LockError::InvalidKey`]. A long key is truncated, because it may come from user
+/// input of any size.
 fn invalid(mut key: String, reason: impl Into<String>) -> LockError {
     if let Some((end, _)) = key.char_indices().nth(64) {
         key.truncate(end);
@@ -227,20 +232,23 @@ fn invalid(mut key: String, reason: impl Into<String>) -> LockError {
     }
 }
 
-/// What a call locks: one key or several, in one order and without repetition.
+/// The keys of one call: at least one, sorted and without duplicates.
 #[derive(Debug)]
 pub struct Keys {
+    /// The smallest key. It is kept apart, so that a single key needs no `Vec`.
     first: Key,
     others: Vec<Key>,
-    /// All of them as they were given, if there are several.
+    /// The keys in the caller's order. Empty if the caller gave only one.
     given: Vec<Key>,
 }
 
 impl Keys {
-    /// The most keys that one call can lock. They are one request, which the server answers before
-    /// any other.
+    /// The maximum number of keys in one call. They are sent in one request, which the server
+    /// handles before any other.
     pub const MAX: usize = 256;
 
+    /// Sorts `keys`, and removes duplicates.
+    ///
     /// # Errors
     ///
     /// [`LockError::InvalidKey`] if there are none, or too many.
@@ -250,7 +258,7 @@ impl Keys {
         } else {
             Vec::new()
         };
-        // In the same order for everybody, so that no two callers wait for each other.
+        // All callers lock in the same order, which prevents deadlocks.
         keys.sort_unstable();
         keys.dedup();
         if keys.len() > Keys::MAX {
@@ -274,18 +282,18 @@ impl Keys {
         &self.first
     }
 
-    /// The key with this index. A store may name any index, so one that is out of range stands for
+    /// Returns the key at `index`. The index comes from a store, so one that is out of range gives
     /// the first key.
     pub(crate) fn at(&self, index: usize) -> &Key {
         self.iter().nth(index).unwrap_or(&self.first)
     }
 
-    /// The key that was given first. It names the work of an idempotent call.
+    /// Returns the key that the caller gave first. An idempotent call saves its result under it.
     pub(crate) fn given_first(&self) -> &Key {
         self.given.first().unwrap_or(&self.first)
     }
 
-    /// The keys as they were given. Nothing if there is only one.
+    /// Returns the keys in the caller's order, or an empty slice if the caller gave only one.
     pub(crate) fn given(&self) -> &[Key] {
         &self.given
     }

@@ -1,3 +1,8 @@
+//! `LockManager`, the entry point of the public API.
+//!
+//! A lock manager is a handle to a shared `Engine`, which makes the calls. The submodules add the
+//! builder, the request types, leader election and the methods for operators.
+
 pub(crate) mod scope;
 mod builder;
 mod health;
@@ -138,13 +143,13 @@ impl LockManager {
     /// Lets all lock managers of this process open a [store of your own](crate::store) by a URL
     /// that begins with `scheme://`.
     ///
-    /// `open` makes the store, and sends nothing: [`Store::connect`] follows.
-    /// `examples/own_store.rs` is a whole one.
+    /// `open` creates the store, and sends nothing: [`Store::connect`] follows.
+    /// `examples/own_store.rs` is a complete example.
     ///
     /// # Errors
     ///
-    /// [`LockError::InvalidOption`] if the scheme is taken, or isn't one. What `open` refuses
-    /// becomes such an error of `connect`.
+    /// [`LockError::InvalidOption`] if the scheme is taken or invalid. If `open` fails, `connect`
+    /// returns an `InvalidOption`, too.
     pub fn register_store<S: Store>(
         scheme: &str,
         open: impl Fn(&StoreConfig) -> Result<S, Unsupported> + Send + Sync + 'static,
@@ -155,12 +160,13 @@ impl LockManager {
         })
     }
 
-    /// Creates a lock manager that keeps its locks in memory, for tests. They exclude nobody in
-    /// another process.
+    /// Creates a lock manager that keeps its locks in memory, for tests. These locks exclude no
+    /// other process.
     pub fn in_memory() -> LockManager {
         LockManager::on_store(MemoryStore::new(), &default_owner())
     }
 
+    /// Creates a lock manager with the default options, without connecting.
     pub(crate) fn on_store(store: impl Store, owner: &str) -> LockManager {
         LockManager {
             engine: Arc::new(Engine::new(Arc::new(store), owner, Defaults::default())),
@@ -177,8 +183,8 @@ impl LockManager {
     ///
     /// # Errors
     ///
-    /// [`LockError::AlreadyInstalled`] if the process already has one. That one stays. A forked
-    /// child may replace that of its parent.
+    /// [`LockError::AlreadyInstalled`] if a lock manager is already installed. It stays installed.
+    /// A forked child may replace the lock manager of its parent.
     pub fn install(&self) -> Result<(), LockError> {
         scope::install(self)
     }
@@ -219,7 +225,7 @@ impl LockManager {
     ///
     /// # Errors
     ///
-    /// - [`LockError::InvalidKey`] if it isn't a key.
+    /// - [`LockError::InvalidKey`] if the key is empty or too long.
     /// - [`LockError::Busy`] if the key has a mark, and a call holds it.
     /// - [`LockError::Store`] if the store can't be reached, or refuses the request.
     ///
@@ -231,7 +237,8 @@ impl LockManager {
     ///
     /// # #[tokio::main(flavor = "current_thread")] async fn main() -> Result<(), LockError> {
     /// let locks = LockManager::in_memory();
-    /// locks.lock("order:42").idempotent(Duration::from_secs(60)).run(async { Ok::<(), LockError>(()) }).await?;
+    /// let request = locks.lock("order:42").idempotent(Duration::from_secs(60));
+    /// request.run(async { Ok::<(), LockError>(()) }).await?;
     /// assert!(locks.forget("order:42").await?);
     /// assert!(!locks.forget("order:42").await?);
     /// # Ok(()) }
@@ -246,7 +253,7 @@ impl LockManager {
     }
 
     /// Creates the tables of a store that needs them, such as PostgreSQL. You can call it at each
-    /// start: what is there stays.
+    /// start: existing tables are kept.
     ///
     /// # Errors
     ///
@@ -325,7 +332,8 @@ impl LockManager {
     /// Ends the lock manager as [`shutdown`](Self::shutdown) does, from synchronous code. At the
     /// deadline, a `blocking` function loses its lock, but nothing can stop it.
     pub fn shutdown_blocking(&self, deadline: Duration) {
-        // A lock manager without its thread has no blocking calls to wait for.
+        // `block_on` fails if this lock manager has no thread for blocking calls. Then there are no
+        // such calls to wait for.
         let _ = self.engine.block_on(self.shutdown(deadline));
     }
 }
@@ -339,6 +347,7 @@ impl fmt::Debug for LockManager {
     }
 }
 
+/// Returns `host/pid`, the default name of a holder.
 pub(crate) fn default_owner() -> String {
     format!("{}/{}", host(), std::process::id())
 }
@@ -353,6 +362,6 @@ fn host() -> String {
 
 #[cfg(not(unix))]
 fn host() -> String {
-    // No silent default: what can't be read is called so.
+    // The fallback shows that the name is unknown.
     std::env::var("COMPUTERNAME").unwrap_or_else(|_| "unknown-host".to_owned())
 }

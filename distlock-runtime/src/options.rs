@@ -1,3 +1,8 @@
+//! The options of a lock.
+//!
+//! `Options` has what the attribute or a `LockRequest` sets. `Options::resolve` validates it, and
+//! fills in the lock manager's `Defaults`. The result is `Settings`.
+
 mod release;
 mod settings;
 
@@ -11,10 +16,10 @@ use crate::error::invalid;
 use crate::store::LockMode;
 use crate::{Backoff, LockError};
 
-/// A century.
+/// The `wait` of a leader: a century.
 const NO_DEADLINE: Duration = Duration::from_secs(100 * 365 * 24 * 60 * 60);
 
-/// What is asked of one lock. What is not set comes from the manager.
+/// The options of one lock as the caller has set them. Unset options come from the lock manager.
 #[derive(Clone, Copy, Debug, Default)]
 #[allow(
     clippy::struct_excessive_bools,
@@ -38,6 +43,7 @@ pub struct Options {
     idempotent: Option<Duration>,
     at_most_once: bool,
     settle: Option<Duration>,
+    /// Whether the call is a campaign of `LockRequest::lead`.
     leads: bool,
 }
 
@@ -84,18 +90,18 @@ pub enum OnLost {
 impl Options {
     /// The shortest ttl. Below it, ordinary scheduling delays would end leases.
     pub const MIN_TTL: Duration = Duration::from_millis(100);
-    /// The longest ttl. A crashed holder blocks everybody else for so long.
+    /// The longest ttl. A crashed holder blocks everybody else for up to its ttl.
     pub const MAX_TTL: Duration = Duration::from_secs(24 * 60 * 60);
     /// The longest time to wait in the queue.
     pub const MAX_WAIT: Duration = Duration::from_secs(24 * 60 * 60);
-    /// The most permits that one lock can have.
+    /// The maximum number of permits that one lock can have.
     pub const MAX_PERMITS: u32 = 10_000;
     /// The shortest time for which a result is kept.
     pub const MIN_KEEP: Duration = Duration::from_secs(1);
     /// The longest time for which a result is kept.
     pub const MAX_KEEP: Duration = Duration::from_secs(365 * 24 * 60 * 60);
 
-    /// Asks for nothing in particular.
+    /// Returns options with nothing set.
     pub const fn new() -> Options {
         Options {
             ttl: None,
@@ -215,7 +221,8 @@ impl Options {
         self
     }
 
-    /// The same for a leader, which waits without a deadline.
+    /// Returns the options for a leader, which waits without a deadline. Rejects `wait` and
+    /// `retry`.
     pub(crate) fn leading(self) -> Result<Options, LockError> {
         let option = match (self.wait, self.retry) {
             (Some(_), _) => "wait",
@@ -233,8 +240,8 @@ impl Options {
         ))
     }
 
-    /// The same for the locks of a scheduled job. Not all of them have its `max_hold`, so that is
-    /// returned apart.
+    /// Rejects the options that a scheduled job can't have. Returns the options for all of the
+    /// job's locks, and separately `max_hold`, which doesn't apply to its records.
     #[cfg(feature = "idempotent")]
     pub(crate) fn of_job(self) -> Result<(Options, Option<Duration>), LockError> {
         let given = [
@@ -317,6 +324,7 @@ impl Options {
         )
     }
 
+    /// Combines `mode` and `permits`, and rejects the options that need an exclusive lock.
     fn lock_mode(&self) -> Result<LockMode, LockError> {
         let mode = match (self.mode, self.permits) {
             (None, Some(permits)) if (1..=Options::MAX_PERMITS).contains(&permits) => {
@@ -357,6 +365,7 @@ impl Options {
         Ok(mode)
     }
 
+    /// Validates the options, and fills in `defaults`.
     pub(crate) fn resolve(&self, defaults: &Defaults) -> Result<Settings, LockError> {
         check_range(
             "max_hold",
@@ -364,8 +373,8 @@ impl Options {
             Options::MIN_TTL..,
             "it must be at least 100 ms",
         )?;
-        // A lock that limits its hold and sets no ttl means the former: the manager's ttl gives
-        // way.
+        // Without a ttl of its own, a lock adapts the default: at least twice `min_hold`, and at
+        // most `max_hold`.
         let min_ttl = self
             .min_hold
             .unwrap_or_default()
@@ -386,7 +395,7 @@ impl Options {
             format_args!("it must not be below the ttl, which is {ttl:?}"),
         )?;
         check_wait("wait", self.wait)?;
-        // A call with a `retry` of its own has said how long it tries.
+        // The default `wait` doesn't apply to a call that sets its own `retry`.
         let wait = self
             .wait
             .or(defaults.wait.filter(|_| self.retry.is_none()))

@@ -1,5 +1,5 @@
-//! What a transaction does with the locks of its function. `distlock::postgres` has the
-//! documentation.
+//! Ties a lock, and the result of an idempotent call, to the application's PostgreSQL transaction.
+//! `distlock::postgres` has the user documentation.
 
 mod statement;
 
@@ -57,6 +57,7 @@ pub async fn save<T: serde::Serialize + Sync>(
     run(transaction, save_statement(lease, result)?).await
 }
 
+/// Sends `statement` in `transaction`, and converts its error.
 async fn run(transaction: &Transaction<'_>, statement: Statement) -> Result<(), LockError> {
     let Err(error) = transaction
         .query_typed(statement.sql(), &[(&statement.parameter(), Type::TEXT)])
@@ -64,6 +65,7 @@ async fn run(transaction: &Transaction<'_>, statement: Statement) -> Result<(), 
     else {
         return Ok(());
     };
+    // `distlock_hold` in `schema.sql` raises this SQLSTATE if the lock isn't held any more.
     if error.code().is_some_and(|code| code.code() == "DL001") {
         return Err(statement.lost());
     }

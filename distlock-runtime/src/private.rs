@@ -1,4 +1,4 @@
-//! What the attribute's expansion calls. Nothing here is for people to use, or to rely on.
+//! The functions and types that the attributes' generated code uses. They aren't a stable API.
 
 mod no_future;
 #[cfg(feature = "idempotent")]
@@ -48,7 +48,7 @@ macro_rules! __site {
 
 pub use __site as site;
 
-/// The attribute names this to get a warning.
+/// Triggers a compiler warning. The generated code refers to this deprecated function.
 #[deprecated(
     note = "this idempotent function works in its caller's transaction, so after a rollback it \
             would replay the result of work that was undone; begin and commit the transaction \
@@ -58,7 +58,7 @@ pub use __site as site;
 )]
 pub const fn result_survives_rollback() {}
 
-/// The attribute names this to get a warning.
+/// Triggers a compiler warning. The generated code refers to this deprecated function.
 #[deprecated(
     note = "this whole argument has to move into the locked body, so the attribute below ours sees \
             a generated name in place of its pattern, and may log all of it; move that attribute \
@@ -66,7 +66,7 @@ pub const fn result_survives_rollback() {}
 )]
 pub const fn pattern_is_hidden() {}
 
-/// The key of `key = expression`.
+/// Returns the key for `key = expression`.
 ///
 /// # Errors
 ///
@@ -75,16 +75,16 @@ pub fn key_of<T: KeyPart + ?Sized>(key: &T) -> Result<Key, LockError> {
     Key::render(&key)
 }
 
-/// The keys of `keys = [..]`.
+/// Returns the keys for `keys = [..]`.
 ///
 /// # Errors
 ///
-/// That of the first key that can't be used, and [`LockError::InvalidKey`] if there is none.
+/// The error of the first invalid key, and [`LockError::InvalidKey`] if there is none.
 pub fn keys<const N: usize>(keys: [Result<Key, LockError>; N]) -> Result<Keys, LockError> {
     Keys::new(keys.into_iter().collect::<Result<_, _>>()?)
 }
 
-/// The keys of `keys = expression`.
+/// Returns the keys for `keys = expression`.
 ///
 /// # Errors
 ///
@@ -97,7 +97,7 @@ pub fn keys_of<T: KeyPart>(keys: impl IntoIterator<Item = T>) -> Result<Keys, Lo
     )
 }
 
-/// The lock manager of `manager = expression`.
+/// Returns the lock manager for `manager = expression`.
 pub fn use_manager(manager: &LockManager) -> Option<LockManager> {
     Some(manager.clone())
 }
@@ -114,8 +114,8 @@ pub struct Call {
 }
 
 impl Call {
-    /// Takes what the attribute says. Mistakes are reported when the call runs. Without a manager,
-    /// it uses the one in scope.
+    /// Collects the attribute's arguments. Errors are reported when the call runs. Without a
+    /// `manager`, the call uses the lock manager in scope.
     #[inline(never)]
     pub fn new(
         manager: Option<LockManager>,
@@ -133,7 +133,7 @@ impl Call {
         }
     }
 
-    /// What identifies the results of the function, in place of its path.
+    /// Sets the name that identifies the function's results, in place of its path.
     #[must_use]
     pub fn name(self, name: &'static str) -> Call {
         Call {
@@ -144,7 +144,7 @@ impl Call {
         }
     }
 
-    /// Where the function finds its lease once it runs.
+    /// Returns the handle from which the body gets its lease once it runs.
     pub fn lease(&mut self) -> LeaseSource {
         LeaseSource(self.lease.get_or_insert_default().clone())
     }
@@ -155,7 +155,7 @@ impl Call {
     }
 
     fn prepare_blocking(self, result_type: Option<ResultType>) -> Result<Prepared, LockError> {
-        // The process may end as soon as the call returns.
+        // The process may exit as soon as the call returns, so don't release in the background.
         Call {
             options: self.options.release(Release::Confirmed),
             ..self
@@ -163,6 +163,7 @@ impl Call {
         .prepare(result_type)
     }
 
+    /// Finds the lock manager, and validates the keys and options. Logs an error, too.
     fn prepare(self, result_type: Option<ResultType>) -> Result<Prepared, LockError> {
         let prepare = || {
             let engine = self.manager.map_or_else(scope::manager, Ok)?.engine;
@@ -187,8 +188,8 @@ impl Call {
 
 #[cfg(feature = "idempotent")]
 impl Call {
-    /// Names the function of an idempotent call by a closure in it. That knows the types that the
-    /// function is called with, and `module_path!` doesn't.
+    /// Takes the name of an idempotent function from the type of a closure inside it. Unlike
+    /// `module_path!`, that name includes the function's generic arguments.
     #[must_use]
     pub fn in_function<T>(self, _: T) -> Call {
         self.in_closure(std::any::type_name::<T>())
@@ -207,7 +208,7 @@ impl Call {
         }
     }
 
-    /// What makes two calls with the same key the same request.
+    /// Sets the value that makes two calls with the same key the same request.
     #[must_use]
     #[inline(never)]
     pub fn fingerprint<T: serde::Serialize + ?Sized>(self, of: &T) -> Call {
@@ -220,25 +221,25 @@ impl Call {
     }
 }
 
-/// Has the lease of a function once that runs.
+/// A handle that gives the body its lease once the lock is held.
 pub struct LeaseSource(LeaseCell);
 
 impl LeaseSource {
-    /// The same for one more future.
+    /// Clones the handle for another future.
     #[must_use]
     pub fn again(&self) -> LeaseSource {
         LeaseSource(self.0.clone())
     }
 
-    /// The lease, in a function that runs. It takes `self`, so that a block without `move` owns it,
-    /// too.
+    /// Returns the lease. Only a running body may call this. It takes `self`, so that a block
+    /// without `move` owns the handle, too.
     pub fn get(self) -> Lease {
         self.0
             .get()
             .map_or_else(Lease::none, |held| held.lease.clone())
     }
 
-    /// The gate of a call with `at_most_once`, in a function that runs.
+    /// Returns the gate of a call with `at_most_once`. Only a running body may call this.
     #[cfg(feature = "idempotent")]
     pub fn gate(self, is_blocking: bool) -> Gate {
         Gate::new(
@@ -248,23 +249,23 @@ impl LeaseSource {
     }
 }
 
-/// The fencing token of a lease that was asked to bring one, in a body that runs.
+/// Returns the fencing token of a running body's lease, for `fencing_token = token`.
 #[allow(clippy::needless_pass_by_value)] // What it is bound from is not used again.
 pub fn fencing_token(lease: Lease) -> FencingToken {
-    // It's below every real token, so a write with it is refused.
+    // The fallback is below every real token, so a fenced write with it is refused.
     lease.fencing_token().unwrap_or(FencingToken::MIN)
 }
 
-/// Makes the body's future. Inside a closure, a `return` of the user's does not get past the lock.
+/// Creates the body's future. The body is in a closure, so that a `return` in the user's code can't
+/// bypass the lock.
 pub fn begin<F: Future>(body: impl FnOnce() -> F) -> F {
     body()
 }
 
 /// Runs the body under the call's lock.
 ///
-/// What is asked of the return type, or of `or_else`, is asked by [`by_outcome`] or [`or_else`]
-/// alone: a bound here would also be one of the future's type, and the compiler would complain
-/// twice.
+/// The bounds on the return type and on `or_else` are only on [`by_outcome`] and [`or_else`]. A
+/// bound here would also apply to the future's type, and the compiler would report it twice.
 pub fn run<F: Future, G>(
     call: Call,
     body: F,
@@ -273,7 +274,7 @@ pub fn run<F: Future, G>(
     call::run(call.lifecycle(settling.result_type()), body, settling)
 }
 
-/// Runs the body under the call's lock, with what [`or_else`] puts beside it.
+/// Does the same as [`run`] for a body that [`or_else`] has paired with its fallback.
 pub fn run_or_else<F: Future, G>(
     call: Call,
     BodyOrElse(body, settling): BodyOrElse<F, G>,
@@ -300,7 +301,7 @@ pub fn run_blocking<F: Future, G>(
     )
 }
 
-/// The same, with what [`or_else`] puts beside it.
+/// Does the same as [`run_blocking`] for a body that [`or_else`] has paired with its fallback.
 pub fn run_blocking_or_else<F: Future, G>(
     call: Call,
     BodyOrElse(body, settling): BodyOrElse<F, G>,

@@ -26,11 +26,17 @@
 //!     type Cursor = ();
 //!
 //!     async fn get(&self, key: &str) -> Result<Found<Arc<Change>>, StoreError> {
-//!         let (now, row) = (now(), self.0.lock().unwrap().get(key).cloned());
+//!         let now = now();
+//!         let row = self.0.lock().unwrap().get(key).cloned();
 //!         Ok(Found { now, record: row.map(|row| (row.record.clone().unwrap(), row)) })
 //!     }
 //!
-//!     async fn put_if(&self, key: &str, old: Option<Arc<Change>>, change: Change) -> Result<bool, StoreError> {
+//!     async fn put_if(
+//!         &self,
+//!         key: &str,
+//!         old: Option<Arc<Change>>,
+//!         change: Change,
+//!     ) -> Result<bool, StoreError> {
 //!         let mut rows = self.0.lock().unwrap();
 //!         if rows.get(key).map(Arc::as_ptr) != old.as_ref().map(Arc::as_ptr) {
 //!             return Ok(false);
@@ -42,7 +48,11 @@
 //!         Ok(true)
 //!     }
 //!
-//!     async fn keys(&self, search: Search, _: Option<()>) -> Result<(Vec<String>, Option<()>), StoreError> {
+//!     async fn keys(
+//!         &self,
+//!         search: Search,
+//!         _: Option<()>,
+//!     ) -> Result<(Vec<String>, Option<()>), StoreError> {
 //!         let rows = self.0.lock().unwrap();
 //!         let found = rows.iter().filter(|(_, row)| match search {
 //!             Search::Held => row.held_until > now(),

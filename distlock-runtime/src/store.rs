@@ -1,4 +1,4 @@
-//! The boundary between distlock and what keeps its locks.
+//! The [`Store`] trait, which separates distlock from the database that keeps its locks.
 //!
 //! To add a store, implement [`Store`], and give it to a lock manager. Here is one that keeps locks
 //! in a map. The feature `conformance` has the tests that it must pass. If your database has
@@ -11,7 +11,8 @@
 //!
 //! use distlock::{LockManager, conformance};
 //! use distlock::store::{
-//!     Acquired, Answer, Boxed, Grant, Lock, Refusal, Released, Renewed, Store, StoreError, each, one_by_one,
+//!     Acquired, Answer, Boxed, Grant, Lock, Refusal, Released, Renewed, Store, StoreError, each,
+//!     one_by_one,
 //! };
 //!
 //! #[derive(Debug)]
@@ -35,17 +36,24 @@
 //! impl Store for Map {
 //!     fn acquire<'a>(&'a self, locks: &'a [Lock<'a>]) -> Boxed<'a, Result<Acquired, StoreError>> {
 //!         one_by_one(self, locks, move |lock| async move {
-//!             let (mut holders, now) = (self.holders(), Instant::now());
-//!             if let Some(other) = holders.get(lock.key).filter(|holder| holder.token != lock.token) {
+//!             let mut holders = self.holders();
+//!             let now = Instant::now();
+//!             let other = holders.get(lock.key).filter(|holder| holder.token != lock.token);
+//!             if let Some(other) = other {
 //!                 return Ok(Acquired::Refused(Refusal::by(&other.name, other.end - now)));
 //!             }
-//!             let holder = Holder { token: lock.token.into(), name: lock.owner.into(), end: now + lock.ttl };
+//!             let end = now + lock.ttl;
+//!             let holder = Holder { token: lock.token.into(), name: lock.owner.into(), end };
 //!             holders.insert(lock.key.into(), holder);
 //!             Ok(Acquired::Granted(Grant::default()))
 //!         })
 //!     }
 //!
-//!     fn renew<'a>(&'a self, locks: &'a [Lock<'a>], answer: Answer<'a, Renewed>) -> Boxed<'a, ()> {
+//!     fn renew<'a>(
+//!         &'a self,
+//!         locks: &'a [Lock<'a>],
+//!         answer: Answer<'a, Renewed>,
+//!     ) -> Boxed<'a, ()> {
 //!         each(locks, answer, move |lock| async move {
 //!             match self.holders().get_mut(lock.key).filter(|holder| holder.token == lock.token) {
 //!                 Some(holder) => holder.end = Instant::now() + lock.ttl,
@@ -55,7 +63,11 @@
 //!         })
 //!     }
 //!
-//!     fn release<'a>(&'a self, locks: &'a [Lock<'a>], answer: Answer<'a, Released>) -> Boxed<'a, ()> {
+//!     fn release<'a>(
+//!         &'a self,
+//!         locks: &'a [Lock<'a>],
+//!         answer: Answer<'a, Released>,
+//!     ) -> Boxed<'a, ()> {
 //!         each(locks, answer, move |lock| async move {
 //!             let mut holders = self.holders();
 //!             let held = holders.get(lock.key).is_some_and(|holder| holder.token == lock.token);
@@ -109,14 +121,14 @@ use crate::FencingToken;
 
 /// Keeps locks: on a server, in a folder, or in the memory of this process.
 ///
-/// A store compares and sets in one step, and frees by itself what nobody renews. It knows keys,
+/// A store compares and sets atomically, and expires the locks that nobody renews. It knows keys,
 /// tokens and times, and nothing of functions, callers and lock managers. A simple store implements
 /// [`acquire`](Self::acquire), [`renew`](Self::renew) and [`release`](Self::release), each with a
 /// helper: [`one_by_one`] and [`each`].
 ///
-/// Locks are acquired and released on the caller's Tokio runtime. Renewals, and releases of what
-/// dropped calls have left, run on the lock manager's own runtime. So a connection belongs to one
-/// runtime: if that is blocked, the others go on.
+/// Locks are acquired and released on the caller's Tokio runtime. Renewals, and the releases for
+/// dropped calls, run on the lock manager's own runtime. So give each runtime its own connections:
+/// then a blocked runtime doesn't stall the others.
 ///
 /// # Time
 ///
@@ -195,20 +207,21 @@ pub trait Store: fmt::Debug + Send + Sync + 'static {
         self.connect()
     }
 
-    /// Whether a request may overtake one that this process has sent before. Then a call waits
-    /// until an earlier call has released the lock in the background, and doesn't ask in vain. By
-    /// default, no request does.
+    /// Returns whether a request may overtake one that this process has sent before. Then a call
+    /// waits until an earlier call has released the lock in the background, and doesn't ask in
+    /// vain. By default, no request does.
     fn may_overtake(&self) -> bool {
         false
     }
 
-    /// The longest result that the store can save, in bytes of JSON. Its record has some hundred
+    /// Returns the maximum size of a result, in bytes of JSON. The saved record has some hundred
     /// bytes more, and the call's keys. Default and maximum: 1 MiB.
     fn longest_result(&self) -> usize {
         MAX_RESULT_BYTES
     }
 
-    /// The schema of the functions that a transaction can call, if the store is a PostgreSQL.
+    /// Returns the schema of the functions that a transaction can call, if the store is a
+    /// PostgreSQL.
     fn schema(&self) -> Option<Arc<str>> {
         None
     }
@@ -222,22 +235,21 @@ pub trait Store: fmt::Debug + Send + Sync + 'static {
     /// Acquires all locks, or none. It answers at once, and doesn't wait for a lock that somebody
     /// else holds.
     ///
-    /// A lock that stands there with the same token is ours: its lease starts again. All locks have
-    /// the same mode, ttl and options. If they need a fencing token, they get one for all, and it
-    /// is above the last one of each key.
+    /// A lock that is already stored with the same token is ours: its lease starts again. All locks
+    /// have the same mode, ttl and options. If they need a fencing token, they get one for all, and
+    /// it is above the last one of each key.
     ///
     /// If a lock is [`idempotent`](Lock::idempotent) and its key has a saved result, the answer is
     /// [`Acquired::Done`], whoever holds the lock.
     fn acquire<'a>(&'a self, locks: &'a [Lock<'a>]) -> Boxed<'a, Result<Acquired, StoreError>>;
 
-    /// Waits until the lock is acquired. Callers of all processes get it in the order in which they
-    /// came. Returns `None` for a store without such a queue: then distlock calls
-    /// [`acquire`](Self::acquire) again and again.
+    /// Waits until the lock is acquired. Callers of all processes get it in FIFO order. Returns
+    /// `None` if the store has no such queue: then distlock polls with [`acquire`](Self::acquire).
     ///
-    /// The store goes on after errors that pass by themselves, and tells `report` of them. After an
-    /// [unsettled](StoreError::unsettled) one it ends, and distlock waits again with a new token.
-    /// distlock polls the future at least twice a second. If it stops, the store passes the caller
-    /// over after a while.
+    /// The store retries after transient errors, and passes them to `report`. After an
+    /// [unsettled](StoreError::unsettled) error the future ends, and distlock waits again with a
+    /// new token. distlock polls the future at least twice a second. If the polling stops, the
+    /// store skips the caller after a while.
     ///
     /// The answer is [`Acquired::Granted`]. If the lock is [`idempotent`](Lock::idempotent), it is
     /// [`Acquired::Done`] as soon as its key has a saved result. The caller has neither the lock
@@ -250,7 +262,7 @@ pub trait Store: fmt::Debug + Send + Sync + 'static {
         None
     }
 
-    /// Starts the lease of each lock again that stands there with its token. It never sets a lock.
+    /// Restarts the lease of each lock that is stored with its token. This never sets a lock.
     /// If there is a result to [`save`](Lock::save), it's saved in the same step. See also
     /// [`Save::late`].
     ///
@@ -262,11 +274,11 @@ pub trait Store: fmt::Debug + Send + Sync + 'static {
     /// renewal if a ping overtakes it.
     fn renew<'a>(&'a self, locks: &'a [Lock<'a>], answer: Answer<'a, Renewed>) -> Boxed<'a, ()>;
 
-    /// Frees each lock that stands there with its token, gives up its place in the queue, and
-    /// undoes what an [`acquire`](Self::acquire) without an answer has left. If there is a result
-    /// to [`save`](Lock::save), it's saved in the same step, and only if the lock is ours. If that
-    /// fails, the lock stays. It replaces an earlier result: calls with `at_most_once` need that,
-    /// and fail without it.
+    /// Frees each lock that is stored with its token, gives up its place in the queue, and undoes
+    /// what an [`acquire`](Self::acquire) without an answer has left. If there is a result to
+    /// [`save`](Lock::save), it's saved in the same step, and only if the lock is ours. If saving
+    /// fails, the lock stays. The result replaces an earlier one: calls with `at_most_once` need
+    /// that, and fail without it.
     ///
     /// `answer` is called with each lock's index and result, as soon as that is known. The future
     /// may be dropped after the last answer.
@@ -345,24 +357,26 @@ pub trait Store: fmt::Debug + Send + Sync + 'static {
         Box::pin(ready(Vec::new()))
     }
 
-    /// Runs on the lock manager's runtime for as long as the lock manager exists, for what a store
-    /// does in the background. If the store learns that a lock was lost, it calls `lost` with the
-    /// token. Otherwise the next renewal notices.
+    /// Runs on the lock manager's runtime for as long as the lock manager exists, for the store's
+    /// background work. If the store learns that a lock was lost, it calls `lost` with the token.
+    /// Otherwise the next renewal notices.
     fn run_in_background(&self, lost: Lost) -> Boxed<'_, ()> {
         Box::pin(pending())
     }
 }
 
+/// The maximum size of a saved result on any store.
 pub(crate) const MAX_RESULT_BYTES: usize = 1 << 20;
 
-/// A longer result is read and saved under a limit on the bytes in flight. The Lua scripts have
-/// this number, too.
+/// The size in bytes above which a result is read and saved under a limit on the bytes in flight.
+/// The Lua scripts have this number, too.
 pub(crate) const SHORT_RESULT: usize = 8 << 10;
 
 fn no_results() -> StoreError {
     StoreError::permanent("this store saves no results")
 }
 
+/// Returns the error of an optional method that the store doesn't implement.
 fn lacks(method: &str) -> StoreError {
     StoreError::permanent(format!("this store doesn't implement `Store::{method}`"))
         .because(Cause::NotImplemented)
@@ -375,14 +389,14 @@ pub type Boxed<'a, T> = Pin<Box<dyn Future<Output = T> + Send + 'a>>;
 /// type.
 pub(crate) type Reply<'a, T> = Boxed<'a, Result<T, StoreError>>;
 
-/// Takes the answer for one of several locks: its index and its result.
+/// A callback for the answer for one of several locks: its index and its result.
 pub type Answer<'a, T> = &'a (dyn Fn(usize, Result<T, StoreError>) + Send + Sync);
 
-/// Takes the token of a lock that was lost. A store may keep this for as long as
+/// A callback for the token of a lock that was lost. A store may keep this for as long as
 /// [`Store::run_in_background`] runs, and call it on any thread.
 pub type Lost = Arc<dyn Fn(&str) + Send + Sync>;
 
-/// Takes what happens while a caller waits.
+/// A callback for the events of [`Store::wait`].
 pub type OnWaitEvent<'a> = &'a (dyn Fn(WaitEvent<'_>) + Send + Sync);
 
 /// A part of a store that fails as a whole: a node of a Redis Cluster, or all of a PostgreSQL.
@@ -391,7 +405,8 @@ pub type OnWaitEvent<'a> = &'a (dyn Fn(WaitEvent<'_>) + Send + Sync);
 pub struct Shard {
     /// Any number that no other shard of the store has.
     pub id: u64,
-    /// How many concurrent acquisitions keep it busy. Further ones queue in the process.
+    /// The number of concurrent acquisitions that saturates the shard. Further ones queue in the
+    /// process.
     pub max_in_flight: usize,
 }
 
@@ -407,6 +422,6 @@ impl Shard {
 pub struct Unsupported {
     /// The name of the option, as in the attribute.
     pub option: &'static str,
-    /// Why, and what to do instead.
+    /// The reason, and what to do instead.
     pub reason: String,
 }

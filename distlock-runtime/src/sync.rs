@@ -1,7 +1,7 @@
 //! The standard library's locks without poisoning. A panic on one thread must not cost other calls
 //! their leases.
 //!
-//! [`when`] waits for a condition.
+//! [`when`] is an async condition variable.
 
 use std::sync::{PoisonError, RwLockReadGuard, RwLockWriteGuard};
 
@@ -46,7 +46,8 @@ impl<T> RwLock<T> {
 /// Repeats `check` after each `notify_waiters` of `changed`, until it returns a value.
 pub(crate) async fn when<T>(changed: &Notify, check: impl Fn() -> Option<T>) -> T {
     loop {
-        // This sees each `notify_waiters` from now on, also before its first poll.
+        // Create the future before the check, so that a notification between the check and the
+        // `await` isn't lost. It sees `notify_waiters` also before its first poll.
         let notified = changed.notified();
         if let Some(value) = check() {
             return value;

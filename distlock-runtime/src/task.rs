@@ -1,4 +1,5 @@
-//! What starts tasks, and makes the tokens. In tests, a simulation can take its place.
+//! Spawning of tasks and threads, and UUIDs. They go through this module, so that the simulation
+//! can replace them with deterministic ones.
 
 use std::mem::ManuallyDrop;
 use std::time::Duration;
@@ -12,6 +13,7 @@ use uuid::Uuid;
 /// The name of the thread that renews the leases.
 pub(crate) const WATCHDOG: &str = "distlock-watchdog";
 
+/// Returns whether the current thread is a watchdog's.
 #[cfg(feature = "postgres")]
 pub(crate) fn is_watchdog() -> bool {
     thread::current().name() == Some(WATCHDOG)
@@ -31,7 +33,7 @@ pub(crate) fn spawn_on(runtime: &Handle, work: impl Future<Output = ()> + Send +
     runtime.spawn(work);
 }
 
-/// Runs `work` on a thread with a runtime of its own.
+/// Runs `work` on a new thread with a runtime of its own. Both end when `work` does.
 pub(crate) fn start(
     name: &str,
     work: impl Future<Output = ()> + Send + 'static,
@@ -43,6 +45,7 @@ pub(crate) fn start(
     }
     #[cfg(feature = "test-util")]
     if crate::clock::paused::now().is_some() {
+        // A new runtime wouldn't share the test's paused time.
         spawn(work);
         return Ok(Handle::current());
     }
@@ -74,13 +77,14 @@ impl IoThread {
         })
     }
 
-    /// Bounds `future` by a time that this thread counts.
+    /// Wraps `future` in a timeout on this thread's timer, so the caller needs no Tokio timer.
     pub(crate) fn timeout<F: Future>(&self, time: Duration, future: F) -> Timeout<F> {
         let _entered = self.runtime.enter();
         tokio::time::timeout(time, future)
     }
 }
 
+/// Returns a random UUID. In a simulation, it comes from the seeded generator.
 pub(crate) fn uuid() -> Uuid {
     #[cfg(test)]
     if crate::sim::now().is_some() {

@@ -72,8 +72,8 @@ pub fn held_keys() -> Vec<String> {
     call::held().into_iter().map(|(key, _)| key).collect()
 }
 
-/// Returns the same keys, but leaves out locks that others may hold at the same time: read locks,
-/// and those with permits.
+/// Returns the keys of [`held_keys`], but leaves out locks that others may hold at the same time:
+/// read locks, and those with permits.
 pub fn exclusively_held_keys() -> Vec<String> {
     call::held()
         .into_iter()

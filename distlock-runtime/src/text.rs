@@ -1,10 +1,12 @@
+//! Escaping of untrusted text for logs and error messages.
+
 use std::fmt::{self, Write};
 
-/// In characters. No key is longer.
+/// The length at which a text is truncated. Every valid key fits.
 const MAX_CHARS: usize = 1_024;
 
-/// A text that others have chosen. It stays in one line, so that it can't look like another entry
-/// of a log, and it's cut if it's too long.
+/// Displays untrusted text in one line, so that it can't forge a log entry. Control characters are
+/// escaped, and a long text is truncated.
 pub(crate) struct OneLine<'a>(pub(crate) &'a str);
 
 impl fmt::Display for OneLine<'_> {
@@ -25,8 +27,8 @@ impl fmt::Display for OneLine<'_> {
     }
 }
 
-/// Whether a character ends a line, or changes the direction of the text behind it, without being a
-/// control character.
+/// Returns whether `character` is a Unicode line separator or bidirectional override, which
+/// `char::is_control` doesn't cover.
 fn is_break_or_bidi(character: char) -> bool {
     matches!(character, '\u{2028}'..='\u{202e}' | '\u{2066}'..='\u{2069}')
 }

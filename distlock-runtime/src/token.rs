@@ -1,11 +1,13 @@
+//! The token that identifies the holder of a lock in the store.
+
 use std::fmt;
 
 use crate::task;
 
-/// The UUID of one acquisition, as text. It says whose lock stands in the store.
+/// The random UUID of one acquisition, as text. The store compares it on each renewal and release.
 ///
-/// Each one is random by itself. A count would be cheaper. But if a virtual machine is copied while
-/// it runs, both copies would count on from the same number, and hold the same lock.
+/// A counter would be cheaper. But if a running virtual machine is cloned, both copies would
+/// produce the same tokens, and hold the same lock.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(crate) struct Token {
     text: [u8; 36],

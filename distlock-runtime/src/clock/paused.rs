@@ -9,14 +9,15 @@ use tokio::time::Instant;
 
 use crate::sync::Mutex;
 
-/// Spares all other programs the mutex.
+/// Whether `follow` was ever called. If not, `now` skips the mutex.
 static IS_USED: AtomicBool = AtomicBool::new(false);
 
-/// Each runtime that follows its own clock, with when it began to, and with its wall clock at that
-/// moment.
+/// The runtimes that follow Tokio's clock, each with the instant of the call to `follow` and its
+/// wall clock at that instant.
 static RUNTIMES: Mutex<Vec<(Id, Instant, Duration)>> = Mutex::new(Vec::new());
 
-/// Makes the running runtime follow its own clock, which now shows `start`, until the runtime ends.
+/// Makes distlock follow Tokio's clock on the current runtime, until that shuts down. `start` is
+/// the wall clock now, as the time since 1970.
 pub(crate) fn follow(start: Duration) {
     let runtime = Handle::current();
     let registration = Registration(runtime.id());
@@ -24,13 +25,14 @@ pub(crate) fn follow(start: Duration) {
         .lock()
         .push((registration.0, Instant::now(), start));
     IS_USED.store(true, Ordering::Relaxed);
+    // The task never ends, so the registration is dropped when the runtime shuts down.
     runtime.spawn(async move {
         let _registration = registration;
         pending::<()>().await;
     });
 }
 
-/// Returns the time since 1970 on the running runtime, if that follows its own clock.
+/// Returns the time since 1970, if the current runtime follows Tokio's clock.
 pub(crate) fn now() -> Option<Duration> {
     if !IS_USED.load(Ordering::Relaxed) {
         return None;
@@ -40,6 +42,7 @@ pub(crate) fn now() -> Option<Duration> {
     Some(start + begin.elapsed())
 }
 
+/// Removes a runtime from `RUNTIMES` when dropped.
 struct Registration(Id);
 
 impl Drop for Registration {

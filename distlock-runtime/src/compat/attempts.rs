@@ -1,5 +1,13 @@
-//! The attempts for each lock. A store tracks its unanswered requests itself, while a backend
-//! leaves that to distlock.
+//! Tracks the unanswered requests to a `Backend`.
+//!
+//! A request that timed out may still arrive, and set its lock after the release. A `Store` reports
+//! that itself in `Released::settled`. A `Backend` doesn't, so this module keeps a record for each
+//! token and key:
+//!
+//! 1. `begin` counts a request as unanswered before it is sent.
+//! 2. Dropping `InFlight` takes it off the count if it got a reply. A record that has neither a
+//!    grant nor an unanswered request is removed.
+//! 3. A release reads the count to decide whether it is settled, and then removes the record.
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -10,18 +18,22 @@ use crate::store::Lock;
 use crate::sync::Mutex;
 use crate::token::Token;
 
-/// Has a record, by token and key, for each lock that the backend may have.
+/// The records of all locks that the backend may hold, by token and key.
 #[derive(Default)]
 pub(super) struct Attempts(Mutex<HashMap<String, LockRecord>>);
 
+/// The state of one lock of one acquisition.
 #[derive(Clone)]
 pub(super) struct LockRecord {
+    /// The value that is sent to the backend. See `Entry::value`.
     pub(super) value: String,
+    /// Whether a reply has granted the lock.
     pub(super) granted: bool,
-    /// How many requests may still set the lock.
+    /// The number of requests that may still set the lock.
     pub(super) unanswered: u32,
-    /// The connection of the last such request.
+    /// The connection of the last unanswered request.
     pub(super) route: Option<Arc<dyn Route>>,
+    /// The time after which the record may be evicted.
     expires: Time,
 }
 
@@ -33,17 +45,18 @@ pub(super) struct InFlight<'a> {
     pub(super) values: Vec<String>,
     pub(super) attempt: Attempt,
     pub(super) route: Option<Arc<dyn Route>>,
-    /// `None` while there is no answer.
+    /// Whether the reply was a grant. `None` while there is no reply.
     pub(super) granted: Option<bool>,
 }
 
 impl Attempts {
-    /// Begins a request. Unless it `reuses_values`, a lock that was refused before gets a new
-    /// value.
+    /// Registers a request. Without `reuses_values`, a lock that was refused before gets a value
+    /// with a fresh token.
     pub(super) fn begin<'a>(&'a self, locks: &'a [Lock<'a>], reuses_values: bool) -> InFlight<'a> {
         let mut records = self.0.lock();
         if records.len() + locks.len() > records.capacity() {
-            // A lock that expires is never released, so its record has to expire, too.
+            // Evict before the map grows. A lock that expires is never released, so its record has
+            // to expire, too.
             let now = Time::now();
             records.retain(|_, record| record.expires > now);
         }
@@ -76,7 +89,7 @@ impl Attempts {
         }
     }
 
-    /// Returns the record of a lock, and keeps it for another lease.
+    /// Returns the record of a lock, and extends its expiry. An unknown lock gets a blank record.
     pub(super) fn get(&self, lock: &Lock<'_>) -> LockRecord {
         let mut records = self.0.lock();
         let Some(record) = records.get_mut(&id(lock)) else {

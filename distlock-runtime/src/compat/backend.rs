@@ -22,7 +22,7 @@ pub type MemoryBackend = StoreBackend<MemoryStore>;
 /// The future of a batch, with an answer for each entry.
 pub(super) type Replies<'a, T> = BoxFuture<'a, Vec<Result<T, BackendError>>>;
 
-/// Where a backend leaves the connection of an attempt.
+/// The slot in which a backend stores the connection of an attempt.
 pub(super) type RouteSlot<'a> = &'a mut Option<Arc<dyn Route>>;
 
 /// Keeps locks. Any of its futures may be dropped at any time, and the outcome is then unknown.
@@ -33,28 +33,28 @@ pub trait Backend: fmt::Debug + Send + Sync + 'static {
     /// Connects the running Tokio runtime: the caller's, and the watchdog's.
     fn prepare(&self) -> Reply<'_, ()>;
 
-    /// Numbers the server that has `key`. Each server gets its own batches, so that a slow one
-    /// delays no other.
+    /// Returns the number of the server that has `key`. Each server gets its own batches, so that a
+    /// slow one delays no other.
     fn place(&self, key: &str) -> usize {
         0
     }
 
-    /// Whether a failed attempt may be repeated with the same value. If not, the backend has no
-    /// queue either.
+    /// Returns whether a failed attempt may be repeated with the same value. If not, the backend
+    /// has no queue either.
     fn reuses_values(&self) -> bool {
         true
     }
 
-    /// Why the backend has only exclusive locks, if so.
+    /// Returns the reason if the backend has only exclusive locks.
     fn only_exclusive(&self) -> Option<&'static str> {
         Some("this backend has none but exclusive locks")
     }
 
-    /// distlock doesn't call this. It exists for wrappers that forward it.
+    /// Does nothing, and distlock doesn't call it. It exists for wrappers that forward it.
     fn passed_on(&self, entry: Entry<'_>) {}
 
-    /// The store that a lock manager can use in place of this backend. Only distlock implements
-    /// this.
+    /// Returns the store that a lock manager can use in place of this backend. Only distlock
+    /// implements this.
     fn __store(&self) -> Option<Arc<dyn Store>> {
         None
     }
@@ -95,7 +95,7 @@ pub trait Backend: fmt::Debug + Send + Sync + 'static {
         Box::pin(std::future::pending())
     }
 
-    /// Whether `acquire_all` is atomic. If not, each attempt needs new values.
+    /// Returns whether `acquire_all` is atomic. If not, each attempt needs new values.
     fn acquires_all_at_once(&self) -> bool {
         false
     }
@@ -166,25 +166,28 @@ pub trait Listener: Send + Sync {
     fn handed_over(&self, token: &str);
 }
 
-/// How long a waiting caller may be silent before others pass it.
+/// How long a waiting caller may be silent before others skip it.
 pub const PATIENCE: Duration = Duration::from_secs(1);
 /// How long a caller has to claim a lock that was handed over.
 pub const CLAIM: Duration = Duration::from_secs(1);
 /// How long a waiting caller may be silent before it loses its place.
 pub const FORGET: Duration = Duration::from_secs(10);
 
+/// Tells whether a lock was requested before.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Attempt {
     First,
     Repeated,
 }
 
+/// The reply of [`Backend::acquire`].
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Acquired {
     Granted(Option<FencingToken>),
     Held { value: String, remaining: Duration },
 }
 
+/// The reply of [`Backend::acquire_all`].
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum AcquiredAll {
     Granted(Option<FencingToken>),
@@ -199,6 +202,7 @@ pub enum AcquiredAll {
     },
 }
 
+/// The reply of [`Backend::wait`].
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Turn {
     Come {
@@ -212,12 +216,14 @@ pub enum Turn {
     },
 }
 
+/// The reply of [`Backend::renew`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Renewed {
     Extended,
     NotHeld,
 }
 
+/// The reply of [`Backend::release`]. `Left` means that the entry was only in the queue.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Released {
     Freed,

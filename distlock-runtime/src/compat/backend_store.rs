@@ -22,27 +22,29 @@ use crate::store::{
 use crate::stores::wait::ask_until_granted;
 use crate::{FencingToken, task};
 
-/// How often a waiting caller asks, to keep its place in the queue.
+/// The interval at which a waiter polls, to keep its place in the queue.
 const HEARTBEAT: Duration = Duration::from_millis(300);
 
-/// The pause of a waiting caller near the end of the holder's lease.
+/// The shortest pause between two polls, near the end of the holder's lease.
 const MIN_PAUSE: Duration = Duration::from_millis(50);
 
-/// A backend reserves a shared lock for exactly the time that it is given, and a retry may be late
-/// by this much.
+/// The time by which a retry may be late. It is added to a reservation on a shared lock, because a
+/// backend keeps that for exactly the given time.
 const RETRY_MARGIN: Duration = Duration::from_millis(250);
 
+/// Adapts a [`Backend`] to the [`Store`] trait.
 pub(super) struct BackendStore {
     backend: Box<dyn Backend>,
     /// Whether `check` accepts locks that need a fencing token.
     pub(super) fences: bool,
     attempts: Attempts,
+    /// The highest fencing token that this process may have used. New tokens must be above it.
     highest_token: AtomicU64,
     /// The name of this lock manager in queues.
     waiter: String,
-    /// Starts the subscription, which nobody needs before a caller waits.
+    /// Starts the subscription to handovers when the first caller waits.
     subscribe: Notify,
-    /// Wakes the waiting caller that has a token, or with `None` all of them.
+    /// Wakes the waiter with this token, or all waiters with `None`.
     wakeups: Sender<Option<String>>,
     lost: OnceLock<WeakLost>,
 }
@@ -80,6 +82,8 @@ impl Store for BackendStore {
                 Err(error) if error.is_transient() && !self.reuses_values(locks) => {
                     Err(error.into_unsettled())
                 }
+                // Retry once after a closed connection. The first request may still arrive, so a
+                // refusal of the retry is unsettled.
                 Err(error) if error.is_interrupted() => {
                     match self
                         .ask(locks, false)
@@ -183,9 +187,12 @@ impl BackendStore {
         }
     }
 
+    /// Polls the backend's queue until the lock is granted. A handover ends a pause early.
     async fn queue(&self, lock: Lock<'_>, report: OnWaitEvent<'_>) -> Result<Acquired, StoreError> {
         self.subscribe.notify_one();
         let ask = || async {
+            // Subscribe before the request, so that a handover right after its refusal isn't
+            // missed.
             let wakeups = self.wakeups.subscribe();
             Ok((self.ask(from_ref(&lock), true).await?, wakeups))
         };
@@ -198,6 +205,7 @@ impl BackendStore {
         ask_until_granted(report, ask, pause, std::future::pending).await
     }
 
+    /// Sends one request for `locks`, and tracks it in `attempts`.
     async fn ask(&self, locks: &[Lock<'_>], in_queue: bool) -> Result<Acquired, StoreError> {
         let mut request = self.attempts.begin(locks, self.reuses_values(locks));
         let answer = self.send(locks, in_queue, &mut request).await;
@@ -207,6 +215,7 @@ impl BackendStore {
         answer
     }
 
+    /// Calls the backend's method for this kind of request, and converts the reply.
     async fn send(
         &self,
         locks: &[Lock<'_>],
@@ -261,7 +270,8 @@ impl BackendStore {
         })
     }
 
-    /// Finds out whether an unanswered request can still set a lock after its release.
+    /// Converts the reply to a release, and finds out whether an unanswered request can still set
+    /// the lock.
     async fn settle(
         &self,
         lock: &Lock<'_>,
@@ -271,6 +281,8 @@ impl BackendStore {
         let record = self.attempts.get(lock);
         // A lock that was held without a grant came from an unanswered request.
         let mut one_arrived = held && !record.granted;
+        // Release again on the connection of the last unanswered request. There, the release can't
+        // overtake that request.
         if !held
             && let Some(route) = &record.route
             && let Ok(released) = route.release(self.entry(lock, &record.value)).await
@@ -307,10 +319,12 @@ impl BackendStore {
         .await;
     }
 
+    /// Returns whether a request for `locks` may be retried with the same values.
     fn reuses_values(&self, locks: &[Lock<'_>]) -> bool {
         self.backend.reuses_values() && (locks.len() == 1 || self.backend.acquires_all_at_once())
     }
 
+    /// Raises `highest_token` to the end of the range that `token` reserves. Returns `token`.
     fn remember(&self, token: Option<FencingToken>) -> Option<FencingToken> {
         self.highest_token
             .fetch_max(token?.get() + FencingToken::STEP - 1, Ordering::Relaxed);

@@ -1,3 +1,5 @@
+//! The deprecated entry point of the conformance tests, for a `Backend`.
+
 use std::sync::Arc;
 
 use super::{Backend, BackendStore};

@@ -20,13 +20,13 @@ use crate::store::{
 use crate::sync::Mutex;
 use crate::{FencingToken, LockManager};
 
-/// Stands for the token of a holder, which a store doesn't tell.
+/// A placeholder for the holder's token, which a store's refusal doesn't have.
 const UNKNOWN_TOKEN: &str = "00000000-0000-4000-8000-000000000000";
 
-/// A lock that is never acquired. It serves to ask a store what it supports.
+/// A lock that is never acquired, used to ask a store what it supports.
 const PROBE: Lock<'static> = Lock::new("probe", UNKNOWN_TOKEN, Duration::from_secs(30));
 
-/// Makes a store look like a backend.
+/// Adapts a [`Store`] to the [`Backend`] trait.
 #[derive(Clone, Default)]
 pub struct StoreBackend<S> {
     pub(super) store: S,
@@ -34,7 +34,7 @@ pub struct StoreBackend<S> {
     /// backend uses the store.
     manager: Option<LockManager>,
     waiters: Arc<Waiters>,
-    /// The callbacks that the store has been given.
+    /// The callbacks for lost locks that the store has already been given.
     registered: Arc<Mutex<Vec<WeakLost>>>,
 }
 
@@ -141,6 +141,7 @@ impl<S: Store> Backend for StoreBackend<S> {
                 }
             };
             self.waiters.leave(&entry);
+            // The next waiter may be able to share the lock.
             if entry.kind.is_shared() {
                 self.waiters.wake_first(entry.key);
             }
@@ -167,8 +168,8 @@ impl<S: Store> Backend for StoreBackend<S> {
             if entries.len() == 1 {
                 return Ok(highest);
             }
-            // The keys may be on different servers, and the later tokens of each must be above the
-            // result.
+            // The keys may be on servers with separate counters. Check that the next token of each
+            // key isn't below the result.
             for entry in entries {
                 let Some(token) = self.store.fencing_token(self.lock(entry)).await? else {
                     return Ok(None);
@@ -215,6 +216,7 @@ impl<S: Store> Backend for StoreBackend<S> {
 }
 
 impl<S: Store> StoreBackend<S> {
+    /// Makes one attempt to acquire `locks`.
     async fn ask(&self, locks: &[Lock<'_>]) -> Result<Result<Grant, Refusal>, StoreError> {
         let answer = granted(self.store.acquire(locks).await?)?;
         // A backend that reuses no values undoes a refused attempt by itself.
@@ -224,8 +226,8 @@ impl<S: Store> StoreBackend<S> {
         Ok(answer)
     }
 
-    /// Waits until the store's first answer. The place in the queue belongs to the token, so it
-    /// outlives the future.
+    /// Joins the store's queue, and returns the first reply. The place in the queue belongs to the
+    /// token, so it outlives the store's future.
     async fn ask_in_queue(&self, lock: Lock<'_>) -> Result<Result<Grant, Refusal>, StoreError> {
         let (sender, mut answers) = mpsc::channel(1);
         let report = |event: WaitEvent<'_>| match event {
@@ -261,6 +263,7 @@ impl<S: Store> StoreBackend<S> {
             .map(|slot| slot.into_inner().unwrap_or_else(no_answer))
     }
 
+    /// Removes `entry` from the waiters, wakes the next waiter, and converts the store's reply.
     fn released(&self, entry: &Entry<'_>, held: bool) -> Released {
         if !self.waiters.leave(entry) && !held {
             return Released::NotHeld;
@@ -277,6 +280,8 @@ impl<S: Store> StoreBackend<S> {
         entries.iter().map(|entry| self.lock(entry)).collect()
     }
 
+    /// Converts an entry to a lock. Registers its callback for lost locks, if no lock manager owns
+    /// the store.
     fn lock<'a>(&self, entry: &Entry<'a>) -> Lock<'a> {
         if let (Some(lost), None) = (entry.lost, &self.manager) {
             self.register(lost);
@@ -304,6 +309,7 @@ impl<S: Store> StoreBackend<S> {
         }
     }
 
+    /// Converts the holder in a refusal to a backend's value.
     fn value(&self, holder: String) -> String {
         if self.manager.is_some() {
             format!("{UNKNOWN_TOKEN}/{holder}")
@@ -312,8 +318,8 @@ impl<S: Store> StoreBackend<S> {
         }
     }
 
-    /// Lets a `TestStore` report lost locks to a lock manager. It takes the callback at once, and
-    /// has no background work.
+    /// Lets a `TestStore` report lost locks to a lock manager. That store takes the callback at
+    /// once and has no background work, so the future is dropped.
     fn register(&self, lost: &WeakLost) {
         let mut registered = self.registered.lock();
         registered.retain(|known| known.strong_count() > 0);

@@ -1,3 +1,5 @@
+//! `TestBackend`, the deprecated form of `TestStore`.
+
 use std::time::Duration;
 
 use super::StoreBackend;

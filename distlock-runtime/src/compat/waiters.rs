@@ -1,5 +1,7 @@
-//! The callers that wait through one backend. The store decides who gets a lock, but doesn't show
-//! its queue.
+//! A local mirror of the callers that wait through one `StoreBackend`.
+//!
+//! The store decides who gets a lock, but doesn't expose its queue. A `Backend` has to say which
+//! waiter is first, and notify that waiter after a release. This FIFO list serves only for that.
 
 use tokio::sync::broadcast;
 
@@ -7,6 +9,7 @@ use super::backend::{Entry, FORGET, Listener, PATIENCE, split};
 use crate::clock::Time;
 use crate::sync::Mutex;
 
+/// The waiters of all keys, in the order of their arrival.
 pub(super) struct Waiters {
     queue: Mutex<Vec<Waiter>>,
     wakeups: broadcast::Sender<Waiter>,
@@ -16,7 +19,9 @@ pub(super) struct Waiters {
 struct Waiter {
     key: String,
     value: String,
+    /// The name of the waiter's lock manager. See `Entry::waiter`.
     manager: Option<String>,
+    /// The time of the waiter's last poll.
     seen: Time,
 }
 
@@ -48,6 +53,7 @@ impl Waiters {
             > 0
     }
 
+    /// Notifies the first live waiter for `key`.
     pub(super) fn wake_first(&self, key: &str) {
         let first = first(&self.queue.lock(), key).cloned();
         if let Some(first) = first {
@@ -55,10 +61,11 @@ impl Waiters {
         }
     }
 
+    /// Forwards the wakeups for the waiters of `manager` to `listener`.
     pub(super) async fn listen(&self, manager: &str, listener: &dyn Listener) -> ! {
         let mut wakeups = self.wakeups.subscribe();
         loop {
-            // This also tells a listener that lags behind to ask for all its locks.
+            // `recv` fails if wakeups were dropped. `connected` then makes all waiters poll again.
             listener.connected();
             while let Ok(waiter) = wakeups.recv().await {
                 if waiter.manager.as_deref() == Some(manager) {
@@ -84,6 +91,7 @@ impl Waiter {
     }
 }
 
+/// Returns the first waiter for `key` that has polled within `PATIENCE`.
 fn first<'a>(queue: &'a [Waiter], key: &str) -> Option<&'a Waiter> {
     queue
         .iter()

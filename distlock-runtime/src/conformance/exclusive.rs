@@ -1,4 +1,4 @@
-//! The rules for locks that one caller holds alone. Every store has them.
+//! The rules for exclusive locks, which every store has.
 
 use std::time::{Duration, Instant};
 
@@ -95,7 +95,7 @@ async fn each_text_of_up_to_1024_bytes_is_a_key_of_its_own(store: Tested) {
     store.release_all(&locks, &vec![true; locks.len()]).await;
 }
 
-/// An answer may be lost, so that the caller asks again.
+/// `acquire` must be idempotent, because a caller retries after a lost reply.
 async fn a_lock_with_our_token_is_ours(store: Tested) {
     let anna = store.lock("anna");
     store.granted(short(anna)).await;
@@ -159,7 +159,8 @@ async fn a_lease_lasts_for_its_ttl(store: Tested) {
     store.released(ben).await;
 }
 
-/// Acquires a lock after a lease that began at `begun`, with the ttl `SHORT`.
+/// Acquires `lock`, and checks that the previous lease, which began at `begun`, has lasted for its
+/// whole ttl of `SHORT`.
 async fn granted_after_the_ttl(store: &Tested, lock: Lock<'_>, begun: Instant) {
     let promised = store
         .attempt(&[lock])
@@ -181,7 +182,7 @@ async fn a_dropped_acquire_sets_no_lock_after_its_release(store: Tested) {
     // This polls once.
     drop(store.acquire(&anna).now_or_never());
     store.settle(&anna).await;
-    // If a request is still on its way, it arrives now.
+    // If a request is still in flight, it arrives now.
     sleep(Duration::from_millis(500)).await;
     let ben = store.lock("ben");
     let is_free = store.is_granted(ben).await;
@@ -208,7 +209,7 @@ async fn each_of_many_locks_has_its_answer(store: Tested) {
 
 async fn several_locks_are_acquired_or_none(store: Tested) {
     let anna = none_if_one_is_held(&store, store.lock("anna")).await;
-    // An answer may be lost, so that the caller asks again.
+    // A caller retries after a lost reply.
     for _ in 0..2 {
         store.eventually_granted(&anna).await;
     }

@@ -24,7 +24,7 @@ fn fenced(store: &Tested, owner: &'static str) -> Lock<'static> {
     }
 }
 
-/// The fencing token of a lock, which must be a step above the last one.
+/// Returns the fencing token of `grant`, and checks that it is at least a step above `last`.
 fn token(grant: Grant, last: u64) -> u64 {
     let token = grant
         .fencing_token
@@ -42,7 +42,7 @@ async fn tokens_of_a_lock_rise(store: Tested) {
     let mut last = 0;
     for owner in ["anna", "ben"] {
         let lock = fenced(&store, owner);
-        // An answer may be lost, so that the caller asks again.
+        // A caller retries after a lost reply.
         for _ in 0..2 {
             last = token(store.granted(lock).await, last);
         }
@@ -53,7 +53,7 @@ async fn tokens_of_a_lock_rise(store: Tested) {
 async fn the_token_of_several_locks_is_above_those_of_each(store: Tested) {
     let mut last = 0;
     for number in 1..=2 {
-        // This lock is ahead of the other one.
+        // Advance this key's counter beyond the other key's.
         for _ in 0..3 {
             let lock = fenced(&store.on(number), "ben");
             last = last.max(token(store.granted(lock).await, 0));

@@ -1,4 +1,4 @@
-//! The rules for what a lock manager makes of a store.
+//! The rules that test a store through a lock manager.
 
 use std::future::pending;
 use std::sync::Arc;
@@ -53,7 +53,7 @@ async fn manager(store: &Tested) -> LockManager {
         .expect("a lock manager can use the store")
 }
 
-/// Returns what makes requests for the key, all of one lock manager.
+/// Returns a factory of requests for the rule's key, all on one lock manager.
 async fn requests(store: &Tested) -> impl Fn() -> LockRequest {
     let locks = manager(store).await;
     let key = store.key;
@@ -67,7 +67,7 @@ async fn acquired(request: LockRequest) -> LockGuard {
         .unwrap_or_else(|error| panic!("a lock manager must get a free lock, but: {error}"))
 }
 
-/// Returns the holder and the attempts that the error names.
+/// Checks that `request` fails with `Busy`. Returns the holder and the attempts from the error.
 async fn is_busy(request: LockRequest) -> (String, u32) {
     let text = format!("{request:?}");
     match request.acquire().await {

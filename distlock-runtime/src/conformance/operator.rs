@@ -17,7 +17,7 @@ pub(super) fn rules(store: &Tested) -> Vec<Rule> {
     )
 }
 
-/// Returns `None` if the store has the method's default.
+/// Unwraps the reply of an optional method. Returns `None` if the store doesn't implement it.
 pub(super) fn implemented<T>(method: &str, answer: Result<T, StoreError>) -> Option<T> {
     match answer {
         Err(error) if error.is(Cause::NotImplemented) => None,

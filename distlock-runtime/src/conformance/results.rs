@@ -45,6 +45,7 @@ fn idempotent(store: &Tested, owner: &'static str) -> Lock<'static> {
     }
 }
 
+/// Returns `lock` with a result to save.
 fn saving<'a>(save: Save<'a>, lock: Lock<'a>) -> Lock<'a> {
     Lock {
         save: Some(save),
@@ -52,7 +53,7 @@ fn saving<'a>(save: Save<'a>, lock: Lock<'a>) -> Lock<'a> {
     }
 }
 
-/// The saved result of the key, and nothing if the lock is granted instead.
+/// Returns the saved result of the key, or `None` if the lock is granted instead.
 async fn result(store: &Tested) -> Option<String> {
     let last = idempotent(store, "last");
     let read = || async {
@@ -98,6 +99,7 @@ async fn saved(store: &Tested, save: Save<'_>) -> Lock<'static> {
     anna
 }
 
+/// Deletes the saved result, and checks that it is gone.
 async fn forgotten(store: &Tested) {
     let forget = || async {
         store
@@ -151,7 +153,7 @@ async fn only_the_holder_saves_a_result(store: Tested) {
 async fn a_repeated_release_knows_its_result(store: Tested) {
     let anna = saving(ONE, idempotent(&store, "anna"));
     store.granted(anna).await;
-    // The answer to the first one may be lost.
+    // A caller repeats the release after a lost reply.
     for _ in 0..2 {
         store.released(anna).await;
     }
@@ -233,7 +235,7 @@ async fn the_result_of_one_of_several_keys_is_found(store: Tested) {
         "`{}` has a result",
         store.key
     );
-    // What was acquired on the way is released by the store, or by distlock.
+    // The other key may have been locked on the way. Either the store or distlock releases it.
     store.release(&both, &|_, _| ()).await;
     store.released(ben).await;
     forgotten(&store).await;

@@ -1,5 +1,4 @@
-//! The rules for locks that several callers may hold: readers together, and a number of callers
-//! with permits.
+//! The rules for shared locks: read locks and semaphores (permits).
 
 use std::time::{Duration, Instant};
 
@@ -31,7 +30,7 @@ pub(super) fn rules(store: &Tested) -> Vec<Rule> {
     rules
 }
 
-/// The modes in which several may hold a lock here.
+/// Returns the shared modes that the store supports.
 fn modes(store: &Tested, permits: u32) -> Vec<LockMode> {
     [LockMode::Read, LockMode::Permits(permits)]
         .into_iter()
@@ -112,7 +111,7 @@ async fn each_holder_renews_and_releases_for_itself(store: Tested) {
     }
 }
 
-/// An answer may be lost, so that the caller asks again.
+/// A retry after a lost reply must not take a second permit.
 async fn a_holder_counts_once(store: Tested) {
     for mode in modes(&store, 2) {
         let anna = store.shared(mode, "anna");
@@ -171,7 +170,7 @@ async fn held_back(store: &Tested, lock: Lock<'_>, begun: Instant) -> bool {
     true
 }
 
-/// Others may come and go without end, so that the lock would never be free.
+/// Overlapping shared holders must not starve a writer that retries.
 async fn a_caller_that_tries_again_gets_its_turn(store: Tested) {
     for mode in modes(&store, 5) {
         let begun = Instant::now();
@@ -184,7 +183,8 @@ async fn a_caller_that_tries_again_gets_its_turn(store: Tested) {
     }
 }
 
-/// Returns `false` if the machine was too slow to tell.
+/// Checks that the lock is reserved for a writer that has announced a retry. Returns `false` if the
+/// machine was too slow to tell.
 async fn keeps_a_turn(store: &Tested, mode: LockMode) -> bool {
     let store = store.on(fastrand::u64(..));
     let anna = store.shared(mode, "anna");

@@ -13,7 +13,7 @@ use tokio::time::timeout;
 use super::{Rule, Tested, in_time, joined, rules, short};
 use crate::store::{Acquired, Grant, Lock, LockMode, WaitEvent};
 
-/// How often a waiting caller is polled at least.
+/// The longest time between two polls of a waiter, as `Store::wait` promises.
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
 
 pub(super) fn rules(store: &Tested) -> Vec<Rule> {
@@ -103,6 +103,7 @@ impl Waiting {
     }
 }
 
+/// Waits in the store's queue, and notifies `refused` of each refusal.
 async fn wait(store: Tested, lock: Lock<'static>, refused: Arc<Notify>) -> Grant {
     let asks = AtomicBool::new(false);
     let report = |event: WaitEvent<'_>| match event {

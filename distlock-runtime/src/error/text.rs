@@ -1,4 +1,5 @@
-//! What errors say: complete sentences, in one line.
+//! The messages and labels of errors. Each message is one line, so text from outside is escaped
+//! with `OneLine`.
 
 use std::fmt;
 use std::time::Duration;
@@ -8,12 +9,12 @@ use crate::clock::wall_time;
 use crate::text::OneLine;
 
 impl LockError {
-    /// The kind of error in a word, for a label.
+    /// Returns the kind of error in `snake_case`, for logs and metrics.
     pub(crate) fn label(&self) -> &'static str {
         self.names().1
     }
 
-    /// The name of the variant, and its label.
+    /// Returns the name of the variant, and its label.
     fn names(&self) -> (&'static str, &'static str) {
         match self {
             LockError::Busy { .. } => ("Busy", "busy"),
@@ -204,7 +205,8 @@ impl fmt::Display for LostReason {
     }
 }
 
-/// By whom a lock is held, and for how long yet; or for whom it is kept.
+/// Describes the holder of a busy lock and the rest of its lease, or the waiter for which the lock
+/// is reserved.
 fn held_by(holder: &str, remaining: Duration) -> String {
     match holder {
         _ if holder.ends_with(", which waits for it") => {
@@ -222,7 +224,7 @@ fn held_by(holder: &str, remaining: Duration) -> String {
     }
 }
 
-/// A duration as a person would say it: `21.4s`, `512ms`.
+/// Formats a duration for people: `21.4s`, `512ms`.
 fn brief(duration: Duration) -> String {
     let millis = duration.as_millis();
     if millis < 1_000 {
@@ -232,6 +234,7 @@ fn brief(duration: Duration) -> String {
     }
 }
 
+/// Formats a number of attempts.
 fn times(attempts: u32) -> String {
     if attempts == 1 {
         "1 attempt".to_owned()

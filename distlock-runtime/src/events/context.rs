@@ -1,3 +1,5 @@
+//! The state of one call that its log events and metrics share.
+
 use std::borrow::Cow;
 use std::hash::{DefaultHasher, Hash, Hasher};
 use std::sync::Arc;
@@ -11,25 +13,28 @@ use super::listener::Listener;
 use crate::clock::Time;
 use crate::store::StoreError;
 
-/// Who learns what happens to the locks of a call: the log, by the call's span, and the
-/// application's listener.
+/// The span, the listener and the counters of one call.
 pub(crate) struct CallContext {
     pub(crate) span: Span,
+    /// The path of the annotated function, if there is one.
     pub(crate) function: Option<&'static str>,
     pub(super) listener: Option<Arc<Listener>>,
     pub(super) shown: ShownKeys,
+    /// The lock manager's rate limit for warnings.
     pub(super) failures: Arc<FailureLog>,
-    /// When the lock was asked for, if anybody wants to know how long that took.
+    /// The start of the call. The clock is read only if there are metrics or a listener.
     pub(crate) asked: Time,
     attempts: AtomicU32,
-    /// Whether the store has failed since its last answer. A lock warns once.
+    /// Whether a request has failed since the last grant or renewal. Only the first failure in a
+    /// row is a warning.
     failing: AtomicBool,
-    /// Whether only its fingerprint keeps the call from a saved result. That is the end user's
-    /// mistake, and not the program's.
+    /// Whether a saved result differs from this call only in its fingerprint. That is the end
+    /// user's mistake and not the program's, so it isn't a warning.
     other_fingerprint: AtomicBool,
 }
 
-/// Where the log shows keys. They are made of arguments, which may be personal data.
+/// The settings for showing keys in the log. Keys are made of arguments, which may be personal
+/// data.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct ShownKeys {
     pub(crate) in_spans: bool,
@@ -46,7 +51,8 @@ impl Default for ShownKeys {
 }
 
 impl ShownKeys {
-    /// The key, or a short hash of it. The hash still shows which events belong to one key.
+    /// Returns the key, or a short hash if keys are hidden. The hash still correlates the events of
+    /// one key.
     pub(super) fn in_event(self, key: &str) -> Cow<'_, str> {
         if self.in_events {
             return Cow::Borrowed(key);
@@ -58,8 +64,8 @@ impl ShownKeys {
 }
 
 impl CallContext {
-    /// The span of a call has the highest level, so that every event that a filter lets through has
-    /// it as its context.
+    /// Creates the context of a call. Its span has the level `ERROR`, so that no filter lets an
+    /// event through without the span.
     pub(crate) fn of_call(
         function: Option<&'static str>,
         key: &str,
@@ -72,6 +78,7 @@ impl CallContext {
         CallContext::new(span, function, listener.cloned(), shown, failures)
     }
 
+    /// Returns a placeholder without a span and without a listener.
     pub(crate) fn nobody() -> CallContext {
         CallContext::new(
             Span::none(),
@@ -82,7 +89,7 @@ impl CallContext {
         )
     }
 
-    /// The same, with attempts of its own.
+    /// Returns a context with the same span and listener, and fresh counters.
     pub(crate) fn for_another_lock(&self) -> CallContext {
         CallContext::new(
             self.span.clone(),
@@ -118,12 +125,12 @@ impl CallContext {
         }
     }
 
-    /// Whether anybody wants to know how long calls take.
+    /// Returns whether there are metrics or a listener.
     pub(super) fn listens(&self) -> bool {
         cfg!(feature = "metrics") || self.listener.is_some()
     }
 
-    /// How long ago the lock was asked for.
+    /// Returns the time since the start of the call. Only valid if `listens` is true.
     pub(super) fn waited(&self) -> Duration {
         self.asked.age()
     }
@@ -145,25 +152,27 @@ impl CallContext {
         self.other_fingerprint.load(Ordering::Relaxed)
     }
 
+    /// Records a success, so that the next failure may be a warning again.
     pub(super) fn answered(&self) {
         self.failing.store(false, Ordering::Relaxed);
     }
 
+    /// Records a failure. Returns whether to log it as a warning.
     pub(super) fn warns_of_failure(&self, error: &StoreError) -> bool {
         !self.failing.swap(true, Ordering::Relaxed)
             && self.failures.allows_warning(error.is_transient())
     }
 
-    /// The span of the part in which a call tries to get its lock.
+    /// Returns the child span for acquiring the lock.
     ///
-    /// It doesn't name its parent. A subscriber that was set after the call began doesn't know the
-    /// call's span, and would panic.
+    /// The parent is entered, and not passed as `parent:`. A subscriber that was installed after
+    /// the call began doesn't know the call's span, and would panic.
     pub(crate) fn acquiring(&self) -> Span {
         self.span
             .in_scope(|| info_span!(target: "distlock", "acquire"))
     }
 
-    /// The span of the part in which a call holds its lock.
+    /// Returns the child span for holding the lock.
     pub(crate) fn holding(&self) -> Span {
         self.span
             .in_scope(|| info_span!(target: "distlock", "hold"))

@@ -1,4 +1,9 @@
-//! Keeps the log short while the store fails. Metrics and listeners still get every event.
+//! Rate limiting for warnings about store failures.
+//!
+//! The calls of one lock manager share a budget of `MAX_WARNINGS` for each fixed window of
+//! `PERIOD`. During an outage, transient failures get no warnings at all: `OutageLog` reports the
+//! outage instead. Suppressed warnings are logged at debug level, and a later message has their
+//! count. Metrics and listeners still get every event.
 
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
@@ -10,25 +15,27 @@ use crate::gauge::{Counted, Gauge};
 use crate::store::StoreError;
 use crate::sync::Mutex;
 
-/// How many calls may warn of a failure in each period.
+/// The number of warnings allowed in each `PERIOD`.
 const MAX_WARNINGS: u32 = 10;
 const PERIOD: Duration = Duration::from_secs(10);
 
-/// The time between two reports of one outage doubles within these bounds.
+/// The delay before an outage is reported again. The interval then doubles, up to `MAX_SILENCE`.
 const FIRST_REPORT: Duration = Duration::from_secs(5);
 const MAX_SILENCE: Duration = Duration::from_secs(60);
 
+/// The rate limiter of one lock manager.
 #[derive(Default)]
 pub(crate) struct FailureLog {
-    /// When the period ends, and how many warnings it has had.
+    /// The end of the current window, and the number of warnings requested in it.
     period: Mutex<(Time, u32)>,
-    /// How many warnings were left out since the last count in the log.
+    /// The number of warnings suppressed since that number was last logged.
     suppressed: AtomicU64,
+    /// The number of shards that are down.
     outages: Gauge,
 }
 
 impl FailureLog {
-    /// Whether a call may warn. Otherwise, its failure is counted.
+    /// Returns whether a call may log a warning. If not, counts the warning as suppressed.
     pub(super) fn allows_warning(&self, is_transient: bool) -> bool {
         if is_transient && self.outages.get() > 0 || !self.take_from_budget() {
             self.suppressed.fetch_add(1, Ordering::Relaxed);
@@ -45,6 +52,7 @@ impl FailureLog {
         true
     }
 
+    /// Logs the start of an outage, which lasts until the returned value is dropped.
     pub(crate) fn down(&self, since: Time, error: &StoreError) -> OutageLog<'_> {
         warn!(
             target: "distlock",
@@ -71,22 +79,25 @@ impl FailureLog {
         *warnings <= MAX_WARNINGS
     }
 
+    /// Returns the number of suppressed warnings, and resets it.
     fn take_count(&self) -> u64 {
         self.suppressed.swap(0, Ordering::Relaxed)
     }
 }
 
-/// Reports one outage, in place of its calls.
+/// Logs one outage, in place of a warning from each failed call.
 pub(crate) struct OutageLog<'a> {
     log: &'a FailureLog,
     /// The first error, which names the server.
     cause: String,
     since: Time,
+    /// The earliest time for the next report.
     next: Time,
     _counted: Counted,
 }
 
 impl OutageLog<'_> {
+    /// Logs that the outage goes on, if the next report is due.
     pub(crate) fn still_down(&mut self, error: &StoreError) {
         if Time::now() >= self.next {
             let down_for = self.since.age();
@@ -96,6 +107,7 @@ impl OutageLog<'_> {
         }
     }
 
+    /// Logs that the outage has ended with a permanent error.
     pub(crate) fn back_but_refusing(self) {
         let failures = self.log.take_count();
         warn!(
@@ -106,6 +118,7 @@ impl OutageLog<'_> {
         );
     }
 
+    /// Logs that the store has recovered.
     pub(crate) fn back(self) {
         let down_for = self.since.age();
         let failures = self.log.take_count();
@@ -113,6 +126,7 @@ impl OutageLog<'_> {
     }
 }
 
+/// Logs that the background connection of `build_lazy` has failed.
 pub(crate) fn not_connected(error: &StoreError) {
     warn!(target: "distlock", %error, "the lock manager has started without its store");
 }

@@ -1,4 +1,4 @@
-//! What scheduled jobs log and count. Times are seconds since 1970.
+//! The log events and metrics of scheduled jobs. Times are seconds since 1970.
 
 use tracing::{error, info, warn};
 
@@ -6,15 +6,15 @@ use super::ShownKeys;
 use crate::LockError;
 use crate::text::OneLine;
 
-/// How an attempt has ended.
+/// The outcome of one attempt of a job.
 pub(crate) enum Outcome {
     Succeeded { ended: u64 },
     Failed { ended: u64, error: String },
     Skipped,
 }
 
-/// Unlike those of locks, these metrics have the key as a label. A process has only as many as it
-/// has jobs.
+/// Logs and counts the events of one job. Unlike the metrics of locks, these have the key as a
+/// label: its cardinality is bounded by the number of jobs.
 pub(crate) struct JobLog {
     key: String,
 }
@@ -25,7 +25,8 @@ impl JobLog {
         let log = JobLog {
             key: OneLine(&shown.in_event(key)).to_string(),
         };
-        // An alert sees a counter rise only if it was there before.
+        // Register the counters at zero. An alert sees an increase only if the series existed
+        // before.
         for result in ["succeeded", "failed", "skipped"] {
             log.count(result, 0);
         }
@@ -36,7 +37,7 @@ impl JobLog {
         info!(target: "distlock", key = self.key, schedule, next_due, "job is scheduled");
     }
 
-    /// Warns of a mistake that the job goes on with.
+    /// Warns of a mistake that doesn't stop the job.
     pub(crate) fn advise(&self, problem: &str, advice: &str) {
         warn!(target: "distlock", key = self.key, advice, "{problem}");
     }
@@ -86,6 +87,7 @@ impl JobLog {
         }
     }
 
+    /// Reports that `skipped` due times before the due time `before` had no attempt.
     pub(crate) fn missed(&self, before: u64, date: &str, skipped: usize) {
         if skipped > 0 {
             warn!(
@@ -109,6 +111,7 @@ impl JobLog {
         );
     }
 
+    /// Sets the gauges for the end of the last successful run, and for when the job is overdue.
     pub(crate) fn last_success(&self, ended: Option<u64>, overdue: Option<u64>) {
         #[cfg(feature = "metrics")]
         for (name, time) in [

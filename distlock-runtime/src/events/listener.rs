@@ -1,3 +1,8 @@
+//! The public event types, and the thread that delivers events to the application's listener.
+//!
+//! Events go through a bounded channel. If that is full, they are dropped and counted, so a slow
+//! listener never delays a lock.
+
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::mpsc::{Receiver, SyncSender, TrySendError, sync_channel};
 use std::time::Duration;
@@ -18,7 +23,7 @@ pub struct LockEvent {
     pub key: String,
     /// The annotated function, with its module. `None` for calls without the attribute.
     pub function: Option<&'static str>,
-    /// Who else may hold the lock. This is [`Mode::Exclusive`] for writers, too. `None` for a lock
+    /// The mode of the lock. This is [`Mode::Exclusive`] for writers, too. `None` for a lock
     /// with permits.
     pub mode: Option<Mode>,
     /// How many calls may hold the lock at the same time. `None` for a lock without permits.
@@ -27,7 +32,7 @@ pub struct LockEvent {
     pub token: String,
     /// How many attempts there have been, including the current one.
     pub attempt: u64,
-    /// What happened.
+    /// The kind of event, with its details.
     pub kind: LockEventKind,
     /// How many events before this one were left out, because the listener was too slow.
     pub missed: u64,
@@ -50,13 +55,13 @@ pub enum LockEventKind {
     Refused {
         /// The name of the holder.
         holder: String,
-        /// After what time the holder's lease ends, unless it is renewed.
+        /// The time until the holder's lease ends, unless it is renewed.
         remaining: Duration,
     },
     /// An attempt failed for another reason, for example because the store didn't answer in time.
     #[non_exhaustive]
     Failed {
-        /// What went wrong.
+        /// The text of the store's error.
         error: String,
     },
     /// A call gave up. Its function doesn't run.
@@ -92,7 +97,7 @@ pub enum LockEventKind {
     /// A renewal failed. distlock tries again until the lease ends.
     #[non_exhaustive]
     RenewalFailed {
-        /// What went wrong.
+        /// The text of the store's error.
         error: String,
         /// The time until the lease ends.
         remaining: Duration,
@@ -114,7 +119,7 @@ pub enum LockEventKind {
     /// A release failed. distlock tries again in the background.
     #[non_exhaustive]
     ReleaseFailed {
-        /// What went wrong.
+        /// The text of the store's error.
         error: String,
     },
     /// distlock freed in the background what a call had left behind, or might have left behind.
@@ -139,21 +144,22 @@ pub enum LockEventKind {
     /// The function of an idempotent call has succeeded, but later calls won't get its result.
     #[non_exhaustive]
     NotSaved {
-        /// Why, and what later calls get instead.
+        /// The reason, and what later calls get instead.
         reason: String,
     },
 }
 
-/// How many events wait for a listener at most.
+/// The capacity of the channel to the listener's thread.
 const MAX_QUEUED_EVENTS: usize = 4_096;
 
-/// What an application does with an event.
+/// The application's listener.
 pub(crate) type Callback = Box<dyn Fn(&LockEvent) + Send>;
 
-/// The way to an application's listener. It has a thread of its own, which ends with the last of
-/// these.
+/// The sending end of the channel. The listener's thread drains the channel and ends once this is
+/// dropped.
 pub(crate) struct Listener {
     events: SyncSender<LockEvent>,
+    /// The number of events dropped since the last one that was queued.
     missed: AtomicU64,
 }
 
@@ -169,9 +175,11 @@ impl Listener {
         })
     }
 
-    /// Passes an event on, unless too many wait already: no lock waits for a listener.
+    /// Queues an event without blocking. If the channel is full, drops the event and counts it.
     pub(super) fn send(&self, event: LockEvent) {
         let missed = self.missed.swap(0, Ordering::Relaxed);
+        // If the channel is full, put the count back. Warn only of the first dropped event in a
+        // row.
         if let Err(TrySendError::Full(_)) = self.events.try_send(LockEvent { missed, ..event })
             && self.missed.fetch_add(missed + 1, Ordering::Relaxed) == 0
             && missed == 0
@@ -181,12 +189,11 @@ impl Listener {
     }
 }
 
-/// Between two looks at what has come in. Where events come one after the other, the calls that
-/// they come from need not wake this thread each time, which would cost them up to a sixth of what
-/// a lock costs.
+/// The sleep of the listener's thread when the channel is empty. Events that arrive meanwhile don't
+/// have to wake the thread. Waking it for each event would add up to a sixth to the cost of a lock.
 const BATCH_DELAY: Duration = Duration::from_millis(2);
 
-/// Until nobody is left who could tell of something.
+/// Delivers events until the sender is dropped. Only the first panic of `callback` is logged.
 fn listen(callback: &Callback, receiver: &Receiver<LockEvent>) {
     let mut panicked = false;
     let mut next = receiver.recv();

@@ -1,4 +1,5 @@
-//! Metrics, through the `metrics` facade. No label is a key: there would be one for each order.
+//! Metrics, through the `metrics` facade. Lock keys are never labels, because their cardinality is
+//! unbounded.
 
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
@@ -9,10 +10,11 @@ use tracing::warn;
 use super::{LockEventKind, Reporter, contained};
 use crate::LostReason;
 
+/// Updates the metrics for one event.
 pub(super) fn count(reporter: Reporter<'_>, event: &LockEventKind) {
     let result = |value| with(reporter, "result", value);
     let count_call = |name, labels: Vec<Label>| counter!(name, labels).increment(1);
-    // Each lock counts, however many a call has.
+    // A call with several keys counts once for each key.
     let locks = u32::try_from(reporter.keys.len()).unwrap_or(u32::MAX);
     let count_locks = |name, labels: Vec<Label>| counter!(name, labels).increment(locks.into());
     let time_locks = |name, time: Duration| {
@@ -71,13 +73,14 @@ pub(super) fn count(reporter: Reporter<'_>, event: &LockEventKind) {
     });
 }
 
-/// A call has found its locks.
+/// Records that a call has got its locks.
 pub(super) fn found(reporter: Reporter<'_>, nested: bool) {
     let result = if nested { "nested" } else { "acquired" };
     record(|| search_ended(reporter, result, reporter.context.waited()));
 }
 
-/// The recorder is the application's. If it panics, no lock, call or renewal fails.
+/// Runs `work`, which calls the application's recorder. A panic is caught, so that it fails no call
+/// or renewal, and is logged once.
 pub(super) fn record(work: impl FnOnce()) {
     static HAS_PANICKED: AtomicBool = AtomicBool::new(false);
     if let Err(panic) = contained(work)
@@ -91,11 +94,13 @@ pub(super) fn record(work: impl FnOnce()) {
     }
 }
 
+/// Records the result and the duration of a call's attempt to get its locks.
 fn search_ended(reporter: Reporter<'_>, result: &'static str, waited: Duration) {
     counter!("distlock_acquires_total", with(reporter, "result", result)).increment(1);
     histogram!("distlock_wait_seconds", with(reporter, "result", result)).record(waited);
 }
 
+/// Returns the labels that all lock metrics have.
 fn labels(reporter: Reporter<'_>) -> Vec<Label> {
     let kind = reporter.kind().unwrap_or("exclusive");
     let function = reporter.context.function.unwrap_or("without attribute");
@@ -105,6 +110,7 @@ fn labels(reporter: Reporter<'_>) -> Vec<Label> {
     ]
 }
 
+/// Returns the common labels and one more.
 fn with(reporter: Reporter<'_>, name: &'static str, value: &'static str) -> Vec<Label> {
     let mut labels = labels(reporter);
     labels.push(Label::from_static_parts(name, value));

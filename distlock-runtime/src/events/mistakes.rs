@@ -1,4 +1,4 @@
-//! Mistakes of the application that would otherwise stay silent.
+//! Log events for mistakes of the application that would otherwise go unnoticed.
 
 use std::collections::BTreeSet;
 use std::sync::Once;
@@ -8,11 +8,12 @@ use tracing::{error, info, warn};
 use crate::LockError;
 use crate::sync::Mutex;
 
-/// A function did not run. Its caller gets the error, but `or_else` may drop it.
+/// Logs that an annotated function didn't run. Its caller gets the error, too, but `or_else` may
+/// discard it.
 ///
-/// A key or an option that can't be used may come from an end user, and so again and again. The key
-/// stays out of the log. All other reasons stay, so each function says them once. A shutdown is
-/// part of every deployment, and the rest are mistakes in the program.
+/// An invalid key or option may come from an end user, so it is a warning each time, without the
+/// key. Other errors persist, so they are logged once for each function: a shutdown at info level,
+/// because every deployment has one, and the rest as mistakes in the program.
 pub(crate) fn not_run(function: Option<&'static str>, error: &LockError) {
     static LOGGED: Mutex<BTreeSet<(Option<&'static str>, &'static str)>> =
         Mutex::new(BTreeSet::new());
@@ -37,7 +38,8 @@ pub(crate) fn not_run(function: Option<&'static str>, error: &LockError) {
     }
 }
 
-/// Somebody may do so in a loop, so it is said once.
+/// Logs that a call was polled after it had completed. This is logged once, because it may happen
+/// in a loop.
 pub(crate) fn polled_after_its_end() {
     static LOGGED: Once = Once::new();
 
@@ -49,6 +51,7 @@ pub(crate) fn polled_after_its_end() {
     });
 }
 
+/// Warns that `from_env` doesn't use the prefix that the command `distlock` uses.
 pub(crate) fn prefix_ignored() {
     warn!(
         target: "distlock",
@@ -58,6 +61,7 @@ pub(crate) fn prefix_ignored() {
     );
 }
 
+/// Warns that older versions of the command read the prefix variable differently.
 pub(crate) fn prefix_cleaned() {
     warn!(
         target: "distlock",
@@ -68,6 +72,7 @@ pub(crate) fn prefix_cleaned() {
     );
 }
 
+/// Warns of an order of nested locks that can deadlock.
 pub(crate) fn lock_order(text: &str) {
     warn!(target: "distlock", "{text}");
 }

@@ -1,10 +1,12 @@
+//! The audit log of `LockManager::revoke`.
+
 use tracing::info;
 
 use super::ShownKeys;
 use crate::key::Key;
 use crate::store::Holder;
 
-/// Leaves a trace in the process that has revoked a lock.
+/// Logs each revoked holder, in the process that has revoked the lock.
 pub(crate) fn revoked(shown: ShownKeys, key: &Key, holders: &[Holder]) {
     for Holder { owner, token, .. } in holders {
         info!(

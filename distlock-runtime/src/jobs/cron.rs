@@ -1,5 +1,7 @@
-//! The due times of a cron expression in a time zone. `distlock_duration::cron` reads the
-//! expression, also for the attribute.
+//! The due times of a cron expression in a time zone.
+//!
+//! `distlock_duration::cron` parses the expression, also for the attribute. The crate `croner`
+//! finds the matches. Times are seconds since 1970.
 
 use croner::JobType;
 use jiff::Timestamp;
@@ -9,12 +11,14 @@ use crate::LockError;
 use crate::error::invalid;
 use crate::text::OneLine;
 
+/// A parsed cron expression with its time zone.
 #[derive(Clone, Debug)]
 pub(super) struct Cron {
     pattern: croner::Cron,
     zone: TimeZone,
-    /// The expression and the zone, whatever their case and spacing were.
+    /// The expression and the zone, with normalized case and spacing.
     pub(super) text: String,
+    /// A warning if cron implementations read the expression differently.
     pub(super) warning: Option<String>,
 }
 
@@ -22,7 +26,8 @@ impl Cron {
     pub(super) fn new(expression: &str, tz: &str) -> Result<Cron, LockError> {
         let parsed = distlock_duration::cron::parse(expression)
             .map_err(|problem| invalid("cron", format!("it {}", OneLine(&problem))))?;
-        // With the machine's database, the replicas could disagree.
+        // Use the bundled time zone database. The machines' own may differ, and then the replicas
+        // would disagree on due times.
         let zone = TimeZoneDatabase::bundled()
             .get(tz.trim())
             .ok()
@@ -44,6 +49,7 @@ impl Cron {
         })
     }
 
+    /// Returns the first due time after `time`.
     pub(super) fn next(&self, time: u64) -> Option<u64> {
         let start = timestamp(time)?;
         let due = self.find_after(start, self.zone.clone())?;
@@ -54,8 +60,8 @@ impl Cron {
             .ok()
     }
 
-    /// Returns the end of a gap before `due` in which the clocks skip a fixed time of the
-    /// expression. croner misses one that ends at midnight.
+    /// Returns the end of a daylight saving gap between `start` and `due` that skips a fixed time
+    /// of the expression. The job is due then, but `croner` misses a gap that ends at midnight.
     fn end_of_missed_gap(&self, start: Timestamp, due: Timestamp) -> Option<Timestamp> {
         let mut offset = self.zone.to_offset(start);
         let is_fixed = self.pattern.determine_job_type() == JobType::FixedTime;
@@ -66,6 +72,8 @@ impl Cron {
         {
             let time = change.timestamp().as_second();
             let gap = i64::from(change.offset().seconds() - offset.seconds());
+            // Find the next match as if the offset hadn't changed. If it is within `gap` seconds of
+            // the change, its local time doesn't exist.
             let without_change = self.find_after(
                 Timestamp::from_second(time - 1).ok()?,
                 TimeZone::fixed(offset),
@@ -87,6 +95,7 @@ impl Cron {
         )
     }
 
+    /// Formats `time` as a date in the expression's time zone.
     pub(super) fn date(&self, time: u64) -> String {
         timestamp(time)
             .map(|time| time.to_zoned_datetime(self.zone.clone()).to_string())

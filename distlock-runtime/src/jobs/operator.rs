@@ -1,4 +1,4 @@
-//! Shows the status of jobs.
+//! The API for operators: `LockManager::job_status` and `LockManager::jobs`.
 
 use std::time::{Duration, SystemTime};
 
@@ -10,7 +10,7 @@ use crate::clock::from_unix_millis;
 use crate::options::Options;
 use crate::{LockError, LockManager};
 
-/// The time for each request of a list, and for the wait while a status is being replaced.
+/// The timeout for each page of the list, and the `wait` for a status that is being replaced.
 const TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Describes when a scheduled job last ran, and when it is due next. Its texts come from the store:
@@ -26,7 +26,7 @@ pub struct JobStatus {
     /// The next due time of that schedule, whether or not a replica is up. For a cron expression,
     /// this needs the Cargo feature `cron`.
     pub next_due: Option<SystemTime>,
-    /// The same as a date in the schedule's time zone, such as
+    /// The next due time as a date in the schedule's time zone, such as
     /// `2027-01-04T02:00:00+01:00[Europe/Berlin]`.
     pub next_due_date: Option<String>,
     /// Whether two due times have passed since the last outcome. Then no replica is up, or a run is
@@ -34,9 +34,9 @@ pub struct JobStatus {
     pub is_overdue: bool,
     /// When the last run that has ended was due.
     pub last_due: Option<SystemTime>,
-    /// When it ended.
+    /// When the last run ended.
     pub last_end: Option<SystemTime>,
-    /// The beginning of its error, if it failed.
+    /// The beginning of the last run's error, if that run failed.
     pub last_error: Option<String>,
     /// When the last successful run ended.
     pub last_success: Option<SystemTime>,
@@ -62,6 +62,7 @@ impl LockManager {
             name: key.into(),
             options: Options::new().wait(TIMEOUT),
         };
+        // Reading a record that doesn't exist takes its lock, so check without a lock first.
         if !records.has_status().await? {
             return Ok(None);
         }

@@ -1,14 +1,20 @@
-//! Keeps a due time from running after a later one.
+//! Ordering of runs: a due time never runs after a later one.
 //!
-//! Each run saves its due time before it starts, under the job's lock. A run that finds a later one
-//! there is skipped.
+//! Under the job's lock, each run reads `<job>@started`. If that has a later due time, the run is
+//! skipped. Otherwise the run saves its own due time there, and starts.
 //!
-//! That later due time may be in the future of this replica's clock. Then either another replica's
-//! clock is ahead, or a clock was ahead and has been corrected. In the first case the other replica
-//! goes on running the job, so the saved time changes within a period. If it doesn't, this
-//! replica's clock counts, because the job would otherwise sleep until that time. Each process
-//! measures that period anew. So a time that is further ahead than clocks may differ counts only
-//! once this process has seen it change.
+//! # Due times in the future
+//!
+//! The saved due time may be in the future of this replica's clock, for one of two reasons:
+//!
+//! - Another replica's clock is ahead. That replica keeps running the job, so the saved time
+//!   changes within a period. Earlier due times must not run.
+//! - A clock was ahead and has been corrected. The saved time doesn't change. Earlier due times
+//!   must run, or the job would be stuck until the saved time.
+//!
+//! To tell the two apart, a due time in the future blocks runs for only one period and `MARGIN`,
+//! from when this process first sees it. A restart begins that period again. So a due time more
+//! than `MAX_SKEW` ahead blocks runs only after this process has seen the saved time change.
 
 use std::time::Duration;
 
@@ -18,28 +24,29 @@ use super::{Job, now};
 use crate::LockError;
 use crate::clock::Time;
 
-/// How late the other replica's next run may start.
+/// The time by which the next run of the other replica may start late.
 const MARGIN: Duration = Duration::from_secs(5);
 
-/// A run whose due time was in the future when this replica learned of it.
+/// The last run whose due time was in the future when this replica learned of it.
 #[derive(Default)]
 pub(super) struct FutureRun {
+    /// The run's due time, or 0 if there has been no such run.
     due: u64,
-    /// Until when it keeps earlier due times from running.
+    /// The time until which the run blocks earlier due times. `None` if it doesn't block them.
     counts_until: Option<Time>,
 }
 
 impl Job {
-    /// Saves that the run for `due` starts. Returns `false` if a later one has started. The caller
-    /// holds the job's lock.
+    /// Records that the run for `due` starts. Returns `false`, and records nothing, if a later run
+    /// has started. The caller must hold the job's lock.
     pub(super) async fn start_run(&self, due: u64) -> Result<bool, LockError> {
         let started = self
             .records
             .read(STARTED)
             .await?
             .and_then(|started| started.as_u64());
-        // Processes of an older version write only the status. One that has crashed while writing
-        // it must not hold up this run.
+        // Older versions of distlock write only the status, so read that, too. Don't wait for its
+        // lock: a process that has crashed while writing it must not delay this run.
         let ended = self
             .records
             .try_status()
@@ -55,7 +62,7 @@ impl Job {
         Ok(true)
     }
 
-    /// Whether the run for `due` keeps earlier due times from running.
+    /// Returns whether the run for `due` blocks earlier due times.
     fn run_counts(&self, due: u64) -> bool {
         self.track_run(due);
         due <= now()
@@ -66,10 +73,12 @@ impl Job {
                 .is_some_and(|until| Time::now() < until)
     }
 
-    /// Starts the period for which a run counts, if it is in the future and new to this process.
+    /// Starts the period in which the run for `due` blocks earlier due times, if `due` is in the
+    /// future and new to this process.
     pub(super) fn track_run(&self, due: u64) {
         let mut run = self.future_run.lock();
         if due > now() && run.due != due {
+            // If `run.due` is set, this process has seen the saved time change.
             let is_credible = run.due != 0 || due <= now() + MAX_SKEW.as_secs();
             let period = Duration::from_secs(self.schedule.next(due).unwrap_or(due) - due);
             *run = FutureRun {
@@ -79,7 +88,8 @@ impl Job {
         }
     }
 
-    /// Notes that this replica has reached `due` by a clock that has since been set back.
+    /// Keeps the run for `due` from blocking earlier due times. This replica's own clock had
+    /// reached `due`, and has since been set back.
     pub(super) fn forget_future_run(&self, due: u64) {
         *self.future_run.lock() = FutureRun {
             due,

@@ -1,8 +1,22 @@
-//! Reads and replaces the records of a job. Each is the saved result of an idempotent call.
-//! `docs/reference/formats.md` has their format.
+//! A small key-value store for the records of a job, built on idempotent calls.
 //!
-//! A result is replaced in two requests: one forgets it, and one saves the new one. So the status
-//! has a copy meanwhile, and after a crash in between.
+//! A record is the saved result of an idempotent call with the key `<job><suffix>`.
+//! `docs/reference/formats.md` has the formats. The basic operation is `get_or_save`:
+//!
+//! - To read, the call's function fails, so it saves nothing if there is no record.
+//! - To write, the function returns the value. A saved result is never overwritten, so `replace`
+//!   first deletes the old one.
+//!
+//! Replacing is therefore not atomic, and a crash in between loses the record. The status must
+//! survive that. So its writer takes the lock `<job>@status`, and then:
+//!
+//! 1. Reads the status, or the copy if there is no status.
+//! 2. Saves the new value as the copy, unless the copy is the only record left.
+//! 3. Replaces the status.
+//! 4. Deletes the copy.
+//!
+//! Once a status has been saved, the status or the copy exists after each step. Readers fall back
+//! to the copy.
 
 use std::fmt::Display;
 use std::time::Duration;
@@ -13,6 +27,7 @@ use super::{RESULT_NAME, now};
 use crate::options::Options;
 use crate::{LockError, LockManager, LockRequest, Release};
 
+// The suffixes of the records' keys. The module `jobs` says what each record holds.
 pub(super) const STATUS: &str = "@status";
 const COPY: &str = "@copy";
 pub(super) const STARTED: &str = "@started";
@@ -21,11 +36,13 @@ pub(super) const LISTED: &str = "%distlock.job";
 /// The length of an [`era`]. It is well below the 365 days for which a record is kept.
 const ERA_SECS: u64 = 100 * 24 * 60 * 60;
 
+/// Access to the records of one job.
 #[derive(Clone)]
 pub(super) struct Records {
     pub(super) locks: LockManager,
     /// The job's key.
     pub(super) name: String,
+    /// The options for all locks of the job.
     pub(super) options: Options,
 }
 
@@ -34,7 +51,7 @@ impl Records {
         format!("{}{suffix}", self.name)
     }
 
-    /// Asks for the lock on the job's key with this suffix.
+    /// Returns a request for the lock on the job's key with `suffix`.
     pub(super) fn lock(&self, suffix: impl Display) -> LockRequest {
         self.locks
             .lock(self.key(suffix))
@@ -42,10 +59,12 @@ impl Records {
             .fencing_token(false)
     }
 
-    /// Looks without a lock, so it needs no right to write.
+    /// Returns whether the status or its copy exists. This takes no lock, so it needs no write
+    /// permission.
     pub(super) async fn has_status(&self) -> Result<bool, LockError> {
         for suffix in [STATUS, COPY] {
             match self.exists(suffix).await {
+                // A key that is too long for the suffix can't belong to a job.
                 Ok(false) | Err(LockError::InvalidKey { .. }) => {}
                 found => return found,
             }
@@ -53,11 +72,13 @@ impl Records {
         Ok(false)
     }
 
+    /// Returns whether a record is saved or its lock is held. This takes no lock.
     pub(super) async fn exists(&self, suffix: impl Display) -> Result<bool, LockError> {
         let found = self.locks.status(self.key(suffix)).await?;
         Ok(found.result.is_some() || found.is_held())
     }
 
+    /// Reads the status, or its copy if there is no status.
     pub(super) async fn status(&self) -> Result<Option<Value>, LockError> {
         match self.read(STATUS).await? {
             None => self.read(COPY).await,
@@ -65,7 +86,8 @@ impl Records {
         }
     }
 
-    /// Returns `None` also if the status is being replaced, or can't be read now.
+    /// Reads the status without waiting. Returns `None` if there is none, if it is being replaced,
+    /// or after an error.
     pub(super) async fn try_status(&self) -> Option<Value> {
         let options = self.options.wait(Duration::ZERO).retry(0);
         let records = Records {
@@ -75,8 +97,8 @@ impl Records {
         records.read(STATUS).await.ok()?
     }
 
-    /// Replaces the status by what `change` returns for it, and returns that. The lock keeps other
-    /// writers out, and readers wait for it.
+    /// Replaces the status with what `change` returns for it, and returns the new status. The
+    /// status's lock excludes other writers. A reader that finds no status waits for that lock.
     pub(super) async fn change_status(
         &self,
         change: impl FnOnce(Value) -> Value,
@@ -90,8 +112,8 @@ impl Records {
                 None
             };
             let new = change(status.clone().or(copy.clone()).unwrap_or_default());
-            // Without a status, the copy is all that a crash has left, so it stays until the status
-            // is saved.
+            // Without a status, the copy is all that a crash has left. Replacing the copy would
+            // delete it first, so leave it until the status is saved.
             if status.is_some() {
                 self.replace(COPY, new.clone()).await?;
             }
@@ -104,7 +126,7 @@ impl Records {
         Box::pin(self.lock(STATUS).run(replace)).await
     }
 
-    /// Returns `None` if there is no record, or none that can be read.
+    /// Reads a record. Returns `None` if there is none, or if it is unreadable.
     pub(super) async fn read(&self, suffix: &str) -> Result<Option<Value>, LockError> {
         // The call's function runs only if there is no record. It then fails with `None`, so
         // nothing is saved. The call's own errors are `Some`.
@@ -115,6 +137,7 @@ impl Records {
         }
     }
 
+    /// Saves `new` as a record. If another value is saved, this deletes that first.
     pub(super) async fn replace(&self, suffix: &str, new: Value) -> Result<(), LockError> {
         match self.get_or_save(suffix, Ok(new.clone())).await {
             Ok(saved) if saved == new => return Ok(()),
@@ -128,12 +151,13 @@ impl Records {
         self.locks.forget(self.key(suffix)).await.map(drop)
     }
 
-    /// Returns the saved record. If there is none, this returns `otherwise`, and saves an `Ok`.
+    /// Returns the saved record. If there is none, returns `otherwise`, and saves it if it is `Ok`.
     async fn get_or_save<E: From<LockError>>(
         &self,
         suffix: &str,
         otherwise: Result<Value, E>,
     ) -> Result<Value, E> {
+        // Reentrant, because `change_status` already holds the lock of the status.
         let request = self
             .lock(suffix)
             .reentrant(true)
@@ -144,16 +168,18 @@ impl Records {
     }
 }
 
-/// The number of the present period of 100 days. A job saves its records again in each, so that
-/// they never expire while it is scheduled.
+/// Returns the number of the current period of 100 days. A job saves its records again in each era,
+/// so that they never expire while it is scheduled.
 pub(super) fn era() -> u64 {
     now() / ERA_SECS
 }
 
+/// Returns the number at the JSON pointer `path`.
 pub(super) fn number(object: &Value, path: &str) -> Option<u64> {
     object.pointer(path)?.as_u64()
 }
 
+/// Returns the string at the JSON pointer `path`.
 pub(super) fn text(object: &Value, path: &str) -> Option<String> {
     object.pointer(path)?.as_str().map(str::to_owned)
 }

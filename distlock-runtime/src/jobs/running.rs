@@ -1,4 +1,4 @@
-//! The jobs that run in this process, to warn of one that is started in the wrong way.
+//! A registry of the jobs in this process, used to warn of mistakes when a job starts.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -10,13 +10,15 @@ use crate::sync::Mutex;
 /// The address of a lock manager's store, and the key of a job.
 type JobId = (usize, String);
 
-/// How often each job is running.
+/// The number of running instances of each job.
 static RUNNING: Mutex<BTreeMap<JobId, usize>> = Mutex::new(BTreeMap::new());
 
 /// Counts a job as running until this is dropped.
 pub(super) struct RunningGuard(JobId);
 
 impl RunningGuard {
+    /// Registers `job`. Warns if its key is in use, if it starts under a lock, or if its cron
+    /// expression is ambiguous.
     pub(super) fn enter(job: &Job) -> RunningGuard {
         let id = (
             Arc::as_ptr(&job.records.locks.store()).addr(),

@@ -1,4 +1,5 @@
-//! When a job is due. Nothing here reads a clock. Times are seconds since 1970.
+//! The arithmetic of schedules: due times, the retention of outcomes, and the backoff between
+//! attempts. This module reads no clock. Times are seconds since 1970.
 
 use std::fmt;
 use std::iter::successors;
@@ -12,9 +13,10 @@ use crate::options::Options;
 
 const MAX_ATTEMPTS: u32 = 100;
 
-/// The clocks of the replicas may differ by this much, also if the job is due each second.
+/// The supported clock skew between replicas, however short the period is.
 pub(super) const MAX_SKEW: Duration = Duration::from_secs(3_600);
 
+/// The backoff after the first failed attempt.
 const FIRST_PAUSE: Duration = Duration::from_secs(10);
 
 /// Says when a job is due, for [`LockRequest::schedule`](crate::LockRequest::schedule).
@@ -26,6 +28,7 @@ pub struct Schedule {
     pub(super) attempts: u32,
 }
 
+/// The rule that gives the due times.
 #[derive(Clone, Debug)]
 enum Times {
     Every(Duration),
@@ -47,9 +50,10 @@ impl Schedule {
     /// Makes a job due at the times of a cron expression with five fields, in a time zone such as
     /// `Europe/Berlin` or `UTC`. It needs the Cargo feature `cron`.
     ///
-    /// A fixed time that summer time skips is due when the gap ends. One that comes twice is due
-    /// the first time. An expression with `*` or a step in its hour or minute follows real time. An
-    /// expression that versions of cron read differently gets a warning when its job starts.
+    /// A fixed time that daylight saving time skips is due when the gap ends. A fixed time that
+    /// occurs twice is due the first time. An expression with `*` or a step in its hour or minute
+    /// follows real time. An expression that versions of cron read differently gets a warning when
+    /// its job starts.
     ///
     /// # Errors
     ///
@@ -89,7 +93,7 @@ impl Schedule {
         UNIX_EPOCH.checked_add(Duration::from_secs(next))
     }
 
-    /// Reads the text of `Display`.
+    /// Parses the output of `Display`.
     pub(super) fn parse(text: &str) -> Option<Schedule> {
         #[cfg(feature = "cron")]
         if let Some((expression, tz)) = text.split_once(" in ") {
@@ -104,7 +108,7 @@ impl Schedule {
             .filter(|schedule| schedule.check().is_ok())
     }
 
-    /// Writes a time as a date with the schedule's zone.
+    /// Formats `time` as a date in the schedule's time zone.
     pub(super) fn date(&self, time: u64) -> String {
         match &self.times {
             Times::Every(_) => {
@@ -116,7 +120,7 @@ impl Schedule {
         }
     }
 
-    /// Says how the schedule is read, if its author may have meant something else.
+    /// Returns a warning if the schedule's author may have meant something else.
     pub(super) fn warning(&self) -> Option<&str> {
         match &self.times {
             Times::Every(_) => None,
@@ -125,6 +129,7 @@ impl Schedule {
         }
     }
 
+    /// Checks the ranges of the period, `start_within` and `attempts`.
     pub(super) fn check(&self) -> Result<(), LockError> {
         let is_period =
             |period: &Duration| (1..=Options::MAX_KEEP.as_secs()).contains(&period.as_secs());
@@ -147,7 +152,7 @@ impl Schedule {
         }
     }
 
-    /// The first due time after `time`.
+    /// Returns the first due time after `time`. The schedule must have passed `check`.
     pub(super) fn next(&self, time: u64) -> Option<u64> {
         match &self.times {
             Times::Every(period) => (time / period.as_secs())
@@ -158,12 +163,15 @@ impl Schedule {
         }
     }
 
+    /// Returns all due times after `time`, in order.
     pub(super) fn after(&self, time: u64) -> impl Iterator<Item = u64> {
         successors(self.next(time), |due| self.next(*due))
     }
 
-    /// The last due time from `first` to `now`. It looks ever further back, because `first` may be
-    /// long ago.
+    /// Returns the last due time from `first` to `now`.
+    ///
+    /// `first` may be long ago, so this doesn't step through all due times. It searches a window
+    /// before `now`, and doubles the window until that has a due time.
     pub(super) fn latest(&self, first: u64, now: u64) -> u64 {
         let mut spans = successors(Some(64_u64), |span| {
             span.checked_mul(2)
@@ -177,18 +185,18 @@ impl Schedule {
         found.unwrap_or(first).max(first)
     }
 
-    /// For how long the outcome of a run is kept: for three periods, and for the replica whose
-    /// clock is last.
+    /// Returns how long the outcome of a run is kept: three periods, plus `MAX_SKEW` for the
+    /// replica with the slowest clock.
     pub(super) fn keep(&self, due: u64) -> Duration {
         let periods = self.after(due).take(3).last().unwrap_or(due) - due;
         (Duration::from_secs(periods) + MAX_SKEW).min(Options::MAX_KEEP)
     }
 
-    /// The pause after a failed attempt. All pauses together take at most half of the time in which
-    /// an attempt may start.
+    /// Returns the exponential backoff after a failed attempt. All pauses together take at most
+    /// half of the time in which an attempt may start.
     ///
-    /// The fault may be that of one replica. So the others go before the one that `has_failed`,
-    /// also if its clock is a little ahead.
+    /// `has_failed` says whether the attempt ran on this replica. The fault may be local to that
+    /// replica. So the others pause less and go first, even if its clock is a little ahead.
     pub(super) fn pause_after(&self, due: u64, attempt: u32, has_failed: bool) -> Duration {
         let period = Duration::from_secs(self.next(due).unwrap_or(u64::MAX) - due);
         let max_pause = period.min(self.start_within.unwrap_or(period)) / (2 * self.attempts);
@@ -203,8 +211,8 @@ impl Schedule {
     }
 }
 
-/// Names the due times. The text is saved, so that a replica can tell whether the schedule has
-/// changed.
+/// Describes the due times. The text is saved in the status, so that a replica can tell whether the
+/// schedule has changed.
 impl fmt::Display for Schedule {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match &self.times {

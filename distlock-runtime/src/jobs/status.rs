@@ -1,10 +1,29 @@
-//! The status of a job: how far its runs have come, and which schedules it has.
+//! The status record of a job, and the rule for catching up a missed run.
 //!
-//! A job has several schedules during a deployment, or beside a canary. The status keeps each with
-//! the time `since` when it counts, until one of its due times has passed without a run while
-//! another schedule went on. A replica that starts makes up for its latest due time only if that is
-//! a missed due time of one of these schedules. So a new schedule starts nothing early, and a new
-//! spelling misses nothing.
+//! The status is a JSON object. Writers keep the members that they don't know.
+//!
+//! | Member | Meaning |
+//! |---|---|
+//! | `schedule`, `since` | The last writer's schedule, and the time after which its due times count |
+//! | `schedules` | All active schedules, each with its `since` |
+//! | `reached` | The last due time with any outcome |
+//! | `done` | The last due time that gets no further attempt |
+//! | `last`, `success` | The last run and the last successful run, each with its `due` |
+//! | `era` | The era in which the status was written (see `records`) |
+//!
+//! A job has several schedules during a rolling deployment, or beside a canary. A schedule is added
+//! when a replica starts with it. It is removed when another schedule records an outcome, if one of
+//! its own due times has passed without an outcome.
+//!
+//! # Catching up
+//!
+//! A replica that starts runs its latest past due time, and only that one, if both hold:
+//!
+//! 1. The due time is after `done`.
+//! 2. An active schedule has the same due time, after its `since`.
+//!
+//! So a new schedule runs nothing from before it was deployed, and a new spelling of the same
+//! schedule (`@hourly` for `every 3600s`) misses nothing.
 
 use std::collections::BTreeMap;
 
@@ -16,17 +35,18 @@ use super::{Job, Schedule, now};
 use crate::LockError;
 use crate::events::Outcome;
 
-/// The rest of an error is only logged.
+/// The length to which a saved error is truncated.
 const MAX_ERROR_CHARS: usize = 500;
 
-/// More skipped runs than this aren't counted at once.
+/// The cap on the number of skipped due times that one report counts.
 const MAX_SKIPPED: usize = 10_000;
 
-/// The status keeps no more schedules beside that of its writer.
+/// The cap on the number of schedules in a status, not counting the writer's.
 const MAX_SCHEDULES: usize = 15;
 
 impl Job {
-    /// Adds this replica's schedule to the status. Returns the time after which its due times run.
+    /// Adds this replica's schedule to the status, and retries after store errors. Returns the time
+    /// after which this replica runs due times: its start, or just before a missed due time.
     pub(super) async fn register(&self) -> Result<u64, LockError> {
         let start = now();
         let mut has_failed = false;
@@ -42,6 +62,7 @@ impl Job {
                 }
             }
         };
+        // Seed the gauges from the status. A job that has never succeeded counts from `since`.
         let since = number(&status, "/since").unwrap_or(start).min(start);
         let success = number(&status, "/success/due")
             .unwrap_or(0)
@@ -54,6 +75,8 @@ impl Job {
             .map_or(start, |missed| missed - 1))
     }
 
+    /// Returns the status. Writes it first, unless it already has this schedule and the current
+    /// era.
     async fn register_once(&self, start: u64) -> Result<Value, LockError> {
         let status = self.records.read(STATUS).await?.unwrap_or_default();
         if text(&status, "/schedule") == Some(self.schedule.to_string())
@@ -66,9 +89,10 @@ impl Job {
             .await
     }
 
-    /// Returns the latest due time up to `start`, if it is still to be run. For example, a replica
-    /// with `@hourly` starts at 8:03, and the status has `every 3600s` since yesterday and is done
-    /// until 7:00. Then 8:00 was due under a known schedule, and is returned.
+    /// Returns the latest due time up to `start`, if it has to be caught up.
+    ///
+    /// For example, a replica with `@hourly` starts at 8:03. The status has `every 3600s` since
+    /// yesterday, and `done` is 7:00. Then 8:00 was due under an active schedule, and is returned.
     fn missed_due_time(&self, status: &Value, start: u64) -> Option<u64> {
         let schedules = schedules(status);
         let settled = number(status, "/done")
@@ -85,8 +109,8 @@ impl Job {
         schedules.iter().any(was_due).then_some(latest)
     }
 
-    /// Makes this replica's schedule the current one of a status. Unless it is among `schedules`,
-    /// it counts from `start`.
+    /// Returns `status` with `schedules`, and with this replica's schedule as the current one. If
+    /// that schedule isn't in `schedules` yet, its `since` is `start`.
     fn with_own_schedule(
         &self,
         mut schedules: BTreeMap<String, u64>,
@@ -106,9 +130,11 @@ impl Job {
         )
     }
 
-    /// Notes an outcome that this replica has decided, and reports the due times before it that
-    /// nobody has reached.
+    /// Writes an outcome that this replica has decided to the status, and reports earlier due times
+    /// that no replica has reached. A failure is only logged.
     pub(super) async fn record_outcome(&self, due: u64, attempt: u32, outcome: &Outcome) {
+        // If this schedule is new to the status, `reached` stays `due`, so nothing counts as
+        // skipped.
         let mut reached = due;
         let change = |old: Value| {
             let mut schedules = schedules(&old);
@@ -117,8 +143,8 @@ impl Job {
             if let Some(since) = schedules.get(&own) {
                 reached = reached_by_any.max(*since);
             }
-            // Another schedule is dropped if it had a due time since the last outcome, and nobody
-            // came to it.
+            // Remove another schedule if it had a due time between the last outcome and this one.
+            // No replica ran that due time, so the schedule is no longer deployed.
             schedules.retain(|schedule, since| {
                 *schedule == own
                     || next_due(schedule, reached_by_any.max(*since))
@@ -143,9 +169,10 @@ impl Job {
         let has_run = !matches!(outcome, Outcome::Skipped);
         let has_failed = matches!(outcome, Outcome::Failed { .. });
 
-        // A late outcome must not replace that of a later due time. But a due time in the future
-        // may come from a clock that has since been corrected. If this one has run, `start_run` has
-        // decided so. If it was skipped, only a time beyond the allowed skew is replaced.
+        // A late outcome must not replace the outcome of a later due time. The exception is a due
+        // time beyond `horizon`, which may come from a clock that has since been corrected. If this
+        // attempt has run, `start_run` has already found that a due time in the future doesn't
+        // count. If it was skipped, only a due time beyond the allowed skew is replaced.
         let horizon = if has_run {
             now()
         } else {
@@ -170,8 +197,11 @@ impl Job {
         Value::from_iter(fields)
     }
 
-    /// The status lacks a run that still goes on, and one whose process has crashed after saving
-    /// its outcome. Neither was skipped.
+    /// Counts the skipped due times between `reached` and `due`.
+    ///
+    /// The status lacks a run that is still in progress, and a run whose process crashed after
+    /// saving its outcome. Neither was skipped. So the count begins at the first due time whose key
+    /// has neither a holder nor a result.
     async fn skipped_between(&self, reached: u64, due: u64) -> usize {
         let mut missed = self
             .schedule
@@ -188,8 +218,8 @@ impl Job {
     }
 }
 
-/// Returns the schedules of a status, each with its `since`. Processes of an older version write
-/// only the current one.
+/// Returns the active schedules of a status, each with its `since`. Older versions of distlock
+/// write only `schedule` and `since`, so these are included.
 fn schedules(status: &Value) -> BTreeMap<String, u64> {
     let known = status
         .get("schedules")
@@ -204,10 +234,13 @@ fn schedules(status: &Value) -> BTreeMap<String, u64> {
         .collect()
 }
 
+/// Returns the first due time of a saved schedule after `after`. Returns `None` also if this
+/// process can't parse the schedule.
 fn next_due(schedule: &str, after: u64) -> Option<u64> {
     Schedule::parse(schedule)?.next(after)
 }
 
+/// Converts an outcome to its saved form.
 pub(super) fn encode(outcome: &Outcome) -> Value {
     match outcome {
         Outcome::Succeeded { ended } => json!({ "result": "succeeded", "ended": ended }),
@@ -219,7 +252,7 @@ pub(super) fn encode(outcome: &Outcome) -> Value {
     }
 }
 
-/// An unknown outcome starts no further attempt.
+/// Reads a saved outcome. An unknown result counts as `Skipped`, so it starts no further attempt.
 pub(super) fn decode(saved: &Value) -> Outcome {
     let ended = number(saved, "/ended").unwrap_or(0);
     match text(saved, "/result").as_deref() {
@@ -232,7 +265,7 @@ pub(super) fn decode(saved: &Value) -> Outcome {
     }
 }
 
-/// The members of both objects. Those of `new` win.
+/// Merges two JSON objects. On a conflict, the member of `new` wins.
 fn merged(old: Value, new: Value) -> Value {
     let members = |value| {
         if let Value::Object(members) = value {

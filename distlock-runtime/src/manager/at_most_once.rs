@@ -127,6 +127,8 @@ impl<'a, T, E> AtMostOnceRequest<'a, T, E> {
         let cell = LeaseCell::default();
         let held = cell.clone();
         let gated = async move {
+            // The lock is held by now, so the cell is set. The gate writes the mark before `future`
+            // starts. If it finds the mark of an earlier attempt, it asks for `recover` instead.
             let mut gate = Gate::new(held.get().and_then(|held| held.attempt.clone()), false);
             while gate.needs_recovery().await {
                 if let Some(recover) = &mut self.recover

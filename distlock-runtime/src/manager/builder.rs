@@ -1,3 +1,8 @@
+//! `LockManagerBuilder`: merges the settings, validates them, and opens the store.
+//!
+//! A setting comes from the first of these that has it: a method of the builder, the environment
+//! (with `env`), the configuration file (with `config`), the default.
+
 mod connection;
 
 use std::fmt;
@@ -36,13 +41,16 @@ use crate::{Backoff, LockError, LockManager};
 /// ```
 #[must_use = "a builder does nothing until `build` is awaited"]
 pub struct LockManagerBuilder {
+    /// The store, if a method has chosen one. It takes precedence over a URL in a `Config`.
     source: Option<Source>,
-    /// What the methods have set. It comes before the environment, and that before the file.
+    /// The settings from the builder's methods.
     given: Box<Config>,
     reads_env: bool,
+    /// The settings from the configuration file.
     file: Box<Config>,
-    /// Of these two, only what a `Config` lacks.
+    /// The store's settings that a `Config` can't express.
     store: StoreConfig,
+    /// The defaults for locks that a `Config` can't express.
     defaults: Defaults,
     listener: Option<Callback>,
     shown_keys: ShownKeys,
@@ -100,28 +108,31 @@ impl LockManagerBuilder {
         self
     }
 
-    /// Takes what no other method sets from the variables of the command `distlock`. So a service
-    /// and its scripts share their locks.
+    /// Reads the environment variables of the command `distlock`, for settings that no other method
+    /// sets. So a service and its scripts share their locks.
     ///
     /// These are `DISTLOCK_URL`, `DISTLOCK_STORE_PREFIX`, `DISTLOCK_OWNER`,
     /// `DISTLOCK_REPLICA_ACKS`, `DISTLOCK_TIMEOUT` for both timeouts, and the paths
     /// `DISTLOCK_CACERT`, `DISTLOCK_CERT` and `DISTLOCK_CERT_KEY`. White space and quotes around a
-    /// value don't count, and an empty one is unset. [`build`](Self::build) reads them.
+    /// value are ignored, and an empty variable counts as unset. [`build`](Self::build) reads the
+    /// variables.
     pub fn env(mut self) -> Self {
         self.reads_env = true;
         self
     }
 
-    /// Takes what neither another method nor [`env`](Self::env) sets from your configuration file,
-    /// whatever the order of the calls.
+    /// Applies the settings of your configuration file. Other methods and [`env`](Self::env) take
+    /// precedence, whatever the order of the calls.
     ///
     /// # Examples
     ///
     /// ```
     /// use distlock::{Config, LockManager};
     ///
-    /// # #[tokio::main(flavor = "current_thread")] async fn main() -> Result<(), Box<dyn std::error::Error>> {
-    /// let config: Config = serde_json::from_str(r#"{"url": "memory://", "ttl": "5s", "wait": "10s"}"#)?;
+    /// # #[tokio::main(flavor = "current_thread")]
+    /// # async fn main() -> Result<(), Box<dyn std::error::Error>> {
+    /// let json = r#"{"url": "memory://", "ttl": "5s", "wait": "10s"}"#;
+    /// let config: Config = serde_json::from_str(json)?;
     /// let locks = LockManager::builder().config(config).build().await?;
     /// # Ok(()) }
     /// ```
@@ -228,7 +239,8 @@ impl LockManagerBuilder {
     /// ```
     /// use distlock::{LockEventKind, LockManager};
     ///
-    /// # #[tokio::main(flavor = "current_thread")] async fn main() -> Result<(), distlock::LockError> {
+    /// # #[tokio::main(flavor = "current_thread")]
+    /// # async fn main() -> Result<(), distlock::LockError> {
     /// let builder = LockManager::builder().url("memory://").listener(|event| {
     ///     if let LockEventKind::Lost { reason, .. } = &event.kind {
     ///         eprintln!("the lock `{}` was lost: {reason}", event.key);
@@ -263,7 +275,8 @@ impl LockManagerBuilder {
     /// ```
     /// use distlock::LockManager;
     ///
-    /// # #[tokio::main(flavor = "current_thread")] async fn main() -> Result<(), distlock::LockError> {
+    /// # #[tokio::main(flavor = "current_thread")]
+    /// # async fn main() -> Result<(), distlock::LockError> {
     /// let locks = LockManager::builder().url("memory://").keys_in_events(false).build().await?;
     /// # Ok(()) }
     /// ```
@@ -313,6 +326,7 @@ impl LockManagerBuilder {
         Ok(locks)
     }
 
+    /// Creates the lock manager without connecting.
     fn open(self) -> Result<LockManager, LockError> {
         let given = if self.reads_env {
             self.given.or_env()?
@@ -353,7 +367,7 @@ impl LockManagerBuilder {
 
 impl fmt::Debug for LockManagerBuilder {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        // A URL, a client and a certificate may have a secret in them.
+        // The source and the store's settings are left out, because they may contain secrets.
 
         f.debug_struct("LockManagerBuilder")
             .field("given", &self.given)
@@ -363,6 +377,7 @@ impl fmt::Debug for LockManagerBuilder {
 }
 
 impl Config {
+    /// Validates the defaults for locks. `others` supplies the values that aren't set.
     fn defaults(&self, others: Defaults) -> Result<Defaults, LockError> {
         if self.max_waiters == Some(0) {
             return Err(invalid(
@@ -383,6 +398,7 @@ impl Config {
         })
     }
 
+    /// Validates the store's settings, and adds them to `store`.
     fn store(self, mut store: StoreConfig) -> Result<StoreConfig, LockError> {
         check_timeout("connect_timeout", self.connect_timeout)?;
         if self.cert.is_some() != self.cert_key.is_some() {

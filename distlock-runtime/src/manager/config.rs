@@ -1,4 +1,4 @@
-//! Settings as texts: from a file, or from the environment.
+//! `Config`: settings that are parsed from text, in a configuration file or in the environment.
 
 use std::ffi::OsString;
 use std::fmt;
@@ -8,7 +8,7 @@ use crate::LockError;
 use crate::error::invalid;
 use crate::stores::{Pem, unquoted};
 
-/// The variables of the command `distlock`, each with the settings that it stands for.
+/// The environment variables of the command `distlock`, each with the setting that it fills.
 const VARIABLES: [(&str, &str); 9] = [
     ("DISTLOCK_URL", "url"),
     ("DISTLOCK_STORE_PREFIX", "prefix"),
@@ -21,7 +21,7 @@ const VARIABLES: [(&str, &str); 9] = [
     ("DISTLOCK_CERT_KEY", "cert_key"),
 ];
 
-/// Writes the struct, and what reads each setting by its name.
+/// Generates `Config` and its methods from a list of `name: type = parser`.
 macro_rules! config {
     ($(#[$attribute:meta])* $($name:ident: $ty:ty = $parse:expr,)*) => {
         $(#[$attribute])*
@@ -34,7 +34,8 @@ macro_rules! config {
             #[cfg(feature = "idempotent")]
             const NAMES: &[&str] = &[$(stringify!($name)),*];
 
-            /// Sets a setting that has no value yet. `origin` is what messages call a file.
+            /// Parses `value` into the setting `name`, unless that is already set. `origin` names
+            /// the variable or the setting in error messages about a file.
             fn fill(
                 &mut self,
                 name: &str,
@@ -47,6 +48,7 @@ macro_rules! config {
                 Ok(())
             }
 
+            /// Takes the settings that aren't set from `other`.
             pub(super) fn or(self, other: Config) -> Config {
                 Config { $($name: self.$name.or(other.$name),)* }
             }
@@ -86,11 +88,13 @@ config! {
 }
 
 impl Config {
-    /// Fills what isn't set from the variables. One that isn't needed isn't checked.
+    /// Fills the settings that aren't set from the environment. A variable isn't validated if its
+    /// setting is already set.
     pub(super) fn or_env(mut self) -> Result<Config, LockError> {
         for (variable, name) in VARIABLES {
             let given = std::env::var_os(variable);
             let value = given.clone().and_then(cleaned);
+            // Older versions of the command don't clean the prefix, so they would use other keys.
             if name == "prefix" && self.prefix.is_none() && value != given {
                 crate::events::prefix_cleaned();
             }
@@ -103,7 +107,7 @@ impl Config {
     }
 }
 
-/// Removes what comes along from files and terminals. An empty value is unset.
+/// Strips white space and quotes around a value. Returns `None` if the rest is empty.
 fn cleaned(value: OsString) -> Option<OsString> {
     let value = match value.into_string() {
         Ok(text) => unquoted(&text).into(),
@@ -112,9 +116,10 @@ fn cleaned(value: OsString) -> Option<OsString> {
     (!value.is_empty()).then_some(value)
 }
 
-/// No error quotes it, because it may be a secret in the wrong place.
+/// The raw text of a setting. No error quotes it, because it may be a secret in the wrong place.
 #[derive(Clone, Copy)]
 struct Value<'a> {
+    /// The name of the environment variable, or of the setting in a file.
     origin: &'static str,
     value: &'a OsString,
 }
@@ -127,7 +132,8 @@ impl Value<'_> {
             .ok_or_else(|| "it isn't UTF-8".to_owned())
     }
 
-    /// With a stray character, it would name other locks, and exclude nobody.
+    /// Parses a key prefix, and rejects stray characters. With those, this process would use other
+    /// keys than its peers, and exclude none of them.
     fn prefix(self) -> Result<String, String> {
         let text = self.text()?;
         let why = if text.contains(" #") {
@@ -151,8 +157,8 @@ impl Value<'_> {
     }
 
     fn duration(self) -> Result<Duration, String> {
-        // The command takes a number for seconds, as `flock` does. In a file, it might as well mean
-        // milliseconds.
+        // In a variable, a bare number means seconds, as for `flock`. In a file it is an error,
+        // because it might as well mean milliseconds.
         let is_variable = self.origin.starts_with("DISTLOCK_");
         let parse = if is_variable {
             distlock_duration::parse_or_seconds
@@ -171,7 +177,7 @@ impl Value<'_> {
     }
 }
 
-/// The URL may have a password.
+/// Shows only a few settings, because the URL may contain a password.
 impl fmt::Debug for Config {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("Config")
@@ -190,7 +196,8 @@ impl<'de> serde::Deserialize<'de> for Config {
         use serde_json::Value;
 
         let mut config = Config::default();
-        // The error of `Map` would quote a URL that stands in place of the table.
+        // Don't deserialize a `Map` directly. If a URL is given instead of the table, the error
+        // would quote it with its password.
         let Value::Object(settings) = Value::deserialize(deserializer)? else {
             return Err(Error::custom(
                 "the settings of distlock must be a table, with names such as `url`",

@@ -1,4 +1,8 @@
-//! Checks a store's setup: its own settings, and what every store must allow.
+//! `LockManager::diagnose`: checks whether a store is set up for locks.
+//!
+//! 1. The store checks its own settings (`Store::diagnose`).
+//! 2. A plain lock is acquired, renewed and released, to test the basic permissions.
+//! 3. If that works, each optional feature is probed in the same way, and the latency is measured.
 
 use std::sync::OnceLock;
 use std::time::Duration;
@@ -11,12 +15,13 @@ use crate::store::{Acquired, Cause, Finding, Lock, LockMode, Save, Severity, Sto
 use crate::token::Token;
 use crate::{FencingToken, LockManager, task};
 
-/// The median of this many pings is the latency.
+/// The number of pings. Their median is reported as the latency.
 const PINGS: usize = 9;
 
+/// The ttl of the probe locks, and the retention of the probe result.
 const PROBE_TTL: Duration = Duration::from_secs(20);
 
-/// The checks whose errors keep a lock from being acquired.
+/// The checks whose errors already explain why no lock can be acquired.
 const ROOT_CAUSES: [&str; 3] = ["version", "tables", "replicas"];
 
 impl LockManager {
@@ -34,7 +39,7 @@ impl LockManager {
     pub async fn diagnose(&self) -> Vec<Finding> {
         let store = &*self.engine.store;
         let timeout = self.operator_timeout();
-        // The checks below name a missing right.
+        // Go on if permissions are missing, because the probes below name them.
         if let Err(error) = store.connect().await
             && !error.is(Cause::IncompleteRights)
         {
@@ -57,7 +62,8 @@ impl LockManager {
                 findings.extend(features(store, lock).await);
                 findings.push(latency(store, lock, self.engine.defaults.command_timeout).await);
             }
-            // An old version, a missing table or a replica explains that, and no right is missing.
+            // An old version, a missing table or a replica explains the failure, so don't blame the
+            // permissions.
             Err(_)
                 if findings.iter().any(|finding| {
                     ROOT_CAUSES.contains(&finding.check) && finding.severity == Severity::Error
@@ -68,7 +74,7 @@ impl LockManager {
     }
 }
 
-/// Tries each feature that the store has, each with a key of its own.
+/// Probes each feature that the store has, each on a key of its own.
 async fn features(store: &dyn Store, lock: Lock<'_>) -> Vec<Finding> {
     let keys = ["fenced", "shared", "result", "revoked", "queue"]
         .map(|feature| format!("{}:{feature}", lock.key));
@@ -174,13 +180,14 @@ async fn fencing(store: &dyn Store, lock: Lock<'_>) -> Result<Option<Finding>, S
     )))
 }
 
-/// Acquires, renews and releases a lock, and does `held` in between. A result is saved and
-/// forgotten. Returns the fencing token.
+/// Acquires and renews a lock, runs `while_held`, and releases the lock. If the lock has a result,
+/// that is saved and then deleted. Returns the fencing token.
 async fn probe(
     store: &dyn Store,
     lock: Lock<'_>,
     while_held: impl Future<Output = Result<(), StoreError>>,
 ) -> Result<Option<FencingToken>, StoreError> {
+    // Only the release saves the result.
     let plain = [Lock { save: None, ..lock }];
     let worked = async {
         let fencing_token = granted(&store.acquire(&plain).await?)?;
@@ -193,6 +200,7 @@ async fn probe(
         Ok(fencing_token)
     }
     .await;
+    // Clean up after a failure, too: a request without a reply may have set the lock.
     let released = release(store, lock).await;
     let forgotten = if lock.save.is_some() {
         store.forget(lock).await.map(drop)
@@ -203,6 +211,7 @@ async fn probe(
     released.and(forgotten).map(|()| fencing_token)
 }
 
+/// Acquires a free lock through the store's queue, if there is one, and releases it.
 async fn wait(store: &dyn Store, lock: Lock<'_>) -> Result<(), StoreError> {
     let Some(waiting) = store.wait(lock, &|_| ()) else {
         return Ok(());
@@ -224,12 +233,14 @@ async fn release(store: &dyn Store, lock: Lock<'_>) -> Result<(), StoreError> {
     failure.into_inner().map_or(Ok(()), Err)
 }
 
+/// Stores the first error of a batch in `failure`.
 fn keep_error<T>(failure: &OnceLock<StoreError>, answer: Result<T, StoreError>) {
     if let Err(error) = answer {
         failure.get_or_init(|| error);
     }
 }
 
+/// Returns the fencing token of a grant. Any other reply is an error, because probe keys are free.
 fn granted(acquired: &Acquired) -> Result<Option<FencingToken>, StoreError> {
     match acquired {
         Acquired::Granted(grant) => Ok(grant.fencing_token),
@@ -237,6 +248,7 @@ fn granted(acquired: &Acquired) -> Result<Option<FencingToken>, StoreError> {
     }
 }
 
+/// Measures the median round trip. Warns if it exceeds a quarter of `command_timeout`.
 async fn latency(store: &dyn Store, lock: Lock<'_>, command_timeout: Duration) -> Finding {
     let mut times = Vec::with_capacity(PINGS);
     for _ in 0..PINGS {
@@ -263,6 +275,7 @@ async fn latency(store: &dyn Store, lock: Lock<'_>, command_timeout: Duration) -
     Finding::warning("latency", found, fix)
 }
 
+/// Returns the finding for a feature whose probe has failed.
 fn refused(severity: Severity, what: &str, error: &StoreError) -> Finding {
     let fix = "grant the right or change the setting that the store names; the guide to the store \
                lists what it needs";

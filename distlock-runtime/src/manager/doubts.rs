@@ -1,4 +1,5 @@
-//! Finding the keys in doubt, and ending a doubt.
+//! The API for operators to find and resolve keys in doubt. A key is in doubt if a call with
+//! `at_most_once` has started its work, and has saved no result.
 
 use serde::Serialize;
 
@@ -25,7 +26,8 @@ impl LockManager {
     /// # #[tokio::main(flavor = "current_thread")] async fn main() -> Result<(), LockError> {
     /// let locks = LockManager::in_memory();
     /// let pay = || locks.lock("order:42").idempotent(Duration::from_secs(86_400)).at_most_once();
-    /// let timeout: Result<u32, Box<dyn std::error::Error>> = pay().run(async { Err("no answer".into()) }).await;
+    /// let timeout: Result<u32, Box<dyn std::error::Error>> =
+    ///     pay().run(async { Err("no answer".into()) }).await;
     ///
     /// assert_eq!(locks.doubts("order:").await?[0].key, "order:42");
     /// locks.resolve("order:42", &7).await?; // the provider says that it has charged
@@ -44,7 +46,8 @@ impl LockManager {
     ///
     /// # Errors
     ///
-    /// [`LockError::InvalidKey`] if it isn't a key, and those of [`doubts`](Self::doubts).
+    /// [`LockError::InvalidKey`] if the key is empty or too long, and those of
+    /// [`doubts`](Self::doubts).
     pub async fn doubt(&self, key: impl Into<String>) -> Result<Option<Doubt>, LockError> {
         let key = Key::new(key.into())?;
         self.engine
@@ -83,20 +86,21 @@ impl LockManager {
             .await
     }
 
-    /// Forgets the mark and the result of `key`. Returns `false`, and does nothing, if there is no
-    /// mark.
+    /// Clears the mark of `key`, and deletes its result. Returns `false`, and does nothing, if
+    /// there is no mark.
     ///
-    /// It holds the lock meanwhile, so that it removes neither the mark of a live call nor the
-    /// result of the next one.
+    /// This holds the key's lock, so that it removes neither the mark of a running call nor the
+    /// result of the next call.
     pub(super) async fn forget_with_mark(&self, key: &Key) -> Result<bool, LockError> {
         let failed = |source| LockError::store(format!("forget the result of `{key}`"), source);
         if !self.engine.has_mark(key).await.map_err(failed)? {
             return Ok(false);
         }
         let forget = async {
-            // The mark goes first. Without its result, it would be a doubt.
+            // Clear the mark first. A mark without a result would put the key in doubt.
             let lease = Lease::current().unwrap_or_else(Lease::none);
-            // A deletion that arrives late would hit the next call's result, so a doubt gets none.
+            // Delete only if there is a result. A delayed deletion could arrive after the next call
+            // has saved its own result.
             if self
                 .engine
                 .clone()

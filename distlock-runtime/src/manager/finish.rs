@@ -1,5 +1,13 @@
-//! `on_drop = finish`: a call runs in its caller's task, and moves to a task of its own only if it
-//! is dropped.
+//! `on_drop = finish`: a call survives the drop of its future.
+//!
+//! The call is boxed and polled in its caller's task, so a call that isn't dropped spawns nothing.
+//!
+//! 1. `Marked` wraps the function, and sets a shared flag at its first poll. The lock is held by
+//!    then.
+//! 2. When the call is pending and the flag is set, `Erased` captures the caller's context:
+//!    runtime, span, subscriber, lock manager and held locks.
+//! 3. If `Erased` is dropped with a captured context, it spawns the call in that context. Without
+//!    one, the function hasn't started, and the call is cancelled.
 
 use std::marker::PhantomData;
 use std::panic::AssertUnwindSafe;
@@ -40,7 +48,7 @@ pub fn finish_on_drop<F: Future + Send + 'static>(
 /// once.
 pub struct Finishing<F, T> {
     erased: AssertUnwindSafe<Erased<T>>,
-    /// It is as unwind-safe as the call.
+    /// Makes this future as unwind-safe as the call.
     call: PhantomData<Box<F>>,
 }
 
@@ -52,13 +60,16 @@ impl<F, T> Future for Finishing<F, T> {
     }
 }
 
-/// All functions with the same return type share its code.
+/// The state of `Finishing` without the call's type, so that all functions with the same return
+/// type share one copy of the code.
 struct Erased<T> {
+    /// `None` after the call has ended, and during a poll.
     call: Option<BoxFuture<'static, T>>,
     started: Started,
-    /// Set once the function has started. A drop happens outside of the caller's scopes, so this is
-    /// captured in a poll.
+    /// The caller's context, once the function has started. It is captured in a poll, because a
+    /// drop happens outside of the caller's task-local scopes.
     caller: Option<Caller>,
+    /// `Caller::detach`. That needs `T: 'static`, a bound that the `Drop` impl can't add.
     detach: fn(Caller, BoxFuture<'static, T>),
 }
 
@@ -89,7 +100,7 @@ impl<T> Drop for Erased<T> {
     }
 }
 
-/// What a detached call keeps of its caller.
+/// The context that a detached call inherits from its caller.
 struct Caller {
     runtime: Option<Handle>,
     span: Span,
@@ -109,10 +120,12 @@ impl Caller {
         }
     }
 
+    /// Spawns `call`, and discards its output.
     fn detach<T: 'static>(self, call: BoxFuture<'static, T>) {
         self.spawn(Box::pin(call.map(drop)));
     }
 
+    /// Runs `call` in this context: on the caller's runtime, or on a new thread if there was none.
     fn spawn(self, call: BoxFuture<'static, ()>) {
         let call = self.locks.lend_to(call);
         let call = async move {
@@ -131,7 +144,7 @@ impl Caller {
     }
 }
 
-/// Whether the function of a call has started.
+/// A shared flag that says whether the function of a call has started.
 #[derive(Debug)]
 pub struct Started(Arc<AtomicBool>);
 
@@ -143,7 +156,7 @@ impl Started {
         (Started(started.0.clone()), started)
     }
 
-    /// Marks the future whose first poll is the start.
+    /// Wraps `body`, so that its first poll sets the flag.
     pub fn mark<F>(self, body: F) -> Marked<F> {
         Marked {
             body,

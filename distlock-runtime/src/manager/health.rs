@@ -1,4 +1,4 @@
-//! Whether a lock manager reaches its store.
+//! The readiness check `LockManager::ping`, and the background connection of `build_lazy`.
 
 use std::collections::BTreeMap;
 
@@ -7,7 +7,7 @@ use futures_util::future::select_ok;
 use crate::key::Key;
 use crate::{LockError, LockManager, events, task};
 
-/// How many keys are tried to find the nodes of a cluster.
+/// The number of sample keys that `ping` maps to shards, to find the nodes of a cluster.
 const SAMPLES: u32 = 16;
 
 impl LockManager {
@@ -32,7 +32,8 @@ impl LockManager {
     /// ```
     /// use distlock::LockManager;
     ///
-    /// # #[tokio::main(flavor = "current_thread")] async fn main() -> Result<(), distlock::LockError> {
+    /// # #[tokio::main(flavor = "current_thread")]
+    /// # async fn main() -> Result<(), distlock::LockError> {
     /// let locks = LockManager::connect_lazy("memory://")?;
     /// let status = if locks.ping().await.is_ok() { 200 } else { 503 };
     /// assert_eq!(status, 200);
@@ -43,6 +44,7 @@ impl LockManager {
         if self.engine.is_closing() {
             return Err(LockError::ShuttingDown);
         }
+        // Ping one key for each shard. The first success is enough.
         let mut by_shard = BTreeMap::new();
         for number in 0..SAMPLES {
             let key = sample(number)?;
@@ -62,6 +64,8 @@ impl LockManager {
             .map_err(|source| LockError::store("ping the store", source))
     }
 
+    /// Connects on the watchdog's runtime. After a transient failure, connects again once the
+    /// circuit breaker has seen the store recover.
     pub(super) fn connect_in_background(&self) -> Result<(), LockError> {
         let store = self.store();
         let breaker = self.engine.admission().breaker.clone();
@@ -72,7 +76,8 @@ impl LockManager {
             };
             breaker.record_key(&key, Some(&error));
             events::not_connected(&error);
-            // A store checks its server, and begins its upkeep, when it connects.
+            // Connect explicitly, because `connect` is where a store checks its server and starts
+            // its maintenance.
             if breaker.recovery(&key.into()).await {
                 let _ = store.connect().await;
             }
@@ -81,6 +86,7 @@ impl LockManager {
     }
 }
 
+/// Returns a key to ping with. No lock is taken on it.
 fn sample(number: u32) -> Result<Key, LockError> {
     Key::new(format!("ping:{number}"))
 }

@@ -1,3 +1,5 @@
+//! The option `idempotent`, without the attribute.
+
 use std::time::Duration;
 
 use serde::Serialize;
@@ -14,6 +16,7 @@ use crate::request::Identity;
 #[must_use = "nothing runs until `run` is awaited"]
 pub struct IdempotentRequest {
     pub(super) request: LockRequest,
+    /// The name and the fingerprint. An invalid one is reported by `check` or `run`.
     identity: Result<Identity, LockError>,
 }
 
@@ -33,7 +36,9 @@ impl LockRequest {
     /// # #[tokio::main(flavor = "current_thread")] async fn main() -> Result<(), LockError> {
     /// let locks = LockManager::in_memory();
     /// let day = Duration::from_secs(24 * 60 * 60);
-    /// let pay = |receipt: u32| locks.lock("order:42").idempotent(day).run(async move { Ok::<_, LockError>(receipt) });
+    /// let pay = |receipt: u32| {
+    ///     locks.lock("order:42").idempotent(day).run(async move { Ok::<_, LockError>(receipt) })
+    /// };
     /// assert_eq!(pay(1).await?, 1);
     /// assert_eq!(pay(2).await?, 1, "the order is paid");
     /// # Ok(()) }
@@ -120,7 +125,8 @@ impl IdempotentRequest {
         self.run_with(None, future)
     }
 
-    /// `lease` is where `future` finds its lease.
+    /// Implements `run`. If `lease` is given, the call stores its lease there before `future`
+    /// starts.
     pub(super) fn run_with<T, E, F>(
         self,
         lease: Option<LeaseCell>,

@@ -1,4 +1,8 @@
-//! Leader election.
+//! Leader election: the leader is the holder of a lock.
+//!
+//! A campaign is an ordinary call that waits for the lock without a deadline, and runs the task
+//! while it holds the lock. After a lost lock or a store error, the candidate pauses and campaigns
+//! again. The loop ends when the task returns with its lease intact, or at a shutdown.
 
 use std::pin::pin;
 use std::time::Duration;
@@ -11,8 +15,8 @@ use crate::clock::Time;
 use crate::request::Identity;
 use crate::{Lease, LockError, LostReason};
 
-/// The pause before the next campaign. It lets other candidates go first, and spares a store that
-/// refuses.
+/// The pause before the next campaign, without jitter. It lets other candidates go first, and
+/// limits the load on a store that returns errors.
 const PAUSE: Duration = Duration::from_secs(1);
 
 impl LockRequest {
@@ -44,7 +48,8 @@ impl LockRequest {
     /// use distlock::LockManager;
     /// use std::time::Duration;
     ///
-    /// # #[tokio::main(flavor = "current_thread")] async fn main() -> Result<(), Box<dyn std::error::Error>> {
+    /// # #[tokio::main(flavor = "current_thread")]
+    /// # async fn main() -> Result<(), Box<dyn std::error::Error>> {
     /// # let locks = LockManager::in_memory();
     /// let leader = tokio::spawn(locks.lock("consumer").lead(|lease| async move {
     ///     while !lease.is_stopping() {
@@ -84,7 +89,8 @@ impl LockRequest {
                 by_outcome(),
             );
             match until_shutdown(&engine, &cell, pin!(campaign)).await {
-                // The lease outlasts the task while one of its `spawn_blocking` closures runs.
+                // The output counts only if the lock wasn't lost. The lease is released by now, or
+                // still held while one of its `spawn_blocking` closures runs.
                 Ok(output) if matches!(lease().check(), Ok(()) | Err(LostReason::Released)) => {
                     return Ok(Some(output));
                 }
@@ -101,8 +107,11 @@ impl LockRequest {
     }
 }
 
-/// Ends a holder's campaign when a shutdown begins, unless it has won. The shutdown would otherwise
-/// wait for it until the deadline.
+/// Runs `campaign`, and cancels it if a shutdown begins before it has won.
+///
+/// This matters if the candidate holds another lock. A shutdown lets holders keep waiting for
+/// locks, so it would wait for this campaign until the deadline. Other candidates fail by
+/// themselves.
 async fn until_shutdown<T>(
     engine: &Engine,
     won: &LeaseCell,

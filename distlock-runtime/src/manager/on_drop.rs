@@ -72,6 +72,7 @@ impl DetachableRequest<LockRequest> {
 }
 
 impl<R> DetachableRequest<R> {
+    /// Passes `future` to `run`, and wraps the call in `finish_on_drop` if the option asks for it.
     pub(super) fn run_by<F, C>(
         self,
         future: F,

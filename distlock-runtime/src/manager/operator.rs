@@ -1,4 +1,4 @@
-//! Looking at locks, and taking them from their holders.
+//! The API for operators to inspect and revoke locks: `status`, `list` and `revoke`.
 
 use std::fmt;
 use std::pin::Pin;
@@ -12,7 +12,8 @@ use crate::key::Key;
 use crate::store::{Holder, Lock, LockStatus, StoreError};
 use crate::{LockError, LockManager, events};
 
-/// These requests do more than those of a call, and no lease depends on them.
+/// The shortest timeout for these requests. They do more work than a call's requests, and no lease
+/// depends on them.
 const MIN_TIMEOUT: Duration = Duration::from_secs(5);
 
 impl LockManager {
@@ -21,7 +22,7 @@ impl LockManager {
     ///
     /// # Errors
     ///
-    /// - [`LockError::InvalidKey`] if it isn't a key.
+    /// - [`LockError::InvalidKey`] if the key is empty or too long.
     /// - [`LockError::ForeignValue`] if the key contains something that isn't a lock.
     /// - [`LockError::Store`] if the store can't be reached, or refuses the request.
     ///
@@ -34,7 +35,8 @@ impl LockManager {
     /// ```
     /// use distlock::LockManager;
     ///
-    /// # #[tokio::main(flavor = "current_thread")] async fn main() -> Result<(), distlock::LockError> {
+    /// # #[tokio::main(flavor = "current_thread")]
+    /// # async fn main() -> Result<(), distlock::LockError> {
     /// let locks = LockManager::builder().url("memory://").owner("web-1").build().await?;
     /// let _guard = locks.lock("order:42").acquire().await?;
     /// assert_eq!(locks.status("order:42").await?.holders[0].owner, "web-1");
@@ -61,7 +63,8 @@ impl LockManager {
     /// ```
     /// use distlock::LockManager;
     ///
-    /// # #[tokio::main(flavor = "current_thread")] async fn main() -> Result<(), distlock::LockError> {
+    /// # #[tokio::main(flavor = "current_thread")]
+    /// # async fn main() -> Result<(), distlock::LockError> {
     /// let locks = LockManager::in_memory();
     /// let _guard = locks.lock_all(["order:1", "order:2", "report"]).acquire().await?;
     ///
@@ -86,16 +89,16 @@ impl LockManager {
         )
     }
 
-    /// Takes the lock on `key` from all its holders, without giving it a second one. Returns these
-    /// holders, or none if the lock is free.
+    /// Revokes the lock on `key` from all its holders, without breaking mutual exclusion. Returns
+    /// these holders, or none if the lock is free.
     ///
     /// A holder's next renewal fails, so within a third of its `ttl` its function stops with
     /// [`LostReason::Revoked`](crate::LostReason::Revoked). The next caller gets the lock when the
     /// holder has released it, or when its lease has run out. This method doesn't wait for that.
     ///
     /// A function that finishes before that renewal succeeds, and its result is saved. If it has
-    /// handed the lock to the next call of its process, that one is stopped. A holder with an older
-    /// version of distlock stops with [`LostReason::Gone`](crate::LostReason::Gone), saves no
+    /// handed the lock to the next call of its process, that call is stopped. A holder with an
+    /// older version of distlock stops with [`LostReason::Gone`](crate::LostReason::Gone), saves no
     /// result, and leaves its lease to run out.
     ///
     /// # Errors
@@ -113,7 +116,8 @@ impl LockManager {
     /// use distlock::{LockManager, LostReason};
     /// use std::time::Duration;
     ///
-    /// # #[tokio::main(flavor = "current_thread")] async fn main() -> Result<(), distlock::LockError> {
+    /// # #[tokio::main(flavor = "current_thread")]
+    /// # async fn main() -> Result<(), distlock::LockError> {
     /// let locks = LockManager::in_memory();
     /// let guard = locks.lock("order:42").ttl(Duration::from_secs(3)).acquire().await?;
     /// assert_eq!(locks.revoke("order:42").await?.len(), 1);
@@ -156,6 +160,7 @@ impl LockManager {
         self.engine.defaults.command_timeout.max(MIN_TIMEOUT)
     }
 
+    /// Describes `key` for a store request that needs no token and no ttl.
     fn lock_for<'a>(&self, key: &'a Key) -> Lock<'a> {
         Lock {
             timeout: self.operator_timeout(),
@@ -164,6 +169,7 @@ impl LockManager {
     }
 }
 
+/// Converts the store's error. `verb` names the operation in the message.
 fn failed(verb: &str, key: &Key, source: StoreError) -> LockError {
     if source.is_foreign() {
         return LockError::ForeignValue {

@@ -1,3 +1,5 @@
+//! `LockRequest`: the builder for one call, without the attribute.
+
 use std::fmt;
 use std::sync::Arc;
 use std::time::Duration;
@@ -102,7 +104,10 @@ impl LockRequest {
     ///
     /// # #[tokio::main(flavor = "current_thread")] async fn main() -> Result<(), LockError> {
     /// let locks = LockManager::in_memory();
-    /// let remind = || locks.lock("reminder").min_hold(Duration::from_secs(600)).run(async { Ok::<_, LockError>(()) });
+    /// let remind = || {
+    ///     let request = locks.lock("reminder").min_hold(Duration::from_secs(600));
+    ///     request.run(async { Ok::<_, LockError>(()) })
+    /// };
     /// remind().await?;
     /// assert!(remind().await.is_err_and(|error| error.is_busy()));
     /// # Ok(()) }
@@ -172,7 +177,8 @@ impl LockRequest {
     /// let locks = LockManager::in_memory();
     /// let one = locks.lock("geocoder").permits(2).acquire().await?;
     /// let other = locks.lock("geocoder").permits(2).acquire().await?;
-    /// assert!(locks.lock("geocoder").permits(2).acquire().await.is_err_and(|error| error.is_busy()));
+    /// let third = locks.lock("geocoder").permits(2).acquire().await;
+    /// assert!(third.is_err_and(|error| error.is_busy()));
     /// # one.release().await?;
     /// # other.release().await }
     /// ```
@@ -197,7 +203,7 @@ impl LockRequest {
     ///
     /// # Cancel safety
     ///
-    /// If the future is dropped, nothing stays locked. A request that is on its way is undone when
+    /// If the future is dropped, nothing stays locked. A request that is in flight is undone when
     /// it arrives.
     pub async fn acquire(self) -> Result<LockGuard, LockError> {
         let Prepared {
@@ -260,11 +266,13 @@ impl LockRequest {
         )
     }
 
+    /// Applies `set` to the options.
     pub(crate) fn with(mut self, set: impl FnOnce(Options) -> Options) -> Self {
         self.options = set(self.options);
         self
     }
 
+    /// Validates the keys and options, and fills in the lock manager's defaults. Sends nothing.
     pub(crate) fn prepare(self, identity: Identity) -> Result<Prepared, LockError> {
         let keys: Result<Vec<Key>, LockError> = self.keys.into_iter().map(Key::new).collect();
         let request = self

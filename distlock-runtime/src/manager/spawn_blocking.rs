@@ -64,12 +64,13 @@ impl Lease {
         let span = Span::current();
         let (sender, receiver) = oneshot::channel();
         let mut locks = HeldLocks::of_this_task();
+        // Retain the locks before spawning, so that a call that ends first doesn't release them.
         let own = self.retain();
         let outer = locks.retain();
         locks.add(self);
         let manager = scope::manager().ok();
         let locked = move || {
-            // The closure may have waited for a thread.
+            // The lock may have been lost while the closure waited for a thread.
             lease.ensure_held()?;
             let _retentions = (
                 own.ok_or_else(|| lease.lost_error(LostReason::Released))?,
@@ -83,6 +84,8 @@ impl Lease {
         if let Ok(runtime) = Handle::try_current() {
             runtime.spawn_blocking(job);
         } else {
+            // There is no runtime here, so start one for its blocking pool. If that fails, the
+            // sender is dropped, and the caller gets `ShuttingDown`.
             let _ = task::start("distlock-blocking", async {
                 let _ = tokio::task::spawn_blocking(job).await;
             });

@@ -1,3 +1,5 @@
+//! The option `release`.
+
 /// Tells when a call returns after its function has ended. In the attribute, write
 /// `release = background`.
 ///
@@ -22,7 +24,7 @@ pub enum Release {
     /// returns its result without this check, after the `command_timeout` at most.
     #[default]
     Confirmed,
-    /// As soon as the release is on its way. Over a network, this halves the time of a short call.
+    /// As soon as the release is sent. Over a network, this halves the time of a short call.
     ///
     /// - A loss that only the release finds can't be returned any more. distlock logs and counts it
     ///   like any other loss.

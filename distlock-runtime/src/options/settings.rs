@@ -1,4 +1,4 @@
-//! The options of a call, once each has its value.
+//! The lock manager's defaults, and the resolved options of a call.
 
 use std::time::Duration;
 
@@ -6,11 +6,11 @@ use super::{OnLost, Release};
 use crate::Backoff;
 use crate::store::LockMode;
 
-/// The default. A store that is slow, as under load or on a busy disk, may need two round trips of
-/// over a second.
+/// The default command timeout. Under load or on a busy disk, a store may need two round trips of
+/// over a second each.
 pub(crate) const COMMAND_TIMEOUT: Duration = Duration::from_secs(3);
 
-/// The manager's values for what a call does not set.
+/// The lock manager's values for the options that a call doesn't set.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Defaults {
     pub(crate) ttl: Duration,
@@ -36,7 +36,8 @@ impl Default for Defaults {
     }
 }
 
-/// What holds for one lock: every option has its value, and every value is within its limits.
+/// The resolved options of one call. Defaults are filled in, and all values are within their
+/// limits.
 #[derive(Clone, Copy, Debug, Default)]
 #[allow(
     clippy::struct_excessive_bools,
@@ -48,8 +49,8 @@ pub(crate) struct Settings {
     pub(crate) retry: u32,
     pub(crate) backoff: Backoff,
     pub(crate) wait: Option<Duration>,
-    /// The retries that the call itself asks for. The manager's default is for those who don't
-    /// wait.
+    /// The call's own `retry`, which caps its `wait`. The lock manager's default `retry` applies
+    /// only to calls that don't wait.
     pub(crate) wait_retry: Option<u32>,
     pub(crate) fencing_token: bool,
     pub(crate) reentrant: bool,
@@ -58,19 +59,21 @@ pub(crate) struct Settings {
     pub(crate) max_hold: Option<Duration>,
     pub(crate) on_lost: OnLost,
     pub(crate) release: Release,
-    /// For how long the result is kept, if it's saved.
+    /// The retention of the result, if the call is idempotent.
     pub(crate) idempotent: Option<Duration>,
     pub(crate) at_most_once: bool,
-    /// Set if the call can recover from doubt.
+    /// The `settle` time, if the call has `recover`.
     #[cfg_attr(not(feature = "idempotent"), allow(dead_code))]
     pub(crate) settle: Option<Duration>,
+    /// Whether the call is a campaign of `LockRequest::lead`.
     pub(crate) leads: bool,
-    /// Never more than a third of the ttl, so that a lost answer leaves time for another try.
+    /// The timeout of a request. It is at most a third of the ttl, so that a lost reply leaves time
+    /// for a retry.
     pub(crate) command_timeout: Duration,
 }
 
 impl Settings {
-    /// The settings of a call that will not be made.
+    /// Returns placeholder settings, for a call that won't be made.
     pub(crate) fn nothing() -> Settings {
         Settings {
             reentrant: true,
@@ -78,8 +81,8 @@ impl Settings {
         }
     }
 
-    /// For how long to wait for another call of the same task, which is as long as for anybody
-    /// else.
+    /// Returns how long to wait for another call of the same task: as long as `wait` or `retry`
+    /// would wait for any other holder.
     pub(crate) fn nested_wait_budget(&self) -> Duration {
         match self.wait {
             Some(wait) => self.wait_budget(wait),
@@ -91,14 +94,14 @@ impl Settings {
         }
     }
 
-    /// How long to wait in the queue: at most for `wait`, and no longer than the attempts of
-    /// `retry` would take.
+    /// Returns how long to wait in the queue: at most `wait`, and no longer than the pauses of the
+    /// call's own `retry` would take.
     pub(crate) fn wait_budget(&self, wait: Duration) -> Duration {
         let Some(retry) = self.wait_retry else {
             return wait;
         };
         let mut pauses = self.backoff.pauses();
-        // By then the pauses have long reached their longest.
+        // After 1,000 pauses the backoff has reached its maximum, so multiply for the rest.
         let single = retry.min(1_000);
         let sum = (0..single)
             .map(|_| pauses.next(None))

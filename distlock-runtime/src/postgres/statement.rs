@@ -77,8 +77,8 @@ impl Statement {
     /// [`LockError::Store`].
     pub fn explain(&self, error: impl Into<Box<dyn Error + Send + Sync>>) -> LockError {
         let error = error.into();
-        // Diesel drops an SQLSTATE that it doesn't know. But no server translates the messages of
-        // our own functions.
+        // Match on the message, because Diesel drops an SQLSTATE that it doesn't know. No server
+        // translates the messages of distlock's own SQL functions.
         let causes = successors(Some(&*error as &(dyn Error + 'static)), |error| {
             (*error).source()
         });
@@ -92,7 +92,8 @@ impl Statement {
             "the database of this transaction failed: {}",
             OneLine(&error.to_string())
         );
-        // On a server with another language, the last two count as transient.
+        // The last two are PostgreSQL's own messages. On a server with another locale they don't
+        // match, and the error counts as transient.
         let needs_fix = [
             "already has a result",
             "does not exist",
@@ -108,6 +109,7 @@ impl Statement {
         self.failed(source.with_source(error))
     }
 
+    /// Marks the lease and the leases that it depends on as lost, and returns the error.
     pub(super) fn lost(&self) -> LockError {
         for root in self.lease.roots() {
             root.lose(LostReason::Gone, 0);
@@ -121,7 +123,7 @@ impl Statement {
     }
 }
 
-/// The parameter has the result, which may have secrets.
+/// Leaves out the parameter, because it contains the result, which may have secrets.
 impl fmt::Debug for Statement {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("Statement")
@@ -130,7 +132,8 @@ impl fmt::Debug for Statement {
     }
 }
 
-/// sqlx 0.9 accepts only static SQL. So the two texts of each schema stay in memory.
+/// Returns the SQL that calls `function` in the lock manager's schema. sqlx 0.9 accepts only
+/// `&'static str`, so the text is interned: two strings are leaked for each schema.
 fn sql(function: &str, lease: &Lease) -> Result<&'static str, LockError> {
     static TEXTS: Mutex<BTreeSet<&'static str>> = Mutex::new(BTreeSet::new());
 
@@ -174,7 +177,7 @@ pub fn save_parameter<T: serde::Serialize>(lease: &Lease, result: &T) -> Result<
         ));
     };
     let result = saved_text(result, lease);
-    // The release has nothing to save then.
+    // The transaction saves the result, so the release must not.
     lease.set_saved_in_transaction(true);
     let keep = u64::try_from(keep.as_millis()).unwrap_or(u64::MAX);
     Ok(
@@ -183,7 +186,8 @@ pub fn save_parameter<T: serde::Serialize>(lease: &Lease, result: &T) -> Result<
     )
 }
 
-/// The locks that the transaction holds on to: pairs of key and token.
+/// Marks the locks of `lease` as held by a transaction, and returns them as JSON pairs of key and
+/// token.
 fn locks(lease: &Lease) -> Value {
     let mut locks = Vec::new();
     for root in lease.roots() {
@@ -194,7 +198,8 @@ fn locks(lease: &Lease) -> Value {
                 .locks(root.request().settings.command_timeout),
         );
     }
-    // After the call, another one of this process may have its token.
+    // If the lease has ended, the lock may have been passed to another call of this process, with
+    // the same token. An empty token makes the statement fail.
     let is_held = lease.check().is_ok();
     locks
         .iter()

@@ -1,7 +1,8 @@
-//! Refuses a `blocking` function whose return type is a future, whatever its name is.
+//! A compile-time check that a `blocking` function doesn't return a future, also behind an alias.
 //!
-//! The expansion calls `no_future(Probe::<T>::NEW.kind())`. Rust prefers the inherent `kind`, which
-//! only a future has, to that of the trait.
+//! The expansion calls `no_future(Probe::<T>::NEW.kind())`. Rust prefers the inherent method
+//! `kind`, which exists only if `T` is a future, to the trait's method. Only the trait's method
+//! returns a type that `no_future` accepts.
 
 use std::marker::PhantomData;
 
@@ -15,25 +16,25 @@ impl<T> Probe<T> {
 }
 
 impl<T: Future> Probe<T> {
-    /// The kind of a future.
+    /// Returns the marker for a future.
     pub fn kind(self) -> ReturnedFuture {
         ReturnedFuture
     }
 }
 
-/// Has `kind` for all other types.
+/// The fallback that provides `kind` for all other types.
 pub trait AnyValue: Sized {
-    /// The kind of any other type.
+    /// Returns `()`, the marker for any other type.
     fn kind(self) {}
 }
 
 impl<T> AnyValue for Probe<T> {}
 
-/// The kind that is refused.
+/// The marker that [`no_future`] rejects.
 #[derive(Debug)]
 pub struct ReturnedFuture;
 
-/// The kind that is accepted.
+/// The bound of [`no_future`], which carries the error message.
 #[diagnostic::on_unimplemented(
     message = "this `blocking` function returns a future, which would run without the lock",
     note = "remove `blocking`, and write an `async fn`, or return `impl Future<Output = ..>` or \
@@ -44,5 +45,5 @@ pub trait NoFuture {}
 #[diagnostic::do_not_recommend]
 impl NoFuture for () {}
 
-/// Checks the kind.
+/// Compiles only for the marker `()`.
 pub fn no_future(_: impl NoFuture) {}

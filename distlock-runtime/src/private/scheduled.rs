@@ -1,4 +1,4 @@
-//! What the expansion of `scheduled` calls.
+//! The functions and types that the generated code of `#[scheduled]` uses.
 
 use std::fmt::Display;
 use std::time::Duration;
@@ -7,21 +7,21 @@ use super::Call;
 use crate::manager::scope;
 use crate::{JobRun, LockError, LockRequest, Schedule, events};
 
-/// What a scheduled function may return.
+/// A return type that a scheduled function may have.
 #[diagnostic::on_unimplemented(
     message = "a scheduled function can't return `{Self}`",
     label = "return `()` or `Result<(), E>`",
     note = "to use a value, store or send it in the function"
 )]
 pub trait JobOutput {
-    /// The outcome of one run.
+    /// Converts the return value of one run to its outcome.
     ///
     /// # Errors
     ///
     /// The text of the function's error.
     fn of_run(self) -> Result<(), String>;
 
-    /// What the function returns when its schedule has ended.
+    /// Creates the function's return value for when its schedule has ended.
     fn at_end(ended: Result<(), LockError>) -> Self;
 }
 
@@ -63,8 +63,8 @@ impl<E: JobError> JobOutput for Result<(), E> {
     }
 }
 
-/// The functions of a [`JobOutput`]. With the bound on `schedule` itself, the compiler would report
-/// a wrong type twice.
+/// The methods of a [`JobOutput`] as function pointers. With the bound on `schedule` itself, the
+/// compiler would report a wrong type twice.
 #[derive(Debug)]
 pub struct JobFunctions<T> {
     of_run: fn(T) -> Result<(), String>,
@@ -92,7 +92,7 @@ pub struct Owned<T>(pub T);
     note = "put it into an `Arc`, or pass a reference"
 )]
 pub trait JobArgument {
-    /// Clones it.
+    /// Clones the argument for one run.
     #[must_use]
     fn for_run(&self) -> Self;
 }
@@ -113,13 +113,13 @@ impl<T> Owned<T> {
         Owned(T::for_run(argument))
     }
 
-    /// Moves it into the block.
+    /// Unwraps the argument, which moves it into the block.
     pub fn take(self) -> T {
         self.0
     }
 }
 
-/// Has the type of `Schedule::cron`.
+/// Returns `Schedule::every` in a `Result`, to match the return type of `Schedule::cron`.
 ///
 /// # Errors
 ///
@@ -129,7 +129,7 @@ pub fn every(period: Duration) -> Result<Schedule, LockError> {
     Ok(Schedule::every(period))
 }
 
-/// Runs the body at each due time. An error is logged, too, because few await the task.
+/// Runs the body at each due time. An error is also logged, because a job's task is rarely awaited.
 pub async fn schedule<F: Future>(
     Call {
         manager,
@@ -159,7 +159,7 @@ pub async fn schedule<F: Future>(
     };
     let ended = job.await;
     match &ended {
-        // That of another function may come from an end user, and is only a warning.
+        // `not_run` would only warn, because an ordinary call's option may come from an end user.
         Err(error @ LockError::InvalidOption { .. }) => {
             tracing::error!(
                 target: "distlock",

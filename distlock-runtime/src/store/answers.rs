@@ -1,11 +1,11 @@
-//! What a store answers.
+//! The replies of a store.
 
 use std::time::Duration;
 
 use super::StoreError;
 use crate::FencingToken;
 
-/// What came of an attempt to acquire locks.
+/// The result of an attempt to acquire locks.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Acquired {
     /// All locks are ours.
@@ -30,22 +30,22 @@ pub struct Grant {
     pub contended: bool,
 }
 
-/// Who keeps a caller from a lock.
+/// The reply for a lock that somebody else holds.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Refusal {
-    /// The place of the lock among those that were asked for.
+    /// The index of the lock in the request.
     pub index: usize,
     /// The name of the holder.
     pub holder: String,
     /// How long the holder's lease lasts without a renewal.
     pub remaining: Duration,
-    /// Whether a part of the attempt may still be there or on its way, so that it has to be
+    /// Whether a part of the attempt may still be stored or in flight, so that it has to be
     /// released.
     pub unsettled: bool,
 }
 
 impl Refusal {
-    /// Names the holder of a lock. Nothing of the attempt is left.
+    /// Creates a refusal that names the holder, for an attempt that has left nothing behind.
     pub fn by(holder: impl Into<String>, remaining: Duration) -> Refusal {
         Refusal {
             index: 0,
@@ -55,7 +55,7 @@ impl Refusal {
         }
     }
 
-    /// Names one of several holders, and counts the others.
+    /// Creates a refusal that names one of several holders, and counts the others.
     pub(crate) fn by_several(holder: &str, others: usize, remaining: Duration) -> Refusal {
         match others {
             0 => Refusal::by(holder, remaining),
@@ -65,7 +65,7 @@ impl Refusal {
     }
 }
 
-/// What happens while a caller waits for a lock.
+/// An event while a caller waits for a lock.
 #[derive(Clone, Copy, Debug)]
 pub enum WaitEvent<'a> {
     /// The store asks for the lock now. If the answer is a grant, the lease counts from here.
@@ -76,7 +76,7 @@ pub enum WaitEvent<'a> {
     Failed(&'a StoreError),
 }
 
-/// What came of a renewal.
+/// The result of a renewal.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Renewed {
     /// The lease started again.
@@ -85,13 +85,13 @@ pub enum Renewed {
     Lost,
 }
 
-/// What came of a release.
+/// The result of a release.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Released {
     /// Whether the lock was ours until now.
     pub held: bool,
-    /// Whether nothing can bring the lock back. Otherwise, a request may still be on its way, and
-    /// distlock releases the lock again after a while. A store that can't tell says the same as for
-    /// [`held`](Self::held).
+    /// Whether no earlier request can set the lock again. Otherwise, a request may still be in
+    /// flight, and distlock releases the lock again after a while. A store that can't tell says the
+    /// same as for [`held`](Self::held).
     pub settled: bool,
 }

@@ -1,3 +1,6 @@
+//! `StoreError`, which classifies a failure: may the request have been executed, and may a retry
+//! succeed?
+
 use std::error::Error;
 use std::fmt;
 use std::sync::Arc;
@@ -22,10 +25,12 @@ pub struct StoreError {
     kind: Kind,
     cause: Option<Cause>,
     text: String,
+    /// The index of the lock that the error is about.
     index: usize,
     source: Option<Arc<dyn Error + Send + Sync>>,
 }
 
+/// The class of an error. Each has a constructor of the same name, which describes it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Kind {
     Interrupted,
@@ -37,16 +42,21 @@ enum Kind {
     Revoked,
 }
 
-/// The causes on which some code acts.
+/// A specific cause that some code handles. It is independent of the error's class.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[allow(dead_code, reason = "most belong to one store")]
 pub(crate) enum Cause {
+    /// The database accepts no further connection.
     ConnectionLimit,
+    /// The statement timed out or deadlocked on a lock within the database.
     LockTimeout,
+    /// etcd doesn't know the lease.
     LeaseNotFound,
+    /// etcd has compacted the requested revision.
     Compacted,
+    /// The store doesn't implement an optional method.
     NotImplemented,
-    /// Our user may acquire a lock, and lacks a right to renew or release it.
+    /// The store's user may acquire a lock, but lacks a permission to renew or release it.
     IncompleteRights,
 }
 
@@ -66,14 +76,14 @@ impl StoreError {
         StoreError::new(Kind::Interrupted, text)
     }
 
-    /// Reports that the store has released locks again, and that this request got no answer. It may
-    /// still be on its way, and must not hit a later attempt. Example: the servers of a cluster had
-    /// granted some of several locks.
+    /// Reports that the store has sent a release to undo an attempt, and got no answer. That
+    /// release may still be in flight, and must not hit a later attempt. Example: the servers of a
+    /// cluster had granted some of several locks.
     pub fn unsettled(text: impl Into<String>) -> StoreError {
         StoreError::new(Kind::Unsettled, text)
     }
 
-    /// Reports that the request wasn't carried out, for a reason that passes. Examples: a refused
+    /// Reports that the request wasn't carried out, for a temporary reason. Examples: a refused
     /// connection, a server that is busy or loading.
     pub fn transient(text: impl Into<String>) -> StoreError {
         StoreError::new(Kind::Transient, text)
@@ -102,21 +112,20 @@ impl StoreError {
         self
     }
 
-    /// Adds the place of the lock that the error is about, among those that were asked for. Unless
-    /// set, that is the first one.
+    /// Sets the index, in the request, of the lock that the error is about. Default: 0.
     #[must_use]
     pub fn at(mut self, index: usize) -> StoreError {
         self.index = index;
         self
     }
 
-    /// The place of the lock that the error is about, among those that were asked for.
+    /// Returns the index, in the request, of the lock that the error is about.
     pub fn index(&self) -> usize {
         self.index
     }
 
-    /// A server may have written part of the text, so it is made safe for a log here, once for all
-    /// who show it.
+    /// Creates an error. A server may have written part of the text, so it is escaped for logs
+    /// here, in one place.
     fn new(kind: Kind, text: impl Into<String>) -> StoreError {
         StoreError {
             kind,
@@ -138,7 +147,7 @@ impl StoreError {
         self.cause == Some(cause)
     }
 
-    /// One error for the attempts at several servers. It is permanent if one of them is.
+    /// Combines the errors of several servers. The result is permanent if any of them is.
     #[cfg_attr(
         not(any(
             feature = "postgres",
@@ -175,7 +184,7 @@ impl StoreError {
         self.kind == Kind::Interrupted
     }
 
-    /// Returns `true` if a release of the locks may still be on its way.
+    /// Returns `true` if a release of the locks may still be in flight.
     pub fn is_unsettled(&self) -> bool {
         self.kind == Kind::Unsettled
     }
@@ -195,7 +204,8 @@ impl StoreError {
         self.kind == Kind::Revoked
     }
 
-    /// The same, where it is known that the request was not carried out.
+    /// Turns an unanswered error into a transient one, if the request is known not to have been
+    /// executed.
     pub(crate) fn nothing_done(mut self) -> StoreError {
         if self.is_unanswered() {
             self.kind = Kind::Transient;
@@ -203,7 +213,7 @@ impl StoreError {
         self
     }
 
-    /// The same, where the next attempt needs a new token.
+    /// Marks the error as unsettled, so that the next attempt gets a new token.
     pub(crate) fn into_unsettled(self) -> StoreError {
         StoreError {
             kind: Kind::Unsettled,
@@ -211,8 +221,9 @@ impl StoreError {
         }
     }
 
-    /// The same, where an earlier request may have been carried out. If the key contains something
-    /// that isn't a lock, that request wasn't.
+    /// Marks the error of a retry as unanswered, because the earlier request may have been
+    /// executed. A foreign value is the exception: it proves that the earlier request has set
+    /// nothing.
     pub(crate) fn after_unanswered(mut self) -> StoreError {
         if !self.is_unanswered() && !self.is_foreign() {
             self.kind = Kind::Unanswered;

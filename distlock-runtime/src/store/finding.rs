@@ -1,4 +1,4 @@
-//! What a check of a store's setup has found.
+//! The findings of `LockManager::diagnose`, and the checks that several stores share.
 
 use crate::text::OneLine;
 
@@ -7,16 +7,16 @@ use crate::text::OneLine;
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct Finding {
-    /// What was checked, such as `version`, `permissions`, `fencing`, `eviction`, `persistence`,
-    /// `replicas`, `pooler`, `compaction`, `tls` or `latency`.
+    /// The name of the check, such as `version`, `permissions`, `fencing`, `eviction`,
+    /// `persistence`, `replicas`, `pooler`, `compaction`, `tls` or `latency`.
     pub check: &'static str,
-    /// How bad it is.
+    /// The severity of the finding.
     pub severity: Severity,
-    /// The server that it is about, if the store has several.
+    /// The server that the finding is about, if the store has several.
     pub server: Option<String>,
-    /// What was found.
+    /// A description of what the check has found.
     pub found: String,
-    /// What to change. `None` if all is well.
+    /// The recommended change. `None` if all is well.
     pub fix: Option<String>,
 }
 
@@ -86,7 +86,7 @@ impl Finding {
         Finding::problem(Severity::Error, check, found, fix)
     }
 
-    /// Judges a server's version, such as `v1.34.2-gke.7`, by the oldest one that is safe.
+    /// Compares a server's version, such as `v1.34.2-gke.7`, with the oldest version that is safe.
     #[cfg(any(
         feature = "mysql",
         feature = "etcd",
@@ -115,7 +115,7 @@ impl Finding {
         }
     }
 
-    /// Judges the number of a cluster's voting members.
+    /// Checks whether a cluster with this many voting members keeps its quorum after a failure.
     #[cfg(any(feature = "etcd", feature = "zookeeper"))]
     pub(crate) fn of_quorum(members: usize) -> Finding {
         match members {
@@ -131,7 +131,7 @@ impl Finding {
         }
     }
 
-    /// Judges a connection. Without TLS, only one within this machine is fine.
+    /// Checks that a connection uses TLS, or stays within this machine.
     pub(crate) fn of_transport<'a>(
         is_tls: bool,
         mut hosts: impl Iterator<Item = &'a str>,

@@ -1,3 +1,5 @@
+//! `Lock`, the description of a lock in a request to a store.
+
 use std::mem::discriminant;
 use std::time::Duration;
 
@@ -8,12 +10,12 @@ use std::time::Duration;
 // The flags are independent, and most stores read none of them.
 #[allow(clippy::struct_excessive_bools)]
 pub struct Lock<'a> {
-    /// What is locked, in 1 to 1,024 bytes.
+    /// The key of the lock: 1 to 1,024 bytes.
     pub key: &'a str,
-    /// Who may hold the lock at the same time.
+    /// The mode, which says who may hold the lock at the same time.
     pub mode: LockMode,
-    /// A UUID in 36 characters, for this acquisition alone. distlock doesn't acquire again what it
-    /// has released.
+    /// A UUID in 36 characters, for this acquisition alone. distlock never acquires a lock with a
+    /// token that it has released.
     pub token: &'a str,
     /// The name of the holder, for people: 1 to 256 bytes without control characters, so without
     /// line breaks.
@@ -29,10 +31,12 @@ pub struct Lock<'a> {
     pub waits: bool,
     /// Whether this call has asked for the lock before. The answer may have been lost.
     pub asked_before: bool,
-    /// How soon the caller tries again if it is refused. Nothing after the last attempt. If several
-    /// others hold the lock, a store refuses newcomers of their mode until then. Otherwise the lock
-    /// might never be free. Zero if the caller then waits in the store's queue. So it needn't hear
-    /// who holds the lock, and the store needn't take its time to connect.
+    /// The time until the caller retries if it is refused, or `None` for its last attempt. If
+    /// several others hold the lock, a store refuses newcomers of their mode until then. Otherwise
+    /// the caller might starve.
+    ///
+    /// Zero means that a refused caller joins the store's queue. Then the store needn't name the
+    /// holder, and needn't wait for a connection.
     pub next_try: Option<Duration>,
     /// Whether the call wants the saved result of this key, if there is one, and not the lock.
     pub idempotent: bool,
@@ -41,7 +45,7 @@ pub struct Lock<'a> {
     /// When the caller asked for the lock, in milliseconds since 1970, or 0. It stays the same
     /// while a request may have set the lock.
     pub(crate) asked_at: u64,
-    /// Whether this ping or read serves a renewal or a release.
+    /// Whether this ping or read is made for a renewal or a release.
     #[cfg_attr(
         not(any(feature = "zookeeper", feature = "kubernetes")),
         allow(dead_code)
@@ -51,8 +55,8 @@ pub struct Lock<'a> {
     /// any order.
     #[cfg_attr(not(feature = "kubernetes"), allow(dead_code))]
     pub(crate) allows_any_order: bool,
-    /// Whether this process has just released the lock. Without a queue, it would always be the
-    /// first to ask again.
+    /// Whether this process has just released the lock. A store without a queue then lets other
+    /// processes go first. Otherwise this process would always be the first to ask again.
     #[cfg_attr(not(feature = "kubernetes"), allow(dead_code))]
     pub(crate) was_ours: bool,
 }
@@ -65,11 +69,11 @@ pub(crate) const WILL_QUEUE: Option<Duration> = Some(Duration::ZERO);
 pub struct Save<'a> {
     /// The result, as a text of up to about a megabyte.
     pub result: &'a str,
-    /// For how long to keep it: 1 s to 365 days.
+    /// The time for which the result is kept: 1 s to 365 days.
     pub keep: Duration,
-    /// Whether the work was done in time, but the store couldn't be asked then. Such a result is
-    /// saved also if the lock has ended, unless somebody has the lock, or the key has a result.
-    /// Only a renewal asks for this.
+    /// Whether the work ended within the lease, but the store couldn't be reached then. Such a
+    /// result is saved also if the lock has ended, unless somebody has the lock, or the key has a
+    /// result. Only a renewal asks for this.
     pub late: bool,
 }
 
@@ -97,7 +101,7 @@ impl<'a> Lock<'a> {
     }
 }
 
-/// Who may hold a lock at the same time. Locks of different modes exclude each other.
+/// Tells who may hold a lock at the same time. Locks of different modes exclude each other.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum LockMode {
@@ -112,16 +116,17 @@ pub enum LockMode {
 }
 
 impl LockMode {
-    /// Whether several may hold the lock.
+    /// Returns whether several callers may hold the lock.
     pub fn is_shared(self) -> bool {
         self != LockMode::Exclusive
     }
 
-    /// Whether two modes may hold a lock together, if it has room.
+    /// Returns whether both modes are the same, apart from the number of permits.
     pub(crate) fn is_like(self, other: LockMode) -> bool {
         discriminant(&self) == discriminant(&other)
     }
 
+    /// Returns the maximum number of holders.
     pub(crate) fn most_holders(self) -> usize {
         match self {
             LockMode::Exclusive => 1,

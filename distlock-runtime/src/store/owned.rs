@@ -1,17 +1,18 @@
-//! A lock that outlives its request.
+//! An owned copy of a `Lock`.
 
 use std::time::Duration;
 
 use super::{Lock, Save};
 
-/// What a request keeps of a lock.
+/// A [`Lock`] that owns its strings, so that it can outlive the borrow of a request.
 #[derive(Clone)]
 pub(crate) struct OwnedLock {
     key: String,
     token: String,
     owner: String,
-    /// What to save, and for how long.
+    /// The fields of [`Save`]: `result`, `keep` and `late`.
     result: Option<(String, Duration, bool)>,
+    /// All other fields. Its strings are empty.
     lock: Lock<'static>,
 }
 
@@ -34,6 +35,7 @@ impl OwnedLock {
         }
     }
 
+    /// Borrows this as a [`Lock`].
     pub(crate) fn get(&self) -> Lock<'_> {
         let save = self.result.as_ref().map(|(result, keep, late)| Save {
             result,

@@ -4,7 +4,8 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 
 use super::{Acquired, Answer, Boxed, Grant, Lock, Refusal, Released, Store, StoreError};
 
-/// Answers for one lock after the other, for [`Store::renew`] and [`Store::release`].
+/// Calls `one` for each lock in turn, and passes each result to `answer`. Use it for
+/// [`Store::renew`] and [`Store::release`].
 pub fn each<'a, T, F>(
     locks: &'a [Lock<'a>],
     answer: Answer<'a, T>,
@@ -21,8 +22,8 @@ where
     })
 }
 
-/// Acquires one lock after the other, for [`Store::acquire`]. If one is refused, or can't be asked
-/// for, those before it are released.
+/// Acquires one lock after the other, for [`Store::acquire`]. If a lock is refused or its request
+/// fails, the locks before it are released.
 ///
 /// The fencing token for all locks is the highest one. So the tokens of all keys have to come from
 /// one counter.
@@ -44,6 +45,8 @@ where
                 continue;
             }
             let settled = release(store, locks.get(..index).unwrap_or_default()).await;
+            // If the rollback isn't confirmed, the reply must make distlock release the locks
+            // again.
             return match answer {
                 Ok(Acquired::Refused(refusal)) => {
                     let unsettled = refusal.unsettled || !settled;
@@ -64,7 +67,7 @@ where
     })
 }
 
-/// Releases locks, and says whether nothing can bring them back.
+/// Releases locks. Returns whether all releases are settled.
 async fn release(store: &impl Store, locks: &[Lock<'_>]) -> bool {
     let settled = AtomicUsize::new(0);
     let answer = |_, released: Result<Released, StoreError>| {

@@ -1,4 +1,4 @@
-//! What a store tells about a key.
+//! The status of a key, and helpers for paginated lists.
 
 use std::pin::Pin;
 use std::time::{Duration, SystemTime};
@@ -16,18 +16,18 @@ use super::{LockMode, StoreError};
 pub struct LockStatus {
     /// The key of the lock.
     pub key: String,
-    /// Empty if the lock is free.
+    /// The holders. Empty if the lock is free.
     pub holders: Vec<Holder>,
     /// The store's queue, from its front. The calls of one process share a position if they want
     /// the lock exclusively. A call that only retries isn't listed, nor is any on a store without a
     /// queue.
     pub waiters: Vec<Waiter>,
-    /// Set if an idempotent call has saved a result.
+    /// The saved result, if an idempotent call has saved one.
     pub result: Option<SavedResult>,
 }
 
-/// Describes a holder of a lock. What an older version of distlock or another client hasn't stored
-/// is `None`.
+/// Describes a holder of a lock. A field is `None` if the holder, an older version of distlock or
+/// another client, hasn't stored it.
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct Holder {
@@ -36,7 +36,7 @@ pub struct Holder {
     /// The token of the acquisition, which the holder's log shows, too. `None` for another client
     /// than distlock.
     pub token: Option<String>,
-    /// Who may hold the lock beside it.
+    /// The mode in which the lock is held.
     pub mode: LockMode,
     /// When the lock was acquired, by a wall clock. On Redis and PostgreSQL, a reader or a permit
     /// counts from when it began to wait.
@@ -55,7 +55,7 @@ pub struct Holder {
 pub struct Waiter {
     /// `host/pid`, or the name that the process has set.
     pub owner: String,
-    /// How it wants the lock.
+    /// The mode in which the waiter wants the lock.
     pub mode: LockMode,
 }
 
@@ -63,10 +63,10 @@ pub struct Waiter {
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct SavedResult {
-    /// When the store deletes it. `None` if it never does.
+    /// When the store deletes the result. `None` if it never does.
     pub expires: Option<SystemTime>,
-    /// The same by the store's own clock. Only built-in stores set this, because `expires` of
-    /// another may come from any wall clock.
+    /// The time until the result expires, by the store's own clock. Only built-in stores set this,
+    /// because another store's `expires` may come from any wall clock.
     pub(crate) remaining: Option<Duration>,
 }
 
@@ -118,6 +118,7 @@ impl Waiter {
 }
 
 impl SavedResult {
+    /// Describes a result that expires after `remaining`, or never.
     pub(crate) fn lasting(remaining: Option<Duration>) -> SavedResult {
         SavedResult {
             expires: remaining
@@ -127,7 +128,8 @@ impl SavedResult {
     }
 }
 
-/// Reads one page after the other. `page` also returns the cursor of the next one, if there is one.
+/// Returns a stream of pages, from the cursor `first` on. `page` reads one page, and returns the
+/// next cursor if there is one.
 pub(crate) fn pages<'a, T, C: Send + 'a, F>(
     first: C,
     mut page: impl FnMut(C) -> F + Send + 'a,
@@ -144,7 +146,7 @@ where
     }))
 }
 
-/// Reads pages of locks, and leaves out the free ones.
+/// Does the same as [`pages`] for locks, and filters out the free ones.
 pub(crate) fn paged<'a, C: Send + 'a, F>(
     first: C,
     mut page: impl FnMut(C) -> F + Send + 'a,

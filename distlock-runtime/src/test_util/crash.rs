@@ -1,4 +1,7 @@
-//! Crashes the process of a call.
+//! `TestStore::crash`: simulates a crash between a function's return and the save of its result.
+//!
+//! The "process" is a separate lock manager on a clone of the store. The first request that would
+//! save a result sets `has_crashed`. From then on its requests hang, and the call is leaked.
 
 use std::mem::ManuallyDrop;
 use std::pin::pin;
@@ -51,6 +54,7 @@ impl TestStore {
             store,
         };
         let locks = LockManager::on_store(process.store.clone(), &process.owner);
+        // A crash runs no destructors.
         let mut call = ManuallyDrop::new(Box::pin(locks.scope(call(locks.clone()))));
         let has_crashed = select(call.as_mut(), pin!(crash.wait_for(|has| *has).map(drop)))
             .map(|first| matches!(first, Either::Right(_)))
@@ -62,7 +66,7 @@ impl TestStore {
     }
 }
 
-/// Dies when it is dropped.
+/// The simulated process. Dropping it crashes it, and frees the locks of its `owner`.
 struct Process {
     store: TestStore,
     owner: String,
@@ -73,7 +77,7 @@ impl Drop for Process {
         if let Some(has_crashed) = &self.store.has_crashed {
             has_crashed.send_replace(true);
         }
-        // Memory answers at once, in one page.
+        // The memory store replies without waiting, in one page.
         let Some(Some(Ok(locks))) = self
             .store
             .memory

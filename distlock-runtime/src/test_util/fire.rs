@@ -51,7 +51,7 @@ impl TestStore {
             loop {
                 saves.changed().await.ok()?;
                 let status = locks.job_status(key).await;
-                // A job saves its status first.
+                // A job writes its status when it starts, so a job with this key has one by now.
                 assert!(!matches!(status, Ok(None)), "no job has the key `{key}`");
                 if let Ok(Some(status)) = status
                     && status.last_due > before

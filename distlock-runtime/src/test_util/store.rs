@@ -1,3 +1,5 @@
+//! `TestStore`: a `MemoryStore` with fault injection.
+
 use std::future::pending;
 use std::sync::{Arc, Weak};
 use std::time::Duration;
@@ -18,28 +20,29 @@ const PAUSE: Duration = Duration::from_millis(50);
 
 /// Keeps locks in memory, and fails on demand. Clones share everything.
 ///
-/// Faults are about requests. Each attempt to acquire a lock is one, and so is each release and
-/// each batch of renewals.
+/// Faults apply to requests. Each attempt to acquire a lock is one request, and so is each release
+/// and each batch of renewals.
 #[derive(Clone, Debug, Default)]
 pub struct TestStore {
     pub(super) memory: Arc<MemoryStore>,
     faults: Arc<Mutex<Faults>>,
-    /// Changes whenever a result is saved.
+    /// Notifies its subscribers whenever a result is saved.
     pub(super) saves: watch::Sender<()>,
-    /// Set for the lock manager of a call that is to crash. It says whether that has happened.
+    /// Whether the simulated process has crashed. Only the clone that `crash` makes has this.
     pub(super) has_crashed: Option<watch::Sender<bool>>,
 }
 
 type LostFn = dyn Fn(&str) + Send + Sync;
 
+/// The pending faults. Each counter is the number of requests that are still to be affected.
 #[derive(Debug, Default)]
 struct Faults {
     refused: u32,
     failing: u32,
     replies_dropped: u32,
     delay: Duration,
-    /// The lock managers that want to know of lost locks. Each keeps its callback for as long as it
-    /// exists.
+    /// The callbacks that report a lost lock to each lock manager. A callback lives as long as its
+    /// lock manager.
     managers: Vec<Weak<LostFn>>,
 }
 
@@ -67,8 +70,8 @@ impl TestStore {
         self.faults.lock().replies_dropped = requests;
     }
 
-    /// Delays every request from now on. One that is delayed for the command timeout is carried
-    /// out, but not answered.
+    /// Delays every request from now on. A request that is delayed for the command timeout is
+    /// carried out, but not answered.
     pub fn delay(&self, delay: Duration) {
         self.faults.lock().delay = delay;
     }
@@ -81,8 +84,9 @@ impl TestStore {
             .iter()
             .map(|token| Lock::new(key, token, Duration::ZERO))
             .collect();
-        // Memory answers at once.
+        // The memory store replies without waiting.
         let _ = self.memory.release(&locks, &|_, _| ()).now_or_never();
+        // Collect the callbacks first, so that they run without the mutex.
         let managers: Vec<Lost> = self
             .faults
             .lock()
@@ -98,7 +102,7 @@ impl TestStore {
         !tokens.is_empty()
     }
 
-    /// Begins a request. Returns whether it will be answered.
+    /// Applies the pending faults to a request. Returns whether the request gets a reply.
     async fn begin(&self, timeout: Duration) -> Result<bool, StoreError> {
         if let Some(has_crashed) = &self.has_crashed
             && *has_crashed.borrow()
@@ -121,10 +125,12 @@ impl TestStore {
         Ok(true)
     }
 
+    /// Uses up one pending refusal. Returns whether there was one.
     fn refuses(&self) -> bool {
         take(&mut self.faults.lock().refused)
     }
 
+    /// Sends a request about one lock to the memory store, subject to the faults.
     fn request<'a, T: Send + 'a>(
         &'a self,
         lock: Lock<'a>,
@@ -141,6 +147,7 @@ impl TestStore {
         })
     }
 
+    /// Sends a batch of renewals or releases to the memory store, subject to the faults.
     async fn batch<'a, T>(
         &'a self,
         locks: &'a [Lock<'a>],
@@ -151,6 +158,7 @@ impl TestStore {
         let saves = locks
             .iter()
             .any(|lock| lock.save.is_some() && !is_mark(lock.key));
+        // Crash before `begin`, which then hangs. So the result is never saved.
         if saves && let Some(has_crashed) = &self.has_crashed {
             has_crashed.send_replace(true);
         }
@@ -172,6 +180,7 @@ impl TestStore {
     }
 }
 
+/// Decrements `count`. Returns `false` if it was already zero.
 fn take(count: &mut u32) -> bool {
     let any = *count > 0;
     *count = count.saturating_sub(1);
@@ -186,6 +195,7 @@ fn somebody_else() -> Refusal {
     Refusal::by("somebody-else", Duration::from_secs(1))
 }
 
+/// Waits for `timeout`, and returns the error for a lost reply.
 async fn unanswered(timeout: Duration) -> StoreError {
     tokio::time::sleep(timeout).await;
     StoreError::unanswered("the test store was told to drop the reply")
@@ -281,6 +291,8 @@ impl Store for TestStore {
         faults.managers.retain(|manager| manager.strong_count() > 0);
         faults.managers.push(Arc::downgrade(&lost));
         Box::pin(async move {
+            // The future owns the callback, so the weak reference lives as long as the lock
+            // manager.
             pending::<()>().await;
             drop(lost);
         })

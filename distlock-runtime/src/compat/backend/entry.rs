@@ -1,3 +1,5 @@
+//! `Entry`, the description of a lock in a request to a `Backend`, and the format of its value.
+
 use std::sync::Weak;
 use std::time::Duration;
 
@@ -21,7 +23,8 @@ pub struct Entry<'a> {
     pub fencing: Option<Fencing>,
     /// The name of the lock manager in 32 characters, if the entry may be in the queue.
     pub waiter: Option<&'a str>,
-    /// The entry carries this callback, so that it reaches a `TestBackend` through any wrapper.
+    /// The callback for lost locks. The entry carries it, so that it reaches a `TestBackend`
+    /// through any wrapper.
     pub(in crate::compat) lost: Option<&'a WeakLost>,
 }
 
@@ -96,7 +99,7 @@ pub(in crate::compat) fn value(lock: &Lock<'_>) -> String {
     format!("{}/{}{end}", lock.token, lock.owner)
 }
 
-/// Splits a value into token and owner. A value of another form serves as both.
+/// Splits a value into token and owner. A value in another format is returned as both.
 pub(in crate::compat) fn split(value: &str) -> (&str, &str) {
     match value.split_once('/') {
         // A backend may append a `+` while others wait.

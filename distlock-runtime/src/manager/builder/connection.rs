@@ -14,9 +14,9 @@ use crate::stores::{Credentials, CredentialsProvider, ServerCheck};
 use crate::{LockError, LockManager};
 
 impl LockManagerBuilder {
-    /// Sets how the keys in Redis or etcd begin. Default: `lock:`. In Redis, the lock `order:42`
-    /// then is the key `lock:{order:42}`, and braces aren't allowed. Services that share a server
-    /// need different prefixes, or they share their locks.
+    /// Sets the prefix of the keys in Redis or etcd. Default: `lock:`. In Redis, the lock
+    /// `order:42` then is the key `lock:{order:42}`, and braces aren't allowed. Services that share
+    /// a server need different prefixes, or they share their locks.
     pub fn prefix(mut self, prefix: impl Into<String>) -> Self {
         self.given.prefix = Some(prefix.into());
         self
@@ -96,7 +96,9 @@ impl LockManagerBuilder {
     /// use distlock::LockManager;
     ///
     /// # async fn connect() -> Result<(), Box<dyn std::error::Error>> {
-    /// let builder = LockManager::builder().url("rediss://10.0.0.1").root_certificates(std::fs::read("ca.pem")?);
+    /// let builder = LockManager::builder()
+    ///     .url("rediss://10.0.0.1")
+    ///     .root_certificates(std::fs::read("ca.pem")?);
     /// let locks = builder.build().await?;
     /// # Ok(()) }
     /// ```
@@ -124,8 +126,11 @@ impl LockManagerBuilder {
     /// use distlock::LockManager;
     ///
     /// # async fn connect() -> Result<(), Box<dyn std::error::Error>> {
-    /// let (certificate, key) = (std::fs::read("client.pem")?, std::fs::read("client.key")?);
-    /// let builder = LockManager::builder().url("rediss://10.0.0.1").client_certificate(certificate, key);
+    /// let certificate = std::fs::read("client.pem")?;
+    /// let key = std::fs::read("client.key")?;
+    /// let builder = LockManager::builder()
+    ///     .url("rediss://10.0.0.1")
+    ///     .client_certificate(certificate, key);
     /// let locks = builder.build().await?;
     /// # Ok(()) }
     /// ```
@@ -191,7 +196,10 @@ impl LockManagerBuilder {
     /// use distlock::LockManager;
     ///
     /// # async fn connect() -> Result<(), distlock::LockError> {
-    /// let locks = LockManager::builder().url("redis-sentinel://10.0.0.1,10.0.0.2#locks").replica_acks(1).build().await?;
+    /// let locks = LockManager::builder()
+    ///     .url("redis-sentinel://10.0.0.1,10.0.0.2#locks")
+    ///     .replica_acks(1)
+    ///     .build().await?;
     /// # Ok(()) }
     /// ```
     pub fn replica_acks(mut self, replicas: u32) -> Self {
@@ -207,7 +215,9 @@ impl LockManagerBuilder {
     /// use distlock::{LockManager, ServerCheck};
     ///
     /// // This Redis saves no data on purpose, so there is no need for a warning at each start.
-    /// let builder = LockManager::builder().url("redis://127.0.0.1").skip_check(ServerCheck::Persistence);
+    /// let builder = LockManager::builder()
+    ///     .url("redis://127.0.0.1")
+    ///     .skip_check(ServerCheck::Persistence);
     /// ```
     pub fn skip_check(mut self, check: ServerCheck) -> Self {
         self.store.skipped_checks.push(check);
