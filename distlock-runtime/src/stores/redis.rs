@@ -73,37 +73,26 @@ fn over(servers: Servers, config: &StoreConfig) -> Result<Arc<dyn Store>, LockEr
             .none_for("the URL asks for no TLS; begin it with `rediss`")?;
     }
     let (setup, certificates) = setup(config)?;
-    let in_cluster = matches!(servers, Servers::Cluster { .. });
-    // In Redlock, a request to a slow server outlives its caller. If a batch repeated it, it could
-    // follow its own release.
-    let has_batches = !matches!(servers, Servers::Redlock(_));
+
     let setup = Arc::new(Setup {
-        has_batches,
-        in_cluster,
+        // In Redlock, a request to a slow server outlives its caller. If a batch repeated it, it
+        // could follow its own release.
+        has_batches: !matches!(servers, Servers::Redlock(_)),
+        in_cluster: matches!(servers, Servers::Cluster { .. }),
         ..setup
     });
     let configure = |info| configure(info, &certificates);
+    let target = |info| configure(info).map(Arc::new).map(Target::Server);
     Ok(match servers {
-        Servers::One(info) => over_one(Target::Server(Arc::new(configure(info)?)), setup),
+        Servers::One(info) => over_one(target(info)?, setup),
         Servers::Service {
             name,
             sentinels,
             primary,
         } => {
-            let sentinels = sentinels
-                .into_iter()
-                .map(configure)
-                .collect::<Result<_, _>>()?;
-            let primary = configure(primary)?;
-            over_one(
-                Target::Service(Arc::new(Service::new(
-                    name,
-                    sentinels,
-                    primary,
-                    setup.clone(),
-                ))),
-                setup,
-            )
+            let sentinels: Result<_, _> = sentinels.into_iter().map(configure).collect();
+            let service = Service::new(name, sentinels?, configure(primary)?, setup.clone());
+            over_one(Target::Service(Arc::new(service)), setup)
         }
         Servers::Cluster { seeds, like } => Arc::new(RedisStore::new(
             Cluster::new(seeds, configure(like)?, setup.clone()),
@@ -116,17 +105,9 @@ fn over(servers: Servers, config: &StoreConfig) -> Result<Arc<dyn Store>, LockEr
             ));
         }
         Servers::Redlock(servers) => {
-            let server = |info| {
-                Ok(Server::new(
-                    Target::Server(Arc::new(configure(info)?)),
-                    &setup,
-                ))
-            };
-            let servers = servers
-                .into_iter()
-                .map(server)
-                .collect::<Result<_, LockError>>()?;
-            Arc::new(Redlock::new(servers, setup))
+            let server = |info| Ok(Server::new(target(info)?, &setup));
+            let servers: Result<_, LockError> = servers.into_iter().map(server).collect();
+            Arc::new(Redlock::new(servers?, setup))
         }
     })
 }

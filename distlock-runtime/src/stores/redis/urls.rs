@@ -200,8 +200,8 @@ fn split_off_service<'a>(url: &mut Url<'a>, topology: &str) -> Result<&'a str, L
     } else {
         &mut url.query
     };
-    let service;
-    (*part, service) = part.split_once('#').unwrap_or((part, ""));
+    let (rest, service) = part.split_once('#').unwrap_or((part, ""));
+    *part = rest;
     match service {
         "insecure" if topology.is_empty() => Err(invalid("url", INSECURE)),
         _ if service.contains('@') => Err(invalid(
@@ -246,25 +246,20 @@ fn info(url: &str, has_protocol: bool) -> Result<ConnectionInfo, LockError> {
             format!("{form}, and can't be read otherwise: {error}"),
         )
     })?;
-    let settings = info
+    let mut settings = info
         .redis_settings()
         .clone()
         .set_lib_name("distlock", env!("CARGO_PKG_VERSION"));
-    Ok(info.set_redis_settings(if has_protocol {
-        settings
-    } else {
-        settings.set_protocol(ProtocolVersion::RESP3)
-    }))
+    if !has_protocol {
+        settings = settings.set_protocol(ProtocolVersion::RESP3);
+    }
+    Ok(info.set_redis_settings(settings))
 }
 
 /// The number of the first item that equals an earlier one, from 1.
 fn repeated<T: PartialEq>(items: &[T]) -> Option<usize> {
-    (1..=items.len()).find(|end| {
-        items
-            .get(..*end)
-            .and_then(<[T]>::split_last)
-            .is_some_and(|(last, before)| before.contains(last))
-    })
+    let is_repeated = |(index, item)| items.iter().take(index).any(|earlier| earlier == item);
+    Some(items.iter().enumerate().position(is_repeated)? + 1)
 }
 
 fn quorum(all: Vec<ConnectionInfo>) -> Result<Servers, LockError> {
@@ -283,7 +278,11 @@ fn quorum(all: Vec<ConnectionInfo>) -> Result<Servers, LockError> {
         ));
     }
     if servers.is_multiple_of(2) {
-        warn!(target: "distlock", servers, "an even number of servers survives no more losses than one less would");
+        warn!(
+            target: "distlock",
+            servers,
+            "an even number of servers survives no more losses than one less would"
+        );
     }
     Ok(Servers::Redlock(all))
 }

@@ -3,7 +3,7 @@
 use std::slice::from_ref;
 use std::time::Duration;
 
-use redis::Value as Answer;
+use redis::Value;
 
 use super::eval::too_few;
 use crate::FencingToken;
@@ -78,11 +78,13 @@ impl Connection {
             .number(399);
         let questions = [holder, Command::new("PTTL").name(name, "")];
         // The SET was refused, so a failure of these commands leaves nothing to undo.
-        let answers = self.send_all(&questions, lock.timeout).await;
-        let answers = answers.map_err(|error| self.explain(error).nothing_done())?;
-        if answers
-            .first()
-            .is_some_and(|value| value.as_ref().is_err_and(is_wrong_type))
+        let explain = |error| self.explain(error).nothing_done();
+        let answers = self
+            .send_all(&questions, lock.timeout)
+            .await
+            .map_err(explain)?;
+        if let Some(Err(error)) = answers.first()
+            && is_wrong_type(error)
         {
             // Others may share the lock, and all their leases may have ended.
             return self
@@ -90,10 +92,7 @@ impl Connection {
                 .await;
         }
         let answers: Result<Vec<_>, _> = answers.into_iter().collect();
-        match answers
-            .map_err(|error| self.explain(error).nothing_done())?
-            .as_slice()
-        {
+        match answers.map_err(explain)?.as_slice() {
             [found, remaining] => {
                 let found = self.text(found)?;
                 if is_value_of(lock, &found) {
@@ -102,13 +101,8 @@ impl Connection {
                     if self.link.capabilities.has_scripts {
                         return self.acquire_by_script(&lock, Ask::Again).await;
                     }
-                    if self
-                        .renew_without_scripts(&[lock], Time::now())
-                        .await
-                        .pop()
-                        .unwrap_or_else(too_few)?
-                        == 1
-                    {
+                    let mut renewed = self.renew_without_scripts(&[lock], Time::now()).await;
+                    if renewed.pop().unwrap_or_else(too_few)? == 1 {
                         return Ok(Reply::Granted(Grant::default()));
                     }
                 }
@@ -121,8 +115,8 @@ impl Connection {
     async fn acquire_by_script(&self, lock: &Lock<'_>, ask: Ask) -> Result<Reply> {
         let script = match ask {
             Ask::Wait => &WAIT,
-            Ask::First | Ask::Again if lock.mode.is_shared() => &SHARE,
-            Ask::First | Ask::Again => &ACQUIRE,
+            _ if lock.mode.is_shared() => &SHARE,
+            _ => &ACQUIRE,
         };
         let answer = self.ask(script, lock).await?;
         self.reply(&answer, from_ref(lock), ask).await
@@ -151,13 +145,8 @@ impl Connection {
             [] if *answer == Answer::Int(1) => Ok(Reply::Granted(Grant::default())),
             [Answer::Int(1), token, Answer::Int(others)] => {
                 let fencing_token = if locks.first().is_some_and(|lock| lock.fenced) {
-                    Some(
-                        self.text(token)?
-                            .parse()
-                            .ok()
-                            .and_then(FencingToken::new)
-                            .ok_or_else(|| self.unexpected(token))?,
-                    )
+                    let parsed = self.text(token)?.parse().ok().and_then(FencingToken::new);
+                    Some(parsed.ok_or_else(|| self.unexpected(token))?)
                 } else {
                     None
                 };

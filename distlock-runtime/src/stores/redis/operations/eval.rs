@@ -79,10 +79,8 @@ impl Connection {
                 .map(|(answer, lock)| (answer, command(lock, Source::by_text)))
                 .unzip();
             if !missing.is_empty() {
-                for (answer, again) in missing
-                    .into_iter()
-                    .zip(self.send_all(&commands, left()).await?)
-                {
+                let resent = self.send_all(&commands, left()).await?;
+                for (answer, again) in missing.into_iter().zip(resent) {
                     *answer = again;
                 }
             }

@@ -18,9 +18,10 @@ impl Connection {
     /// Sends one command for all. If the keys may be in several slots, it pipelines one for each.
     pub(crate) async fn heartbeats(&self, locks: &[Lock<'_>], extra: Duration) -> Result<Refusals> {
         let command = |eval, locks: &[Lock<'_>]| heartbeat(eval, locks, self.identity(), extra);
+        let timeout = timeout_of(locks);
         if !self.has_slots.load(Ordering::Relaxed) {
             match self
-                .call(&HEARTBEAT, |eval| command(eval, locks), timeout_of(locks))
+                .call(&HEARTBEAT, |eval| command(eval, locks), timeout)
                 .await
             {
                 Err(error) if !error.is_transient() => self
@@ -33,10 +34,8 @@ impl Connection {
             .iter()
             .map(|lock| command(HEARTBEAT.by_hash(), from_ref(lock)))
             .collect();
-        let mut answers = self
-            .send_all(&commands, timeout_of(locks))
-            .await
-            .map_err(|error| self.explain(error))?;
+        let explain = |error| self.explain(error);
+        let mut answers = self.send_all(&commands, timeout).await.map_err(explain)?;
         let unknown = answers
             .iter()
             .position(|answer| answer.as_ref().is_err_and(is_noscript));
@@ -44,10 +43,7 @@ impl Connection {
             unknown.and_then(|index| commands.get_mut(index).zip(locks.get(index)))
         {
             *first = command(HEARTBEAT.by_text(), from_ref(lock));
-            answers = self
-                .send_all(&commands, timeout_of(locks))
-                .await
-                .map_err(|error| self.explain(error))?;
+            answers = self.send_all(&commands, timeout).await.map_err(explain)?;
         }
         Ok(answers
             .into_iter()

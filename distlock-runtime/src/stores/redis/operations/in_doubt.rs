@@ -72,11 +72,9 @@ impl InDoubt {
         // and its answer might get lost. Then `release` would find nothing, and the holder would
         // get an error although it never lost its lock.
         let mut held = release.await?.held;
-        let (connections, explains) = self.0.change(lock, |note| {
-            note.as_ref()
-                .map_or((Vec::new(), Explains::Nothing), |note| {
-                    (note.connections(), note.explains(lock))
-                })
+        let (connections, explains) = self.0.change(lock, |note| match note {
+            Some(note) => (note.connections(), note.explains(lock)),
+            None => (Vec::new(), Explains::Nothing),
         });
         // If it is known what the lock came from, nobody has to wait for an old connection.
         if !held || explains == Explains::Nothing {
@@ -165,7 +163,7 @@ impl Note {
 
     /// The connections, each once.
     fn connections(&self) -> Vec<Arc<Connection>> {
-        let mut connections: Vec<Arc<Connection>> = Vec::new();
+        let mut connections = Vec::new();
         for connection in self.requests.iter().flatten() {
             if !connections
                 .iter()
@@ -179,7 +177,7 @@ impl Note {
 
     /// Takes in an answer over a connection, or that there was none.
     fn answered(note: &mut Option<Note>, connection: &Arc<Connection>, proves: bool) {
-        let Some(requests) = note.as_mut().map(|note| &mut note.requests) else {
+        let Some(Note { requests, .. }) = note else {
             return;
         };
         let is_over = |request: &Option<Arc<_>>| {
@@ -190,10 +188,9 @@ impl Note {
         if proves {
             requests.retain(|request| !is_over(request));
         } else {
-            requests
-                .iter_mut()
-                .filter(|request| is_over(request))
-                .for_each(|request| *request = None);
+            for request in requests.iter_mut().filter(|request| is_over(request)) {
+                *request = None;
+            }
         }
         if requests.is_empty() {
             *note = None;
@@ -211,10 +208,12 @@ impl Note {
 
     /// Takes in that the lock was held, and is free now.
     fn freed(note: &mut Option<Note>, explains: Explains) {
-        match explains {
-            Explains::Grant => note.iter_mut().for_each(|note| note.granted = false),
-            Explains::OnlyRequest => *note = None,
-            Explains::Nothing => {}
+        if explains == Explains::OnlyRequest {
+            *note = None;
+        } else if explains == Explains::Grant
+            && let Some(note) = note
+        {
+            note.granted = false;
         }
     }
 }

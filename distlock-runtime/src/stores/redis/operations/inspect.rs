@@ -104,7 +104,12 @@ fn mode(kind: &str) -> LockMode {
 
 /// A glob pattern that matches only this text.
 fn literal(text: &str) -> String {
-    text.chars()
-        .flat_map(|c| "*?[]\\".contains(c).then_some('\\').into_iter().chain([c]))
-        .collect()
+    let mut pattern = String::new();
+    for c in text.chars() {
+        if "*?[]\\".contains(c) {
+            pattern.push('\\');
+        }
+        pattern.push(c);
+    }
+    pattern
 }

@@ -3,7 +3,7 @@
 
 use std::sync::atomic::Ordering;
 
-use redis::Value as Answer;
+use redis::Value;
 
 use crate::clock::Time;
 use crate::store::Lock;
@@ -40,10 +40,10 @@ impl Connection {
         begin: Time,
     ) -> Vec<Result<i64>> {
         let renew = |lock: &Lock<'_>| {
-            let set = Command::new("SET")
+            Command::new("SET")
                 .name(&self.identity().name_of(lock), "")
-                .value(lock);
-            set.arg("IFEQ")
+                .value(lock)
+                .arg("IFEQ")
                 .value(lock)
                 .arg("PX")
                 .number(millis(lock.ttl))

@@ -26,7 +26,7 @@ impl Connection {
         if locks.len() > 1 && locks.iter().all(is_exclusive) {
             return self.renew_together(locks, begin).await;
         }
-        let (exclusive, shared): (Vec<Lock<'_>>, Vec<Lock<'_>>) =
+        let (exclusive, shared): (Vec<Lock<'_>>, Vec<_>) =
             locks.iter().partition(|lock| is_exclusive(lock));
         if exclusive.len() < 2 {
             return self.run_all(renewal, locks, begin).await;
@@ -34,7 +34,8 @@ impl Connection {
         let together = self.renew_together(&exclusive, begin);
         let (exclusive, shared) = join(together, self.run_all(renewal, &shared, begin)).await;
         // The answers get the order of the locks.
-        let (mut exclusive, mut shared) = (exclusive.into_iter(), shared.into_iter());
+        let mut exclusive = exclusive.into_iter();
+        let mut shared = shared.into_iter();
         let answers = locks.iter().map(|lock| {
             if is_exclusive(lock) {
                 exclusive.next()

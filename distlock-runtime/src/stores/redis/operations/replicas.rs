@@ -83,9 +83,9 @@ impl Replicas {
             )
         });
         let place = connection.acks.join(renewals.collect());
-        let (replicas, answer) = patience(timeout);
-        let Ok(_turn) = tokio::time::timeout(answer, connection.acks.turn.lock()).await else {
-            return Err(self.silent(connection, replicas));
+        let (wait, limit) = split_timeout(timeout);
+        let Ok(_turn) = tokio::time::timeout(limit, connection.acks.turn.lock()).await else {
+            return Err(self.silent(connection, wait));
         };
         if let Some(answer) = place.answer() {
             return answer;
@@ -103,7 +103,7 @@ impl Replicas {
     /// If too few replicas confirm, only the caller that asks gets this answer. The others may have
     /// time left.
     async fn ask_for_all(&self, connection: &Connection, timeout: Duration) -> Result<()> {
-        let (patience, timeout) = patience(timeout);
+        let (patience, timeout) = split_timeout(timeout);
         let askers = connection.acks.askers();
         let renewals = askers
             .iter()
@@ -118,21 +118,16 @@ impl Replicas {
             Err(error) if error.is_timeout() => return Err(self.silent(connection, patience)),
             Err(error) => return Err(connection.explain(error)),
         };
-        let enough = match answers
-            .pop()
-            .unwrap_or(Ok(Value::Nil))
-            .map_err(|error| connection.explain(error))
-        {
+        let enough = match answers.pop().unwrap_or(Ok(Value::Nil)) {
             Ok(Value::Int(count)) if count >= i64::from(self.count) => Ok(()),
-            Ok(Value::Int(count)) => {
-                let (address, needed, millis) =
-                    (connection.address(), self.count, patience.as_millis());
-                Err(StoreError::transient(format!(
-                    "{count} of {needed} replicas of {address} confirmed the lock within {millis}ms, so it does not count"
-                )))
-            }
+            Ok(Value::Int(count)) => Err(StoreError::transient(format!(
+                "{count} of {} replicas of {} confirmed the lock within {}ms, so it does not count",
+                self.count,
+                connection.address(),
+                patience.as_millis()
+            ))),
             Ok(other) => Err(connection.unexpected(&other)),
-            Err(error) => Err(error),
+            Err(error) => Err(connection.explain(error)),
         };
         let mut answers = answers.into_iter();
         for asker in askers {
@@ -145,9 +140,12 @@ impl Replicas {
     }
 
     fn silent(&self, connection: &Connection, patience: Duration) -> StoreError {
-        let (address, count, millis) = (connection.address(), self.count, patience.as_millis());
         StoreError::unanswered(format!(
-            "{address} did not say in time how many of {count} replicas confirmed the lock within {millis}ms, so it does not count"
+            "{} did not say in time how many of {} replicas confirmed the lock within {}ms, so it \
+             does not count",
+            connection.address(),
+            self.count,
+            patience.as_millis()
         ))
     }
 }
@@ -175,12 +173,8 @@ fn are_held(
 /// For how long to wait for replicas, and for how long to wait for the answer. The rest of the time
 /// is for releasing the lock again. A server looks at its `WAIT`s ten times a second, so its answer
 /// may be late by that.
-fn patience(time: Duration) -> (Duration, Duration) {
-    let answer = time * 15 / 16;
-    (
-        answer
-            .saturating_sub(Duration::from_millis(120))
-            .max(time / 2),
-        answer,
-    )
+fn split_timeout(time: Duration) -> (Duration, Duration) {
+    let limit = time * 15 / 16;
+    let wait = limit.saturating_sub(Duration::from_millis(120));
+    (wait.max(time / 2), limit)
 }

@@ -30,7 +30,7 @@ static SHARING: Lazy =
     Lazy::new(|| script(include_str!("scripts/batches/share.lua"), &SHARE.source));
 static RELEASING: Lazy = Lazy::new(|| BatchScript {
     has_key: is_lock_or_result,
-    is_own: |place| place == 0 || place == 3,
+    is_own: |place| matches!(place, 0 | 3),
     ..script(include_str!("scripts/batches/release.lua"), &RELEASE.source)
 });
 static RELEASING_SHARES: Lazy = Lazy::new(|| {
@@ -64,20 +64,28 @@ pub(crate) fn of(
 ) -> Option<&'static BatchScript> {
     let is = |other: &Source| std::ptr::eq(script, other);
     let is_plain = !lock.mode.is_shared() && !lock.fenced;
-    let batch = if is(&RELEASE.source) && lock.mode.is_shared() {
-        Some(&RELEASING_SHARES).filter(|_| lock.save.is_none())
+    let (batch, may_join) = if is(&RELEASE.source) && lock.mode.is_shared() {
+        (&RELEASING_SHARES, lock.save.is_none())
     } else if is(&RELEASE.source) {
         // One lock without a result comes here only because others wait.
-        Some(&RELEASING).filter(|_| has_sign(lock) && (lock.save.is_some() || !is_only))
+        (
+            &RELEASING,
+            has_sign(lock) && (lock.save.is_some() || !is_only),
+        )
     } else if is(&ACQUIRE.source) {
         // A caller that has asked before may have a reservation to use up.
-        Some(&ACQUIRING).filter(|_| is_plain && lock.idempotent && !lock.asked_before)
+        (
+            &ACQUIRING,
+            is_plain && lock.idempotent && !lock.asked_before,
+        )
     } else if is(&ACQUIRE_ALL) {
         // With a pause before the next try, the command also has the keys of reservations.
-        Some(&ACQUIRING_ALL)
-            .filter(|_| is_plain && lock.next_try.is_none_or(|pause| pause.is_zero()))
+        (
+            &ACQUIRING_ALL,
+            is_plain && lock.next_try.is_none_or(|pause| pause.is_zero()),
+        )
     } else {
-        Some(&SHARING).filter(|_| is(&SHARE.source))
+        (&SHARING, is(&SHARE.source))
     };
-    batch.map(LazyLock::force)
+    may_join.then(|| Lazy::force(batch))
 }

@@ -1,6 +1,6 @@
 //! Reads from the answer to `HELLO` what a server can do.
 
-use redis::Value as Answer;
+use redis::Value;
 
 use super::command::Command;
 use super::value::Name;
@@ -35,7 +35,7 @@ impl Capabilities {
     };
 
     pub(crate) fn of(hello: &Answer) -> Capabilities {
-        let is_valkey = text(hello, "server").is_some_and(|server| server == "valkey");
+        let is_valkey = text(hello, "server").as_deref() == Some("valkey");
         let is_at_least =
             |version| text(hello, "version").is_some_and(|found| !older_than(&found, version));
         let deletes = match is_valkey {
@@ -46,14 +46,14 @@ impl Capabilities {
         let has_lua = || match field(hello, "modules") {
             Some(Answer::Array(modules)) => modules
                 .iter()
-                .any(|module| text(module, "name").is_some_and(|name| name == "lua")),
+                .any(|module| text(module, "name").as_deref() == Some("lua")),
             _ => true,
         };
-        let is_standalone = text(hello, "mode").is_some_and(|mode| mode == "standalone");
+
         Capabilities {
             deletes,
             has_scripts: !is_valkey || !is_at_least((9, 1)) || has_lua(),
-            is_standalone,
+            is_standalone: text(hello, "mode").as_deref() == Some("standalone"),
         }
     }
 

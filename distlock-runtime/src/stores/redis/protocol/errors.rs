@@ -77,7 +77,7 @@ pub(crate) fn explain_with(
     let is_unknown = ["command called from", "not allowed from script"]
         .iter()
         .any(|text| mentions(&error, text));
-    if let Some(command) = failed_command(&error, script).filter(|_| is_unknown) {
+    if is_unknown && let Some(command) = failed_command(&error, script) {
         let text = format!(
             "{address} doesn't allow `{command}` in scripts, which this lock needs; see docs/stores/redis.md"
         );
@@ -107,10 +107,10 @@ fn failed_command<'a>(error: &RedisError, script: Option<&'a Source>) -> Option<
 fn missing_right(error: &RedisError, prefix: &str, script: Option<&Source>) -> Option<String> {
     let detail = error.detail()?;
     if detail.contains("can't run this command") {
-        return Some(failed_command(error, script).map_or_else(
-            || "one of the rights that waiting and fencing tokens need".to_owned(),
-            |command| format!("the right `+{}`", command.to_ascii_lowercase()),
-        ));
+        return Some(match failed_command(error, script) {
+            Some(command) => format!("the right `+{}`", command.to_ascii_lowercase()),
+            None => "one of the rights that waiting and fencing tokens need".to_owned(),
+        });
     }
     if !detail.to_ascii_lowercase().contains("no permissions") && !detail.contains("can't access") {
         return None;

@@ -137,38 +137,14 @@ pub(crate) fn renewal(lock: &Lock<'_>) -> &'static Script {
 
 /// What several scripts have in common. It replaces the line `-- include <name>`.
 const PARTS: [(&str, &str); 8] = [
-    (
-        "-- include value\n",
-        include_str!("scripts/parts/value.lua"),
-    ),
-    (
-        "-- include holders\n",
-        include_str!("scripts/parts/holders.lua"),
-    ),
-    (
-        "-- include stored\n",
-        include_str!("scripts/parts/stored.lua"),
-    ),
-    (
-        "-- include attempts\n",
-        include_str!("scripts/parts/attempts.lua"),
-    ),
-    (
-        "-- include fence\n",
-        include_str!("scripts/parts/fence.lua"),
-    ),
-    (
-        "-- include reservation\n",
-        include_str!("scripts/parts/reservation.lua"),
-    ),
-    (
-        "-- include shares\n",
-        include_str!("scripts/parts/shares.lua"),
-    ),
-    (
-        "-- include queue\n",
-        include_str!("scripts/parts/queue.lua"),
-    ),
+    ("value", include_str!("scripts/parts/value.lua")),
+    ("holders", include_str!("scripts/parts/holders.lua")),
+    ("stored", include_str!("scripts/parts/stored.lua")),
+    ("attempts", include_str!("scripts/parts/attempts.lua")),
+    ("fence", include_str!("scripts/parts/fence.lua")),
+    ("reservation", include_str!("scripts/parts/reservation.lua")),
+    ("shares", include_str!("scripts/parts/shares.lua")),
+    ("queue", include_str!("scripts/parts/queue.lua")),
 ];
 
 const FENCE: &str = ":fence";
@@ -196,9 +172,10 @@ impl Source {
         self.whole.get_or_init(|| {
             // A copy of the sources may have CRLF line endings.
             let with_lf = |text: &str| text.replace("\r\n", "\n");
-            let whole = PARTS.iter().fold(with_lf(self.text), |text, (mark, part)| {
-                text.replace(mark, &with_lf(part))
-            });
+            let mut whole = with_lf(self.text);
+            for (name, part) in PARTS {
+                whole = whole.replace(&format!("-- include {name}\n"), &with_lf(part));
+            }
             let hashed = redis::Script::new(&whole);
             (whole, hashed)
         })
@@ -222,7 +199,7 @@ impl Source {
 
     /// The Redis command in this line of the script, counted from 1.
     pub(crate) fn command_of_line(&self, line: usize) -> Option<&str> {
-        let line = self.whole().0.lines().nth(line.checked_sub(1)?)?;
+        let line = self.text().lines().nth(line.checked_sub(1)?)?;
         line.split_once("redis.call('")?
             .1
             .split_once('\'')
@@ -244,7 +221,8 @@ pub(crate) struct Script {
 
 impl Script {
     pub(crate) fn command(&self, eval: Command, lock: &Lock<'_>, identity: &Identity) -> Command {
-        let (name, has_result) = (&identity.name_of(lock), (self.has_result)(lock));
+        let name = &identity.name_of(lock);
+        let has_result = (self.has_result)(lock);
         let mut command = eval
             .key_count(1 + self.helpers.len() + usize::from(has_result))
             .name(name, "");
@@ -293,8 +271,9 @@ pub(crate) fn acquire_all(
     if let Some(lock) = result {
         command = command.name(&identity.name_of(lock), RESULT);
     }
-    command = command.ttl_and_fence(first, identity).mode(first.mode);
     command = command
+        .ttl_and_fence(first, identity)
+        .mode(first.mode)
         .number(pause(first))
         .number(u64::from(result.is_some()));
     locks.iter().fold(command, Command::value)
@@ -323,8 +302,9 @@ pub(crate) fn heartbeat(
             .name(name, RESERVATION)
             .name(name, RESULT)
     };
-    let command = locks.iter().fold(eval.key_count(4 * locks.len()), keys);
-    let command = command
+    let command = locks
+        .iter()
+        .fold(eval.key_count(4 * locks.len()), keys)
         .arg(&identity.name)
         .number(millis(SILENCE))
         .number(millis(extra.min(PATIENCE)));

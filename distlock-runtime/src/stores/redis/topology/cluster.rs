@@ -122,10 +122,10 @@ impl Servers for Cluster {
         }
         let (connected, mut failures) = gather(&mut tries).await;
         tries.detach_all();
-        failures
-            .pop()
-            .filter(|_| connected.is_empty())
-            .map_or(Ok(()), Err)
+        match failures.pop() {
+            Some(error) if connected.is_empty() => Err(error),
+            _ => Ok(()),
+        }
     }
 
     async fn acquire(
@@ -187,8 +187,8 @@ impl Servers for Cluster {
         loop {
             let mut answer = redirects.node().release_one(&redirects.in_time(lock)).await;
             // A result has to be saved first, so its release waits until one node has all keys.
-            if let (Some(Redirect::TryAgain), None) =
-                (answer.as_ref().err().and_then(Redirect::of), lock.save)
+            if lock.save.is_none()
+                && let Some(Redirect::TryAgain) = answer.as_ref().err().and_then(Redirect::of)
             {
                 answer = redirects
                     .node()

@@ -95,15 +95,15 @@ impl Cursor<'_> {
             Err(error) if error.is_interrupted() => scan().await,
             found => found,
         };
-        let mut keys;
-        (self.scan, keys) = match found {
+        let (scan, mut keys) = match found {
             Ok(found) => found,
             Err(error) => {
                 self.spare = self.spare.checked_sub(1).ok_or(error)?;
                 (0, Vec::new())
             }
         };
-        if self.scan == 0 {
+        self.scan = scan;
+        if scan == 0 {
             self.servers.pop();
         }
         keys.retain(|key| self.seen.insert(key.clone()));

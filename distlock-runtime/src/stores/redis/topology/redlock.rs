@@ -62,21 +62,19 @@ impl fmt::Debug for Redlock {
 
 impl Store for Redlock {
     fn check(&self, lock: &Lock<'_>) -> Result<(), Unsupported> {
-        let option = match lock.mode {
-            LockMode::Exclusive if lock.idempotent => {
-                let reason = "over several independent servers no result can be saved in one step with the release; use one server, \
-                              Sentinel or a cluster";
-                return Err(Unsupported {
-                    option: "idempotent",
-                    reason: reason.to_owned(),
-                });
-            }
+        let only_exclusive = "over several independent servers there are none but exclusive locks, \
+                              since no server knows of all holders; leave `mode` and `permits` \
+                              out, or use one server, Sentinel or a cluster";
+        let (option, reason) = match lock.mode {
+            LockMode::Exclusive if lock.idempotent => (
+                "idempotent",
+                "over several independent servers no result can be saved in one step with the \
+                 release; use one server, Sentinel or a cluster",
+            ),
             LockMode::Exclusive => return Ok(()),
-            LockMode::Read => "mode",
-            LockMode::Permits(_) => "permits",
+            LockMode::Read => ("mode", only_exclusive),
+            LockMode::Permits(_) => ("permits", only_exclusive),
         };
-        let reason = "over several independent servers there are none but exclusive locks, since no server knows of all holders; leave \
-                      `mode` and `permits` out, or use one server, Sentinel or a cluster";
         Err(Unsupported {
             option,
             reason: reason.to_owned(),
@@ -107,7 +105,8 @@ impl Store for Redlock {
 
     fn ping<'a>(&'a self, lock: Lock<'a>) -> Boxed<'a, Result<()>> {
         Box::pin(async move {
-            let (mut pings, mut count) = (FuturesUnordered::new(), Count::new(self.nodes.len()));
+            let mut pings = FuturesUnordered::new();
+            let mut count = Count::new(self.nodes.len());
             for node in &self.nodes {
                 pings.push(async move { (node.place, node.server.ping(&lock).await) });
             }
@@ -145,29 +144,24 @@ impl Store for Redlock {
                 };
                 self.raise(&requests, &attempts.minted).await.map(grant)
             } else {
-                round
-                    .deferred
-                    .iter()
-                    .for_each(|node| attempts.count.not_asked(node.place));
+                for node in &round.deferred {
+                    attempts.count.not_asked(node.place);
+                }
                 attempts.refusal(&self.nodes)
             };
             if let Ok(Acquired::Granted(grant)) = &outcome {
-                requests
-                    .iter()
-                    .for_each(|request| request.attempt.succeeds());
+                for request in &*requests {
+                    request.attempt.succeeds();
+                }
                 self.setup.identity.saw(grant.fencing_token);
                 return outcome;
             }
-            self.take_back(
-                &requests,
-                outcome.as_ref().is_err_and(|error| !error.is_transient()),
-            )
-            .await;
-            let settled = locks
-                .iter()
-                .filter(|lock| self.placements.is_settled(lock))
-                .count()
-                == locks.len();
+            let is_last = outcome.as_ref().is_err_and(|error| !error.is_transient());
+            self.take_back(&requests, is_last).await;
+            let mut settled = true;
+            for lock in locks {
+                settled &= self.placements.is_settled(lock);
+            }
             match outcome {
                 Ok(Acquired::Refused(refusal)) => Ok(Acquired::Refused(Refusal {
                     unsettled: !settled,
@@ -194,7 +188,7 @@ impl Store for Redlock {
             let requests = Request::about(locks, |lock| self.placements.holding(lock));
             let ask = |node, _| ask::renew(node, requests.clone());
             let mut round = Round::with_all(&self.nodes, |node| may_stand(&requests, node), ask);
-            let mut extended: Vec<Lock<'_>> = Vec::new();
+            let mut extended = Vec::new();
             let renewed = |index: usize, held: Result<bool>| {
                 // One revoked copy is enough: `set_missing` may have written an unrevoked one just
                 // after the revocation.
@@ -204,17 +198,17 @@ impl Store for Redlock {
                 {
                     return answer(index, Err(StoreError::revoked()));
                 }
-                extended.extend(locks.get(index).filter(|_| matches!(held, Ok(true))));
-                answer(
-                    index,
-                    held.map(|held| {
-                        if held {
-                            Renewed::Extended
-                        } else {
-                            Renewed::Lost
-                        }
-                    }),
-                );
+                if let (Ok(true), Some(lock)) = (&held, locks.get(index)) {
+                    extended.push(*lock);
+                }
+                let renewed = |held| {
+                    if held {
+                        Renewed::Extended
+                    } else {
+                        Renewed::Lost
+                    }
+                };
+                answer(index, held.map(renewed));
             };
             self.decide(&requests, locks.len(), &mut round, renewed)
                 .await;
@@ -248,19 +242,22 @@ impl Store for Redlock {
                 |_| true,
                 |node, _| ask::mint(node, requests.clone()),
             );
-            let (mut count, mut minted) = (Count::new(self.nodes.len()), BTreeSet::new());
+            let mut count = Count::new(self.nodes.len());
+            let mut minted = BTreeSet::new();
             while !count.is_decided()
                 && let Some((node, answer)) = round.next().await
             {
-                minted.extend(answer.iter().flatten());
+                if let Ok(Some(token)) = answer {
+                    minted.insert(token);
+                }
                 count.add(node, answer.map(|token| token.is_some()));
             }
             if !count.outcome(&self.nodes)? {
                 return Ok(None);
             }
-            self.raise(&requests, &minted)
-                .await
-                .inspect(|token| self.setup.identity.saw(*token))
+            let token = self.raise(&requests, &minted).await?;
+            self.setup.identity.saw(token);
+            Ok(token)
         })
     }
 
@@ -280,11 +277,7 @@ impl Store for Redlock {
     }
 
     fn revoke<'a>(&'a self, lock: Lock<'a>) -> Boxed<'a, Result<Vec<Holder>>> {
-        Box::pin(async move {
-            self.inspect(&REVOKE, &lock)
-                .await
-                .map(|status| status.holders)
-        })
+        Box::pin(async move { Ok(self.inspect(&REVOKE, &lock).await?.holders) })
     }
 
     fn diagnose(&self, timeout: Duration) -> Boxed<'_, Vec<Finding>> {
@@ -313,7 +306,9 @@ impl Redlock {
     /// Sends releases for a failed attempt, behind its requests. It waits for the answers only if
     /// nobody will ask again.
     async fn take_back(&self, requests: &Arc<[Request]>, is_last: bool) {
-        requests.iter().for_each(|request| request.attempt.close());
+        for request in requests.iter() {
+            request.attempt.close();
+        }
         let ask = |node, _| ask::release(node, requests.clone());
         let mut round = Round::with_all(
             &self.nodes,
@@ -348,16 +343,12 @@ impl Redlock {
                 return Ok(Some(*token));
             }
         }
-        let apart = || {
-            StoreError::transient(
-                "the clocks of the servers are more than a day apart; set them right",
-            )
-        };
         if minted.is_empty() {
-            Ok(None)
-        } else {
-            Err(apart())
+            return Ok(None);
         }
+        Err(StoreError::transient(
+            "the clocks of the servers are more than a day apart; set them right",
+        ))
     }
 
     /// Collects the answers about several locks. A lock has its answer as soon as a majority
@@ -375,10 +366,9 @@ impl Redlock {
         let mut tally = Tally::new(locks, self.nodes.len());
         for node in self.nodes.iter().filter(|node| !may_stand(requests, node)) {
             let absent = vec![Ok(false); locks];
-            tally
-                .add(node.place, absent)
-                .into_iter()
-                .for_each(|(index, held)| answer(index, Ok(held)));
+            for (index, held) in tally.add(node.place, absent) {
+                answer(index, Ok(held));
+            }
         }
         while !tally.is_over()
             && let Some((place, answers)) = round.next().await
@@ -393,9 +383,9 @@ impl Redlock {
                 answer(index, Ok(held));
             }
         }
-        tally
-            .rest(&self.nodes)
-            .for_each(|(index, error)| answer(index, Err(error)));
+        for (index, error) in tally.rest(&self.nodes) {
+            answer(index, Err(error));
+        }
     }
 
     /// Sets locks that a majority has on the servers that certainly don't have them. These servers

@@ -62,10 +62,8 @@ impl Server {
     }
 
     pub(crate) fn new(target: Target, setup: &Arc<Setup>) -> Server {
-        let (connector, count) = (
-            Connector::new(target, setup.clone()),
-            setup.config.replica_acks,
-        );
+        let connector = Connector::new(target, setup.clone());
+        let count = setup.config.replica_acks;
         let replicas = (count > 0).then(|| {
             Arc::new(Replicas {
                 count,
@@ -134,7 +132,8 @@ impl Server {
         over: &mut Option<Arc<Connection>>,
     ) -> Result<Reply> {
         // Both connections are opened first, so that this takes nothing of the time for an answer.
-        let (begin, timeout) = (Time::now(), time_to_connect(locks, self.connect_timeout()));
+        let begin = Time::now();
+        let timeout = time_to_connect(locks, self.connect_timeout());
         self.pool.get(timeout).await?;
         let ready = replicas.connect(left(timeout, begin)).await?;
         let reply = self.ask(locks, ask, over).await?;
@@ -158,11 +157,11 @@ impl Server {
             // them itself.
             return Err(unconfirmed.nothing_done());
         }
-        let bounded = |lock: &Lock<'_>| since(ready.sent, lock).timeout.max(lock.timeout / 8);
+
         let locks: Vec<_> = locks
             .iter()
             .map(|lock| Lock {
-                timeout: bounded(lock),
+                timeout: left(lock.timeout, ready.sent).max(lock.timeout / 8),
                 ..*lock
             })
             .collect();
@@ -205,7 +204,7 @@ impl Server {
                 timeout_of(locks),
             )
             .await?;
-        connection.number(&answer).map(|raised| raised == 1)
+        Ok(connection.number(&answer)? == 1)
     }
 
     /// Runs a script for each lock that answers with a number.
@@ -280,13 +279,8 @@ impl Server {
         let token =
             FencingToken::new(token.unsigned_abs()).filter(|token| *token > FencingToken::MIN);
         if let (Some(_), Some(replicas)) = (token, &self.replicas) {
-            replicas
-                .confirm(
-                    renewal,
-                    &replicas.connect(self.connect_timeout()).await?,
-                    from_ref(lock),
-                )
-                .await?;
+            let ready = replicas.connect(self.connect_timeout()).await?;
+            replicas.confirm(renewal, &ready, from_ref(lock)).await?;
         }
         Ok(token)
     }
@@ -309,7 +303,7 @@ impl Server {
     pub(crate) async fn forget(&self, lock: &Lock<'_>) -> Result<bool> {
         let connection = self.connected().await?;
         let removed = connection.on_result("DEL", lock).await?;
-        connection.number(&removed).map(|removed| removed == 1)
+        Ok(connection.number(&removed)? == 1)
     }
 
     /// Runs `STATUS` or `REVOKE`.
@@ -331,7 +325,11 @@ impl Server {
             return;
         };
         if let Err(error) = connection.try_to_publish(self.connect_timeout()).await {
-            warn!(target: "distlock", %error, "can't notify waiting callers, so they poll: slower, but still safe");
+            warn!(
+                target: "distlock",
+                %error,
+                "can't notify waiting callers, so they poll: slower, but still safe"
+            );
         }
     }
 }
@@ -452,15 +450,11 @@ impl Servers for Server {
         if let (Some(_), Some(replicas)) = (&lock.save, &self.replicas) {
             return match Box::pin(self.save_confirmed(replicas, lock)).await? {
                 1 => {
-                    Box::pin(self.release_by_script(
-                        &Lock {
-                            save: None,
-                            ..*lock
-                        },
-                        Ok(0),
-                        begin,
-                    ))
-                    .await
+                    let lock = Lock {
+                        save: None,
+                        ..*lock
+                    };
+                    Box::pin(self.release_by_script(&lock, Ok(0), begin)).await
                 }
                 0 => Ok(released(0)),
                 // An earlier request has saved the result and released the lock.
@@ -483,17 +477,13 @@ impl Servers for Server {
     }
 
     async fn raise(&self, locks: &[Lock<'_>], token: FencingToken) -> Result<()> {
-        let apart = || {
-            format!(
-                "the clock of {} is more than a day behind that of another node; set both right",
-                self.address()
-            )
-        };
         if Server::raise(self, locks, token).await? {
-            Ok(())
-        } else {
-            Err(StoreError::transient(apart()))
+            return Ok(());
         }
+        Err(StoreError::transient(format!(
+            "the clock of {} is more than a day behind that of another node; set both right",
+            self.address()
+        )))
     }
 
     async fn ask_owner<T: Send>(

@@ -98,7 +98,7 @@ impl<S: Servers> RedisStore<S> {
     /// same order. If one lock is refused, the locks before it are released.
     async fn acquire_by_slot(&self, locks: &[Lock<'_>], ask: Ask) -> Result<Reply> {
         let slots = Part::by(locks, |lock| slot(lock.key));
-        let mut grants: Vec<Grant> = Vec::with_capacity(slots.len());
+        let mut grants = Vec::with_capacity(slots.len());
         for slot in &slots {
             let refused = match self.ask(&slot.locks, ask).await {
                 Ok(Reply::Granted(grant)) => {
@@ -112,7 +112,7 @@ impl<S: Servers> RedisStore<S> {
                         ahead,
                     })
                 }
-                Ok(Reply::Done(result)) => Ok(Reply::Done(result)),
+                done @ Ok(Reply::Done(_)) => done,
                 Err(error) => {
                     let index = slot.place(error.index());
                     Err(error.at(index))
@@ -187,14 +187,14 @@ impl<S: Servers> RedisStore<S> {
     }
 
     async fn release_in_doubt(&self, locks: &[Lock<'_>], answer: Answer<'_, Released>) {
-        let (mut certain, mut doubtful) = (Part::default(), Part::default());
+        let mut certain = Part::default();
+        let mut doubtful = Part::default();
         for (place, lock) in locks.iter().enumerate() {
             if self.in_doubt.has(from_ref(lock)) {
-                &mut doubtful
+                doubtful.push(place, *lock);
             } else {
-                &mut certain
+                certain.push(place, *lock);
             }
-            .push(place, *lock);
         }
         let each = doubtful
             .locks
@@ -347,11 +347,7 @@ impl<S: Servers> Store for RedisStore<S> {
     }
 
     fn revoke<'a>(&'a self, lock: Lock<'a>) -> Boxed<'a, Result<Vec<Holder>>> {
-        Box::pin(async move {
-            self.inspect(&REVOKE, &lock)
-                .await
-                .map(|status| status.holders)
-        })
+        Box::pin(async move { Ok(self.inspect(&REVOKE, &lock).await?.holders) })
     }
 
     fn diagnose(&self, timeout: Duration) -> Boxed<'_, Vec<Finding>> {

@@ -3,7 +3,7 @@
 
 use std::time::Duration;
 
-use redis::{RedisError, Value};
+use redis::Value;
 use tracing::{debug, warn};
 
 use super::connection::Connection;
@@ -29,7 +29,8 @@ const BY_INFO: [ServerCheck; 4] = [
 impl Connection {
     /// Checks the server behind this connection.
     pub(crate) async fn check(&self) {
-        let (address, config) = (self.address(), &self.endpoint.setup.config);
+        let address = self.address();
+        let config = &self.endpoint.setup.config;
         if !self.link.capabilities.has_scripts {
             let text = "this Valkey runs no scripts, so a call that has to wait fails; load its module for Lua";
             self.warn(ServerCheck::Scripts, text);
@@ -47,7 +48,11 @@ impl Connection {
             Ok(Value::BulkString(text)) => String::from_utf8_lossy(&text).into_owned(),
             Ok(Value::VerbatimString { text, .. }) => text,
             Ok(_) => {
-                return debug!(target: "distlock", address, "the server was not inspected: INFO has an unknown form");
+                return debug!(
+                    target: "distlock",
+                    address,
+                    "the server was not inspected: INFO has an unknown form"
+                );
             }
             Err(error) => {
                 return debug!(target: "distlock", address, %error, "the server was not inspected");
@@ -81,19 +86,18 @@ impl Connection {
             .send_all(&commands, self.endpoint.setup.config.connect_timeout())
             .await
             .unwrap_or_default();
-        let refused = |(index, answer): (usize, Result<_, RedisError>)| {
-            Some((
-                index,
-                answer
-                    .err()
-                    .filter(|error| error.code() == Some("NOPERM"))?,
-            ))
-        };
-        match answers.into_iter().enumerate().find_map(refused) {
-            Some((1.., error)) => Err(self.explain(error).because(Cause::IncompleteRights)),
-            // A user who may only read can look at locks.
-            _ => Ok(()),
+        for (index, answer) in answers.into_iter().enumerate() {
+            if let Err(error) = answer
+                && error.code() == Some("NOPERM")
+            {
+                // A user who may only read can look at locks.
+                if index == 0 {
+                    break;
+                }
+                return Err(self.explain(error).because(Cause::IncompleteRights));
+            }
         }
+        Ok(())
     }
 
     fn warn(&self, check: ServerCheck, finding: &str) {

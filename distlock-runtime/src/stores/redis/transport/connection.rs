@@ -67,18 +67,16 @@ pub(crate) struct Connection {
 
 impl Connection {
     pub(crate) fn new(link: Link, endpoint: Arc<Endpoint>) -> Connection {
-        let (refuses_native, silent_since, acks, downloads) = Default::default();
-        let (has_slots, opened) = (endpoint.setup.in_cluster.into(), Time::now());
         Connection {
             link,
-            refuses_native,
-            has_slots,
-            silent_since,
-            opened,
+            refuses_native: false.into(),
+            has_slots: endpoint.setup.in_cluster.into(),
+            silent_since: 0.into(),
+            opened: Time::now(),
             endpoint,
             asking: false,
-            acks,
-            downloads,
+            acks: AckBatch::default(),
+            downloads: Downloads::default(),
         }
     }
 
@@ -174,9 +172,11 @@ impl Connection {
         let answers = self.link.send_all(commands, timeout).await;
         self.judge(answers.as_ref().err(), timeout);
         let extract = |answer: Value| {
+            let answer = answer.extract_error();
+            if let Err(error) = &answer {
+                self.judge(Some(error), timeout);
+            }
             answer
-                .extract_error()
-                .inspect_err(|error| self.judge(Some(error), timeout))
         };
         let mut answers = answers?.into_iter().map(extract);
         if self.asking {

@@ -18,12 +18,11 @@ use super::login::Lent;
 use super::sentinel::{Primary, Service};
 use super::stream::{Stream, connect};
 use crate::store::{Finding, StoreError};
-use crate::stores::Credentials;
-use crate::stores::Result;
 use crate::stores::net::dial::handshake;
 use crate::stores::redis::protocol::errors::{explain_connect, not_connected_within};
 use crate::stores::redis::protocol::value;
 use crate::stores::wait::wakeups::Wakeups;
+use crate::stores::{Credentials, Result};
 
 /// What to connect to.
 #[derive(Clone)]
@@ -115,7 +114,8 @@ impl Connector {
             // A long connect timeout must not put the second try off until a lease has ended.
             stagger = (2 * stagger).min(self.connect_timeout() / 8);
             if tries.is_empty() || Instant::now() < last_try {
-                let (connector, login) = (self.clone(), login.clone());
+                let connector = self.clone();
+                let login = login.clone();
                 tries.spawn(async move { connector.open(login.as_ref()).await });
             }
             let Ok(ended) = timeout(stagger, tries.join_next()).await else {
@@ -194,16 +194,12 @@ impl Connector {
     async fn open(&self, login: Option<&Credentials>) -> Result<Arc<Connection>> {
         let (link, endpoint) = match &self.target {
             Target::Server(info) => {
-                let link = handshake(
-                    self.connect_timeout(),
-                    open(info, &self.endpoint.setup, login),
-                )
-                .await;
-                let link = link.ok_or_else(|| self.timed_out())?;
-                (
-                    link.map_err(|error| explain_connect(error, &self.endpoint.address))?,
-                    self.endpoint.clone(),
-                )
+                let opening = open(info, &self.endpoint.setup, login);
+                let link = handshake(self.connect_timeout(), opening)
+                    .await
+                    .ok_or_else(|| self.timed_out())?
+                    .map_err(|error| explain_connect(error, &self.endpoint.address))?;
+                (link, self.endpoint.clone())
             }
             Target::Service(service) => {
                 let (primary, link) = service.find(self.connect_timeout(), login).await?;

@@ -82,7 +82,7 @@ impl Pool {
             && let Ok(runtime) = Handle::try_current()
         {
             // Callers that need the connection join the attempt later.
-            drop(self.join_attempt(&runtime));
+            self.join_attempt(&runtime);
         }
     }
 
@@ -150,13 +150,11 @@ impl Slot {
     fn new(runtime: &Handle, pool: &Arc<Pool>) -> Slot {
         static NUMBER: AtomicU64 = AtomicU64::new(0);
         let number = NUMBER.fetch_add(1, Ordering::Relaxed);
-        let (remover, connector) = (
-            SlotRemover {
-                pool: Arc::downgrade(pool),
-                number,
-            },
-            pool.connector.clone(),
-        );
+        let remover = SlotRemover {
+            pool: Arc::downgrade(pool),
+            number,
+        };
+        let connector = pool.connector.clone();
         let watcher = runtime.spawn(async move {
             let _remover = remover;
             connector.watch().await;

@@ -19,10 +19,9 @@ use super::client::Setup;
 use super::link::Link;
 use crate::clock::Time;
 use crate::store::Boxed;
-use crate::stores::Credentials;
-use crate::stores::Result;
 use crate::stores::net::dial::handshake;
 use crate::stores::net::url::Host;
+use crate::stores::{Credentials, Result};
 
 /// For how long the search waits for the other sentinels once it has found a primary. One of them
 /// may know a later one. This is many round trips, and passes only if a sentinel is silent, or a
@@ -76,15 +75,15 @@ impl Service {
             .iter()
             .map(|sentinel| sentinel.addr().to_string())
             .collect();
-        let (known, asked) = (latest::Sender::default(), AtomicU64::new(0));
+
         Service {
             name,
             sentinels,
             names,
             primary,
             setup,
-            known,
-            asked,
+            known: latest::Sender::default(),
+            asked: AtomicU64::new(0),
         }
     }
 
@@ -137,10 +136,8 @@ impl Service {
                 Ok(Some(Some(Answer::Sentinel(sentinel, vote)))) => {
                     if let Some(address) = election.vote(sentinel, vote) {
                         questions.push(Box::pin(handshake(time, async move {
-                            Answer::Server(
-                                address.clone(),
-                                ask::primary(self, &address, login).await,
-                            )
+                            let link = ask::primary(self, &address, login).await;
+                            Answer::Server(address, link)
                         })));
                     }
                 }
@@ -148,8 +145,8 @@ impl Service {
                 Ok(Some(None)) | Err(_) => {}
                 Ok(None) => return Err(election.explain(&self.name, &self.names)),
             }
-            if election.has_primary() {
-                grace = grace.or_else(|| Some(Instant::now() + GRACE));
+            if grace.is_none() && election.has_primary() {
+                grace = Some(Instant::now() + GRACE);
             }
         }
     }

@@ -8,12 +8,12 @@ mod queue;
 #[cfg(test)]
 mod tests;
 
-use std::io;
 use std::pin::Pin;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::task::{Context, Poll, Waker, ready};
 use std::time::Duration;
+use std::{io, mem};
 
 use futures_util::future::try_join_all;
 use redis::{RedisError, Value};
@@ -111,7 +111,8 @@ impl Socket {
     ) -> Result<Value, RedisError> {
         let answer = {
             let mut state = self.shared.state.lock();
-            let (is_alone, answer) = (state.queue.is_idle(), state.add(command));
+            let is_alone = state.queue.is_idle();
+            let answer = state.add(command);
             self.shared.send(state, is_alone);
             answer
         };
@@ -169,7 +170,7 @@ impl Shared {
     fn send(&self, mut state: MutexGuard<'_, State>, is_alone: bool) {
         if !state.is_full && (is_alone || state.queue.unsent.len() >= ENOUGH) {
             self.write(state, &mut Context::from_waker(Waker::noop()));
-        } else if !std::mem::replace(&mut state.reader_writes, true) {
+        } else if !mem::replace(&mut state.reader_writes, true) {
             let reader = state.reader.clone();
             drop(state);
             reader.wake();
@@ -196,9 +197,8 @@ impl Shared {
             return;
         }
         state.writer = Some(writer);
-        let was_full = std::mem::replace(&mut state.is_full, written.is_pending());
-        let has_more =
-            state.queue.has_unsent() && !std::mem::replace(&mut state.reader_writes, true);
+        let was_full = mem::replace(&mut state.is_full, written.is_pending());
+        let has_more = state.queue.has_unsent() && !mem::replace(&mut state.reader_writes, true);
         if has_more || state.is_full && !was_full {
             let reader = state.reader.clone();
             drop(state);
@@ -211,7 +211,7 @@ impl Shared {
         self.broken.store(true, Ordering::Release);
         let mut state = self.state.lock();
         state.has_ended = true;
-        let ended = (state.writer.take(), std::mem::take(&mut state.queue));
+        let ended = (state.writer.take(), mem::take(&mut state.queue));
         drop(state);
         // Not under the mutex, because that may run code of others.
         drop(ended);
@@ -268,10 +268,9 @@ impl Reader {
     fn write_for_all(&mut self, cx: &mut Context<'_>) {
         let mut state = self.shared.state.lock();
         state.reader.clone_from(cx.waker());
-        if state.is_full
-            || state.reader_writes && std::mem::replace(&mut self.others_have_run, true)
-        {
-            (state.reader_writes, self.others_have_run) = (false, false);
+        if state.is_full || state.reader_writes && mem::replace(&mut self.others_have_run, true) {
+            state.reader_writes = false;
+            self.others_have_run = false;
             self.shared.write(state, cx);
         } else if state.reader_writes {
             // A task that wakes itself goes behind all that are ready.

@@ -83,7 +83,6 @@ impl<'a> Redirects<'a> {
             .ok_or_else(|| StoreError::permanent("no lock was asked for"))?;
         let slot = slot(lock.key);
         let node = cluster.owner(slot, search).await?;
-        let until = Time::after(lock.timeout);
         Ok(Redirects {
             cluster,
             slot,
@@ -91,7 +90,7 @@ impl<'a> Redirects<'a> {
             followed: 0,
             may_be_done: false,
             is_migrating: false,
-            until,
+            until: Time::after(lock.timeout),
         })
     }
 
@@ -182,9 +181,10 @@ impl<'a> Redirects<'a> {
             let index = error.index();
             let slot = self.slot;
             let migrating = || {
-                let state =
-                    "is on its way from one node of the cluster to another, and what is asked for may be on both";
-                format!("slot {slot} {state}: {error}")
+                format!(
+                    "slot {slot} is on its way from one node of the cluster to another, and what \
+                     is asked for may be on both: {error}"
+                )
             };
             let error = match Redirect::of(&error) {
                 Some(Redirect::Ask(_) | Redirect::TryAgain) => StoreError::transient(migrating()),
@@ -197,13 +197,16 @@ impl<'a> Redirects<'a> {
                     StoreError::unanswered(migrating())
                 }
                 Some(Redirect::Moved(address)) => StoreError::transient(format!(
-                    "{} says that slot {} of the cluster is at {address}, which says otherwise",
-                    self.node.address(),
-                    self.slot
+                    "{} says that slot {slot} of the cluster is at {address}, which says otherwise",
+                    self.node.address()
                 )),
                 _ => error,
             };
-            if self.may_be_done { error.after_unanswered().at(index) } else { error }
+            if self.may_be_done {
+                error.after_unanswered().at(index)
+            } else {
+                error
+            }
         })
     }
 

@@ -76,15 +76,14 @@ impl fmt::Debug for Cluster {
 
 impl Cluster {
     pub(crate) fn new(seeds: Vec<Host>, like: ConnectionInfo, setup: Arc<Setup>) -> Cluster {
-        let (asking, urgent, hurry) = Default::default();
         Cluster {
             seeds,
             like,
             setup,
-            state: RwLock::new(State::default()),
-            asking,
-            urgent,
-            hurry,
+            state: RwLock::default(),
+            asking: Mutex::default(),
+            urgent: Mutex::default(),
+            hurry: Notify::new(),
         }
     }
 
@@ -110,12 +109,8 @@ impl Cluster {
     /// The nodes that have slots.
     pub(super) fn owners(&self) -> Vec<Arc<Server>> {
         let state = self.state.read();
-        let owners = state
-            .map
-            .owners()
-            .into_iter()
-            .filter_map(|address| state.nodes.get(address));
-        owners.map(|node| node.server.clone()).collect()
+        let server = |address| Some(state.nodes.get(address)?.server.clone());
+        state.map.owners().into_iter().filter_map(server).collect()
     }
 
     /// The node at an address that another node names.
@@ -138,22 +133,17 @@ impl Cluster {
     /// Takes in what nodes have said that were `asked` then, either about the same cluster as
     /// before or about a new one.
     fn take(&self, views: &[View], is_new: bool, asked: Time) {
-        let (now, mut state) = (Time::now(), self.state.write());
+        let now = Time::now();
+        let mut state = self.state.write();
         if is_new {
             state.map = Map::default();
         }
         state.map.take(views);
         state.asked = state.asked.max(asked);
         state.ids = ids_of(views);
-        state.addresses = views
-            .iter()
-            .flat_map(|view| view.nodes.iter().cloned())
-            .collect();
-        for address in views
-            .iter()
-            .flat_map(|view| view.claims.iter().map(|claim| &claim.address))
-        {
-            state.node(address, self);
+        state.addresses = views.iter().flat_map(|view| view.nodes.clone()).collect();
+        for claim in views.iter().flat_map(|view| &view.claims) {
+            state.node(&claim.address, self);
         }
         for address in views.iter().flat_map(|view| &view.nodes) {
             if let Some(node) = state.nodes.get_mut(address) {
@@ -175,7 +165,9 @@ impl Cluster {
 pub(super) async fn gather<T: 'static>(
     tries: &mut JoinSet<Result<T>>,
 ) -> (Vec<T>, Vec<StoreError>) {
-    let (mut answers, mut failures, mut until) = (Vec::new(), Vec::new(), None);
+    let mut answers = Vec::new();
+    let mut failures = Vec::new();
+    let mut until = None;
     loop {
         let next = match until {
             Some(until) => timeout_at(until, tries.join_next()).await.ok().flatten(),

@@ -36,7 +36,8 @@ impl View {
     /// epoch, the state of its link, and its slots. `CLUSTER SLOTS` has the addresses that nodes
     /// want others to use (`cluster-preferred-endpoint-type`).
     pub(super) fn read(text: &str, slots: &Value, asked: &Host) -> View {
-        let (mut view, preferred) = (View::default(), endpoints(slots));
+        let mut view = View::default();
+        let preferred = endpoints(slots);
         for line in text.lines() {
             let fields: Vec<&str> = line.split_ascii_whitespace().collect();
             let [id, at, flags, _, _, _, epoch, _, slots @ ..] = fields.as_slice() else {
@@ -47,10 +48,7 @@ impl View {
             let (Some(mut address), Ok(epoch)) = (address, epoch.parse()) else {
                 continue;
             };
-            if flags
-                .iter()
-                .any(|flag| matches!(*flag, "noaddr" | "handshake"))
-            {
+            if flags.contains(&"noaddr") || flags.contains(&"handshake") {
                 continue;
             }
             // A node that doesn't know its own address leaves it out.
@@ -87,7 +85,7 @@ fn address(at: &str) -> Option<Host> {
 /// has a first and a last slot, and then nodes with address, port and id. If an address is missing,
 /// it is the one that was asked.
 fn endpoints(slots: &Value) -> HashMap<String, Host> {
-    let mut endpoints = HashMap::default();
+    let mut endpoints = HashMap::new();
     for node in elements(slots)
         .iter()
         .flat_map(|part| elements(part).iter().skip(2))
@@ -97,7 +95,10 @@ fn endpoints(slots: &Value) -> HashMap<String, Host> {
         };
         let host = text(host).unwrap_or_default();
         // A question mark means that the node should have a name, but has none.
-        if let (Some(id), Ok(port), true) = (text(id), u16::try_from(*port), host != "?") {
+        if host != "?"
+            && let Some(id) = text(id)
+            && let Ok(port) = u16::try_from(*port)
+        {
             endpoints.insert(id, Host { name: host, port });
         }
     }
@@ -135,7 +136,8 @@ pub(super) fn ids_of(views: &[View]) -> BTreeSet<String> {
 
 fn range(text: &str) -> Option<(u16, u16)> {
     let (first, last) = text.split_once('-').unwrap_or((text, text));
-    let (first, last) = (first.parse().ok()?, last.parse().ok()?);
+    let first = first.parse().ok()?;
+    let last = last.parse().ok()?;
     (first <= last && last < SLOTS).then_some((first, last))
 }
 
@@ -204,11 +206,10 @@ impl Map {
                 let slots = latest
                     .get_mut(usize::from(*first)..=usize::from(*last))
                     .unwrap_or_default();
-                for slot in slots
-                    .iter_mut()
-                    .filter(|slot| slot.as_ref().is_none_or(|known| known.epoch < owner.epoch))
-                {
-                    *slot = Some(owner.clone());
+                for slot in slots {
+                    if slot.as_ref().is_none_or(|known| known.epoch < owner.epoch) {
+                        *slot = Some(owner.clone());
+                    }
                 }
             }
         }
@@ -216,7 +217,9 @@ impl Map {
         let is_majority = views.len() * 2 > nodes;
         for (owner, latest) in self.owners.iter_mut().zip(latest) {
             let known = owner.as_ref().map_or(0, |owner| owner.epoch);
-            if let Some(latest) = latest.filter(|latest| latest.epoch >= known || is_majority) {
+            if let Some(latest) = latest
+                && (latest.epoch >= known || is_majority)
+            {
                 *owner = Some(latest);
             }
         }

@@ -6,7 +6,7 @@ use std::sync::Arc;
 use futures_util::future::join_all;
 
 use super::node::Node;
-use super::placement::{Attempt, Probe};
+use super::placement::Attempt;
 use super::request::{Request, locks_of, timeout_of};
 use super::round::Ready;
 use crate::FencingToken;
@@ -32,13 +32,11 @@ pub(super) async fn connect(node: Arc<Node>) -> Result<()> {
 /// replaces them.
 pub(super) async fn acquire(node: Arc<Node>, requests: Requests, ready: Ready) -> Result<Reply> {
     let place = node.place;
-    if !ready {
-        // Connecting may take as long as a command.
-        node.server
-            .pool
-            .get(timeout_of(&requests))
-            .await
-            .inspect_err(|error| node.fails(error))?;
+    let timeout = timeout_of(&requests);
+    // Connecting may take as long as a command.
+    if !ready && let Err(error) = node.server.pool.get(timeout).await {
+        node.fails(&error);
+        return Err(error);
     }
     if !all_go(&requests, place, Attempt::asks) {
         return Err(StoreError::transient(
@@ -46,32 +44,30 @@ pub(super) async fn acquire(node: Arc<Node>, requests: Requests, ready: Ready) -
         ));
     }
     let earlier = || requests.iter().flat_map(|request| &request.earlier);
-    let is_first = !earlier().any(|attempt| attempt.may_stand(place));
+    let kind = if earlier().any(|attempt| attempt.may_stand(place)) {
+        Ask::Again
+    } else {
+        Ask::First
+    };
     let probes: Vec<_> = earlier().map(|attempt| attempt.probe(place)).collect();
-    let (question, locks) = (node.ask(timeout_of(&requests)), locks_of(&requests));
-    let mut answer = node
-        .server
-        .ask(
-            &locks,
-            if is_first { Ask::First } else { Ask::Again },
-            &mut None,
-        )
-        .await;
+    let question = node.ask(timeout);
+    let locks = locks_of(&requests);
+    let mut answer = node.server.ask(&locks, kind, &mut None).await;
     // If the connection turns out to be closed, the request is sent once more.
     if answer.as_ref().is_err_and(StoreError::is_interrupted)
-        && Box::pin(node.server.pool.get(timeout_of(&requests)))
-            .await
-            .is_ok()
+        && Box::pin(node.server.pool.get(timeout)).await.is_ok()
         && all_go(&requests, place, Attempt::asks_again)
     {
         answer = Box::pin(node.server.ask(&locks, Ask::Again, &mut None)).await;
     }
     question.answered(&answer);
-    requests
-        .iter()
-        .for_each(|request| was_asked(&request.attempt, place, &answer));
+    for request in requests.iter() {
+        was_asked(&request.attempt, place, &answer);
+    }
     if let Ok(Reply::Granted(_)) = answer {
-        probes.into_iter().for_each(Probe::found_nothing);
+        for probe in probes {
+            probe.found_nothing();
+        }
     }
     answer
 }
@@ -79,17 +75,15 @@ pub(super) async fn acquire(node: Arc<Node>, requests: Requests, ready: Ready) -
 /// Notes for all attempts that they are about to be sent. If one of them is over, none is sent:
 /// nobody would find what it sets.
 fn all_go(requests: &[Request], place: usize, goes: fn(&Attempt, usize) -> bool) -> bool {
-    let going = requests
-        .iter()
-        .take_while(|request| goes(&request.attempt, place))
-        .count();
-    if going < requests.len() {
-        requests
-            .iter()
-            .take(going)
-            .for_each(|request| request.attempt.free(place));
+    for (done, request) in requests.iter().enumerate() {
+        if !goes(&request.attempt, place) {
+            for request in requests.iter().take(done) {
+                request.attempt.free(place);
+            }
+            return false;
+        }
     }
-    going == requests.len()
+    true
 }
 
 fn was_asked(attempt: &Attempt, place: usize, answer: &Result<Reply>) {
@@ -187,23 +181,20 @@ pub(super) async fn renew(node: Arc<Node>, requests: Requests) -> Vec<Result<boo
         .map(|request| request.attempt.probe(node.place))
         .collect();
     let answers = node.server.renew_all(&locks_of(&requests)).await;
-    let answers =
-        answers
-            .into_iter()
-            .zip(probes)
-            .zip(requests.iter())
-            .map(|((answer, probe), request)| {
-                if answer.as_ref().is_err_and(StoreError::is_revoked) {
-                    // The value is still there, and has to be released.
-                    question.answered(&Ok(()));
-                    request.attempt.was_revoked();
-                    return Ok(false);
-                }
-                question.answered(&answer);
-                if let Ok(Renewed::Lost) = answer {
-                    probe.found_nothing();
-                }
-                answer.map(|renewed| renewed == Renewed::Extended)
-            });
-    answers.collect()
+    let mut held = Vec::with_capacity(answers.len());
+    for ((answer, probe), request) in answers.into_iter().zip(probes).zip(&*requests) {
+        if answer.as_ref().is_err_and(StoreError::is_revoked) {
+            // The value is still there, and has to be released.
+            question.answered(&Ok(()));
+            request.attempt.was_revoked();
+            held.push(Ok(false));
+            continue;
+        }
+        question.answered(&answer);
+        if let Ok(Renewed::Lost) = answer {
+            probe.found_nothing();
+        }
+        held.push(answer.map(|renewed| renewed == Renewed::Extended));
+    }
+    held
 }

@@ -80,7 +80,8 @@ impl Node {
         if pending.is_empty() {
             return false;
         }
-        let (now, runtime) = (Time::now(), runtime());
+        let now = Time::now();
+        let runtime = runtime();
         let silent = |pending: &Pending| {
             now.saturating_since(pending.heard) > SILENCE && now < pending.until
         };
@@ -91,7 +92,8 @@ impl Node {
 
     /// Counts a request until the result is dropped. The request is over after `timeout`.
     pub(super) fn ask(self: &Arc<Self>, timeout: Duration) -> Question {
-        let (now, runtime) = (Time::now(), runtime());
+        let now = Time::now();
+        let runtime = runtime();
         let until = now.saturating_add(timeout);
         let mut pending = self.pending.lock();
         match pending
@@ -130,7 +132,7 @@ impl Node {
     }
 
     /// Logs that the server has no vote, once.
-    pub(super) fn has_no_vote(&self, why: &StoreError) {
+    pub(super) fn has_no_vote(&self, error: &StoreError) {
         if !self.logged.swap(true, Ordering::Relaxed) {
             let _ = self.fails_since.compare_exchange(
                 0,
@@ -138,8 +140,13 @@ impl Node {
                 Ordering::Relaxed,
                 Ordering::Relaxed,
             );
-            let (server, error) = (self.server.address(), why);
-            warn!(target: "distlock", server, %error, "one of the servers doesn't answer, or refuses requests; locks now need a majority of the others");
+            warn!(
+                target: "distlock",
+                server = self.server.address(),
+                %error,
+                "one of the servers doesn't answer, or refuses requests; locks now need a majority \
+                 of the others"
+            );
         }
     }
 
@@ -148,7 +155,8 @@ impl Node {
         if self.fails_since.load(Ordering::Relaxed) != 0 {
             self.fails_since.store(0, Ordering::Relaxed);
             if self.logged.swap(false, Ordering::Relaxed) {
-                info!(target: "distlock", server = self.server.address(), "one of the servers answers again");
+                let server = self.server.address();
+                info!(target: "distlock", server, "one of the servers answers again");
             }
         }
     }

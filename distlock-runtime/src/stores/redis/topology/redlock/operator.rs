@@ -21,16 +21,18 @@ impl Redlock {
         for node in &self.nodes {
             answers.push(async move { (node.place, node.server.inspect(script, lock).await) });
         }
-        let (mut count, mut copies, mut unknown) =
-            (Count::new(self.nodes.len()), Vec::new(), self.nodes.len());
+        let mut count = Count::new(self.nodes.len());
+        let mut copies = Vec::new();
+        let mut unknown = self.nodes.len();
         while let Some((node, answer)) = answers.next().await {
-            unknown -= usize::from(answer.is_ok());
-            count.add(
-                node,
-                answer
-                    .map(|status| copies.extend(status.holders))
-                    .map(|()| true),
-            );
+            match answer {
+                Ok(status) => {
+                    unknown -= 1;
+                    copies.extend(status.holders);
+                    count.add(node, Ok(true));
+                }
+                Err(error) => count.add(node, Err(error)),
+            }
             // A look needn't wait for a server that can't change the outcome.
             let is_certain =
                 self.holder(&copies, 0).is_some() || self.holder(&copies, unknown).is_none();

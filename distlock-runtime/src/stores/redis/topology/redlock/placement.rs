@@ -19,6 +19,7 @@ pub(super) struct Placements {
 }
 
 /// The attempts for one lock.
+#[derive(Default)]
 struct Placement {
     attempts: Vec<Arc<Attempt>>,
     /// How many attempts there were.
@@ -30,6 +31,7 @@ struct Placement {
 /// Only one request at a time sets the value on a server, unless it is repeated because its
 /// connection was closed. And none does once the value is being taken back. So when it was deleted
 /// on a server, nothing can set it there again.
+#[derive(Default)]
 pub(super) struct Attempt {
     /// The token in the value: that of the lock, with a number behind it from the second attempt
     /// on.
@@ -80,14 +82,10 @@ impl Placements {
     /// somewhere.
     pub(super) fn begin(&self, lock: &Lock<'_>) -> (Arc<Attempt>, Vec<Arc<Attempt>>) {
         self.notes.change(lock, |placement| {
-            let placement = placement.get_or_insert(Placement {
-                attempts: Vec::new(),
-                count: 0,
-            });
-            placement
-                .attempts
-                .iter()
-                .for_each(|attempt| attempt.close());
+            let placement = placement.get_or_insert_default();
+            for attempt in &placement.attempts {
+                attempt.close();
+            }
             placement.attempts.retain(|attempt| !attempt.is_free());
             let earlier = placement.attempts.clone();
             placement.count += 1;
@@ -107,12 +105,10 @@ impl Placements {
         self.notes.change(lock, |placement| {
             let unknown = || {
                 let attempt = Attempt::new(lock.token.to_owned(), self.servers);
-                attempt
-                    .votes
-                    .lock()
-                    .iter_mut()
-                    .for_each(|vote| vote.stands = true);
-                attempt.granted.store(true, Ordering::SeqCst);
+                for vote in &mut *attempt.votes.lock() {
+                    vote.stands = true;
+                }
+                attempt.succeeds();
                 Placement {
                     attempts: vec![Arc::new(attempt)],
                     count: 1,
@@ -147,8 +143,11 @@ impl Placements {
     /// Whether no value of a lock is left anywhere. Then the lock is forgotten.
     pub(super) fn is_settled(&self, lock: &Lock<'_>) -> bool {
         self.notes.change(lock, |placement| {
-            placement
-                .take_if(|placement| placement.attempts.iter().all(|attempt| attempt.is_free()));
+            if let Some(Placement { attempts, .. }) = placement
+                && attempts.iter().all(|attempt| attempt.is_free())
+            {
+                *placement = None;
+            }
             placement.is_none()
         })
     }
@@ -156,15 +155,11 @@ impl Placements {
 
 impl Attempt {
     fn new(token: String, servers: usize) -> Attempt {
-        let votes = Mutex::new(vec![Vote::default(); servers]);
-        let (closed, granted, revoked) = Default::default();
         Attempt {
             token,
             asked_at: unix_millis(),
-            revoked,
-            votes,
-            closed,
-            granted,
+            votes: Mutex::new(vec![Vote::default(); servers]),
+            ..Attempt::default()
         }
     }
 
@@ -184,7 +179,9 @@ impl Attempt {
         self.with(server, |vote| {
             let open = !self.closed.load(Ordering::SeqCst);
             if open {
-                (vote.stands, vote.awaited, vote.sets) = (true, true, vote.sets + 1);
+                vote.stands = true;
+                vote.awaited = true;
+                vote.sets += 1;
             }
             open
         })
@@ -265,7 +262,8 @@ impl Probe<'_> {
 impl Vote {
     fn free(&mut self) {
         if !std::mem::take(&mut self.doubtful) {
-            (self.stands, self.awaited) = (false, false);
+            self.stands = false;
+            self.awaited = false;
         }
     }
 }

@@ -17,6 +17,7 @@ pub(super) enum Verdict {
 }
 
 /// The answers of the servers to one question.
+#[derive(Default)]
 pub(super) struct Count {
     nodes: usize,
     yes: usize,
@@ -31,10 +32,7 @@ impl Count {
     pub(super) fn new(nodes: usize) -> Count {
         Count {
             nodes,
-            yes: 0,
-            no: 0,
-            foreign: Vec::new(),
-            failed: Vec::new(),
+            ..Count::default()
         }
     }
 
@@ -96,7 +94,7 @@ impl Count {
     /// Why it can't be known. The error is permanent only if permanent failures alone rule out a
     /// majority.
     pub(super) fn unanswered(&self, nodes: &[impl fmt::Debug]) -> StoreError {
-        let mut reasons = Vec::with_capacity(1 + self.foreign.len() + self.failed.len());
+        let mut reasons = Vec::new();
         if self.no > 0 {
             reasons.push(format!("{} said no", self.no));
         }
@@ -106,16 +104,12 @@ impl Count {
                 .map(|node| format!("{node:?}"))
                 .unwrap_or_default()
         };
-        let held = self
-            .foreign
-            .iter()
-            .map(|(node, found)| format!("{}: the key holds {found}", name(*node)));
-        reasons.extend(held);
-        reasons.extend(
-            self.failed
-                .iter()
-                .map(|(node, error)| format!("{}: {error}", name(*node))),
-        );
+        for (node, found) in &self.foreign {
+            reasons.push(format!("{}: the key holds {found}", name(*node)));
+        }
+        for (node, error) in &self.failed {
+            reasons.push(format!("{}: {error}", name(*node)));
+        }
         let text = format!(
             "of {} servers {} are needed, but {}",
             self.nodes,
@@ -157,7 +151,9 @@ impl Attempts {
     pub(super) fn add(&mut self, node: usize, answer: Result<Reply>) {
         let answer = match answer {
             Ok(Reply::Granted(grant)) => {
-                self.minted.extend(grant.fencing_token);
+                if let Some(token) = grant.fencing_token {
+                    self.minted.insert(token);
+                }
                 Ok(true)
             }
             Ok(Reply::Refused { refusal, .. }) => {
@@ -238,12 +234,8 @@ impl Tally {
         self,
         nodes: &[impl fmt::Debug],
     ) -> impl Iterator<Item = (usize, StoreError)> {
-        let open = self
-            .counts
-            .into_iter()
-            .enumerate()
-            .filter_map(|(index, count)| Some((index, count?)));
-        open.map(|(index, count)| (index, count.unanswered(nodes)))
+        let counts = self.counts.into_iter().enumerate();
+        counts.filter_map(|(index, count)| Some((index, count?.unanswered(nodes))))
     }
 }
 

@@ -27,25 +27,14 @@ pub(super) struct Request {
 
 impl Request {
     fn new(index: usize, lock: &Lock<'_>, attempt: Arc<Attempt>) -> Request {
-        let (key, owner, until) = (
-            lock.key.to_owned(),
-            lock.owner.to_owned(),
-            Time::after(lock.timeout),
-        );
-        let Lock {
-            ttl,
-            timeout,
-            fenced,
-            ..
-        } = *lock;
         Request {
             index,
-            key,
-            owner,
-            ttl,
-            timeout,
-            until,
-            fenced,
+            key: lock.key.to_owned(),
+            owner: lock.owner.to_owned(),
+            ttl: lock.ttl,
+            timeout: lock.timeout,
+            until: Time::after(lock.timeout),
+            fenced: lock.fenced,
             attempt,
             earlier: Vec::new(),
         }

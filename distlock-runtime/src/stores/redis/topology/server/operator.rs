@@ -11,19 +11,15 @@ use crate::stores::redis::operations::diagnose::Replication;
 
 impl Server {
     /// `is_one_of_a_quorum` says whether Redlock uses the server.
-    pub(crate) async fn findings(
-        &self,
-        is_one_of_a_quorum: bool,
-        timeout: Duration,
-    ) -> Vec<Finding> {
+    pub(crate) async fn findings(&self, in_redlock: bool, timeout: Duration) -> Vec<Finding> {
         let replication = match &self.replicas {
-            _ if is_one_of_a_quorum => Replication::Quorum,
+            _ if in_redlock => Replication::Quorum,
             replicas => Replication::Acks(replicas.as_ref().map_or(0, |replicas| replicas.count)),
         };
         let fix = "start the server, or check the network";
         let mut findings = match self.connected().await {
             Ok(connection) => connection.diagnose(replication, timeout).await,
-            Err(error) if is_one_of_a_quorum => {
+            Err(error) if in_redlock => {
                 vec![Finding::warning("connection", error.to_string(), fix)]
             }
             Err(error) => vec![Finding::error("connection", error.to_string(), fix)],
@@ -34,7 +30,7 @@ impl Server {
 
     pub(crate) async fn findings_of_all(
         servers: &[impl Borrow<Server>],
-        are_a_quorum: bool,
+        in_redlock: bool,
         timeout: Duration,
     ) -> Vec<Finding> {
         let of_one = async |server: &Server| {
@@ -43,7 +39,7 @@ impl Server {
                 ..finding
             };
             server
-                .findings(are_a_quorum, timeout)
+                .findings(in_redlock, timeout)
                 .await
                 .into_iter()
                 .map(named)

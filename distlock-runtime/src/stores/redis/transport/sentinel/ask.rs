@@ -8,14 +8,13 @@ use redis::{ConnectionInfo, ErrorKind, RedisError, Value};
 use super::Service;
 use super::election::Vote;
 use crate::store::StoreError;
-use crate::stores::Credentials;
-use crate::stores::Result;
 use crate::stores::net::url::Host;
 use crate::stores::redis::protocol::address::{elements, text};
 use crate::stores::redis::protocol::command::Command;
 use crate::stores::redis::protocol::errors::explain_connect;
 use crate::stores::redis::transport::link::{Link, open, over};
 use crate::stores::redis::transport::stream::connect;
+use crate::stores::{Credentials, Result};
 
 /// Asks a sentinel over a new connection, and also returns that. The caller sets the time limit.
 pub(super) async fn ask(
@@ -39,7 +38,8 @@ pub(super) async fn question(sentinel: &Link, service: &str) -> Result<Vote, Red
         .await?
         .into_iter()
         .map(Value::extract_error);
-    let (address, details) = (answers.next().unwrap_or(Ok(Value::Nil))?, answers.next());
+    let mut next = || answers.next().unwrap_or(Ok(Value::Nil));
+    let address = next()?;
     if address == Value::Nil {
         return Ok(Vote::Unknown);
     }
@@ -47,10 +47,7 @@ pub(super) async fn question(sentinel: &Link, service: &str) -> Result<Vote, Red
         ErrorKind::UnexpectedReturnType,
         "it answers as no sentinel does",
     ))?;
-    Ok(Vote::For(
-        address,
-        epoch_in(&details.unwrap_or(Ok(Value::Nil))?),
-    ))
+    Ok(Vote::For(address, epoch_in(&next()?)))
 }
 
 pub(super) fn failure_of_sentinel(error: RedisError, sentinel: &ConnectionInfo) -> StoreError {

@@ -75,11 +75,9 @@ impl<C: Clone> PrimaryElection<C> {
             .iter_mut()
             .find(|server| server.address == address)
         {
-            *support = Support {
-                epoch: support.epoch.max(epoch),
-                votes: support.votes + 1,
-                first: support.first.max(first),
-            };
+            support.epoch = support.epoch.max(epoch);
+            support.votes += 1;
+            support.first = support.first.max(first);
             return None;
         }
         self.servers.push(Candidate {

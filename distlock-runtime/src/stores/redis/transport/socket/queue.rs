@@ -89,8 +89,8 @@ impl Queue {
         let common = arguments
             .skip(keys)
             .enumerate()
-            .filter(|(place, _)| !(script.is_own)(*place));
-        let common = common.map(|(_, argument)| argument);
+            .filter(|(place, _)| !(script.is_own)(*place))
+            .map(|(_, argument)| argument);
         let fits = |batch: &&mut Batch| {
             std::ptr::eq(batch.script, script)
                 && batch.keys == keys
@@ -110,19 +110,20 @@ impl Queue {
                     self.close_batches();
                 }
             }
-            None => self.open.insert(
-                if script.is_release {
+            None => {
+                let index = if script.is_release {
                     0
                 } else {
                     self.open.len()
-                },
-                Batch {
+                };
+                let batch = Batch {
                     script,
                     keys,
                     common: common.flatten().copied().collect(),
                     members: vec![member],
-                },
-            ),
+                };
+                self.open.insert(index, batch);
+            }
         }
     }
 
@@ -143,7 +144,9 @@ impl Queue {
                     .loaded
                     .iter()
                     .any(|known| std::ptr::eq(*known, batch.script));
-                self.loaded.extend((!is_loaded).then_some(batch.script));
+                if !is_loaded {
+                    self.loaded.push(batch.script);
+                }
                 batch.command(is_loaded).write_to(&mut self.unsent);
                 self.callers.push_back(Callers::Batch(batch));
             } else if let Some(Member { command, caller }) = batch.members.pop() {
@@ -162,21 +165,19 @@ impl Queue {
         match failed.refusal.clone().map(Value::extract_error) {
             Some(Err(error)) if is_noscript(&error) => self.loaded.clear(),
             Some(_) => {
-                (self.refused_at, doubt) = (
-                    Some(Time::now()),
-                    failed.refusal.filter(|_| failed.are_releases),
-                );
+                self.refused_at = Some(Time::now());
+                if failed.are_releases {
+                    doubt = failed.refusal;
+                }
             }
             None => {}
         }
         // A caller that has gone may have sent a release already, which its acquisition must not
         // follow.
-        for Member { command, caller } in failed
-            .members
-            .into_iter()
-            .filter(|member| !member.caller.is_closed())
-        {
-            self.add_alone(&command, caller, doubt.clone());
+        for Member { command, caller } in failed.members {
+            if !caller.is_closed() {
+                self.add_alone(&command, caller, doubt.clone());
+            }
         }
     }
 }
@@ -211,11 +212,9 @@ impl Batch {
             others.push(arguments);
         }
         command = command.number(count as u64);
-        pick(
-            &mut command,
-            others.first().cloned().into_iter().flatten(),
-            |place| !is_own(place),
-        );
+        if let Some(first) = others.first() {
+            pick(&mut command, first.clone(), |place| !is_own(place));
+        }
         for arguments in others {
             pick(&mut command, arguments, is_own);
         }
@@ -229,10 +228,11 @@ fn pick<'a>(
     arguments: impl Iterator<Item = &'a [u8]>,
     is_wanted: impl Fn(usize) -> bool,
 ) {
-    arguments
-        .enumerate()
-        .filter(|(place, _)| is_wanted(*place))
-        .for_each(|(_, argument)| command.push(argument));
+    for (place, argument) in arguments.enumerate() {
+        if is_wanted(place) {
+            command.push(argument);
+        }
+    }
 }
 
 impl Callers {
@@ -240,15 +240,20 @@ impl Callers {
     pub(super) fn answer(self, answer: Value) -> Failed {
         let mut failed = Failed::default();
         match (self, answer) {
-            (Callers::One(caller, Some(error)), Value::Int(0)) => drop(caller.send(error)),
-            (Callers::One(caller, _), answer) => drop(caller.send(answer)),
+            (Callers::One(caller, Some(error)), Value::Int(0)) => {
+                let _ = caller.send(error);
+            }
+            (Callers::One(caller, _), answer) => {
+                let _ = caller.send(answer);
+            }
             (Callers::Batch(batch), Value::Array(answers))
                 if answers.len() == batch.members.len() =>
             {
                 for (member, answer) in batch.members.into_iter().zip(answers) {
-                    match answer {
-                        Value::Nil => failed.members.push(member),
-                        answer => drop(member.caller.send(answer)),
+                    if let Value::Nil = answer {
+                        failed.members.push(member);
+                    } else {
+                        let _ = member.caller.send(answer);
                     }
                 }
             }

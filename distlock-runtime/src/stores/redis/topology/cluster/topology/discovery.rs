@@ -48,9 +48,9 @@ impl Cluster {
             return Ok(owner);
         }
         Box::pin(self.ask_all(PAUSE, timeout)).await?;
-        let nobody = || format!("of {self:?}, no node is known to have slot {slot}");
-        self.known_owner(slot)
-            .ok_or_else(|| StoreError::transient(nobody()))
+        self.known_owner(slot).ok_or_else(|| {
+            StoreError::transient(format!("of {self:?}, no node is known to have slot {slot}"))
+        })
     }
 
     /// The first node with slots that answers.
@@ -172,7 +172,7 @@ impl Cluster {
     }
 
     fn explain(&self, views: &[View], failures: &[StoreError]) -> StoreError {
-        let mut reasons: Vec<String> = failures.iter().map(StoreError::to_string).collect();
+        let mut reasons: Vec<_> = failures.iter().map(StoreError::to_string).collect();
         if !views.is_empty() {
             reasons.push("nobody has any slots yet".to_owned());
         }
