@@ -21,8 +21,8 @@ use self::topology::store::RedisStore;
 use self::transport::client::{Setup, configure, is_tls};
 use self::transport::connector::Target;
 use self::transport::sentinel::Service;
+use self::urls::Deployment;
 pub(super) use self::urls::SCHEMES;
-use self::urls::Servers;
 use super::config::Setting::{
     self, ConnectTimeout, Credentials, PoolSize, Prefix, ReplicaAcks, SkipCheck,
 };
@@ -60,12 +60,12 @@ pub(super) fn open_client(own: &Client, config: &StoreConfig) -> Result<Arc<dyn 
     ))
 }
 
-fn over(servers: Servers, config: &StoreConfig) -> Result<Arc<dyn Store>, LockError> {
+fn over(servers: Deployment, config: &StoreConfig) -> Result<Arc<dyn Store>, LockError> {
     let has_tls = match &servers {
-        Servers::One(info)
-        | Servers::Service { primary: info, .. }
-        | Servers::Cluster { like: info, .. } => is_tls(info),
-        Servers::Redlock(servers) => servers.iter().all(is_tls),
+        Deployment::One(info)
+        | Deployment::Service { primary: info, .. }
+        | Deployment::Cluster { template: info, .. } => is_tls(info),
+        Deployment::Redlock(servers) => servers.iter().all(is_tls),
     };
     if !has_tls {
         config
@@ -77,15 +77,15 @@ fn over(servers: Servers, config: &StoreConfig) -> Result<Arc<dyn Store>, LockEr
     let setup = Arc::new(Setup {
         // In Redlock, a request to a slow server outlives its caller. If a batch repeated it, it
         // could follow its own release.
-        has_batches: !matches!(servers, Servers::Redlock(_)),
-        in_cluster: matches!(servers, Servers::Cluster { .. }),
+        has_batches: !matches!(servers, Deployment::Redlock(_)),
+        in_cluster: matches!(servers, Deployment::Cluster { .. }),
         ..setup
     });
     let configure = |info| configure(info, &certificates);
     let target = |info| configure(info).map(Arc::new).map(Target::Server);
     Ok(match servers {
-        Servers::One(info) => over_one(target(info)?, setup),
-        Servers::Service {
+        Deployment::One(info) => over_one(target(info)?, setup),
+        Deployment::Service {
             name,
             sentinels,
             primary,
@@ -94,17 +94,17 @@ fn over(servers: Servers, config: &StoreConfig) -> Result<Arc<dyn Store>, LockEr
             let service = Service::new(name, sentinels?, configure(primary)?, setup.clone());
             over_one(Target::Service(Arc::new(service)), setup)
         }
-        Servers::Cluster { seeds, like } => Arc::new(RedisStore::new(
-            Cluster::new(seeds, configure(like)?, setup.clone()),
+        Deployment::Cluster { seeds, template } => Arc::new(RedisStore::new(
+            Cluster::new(seeds, configure(template)?, setup.clone()),
             setup,
         )),
-        Servers::Redlock(_) if config.replica_acks > 0 => {
+        Deployment::Redlock(_) if config.replica_acks > 0 => {
             return Err(invalid(
                 "replica_acks",
                 "over several servers a majority of them is what confirms a lock",
             ));
         }
-        Servers::Redlock(servers) => {
+        Deployment::Redlock(servers) => {
             let server = |info| Ok(Server::new(target(info)?, &setup));
             let servers: Result<_, LockError> = servers.into_iter().map(server).collect();
             Arc::new(Redlock::new(servers?, setup))

@@ -32,7 +32,7 @@ pub(crate) const SCHEMES: &[&str] = &[
     "valkey+unix",
 ];
 
-pub(super) enum Servers {
+pub(super) enum Deployment {
     One(ConnectionInfo),
     /// The address in `primary` doesn't matter.
     Service {
@@ -42,16 +42,16 @@ pub(super) enum Servers {
     },
     Cluster {
         seeds: Vec<Host>,
-        like: ConnectionInfo,
+        template: ConnectionInfo,
     },
     Redlock(Vec<ConnectionInfo>),
 }
 
-pub(super) fn parse(text: &str) -> Result<Servers, LockError> {
+pub(super) fn parse(text: &str) -> Result<Deployment, LockError> {
     let mut url = Url::split(text);
     let scheme = scheme(url.scheme)?;
     if scheme.ends_with("unix") {
-        return Ok(Servers::One(info(
+        return Ok(Deployment::One(info(
             &text.replacen(url.scheme, &scheme, 1),
             text.contains("protocol="),
         )?));
@@ -81,25 +81,21 @@ pub(super) fn parse(text: &str) -> Result<Servers, LockError> {
     };
     if topology.is_empty() {
         if hosts.contains(',') {
-            return Err(invalid(
-                "url",
+            return bad_url(
                 "several hosts are for `redis-sentinel://`, `redis-cluster://` and `redlock://`",
-            ));
+            );
         }
-        return Ok(Servers::One(server(&hosts)?));
+        return Ok(Deployment::One(server(&hosts)?));
     }
     if login.matches('@').count() > 1 {
-        return Err(invalid(
-            "url",
-            "user and password stand in front of all hosts, once, and an `@` in them is written `%40`",
-        ));
+        return bad_url(
+            "user and password stand in front of all hosts, once, and an `@` in them is written \
+             `%40`",
+        );
     }
     let hosts = Host::list(hosts, if topology == "sentinel" { 26379 } else { 6379 })?;
     if let Some(number) = repeated(&hosts) {
-        return Err(invalid(
-            "url",
-            format!("its server no. {number} stands there twice"),
-        ));
+        return bad_url(format!("its server no. {number} stands there twice"));
     }
     let first = || server(&hosts.first().map(Host::to_string).unwrap_or_default());
     match topology {
@@ -112,18 +108,17 @@ pub(super) fn parse(text: &str) -> Result<Servers, LockError> {
                 .iter()
                 .map(sentinel)
                 .collect::<Result<_, LockError>>()?;
-            Ok(Servers::Service {
+            Ok(Deployment::Service {
                 name: service_name(service)?,
                 sentinels,
                 primary: first()?,
             })
         }
-        "cluster" if !matches!(path, "" | "/" | "/0") => Err(invalid(
-            "url",
-            "a cluster has no databases but 0, so there can't be a number behind the hosts",
-        )),
-        "cluster" => Ok(Servers::Cluster {
-            like: first()?,
+        "cluster" if !matches!(path, "" | "/" | "/0") => {
+            bad_url("a cluster has no databases but 0, so there can't be a number behind the hosts")
+        }
+        "cluster" => Ok(Deployment::Cluster {
+            template: first()?,
             seeds: hosts,
         }),
         _ => quorum(
@@ -136,9 +131,9 @@ pub(super) fn parse(text: &str) -> Result<Servers, LockError> {
 }
 
 /// Reads the URLs of independent servers.
-pub(super) fn redlock(urls: &[String]) -> Result<Servers, LockError> {
+pub(super) fn redlock(urls: &[String]) -> Result<Deployment, LockError> {
     let server = |(url, number): (&String, usize)| match parse(unquoted(url))? {
-        Servers::One(info) => Ok(info),
+        Deployment::One(info) => Ok(info),
         _ => Err(invalid(
             "redlock",
             format!("server no. {number} of a Redlock is a service; name its servers one by one"),
@@ -158,23 +153,23 @@ pub(super) fn redlock(urls: &[String]) -> Result<Servers, LockError> {
     }
 }
 
+fn bad_url<T>(reason: impl Into<String>) -> Result<T, LockError> {
+    Err(invalid("url", reason))
+}
+
 /// Returns the scheme as `<transport>[-<topology>]`.
 fn scheme(given: &str) -> Result<String, LockError> {
     let scheme = given.to_ascii_lowercase();
     if !SCHEMES.contains(&scheme.as_str()) {
-        return Err(invalid(
-            "url",
+        return bad_url(
             "that of a Redis server must begin with `redis://`, `rediss://` or `redis+unix://`",
-        ));
+        );
     }
     let scheme = scheme
         .replacen("valkey", "redis", 1)
         .replacen("redlock", "redis-redlock", 1);
     if scheme.starts_with("rediss") && !cfg!(feature = "tls") {
-        return Err(invalid(
-            "url",
-            format!("`{scheme}://` needs the feature `tls` of distlock"),
-        ));
+        return bad_url(format!("`{scheme}://` needs the feature `tls` of distlock"));
     }
     Ok(scheme)
 }
@@ -182,17 +177,11 @@ fn scheme(given: &str) -> Result<String, LockError> {
 /// Removes what follows a `#`, and returns it.
 fn split_off_service<'a>(url: &mut Url<'a>, topology: &str) -> Result<&'a str, LockError> {
     if url.location.contains('@') {
-        return Err(invalid(
-            "url",
-            format!("it has an `@` behind its hosts; {ENCODE}"),
-        ));
+        return bad_url(format!("it has an `@` behind its hosts; {ENCODE}"));
     }
     if url.location.contains('#') && !url.query.is_empty() {
-        return Err(invalid(
-            "url",
-            format!(
-                "the query (`?..`) has to stand in front of the name of the service (`#..`); {ENCODE}"
-            ),
+        return bad_url(format!(
+            "the query (`?..`) has to stand in front of the name of the service (`#..`); {ENCODE}"
         ));
     }
     let part = if url.query.is_empty() {
@@ -203,25 +192,18 @@ fn split_off_service<'a>(url: &mut Url<'a>, topology: &str) -> Result<&'a str, L
     let (rest, service) = part.split_once('#').unwrap_or((part, ""));
     *part = rest;
     match service {
-        "insecure" if topology.is_empty() => Err(invalid("url", INSECURE)),
-        _ if service.contains('@') => Err(invalid(
-            "url",
-            format!("it has an `@` behind its `#`; {ENCODE}"),
-        )),
+        "insecure" if topology.is_empty() => bad_url(INSECURE),
+        _ if service.contains('@') => bad_url(format!("it has an `@` behind its `#`; {ENCODE}")),
         _ if service.is_empty() || topology == "sentinel" => Ok(service),
-        _ => Err(invalid(
-            "url",
-            "a name (`#..`) is for `redis-sentinel://`, where it is that of the service",
-        )),
+        _ => bad_url("a name (`#..`) is for `redis-sentinel://`, where it is that of the service"),
     }
 }
 
 fn service_name(name: &str) -> Result<String, LockError> {
     if name.is_empty() {
         let form = "`redis-sentinel://[user:password@]host[:port],..[/db]#service`";
-        return Err(invalid(
-            "url",
-            format!("the name of the service is missing: it has the form {form}"),
+        return bad_url(format!(
+            "the name of the service is missing: it has the form {form}"
         ));
     }
     // As Redis has it in the description of `sentinel monitor`.
@@ -229,10 +211,9 @@ fn service_name(name: &str) -> Result<String, LockError> {
         .chars()
         .all(|c| c.is_ascii_alphanumeric() || "._-".contains(c))
     {
-        return Err(invalid(
-            "url",
+        return bad_url(
             "the name of the service, behind `#`, may only have letters, digits, `.`, `-` and `_`",
-        ));
+        );
     }
     Ok(name.to_owned())
 }
@@ -262,12 +243,12 @@ fn repeated<T: PartialEq>(items: &[T]) -> Option<usize> {
     Some(items.iter().enumerate().position(is_repeated)? + 1)
 }
 
-fn quorum(all: Vec<ConnectionInfo>) -> Result<Servers, LockError> {
+fn quorum(all: Vec<ConnectionInfo>) -> Result<Deployment, LockError> {
     let servers = all.len();
     if servers < 3 {
         let reason = format!(
-            "it needs at least three independent servers, and there are {servers}: of fewer, none may fail. Add servers, \
-             or use one with `redis://`"
+            "it needs at least three independent servers, and there are {servers}: of fewer, none \
+             may fail. Add servers, or use one with `redis://`"
         );
         return Err(invalid("redlock", reason));
     }
@@ -284,5 +265,5 @@ fn quorum(all: Vec<ConnectionInfo>) -> Result<Servers, LockError> {
             "an even number of servers survives no more losses than one less would"
         );
     }
-    Ok(Servers::Redlock(all))
+    Ok(Deployment::Redlock(all))
 }

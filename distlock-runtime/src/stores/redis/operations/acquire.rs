@@ -22,24 +22,25 @@ use crate::stores::wait::waiters::Reply;
 
 /// How to ask for locks.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Ask {
+pub(crate) enum AcquireKind {
     /// No earlier request with these tokens is in doubt.
     First,
     /// An earlier request may have set the locks.
-    Again,
+    Retry,
     /// With a place in the lock's queue.
     Wait,
 }
 
 impl Connection {
     /// Acquires all locks, or none.
-    pub(crate) async fn acquire(&self, locks: &[Lock<'_>], ask: Ask) -> Result<Reply> {
-        let may_set = ask == Ask::First || ask == Ask::Again && !self.link.capabilities.has_scripts;
+    pub(crate) async fn acquire(&self, locks: &[Lock<'_>], kind: AcquireKind) -> Result<Reply> {
+        let may_set = kind == AcquireKind::First
+            || kind == AcquireKind::Retry && !self.link.capabilities.has_scripts;
         match locks {
             [lock] if may_set && !lock.fenced && !lock.idempotent && !lock.mode.is_shared() => {
                 self.set(lock).await
             }
-            [lock] => Box::pin(self.acquire_by_script(lock, ask)).await,
+            [lock] => Box::pin(self.acquire_by_script(lock, kind)).await,
             _ => Box::pin(self.acquire_all(locks)).await,
         }
     }
@@ -54,13 +55,13 @@ impl Connection {
             .arg("PX")
             .number(millis(lock.ttl));
         match self.send(&set, lock.timeout).await {
-            Ok(Answer::Okay) => Ok(Reply::Granted(Grant::default())),
-            Ok(Answer::Nil) if lock.next_try == WILL_QUEUE => Ok(Reply::Refused {
+            Ok(Value::Okay) => Ok(Reply::Granted(Grant::default())),
+            Ok(Value::Nil) if lock.next_try == WILL_QUEUE => Ok(Reply::Refused {
                 refusal: Refusal::by("another caller", Duration::ZERO),
                 ahead: None,
             }),
             // The future is in a box, so that only a refused request has to make room for it.
-            Ok(Answer::Nil) => Box::pin(self.ask_who_holds(&name, lock)).await,
+            Ok(Value::Nil) => Box::pin(self.query_holder(&name, lock)).await,
             Ok(other) => Err(self.unexpected(&other)),
             Err(error) => Err(self.explain(error)),
         }
@@ -69,37 +70,37 @@ impl Connection {
     /// Asks who holds a lock that was refused. The holder may change between the two requests. Then
     /// the answer is old, which does no harm: it is for people, and for the pause before the next
     /// try.
-    async fn ask_who_holds(&self, name: &Name<'_>, lock: &Lock<'_>) -> Result<Reply> {
+    async fn query_holder(&self, name: &Name<'_>, lock: &Lock<'_>) -> Result<Reply> {
         let begin = Time::now();
         // The value of another program may be megabytes long.
         let holder = Command::new("GETRANGE")
             .name(name, "")
             .number(0)
             .number(399);
-        let questions = [holder, Command::new("PTTL").name(name, "")];
+        let commands = [holder, Command::new("PTTL").name(name, "")];
         // The SET was refused, so a failure of these commands leaves nothing to undo.
         let explain = |error| self.explain(error).nothing_done();
-        let answers = self
-            .send_all(&questions, lock.timeout)
+        let replies = self
+            .send_all(&commands, lock.timeout)
             .await
             .map_err(explain)?;
-        if let Some(Err(error)) = answers.first()
+        if let Some(Err(error)) = replies.first()
             && is_wrong_type(error)
         {
             // Others may share the lock, and all their leases may have ended.
             return self
-                .acquire_by_script(&since(begin, lock), Ask::Again)
+                .acquire_by_script(&since(begin, lock), AcquireKind::Retry)
                 .await;
         }
-        let answers: Result<Vec<_>, _> = answers.into_iter().collect();
-        match answers.map_err(explain)?.as_slice() {
+        let replies: Result<Vec<_>, _> = replies.into_iter().collect();
+        match replies.map_err(explain)?.as_slice() {
             [found, remaining] => {
                 let found = self.text(found)?;
                 if is_value_of(lock, &found) {
                     // An earlier request has set it. Its lease has to start again.
                     let lock = since(begin, lock);
                     if self.link.capabilities.has_scripts {
-                        return self.acquire_by_script(&lock, Ask::Again).await;
+                        return self.acquire_by_script(&lock, AcquireKind::Retry).await;
                     }
                     let mut renewed = self.renew_without_scripts(&[lock], Time::now()).await;
                     if renewed.pop().unwrap_or_else(too_few)? == 1 {
@@ -108,18 +109,18 @@ impl Connection {
                 }
                 self.refused(&found, remaining, 0, false)
             }
-            other => Err(self.unexpected(&Answer::Array(other.to_vec()))),
+            other => Err(self.unexpected(&Value::Array(other.to_vec()))),
         }
     }
 
-    async fn acquire_by_script(&self, lock: &Lock<'_>, ask: Ask) -> Result<Reply> {
-        let script = match ask {
-            Ask::Wait => &WAIT,
+    async fn acquire_by_script(&self, lock: &Lock<'_>, kind: AcquireKind) -> Result<Reply> {
+        let script = match kind {
+            AcquireKind::Wait => &WAIT,
             _ if lock.mode.is_shared() => &SHARE,
             _ => &ACQUIRE,
         };
-        let answer = self.ask(script, lock).await?;
-        self.reply(&answer, from_ref(lock), ask).await
+        let reply = self.eval(script, lock).await?;
+        self.parse_reply(&reply, from_ref(lock), kind).await
     }
 
     async fn acquire_all(&self, locks: &[Lock<'_>]) -> Result<Reply> {
@@ -132,18 +133,23 @@ impl Connection {
             if has_result {
                 command
             } else {
-                self.in_batch(command, &ACQUIRE_ALL, first, false)
+                self.batchable(command, &ACQUIRE_ALL, first, false)
             }
         };
-        let answer = self.call(&ACQUIRE_ALL, command, timeout_of(locks)).await?;
-        self.reply(&answer, locks, Ask::Again).await
+        let reply = self.call(&ACQUIRE_ALL, command, timeout_of(locks)).await?;
+        self.parse_reply(&reply, locks, AcquireKind::Retry).await
     }
 
     /// Reads what a script answers that acquires locks.
-    async fn reply(&self, answer: &Answer, locks: &[Lock<'_>], ask: Ask) -> Result<Reply> {
-        match elements(answer) {
-            [] if *answer == Answer::Int(1) => Ok(Reply::Granted(Grant::default())),
-            [Answer::Int(1), token, Answer::Int(others)] => {
+    async fn parse_reply(
+        &self,
+        reply: &Value,
+        locks: &[Lock<'_>],
+        kind: AcquireKind,
+    ) -> Result<Reply> {
+        match elements(reply) {
+            [] if *reply == Value::Int(1) => Ok(Reply::Granted(Grant::default())),
+            [Value::Int(1), token, Value::Int(others)] => {
                 let fencing_token = if locks.first().is_some_and(|lock| lock.fenced) {
                     let parsed = self.text(token)?.parse().ok().and_then(FencingToken::new);
                     Some(parsed.ok_or_else(|| self.unexpected(token))?)
@@ -156,22 +162,22 @@ impl Connection {
                 }))
             }
             // A script answers with the length in place of a long result.
-            [Answer::Int(2), Answer::Int(bytes @ 0..), _] => {
-                self.replay(locks, usize::try_from(*bytes).unwrap_or(usize::MAX), ask)
+            [Value::Int(2), Value::Int(bytes @ 0..), _] => {
+                self.replay(locks, usize::try_from(*bytes).unwrap_or(usize::MAX), kind)
                     .await
             }
-            [Answer::Int(2), result, _] => Ok(Reply::Done(self.text(result)?)),
+            [Value::Int(2), result, _] => Ok(Reply::Done(self.text(result)?)),
             [
-                Answer::Int(0),
+                Value::Int(0),
                 holder,
                 remaining,
-                Answer::Int(index),
-                Answer::Int(first),
+                Value::Int(index),
+                Value::Int(first),
             ] => {
                 let index = usize::try_from(*index).unwrap_or_default();
                 self.refused(&self.text(holder)?, remaining, index, *first == 1)
             }
-            _ => Err(self.unexpected(answer)),
+            _ => Err(self.unexpected(reply)),
         }
     }
 
@@ -181,7 +187,7 @@ impl Connection {
         &'a self,
         locks: &'a [Lock<'a>],
         bytes: usize,
-        ask: Ask,
+        kind: AcquireKind,
     ) -> Boxed<'a, Result<Reply>> {
         Box::pin(async move {
             let Some(lock) = locks.iter().find(|lock| lock.idempotent) else {
@@ -189,7 +195,7 @@ impl Connection {
             };
             match self.download(lock, bytes).await? {
                 Some(result) => Ok(Reply::Done(result)),
-                None => self.acquire(locks, ask).await,
+                None => self.acquire(locks, kind).await,
             }
         })
     }
@@ -198,15 +204,15 @@ impl Connection {
     fn refused(
         &self,
         holder: &str,
-        remaining: &Answer,
+        remaining: &Value,
         index: usize,
         is_first: bool,
     ) -> Result<Reply> {
         let remaining = match remaining {
-            Answer::Int(-1) if holder.is_empty() => {
+            Value::Int(-1) if holder.is_empty() => {
                 return Err(StoreError::foreign("a value that is not a string").at(index));
             }
-            Answer::Int(-1) => {
+            Value::Int(-1) => {
                 let dots = if holder.chars().count() > 40 {
                     ".."
                 } else {
@@ -216,7 +222,7 @@ impl Connection {
                 return Err(StoreError::foreign(found).at(index));
             }
             // With -2, it expired between the two questions.
-            Answer::Int(millis) => Duration::from_millis(u64::try_from(*millis).unwrap_or(0)),
+            Value::Int(millis) => Duration::from_millis(u64::try_from(*millis).unwrap_or(0)),
             other => return Err(self.unexpected(other)),
         };
         let refusal = Refusal {

@@ -45,7 +45,7 @@ impl Connection {
 
 fn judge(info: &Info<'_>, replication: Replication) -> Vec<Finding> {
     let problems = info.problems();
-    let judged = |check, name, severity, good: String| match problems
+    let judged = |check, name, severity, good: &str| match problems
         .iter()
         .find(|(found, _)| *found == check)
     {
@@ -72,25 +72,20 @@ fn judge(info: &Info<'_>, replication: Replication) -> Vec<Finding> {
     } else {
         Severity::Warning
     };
-    let role = judged(
-        ServerCheck::Role,
-        "replicas",
-        Severity::Error,
-        String::new(),
-    );
+    let role = judged(ServerCheck::Role, "replicas", Severity::Error, "");
     let mut findings = vec![
-        judged(ServerCheck::Version, "version", age, version),
+        judged(ServerCheck::Version, "version", age, &version),
         judged(
             ServerCheck::Eviction,
             "eviction",
             eviction,
-            "`maxmemory-policy noeviction`".to_owned(),
+            "`maxmemory-policy noeviction`",
         ),
         judged(
             ServerCheck::Persistence,
             "persistence",
             Severity::Error,
-            "`appendonly yes`".to_owned(),
+            "`appendonly yes`",
         ),
         if role.severity == Severity::Ok {
             replicas(info, replication)

@@ -41,9 +41,9 @@ impl Connection {
     /// Runs a script that answers with a number. If the name holds something that is no lock, the
     /// answer is 0.
     pub(crate) async fn run(&self, script: &'static Script, lock: &Lock<'_>) -> Result<i64> {
-        match self.ask(script, lock).await {
+        match self.eval(script, lock).await {
             Err(error) if error.is_foreign() => Ok(0),
-            answer => self.number(&answer?),
+            reply => self.number(&reply?),
         }
     }
 
@@ -62,35 +62,35 @@ impl Connection {
         let command = |lock: &Lock<'_>, eval: fn(&Source) -> Command| {
             let script = script(lock);
             let command = script.command(eval(&script.source), lock, self.identity());
-            self.in_batch(command, &script.source, lock, false)
+            self.batchable(command, &script.source, lock, false)
         };
-        let answers = async {
+        let replies = async {
             let commands: Vec<_> = locks
                 .iter()
                 .map(|lock| command(lock, Source::by_hash))
                 .collect();
-            let mut answers = self.send_all(&commands, left()).await?;
+            let mut replies = self.send_all(&commands, left()).await?;
             // Only those are repeated whose script the server didn't know. A batch may have
             // answered for some, and a second release would find nothing.
-            let (missing, commands): (Vec<_>, Vec<_>) = answers
+            let (missing, commands): (Vec<_>, Vec<_>) = replies
                 .iter_mut()
                 .zip(locks)
-                .filter(|(answer, _)| answer.as_ref().is_err_and(is_noscript))
-                .map(|(answer, lock)| (answer, command(lock, Source::by_text)))
+                .filter(|(reply, _)| reply.as_ref().is_err_and(is_noscript))
+                .map(|(reply, lock)| (reply, command(lock, Source::by_text)))
                 .unzip();
             if !missing.is_empty() {
                 let resent = self.send_all(&commands, left()).await?;
-                for (answer, again) in missing.into_iter().zip(resent) {
-                    *answer = again;
+                for (reply, again) in missing.into_iter().zip(resent) {
+                    *reply = again;
                 }
             }
-            Ok(answers)
+            Ok(replies)
         };
-        match answers.await {
-            Ok(answers) => answers
+        match replies.await {
+            Ok(replies) => replies
                 .into_iter()
                 .zip(locks)
-                .map(|(answer, lock)| self.judge_one(answer, script(lock)))
+                .map(|(reply, lock)| self.int_reply(reply, script(lock)))
                 .collect(),
             Err(error) => vec![Err(self.explain(error)); locks.len()],
         }
@@ -98,12 +98,12 @@ impl Connection {
 
     /// The number that a script has answered. If the name holds something that is no lock, this
     /// is 0.
-    pub(crate) fn judge_one(
+    pub(crate) fn int_reply(
         &self,
-        answer: Result<Value, RedisError>,
+        reply: Result<Value, RedisError>,
         script: &Script,
     ) -> Result<i64> {
-        match answer.map_err(|error| self.endpoint.explain(error, Some(&script.source))) {
+        match reply.map_err(|error| self.endpoint.explain(error, Some(&script.source))) {
             Ok(value) => self.number(&value),
             Err(error) if error.is_foreign() => Ok(0),
             Err(error) => Err(error),
@@ -154,9 +154,9 @@ impl Connection {
         }
     }
 
-    pub(crate) async fn ask(&self, script: &'static Script, lock: &Lock<'_>) -> Result<Value> {
+    pub(crate) async fn eval(&self, script: &'static Script, lock: &Lock<'_>) -> Result<Value> {
         let command = |eval| {
-            self.in_batch(
+            self.batchable(
                 script.command(eval, lock, self.identity()),
                 &script.source,
                 lock,
@@ -175,16 +175,16 @@ impl Connection {
         timeout: Duration,
     ) -> Result<Value> {
         let begin = Time::now();
-        let mut answer = self.send(&command(script.by_hash()), timeout).await;
-        if answer.as_ref().is_err_and(is_noscript) {
+        let mut reply = self.send(&command(script.by_hash()), timeout).await;
+        if reply.as_ref().is_err_and(is_noscript) {
             let left = left(timeout, begin);
-            answer = self.send(&command(script.by_text()), left).await;
+            reply = self.send(&command(script.by_text()), left).await;
         }
-        answer.map_err(|error| self.endpoint.explain(error, Some(script)))
+        reply.map_err(|error| self.endpoint.explain(error, Some(script)))
     }
 
     /// Lets the command of a script join a batch. That has keys of several slots.
-    pub(crate) fn in_batch(
+    pub(crate) fn batchable(
         &self,
         mut command: Command,
         script: &'static Source,

@@ -27,7 +27,7 @@ impl Connection {
                 Err(error) if !error.is_transient() => self
                     .has_slots
                     .store(is_cross_slot(&error), Ordering::Relaxed),
-                answer => return Ok(self.refusals(&answer?)),
+                reply => return Ok(self.refusals(&reply?)),
             }
         }
         let mut commands: Vec<_> = locks
@@ -35,23 +35,23 @@ impl Connection {
             .map(|lock| command(HEARTBEAT.by_hash(), from_ref(lock)))
             .collect();
         let explain = |error| self.explain(error);
-        let mut answers = self.send_all(&commands, timeout).await.map_err(explain)?;
-        let unknown = answers
+        let mut replies = self.send_all(&commands, timeout).await.map_err(explain)?;
+        let unknown = replies
             .iter()
-            .position(|answer| answer.as_ref().is_err_and(is_noscript));
+            .position(|reply| reply.as_ref().is_err_and(is_noscript));
         if let Some((first, lock)) =
             unknown.and_then(|index| commands.get_mut(index).zip(locks.get(index)))
         {
             *first = command(HEARTBEAT.by_text(), from_ref(lock));
-            answers = self.send_all(&commands, timeout).await.map_err(explain)?;
+            replies = self.send_all(&commands, timeout).await.map_err(explain)?;
         }
-        Ok(answers
+        Ok(replies
             .into_iter()
-            .map(|answer| self.refusals(&answer.ok()?).pop()?)
+            .map(|reply| self.refusals(&reply.ok()?).pop()?)
             .collect())
     }
 
-    fn refusals(&self, answer: &Value) -> Refusals {
+    fn refusals(&self, reply: &Value) -> Refusals {
         let obstacle = |pair: &[Value]| {
             let [holder, Value::Int(remaining)] = pair else {
                 return None;
@@ -59,7 +59,7 @@ impl Connection {
             let remaining = Duration::from_millis(u64::try_from(*remaining).ok()?);
             Some(Refusal::by(owner(&self.text(holder).ok()?), remaining))
         };
-        answer
+        reply
             .as_sequence()
             .unwrap_or_default()
             .chunks(2)

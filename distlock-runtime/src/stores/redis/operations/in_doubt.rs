@@ -19,11 +19,11 @@ use crate::stores::wait::waiters::Reply;
 const MAX_CONNECTIONS: usize = 4;
 
 /// The requests in doubt of a store.
-pub(crate) struct InDoubt(ExpiringMap<Note>);
+pub(crate) struct InDoubt(ExpiringMap<Entry>);
 
 /// The requests in doubt for one lock.
 #[derive(Default)]
-struct Note {
+struct Entry {
     /// The connection of each request. Nothing if that is closed or hangs, so that it can prove
     /// nothing.
     requests: Vec<Option<Arc<Connection>>>,
@@ -32,11 +32,11 @@ struct Note {
 }
 
 /// A request for locks. If it is dropped without an answer, it is in doubt.
-pub(crate) struct Request<'a> {
+pub(crate) struct InFlight<'a> {
     in_doubt: &'a InDoubt,
     locks: &'a [Lock<'a>],
     /// The connection that the request went over, once it was sent.
-    pub(crate) over: Option<Arc<Connection>>,
+    pub(crate) sent_on: Option<Arc<Connection>>,
 }
 
 impl InDoubt {
@@ -49,14 +49,14 @@ impl InDoubt {
         !self.0.is_empty()
             && locks
                 .iter()
-                .any(|lock| self.0.change(lock, |note| note.is_some()))
+                .any(|lock| self.0.change(lock, |entry| entry.is_some()))
     }
 
-    pub(crate) fn begin<'a>(&'a self, locks: &'a [Lock<'a>]) -> Request<'a> {
-        Request {
+    pub(crate) fn begin<'a>(&'a self, locks: &'a [Lock<'a>]) -> InFlight<'a> {
+        InFlight {
             in_doubt: self,
             locks,
-            over: None,
+            sent_on: None,
         }
     }
 
@@ -72,16 +72,16 @@ impl InDoubt {
         // and its answer might get lost. Then `release` would find nothing, and the holder would
         // get an error although it never lost its lock.
         let mut held = release.await?.held;
-        let (connections, explains) = self.0.change(lock, |note| match note {
-            Some(note) => (note.connections(), note.explains(lock)),
-            None => (Vec::new(), Explains::Nothing),
+        let (connections, origin) = self.0.change(lock, |entry| match entry {
+            Some(entry) => (entry.connections(), entry.origin(lock)),
+            None => (Vec::new(), Origin::Unknown),
         });
         // If it is known what the lock came from, nobody has to wait for an old connection.
-        if !held || explains == Explains::Nothing {
+        if !held || origin == Origin::Unknown {
             held |= self.release_behind(&since(begin, lock), &connections).await;
         }
         if held {
-            self.0.change(lock, |note| Note::freed(note, explains));
+            self.0.change(lock, |entry| Entry::freed(entry, origin));
         }
         Ok(Released {
             held,
@@ -92,16 +92,16 @@ impl InDoubt {
     /// Returns whether one of the releases has found the lock.
     async fn release_behind(&self, lock: &Lock<'_>, connections: &[Arc<Connection>]) -> bool {
         let releases = connections.iter().map(async |connection| {
-            let answer = connection
+            let reply = connection
                 .release_behind(&Lock {
                     save: None,
                     ..*lock
                 })
                 .await;
-            let proves = !answer.as_ref().is_err_and(StoreError::is_unanswered);
+            let has_reply = !reply.as_ref().is_err_and(StoreError::is_unanswered);
             self.0
-                .change(lock, |note| Note::answered(note, connection, proves));
-            answer.is_ok_and(|freed| freed == 1)
+                .change(lock, |entry| Entry::resolve(entry, connection, has_reply));
+            reply.is_ok_and(|freed| freed == 1)
         });
         join_all(releases).await.contains(&true)
     }
@@ -109,49 +109,49 @@ impl InDoubt {
 
 /// Where a lock came from, if a release finds it held.
 #[derive(Clone, Copy, PartialEq, Eq)]
-enum Explains {
+enum Origin {
     /// From a request that was granted. Those in doubt may still come.
     Grant,
     /// From the only request in doubt.
     OnlyRequest,
-    Nothing,
+    Unknown,
 }
 
-impl Request<'_> {
+impl InFlight<'_> {
     /// Notes the end of the request. It stays in doubt if that was no answer.
-    pub(crate) fn ended(&mut self, reply: &Result<Reply>) {
+    pub(crate) fn finish(&mut self, reply: &Result<Reply>) {
         if reply.as_ref().is_err_and(StoreError::is_unanswered) {
             return;
         }
-        let Some(connection) = self.over.take().filter(|_| !self.in_doubt.0.is_empty()) else {
+        let Some(connection) = self.sent_on.take().filter(|_| !self.in_doubt.0.is_empty()) else {
             return;
         };
         let granted = matches!(reply, Ok(Reply::Granted(_)));
         for lock in self.locks {
-            self.in_doubt.0.change(lock, |note| {
-                Note::answered(note, &connection, true);
-                if let Some(note) = note {
-                    note.granted |= granted;
+            self.in_doubt.0.change(lock, |entry| {
+                Entry::resolve(entry, &connection, true);
+                if let Some(entry) = entry {
+                    entry.granted |= granted;
                 }
             });
         }
     }
 }
 
-impl Drop for Request<'_> {
+impl Drop for InFlight<'_> {
     fn drop(&mut self) {
-        let Some(connection) = self.over.take() else {
+        let Some(connection) = self.sent_on.take() else {
             return;
         };
         for lock in self.locks {
             self.in_doubt
                 .0
-                .change(lock, |note| note.get_or_insert_default().add(&connection));
+                .change(lock, |entry| entry.get_or_insert_default().add(&connection));
         }
     }
 }
 
-impl Note {
+impl Entry {
     fn add(&mut self, connection: &Arc<Connection>) {
         if self.connections().len() >= MAX_CONNECTIONS
             && let Some(oldest) = self.requests.iter_mut().find(|request| request.is_some())
@@ -176,44 +176,44 @@ impl Note {
     }
 
     /// Takes in an answer over a connection, or that there was none.
-    fn answered(note: &mut Option<Note>, connection: &Arc<Connection>, proves: bool) {
-        let Some(Note { requests, .. }) = note else {
+    fn resolve(entry: &mut Option<Entry>, connection: &Arc<Connection>, has_reply: bool) {
+        let Some(Entry { requests, .. }) = entry else {
             return;
         };
-        let is_over = |request: &Option<Arc<_>>| {
+        let is_sent_on = |request: &Option<Arc<_>>| {
             request
                 .as_ref()
-                .is_some_and(|over| Arc::ptr_eq(over, connection))
+                .is_some_and(|sent_on| Arc::ptr_eq(sent_on, connection))
         };
-        if proves {
-            requests.retain(|request| !is_over(request));
+        if has_reply {
+            requests.retain(|request| !is_sent_on(request));
         } else {
-            for request in requests.iter_mut().filter(|request| is_over(request)) {
+            for request in requests.iter_mut().filter(|request| is_sent_on(request)) {
                 *request = None;
             }
         }
         if requests.is_empty() {
-            *note = None;
+            *entry = None;
         }
     }
 
-    fn explains(&self, lock: &Lock<'_>) -> Explains {
+    fn origin(&self, lock: &Lock<'_>) -> Origin {
         match self.requests.as_slice() {
-            _ if self.granted => Explains::Grant,
+            _ if self.granted => Origin::Grant,
             // A waiter may have been handed the lock, while its request is still in flight.
-            [_] if !lock.waits => Explains::OnlyRequest,
-            _ => Explains::Nothing,
+            [_] if !lock.waits => Origin::OnlyRequest,
+            _ => Origin::Unknown,
         }
     }
 
     /// Takes in that the lock was held, and is free now.
-    fn freed(note: &mut Option<Note>, explains: Explains) {
-        if explains == Explains::OnlyRequest {
-            *note = None;
-        } else if explains == Explains::Grant
-            && let Some(note) = note
+    fn freed(entry: &mut Option<Entry>, origin: Origin) {
+        if origin == Origin::OnlyRequest {
+            *entry = None;
+        } else if origin == Origin::Grant
+            && let Some(entry) = entry
         {
-            note.granted = false;
+            entry.granted = false;
         }
     }
 }

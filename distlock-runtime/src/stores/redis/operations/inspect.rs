@@ -33,9 +33,9 @@ impl Connection {
         script: &'static Script,
         lock: &Lock<'_>,
     ) -> Result<LockStatus> {
-        let answer = self.ask(script, lock).await?;
+        let reply = self.eval(script, lock).await?;
         let (holders, waiters, result): (Callers, Callers, i64) =
-            from_redis_value_ref(&answer).map_err(|_| self.unexpected(&answer))?;
+            from_redis_value_ref(&reply).map_err(|_| self.unexpected(&reply))?;
         let mut status = LockStatus::new(lock.key);
         for (kind, value, remaining) in &holders {
             let remaining = duration(*remaining).ok_or_else(|| {
@@ -75,9 +75,9 @@ impl Connection {
             .arg(&pattern)
             .arg("COUNT")
             .number(COUNT);
-        let answer = self.request(&scan, timeout).await?;
+        let reply = self.request(&scan, timeout).await?;
         let (next, found): (u64, Vec<Vec<u8>>) =
-            from_redis_value_ref(&answer).map_err(|_| self.unexpected(&answer))?;
+            from_redis_value_ref(&reply).map_err(|_| self.unexpected(&reply))?;
         let key = |name: &Vec<u8>| {
             Some(decode_hash_tag(
                 str::from_utf8(name)

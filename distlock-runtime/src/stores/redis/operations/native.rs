@@ -9,7 +9,7 @@ use crate::clock::Time;
 use crate::store::Lock;
 use crate::stores::Result;
 use crate::stores::redis::protocol::command::Command;
-use crate::stores::redis::protocol::errors::is_refusal;
+use crate::stores::redis::protocol::errors::is_unsupported;
 use crate::stores::redis::protocol::scripts::{FREE_UNWAITED, millis};
 use crate::stores::redis::transport::connection::{Connection, left, timeout_of};
 
@@ -23,10 +23,10 @@ impl Connection {
         {
             match self.send(&delete, lock.timeout).await {
                 // Our user may lack the right, or a proxy may not know the command.
-                Err(error) if is_refusal(&error) => {
+                Err(error) if is_unsupported(&error) => {
                     self.refuses_native.store(true, Ordering::Relaxed);
                 }
-                answer => return self.judge_one(answer, &FREE_UNWAITED),
+                reply => return self.int_reply(reply, &FREE_UNWAITED),
             }
         }
         self.run(&FREE_UNWAITED, lock).await
@@ -49,9 +49,9 @@ impl Connection {
                 .number(millis(lock.ttl))
         };
         let renewals: Vec<_> = locks.iter().map(renew).collect();
-        let was_set = |answer| match answer {
-            Ok(Answer::Okay) => Ok(1),
-            Ok(Answer::Nil) => Ok(0),
+        let was_set = |reply| match reply {
+            Ok(Value::Okay) => Ok(1),
+            Ok(Value::Nil) => Ok(0),
             Ok(other) => Err(self.unexpected(&other)),
             Err(error) => Err(self.explain(error)),
         };
@@ -59,7 +59,7 @@ impl Connection {
             .send_all(&renewals, left(timeout_of(locks), begin))
             .await
         {
-            Ok(answers) => answers.into_iter().map(was_set).collect(),
+            Ok(replies) => replies.into_iter().map(was_set).collect(),
             Err(error) => vec![Err(self.explain(error)); locks.len()],
         }
     }

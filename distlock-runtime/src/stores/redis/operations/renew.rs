@@ -11,12 +11,12 @@ use crate::stores::Result;
 use crate::stores::redis::protocol::scripts::{RENEW_ALL, renew_all, renewal};
 use crate::stores::redis::transport::connection::{Connection, left, timeout_of};
 
-type Answers = Vec<Result<i64>>;
+type Replies = Vec<Result<i64>>;
 
 impl Connection {
     /// Renews exclusive locks in one command, and each share by its own. In a cluster each lock has
     /// its own command, since one command can't name several slots.
-    pub(crate) async fn renew(&self, locks: &[Lock<'_>], begin: Time) -> Answers {
+    pub(crate) async fn renew(&self, locks: &[Lock<'_>], begin: Time) -> Replies {
         if !self.link.capabilities.has_scripts {
             return self.renew_without_scripts(locks, begin).await;
         }
@@ -36,22 +36,20 @@ impl Connection {
         // The answers get the order of the locks.
         let mut exclusive = exclusive.into_iter();
         let mut shared = shared.into_iter();
-        let answers = locks.iter().map(|lock| {
+        let replies = locks.iter().map(|lock| {
             if is_exclusive(lock) {
                 exclusive.next()
             } else {
                 shared.next()
             }
         });
-        answers
-            .map(|answer| answer.unwrap_or_else(too_few))
-            .collect()
+        replies.map(|reply| reply.unwrap_or_else(too_few)).collect()
     }
 
-    async fn renew_together(&self, locks: &[Lock<'_>], begin: Time) -> Answers {
+    async fn renew_together(&self, locks: &[Lock<'_>], begin: Time) -> Replies {
         let command = |eval| renew_all(eval, locks, self.identity());
         let left = left(timeout_of(locks), begin);
-        let answers = match self.call(&RENEW_ALL, command, left).await {
+        let replies = match self.call(&RENEW_ALL, command, left).await {
             Ok(lost) => self
                 .renewed_except(&lost, locks.len())
                 .ok_or_else(|| self.unexpected(&lost)),
@@ -61,21 +59,21 @@ impl Connection {
             }
             Err(error) => Err(error),
         };
-        answers.unwrap_or_else(|error| vec![Err(error); locks.len()])
+        replies.unwrap_or_else(|error| vec![Err(error); locks.len()])
     }
 
     /// Reads the answer of `RENEW_ALL`. Returns `None` if it is malformed.
-    fn renewed_except(&self, lost: &Value, locks: usize) -> Option<Answers> {
+    fn renewed_except(&self, lost: &Value, locks: usize) -> Option<Replies> {
         let Value::Array(lost) = lost else {
             return None;
         };
-        let mut answers = vec![Ok(1); locks];
+        let mut replies = vec![Ok(1); locks];
         for pair in lost.chunks(2) {
             let [Value::Int(index), why] = pair else {
                 return None;
             };
-            *answers.get_mut(usize::try_from(*index).ok()?)? = self.number(why);
+            *replies.get_mut(usize::try_from(*index).ok()?)? = self.number(why);
         }
-        Some(answers)
+        Some(replies)
     }
 }

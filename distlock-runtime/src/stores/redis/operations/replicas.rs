@@ -31,7 +31,7 @@ pub(crate) struct Replicas {
 type Write = fn(&Lock<'_>) -> &'static Script;
 
 /// What is ready before a lock is asked for.
-pub(crate) struct Ready {
+pub(crate) struct AckRoute {
     /// Where the request for confirmation will go.
     connection: Arc<Connection>,
     pub(crate) sent: Time,
@@ -39,9 +39,9 @@ pub(crate) struct Ready {
 
 impl Replicas {
     /// Opens the connection over which replicas will be asked.
-    pub(crate) async fn connect(&self, timeout: Duration) -> Result<Ready> {
+    pub(crate) async fn connect(&self, timeout: Duration) -> Result<AckRoute> {
         let connection = self.pool.get(timeout).await?;
-        Ok(Ready {
+        Ok(AckRoute {
             connection,
             sent: Time::now(),
         })
@@ -51,21 +51,24 @@ impl Replicas {
     pub(crate) async fn confirm(
         &self,
         write: Write,
-        ready: &Ready,
+        route: &AckRoute,
         locks: &[Lock<'_>],
     ) -> Result<()> {
-        let left = || left(timeout_of(locks), ready.sent);
-        match self.ask(write, &ready.connection, locks, left()).await {
+        let left = || left(timeout_of(locks), route.sent);
+        match self
+            .join_batch(write, &route.connection, locks, left())
+            .await
+        {
             // The server may have closed an idle connection.
             Err(interrupted) if interrupted.is_interrupted() => {
                 let connection = self.pool.get(left()).await?;
-                self.ask(write, &connection, locks, left()).await
+                self.join_batch(write, &connection, locks, left()).await
             }
-            answer => answer,
+            reply => reply,
         }
     }
 
-    async fn ask(
+    async fn join_batch(
         &self,
         write: Write,
         connection: &Connection,
@@ -82,16 +85,16 @@ impl Replicas {
                 script.command(script.source.by_text(), lock, connection.identity()),
             )
         });
-        let place = connection.acks.join(renewals.collect());
+        let member = connection.acks.join(renewals.collect());
         let (wait, limit) = split_timeout(timeout);
-        let Ok(_turn) = tokio::time::timeout(limit, connection.acks.turn.lock()).await else {
-            return Err(self.silent(connection, wait));
+        let Ok(_leader) = tokio::time::timeout(limit, connection.acks.leader.lock()).await else {
+            return Err(self.timed_out(connection, wait));
         };
-        if let Some(answer) = place.answer() {
-            return answer;
+        if let Some(reply) = member.take_result() {
+            return reply;
         }
-        let asked = self.ask_for_all(connection, left(timeout, begin)).await;
-        place.answer().unwrap_or(asked)
+        let sent = self.send_batch(connection, left(timeout, begin)).await;
+        member.take_result().unwrap_or(sent)
     }
 
     /// Renews the locks of all callers in the batch, and waits for replicas, all in one pipeline.
@@ -102,50 +105,50 @@ impl Replicas {
     ///
     /// If too few replicas confirm, only the caller that asks gets this answer. The others may have
     /// time left.
-    async fn ask_for_all(&self, connection: &Connection, timeout: Duration) -> Result<()> {
-        let (patience, timeout) = split_timeout(timeout);
-        let askers = connection.acks.askers();
-        let renewals = askers
+    async fn send_batch(&self, connection: &Connection, timeout: Duration) -> Result<()> {
+        let (wait_time, timeout) = split_timeout(timeout);
+        let members = connection.acks.members();
+        let renewals = members
             .iter()
-            .flat_map(|asker| &asker.renewals)
+            .flat_map(|member| &member.renewals)
             .map(|(_, renewal)| renewal.clone());
         let wait = Command::new("WAIT")
             .number(u64::from(self.count))
-            .number(millis(patience));
+            .number(millis(wait_time));
         let commands: Vec<_> = renewals.chain([wait]).collect();
-        let mut answers = match connection.send_all(&commands, timeout).await {
-            Ok(answers) => answers,
-            Err(error) if error.is_timeout() => return Err(self.silent(connection, patience)),
+        let mut replies = match connection.send_all(&commands, timeout).await {
+            Ok(replies) => replies,
+            Err(error) if error.is_timeout() => return Err(self.timed_out(connection, wait_time)),
             Err(error) => return Err(connection.explain(error)),
         };
-        let enough = match answers.pop().unwrap_or(Ok(Value::Nil)) {
+        let enough = match replies.pop().unwrap_or(Ok(Value::Nil)) {
             Ok(Value::Int(count)) if count >= i64::from(self.count) => Ok(()),
             Ok(Value::Int(count)) => Err(StoreError::transient(format!(
                 "{count} of {} replicas of {} confirmed the lock within {}ms, so it does not count",
                 self.count,
                 connection.address(),
-                patience.as_millis()
+                wait_time.as_millis()
             ))),
             Ok(other) => Err(connection.unexpected(&other)),
             Err(error) => Err(connection.explain(error)),
         };
-        let mut answers = answers.into_iter();
-        for asker in askers {
-            match are_held(connection, &asker.renewals, answers.by_ref()) {
+        let mut replies = replies.into_iter();
+        for member in members {
+            match are_held(connection, &member.renewals, replies.by_ref()) {
                 Ok(()) if enough.is_err() => {}
-                answer => asker.settle(answer),
+                reply => member.settle(reply),
             }
         }
         enough
     }
 
-    fn silent(&self, connection: &Connection, patience: Duration) -> StoreError {
+    fn timed_out(&self, connection: &Connection, wait_time: Duration) -> StoreError {
         StoreError::unanswered(format!(
             "{} did not say in time how many of {} replicas confirmed the lock within {}ms, so it \
              does not count",
             connection.address(),
             self.count,
-            patience.as_millis()
+            wait_time.as_millis()
         ))
     }
 }
@@ -154,12 +157,12 @@ impl Replicas {
 fn are_held(
     connection: &Connection,
     renewals: &[Renewal],
-    answers: &mut impl Iterator<Item = Result<Value, RedisError>>,
+    replies: &mut impl Iterator<Item = Result<Value, RedisError>>,
 ) -> Result<()> {
     // All answers are taken, so that the next caller finds its own.
-    let answers: Vec<_> = renewals.iter().zip(answers).collect();
-    for ((script, _), renewed) in answers {
-        if connection.judge_one(renewed, script)? != 1 {
+    let replies: Vec<_> = renewals.iter().zip(replies).collect();
+    for ((script, _), renewed) in replies {
+        if connection.int_reply(renewed, script)? != 1 {
             let text = format!(
                 "a lock was gone from {} before replicas confirmed it",
                 connection.address()

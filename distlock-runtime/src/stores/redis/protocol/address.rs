@@ -19,9 +19,9 @@ impl Host {
     }
 
     /// This address with the settings in `like`. The address in `like` doesn't matter.
-    pub(crate) fn with_settings(&self, like: &ConnectionInfo) -> ConnectionInfo {
+    pub(crate) fn with_settings(&self, template: &ConnectionInfo) -> ConnectionInfo {
         let Host { name: host, port } = self.clone();
-        let at = match like.addr().clone() {
+        let at = match template.addr().clone() {
             ConnectionAddr::TcpTls {
                 insecure,
                 tls_params,
@@ -34,7 +34,7 @@ impl Host {
             },
             _ => ConnectionAddr::Tcp(host, port),
         };
-        like.clone().set_addr(at)
+        template.clone().set_addr(at)
     }
 }
 

@@ -10,7 +10,7 @@ use std::sync::LazyLock;
 
 use super::command::BatchScript;
 use super::scripts::{ACQUIRE, ACQUIRE_ALL, RELEASE, SHARE, Source};
-use super::value::has_sign;
+use super::value::has_wait_flag;
 use crate::store::Lock;
 
 type Lazy = LazyLock<BatchScript>;
@@ -20,7 +20,7 @@ static ACQUIRING: Lazy = Lazy::new(|| BatchScript {
     ..script(include_str!("scripts/batches/acquire.lua"), &ACQUIRE.source)
 });
 static ACQUIRING_ALL: Lazy = Lazy::new(|| BatchScript {
-    is_own: |place| place >= 6,
+    is_own: |index| index >= 6,
     ..script(
         include_str!("scripts/batches/acquire_all.lua"),
         &ACQUIRE_ALL,
@@ -30,7 +30,7 @@ static SHARING: Lazy =
     Lazy::new(|| script(include_str!("scripts/batches/share.lua"), &SHARE.source));
 static RELEASING: Lazy = Lazy::new(|| BatchScript {
     has_key: is_lock_or_result,
-    is_own: |place| matches!(place, 0 | 3),
+    is_own: |index| matches!(index, 0 | 3),
     ..script(include_str!("scripts/batches/release.lua"), &RELEASE.source)
 });
 static RELEASING_SHARES: Lazy = Lazy::new(|| {
@@ -40,8 +40,8 @@ static RELEASING_SHARES: Lazy = Lazy::new(|| {
     )
 });
 
-fn is_lock_or_result(place: usize) -> bool {
-    place == 0 || place == 3
+fn is_lock_or_result(index: usize) -> bool {
+    index == 0 || index == 3
 }
 
 fn script(text: &str, single: &'static Source) -> BatchScript {
@@ -51,7 +51,7 @@ fn script(text: &str, single: &'static Source) -> BatchScript {
         text,
         is_release: std::ptr::eq(single, &raw const RELEASE.source),
         has_key: |_| true,
-        is_own: |place| place == 0,
+        is_own: |index| index == 0,
     }
 }
 
@@ -70,7 +70,7 @@ pub(crate) fn of(
         // One lock without a result comes here only because others wait.
         (
             &RELEASING,
-            has_sign(lock) && (lock.save.is_some() || !is_only),
+            has_wait_flag(lock) && (lock.save.is_some() || !is_only),
         )
     } else if is(&ACQUIRE.source) {
         // A caller that has asked before may have a reservation to use up.

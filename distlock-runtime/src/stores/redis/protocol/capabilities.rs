@@ -28,13 +28,13 @@ enum Deletes {
 }
 
 impl Capabilities {
-    pub(crate) const OF_ANY_SERVER: Capabilities = Capabilities {
+    pub(crate) const BASELINE: Capabilities = Capabilities {
         deletes: Deletes::ByScript,
         has_scripts: true,
         is_standalone: false,
     };
 
-    pub(crate) fn of(hello: &Answer) -> Capabilities {
+    pub(crate) fn of(hello: &Value) -> Capabilities {
         let is_valkey = text(hello, "server").as_deref() == Some("valkey");
         let is_at_least =
             |version| text(hello, "version").is_some_and(|found| !older_than(&found, version));
@@ -44,7 +44,7 @@ impl Capabilities {
             _ => Deletes::ByScript,
         };
         let has_lua = || match field(hello, "modules") {
-            Some(Answer::Array(modules)) => modules
+            Some(Value::Array(modules)) => modules
                 .iter()
                 .any(|module| text(module, "name").as_deref() == Some("lua")),
             _ => true,
@@ -66,11 +66,11 @@ impl Capabilities {
     }
 }
 
-fn field<'a>(fields: &'a Answer, name: &str) -> Option<&'a Answer> {
+fn field<'a>(fields: &'a Value, name: &str) -> Option<&'a Value> {
     let is_named =
-        |field: &Answer| matches!(field, Answer::BulkString(bytes) if bytes == name.as_bytes());
+        |field: &Value| matches!(field, Value::BulkString(bytes) if bytes == name.as_bytes());
     match fields {
-        Answer::Map(pairs) => pairs
+        Value::Map(pairs) => pairs
             .iter()
             .find(|(field, _)| is_named(field))
             .map(|(_, value)| value),
@@ -78,9 +78,9 @@ fn field<'a>(fields: &'a Answer, name: &str) -> Option<&'a Answer> {
     }
 }
 
-fn text(fields: &Answer, name: &str) -> Option<String> {
+fn text(fields: &Value, name: &str) -> Option<String> {
     match field(fields, name)? {
-        Answer::BulkString(bytes) => Some(String::from_utf8_lossy(bytes).into_owned()),
+        Value::BulkString(bytes) => Some(String::from_utf8_lossy(bytes).into_owned()),
         _ => None,
     }
 }

@@ -36,8 +36,8 @@ pub(crate) fn explain(error: RedisError, address: &str) -> StoreError {
             StoreError::permanent(text)
         }
         ErrorKind::Extension if error.code() == Some("NOFENCE") => StoreError::permanent(format!(
-            "`{}` holds no fencing token, or one more than a day ahead of the server's clock; if that clock is right, \
-             delete the key",
+            "`{}` holds no fencing token, or one more than a day ahead of the server's clock; if \
+             that clock is right, delete the key",
             error.detail().unwrap_or_default()
         )),
         _ if matches!(error.code(), Some("WRONGPASS" | "NOAUTH" | "DENIED")) => {
@@ -61,9 +61,13 @@ pub(crate) fn explain(error: RedisError, address: &str) -> StoreError {
 const QUOTED: &str = ", with args beginning with";
 
 /// What the server says, without the part of the request that it quotes.
-fn said(error: &RedisError) -> Option<&str> {
+fn unquoted(error: &RedisError) -> Option<&str> {
     let detail = error.detail()?;
-    Some(detail.split_once(QUOTED).map_or(detail, |(said, _)| said))
+    Some(
+        detail
+            .split_once(QUOTED)
+            .map_or(detail, |(detail, _)| detail),
+    )
 }
 
 /// Explains the error of a command, and names the right that our user lacks. We know it better than
@@ -79,7 +83,8 @@ pub(crate) fn explain_with(
         .any(|text| mentions(&error, text));
     if is_unknown && let Some(command) = failed_command(&error, script) {
         let text = format!(
-            "{address} doesn't allow `{command}` in scripts, which this lock needs; see docs/stores/redis.md"
+            "{address} doesn't allow `{command}` in scripts, which this lock needs; see \
+             docs/stores/redis.md"
         );
         return StoreError::permanent(text).with_source(error);
     }
@@ -178,7 +183,8 @@ fn describe(error: &RedisError, address: &str) -> String {
         return format!("{address} wants a password, as in `redis://user:password@host` (NOAUTH)");
     }
     if is_about_certificates(error) {
-        let fix = "check the URL's `cacert`, `cert` and `key`, or `root_certificates` and `client_certificate` of the builder";
+        let fix = "check the URL's `cacert`, `cert` and `key`, or `root_certificates` and \
+                   `client_certificate` of the builder";
         return format!(
             "{address} can't be trusted, or does not trust us: {error}{}; {fix}",
             certificates::hint(&error.to_string())
@@ -187,20 +193,23 @@ fn describe(error: &RedisError, address: &str) -> String {
     if error.is_io_error() {
         return format!("the connection to {address} broke or could not be made ({error})");
     }
-    match (error.code(), said(error)) {
+    match (error.code(), unquoted(error)) {
         (Some("MOVED"), Some(detail)) => {
             format!(
-                "{address} is a node of a cluster, which is connected to by `redis-cluster://`: it answered MOVED {detail}"
+                "{address} is a node of a cluster, which is connected to by `redis-cluster://`: it \
+                 answered MOVED {detail}"
             )
         }
         (Some("NOPERM"), Some(detail)) => {
             format!(
-                "{address} refused our user, who lacks a right: {detail}; docs/stores/redis.md lists all that are needed"
+                "{address} refused our user, who lacks a right: {detail}; docs/stores/redis.md \
+                 lists all that are needed"
             )
         }
         (_, Some(detail)) if detail.contains("scripting engine") => {
             format!(
-                "{address} runs no scripts, which this lock needs: load Valkey's module for Lua ({detail})"
+                "{address} runs no scripts, which this lock needs: load Valkey's module for Lua \
+                 ({detail})"
             )
         }
         (_, Some(detail)) if detail.contains("cluster support disabled") => {
@@ -249,7 +258,8 @@ pub(crate) fn with_hint_at_start(error: RedisError, address: &ConnectionAddr) ->
         return error;
     }
     let hint = if matches!(address, ConnectionAddr::TcpTls { .. }) {
-        "as it does where the server misses or does not trust our certificate, see `client_certificate`"
+        "as it does where the server misses or does not trust our certificate, see \
+         `client_certificate`"
     } else {
         "as it does where the server has as many clients as its `maxclients` allows, or wants TLS"
     };
@@ -279,7 +289,7 @@ pub(crate) fn is_noscript(error: &RedisError) -> bool {
 }
 
 /// Whether the server doesn't know a command, or doesn't let our user run it.
-pub(crate) fn is_refusal(error: &RedisError) -> bool {
+pub(crate) fn is_unsupported(error: &RedisError) -> bool {
     error.kind() == ErrorKind::Server(ServerErrorKind::NoPerm) || mentions(error, "unknown command")
 }
 

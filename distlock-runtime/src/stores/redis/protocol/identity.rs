@@ -43,7 +43,7 @@ impl Identity {
         format!("{}waiter:{}", self.prefix, self.name)
     }
 
-    pub(crate) fn saw(&self, token: Option<FencingToken>) {
+    pub(crate) fn observe(&self, token: Option<FencingToken>) {
         if let Some(token) = token {
             self.highest_fence.fetch_max(token.get(), Ordering::Relaxed);
         }

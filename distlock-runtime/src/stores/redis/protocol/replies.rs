@@ -76,7 +76,7 @@ fn scalar(line: &[u8]) -> Option<Value> {
 }
 
 fn number<T: FromStr>(line: &[u8]) -> Option<T> {
-    std::str::from_utf8(line)
+    str::from_utf8(line)
         .ok()?
         .strip_suffix("\r\n")?
         .parse()

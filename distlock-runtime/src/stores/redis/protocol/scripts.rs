@@ -9,10 +9,10 @@ use crate::FencingToken;
 use crate::store::{Lock, LockMode, Save};
 
 /// For how long a waiting caller may be silent before others pass it.
-pub(crate) const PATIENCE: Duration = Duration::from_secs(1);
+const PATIENCE: Duration = Duration::from_secs(1);
 
 /// For how long a waiting caller may be silent before it loses its place.
-const SILENCE: Duration = Duration::from_secs(10);
+const MAX_SILENCE: Duration = Duration::from_secs(10);
 
 pub(crate) static ACQUIRE: Script = Script {
     source: Source::new(include_str!("scripts/acquire.lua")),
@@ -39,7 +39,7 @@ pub(crate) static WAIT: Script = Script {
         command
             .ttl_and_fence(lock, identity)
             .arg(&identity.name)
-            .number(millis(SILENCE))
+            .number(millis(MAX_SILENCE))
             .mode(lock.mode)
     },
 };
@@ -306,7 +306,7 @@ pub(crate) fn heartbeat(
         .iter()
         .fold(eval.key_count(4 * locks.len()), keys)
         .arg(&identity.name)
-        .number(millis(SILENCE))
+        .number(millis(MAX_SILENCE))
         .number(millis(extra.min(PATIENCE)));
     locks.iter().fold(command, |command, lock| {
         command

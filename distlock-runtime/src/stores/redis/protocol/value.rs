@@ -26,12 +26,12 @@ fn parts<'a>(lock: &Lock<'a>, digits: &'a mut itoa::Buffer) -> [&'a str; 6] {
         time,
         "/",
         lock.owner,
-        if has_sign(lock) { "/" } else { "" },
+        if has_wait_flag(lock) { "/" } else { "" },
     ]
 }
 
 /// Whether the value of a lock says if others wait.
-pub(crate) fn has_sign(lock: &Lock<'_>) -> bool {
+pub(crate) fn has_wait_flag(lock: &Lock<'_>) -> bool {
     lock.mode == LockMode::Exclusive && !lock.waits
 }
 

@@ -23,7 +23,7 @@ use super::server::{Server, Servers};
 use crate::FencingToken;
 use crate::store::{Answer, Boxed, Finding, Lock, Released, Renewed, StoreError};
 use crate::stores::Result;
-use crate::stores::redis::operations::acquire::Ask;
+use crate::stores::redis::operations::acquire::AcquireKind;
 use crate::stores::redis::transport::connection::{Connection, time_to_connect};
 use crate::stores::redis::transport::pool::Pool;
 use crate::stores::wait::heartbeats::{Refusals, SendHeartbeats};
@@ -34,7 +34,7 @@ use crate::sync::Mutex;
 impl Cluster {
     /// Sends each node the request for its locks. If a node names another one for a lock, the lock
     /// is asked for alone. So a failing node delays no answers about the locks of others.
-    async fn ask_nodes<T: Send>(
+    async fn fan_out<T: Send>(
         &self,
         locks: &[Lock<'_>],
         answer: Answer<'_, T>,
@@ -45,17 +45,17 @@ impl Cluster {
             let alone = match node {
                 Some(node) => {
                     let redirected = Mutex::new(Vec::new());
-                    let heard = |index, outcome: Result<T>| {
+                    let on_reply = |index, outcome: Result<T>| {
                         if outcome.as_ref().is_err_and(StoreError::is_transient) {
-                            self.hurry();
+                            self.refresh_soon();
                         }
                         if outcome.as_ref().err().and_then(Redirect::of).is_some() {
                             redirected.lock().push(index);
                         } else {
-                            answer(part.place(index), outcome);
+                            answer(part.outer_index(index), outcome);
                         }
                     };
-                    all(&node, &part.locks, &heard).await;
+                    all(&node, &part.locks, &on_reply).await;
                     redirected.into_inner()
                 }
                 None => (0..part.locks.len()).collect(),
@@ -63,9 +63,9 @@ impl Cluster {
             let alone = alone
                 .iter()
                 .filter_map(|index| Some((*index, part.locks.get(*index)?)));
-            join_all(
-                alone.map(async |(index, lock)| answer(part.place(index), one(self, lock).await)),
-            )
+            join_all(alone.map(async |(index, lock)| {
+                answer(part.outer_index(index), one(self, lock).await);
+            }))
             .await;
         });
         join_all(parts).await;
@@ -74,12 +74,12 @@ impl Cluster {
     /// Divides locks by their nodes. Some nodes may be unknown.
     fn by_node<'a>(&self, locks: &[Lock<'a>]) -> Vec<(Option<Arc<Server>>, Part<'a>)> {
         let mut nodes = BTreeMap::new();
-        for (place, lock) in locks.iter().enumerate() {
+        for (index, lock) in locks.iter().enumerate() {
             let owner = self.trusted_owner(slot(lock.key));
             let (_, part) = nodes
                 .entry(owner.as_ref().map(Arc::as_ptr))
                 .or_insert((owner, Part::default()));
-            part.push(place, *lock);
+            part.push(index, *lock);
         }
         nodes.into_values().collect()
     }
@@ -131,18 +131,18 @@ impl Servers for Cluster {
     async fn acquire(
         &self,
         locks: &[Lock<'_>],
-        ask: Ask,
-        over: &mut Option<Arc<Connection>>,
+        kind: AcquireKind,
+        sent_on: &mut Option<Arc<Connection>>,
     ) -> Result<Reply> {
         let mut redirects =
             Redirects::begin(self, locks, time_to_connect(locks, self.connect_timeout())).await?;
         loop {
             let in_time: Vec<_> = locks.iter().map(|lock| redirects.in_time(lock)).collect();
-            let reply = redirects.node().acquire(&in_time, ask, over).await;
+            let reply = redirects.node().acquire(&in_time, kind, sent_on).await;
             if let Some(Redirect::TryAgain) = reply.as_ref().err().and_then(Redirect::of)
                 && let Some(lock) = in_time.iter().find(|lock| lock.idempotent)
                 && let Ok(Some(result)) = self
-                    .ask_owner(lock, |node, lock| Box::pin(node.result(lock)))
+                    .on_owner(lock, |node, lock| Box::pin(node.result(lock)))
                     .await
             {
                 // A request that names one key has an answer also while the slot moves.
@@ -156,12 +156,12 @@ impl Servers for Cluster {
     }
 
     async fn renew(&self, locks: &[Lock<'_>], answer: Answer<'_, Renewed>) {
-        self.ask_nodes(
+        self.fan_out(
             locks,
             answer,
             |node, locks, answer| Box::pin(node.renew(locks, answer)),
             |cluster, lock| {
-                Box::pin(cluster.ask_owner(lock, |node, lock| Box::pin(node.renew_one(lock))))
+                Box::pin(cluster.on_owner(lock, |node, lock| Box::pin(node.renew_one(lock))))
             },
         )
         .await;
@@ -171,7 +171,7 @@ impl Servers for Cluster {
         match locks {
             [lock] => answer(0, self.release_one(lock).await),
             _ => {
-                self.ask_nodes(
+                self.fan_out(
                     locks,
                     answer,
                     |node, locks, answer| Box::pin(node.release(locks, answer)),
@@ -202,14 +202,14 @@ impl Servers for Cluster {
         }
     }
 
-    async fn ask_owner<T: Send>(
+    async fn on_owner<T: Send>(
         &self,
         lock: &Lock<'_>,
-        ask: impl for<'a> Fn(&'a Server, &'a Lock<'a>) -> Boxed<'a, Result<T>> + Send,
+        request: impl for<'a> Fn(&'a Server, &'a Lock<'a>) -> Boxed<'a, Result<T>> + Send,
     ) -> Result<T> {
         let mut redirects = Redirects::within(self, lock).await?;
         loop {
-            match ask(redirects.node(), &redirects.in_time(lock)).await {
+            match request(redirects.node(), &redirects.in_time(lock)).await {
                 Err(error) if redirects.follow(&error).await => {}
                 answer => return redirects.end(answer),
             }
@@ -245,8 +245,8 @@ impl Servers for Cluster {
                 Ok(node) => node,
                 Err(error) => return error,
             };
-            let is_lost = pin!(self.is_lost(&node));
-            if let Either::Left((error, _)) = select(pin!(node.subscribe(wakeups)), is_lost).await {
+            let lost = pin!(self.lost(&node));
+            if let Either::Left((error, _)) = select(pin!(node.subscribe(wakeups)), lost).await {
                 return error;
             }
         }

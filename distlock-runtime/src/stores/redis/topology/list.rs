@@ -37,13 +37,12 @@ pub(super) fn list<'a, F>(
 where
     F: Future<Output = Result<LockStatus>> + Send + 'a,
 {
-    let pattern = Pattern {
-        prefix,
-        suffix: None,
-    };
     paged(
         Cursor {
-            pattern,
+            pattern: Pattern {
+                prefix,
+                suffix: None,
+            },
             timeout,
             servers,
             scan: 0,

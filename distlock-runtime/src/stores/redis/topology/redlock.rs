@@ -7,7 +7,7 @@
 //! is freed at once. If a server doesn't answer, the store says that the lock isn't settled, and
 //! distlock releases it again.
 
-mod ask;
+mod rpc;
 mod node;
 mod operator;
 mod placement;
@@ -25,9 +25,9 @@ use futures_util::stream::FuturesUnordered;
 
 use self::node::Node;
 use self::placement::Placements;
-use self::quorum::{Attempts, Count, Tally, Verdict};
+use self::quorum::{AcquireVotes, Tally, Verdict, Votes};
 use self::request::{Request, by_lock};
-use self::round::{Ready, Round};
+use self::round::Round;
 use super::list::{about, list};
 use super::server::Server;
 use super::store::MAX_IN_FLIGHT;
@@ -85,8 +85,8 @@ impl Store for Redlock {
     /// if they come back.
     fn connect(&self) -> Boxed<'_, Result<()>> {
         Box::pin(async move {
-            let mut round = Round::with_all(&self.nodes, |_| true, |node, _| ask::connect(node));
-            let mut count = Count::new(self.nodes.len());
+            let mut round = Round::with_all(&self.nodes, |_| true, |node, _| rpc::connect(node));
+            let mut count = self.votes();
             while count.verdict() != Verdict::Yes {
                 match round.next().await {
                     Some((node, answer)) => count.add(node, answer.map(|()| true)),
@@ -106,9 +106,9 @@ impl Store for Redlock {
     fn ping<'a>(&'a self, lock: Lock<'a>) -> Boxed<'a, Result<()>> {
         Box::pin(async move {
             let mut pings = FuturesUnordered::new();
-            let mut count = Count::new(self.nodes.len());
+            let mut count = self.votes();
             for node in &self.nodes {
-                pings.push(async move { (node.place, node.server.ping(&lock).await) });
+                pings.push(async move { (node.index, node.server.ping(&lock).await) });
             }
             while let Some((node, answer)) = pings.next().await {
                 count.add(node, answer.map(|()| true));
@@ -124,17 +124,17 @@ impl Store for Redlock {
     fn acquire<'a>(&'a self, locks: &'a [Lock<'a>]) -> Boxed<'a, Result<Acquired>> {
         Box::pin(async move {
             let requests = Request::begin(&self.placements, locks);
-            let ask = |node, ready| ask::acquire(node, requests.clone(), ready);
+            let ask = |node, ready| rpc::acquire(node, requests.clone(), ready);
             let mut round = Round::begin(&self.nodes, |_| true, ask);
-            let mut attempts = Attempts::new(Count::new(self.nodes.len()));
-            while attempts.count.verdict() == Verdict::Open
-                && (round.is_waiting() || attempts.wants_more())
+            let mut votes = AcquireVotes::new(self.votes());
+            while votes.count.verdict() == Verdict::Open
+                && (round.is_waiting() || votes.wants_more())
                 && let Some((node, answer)) = round.next().await
             {
-                attempts.add(node, answer);
+                votes.add(node, answer);
             }
-            round.note_ready();
-            let outcome = if attempts.count.verdict() == Verdict::Yes {
+            round.drain_ready();
+            let outcome = if votes.count.verdict() == Verdict::Yes {
                 // Nobody can tell whether others wait.
                 let grant = |fencing_token| {
                     Acquired::Granted(Grant {
@@ -142,22 +142,22 @@ impl Store for Redlock {
                         contended: true,
                     })
                 };
-                self.raise(&requests, &attempts.minted).await.map(grant)
+                self.raise(&requests, &votes.minted).await.map(grant)
             } else {
                 for node in &round.deferred {
-                    attempts.count.not_asked(node.place);
+                    votes.count.not_asked(node.index);
                 }
-                attempts.refusal(&self.nodes)
+                votes.refusal(&self.nodes)
             };
             if let Ok(Acquired::Granted(grant)) = &outcome {
                 for request in &*requests {
-                    request.attempt.succeeds();
+                    request.value.grant();
                 }
-                self.setup.identity.saw(grant.fencing_token);
+                self.setup.identity.observe(grant.fencing_token);
                 return outcome;
             }
             let is_last = outcome.as_ref().is_err_and(|error| !error.is_transient());
-            self.take_back(&requests, is_last).await;
+            self.roll_back(&requests, is_last).await;
             let mut settled = true;
             for lock in locks {
                 settled &= self.placements.is_settled(lock);
@@ -186,15 +186,15 @@ impl Store for Redlock {
                 })
                 .collect();
             let requests = Request::about(locks, |lock| self.placements.holding(lock));
-            let ask = |node, _| ask::renew(node, requests.clone());
-            let mut round = Round::with_all(&self.nodes, |node| may_stand(&requests, node), ask);
+            let ask = |node, _| rpc::renew(node, requests.clone());
+            let mut round = Round::with_all(&self.nodes, |node| may_exist(&requests, node), ask);
             let mut extended = Vec::new();
             let renewed = |index: usize, held: Result<bool>| {
                 // One revoked copy is enough: `set_missing` may have written an unrevoked one just
                 // after the revocation.
                 if requests
                     .iter()
-                    .any(|request| request.index == index && request.attempt.is_revoked())
+                    .any(|request| request.index == index && request.value.is_revoked())
                 {
                     return answer(index, Err(StoreError::revoked()));
                 }
@@ -220,8 +220,8 @@ impl Store for Redlock {
     fn release<'a>(&'a self, locks: &'a [Lock<'a>], answer: Answer<'a, Released>) -> Boxed<'a, ()> {
         Box::pin(async move {
             let requests = Request::about(locks, |lock| self.placements.close(lock));
-            let ask = |node, _| ask::release(node, requests.clone());
-            let mut round = Round::begin(&self.nodes, |node| may_stand(&requests, node), ask);
+            let ask = |node, _| rpc::release(node, requests.clone());
+            let mut round = Round::begin(&self.nodes, |node| may_exist(&requests, node), ask);
             let released = |index: usize, held: Result<bool>| {
                 let settled = locks
                     .get(index)
@@ -240,9 +240,9 @@ impl Store for Redlock {
             let mut round = Round::with_all(
                 &self.nodes,
                 |_| true,
-                |node, _| ask::mint(node, requests.clone()),
+                |node, _| rpc::mint(node, requests.clone()),
             );
-            let mut count = Count::new(self.nodes.len());
+            let mut count = self.votes();
             let mut minted = BTreeSet::new();
             while !count.is_decided()
                 && let Some((node, answer)) = round.next().await
@@ -256,7 +256,7 @@ impl Store for Redlock {
                 return Ok(None);
             }
             let token = self.raise(&requests, &minted).await?;
-            self.setup.identity.saw(token);
+            self.setup.identity.observe(token);
             Ok(token)
         })
     }
@@ -294,7 +294,7 @@ impl Redlock {
         let nodes = servers
             .into_iter()
             .enumerate()
-            .map(|(place, server)| Arc::new(Node::new(place, server)))
+            .map(|(index, server)| Arc::new(Node::new(index, server)))
             .collect();
         Redlock {
             nodes,
@@ -303,16 +303,20 @@ impl Redlock {
         }
     }
 
+    fn votes(&self) -> Votes {
+        Votes::new(self.nodes.len())
+    }
+
     /// Sends releases for a failed attempt, behind its requests. It waits for the answers only if
     /// nobody will ask again.
-    async fn take_back(&self, requests: &Arc<[Request]>, is_last: bool) {
+    async fn roll_back(&self, requests: &Arc<[Request]>, is_last: bool) {
         for request in requests.iter() {
-            request.attempt.close();
+            request.value.close();
         }
-        let ask = |node, _| ask::release(node, requests.clone());
+        let ask = |node, _| rpc::release(node, requests.clone());
         let mut round = Round::with_all(
             &self.nodes,
-            |node| may_stand(requests, node) && node.server.pool.is_ready(),
+            |node| may_exist(requests, node) && node.server.pool.is_ready(),
             ask,
         );
         round.send().await;
@@ -328,11 +332,11 @@ impl Redlock {
         minted: &BTreeSet<FencingToken>,
     ) -> Result<Option<FencingToken>> {
         for token in minted.iter().rev() {
-            let mut count = Count::new(self.nodes.len());
+            let mut count = self.votes();
             let mut round = Round::begin(
                 &self.nodes,
                 |_| true,
-                |node, _| ask::raise(node, requests.clone(), *token),
+                |node, _| rpc::raise(node, requests.clone(), *token),
             );
             while count.verdict() == Verdict::Open
                 && let Some((node, answer)) = round.next().await
@@ -360,24 +364,24 @@ impl Redlock {
         round: &mut Round<A, Vec<Result<bool>>>,
         mut answer: impl FnMut(usize, Result<bool>),
     ) where
-        A: Fn(Arc<Node>, Ready) -> F,
+        A: Fn(Arc<Node>, bool) -> F,
         F: Future<Output = Vec<Result<bool>>> + Send + 'static,
     {
         let mut tally = Tally::new(locks, self.nodes.len());
-        for node in self.nodes.iter().filter(|node| !may_stand(requests, node)) {
+        for node in self.nodes.iter().filter(|node| !may_exist(requests, node)) {
             let absent = vec![Ok(false); locks];
-            for (index, held) in tally.add(node.place, absent) {
+            for (index, held) in tally.add(node.index, absent) {
                 answer(index, Ok(held));
             }
         }
         while !tally.is_over()
-            && let Some((place, answers)) = round.next().await
+            && let Some((node, answers)) = round.next().await
         {
-            let decided = tally.add(place, by_lock(locks, requests, answers));
+            let decided = tally.add(node, by_lock(locks, requests, answers));
             if tally.is_over() {
                 // If all servers have answered by now, a release is settled, and the watchdog
                 // needn't repeat it.
-                round.note_ready();
+                round.drain_ready();
             }
             for (index, held) in decided {
                 answer(index, Ok(held));
@@ -396,17 +400,17 @@ impl Redlock {
         let is_missing = |node: &Node| {
             requests
                 .iter()
-                .any(|request| request.attempt.lacks(node.place))
+                .any(|request| request.value.lacks(node.index))
         };
-        let ask = |node, _| ask::set_missing(node, requests.clone());
+        let ask = |node, _| rpc::set_missing(node, requests.clone());
         Round::with_all(&self.nodes, |node| is_missing(node) && node.is_ready(), ask)
             .send()
             .await;
     }
 }
 
-fn may_stand(requests: &[Request], node: &Node) -> bool {
+fn may_exist(requests: &[Request], node: &Node) -> bool {
     requests
         .iter()
-        .any(|request| request.attempt.may_stand(node.place))
+        .any(|request| request.value.may_exist(node.index))
 }

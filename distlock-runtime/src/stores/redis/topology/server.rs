@@ -17,11 +17,11 @@ use crate::FencingToken;
 use crate::clock::Time;
 use crate::store::{Answer, Boxed, Finding, Lock, LockStatus, Released, Renewed, StoreError};
 use crate::stores::Result;
-use crate::stores::redis::operations::acquire::Ask;
+use crate::stores::redis::operations::acquire::AcquireKind;
 use crate::stores::redis::operations::eval::too_few;
-use crate::stores::redis::operations::replicas::{Ready, Replicas};
+use crate::stores::redis::operations::replicas::{AckRoute, Replicas};
 use crate::stores::redis::protocol::scripts::{KEEP, MINT, RAISE, RELEASE, Script, raise, renewal};
-use crate::stores::redis::protocol::value::has_sign;
+use crate::stores::redis::protocol::value::has_wait_flag;
 use crate::stores::redis::transport::client::Setup;
 use crate::stores::redis::transport::connection::{
     Connection, left, since, time_to_connect, timeout_of,
@@ -110,17 +110,17 @@ impl Server {
     }
 
     /// Acquires all locks, or none, whether replicas confirm them or not.
-    pub(crate) async fn ask(
+    pub(crate) async fn acquire_unconfirmed(
         &self,
         locks: &[Lock<'_>],
-        ask: Ask,
-        over: &mut Option<Arc<Connection>>,
+        kind: AcquireKind,
+        sent_on: &mut Option<Arc<Connection>>,
     ) -> Result<Reply> {
         let connection = self
             .connection(time_to_connect(locks, self.connect_timeout()))
             .await?;
-        *over = Some(connection.clone());
-        connection.acquire(locks, ask).await
+        *sent_on = Some(connection.clone());
+        connection.acquire(locks, kind).await
     }
 
     /// Acquires locks, and releases them again if too few replicas confirm them.
@@ -128,31 +128,31 @@ impl Server {
         &self,
         replicas: &Replicas,
         locks: &[Lock<'_>],
-        ask: Ask,
-        over: &mut Option<Arc<Connection>>,
+        kind: AcquireKind,
+        sent_on: &mut Option<Arc<Connection>>,
     ) -> Result<Reply> {
         // Both connections are opened first, so that this takes nothing of the time for an answer.
         let begin = Time::now();
         let timeout = time_to_connect(locks, self.connect_timeout());
         self.pool.get(timeout).await?;
-        let ready = replicas.connect(left(timeout, begin)).await?;
-        let reply = self.ask(locks, ask, over).await?;
+        let route = replicas.connect(left(timeout, begin)).await?;
+        let reply = self.acquire_unconfirmed(locks, kind, sent_on).await?;
         if let (Reply::Done(_), Some(asked)) = (&reply, locks.iter().find(|lock| lock.idempotent)) {
             // A failover could still forget the result. Then the work would be done again, and this
             // caller would have another result.
-            return match self.confirm_result(replicas, &ready, asked).await {
+            return match self.confirm_result(replicas, &route, asked).await {
                 Ok(true) => Ok(reply),
-                Ok(false) => Box::pin(self.acquire_confirmed(replicas, locks, ask, over)).await,
+                Ok(false) => Box::pin(self.acquire_confirmed(replicas, locks, kind, sent_on)).await,
                 Err(error) => Err(error.nothing_done()),
             };
         }
         let Reply::Granted(_) = reply else {
             return Ok(reply);
         };
-        let Err(unconfirmed) = replicas.confirm(renewal, &ready, locks).await else {
+        let Err(unconfirmed) = replicas.confirm(renewal, &route, locks).await else {
             return Ok(reply);
         };
-        if ask != Ask::Wait && locks.iter().all(|lock| lock.waits) {
+        if kind != AcquireKind::Wait && locks.iter().all(|lock| lock.waits) {
             // The caller has waited for each of these locks, and holds them already. It releases
             // them itself.
             return Err(unconfirmed.nothing_done());
@@ -161,7 +161,7 @@ impl Server {
         let locks: Vec<_> = locks
             .iter()
             .map(|lock| Lock {
-                timeout: left(lock.timeout, ready.sent).max(lock.timeout / 8),
+                timeout: left(lock.timeout, route.sent).max(lock.timeout / 8),
                 ..*lock
             })
             .collect();
@@ -178,10 +178,10 @@ impl Server {
     async fn confirm_result(
         &self,
         replicas: &Replicas,
-        ready: &Ready,
+        route: &AckRoute,
         lock: &Lock<'_>,
     ) -> Result<bool> {
-        let unconfirmed = match replicas.confirm(|_| &KEEP, ready, from_ref(lock)).await {
+        let unconfirmed = match replicas.confirm(|_| &KEEP, route, from_ref(lock)).await {
             Ok(()) => return Ok(true),
             // The time for an answer is over.
             Err(silent) if silent.is_unanswered() => return Err(silent),
@@ -250,14 +250,14 @@ impl Server {
     /// Saves the result of a call, and returns once enough replicas have it. The lock stays. The
     /// answer is that of a renewal.
     async fn save_confirmed(&self, replicas: &Replicas, lock: &Lock<'_>) -> Result<i64> {
-        let ready = replicas.connect(lock.timeout).await?;
+        let route = replicas.connect(lock.timeout).await?;
         let answer = self
             .renew_unconfirmed(from_ref(lock))
             .await
             .pop()
             .unwrap_or_else(too_few)?;
         if answer > 0 {
-            replicas.confirm(|_| &KEEP, &ready, from_ref(lock)).await?;
+            replicas.confirm(|_| &KEEP, &route, from_ref(lock)).await?;
         }
         Ok(answer)
     }
@@ -279,8 +279,8 @@ impl Server {
         let token =
             FencingToken::new(token.unsigned_abs()).filter(|token| *token > FencingToken::MIN);
         if let (Some(_), Some(replicas)) = (token, &self.replicas) {
-            let ready = replicas.connect(self.connect_timeout()).await?;
-            replicas.confirm(renewal, &ready, from_ref(lock)).await?;
+            let route = replicas.connect(self.connect_timeout()).await?;
+            replicas.confirm(renewal, &route, from_ref(lock)).await?;
         }
         Ok(token)
     }
@@ -290,12 +290,12 @@ impl Server {
         let Some(replicas) = &self.replicas else {
             return connection.result(lock).await;
         };
-        let ready = replicas.connect(self.connect_timeout()).await?;
+        let route = replicas.connect(self.connect_timeout()).await?;
         let Some(saved) = connection.result(lock).await? else {
             return Ok(None);
         };
         Ok(self
-            .confirm_result(replicas, &ready, lock)
+            .confirm_result(replicas, &route, lock)
             .await?
             .then_some(saved))
     }
@@ -353,8 +353,8 @@ pub(crate) trait Servers: SendHeartbeats + fmt::Debug + Send + Sync + 'static {
     fn acquire(
         &self,
         locks: &[Lock<'_>],
-        ask: Ask,
-        over: &mut Option<Arc<Connection>>,
+        kind: AcquireKind,
+        sent_on: &mut Option<Arc<Connection>>,
     ) -> impl Future<Output = Result<Reply>> + Send;
 
     fn renew(
@@ -372,10 +372,10 @@ pub(crate) trait Servers: SendHeartbeats + fmt::Debug + Send + Sync + 'static {
     fn release_one(&self, lock: &Lock<'_>) -> impl Future<Output = Result<Released>> + Send;
 
     /// Asks the server that has a lock. In a cluster, it asks again after each redirect.
-    fn ask_owner<T: Send>(
+    fn on_owner<T: Send>(
         &self,
         lock: &Lock<'_>,
-        ask: impl for<'a> Fn(&'a Server, &'a Lock<'a>) -> Boxed<'a, Result<T>> + Send,
+        request: impl for<'a> Fn(&'a Server, &'a Lock<'a>) -> Boxed<'a, Result<T>> + Send,
     ) -> impl Future<Output = Result<T>> + Send;
 
     /// The pools of the servers that have locks.
@@ -416,12 +416,14 @@ impl Servers for Server {
     async fn acquire(
         &self,
         locks: &[Lock<'_>],
-        ask: Ask,
-        over: &mut Option<Arc<Connection>>,
+        kind: AcquireKind,
+        sent_on: &mut Option<Arc<Connection>>,
     ) -> Result<Reply> {
         match &self.replicas {
-            None => self.ask(locks, ask, over).await,
-            Some(replicas) => Box::pin(self.acquire_confirmed(replicas, locks, ask, over)).await,
+            None => self.acquire_unconfirmed(locks, kind, sent_on).await,
+            Some(replicas) => {
+                Box::pin(self.acquire_confirmed(replicas, locks, kind, sent_on)).await
+            }
         }
     }
 
@@ -462,14 +464,13 @@ impl Servers for Server {
             };
         }
         let mut answer = Ok(0);
-        if has_sign(lock) && lock.save.is_none() {
+        if has_wait_flag(lock) && lock.save.is_none() {
             let connection = self.connection(lock.timeout).await?;
             answer = connection.free_unwaited(&since(begin, lock)).await;
-            if answer
-                .as_ref()
-                .is_ok_and(|freed| *freed == 1 || !connection.link.capabilities.has_scripts)
+            if let Ok(freed) = answer
+                && (freed == 1 || !connection.link.capabilities.has_scripts)
             {
-                return answer.map(released);
+                return Ok(released(freed));
             }
         }
         // The future is in a box, so that the usual release needs no room for it.
@@ -486,12 +487,12 @@ impl Servers for Server {
         )))
     }
 
-    async fn ask_owner<T: Send>(
+    async fn on_owner<T: Send>(
         &self,
         lock: &Lock<'_>,
-        ask: impl for<'a> Fn(&'a Server, &'a Lock<'a>) -> Boxed<'a, Result<T>> + Send,
+        request: impl for<'a> Fn(&'a Server, &'a Lock<'a>) -> Boxed<'a, Result<T>> + Send,
     ) -> Result<T> {
-        ask(self, lock).await
+        request(self, lock).await
     }
 
     async fn pools(&self) -> Result<Vec<Arc<Pool>>> {

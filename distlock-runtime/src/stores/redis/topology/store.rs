@@ -16,10 +16,10 @@ use super::server::Servers;
 use crate::FencingToken;
 use crate::store::{
     Acquired, Answer, Boxed, Finding, Grant, Holder, Lock, LockStatus, Lost, OnWaitEvent, Pages,
-    Refusal, Released, Renewed, Shard, Store, StoreError, Unsupported,
+    Released, Renewed, Shard, Store, StoreError, Unsupported,
 };
 use crate::stores::Result;
-use crate::stores::redis::operations::acquire::Ask;
+use crate::stores::redis::operations::acquire::AcquireKind;
 use crate::stores::redis::operations::in_doubt::InDoubt;
 use crate::stores::redis::operations::inspect::Pattern;
 use crate::stores::redis::protocol::errors::is_cross_slot;
@@ -59,12 +59,16 @@ impl<S: Servers> RedisStore<S> {
 
     /// Asks for locks that are in one slot. If the connection turns out to be closed, it asks once
     /// more over a new one.
-    async fn ask(&self, locks: &[Lock<'_>], ask: Ask) -> Result<Reply> {
-        match self.ask_once(locks, ask).await {
+    async fn acquire_slot(&self, locks: &[Lock<'_>], kind: AcquireKind) -> Result<Reply> {
+        match self.acquire_once(locks, kind).await {
             Err(error) if error.is_interrupted() => {
-                let again = if ask == Ask::Wait { ask } else { Ask::Again };
+                let again = if kind == AcquireKind::Wait {
+                    kind
+                } else {
+                    AcquireKind::Retry
+                };
                 // Whatever comes of this, the first request may have set the lock.
-                Box::pin(self.ask_once(locks, again))
+                Box::pin(self.acquire_once(locks, again))
                     .await
                     .map_err(StoreError::after_unanswered)
             }
@@ -72,54 +76,54 @@ impl<S: Servers> RedisStore<S> {
         }
     }
 
-    async fn ask_once(&self, locks: &[Lock<'_>], ask: Ask) -> Result<Reply> {
+    async fn acquire_once(&self, locks: &[Lock<'_>], kind: AcquireKind) -> Result<Reply> {
         let mut request = self.in_doubt.begin(locks);
-        let reply = self.servers.acquire(locks, ask, &mut request.over).await;
-        request.ended(&reply);
+        let reply = self
+            .servers
+            .acquire(locks, kind, &mut request.sent_on)
+            .await;
+        request.finish(&reply);
         if let Ok(Reply::Granted(grant)) = &reply {
-            self.setup.identity.saw(grant.fencing_token);
+            self.setup.identity.observe(grant.fencing_token);
         }
         reply
     }
 
-    async fn acquire_several(&self, locks: &[Lock<'_>], ask: Ask) -> Result<Reply> {
+    async fn acquire_several(&self, locks: &[Lock<'_>], kind: AcquireKind) -> Result<Reply> {
         if !locks.is_empty() && !self.has_slots.load(Ordering::Relaxed) {
-            match self.ask(locks, ask).await {
+            match self.acquire_slot(locks, kind).await {
                 Err(error) if is_cross_slot(&error) => {
                     self.has_slots.store(true, Ordering::Relaxed);
                 }
                 reply => return reply,
             }
         }
-        self.acquire_by_slot(locks, ask).await
+        self.acquire_by_slot(locks, kind).await
     }
 
     /// Acquires the locks of one slot after those of another. All callers take the slots in the
     /// same order. If one lock is refused, the locks before it are released.
-    async fn acquire_by_slot(&self, locks: &[Lock<'_>], ask: Ask) -> Result<Reply> {
+    async fn acquire_by_slot(&self, locks: &[Lock<'_>], kind: AcquireKind) -> Result<Reply> {
         let slots = Part::by(locks, |lock| slot(lock.key));
         let mut grants = Vec::with_capacity(slots.len());
         for slot in &slots {
-            let refused = match self.ask(&slot.locks, ask).await {
+            let refused = match self.acquire_slot(&slot.locks, kind).await {
                 Ok(Reply::Granted(grant)) => {
                     grants.push(grant);
                     continue;
                 }
-                Ok(Reply::Refused { refusal, ahead }) => {
-                    let index = slot.place(refusal.index);
-                    Ok(Reply::Refused {
-                        refusal: Refusal { index, ..refusal },
-                        ahead,
-                    })
+                Ok(Reply::Refused { mut refusal, ahead }) => {
+                    refusal.index = slot.outer_index(refusal.index);
+                    Ok(Reply::Refused { refusal, ahead })
                 }
                 done @ Ok(Reply::Done(_)) => done,
                 Err(error) => {
-                    let index = slot.place(error.index());
+                    let index = slot.outer_index(error.index());
                     Err(error.at(index))
                 }
             };
             return self
-                .give_back(slots.iter().take(grants.len()), refused)
+                .roll_back(slots.iter().take(grants.len()), refused)
                 .await;
         }
         // The highest token counts. All slots hear of it before the caller does, so that the next
@@ -137,7 +141,7 @@ impl<S: Servers> RedisStore<S> {
             for (slot, _) in lower {
                 if let Err(error) = self.servers.raise(&slot.locks, token).await {
                     return self
-                        .give_back(slots.iter(), Err(error.nothing_done()))
+                        .roll_back(slots.iter(), Err(error.nothing_done()))
                         .await;
                 }
             }
@@ -149,7 +153,7 @@ impl<S: Servers> RedisStore<S> {
     }
 
     /// Releases locks because others were refused, and returns that answer.
-    async fn give_back<'a>(
+    async fn roll_back<'a>(
         &self,
         taken: impl Iterator<Item = &'a Part<'a>>,
         refused: Result<Reply>,
@@ -182,18 +186,18 @@ impl<S: Servers> RedisStore<S> {
     /// Runs `STATUS` or `REVOKE`.
     async fn inspect(&self, script: &'static Script, lock: &Lock<'_>) -> Result<LockStatus> {
         self.servers
-            .ask_owner(lock, |server, lock| Box::pin(server.inspect(script, lock)))
+            .on_owner(lock, |server, lock| Box::pin(server.inspect(script, lock)))
             .await
     }
 
     async fn release_in_doubt(&self, locks: &[Lock<'_>], answer: Answer<'_, Released>) {
         let mut certain = Part::default();
         let mut doubtful = Part::default();
-        for (place, lock) in locks.iter().enumerate() {
+        for (index, lock) in locks.iter().enumerate() {
             if self.in_doubt.has(from_ref(lock)) {
-                doubtful.push(place, *lock);
+                doubtful.push(index, *lock);
             } else {
-                certain.push(place, *lock);
+                certain.push(index, *lock);
             }
         }
         let each = doubtful
@@ -205,9 +209,9 @@ impl<S: Servers> RedisStore<S> {
                     .in_doubt
                     .release(lock, self.servers.release_one(lock))
                     .await;
-                answer(doubtful.place(index), released);
+                answer(doubtful.outer_index(index), released);
             });
-        let answer = |index, released| answer(certain.place(index), released);
+        let answer = |index, released| answer(certain.outer_index(index), released);
         join(
             self.servers.release(&certain.locks, &answer),
             join_all(each),
@@ -232,21 +236,21 @@ impl<S: Servers> Store for RedisStore<S> {
     fn ping<'a>(&'a self, lock: Lock<'a>) -> Boxed<'a, Result<()>> {
         Box::pin(async move {
             self.servers
-                .ask_owner(&lock, |server, lock| Box::pin(server.ping(lock)))
+                .on_owner(&lock, |server, lock| Box::pin(server.ping(lock)))
                 .await
         })
     }
 
     fn acquire<'a>(&'a self, locks: &'a [Lock<'a>]) -> Boxed<'a, Result<Acquired>> {
         Box::pin(async move {
-            let ask = if locks.iter().any(|lock| lock.asked_before) {
-                Ask::Again
+            let kind = if locks.iter().any(|lock| lock.asked_before) {
+                AcquireKind::Retry
             } else {
-                Ask::First
+                AcquireKind::First
             };
             let reply = match locks {
-                [_] => self.ask(locks, ask).await?,
-                _ => Box::pin(self.acquire_several(locks, ask)).await?,
+                [_] => self.acquire_slot(locks, kind).await?,
+                _ => Box::pin(self.acquire_several(locks, kind)).await?,
             };
             let mut acquired = Acquired::from(reply);
             if let Acquired::Refused(refusal) = &mut acquired {
@@ -262,8 +266,8 @@ impl<S: Servers> Store for RedisStore<S> {
         report: OnWaitEvent<'a>,
     ) -> Option<Boxed<'a, Result<Acquired>>> {
         Some(Box::pin(async move {
-            let ask = || self.ask(from_ref(&lock), Ask::Wait);
-            self.waiters.ask_until_granted(&lock, ask, report).await
+            let attempt = || self.acquire_slot(from_ref(&lock), AcquireKind::Wait);
+            self.waiters.ask_until_granted(&lock, attempt, report).await
         }))
     }
 
@@ -285,9 +289,9 @@ impl<S: Servers> Store for RedisStore<S> {
         Box::pin(async move {
             let token = self
                 .servers
-                .ask_owner(&lock, |server, lock| Box::pin(server.mint(lock)))
+                .on_owner(&lock, |server, lock| Box::pin(server.mint(lock)))
                 .await?;
-            self.setup.identity.saw(token);
+            self.setup.identity.observe(token);
             Ok(token)
         })
     }
@@ -295,7 +299,7 @@ impl<S: Servers> Store for RedisStore<S> {
     fn result<'a>(&'a self, lock: Lock<'a>) -> Boxed<'a, Result<Option<String>>> {
         Box::pin(async move {
             self.servers
-                .ask_owner(&lock, |server, lock| Box::pin(server.result(lock)))
+                .on_owner(&lock, |server, lock| Box::pin(server.result(lock)))
                 .await
         })
     }
@@ -303,7 +307,7 @@ impl<S: Servers> Store for RedisStore<S> {
     fn forget<'a>(&'a self, lock: Lock<'a>) -> Boxed<'a, Result<bool>> {
         Box::pin(async move {
             self.servers
-                .ask_owner(&lock, |server, lock| Box::pin(server.forget(lock)))
+                .on_owner(&lock, |server, lock| Box::pin(server.forget(lock)))
                 .await
         })
     }

@@ -15,35 +15,35 @@ pub(crate) struct AckBatch {
     /// The caller that has the turn asks for all callers in the batch. The others wait for the
     /// turn, and find their answers when they get it. So nobody depends on the caller that asks: if
     /// it is dropped, the next one asks for all again.
-    pub(crate) turn: tokio::sync::Mutex<()>,
-    waiting: Mutex<Vec<Weak<Asker>>>,
+    pub(crate) leader: tokio::sync::Mutex<()>,
+    waiting: Mutex<Vec<Weak<Member>>>,
 }
 
 /// The script that renews a lock, and the command.
 pub(crate) type Renewal = (&'static Script, Command);
 
 /// One caller.
-pub(crate) struct Asker {
+pub(crate) struct Member {
     pub(crate) renewals: Vec<Renewal>,
-    answer: Mutex<Option<Result<()>>>,
+    result: Mutex<Option<Result<()>>>,
 }
 
 impl AckBatch {
     /// Adds a caller, until the result is dropped.
-    pub(crate) fn join(&self, renewals: Vec<Renewal>) -> Arc<Asker> {
-        let asker = Arc::new(Asker {
+    pub(crate) fn join(&self, renewals: Vec<Renewal>) -> Arc<Member> {
+        let member = Arc::new(Member {
             renewals,
-            answer: Mutex::default(),
+            result: Mutex::default(),
         });
         let mut waiting = self.waiting.lock();
         waiting.retain(|other| other.strong_count() > 0);
-        waiting.push(Arc::downgrade(&asker));
-        asker
+        waiting.push(Arc::downgrade(&member));
+        member
     }
 
     /// All callers in the batch. Drop them before the turn, since they stay in the batch until
     /// then.
-    pub(crate) fn askers(&self) -> Vec<Arc<Asker>> {
+    pub(crate) fn members(&self) -> Vec<Arc<Member>> {
         self.waiting
             .lock()
             .iter()
@@ -52,13 +52,13 @@ impl AckBatch {
     }
 }
 
-impl Asker {
-    pub(crate) fn settle(&self, answer: Result<()>) {
-        *self.answer.lock() = Some(answer);
+impl Member {
+    pub(crate) fn settle(&self, result: Result<()>) {
+        *self.result.lock() = Some(result);
     }
 
     /// The answer, if another caller has asked.
-    pub(crate) fn answer(&self) -> Option<Result<()>> {
-        self.answer.lock().take()
+    pub(crate) fn take_result(&self) -> Option<Result<()>> {
+        self.result.lock().take()
     }
 }

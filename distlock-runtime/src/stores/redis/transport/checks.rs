@@ -32,7 +32,8 @@ impl Connection {
         let address = self.address();
         let config = &self.endpoint.setup.config;
         if !self.link.capabilities.has_scripts {
-            let text = "this Valkey runs no scripts, so a call that has to wait fails; load its module for Lua";
+            let text = "this Valkey runs no scripts, so a call that has to wait fails; load its \
+                        module for Lua";
             self.warn(ServerCheck::Scripts, text);
         }
         if BY_INFO
@@ -82,12 +83,12 @@ impl Connection {
                 .arg("da39a3ee5e6b4b0d3255bfef95601890afd80709")
                 .number(0),
         ];
-        let answers = self
+        let replies = self
             .send_all(&commands, self.endpoint.setup.config.connect_timeout())
             .await
             .unwrap_or_default();
-        for (index, answer) in answers.into_iter().enumerate() {
-            if let Err(error) = answer
+        for (index, reply) in replies.into_iter().enumerate() {
+            if let Err(error) = reply
                 && error.code() == Some("NOPERM")
             {
                 // A user who may only read can look at locks.
@@ -132,31 +133,39 @@ impl Info<'_> {
 
     /// What is dangerous. The fix follows the last semicolon.
     pub(crate) fn problems(&self) -> Vec<(ServerCheck, String)> {
-        let field = |name| self.field(name);
         let mut findings = Vec::new();
-        if let Some(version) = field("redis_version").filter(|version| older_than(version, TESTED))
+        if let Some(version) = self
+            .field("redis_version")
+            .filter(|version| older_than(version, TESTED))
         {
             let text = if self.is_too_old() {
                 format!(
-                    "Redis {version} is older than 6.0, which distlock needs; upgrade to 7.0 or later"
+                    "Redis {version} is older than 6.0, which distlock needs; upgrade to 7.0 or \
+                     later"
                 )
             } else {
                 format!("Redis {version} is older than 7.0, with which distlock is tested")
             };
             findings.push((ServerCheck::Version, text));
         }
-        if let Some(policy) = field("maxmemory_policy").filter(|policy| *policy != "noeviction") {
+        if let Some(policy) = self
+            .field("maxmemory_policy")
+            .filter(|policy| *policy != "noeviction")
+        {
             let text = format!(
-                "Redis has `maxmemory-policy {policy}`: when memory is short, it deletes locks that are held; set `noeviction`"
+                "Redis has `maxmemory-policy {policy}`: when memory is short, it deletes locks \
+                 that are held; set `noeviction`"
             );
             findings.push((ServerCheck::Eviction, text));
         }
-        if field("role") == Some("slave") {
-            let text = "this Redis is a replica, and refuses locks until it is promoted; connect to its primary";
+        if self.field("role") == Some("slave") {
+            let text = "this Redis is a replica, and refuses locks until it is promoted; connect \
+                        to its primary";
             findings.push((ServerCheck::Role, text.to_owned()));
         }
-        if field("aof_enabled") == Some("0") && !self.is_loading() {
-            let text = "Redis has `appendonly no`: after a restart, two callers can hold the same lock, and saved results are gone; set `appendonly yes`";
+        if self.field("aof_enabled") == Some("0") && !self.is_loading() {
+            let text = "Redis has `appendonly no`: after a restart, two callers can hold the same \
+                        lock, and saved results are gone; set `appendonly yes`";
             findings.push((ServerCheck::Persistence, text.to_owned()));
         }
         findings

@@ -25,10 +25,10 @@ use crate::stores::redis::protocol::scripts::Source;
 
 /// For how long a connection may leave commands unanswered before new commands go over another one.
 /// Commands with a shorter timeout don't wait for that, because their leases are short.
-const PATIENCE: Duration = Duration::from_millis(500);
+const MAX_SILENCE: Duration = Duration::from_millis(500);
 
 /// How old a connection must be before it is given up because its server is no primary.
-const DEMOTION_PATIENCE: Duration = Duration::from_millis(500);
+const MIN_DEMOTED_AGE: Duration = Duration::from_millis(500);
 
 /// One server. All connections to it share this.
 pub(crate) struct Endpoint {
@@ -82,11 +82,10 @@ impl Connection {
 
     /// The same connection, for a slot that another node of the cluster is moving to this one.
     pub(crate) fn asking(&self) -> Connection {
-        let connection = Connection::new(self.link.clone(), self.endpoint.clone());
         Connection {
             opened: self.opened,
             asking: true,
-            ..connection
+            ..Connection::new(self.link.clone(), self.endpoint.clone())
         }
     }
 
@@ -115,9 +114,9 @@ impl Connection {
         }
     }
 
-    pub(crate) fn number(&self, answer: &Value) -> Result<i64> {
-        match answer {
-            Value::Int(answer) => Ok(*answer),
+    pub(crate) fn number(&self, reply: &Value) -> Result<i64> {
+        match reply {
+            Value::Int(reply) => Ok(*reply),
             other => Err(self.unexpected(other)),
         }
     }
@@ -126,9 +125,9 @@ impl Connection {
         self.endpoint.explain(error, None)
     }
 
-    pub(crate) fn unexpected(&self, answer: &Value) -> StoreError {
+    pub(crate) fn unexpected(&self, reply: &Value) -> StoreError {
         StoreError::unanswered(format!(
-            "{} answered {answer:?}, which makes no sense here",
+            "{} answered {reply:?}, which makes no sense here",
             self.address()
         ))
     }
@@ -146,12 +145,12 @@ impl Connection {
         timeout: Duration,
     ) -> Result<Value, RedisError> {
         if self.asking {
-            let mut answers = Box::pin(self.send_all(from_ref(command), timeout)).await?;
-            return answers.pop().unwrap_or(Ok(Value::Nil));
+            let mut replies = Box::pin(self.send_all(from_ref(command), timeout)).await?;
+            return replies.pop().unwrap_or(Ok(Value::Nil));
         }
-        let answer = self.link.send(command, timeout).await;
-        self.judge(answer.as_ref().err(), timeout);
-        answer
+        let reply = self.link.send(command, timeout).await;
+        self.update_health(reply.as_ref().err(), timeout);
+        reply
     }
 
     pub(crate) async fn send_all(
@@ -169,34 +168,36 @@ impl Connection {
         } else {
             commands
         };
-        let answers = self.link.send_all(commands, timeout).await;
-        self.judge(answers.as_ref().err(), timeout);
-        let extract = |answer: Value| {
-            let answer = answer.extract_error();
-            if let Err(error) = &answer {
-                self.judge(Some(error), timeout);
+        let replies = self.link.send_all(commands, timeout).await;
+        self.update_health(replies.as_ref().err(), timeout);
+        let extract = |reply: Value| {
+            let reply = reply.extract_error();
+            if let Err(error) = &reply {
+                self.update_health(Some(error), timeout);
             }
-            answer
+            reply
         };
-        let mut answers = answers?.into_iter().map(extract);
+        let mut replies = replies?.into_iter().map(extract);
         if self.asking {
             // If `ASKING` was refused, the second answer only says which node to ask.
-            return Ok(from_fn(|| Some(answers.next()?.and(answers.next()?))).collect());
+            return Ok(from_fn(|| Some(replies.next()?.and(replies.next()?))).collect());
         }
-        Ok(answers.collect())
+        Ok(replies.collect())
     }
 
     /// Decides after each command whether the connection is still good. A connection that has been
     /// silent for long may be dead, though the kernel hasn't noticed. It still delivers what it
     /// can, but new commands go over another one.
-    fn judge(&self, error: Option<&RedisError>, timeout: Duration) {
+    fn update_health(&self, error: Option<&RedisError>, timeout: Duration) {
         let broken = match error {
-            Some(error) if error.is_timeout() => self.silent_for(timeout) >= PATIENCE.min(timeout),
+            Some(error) if error.is_timeout() => {
+                self.silent_for(timeout) >= MAX_SILENCE.min(timeout)
+            }
             Some(error) if spoils_connection(error) => true,
             // A server that is no primary may have been one until now. Then there is another
             // primary to connect to. While there is none, the age limit keeps us from connecting
             // again and again.
-            Some(error) if is_demoted(error) => self.opened.age() >= DEMOTION_PATIENCE,
+            Some(error) if is_demoted(error) => self.opened.age() >= MIN_DEMOTED_AGE,
             _ => {
                 if self.silent_since.load(Ordering::Relaxed) != 0 {
                     self.silent_since.store(0, Ordering::Relaxed);

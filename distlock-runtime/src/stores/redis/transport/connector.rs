@@ -14,7 +14,7 @@ use tokio::time::{Instant, timeout};
 use super::client::{Setup, is_tls, with_login};
 use super::connection::{Connection, Endpoint};
 use super::link::open;
-use super::login::Lent;
+use super::login::SharedStream;
 use super::sentinel::{Primary, Service};
 use super::stream::{Stream, connect};
 use crate::store::{Finding, StoreError};
@@ -104,7 +104,8 @@ impl Connector {
     /// failing server isn't flooded.
     pub(crate) async fn connect(&self, again: bool) -> Result<Arc<Connection>> {
         if again {
-            tokio::time::sleep(self.pause()).await;
+            let backoff = Duration::from_millis(fastrand::u64(20..50));
+            tokio::time::sleep(backoff.min(self.connect_timeout() / 8)).await;
         }
         let last_try = Instant::now() + self.connect_timeout();
         let login = self.endpoint.setup.config.credentials().await?;
@@ -186,11 +187,6 @@ impl Connector {
         })
     }
 
-    /// From 20 to 50 ms, but only a small part of a short connect timeout.
-    fn pause(&self) -> Duration {
-        Duration::from_millis(fastrand::u64(20..50)).min(self.connect_timeout() / 8)
-    }
-
     async fn open(&self, login: Option<&Credentials>) -> Result<Arc<Connection>> {
         let (link, endpoint) = match &self.target {
             Target::Server(info) => {
@@ -216,7 +212,7 @@ async fn subscribe(
     endpoint: &Endpoint,
 ) -> Result<PubSub, RedisError> {
     let mut subscription = match stream {
-        Some(stream) => PubSub::new(info.redis_settings(), Lent::new(stream)).await?,
+        Some(stream) => PubSub::new(info.redis_settings(), SharedStream::new(stream)).await?,
         None => Client::open(info.clone())?.get_async_pubsub().await?,
     };
     subscription

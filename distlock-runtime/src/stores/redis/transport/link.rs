@@ -39,11 +39,11 @@ pub(crate) async fn open(
     login: Option<&Credentials>,
 ) -> Result<Link, RedisError> {
     let info = &with_login(info, login);
-    connect(info, setup, |stream| over(stream, info)).await
+    connect(info, setup, |stream| establish(stream, info)).await
 }
 
 /// Logs in.
-pub(super) async fn over(
+pub(super) async fn establish(
     stream: Option<Stream>,
     info: &ConnectionInfo,
 ) -> Result<Link, RedisError> {
@@ -75,7 +75,7 @@ pub(super) async fn over(
     let mut link = Link {
         transport,
         broken,
-        capabilities: Capabilities::OF_ANY_SERVER,
+        capabilities: Capabilities::BASELINE,
     };
     // No user needs a right for `HELLO`. But only with RESP3 it's certain that the server knows it:
     // a proxy may close the connection instead.
@@ -99,14 +99,14 @@ impl Link {
         command: &Command,
         timeout: Duration,
     ) -> Result<Value, RedisError> {
-        let answer = match &self.transport {
+        let reply = match &self.transport {
             Transport::Socket(socket) => socket.send(command, timeout).await,
             Transport::Tls(redis) => {
                 Box::pin(with_timeout(redis, timeout).send_packed_command(&command.for_redis()))
                     .await
             }
         };
-        answer.and_then(Value::extract_error)
+        reply.and_then(Value::extract_error)
     }
 
     /// Sends commands together. Each has an answer of its own.

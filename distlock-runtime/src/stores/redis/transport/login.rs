@@ -17,24 +17,24 @@ pub(super) async fn log_in(
     stream: Stream,
     settings: &RedisConnectionInfo,
 ) -> Result<Stream, RedisError> {
-    let lent = Lent::new(stream);
+    let shared = SharedStream::new(stream);
     // The crate knows what to say. Nothing else goes over its connection.
-    drop(MultiplexedConnection::new(settings, Lent(lent.0.clone())).await?);
+    drop(MultiplexedConnection::new(settings, SharedStream(shared.0.clone())).await?);
     let stream =
-        Arc::into_inner(lent.0).ok_or_else(|| io::Error::from(io::ErrorKind::BrokenPipe))?;
+        Arc::into_inner(shared.0).ok_or_else(|| io::Error::from(io::ErrorKind::BrokenPipe))?;
     Ok(stream.into_inner())
 }
 
 /// A stream for the `redis` crate, which may come back.
-pub(super) struct Lent(Arc<Mutex<Stream>>);
+pub(super) struct SharedStream(Arc<Mutex<Stream>>);
 
-impl Lent {
-    pub(super) fn new(stream: Stream) -> Lent {
-        Lent(Arc::new(Mutex::new(stream)))
+impl SharedStream {
+    pub(super) fn new(stream: Stream) -> SharedStream {
+        SharedStream(Arc::new(Mutex::new(stream)))
     }
 }
 
-impl AsyncRead for Lent {
+impl AsyncRead for SharedStream {
     fn poll_read(
         self: Pin<&mut Self>,
         cx: &mut Context<'_>,
@@ -44,7 +44,7 @@ impl AsyncRead for Lent {
     }
 }
 
-impl AsyncWrite for Lent {
+impl AsyncWrite for SharedStream {
     fn poll_write(
         self: Pin<&mut Self>,
         cx: &mut Context<'_>,

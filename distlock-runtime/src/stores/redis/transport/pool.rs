@@ -37,7 +37,7 @@ struct Slot {
 }
 
 /// An attempt to connect. It has an outcome once it is over.
-type Attempt = watch::Receiver<Option<Result<Arc<Connection>>>>;
+type Connecting = watch::Receiver<Option<Result<Arc<Connection>>>>;
 
 impl Pool {
     pub(crate) fn new(connector: Connector) -> Arc<Pool> {
@@ -72,7 +72,7 @@ impl Pool {
     }
 
     /// Why the running runtime has no connection, if the last attempt failed.
-    pub(crate) fn why_none(&self) -> Option<StoreError> {
+    pub(crate) fn last_error(&self) -> Option<StoreError> {
         self.with_attempt(Reconnect::failure)
     }
 
@@ -115,7 +115,7 @@ impl Pool {
 
     /// Joins the attempt that is under way, or begins one. There is one attempt at a time, for all
     /// callers. Nothing if the runtime is ending.
-    fn join_attempt(self: &Arc<Self>, runtime: &Handle) -> Option<Attempt> {
+    fn join_attempt(self: &Arc<Self>, runtime: &Handle) -> Option<Connecting> {
         self.ensure_slot(runtime);
         let mut slots = self.slots.write();
         let slot = slots.iter_mut().find(|slot| slot.id == runtime.id())?;

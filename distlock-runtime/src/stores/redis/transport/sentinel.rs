@@ -1,6 +1,6 @@
 //! A service whose primary is found by asking sentinels.
 
-mod ask;
+mod query;
 mod election;
 mod watch;
 
@@ -37,14 +37,14 @@ pub(crate) struct Service {
     /// The settings of connections to the primary.
     primary: ConnectionInfo,
     setup: Arc<Setup>,
-    known: latest::Sender<Option<Known>>,
+    known: latest::Sender<Option<KnownPrimary>>,
     /// When sentinels were last asked, in nanoseconds.
-    asked: AtomicU64,
+    confirmed: AtomicU64,
 }
 
 /// The primary that was found last.
 #[derive(Clone)]
-struct Known {
+struct KnownPrimary {
     address: Host,
     epoch: u64,
     since: Time,
@@ -58,7 +58,7 @@ pub(crate) struct Primary {
 }
 
 /// What came of a question.
-enum Answer {
+enum Event {
     Sentinel(usize, Vote),
     Server(Host, Result<Link>),
 }
@@ -83,7 +83,7 @@ impl Service {
             primary,
             setup,
             known: latest::Sender::default(),
-            asked: AtomicU64::new(0),
+            confirmed: AtomicU64::new(0),
         }
     }
 
@@ -106,16 +106,15 @@ impl Service {
     ) -> Result<(Primary, Link)> {
         let begin = Time::now();
         let mut election = PrimaryElection::new(self.sentinels.len());
-        let mut questions = FuturesUnordered::<Boxed<'_, _>>::new();
-        for (place, sentinel) in self.sentinels.iter().enumerate() {
-            questions.push(Box::pin(handshake(time, async move {
-                Answer::Sentinel(place, self.ask(sentinel).await)
+        let mut queries = FuturesUnordered::<Boxed<'_, _>>::new();
+        for (index, sentinel) in self.sentinels.iter().enumerate() {
+            queries.push(Box::pin(handshake(time, async move {
+                Event::Sentinel(index, self.vote_of(sentinel).await)
             })));
         }
         let mut grace = None;
         loop {
-            let is_over =
-                questions.is_empty() || grace.is_some_and(|grace| grace <= Instant::now());
+            let is_over = queries.is_empty() || grace.is_some_and(|grace| grace <= Instant::now());
             if let Some((address, epoch, link)) =
                 election.winner(self.predecessor(begin).as_ref(), is_over)
             {
@@ -129,19 +128,21 @@ impl Service {
                 ));
             }
             let next = match grace.filter(|_| !is_over) {
-                Some(grace) => timeout_at(grace, questions.next()).await,
-                None => Ok(questions.next().await),
+                Some(grace) => timeout_at(grace, queries.next()).await,
+                None => Ok(queries.next().await),
             };
             match next {
-                Ok(Some(Some(Answer::Sentinel(sentinel, vote)))) => {
+                Ok(Some(Some(Event::Sentinel(sentinel, vote)))) => {
                     if let Some(address) = election.vote(sentinel, vote) {
-                        questions.push(Box::pin(handshake(time, async move {
-                            let link = ask::primary(self, &address, login).await;
-                            Answer::Server(address, link)
+                        queries.push(Box::pin(handshake(time, async move {
+                            let link = query::primary(self, &address, login).await;
+                            Event::Server(address, link)
                         })));
                     }
                 }
-                Ok(Some(Some(Answer::Server(address, outcome)))) => election.met(&address, outcome),
+                Ok(Some(Some(Event::Server(address, outcome)))) => {
+                    election.set_role(&address, outcome);
+                }
                 Ok(Some(None)) | Err(_) => {}
                 Ok(None) => return Err(election.explain(&self.name, &self.names)),
             }
@@ -151,10 +152,10 @@ impl Service {
         }
     }
 
-    async fn ask(&self, sentinel: &ConnectionInfo) -> Vote {
-        match ask::ask(self, sentinel).await {
+    async fn vote_of(&self, sentinel: &ConnectionInfo) -> Vote {
+        match query::sentinel(self, sentinel).await {
             Ok((vote, _)) => vote,
-            Err(error) => Vote::Failed(ask::failure_of_sentinel(error, sentinel)),
+            Err(error) => Vote::Failed(query::failure_of_sentinel(error, sentinel)),
         }
     }
 
@@ -167,10 +168,10 @@ impl Service {
     }
 
     fn remember(&self, address: &Host, epoch: u64, begin: Time) {
-        self.note_asked(begin);
+        self.mark_fresh(begin);
         self.known.send_if_modified(|known| {
             let moved = known.as_ref().is_none_or(|known| known.address != *address);
-            *known = Some(Known {
+            *known = Some(KnownPrimary {
                 address: address.clone(),
                 epoch,
                 since: Time::now(),
@@ -179,12 +180,12 @@ impl Service {
         });
     }
 
-    fn note_asked(&self, at: Time) {
-        self.asked.fetch_max(at.as_nanos(), Ordering::Relaxed);
+    fn mark_fresh(&self, at: Time) {
+        self.confirmed.fetch_max(at.as_nanos(), Ordering::Relaxed);
     }
 
-    fn since_asked(&self) -> Duration {
-        Time::from_nanos(self.asked.load(Ordering::Relaxed)).age()
+    fn age(&self) -> Duration {
+        Time::from_nanos(self.confirmed.load(Ordering::Relaxed)).age()
     }
 }
 

@@ -30,10 +30,10 @@ use crate::sync::{Mutex, MutexGuard};
 /// About ten commands have this many bytes. Then they are written at once. If we waited for more,
 /// the server would have nothing to do meanwhile.
 /// `cargo xtask compare --only shared --only apart --only redlock` shows what another number does.
-const ENOUGH: usize = 1_200;
+const FLUSH_BYTES: usize = 1_200;
 
 /// How many bytes are read at once.
-const CHUNK: usize = 8 * 1024;
+const READ_BYTES: usize = 8 * 1024;
 
 /// A socket to a server.
 #[derive(Clone)]
@@ -45,12 +45,12 @@ pub(crate) struct Socket {
 
 /// What callers and reader share.
 struct Shared {
-    state: Mutex<State>,
+    state: Mutex<SocketState>,
     /// Set when the connection ends.
     broken: Arc<AtomicBool>,
 }
 
-struct State {
+struct SocketState {
     queue: Queue,
     /// Nothing while somebody writes, and after the end of the connection.
     writer: Option<Writer>,
@@ -73,7 +73,7 @@ struct Writer {
 impl Socket {
     /// Shares a socket. `broken` is set when the connection ends.
     pub(super) fn new(Stream { reader, writer }: Stream, broken: Arc<AtomicBool>) -> Socket {
-        let state = State {
+        let state = SocketState {
             queue: Queue::default(),
             writer: Some(Writer {
                 stream: writer,
@@ -90,7 +90,7 @@ impl Socket {
         });
         let reader = Reader {
             stream: reader,
-            chunk: Box::new([0; CHUNK]),
+            chunk: Box::new([0; READ_BYTES]),
             received: Vec::new(),
             end: End::NEW,
             others_have_run: false,
@@ -109,14 +109,14 @@ impl Socket {
         command: &Command,
         timeout: Duration,
     ) -> Result<Value, RedisError> {
-        let answer = {
+        let reply = {
             let mut state = self.shared.state.lock();
             let is_alone = state.queue.is_idle();
-            let answer = state.add(command);
+            let reply = state.add(command);
             self.shared.send(state, is_alone);
-            answer
+            reply
         };
-        in_time(timeout, answer).await
+        in_time(timeout, reply).await
     }
 
     /// Sends commands together. Each has an answer of its own.
@@ -125,14 +125,14 @@ impl Socket {
         commands: &[Command],
         timeout: Duration,
     ) -> Result<Vec<Value>, RedisError> {
-        let answers: Vec<_> = {
+        let replies: Vec<_> = {
             let mut state = self.shared.state.lock();
             let is_alone = state.queue.is_idle();
-            let answers = commands.iter().map(|command| state.add(command)).collect();
+            let replies = commands.iter().map(|command| state.add(command)).collect();
             self.shared.send(state, is_alone);
-            answers
+            replies
         };
-        in_time(timeout, try_join_all(answers)).await
+        in_time(timeout, try_join_all(replies)).await
     }
 
     /// Keeps later commands from overtaking those in an open batch.
@@ -144,31 +144,31 @@ impl Socket {
 /// Waits for answers.
 async fn in_time<T>(
     timeout: Duration,
-    answer: impl Future<Output = Result<T, RecvError>>,
+    reply: impl Future<Output = Result<T, RecvError>>,
 ) -> Result<T, RedisError> {
-    let kind = match tokio::time::timeout(timeout, answer).await {
-        Ok(Ok(answer)) => return Ok(answer),
+    let kind = match tokio::time::timeout(timeout, reply).await {
+        Ok(Ok(reply)) => return Ok(reply),
         Ok(Err(_)) => io::ErrorKind::BrokenPipe,
         Err(_) => io::ErrorKind::TimedOut,
     };
     Err(io::Error::from(kind).into())
 }
 
-impl State {
+impl SocketState {
     /// Adds a command to the unsent ones.
     fn add(&mut self, command: &Command) -> oneshot::Receiver<Value> {
-        let (caller, answer) = oneshot::channel();
+        let (caller, reply) = oneshot::channel();
         if !self.has_ended {
             self.queue.add(command, caller);
         }
-        answer
+        reply
     }
 }
 
 impl Shared {
     /// Writes what is unsent, or leaves that to the reader, so that others can add commands before.
-    fn send(&self, mut state: MutexGuard<'_, State>, is_alone: bool) {
-        if !state.is_full && (is_alone || state.queue.unsent.len() >= ENOUGH) {
+    fn send(&self, mut state: MutexGuard<'_, SocketState>, is_alone: bool) {
+        if !state.is_full && (is_alone || state.queue.unsent.len() >= FLUSH_BYTES) {
             self.write(state, &mut Context::from_waker(Waker::noop()));
         } else if !mem::replace(&mut state.reader_writes, true) {
             let reader = state.reader.clone();
@@ -179,7 +179,7 @@ impl Shared {
 
     /// Writes what is unsent, unless somebody else is writing. What is added meanwhile is left to
     /// the reader, so that no caller writes for long.
-    fn write(&self, mut state: MutexGuard<'_, State>, cx: &mut Context<'_>) {
+    fn write(&self, mut state: MutexGuard<'_, SocketState>, cx: &mut Context<'_>) {
         let Some(mut writer) = state.writer.take() else {
             return;
         };
@@ -235,7 +235,7 @@ impl Writer {
 /// Reads answers and hands them out. It also writes what callers leave to it.
 struct Reader {
     stream: Box<dyn AsyncRead + Send + Unpin>,
-    chunk: Box<[u8; CHUNK]>,
+    chunk: Box<[u8; READ_BYTES]>,
     /// What was read after the last complete answer.
     received: Vec<u8>,
     /// The end of the next answer.
@@ -256,7 +256,7 @@ impl Future for Reader {
             let read = ready!(Pin::new(&mut this.stream).poll_read(cx, &mut chunk));
             let has_ended = read.is_err() || chunk.filled().is_empty();
             this.received.extend_from_slice(chunk.filled());
-            if this.hand_out().is_err() || has_ended {
+            if this.dispatch().is_err() || has_ended {
                 return Poll::Ready(());
             }
         }
@@ -278,25 +278,25 @@ impl Reader {
         }
     }
 
-    fn hand_out(&mut self) -> Result<(), RedisError> {
+    fn dispatch(&mut self) -> Result<(), RedisError> {
         let mut rest = self.received.as_slice();
-        while let Some((answer, next)) = self
+        while let Some((reply, next)) = self
             .end
             .find(rest)
             .and_then(|length| rest.split_at_checked(length))
         {
             rest = next;
-            let answer = parse(answer)?;
+            let reply = parse(reply)?;
             // Nobody has asked for a push.
-            if !matches!(answer, Value::Push { .. }) {
+            if !matches!(reply, Value::Push { .. }) {
                 let callers = self.shared.state.lock().queue.next_callers();
                 let failed = callers
                     .ok_or_else(|| io::Error::from(io::ErrorKind::InvalidData))?
-                    .answer(answer);
+                    .deliver(reply);
                 if !failed.members.is_empty() {
                     let mut state = self.shared.state.lock();
                     if !state.has_ended {
-                        state.queue.repeat(failed);
+                        state.queue.resend(failed);
                         self.shared.send(state, false);
                     }
                 }

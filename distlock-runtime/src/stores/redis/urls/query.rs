@@ -3,8 +3,9 @@
 use percent_encoding::percent_decode_str;
 use redis::RedisConnectionInfo;
 
+use super::bad_url;
 use crate::LockError;
-use crate::error::invalid;
+
 use crate::stores::net::url::Url;
 
 /// These tune other clients. None changes the server, the login or the encryption.
@@ -27,7 +28,9 @@ const HARMLESS: &[&str] = &[
     "write_timeout",
 ];
 
-pub(super) const INSECURE: &str = "it turns off the verification of certificates; trust the server's authority with `root_certificates`, or pass a client with the redis crate's `tls-rustls-insecure` to `redis_client`";
+pub(super) const INSECURE: &str = "it turns off the verification of certificates; trust the \
+     server's authority with `root_certificates`, or pass a client with the redis crate's \
+     `tls-rustls-insecure` to `redis_client`";
 
 pub(super) struct Query {
     /// `?protocol=..`, or empty.
@@ -45,7 +48,7 @@ impl Query {
         let mut user = None;
         let mut password = None;
         for parameter in url.parameters() {
-            let wrong = |why: &str| Err(invalid("url", format!("its `{}` {why}", parameter.name)));
+            let wrong = |why: &str| bad_url(format!("its `{}` {why}", parameter.name));
             match (
                 parameter.name,
                 parameter.value.to_ascii_lowercase().as_str(),
@@ -67,12 +70,12 @@ impl Query {
                         return wrong("is empty, or there twice");
                     }
                 }
-                ("ssl" | "tls" | "ssl_cert_reqs", "true" | "required" | "cert_required")
-                    if has_tls => {}
                 ("ssl" | "tls" | "ssl_cert_reqs", "true" | "required" | "cert_required") => {
-                    return wrong("asks for TLS, so it must begin with `rediss://`");
+                    if !has_tls {
+                        return wrong("asks for TLS, so it must begin with `rediss://`");
+                    }
                 }
-                ("ssl_cert_reqs", "none" | "cert_none") => return Err(invalid("url", INSECURE)),
+                ("ssl_cert_reqs", "none" | "cert_none") => return bad_url(INSECURE),
                 (name, value) if HARMLESS.contains(&name) && !value.contains('=') => {}
                 (name, _) if HARMLESS.contains(&name) => {
                     return wrong("contains another parameter; separate them with `&`");
@@ -88,10 +91,7 @@ impl Query {
             (None, Some(password)) => login.set_password(password),
             (Some(user), Some(password)) => login.set_username(user).set_password(password),
             (Some(_), None) => {
-                return Err(invalid(
-                    "url",
-                    "there is a `sentinel_user` without a `sentinel_password`",
-                ));
+                return bad_url("there is a `sentinel_user` without a `sentinel_password`");
             }
         };
         Ok(Query {

@@ -16,20 +16,20 @@ fn read(url: &str) -> Result<String, LockError> {
     };
     let all = |infos: &[ConnectionInfo]| infos.iter().map(one).collect::<Vec<_>>().join(", ");
     Ok(match parse(StoreConfig::of(unquoted(url))?.url())? {
-        Servers::One(info) => one(&info),
-        Servers::Service {
+        Deployment::One(info) => one(&info),
+        Deployment::Service {
             name,
             sentinels,
             primary,
         } => format!("{name}: {} by {}", one(&primary), all(&sentinels)),
-        Servers::Cluster { seeds, like } => {
+        Deployment::Cluster { seeds, template } => {
             format!(
                 "{:?} {}",
                 seeds.iter().map(Host::to_string).collect::<Vec<_>>(),
-                one(&like)
+                one(&template)
             )
         }
-        Servers::Redlock(servers) => all(&servers),
+        Deployment::Redlock(servers) => all(&servers),
     })
 }
 

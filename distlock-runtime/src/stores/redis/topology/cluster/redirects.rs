@@ -7,14 +7,12 @@ use std::time::Duration;
 
 use redis::{ErrorKind, RedisError, ServerErrorKind};
 
-use super::topology::Cluster;
+use super::{Cluster, Server, slot};
 use crate::clock::Time;
 use crate::store::{Lock, StoreError};
 use crate::stores::Result;
 use crate::stores::net::url::Host;
 use crate::stores::redis::protocol::errors::is_non_local;
-use crate::stores::redis::topology::part::slot;
-use crate::stores::redis::topology::server::Server;
 
 /// How often a command follows redirects without a pause. Usually one is enough. But two nodes may
 /// name each other for a moment.
@@ -122,7 +120,7 @@ impl<'a> Redirects<'a> {
         self.may_be_done |= error.is_unanswered();
         let Some(redirect) = Redirect::of(error) else {
             if error.is_transient() {
-                self.cluster.hurry();
+                self.cluster.refresh_soon();
             }
             return false;
         };
@@ -138,12 +136,12 @@ impl<'a> Redirects<'a> {
                 .await
                 .map(|address| Arc::new(self.cluster.node_at(&address).asking())),
             Redirect::TryAgain => {
-                self.after(Duration::from_millis(fastrand::u64(5..20)))
+                self.owner_after(Duration::from_millis(fastrand::u64(5..20)))
                     .await
             }
             Redirect::Down => {
-                self.cluster.hurry();
-                self.after(Duration::from_millis(fastrand::u64(50..100)))
+                self.cluster.refresh_soon();
+                self.owner_after(Duration::from_millis(fastrand::u64(50..100)))
                     .await
             }
         };
@@ -169,7 +167,7 @@ impl<'a> Redirects<'a> {
             return Some(address);
         }
         self.cluster
-            .ask_all(Duration::ZERO, self.left())
+            .refresh_all(Duration::ZERO, self.left())
             .await
             .ok()?;
         self.cluster.knows(&address).then_some(address)
@@ -210,7 +208,7 @@ impl<'a> Redirects<'a> {
         })
     }
 
-    async fn after(&mut self, pause: Duration) -> Option<Arc<Server>> {
+    async fn owner_after(&mut self, pause: Duration) -> Option<Arc<Server>> {
         // This state passes by itself, so only time limits the number of tries.
         self.followed = 0;
         tokio::time::sleep(pause.min(self.left())).await;

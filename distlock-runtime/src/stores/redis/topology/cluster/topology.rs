@@ -12,19 +12,20 @@ use tokio::sync::{Mutex, Notify};
 use tokio::task::JoinSet;
 use tokio::time::{Instant, timeout_at};
 
-use super::view::{Map, View, ids_of};
+use super::Server;
+use super::view::{SlotMap, View, ids_of};
 use crate::clock::Time;
 use crate::store::StoreError;
 use crate::stores::Result;
 use crate::stores::net::url::Host;
-use crate::stores::redis::topology::server::Server;
+
 use crate::stores::redis::transport::client::Setup;
 use crate::stores::redis::transport::connector::Target;
 use crate::sync::RwLock;
 
 /// If nodes haven't been asked for this long, the process was paused, and other nodes may have the
 /// slots by now.
-const OVERDUE: Duration = Duration::from_secs(3);
+const MAX_AGE: Duration = Duration::from_secs(3);
 
 /// For how long to wait for the other nodes once one has answered. This passes only if one of them
 /// is silent.
@@ -32,39 +33,39 @@ const GRACE: Duration = Duration::from_millis(250);
 
 /// When to forget a node that no other node knows any more. Whatever was under way there is over by
 /// then.
-const GONE: Duration = Duration::from_secs(60);
+const FORGET_AFTER: Duration = Duration::from_secs(60);
 
 /// A cluster, and what is known of it.
 pub(crate) struct Cluster {
     seeds: Vec<Host>,
     /// The settings of all connections. Its address doesn't matter.
-    like: ConnectionInfo,
+    template: ConnectionInfo,
     setup: Arc<Setup>,
-    state: RwLock<State>,
+    state: RwLock<Topology>,
     /// Held by the caller that asks the nodes.
-    asking: Mutex<()>,
+    refreshing: Mutex<()>,
     /// Held by a caller that timed out waiting for `asking`, so that only one of them asks the
     /// nodes.
-    urgent: Mutex<()>,
-    hurry: Notify,
+    takeover: Mutex<()>,
+    wakeup: Notify,
 }
 
 #[derive(Default)]
-struct State {
-    map: Map,
+struct Topology {
+    map: SlotMap,
     nodes: HashMap<Host, Node>,
     /// The ids of the nodes. They tell this cluster from others.
     ids: BTreeSet<String>,
     /// The addresses of all nodes, also of those without slots.
     addresses: HashSet<Host>,
     /// When the nodes were last asked.
-    asked: Time,
+    updated: Time,
 }
 
 struct Node {
     server: Arc<Server>,
     /// When another node last named it.
-    known: Time,
+    seen: Time,
 }
 
 impl fmt::Debug for Cluster {
@@ -75,15 +76,15 @@ impl fmt::Debug for Cluster {
 }
 
 impl Cluster {
-    pub(crate) fn new(seeds: Vec<Host>, like: ConnectionInfo, setup: Arc<Setup>) -> Cluster {
+    pub(crate) fn new(seeds: Vec<Host>, template: ConnectionInfo, setup: Arc<Setup>) -> Cluster {
         Cluster {
             seeds,
-            like,
+            template,
             setup,
-            state: RwLock::default(),
-            asking: Mutex::default(),
-            urgent: Mutex::default(),
-            hurry: Notify::new(),
+            state: RwLock::new(Topology::default()),
+            refreshing: Mutex::default(),
+            takeover: Mutex::default(),
+            wakeup: Notify::new(),
         }
     }
 
@@ -94,7 +95,7 @@ impl Cluster {
     /// The node that has a slot, unless that is unknown or may be out of date.
     pub(super) fn trusted_owner(&self, slot: u16) -> Option<Arc<Server>> {
         let state = self.state.read();
-        state.owner(slot).filter(|_| state.asked.age() < OVERDUE)
+        state.owner(slot).filter(|_| state.updated.age() < MAX_AGE)
     }
 
     pub(super) fn known_owner(&self, slot: u16) -> Option<Arc<Server>> {
@@ -126,20 +127,20 @@ impl Cluster {
     }
 
     /// Has the nodes asked soon. Something has failed, perhaps because another node has taken over.
-    pub(super) fn hurry(&self) {
-        self.hurry.notify_one();
+    pub(super) fn refresh_soon(&self) {
+        self.wakeup.notify_one();
     }
 
     /// Takes in what nodes have said that were `asked` then, either about the same cluster as
     /// before or about a new one.
-    fn take(&self, views: &[View], is_new: bool, asked: Time) {
+    fn merge(&self, views: &[View], is_new: bool, updated: Time) {
         let now = Time::now();
         let mut state = self.state.write();
         if is_new {
-            state.map = Map::default();
+            state.map = SlotMap::default();
         }
-        state.map.take(views);
-        state.asked = state.asked.max(asked);
+        state.map.merge(views);
+        state.updated = state.updated.max(updated);
         state.ids = ids_of(views);
         state.addresses = views.iter().flat_map(|view| view.nodes.clone()).collect();
         for claim in views.iter().flat_map(|view| &view.claims) {
@@ -147,16 +148,16 @@ impl Cluster {
         }
         for address in views.iter().flat_map(|view| &view.nodes) {
             if let Some(node) = state.nodes.get_mut(address) {
-                node.known = now;
+                node.seen = now;
             }
         }
         state
             .nodes
-            .retain(|_, node| now.saturating_since(node.known) < GONE);
+            .retain(|_, node| now.saturating_since(node.seen) < FORGET_AFTER);
     }
 
-    fn asked(&self) -> Time {
-        self.state.read().asked
+    fn updated(&self) -> Time {
+        self.state.read().updated
     }
 }
 
@@ -185,7 +186,7 @@ pub(super) async fn gather<T: 'static>(
     }
 }
 
-impl State {
+impl Topology {
     fn owner(&self, slot: u16) -> Option<Arc<Server>> {
         self.nodes
             .get(self.map.owner(slot)?)
@@ -194,10 +195,10 @@ impl State {
 
     fn node(&mut self, address: &Host, cluster: &Cluster) -> Arc<Server> {
         let node = self.nodes.entry(address.clone()).or_insert_with(|| {
-            let target = Target::Server(Arc::new(address.with_settings(&cluster.like)));
+            let target = Target::Server(Arc::new(address.with_settings(&cluster.template)));
             Node {
                 server: Arc::new(Server::new(target, &cluster.setup)),
-                known: Time::now(),
+                seen: Time::now(),
             }
         });
         node.server.clone()

@@ -112,12 +112,12 @@ pub(super) fn of_one_cluster(views: Vec<View>, known: &BTreeSet<String>) -> Vec<
     let is_of =
         |view: &View, ids: &BTreeSet<String>| view.ids.intersection(ids).count() * 2 > ids.len();
     let ids = if known.is_empty() {
-        let most = |view: &&View| views.iter().filter(|other| is_of(other, &view.ids)).count();
+        let support = |view: &&View| views.iter().filter(|other| is_of(other, &view.ids)).count();
         // If several have as many, the first one counts.
         views
             .iter()
             .rev()
-            .max_by_key(most)
+            .max_by_key(support)
             .map(|view| view.ids.clone())
             .unwrap_or_default()
     } else {
@@ -142,7 +142,7 @@ fn range(text: &str) -> Option<(u16, u16)> {
 }
 
 /// The node of each slot, as far as it is known.
-pub(super) struct Map {
+pub(super) struct SlotMap {
     owners: Vec<Option<Owner>>,
 }
 
@@ -152,15 +152,15 @@ struct Owner {
     epoch: u64,
 }
 
-impl Default for Map {
-    fn default() -> Map {
-        Map {
+impl Default for SlotMap {
+    fn default() -> SlotMap {
+        SlotMap {
             owners: vec![None; usize::from(SLOTS)],
         }
     }
 }
 
-impl Map {
+impl SlotMap {
     pub(super) fn owner(&self, slot: u16) -> Option<&Host> {
         self.owners
             .get(usize::from(slot))?
@@ -195,7 +195,7 @@ impl Map {
     /// even if a single node names it. An old primary that comes back, or one that is cut off,
     /// doesn't know what came after it. So an epoch that is earlier than the known one counts only
     /// if more than half of the nodes speak. The cluster may have been set up again.
-    pub(super) fn take(&mut self, views: &[View]) {
+    pub(super) fn merge(&mut self, views: &[View]) {
         let mut latest: Vec<Option<Owner>> = vec![None; usize::from(SLOTS)];
         for claim in views.iter().flat_map(|view| &view.claims) {
             let owner = Owner {
@@ -347,7 +347,7 @@ e7d1 :7001@17001 myself,master - 0 0 1 connected 0-5460 [5461-<-67ed] [77->-292f
         view
     }
 
-    fn owners(map: &Map, slots: &[u16]) -> String {
+    fn owners(map: &SlotMap, slots: &[u16]) -> String {
         slots
             .iter()
             .map(|slot| map.owner(*slot).map_or("-", |owner| &owner.name))
@@ -356,37 +356,37 @@ e7d1 :7001@17001 myself,master - 0 0 1 connected 0-5460 [5461-<-67ed] [77->-292f
 
     #[test]
     fn of_two_nodes_with_a_slot_the_later_epoch_has_it() {
-        let mut map = Map::default();
-        map.take(&[view("A1:0-9 B2:10-19"), view("C3:0-9 B2:10-19")]);
+        let mut map = SlotMap::default();
+        map.merge(&[view("A1:0-9 B2:10-19"), view("C3:0-9 B2:10-19")]);
         assert_eq!(owners(&map, &[0, 9, 10, 19, 20]), "CCBB-");
         assert_eq!(map.owners().len(), 2);
     }
 
     #[test]
     fn an_earlier_epoch_needs_a_majority() {
-        let mut map = Map::default();
-        map.take(&[view("A3:0-9 +4")]);
-        map.take(&[view("B2:0-9 +4"), view("B2:0-9 +4")]);
+        let mut map = SlotMap::default();
+        map.merge(&[view("A3:0-9 +4")]);
+        map.merge(&[view("B2:0-9 +4"), view("B2:0-9 +4")]);
         assert_eq!(owners(&map, &[0]), "A");
-        map.take(&[view("B2:0-9 +4"), view("B2:0-9 +4"), view("B2:0-9 +4")]);
+        map.merge(&[view("B2:0-9 +4"), view("B2:0-9 +4"), view("B2:0-9 +4")]);
         assert_eq!(owners(&map, &[0]), "B");
     }
 
     #[test]
     fn a_slot_that_nobody_claims_stays_where_it_was() {
-        let mut map = Map::default();
-        map.take(&[view("A1:0-9")]);
-        map.take(&[view("A1:0-8")]);
+        let mut map = SlotMap::default();
+        map.merge(&[view("A1:0-9")]);
+        map.merge(&[view("A1:0-8")]);
         assert_eq!(owners(&map, &[9]), "A");
     }
 
     #[test]
     fn a_slot_that_was_moved_is_where_it_was_said_to_be_until_a_later_epoch() {
-        let mut map = Map::default();
-        map.take(&[view("A1:0-9 B2:10-19 +8")]);
+        let mut map = SlotMap::default();
+        map.merge(&[view("A1:0-9 B2:10-19 +8")]);
         map.move_slot(5, &at("B:1"));
         assert_eq!(owners(&map, &[4, 5, 6]), "ABA");
-        map.take(&[view("A1:0-9 B2:10-19 C3:5-5 +8")]);
+        map.merge(&[view("A1:0-9 B2:10-19 C3:5-5 +8")]);
         assert_eq!(owners(&map, &[4, 5, 6]), "ACA");
     }
 }

@@ -8,15 +8,16 @@ use std::time::Duration;
 use tokio::runtime::{Handle, Id};
 use tracing::{info, warn};
 
+use super::Server;
 use crate::clock::Time;
 use crate::store::StoreError;
 use crate::stores::Result;
-use crate::stores::redis::topology::server::Server;
+
 use crate::sync::Mutex;
 
 /// For how long a server may owe an answer. After that, it is asked only if the others can't
 /// decide.
-const SILENCE: Duration = Duration::from_millis(50);
+const MAX_SILENCE: Duration = Duration::from_millis(50);
 /// For how long a server may fail before that is logged. An idle connection that was closed isn't
 /// worth a message.
 const GRACE: Duration = Duration::from_secs(1);
@@ -25,7 +26,7 @@ const GRACE: Duration = Duration::from_secs(1);
 pub(super) struct Node {
     pub(super) server: Server,
     /// Its place among the servers.
-    pub(super) place: usize,
+    pub(super) index: usize,
     /// Each runtime has its own. A runtime that is blocked hears no answers, which says nothing
     /// about the server.
     pending: Mutex<Vec<Pending>>,
@@ -41,16 +42,16 @@ struct Pending {
     /// How many requests.
     open: usize,
     /// When the server last answered, or when the first of these requests was sent.
-    heard: Time,
+    last_reply: Time,
     /// When all of them are over, unless nobody polls them.
     until: Time,
 }
 
 impl Node {
-    pub(super) fn new(place: usize, server: Server) -> Node {
+    pub(super) fn new(index: usize, server: Server) -> Node {
         Node {
             server,
-            place,
+            index,
             pending: Mutex::default(),
             fails_since: AtomicU64::new(0),
             logged: AtomicBool::new(false),
@@ -63,12 +64,12 @@ impl Node {
         if self.server.pool.is_ready() {
             let silent = self.is_silent();
             if silent {
-                self.fails(&StoreError::unanswered("it does not answer"));
+                self.failed(&StoreError::unanswered("it does not answer"));
             }
             return !silent;
         }
-        if let Some(why) = self.server.pool.why_none() {
-            self.fails(&why);
+        if let Some(why) = self.server.pool.last_error() {
+            self.failed(&why);
         }
         self.server.pool.begin();
         false
@@ -83,7 +84,7 @@ impl Node {
         let now = Time::now();
         let runtime = runtime();
         let silent = |pending: &Pending| {
-            now.saturating_since(pending.heard) > SILENCE && now < pending.until
+            now.saturating_since(pending.last_reply) > MAX_SILENCE && now < pending.until
         };
         pending
             .iter()
@@ -91,7 +92,7 @@ impl Node {
     }
 
     /// Counts a request until the result is dropped. The request is over after `timeout`.
-    pub(super) fn ask(self: &Arc<Self>, timeout: Duration) -> Question {
+    pub(super) fn track(self: &Arc<Self>, timeout: Duration) -> InFlight {
         let now = Time::now();
         let runtime = runtime();
         let until = now.saturating_add(timeout);
@@ -107,18 +108,18 @@ impl Node {
             None => pending.push(Pending {
                 runtime,
                 open: 1,
-                heard: now,
+                last_reply: now,
                 until,
             }),
         }
-        Question {
+        InFlight {
             node: self.clone(),
             runtime,
         }
     }
 
     /// Notes that the server has failed. If that goes on for a while, it is logged.
-    pub(super) fn fails(&self, why: &StoreError) {
+    pub(super) fn failed(&self, why: &StoreError) {
         let now = Time::now();
         let since = self.fails_since.compare_exchange(
             0,
@@ -127,12 +128,12 @@ impl Node {
             Ordering::Relaxed,
         );
         if since.is_err_and(|since| now.saturating_since(Time::from_nanos(since)) >= GRACE) {
-            self.has_no_vote(why);
+            self.log_failure(why);
         }
     }
 
     /// Logs that the server has no vote, once.
-    pub(super) fn has_no_vote(&self, error: &StoreError) {
+    pub(super) fn log_failure(&self, error: &StoreError) {
         if !self.logged.swap(true, Ordering::Relaxed) {
             let _ = self.fails_since.compare_exchange(
                 0,
@@ -151,7 +152,7 @@ impl Node {
     }
 
     /// Notes that the server works.
-    pub(super) fn works(&self) {
+    pub(super) fn succeeded(&self) {
         if self.fails_since.load(Ordering::Relaxed) != 0 {
             self.fails_since.store(0, Ordering::Relaxed);
             if self.logged.swap(false, Ordering::Relaxed) {
@@ -173,23 +174,23 @@ impl fmt::Debug for Node {
 }
 
 /// A request that may have no answer yet.
-pub(super) struct Question {
+pub(super) struct InFlight {
     node: Arc<Node>,
     runtime: Option<Id>,
 }
 
-impl Question {
+impl InFlight {
     /// Notes the answer.
-    pub(super) fn answered<T>(&self, answer: &Result<T>) {
+    pub(super) fn finish<T>(&self, answer: &Result<T>) {
         match answer {
             // If a key holds something that is no lock, that isn't the server's fault.
             Err(error) if !error.is_foreign() => {
-                self.node.fails(error);
+                self.node.failed(error);
                 if error.is_unanswered() {
                     return;
                 }
             }
-            _ => self.node.works(),
+            _ => self.node.succeeded(),
         }
         if let Some(pending) = self
             .node
@@ -198,12 +199,12 @@ impl Question {
             .iter_mut()
             .find(|pending| pending.runtime == self.runtime)
         {
-            pending.heard = Time::now();
+            pending.last_reply = Time::now();
         }
     }
 }
 
-impl Drop for Question {
+impl Drop for InFlight {
     fn drop(&mut self) {
         let mut pending = self.node.pending.lock();
         if let Some(own) = pending

@@ -4,7 +4,7 @@ use futures_util::StreamExt;
 use futures_util::stream::FuturesUnordered;
 
 use super::Redlock;
-use super::quorum::{Count, Verdict};
+use super::quorum::Verdict;
 use crate::store::{Holder, Lock, LockStatus};
 use crate::stores::Result;
 use crate::stores::redis::protocol::scripts::{STATUS, Script};
@@ -19,9 +19,9 @@ impl Redlock {
     ) -> Result<LockStatus> {
         let mut answers = FuturesUnordered::new();
         for node in &self.nodes {
-            answers.push(async move { (node.place, node.server.inspect(script, lock).await) });
+            answers.push(async move { (node.index, node.server.inspect(script, lock).await) });
         }
-        let mut count = Count::new(self.nodes.len());
+        let mut count = self.votes();
         let mut copies = Vec::new();
         let mut unknown = self.nodes.len();
         while let Some((node, answer)) = answers.next().await {

@@ -14,14 +14,14 @@ use crate::sync::Mutex;
 
 /// The locks of which values may stand on some server.
 pub(super) struct Placements {
-    notes: ExpiringMap<Placement>,
+    locks: ExpiringMap<Placement>,
     servers: usize,
 }
 
 /// The attempts for one lock.
 #[derive(Default)]
 struct Placement {
-    attempts: Vec<Arc<Attempt>>,
+    values: Vec<Arc<LockValue>>,
     /// How many attempts there were.
     count: u32,
 }
@@ -32,7 +32,7 @@ struct Placement {
 /// connection was closed. And none does once the value is being taken back. So when it was deleted
 /// on a server, nothing can set it there again.
 #[derive(Default)]
-pub(super) struct Attempt {
+pub(super) struct LockValue {
     /// The token in the value: that of the lock, with a number behind it from the second attempt
     /// on.
     pub(super) token: String,
@@ -40,7 +40,7 @@ pub(super) struct Attempt {
     /// Whether a server has said so.
     revoked: AtomicBool,
     /// One for each server.
-    votes: Mutex<Vec<Vote>>,
+    copies: Mutex<Vec<CopyState>>,
     /// Whether nobody may set the value any more.
     closed: AtomicBool,
     /// Whether the attempt has brought the lock.
@@ -49,14 +49,14 @@ pub(super) struct Attempt {
 
 /// What is known about a value on one server.
 #[derive(Clone, Default)]
-struct Vote {
+struct CopyState {
     /// The value is there, or may get there.
-    stands: bool,
+    may_exist: bool,
     /// The request to set it has had no answer.
-    awaited: bool,
+    in_flight: bool,
     /// Two requests were sent, because the connection of the first was closed. One of them had no
     /// answer.
-    doubtful: bool,
+    resent: bool,
     /// How often the value was sent.
     sets: u64,
 }
@@ -64,7 +64,7 @@ struct Vote {
 /// A request that looks for a value. It may overtake any request to set the value that is in flight
 /// at the same time.
 pub(super) struct Probe<'a> {
-    attempt: &'a Attempt,
+    value: &'a LockValue,
     server: usize,
     /// [`Vote::sets`] when the probe began, unless a request was in flight then.
     sets: Option<u64>,
@@ -73,78 +73,78 @@ pub(super) struct Probe<'a> {
 impl Placements {
     pub(super) fn new(servers: usize) -> Placements {
         Placements {
-            notes: ExpiringMap::new(),
+            locks: ExpiringMap::new(),
             servers,
         }
     }
 
     /// Begins an attempt. Returns it with the earlier attempts, whose values may still stand
     /// somewhere.
-    pub(super) fn begin(&self, lock: &Lock<'_>) -> (Arc<Attempt>, Vec<Arc<Attempt>>) {
-        self.notes.change(lock, |placement| {
+    pub(super) fn begin(&self, lock: &Lock<'_>) -> (Arc<LockValue>, Vec<Arc<LockValue>>) {
+        self.locks.change(lock, |placement| {
             let placement = placement.get_or_insert_default();
-            for attempt in &placement.attempts {
-                attempt.close();
+            for value in &placement.values {
+                value.close();
             }
-            placement.attempts.retain(|attempt| !attempt.is_free());
-            let earlier = placement.attempts.clone();
+            placement.values.retain(|value| !value.is_absent());
+            let earlier = placement.values.clone();
             placement.count += 1;
             let token = match placement.count {
                 1 => lock.token.to_owned(),
                 number => format!("{}.{number}", lock.token),
             };
-            let attempt = Arc::new(Attempt::new(token, self.servers));
-            placement.attempts.push(attempt.clone());
-            (attempt, earlier)
+            let value = Arc::new(LockValue::new(token, self.servers));
+            placement.values.push(value.clone());
+            (value, earlier)
         })
     }
 
     /// All attempts for a lock. If none is known, there is one whose value may stand on all
     /// servers: the lock may be another store's.
-    pub(super) fn of(&self, lock: &Lock<'_>) -> Vec<Arc<Attempt>> {
-        self.notes.change(lock, |placement| {
+    fn of(&self, lock: &Lock<'_>) -> Vec<Arc<LockValue>> {
+        self.locks.change(lock, |placement| {
             let unknown = || {
-                let attempt = Attempt::new(lock.token.to_owned(), self.servers);
-                for vote in &mut *attempt.votes.lock() {
-                    vote.stands = true;
+                let value = LockValue::new(lock.token.to_owned(), self.servers);
+                for copy in &mut *value.copies.lock() {
+                    copy.may_exist = true;
                 }
-                attempt.succeeds();
+                value.grant();
                 Placement {
-                    attempts: vec![Arc::new(attempt)],
+                    values: vec![Arc::new(value)],
                     count: 1,
                 }
             };
-            placement.get_or_insert_with(unknown).attempts.clone()
+            placement.get_or_insert_with(unknown).values.clone()
         })
     }
 
     /// Ends all attempts for a lock. Returns those whose values may still stand somewhere.
-    pub(super) fn close(&self, lock: &Lock<'_>) -> Vec<Arc<Attempt>> {
-        let mut attempts = self.of(lock);
-        for attempt in &attempts {
-            attempt.close();
+    pub(super) fn close(&self, lock: &Lock<'_>) -> Vec<Arc<LockValue>> {
+        let mut values = self.of(lock);
+        for value in &values {
+            value.close();
         }
-        attempts.retain(|attempt| !attempt.is_free());
-        attempts
+        values.retain(|value| !value.is_absent());
+        values
     }
 
     /// The attempts by which a lock may be held. These are two while a lock that is held is
     /// acquired again.
-    pub(super) fn holding(&self, lock: &Lock<'_>) -> Vec<Arc<Attempt>> {
-        let mut attempts = self.of(lock);
-        let last = attempts.last().cloned();
-        attempts.retain(|attempt| {
-            attempt.granted.load(Ordering::SeqCst)
-                || last.as_ref().is_some_and(|last| Arc::ptr_eq(attempt, last))
+    pub(super) fn holding(&self, lock: &Lock<'_>) -> Vec<Arc<LockValue>> {
+        let mut values = self.of(lock);
+        let last = values.last().cloned();
+        values.retain(|value| {
+            value.granted.load(Ordering::SeqCst)
+                || last.as_ref().is_some_and(|last| Arc::ptr_eq(value, last))
         });
-        attempts
+        values
     }
 
     /// Whether no value of a lock is left anywhere. Then the lock is forgotten.
     pub(super) fn is_settled(&self, lock: &Lock<'_>) -> bool {
-        self.notes.change(lock, |placement| {
-            if let Some(Placement { attempts, .. }) = placement
-                && attempts.iter().all(|attempt| attempt.is_free())
+        self.locks.change(lock, |placement| {
+            if let Some(Placement { values, .. }) = placement
+                && values.iter().all(|value| value.is_absent())
             {
                 *placement = None;
             }
@@ -153,18 +153,18 @@ impl Placements {
     }
 }
 
-impl Attempt {
-    fn new(token: String, servers: usize) -> Attempt {
-        Attempt {
+impl LockValue {
+    fn new(token: String, servers: usize) -> LockValue {
+        LockValue {
             token,
             asked_at: unix_millis(),
-            votes: Mutex::new(vec![Vote::default(); servers]),
-            ..Attempt::default()
+            copies: Mutex::new(vec![CopyState::default(); servers]),
+            ..LockValue::default()
         }
     }
 
-    fn with<T: Default>(&self, server: usize, change: impl FnOnce(&mut Vote) -> T) -> T {
-        self.votes
+    fn with<T: Default>(&self, server: usize, change: impl FnOnce(&mut CopyState) -> T) -> T {
+        self.copies
             .lock()
             .get_mut(server)
             .map(change)
@@ -175,13 +175,13 @@ impl Attempt {
     /// back: whoever does that closes the attempt before looking where the value may stand. So
     /// either this server is seen then, or the request isn't sent.
     #[must_use = "nothing may be sent if this says no"]
-    pub(super) fn asks(&self, server: usize) -> bool {
-        self.with(server, |vote| {
+    pub(super) fn begin_set(&self, server: usize) -> bool {
+        self.with(server, |copy| {
             let open = !self.closed.load(Ordering::SeqCst);
             if open {
-                vote.stands = true;
-                vote.awaited = true;
-                vote.sets += 1;
+                copy.may_exist = true;
+                copy.in_flight = true;
+                copy.sets += 1;
             }
             open
         })
@@ -189,10 +189,10 @@ impl Attempt {
 
     /// Notes that the request is about to be sent once more. Not if the value is being taken back.
     #[must_use = "nothing may be sent if this says no"]
-    pub(super) fn asks_again(&self, server: usize) -> bool {
-        self.with(server, |vote| {
-            vote.doubtful = !self.closed.load(Ordering::SeqCst);
-            vote.doubtful
+    pub(super) fn begin_resend(&self, server: usize) -> bool {
+        self.with(server, |copy| {
+            copy.resent = !self.closed.load(Ordering::SeqCst);
+            copy.resent
         })
     }
 
@@ -202,11 +202,11 @@ impl Attempt {
     }
 
     /// The attempt has brought the lock.
-    pub(super) fn succeeds(&self) {
+    pub(super) fn grant(&self) {
         self.granted.store(true, Ordering::SeqCst);
     }
 
-    pub(super) fn was_revoked(&self) {
+    pub(super) fn revoke(&self) {
         self.revoked.store(true, Ordering::SeqCst);
     }
 
@@ -216,54 +216,54 @@ impl Attempt {
 
     /// The server has set the value.
     pub(super) fn was_set(&self, server: usize) {
-        self.with(server, |vote| vote.awaited &= vote.doubtful);
+        self.with(server, |copy| copy.in_flight &= copy.resent);
     }
 
     /// The value doesn't stand on the server, and nothing will set it there. If two requests were
     /// sent, this is certain of one of them.
-    pub(super) fn free(&self, server: usize) {
-        self.with(server, Vote::free);
+    pub(super) fn mark_absent(&self, server: usize) {
+        self.with(server, CopyState::mark_absent);
     }
 
     /// Call this before sending a request that may find the value absent.
     pub(super) fn probe(&self, server: usize) -> Probe<'_> {
         Probe {
-            attempt: self,
+            value: self,
             server,
-            sets: self.with(server, |vote| (!vote.awaited).then_some(vote.sets)),
+            sets: self.with(server, |copy| (!copy.in_flight).then_some(copy.sets)),
         }
     }
 
-    pub(super) fn may_stand(&self, server: usize) -> bool {
-        self.with(server, |vote| vote.stands)
+    pub(super) fn may_exist(&self, server: usize) -> bool {
+        self.with(server, |copy| copy.may_exist)
     }
 
     /// Whether the lock is held by this attempt, and certainly doesn't stand on the server.
     pub(super) fn lacks(&self, server: usize) -> bool {
         let is_held = self.granted.load(Ordering::SeqCst) && !self.closed.load(Ordering::SeqCst);
-        is_held && !self.may_stand(server)
+        is_held && !self.may_exist(server)
     }
 
-    fn is_free(&self) -> bool {
-        !self.votes.lock().iter().any(|vote| vote.stands)
+    fn is_absent(&self) -> bool {
+        !self.copies.lock().iter().any(|copy| copy.may_exist)
     }
 }
 
 impl Probe<'_> {
     pub(super) fn found_nothing(self) {
-        self.attempt.with(self.server, |vote| {
-            if self.sets == Some(vote.sets) {
-                vote.free();
+        self.value.with(self.server, |copy| {
+            if self.sets == Some(copy.sets) {
+                copy.mark_absent();
             }
         });
     }
 }
 
-impl Vote {
-    fn free(&mut self) {
-        if !std::mem::take(&mut self.doubtful) {
-            self.stands = false;
-            self.awaited = false;
+impl CopyState {
+    fn mark_absent(&mut self) {
+        if !std::mem::take(&mut self.resent) {
+            self.may_exist = false;
+            self.in_flight = false;
         }
     }
 }
@@ -272,7 +272,7 @@ impl Vote {
 mod tests {
     use std::time::Duration;
 
-    use super::{Attempt, Placements};
+    use super::{LockValue, Placements};
     use crate::store::Lock;
 
     const LOCK: Lock<'_> = Lock::new(
@@ -283,68 +283,71 @@ mod tests {
 
     #[test]
     fn nothing_is_set_once_it_is_taken_back() {
-        let attempt = Attempt::new(String::new(), 5);
-        assert!(attempt.asks(0));
-        attempt.close();
-        assert!(!attempt.asks(1) && !attempt.asks_again(0));
-        assert!(attempt.may_stand(0) && !attempt.may_stand(1));
-        attempt.probe(0).found_nothing();
-        assert!(attempt.may_stand(0), "its request may still come");
-        attempt.was_set(0);
-        attempt.probe(0).found_nothing();
-        assert!(attempt.is_free());
+        let value = LockValue::new(String::new(), 5);
+        assert!(value.begin_set(0));
+        value.close();
+        assert!(!value.begin_set(1) && !value.begin_resend(0));
+        assert!(value.may_exist(0) && !value.may_exist(1));
+        value.probe(0).found_nothing();
+        assert!(value.may_exist(0), "its request may still come");
+        value.was_set(0);
+        value.probe(0).found_nothing();
+        assert!(value.is_absent());
     }
 
     #[test]
     fn a_probe_may_overtake_a_concurrent_set() {
-        let attempt = Attempt::new(String::new(), 5);
-        let earlier = attempt.probe(0);
-        assert!(attempt.asks(0));
-        let later = attempt.probe(0);
-        attempt.was_set(0);
+        let value = LockValue::new(String::new(), 5);
+        let earlier = value.probe(0);
+        assert!(value.begin_set(0));
+        let later = value.probe(0);
+        value.was_set(0);
         earlier.found_nothing();
         later.found_nothing();
-        assert!(attempt.may_stand(0));
-        let last = attempt.probe(0);
-        assert!(attempt.asks(1));
+        assert!(value.may_exist(0));
+        let last = value.probe(0);
+        assert!(value.begin_set(1));
         last.found_nothing();
         assert!(
-            !attempt.may_stand(0),
+            !value.may_exist(0),
             "a request to another server doesn't count"
         );
     }
 
     #[test]
     fn of_two_requests_one_may_come_after_the_other() {
-        let attempt = Attempt::new(String::new(), 5);
-        assert!(attempt.asks(3) && attempt.asks_again(3));
-        attempt.was_set(3);
-        attempt.free(3);
-        attempt.probe(3).found_nothing();
+        let value = LockValue::new(String::new(), 5);
+        assert!(value.begin_set(3) && value.begin_resend(3));
+        value.was_set(3);
+        value.mark_absent(3);
+        value.probe(3).found_nothing();
         assert!(
-            attempt.may_stand(3),
+            value.may_exist(3),
             "one of them was freed, and the other may come"
         );
-        attempt.free(3);
-        assert!(attempt.is_free());
+        value.mark_absent(3);
+        assert!(value.is_absent());
     }
 
     #[test]
     fn each_attempt_has_a_value_of_its_own_until_nothing_is_left() {
         let placements = Placements::new(3);
         let (first, _) = placements.begin(&LOCK);
-        assert!(first.token == LOCK.token && first.asks(2) && !placements.is_settled(&LOCK));
+        assert!(first.token == LOCK.token && first.begin_set(2) && !placements.is_settled(&LOCK));
         let (second, earlier) = placements.begin(&LOCK);
         assert!(second.token == format!("{}.2", LOCK.token) && earlier.len() == 1);
-        assert!(!first.asks(1), "an earlier attempt sets nothing any more");
-        first.free(2);
+        assert!(
+            !first.begin_set(1),
+            "an earlier attempt sets nothing any more"
+        );
+        first.mark_absent(2);
         assert!(placements.is_settled(&LOCK) && placements.begin(&LOCK).0.token == LOCK.token);
     }
 
     #[test]
     fn a_lock_that_is_unknown_may_stand_everywhere() {
         let placements = Placements::new(3);
-        let attempts = placements.of(&LOCK);
-        assert!((0..3).all(|server| attempts[0].may_stand(server)) && !attempts[0].may_stand(3));
+        let values = placements.of(&LOCK);
+        assert!((0..3).all(|server| values[0].may_exist(server)) && !values[0].may_exist(3));
     }
 }

@@ -18,7 +18,7 @@ pub(super) enum Verdict {
 
 /// The answers of the servers to one question.
 #[derive(Default)]
-pub(super) struct Count {
+pub(super) struct Votes {
     nodes: usize,
     yes: usize,
     no: usize,
@@ -28,11 +28,11 @@ pub(super) struct Count {
     failed: Vec<(usize, StoreError)>,
 }
 
-impl Count {
-    pub(super) fn new(nodes: usize) -> Count {
-        Count {
+impl Votes {
+    pub(super) fn new(nodes: usize) -> Votes {
+        Votes {
             nodes,
-            ..Count::default()
+            ..Votes::default()
         }
     }
 
@@ -54,7 +54,7 @@ impl Count {
     }
 
     /// Whether the servers without these are too few for a majority.
-    fn rule_it_out(&self, nodes: usize) -> bool {
+    fn blocks_quorum(&self, nodes: usize) -> bool {
         nodes > self.nodes - self.quorum()
     }
 
@@ -69,7 +69,7 @@ impl Count {
     pub(super) fn verdict(&self) -> Verdict {
         if self.yes >= self.quorum() {
             Verdict::Yes
-        } else if self.rule_it_out(self.against() + self.failed.len()) {
+        } else if self.blocks_quorum(self.against() + self.failed.len()) {
             Verdict::No
         } else {
             Verdict::Open
@@ -79,7 +79,7 @@ impl Count {
     /// Whether more answers would change nothing, because a majority says yes, or none can any
     /// more. If that is only because servers failed, it is no decision.
     pub(super) fn is_decided(&self) -> bool {
-        self.yes >= self.quorum() || self.rule_it_out(self.against())
+        self.yes >= self.quorum() || self.blocks_quorum(self.against())
     }
 
     /// What the majority says, or why that can't be known.
@@ -121,7 +121,7 @@ impl Count {
             .iter()
             .filter(|(_, error)| !error.is_transient())
             .count();
-        if self.rule_it_out(permanent + self.foreign.len()) {
+        if self.blocks_quorum(permanent + self.foreign.len()) {
             StoreError::permanent(text)
         } else {
             StoreError::unanswered(text)
@@ -130,17 +130,17 @@ impl Count {
 }
 
 /// The answers of the servers to an attempt to acquire.
-pub(super) struct Attempts {
-    pub(super) count: Count,
+pub(super) struct AcquireVotes {
+    pub(super) count: Votes,
     /// The fencing tokens that servers have handed out.
     pub(super) minted: BTreeSet<FencingToken>,
     /// Who holds one of the locks on some server.
     refusal: Option<Refusal>,
 }
 
-impl Attempts {
-    pub(super) fn new(count: Count) -> Attempts {
-        Attempts {
+impl AcquireVotes {
+    pub(super) fn new(count: Votes) -> AcquireVotes {
+        AcquireVotes {
             count,
             minted: BTreeSet::new(),
             refusal: None,
@@ -183,12 +183,12 @@ impl Attempts {
     /// Why the locks were not granted. Somebody else holds one, unless too many servers failed for
     /// that. If a key holds something else on a few servers, that keeps nobody from the lock.
     pub(super) fn refusal(mut self, nodes: &[impl fmt::Debug]) -> Result<Acquired> {
-        if self.count.rule_it_out(self.count.foreign.len())
+        if self.count.blocks_quorum(self.count.foreign.len())
             && let Some((_, foreign)) = self.count.foreign.pop()
         {
             return Err(foreign);
         }
-        let failed_too_many = self.count.rule_it_out(self.count.failed.len());
+        let failed_too_many = self.count.blocks_quorum(self.count.failed.len());
         match self.refusal {
             Some(refusal) if !failed_too_many => Ok(Acquired::Refused(refusal)),
             _ => Err(self.count.unanswered(nodes)),
@@ -199,13 +199,13 @@ impl Attempts {
 /// The answers of the servers about several locks.
 pub(super) struct Tally {
     /// Nothing for a lock that is decided.
-    counts: Vec<Option<Count>>,
+    counts: Vec<Option<Votes>>,
 }
 
 impl Tally {
     pub(super) fn new(locks: usize, servers: usize) -> Tally {
         Tally {
-            counts: (0..locks).map(|_| Some(Count::new(servers))).collect(),
+            counts: (0..locks).map(|_| Some(Votes::new(servers))).collect(),
         }
     }
 
@@ -243,12 +243,12 @@ impl Tally {
 mod tests {
     use std::time::Duration;
 
-    use super::{Attempts, Count, Tally, Verdict};
+    use super::{AcquireVotes, Tally, Verdict, Votes};
     use crate::store::{Acquired, Refusal, StoreError};
     use crate::stores::wait::waiters::Reply;
 
-    fn count(nodes: usize, answers: &str) -> Count {
-        let mut count = Count::new(nodes);
+    fn count(nodes: usize, answers: &str) -> Votes {
+        let mut count = Votes::new(nodes);
         for (node, answer) in answers.chars().enumerate() {
             count.add(
                 node,
@@ -297,7 +297,7 @@ mod tests {
             ("ffl", false),
         ];
         for (answers, transient) in table {
-            let mut count = Count::new(5);
+            let mut count = Votes::new(5);
             for (node, answer) in answers.chars().enumerate() {
                 count.add(
                     node,
@@ -333,24 +333,24 @@ mod tests {
                 ahead: None,
             })
         };
-        let mut attempts = Attempts::new(Count::new(3));
-        attempts.add(0, held(refusal(1, "b", 50)));
-        attempts.add(1, held(refusal(0, "a", 10)));
+        let mut votes = AcquireVotes::new(Votes::new(3));
+        votes.add(0, held(refusal(1, "b", 50)));
+        votes.add(1, held(refusal(0, "a", 10)));
         assert_eq!(
-            attempts.refusal(&[0; 3]).unwrap(),
+            votes.refusal(&[0; 3]).unwrap(),
             Acquired::Refused(refusal(0, "a", 10))
         );
-        let mut attempts = Attempts::new(Count::new(3));
-        attempts.add(0, Err(StoreError::foreign("a list")));
-        attempts.add(1, held(refusal(0, "a", 10)));
+        let mut votes = AcquireVotes::new(Votes::new(3));
+        votes.add(0, Err(StoreError::foreign("a list")));
+        votes.add(1, held(refusal(0, "a", 10)));
         assert!(
-            attempts.refusal(&[0; 3]).is_ok(),
+            votes.refusal(&[0; 3]).is_ok(),
             "one server with something else leaves two"
         );
-        let mut attempts = Attempts::new(Count::new(3));
-        attempts.add(0, Err(StoreError::foreign("a list")));
-        attempts.add(1, Err(StoreError::foreign("a list").at(1)));
-        let refused = attempts.refusal(&[0; 3]).unwrap_err();
+        let mut votes = AcquireVotes::new(Votes::new(3));
+        votes.add(0, Err(StoreError::foreign("a list")));
+        votes.add(1, Err(StoreError::foreign("a list").at(1)));
+        let refused = votes.refusal(&[0; 3]).unwrap_err();
         assert!(refused.index() == 1 && refused.is_foreign());
     }
 

@@ -3,7 +3,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use super::placement::{Attempt, Placements};
+use super::placement::{LockValue, Placements};
 use crate::clock::Time;
 use crate::store::Lock;
 use crate::stores::Result;
@@ -20,13 +20,13 @@ pub(super) struct Request {
     /// When the time of the call is over.
     until: Time,
     fenced: bool,
-    pub(super) attempt: Arc<Attempt>,
+    pub(super) value: Arc<LockValue>,
     /// For an acquisition, the earlier attempts whose values may still stand somewhere.
-    pub(super) earlier: Vec<Arc<Attempt>>,
+    pub(super) earlier: Vec<Arc<LockValue>>,
 }
 
 impl Request {
-    fn new(index: usize, lock: &Lock<'_>, attempt: Arc<Attempt>) -> Request {
+    fn new(index: usize, lock: &Lock<'_>, value: Arc<LockValue>) -> Request {
         Request {
             index,
             key: lock.key.to_owned(),
@@ -35,7 +35,7 @@ impl Request {
             timeout: lock.timeout,
             until: Time::after(lock.timeout),
             fenced: lock.fenced,
-            attempt,
+            value,
             earlier: Vec::new(),
         }
     }
@@ -49,11 +49,11 @@ impl Request {
             let timeout = lock
                 .timeout
                 .min((lock.ttl / 10).max(Duration::from_millis(50)));
-            let (attempt, earlier) = placements.begin(lock);
+            let (value, earlier) = placements.begin(lock);
             Request {
                 timeout,
                 earlier,
-                ..Request::new(index, lock, attempt)
+                ..Request::new(index, lock, value)
             }
         };
         locks.iter().enumerate().map(of_one).collect()
@@ -62,26 +62,24 @@ impl Request {
     /// Requests about locks that were acquired, for those attempts of each that `attempts` returns.
     pub(super) fn about(
         locks: &[Lock<'_>],
-        attempts: impl Fn(&Lock<'_>) -> Vec<Arc<Attempt>>,
+        values: impl Fn(&Lock<'_>) -> Vec<Arc<LockValue>>,
     ) -> Arc<[Request]> {
         let of_one = |(index, lock)| {
-            attempts(lock)
+            values(lock)
                 .into_iter()
-                .map(move |attempt| Request::new(index, lock, attempt))
+                .map(move |value| Request::new(index, lock, value))
         };
         locks.iter().enumerate().flat_map(of_one).collect()
     }
 
     /// The lock as the server sees it, with what is left of its time.
     pub(super) fn lock(&self) -> Lock<'_> {
-        let timeout = self.timeout.min(self.until.remaining());
-        let lock = Lock::new(&self.key, &self.attempt.token, self.ttl);
         Lock {
             owner: &self.owner,
-            timeout,
+            timeout: self.timeout.min(self.until.remaining()),
             fenced: self.fenced,
-            asked_at: self.attempt.asked_at,
-            ..lock
+            asked_at: self.value.asked_at,
+            ..Lock::new(&self.key, &self.value.token, self.ttl)
         }
     }
 }

@@ -24,12 +24,9 @@ pub(super) struct Round<A, T: Send + 'static> {
     pub(super) deferred: Vec<Arc<Node>>,
 }
 
-/// Whether the server has a connection already.
-pub(super) type Ready = bool;
-
 impl<A, F, T: Send + 'static> Round<A, T>
 where
-    A: Fn(Arc<Node>, Ready) -> F,
+    A: Fn(Arc<Node>, bool) -> F,
     F: Future<Output = T> + Send + 'static,
 {
     /// Asks those of the `wanted` servers that can answer at once, or all of them if these are too
@@ -63,11 +60,10 @@ where
         wanted: impl Fn(&Node) -> bool,
         ask: A,
     ) -> Round<A, T> {
-        let deferred = nodes.iter().filter(|node| wanted(node)).cloned().collect();
         let mut round = Round {
             ask,
             pending: FuturesUnordered::new(),
-            deferred,
+            deferred: nodes.iter().filter(|node| wanted(node)).cloned().collect(),
         };
         round.ask_deferred();
         round
@@ -80,10 +76,10 @@ where
         }
     }
 
-    fn ask_node(&mut self, node: Arc<Node>, ready: Ready) {
-        let place = node.place;
+    fn ask_node(&mut self, node: Arc<Node>, ready: bool) {
+        let index = node.index;
         self.pending.push(Box::pin(
-            (self.ask)(node, ready).map(move |answer| (place, answer)),
+            (self.ask)(node, ready).map(move |answer| (index, answer)),
         ));
     }
 
@@ -107,7 +103,7 @@ where
 
     /// Takes in the answers that are there by now, and doesn't wait for others. They are noted, and
     /// not returned.
-    pub(super) fn note_ready(&mut self) {
+    pub(super) fn drain_ready(&mut self) {
         while let Some(Some(_)) = self.pending.next().now_or_never() {}
     }
 

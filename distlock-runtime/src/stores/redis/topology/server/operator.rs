@@ -12,9 +12,10 @@ use crate::stores::redis::operations::diagnose::Replication;
 impl Server {
     /// `is_one_of_a_quorum` says whether Redlock uses the server.
     pub(crate) async fn findings(&self, in_redlock: bool, timeout: Duration) -> Vec<Finding> {
-        let replication = match &self.replicas {
-            _ if in_redlock => Replication::Quorum,
-            replicas => Replication::Acks(replicas.as_ref().map_or(0, |replicas| replicas.count)),
+        let replication = if in_redlock {
+            Replication::Quorum
+        } else {
+            Replication::Acks(self.replicas.as_ref().map_or(0, |replicas| replicas.count))
         };
         let fix = "start the server, or check the network";
         let mut findings = match self.connected().await {

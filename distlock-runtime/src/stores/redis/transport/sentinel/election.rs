@@ -18,12 +18,12 @@ pub(super) enum Vote {
 }
 
 /// What came of asking a server for its role.
-enum Met<C> {
-    NotYet,
+enum Role<C> {
+    Pending,
     /// It calls itself a primary, over this connection.
     Primary(C),
     /// It can't be reached, or is no primary.
-    Not(StoreError),
+    Rejected(StoreError),
 }
 
 /// What the sentinels of a service say, and the servers that they name.
@@ -36,7 +36,7 @@ pub(super) struct PrimaryElection<C> {
 struct Candidate<C> {
     address: Host,
     support: Support,
-    met: Met<C>,
+    role: Role<C>,
 }
 
 /// The primary that was found before.
@@ -87,26 +87,26 @@ impl<C: Clone> PrimaryElection<C> {
                 votes: 1,
                 first,
             },
-            met: Met::NotYet,
+            role: Role::Pending,
         });
         Some(address)
     }
 
     /// Notes what came of asking a server.
-    pub(super) fn met(&mut self, address: &Host, outcome: Result<C>) {
+    pub(super) fn set_role(&mut self, address: &Host, outcome: Result<C>) {
         if let Some(server) = self
             .servers
             .iter_mut()
             .find(|server| server.address == *address)
         {
-            server.met = outcome.map_or_else(Met::Not, Met::Primary);
+            server.role = outcome.map_or_else(Role::Rejected, Role::Primary);
         }
     }
 
     pub(super) fn has_primary(&self) -> bool {
         self.servers
             .iter()
-            .any(|server| matches!(&server.met, Met::Primary(_)))
+            .any(|server| matches!(&server.role, Role::Primary(_)))
     }
 
     /// Returns the primary, if it is certain by now. If the election `is_over`, missing answers
@@ -131,12 +131,12 @@ impl<C: Clone> PrimaryElection<C> {
         for Candidate {
             address,
             support,
-            met,
+            role,
         } in order
         {
-            match met {
-                Met::NotYet if !is_over => return None,
-                Met::Primary(connection) if self.may_be(*support, latest, before) => {
+            match role {
+                Role::Pending if !is_over => return None,
+                Role::Primary(connection) if self.is_eligible(*support, latest, before) => {
                     return Some((address.clone(), support.epoch, connection.clone()));
                 }
                 _ => latest = latest.max(support.epoch),
@@ -145,7 +145,7 @@ impl<C: Clone> PrimaryElection<C> {
         None
     }
 
-    fn may_be(&self, support: Support, latest: u64, before: Option<&Predecessor>) -> bool {
+    fn is_eligible(&self, support: Support, latest: u64, before: Option<&Predecessor>) -> bool {
         let has_majority = support.votes * 2 > self.votes.len();
         let succeeds =
             |before: &Predecessor| support.epoch >= before.epoch || has_majority && before.is_older;
@@ -164,21 +164,21 @@ impl<C: Clone> PrimaryElection<C> {
                 Some(Vote::Failed(failure)) => failure.to_string(),
                 None => format!("the sentinel {name} did not answer in time"),
             });
-        let met = self
+        let roles = self
             .servers
             .iter()
-            .map(|Candidate { address, met, .. }| match met {
-                Met::NotYet => format!("{address} did not answer in time"),
-                Met::Primary(_) => {
+            .map(|Candidate { address, role, .. }| match role {
+                Role::Pending => format!("{address} did not answer in time"),
+                Role::Primary(_) => {
                     format!("{address} is out of date: others were named with a later epoch")
                 }
-                Met::Not(failure) => failure.to_string(),
+                Role::Rejected(failure) => failure.to_string(),
             });
         let text = format!(
             "no primary of `{service}` was found: {}",
-            votes.chain(met).collect::<Vec<_>>().join("; ")
+            votes.chain(roles).collect::<Vec<_>>().join("; ")
         );
-        if self.will_last() {
+        if self.is_permanent() {
             StoreError::permanent(text)
         } else {
             StoreError::transient(text)
@@ -186,11 +186,10 @@ impl<C: Clone> PrimaryElection<C> {
     }
 
     /// Whether another try would be useless, because somebody has to fix something.
-    fn will_last(&self) -> bool {
-        let servers = self
-            .servers
-            .iter()
-            .all(|server| matches!(&server.met, Met::Not(failure) if !failure.is_transient()));
+    fn is_permanent(&self) -> bool {
+        let servers = self.servers.iter().all(
+            |server| matches!(&server.role, Role::Rejected(failure) if !failure.is_transient()),
+        );
         let refused = self
             .votes
             .iter()
@@ -239,9 +238,9 @@ mod tests {
                 continue;
             };
             if primaries.contains(&new.name) {
-                election.met(&new, Ok(()));
+                election.set_role(&new, Ok(()));
             } else if !silent.contains(&new.name) {
-                election.met(&new, Err(StoreError::transient("it is a replica")));
+                election.set_role(&new, Err(StoreError::transient("it is a replica")));
             }
         }
         election

@@ -11,34 +11,33 @@ use std::time::Duration;
 use futures_util::future::join_all;
 use tokio::time::{Instant, sleep_until, timeout};
 
-use super::ask;
 use super::election::Vote;
-use super::{Known, Primary, Service};
+use super::query;
+use super::{KnownPrimary, Link, Primary, Service};
 use crate::clock::Time;
 use crate::stores::net::url::Host;
-use crate::stores::redis::transport::link::Link;
 
 /// How often sentinels are asked. They notice a promotion within a second.
 const PERIOD: Duration = Duration::from_millis(500);
 
 /// If sentinels haven't been asked for this long, the process was paused, and another server may be
 /// the primary by now.
-const OVERDUE: Duration = Duration::from_secs(2);
+const MAX_AGE: Duration = Duration::from_secs(2);
 
 /// How long each answer may take in a search that begins because sentinels name another server.
-const SEARCH: Duration = Duration::from_secs(2);
+const SEARCH_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// If a search finds the same primary as before, the same contradiction starts no new search for
 /// this long.
-const SETTLED: Duration = Duration::from_secs(5);
+const COOLDOWN: Duration = Duration::from_secs(5);
 
 /// A sentinel's place in the list, and the server and epoch that it names.
-type Naming = (usize, Host, u64);
+type Nomination = (usize, Host, u64);
 
 impl Primary {
     /// Whether new commands may go there.
     pub(crate) fn is_trusted(&self) -> bool {
-        self.service.since_asked() < OVERDUE && !self.has_moved()
+        self.service.age() < MAX_AGE && !self.has_moved()
     }
 
     /// Whether another server was found to be the primary.
@@ -57,7 +56,7 @@ impl Primary {
             .await;
     }
 
-    fn is_other_than(&self, known: Option<&Known>) -> bool {
+    fn is_other_than(&self, known: Option<&KnownPrimary>) -> bool {
         known.is_some_and(|known| known.address != self.address)
     }
 }
@@ -67,7 +66,7 @@ impl Service {
     /// watchers, one of them asks.
     pub(crate) async fn watch(self: Arc<Self>) {
         let mut connections = vec![None; self.sentinels.len()];
-        let mut settled: Option<(Vec<Naming>, Instant)> = None;
+        let mut settled: Option<(Vec<Nomination>, Instant)> = None;
         let mut next = Instant::now() + PERIOD;
         loop {
             sleep_until(next).await;
@@ -75,16 +74,17 @@ impl Service {
             // question.
             next = Instant::now() + PERIOD;
             let known = self.known.borrow().clone();
-            let Some(known) = known.filter(|_| self.since_asked() >= PERIOD * 3 / 4) else {
+            let Some(known) = known.filter(|_| self.age() >= PERIOD * 3 / 4) else {
                 continue;
             };
             let begin = Time::now();
             let mut others = self.poll(&mut connections).await;
             others.retain(|(_, address, _)| *address != known.address);
-            let is_settled =
-                |(before, at): &(Vec<Naming>, Instant)| *before == others && at.elapsed() < SETTLED;
+            let is_settled = |(before, at): &(Vec<Nomination>, Instant)| {
+                *before == others && at.elapsed() < COOLDOWN
+            };
             if others.is_empty() || settled.as_ref().is_some_and(is_settled) {
-                self.note_asked(begin);
+                self.mark_fresh(begin);
                 continue;
             }
             // Sentinels contradict what we know. Until a search has found the same primary again,
@@ -92,7 +92,7 @@ impl Service {
             let Ok(login) = self.setup.config.credentials().await else {
                 continue;
             };
-            settled = match self.find(SEARCH, login.as_ref()).await {
+            settled = match self.find(SEARCH_TIMEOUT, login.as_ref()).await {
                 Ok((primary, _)) if primary.address == known.address => {
                     Some((others, Instant::now()))
                 }
@@ -103,27 +103,30 @@ impl Service {
 
     /// Asks all sentinels at once, over connections that are kept. Returns what they name, in the
     /// order of the list.
-    async fn poll(&self, connections: &mut [Option<Link>]) -> Vec<Naming> {
-        let mut questions = Vec::new();
-        for (place, (sentinel, connection)) in self.sentinels.iter().zip(connections).enumerate() {
-            questions.push(async move {
+    async fn poll(&self, connections: &mut [Option<Link>]) -> Vec<Nomination> {
+        let mut queries = Vec::new();
+        for (index, (sentinel, connection)) in self.sentinels.iter().zip(connections).enumerate() {
+            queries.push(async move {
                 let (vote, link) = match connection.take() {
                     Some(link) => (
-                        timeout(PERIOD, ask::question(&link, &self.name))
+                        timeout(PERIOD, query::vote(&link, &self.name))
                             .await
                             .ok()?
                             .ok()?,
                         link,
                     ),
-                    None => timeout(PERIOD, ask::ask(self, sentinel)).await.ok()?.ok()?,
+                    None => timeout(PERIOD, query::sentinel(self, sentinel))
+                        .await
+                        .ok()?
+                        .ok()?,
                 };
                 *connection = Some(link);
                 let Vote::For(address, epoch) = vote else {
                     return None;
                 };
-                Some((place, address, epoch))
+                Some((index, address, epoch))
             });
         }
-        join_all(questions).await.into_iter().flatten().collect()
+        join_all(queries).await.into_iter().flatten().collect()
     }
 }

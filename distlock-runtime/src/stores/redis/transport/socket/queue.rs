@@ -19,7 +19,7 @@ use crate::stores::redis::protocol::errors::is_noscript;
 const MAX_BATCH_LEN: usize = 16;
 
 /// A longer command gains nothing from a batch.
-const MAX_BYTES: usize = 4 << 10;
+const MAX_MEMBER_BYTES: usize = 4 << 10;
 
 /// For how long there are no batches after the server has refused one. A proxy may not take keys of
 /// several shards.
@@ -61,7 +61,7 @@ pub(super) struct Member {
 
 /// What is left to do after an answer.
 #[derive(Default)]
-pub(super) struct Failed {
+pub(super) struct Retries {
     pub(super) members: Vec<Member>,
     /// The answer, if it is about the whole batch.
     refusal: Option<Value>,
@@ -80,7 +80,7 @@ impl Queue {
     pub(super) fn add(&mut self, command: &Command, caller: Sender<Value>) {
         let Some(script) = command
             .batch
-            .filter(|_| command.bytes() <= MAX_BYTES && !self.is_paused())
+            .filter(|_| command.bytes() <= MAX_MEMBER_BYTES && !self.is_paused())
         else {
             self.close_batches();
             return self.add_alone(command, caller, None);
@@ -89,7 +89,7 @@ impl Queue {
         let common = arguments
             .skip(keys)
             .enumerate()
-            .filter(|(place, _)| !(script.is_own)(*place))
+            .filter(|(index, _)| !(script.is_own)(*index))
             .map(|(_, argument)| argument);
         let fits = |batch: &&mut Batch| {
             std::ptr::eq(batch.script, script)
@@ -103,27 +103,24 @@ impl Queue {
             command: command.clone(),
             caller,
         };
-        match self.open.iter_mut().find(fits) {
-            Some(batch) => {
-                batch.members.push(member);
-                if batch.members.len() == MAX_BATCH_LEN {
-                    self.close_batches();
-                }
+        if let Some(batch) = self.open.iter_mut().find(fits) {
+            batch.members.push(member);
+            if batch.members.len() == MAX_BATCH_LEN {
+                self.close_batches();
             }
-            None => {
-                let index = if script.is_release {
-                    0
-                } else {
-                    self.open.len()
-                };
-                let batch = Batch {
-                    script,
-                    keys,
-                    common: common.flatten().copied().collect(),
-                    members: vec![member],
-                };
-                self.open.insert(index, batch);
-            }
+        } else {
+            let index = if script.is_release {
+                0
+            } else {
+                self.open.len()
+            };
+            let batch = Batch {
+                script,
+                keys,
+                common: common.flatten().copied().collect(),
+                members: vec![member],
+            };
+            self.open.insert(index, batch);
         }
     }
 
@@ -160,7 +157,7 @@ impl Queue {
     }
 
     /// Sends members again, each by itself.
-    pub(super) fn repeat(&mut self, failed: Failed) {
+    pub(super) fn resend(&mut self, failed: Retries) {
         let mut doubt = None;
         match failed.refusal.clone().map(Value::extract_error) {
             Some(Err(error)) if is_noscript(&error) => self.loaded.clear(),
@@ -201,7 +198,7 @@ impl Batch {
             .iter()
             .map(|member| member.command.bytes())
             .sum();
-        let count = (0..self.keys).filter(|place| has_key(*place)).count();
+        let count = (0..self.keys).filter(|index| has_key(*index)).count();
         let mut command = Command::with_capacity(name, bytes)
             .arg(script)
             .number((count * self.members.len()) as u64);
@@ -213,7 +210,7 @@ impl Batch {
         }
         command = command.number(count as u64);
         if let Some(first) = others.first() {
-            pick(&mut command, first.clone(), |place| !is_own(place));
+            pick(&mut command, first.clone(), |index| !is_own(index));
         }
         for arguments in others {
             pick(&mut command, arguments, is_own);
@@ -228,8 +225,8 @@ fn pick<'a>(
     arguments: impl Iterator<Item = &'a [u8]>,
     is_wanted: impl Fn(usize) -> bool,
 ) {
-    for (place, argument) in arguments.enumerate() {
-        if is_wanted(place) {
+    for (index, argument) in arguments.enumerate() {
+        if is_wanted(index) {
             command.push(argument);
         }
     }
@@ -237,28 +234,28 @@ fn pick<'a>(
 
 impl Callers {
     /// Hands out an answer. Callers may have gone.
-    pub(super) fn answer(self, answer: Value) -> Failed {
-        let mut failed = Failed::default();
-        match (self, answer) {
+    pub(super) fn deliver(self, reply: Value) -> Retries {
+        let mut failed = Retries::default();
+        match (self, reply) {
             (Callers::One(caller, Some(error)), Value::Int(0)) => {
                 let _ = caller.send(error);
             }
-            (Callers::One(caller, _), answer) => {
-                let _ = caller.send(answer);
+            (Callers::One(caller, _), reply) => {
+                let _ = caller.send(reply);
             }
-            (Callers::Batch(batch), Value::Array(answers))
-                if answers.len() == batch.members.len() =>
+            (Callers::Batch(batch), Value::Array(replies))
+                if replies.len() == batch.members.len() =>
             {
-                for (member, answer) in batch.members.into_iter().zip(answers) {
-                    if let Value::Nil = answer {
+                for (member, reply) in batch.members.into_iter().zip(replies) {
+                    if let Value::Nil = reply {
                         failed.members.push(member);
                     } else {
-                        let _ = member.caller.send(answer);
+                        let _ = member.caller.send(reply);
                     }
                 }
             }
             (Callers::Batch(batch), refusal) => {
-                failed = Failed {
+                failed = Retries {
                     members: batch.members,
                     refusal: Some(refusal),
                     are_releases: batch.script.is_release,
@@ -281,7 +278,7 @@ mod tests {
             hash: "hash".to_owned(),
             is_release,
             has_key: |_| true,
-            is_own: |place| place == 0,
+            is_own: |index| index == 0,
         }))
     }
 
@@ -363,12 +360,12 @@ mod tests {
         let [mut answered, _failed, gone] = ["a", "b", "c"].map(|key| add(&mut queue, script, key));
         written(&mut queue);
         drop(gone);
-        let failed = queue.next_callers().unwrap().answer(Value::Array(vec![
+        let failed = queue.next_callers().unwrap().deliver(Value::Array(vec![
             Value::Int(1),
             Value::Nil,
             Value::Nil,
         ]));
-        queue.repeat(failed);
+        queue.resend(failed);
         assert_eq!(
             (answered.try_recv(), written(&mut queue).as_str()),
             (Ok(Value::Int(1)), "EVALSHA one 1 b v")
@@ -381,10 +378,10 @@ mod tests {
         let answers = ["a", "b"].map(|key| add(&mut queue, script, key));
         written(&mut queue);
         let error = redis::parse_redis_value(b"-ERR upstream\r\n").unwrap();
-        let failed = queue.next_callers().unwrap().answer(error.clone());
-        queue.repeat(failed);
+        let failed = queue.next_callers().unwrap().deliver(error.clone());
+        queue.resend(failed);
         for freed in [0, 1] {
-            queue.next_callers().unwrap().answer(Value::Int(freed));
+            queue.next_callers().unwrap().deliver(Value::Int(freed));
         }
         assert_eq!(
             answers.map(|mut answer| answer.try_recv().unwrap()),

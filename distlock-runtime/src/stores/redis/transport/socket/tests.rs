@@ -175,7 +175,7 @@ async fn what_is_added_while_somebody_writes_is_written_too() {
         Arc::default(),
     );
     // So large that its caller would write it at once.
-    let large = Command::new("ECHO").arg(&"x".repeat(2 * ENOUGH));
+    let large = Command::new("ECHO").arg(&"x".repeat(2 * FLUSH_BYTES));
     let mut commands = Vec::new();
     ask(1).write_to(&mut commands);
     large.write_to(&mut commands);

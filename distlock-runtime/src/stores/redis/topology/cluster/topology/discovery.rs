@@ -9,31 +9,30 @@ use redis::Value;
 use tokio::task::JoinSet;
 use tokio::time::timeout;
 
-use super::{Cluster, gather};
+use super::{Cluster, Server, gather};
 use crate::clock::Time;
 use crate::store::StoreError;
 use crate::stores::Result;
 use crate::stores::net::url::Host;
 use crate::stores::redis::protocol::command::Command;
 use crate::stores::redis::topology::cluster::view::{View, of_one_cluster};
-use crate::stores::redis::topology::server::Server;
 
 /// How often some of the nodes are asked what they know of the cluster.
 const PERIOD: Duration = Duration::from_secs(1);
 
 /// The shortest time between two questions that follow on failures.
-const PAUSE: Duration = Duration::from_millis(200);
+const MIN_INTERVAL: Duration = Duration::from_millis(200);
 
 /// How many nodes are asked if nothing has failed.
 const SAMPLE: usize = 5;
 
 /// How long to wait for another caller that asks.
-const TURN: Duration = Duration::from_millis(500);
+const MAX_WAIT: Duration = Duration::from_millis(500);
 
 impl Cluster {
     /// Finds the nodes of the cluster.
     pub(crate) async fn discover(&self) -> Result<()> {
-        self.refresh(usize::MAX, PAUSE, self.connect_timeout())
+        self.refresh(usize::MAX, MIN_INTERVAL, self.connect_timeout())
             .await
     }
 
@@ -47,7 +46,7 @@ impl Cluster {
         if let Some(owner) = self.trusted_owner(slot) {
             return Ok(owner);
         }
-        Box::pin(self.ask_all(PAUSE, timeout)).await?;
+        Box::pin(self.refresh_all(MIN_INTERVAL, timeout)).await?;
         self.known_owner(slot).ok_or_else(|| {
             StoreError::transient(format!("of {self:?}, no node is known to have slot {slot}"))
         })
@@ -61,19 +60,19 @@ impl Cluster {
                 "of {self:?}, no node is known to have slots"
             )));
         }
-        let ask =
-            |node: Arc<Server>| Box::pin(async move { node.cluster(PERIOD).await.map(|_| node) });
-        select_ok(owners.into_iter().map(ask))
+        let query =
+            |node: Arc<Server>| Box::pin(async move { node.topology(PERIOD).await.map(|_| node) });
+        select_ok(owners.into_iter().map(query))
             .await
             .map(|(node, _)| node)
     }
 
     /// Returns when a node has no slots any more, or doesn't answer.
-    pub(crate) async fn is_lost(&self, node: &Arc<Server>) {
+    pub(crate) async fn lost(&self, node: &Arc<Server>) {
         loop {
             tokio::time::sleep(PERIOD).await;
             let has_slots = self.owners().iter().any(|owner| Arc::ptr_eq(owner, node));
-            if !has_slots || node.cluster(PERIOD).await.is_err() {
+            if !has_slots || node.topology(PERIOD).await.is_err() {
                 return;
             }
         }
@@ -82,27 +81,27 @@ impl Cluster {
     /// Asks the nodes again and again.
     pub(crate) async fn watch(&self) {
         loop {
-            let hurried = timeout(PERIOD, self.hurry.notified()).await.is_ok();
-            if hurried {
-                tokio::time::sleep(PAUSE.saturating_sub(self.asked().age())).await;
-            } else if self.asked().age() < PERIOD * 3 / 4 {
+            let is_urgent = timeout(PERIOD, self.wakeup.notified()).await.is_ok();
+            if is_urgent {
+                tokio::time::sleep(MIN_INTERVAL.saturating_sub(self.updated().age())).await;
+            } else if self.updated().age() < PERIOD * 3 / 4 {
                 continue;
             }
-            let most = if hurried { usize::MAX } else { SAMPLE };
+            let max_nodes = if is_urgent { usize::MAX } else { SAMPLE };
             if self
-                .refresh(most, PAUSE, self.connect_timeout())
+                .refresh(max_nodes, MIN_INTERVAL, self.connect_timeout())
                 .await
                 .is_err()
             {
                 // Callers that need a node get the error themselves. The pause keeps us from asking
                 // without end while many commands fail.
-                tokio::time::sleep(PAUSE).await;
+                tokio::time::sleep(MIN_INTERVAL).await;
             }
         }
     }
 
     /// Asks all nodes, unless somebody did so less than `age` ago.
-    pub(crate) async fn ask_all(&self, age: Duration, within: Duration) -> Result<()> {
+    pub(crate) async fn refresh_all(&self, age: Duration, within: Duration) -> Result<()> {
         let late =
             |_| StoreError::transient(format!("{self:?} could not be found out about in time"));
         timeout(within, self.refresh(usize::MAX, age, within))
@@ -112,17 +111,17 @@ impl Cluster {
 
     /// Asks up to `most` nodes, unless somebody did so less than `age` ago. Each answer may take
     /// `within`.
-    async fn refresh(&self, most: usize, age: Duration, within: Duration) -> Result<()> {
+    async fn refresh(&self, max_nodes: usize, age: Duration, within: Duration) -> Result<()> {
         let called = Time::now();
-        let is_done = || self.asked().saturating_add(age) >= called;
+        let is_done = || self.updated().saturating_add(age) >= called;
         if is_done() {
             return Ok(());
         }
         // The caller that asks may be on a runtime that is blocked, so the others don't wait for it
         // for ever. When they have waited long enough, one of them asks, too.
-        let turn = timeout(TURN, self.asking.lock()).await;
-        let _urgent = if turn.is_err() && !is_done() {
-            Some(self.urgent.lock().await)
+        let turn = timeout(MAX_WAIT, self.refreshing.lock()).await;
+        let _takeover = if turn.is_err() && !is_done() {
+            Some(self.takeover.lock().await)
         } else {
             None
         };
@@ -131,7 +130,7 @@ impl Cluster {
         }
         let begin = Time::now();
         let has_claims = |views: &[View]| views.iter().any(|view| !view.claims.is_empty());
-        let (views, _) = ask(self.some_nodes(most), within).await;
+        let (views, _) = query(self.sample(max_nodes), within).await;
         let ids = self.state.read().ids.clone();
         let mut views = of_one_cluster(views, &ids);
         let mut is_new = false;
@@ -143,7 +142,7 @@ impl Cluster {
                 .iter()
                 .map(|seed| (seed.clone(), self.node_at(seed)))
                 .collect();
-            let (all, failures) = ask(seeds, within).await;
+            let (all, failures) = query(seeds, within).await;
             views = of_one_cluster(all.clone(), &ids);
             is_new = views.is_empty();
             if is_new {
@@ -153,12 +152,12 @@ impl Cluster {
                 return Err(self.explain(&views, &failures));
             }
         }
-        self.take(&views, is_new, begin);
+        self.merge(&views, is_new, begin);
         Ok(())
     }
 
     /// Returns up to `most` nodes, in random order.
-    fn some_nodes(&self, most: usize) -> Vec<(Host, Arc<Server>)> {
+    fn sample(&self, max_nodes: usize) -> Vec<(Host, Arc<Server>)> {
         let mut nodes: Vec<_> = self
             .state
             .read()
@@ -167,7 +166,7 @@ impl Cluster {
             .map(|(address, node)| (address.clone(), node.server.clone()))
             .collect();
         fastrand::shuffle(&mut nodes);
-        nodes.truncate(most);
+        nodes.truncate(max_nodes);
         nodes
     }
 
@@ -192,30 +191,30 @@ impl Cluster {
     }
 }
 
-async fn ask(nodes: Vec<(Host, Arc<Server>)>, within: Duration) -> (Vec<View>, Vec<StoreError>) {
-    let mut questions = JoinSet::new();
+async fn query(nodes: Vec<(Host, Arc<Server>)>, within: Duration) -> (Vec<View>, Vec<StoreError>) {
+    let mut queries = JoinSet::new();
     for (address, node) in nodes {
-        questions.spawn(async move {
-            let (nodes, slots) = node.cluster(within).await?;
+        queries.spawn(async move {
+            let (nodes, slots) = node.topology(within).await?;
             Ok(View::read(&nodes, &slots, &address))
         });
     }
-    gather(&mut questions).await
+    gather(&mut queries).await
 }
 
 impl Server {
     /// What a node knows of its cluster: the answers to `CLUSTER NODES` and `CLUSTER SLOTS`.
-    async fn cluster(&self, timeout: Duration) -> Result<(String, Value)> {
+    async fn topology(&self, timeout: Duration) -> Result<(String, Value)> {
         let connection = self.connection(timeout).await?;
-        let questions = ["NODES", "SLOTS"].map(|what| Command::new("CLUSTER").arg(what));
+        let queries = ["NODES", "SLOTS"].map(|what| Command::new("CLUSTER").arg(what));
         let answers: Result<Vec<_>, _> = connection
-            .send_all(&questions, timeout)
+            .send_all(&queries, timeout)
             .await
             .and_then(Result::from_iter);
         let mut answers = answers
             .map_err(|error| connection.explain(error))?
             .into_iter();
-        let nodes = connection.text(&answers.next().unwrap_or(Value::Nil))?;
-        Ok((nodes, answers.next().unwrap_or(Value::Nil)))
+        let mut next = || answers.next().unwrap_or(Value::Nil);
+        Ok((connection.text(&next())?, next()))
     }
 }

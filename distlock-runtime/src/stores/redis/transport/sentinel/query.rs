@@ -12,33 +12,33 @@ use crate::stores::net::url::Host;
 use crate::stores::redis::protocol::address::{elements, text};
 use crate::stores::redis::protocol::command::Command;
 use crate::stores::redis::protocol::errors::explain_connect;
-use crate::stores::redis::transport::link::{Link, open, over};
+use crate::stores::redis::transport::link::{Link, establish, open};
 use crate::stores::redis::transport::stream::connect;
 use crate::stores::{Credentials, Result};
 
 /// Asks a sentinel over a new connection, and also returns that. The caller sets the time limit.
-pub(super) async fn ask(
+pub(super) async fn sentinel(
     service: &Service,
     sentinel: &ConnectionInfo,
 ) -> Result<(Vote, Link), RedisError> {
     let greet = |stream| async move {
-        let link = over(stream, sentinel).await?;
-        Ok((question(&link, &service.name).await?, link))
+        let link = establish(stream, sentinel).await?;
+        Ok((vote(&link, &service.name).await?, link))
     };
     connect(sentinel, &service.setup, greet).await
 }
 
 /// Asks for address and epoch together, so that both belong to the same failover. `SENTINEL MASTER`
 /// also names an address, but during a failover that is out of date.
-pub(super) async fn question(sentinel: &Link, service: &str) -> Result<Vote, RedisError> {
-    let questions = ["GET-MASTER-ADDR-BY-NAME", "MASTER"]
+pub(super) async fn vote(sentinel: &Link, service: &str) -> Result<Vote, RedisError> {
+    let queries = ["GET-MASTER-ADDR-BY-NAME", "MASTER"]
         .map(|name| Command::new("SENTINEL").arg(name).arg(service));
-    let mut answers = sentinel
-        .send_all(&questions, Duration::MAX)
+    let mut replies = sentinel
+        .send_all(&queries, Duration::MAX)
         .await?
         .into_iter()
         .map(Value::extract_error);
-    let mut next = || answers.next().unwrap_or(Ok(Value::Nil));
+    let mut next = || replies.next().unwrap_or(Ok(Value::Nil));
     let address = next()?;
     if address == Value::Nil {
         return Ok(Vote::Unknown);
@@ -75,11 +75,11 @@ pub(super) async fn primary(
     )
     .await
     .map_err(failed)?;
-    let answer = link
+    let reply = link
         .send(&Command::new("ROLE"), Duration::MAX)
         .await
         .map_err(failed)?;
-    let role = elements(&answer).first().and_then(text);
+    let role = elements(&reply).first().and_then(text);
     match role.as_deref() {
         Some("master") => Ok(link),
         Some("slave") => Err(StoreError::transient(format!("{address} is a replica"))),
@@ -90,8 +90,8 @@ pub(super) async fn primary(
     }
 }
 
-fn address_in(answer: &Value) -> Option<Host> {
-    let [host, port, ..] = elements(answer) else {
+fn address_in(reply: &Value) -> Option<Host> {
+    let [host, port, ..] = elements(reply) else {
         return None;
     };
     Some(Host {
@@ -102,8 +102,8 @@ fn address_in(answer: &Value) -> Option<Host> {
 
 /// The epoch of the failover. Zero if the answer doesn't name it, as that of a proxy that imitates
 /// a sentinel.
-fn epoch_in(answer: &Value) -> u64 {
-    let mut pairs = elements(answer)
+fn epoch_in(reply: &Value) -> u64 {
+    let mut pairs = elements(reply)
         .chunks_exact(2)
         .filter_map(|pair| Some((text(pair.first()?)?, text(pair.last()?)?)));
     pairs
