@@ -1,5 +1,5 @@
-//! Keeps locks in Redis: on one server, on the primary of a service that sentinels look after, in a
-//! cluster, or on several independent servers.
+//! The Redis store: on one server, on a primary that Sentinel monitors, in a cluster, or on several
+//! independent servers (Redlock). This file chooses the implementation for a configuration.
 //!
 //! `redis/README.md` has a map of the files, and says what Redis contains.
 
@@ -34,11 +34,12 @@ use crate::error::invalid;
 use crate::store::Store;
 use crate::sync::Mutex;
 
-/// Makes a store. Nothing is sent before the store is used.
+/// Creates a store for a URL. Nothing is sent before the store is used.
 pub(super) fn open(config: &StoreConfig) -> Result<Arc<dyn Store>, LockError> {
     over(urls::parse(config.url())?, config)
 }
 
+/// Creates a Redlock store with one URL for each server.
 pub(super) fn open_redlock(
     urls: &[String],
     config: &StoreConfig,
@@ -46,6 +47,7 @@ pub(super) fn open_redlock(
     over(urls::redlock(urls)?, config)
 }
 
+/// Creates a store with the connection settings of the application's own client.
 pub(super) fn open_client(own: &Client, config: &StoreConfig) -> Result<Arc<dyn Store>, LockError> {
     config
         .certificates
@@ -60,6 +62,7 @@ pub(super) fn open_client(own: &Client, config: &StoreConfig) -> Result<Arc<dyn 
     ))
 }
 
+/// Creates the store that fits a deployment.
 fn over(servers: Deployment, config: &StoreConfig) -> Result<Arc<dyn Store>, LockError> {
     let has_tls = match &servers {
         Deployment::One(info)
@@ -75,8 +78,8 @@ fn over(servers: Deployment, config: &StoreConfig) -> Result<Arc<dyn Store>, Loc
     let (setup, certificates) = setup(config)?;
 
     let setup = Arc::new(Setup {
-        // In Redlock, a request to a slow server outlives its caller. If a batch repeated it, it
-        // could follow its own release.
+        // In Redlock, a request to a slow server outlives its caller. If a failed batch resent that
+        // request, it could arrive after its own release.
         has_batches: !matches!(servers, Deployment::Redlock(_)),
         in_cluster: matches!(servers, Deployment::Cluster { .. }),
         ..setup
@@ -112,11 +115,13 @@ fn over(servers: Deployment, config: &StoreConfig) -> Result<Arc<dyn Store>, Loc
     })
 }
 
+/// Creates a store on a single server, or on the primary of a Sentinel service.
 fn over_one(target: Target, setup: Arc<Setup>) -> Arc<dyn Store> {
     Arc::new(RedisStore::new(Server::new(target, &setup), setup))
 }
 
-/// Also returns the certificates, as their files have them now.
+/// Validates the configuration. Returns the shared settings, and the certificates as their files
+/// contain them now.
 fn setup(config: &StoreConfig) -> Result<(Setup, Certificates), LockError> {
     config.check(
         "Redis",

@@ -1,4 +1,4 @@
-//! What is done to locks over one connection.
+//! The lock operations, as requests over one connection, and the tracking of unanswered requests.
 
 pub(super) mod replicas;
 pub(super) mod in_doubt;

@@ -1,4 +1,4 @@
-//! What is sent and what comes back, without I/O.
+//! Commands, scripts, replies and errors. Nothing here does I/O.
 
 pub(super) mod batches;
 pub(super) mod capabilities;

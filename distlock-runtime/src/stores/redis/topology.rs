@@ -1,4 +1,5 @@
-//! Where a lock is: on one server, on a node of a cluster, or on a quorum of independent servers.
+//! Routes each lock to its servers: one server, a node of a cluster, or a quorum of independent
+//! servers.
 
 pub(super) mod cluster;
 pub(super) mod redlock;

@@ -1,8 +1,8 @@
-//! Reads `scheme://[user:password@]host[:port],..[/db][?query][#service]`, also as other clients
+//! Parses `scheme://[user:password@]host[:port],..[/db][?query][#service]`, also as other clients
 //! and providers write it.
 //!
-//! No error quotes what may be a part of a password. If a password isn't percent-encoded, its parts
-//! may be anywhere.
+//! No error quotes text that may be part of a password. If a password isn't percent-encoded, its
+//! parts may be anywhere in the URL.
 
 mod query;
 #[cfg(test)]
@@ -32,14 +32,16 @@ pub(crate) const SCHEMES: &[&str] = &[
     "valkey+unix",
 ];
 
+/// The servers that a URL names.
 pub(super) enum Deployment {
     One(ConnectionInfo),
-    /// The address in `primary` doesn't matter.
+    /// A Sentinel service. `primary` has the settings for the primary, and its address is ignored.
     Service {
         name: String,
         sentinels: Vec<ConnectionInfo>,
         primary: ConnectionInfo,
     },
+    /// A cluster. `template` has the settings for all nodes, and its address is ignored.
     Cluster {
         seeds: Vec<Host>,
         template: ConnectionInfo,
@@ -47,6 +49,7 @@ pub(super) enum Deployment {
     Redlock(Vec<ConnectionInfo>),
 }
 
+/// Parses a URL with one of the [`SCHEMES`].
 pub(super) fn parse(text: &str) -> Result<Deployment, LockError> {
     let mut url = Url::split(text);
     let scheme = scheme(url.scheme)?;
@@ -62,6 +65,7 @@ pub(super) fn parse(text: &str) -> Result<Deployment, LockError> {
     let (hosts, path) = url
         .location
         .split_at(url.location.find('/').unwrap_or(url.location.len()));
+    // Encode the characters that would end the login when the `redis` crate parses it.
     let login = url
         .credentials
         .map(|login| {
@@ -72,7 +76,7 @@ pub(super) fn parse(text: &str) -> Result<Deployment, LockError> {
                 + "@"
         })
         .unwrap_or_default();
-    // The `redis` crate decides what a login, a host and a database may be.
+    // The `redis` crate validates the login, the host and the database.
     let server = |host: &dyn std::fmt::Display| {
         info(
             &format!("{transport}://{login}{host}{path}{}", query.protocol),
@@ -130,7 +134,7 @@ pub(super) fn parse(text: &str) -> Result<Deployment, LockError> {
     }
 }
 
-/// Reads the URLs of independent servers.
+/// Parses the URLs of independent servers, one for each.
 pub(super) fn redlock(urls: &[String]) -> Result<Deployment, LockError> {
     let server = |(url, number): (&String, usize)| match parse(unquoted(url))? {
         Deployment::One(info) => Ok(info),
@@ -174,7 +178,7 @@ fn scheme(given: &str) -> Result<String, LockError> {
     Ok(scheme)
 }
 
-/// Removes what follows a `#`, and returns it.
+/// Removes the service name, which follows a `#`, from the URL, and returns it.
 fn split_off_service<'a>(url: &mut Url<'a>, topology: &str) -> Result<&'a str, LockError> {
     if url.location.contains('@') {
         return bad_url(format!("it has an `@` behind its hosts; {ENCODE}"));
@@ -192,6 +196,7 @@ fn split_off_service<'a>(url: &mut Url<'a>, topology: &str) -> Result<&'a str, L
     let (rest, service) = part.split_once('#').unwrap_or((part, ""));
     *part = rest;
     match service {
+        // The `redis` crate reads `#insecure` as an option that turns certificate checks off.
         "insecure" if topology.is_empty() => bad_url(INSECURE),
         _ if service.contains('@') => bad_url(format!("it has an `@` behind its `#`; {ENCODE}")),
         _ if service.is_empty() || topology == "sentinel" => Ok(service),
@@ -199,6 +204,7 @@ fn split_off_service<'a>(url: &mut Url<'a>, topology: &str) -> Result<&'a str, L
     }
 }
 
+/// Validates the name of a Sentinel service.
 fn service_name(name: &str) -> Result<String, LockError> {
     if name.is_empty() {
         let form = "`redis-sentinel://[user:password@]host[:port],..[/db]#service`";
@@ -206,7 +212,7 @@ fn service_name(name: &str) -> Result<String, LockError> {
             "the name of the service is missing: it has the form {form}"
         ));
     }
-    // As Redis has it in the description of `sentinel monitor`.
+    // Redis documents these characters for `sentinel monitor`.
     if !name
         .chars()
         .all(|c| c.is_ascii_alphanumeric() || "._-".contains(c))
@@ -218,7 +224,8 @@ fn service_name(name: &str) -> Result<String, LockError> {
     Ok(name.to_owned())
 }
 
-/// Adds the name of our library, and the protocol if the URL doesn't name one.
+/// Parses the URL of one server. Adds the name of our library, and RESP3 unless the URL names a
+/// protocol.
 fn info(url: &str, has_protocol: bool) -> Result<ConnectionInfo, LockError> {
     let info = url.into_connection_info().map_err(|error| {
         let form = "it has the form `redis://[user:password@]host[:port][/db]`";
@@ -237,12 +244,13 @@ fn info(url: &str, has_protocol: bool) -> Result<ConnectionInfo, LockError> {
     Ok(info.set_redis_settings(settings))
 }
 
-/// The number of the first item that equals an earlier one, from 1.
+/// Returns the position, from 1, of the first item that equals an earlier item.
 fn repeated<T: PartialEq>(items: &[T]) -> Option<usize> {
     let is_repeated = |(index, item)| items.iter().take(index).any(|earlier| earlier == item);
     Some(items.iter().enumerate().position(is_repeated)? + 1)
 }
 
+/// Checks the number of servers of a Redlock.
 fn quorum(all: Vec<ConnectionInfo>) -> Result<Deployment, LockError> {
     let servers = all.len();
     if servers < 3 {

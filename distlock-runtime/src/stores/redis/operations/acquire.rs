@@ -1,4 +1,7 @@
-//! The requests that acquire locks, and what a server answers.
+//! Acquires locks over one connection, and parses the replies.
+//!
+//! The first attempt for a plain exclusive lock is one `SET NX PX`. Everything else runs a script.
+//! Scripts recognize the caller's own value, so a request whose reply was lost can be retried.
 
 use std::slice::from_ref;
 use std::time::Duration;
@@ -20,26 +23,29 @@ use crate::stores::redis::protocol::value::{Name, is_value_of, owner};
 use crate::stores::redis::transport::connection::{Connection, since, timeout_of};
 use crate::stores::wait::waiters::Reply;
 
-/// How to ask for locks.
+/// The kind of an acquisition, which decides on the command.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum AcquireKind {
     /// No earlier request with these tokens is in doubt.
     First,
     /// An earlier request may have set the locks.
     Retry,
-    /// With a place in the lock's queue.
+    /// Joins the lock's queue if the lock isn't granted.
     Wait,
 }
 
 impl Connection {
     /// Acquires all locks, or none.
     pub(crate) async fn acquire(&self, locks: &[Lock<'_>], kind: AcquireKind) -> Result<Reply> {
+        // A plain `SET` also serves a retry if there are no scripts: `query_holder` then recognizes
+        // our own value.
         let may_set = kind == AcquireKind::First
             || kind == AcquireKind::Retry && !self.link.capabilities.has_scripts;
         match locks {
             [lock] if may_set && !lock.fenced && !lock.idempotent && !lock.mode.is_shared() => {
                 self.set(lock).await
             }
+            // Box the slow paths to keep the future small.
             [lock] => Box::pin(self.acquire_by_script(lock, kind)).await,
             _ => Box::pin(self.acquire_all(locks)).await,
         }
@@ -56,23 +62,25 @@ impl Connection {
             .number(millis(lock.ttl));
         match self.send(&set, lock.timeout).await {
             Ok(Value::Okay) => Ok(Reply::Granted(Grant::default())),
+            // The caller joins the queue next, so it doesn't need the holder's name.
             Ok(Value::Nil) if lock.next_try == WILL_QUEUE => Ok(Reply::Refused {
                 refusal: Refusal::by("another caller", Duration::ZERO),
                 ahead: None,
             }),
-            // The future is in a box, so that only a refused request has to make room for it.
+            // Box the slow path to keep the future small.
             Ok(Value::Nil) => Box::pin(self.query_holder(&name, lock)).await,
             Ok(other) => Err(self.unexpected(&other)),
             Err(error) => Err(self.explain(error)),
         }
     }
 
-    /// Asks who holds a lock that was refused. The holder may change between the two requests. Then
-    /// the answer is old, which does no harm: it is for people, and for the pause before the next
-    /// try.
+    /// Reads the holder and the remaining ttl of a lock whose `SET` was refused.
+    ///
+    /// The holder may have changed since the `SET`. A stale refusal is harmless: it only serves
+    /// messages and the backoff before the next attempt.
     async fn query_holder(&self, name: &Name<'_>, lock: &Lock<'_>) -> Result<Reply> {
         let begin = Time::now();
-        // The value of another program may be megabytes long.
+        // Read only the start, because another program's value may be megabytes long.
         let holder = Command::new("GETRANGE")
             .name(name, "")
             .number(0)
@@ -87,7 +95,8 @@ impl Connection {
         if let Some(Err(error)) = replies.first()
             && is_wrong_type(error)
         {
-            // Others may share the lock, and all their leases may have ended.
+            // A shared lock is a sorted set. The script checks whether all of its leases have
+            // expired.
             return self
                 .acquire_by_script(&since(begin, lock), AcquireKind::Retry)
                 .await;
@@ -97,7 +106,8 @@ impl Connection {
             [found, remaining] => {
                 let found = self.text(found)?;
                 if is_value_of(lock, &found) {
-                    // An earlier request has set it. Its lease has to start again.
+                    // An earlier request of ours has set the lock. Restart its lease, which the
+                    // caller counts from this attempt.
                     let lock = since(begin, lock);
                     if self.link.capabilities.has_scripts {
                         return self.acquire_by_script(&lock, AcquireKind::Retry).await;
@@ -113,6 +123,7 @@ impl Connection {
         }
     }
 
+    /// Acquires one lock with the script for its mode and for `kind`.
     async fn acquire_by_script(&self, lock: &Lock<'_>, kind: AcquireKind) -> Result<Reply> {
         let script = match kind {
             AcquireKind::Wait => &WAIT,
@@ -123,6 +134,7 @@ impl Connection {
         self.parse_reply(&reply, from_ref(lock), kind).await
     }
 
+    /// Acquires several locks atomically, with `ACQUIRE_ALL`.
     async fn acquire_all(&self, locks: &[Lock<'_>]) -> Result<Reply> {
         let Some(first) = locks.first() else {
             return Ok(Reply::Granted(Grant::default()));
@@ -130,6 +142,7 @@ impl Connection {
         let has_result = locks.iter().any(|lock| lock.idempotent);
         let command = |eval| {
             let command = acquire_all(eval, first, locks, self.identity());
+            // The batch script doesn't look for saved results.
             if has_result {
                 command
             } else {
@@ -140,7 +153,8 @@ impl Connection {
         self.parse_reply(&reply, locks, AcquireKind::Retry).await
     }
 
-    /// Reads what a script answers that acquires locks.
+    /// Parses the reply of an acquiring script: 1 or `[1, ..]` for a grant, `[2, ..]` for a saved
+    /// result, and `[0, ..]` for a refusal.
     async fn parse_reply(
         &self,
         reply: &Value,
@@ -181,8 +195,8 @@ impl Connection {
         }
     }
 
-    /// Reads the long result that a script has found. If it has expired since, this asks for the
-    /// locks again.
+    /// Downloads the long result that a script has found. If the result has expired meanwhile,
+    /// tries to acquire the locks again. The future is boxed because it is recursive.
     fn replay<'a>(
         &'a self,
         locks: &'a [Lock<'a>],
@@ -200,7 +214,8 @@ impl Connection {
         })
     }
 
-    /// Somebody else holds the lock at this place, or it is no lock.
+    /// Builds the refusal for the lock at `index`. `remaining` is its `PTTL`. A key without an
+    /// expiry is no lock, and gives an error. `is_first` says that the caller heads the queue.
     fn refused(
         &self,
         holder: &str,
@@ -221,7 +236,7 @@ impl Connection {
                 let found = format!("the string `{holder:.40}{dots}` without an expiry");
                 return Err(StoreError::foreign(found).at(index));
             }
-            // With -2, it expired between the two questions.
+            // -2 means that the lock expired between `GETRANGE` and `PTTL`.
             Value::Int(millis) => Duration::from_millis(u64::try_from(*millis).unwrap_or(0)),
             other => return Err(self.unexpected(other)),
         };

@@ -1,4 +1,4 @@
-//! Judges the settings of a server.
+//! Turns a server's settings into the findings of `Store::diagnose`.
 
 use std::time::Duration;
 
@@ -8,16 +8,17 @@ use crate::stores::redis::protocol::command::Command;
 use crate::stores::redis::transport::checks::Info;
 use crate::stores::redis::transport::connection::Connection;
 
-/// What keeps a lock if the server fails.
+/// How a lock survives the failure of its server.
 #[derive(Clone, Copy)]
 pub(crate) enum Replication {
-    /// This many replicas confirm it.
+    /// This many replicas acknowledge each lock.
     Acks(u32),
-    /// Other independent servers.
+    /// Other independent servers have copies (Redlock).
     Quorum,
 }
 
 impl Connection {
+    /// Returns findings about the server's `INFO`, and about our user's right to publish.
     pub(crate) async fn diagnose(
         &self,
         replication: Replication,
@@ -43,6 +44,7 @@ impl Connection {
     }
 }
 
+/// Returns four findings: version, eviction, persistence and replicas.
 fn judge(info: &Info<'_>, replication: Replication) -> Vec<Finding> {
     let problems = info.problems();
     let judged = |check, name, severity, good: &str| match problems
@@ -61,7 +63,7 @@ fn judge(info: &Info<'_>, replication: Replication) -> Vec<Finding> {
         (Some(version), _) => format!("Valkey {version}"),
         (None, version) => format!("Redis {}", version.unwrap_or("of an unknown version")),
     };
-    // Without a limit, no policy evicts anything yet.
+    // Without a memory limit, no policy evicts anything yet.
     let eviction = if info.field("maxmemory") == Some("0") {
         Severity::Warning
     } else {
@@ -93,7 +95,7 @@ fn judge(info: &Info<'_>, replication: Replication) -> Vec<Finding> {
             role
         },
     ];
-    // Managed services leave fields out. What isn't there is no good news.
+    // Managed services omit fields. Report a missing field as unknown, not as good.
     for (finding, field) in findings.iter_mut().zip([
         "redis_version",
         "maxmemory_policy",
@@ -111,6 +113,7 @@ fn judge(info: &Info<'_>, replication: Replication) -> Vec<Finding> {
     findings
 }
 
+/// Compares the number of connected replicas with what `replication` needs.
 fn replicas(info: &Info<'_>, replication: Replication) -> Finding {
     let connected: u32 = info
         .field("connected_slaves")

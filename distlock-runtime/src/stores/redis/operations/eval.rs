@@ -1,4 +1,7 @@
-//! Runs scripts over a connection.
+//! Runs scripts over a connection. Also has releases, pings and reads of saved results.
+//!
+//! A script is sent as `EVALSHA`. After a `NOSCRIPT` error it is resent as `EVAL`, within the same
+//! timeout.
 
 use std::sync::atomic::Ordering;
 use std::time::Duration;
@@ -15,11 +18,12 @@ use crate::stores::redis::protocol::scripts::{self, RELEASE, Script, Source};
 use crate::stores::redis::transport::connection::{Connection, left, since, timeout_of};
 
 impl Connection {
-    /// Releases a lock behind all that was sent over this connection before.
+    /// Releases a lock, ordered after every command that was sent over this connection before.
     pub(crate) async fn release_behind(&self, lock: &Lock<'_>) -> Result<i64> {
+        // A batched release would overtake an acquisition that is still in an open batch.
         self.link.close_batches();
         match &self.endpoint.primary {
-            // Whatever is left there is lost.
+            // Writes to a former primary are lost, so there is nothing to release.
             Some(primary) if primary.has_moved() => Err(StoreError::unanswered(format!(
                 "{} is not the primary any more",
                 self.address()
@@ -28,9 +32,9 @@ impl Connection {
         }
     }
 
-    /// Releases a lock that others may wait for.
+    /// Releases a lock that others may wait for. Returns 1 if the lock was ours.
     pub(crate) async fn release(&self, lock: &Lock<'_>) -> Result<i64> {
-        // Without scripts, nobody can wait.
+        // Without scripts there are no queues.
         if self.link.capabilities.has_scripts {
             self.run(&RELEASE, lock).await
         } else {
@@ -38,8 +42,8 @@ impl Connection {
         }
     }
 
-    /// Runs a script that answers with a number. If the name holds something that is no lock, the
-    /// answer is 0.
+    /// Runs a script that returns an integer. Returns 0 if the key contains something that isn't a
+    /// lock.
     pub(crate) async fn run(&self, script: &'static Script, lock: &Lock<'_>) -> Result<i64> {
         match self.eval(script, lock).await {
             Err(error) if error.is_foreign() => Ok(0),
@@ -47,8 +51,8 @@ impl Connection {
         }
     }
 
-    /// Runs a script that answers with a number for each lock. All commands go out together. Their
-    /// timeout counts from `begin`.
+    /// Runs a script that returns an integer for each lock, in one pipeline. The timeout counts
+    /// from `begin`.
     pub(crate) async fn run_all(
         &self,
         script: impl Fn(&Lock<'_>) -> &'static Script,
@@ -70,8 +74,8 @@ impl Connection {
                 .map(|lock| command(lock, Source::by_hash))
                 .collect();
             let mut replies = self.send_all(&commands, left()).await?;
-            // Only those are repeated whose script the server didn't know. A batch may have
-            // answered for some, and a second release would find nothing.
+            // Resend only the commands that got `NOSCRIPT`. A batch may have run the others, and a
+            // second release would report the lock as lost.
             let (missing, commands): (Vec<_>, Vec<_>) = replies
                 .iter_mut()
                 .zip(locks)
@@ -96,8 +100,8 @@ impl Connection {
         }
     }
 
-    /// The number that a script has answered. If the name holds something that is no lock, this
-    /// is 0.
+    /// Converts a script's reply to an integer. Returns 0 if the key contains something that isn't
+    /// a lock.
     pub(crate) fn int_reply(
         &self,
         reply: Result<Value, RedisError>,
@@ -110,11 +114,12 @@ impl Connection {
         }
     }
 
-    /// Sets the expiry of a key that never exists. Unlike `PING`, that needs no further ACL right,
-    /// follows the slot in a cluster, and fails on a server that takes no writes.
+    /// Checks the server by setting the expiry of a key that never exists. Unlike `PING`, this
+    /// needs no further ACL right, follows the slot in a cluster, and fails on a server that
+    /// rejects writes.
     pub(crate) async fn ping(&self, lock: &Lock<'_>) -> Result<()> {
         let command = |name| Command::new(name).name(&self.identity().name_of(lock), ":ping");
-        // Without scripts, our user needn't have the right to `PEXPIRE`.
+        // Without scripts, our user may lack the right to `PEXPIRE`.
         let ping = if self.link.capabilities.has_scripts {
             command("PEXPIRE").number(1)
         } else {
@@ -129,7 +134,8 @@ impl Connection {
         self.request(&command, lock.timeout).await
     }
 
-    /// Reads the saved result of a lock, whose length isn't known.
+    /// Reads the saved result of a lock. Reads the start first, so that only a long result counts
+    /// against the limit on downloads.
     pub(crate) async fn result(&self, lock: &Lock<'_>) -> Result<Option<String>> {
         let head = scripts::on_result("GETRANGE", lock, self.identity())
             .number(0)
@@ -138,11 +144,12 @@ impl Connection {
             Value::BulkString(head) if head.len() > SHORT_RESULT => {
                 self.download(lock, MAX_RESULT_BYTES).await
             }
+            // `GETRANGE` returns an empty string for a missing key.
             whole => Ok(Some(self.text(&whole)?).filter(|result| !result.is_empty())),
         }
     }
 
-    /// Reads a long result of about this many bytes.
+    /// Reads a long result of about `bytes` bytes, within the connection's limit on downloads.
     pub(crate) async fn download(&self, lock: &Lock<'_>, bytes: usize) -> Result<Option<String>> {
         match self
             .downloads
@@ -154,6 +161,7 @@ impl Connection {
         }
     }
 
+    /// Runs a script for one lock, in a batch if possible.
     pub(crate) async fn eval(&self, script: &'static Script, lock: &Lock<'_>) -> Result<Value> {
         let command = |eval| {
             self.batchable(
@@ -183,7 +191,8 @@ impl Connection {
         reply.map_err(|error| self.endpoint.explain(error, Some(script)))
     }
 
-    /// Lets the command of a script join a batch. That has keys of several slots.
+    /// Marks a script's command as one that may join a batch, if the server allows it: a batch has
+    /// keys of several slots. `is_only` says that the request has no other lock.
     pub(crate) fn batchable(
         &self,
         mut command: Command,
@@ -199,6 +208,7 @@ impl Connection {
     }
 }
 
+/// Returns the error for a missing reply.
 pub(crate) fn too_few<T>() -> Result<T> {
     Err(StoreError::unanswered("the server answered too few"))
 }

@@ -1,4 +1,4 @@
-//! Keeps the places of idle waiters in their queues.
+//! Sends the heartbeats that keep idle waiters in their queues.
 
 use std::slice::from_ref;
 use std::sync::atomic::Ordering;
@@ -15,7 +15,8 @@ use crate::stores::redis::transport::connection::{Connection, timeout_of};
 use crate::stores::wait::heartbeats::Refusals;
 
 impl Connection {
-    /// Sends one command for all. If the keys may be in several slots, it pipelines one for each.
+    /// Sends the heartbeats of all locks in one command. If the keys may be in several slots,
+    /// pipelines one command for each lock.
     pub(crate) async fn heartbeats(&self, locks: &[Lock<'_>], extra: Duration) -> Result<Refusals> {
         let command = |eval, locks: &[Lock<'_>]| heartbeat(eval, locks, self.identity(), extra);
         let timeout = timeout_of(locks);
@@ -24,6 +25,8 @@ impl Connection {
                 .call(&HEARTBEAT, |eval| command(eval, locks), timeout)
                 .await
             {
+                // Fall back to single commands. After `CROSSSLOT`, this connection always uses
+                // them.
                 Err(error) if !error.is_transient() => self
                     .has_slots
                     .store(is_cross_slot(&error), Ordering::Relaxed),
@@ -36,6 +39,8 @@ impl Connection {
             .collect();
         let explain = |error| self.explain(error);
         let mut replies = self.send_all(&commands, timeout).await.map_err(explain)?;
+        // After `NOSCRIPT`, resend the pipeline with one `EVAL`, which loads the script for the
+        // commands behind it.
         let unknown = replies
             .iter()
             .position(|reply| reply.as_ref().is_err_and(is_noscript));
@@ -51,6 +56,8 @@ impl Connection {
             .collect())
     }
 
+    /// Parses the pairs of holder and remaining milliseconds that `HEARTBEAT` returns. -1 becomes
+    /// `None`: that waiter has to run `WAIT` itself.
     fn refusals(&self, reply: &Value) -> Refusals {
         let obstacle = |pair: &[Value]| {
             let [holder, Value::Int(remaining)] = pair else {

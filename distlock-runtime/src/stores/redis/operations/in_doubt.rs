@@ -1,8 +1,29 @@
-//! Requests in doubt: they had no answer, so they may have set a lock, or may set it yet.
+//! Tracks acquisitions that are in doubt: they got no reply, so they may have set a lock, or may
+//! still set it. A release over another connection could overtake such a request. The lock would
+//! then block others until it expires.
 //!
-//! A server carries out the commands of a connection in their order. So an answer over the
-//! connection of such a request proves that the request has been carried out, too, or never will
-//! be.
+//! # Data
+//!
+//! [`InDoubt`] maps a lock (token and key) to an [`Entry`], which lists the connection of each
+//! request in doubt. An entry expires some seconds after the lock's ttl.
+//!
+//! # Invariant
+//!
+//! Redis runs the commands of a connection in order. So a reply to a later command on the same
+//! connection proves that the request has run, or never will.
+//!
+//! # Steps
+//!
+//! 1. Each acquisition runs under an [`InFlight`] guard. If it is cancelled or gets no reply, the
+//!    guard adds its connection to the entry.
+//! 2. A reply to a later acquisition of the lock resolves the requests on that connection.
+//! 3. A release first goes over the current connection. If it finds the lock held and the
+//!    [`Origin`] is known, it is done.
+//! 4. Otherwise the release is repeated over each connection in the entry. A reply resolves the
+//!    requests on that connection. Without a reply, the connection is dropped, and its requests
+//!    stay in doubt.
+//! 5. While the entry exists, a release reports `settled: false`, and the lock manager repeats it
+//!    later.
 
 use std::sync::Arc;
 
@@ -15,7 +36,7 @@ use crate::stores::expiring_map::ExpiringMap;
 use crate::stores::redis::transport::connection::{Connection, since};
 use crate::stores::wait::waiters::Reply;
 
-/// Connections stay open while notes have them. So a note keeps the latest ones.
+/// The most connections in an entry. An entry keeps its connections open, so it drops the oldest.
 const MAX_CONNECTIONS: usize = 4;
 
 /// The requests in doubt of a store.
@@ -24,18 +45,18 @@ pub(crate) struct InDoubt(ExpiringMap<Entry>);
 /// The requests in doubt for one lock.
 #[derive(Default)]
 struct Entry {
-    /// The connection of each request. Nothing if that is closed or hangs, so that it can prove
-    /// nothing.
+    /// The connection of each request. `None` if the connection has failed or was dropped for
+    /// [`MAX_CONNECTIONS`], so that no reply can resolve the request.
     requests: Vec<Option<Arc<Connection>>>,
     /// Whether another request for the lock was granted, and the lock wasn't released since.
     granted: bool,
 }
 
-/// A request for locks. If it is dropped without an answer, it is in doubt.
+/// A guard for an acquisition in flight. Dropping it without a reply puts the request in doubt.
 pub(crate) struct InFlight<'a> {
     in_doubt: &'a InDoubt,
     locks: &'a [Lock<'a>],
-    /// The connection that the request went over, once it was sent.
+    /// The connection of the request. `None` before the request is sent, and after its reply.
     pub(crate) sent_on: Option<Arc<Connection>>,
 }
 
@@ -44,7 +65,7 @@ impl InDoubt {
         InDoubt(ExpiringMap::new())
     }
 
-    /// Whether a request for one of the locks is in doubt.
+    /// Returns `true` if a request for one of the locks is in doubt.
     pub(crate) fn has(&self, locks: &[Lock<'_>]) -> bool {
         !self.0.is_empty()
             && locks
@@ -52,6 +73,7 @@ impl InDoubt {
                 .any(|lock| self.0.change(lock, |entry| entry.is_some()))
     }
 
+    /// Returns the guard for an acquisition of `locks`.
     pub(crate) fn begin<'a>(&'a self, locks: &'a [Lock<'a>]) -> InFlight<'a> {
         InFlight {
             in_doubt: self,
@@ -60,23 +82,23 @@ impl InDoubt {
         }
     }
 
-    /// Releases a lock by `release`, and then over the connections of its requests in doubt, behind
-    /// these.
+    /// Awaits `release`, and then releases the lock behind its requests in doubt (steps 3 to 5).
     pub(crate) async fn release(
         &self,
         lock: &Lock<'_>,
         release: impl Future<Output = Result<Released>>,
     ) -> Result<Released> {
         let begin = Time::now();
-        // `release` ends before the old connections are asked. One of them might release the lock,
-        // and its answer might get lost. Then `release` would find nothing, and the holder would
-        // get an error although it never lost its lock.
+        // Finish `release` before using the old connections. Otherwise one of them could delete the
+        // lock first and lose its reply. `release` would then find nothing, and report a loss to a
+        // holder that never lost its lock.
         let mut held = release.await?.held;
         let (connections, origin) = self.0.change(lock, |entry| match entry {
             Some(entry) => (entry.connections(), entry.origin(lock)),
             None => (Vec::new(), Origin::Unknown),
         });
-        // If it is known what the lock came from, nobody has to wait for an old connection.
+        // If the lock's origin is known, the caller needn't wait for old connections, which may
+        // hang.
         if !held || origin == Origin::Unknown {
             held |= self.release_behind(&since(begin, lock), &connections).await;
         }
@@ -89,7 +111,7 @@ impl InDoubt {
         })
     }
 
-    /// Returns whether one of the releases has found the lock.
+    /// Releases the lock over each connection. Returns `true` if one of the releases found it held.
     async fn release_behind(&self, lock: &Lock<'_>, connections: &[Arc<Connection>]) -> bool {
         let releases = connections.iter().map(async |connection| {
             let reply = connection
@@ -107,18 +129,20 @@ impl InDoubt {
     }
 }
 
-/// Where a lock came from, if a release finds it held.
+/// The request that has set a lock which a release finds held.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Origin {
-    /// From a request that was granted. Those in doubt may still come.
+    /// A request that was granted. The requests in doubt may still arrive.
     Grant,
-    /// From the only request in doubt.
+    /// The only request in doubt, which so has arrived.
     OnlyRequest,
+    /// Any of several requests, or a handover from the queue.
     Unknown,
 }
 
 impl InFlight<'_> {
-    /// Notes the end of the request. It stays in doubt if that was no answer.
+    /// Records the outcome of the request. Unless it is an unanswered error, this disarms the
+    /// guard, and resolves earlier requests on the same connection.
     pub(crate) fn finish(&mut self, reply: &Result<Reply>) {
         if reply.as_ref().is_err_and(StoreError::is_unanswered) {
             return;
@@ -152,6 +176,7 @@ impl Drop for InFlight<'_> {
 }
 
 impl Entry {
+    /// Adds a request in doubt.
     fn add(&mut self, connection: &Arc<Connection>) {
         if self.connections().len() >= MAX_CONNECTIONS
             && let Some(oldest) = self.requests.iter_mut().find(|request| request.is_some())
@@ -161,7 +186,7 @@ impl Entry {
         self.requests.push(Some(connection.clone()));
     }
 
-    /// The connections, each once.
+    /// Returns the connections, without duplicates.
     fn connections(&self) -> Vec<Arc<Connection>> {
         let mut connections = Vec::new();
         for connection in self.requests.iter().flatten() {
@@ -175,7 +200,8 @@ impl Entry {
         connections
     }
 
-    /// Takes in an answer over a connection, or that there was none.
+    /// Removes the requests on `connection` if it has replied. Otherwise only drops the connection.
+    /// Removes the entry with its last request.
     fn resolve(entry: &mut Option<Entry>, connection: &Arc<Connection>, has_reply: bool) {
         let Some(Entry { requests, .. }) = entry else {
             return;
@@ -197,6 +223,7 @@ impl Entry {
         }
     }
 
+    /// Returns which request must have set the lock, given that it was held.
     fn origin(&self, lock: &Lock<'_>) -> Origin {
         match self.requests.as_slice() {
             _ if self.granted => Origin::Grant,
@@ -206,7 +233,7 @@ impl Entry {
         }
     }
 
-    /// Takes in that the lock was held, and is free now.
+    /// Records that the lock was held, and has been released.
     fn freed(entry: &mut Option<Entry>, origin: Origin) {
         if origin == Origin::OnlyRequest {
             *entry = None;

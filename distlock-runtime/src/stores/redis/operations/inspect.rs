@@ -1,4 +1,4 @@
-//! The requests that look at locks, and revoke them.
+//! Reads the status of locks, revokes them, and scans for their keys.
 
 use std::time::Duration;
 
@@ -12,17 +12,18 @@ use crate::stores::redis::protocol::scripts::Script;
 use crate::stores::redis::protocol::value::{holder, owner};
 use crate::stores::redis::transport::connection::Connection;
 
-/// How many names one `SCAN` looks at.
+/// The `COUNT` of `SCAN`: about how many keys one call examines.
 const COUNT: u64 = 1_000;
 
-/// A kind of share, a value, and the milliseconds that are left.
+/// Holders or waiters, each with its mode, its value and its remaining milliseconds.
 type Callers = Vec<(String, Vec<u8>, i64)>;
 
-/// What a scan looks for.
+/// The filter of a scan.
 #[derive(Clone, Copy)]
 pub(crate) struct Pattern<'a> {
+    /// The start of the keys, without the store's own prefix.
     pub(crate) prefix: &'a str,
-    /// The end of the keys of results. Without it, the scan finds locks.
+    /// `Some` scans for saved results whose keys end with this text. `None` scans for locks.
     pub(crate) suffix: Option<&'a str>,
 }
 
@@ -53,12 +54,12 @@ impl Connection {
                 mode(kind),
             ));
         }
+        // `result` is a `PTTL`, so -2 means that no result is saved.
         status.result = (result != -2).then(|| SavedResult::lasting(duration(result)));
         Ok(status)
     }
 
-    /// Returns the keys of some locks or results, and the cursor of the next ones, which is 0 after
-    /// the last.
+    /// Runs one `SCAN`. Returns the next cursor, which is 0 at the end, and the keys found.
     pub(crate) async fn scan(
         &self,
         Pattern { prefix, suffix }: Pattern<'_>,
@@ -94,6 +95,7 @@ fn duration(millis: i64) -> Option<Duration> {
     millis.try_into().ok().map(Duration::from_millis)
 }
 
+/// Parses a mode as the scripts write it: empty, `r`, or `p<permits>`.
 fn mode(kind: &str) -> LockMode {
     match kind.strip_prefix('p') {
         Some(permits) => LockMode::Permits(permits.parse().unwrap_or(u32::MAX)),
@@ -102,7 +104,7 @@ fn mode(kind: &str) -> LockMode {
     }
 }
 
-/// A glob pattern that matches only this text.
+/// Escapes a text for use in a glob pattern.
 fn literal(text: &str) -> String {
     let mut pattern = String::new();
     for c in text.chars() {

@@ -1,5 +1,5 @@
-//! What newer servers do without a script: they compare a value, and delete or set it, in one
-//! command. It costs them a sixth of a script.
+//! Releases and renewals by the compare-and-delete and compare-and-set commands of newer servers.
+//! Such a command costs the server a sixth of a script.
 
 use std::sync::atomic::Ordering;
 
@@ -14,8 +14,8 @@ use crate::stores::redis::protocol::scripts::{FREE_UNWAITED, millis};
 use crate::stores::redis::transport::connection::{Connection, left, timeout_of};
 
 impl Connection {
-    /// Releases an exclusive lock that nobody waits for. The answer is 0 if it isn't ours, or if
-    /// others wait.
+    /// Releases an exclusive lock that nobody waits for. Returns 0 if the lock isn't ours, or if
+    /// others wait: they have added a flag to the value.
     pub(crate) async fn free_unwaited(&self, lock: &Lock<'_>) -> Result<i64> {
         let name = self.identity().name_of(lock);
         if !self.refuses_native.load(Ordering::Relaxed)
@@ -32,8 +32,8 @@ impl Connection {
         self.run(&FREE_UNWAITED, lock).await
     }
 
-    /// Renews exclusive locks on a server without scripts. Nobody can wait there, so the values are
-    /// as we have set them.
+    /// Renews exclusive locks by `SET .. IFEQ`, on a server without scripts. Such a server has no
+    /// queues, so no waiter has changed our values.
     pub(crate) async fn renew_without_scripts(
         &self,
         locks: &[Lock<'_>],

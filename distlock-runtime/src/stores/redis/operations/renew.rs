@@ -1,5 +1,5 @@
-//! Renewals. If a server has many of our locks, one command renews all of them. That costs less
-//! than many commands, here and there.
+//! Renews locks. One command renews many exclusive locks, which costs client and server less than a
+//! command for each.
 
 use futures_util::future::join;
 use redis::Value;
@@ -11,11 +11,14 @@ use crate::stores::Result;
 use crate::stores::redis::protocol::scripts::{RENEW_ALL, renew_all, renewal};
 use crate::stores::redis::transport::connection::{Connection, left, timeout_of};
 
+/// The reply of the renewal script for each lock: positive for success, 0 if the lock is lost, and
+/// -1 if it is revoked.
 type Replies = Vec<Result<i64>>;
 
 impl Connection {
-    /// Renews exclusive locks in one command, and each share by its own. In a cluster each lock has
-    /// its own command, since one command can't name several slots.
+    /// Renews exclusive locks in one command. A shared lock, and a lock with a result to save, has
+    /// a command of its own. So has each lock in a cluster, where a command can't name several
+    /// slots.
     pub(crate) async fn renew(&self, locks: &[Lock<'_>], begin: Time) -> Replies {
         if !self.link.capabilities.has_scripts {
             return self.renew_without_scripts(locks, begin).await;
@@ -33,7 +36,7 @@ impl Connection {
         }
         let together = self.renew_together(&exclusive, begin);
         let (exclusive, shared) = join(together, self.run_all(renewal, &shared, begin)).await;
-        // The answers get the order of the locks.
+        // Merge the replies back into the order of `locks`.
         let mut exclusive = exclusive.into_iter();
         let mut shared = shared.into_iter();
         let replies = locks.iter().map(|lock| {
@@ -46,6 +49,8 @@ impl Connection {
         replies.map(|reply| reply.unwrap_or_else(too_few)).collect()
     }
 
+    /// Renews exclusive locks by `RENEW_ALL`. Falls back to single commands if the server rejects
+    /// it.
     async fn renew_together(&self, locks: &[Lock<'_>], begin: Time) -> Replies {
         let command = |eval| renew_all(eval, locks, self.identity());
         let left = left(timeout_of(locks), begin);
@@ -62,7 +67,8 @@ impl Connection {
         replies.unwrap_or_else(|error| vec![Err(error); locks.len()])
     }
 
-    /// Reads the answer of `RENEW_ALL`. Returns `None` if it is malformed.
+    /// Parses the reply of `RENEW_ALL`, which lists only the locks that weren't renewed. Returns
+    /// `None` if the reply is malformed.
     fn renewed_except(&self, lost: &Value, locks: usize) -> Option<Replies> {
         let Value::Array(lost) = lost else {
             return None;

@@ -1,11 +1,25 @@
-//! Lets replicas confirm a lock before it counts as held.
+//! Waits until enough replicas acknowledge a lock or a saved result (`replica_acks`).
 //!
-//! `WAIT` blocks its connection until replicas have answered, or until its time is over. So it has
-//! a second connection. On the one that all commands share, a failing replica would hold up every
-//! caller.
+//! `WAIT` blocks its connection until replicas acknowledge or its timeout passes. So it runs on a
+//! second connection. On the shared one, a failing replica would stall every caller.
 //!
-//! This is no store that wraps a store: the node that has granted a lock must be asked, and only
-//! the code that follows the redirects of a cluster knows that node.
+//! # Steps
+//!
+//! 1. The caller opens the second connection, and then acquires the lock over the shared one.
+//! 2. The caller joins the second connection's `AckBatch`, with a renewal for each of its locks.
+//! 3. One member at a time is the leader. It pipelines the renewals of all members, and one `WAIT`.
+//! 4. If enough replicas acknowledge, each member whose renewals succeeded is confirmed. A member
+//!    whose renewal failed gets that error. If too few acknowledge, only the leader fails, and the
+//!    next leader retries for the others within its own timeout.
+//!
+//! # Why this is correct
+//!
+//! `WAIT` covers only the writes of its own connection, and the renewals are those writes.
+//! Replication keeps the order of writes, so a replica that has a renewal also has the earlier
+//! acquisition. The renewal also proves that this server still has the lock.
+//!
+//! This can't be a `Store` that wraps another: `WAIT` must go to the node that has granted the
+//! lock, and only the code that follows a cluster's redirects knows that node.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -21,24 +35,24 @@ use crate::stores::redis::transport::ack_batch::Renewal;
 use crate::stores::redis::transport::connection::{Connection, left, timeout_of};
 use crate::stores::redis::transport::pool::Pool;
 
-/// How many replicas must confirm a lock, and the connections over which they are asked.
+/// The number of replicas that must acknowledge a lock, and the connections for `WAIT`.
 pub(crate) struct Replicas {
     pub(crate) count: u32,
     pub(crate) pool: Arc<Pool>,
 }
 
-/// The script that replicas confirm, for each lock.
+/// Chooses the script whose write the replicas must acknowledge for a lock.
 type Write = fn(&Lock<'_>) -> &'static Script;
 
-/// What is ready before a lock is asked for.
+/// The connection for `WAIT`, which is opened before the write that it confirms.
 pub(crate) struct AckRoute {
-    /// Where the request for confirmation will go.
     connection: Arc<Connection>,
+    /// The start of the timeout that the write and its confirmation share.
     pub(crate) sent: Time,
 }
 
 impl Replicas {
-    /// Opens the connection over which replicas will be asked.
+    /// Opens the connection for `WAIT`, and starts the timeout.
     pub(crate) async fn connect(&self, timeout: Duration) -> Result<AckRoute> {
         let connection = self.pool.get(timeout).await?;
         Ok(AckRoute {
@@ -47,7 +61,8 @@ impl Replicas {
         })
     }
 
-    /// Returns once enough replicas have what `write` writes again: the locks, or a saved result.
+    /// Runs `write` for each lock, and returns once enough replicas have acknowledged it. Retries
+    /// once if the connection was closed.
     pub(crate) async fn confirm(
         &self,
         write: Write,
@@ -68,6 +83,7 @@ impl Replicas {
         }
     }
 
+    /// Joins the connection's batch, and sends it unless an earlier leader has settled this member.
     async fn join_batch(
         &self,
         write: Write,
@@ -76,8 +92,7 @@ impl Replicas {
         timeout: Duration,
     ) -> Result<()> {
         let begin = Time::now();
-        // Renewals go by their text. If the server didn't know a hash, WAIT would have no write to
-        // wait for.
+        // Send the script's text. After a `NOSCRIPT`, `WAIT` would have no write to wait for.
         let renewals = locks.iter().map(|lock| {
             let script = write(lock);
             (
@@ -90,6 +105,7 @@ impl Replicas {
         let Ok(_leader) = tokio::time::timeout(limit, connection.acks.leader.lock()).await else {
             return Err(self.timed_out(connection, wait));
         };
+        // An earlier leader has sent our renewals while we waited for the mutex.
         if let Some(reply) = member.take_result() {
             return reply;
         }
@@ -97,14 +113,8 @@ impl Replicas {
         member.take_result().unwrap_or(sent)
     }
 
-    /// Renews the locks of all callers in the batch, and waits for replicas, all in one pipeline.
-    ///
-    /// `WAIT` only looks at writes of its own connection, and the renewals are these writes. A
-    /// replica that has them also has what was written earlier over other connections. And the
-    /// renewals show whether the locks are still held.
-    ///
-    /// If too few replicas confirm, only the caller that asks gets this answer. The others may have
-    /// time left.
+    /// Pipelines the renewals of all members and one `WAIT`, and settles the members (step 4).
+    /// Returns an error if too few replicas have acknowledged.
     async fn send_batch(&self, connection: &Connection, timeout: Duration) -> Result<()> {
         let (wait_time, timeout) = split_timeout(timeout);
         let members = connection.acks.members();
@@ -135,6 +145,7 @@ impl Replicas {
         let mut replies = replies.into_iter();
         for member in members {
             match are_held(connection, &member.renewals, replies.by_ref()) {
+                // Leave the member unsettled: it may have time left for another `WAIT`.
                 Ok(()) if enough.is_err() => {}
                 reply => member.settle(reply),
             }
@@ -142,6 +153,7 @@ impl Replicas {
         enough
     }
 
+    /// Returns the error for a `WAIT` that got no reply in time.
     fn timed_out(&self, connection: &Connection, wait_time: Duration) -> StoreError {
         StoreError::unanswered(format!(
             "{} did not say in time how many of {} replicas confirmed the lock within {}ms, so it \
@@ -153,13 +165,13 @@ impl Replicas {
     }
 }
 
-/// Whether all locks of a caller were renewed.
+/// Consumes the replies to one member's renewals. Fails unless all of them succeeded.
 fn are_held(
     connection: &Connection,
     renewals: &[Renewal],
     replies: &mut impl Iterator<Item = Result<Value, RedisError>>,
 ) -> Result<()> {
-    // All answers are taken, so that the next caller finds its own.
+    // Consume all of them before an early return, so that the next member reads its own.
     let replies: Vec<_> = renewals.iter().zip(replies).collect();
     for ((script, _), renewed) in replies {
         if connection.int_reply(renewed, script)? != 1 {
@@ -173,11 +185,11 @@ fn are_held(
     Ok(())
 }
 
-/// For how long to wait for replicas, and for how long to wait for the answer. The rest of the time
-/// is for releasing the lock again. A server looks at its `WAIT`s ten times a second, so its answer
-/// may be late by that.
+/// Returns the timeout to pass to `WAIT`, and the timeout for its reply. The last sixteenth of
+/// `time` is left for releasing the lock again.
 fn split_timeout(time: Duration) -> (Duration, Duration) {
     let limit = time * 15 / 16;
+    // Redis checks the timeouts of `WAIT` ten times a second, so the reply may be 100 ms late.
     let wait = limit.saturating_sub(Duration::from_millis(120));
     (wait.max(time / 2), limit)
 }

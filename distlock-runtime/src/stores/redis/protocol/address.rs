@@ -1,11 +1,11 @@
-//! The address of a server, as other servers write it.
+//! Parses the addresses that cluster nodes and sentinels report.
 
 use redis::{ConnectionAddr, ConnectionInfo, Value};
 
 use crate::stores::net::url::Host;
 
 impl Host {
-    /// Reads `host:port`. A host may have colons itself, and may be missing.
+    /// Parses `host:port`. The host may be an IPv6 address, with or without brackets, or empty.
     pub(crate) fn parse(text: &str) -> Option<Host> {
         let (host, port) = text.rsplit_once(':')?;
         let host = host
@@ -18,7 +18,7 @@ impl Host {
         })
     }
 
-    /// This address with the settings in `like`. The address in `like` doesn't matter.
+    /// Returns `template` with this address in place of its own.
     pub(crate) fn with_settings(&self, template: &ConnectionInfo) -> ConnectionInfo {
         let Host { name: host, port } = self.clone();
         let at = match template.addr().clone() {
@@ -38,7 +38,7 @@ impl Host {
     }
 }
 
-/// Reads a host, a port or a role in what a server says about others.
+/// Returns the text of a string reply, such as a host, a port or a role.
 pub(crate) fn text(value: &Value) -> Option<String> {
     match value {
         Value::BulkString(bytes) => Some(String::from_utf8_lossy(bytes).into_owned()),
@@ -47,7 +47,7 @@ pub(crate) fn text(value: &Value) -> Option<String> {
     }
 }
 
-/// The elements of an array. Any other value has none.
+/// Returns the elements of an array, or an empty slice for any other value.
 pub(crate) fn elements(value: &Value) -> &[Value] {
     if let Value::Array(values) = value {
         values

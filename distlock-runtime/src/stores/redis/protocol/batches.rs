@@ -1,10 +1,12 @@
-//! The scripts for group commit. Each does the work of another script for several callers, who are
-//! its members.
+//! The scripts for group commit. Each does the work of a single-lock script for several callers,
+//! the members of a batch. `transport/socket/queue.rs` forms the batches.
 //!
-//! Redis takes as long for four arguments as for a command. So a batch has only the keys that it
-//! needs, and each common argument once. Its arguments are the number of keys of a member, the
-//! common arguments, and then each member's own. For each member, it returns what the other script
-//! would. Nothing means that the member has to be sent by itself.
+//! Four arguments cost Redis as much as a command. So a batch has only the keys that it needs, and
+//! each common argument once. Its arguments are the number of keys per member, the common
+//! arguments, and then each member's own.
+//!
+//! A batch returns for each member what the single script would. Nil means that the member has to
+//! be resent alone.
 
 use std::sync::LazyLock;
 
@@ -20,6 +22,7 @@ static ACQUIRING: Lazy = Lazy::new(|| BatchScript {
     ..script(include_str!("scripts/batches/acquire.lua"), &ACQUIRE.source)
 });
 static ACQUIRING_ALL: Lazy = Lazy::new(|| BatchScript {
+    // The values of the locks follow six common arguments.
     is_own: |index| index >= 6,
     ..script(
         include_str!("scripts/batches/acquire_all.lua"),
@@ -30,6 +33,7 @@ static SHARING: Lazy =
     Lazy::new(|| script(include_str!("scripts/batches/share.lua"), &SHARE.source));
 static RELEASING: Lazy = Lazy::new(|| BatchScript {
     has_key: is_lock_or_result,
+    // Each member has its own value and its own result.
     is_own: |index| matches!(index, 0 | 3),
     ..script(include_str!("scripts/batches/release.lua"), &RELEASE.source)
 });
@@ -40,10 +44,14 @@ static RELEASING_SHARES: Lazy = Lazy::new(|| {
     )
 });
 
+/// Returns `true` for the indexes of the lock and the result among the keys of `ACQUIRE` and
+/// `RELEASE`.
 fn is_lock_or_result(index: usize) -> bool {
     index == 0 || index == 3
 }
 
+/// Builds a batch script that gets all keys of its members, which differ only in their first
+/// argument. The text of `single` replaces the line `-- include script`.
 fn script(text: &str, single: &'static Source) -> BatchScript {
     let text = text.replace("-- include script", single.text());
     BatchScript {
@@ -55,8 +63,8 @@ fn script(text: &str, single: &'static Source) -> BatchScript {
     }
 }
 
-/// The batch that a script may join, if it runs for this lock. `is_only` says that the request has
-/// no other lock.
+/// Returns the batch script that may run `script` for this lock, if any. `is_only` says that the
+/// request has no other lock.
 pub(crate) fn of(
     script: &'static Source,
     lock: &Lock<'_>,

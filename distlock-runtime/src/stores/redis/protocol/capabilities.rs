@@ -1,4 +1,4 @@
-//! Reads from the answer to `HELLO` what a server can do.
+//! Detects a server's features from its reply to `HELLO`.
 
 use redis::Value;
 
@@ -6,18 +6,18 @@ use super::command::Command;
 use super::value::Name;
 use crate::store::Lock;
 
-/// What a server can do.
+/// The optional features of a server.
 #[derive(Clone, Copy)]
 pub(crate) struct Capabilities {
     deletes: Deletes,
-    /// A Valkey may run without its module for Lua.
+    /// Whether the server runs Lua scripts. Valkey may run without its Lua module.
     pub(crate) has_scripts: bool,
-    /// Whether it says that it has all keys. A proxy may send a whole script to the shard of its
-    /// first key.
+    /// Whether the server reports the mode `standalone`, and so has all keys. A proxy may send a
+    /// whole script to the shard of its first key.
     pub(crate) is_standalone: bool,
 }
 
-/// How a server deletes a key that has a certain value.
+/// The server's command for compare-and-delete.
 #[derive(Clone, Copy)]
 enum Deletes {
     /// By `DELIFEQ`.
@@ -28,12 +28,14 @@ enum Deletes {
 }
 
 impl Capabilities {
+    /// The features that are assumed without a reply to `HELLO`.
     pub(crate) const BASELINE: Capabilities = Capabilities {
         deletes: Deletes::ByScript,
         has_scripts: true,
         is_standalone: false,
     };
 
+    /// Parses the reply to `HELLO`.
     pub(crate) fn of(hello: &Value) -> Capabilities {
         let is_valkey = text(hello, "server").as_deref() == Some("valkey");
         let is_at_least =
@@ -57,6 +59,8 @@ impl Capabilities {
         }
     }
 
+    /// Returns the command that deletes a lock if it has our value, or `None` if that needs a
+    /// script.
     pub(crate) fn delete(self, name: &Name<'_>, lock: &Lock<'_>) -> Option<Command> {
         match self.deletes {
             Deletes::ByScript => None,
@@ -66,6 +70,7 @@ impl Capabilities {
     }
 }
 
+/// Looks up a field in a RESP3 map.
 fn field<'a>(fields: &'a Value, name: &str) -> Option<&'a Value> {
     let is_named =
         |field: &Value| matches!(field, Value::BulkString(bytes) if bytes == name.as_bytes());
@@ -85,6 +90,7 @@ fn text(fields: &Value, name: &str) -> Option<String> {
     }
 }
 
+/// Returns `true` if `version` is below `(major, minor)`. An unreadable version is not older.
 pub(crate) fn older_than(version: &str, limit: (u32, u32)) -> bool {
     let mut parts = version
         .split('.')

@@ -1,4 +1,4 @@
-//! Commands in the protocol of Redis.
+//! Builds commands in RESP, the wire format of Redis.
 
 use redis::Cmd;
 
@@ -8,25 +8,27 @@ use redis::Cmd;
 /// form.
 #[derive(Clone)]
 pub(crate) struct Command {
+    /// The number of arguments, including the command's name.
     arguments: usize,
-    /// The arguments in the protocol's form: each one follows its length.
+    /// The arguments, each encoded as a bulk string: `$<length>\r\n<bytes>\r\n`.
     text: Vec<u8>,
     /// Set for a script that may be sent in a batch.
     pub(crate) batch: Option<&'static BatchScript>,
 }
 
-/// A script that does the work of another one for each member of a batch.
+/// A script that does the work of another script for each member of a batch.
 pub(crate) struct BatchScript {
     pub(crate) text: String,
     pub(crate) hash: String,
+    /// Whether the script releases locks. Such a batch is written before other open batches.
     pub(crate) is_release: bool,
-    /// Whether it gets the key at this place of a member's command.
+    /// Says whether the batch needs the key at this index of a member's keys.
     pub(crate) has_key: fn(usize) -> bool,
-    /// Whether the argument at this place may differ between members.
+    /// Says whether the argument at this index may differ between members.
     pub(crate) is_own: fn(usize) -> bool,
 }
 
-/// Consecutive arguments of a command, each with its length.
+/// An iterator over a command's arguments, which stay encoded as bulk strings.
 #[derive(Clone)]
 pub(crate) struct Arguments<'a>(&'a [u8]);
 
@@ -43,7 +45,7 @@ impl<'a> Iterator for Arguments<'a> {
     }
 }
 
-/// An argument without its length and its line ends.
+/// Returns the bytes of an encoded argument, without its length and its line ends.
 fn content(argument: &[u8]) -> Option<&[u8]> {
     argument
         .splitn(2, |byte| *byte == b'\n')
@@ -51,7 +53,7 @@ fn content(argument: &[u8]) -> Option<&[u8]> {
         .strip_suffix(b"\r\n")
 }
 
-/// How many digits a text begins with, and their value.
+/// Returns the number of leading digits in `text`, and their value.
 fn decimal(text: &[u8]) -> (usize, usize) {
     let digits = text.iter().take_while(|byte| byte.is_ascii_digit());
     digits.fold((0, 0), |(count, number), digit| {
@@ -61,7 +63,7 @@ fn decimal(text: &[u8]) -> (usize, usize) {
 
 impl Command {
     pub(crate) fn new(name: &str) -> Command {
-        // A command for one lock usually fits in, also with a short result.
+        // This is usually enough for one lock, also with a short result.
         Command::with_capacity(name, 640)
     }
 
@@ -82,7 +84,7 @@ impl Command {
         self.arg(itoa::Buffer::new().format(number))
     }
 
-    /// Adds one argument that consists of several texts.
+    /// Adds the concatenation of `parts` as one argument.
     pub(crate) fn joined(mut self, parts: &[&str]) -> Command {
         self.arguments += 1;
         write_count(
@@ -97,31 +99,32 @@ impl Command {
         self
     }
 
-    /// Adds one of the [`Arguments`] of another command.
+    /// Adds an encoded argument from the [`Arguments`] of another command.
     pub(crate) fn push(&mut self, argument: &[u8]) {
         self.arguments += 1;
         self.text.extend_from_slice(argument);
     }
 
+    /// Returns the length of the encoded arguments.
     pub(crate) fn bytes(&self) -> usize {
         self.text.len()
     }
 
-    /// The number of keys of a command that runs a script, and its keys followed by the other
-    /// arguments.
+    /// Splits an `EVAL` or `EVALSHA`. Returns its number of keys, and its keys followed by its
+    /// other arguments.
     pub(crate) fn of_script(&self) -> (usize, Arguments<'_>) {
         let mut arguments = Arguments(&self.text);
         let count = arguments.nth(2).and_then(content);
         (decimal(count.unwrap_or_default()).1, arguments)
     }
 
-    /// Appends what the server has to read.
+    /// Appends the encoded command to `out`.
     pub(crate) fn write_to(&self, out: &mut Vec<u8>) {
         write_count(b'*', self.arguments, out);
         out.extend_from_slice(&self.text);
     }
 
-    /// The same command for the `redis` crate.
+    /// Converts the command for a connection of the `redis` crate.
     pub(crate) fn for_redis(&self) -> Cmd {
         let mut command = Cmd::new();
         for argument in Arguments(&self.text) {
@@ -131,8 +134,9 @@ impl Command {
     }
 }
 
+/// Appends the header of an array (`*`) or of a bulk string (`$`).
 fn write_count(kind: u8, count: usize, out: &mut Vec<u8>) {
-    // Nearly all counts are short, and a copy of a fixed length needs no call.
+    // Nearly all counts are short, and a copy of a fixed length needs no call to `memcpy`.
     match u8::try_from(count) {
         Ok(count @ ..10) => out.extend_from_slice(&[kind, b'0' + count, b'\r', b'\n']),
         Ok(count @ ..100) => {

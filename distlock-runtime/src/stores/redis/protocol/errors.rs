@@ -1,5 +1,5 @@
-//! What the errors of the `redis` crate say about a request: was it carried out, and may it succeed
-//! later?
+//! Converts the errors of the `redis` crate to `StoreError`s. These say whether the request may
+//! have run, whether a retry may succeed, and how to fix the cause.
 
 use std::error::Error;
 use std::io;
@@ -13,7 +13,7 @@ use crate::store::StoreError;
 use crate::stores::net::dial::DialError;
 use crate::stores::net::{certificates, tls};
 
-/// Explains the error of a command.
+/// Classifies and describes the error of a command.
 pub(crate) fn explain(error: RedisError, address: &str) -> StoreError {
     let text = describe(&error, address);
     let explained = match error.kind() {
@@ -23,13 +23,13 @@ pub(crate) fn explain(error: RedisError, address: &str) -> StoreError {
             StoreError::unanswered(text)
         }
         _ if is_wrong_type(&error) => StoreError::foreign("a value that is not a string"),
-        // In a cluster, the redirects are followed before anybody sees this.
+        // A cluster follows `MOVED` before the error reaches a caller.
         ErrorKind::Server(
             ServerErrorKind::NoPerm | ServerErrorKind::CrossSlot | ServerErrorKind::Moved,
         ) => StoreError::permanent(text),
-        // The script may have written something before it met the key.
+        // The script may have written something before it reached the key on another node.
         ErrorKind::Server(_) if is_non_local(&error) => StoreError::unanswered(text),
-        // Our own mistakes come back as "ERR". This one is the server's.
+        // `ERR` usually means that our request is wrong. The exception is a server that is full.
         ErrorKind::Server(ServerErrorKind::ResponseError)
             if !mentions(&error, "max number of clients") =>
         {
@@ -43,12 +43,12 @@ pub(crate) fn explain(error: RedisError, address: &str) -> StoreError {
         _ if matches!(error.code(), Some("WRONGPASS" | "NOAUTH" | "DENIED")) => {
             StoreError::permanent(text)
         }
-        // BUSY, MISCONF, OOM, NOREPLICAS and what later versions may add: they are about the
-        // server, not about our request.
+        // BUSY, MISCONF, OOM, NOREPLICAS and codes of later versions describe the state of the
+        // server, not our request.
         ErrorKind::Server(_) | ErrorKind::Extension => StoreError::transient(text),
         _ => StoreError::permanent(text),
     };
-    // The source would show what the text leaves out.
+    // Omit a source that quotes the request, which may contain the password.
     if mentions(&error, QUOTED) {
         explained
     } else {
@@ -56,11 +56,11 @@ pub(crate) fn explain(error: RedisError, address: &str) -> StoreError {
     }
 }
 
-/// A server that doesn't know a command quotes its arguments behind these words. If the command is
-/// `HELLO`, that is the password.
+/// The words after which a server quotes the arguments of an unknown command. For `HELLO`, these
+/// include the password.
 const QUOTED: &str = ", with args beginning with";
 
-/// What the server says, without the part of the request that it quotes.
+/// Returns the server's message without the quoted arguments.
 fn unquoted(error: &RedisError) -> Option<&str> {
     let detail = error.detail()?;
     Some(
@@ -70,8 +70,9 @@ fn unquoted(error: &RedisError) -> Option<&str> {
     )
 }
 
-/// Explains the error of a command, and names the right that our user lacks. We know it better than
-/// the server: the names of all keys and channels begin with `prefix`, and the script is ours.
+/// Like [`explain`], but names the ACL right that our user lacks, or the command that scripts may
+/// not run. The server doesn't always name them. We can, from the `prefix` of all our keys and
+/// channels, and from the text of the `script`.
 pub(crate) fn explain_with(
     error: RedisError,
     address: &str,
@@ -96,7 +97,8 @@ pub(crate) fn explain_with(
     StoreError::permanent(text).with_source(error)
 }
 
-/// The server names the line of the script. Before version 7.0 it doesn't.
+/// Returns the command in the line of the script that has failed. Redis names the line from version
+/// 7.0 on.
 fn failed_command<'a>(error: &RedisError, script: Option<&'a Source>) -> Option<&'a str> {
     let line = error
         .detail()?
@@ -107,8 +109,8 @@ fn failed_command<'a>(error: &RedisError, script: Option<&'a Source>) -> Option<
     script?.command_of_line(line.parse().ok()?)
 }
 
-/// The right that our user lacks, as it is written in a rule. Nothing if the server itself names
-/// it.
+/// Describes the right that our user lacks, in the syntax of an ACL rule. Returns `None` for other
+/// errors, and if the server names the right itself.
 fn missing_right(error: &RedisError, prefix: &str, script: Option<&Source>) -> Option<String> {
     let detail = error.detail()?;
     if detail.contains("can't run this command") {
@@ -127,7 +129,7 @@ fn missing_right(error: &RedisError, prefix: &str, script: Option<&Source>) -> O
         .then(|| format!("the right `&{prefix}*`"))
 }
 
-/// Explains an error while connecting, when no command can have been carried out.
+/// Converts an error that happened while connecting, when no command can have run.
 pub(crate) fn explain_connect(error: RedisError, address: &str) -> StoreError {
     explain(error, address).nothing_done()
 }
@@ -138,8 +140,9 @@ impl DialError for RedisError {
     }
 }
 
+/// Returns the error for a connect timeout.
 pub(crate) fn not_connected_within(time: Duration, address: &str) -> StoreError {
-    // Redis takes a handshake for the beginning of a command, and waits for the rest.
+    // A port without TLS takes the handshake for the start of a command, and waits for the rest.
     let hint = if address.ends_with("(TLS)") {
         "; it is down, or this port has no TLS"
     } else {
@@ -150,8 +153,8 @@ pub(crate) fn not_connected_within(time: Duration, address: &str) -> StoreError 
     ))
 }
 
-/// Whether the connection can't be used again: it is broken, or its answers may no longer match the
-/// commands.
+/// Returns `true` if the connection can't be used again: it is broken or not logged in, or its
+/// replies may no longer match the commands.
 pub(crate) fn spoils_connection(error: &RedisError) -> bool {
     matches!(
         error.kind(),
@@ -159,7 +162,7 @@ pub(crate) fn spoils_connection(error: &RedisError) -> bool {
     ) || error.code() == Some("NOAUTH")
 }
 
-/// Whether the server says that it is no primary.
+/// Returns `true` if the server replies as a replica.
 pub(crate) fn is_demoted(error: &RedisError) -> bool {
     matches!(
         error.kind(),
@@ -167,6 +170,7 @@ pub(crate) fn is_demoted(error: &RedisError) -> bool {
     )
 }
 
+/// Returns the message for an error, with a fix where one is known.
 fn describe(error: &RedisError, address: &str) -> String {
     if error.is_timeout() {
         return format!("{address} did not answer in time");
@@ -223,8 +227,8 @@ fn describe(error: &RedisError, address: &str) -> String {
     }
 }
 
-/// Whether the server doesn't speak RESP3: it is too old, or a proxy. The `redis` crate knows only
-/// some of the texts.
+/// Returns `true` if the server doesn't speak RESP3: it is too old, or a proxy. The `redis` crate
+/// recognizes only some of the messages.
 fn lacks_hello(error: &RedisError) -> bool {
     let unknown = |detail: &str| {
         detail
@@ -234,8 +238,8 @@ fn lacks_hello(error: &RedisError) -> bool {
     error.kind() == ErrorKind::RESP3NotSupported || error.detail().is_some_and(unknown)
 }
 
-/// Whether a script met a key that is on another node. That happens in a cluster while a slot is
-/// moved.
+/// Returns `true` if a script accessed a key on another node. This happens in a cluster while a
+/// slot migrates.
 pub(crate) fn is_non_local(error: &RedisError) -> bool {
     mentions(error, "access a non local key")
 }
@@ -266,6 +270,7 @@ pub(crate) fn with_hint_at_start(error: RedisError, address: &ConnectionAddr) ->
     RedisError::from((ErrorKind::Io, hint, error.to_string()))
 }
 
+/// Returns the I/O error inside a `RedisError`, which keeps it behind an `Arc`.
 fn io_error(error: &RedisError) -> Option<&io::Error> {
     error
         .source()?
@@ -273,7 +278,7 @@ fn io_error(error: &RedisError) -> Option<&io::Error> {
         .downcast_ref()
 }
 
-/// Whether the keys of a command are on several shards.
+/// Returns `true` if a command was rejected because its keys are in several slots.
 pub(crate) fn is_cross_slot(error: &StoreError) -> bool {
     let error = error
         .source()
@@ -288,7 +293,7 @@ pub(crate) fn is_noscript(error: &RedisError) -> bool {
     error.kind() == ErrorKind::Server(ServerErrorKind::NoScript)
 }
 
-/// Whether the server doesn't know a command, or doesn't let our user run it.
+/// Returns `true` if the server doesn't know a command, or doesn't let our user run it.
 pub(crate) fn is_unsupported(error: &RedisError) -> bool {
     error.kind() == ErrorKind::Server(ServerErrorKind::NoPerm) || mentions(error, "unknown command")
 }

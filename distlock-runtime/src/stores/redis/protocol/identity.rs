@@ -1,4 +1,4 @@
-//! Who a store is for its servers.
+//! The names that a store uses in Redis, and the highest fencing token that it has seen.
 
 use std::sync::atomic::{AtomicU64, Ordering};
 
@@ -9,12 +9,12 @@ use crate::FencingToken;
 use crate::key::encode_hash_tag;
 use crate::store::Lock;
 
-/// Who a store is for its servers.
+/// The identity of one store, which is the same on all of its servers.
 pub(crate) struct Identity {
-    /// What the names of its keys and of its channel begin with.
+    /// The prefix of the store's keys and of its channel.
     pub(crate) prefix: String,
-    /// The store's name in queues: 32 characters. Scripts notify a waiting caller on a channel with
-    /// this name.
+    /// The store's random id in queues, in 32 characters. It is part of the name of its
+    /// [`channel`](Self::channel).
     pub(crate) name: String,
     /// The highest fencing token that this store has seen. The next one will be above it, even if
     /// the server forgets its last token.
@@ -30,7 +30,7 @@ impl Identity {
         }
     }
 
-    /// The lock's name on a server.
+    /// Returns the name of a lock's key in Redis.
     pub(crate) fn name_of<'a>(&'a self, lock: &Lock<'a>) -> Name<'a> {
         Name {
             prefix: &self.prefix,
@@ -38,11 +38,12 @@ impl Identity {
         }
     }
 
-    /// The channel on which scripts notify the waiting callers of this store.
+    /// Returns the channel on which scripts notify the waiters of this store.
     pub(crate) fn channel(&self) -> String {
         format!("{}waiter:{}", self.prefix, self.name)
     }
 
+    /// Records a fencing token that a server has issued.
     pub(crate) fn observe(&self, token: Option<FencingToken>) {
         if let Some(token) = token {
             self.highest_fence.fetch_max(token.get(), Ordering::Relaxed);

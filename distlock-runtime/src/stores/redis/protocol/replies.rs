@@ -1,14 +1,15 @@
-//! Finds where the replies of a server end, and reads them.
+//! Splits a stream of RESP bytes into replies, and parses them.
 
 use std::str::FromStr;
 
 use redis::{RedisError, Value, parse_redis_value};
 
-/// Finds the end of a reply of which the parts arrive one after the other.
+/// An incremental scanner for the end of a reply that may arrive in parts. It needs no stack: an
+/// aggregate just adds its elements to the number of missing values.
 pub(crate) struct End {
-    /// How many bytes of the reply are known.
+    /// The number of bytes scanned or skipped. A bulk string is skipped before it has arrived.
     length: usize,
-    /// How many values are still to come, also inside of others.
+    /// The number of values still to scan, including nested ones.
     values: usize,
 }
 
@@ -18,8 +19,8 @@ impl End {
         values: 1,
     };
 
-    /// Returns how many bytes the first reply in `bytes` has. Nothing if a part of it is missing.
-    /// The next call then looks only at the rest.
+    /// Returns the length of the first reply in `bytes`, and resets the scanner. Returns `None` if
+    /// the reply is incomplete. The next call must then pass the same start, and resumes the scan.
     pub(crate) fn find(&mut self, bytes: &[u8]) -> Option<usize> {
         while self.values > 0 {
             let rest = bytes.get(self.length..)?;
@@ -35,7 +36,7 @@ impl End {
                 }
                 b'*' | b'~' | b'>' => self.values = self.values.saturating_add(count()),
                 b'%' => self.values = self.values.saturating_add(count().saturating_mul(2)),
-                // The value that these attributes describe comes behind them.
+                // Attributes are a map, followed by the value that they describe.
                 b'|' => {
                     self.values = self
                         .values
@@ -49,10 +50,11 @@ impl End {
     }
 }
 
-/// Reads a complete reply. The frequent ones are read here, because that is faster.
+/// Parses a complete reply. The frequent replies have a fast path, and the `redis` crate parses the
+/// others.
 pub(crate) fn parse(reply: &[u8]) -> Result<Value, RedisError> {
     let frequent = match reply {
-        // The answer to a batch.
+        // A batch replies with an array of scalars.
         [b'*', lines @ ..] => {
             let mut lines = lines.split_inclusive(|byte| *byte == b'\n');
             let count = lines.next().and_then(number::<usize>);
@@ -65,6 +67,7 @@ pub(crate) fn parse(reply: &[u8]) -> Result<Value, RedisError> {
     frequent.map_or_else(|| parse_redis_value(reply), Ok)
 }
 
+/// Parses `OK`, nil or an integer. Returns `None` for anything else.
 fn scalar(line: &[u8]) -> Option<Value> {
     match line {
         b"+OK\r\n" => Some(Value::Okay),

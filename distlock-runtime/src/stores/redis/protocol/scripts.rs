@@ -1,4 +1,5 @@
-//! The Lua scripts, and the commands that run them.
+//! The Lua scripts, and the commands that run them. Each `.lua` file documents its keys, its
+//! arguments and its reply.
 
 use std::sync::OnceLock;
 use std::time::Duration;
@@ -8,18 +9,21 @@ use super::identity::Identity;
 use crate::FencingToken;
 use crate::store::{Lock, LockMode, Save};
 
-/// For how long a waiting caller may be silent before others pass it.
+/// The time that a waiter may be silent before others overtake it. The scripts have the same
+/// constant.
 const PATIENCE: Duration = Duration::from_secs(1);
 
-/// For how long a waiting caller may be silent before it loses its place.
+/// The time that a waiter may be silent before it is removed from the queue.
 const MAX_SILENCE: Duration = Duration::from_secs(10);
 
+/// Acquires an exclusive lock where a plain `SET` isn't enough.
 pub(crate) static ACQUIRE: Script = Script {
     source: Source::new(include_str!("scripts/acquire.lua")),
     helpers: &[FENCE, RESERVATION],
     has_result: |lock| lock.idempotent,
     arguments: |command, lock, identity| command.ttl_and_fence(lock, identity).number(pause(lock)),
 };
+/// Acquires a read lock or a permit.
 pub(crate) static SHARE: Script = Script {
     source: Source::new(include_str!("scripts/share.lua")),
     helpers: &[QUEUE, RESERVATION],
@@ -31,6 +35,8 @@ pub(crate) static SHARE: Script = Script {
             .number(pause(lock))
     },
 };
+/// Acquires a lock if it is the caller's turn, or else joins the queue. This is not the Redis
+/// command `WAIT`.
 pub(crate) static WAIT: Script = Script {
     source: Source::new(include_str!("scripts/wait.lua")),
     helpers: &[FENCE, QUEUE, RESERVATION],
@@ -43,6 +49,7 @@ pub(crate) static WAIT: Script = Script {
             .mode(lock.mode)
     },
 };
+/// Renews an exclusive lock, and saves its result if there is one.
 static RENEW: Script = Script {
     source: Source::new(include_str!("scripts/renew.lua")),
     helpers: &[],
@@ -55,18 +62,21 @@ static RENEW: Script = Script {
         }
     },
 };
+/// Renews a read lock or a permit.
 static RENEW_SHARE: Script = Script {
     source: Source::new(include_str!("scripts/renew_share.lua")),
     helpers: &[],
     has_result: |_| false,
     arguments: |command, lock, _| command.number(millis(lock.ttl)).mode(lock.mode),
 };
+/// Issues a new fencing token for a lock that is held.
 pub(crate) static MINT: Script = Script {
     source: Source::new(include_str!("scripts/mint.lua")),
     helpers: &[FENCE],
     has_result: |_| false,
     arguments: |command, _, identity| command.number(identity.highest_fence()),
 };
+/// Releases a lock without touching its queue.
 pub(crate) static FREE: Script = Script {
     source: Source::new(include_str!("scripts/free.lua")),
     helpers: &[],
@@ -79,12 +89,14 @@ pub(crate) static FREE: Script = Script {
         }
     },
 };
+/// Releases an exclusive lock, unless its value is flagged as having waiters.
 pub(crate) static FREE_UNWAITED: Script = Script {
     source: Source::new(include_str!("scripts/free_unwaited.lua")),
     helpers: &[],
     has_result: |_| false,
     arguments: |command, _, _| command,
 };
+/// Saves a result, releases a lock or leaves its queue, and hands the lock to the next waiters.
 pub(crate) static RELEASE: Script = Script {
     source: Source::new(include_str!("scripts/release.lua")),
     helpers: &[QUEUE, RESERVATION],
@@ -103,18 +115,21 @@ pub(crate) static RELEASE: Script = Script {
         }
     },
 };
+/// Rewrites the expiry of a saved result, so that replicas have a write to acknowledge.
 pub(crate) static KEEP: Script = Script {
     source: Source::new(include_str!("scripts/keep.lua")),
     helpers: &[],
     has_result: |_| true,
     arguments: |command, _, _| command,
 };
+/// Reads the holders and waiters of a lock, and the ttl of its result.
 pub(crate) static STATUS: Script = Script {
     source: Source::new(include_str!("scripts/status.lua")),
     helpers: &[QUEUE],
     has_result: |_| true,
     arguments: |command, _, _| command,
 };
+/// Marks the holders of a lock as revoked.
 pub(crate) static REVOKE: Script = Script {
     source: Source::new(include_str!("scripts/revoke.lua")),
     helpers: &[],
@@ -126,7 +141,7 @@ pub(crate) static RENEW_ALL: Source = Source::new(include_str!("scripts/renew_al
 pub(crate) static HEARTBEAT: Source = Source::new(include_str!("scripts/heartbeat.lua"));
 pub(crate) static RAISE: Source = Source::new(include_str!("scripts/raise.lua"));
 
-/// The script that extends a lock, or a share of it.
+/// Returns the script that renews a lock of this mode.
 pub(crate) fn renewal(lock: &Lock<'_>) -> &'static Script {
     if lock.mode.is_shared() {
         &RENEW_SHARE
@@ -135,7 +150,7 @@ pub(crate) fn renewal(lock: &Lock<'_>) -> &'static Script {
     }
 }
 
-/// What several scripts have in common. It replaces the line `-- include <name>`.
+/// The code that several scripts share, by name. A part replaces the line `-- include <name>`.
 const PARTS: [(&str, &str); 8] = [
     ("value", include_str!("scripts/parts/value.lua")),
     ("holders", include_str!("scripts/parts/holders.lua")),
@@ -147,6 +162,7 @@ const PARTS: [(&str, &str); 8] = [
     ("queue", include_str!("scripts/parts/queue.lua")),
 ];
 
+// The suffixes of a lock's helper keys.
 const FENCE: &str = ":fence";
 const QUEUE: &str = ":line";
 const RESERVATION: &str = ":reserved";
@@ -155,8 +171,8 @@ const RESULT: &str = ":result";
 /// The text of a script.
 pub(crate) struct Source {
     text: &'static str,
-    /// The whole text and its hash. `redis::Script` could also load the script, but that takes
-    /// three round trips and the right `SCRIPT LOAD`, which nothing else needs.
+    /// The text with its parts included, and its hash. `redis::Script` could also load the script,
+    /// but that takes three round trips and the right `SCRIPT LOAD`, which nothing else needs.
     whole: OnceLock<(String, redis::Script)>,
 }
 
@@ -185,19 +201,17 @@ impl Source {
         &self.whole().0
     }
 
-    /// Begins a command that runs the script by its hash. If the server doesn't know the script, it
-    /// answers `NOSCRIPT`.
+    /// Begins an `EVALSHA`. If the server doesn't know the script, it replies `NOSCRIPT`.
     pub(crate) fn by_hash(&self) -> Command {
         Command::new("EVALSHA").arg(self.whole().1.get_hash())
     }
 
-    /// Begins a command that runs the script by its text. From then on, the server knows it by its
-    /// hash, too.
+    /// Begins an `EVAL`. The server then also caches the script for `EVALSHA`.
     pub(crate) fn by_text(&self) -> Command {
         Command::new("EVAL").arg(self.text())
     }
 
-    /// The Redis command in this line of the script, counted from 1.
+    /// Returns the Redis command in a line of the script, counted from 1.
     pub(crate) fn command_of_line(&self, line: usize) -> Option<&str> {
         let line = self.text().lines().nth(line.checked_sub(1)?)?;
         line.split_once("redis.call('")?
@@ -207,19 +221,20 @@ impl Source {
     }
 }
 
-/// A script for one lock. Its keys are the lock and some helper keys. Its arguments are our value,
-/// and what the script needs beside it.
+/// A script for one lock. Its keys are the lock, its helper keys and perhaps its result. Its first
+/// argument is our value.
 pub(crate) struct Script {
     pub(crate) source: Source,
-    /// How the names of the helper keys end.
+    /// The suffixes of the helper keys.
     helpers: &'static [&'static str],
     /// Whether the script needs the key of the saved result, too.
     has_result: fn(&Lock<'_>) -> bool,
-    /// Adds what follows the value.
+    /// Adds the arguments that follow the value.
     arguments: fn(Command, &Lock<'_>, &Identity) -> Command,
 }
 
 impl Script {
+    /// Adds the keys and arguments for a lock to `eval`, which is an `EVAL` or `EVALSHA`.
     pub(crate) fn command(&self, eval: Command, lock: &Lock<'_>, identity: &Identity) -> Command {
         let name = &identity.name_of(lock);
         let has_result = (self.has_result)(lock);
@@ -236,20 +251,20 @@ impl Script {
     }
 }
 
-/// Runs a command on the saved result of a lock.
+/// Builds a command on the key of a lock's saved result.
 pub(crate) fn on_result(command: &str, lock: &Lock<'_>, identity: &Identity) -> Command {
     Command::new(command).name(&identity.name_of(lock), RESULT)
 }
 
-/// Acquires several locks by `ACQUIRE_ALL`.
+/// Adds the keys and arguments of `ACQUIRE_ALL`. The options of `first` apply to all locks.
 pub(crate) fn acquire_all(
     eval: Command,
     first: &Lock<'_>,
     locks: &[Lock<'_>],
     identity: &Identity,
 ) -> Command {
-    // While a cluster moves a slot, each further key may be on another node than the rest. So only
-    // those are named that are needed.
+    // Name only the keys that are needed. While a slot migrates, each further key may be on another
+    // node than the rest.
     let helpers = [
         (FENCE, first.fenced),
         (RESERVATION, pause(first) > 0 || first.mode.is_shared()),
@@ -279,7 +294,7 @@ pub(crate) fn acquire_all(
     locks.iter().fold(command, Command::value)
 }
 
-/// Renews several exclusive locks by `RENEW_ALL`.
+/// Adds the keys and arguments of `RENEW_ALL`, which renews several exclusive locks.
 pub(crate) fn renew_all(eval: Command, locks: &[Lock<'_>], identity: &Identity) -> Command {
     let command = eval.keys(locks, "", identity);
     locks.iter().fold(command, |command, lock| {
@@ -287,7 +302,7 @@ pub(crate) fn renew_all(eval: Command, locks: &[Lock<'_>], identity: &Identity) 
     })
 }
 
-/// Keeps the places of waiters by `HEARTBEAT`.
+/// Adds the keys and arguments of `HEARTBEAT`, which keeps several waiters in their queues.
 pub(crate) fn heartbeat(
     eval: Command,
     locks: &[Lock<'_>],
@@ -316,7 +331,7 @@ pub(crate) fn heartbeat(
     })
 }
 
-/// Raises the last fencing tokens of locks by `RAISE`.
+/// Adds the keys and arguments of `RAISE`, which raises the locks' last fencing tokens to `token`.
 pub(crate) fn raise(
     eval: Command,
     locks: &[Lock<'_>],
@@ -327,12 +342,12 @@ pub(crate) fn raise(
 }
 
 impl Command {
-    /// Adds how many keys a script gets.
+    /// Adds the `numkeys` of an `EVAL`.
     fn key_count(self, keys: usize) -> Command {
         self.number(keys as u64)
     }
 
-    /// Adds one key for each lock, and their number.
+    /// Adds `numkeys`, and one key with this ending for each lock.
     fn keys(self, locks: &[Lock<'_>], ending: &str, identity: &Identity) -> Command {
         locks
             .iter()
@@ -341,14 +356,14 @@ impl Command {
             })
     }
 
-    /// Adds how long a lock lasts, and which fencing token it needs.
+    /// Adds the ttl, whether a fencing token is needed, and the highest token seen.
     fn ttl_and_fence(self, lock: &Lock<'_>, identity: &Identity) -> Command {
         self.number(millis(lock.ttl))
             .number(u64::from(lock.fenced))
             .number(identity.highest_fence())
     }
 
-    /// Adds what a call has to save, and for how long.
+    /// Adds the result to save, and its ttl.
     fn result(self, save: Save<'_>) -> Command {
         self.arg(save.result).number(millis(save.keep))
     }
@@ -363,16 +378,16 @@ impl Command {
     }
 }
 
-/// How long the pause before the next try may last. 0 if the caller doesn't try again, or goes on
-/// to the queue.
+/// Returns the caller's backoff before its next attempt, in milliseconds, capped at [`PATIENCE`].
+/// Returns 0 if the caller won't retry, or joins the queue next.
 fn pause(lock: &Lock<'_>) -> u64 {
     lock.next_try
         .filter(|pause| !pause.is_zero())
         .map_or(0, |pause| millis(pause.min(PATIENCE)))
 }
 
-/// Redis refuses an expiry of zero, and a renewal of zero would delete the key. The options of a
-/// lock keep its ttl far above.
+/// Converts a duration to milliseconds, at least 1. Redis rejects a `SET` with an expiry of zero,
+/// and a renewal with zero would delete the key.
 pub(crate) fn millis(ttl: Duration) -> u64 {
     u64::try_from(ttl.as_millis()).unwrap_or(u64::MAX).max(1)
 }

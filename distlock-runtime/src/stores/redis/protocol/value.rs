@@ -1,5 +1,5 @@
-//! How a lock is stored in Redis: its name and its value. Programs in other languages read and
-//! write the same.
+//! The format of a lock in Redis: its name and its value. Programs in other languages read and
+//! write the same format.
 
 use std::borrow::Cow;
 
@@ -7,13 +7,13 @@ use super::command::Command;
 use crate::clock::from_unix_millis;
 use crate::store::{Holder, Lock, LockMode};
 
-/// The value of a lock: `<token>--<time>/<owner>`. The time is in milliseconds since 1970, and may
-/// be missing with its dashes. Older versions accept digits and dashes there. A revocation adds
-/// `.revoked` before the slash.
+/// Returns the parts of a lock's value: `<token>--<time>/<owner>`. The time is in milliseconds
+/// since 1970, and may be missing with its dashes. Older versions accept digits and dashes there. A
+/// revocation adds `.revoked` before the slash.
 ///
-/// If the lock is exclusive and wasn't acquired in the queue, a slash follows. The scripts add a
-/// `+` to such a value while others wait. So its holder sees whether it has to look for a queue
-/// when it releases the lock.
+/// If the lock is exclusive and wasn't acquired through the queue, a slash follows. The scripts
+/// append the wait flag `+` to such a value while others wait. So a plain compare-and-delete fails
+/// exactly when the release has to serve a queue.
 fn parts<'a>(lock: &Lock<'a>, digits: &'a mut itoa::Buffer) -> [&'a str; 6] {
     let (dashes, time) = if lock.asked_at == 0 {
         ("", "")
@@ -30,12 +30,12 @@ fn parts<'a>(lock: &Lock<'a>, digits: &'a mut itoa::Buffer) -> [&'a str; 6] {
     ]
 }
 
-/// Whether the value of a lock says if others wait.
+/// Returns `true` if waiters flag this lock's value with a `+`. See [`parts`].
 pub(crate) fn has_wait_flag(lock: &Lock<'_>) -> bool {
     lock.mode == LockMode::Exclusive && !lock.waits
 }
 
-/// Whether what was found in Redis is the value of this lock, or the beginning of it.
+/// Returns `true` if a value from Redis, which may be truncated, has this lock's token.
 pub(crate) fn is_value_of(lock: &Lock<'_>, found: &str) -> bool {
     found
         .strip_prefix(lock.token)
@@ -51,7 +51,7 @@ pub(crate) struct Name<'a> {
 }
 
 impl Command {
-    /// Adds the name of a lock, or with the `ending` that of a helper key.
+    /// Adds the name of a lock, followed by `ending`, which is empty or the suffix of a helper key.
     pub(crate) fn name(self, name: &Name<'_>, ending: &str) -> Command {
         self.joined(&[name.prefix, "{", &name.key, "}", ending])
     }
@@ -62,8 +62,7 @@ impl Command {
     }
 }
 
-/// The owner's name in a value of ours. Of another program's value, this is as much as fits into a
-/// message.
+/// Returns the owner in one of our values, or the first 64 characters of another program's value.
 pub(crate) fn owner(value: &str) -> String {
     match value.split_at_checked(36) {
         Some((token, rest)) if uuid::Uuid::try_parse(token).is_ok() => {
@@ -78,7 +77,7 @@ pub(crate) fn owner(value: &str) -> String {
     }
 }
 
-/// What a value tells about its holder.
+/// Parses a value into its holder. Another program's value yields only an owner.
 pub(crate) fn holder(value: &str, mode: LockMode) -> Holder {
     let holder = Holder::new(owner(value), mode);
     let ours = value
@@ -102,7 +101,7 @@ pub(crate) fn holder(value: &str, mode: LockMode) -> Holder {
     }
 }
 
-/// The token in a notification, which has the value up to its slash.
+/// Returns the token in a notification, whose payload is a value up to its first slash.
 pub(crate) fn token(head: &str) -> &str {
     head.split_once("--").map_or(head, |(token, _)| token)
 }

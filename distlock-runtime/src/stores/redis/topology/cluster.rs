@@ -1,7 +1,12 @@
-//! The nodes of a Redis Cluster. Each lock is on the node that has its slot.
+//! Routes requests to the nodes of a Redis Cluster. A lock and its helper keys share a hash tag, so
+//! they are in one slot.
 //!
-//! The `redis` crate also has connections to clusters, but one task drives them for all nodes.
-//! While that task connects to one node again, commands to all others wait, also renewals.
+//! - `topology` caches which node owns each slot, and refreshes that map.
+//! - `view` parses and merges what the nodes report.
+//! - `redirects` follows `MOVED`, `ASK`, `TRYAGAIN` and `CLUSTERDOWN` for one request.
+//!
+//! The `redis` crate has a cluster client, too, but one task drives its connections to all nodes.
+//! While that task reconnects to one node, commands to all others wait, including renewals.
 
 mod redirects;
 mod topology;
@@ -32,8 +37,9 @@ use crate::stores::wait::wakeups::Wakeups;
 use crate::sync::Mutex;
 
 impl Cluster {
-    /// Sends each node the request for its locks. If a node names another one for a lock, the lock
-    /// is asked for alone. So a failing node delays no answers about the locks of others.
+    /// Sends each node one request for its locks, by `all`, concurrently. So a failing node delays
+    /// no replies about the locks of other nodes. A lock that is redirected, or whose node is
+    /// unknown, is sent alone by `one`, which follows redirects.
     async fn fan_out<T: Send>(
         &self,
         locks: &[Lock<'_>],
@@ -47,6 +53,7 @@ impl Cluster {
                     let redirected = Mutex::new(Vec::new());
                     let on_reply = |index, outcome: Result<T>| {
                         if outcome.as_ref().is_err_and(StoreError::is_transient) {
+                            // The node may have failed over.
                             self.refresh_soon();
                         }
                         if outcome.as_ref().err().and_then(Redirect::of).is_some() {
@@ -71,7 +78,7 @@ impl Cluster {
         join_all(parts).await;
     }
 
-    /// Divides locks by their nodes. Some nodes may be unknown.
+    /// Groups locks by the owners of their slots. `None` stands for an unknown or stale owner.
     fn by_node<'a>(&self, locks: &[Lock<'a>]) -> Vec<(Option<Arc<Server>>, Part<'a>)> {
         let mut nodes = BTreeMap::new();
         for (index, lock) in locks.iter().enumerate() {
@@ -86,12 +93,14 @@ impl Cluster {
 }
 
 impl SendHeartbeats for Cluster {
+    /// Identifies the node of a key by the address of its `Server` in memory. 0 if it is unknown.
     fn node(&self, key: &str) -> u64 {
         self.known_owner(slot(key))
             .map_or(0, |node| Arc::as_ptr(&node).addr() as u64)
     }
 
-    /// A waiter whose slot has moved asks by itself, and follows the redirect.
+    /// Sends heartbeats without following redirects. A waiter whose slot has moved sends its own
+    /// request, which follows the redirect.
     async fn send(&self, locks: &[Lock<'_>], extra: Duration) -> Result<Refusals> {
         Redirects::begin(self, locks, self.connect_timeout())
             .await?
@@ -102,14 +111,14 @@ impl SendHeartbeats for Cluster {
 }
 
 impl Servers for Cluster {
-    /// Finds the nodes, and connects to those that have slots. If a node is down or frozen, this
-    /// doesn't fail or wait for it: locks may be on other nodes, and the node may soon have a
-    /// successor.
+    /// Discovers the nodes, and connects to those that own slots. One working node is enough: locks
+    /// may be on other nodes than a failed one, and a replica may soon replace that.
     async fn connect(&self) -> Result<()> {
         self.discover().await?;
         let mut tries = JoinSet::new();
         for node in self.owners() {
-            // A key of another node would count as a `MOVED` error in the server's statistics.
+            // Check the rights on a key of this node. Any other key would count as a `MOVED` error
+            // in the server's statistics.
             let is_own = |key: &String| {
                 self.known_owner(slot(key))
                     .is_some_and(|owner| Arc::ptr_eq(&owner, &node))
@@ -121,6 +130,7 @@ impl Servers for Cluster {
             tries.spawn(async move { node.connect_and_check(&key).await });
         }
         let (connected, mut failures) = gather(&mut tries).await;
+        // Let slow nodes finish connecting in the background.
         tries.detach_all();
         match failures.pop() {
             Some(error) if connected.is_empty() => Err(error),
@@ -145,7 +155,8 @@ impl Servers for Cluster {
                     .on_owner(lock, |node, lock| Box::pin(node.result(lock)))
                     .await
             {
-                // A request that names one key has an answer also while the slot moves.
+                // The script's keys are split between two nodes, but a read of the result names
+                // only one key, and so works during the migration.
                 return Ok(Reply::Done(result));
             }
             match reply {
@@ -186,7 +197,8 @@ impl Servers for Cluster {
         let mut redirects = Redirects::within(self, lock).await?;
         loop {
             let mut answer = redirects.node().release_one(&redirects.in_time(lock)).await;
-            // A result has to be saved first, so its release waits until one node has all keys.
+            // The lock and its queue are on different nodes, so release the lock alone. With a
+            // result to save, retry until one node has all keys.
             if lock.save.is_none()
                 && let Some(Redirect::TryAgain) = answer.as_ref().err().and_then(Redirect::of)
             {
@@ -236,9 +248,9 @@ impl Servers for Cluster {
         }
     }
 
-    /// Subscribes at one node, because nodes pass messages on to each other. Another node takes its
-    /// place when it has no slots any more or stops answering. The connection alone wouldn't show
-    /// either of these.
+    /// Subscribes at one node, because the cluster forwards messages to all nodes. Moves to another
+    /// node when that one loses its slots or stops replying. The subscription's connection would
+    /// show neither.
     async fn subscribe(&self, wakeups: &Wakeups) -> StoreError {
         loop {
             let node = match self.answering().await {

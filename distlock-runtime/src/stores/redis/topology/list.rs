@@ -1,4 +1,4 @@
-//! Lists the locks or results of one server after the other.
+//! Lists locks or saved results page by page, with `SCAN` on one server after the other.
 
 use std::collections::HashSet;
 use std::sync::Arc;
@@ -11,22 +11,25 @@ use crate::stores::Result;
 use crate::stores::redis::operations::inspect::Pattern;
 use crate::stores::redis::transport::pool::Pool;
 
-/// How many scripts are in flight. A renewal on the same server waits for no more than these.
+/// The most status scripts in flight. A renewal on the same server waits behind no more than these.
 const PIPELINE: usize = 64;
 
+/// The position of a listing.
 struct Cursor<'a> {
     pattern: Pattern<'a>,
     timeout: Duration,
-    /// The last one is being scanned.
+    /// The servers that are left. The last one is being scanned.
     servers: Vec<Arc<Pool>>,
+    /// The `SCAN` cursor on that server.
     scan: u64,
-    /// How many more servers may fail.
+    /// The number of further servers that may fail.
     spare: usize,
-    /// `SCAN` may repeat a name, and several servers may have it.
+    /// The keys returned so far. `SCAN` may repeat a key, and several servers may have it.
     seen: HashSet<String>,
 }
 
-/// Scans all servers, of which `spare` may fail, and asks for the `status` of each key.
+/// Lists the `status` of each lock with this prefix. Up to `spare` servers may fail. Skips keys
+/// that contain something that isn't a lock.
 pub(super) fn list<'a, F>(
     servers: Vec<Arc<Pool>>,
     spare: usize,
@@ -60,6 +63,7 @@ where
     )
 }
 
+/// Lists the keys that match `pattern`. Fails if any server fails.
 pub(super) fn list_keys(
     servers: Vec<Arc<Pool>>,
     pattern: Pattern<'_>,
@@ -79,6 +83,7 @@ pub(super) fn list_keys(
 }
 
 impl Cursor<'_> {
+    /// Runs one `SCAN`. Returns its new keys, and the cursor unless this was the last page.
     async fn next_page(mut self) -> Result<(Vec<String>, Option<Self>)> {
         let Some(server) = self.servers.last() else {
             return Ok((Vec::new(), None));
@@ -91,6 +96,7 @@ impl Cursor<'_> {
                 .await
         };
         let found = match scan().await {
+            // The server may have closed an idle connection.
             Err(error) if error.is_interrupted() => scan().await,
             found => found,
         };
@@ -110,6 +116,7 @@ impl Cursor<'_> {
     }
 }
 
+/// Returns a lock without a token, for a status request.
 pub(super) fn about(key: &str, timeout: Duration) -> Lock<'_> {
     Lock {
         timeout,

@@ -1,11 +1,28 @@
-//! Locks on several independent servers. A lock is held if a majority of the servers has granted
-//! it, in time.
+//! Redlock: locks on several independent servers. See
+//! <https://redis.io/docs/latest/develop/clients/patterns/distributed-locks/>.
 //!
-//! The algorithm is that of
-//! <https://redis.io/docs/latest/develop/clients/patterns/distributed-locks/>. All servers are
-//! asked at once, and a call ends as soon as a majority has answered. What a failed attempt has set
-//! is freed at once. If a server doesn't answer, the store says that the lock isn't settled, and
-//! distlock releases it again.
+//! A lock is held while a majority of the servers has its value. Any two majorities share a server,
+//! and a server has one value per key. So two callers can't both hold a lock, unless a server loses
+//! a value early. The lock manager counts the lease from before the request, which covers the time
+//! that the vote takes. Only exclusive locks are supported, without a queue or saved results.
+//!
+//! # Acquiring
+//!
+//! 1. Create a value for this attempt (`placement.rs`).
+//! 2. Send it to the servers concurrently (`round.rs`, `rpc.rs`). Stop waiting as soon as a
+//!    majority has granted the lock, or no longer can (`quorum.rs`).
+//! 3. If a fencing token is needed, take the highest that the servers have issued, and store it on
+//!    a majority. Any later majority overlaps with that one, and so issues a higher token.
+//! 4. If the attempt has failed, delete its value wherever it may exist. While that is unconfirmed
+//!    for any server, the outcome says so, and the lock manager releases the lock again later.
+//!
+//! # Renewing and releasing
+//!
+//! Both go to the servers on which a value may exist, and report each lock as soon as a majority
+//! agrees. The other servers count as not having the lock. After a renewal, the value is also set
+//! on the servers that lack it, so that a lock survives the loss of one server after another.
+//!
+//! Requests to slow servers outlive the call, and their replies are still recorded.
 
 mod rpc;
 mod node;
@@ -40,13 +57,13 @@ use crate::stores::Result;
 use crate::stores::redis::protocol::scripts::{REVOKE, STATUS};
 use crate::stores::redis::transport::client::Setup;
 
-/// For how long to wait for the other servers when a majority is connected.
+/// The time that `connect` waits for the other servers once a majority is connected.
 const GRACE: Duration = Duration::from_millis(250);
 
-/// The most servers that there may be. Each has a bit in [`placement`].
+/// The most servers in a Redlock.
 pub(crate) const MAX_SERVERS: usize = 64;
 
-/// Keeps locks on several independent servers.
+/// The store that keeps locks on several independent servers.
 pub(crate) struct Redlock {
     nodes: Vec<Arc<Node>>,
     placements: Placements,
@@ -81,8 +98,8 @@ impl Store for Redlock {
         })
     }
 
-    /// Connects to all servers. A majority is enough. The others have a moment more, and join later
-    /// if they come back.
+    /// Connects to all servers, and succeeds with a majority. The others get [`GRACE`] more, and
+    /// join later if they come back.
     fn connect(&self) -> Boxed<'_, Result<()>> {
         Box::pin(async move {
             let mut round = Round::with_all(&self.nodes, |_| true, |node, _| rpc::connect(node));
@@ -127,15 +144,19 @@ impl Store for Redlock {
             let ask = |node, ready| rpc::acquire(node, requests.clone(), ready);
             let mut round = Round::begin(&self.nodes, |_| true, ask);
             let mut votes = AcquireVotes::new(self.votes());
+            // `round.next()` turns to the deferred servers once the others have replied. Stop
+            // before that if a server has refused the lock.
             while votes.count.verdict() == Verdict::Open
                 && (round.is_waiting() || votes.wants_more())
                 && let Some((node, answer)) = round.next().await
             {
                 votes.add(node, answer);
             }
+            // Record the replies that have arrived already, so that a rollback skips the servers
+            // that have refused.
             round.drain_ready();
             let outcome = if votes.count.verdict() == Verdict::Yes {
-                // Nobody can tell whether others wait.
+                // Without a queue, we can't tell whether others wait.
                 let grant = |fencing_token| {
                     Acquired::Granted(Grant {
                         fencing_token,
@@ -158,6 +179,7 @@ impl Store for Redlock {
             }
             let is_last = outcome.as_ref().is_err_and(|error| !error.is_transient());
             self.roll_back(&requests, is_last).await;
+            // Check every lock, because `is_settled` also forgets a settled lock.
             let mut settled = true;
             for lock in locks {
                 settled &= self.placements.is_settled(lock);
@@ -173,11 +195,11 @@ impl Store for Redlock {
         })
     }
 
-    /// Starts the lease of each lock again, where a majority still has it.
+    /// Renews each lock that a majority still has.
     fn renew<'a>(&'a self, locks: &'a [Lock<'a>], answer: Answer<'a, Renewed>) -> Boxed<'a, ()> {
         Box::pin(async move {
-            // A quorum hides a dead connection to one server. Its request must time out before the
-            // next renewal, or that server loses its copy.
+            // A quorum hides a dead connection to one server. The request on that connection must
+            // time out before the next renewal, or the server's copy expires.
             let locks: &Vec<_> = &locks
                 .iter()
                 .map(|lock| Lock {
@@ -216,7 +238,7 @@ impl Store for Redlock {
         })
     }
 
-    /// Frees all values of the locks, wherever they may stand.
+    /// Deletes all values of the locks, wherever they may exist.
     fn release<'a>(&'a self, locks: &'a [Lock<'a>], answer: Answer<'a, Released>) -> Boxed<'a, ()> {
         Box::pin(async move {
             let requests = Request::about(locks, |lock| self.placements.close(lock));
@@ -307,9 +329,11 @@ impl Redlock {
         Votes::new(self.nodes.len())
     }
 
-    /// Sends releases for a failed attempt, behind its requests. It waits for the answers only if
-    /// nobody will ask again.
+    /// Sends releases for a failed attempt to the connected servers, behind its acquisitions. Waits
+    /// for the replies only if `is_last` says that the caller won't retry.
     async fn roll_back(&self, requests: &Arc<[Request]>, is_last: bool) {
+        // Close the values before looking where they may exist, so that no `SET` starts unseen in
+        // between.
         for request in requests.iter() {
             request.value.close();
         }
@@ -323,9 +347,9 @@ impl Redlock {
         while is_last && round.next().await.is_some() {}
     }
 
-    /// Chooses the highest of the tokens that the servers have handed out, and lets a majority know
-    /// it. Any later majority has one server in common with that. If the clock of a server is more
-    /// than a day ahead, the others refuse its token. Then the next lower one counts.
+    /// Stores the highest of the `minted` tokens on a majority, and returns it. If a server's clock
+    /// is more than a day ahead, the others reject its token, and the next lower one is tried.
+    /// Returns `None` if no token was minted.
     async fn raise(
         &self,
         requests: &Arc<[Request]>,
@@ -355,8 +379,8 @@ impl Redlock {
         ))
     }
 
-    /// Collects the answers about several locks. A lock has its answer as soon as a majority
-    /// agrees.
+    /// Counts the replies of a round for each of `locks` locks. Calls `answer` once per lock: as
+    /// soon as a majority agrees, or with an error at the end of the round.
     async fn decide<A, F>(
         &self,
         requests: &[Request],
@@ -368,6 +392,7 @@ impl Redlock {
         F: Future<Output = Vec<Result<bool>>> + Send + 'static,
     {
         let mut tally = Tally::new(locks, self.nodes.len());
+        // A server that certainly has none of the values gets no request, and counts as a no.
         for node in self.nodes.iter().filter(|node| !may_exist(requests, node)) {
             let absent = vec![Ok(false); locks];
             for (index, held) in tally.add(node.index, absent) {
@@ -392,9 +417,9 @@ impl Redlock {
         }
     }
 
-    /// Sets locks that a majority has on the servers that certainly don't have them. These servers
-    /// were away when the lock was acquired, or came back without their data. That is no vote for
-    /// this renewal, but for the next one. Nobody waits for it.
+    /// Sets held locks on the servers that certainly lack them: those that were unreachable at the
+    /// acquisition, or have restarted without their data. Doesn't wait for the replies. The new
+    /// copies count from the next renewal on.
     async fn set_missing(&self, locks: &[Lock<'_>]) {
         let requests = Request::about(locks, |lock| self.placements.holding(lock));
         let is_missing = |node: &Node| {
@@ -409,6 +434,7 @@ impl Redlock {
     }
 }
 
+/// Returns `true` if the value of any request may exist on the server.
 fn may_exist(requests: &[Request], node: &Node) -> bool {
     requests
         .iter()

@@ -1,4 +1,8 @@
-//! One Redis server, or the primary of a service that sentinels look after.
+//! The lock operations on one server: a single Redis, the primary of a Sentinel service, or a node
+//! of a cluster or a Redlock. This layer gets a connection from the pool, and waits for replicas if
+//! that is configured.
+//!
+//! [`Servers`] is the interface that a single server and a cluster have in common.
 
 mod operator;
 mod release;
@@ -36,7 +40,9 @@ use crate::stores::wait::wakeups::Wakeups;
 #[derive(Clone)]
 pub(crate) struct Server {
     pub(super) pool: Arc<Pool>,
+    /// Whether the first connection's checks have begun.
     is_checked: Arc<AtomicBool>,
+    /// Whether the right to publish has been probed.
     tried_to_publish: Arc<AtomicBool>,
     /// Set if replicas must confirm a lock.
     replicas: Option<Arc<Replicas>>,
@@ -51,7 +57,7 @@ impl fmt::Debug for Server {
 }
 
 impl Server {
-    /// Connects. The first time, this also checks the server, and our user's rights to `key`.
+    /// Connects. The first call also checks the server's settings, and our user's rights to `key`.
     pub(super) async fn connect_and_check(&self, key: &str) -> Result<()> {
         let connection = self.connected().await?;
         if !self.is_checked.swap(true, Ordering::Relaxed) {
@@ -79,7 +85,8 @@ impl Server {
         }
     }
 
-    /// The same node of a cluster, for a slot that another node is moving to it.
+    /// Returns a view of this node that sends `ASKING` before each command, for a slot that is
+    /// migrating to it.
     pub(crate) fn asking(&self) -> Server {
         Server {
             asking: true,
@@ -91,6 +98,7 @@ impl Server {
         &self.pool.connector.endpoint.address
     }
 
+    /// Returns the current runtime's connection, and opens it within `timeout` if necessary.
     pub(crate) async fn connection(&self, timeout: Duration) -> Result<Arc<Connection>> {
         let connection = self.pool.get(timeout).await?;
         Ok(if self.asking {
@@ -100,7 +108,7 @@ impl Server {
         })
     }
 
-    /// The connection, for which this waits as long as connecting may take.
+    /// Like [`connection`](Self::connection), with the whole connect timeout.
     async fn connected(&self) -> Result<Arc<Connection>> {
         self.connection(self.connect_timeout()).await
     }
@@ -109,7 +117,8 @@ impl Server {
         self.pool.connector.connect_timeout()
     }
 
-    /// Acquires all locks, or none, whether replicas confirm them or not.
+    /// Acquires all locks, or none, without waiting for replicas. Stores the connection in
+    /// `sent_on` before sending.
     pub(crate) async fn acquire_unconfirmed(
         &self,
         locks: &[Lock<'_>],
@@ -131,17 +140,18 @@ impl Server {
         kind: AcquireKind,
         sent_on: &mut Option<Arc<Connection>>,
     ) -> Result<Reply> {
-        // Both connections are opened first, so that this takes nothing of the time for an answer.
+        // Open both connections first, so that connecting takes nothing from the request's timeout.
         let begin = Time::now();
         let timeout = time_to_connect(locks, self.connect_timeout());
         self.pool.get(timeout).await?;
         let route = replicas.connect(left(timeout, begin)).await?;
         let reply = self.acquire_unconfirmed(locks, kind, sent_on).await?;
         if let (Reply::Done(_), Some(asked)) = (&reply, locks.iter().find(|lock| lock.idempotent)) {
-            // A failover could still forget the result. Then the work would be done again, and this
-            // caller would have another result.
+            // Confirm the result, too. If a failover lost it, the work would run again, and later
+            // callers would get another result than this one.
             return match self.confirm_result(replicas, &route, asked).await {
                 Ok(true) => Ok(reply),
+                // The result has expired since the script read it.
                 Ok(false) => Box::pin(self.acquire_confirmed(replicas, locks, kind, sent_on)).await,
                 Err(error) => Err(error.nothing_done()),
             };
@@ -158,6 +168,7 @@ impl Server {
             return Err(unconfirmed.nothing_done());
         }
 
+        // Leave the release some time, even if `WAIT` has used up the timeout.
         let locks: Vec<_> = locks
             .iter()
             .map(|lock| Lock {
@@ -173,8 +184,8 @@ impl Server {
         Err(unconfirmed.nothing_done())
     }
 
-    /// Returns once enough replicas have a saved result that was just read. Says whether it's still
-    /// there: its time may have ended since.
+    /// Waits until enough replicas have a saved result that was just read. Returns `false` if the
+    /// result has expired since.
     async fn confirm_result(
         &self,
         replicas: &Replicas,
@@ -183,18 +194,19 @@ impl Server {
     ) -> Result<bool> {
         let unconfirmed = match replicas.confirm(|_| &KEEP, route, from_ref(lock)).await {
             Ok(()) => return Ok(true),
-            // The time for an answer is over.
+            // The timeout is used up, so there is no time for another read.
             Err(silent) if silent.is_unanswered() => return Err(silent),
             Err(unconfirmed) => unconfirmed,
         };
+        // Tell an expired result from too few replicas.
         match self.connected().await?.result(lock).await? {
             None => Ok(false),
             Some(_) => Err(unconfirmed),
         }
     }
 
-    /// Raises the last fencing tokens of locks. Says whether the server accepts the token: it may
-    /// be a day ahead of the server's clock at most.
+    /// Raises the last fencing tokens of locks to `token`. Returns `false` if the server rejects it
+    /// for being more than a day ahead of its clock.
     pub(crate) async fn raise(&self, locks: &[Lock<'_>], token: FencingToken) -> Result<bool> {
         let connection = self.connected().await?;
         let answer = connection
@@ -207,7 +219,7 @@ impl Server {
         Ok(connection.number(&answer)? == 1)
     }
 
-    /// Runs a script for each lock that answers with a number.
+    /// Runs a script that returns an integer for each lock, in one pipeline.
     pub(crate) async fn run_all(
         &self,
         script: &'static Script,
@@ -221,7 +233,7 @@ impl Server {
         }
     }
 
-    /// Starts the lease of each lock again.
+    /// Renews each lock. Waits for replicas only if a single lock has a result to save.
     pub(crate) async fn renew_all(&self, locks: &[Lock<'_>]) -> Vec<Result<Renewed>> {
         if let ([lock], Some(replicas)) = (locks, &self.replicas)
             && lock.save.is_some()
@@ -247,8 +259,8 @@ impl Server {
         }
     }
 
-    /// Saves the result of a call, and returns once enough replicas have it. The lock stays. The
-    /// answer is that of a renewal.
+    /// Saves a result by a renewal, which keeps the lock, and waits until enough replicas have it.
+    /// Returns the renewal's reply.
     async fn save_confirmed(&self, replicas: &Replicas, lock: &Lock<'_>) -> Result<i64> {
         let route = replicas.connect(lock.timeout).await?;
         let answer = self
@@ -262,11 +274,12 @@ impl Server {
         Ok(answer)
     }
 
-    /// Starts the lease of one lock again.
+    /// Renews one lock.
     pub(crate) async fn renew_one(&self, lock: &Lock<'_>) -> Result<Renewed> {
         self.renew_all(&[*lock]).await.pop().unwrap_or_else(too_few)
     }
 
+    /// Checks that the server accepts requests. Retries once if the connection was closed.
     pub(crate) async fn ping(&self, lock: &Lock<'_>) -> Result<()> {
         match self.connected().await?.ping(lock).await {
             Err(error) if error.is_interrupted() => self.connected().await?.ping(lock).await,
@@ -274,6 +287,7 @@ impl Server {
         }
     }
 
+    /// Issues a new fencing token, and waits for replicas. Returns `None` if the lock isn't ours.
     pub(crate) async fn mint(&self, lock: &Lock<'_>) -> Result<Option<FencingToken>> {
         let token = self.connected().await?.run(&MINT, lock).await?;
         let token =
@@ -285,6 +299,7 @@ impl Server {
         Ok(token)
     }
 
+    /// Reads a lock's saved result, and waits until enough replicas have it.
     pub(crate) async fn result(&self, lock: &Lock<'_>) -> Result<Option<String>> {
         let connection = self.connected().await?;
         let Some(replicas) = &self.replicas else {
@@ -300,6 +315,7 @@ impl Server {
             .then_some(saved))
     }
 
+    /// Deletes a lock's saved result. Returns `true` if there was one.
     pub(crate) async fn forget(&self, lock: &Lock<'_>) -> Result<bool> {
         let connection = self.connected().await?;
         let removed = connection.on_result("DEL", lock).await?;
@@ -315,8 +331,8 @@ impl Server {
         self.connected().await?.inspect(script, lock).await
     }
 
-    /// Scripts notify waiting callers, and must not fail if they can't. So this finds out whether
-    /// they can, once, and logs it.
+    /// Probes once whether our user may publish, and logs a warning if not. The scripts ignore a
+    /// failed notification, so nothing else would show it.
     async fn try_to_publish(&self) {
         if self.tried_to_publish.swap(true, Ordering::Relaxed) {
             return;
@@ -334,8 +350,8 @@ impl Server {
     }
 }
 
-/// What a renewal has answered. 2 means that the result is saved, though the lock isn't ours any
-/// more.
+/// Converts the reply of a renewal. 2 means that the result is saved, although the lock is no
+/// longer ours.
 fn renewed(answer: i64) -> Result<Renewed> {
     match answer {
         1.. => Ok(Renewed::Extended),
@@ -344,12 +360,12 @@ fn renewed(answer: i64) -> Result<Renewed> {
     }
 }
 
-/// What a `RedisStore` asks: one server, or the nodes of a cluster.
+/// The servers behind a `RedisStore`: one server, or the nodes of a cluster.
 pub(crate) trait Servers: SendHeartbeats + fmt::Debug + Send + Sync + 'static {
     fn connect(&self) -> impl Future<Output = Result<()>> + Send;
 
-    /// Acquires all locks, or none. They are in one slot. Before the request is sent, its
-    /// connection is left in `over`.
+    /// Acquires all locks, or none. They are in one slot. Stores the connection in `sent_on` before
+    /// sending, so that the caller can track a request in doubt.
     fn acquire(
         &self,
         locks: &[Lock<'_>],
@@ -371,14 +387,14 @@ pub(crate) trait Servers: SendHeartbeats + fmt::Debug + Send + Sync + 'static {
 
     fn release_one(&self, lock: &Lock<'_>) -> impl Future<Output = Result<Released>> + Send;
 
-    /// Asks the server that has a lock. In a cluster, it asks again after each redirect.
+    /// Runs `request` on the server that has the lock. A cluster repeats it after each redirect.
     fn on_owner<T: Send>(
         &self,
         lock: &Lock<'_>,
         request: impl for<'a> Fn(&'a Server, &'a Lock<'a>) -> Boxed<'a, Result<T>> + Send,
     ) -> impl Future<Output = Result<T>> + Send;
 
-    /// The pools of the servers that have locks.
+    /// Returns the pools of all servers that may have locks.
     fn pools(&self) -> impl Future<Output = Result<Vec<Arc<Pool>>>> + Send;
 
     fn diagnose(&self, timeout: Duration) -> impl Future<Output = Vec<Finding>> + Send;
@@ -390,7 +406,7 @@ pub(crate) trait Servers: SendHeartbeats + fmt::Debug + Send + Sync + 'static {
         token: FencingToken,
     ) -> impl Future<Output = Result<()>> + Send;
 
-    /// Wakes callers for as long as the subscription lasts. Returns why it ended.
+    /// Wakes waiters for as long as the subscription lasts. Returns why it has ended.
     fn subscribe(&self, wakeups: &Wakeups) -> impl Future<Output = StoreError> + Send;
 
     /// Runs in the background for as long as the store is in use.
@@ -437,6 +453,7 @@ impl Servers for Server {
         match locks {
             [] => {}
             [lock] => answer(0, self.release_one(lock).await),
+            // Only `release_one` waits for replicas to confirm a result.
             _ if self.replicas.is_some() && locks.iter().any(|lock| lock.save.is_some()) => {
                 for (index, lock) in locks.iter().enumerate() {
                     answer(index, self.release_one(lock).await);
@@ -449,6 +466,7 @@ impl Servers for Server {
     /// Releases a lock as cheaply as hand-written code does, if nobody waits for it.
     async fn release_one(&self, lock: &Lock<'_>) -> Result<Released> {
         let begin = Time::now();
+        // Keep the lock until enough replicas have the result.
         if let (Some(_), Some(replicas)) = (&lock.save, &self.replicas) {
             return match Box::pin(self.save_confirmed(replicas, lock)).await? {
                 1 => {
@@ -463,6 +481,8 @@ impl Servers for Server {
                 _ => Ok(released(1)),
             };
         }
+        // Try a plain compare-and-delete first. It finds nothing if waiters have flagged the value,
+        // and the script then serves the queue.
         let mut answer = Ok(0);
         if has_wait_flag(lock) && lock.save.is_none() {
             let connection = self.connection(lock.timeout).await?;
@@ -473,7 +493,7 @@ impl Servers for Server {
                 return Ok(released(freed));
             }
         }
-        // The future is in a box, so that the usual release needs no room for it.
+        // Box the slow path to keep the future small.
         Box::pin(self.release_by_script(lock, answer, begin)).await
     }
 

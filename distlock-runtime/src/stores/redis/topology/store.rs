@@ -1,5 +1,8 @@
-//! The store for all that has one copy of each lock: a single server, a service with sentinels, and
-//! a cluster.
+//! The `Store` for deployments with one primary copy of each lock: a single server, a Sentinel
+//! service, and a cluster.
+//!
+//! On top of [`Servers`], it retries an acquisition after a closed connection, tracks requests in
+//! doubt, acquires locks across slots, and runs the waiters' subscription and heartbeats.
 
 use std::fmt;
 use std::slice::from_ref;
@@ -27,16 +30,18 @@ use crate::stores::redis::protocol::scripts::{REVOKE, STATUS, Script};
 use crate::stores::redis::transport::client::Setup;
 use crate::stores::wait::waiters::{Reply, Waiters};
 
-/// A server answers this many pipelined acquisitions within some milliseconds.
+/// The most acquisitions in flight per server. A server handles this many pipelined requests within
+/// some milliseconds.
 pub(super) const MAX_IN_FLIGHT: usize = 256;
 
-/// Keeps locks in Redis.
+/// The store that keeps locks on one server or in a cluster.
 pub(crate) struct RedisStore<S> {
     servers: S,
     setup: Arc<Setup>,
     in_doubt: InDoubt,
     waiters: Waiters,
-    /// A single endpoint may have shards behind it. Its first `CROSSSLOT` error shows that.
+    /// Whether a command may only name keys of one slot. Set for a cluster, and after the first
+    /// `CROSSSLOT` error: a single endpoint may have shards behind it.
     has_slots: AtomicBool,
 }
 
@@ -57,8 +62,7 @@ impl<S: Servers> RedisStore<S> {
         }
     }
 
-    /// Asks for locks that are in one slot. If the connection turns out to be closed, it asks once
-    /// more over a new one.
+    /// Acquires locks that are in one slot. Retries once if the connection was closed.
     async fn acquire_slot(&self, locks: &[Lock<'_>], kind: AcquireKind) -> Result<Reply> {
         match self.acquire_once(locks, kind).await {
             Err(error) if error.is_interrupted() => {
@@ -67,7 +71,7 @@ impl<S: Servers> RedisStore<S> {
                 } else {
                     AcquireKind::Retry
                 };
-                // Whatever comes of this, the first request may have set the lock.
+                // Even if the retry fails cleanly, the first request may have set the lock.
                 Box::pin(self.acquire_once(locks, again))
                     .await
                     .map_err(StoreError::after_unanswered)
@@ -76,6 +80,7 @@ impl<S: Servers> RedisStore<S> {
         }
     }
 
+    /// Sends one acquisition. It is in doubt if it gets no reply, or if the future is dropped.
     async fn acquire_once(&self, locks: &[Lock<'_>], kind: AcquireKind) -> Result<Reply> {
         let mut request = self.in_doubt.begin(locks);
         let reply = self
@@ -89,6 +94,7 @@ impl<S: Servers> RedisStore<S> {
         reply
     }
 
+    /// Acquires several locks in one command if the server allows that, or else slot by slot.
     async fn acquire_several(&self, locks: &[Lock<'_>], kind: AcquireKind) -> Result<Reply> {
         if !locks.is_empty() && !self.has_slots.load(Ordering::Relaxed) {
             match self.acquire_slot(locks, kind).await {
@@ -101,8 +107,8 @@ impl<S: Servers> RedisStore<S> {
         self.acquire_by_slot(locks, kind).await
     }
 
-    /// Acquires the locks of one slot after those of another. All callers take the slots in the
-    /// same order. If one lock is refused, the locks before it are released.
+    /// Acquires locks slot by slot, in ascending order, which is the same for all callers. If a
+    /// slot isn't granted, releases the slots before it.
     async fn acquire_by_slot(&self, locks: &[Lock<'_>], kind: AcquireKind) -> Result<Reply> {
         let slots = Part::by(locks, |lock| slot(lock.key));
         let mut grants = Vec::with_capacity(slots.len());
@@ -126,8 +132,8 @@ impl<S: Servers> RedisStore<S> {
                 .roll_back(slots.iter().take(grants.len()), refused)
                 .await;
         }
-        // The highest token counts. All slots hear of it before the caller does, so that the next
-        // token of each lock is above it.
+        // Use the highest token. Store it in all slots before returning it, so that the next token
+        // of each lock is above it.
         let highest = grants
             .iter()
             .map(|grant| grant.fencing_token)
@@ -152,7 +158,8 @@ impl<S: Servers> RedisStore<S> {
         }))
     }
 
-    /// Releases locks because others were refused, and returns that answer.
+    /// Releases the slots `taken` by a failed acquisition, and returns its outcome, `refused`.
+    /// Returns an unsettled error instead if a release is unconfirmed.
     async fn roll_back<'a>(
         &self,
         taken: impl Iterator<Item = &'a Part<'a>>,
@@ -190,6 +197,8 @@ impl<S: Servers> RedisStore<S> {
             .await
     }
 
+    /// Releases locks of which some have requests in doubt. Those go through [`InDoubt::release`],
+    /// concurrently with the others.
     async fn release_in_doubt(&self, locks: &[Lock<'_>], answer: Answer<'_, Released>) {
         let mut certain = Part::default();
         let mut doubtful = Part::default();
@@ -315,6 +324,7 @@ impl<S: Servers> Store for RedisStore<S> {
     fn status<'a>(&'a self, lock: Lock<'a>) -> Boxed<'a, Result<LockStatus>> {
         Box::pin(async move {
             match self.inspect(&STATUS, &lock).await {
+                // The server may have closed an idle connection.
                 Err(error) if error.is_interrupted() => self.inspect(&STATUS, &lock).await,
                 status => status,
             }

@@ -1,6 +1,8 @@
-//! The callers that wait for replicas over one connection. They ask together: a server answers the
-//! `WAIT`s of a connection one after the other, each after a round trip to the replicas. If each
-//! caller sent its own, many callers would run out of time.
+//! The callers that wait for replicas over one connection, and share one `WAIT`.
+//!
+//! A server handles the `WAIT`s of a connection one after the other, each with a round trip to the
+//! replicas. If each caller sent its own, many would time out. `operations/replicas.rs` has the
+//! steps.
 
 use std::sync::{Arc, Weak};
 
@@ -12,24 +14,26 @@ use crate::sync::Mutex;
 /// The callers whose locks are to be confirmed over one connection.
 #[derive(Default)]
 pub(crate) struct AckBatch {
-    /// The caller that has the turn asks for all callers in the batch. The others wait for the
-    /// turn, and find their answers when they get it. So nobody depends on the caller that asks: if
-    /// it is dropped, the next one asks for all again.
+    /// Held by the member that sends the batch. The others wait for this mutex, and usually find
+    /// their results when they get it. Nobody depends on the leader: if it is cancelled, the next
+    /// leader sends the batch again.
     pub(crate) leader: tokio::sync::Mutex<()>,
+    /// The members. The references are weak, so a cancelled caller leaves the batch.
     waiting: Mutex<Vec<Weak<Member>>>,
 }
 
 /// The script that renews a lock, and the command.
 pub(crate) type Renewal = (&'static Script, Command);
 
-/// One caller.
+/// One caller in the batch.
 pub(crate) struct Member {
     pub(crate) renewals: Vec<Renewal>,
+    /// Set by a leader.
     result: Mutex<Option<Result<()>>>,
 }
 
 impl AckBatch {
-    /// Adds a caller, until the result is dropped.
+    /// Adds a member, which stays in the batch until the returned `Arc` is dropped.
     pub(crate) fn join(&self, renewals: Vec<Renewal>) -> Arc<Member> {
         let member = Arc::new(Member {
             renewals,
@@ -41,8 +45,8 @@ impl AckBatch {
         member
     }
 
-    /// All callers in the batch. Drop them before the turn, since they stay in the batch until
-    /// then.
+    /// Returns all members. Drop them before unlocking `leader`: these references keep members in
+    /// the batch whose callers have gone.
     pub(crate) fn members(&self) -> Vec<Arc<Member>> {
         self.waiting
             .lock()
@@ -53,11 +57,12 @@ impl AckBatch {
 }
 
 impl Member {
+    /// Stores the member's result.
     pub(crate) fn settle(&self, result: Result<()>) {
         *self.result.lock() = Some(result);
     }
 
-    /// The answer, if another caller has asked.
+    /// Takes the result, if a leader has stored one.
     pub(crate) fn take_result(&self) -> Option<Result<()>> {
         self.result.lock().take()
     }

@@ -1,5 +1,5 @@
-//! Checks of a server at the start. A dangerous setting is a warning in the log. Only a missing
-//! right is an error.
+//! Checks a server's settings and our user's rights after connecting. A dangerous setting is logged
+//! as a warning. Only a missing right is an error.
 
 use std::time::Duration;
 
@@ -27,7 +27,7 @@ const BY_INFO: [ServerCheck; 4] = [
 ];
 
 impl Connection {
-    /// Checks the server behind this connection.
+    /// Logs a warning for each dangerous setting of the server.
     pub(crate) async fn check(&self) {
         let address = self.address();
         let config = &self.endpoint.setup.config;
@@ -64,8 +64,8 @@ impl Connection {
         }
     }
 
-    /// Fails if our user may set a lock, and lacks a right to renew or release it. None of these
-    /// commands changes anything.
+    /// Fails if our user may set a lock, but lacks a right to renew or release it. The probing
+    /// commands change nothing.
     pub(crate) async fn check_rights(&self, key: &str) -> Result<(), StoreError> {
         if !self.link.capabilities.has_scripts {
             return Ok(());
@@ -91,7 +91,7 @@ impl Connection {
             if let Err(error) = reply
                 && error.code() == Some("NOPERM")
             {
-                // A user who may only read can look at locks.
+                // A user who may not even `SET` is read-only, and can still inspect locks.
                 if index == 0 {
                     break;
                 }
@@ -101,6 +101,7 @@ impl Connection {
         Ok(())
     }
 
+    /// Logs a finding once per store, unless its check is skipped.
     fn warn(&self, check: ServerCheck, finding: &str) {
         let setup = &self.endpoint.setup;
         if !setup.config.skipped_checks.contains(&check)
@@ -111,7 +112,7 @@ impl Connection {
     }
 }
 
-/// The answer to `INFO`.
+/// The reply to `INFO`.
 pub(crate) struct Info<'a>(pub(crate) &'a str);
 
 impl Info<'_> {
@@ -121,7 +122,8 @@ impl Info<'_> {
             .find_map(|line| line.trim_end().strip_prefix(name)?.strip_prefix(':'))
     }
 
-    /// Redis turns its append-only file off while it loads data, whatever its configuration says.
+    /// Returns `true` while the server loads its data. Redis then reports its append-only file as
+    /// off, whatever its configuration says.
     pub(crate) fn is_loading(&self) -> bool {
         self.field("loading") == Some("1") || self.field("async_loading") == Some("1")
     }
@@ -131,7 +133,7 @@ impl Info<'_> {
             .is_some_and(|version| older_than(version, MIN_VERSION))
     }
 
-    /// What is dangerous. The fix follows the last semicolon.
+    /// Returns a message for each dangerous setting. The fix follows the last semicolon.
     pub(crate) fn problems(&self) -> Vec<(ServerCheck, String)> {
         let mut findings = Vec::new();
         if let Some(version) = self

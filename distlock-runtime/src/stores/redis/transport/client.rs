@@ -1,4 +1,4 @@
-//! The settings that all connections have.
+//! The settings that all connections of a store share.
 
 use std::collections::HashSet;
 
@@ -11,16 +11,17 @@ use crate::stores::redis::protocol::identity::Identity;
 use crate::stores::{Certificates, Credentials, StoreConfig};
 use crate::sync::Mutex;
 
-/// What the servers of one store have in common.
+/// The configuration and state that all servers of one store share.
 pub(crate) struct Setup {
     pub(crate) config: StoreConfig,
-    /// `None` for a client of the application, which doesn't tell its certificates.
+    /// `None` for the application's own client, which doesn't expose its certificates.
     pub(crate) tls: Option<Tls>,
+    /// Whether scripts may be combined into batches.
     pub(crate) has_batches: bool,
     /// Whether the servers are the nodes of a cluster.
     pub(crate) in_cluster: bool,
     pub(crate) identity: Identity,
-    /// What checks have logged already, about any server.
+    /// The warnings that checks have logged already, about any server.
     pub(crate) logged: Mutex<HashSet<String>>,
 }
 
@@ -51,7 +52,8 @@ pub(crate) fn configure(
     if is_tls(&info) {
         crate::stores::net::tls::provider();
     }
-    // The crate connects by itself if it has compiled-in roots that the system lacks.
+    // The `redis` crate connects by itself if only its compiled-in roots trust the server. It then
+    // needs our client certificate, too.
     #[cfg(feature = "tls")]
     if let (None, Some((certificate, key))) = (&certificates.roots, &certificates.client) {
         let client_tls = Some(redis::ClientTlsConfig {
@@ -72,7 +74,7 @@ pub(crate) fn configure(
     Ok(info)
 }
 
-/// The same settings with the login of the application's callback.
+/// Returns `info` with the credentials from the application's callback, if there are any.
 pub(crate) fn with_login(info: &ConnectionInfo, login: Option<&Credentials>) -> ConnectionInfo {
     let Some(Credentials { user, password }) = login else {
         return info.clone();

@@ -1,5 +1,8 @@
-//! A connection to a server. After each command, the answer shows whether the connection is still
-//! good.
+//! A connection to a server, and its health.
+//!
+//! The outcome of each command updates the health. The pool replaces a connection that is broken,
+//! has been silent for too long, or leads to a former primary. Commands in flight on the old
+//! connection can still get their replies.
 
 use std::iter::from_fn;
 use std::slice::from_ref;
@@ -23,16 +26,16 @@ use crate::stores::redis::protocol::errors::{explain_with, is_demoted, spoils_co
 use crate::stores::redis::protocol::identity::Identity;
 use crate::stores::redis::protocol::scripts::Source;
 
-/// For how long a connection may leave commands unanswered before new commands go over another one.
-/// Commands with a shorter timeout don't wait for that, because their leases are short.
+/// The time without any reply after which a timeout retires the connection. A command with a
+/// shorter timeout retires it sooner, because its lease is short.
 const MAX_SILENCE: Duration = Duration::from_millis(500);
 
-/// How old a connection must be before it is given up because its server is no primary.
+/// The age that a connection must have before it is retired because its server is a replica.
 const MIN_DEMOTED_AGE: Duration = Duration::from_millis(500);
 
-/// One server. All connections to it share this.
+/// The description of one server, which its connections share.
 pub(crate) struct Endpoint {
-    /// Where the server is, without user and password.
+    /// The server's address for messages, without user and password.
     pub(crate) address: String,
     /// Set if sentinels have named the server as the primary.
     pub(crate) primary: Option<Primary>,
@@ -40,7 +43,7 @@ pub(crate) struct Endpoint {
 }
 
 impl Endpoint {
-    /// Explains the error of a command, which may have run a `script`.
+    /// Converts the error of a command, which may have run a `script`.
     pub(crate) fn explain(&self, error: RedisError, script: Option<&Source>) -> StoreError {
         explain_with(error, &self.address, &self.setup.identity.prefix, script)
     }
@@ -49,12 +52,13 @@ impl Endpoint {
 /// A connection that worked when it was last used.
 pub(crate) struct Connection {
     pub(crate) link: Link,
-    /// Whether the server has refused a command that it should know.
+    /// Whether the server has rejected its compare-and-delete command, so that releases use a
+    /// script.
     pub(crate) refuses_native: AtomicBool,
     /// Whether the server refuses a command with keys of several slots.
     pub(crate) has_slots: AtomicBool,
-    /// When the first command was sent that has had no answer since, in nanoseconds; 0 after an
-    /// answer.
+    /// The send time of the first command that has timed out since the last reply, in nanoseconds.
+    /// 0 if there is none.
     silent_since: AtomicU64,
     opened: Time,
     pub(crate) endpoint: Arc<Endpoint>,
@@ -62,6 +66,7 @@ pub(crate) struct Connection {
     asking: bool,
     /// The callers that wait for replicas over this connection.
     pub(crate) acks: AckBatch,
+    /// The limit on the bytes of long results in flight.
     pub(crate) downloads: Downloads,
 }
 
@@ -80,7 +85,8 @@ impl Connection {
         }
     }
 
-    /// The same connection, for a slot that another node of the cluster is moving to this one.
+    /// Returns a view of this connection that sends `ASKING` before each command, for a slot that
+    /// is migrating to this node.
     pub(crate) fn asking(&self) -> Connection {
         Connection {
             opened: self.opened,
@@ -105,6 +111,7 @@ impl Connection {
         self.request(&publish, timeout).await.map(drop)
     }
 
+    /// Converts a string reply. Any other reply is an error.
     pub(crate) fn text(&self, value: &Value) -> Result<String> {
         match value {
             Value::BulkString(bytes) => Ok(String::from_utf8_lossy(bytes).into_owned()),
@@ -114,6 +121,7 @@ impl Connection {
         }
     }
 
+    /// Converts an integer reply. Any other reply is an error.
     pub(crate) fn number(&self, reply: &Value) -> Result<i64> {
         match reply {
             Value::Int(reply) => Ok(*reply),
@@ -125,6 +133,7 @@ impl Connection {
         self.endpoint.explain(error, None)
     }
 
+    /// Returns the error for a reply of the wrong shape. The command may have run.
     pub(crate) fn unexpected(&self, reply: &Value) -> StoreError {
         StoreError::unanswered(format!(
             "{} answered {reply:?}, which makes no sense here",
@@ -132,13 +141,14 @@ impl Connection {
         ))
     }
 
-    /// Sends a command, and explains its error.
+    /// Sends a command, and converts its error to a `StoreError`.
     pub(crate) async fn request(&self, command: &Command, timeout: Duration) -> Result<Value> {
         self.send(command, timeout)
             .await
             .map_err(|error| self.explain(error))
     }
 
+    /// Sends a command, and returns its reply. An error reply becomes an `Err`.
     pub(crate) async fn send(
         &self,
         command: &Command,
@@ -153,6 +163,8 @@ impl Connection {
         reply
     }
 
+    /// Sends commands as a pipeline. The outer error is a timeout or a broken connection, and the
+    /// inner errors are error replies.
     pub(crate) async fn send_all(
         &self,
         commands: &[Command],
@@ -179,24 +191,23 @@ impl Connection {
         };
         let mut replies = replies?.into_iter().map(extract);
         if self.asking {
-            // If `ASKING` was refused, the second answer only says which node to ask.
+            // The replies come in pairs. If `ASKING` was rejected, report that error: the command's
+            // own reply is then only a redirect.
             return Ok(from_fn(|| Some(replies.next()?.and(replies.next()?))).collect());
         }
         Ok(replies.collect())
     }
 
-    /// Decides after each command whether the connection is still good. A connection that has been
-    /// silent for long may be dead, though the kernel hasn't noticed. It still delivers what it
-    /// can, but new commands go over another one.
+    /// Marks the connection as broken if the outcome of a command calls for that. A connection that
+    /// has been silent for long may be dead, although the kernel hasn't noticed.
     fn update_health(&self, error: Option<&RedisError>, timeout: Duration) {
         let broken = match error {
             Some(error) if error.is_timeout() => {
                 self.silent_for(timeout) >= MAX_SILENCE.min(timeout)
             }
             Some(error) if spoils_connection(error) => true,
-            // A server that is no primary may have been one until now. Then there is another
-            // primary to connect to. While there is none, the age limit keeps us from connecting
-            // again and again.
+            // After a failover, a new connection may reach the new primary. Until there is one, the
+            // minimum age prevents a tight loop of reconnects.
             Some(error) if is_demoted(error) => self.opened.age() >= MIN_DEMOTED_AGE,
             _ => {
                 if self.silent_since.load(Ordering::Relaxed) != 0 {
@@ -210,6 +221,8 @@ impl Connection {
         }
     }
 
+    /// Records that a command has timed out after `timeout`. Returns how long the connection has
+    /// been silent.
     fn silent_for(&self, timeout: Duration) -> Duration {
         let now = Time::now();
         let sent = now.saturating_sub(timeout).as_nanos();
@@ -236,13 +249,13 @@ impl Usable for Connection {
     }
 }
 
-/// How long an answer about several locks may take. It is the same for all of them.
+/// Returns the timeout of a request for several locks. All of them have the same.
 pub(crate) fn timeout_of(locks: &[Lock<'_>]) -> Duration {
     locks.first().map_or(Duration::ZERO, |lock| lock.timeout)
 }
 
-/// How long a request for locks may take to connect first. If the caller waits afterwards, it
-/// connects then.
+/// Returns how long an acquisition may take to connect. A caller that joins the queue next gets at
+/// most its own timeout, because it can go on connecting while it waits.
 pub(crate) fn time_to_connect(locks: &[Lock<'_>], connect_timeout: Duration) -> Duration {
     match locks.first() {
         Some(lock) if lock.next_try == WILL_QUEUE => lock.timeout.min(connect_timeout),
@@ -250,12 +263,12 @@ pub(crate) fn time_to_connect(locks: &[Lock<'_>], connect_timeout: Duration) -> 
     }
 }
 
-/// The rest of a timeout that began at `begin`.
+/// Returns the rest of a timeout that began at `begin`.
 pub(crate) fn left(timeout: Duration, begin: Time) -> Duration {
     timeout.saturating_sub(begin.age())
 }
 
-/// The same lock, with what is left of its timeout since `begin`.
+/// Returns the lock with the time since `begin` subtracted from its timeout.
 pub(crate) fn since<'a>(begin: Time, lock: &Lock<'a>) -> Lock<'a> {
     Lock {
         timeout: left(lock.timeout, begin),

@@ -1,4 +1,4 @@
-//! Opens connections to a server, and subscribes to its messages.
+//! Opens connections to a server, and subscribes to the notifications for waiters.
 
 use std::future::pending;
 use std::pin::pin;
@@ -24,7 +24,7 @@ use crate::stores::redis::protocol::value;
 use crate::stores::wait::wakeups::Wakeups;
 use crate::stores::{Credentials, Result};
 
-/// What to connect to.
+/// The server to connect to.
 #[derive(Clone)]
 pub(crate) enum Target {
     Server(Arc<ConnectionInfo>),
@@ -32,13 +32,13 @@ pub(crate) enum Target {
     Service(Arc<Service>),
 }
 
-/// Opens connections.
+/// A factory of connections to one [`Target`].
 #[derive(Clone)]
 pub(crate) struct Connector {
     target: Target,
     pub(crate) endpoint: Arc<Endpoint>,
-    /// Whether to check the server again after a connection was lost. It may have restarted, or
-    /// another one may have taken its place.
+    /// Whether to check the server again after a reconnect. It may have restarted, or another
+    /// server may have its address.
     has_checks: bool,
 }
 
@@ -59,7 +59,7 @@ impl Connector {
         }
     }
 
-    /// The same, for further connections to a server that is checked already.
+    /// Returns a connector for further connections to a server that is checked already.
     pub(crate) fn without_checks(&self) -> Connector {
         Connector {
             has_checks: false,
@@ -71,7 +71,7 @@ impl Connector {
         self.endpoint.setup.config.connect_timeout()
     }
 
-    /// Judges whether the connections are encrypted.
+    /// Returns the finding on whether the connections are encrypted.
     pub(crate) fn transport(&self) -> Finding {
         let servers = match &self.target {
             Target::Server(info) => std::slice::from_ref(&**info),
@@ -88,8 +88,8 @@ impl Connector {
         )
     }
 
-    /// Looks out for failovers, for as long as it is polled. Connections to an old primary aren't
-    /// usable any more.
+    /// Watches for Sentinel failovers, which make connections to the old primary unusable. Never
+    /// returns.
     pub(crate) async fn watch(self) {
         match self.target {
             Target::Server(_) => pending().await,
@@ -97,11 +97,11 @@ impl Connector {
         }
     }
 
-    /// Connects. If that takes long, it begins further tries beside the first, and the first one
-    /// that ends counts. A single lost packet may hold up a try, and no lease should end for that.
+    /// Opens a connection. If an attempt is slow, starts further attempts in parallel, and returns
+    /// the outcome of the first that ends. So a single lost packet doesn't cost a lease.
     ///
-    /// `again` says that there was an attempt before. Then it waits a little first, so that a
-    /// failing server isn't flooded.
+    /// `again` marks a reconnect, which begins with a short random backoff, so that a failing
+    /// server isn't flooded.
     pub(crate) async fn connect(&self, again: bool) -> Result<Arc<Connection>> {
         if again {
             let backoff = Duration::from_millis(fastrand::u64(20..50));
@@ -112,7 +112,8 @@ impl Connector {
         let mut stagger = Duration::from_millis(500);
         let mut tries = JoinSet::new();
         loop {
-            // A long connect timeout must not put the second try off until a lease has ended.
+            // Keep the delay short at first. With a long connect timeout, a lease could otherwise
+            // end before the second attempt.
             stagger = (2 * stagger).min(self.connect_timeout() / 8);
             if tries.is_empty() || Instant::now() < last_try {
                 let connector = self.clone();
@@ -134,11 +135,11 @@ impl Connector {
         }
     }
 
-    /// Subscribes to this store's channel, and wakes the callers that a message is for. Returns
-    /// when the subscription ends.
+    /// Subscribes to this store's channel, and wakes the waiter that each message names. Returns
+    /// why the subscription has ended.
     ///
-    /// It has a connection of its own. A server may close the connection of a subscriber that reads
-    /// too slowly, and renewals must not be lost with that.
+    /// The subscription has its own connection. A server may disconnect a subscriber that reads too
+    /// slowly, and that must not affect renewals.
     pub(crate) async fn subscribe(&self, wakeups: &Wakeups) -> StoreError {
         let (mut subscription, endpoint) = match self.subscription().await {
             Ok(opened) => opened,
@@ -154,6 +155,7 @@ impl Connector {
         StoreError::transient(format!("the subscription at {} ended", endpoint.address))
     }
 
+    /// Opens a connection, and subscribes to this store's channel.
     async fn subscription(&self) -> Result<(PubSub, Arc<Endpoint>)> {
         let time = self.connect_timeout();
         let login = self.endpoint.setup.config.credentials().await?;
@@ -187,6 +189,7 @@ impl Connector {
         })
     }
 
+    /// Makes one attempt to connect.
     async fn open(&self, login: Option<&Credentials>) -> Result<Arc<Connection>> {
         let (link, endpoint) = match &self.target {
             Target::Server(info) => {
@@ -206,6 +209,7 @@ impl Connector {
     }
 }
 
+/// Logs in and subscribes. Without a `stream`, the `redis` crate connects by itself.
 async fn subscribe(
     stream: Option<Stream>,
     info: &ConnectionInfo,
@@ -221,7 +225,7 @@ async fn subscribe(
     Ok(subscription)
 }
 
-/// Adds whether TLS is used, because a server that doesn't speak it just doesn't answer.
+/// Formats an address for messages. Mentions TLS, because a server without TLS just doesn't reply.
 fn describe(info: &ConnectionInfo) -> String {
     format!(
         "{}{}",

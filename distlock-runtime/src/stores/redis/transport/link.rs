@@ -1,4 +1,5 @@
-//! Opens connections to servers, and sends commands over them.
+//! A logged-in connection, over our own `Socket` or over a connection of the `redis` crate. It
+//! sends commands, and knows nothing about locks.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -24,6 +25,7 @@ pub(crate) struct Link {
     pub(crate) capabilities: Capabilities,
 }
 
+/// The implementation behind a link.
 #[derive(Clone)]
 enum Transport {
     Socket(Socket),
@@ -32,7 +34,7 @@ enum Transport {
     Tls(MultiplexedConnection),
 }
 
-/// Opens a connection. The caller sets the time limit.
+/// Connects and logs in. The caller applies the timeout.
 pub(crate) async fn open(
     info: &ConnectionInfo,
     setup: &Setup,
@@ -42,7 +44,8 @@ pub(crate) async fn open(
     connect(info, setup, |stream| establish(stream, info)).await
 }
 
-/// Logs in.
+/// Logs in over `stream`, and detects the server's capabilities. Without a stream, the `redis`
+/// crate connects by itself.
 pub(super) async fn establish(
     stream: Option<Stream>,
     info: &ConnectionInfo,
@@ -77,8 +80,8 @@ pub(super) async fn establish(
         broken,
         capabilities: Capabilities::BASELINE,
     };
-    // No user needs a right for `HELLO`. But only with RESP3 it's certain that the server knows it:
-    // a proxy may close the connection instead.
+    // `HELLO` needs no ACL right. But only RESP3 guarantees that the server knows the command: a
+    // proxy might close the connection instead.
     if settings.protocol().supports_resp3()
         && let Ok(hello) = link.send(&Command::new("HELLO"), Duration::MAX).await
     {
@@ -88,12 +91,14 @@ pub(super) async fn establish(
 }
 
 impl Link {
+    /// Keeps later commands from overtaking those in an open batch.
     pub(crate) fn close_batches(&self) {
         if let Transport::Socket(socket) = &self.transport {
             socket.close_batches();
         }
     }
 
+    /// Sends a command, and returns its reply. An error reply becomes an `Err`.
     pub(crate) async fn send(
         &self,
         command: &Command,
@@ -109,7 +114,7 @@ impl Link {
         reply.and_then(Value::extract_error)
     }
 
-    /// Sends commands together. Each has an answer of its own.
+    /// Sends commands as a pipeline. Returns a reply for each, which may be an error reply.
     pub(crate) async fn send_all(
         &self,
         commands: &[Command],

@@ -1,4 +1,4 @@
-//! Logs in to a server, over a stream that is used without the `redis` crate afterwards.
+//! Lends a stream to the `redis` crate for the login, and takes the stream back afterwards.
 
 use std::io;
 use std::pin::Pin;
@@ -12,20 +12,22 @@ use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use super::stream::Stream;
 use crate::sync::Mutex;
 
-/// Says who we are, and chooses protocol and database.
+/// Authenticates, and selects the protocol and the database.
 pub(super) async fn log_in(
     stream: Stream,
     settings: &RedisConnectionInfo,
 ) -> Result<Stream, RedisError> {
     let shared = SharedStream::new(stream);
-    // The crate knows what to say. Nothing else goes over its connection.
+    // The crate's constructor runs the handshake. Dropping its connection leaves us as the only
+    // owner of the stream.
     drop(MultiplexedConnection::new(settings, SharedStream(shared.0.clone())).await?);
     let stream =
         Arc::into_inner(shared.0).ok_or_else(|| io::Error::from(io::ErrorKind::BrokenPipe))?;
     Ok(stream.into_inner())
 }
 
-/// A stream for the `redis` crate, which may come back.
+/// A stream with shared ownership, because the `redis` crate never returns a stream that it is
+/// given.
 pub(super) struct SharedStream(Arc<Mutex<Stream>>);
 
 impl SharedStream {

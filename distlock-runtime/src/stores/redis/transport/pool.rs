@@ -1,8 +1,11 @@
-//! The connections to one server: one for each Tokio runtime that asks.
+//! The connections to one server: one for each Tokio runtime that uses it.
 //!
-//! A task of the runtime that opened a connection drives it. If that runtime ended or was blocked,
-//! callers on other runtimes would fail or hang with it. Above all, renewals must not wait for
-//! anybody.
+//! A connection is driven by a task on the runtime that has opened it. If runtimes shared a
+//! connection, one that is blocked or shut down would stall the others, above all the renewals.
+//!
+//! Each runtime has a [`Slot`] with its latest attempt to connect. All callers of the runtime share
+//! that attempt, and then its connection while it is usable. A task on the runtime owns a
+//! [`SlotRemover`], so the slot is removed when the runtime shuts down.
 
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Weak};
@@ -26,17 +29,18 @@ pub(crate) struct Pool {
     slots: RwLock<Vec<Slot>>,
 }
 
-/// The place of one runtime's connection.
+/// One runtime's connection.
 struct Slot {
-    /// Each slot has its own number, even if two threads make one for the same runtime.
+    /// A unique id. Two threads of a runtime may create slots at once, and the loser's remover must
+    /// not remove the winner's slot.
     number: u64,
     id: runtime::Id,
     attempt: Reconnect<Connection>,
-    /// The task that removes the slot when its runtime ends. Until then it looks out for failovers.
+    /// The task that watches for failovers, and removes the slot when its runtime shuts down.
     watcher: AbortHandle,
 }
 
-/// An attempt to connect. It has an outcome once it is over.
+/// An attempt to connect. The value is `None` until the attempt ends.
 type Connecting = watch::Receiver<Option<Result<Arc<Connection>>>>;
 
 impl Pool {
@@ -47,13 +51,13 @@ impl Pool {
         })
     }
 
-    /// Returns the running runtime's connection. If none works, it opens one, and waits for that
-    /// within `timeout`. With the whole connect timeout, it waits for as long as the server keeps
-    /// answering.
+    /// Returns the current runtime's connection. If there is no usable one, opens one within
+    /// `timeout`. If `timeout` is at least the connect timeout, waits for as long as the handshake
+    /// makes progress.
     ///
     /// # Errors
     ///
-    /// If it fails, nothing was sent.
+    /// After an error, no command has been sent.
     ///
     /// # Cancel safety
     ///
@@ -61,22 +65,23 @@ impl Pool {
     pub(crate) async fn get(self: &Arc<Self>, timeout: Duration) -> Result<Arc<Connection>> {
         match self.with_attempt(Reconnect::connection) {
             Some(connection) => Ok(connection),
-            // The future is in a box, because it is larger than what each command should carry.
+            // Box the slow path to keep the future small.
             None => Box::pin(self.connect(timeout)).await,
         }
     }
 
-    /// Whether the running runtime has a connection that works.
+    /// Returns `true` if the current runtime has a usable connection.
     pub(crate) fn is_ready(&self) -> bool {
         self.with_attempt(Reconnect::connection).is_some()
     }
 
-    /// Why the running runtime has no connection, if the last attempt failed.
+    /// Returns the error of the current runtime's latest attempt to connect, if it has failed.
     pub(crate) fn last_error(&self) -> Option<StoreError> {
         self.with_attempt(Reconnect::failure)
     }
 
-    /// Begins to open a connection for the running runtime, unless one works or is being opened.
+    /// Starts to connect in the background, unless the current runtime has a usable connection or
+    /// is opening one.
     pub(crate) fn begin(self: &Arc<Self>) {
         if self.with_attempt(Reconnect::current).is_none()
             && let Ok(runtime) = Handle::try_current()
@@ -86,12 +91,13 @@ impl Pool {
         }
     }
 
-    /// Looks at the running runtime's latest attempt to connect.
+    /// Calls `look` with the current runtime's latest attempt to connect.
     fn with_attempt<T>(&self, look: impl FnOnce(&Reconnect<Connection>) -> Option<T>) -> Option<T> {
         let id = Handle::try_current().ok()?.id();
         look(&self.slots.read().iter().find(|slot| slot.id == id)?.attempt)
     }
 
+    /// Waits for an attempt to connect. This is the slow path of [`get`](Self::get).
     async fn connect(self: &Arc<Self>, timeout: Duration) -> Result<Arc<Connection>> {
         let address = &self.connector.endpoint.address;
         let ended = || {
@@ -100,7 +106,8 @@ impl Pool {
             ))
         };
         let mut attempt = self.join_attempt(&runtime()?).ok_or_else(ended)?;
-        // The attempt knows whether the server is silent, and then ends by itself.
+        // The attempt applies the connect timeout itself, and knows whether the server is silent or
+        // just slow.
         let limit = if timeout < self.connector.connect_timeout() {
             timeout
         } else {
@@ -113,8 +120,8 @@ impl Pool {
         }
     }
 
-    /// Joins the attempt that is under way, or begins one. There is one attempt at a time, for all
-    /// callers. Nothing if the runtime is ending.
+    /// Returns the runtime's current attempt to connect, or starts one. Returns `None` if the
+    /// runtime is shutting down.
     fn join_attempt(self: &Arc<Self>, runtime: &Handle) -> Option<Connecting> {
         self.ensure_slot(runtime);
         let mut slots = self.slots.write();
@@ -130,16 +137,17 @@ impl Pool {
         Some(attempt)
     }
 
+    /// Adds a slot for the runtime, unless it has one or is shutting down.
     fn ensure_slot(self: &Arc<Self>, runtime: &Handle) {
         let has_one = |slots: &[Slot]| slots.iter().any(|slot| slot.id == runtime.id());
         if has_one(&self.slots.read()) {
             return;
         }
-        // The slot is made before the lock is taken. A runtime that is ending drops the watcher at
-        // once, which takes the lock itself.
+        // Create the slot before locking. A runtime that is shutting down drops the watcher inside
+        // `spawn`, and the watcher's `SlotRemover` takes the same lock.
         let slot = Slot::new(runtime, self);
         let mut slots = self.slots.write();
-        // Another thread of the same runtime may have been faster.
+        // Another thread of the same runtime may have added a slot since the check above.
         if !slot.watcher.is_finished() && !has_one(&slots) {
             slots.push(slot);
         }
@@ -174,7 +182,8 @@ impl Drop for Slot {
     }
 }
 
-/// Removes a runtime's slot when it is dropped. A runtime that ends drops all its tasks.
+/// A guard that removes a slot when it is dropped. A runtime drops all its tasks when it shuts
+/// down.
 struct SlotRemover {
     pool: Weak<Pool>,
     number: u64,
@@ -190,7 +199,7 @@ impl Drop for SlotRemover {
             .write()
             .extract_if(.., |slot| slot.number == self.number)
             .collect();
-        // The slot is dropped after the lock, because its destructors may take the lock again.
+        // Drop the slot after unlocking, because its destructors may take the lock again.
         drop(left);
     }
 }

@@ -1,4 +1,15 @@
-//! A service whose primary is found by asking sentinels.
+//! Finds the primary of a Sentinel service.
+//!
+//! # A search
+//!
+//! 1. [`Service::find`] queries all sentinels concurrently for the primary's address and epoch.
+//! 2. It connects to each server that a sentinel names, and checks its `ROLE`.
+//! 3. After each reply, [`PrimaryElection`] says whether there is a winner. Once any server has
+//!    confirmed that it is a primary, missing replies get only [`GRACE`] more.
+//! 4. The winner becomes the known primary. If its address is new, connections to the old primary
+//!    become unusable.
+//!
+//! Each new connection begins with a search. Between searches, `watch.rs` polls the sentinels.
 
 mod query;
 mod election;
@@ -23,22 +34,24 @@ use crate::stores::net::dial::handshake;
 use crate::stores::net::url::Host;
 use crate::stores::{Credentials, Result};
 
-/// For how long the search waits for the other sentinels once it has found a primary. One of them
-/// may know a later one. This is many round trips, and passes only if a sentinel is silent, or a
-/// server that a sentinel names.
+/// The time that a search waits for missing replies once it has found a primary, because another
+/// sentinel may know a later one. This is many round trips, so it only passes if a sentinel or a
+/// named server is silent.
 const GRACE: Duration = Duration::from_millis(100);
 
-/// A service: several servers, one of which is the primary, and the sentinels that know which one.
+/// A Sentinel service: a primary with its replicas, and the sentinels that monitor them.
 pub(crate) struct Service {
     name: String,
     pub(super) sentinels: Vec<ConnectionInfo>,
     /// The addresses of the sentinels, for messages.
     names: Vec<String>,
-    /// The settings of connections to the primary.
+    /// The settings of connections to the primary. The address is ignored.
     primary: ConnectionInfo,
     setup: Arc<Setup>,
+    /// The winner of the latest search. Receivers are notified only if the address changes.
     known: latest::Sender<Option<KnownPrimary>>,
-    /// When sentinels were last asked, in nanoseconds.
+    /// The start of the latest search or poll that has left the known primary standing, in
+    /// nanoseconds.
     confirmed: AtomicU64,
 }
 
@@ -46,7 +59,9 @@ pub(crate) struct Service {
 #[derive(Clone)]
 struct KnownPrimary {
     address: Host,
+    /// The epoch of the failover that has promoted it.
     epoch: u64,
+    /// The time at which the search ended.
     since: Time,
 }
 
@@ -57,14 +72,16 @@ pub(crate) struct Primary {
     address: Host,
 }
 
-/// What came of a question.
+/// A reply during a search.
 enum Event {
+    /// The vote of the sentinel at this index.
     Sentinel(usize, Vote),
+    /// A connection to a named server that is a primary, or the reason for rejecting the server.
     Server(Host, Result<Link>),
 }
 
 impl Service {
-    /// The address in `primary` doesn't matter.
+    /// Creates a service. `primary` has the settings for the primary, and its address is ignored.
     pub(crate) fn new(
         name: String,
         sentinels: Vec<ConnectionInfo>,
@@ -87,7 +104,7 @@ impl Service {
         }
     }
 
-    /// Stands in messages while no address of a primary is known.
+    /// Describes the service, for messages while no primary is known.
     pub(crate) fn describe(&self) -> String {
         format!(
             "the primary of `{}` (sentinels: {})",
@@ -96,9 +113,8 @@ impl Service {
         )
     }
 
-    /// Asks all sentinels at once, and connects to each server that one of them names. The primary
-    /// is the server that says so itself, and that the latest failover has promoted. Each answer
-    /// may take `time`. Also returns the connection to the primary.
+    /// Searches for the primary, and returns it with a connection to it. A query is abandoned once
+    /// its peer has been silent for `time`.
     pub(crate) async fn find(
         self: &Arc<Self>,
         time: Duration,
@@ -143,6 +159,7 @@ impl Service {
                 Ok(Some(Some(Event::Server(address, outcome)))) => {
                     election.set_role(&address, outcome);
                 }
+                // One query has timed out, or the grace period has ended.
                 Ok(Some(None)) | Err(_) => {}
                 Ok(None) => return Err(election.explain(&self.name, &self.names)),
             }
@@ -152,6 +169,7 @@ impl Service {
         }
     }
 
+    /// Queries one sentinel over a new connection. A failure becomes a vote, too.
     async fn vote_of(&self, sentinel: &ConnectionInfo) -> Vote {
         match query::sentinel(self, sentinel).await {
             Ok((vote, _)) => vote,
@@ -159,6 +177,8 @@ impl Service {
         }
     }
 
+    /// Returns the known primary, as seen by a search that began at `begin`. A concurrent search
+    /// may have found it after that.
     fn predecessor(&self, begin: Time) -> Option<Predecessor> {
         let known = self.known.borrow();
         known.as_ref().map(|known| Predecessor {
@@ -167,6 +187,7 @@ impl Service {
         })
     }
 
+    /// Makes the winner of a search that began at `begin` the known primary.
     fn remember(&self, address: &Host, epoch: u64, begin: Time) {
         self.mark_fresh(begin);
         self.known.send_if_modified(|known| {
@@ -180,10 +201,12 @@ impl Service {
         });
     }
 
+    /// Records that the known primary stood unchallenged at the time `at`.
     fn mark_fresh(&self, at: Time) {
         self.confirmed.fetch_max(at.as_nanos(), Ordering::Relaxed);
     }
 
+    /// Returns the time since the known primary was last confirmed.
     fn age(&self) -> Duration {
         Time::from_nanos(self.confirmed.load(Ordering::Relaxed)).age()
     }
@@ -197,6 +220,7 @@ impl Primary {
         )
     }
 
+    /// Returns the address and the settings for connections to this server.
     pub(crate) fn info(&self) -> ConnectionInfo {
         self.address.with_settings(&self.service.primary)
     }

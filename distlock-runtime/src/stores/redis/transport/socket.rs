@@ -1,8 +1,32 @@
-//! A socket that many callers share. Each sends commands at any time, and gets the answers to them.
+//! A pipelined connection that many callers share.
 //!
-//! The `redis` crate has such connections, too. But there each command goes through a task that
-//! writes it, and most of the time of a locked call went into that. Here the callers write to the
-//! socket themselves.
+//! The `redis` crate has such connections, too. But it passes each command to a writer task, and
+//! that handoff dominates the time of a locked call. Here the callers write to the socket
+//! themselves.
+//!
+//! # Data
+//!
+//! One mutex guards the [`Queue`] of commands and the [`Writer`]. A task, the [`Reader`], owns the
+//! read half.
+//!
+//! # Steps
+//!
+//! 1. A caller adds its command to the queue, with a oneshot channel for the reply.
+//! 2. If the connection was idle, or [`FLUSH_BYTES`] are unsent, the caller writes at once. It
+//!    never waits for the socket.
+//! 3. Otherwise the caller wakes the reader. The reader yields once, so that other ready tasks can
+//!    add their commands, and then writes all of them together.
+//! 4. If a write returns `Pending`, only the reader writes until the socket has taken everything.
+//! 5. The reader passes each reply to the oldest entry of the queue.
+//!
+//! # Invariants
+//!
+//! - Replies are matched to callers by order alone. So a caller that times out or is cancelled
+//!   keeps its entry, and any error in writing, reading or parsing ends the connection.
+//! - There is one write at a time: a task takes the `Writer` out of the mutex to write. The mutex
+//!   is never held during I/O.
+//! - Unsent commands are never stranded: a task is writing and will look at the queue afterwards,
+//!   or the reader has been woken, or the reader waits for a full socket.
 
 mod queue;
 #[cfg(test)]
@@ -27,51 +51,54 @@ use crate::stores::redis::protocol::command::Command;
 use crate::stores::redis::protocol::replies::{End, parse};
 use crate::sync::{Mutex, MutexGuard};
 
-/// About ten commands have this many bytes. Then they are written at once. If we waited for more,
-/// the server would have nothing to do meanwhile.
-/// `cargo xtask compare --only shared --only apart --only redlock` shows what another number does.
+/// The number of unsent bytes, about ten commands, at which a caller writes at once. If we waited
+/// for more, the server would idle meanwhile.
+/// `cargo xtask compare --only shared --only apart --only redlock` measures the effect of another
+/// number.
 const FLUSH_BYTES: usize = 1_200;
 
-/// How many bytes are read at once.
+/// The size of the buffer for one read.
 const READ_BYTES: usize = 8 * 1024;
 
-/// A socket to a server.
+/// A handle to the shared connection.
 #[derive(Clone)]
 pub(crate) struct Socket {
     shared: Arc<Shared>,
-    /// The task of the reader. It ends with the last clone.
+    /// The reader's task, which is aborted when the last clone is dropped.
     _reader: Arc<JoinSet<()>>,
 }
 
-/// What callers and reader share.
+/// The state that the callers and the reader share.
 struct Shared {
     state: Mutex<SocketState>,
     /// Set when the connection ends.
     broken: Arc<AtomicBool>,
 }
 
+/// The write side of the connection.
 struct SocketState {
     queue: Queue,
-    /// Nothing while somebody writes, and after the end of the connection.
+    /// `None` while a task is writing, and after the connection has ended.
     writer: Option<Writer>,
-    /// Whether the socket took no more, or the caller has used up its time on Tokio's runtime. Then
-    /// only the reader writes, because it can wait until that is over.
+    /// Whether the last write returned `Pending`: the socket is full, or the task has used up its
+    /// Tokio budget. Only the reader writes then, because callers write with a no-op waker.
     is_full: bool,
-    /// Wakes the reader.
+    /// The waker of the reader's task.
     reader: Waker,
-    /// Whether the reader was woken to write what is unsent.
+    /// Whether the reader has been woken to write the unsent commands.
     reader_writes: bool,
     has_ended: bool,
 }
 
+/// The write half of the stream, with its buffer.
 struct Writer {
     stream: Box<dyn AsyncWrite + Send + Unpin>,
-    /// What is being written.
+    /// The bytes that were taken from the queue, but are not yet written.
     bytes: Vec<u8>,
 }
 
 impl Socket {
-    /// Shares a socket. `broken` is set when the connection ends.
+    /// Spawns the reader on the current runtime. `broken` is set when the connection ends.
     pub(super) fn new(Stream { reader, writer }: Stream, broken: Arc<AtomicBool>) -> Socket {
         let state = SocketState {
             queue: Queue::default(),
@@ -104,6 +131,8 @@ impl Socket {
         }
     }
 
+    /// Sends a command, and returns its reply. The command may still run after a timeout, or after
+    /// the future is dropped.
     pub(crate) async fn send(
         &self,
         command: &Command,
@@ -119,7 +148,7 @@ impl Socket {
         in_time(timeout, reply).await
     }
 
-    /// Sends commands together. Each has an answer of its own.
+    /// Sends commands as a pipeline, and returns a reply for each.
     pub(crate) async fn send_all(
         &self,
         commands: &[Command],
@@ -141,7 +170,7 @@ impl Socket {
     }
 }
 
-/// Waits for answers.
+/// Waits for `reply`. Converts a timeout and the end of the connection to I/O errors.
 async fn in_time<T>(
     timeout: Duration,
     reply: impl Future<Output = Result<T, RecvError>>,
@@ -155,9 +184,10 @@ async fn in_time<T>(
 }
 
 impl SocketState {
-    /// Adds a command to the unsent ones.
+    /// Queues a command, and returns the receiver of its reply.
     fn add(&mut self, command: &Command) -> oneshot::Receiver<Value> {
         let (caller, reply) = oneshot::channel();
+        // After the end, the sender is dropped here, so the caller fails at once.
         if !self.has_ended {
             self.queue.add(command, caller);
         }
@@ -166,7 +196,8 @@ impl SocketState {
 }
 
 impl Shared {
-    /// Writes what is unsent, or leaves that to the reader, so that others can add commands before.
+    /// Writes the unsent commands now (step 2), or leaves them to the reader (step 3). `is_alone`
+    /// says that the connection was idle.
     fn send(&self, mut state: MutexGuard<'_, SocketState>, is_alone: bool) {
         if !state.is_full && (is_alone || state.queue.unsent.len() >= FLUSH_BYTES) {
             self.write(state, &mut Context::from_waker(Waker::noop()));
@@ -177,27 +208,30 @@ impl Shared {
         }
     }
 
-    /// Writes what is unsent, unless somebody else is writing. What is added meanwhile is left to
-    /// the reader, so that no caller writes for long.
+    /// Writes the unsent commands, unless another task is writing. Commands that are added
+    /// meanwhile are left to the reader, so that no caller writes for long.
     fn write(&self, mut state: MutexGuard<'_, SocketState>, cx: &mut Context<'_>) {
         let Some(mut writer) = state.writer.take() else {
             return;
         };
         state.queue.close_batches();
         writer.bytes.append(&mut state.queue.unsent);
-        // Nobody else waits for the mutex while the system sends.
+        // Unlock for the system call, so that other threads can queue commands meanwhile.
         drop(state);
         let written = writer.write(cx);
         if matches!(written, Poll::Ready(Err(_))) {
-            // Some commands are lost, so the next answers would go to the wrong callers.
+            // Some commands are lost, so later replies would go to the wrong callers.
             return self.end();
         }
         let mut state = self.state.lock();
+        // The reader has ended the connection while the mutex was unlocked.
         if state.has_ended {
             return;
         }
         state.writer = Some(writer);
         let was_full = mem::replace(&mut state.is_full, written.is_pending());
+        // Another thread may have queued commands and found the writer taken. And if the socket has
+        // just become full, the reader has to retry the write with its own waker.
         let has_more = state.queue.has_unsent() && !mem::replace(&mut state.reader_writes, true);
         if has_more || state.is_full && !was_full {
             let reader = state.reader.clone();
@@ -213,12 +247,13 @@ impl Shared {
         state.has_ended = true;
         let ended = (state.writer.take(), mem::take(&mut state.queue));
         drop(state);
-        // Not under the mutex, because that may run code of others.
+        // Drop outside the mutex, because dropping the senders runs the callers' wakers.
         drop(ended);
     }
 }
 
 impl Writer {
+    /// Writes and flushes the buffer. After `Pending`, the rest stays in the buffer.
     fn write(&mut self, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
         while !self.bytes.is_empty() {
             let written = ready!(Pin::new(&mut self.stream).poll_write(cx, &self.bytes))?;
@@ -232,15 +267,16 @@ impl Writer {
     }
 }
 
-/// Reads answers and hands them out. It also writes what callers leave to it.
+/// The task that reads replies and passes them to their callers. It also writes the commands that
+/// callers leave to it.
 struct Reader {
     stream: Box<dyn AsyncRead + Send + Unpin>,
     chunk: Box<[u8; READ_BYTES]>,
-    /// What was read after the last complete answer.
+    /// The bytes that follow the last complete reply.
     received: Vec<u8>,
-    /// The end of the next answer.
+    /// The scanner for the end of the next reply.
     end: End,
-    /// Whether all tasks have run that were ready when there was something to write.
+    /// Whether the reader has already yielded for the pending write.
     others_have_run: bool,
     shared: Arc<Shared>,
 }
@@ -256,6 +292,7 @@ impl Future for Reader {
             let read = ready!(Pin::new(&mut this.stream).poll_read(cx, &mut chunk));
             let has_ended = read.is_err() || chunk.filled().is_empty();
             this.received.extend_from_slice(chunk.filled());
+            // Dispatch first, so that replies which arrived before the end reach their callers.
             if this.dispatch().is_err() || has_ended {
                 return Poll::Ready(());
             }
@@ -264,7 +301,8 @@ impl Future for Reader {
 }
 
 impl Reader {
-    /// Writes what is unsent once all tasks have run that are ready. They may have more commands.
+    /// Writes the unsent commands, after yielding once (step 3). Retries at once if the socket was
+    /// full (step 4).
     fn write_for_all(&mut self, cx: &mut Context<'_>) {
         let mut state = self.shared.state.lock();
         state.reader.clone_from(cx.waker());
@@ -273,11 +311,13 @@ impl Reader {
             self.others_have_run = false;
             self.shared.write(state, cx);
         } else if state.reader_writes {
-            // A task that wakes itself goes behind all that are ready.
+            // Yield: Tokio schedules a task that wakes itself behind all ready tasks.
             cx.waker().wake_by_ref();
         }
     }
 
+    /// Passes all complete replies to their callers, and resends the members of batches that got
+    /// none. Fails on a malformed reply, and on a reply without a command.
     fn dispatch(&mut self) -> Result<(), RedisError> {
         let mut rest = self.received.as_slice();
         while let Some((reply, next)) = self
@@ -287,7 +327,7 @@ impl Reader {
         {
             rest = next;
             let reply = parse(reply)?;
-            // Nobody has asked for a push.
+            // A RESP3 push is no reply to a command.
             if !matches!(reply, Value::Push { .. }) {
                 let callers = self.shared.state.lock().queue.next_callers();
                 let failed = callers
@@ -295,6 +335,8 @@ impl Reader {
                     .deliver(reply);
                 if !failed.members.is_empty() {
                     let mut state = self.shared.state.lock();
+                    // A failed write on another thread may have ended the connection since the
+                    // queue was last locked.
                     if !state.has_ended {
                         state.queue.resend(failed);
                         self.shared.send(state, false);
@@ -308,7 +350,7 @@ impl Reader {
     }
 }
 
-/// The reader ends with the connection, or with its runtime.
+/// Ends the connection when the reader returns, is aborted, or is dropped with its runtime.
 impl Drop for Reader {
     fn drop(&mut self) {
         self.shared.end();

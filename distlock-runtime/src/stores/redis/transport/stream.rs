@@ -1,4 +1,4 @@
-//! Connects to a server, for commands, for a subscription or for a sentinel.
+//! Opens the TCP, TLS or Unix stream to a server or a sentinel.
 
 use redis::io::tcp::socket2::SockRef;
 use redis::{ConnectionAddr, ConnectionInfo, RedisError};
@@ -30,10 +30,11 @@ impl Stream {
     }
 }
 
-/// Returns what `greet` makes of the first stream that works. The caller sets the time limit.
+/// Opens a stream, and runs the handshake `greet` on it. Returns the result for the first of the
+/// host's addresses that works. The caller applies the timeout.
 ///
-/// `greet` gets `None` if the `redis` crate has to connect, because only it knows the certificates:
-/// those of the application's client, or compiled-in roots.
+/// `greet` gets `None` if the `redis` crate has to connect, because only the crate knows the
+/// certificates: those of the application's client, or compiled-in roots.
 pub(super) async fn connect<T, F: Future<Output = Result<T, RedisError>>>(
     info: &ConnectionInfo,
     setup: &Setup,
@@ -80,8 +81,8 @@ pub(super) async fn connect<T, F: Future<Output = Result<T, RedisError>>>(
     )
     .await
     .map_err(|errors| {
-        // An answer says more than an address that nobody listens at, such as the `::1` of
-        // `localhost`.
+        // Report the most telling error. A server's reply says more than a refused connection, such
+        // as that to the `::1` of `localhost`.
         let error = errors
             .into_iter()
             .min_by_key(|error| (error.is_connection_refusal(), error.is_io_error()));
@@ -89,6 +90,8 @@ pub(super) async fn connect<T, F: Future<Output = Result<T, RedisError>>>(
     })
 }
 
+/// Runs the TLS handshake. Returns `None` if the `redis` crate should try with its own roots: no
+/// roots are configured, and TLS can't be set up or the issuer is unknown.
 #[cfg(feature = "tls")]
 async fn secure(tls: &Tls, host: &str, tcp: TcpStream) -> std::io::Result<Option<Stream>> {
     let has_own_roots = tls.certificates().roots.is_some();

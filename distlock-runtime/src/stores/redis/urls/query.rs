@@ -1,4 +1,4 @@
-//! The parameters of a URL.
+//! Parses the query parameters of a URL.
 
 use percent_encoding::percent_decode_str;
 use redis::RedisConnectionInfo;
@@ -8,7 +8,8 @@ use crate::LockError;
 
 use crate::stores::net::url::Url;
 
-/// These tune other clients. None changes the server, the login or the encryption.
+/// The parameters that tune other clients, and are ignored. None changes the server, the login or
+/// the encryption.
 const HARMLESS: &[&str] = &[
     "client_name",
     "decode_responses",
@@ -28,10 +29,12 @@ const HARMLESS: &[&str] = &[
     "write_timeout",
 ];
 
+/// The error for a URL that turns the verification of certificates off.
 pub(super) const INSECURE: &str = "it turns off the verification of certificates; trust the \
      server's authority with `root_certificates`, or pass a client with the redis crate's \
      `tls-rustls-insecure` to `redis_client`";
 
+/// The parameters that have an effect.
 pub(super) struct Query {
     /// `?protocol=..`, or empty.
     pub(super) protocol: String,
@@ -39,6 +42,7 @@ pub(super) struct Query {
 }
 
 impl Query {
+    /// Parses the parameters. Fails on an unknown one, and on one that contradicts the scheme.
     pub(super) fn read(
         url: &Url<'_>,
         has_tls: bool,
@@ -83,8 +87,8 @@ impl Query {
                 _ => return Err(parameter.unsupported()),
             }
         }
-        // All sentinels speak the older protocol, and it is enough for questions. Without a library
-        // name, our user needs one right less.
+        // All sentinels speak RESP2, which is enough for our queries. Without a library name, our
+        // user needs one right less.
         let login = RedisConnectionInfo::default().set_skip_set_lib_name();
         let sentinel_login = match (user, password) {
             (None, None) => login,

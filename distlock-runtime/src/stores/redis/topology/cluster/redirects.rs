@@ -1,4 +1,14 @@
-//! Follows what nodes say about where a slot is.
+//! Follows the redirects of one request in a cluster.
+//!
+//! The caller sends its command to [`Redirects::node`], and passes each error to
+//! [`Redirects::follow`], until that returns `false`:
+//!
+//! - `MOVED` updates the slot map, and selects the named node.
+//! - `ASK` selects the named node with `ASKING`, and leaves the map alone.
+//! - `TRYAGAIN` and `CLUSTERDOWN` back off, and select the slot's owner again.
+//!
+//! All attempts share one deadline. A redirect to a node that the cluster doesn't know is not
+//! followed.
 
 use std::error::Error;
 use std::slice::from_ref;
@@ -14,28 +24,28 @@ use crate::stores::Result;
 use crate::stores::net::url::Host;
 use crate::stores::redis::protocol::errors::is_non_local;
 
-/// How often a command follows redirects without a pause. Usually one is enough. But two nodes may
-/// name each other for a moment.
+/// The number of redirects that are followed without a backoff. Usually one is enough, but two
+/// nodes may name each other for a moment.
 const MAX_INSTANT_REDIRECTS: u32 = 4;
 
-/// How many redirects a command follows.
+/// The most consecutive `MOVED` and `ASK` redirects that a command follows.
 const MAX_REDIRECTS: u32 = 100;
 
-/// The redirects of one command.
+/// The routing state of one command.
 pub(super) struct Redirects<'a> {
     cluster: &'a Cluster,
     slot: u16,
     node: Arc<Server>,
     followed: u32,
-    /// Whether an earlier node may have carried out the command, though its answer doesn't say so.
+    /// Whether an earlier attempt may have run, although it has returned an error.
     may_be_done: bool,
     /// Whether the last redirect said that the slot is migrating.
     is_migrating: bool,
-    /// When the time for an answer is over.
+    /// The deadline for all attempts.
     until: Time,
 }
 
-/// What a node says about where to send a command.
+/// An error reply that says where or when to resend a command.
 pub(super) enum Redirect {
     /// Another node has the slot now.
     Moved(Host),
@@ -48,6 +58,7 @@ pub(super) enum Redirect {
 }
 
 impl Redirect {
+    /// Returns the redirect in an error, if there is one.
     pub(super) fn of(error: &StoreError) -> Option<Redirect> {
         let error: &RedisError = error.source()?.downcast_ref()?;
         let address = || {
@@ -69,7 +80,7 @@ impl Redirect {
 }
 
 impl<'a> Redirects<'a> {
-    /// Finds the first node for a command, within `search`. The time for an answer begins after
+    /// Finds the owner of the first lock's slot, within `search`. The lock's timeout starts after
     /// that.
     pub(super) async fn begin(
         cluster: &'a Cluster,
@@ -92,7 +103,7 @@ impl<'a> Redirects<'a> {
         })
     }
 
-    /// The same for a command whose timeout includes the search.
+    /// Like [`begin`](Self::begin), but the lock's timeout includes the search.
     pub(super) async fn within(cluster: &'a Cluster, lock: &Lock<'_>) -> Result<Self> {
         let until = Time::after(lock.timeout);
         Ok(Redirects {
@@ -101,12 +112,12 @@ impl<'a> Redirects<'a> {
         })
     }
 
-    /// The node to send the command to.
+    /// Returns the node to send the command to.
     pub(super) fn node(&self) -> &Server {
         &self.node
     }
 
-    /// The lock with what is left of its timeout.
+    /// Returns the lock with the time until the deadline as its timeout.
     pub(super) fn in_time<'l>(&self, lock: &Lock<'l>) -> Lock<'l> {
         Lock {
             timeout: self.left(),
@@ -114,11 +125,12 @@ impl<'a> Redirects<'a> {
         }
     }
 
-    /// Takes in an error. Says whether to send the command again, which then goes to another
+    /// Handles the error of an attempt. Returns `true` if the caller should resend the command to
     /// [`node`](Self::node).
     pub(super) async fn follow(&mut self, error: &StoreError) -> bool {
         self.may_be_done |= error.is_unanswered();
         let Some(redirect) = Redirect::of(error) else {
+            // The node may have failed over.
             if error.is_transient() {
                 self.cluster.refresh_soon();
             }
@@ -153,11 +165,10 @@ impl<'a> Redirects<'a> {
         self.followed <= MAX_REDIRECTS && !self.left().is_zero()
     }
 
-    /// The address that a node names, if the other nodes know it, too. A node that has joined
-    /// another cluster names nodes of that one.
+    /// Returns a redirect's address if it belongs to our cluster, after a refresh if necessary. A
+    /// node that has joined another cluster redirects to the nodes of that cluster.
     async fn known(&self, mut address: Host) -> Option<Host> {
-        // A node that doesn't know its own address leaves it out. Then the address is the one that
-        // we have asked.
+        // An empty host means the host of the node that has replied.
         if address.name.is_empty() {
             address.name = Host::parse(self.node.address())
                 .map(|own| own.name)
@@ -173,7 +184,8 @@ impl<'a> Redirects<'a> {
         self.cluster.knows(&address).then_some(address)
     }
 
-    /// The final answer. If an earlier node may have carried out the command, an error says so.
+    /// Converts the outcome of the last attempt to the final result. Explains a redirect that was
+    /// not resolved, and marks the error as unanswered if an earlier attempt may have run.
     pub(super) fn end<T>(&self, answer: Result<T>) -> Result<T> {
         answer.map_err(|error| {
             let index = error.index();
@@ -208,8 +220,9 @@ impl<'a> Redirects<'a> {
         })
     }
 
+    /// Sleeps for `pause`, and then returns the slot's owner.
     async fn owner_after(&mut self, pause: Duration) -> Option<Arc<Server>> {
-        // This state passes by itself, so only time limits the number of tries.
+        // A migration or a failover ends by itself, so only the deadline limits these retries.
         self.followed = 0;
         tokio::time::sleep(pause.min(self.left())).await;
         self.cluster.owner(self.slot, self.left()).await.ok()

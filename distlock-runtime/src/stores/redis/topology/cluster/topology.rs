@@ -1,4 +1,20 @@
-//! The nodes of a cluster, and the slots that each of them has.
+//! The cached topology of a cluster: its nodes, and the owner of each slot.
+//!
+//! # Data
+//!
+//! [`Topology`] has the slot map, a `Server` for each node in use, and the ids and addresses of all
+//! nodes. Requests read it under a read lock. Two things update it: a `MOVED` reply moves one slot,
+//! and a refresh (`discovery.rs`) merges the views of several nodes (`view.rs`).
+//!
+//! # Invariants
+//!
+//! - A slot's owner is trusted only while the last refresh began less than [`MAX_AGE`] ago. After
+//!   that, requests refresh first. `MOVED` isn't enough: a former primary that doesn't know of its
+//!   failover may still grant locks.
+//! - A refresh uses only views that know most of the cached node ids. So a node that has joined
+//!   another cluster can't lead us there. Only the seeds can replace the whole cluster.
+//! - A node keeps its `Server`, with its connections, until no view has named it for
+//!   [`FORGET_AFTER`].
 
 mod discovery;
 
@@ -23,48 +39,49 @@ use crate::stores::redis::transport::client::Setup;
 use crate::stores::redis::transport::connector::Target;
 use crate::sync::RwLock;
 
-/// If nodes haven't been asked for this long, the process was paused, and other nodes may have the
-/// slots by now.
+/// The age at which the slot map is stale. The process may have been paused during a failover.
 const MAX_AGE: Duration = Duration::from_secs(3);
 
-/// For how long to wait for the other nodes once one has answered. This passes only if one of them
-/// is silent.
+/// The time to wait for the other nodes once one has replied. It only passes if a node is silent.
 const GRACE: Duration = Duration::from_millis(250);
 
-/// When to forget a node that no other node knows any more. Whatever was under way there is over by
-/// then.
+/// The time after which a node that no view names is dropped. Its requests have ended by then.
 const FORGET_AFTER: Duration = Duration::from_secs(60);
 
-/// A cluster, and what is known of it.
+/// A cluster, with its cached topology.
 pub(crate) struct Cluster {
+    /// The nodes that the URL names.
     seeds: Vec<Host>,
-    /// The settings of all connections. Its address doesn't matter.
+    /// The settings of all connections. The address is ignored.
     template: ConnectionInfo,
     setup: Arc<Setup>,
     state: RwLock<Topology>,
-    /// Held by the caller that asks the nodes.
+    /// Held by the caller that refreshes the topology.
     refreshing: Mutex<()>,
-    /// Held by a caller that timed out waiting for `asking`, so that only one of them asks the
-    /// nodes.
+    /// Held by a caller that has timed out waiting for `refreshing`, so that only one such caller
+    /// refreshes.
     takeover: Mutex<()>,
+    /// Wakes the background task for an early refresh.
     wakeup: Notify,
 }
 
+/// The nodes and slots, as of the last refresh.
 #[derive(Default)]
 struct Topology {
     map: SlotMap,
+    /// The nodes that we may talk to: owners of slots, seeds, and targets of redirects.
     nodes: HashMap<Host, Node>,
-    /// The ids of the nodes. They tell this cluster from others.
+    /// The ids of all nodes, which distinguish this cluster from others.
     ids: BTreeSet<String>,
     /// The addresses of all nodes, also of those without slots.
     addresses: HashSet<Host>,
-    /// When the nodes were last asked.
+    /// The start of the last successful refresh.
     updated: Time,
 }
 
 struct Node {
     server: Arc<Server>,
-    /// When another node last named it.
+    /// The time at which a view last named the node.
     seen: Time,
 }
 
@@ -92,47 +109,49 @@ impl Cluster {
         self.setup.config.connect_timeout()
     }
 
-    /// The node that has a slot, unless that is unknown or may be out of date.
+    /// Returns the owner of a slot, unless it is unknown or the map is stale.
     pub(super) fn trusted_owner(&self, slot: u16) -> Option<Arc<Server>> {
         let state = self.state.read();
         state.owner(slot).filter(|_| state.updated.age() < MAX_AGE)
     }
 
+    /// Returns the owner of a slot, even if the map is stale.
     pub(super) fn known_owner(&self, slot: u16) -> Option<Arc<Server>> {
         self.state.read().owner(slot)
     }
 
-    /// Whether a node has this address, as far as it is known.
+    /// Returns `true` if the last refresh has found a node with this address.
     pub(super) fn knows(&self, address: &Host) -> bool {
         self.state.read().addresses.contains(address)
     }
 
-    /// The nodes that have slots.
+    /// Returns the nodes that own slots.
     pub(super) fn owners(&self) -> Vec<Arc<Server>> {
         let state = self.state.read();
         let server = |address| Some(state.nodes.get(address)?.server.clone());
         state.map.owners().into_iter().filter_map(server).collect()
     }
 
-    /// The node at an address that another node names.
+    /// Returns the node at an address, and adds it if it is new.
     pub(super) fn node_at(&self, address: &Host) -> Arc<Server> {
         self.state.write().node(address, self)
     }
 
-    /// Notes that another node has a slot now.
+    /// Records a `MOVED` reply, and returns the slot's new owner.
     pub(super) fn move_slot(&self, slot: u16, address: &Host) -> Arc<Server> {
         let mut state = self.state.write();
         state.map.move_slot(slot, address);
         state.node(address, self)
     }
 
-    /// Has the nodes asked soon. Something has failed, perhaps because another node has taken over.
+    /// Makes the background task refresh from all nodes soon. Called after a failure, which may
+    /// mean a failover.
     pub(super) fn refresh_soon(&self) {
         self.wakeup.notify_one();
     }
 
-    /// Takes in what nodes have said that were `asked` then, either about the same cluster as
-    /// before or about a new one.
+    /// Merges the views of a refresh that began at `updated`. `is_new` says that they describe
+    /// another cluster than before, whose epochs aren't comparable with the cached ones.
     fn merge(&self, views: &[View], is_new: bool, updated: Time) {
         let now = Time::now();
         let mut state = self.state.write();
@@ -140,6 +159,7 @@ impl Cluster {
             state.map = SlotMap::default();
         }
         state.map.merge(views);
+        // Two refreshes may overlap after a takeover, and the older one may end last.
         state.updated = state.updated.max(updated);
         state.ids = ids_of(views);
         state.addresses = views.iter().flat_map(|view| view.nodes.clone()).collect();
@@ -161,8 +181,8 @@ impl Cluster {
     }
 }
 
-/// Returns the answers and the failures of some nodes. After the first answer, the others have only
-/// a moment more.
+/// Collects the results and the errors of concurrent tasks. After the first success, waits at most
+/// [`GRACE`] for the others.
 pub(super) async fn gather<T: 'static>(
     tries: &mut JoinSet<Result<T>>,
 ) -> (Vec<T>, Vec<StoreError>) {
@@ -193,6 +213,7 @@ impl Topology {
             .map(|node| node.server.clone())
     }
 
+    /// Returns the node at an address, and adds it if it is new.
     fn node(&mut self, address: &Host, cluster: &Cluster) -> Arc<Server> {
         let node = self.nodes.entry(address.clone()).or_insert_with(|| {
             let target = Target::Server(Arc::new(address.with_settings(&cluster.template)));

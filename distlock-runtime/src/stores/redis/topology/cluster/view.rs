@@ -1,4 +1,15 @@
-//! What the nodes of a cluster say about it, and what follows from that. Pure: no clock, no I/O.
+//! Parses what the nodes of a cluster report, and merges it into a slot map. Pure: no clock, no
+//! I/O.
+//!
+//! A [`View`] is one node's report, with a [`Claim`] for each primary. Views may disagree: an old
+//! primary that comes back, or one behind a partition, doesn't know of later failovers. Each
+//! failover raises the epoch of the new owner, so [`SlotMap::merge`] decides each slot like this:
+//!
+//! 1. The claim with the highest epoch wins, even if only one view has it.
+//! 2. That claim replaces a cached owner with a higher epoch only if a majority of the nodes has
+//!    reported. So a stale minority can't revive an old owner, but a cluster that was set up anew
+//!    with lower epochs is accepted.
+//! 3. A slot that no view claims keeps its owner.
 
 use std::collections::{BTreeSet, HashMap};
 use std::sync::Arc;
@@ -9,32 +20,35 @@ use crate::stores::net::url::Host;
 use crate::stores::redis::protocol::address::{elements, text};
 use crate::stores::redis::topology::part::SLOTS;
 
-/// What one node says.
+/// One node's report about the cluster.
 #[derive(Clone, Default)]
 pub(super) struct View {
+    /// The primaries that own slots.
     pub(super) claims: Vec<Claim>,
-    /// All nodes that it knows, also those without slots.
+    /// All nodes that the reporting node knows, including those without slots.
     pub(super) nodes: Vec<Host>,
-    /// Their ids.
+    /// The ids of `nodes`.
     ids: BTreeSet<String>,
 }
 
-/// The slots that a node has, as another node says.
+/// The slots that one primary owns, according to a view.
 #[derive(Clone)]
 pub(super) struct Claim {
     pub(super) address: Host,
-    /// Each failover and each slot that is moved raises it. If two nodes claim a slot, the one with
-    /// the higher epoch has it.
+    /// The primary's config epoch, which failovers and migrations raise. Of two claims to a slot,
+    /// the one with the higher epoch wins.
     pub(super) epoch: u64,
     /// Ranges, each with its first and its last slot.
     pub(super) slots: Vec<(u16, u16)>,
 }
 
 impl View {
-    /// Reads the answers of the node at `asked`. `CLUSTER NODES` answers with a line for each node:
-    /// its id, its address, its flags, the id of its primary, two times of the last contact, its
-    /// epoch, the state of its link, and its slots. `CLUSTER SLOTS` has the addresses that nodes
-    /// want others to use (`cluster-preferred-endpoint-type`).
+    /// Parses the replies of the node at `asked`, and skips malformed lines.
+    ///
+    /// `text` is the reply to `CLUSTER NODES`, with a line for each node: its id, its address, its
+    /// flags, the id of its primary, two times of the last contact, its epoch, the state of its
+    /// link, and its slots. `slots` is the reply to `CLUSTER SLOTS`, with the addresses that
+    /// clients should use (`cluster-preferred-endpoint-type`).
     pub(super) fn read(text: &str, slots: &Value, asked: &Host) -> View {
         let mut view = View::default();
         let preferred = endpoints(slots);
@@ -57,8 +71,8 @@ impl View {
             }
             view.nodes.push(address.clone());
             view.ids.insert((*id).to_owned());
-            // Brackets mark a slot that is being moved. The answers to commands about it say where
-            // to ask.
+            // Skip the markers of migrating slots, which are in brackets. `ASK` replies route the
+            // commands for those.
             let slots: Vec<_> = slots
                 .iter()
                 .filter(|slot| !slot.starts_with('['))
@@ -76,14 +90,14 @@ impl View {
     }
 }
 
-/// Reads the address in `ip:port@bus-port[,name]`.
+/// Parses the address in `ip:port@bus-port[,name]`.
 fn address(at: &str) -> Option<Host> {
     Host::parse(at.split(['@', ',']).next()?)
 }
 
-/// The addresses in the answer to `CLUSTER SLOTS`, by the ids of the nodes. Each part of the answer
-/// has a first and a last slot, and then nodes with address, port and id. If an address is missing,
-/// it is the one that was asked.
+/// Returns the addresses in the reply to `CLUSTER SLOTS`, by node id. Each element of the reply has
+/// a first and a last slot, and then nodes with host, port and id. An empty host stands for that of
+/// the reporting node.
 fn endpoints(slots: &Value) -> HashMap<String, Host> {
     let mut endpoints = HashMap::new();
     for node in elements(slots)
@@ -105,15 +119,15 @@ fn endpoints(slots: &Value) -> HashMap<String, Host> {
     endpoints
 }
 
-/// Keeps the views that are about our cluster. A node may have joined another cluster, or a node of
-/// another cluster may have its address now. Such a node knows hardly any of the nodes in `known`.
-/// If `known` is empty, our cluster is the one that most views are about.
+/// Keeps the views that describe our cluster: those that know more than half of the ids in `known`.
+/// A node may have joined another cluster, or a node of another cluster may have taken its address.
+/// If `known` is empty, our cluster is the one that most views describe.
 pub(super) fn of_one_cluster(views: Vec<View>, known: &BTreeSet<String>) -> Vec<View> {
     let is_of =
         |view: &View, ids: &BTreeSet<String>| view.ids.intersection(ids).count() * 2 > ids.len();
     let ids = if known.is_empty() {
         let support = |view: &&View| views.iter().filter(|other| is_of(other, &view.ids)).count();
-        // If several have as many, the first one counts.
+        // `max_by_key` returns the last maximum, so reverse to let the first view win a tie.
         views
             .iter()
             .rev()
@@ -126,7 +140,7 @@ pub(super) fn of_one_cluster(views: Vec<View>, known: &BTreeSet<String>) -> Vec<
     views.into_iter().filter(|view| is_of(view, &ids)).collect()
 }
 
-/// The ids of all nodes in some views.
+/// Returns the ids of all nodes in the views.
 pub(super) fn ids_of(views: &[View]) -> BTreeSet<String> {
     views
         .iter()
@@ -134,6 +148,7 @@ pub(super) fn ids_of(views: &[View]) -> BTreeSet<String> {
         .collect()
 }
 
+/// Parses `first-last`, or a single slot.
 fn range(text: &str) -> Option<(u16, u16)> {
     let (first, last) = text.split_once('-').unwrap_or((text, text));
     let first = first.parse().ok()?;
@@ -141,11 +156,12 @@ fn range(text: &str) -> Option<(u16, u16)> {
     (first <= last && last < SLOTS).then_some((first, last))
 }
 
-/// The node of each slot, as far as it is known.
+/// The owner of each slot, where it is known.
 pub(super) struct SlotMap {
     owners: Vec<Option<Owner>>,
 }
 
+/// The owner of a slot, with the epoch of its claim.
 #[derive(Clone)]
 struct Owner {
     address: Arc<Host>,
@@ -168,7 +184,7 @@ impl SlotMap {
             .map(|owner| &*owner.address)
     }
 
-    /// All nodes that have slots.
+    /// Returns all nodes that own slots, without duplicates.
     pub(super) fn owners(&self) -> Vec<&Host> {
         let mut owners: Vec<&Host> = Vec::new();
         for owner in self.owners.iter().flatten() {
@@ -180,7 +196,7 @@ impl SlotMap {
         owners
     }
 
-    /// Notes what a node has said of one slot.
+    /// Records a `MOVED` reply. The reply has no epoch, so the slot keeps its old one.
     pub(super) fn move_slot(&mut self, slot: u16, address: &Host) {
         if let Some(owner) = self.owners.get_mut(usize::from(slot)) {
             let epoch = owner.as_ref().map_or(0, |owner| owner.epoch);
@@ -191,10 +207,7 @@ impl SlotMap {
         }
     }
 
-    /// Takes in what nodes have said at about the same time. For each slot the latest epoch counts,
-    /// even if a single node names it. An old primary that comes back, or one that is cut off,
-    /// doesn't know what came after it. So an epoch that is earlier than the known one counts only
-    /// if more than half of the nodes speak. The cluster may have been set up again.
+    /// Merges views from about the same time, by the rules at the top of this file.
     pub(super) fn merge(&mut self, views: &[View]) {
         let mut latest: Vec<Option<Owner>> = vec![None; usize::from(SLOTS)];
         for claim in views.iter().flat_map(|view| &view.claims) {

@@ -1,4 +1,7 @@
-//! One of several independent servers, and whether it has a vote.
+//! One server of a Redlock, and its health.
+//!
+//! The health decides whether a round sends to the server at once or defers it, and when a failure
+//! is logged. It never changes the size of the quorum.
 
 use std::fmt;
 use std::sync::Arc;
@@ -15,35 +18,35 @@ use crate::stores::Result;
 
 use crate::sync::Mutex;
 
-/// For how long a server may owe an answer. After that, it is asked only if the others can't
-/// decide.
+/// The time without a reply, while requests are in flight, after which a server is deferred. It
+/// then gets requests only if the others can't decide.
 const MAX_SILENCE: Duration = Duration::from_millis(50);
-/// For how long a server may fail before that is logged. An idle connection that was closed isn't
-/// worth a message.
+/// The time that a server may fail before that is logged. A closed idle connection isn't worth a
+/// message.
 const GRACE: Duration = Duration::from_secs(1);
 
 /// One of the servers.
 pub(super) struct Node {
     pub(super) server: Server,
-    /// Its place among the servers.
+    /// The server's index in the Redlock.
     pub(super) index: usize,
-    /// Each runtime has its own. A runtime that is blocked hears no answers, which says nothing
+    /// The requests in flight, by runtime. A blocked runtime reads no replies, which says nothing
     /// about the server.
     pending: Mutex<Vec<Pending>>,
-    /// When the server began to fail, in nanoseconds. 0 if it works.
+    /// The time at which the server began to fail, in nanoseconds. 0 while it works.
     fails_since: AtomicU64,
-    /// Whether it was logged that the server has no vote.
+    /// Whether the current failure has been logged.
     logged: AtomicBool,
 }
 
-/// The requests of one runtime that have had no answer yet.
+/// The requests in flight on one runtime.
 struct Pending {
     runtime: Option<Id>,
-    /// How many requests.
+    /// The number of requests.
     open: usize,
-    /// When the server last answered, or when the first of these requests was sent.
+    /// The time of the last reply, or of the first request if there has been none.
     last_reply: Time,
-    /// When all of them are over, unless nobody polls them.
+    /// The latest deadline of the requests. Requests that outlast it aren't being polled.
     until: Time,
 }
 
@@ -58,8 +61,8 @@ impl Node {
         }
     }
 
-    /// Whether the server can probably answer at once. If there is no connection, this begins to
-    /// open one, so that a server that comes back is found.
+    /// Returns `true` if the server is connected and responsive. If there is no connection, starts
+    /// to open one in the background, so that a server that comes back is found.
     pub(super) fn is_ready(&self) -> bool {
         if self.server.pool.is_ready() {
             let silent = self.is_silent();
@@ -75,7 +78,8 @@ impl Node {
         false
     }
 
-    /// Requests to a frozen server would pile up until they time out.
+    /// Returns `true` if this runtime has requests in flight, and no reply for [`MAX_SILENCE`].
+    /// Further requests to a frozen server would pile up until they time out.
     fn is_silent(&self) -> bool {
         let pending = self.pending.lock();
         if pending.is_empty() {
@@ -91,7 +95,7 @@ impl Node {
             .any(|pending| pending.runtime == runtime && silent(pending))
     }
 
-    /// Counts a request until the result is dropped. The request is over after `timeout`.
+    /// Counts a request with this timeout as in flight, until the guard is dropped.
     pub(super) fn track(self: &Arc<Self>, timeout: Duration) -> InFlight {
         let now = Time::now();
         let runtime = runtime();
@@ -118,7 +122,7 @@ impl Node {
         }
     }
 
-    /// Notes that the server has failed. If that goes on for a while, it is logged.
+    /// Records a failure, and logs it once the server has been failing for [`GRACE`].
     pub(super) fn failed(&self, why: &StoreError) {
         let now = Time::now();
         let since = self.fails_since.compare_exchange(
@@ -132,7 +136,7 @@ impl Node {
         }
     }
 
-    /// Logs that the server has no vote, once.
+    /// Logs that the server is failing, once until it recovers.
     pub(super) fn log_failure(&self, error: &StoreError) {
         if !self.logged.swap(true, Ordering::Relaxed) {
             let _ = self.fails_since.compare_exchange(
@@ -151,7 +155,7 @@ impl Node {
         }
     }
 
-    /// Notes that the server works.
+    /// Records a success, and logs the recovery if the failure was logged.
     pub(super) fn succeeded(&self) {
         if self.fails_since.load(Ordering::Relaxed) != 0 {
             self.fails_since.store(0, Ordering::Relaxed);
@@ -173,14 +177,14 @@ impl fmt::Debug for Node {
     }
 }
 
-/// A request that may have no answer yet.
+/// A guard for a request in flight to one server.
 pub(super) struct InFlight {
     node: Arc<Node>,
     runtime: Option<Id>,
 }
 
 impl InFlight {
-    /// Notes the answer.
+    /// Records the outcome of the request in the server's health.
     pub(super) fn finish<T>(&self, answer: &Result<T>) {
         match answer {
             // If a key holds something that is no lock, that isn't the server's fault.

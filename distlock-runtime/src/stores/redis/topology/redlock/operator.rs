@@ -1,4 +1,4 @@
-//! What an operator asks of all servers.
+//! Reads the status of a lock across all servers, and revokes it.
 
 use futures_util::StreamExt;
 use futures_util::stream::FuturesUnordered;
@@ -10,8 +10,8 @@ use crate::stores::Result;
 use crate::stores::redis::protocol::scripts::{STATUS, Script};
 
 impl Redlock {
-    /// Runs `STATUS` or `REVOKE` on all servers. A majority must answer: then a revoked holder
-    /// can't renew on one.
+    /// Runs `STATUS` or `REVOKE` on all servers. A majority must reply, so that a revoked holder
+    /// has no majority left to renew on.
     pub(super) async fn inspect(
         &self,
         script: &'static Script,
@@ -23,6 +23,7 @@ impl Redlock {
         }
         let mut count = self.votes();
         let mut copies = Vec::new();
+        // The number of servers that have failed or not replied yet.
         let mut unknown = self.nodes.len();
         while let Some((node, answer)) = answers.next().await {
             match answer {
@@ -33,7 +34,8 @@ impl Redlock {
                 }
                 Err(error) => count.add(node, Err(error)),
             }
-            // A look needn't wait for a server that can't change the outcome.
+            // `STATUS` needn't wait for servers that can't change the outcome. `REVOKE` waits for
+            // all.
             let is_certain =
                 self.holder(&copies, 0).is_some() || self.holder(&copies, unknown).is_none();
             if std::ptr::eq(script, &raw const STATUS)
@@ -52,8 +54,8 @@ impl Redlock {
         })
     }
 
-    /// The holder with the most copies, if these make a majority with the servers that are
-    /// `unknown`.
+    /// Returns the holder with the most copies, if these would be a majority together with
+    /// `unknown` further servers.
     fn holder(&self, copies: &[Holder], unknown: usize) -> Option<Holder> {
         let of = |one: &Holder| -> Vec<_> {
             copies

@@ -1,8 +1,26 @@
-//! Where the values of a lock may stand.
+//! Tracks on which servers the values of a lock may exist.
 //!
-//! Each attempt to acquire a lock has a value of its own. An attempt that failed is taken back
-//! while the next one goes on, and a release that arrives late must not free what the next one has
-//! set.
+//! Each attempt to acquire a lock has its own [`LockValue`]: `<token>`, then `<token>.2`, and so
+//! on. A failed attempt is rolled back while the next one runs. With distinct values, a late
+//! release can't delete what the next attempt has set.
+//!
+//! # Data
+//!
+//! [`Placements`] maps a lock to the values of its attempts. Each value has a [`CopyState`] for
+//! each server.
+//!
+//! # Invariants
+//!
+//! - `may_exist` errs on the safe side. It is set before a `SET` is sent, and cleared only when a
+//!   reply proves that the value is absent and that no `SET` can still arrive.
+//! - No `SET` begins once a value is closed. A release closes the value before it reads
+//!   `may_exist`. So either the release sees the server, or the `SET` is not sent.
+//! - A value has one `SET` at a time on a server, or two if the first was resent after a closed
+//!   connection. So a deletion proves absence, and after a resend the second deletion does.
+//! - A request that finds nothing proves absence only if no `SET` overlapped with it. See
+//!   [`Probe`].
+//!
+//! A lock is settled when none of its values may exist anywhere. It is then forgotten.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -12,61 +30,57 @@ use crate::store::Lock;
 use crate::stores::expiring_map::ExpiringMap;
 use crate::sync::Mutex;
 
-/// The locks of which values may stand on some server.
+/// The locks whose values may exist on some server.
 pub(super) struct Placements {
     locks: ExpiringMap<Placement>,
     servers: usize,
 }
 
-/// The attempts for one lock.
+/// The values of one lock, oldest first.
 #[derive(Default)]
 struct Placement {
     values: Vec<Arc<LockValue>>,
-    /// How many attempts there were.
+    /// The number of attempts so far.
     count: u32,
 }
 
-/// An attempt to acquire a lock: its value, and where that may stand.
-///
-/// Only one request at a time sets the value on a server, unless it is repeated because its
-/// connection was closed. And none does once the value is being taken back. So when it was deleted
-/// on a server, nothing can set it there again.
+/// The value of one attempt to acquire a lock, and its state on each server.
 #[derive(Default)]
 pub(super) struct LockValue {
     /// The token in the value: that of the lock, with a number behind it from the second attempt
     /// on.
     pub(super) token: String,
+    /// The time in the value, in milliseconds since 1970.
     pub(super) asked_at: u64,
-    /// Whether a server has said so.
+    /// Whether any server has reported the value as revoked.
     revoked: AtomicBool,
-    /// One for each server.
+    /// The state on each server, by its index.
     copies: Mutex<Vec<CopyState>>,
-    /// Whether nobody may set the value any more.
+    /// Whether the value is being released or rolled back, so that no `SET` may begin.
     closed: AtomicBool,
-    /// Whether the attempt has brought the lock.
+    /// Whether the attempt has acquired the lock.
     granted: AtomicBool,
 }
 
-/// What is known about a value on one server.
+/// Our knowledge about a value on one server.
 #[derive(Clone, Default)]
 struct CopyState {
-    /// The value is there, or may get there.
+    /// Whether the value is on the server, or may still get there.
     may_exist: bool,
-    /// The request to set it has had no answer.
+    /// Whether a `SET` has had no reply.
     in_flight: bool,
-    /// Two requests were sent, because the connection of the first was closed. One of them had no
-    /// answer.
+    /// Whether a `SET` was resent after a closed connection, so that the first may still arrive.
     resent: bool,
-    /// How often the value was sent.
+    /// The number of `SET`s begun, without resends. A [`Probe`] uses it as a version.
     sets: u64,
 }
 
-/// A request that looks for a value. It may overtake any request to set the value that is in flight
-/// at the same time.
+/// A snapshot from before a request that may find the value absent. That request may overtake a
+/// concurrent `SET`, so its reply counts only if no `SET` was in flight or has begun since.
 pub(super) struct Probe<'a> {
     value: &'a LockValue,
     server: usize,
-    /// [`Vote::sets`] when the probe began, unless a request was in flight then.
+    /// [`CopyState::sets`] when the probe began. `None` if a `SET` was in flight then.
     sets: Option<u64>,
 }
 
@@ -78,8 +92,8 @@ impl Placements {
         }
     }
 
-    /// Begins an attempt. Returns it with the earlier attempts, whose values may still stand
-    /// somewhere.
+    /// Begins an attempt, and closes all earlier ones. Returns the new value, and the earlier
+    /// values that may still exist somewhere.
     pub(super) fn begin(&self, lock: &Lock<'_>) -> (Arc<LockValue>, Vec<Arc<LockValue>>) {
         self.locks.change(lock, |placement| {
             let placement = placement.get_or_insert_default();
@@ -99,8 +113,8 @@ impl Placements {
         })
     }
 
-    /// All attempts for a lock. If none is known, there is one whose value may stand on all
-    /// servers: the lock may be another store's.
+    /// Returns all values of a lock. An unknown lock may have been acquired through another store,
+    /// so it gets one granted value that may exist on all servers.
     fn of(&self, lock: &Lock<'_>) -> Vec<Arc<LockValue>> {
         self.locks.change(lock, |placement| {
             let unknown = || {
@@ -118,7 +132,7 @@ impl Placements {
         })
     }
 
-    /// Ends all attempts for a lock. Returns those whose values may still stand somewhere.
+    /// Closes all values of a lock. Returns those that may still exist somewhere.
     pub(super) fn close(&self, lock: &Lock<'_>) -> Vec<Arc<LockValue>> {
         let mut values = self.of(lock);
         for value in &values {
@@ -128,8 +142,8 @@ impl Placements {
         values
     }
 
-    /// The attempts by which a lock may be held. These are two while a lock that is held is
-    /// acquired again.
+    /// Returns the values by which a lock may be held: the granted ones, and the latest. These
+    /// differ while a held lock is acquired again.
     pub(super) fn holding(&self, lock: &Lock<'_>) -> Vec<Arc<LockValue>> {
         let mut values = self.of(lock);
         let last = values.last().cloned();
@@ -140,7 +154,7 @@ impl Placements {
         values
     }
 
-    /// Whether no value of a lock is left anywhere. Then the lock is forgotten.
+    /// Returns `true` if no value of the lock may exist anywhere, and then forgets the lock.
     pub(super) fn is_settled(&self, lock: &Lock<'_>) -> bool {
         self.locks.change(lock, |placement| {
             if let Some(Placement { values, .. }) = placement
@@ -163,6 +177,7 @@ impl LockValue {
         }
     }
 
+    /// Calls `change` with the state on one server, under the mutex.
     fn with<T: Default>(&self, server: usize, change: impl FnOnce(&mut CopyState) -> T) -> T {
         self.copies
             .lock()
@@ -171,12 +186,12 @@ impl LockValue {
             .unwrap_or_default()
     }
 
-    /// Notes that a request to set the value is about to be sent. Not if the value is being taken
-    /// back: whoever does that closes the attempt before looking where the value may stand. So
-    /// either this server is seen then, or the request isn't sent.
+    /// Records that a `SET` is about to be sent. Returns `false` if the value is closed.
     #[must_use = "nothing may be sent if this says no"]
     pub(super) fn begin_set(&self, server: usize) -> bool {
         self.with(server, |copy| {
+            // Check under the mutex. A release that closes the value after this check reads
+            // `may_exist` under the same mutex, and so sees this server.
             let open = !self.closed.load(Ordering::SeqCst);
             if open {
                 copy.may_exist = true;
@@ -187,7 +202,7 @@ impl LockValue {
         })
     }
 
-    /// Notes that the request is about to be sent once more. Not if the value is being taken back.
+    /// Records that the `SET` is about to be resent. Returns `false` if the value is closed.
     #[must_use = "nothing may be sent if this says no"]
     pub(super) fn begin_resend(&self, server: usize) -> bool {
         self.with(server, |copy| {
@@ -196,16 +211,17 @@ impl LockValue {
         })
     }
 
-    /// From now on, nobody begins to set the value anywhere.
+    /// Prevents any further `SET` of the value.
     pub(super) fn close(&self) {
         self.closed.store(true, Ordering::SeqCst);
     }
 
-    /// The attempt has brought the lock.
+    /// Records that the attempt has acquired the lock.
     pub(super) fn grant(&self) {
         self.granted.store(true, Ordering::SeqCst);
     }
 
+    /// Records that a server has reported the value as revoked.
     pub(super) fn revoke(&self) {
         self.revoked.store(true, Ordering::SeqCst);
     }
@@ -214,18 +230,18 @@ impl LockValue {
         self.revoked.load(Ordering::SeqCst)
     }
 
-    /// The server has set the value.
+    /// Records that the server has set the value. After a resend, the first `SET` stays in flight.
     pub(super) fn was_set(&self, server: usize) {
         self.with(server, |copy| copy.in_flight &= copy.resent);
     }
 
-    /// The value doesn't stand on the server, and nothing will set it there. If two requests were
-    /// sent, this is certain of one of them.
+    /// Records that one `SET` has left nothing on the server: it was refused or not sent, or its
+    /// value was deleted.
     pub(super) fn mark_absent(&self, server: usize) {
         self.with(server, CopyState::mark_absent);
     }
 
-    /// Call this before sending a request that may find the value absent.
+    /// Takes a snapshot. Call this before sending a request that may find the value absent.
     pub(super) fn probe(&self, server: usize) -> Probe<'_> {
         Probe {
             value: self,
@@ -238,18 +254,20 @@ impl LockValue {
         self.with(server, |copy| copy.may_exist)
     }
 
-    /// Whether the lock is held by this attempt, and certainly doesn't stand on the server.
+    /// Returns `true` if the lock is held by this value, and the server certainly doesn't have it.
     pub(super) fn lacks(&self, server: usize) -> bool {
         let is_held = self.granted.load(Ordering::SeqCst) && !self.closed.load(Ordering::SeqCst);
         is_held && !self.may_exist(server)
     }
 
+    /// Returns `true` if no server can have the value.
     fn is_absent(&self) -> bool {
         !self.copies.lock().iter().any(|copy| copy.may_exist)
     }
 }
 
 impl Probe<'_> {
+    /// Records that the request didn't find the value. Has no effect if a `SET` overlapped with it.
     pub(super) fn found_nothing(self) {
         self.value.with(self.server, |copy| {
             if self.sets == Some(copy.sets) {
@@ -261,6 +279,7 @@ impl Probe<'_> {
 
 impl CopyState {
     fn mark_absent(&mut self) {
+        // After a resend, this accounts for only one of the two `SET`s.
         if !std::mem::take(&mut self.resent) {
             self.may_exist = false;
             self.in_flight = false;

@@ -1,4 +1,12 @@
-//! Counts the answers of the servers. Pure: no clock, no I/O.
+//! Counts the replies of the servers. Pure: no clock, no I/O.
+//!
+//! A quorum is more than half of all configured servers. Each server says yes, says no, or fails. A
+//! failure counts toward neither side, because the request may have run. So there are two tests:
+//!
+//! - [`Votes::verdict`] is `No` as soon as refusals and failures together rule out a quorum. That
+//!   ends an acquisition.
+//! - [`Votes::is_decided`] ignores failures. So a renewal or a release reports a lock as lost only
+//!   if enough servers have said so, and reports an error otherwise.
 
 use std::collections::BTreeSet;
 use std::fmt;
@@ -8,7 +16,7 @@ use crate::store::{Acquired, Refusal, StoreError};
 use crate::stores::Result;
 use crate::stores::wait::waiters::Reply;
 
-/// What the majority of the servers says, as far as it is known.
+/// Whether a quorum has said yes, no longer can, or still might.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Verdict {
     Open,
@@ -16,9 +24,10 @@ pub(super) enum Verdict {
     No,
 }
 
-/// The answers of the servers to one question.
+/// The replies of the servers to one request.
 #[derive(Default)]
 pub(super) struct Votes {
+    /// The number of all servers.
     nodes: usize,
     yes: usize,
     no: usize,
@@ -40,6 +49,7 @@ impl Votes {
         self.nodes / 2 + 1
     }
 
+    /// Counts the reply of the server with the index `node`.
     pub(super) fn add(&mut self, node: usize, answer: Result<bool>) {
         match answer {
             Ok(true) => self.yes += 1,
@@ -53,12 +63,12 @@ impl Votes {
         self.no + self.foreign.len()
     }
 
-    /// Whether the servers without these are too few for a majority.
+    /// Returns `true` if the other servers are too few for a quorum without this many `nodes`.
     fn blocks_quorum(&self, nodes: usize) -> bool {
         nodes > self.nodes - self.quorum()
     }
 
-    /// Counts a server that was not asked, because it was away.
+    /// Counts a deferred server, which got no request, as failed.
     pub(super) fn not_asked(&mut self, node: usize) {
         self.failed.push((
             node,
@@ -66,6 +76,7 @@ impl Votes {
         ));
     }
 
+    /// Returns whether a quorum has said yes, or still can. Failures count against it.
     pub(super) fn verdict(&self) -> Verdict {
         if self.yes >= self.quorum() {
             Verdict::Yes
@@ -76,13 +87,12 @@ impl Votes {
         }
     }
 
-    /// Whether more answers would change nothing, because a majority says yes, or none can any
-    /// more. If that is only because servers failed, it is no decision.
+    /// Returns `true` if a quorum has said yes, or if the noes alone rule one out.
     pub(super) fn is_decided(&self) -> bool {
         self.yes >= self.quorum() || self.blocks_quorum(self.against())
     }
 
-    /// What the majority says, or why that can't be known.
+    /// Returns the decision, or an error if there is none.
     pub(super) fn outcome(self, nodes: &[impl fmt::Debug]) -> Result<bool> {
         if self.is_decided() {
             Ok(self.yes >= self.quorum())
@@ -91,8 +101,8 @@ impl Votes {
         }
     }
 
-    /// Why it can't be known. The error is permanent only if permanent failures alone rule out a
-    /// majority.
+    /// Returns the error for a missing quorum, with each server's reason. It is permanent only if
+    /// permanent failures and foreign values alone rule out a quorum.
     pub(super) fn unanswered(&self, nodes: &[impl fmt::Debug]) -> StoreError {
         let mut reasons = Vec::new();
         if self.no > 0 {
@@ -129,12 +139,12 @@ impl Votes {
     }
 }
 
-/// The answers of the servers to an attempt to acquire.
+/// The replies of the servers to an acquisition.
 pub(super) struct AcquireVotes {
     pub(super) count: Votes,
-    /// The fencing tokens that servers have handed out.
+    /// The fencing tokens that servers have issued.
     pub(super) minted: BTreeSet<FencingToken>,
-    /// Who holds one of the locks on some server.
+    /// The refusal with the shortest remaining ttl.
     refusal: Option<Refusal>,
 }
 
@@ -147,7 +157,7 @@ impl AcquireVotes {
         }
     }
 
-    /// Counts the answer of a server.
+    /// Counts the reply of the server with the index `node`.
     pub(super) fn add(&mut self, node: usize, answer: Result<Reply>) {
         let answer = match answer {
             Ok(Reply::Granted(grant)) => {
@@ -167,21 +177,21 @@ impl AcquireVotes {
                 }
                 Ok(false)
             }
-            // Nobody has asked for a result: `check` refuses such a call.
+            // This doesn't happen: `check` rejects idempotent calls.
             Ok(Reply::Done(_)) => Ok(false),
             Err(error) => Err(error),
         };
         self.count.add(node, answer);
     }
 
-    /// Whether to ask the servers that would take their time, too. Not if somebody else has a vote.
-    /// Then it is better to give back soon what was granted.
+    /// Returns `true` if the deferred servers are worth waiting for. They aren't once a server has
+    /// refused the lock: then it is better to roll back quickly, so that the other caller can win.
     pub(super) fn wants_more(&self) -> bool {
         self.count.verdict() == Verdict::Open && self.count.no == 0
     }
 
-    /// Why the locks were not granted. Somebody else holds one, unless too many servers failed for
-    /// that. If a key holds something else on a few servers, that keeps nobody from the lock.
+    /// Returns the outcome of a failed acquisition: a refusal, unless failures alone rule out a
+    /// quorum. A foreign value is the error only if it is on too many servers for a quorum.
     pub(super) fn refusal(mut self, nodes: &[impl fmt::Debug]) -> Result<Acquired> {
         if self.count.blocks_quorum(self.count.foreign.len())
             && let Some((_, foreign)) = self.count.foreign.pop()
@@ -196,9 +206,9 @@ impl AcquireVotes {
     }
 }
 
-/// The answers of the servers about several locks.
+/// The votes for each lock of a request for several locks.
 pub(super) struct Tally {
-    /// Nothing for a lock that is decided.
+    /// The votes by lock. `None` once the lock is decided.
     counts: Vec<Option<Votes>>,
 }
 
@@ -209,8 +219,8 @@ impl Tally {
         }
     }
 
-    /// Counts the answers of a server, one for each lock. Returns the locks that are decided by
-    /// them, each once.
+    /// Counts a server's replies, one for each lock. Returns the index and the decision of each
+    /// lock that these replies decide.
     pub(super) fn add(&mut self, node: usize, answers: Vec<Result<bool>>) -> Vec<(usize, bool)> {
         let mut decided = Vec::new();
         for (index, (slot, answer)) in self.counts.iter_mut().zip(answers).enumerate() {
@@ -224,12 +234,12 @@ impl Tally {
         decided
     }
 
-    /// Whether all locks are decided.
+    /// Returns `true` if all locks are decided.
     pub(super) fn is_over(&self) -> bool {
         self.counts.iter().all(Option::is_none)
     }
 
-    /// Why the other locks can't be decided.
+    /// Returns the index and the error of each undecided lock.
     pub(super) fn rest(
         self,
         nodes: &[impl fmt::Debug],

@@ -1,4 +1,4 @@
-//! What servers are asked about a lock.
+//! The owned form of a lock, for requests that may outlive their call.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -8,20 +8,21 @@ use crate::clock::Time;
 use crate::store::Lock;
 use crate::stores::Result;
 
-/// A request about one value of a lock. It outlives the call, because servers may answer after a
-/// majority has.
+/// A request about one value of a lock. It owns its data, because a slow server may reply after the
+/// call has returned with a majority.
 pub(super) struct Request {
-    /// The place of the lock among those that the caller asks for.
+    /// The index of the lock among the caller's locks.
     pub(super) index: usize,
     key: String,
     owner: String,
     ttl: Duration,
+    /// The timeout for one server.
     pub(super) timeout: Duration,
-    /// When the time of the call is over.
+    /// The deadline of the whole call.
     until: Time,
     fenced: bool,
     pub(super) value: Arc<LockValue>,
-    /// For an acquisition, the earlier attempts whose values may still stand somewhere.
+    /// For an acquisition, the values of earlier attempts that may still exist somewhere.
     pub(super) earlier: Vec<Arc<LockValue>>,
 }
 
@@ -42,8 +43,8 @@ impl Request {
 
     /// Begins an attempt for each lock.
     ///
-    /// One server has a small part of the ttl for its answer. A frozen server must not use up the
-    /// lease.
+    /// A server gets at most a tenth of the ttl, or 50 ms if that is more, so that a frozen server
+    /// doesn't use up the lease.
     pub(super) fn begin(placements: &Placements, locks: &[Lock<'_>]) -> Arc<[Request]> {
         let of_one = |(index, lock): (usize, &Lock<'_>)| {
             let timeout = lock
@@ -59,7 +60,7 @@ impl Request {
         locks.iter().enumerate().map(of_one).collect()
     }
 
-    /// Requests about locks that were acquired, for those attempts of each that `attempts` returns.
+    /// Returns a request for each value that `values` selects for each of the locks.
     pub(super) fn about(
         locks: &[Lock<'_>],
         values: impl Fn(&Lock<'_>) -> Vec<Arc<LockValue>>,
@@ -72,7 +73,7 @@ impl Request {
         locks.iter().enumerate().flat_map(of_one).collect()
     }
 
-    /// The lock as the server sees it, with what is left of its time.
+    /// Returns the lock to send, with this value's token and the remaining timeout.
     pub(super) fn lock(&self) -> Lock<'_> {
         Lock {
             owner: &self.owner,
@@ -84,20 +85,20 @@ impl Request {
     }
 }
 
-/// The locks of several requests.
+/// Returns the locks to send for several requests.
 pub(super) fn locks_of(requests: &[Request]) -> Vec<Lock<'_>> {
     requests.iter().map(Request::lock).collect()
 }
 
-/// How long the requests may take.
+/// Returns the timeout for one server, from the first request.
 pub(super) fn timeout_of(requests: &[Request]) -> Duration {
     requests
         .first()
         .map_or(Duration::ZERO, |request| request.timeout)
 }
 
-/// Makes one answer for each lock of the answers about its values. A lock is held if one of its
-/// values is.
+/// Reduces one server's replies per value to a reply per lock. A lock is held if any of its values
+/// is. Otherwise an error takes precedence over "not held".
 pub(super) fn by_lock(
     locks: usize,
     requests: &[Request],

@@ -1,4 +1,7 @@
-//! Asks all servers at once, and returns their answers as they come.
+//! Sends a request to several servers concurrently, and yields the replies as they arrive.
+//!
+//! A server that is disconnected or silent can be deferred: it gets the request only if the others
+//! can't decide. So a dead server doesn't slow down each call.
 
 use std::sync::Arc;
 
@@ -10,17 +13,19 @@ use tokio::runtime::Handle;
 use super::node::Node;
 use crate::store::Boxed;
 
-/// A question to all servers.
+/// One request to several servers.
 ///
-/// The caller polls the requests itself, because a task for each of them would cost more than the
-/// rest of an acquire. When the round is dropped, a task waits for the missing answers, so that
-/// each of them is noted.
+/// The caller polls the requests itself, because a task for each would cost more than the rest of
+/// an acquisition. Dropping the round moves the unfinished requests to a task, so that their
+/// replies are still recorded.
 pub(super) struct Round<A, T: Send + 'static> {
+    /// Creates the request for a server. Its second argument says that the server is known to be
+    /// connected.
     ask: A,
-    /// Each answer comes with the place of its server. The futures are in boxes, because they are
-    /// large and are moved around.
+    /// The requests in flight, each with the index of its server. The futures are boxed, because
+    /// they are large and get moved.
     pending: FuturesUnordered<Boxed<'static, (usize, T)>>,
-    /// The servers that would keep the caller waiting. They are asked if the others can't decide.
+    /// The servers that have not been sent the request yet.
     pub(super) deferred: Vec<Arc<Node>>,
 }
 
@@ -29,8 +34,8 @@ where
     A: Fn(Arc<Node>, bool) -> F,
     F: Future<Output = T> + Send + 'static,
 {
-    /// Asks those of the `wanted` servers that can answer at once, or all of them if these are too
-    /// few for a majority.
+    /// Starts a round with the `wanted` servers that are ready, and defers the others. Defers none
+    /// if the ready servers are too few for a majority.
     pub(super) fn begin(
         nodes: &[Arc<Node>],
         wanted: impl Fn(&Node) -> bool,
@@ -54,7 +59,7 @@ where
         round
     }
 
-    /// Asks all `wanted` servers.
+    /// Starts a round with all `wanted` servers, ready or not.
     pub(super) fn with_all(
         nodes: &[Arc<Node>],
         wanted: impl Fn(&Node) -> bool,
@@ -69,7 +74,7 @@ where
         round
     }
 
-    /// Asks the servers that were deferred.
+    /// Starts the requests to the deferred servers.
     fn ask_deferred(&mut self) {
         for node in std::mem::take(&mut self.deferred) {
             self.ask_node(node, false);
@@ -83,12 +88,12 @@ where
         ));
     }
 
-    /// The next answer, with the place of its server. Once the others have answered, this asks the
-    /// servers that were deferred. Nothing when all have answered.
+    /// Returns the next reply with the index of its server, or `None` after the last. Once all
+    /// requests in flight have ended, turns to the deferred servers.
     ///
     /// # Cancel safety
     ///
-    /// No answer is lost if the future is dropped.
+    /// No reply is lost if the future is dropped.
     pub(super) async fn next(&mut self) -> Option<(usize, T)> {
         if !self.is_waiting() {
             self.ask_deferred();
@@ -96,20 +101,20 @@ where
         self.pending.next().await
     }
 
-    /// Whether a server that was asked still has to answer.
+    /// Returns `true` if a request is in flight.
     pub(super) fn is_waiting(&self) -> bool {
         !self.pending.is_empty()
     }
 
-    /// Takes in the answers that are there by now, and doesn't wait for others. They are noted, and
-    /// not returned.
+    /// Polls the requests without waiting, so that they record the replies that have arrived.
+    /// Discards their results.
     pub(super) fn drain_ready(&mut self) {
         while let Some(Some(_)) = self.pending.next().now_or_never() {}
     }
 
-    /// Sends the requests, and doesn't wait for the answers.
+    /// Polls the requests once to send them, and doesn't wait for the replies.
     pub(super) async fn send(&mut self) {
-        // If an answer is there already, it was noted.
+        // A result can be discarded, because the request has recorded its reply.
         poll_immediate(self.pending.next()).await;
     }
 }

@@ -1,5 +1,7 @@
-//! What one server is asked. Each answer is noted before it is returned, so that it also counts if
-//! nobody waits for it any more.
+//! The requests to one server of a Redlock.
+//!
+//! Each function records its reply in the `Node` and in the lock's values before it returns. So the
+//! reply also counts if the caller has stopped waiting.
 
 use std::sync::Arc;
 
@@ -19,6 +21,7 @@ use crate::stores::wait::waiters::Reply;
 
 type Requests = Arc<[Request]>;
 
+/// Connects to the server. A failure is logged at once.
 pub(super) async fn connect(node: Arc<Node>) -> Result<()> {
     let connected = node.server.connect().await;
     match &connected {
@@ -28,12 +31,12 @@ pub(super) async fn connect(node: Arc<Node>) -> Result<()> {
     connected
 }
 
-/// Acquires all locks, or none. If values of earlier attempts may stand on the server, the script
-/// replaces them.
+/// Acquires all locks, or none. If values of earlier attempts may exist on the server, the script
+/// replaces them. `ready` says that the server is connected already.
 pub(super) async fn acquire(node: Arc<Node>, requests: Requests, ready: bool) -> Result<Reply> {
     let index = node.index;
     let timeout = timeout_of(&requests);
-    // Connecting may take as long as a command.
+    // Limit connecting to the timeout of a command.
     if !ready && let Err(error) = node.server.pool.get(timeout).await {
         node.failed(&error);
         return Err(error);
@@ -56,7 +59,7 @@ pub(super) async fn acquire(node: Arc<Node>, requests: Requests, ready: bool) ->
         .server
         .acquire_unconfirmed(&locks, kind, &mut None)
         .await;
-    // If the connection turns out to be closed, the request is sent once more.
+    // The connection was closed. Resend once, unless the attempt has been rolled back meanwhile.
     if answer.as_ref().is_err_and(StoreError::is_interrupted)
         && Box::pin(node.server.pool.get(timeout)).await.is_ok()
         && begin_all(&requests, index, LockValue::begin_resend)
@@ -71,6 +74,7 @@ pub(super) async fn acquire(node: Arc<Node>, requests: Requests, ready: bool) ->
     for request in requests.iter() {
         record_set(&request.value, index, &answer);
     }
+    // The server has our value, so it has none of the earlier ones.
     if let Ok(Reply::Granted(_)) = answer {
         for probe in probes {
             probe.found_nothing();
@@ -79,8 +83,8 @@ pub(super) async fn acquire(node: Arc<Node>, requests: Requests, ready: bool) ->
     answer
 }
 
-/// Notes for all attempts that they are about to be sent. If one of them is over, none is sent:
-/// nobody would find what it sets.
+/// Calls `begin` for each value, and returns `true` if all may be sent. If one is closed, undoes
+/// the calls before it: nobody would release what the request sets.
 fn begin_all(requests: &[Request], index: usize, begin: fn(&LockValue, usize) -> bool) -> bool {
     for (done, request) in requests.iter().enumerate() {
         if !begin(&request.value, index) {
@@ -93,16 +97,17 @@ fn begin_all(requests: &[Request], index: usize, begin: fn(&LockValue, usize) ->
     true
 }
 
+/// Records the outcome of a request that sets a value.
 fn record_set(value: &LockValue, index: usize, answer: &Result<Reply>) {
     match answer {
         Ok(Reply::Granted(_)) => value.was_set(index),
+        // The request may still arrive, so it stays in flight.
         Err(error) if error.is_unanswered() => {}
         _ => value.mark_absent(index),
     }
 }
 
-/// Sets those of the locks that certainly don't stand on the server. Each is set if the server has
-/// no other holder.
+/// Sets each held lock that the server certainly lacks, unless the key has another holder there.
 pub(super) async fn set_missing(node: Arc<Node>, requests: Requests) {
     let set_one = async |request: &Request| {
         if !request.value.lacks(node.index) || !request.value.begin_set(node.index) {
@@ -136,7 +141,7 @@ pub(super) async fn mint(node: Arc<Node>, requests: Requests) -> Result<Option<F
     Ok(None)
 }
 
-/// Raises the last fencing tokens of all locks. Says whether the server accepts the token.
+/// Raises the last fencing tokens of all locks. Returns `true` if the server accepts the token.
 pub(super) async fn raise(
     node: Arc<Node>,
     requests: Requests,
@@ -148,8 +153,8 @@ pub(super) async fn raise(
     answer
 }
 
-/// Frees those values that may stand on the server. Says for each request whether its value was
-/// held there.
+/// Deletes the values that may exist on the server. Returns for each request whether the server had
+/// its value.
 pub(super) async fn release(node: Arc<Node>, requests: Requests) -> Vec<Result<bool>> {
     let call = node.track(timeout_of(&requests));
     let probes: Vec<_> = requests
@@ -170,6 +175,7 @@ pub(super) async fn release(node: Arc<Node>, requests: Requests) -> Vec<Result<b
         call.finish(&answer);
         match &answer {
             Ok(1) => request.value.mark_absent(node.index),
+            // Finding nothing proves less than a deletion: the release may have overtaken a `SET`.
             Ok(_) => probe.found_nothing(),
             Err(_) => {}
         }
@@ -178,8 +184,7 @@ pub(super) async fn release(node: Arc<Node>, requests: Requests) -> Vec<Result<b
     answers.collect()
 }
 
-/// Starts the leases of all values again. Says for each request whether the server still has its
-/// value.
+/// Renews all values. Returns for each request whether the server still has its value.
 pub(super) async fn renew(node: Arc<Node>, requests: Requests) -> Vec<Result<bool>> {
     let call = node.track(timeout_of(&requests));
     let probes: Vec<_> = requests

@@ -1,4 +1,4 @@
-//! What an operator asks of one server.
+//! Diagnoses servers for `Store::diagnose`.
 
 use std::borrow::Borrow;
 use std::time::Duration;
@@ -10,7 +10,8 @@ use crate::store::Finding;
 use crate::stores::redis::operations::diagnose::Replication;
 
 impl Server {
-    /// `is_one_of_a_quorum` says whether Redlock uses the server.
+    /// Returns the findings about this server. In a Redlock, an unreachable server is only a
+    /// warning.
     pub(crate) async fn findings(&self, in_redlock: bool, timeout: Duration) -> Vec<Finding> {
         let replication = if in_redlock {
             Replication::Quorum
@@ -29,6 +30,7 @@ impl Server {
         findings
     }
 
+    /// Diagnoses several servers concurrently, and labels each finding with its server.
     pub(crate) async fn findings_of_all(
         servers: &[impl Borrow<Server>],
         in_redlock: bool,

@@ -1,8 +1,8 @@
-//! The releases that the usual single command doesn't cover.
+//! The slow paths of a release: several locks, locks with waiters, and migrating slots.
 //!
-//! They are sent once more if the connection turns out to be closed: the server may have closed an
-//! idle one. From then on "not held" says nothing, because the first request may have released the
-//! lock.
+//! A release by `RELEASE` is retried once if the connection was closed, because the server may have
+//! closed an idle one. Only a retry that finds the lock replaces the error. "Not held" proves
+//! nothing then, because the first request may have released the lock.
 
 use super::Server;
 use crate::clock::Time;
@@ -12,8 +12,8 @@ use crate::stores::redis::protocol::scripts::{FREE, RELEASE};
 use crate::stores::redis::transport::connection::since;
 
 impl Server {
-    /// Releases a lock without a look at its queue, which may be on another node of the cluster for
-    /// a moment. Waiting callers find out when they ask again.
+    /// Releases a lock without touching its queue, which may be on another node during a migration.
+    /// Waiters notice the release at their next poll.
     pub(crate) async fn release_alone(&self, lock: &Lock<'_>) -> Result<Released> {
         self.connection(lock.timeout)
             .await?
@@ -22,6 +22,7 @@ impl Server {
             .map(released)
     }
 
+    /// Releases several locks in one pipeline.
     pub(super) async fn release_all(&self, locks: &[Lock<'_>], answer: Answer<'_, Released>) {
         let begin = Time::now();
         let mut answers = self.run_all(&RELEASE, locks).await;
@@ -42,8 +43,8 @@ impl Server {
         }
     }
 
-    /// Releases a lock that others may wait for, unless `answer` says that the server couldn't be
-    /// asked for the usual release.
+    /// Releases a lock that others may wait for. `answer` is the outcome of the fast path, or
+    /// `Ok(0)` if that was skipped. After an error there, only the retry remains.
     pub(super) async fn release_by_script(
         &self,
         lock: &Lock<'_>,
@@ -69,7 +70,7 @@ impl Server {
     }
 }
 
-/// What a release has answered.
+/// Converts the reply of a release.
 pub(super) fn released(answer: i64) -> Released {
     Released {
         held: answer == 1,

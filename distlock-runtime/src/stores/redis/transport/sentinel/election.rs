@@ -1,4 +1,28 @@
 //! Decides which of the servers that sentinels name is the primary. Pure: no clock, no I/O.
+//!
+//! Neither source can be trusted alone. An old primary that comes back reports the role `master`
+//! for some seconds, and a sentinel that has missed the failover still names it. But each failover
+//! raises the service's epoch, so the highest epoch identifies the latest primary, even if only one
+//! sentinel reports it.
+//!
+//! # Data
+//!
+//! The election has a [`Vote`] for each sentinel, and a [`Candidate`] for each server that a vote
+//! names. A candidate has its [`Support`], and the [`Role`] that it has reported.
+//!
+//! # Rules
+//!
+//! 1. Until the election is over, there is no winner while a vote is missing, or while a better
+//!    candidate has not reported its role.
+//! 2. Candidates rank by epoch, then by number of votes, then by the order of the sentinels.
+//! 3. The best candidate that reports the role of a primary and passes rules 4 and 5 wins.
+//! 4. If a candidate with a higher epoch was passed over, the winner needs the votes of a majority
+//!    of all sentinels.
+//! 5. If the [`Predecessor`] has a higher epoch, the winner needs that majority, too. And the votes
+//!    must be newer than the predecessor.
+//!
+//! Rules 4 and 5 keep a stale minority from reviving an old primary. A majority may lower the
+//! epoch, because epochs restart when the sentinels are set up anew.
 
 use std::cmp::Reverse;
 
@@ -6,28 +30,29 @@ use crate::store::StoreError;
 use crate::stores::Result;
 use crate::stores::net::url::Host;
 
-/// What a sentinel says.
+/// A sentinel's reply.
 #[derive(Clone)]
 pub(super) enum Vote {
     /// The primary, and the epoch of the failover that promoted it. A later failover has a higher
     /// epoch.
     For(Host, u64),
-    /// It has never heard of the service.
+    /// The sentinel doesn't monitor the service.
     Unknown,
     Failed(StoreError),
 }
 
-/// What came of asking a server for its role.
+/// The result of asking a candidate for its role.
 enum Role<C> {
     Pending,
-    /// It calls itself a primary, over this connection.
+    /// The server has reported the role of a primary, over this connection.
     Primary(C),
-    /// It can't be reached, or is no primary.
+    /// The server is unreachable, or is no primary.
     Rejected(StoreError),
 }
 
-/// What the sentinels of a service say, and the servers that they name.
+/// The state of one election. `C` is the type of a connection.
 pub(super) struct PrimaryElection<C> {
+    /// The vote of each sentinel. `None` until the sentinel has replied.
     votes: Vec<Option<Vote>>,
     servers: Vec<Candidate<C>>,
 }
@@ -39,18 +64,21 @@ struct Candidate<C> {
     role: Role<C>,
 }
 
-/// The primary that was found before.
+/// The winner of the previous search.
 pub(super) struct Predecessor {
     pub(super) epoch: u64,
-    /// Whether it was found before these sentinels were asked. If not, their answers may be older.
+    /// Whether the predecessor was found before this search began. If not, this search's votes may
+    /// predate it.
     pub(super) is_older: bool,
 }
 
-/// How much speaks for a server. Greater is better.
+/// The rank of a candidate. The fields compare in this order, and greater is better.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 struct Support {
+    /// The highest epoch among the candidate's votes.
     epoch: u64,
     votes: usize,
+    /// The lowest index among the sentinels that name the candidate.
     first: Reverse<usize>,
 }
 
@@ -62,8 +90,8 @@ impl<C: Clone> PrimaryElection<C> {
         }
     }
 
-    /// Counts the vote of a sentinel. Returns the server that it names, if no other sentinel has
-    /// named it.
+    /// Counts the vote of a sentinel. Returns the address of a new candidate, whose role the caller
+    /// has to query.
     pub(super) fn vote(&mut self, sentinel: usize, vote: Vote) -> Option<Host> {
         *self.votes.get_mut(sentinel)? = Some(vote.clone());
         let Vote::For(address, epoch) = vote else {
@@ -92,7 +120,7 @@ impl<C: Clone> PrimaryElection<C> {
         Some(address)
     }
 
-    /// Notes what came of asking a server.
+    /// Records the result of asking a candidate for its role.
     pub(super) fn set_role(&mut self, address: &Host, outcome: Result<C>) {
         if let Some(server) = self
             .servers
@@ -103,20 +131,15 @@ impl<C: Clone> PrimaryElection<C> {
         }
     }
 
+    /// Returns `true` if any candidate has reported the role of a primary.
     pub(super) fn has_primary(&self) -> bool {
         self.servers
             .iter()
             .any(|server| matches!(&server.role, Role::Primary(_)))
     }
 
-    /// Returns the primary, if it is certain by now. If the election `is_over`, missing answers
-    /// don't matter any more.
-    ///
-    /// An old primary that comes back calls itself a primary for some seconds, and a sentinel that
-    /// missed the failover names it. So the latest epoch counts, even if a single sentinel names
-    /// it. A server with an earlier epoch needs a majority of the sentinels. Earlier means: than
-    /// that of a server that can't be reached, or than that of the primary that was found before. A
-    /// majority can name it if the sentinels were set up again.
+    /// Returns the winner with its epoch and its connection, if the rules name one by now.
+    /// `is_over` says that missing replies no longer count.
     pub(super) fn winner(
         &self,
         before: Option<&Predecessor>,
@@ -127,6 +150,7 @@ impl<C: Clone> PrimaryElection<C> {
         }
         let mut order: Vec<_> = self.servers.iter().collect();
         order.sort_unstable_by_key(|server| Reverse(server.support));
+        // The highest epoch among the candidates that were passed over.
         let mut latest = 0;
         for Candidate {
             address,
@@ -145,6 +169,7 @@ impl<C: Clone> PrimaryElection<C> {
         None
     }
 
+    /// Applies rules 4 and 5.
     fn is_eligible(&self, support: Support, latest: u64, before: Option<&Predecessor>) -> bool {
         let has_majority = support.votes * 2 > self.votes.len();
         let succeeds =
@@ -152,7 +177,7 @@ impl<C: Clone> PrimaryElection<C> {
         (support.epoch >= latest || has_majority) && before.is_none_or(succeeds)
     }
 
-    /// What each sentinel says, and what came of asking the servers that they name.
+    /// Returns the error for an election without a winner. It lists all votes and roles.
     pub(super) fn explain(&self, service: &str, sentinels: &[String]) -> StoreError {
         let votes = self
             .votes
@@ -185,7 +210,8 @@ impl<C: Clone> PrimaryElection<C> {
         }
     }
 
-    /// Whether another try would be useless, because somebody has to fix something.
+    /// Returns `true` if a retry is useless: all candidates have failed permanently. Without
+    /// candidates, a sentinel must have failed permanently, or none may know the service.
     fn is_permanent(&self) -> bool {
         let servers = self.servers.iter().all(
             |server| matches!(&server.role, Role::Rejected(failure) if !failure.is_transient()),

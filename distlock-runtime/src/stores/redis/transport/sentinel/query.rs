@@ -1,5 +1,5 @@
-//! The two questions of a search: which server does a sentinel name, and does that server call
-//! itself a primary?
+//! The two queries of a search: which server does a sentinel name, and does that server report the
+//! role of a primary?
 
 use std::time::Duration;
 
@@ -16,7 +16,7 @@ use crate::stores::redis::transport::link::{Link, establish, open};
 use crate::stores::redis::transport::stream::connect;
 use crate::stores::{Credentials, Result};
 
-/// Asks a sentinel over a new connection, and also returns that. The caller sets the time limit.
+/// Connects to a sentinel, and returns its vote and the connection. The caller applies the timeout.
 pub(super) async fn sentinel(
     service: &Service,
     sentinel: &ConnectionInfo,
@@ -28,8 +28,8 @@ pub(super) async fn sentinel(
     connect(sentinel, &service.setup, greet).await
 }
 
-/// Asks for address and epoch together, so that both belong to the same failover. `SENTINEL MASTER`
-/// also names an address, but during a failover that is out of date.
+/// Queries the primary's address and epoch in one pipeline, so that both belong to the same
+/// failover. `SENTINEL MASTER` also names an address, but that one is stale during a failover.
 pub(super) async fn vote(sentinel: &Link, service: &str) -> Result<Vote, RedisError> {
     let queries = ["GET-MASTER-ADDR-BY-NAME", "MASTER"]
         .map(|name| Command::new("SENTINEL").arg(name).arg(service));
@@ -50,6 +50,7 @@ pub(super) async fn vote(sentinel: &Link, service: &str) -> Result<Vote, RedisEr
     Ok(Vote::For(address, epoch_in(&next()?)))
 }
 
+/// Converts a sentinel's error. A sentinel has its own login, so `NOAUTH` needs another fix.
 pub(super) fn failure_of_sentinel(error: RedisError, sentinel: &ConnectionInfo) -> StoreError {
     let address = format!("the sentinel {}", sentinel.addr());
     if error.code() == Some("NOAUTH") {
@@ -61,7 +62,7 @@ pub(super) fn failure_of_sentinel(error: RedisError, sentinel: &ConnectionInfo) 
     explain_connect(error, &address)
 }
 
-/// Connects to a server, and checks that it calls itself a primary.
+/// Connects to a server, and fails unless its `ROLE` is `master`.
 pub(super) async fn primary(
     service: &Service,
     address: &Host,
@@ -90,6 +91,7 @@ pub(super) async fn primary(
     }
 }
 
+/// Parses the reply to `SENTINEL GET-MASTER-ADDR-BY-NAME`.
 fn address_in(reply: &Value) -> Option<Host> {
     let [host, port, ..] = elements(reply) else {
         return None;
@@ -100,8 +102,8 @@ fn address_in(reply: &Value) -> Option<Host> {
     })
 }
 
-/// The epoch of the failover. Zero if the answer doesn't name it, as that of a proxy that imitates
-/// a sentinel.
+/// Returns the `config-epoch` in the reply to `SENTINEL MASTER`. Returns 0 if it is missing, as
+/// with a proxy that imitates a sentinel.
 fn epoch_in(reply: &Value) -> u64 {
     let mut pairs = elements(reply)
         .chunks_exact(2)

@@ -1,9 +1,12 @@
-//! Looks out for failovers that break no connection.
+//! Detects failovers that break no connection.
 //!
-//! After a failover, the old primary accepts writes for some more seconds over its connections.
-//! That lasts until `SENTINEL FAILOVER` makes it a replica or, after a freeze, until sentinels
-//! notice that it is back. All these writes are lost, also locks. So while there are connections,
-//! we keep asking sentinels whether the primary has moved.
+//! After a failover, the old primary accepts writes over its open connections for some more
+//! seconds. This lasts until `SENTINEL FAILOVER` makes it a replica or, after a freeze, until the
+//! sentinels notice that it is back. All these writes are lost, including locks.
+//!
+//! So a watcher polls the sentinels every [`PERIOD`]. If any names another server, the watcher runs
+//! a search. A connection is usable only while it leads to the known primary, and the last poll or
+//! search that left this primary standing is younger than [`MAX_AGE`].
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -17,37 +20,37 @@ use super::{KnownPrimary, Link, Primary, Service};
 use crate::clock::Time;
 use crate::stores::net::url::Host;
 
-/// How often sentinels are asked. They notice a promotion within a second.
+/// The interval between polls. Sentinels notice a promotion within a second.
 const PERIOD: Duration = Duration::from_millis(500);
 
-/// If sentinels haven't been asked for this long, the process was paused, and another server may be
-/// the primary by now.
+/// The time after which an unconfirmed primary is no longer trusted. The process may have been
+/// paused during a failover.
 const MAX_AGE: Duration = Duration::from_secs(2);
 
-/// How long each answer may take in a search that begins because sentinels name another server.
+/// The timeout for each reply in a search that the watcher starts.
 const SEARCH_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// If a search finds the same primary as before, the same contradiction starts no new search for
-/// this long.
+/// The time for which the same dissenting votes start no new search, after a search has confirmed
+/// the known primary.
 const COOLDOWN: Duration = Duration::from_secs(5);
 
-/// A sentinel's place in the list, and the server and epoch that it names.
+/// A sentinel's index, and the server and epoch that it names.
 type Nomination = (usize, Host, u64);
 
 impl Primary {
-    /// Whether new commands may go there.
+    /// Returns `true` if new commands may go to this server.
     pub(crate) fn is_trusted(&self) -> bool {
         self.service.age() < MAX_AGE && !self.has_moved()
     }
 
-    /// Whether another server was found to be the primary.
+    /// Returns `true` if a search has found another primary.
     pub(crate) fn has_moved(&self) -> bool {
         self.is_other_than(self.service.known.borrow().as_ref())
     }
 
-    /// Returns when another server was found to be the primary.
+    /// Waits until a search has found another primary.
     pub(crate) async fn moved(&self) {
-        // The sender is ours, so there is no error.
+        // This can't fail, because `self` keeps the sender alive.
         let _ = self
             .service
             .known
@@ -62,16 +65,17 @@ impl Primary {
 }
 
 impl Service {
-    /// Asks the sentinels again and again, for as long as it is polled. If there are several
-    /// watchers, one of them asks.
+    /// Polls the sentinels, and never returns. Each runtime has a watcher, which skips its poll if
+    /// another has just polled.
     pub(crate) async fn watch(self: Arc<Self>) {
         let mut connections = vec![None; self.sentinels.len()];
+        // The dissenting votes that the last search has overruled, and when.
         let mut settled: Option<(Vec<Nomination>, Instant)> = None;
         let mut next = Instant::now() + PERIOD;
         loop {
             sleep_until(next).await;
-            // The period counts from the beginning, so that a slow sentinel doesn't delay the next
-            // question.
+            // Count the period from the start of the poll, so that a slow sentinel doesn't delay
+            // the next one.
             next = Instant::now() + PERIOD;
             let known = self.known.borrow().clone();
             let Some(known) = known.filter(|_| self.age() >= PERIOD * 3 / 4) else {
@@ -87,8 +91,8 @@ impl Service {
                 self.mark_fresh(begin);
                 continue;
             }
-            // Sentinels contradict what we know. Until a search has found the same primary again,
-            // it isn't confirmed. The search also remembers a new one.
+            // A sentinel names another server. The known primary stays unconfirmed until a search
+            // finds it again, or replaces it.
             let Ok(login) = self.setup.config.credentials().await else {
                 continue;
             };
@@ -101,8 +105,8 @@ impl Service {
         }
     }
 
-    /// Asks all sentinels at once, over connections that are kept. Returns what they name, in the
-    /// order of the list.
+    /// Queries all sentinels concurrently, and returns their nominations in the order of the list.
+    /// Keeps the connections that have worked for the next poll.
     async fn poll(&self, connections: &mut [Option<Link>]) -> Vec<Nomination> {
         let mut queries = Vec::new();
         for (index, (sentinel, connection)) in self.sentinels.iter().zip(connections).enumerate() {

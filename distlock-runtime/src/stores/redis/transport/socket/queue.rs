@@ -1,9 +1,28 @@
-//! The commands of a socket that have no answer yet, and group commit: scripts that are ready at
-//! the same time share one command.
+//! The commands of a socket that have no reply yet, and group commit: scripts that are ready at the
+//! same time share one command.
 //!
-//! A batch stays open only until the next write, so nobody waits for company. Any other command
-//! closes all batches first. Of those that close together, releases go first, so no acquisition
-//! overtakes one.
+//! # Data
+//!
+//! [`Queue`] has the encoded commands that are still unsent, a FIFO with the [`Callers`] of each
+//! encoded command, and the open batches, which are not encoded yet.
+//!
+//! # Steps
+//!
+//! 1. A batchable command joins the open batch with the same script, number of keys and common
+//!    arguments, or opens a new one.
+//! 2. All open batches close at the next write, when one of them is full, and before any command
+//!    that is not batchable. So no command waits for a batch to fill.
+//! 3. A batch with one member is sent as that member's own command. A larger one is sent as its
+//!    batch script, which returns an array with a reply for each member.
+//! 4. A member whose reply is nil is resent alone. If the whole batch fails, all members are.
+//!    Unless that error is `NOSCRIPT`, batching stops for [`PAUSE`].
+//!
+//! # Invariants
+//!
+//! - `callers` has one entry for each encoded command without a reply, in the order of the wire.
+//! - Of the batches that close together, releases go first. So a batched acquisition doesn't
+//!   overtake a release.
+//! - A member whose caller has gone is not resent.
 
 use std::collections::VecDeque;
 use std::time::Duration;
@@ -15,60 +34,67 @@ use crate::clock::Time;
 use crate::stores::redis::protocol::command::{BatchScript, Command};
 use crate::stores::redis::protocol::errors::is_noscript;
 
-/// With more, the server would idle while a batch fills.
+/// The most members in a batch. With more, the server would idle while a batch fills.
 const MAX_BATCH_LEN: usize = 16;
 
-/// A longer command gains nothing from a batch.
+/// The size of the largest command that joins a batch. A larger one gains nothing.
 const MAX_MEMBER_BYTES: usize = 4 << 10;
 
-/// For how long there are no batches after the server has refused one. A proxy may not take keys of
-/// several shards.
+/// The time without batches after the server has rejected one. A proxy may reject keys of several
+/// shards.
 const PAUSE: Duration = Duration::from_secs(10);
 
+/// The commands of a socket, from their submission to their reply.
 #[derive(Default)]
 pub(super) struct Queue {
-    /// Commands that aren't written yet.
+    /// The encoded commands that aren't written yet.
     pub(super) unsent: Vec<u8>,
-    /// Who gets the answers, in the order of the commands.
+    /// The recipients of the replies, in the order of the commands.
     callers: VecDeque<Callers>,
+    /// The batches that still accept members, releases first.
     open: Vec<Batch>,
-    /// The scripts whose text the server has been sent.
+    /// The batch scripts that were sent by `EVAL`, so that `EVALSHA` should work.
     loaded: Vec<&'static BatchScript>,
+    /// The time at which a whole batch last failed with another error than `NOSCRIPT`.
     refused_at: Option<Time>,
 }
 
-/// If a sender is dropped, its caller gets an error.
+/// The recipients of one reply. Dropping a sender gives its caller an error.
 pub(super) enum Callers {
-    /// The error is set for a release whose batch has failed with it, perhaps after it ran. If the
-    /// lock is gone now, the error stands.
+    /// A single caller. The value is set for a resent release: it is the error of its batch, which
+    /// may have run. If the resent release finds no lock, the caller gets that error, and not a
+    /// false report of a lost lock.
     One(Sender<Value>, Option<Value>),
     Batch(Batch),
 }
 
+/// Commands that differ only in their keys and their own arguments.
 pub(super) struct Batch {
     script: &'static BatchScript,
-    /// How many keys each member has.
+    /// The number of keys of each member.
     keys: usize,
-    /// The arguments that all members have in common.
+    /// The encoded arguments that all members have in common.
     common: Vec<u8>,
     members: Vec<Member>,
 }
 
+/// One caller in a batch, with its original command.
 pub(super) struct Member {
     command: Command,
     caller: Sender<Value>,
 }
 
-/// What is left to do after an answer.
+/// The members of a batch that have to be resent alone.
 #[derive(Default)]
 pub(super) struct Retries {
     pub(super) members: Vec<Member>,
-    /// The answer, if it is about the whole batch.
+    /// The reply, if the batch has failed as a whole.
     refusal: Option<Value>,
     are_releases: bool,
 }
 
 impl Queue {
+    /// Returns `true` if no command is queued or in flight.
     pub(super) fn is_idle(&self) -> bool {
         self.callers.is_empty() && self.open.is_empty()
     }
@@ -77,6 +103,7 @@ impl Queue {
         !self.unsent.is_empty() || !self.open.is_empty()
     }
 
+    /// Queues a command, or adds it to a batch. `caller` gets the reply.
     pub(super) fn add(&mut self, command: &Command, caller: Sender<Value>) {
         let Some(script) = command
             .batch
@@ -91,6 +118,7 @@ impl Queue {
             .enumerate()
             .filter(|(index, _)| !(script.is_own)(*index))
             .map(|(_, argument)| argument);
+        // Compare the common arguments piece by piece, which needs no allocation.
         let fits = |batch: &&mut Batch| {
             std::ptr::eq(batch.script, script)
                 && batch.keys == keys
@@ -124,6 +152,7 @@ impl Queue {
         }
     }
 
+    /// Encodes a command by itself. For `doubt`, see [`Callers::One`].
     fn add_alone(&mut self, command: &Command, caller: Sender<Value>, doubt: Option<Value>) {
         command.write_to(&mut self.unsent);
         self.callers.push_back(Callers::One(caller, doubt));
@@ -133,7 +162,7 @@ impl Queue {
         self.refused_at.is_some_and(|time| time.age() < PAUSE)
     }
 
-    /// Moves the open batches to what is unsent.
+    /// Encodes all open batches, and appends them to the unsent commands.
     pub(super) fn close_batches(&mut self) {
         for mut batch in std::mem::take(&mut self.open) {
             if batch.members.len() > 1 {
@@ -152,14 +181,16 @@ impl Queue {
         }
     }
 
+    /// Removes and returns the recipients of the next reply.
     pub(super) fn next_callers(&mut self) -> Option<Callers> {
         self.callers.pop_front()
     }
 
-    /// Sends members again, each by itself.
+    /// Queues the members of a failed batch again, each by itself.
     pub(super) fn resend(&mut self, failed: Retries) {
         let mut doubt = None;
         match failed.refusal.clone().map(Value::extract_error) {
+            // The server has lost its scripts. The batch hasn't run, and the next one uses `EVAL`.
             Some(Err(error)) if is_noscript(&error) => self.loaded.clear(),
             Some(_) => {
                 self.refused_at = Some(Time::now());
@@ -169,8 +200,8 @@ impl Queue {
             }
             None => {}
         }
-        // A caller that has gone may have sent a release already, which its acquisition must not
-        // follow.
+        // Skip a caller that was cancelled or has timed out. It may have sent a release already,
+        // and its acquisition must not run after that.
         for Member { command, caller } in failed.members {
             if !caller.is_closed() {
                 self.add_alone(&command, caller, doubt.clone());
@@ -180,6 +211,8 @@ impl Queue {
 }
 
 impl Batch {
+    /// Builds the batch's command: the keys of all members, the number of keys per member, the
+    /// common arguments, and each member's own arguments.
     fn command(&self, is_loaded: bool) -> Command {
         let BatchScript {
             text,
@@ -219,7 +252,7 @@ impl Batch {
     }
 }
 
-/// Adds the arguments whose place is wanted.
+/// Adds the arguments whose index is wanted to `command`.
 fn pick<'a>(
     command: &mut Command,
     arguments: impl Iterator<Item = &'a [u8]>,
@@ -233,7 +266,7 @@ fn pick<'a>(
 }
 
 impl Callers {
-    /// Hands out an answer. Callers may have gone.
+    /// Passes a reply to its callers, who may have gone. Returns the members to resend.
     pub(super) fn deliver(self, reply: Value) -> Retries {
         let mut failed = Retries::default();
         match (self, reply) {

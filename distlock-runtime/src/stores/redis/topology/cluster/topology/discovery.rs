@@ -1,4 +1,16 @@
-//! Asks nodes what they know of the cluster.
+//! Refreshes the cached topology.
+//!
+//! A background task refreshes every [`PERIOD`] from [`SAMPLE`] random nodes, and soon after a
+//! failure from all nodes. A request refreshes by itself if the owner of its slot is unknown or
+//! stale. Concurrent callers share one refresh.
+//!
+//! # Steps
+//!
+//! 1. Query the nodes concurrently with `CLUSTER NODES` and `CLUSTER SLOTS`.
+//! 2. Discard the views that describe another cluster.
+//! 3. If no remaining view has slots, query the seeds. If all that reply describe another cluster,
+//!    adopt that cluster.
+//! 4. Merge the views into the topology.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -17,31 +29,30 @@ use crate::stores::net::url::Host;
 use crate::stores::redis::protocol::command::Command;
 use crate::stores::redis::topology::cluster::view::{View, of_one_cluster};
 
-/// How often some of the nodes are asked what they know of the cluster.
+/// The interval between background refreshes.
 const PERIOD: Duration = Duration::from_secs(1);
 
-/// The shortest time between two questions that follow on failures.
+/// The shortest time between two refreshes that failures trigger.
 const MIN_INTERVAL: Duration = Duration::from_millis(200);
 
-/// How many nodes are asked if nothing has failed.
+/// The number of nodes that a periodic refresh queries.
 const SAMPLE: usize = 5;
 
-/// How long to wait for another caller that asks.
+/// The longest wait for another caller's refresh, before taking over.
 const MAX_WAIT: Duration = Duration::from_millis(500);
 
 impl Cluster {
-    /// Finds the nodes of the cluster.
+    /// Refreshes from all nodes, unless a refresh has just run.
     pub(crate) async fn discover(&self) -> Result<()> {
         self.refresh(usize::MAX, MIN_INTERVAL, self.connect_timeout())
             .await
     }
 
-    /// Returns the node that has a slot. If none is known, or if that may be out of date, it asks
-    /// the nodes first, within `timeout`.
+    /// Returns the owner of a slot. If it is unknown or stale, refreshes first, within `timeout`.
     ///
     /// # Errors
     ///
-    /// If it fails, nothing was sent to the node.
+    /// Fails if the refresh fails, or finds no owner. No command for a lock has been sent then.
     pub(crate) async fn owner(&self, slot: u16, timeout: Duration) -> Result<Arc<Server>> {
         if let Some(owner) = self.trusted_owner(slot) {
             return Ok(owner);
@@ -52,7 +63,7 @@ impl Cluster {
         })
     }
 
-    /// The first node with slots that answers.
+    /// Returns the first owner of slots that replies.
     pub(crate) async fn answering(&self) -> Result<Arc<Server>> {
         let owners = self.owners();
         if owners.is_empty() {
@@ -67,7 +78,7 @@ impl Cluster {
             .map(|(node, _)| node)
     }
 
-    /// Returns when a node has no slots any more, or doesn't answer.
+    /// Waits until a node has lost its slots, or doesn't reply.
     pub(crate) async fn lost(&self, node: &Arc<Server>) {
         loop {
             tokio::time::sleep(PERIOD).await;
@@ -78,13 +89,14 @@ impl Cluster {
         }
     }
 
-    /// Asks the nodes again and again.
+    /// Refreshes in the background, and never returns.
     pub(crate) async fn watch(&self) {
         loop {
             let is_urgent = timeout(PERIOD, self.wakeup.notified()).await.is_ok();
             if is_urgent {
                 tokio::time::sleep(MIN_INTERVAL.saturating_sub(self.updated().age())).await;
             } else if self.updated().age() < PERIOD * 3 / 4 {
+                // Another caller has refreshed recently.
                 continue;
             }
             let max_nodes = if is_urgent { usize::MAX } else { SAMPLE };
@@ -93,14 +105,15 @@ impl Cluster {
                 .await
                 .is_err()
             {
-                // Callers that need a node get the error themselves. The pause keeps us from asking
-                // without end while many commands fail.
+                // Callers that need a node get the error themselves. Back off, because each failing
+                // command requests another refresh.
                 tokio::time::sleep(MIN_INTERVAL).await;
             }
         }
     }
 
-    /// Asks all nodes, unless somebody did so less than `age` ago.
+    /// Refreshes from all nodes within the timeout `within`, unless the last refresh is younger
+    /// than `age`.
     pub(crate) async fn refresh_all(&self, age: Duration, within: Duration) -> Result<()> {
         let late =
             |_| StoreError::transient(format!("{self:?} could not be found out about in time"));
@@ -109,22 +122,23 @@ impl Cluster {
             .map_err(late)?
     }
 
-    /// Asks up to `most` nodes, unless somebody did so less than `age` ago. Each answer may take
-    /// `within`.
+    /// Refreshes from up to `max_nodes` nodes, unless the last refresh is younger than `age`.
+    /// `within` is the timeout for each node.
     async fn refresh(&self, max_nodes: usize, age: Duration, within: Duration) -> Result<()> {
         let called = Time::now();
         let is_done = || self.updated().saturating_add(age) >= called;
         if is_done() {
             return Ok(());
         }
-        // The caller that asks may be on a runtime that is blocked, so the others don't wait for it
-        // for ever. When they have waited long enough, one of them asks, too.
+        // The holder of the mutex may be on a blocked runtime. So after `MAX_WAIT`, one of the
+        // waiting callers takes over.
         let turn = timeout(MAX_WAIT, self.refreshing.lock()).await;
         let _takeover = if turn.is_err() && !is_done() {
             Some(self.takeover.lock().await)
         } else {
             None
         };
+        // Another caller has refreshed while we waited for a mutex.
         if is_done() {
             return Ok(());
         }
@@ -135,8 +149,8 @@ impl Cluster {
         let mut views = of_one_cluster(views, &ids);
         let mut is_new = false;
         if !has_claims(&views) {
-            // None of the known nodes has an answer. The nodes that the URL names are the cluster,
-            // whatever it was before.
+            // No known node has a usable view. Fall back to the seeds, which define the cluster
+            // even if it has been replaced.
             let seeds = self
                 .seeds
                 .iter()
@@ -156,7 +170,7 @@ impl Cluster {
         Ok(())
     }
 
-    /// Returns up to `most` nodes, in random order.
+    /// Returns up to `max_nodes` random nodes.
     fn sample(&self, max_nodes: usize) -> Vec<(Host, Arc<Server>)> {
         let mut nodes: Vec<_> = self
             .state
@@ -170,6 +184,8 @@ impl Cluster {
         nodes
     }
 
+    /// Returns the error for a refresh that found no slots. It is permanent only if no view was
+    /// usable and all failures are permanent.
     fn explain(&self, views: &[View], failures: &[StoreError]) -> StoreError {
         let mut reasons: Vec<_> = failures.iter().map(StoreError::to_string).collect();
         if !views.is_empty() {
@@ -191,6 +207,7 @@ impl Cluster {
     }
 }
 
+/// Queries nodes concurrently for their views.
 async fn query(nodes: Vec<(Host, Arc<Server>)>, within: Duration) -> (Vec<View>, Vec<StoreError>) {
     let mut queries = JoinSet::new();
     for (address, node) in nodes {
@@ -203,7 +220,7 @@ async fn query(nodes: Vec<(Host, Arc<Server>)>, within: Duration) -> (Vec<View>,
 }
 
 impl Server {
-    /// What a node knows of its cluster: the answers to `CLUSTER NODES` and `CLUSTER SLOTS`.
+    /// Returns the node's replies to `CLUSTER NODES` and `CLUSTER SLOTS`.
     async fn topology(&self, timeout: Duration) -> Result<(String, Value)> {
         let connection = self.connection(timeout).await?;
         let queries = ["NODES", "SLOTS"].map(|what| Command::new("CLUSTER").arg(what));
