@@ -8,8 +8,7 @@ use tracing::warn;
 use super::net::certificates::{Certificates, Pem};
 use super::net::credentials::{Credentials, CredentialsProvider};
 use super::net::url::take_parameters;
-use crate::LockError;
-use crate::error::invalid;
+use crate::error::{LockError, invalid};
 use crate::store::StoreError;
 
 pub(crate) const PREFIX: &str = "lock:";
@@ -246,7 +245,8 @@ impl Setting {
     fn purpose(self) -> &'static str {
         match self {
             Setting::Prefix => {
-                "it is for Redis and etcd; every store takes `?prefix=` in its URL, and PostgreSQL also has `schema`"
+                "it is for Redis and etcd; every store takes `?prefix=` in its URL, and PostgreSQL \
+                 also has `schema`"
             }
             Setting::Schema => "only PostgreSQL has one: use a URL that begins with `postgres://`",
             Setting::PoolSize => "only PostgreSQL has a pool of a fixed size",
@@ -254,7 +254,8 @@ impl Setting {
                 "it is for stores that distlock connects to"
             }
             Setting::Tls => {
-                "it uses no TLS, and certificates are for a URL with TLS, such as `rediss://` or `postgres://`"
+                "it uses no TLS, and certificates are for a URL with TLS, such as `rediss://` or \
+                 `postgres://`"
             }
             Setting::ReplicaAcks => {
                 "it is for the replicas of Redis; PostgreSQL has `synchronous_standby_names`"

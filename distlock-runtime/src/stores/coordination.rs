@@ -27,7 +27,7 @@ mod rules;
 mod service;
 mod entry;
 
-pub(super) use self::entry::{Entry, State};
-pub(super) use self::fencing::{Base, Stored};
-pub(super) use self::service::{Container, First, Listed, Node, Page, Service, View};
+pub(super) use self::entry::{Entry, EntryState};
+pub(super) use self::fencing::{Base, StoredBase};
+pub(super) use self::service::{Container, First, Listed, Node, Page, Service, View, bare_lock};
 pub(super) use self::store::CoordinatedStore;

@@ -11,6 +11,7 @@ use std::time::Duration;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use tokio::time::timeout;
 
+use super::Result;
 use crate::store::StoreError;
 use crate::sync::Mutex;
 
@@ -19,10 +20,10 @@ const MAX_BYTES: u32 = 1 << 20;
 /// A read that times out does so before those that wait for it.
 const MARGIN: Duration = Duration::from_millis(100);
 
-pub(crate) struct Downloads(Mutex<State>);
+pub(crate) struct Downloads(Mutex<Budget>);
 
 #[derive(Clone)]
-struct State {
+struct Budget {
     bytes: Arc<Semaphore>,
     completed: u64,
     failed: u64,
@@ -32,7 +33,7 @@ struct State {
 
 impl Default for Downloads {
     fn default() -> Downloads {
-        Downloads(Mutex::new(State {
+        Downloads(Mutex::new(Budget {
             bytes: all_bytes(),
             completed: 0,
             failed: 0,
@@ -48,8 +49,8 @@ impl Downloads {
         &self,
         bytes: usize,
         time: Duration,
-        read: impl Future<Output = Result<T, StoreError>>,
-    ) -> Result<T, StoreError> {
+        read: impl Future<Output = Result<T>>,
+    ) -> Result<T> {
         let _permit = loop {
             if let Some(permit) = self
                 .admit(
@@ -73,11 +74,7 @@ impl Downloads {
 
     /// Waits for as long as reads complete. If none even fails, the permits belong to futures that
     /// nobody polls. Then the queue is replaced, and all in it get `None`.
-    async fn admit(
-        &self,
-        bytes: u32,
-        time: Duration,
-    ) -> Result<Option<OwnedSemaphorePermit>, StoreError> {
+    async fn admit(&self, bytes: u32, time: Duration) -> Result<Option<OwnedSemaphorePermit>> {
         let queue = self.0.lock().bytes.clone();
         let mut turn = pin!(queue.clone().acquire_many_owned(bytes));
         loop {
@@ -85,16 +82,16 @@ impl Downloads {
             if let Ok(permit) = timeout(time.max(before.timeout) + MARGIN, turn.as_mut()).await {
                 return Ok(permit.ok());
             }
-            let mut state = self.0.lock();
-            if state.completed > before.completed || queue.is_closed() {
+            let mut budget = self.0.lock();
+            if budget.completed > before.completed || queue.is_closed() {
                 continue;
             }
-            if state.failed > before.failed {
+            if budget.failed > before.failed {
                 return Err(StoreError::transient(
                     "the reads of other saved results fail, and this one waits for them",
                 ));
             }
-            state.bytes = all_bytes();
+            budget.bytes = all_bytes();
             queue.close();
         }
     }

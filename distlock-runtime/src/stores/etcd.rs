@@ -18,8 +18,8 @@ use tokio::sync::mpsc;
 use self::batches::Queued;
 use self::client::{Member, link};
 use self::layout::Layout;
-use self::leases::Shared;
-use self::sender::Request;
+use self::leases::SharedLease;
+use self::sender::TxnPart;
 use super::config::Setting::{ConnectTimeout, Credentials, PoolSize, Prefix, Tls};
 use super::config::{PREFIX, StoreConfig};
 use super::coordination::CoordinatedStore;
@@ -27,9 +27,8 @@ use super::downloads::Downloads;
 use super::net::link::Link;
 use super::net::target::{Parsed, Target};
 use super::net::url::Host;
-use crate::LockError;
 use crate::clock::Time;
-use crate::error::invalid;
+use crate::error::{LockError, invalid};
 use crate::store::Store;
 use crate::sync::Mutex;
 use crate::task::IoThread;
@@ -39,8 +38,8 @@ const PORT: u16 = 2379;
 struct Etcd {
     client: Arc<Client>,
     layout: Layout,
-    renewals: mpsc::UnboundedSender<Queued<Request>>,
-    others: mpsc::UnboundedSender<Queued<Request>>,
+    renewals: mpsc::UnboundedSender<Queued<TxnPart>>,
+    others: mpsc::UnboundedSender<Queued<TxnPart>>,
     downloads: Downloads,
     _thread: IoThread,
 }
@@ -52,7 +51,7 @@ struct Client {
     link: Link<Member>,
     runtime: Handle,
     /// The latest leases, by their length in seconds, and whether they are listed.
-    leases: Mutex<HashMap<(i64, bool), Shared>>,
+    leases: Mutex<HashMap<(i64, bool), SharedLease>>,
     /// When a transaction last ended without an answer.
     last_unanswered: Mutex<Time>,
 }
@@ -72,25 +71,25 @@ pub(super) fn open(config: &StoreConfig) -> Result<Arc<dyn Store>, LockError> {
         .map_err(|error| LockError::no_thread("the store", &error))?;
     let runtime = thread.runtime.clone();
     let link = link(target.clone(), layout.base(), runtime.clone());
-    let (leases, last_unanswered) = Default::default();
+
     let client = Arc::new(Client {
         target,
         layout: layout.clone(),
         link,
         runtime,
-        leases,
-        last_unanswered,
+        leases: Mutex::default(),
+        last_unanswered: Mutex::default(),
     });
-    let [renewals, others] = std::array::from_fn(|_| {
+    let start_sender = || {
         let (requests, queue) = mpsc::unbounded_channel();
         client.runtime.spawn(client.clone().send_queued(queue));
         requests
-    });
+    };
     let etcd = Etcd {
+        renewals: start_sender(),
+        others: start_sender(),
         client,
         layout,
-        renewals,
-        others,
         downloads: Downloads::default(),
         _thread: thread,
     };

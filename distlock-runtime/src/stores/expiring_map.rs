@@ -10,7 +10,7 @@ use crate::sync::Mutex;
 
 /// For how long after its lease a lock may matter. A request that had no answer may arrive late,
 /// and set the lock again.
-const LATE: Duration = Duration::from_secs(10);
+const GRACE: Duration = Duration::from_secs(10);
 
 /// How often all notes are looked through for those that are over.
 const PERIOD: Duration = Duration::from_secs(1);
@@ -20,24 +20,24 @@ const PERIOD: Duration = Duration::from_secs(1);
 pub(super) struct ExpiringMap<T> {
     /// How many notes there are. While there are none, a look costs no more than this.
     count: AtomicUsize,
-    state: Mutex<State<T>>,
+    table: Mutex<Table<T>>,
 }
 
-struct State<T> {
+struct Table<T> {
     /// By token and key.
-    notes: HashMap<String, (T, Time)>,
-    looked_through: Time,
+    values: HashMap<String, (T, Time)>,
+    last_sweep: Time,
 }
 
 impl<T> ExpiringMap<T> {
     pub(super) fn new() -> ExpiringMap<T> {
-        let state = State {
-            notes: HashMap::new(),
-            looked_through: Time::now(),
+        let table = Table {
+            values: HashMap::new(),
+            last_sweep: Time::now(),
         };
         ExpiringMap {
             count: AtomicUsize::new(0),
-            state: Mutex::new(state),
+            table: Mutex::new(table),
         }
     }
 
@@ -48,24 +48,24 @@ impl<T> ExpiringMap<T> {
     /// Changes the note of a lock, if there is one. The function may also make one, or remove it.
     pub(super) fn change<R>(&self, lock: &Lock<'_>, change: impl FnOnce(&mut Option<T>) -> R) -> R {
         let (now, id) = (Time::now(), [lock.token, lock.key].concat());
-        let mut state = self.state.lock();
-        let mut note = state
-            .notes
+        let mut table = self.table.lock();
+        let mut value = table
+            .values
             .remove(&id)
             .filter(|(_, until)| now < *until)
-            .map(|(note, _)| note);
-        let result = change(&mut note);
-        if let Some(note) = note {
-            state.notes.insert(
+            .map(|(value, _)| value);
+        let result = change(&mut value);
+        if let Some(value) = value {
+            table.values.insert(
                 id,
-                (note, now.saturating_add(lock.ttl).saturating_add(LATE)),
+                (value, now.saturating_add(lock.ttl).saturating_add(GRACE)),
             );
         }
-        if now.saturating_since(state.looked_through) >= PERIOD {
-            state.notes.retain(|_, (_, until)| now < *until);
-            state.looked_through = now;
+        if now.saturating_since(table.last_sweep) >= PERIOD {
+            table.values.retain(|_, (_, until)| now < *until);
+            table.last_sweep = now;
         }
-        self.count.store(state.notes.len(), Ordering::Release);
+        self.count.store(table.values.len(), Ordering::Release);
         result
     }
 }

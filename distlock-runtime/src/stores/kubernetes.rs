@@ -19,8 +19,7 @@ use super::coordination::CoordinatedStore;
 use super::net::certificates::Pem;
 use super::net::target::{Parsed, Target};
 use super::net::url::Host;
-use crate::LockError;
-use crate::error::invalid;
+use crate::error::{LockError, invalid};
 use crate::store::Store;
 
 const SERVICE_ACCOUNT: &str = "/var/run/secrets/kubernetes.io/serviceaccount";
@@ -68,27 +67,24 @@ fn read(
             "Kubernetes takes no password; write `?token_file=`, or use the `credentials` callback",
         ));
     }
-    let (mut namespace, mut token_file) = (
-        parsed.location.trim_end_matches('/').to_owned(),
-        parsed.parameters.get("token_file").map(PathBuf::from),
-    );
+    let mut namespace = parsed.location.trim_end_matches('/').to_owned();
+    let mut token_file = parsed.parameters.get("token_file").map(PathBuf::from);
     let (hosts, base_path, is_tls) = if let Some(server) = parsed.parameters.get("server") {
         explicit_server(server, &config)?
     } else {
         let host = pod_server(variable)?;
         let mounted = |name| {
-            let missing = || {
-                invalid(
-                    "url",
-                    format!(
-                        "`{}` is missing; mount the pod's service account",
-                        account.join(name).display()
-                    ),
-                )
-            };
-            Some(account.join(name))
-                .filter(|file| file.exists())
-                .ok_or_else(missing)
+            let file = account.join(name);
+            if file.exists() {
+                return Ok(file);
+            }
+            Err(invalid(
+                "url",
+                format!(
+                    "`{}` is missing; mount the pod's service account",
+                    file.display()
+                ),
+            ))
         };
         if token_file.is_none() && config.credentials.0.is_none() {
             token_file = Some(mounted("token")?);
@@ -107,7 +103,8 @@ fn read(
     if namespace.len() > 63 || namespace.contains('.') || !lease::is_name(&namespace) {
         return Err(invalid(
             "url",
-            "write `kubernetes://<namespace>`, with lower-case letters, digits and `-`; an address goes into `?server=`",
+            "write `kubernetes://<namespace>`, with lower-case letters, digits and `-`; an address \
+             goes into `?server=`",
         ));
     }
     let target = Target::new(
@@ -149,7 +146,8 @@ fn explicit_server(
         host.name == "localhost" || host.name.parse().is_ok_and(|ip: IpAddr| ip.is_loopback())
     };
     if !is_tls && (!hosts.iter().all(is_local) || config.certificates.option().is_some()) {
-        let exception = "only a proxy on this machine, such as `kubectl proxy`, may have `http://`, without certificates";
+        let exception = "only a proxy on this machine, such as `kubectl proxy`, may have \
+            `http://`, without certificates";
         return Err(invalid(
             "url",
             format!("the `server` must use `https://`; {exception}"),
@@ -160,16 +158,15 @@ fn explicit_server(
 
 fn pod_server(variable: impl Fn(&str) -> Option<String>) -> Result<Host, LockError> {
     let port = variable("KUBERNETES_SERVICE_PORT").and_then(|port| port.parse().ok());
-    let outside = || {
-        invalid(
+    match (variable("KUBERNETES_SERVICE_HOST"), port) {
+        (Some(name), Some(port)) => Ok(Host { name, port }),
+        _ => Err(invalid(
             "url",
-            "this process runs in no pod; start `kubectl proxy` and add `?server=http://127.0.0.1:8001`, or add `?server=https://host:6443&token_file=..&cacert=..`",
-        )
-    };
-    variable("KUBERNETES_SERVICE_HOST")
-        .zip(port)
-        .map(|(name, port)| Host { name, port })
-        .ok_or_else(outside)
+            "this process runs in no pod; start `kubectl proxy` and add \
+             `?server=http://127.0.0.1:8001`, or add \
+             `?server=https://host:6443&token_file=..&cacert=..`",
+        )),
+    }
 }
 
 #[cfg(test)]

@@ -9,23 +9,22 @@ use super::config::Setting::{ConnectTimeout, Credentials, PoolSize, Prefix, Skip
 use super::config::{Setting, StoreConfig};
 use super::net::url::unquoted;
 use super::{MemoryStore, redis};
-use crate::LockError;
-use crate::error::invalid;
+use crate::error::{LockError, invalid};
 use crate::store::Store;
 use crate::sync::Mutex;
 
-pub(crate) type Opened = Result<Arc<dyn Store>, LockError>;
+type Opened = Result<Arc<dyn Store>, LockError>;
 type Open = Arc<dyn Fn(&StoreConfig) -> Opened + Send + Sync>;
 
 /// Each scheme has the name of its feature.
 macro_rules! with_feature {
     ($feature:literal, $store:ident) => {
-        |config| {
+        Arc::new(|config| {
             #[cfg(feature = $feature)]
             return super::$store::open(config);
             #[cfg(not(feature = $feature))]
-            (
-                config,
+            {
+                let _ = config;
                 Err(invalid(
                     "url",
                     concat!(
@@ -35,10 +34,9 @@ macro_rules! with_feature {
                         $feature,
                         "` of distlock"
                     ),
-                )),
-            )
-                .1
-        }
+                ))
+            }
+        })
     };
 }
 
@@ -47,23 +45,17 @@ static SCHEMES: LazyLock<Mutex<BTreeMap<String, Open>>> = LazyLock::new(|| {
         (redis::SCHEMES, Arc::new(redis::open)),
         (
             &["postgres", "postgresql"],
-            Arc::new(with_feature!("postgres", postgres)),
+            with_feature!("postgres", postgres),
         ),
-        (
-            &["mysql", "mariadb"],
-            Arc::new(with_feature!("mysql", mysql)),
-        ),
-        (&["etcd", "etcds"], Arc::new(with_feature!("etcd", etcd))),
+        (&["mysql", "mariadb"], with_feature!("mysql", mysql)),
+        (&["etcd", "etcds"], with_feature!("etcd", etcd)),
         (
             &["zookeeper", "zookeepers"],
-            Arc::new(with_feature!("zookeeper", zookeeper)),
+            with_feature!("zookeeper", zookeeper),
         ),
-        (
-            &["kubernetes"],
-            Arc::new(with_feature!("kubernetes", kubernetes)),
-        ),
+        (&["kubernetes"], with_feature!("kubernetes", kubernetes)),
         #[cfg(unix)]
-        (&["file"], Arc::new(with_feature!("file", file))),
+        (&["file"], with_feature!("file", file)),
         #[cfg(not(unix))]
         (
             &["file"],
@@ -172,7 +164,10 @@ fn open_memory(config: &StoreConfig) -> Opened {
         return Err(invalid("url", "`memory://` takes nothing behind it"));
     }
     config.check("`memory://`", &[], HARMLESS)?;
-    warn!(target: "distlock", "locks are kept in memory (`memory://`): they exclude nobody in another process");
+    warn!(
+        target: "distlock",
+        "locks are kept in memory (`memory://`): they exclude nobody in another process"
+    );
     Ok(Arc::new(MemoryStore::new()))
 }
 

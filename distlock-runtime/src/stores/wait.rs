@@ -9,10 +9,11 @@ use std::time::Duration;
 
 use tokio::time::timeout;
 
-use crate::store::{Acquired, OnWaitEvent, Refusal, StoreError, WaitEvent};
+use super::Result;
+use crate::store::{Acquired, OnWaitEvent, Refusal, WaitEvent};
 
 /// The pause after a transient error, in milliseconds.
-const AFTER_ERROR: std::ops::Range<u64> = 50..150;
+const BACKOFF_MILLIS: std::ops::Range<u64> = 50..150;
 
 /// Asks for a lock until it is granted, or has a saved result. With a refusal, `ask` returns what
 /// `pause` needs to know. `woken` may end the pause after an error.
@@ -21,9 +22,9 @@ pub(crate) async fn ask_until_granted<H, A, P, W>(
     ask: impl Fn() -> A,
     mut pause: impl FnMut(Refusal, H) -> P,
     woken: impl Fn() -> W,
-) -> Result<Acquired, StoreError>
+) -> Result<Acquired>
 where
-    A: Future<Output = Result<(Acquired, H), StoreError>>,
+    A: Future<Output = Result<(Acquired, H)>>,
     P: Future<Output = ()>,
     W: Future<Output = ()>,
 {
@@ -38,7 +39,11 @@ where
             }
             Err(error) if error.is_transient() && !error.is_unsettled() => {
                 report(WaitEvent::Failed(&error));
-                let _ = timeout(Duration::from_millis(fastrand::u64(AFTER_ERROR)), woken()).await;
+                let _ = timeout(
+                    Duration::from_millis(fastrand::u64(BACKOFF_MILLIS)),
+                    woken(),
+                )
+                .await;
             }
             last => return last.map(|(acquired, _)| acquired),
         }

@@ -23,8 +23,7 @@ use super::config::StoreConfig;
 use super::coordination::CoordinatedStore;
 use super::net::target::{Parsed, Target};
 use super::net::url::{Host, decoded};
-use crate::LockError;
-use crate::error::invalid;
+use crate::error::{LockError, invalid};
 use crate::store::Store;
 
 const PORT: u16 = 2181;
@@ -79,11 +78,15 @@ fn read(config: &StoreConfig) -> Result<Ensemble, LockError> {
     let seconds = parsed
         .parameters
         .get("session_timeout")
-        .map(|text| text.trim_end_matches('s').parse().unwrap_or(0));
-    let seconds =
-        Some(seconds.unwrap_or(SESSION_TIMEOUT)).filter(|seconds| (6..=100_000).contains(seconds));
-    let seconds = seconds
-        .ok_or_else(|| invalid("url", "`session_timeout` must be from 6 to 100000 seconds"))?;
+        .map_or(SESSION_TIMEOUT, |text| {
+            text.trim_end_matches('s').parse().unwrap_or(0)
+        });
+    if !(6..=100_000).contains(&seconds) {
+        return Err(invalid(
+            "url",
+            "`session_timeout` must be from 6 to 100000 seconds",
+        ));
+    }
     let uses_sasl = match parsed.parameters.get("auth").map(String::as_str) {
         None | Some("digest") => false,
         Some("sasl") if parsed.login.is_some() || config.credentials.0.is_some() => true,
@@ -105,7 +108,8 @@ fn read(config: &StoreConfig) -> Result<Ensemble, LockError> {
     if is_tls && config.certificates.roots.is_none() {
         return Err(invalid(
             "url",
-            "`zookeepers://` needs the server's authority; write `?cacert=`, or call `root_certificates`",
+            "`zookeepers://` needs the server's authority; write `?cacert=`, or call \
+             `root_certificates`",
         ));
     }
     Ok(Ensemble::new(

@@ -12,7 +12,7 @@ use crate::stores::Result;
 
 /// A reservation lasts for at most this pause, and for the time that the next request may take.
 const MAX_RESERVATION: Duration = Duration::from_secs(1);
-const DELAY: Duration = Duration::from_millis(500);
+const REQUEST_TIME: Duration = Duration::from_millis(500);
 
 impl<S: Service> CoordinatedStore<S> {
     pub(super) async fn acquire_all(&self, locks: &[Lock<'_>]) -> Result<Acquired> {
@@ -38,23 +38,25 @@ impl<S: Service> CoordinatedStore<S> {
     }
 
     async fn acquire_or_undo(&self, locks: &[Lock<'_>]) -> Result<Acquired> {
-        let outcomes = join_all(
+        let decisions = join_all(
             locks
                 .iter()
-                .map(async |lock| self.attempt(lock, &stay(lock)).await),
+                .map(async |lock| self.attempt(lock, &on_refusal(lock)).await),
         )
         .await;
-        let (mut granted, mut contended, mut others) = (Vec::new(), false, Vec::new());
-        for (index, (lock, outcome)) in locks.iter().zip(outcomes).enumerate() {
-            match outcome.map(|(acquired, _)| acquired) {
-                Ok(Acquired::Granted(grant)) => {
+        let mut granted = Vec::new();
+        let mut contended = false;
+        let mut others = Vec::new();
+        for (index, (lock, decision)) in locks.iter().zip(decisions).enumerate() {
+            match decision {
+                Ok((Acquired::Granted(grant), _)) => {
                     granted.push(lock);
                     contended |= grant.contended;
                 }
-                Ok(Acquired::Refused(refusal)) => {
+                Ok((Acquired::Refused(refusal), _)) => {
                     others.push(Ok(Acquired::Refused(Refusal { index, ..refusal })));
                 }
-                Ok(done) => others.insert(0, Ok(done)),
+                Ok((done, _)) => others.insert(0, Ok(done)),
                 Err(error) => others.push(Err(error.at(index))),
             }
         }
@@ -106,12 +108,12 @@ impl<S: Service> CoordinatedStore<S> {
     }
 }
 
-fn stay(lock: &Lock<'_>) -> OnRefusal {
-    let ttl = lock
-        .next_try
-        .filter(|pause| !pause.is_zero())
-        .map(|pause| pause.min(MAX_RESERVATION) + DELAY);
-    ttl.map_or(OnRefusal::Never, |ttl| {
-        OnRefusal::Reserving(Entry::waiting(lock, ttl, ttl))
-    })
+fn on_refusal(lock: &Lock<'_>) -> OnRefusal {
+    match lock.next_try {
+        Some(pause) if !pause.is_zero() => {
+            let ttl = pause.min(MAX_RESERVATION) + REQUEST_TIME;
+            OnRefusal::Reserve(Entry::waiting(lock, ttl, ttl))
+        }
+        _ => OnRefusal::Leave,
+    }
 }

@@ -5,29 +5,29 @@ use std::time::Duration;
 use futures_util::future::try_join_all;
 
 use super::registry::Record;
-use super::{CoordinatedStore, Entry, First, Node, Service, State, View, rules};
+use super::{CoordinatedStore, Entry, EntryState, First, Node, Service, View, rules};
 use crate::clock::Time;
 use crate::store::{Acquired, Grant, Lock, StoreError};
 use crate::stores::Result;
 
 /// How often a step is repeated that has lost a race.
-pub(super) const ROUNDS: usize = 12;
+pub(super) const MAX_ROUNDS: usize = 12;
 
 /// What a caller leaves in the queue if it is refused.
 pub(super) enum OnRefusal {
-    Never,
+    Leave,
     /// A reservation, if callers of another mode share the lock. It is never renewed, and outlasts
     /// a call that is dropped.
-    Reserving(Entry),
-    Waiting(Entry),
+    Reserve(Entry),
+    Wait(Entry),
 }
 
 /// The answer, still without a fencing token. A refusal comes with the time after which a node
 /// ahead may have expired. No watch tells of that.
-type Outcome = (Acquired, Duration);
+type Decision = (Acquired, Duration);
 
 enum Step {
-    End(Outcome),
+    End(Decision),
     /// A new view, and whether the caller has just created its node as a holder.
     Again(View, bool),
 }
@@ -36,22 +36,32 @@ impl<S: Service> CoordinatedStore<S> {
     /// # Cancel safety
     ///
     /// The registry knows what a dropped attempt may have left.
-    pub(super) async fn attempt(&self, lock: &Lock<'_>, stay: &OnRefusal) -> Result<Outcome> {
+    pub(super) async fn attempt(
+        &self,
+        lock: &Lock<'_>,
+        on_refusal: &OnRefusal,
+    ) -> Result<Decision> {
         let lock = &Lock {
             save: None,
             ..*lock
         };
         let (attempt, known) = self.registry.begin(lock);
-        let is_new =
-            known.node.is_none() && known.doubt.is_none() && !matches!(stay, OnRefusal::Waiting(_));
-        let outcome = self.decide(lock, stay, is_new).await;
+        let is_new = known.node.is_none()
+            && known.doubt.is_none()
+            && !matches!(on_refusal, OnRefusal::Wait(_));
+        let decision = self.decide(lock, on_refusal, is_new).await;
         self.registry.end(attempt);
-        outcome
+        decision
     }
 
-    async fn decide(&self, lock: &Lock<'_>, stay: &OnRefusal, is_new: bool) -> Result<Outcome> {
+    async fn decide(
+        &self,
+        lock: &Lock<'_>,
+        on_refusal: &OnRefusal,
+        is_new: bool,
+    ) -> Result<Decision> {
         let holding = Entry::holding(lock);
-        let view = if is_new {
+        let mut view = if is_new {
             match self
                 .create(lock, self.service.create_first(lock, &holding))
                 .await?
@@ -62,24 +72,20 @@ impl<S: Service> CoordinatedStore<S> {
         } else {
             self.service.read(lock).await?
         };
-        let mut step = Step::Again(view, false);
-        for _ in 0..ROUNDS {
-            let Step::Again(view, is_fresh) = step else {
-                break;
+        let mut is_fresh = false;
+        for _ in 0..MAX_ROUNDS {
+            (view, is_fresh) = match Box::pin(self.step(lock, on_refusal, view, is_fresh)).await? {
+                Step::End(decision) => return Ok(decision),
+                Step::Again(view, is_fresh) => (view, is_fresh),
             };
-            step = Box::pin(self.step(lock, stay, view, is_fresh)).await?;
         }
-        if let Step::End(outcome) = step {
-            Ok(outcome)
-        } else {
-            Err(races())
-        }
+        Err(lost_races())
     }
 
     async fn step(
         &self,
         lock: &Lock<'_>,
-        stay: &OnRefusal,
+        on_refusal: &OnRefusal,
         mut view: View,
         is_fresh: bool,
     ) -> Result<Step> {
@@ -90,10 +96,8 @@ impl<S: Service> CoordinatedStore<S> {
             .enumerate()
             .find(|(_, node)| is_ours(node) && !self.service.is_orphaned(node));
         let own = own.or_else(|| self.usable_reservation(lock, &view.nodes));
-        let (position, own) = (
-            own.map_or(view.nodes.len(), |(position, _)| position),
-            own.map(|(_, node)| node),
-        );
+        let position = own.map_or(view.nodes.len(), |(position, _)| position);
+        let own = own.map(|(_, node)| node);
         self.registry.change(lock, |record| record.found(own));
         if let Some(result) = view.result.take() {
             return self
@@ -110,14 +114,8 @@ impl<S: Service> CoordinatedStore<S> {
         let Some(refusal) = rules::refusal(&entries, lock.mode) else {
             // A late request may have created another node with this token, whose ttl has begun
             // earlier.
-            return self
-                .take(
-                    lock,
-                    own,
-                    &view,
-                    is_fresh && view.nodes.iter().filter(is_ours).count() == 1,
-                )
-                .await;
+            let is_fresh = is_fresh && view.nodes.iter().filter(is_ours).count() == 1;
+            return self.take(lock, own, &view, is_fresh).await;
         };
         let obstacles: Vec<_> = entries
             .iter()
@@ -146,9 +144,9 @@ impl<S: Service> CoordinatedStore<S> {
             Acquired::Refused(refusal),
             entries.iter().map(recheck).min().unwrap_or_default(),
         );
-        match stay {
-            OnRefusal::Waiting(entry) => self.stay(lock, own, entry, &view, refused).await,
-            OnRefusal::Reserving(entry) if rules::is_shared_by_others(&entries, lock.mode) => {
+        match on_refusal {
+            OnRefusal::Wait(entry) => self.enqueue(lock, own, entry, &view, refused).await,
+            OnRefusal::Reserve(entry) if rules::is_shared_by_others(&entries, lock.mode) => {
                 let may_reserve = self.observations.may_reserve(lock.key, &view.nodes);
                 match own {
                     None if may_reserve => self.append(lock, entry, &view).await,
@@ -198,7 +196,7 @@ impl<S: Service> CoordinatedStore<S> {
         let contended = view
             .nodes
             .iter()
-            .any(|node| !node.entry.is_of(lock) && node.entry.state != State::Holds);
+            .any(|node| !node.entry.is_of(lock) && node.entry.state != EntryState::Holds);
         let node = match own {
             None => return self.append(lock, &Entry::holding(lock), view).await,
             Some(node) if is_fresh => Some(node.clone()),
@@ -215,13 +213,13 @@ impl<S: Service> CoordinatedStore<S> {
     }
 
     /// Gives a refused caller a position, or keeps it.
-    async fn stay(
+    async fn enqueue(
         &self,
         lock: &Lock<'_>,
         own: Option<&Node>,
         entry: &Entry,
         view: &View,
-        end: Outcome,
+        end: Decision,
     ) -> Result<Step> {
         let Some(node) = own else {
             return self.append(lock, entry, view).await;
@@ -235,12 +233,12 @@ impl<S: Service> CoordinatedStore<S> {
         Ok(Step::End(end))
     }
 
-    async fn leave(&self, lock: &Lock<'_>, own: Option<&Node>, end: Outcome) -> Result<Step> {
+    async fn leave(&self, lock: &Lock<'_>, own: Option<&Node>, end: Decision) -> Result<Step> {
         if let Some(node) = own {
             if !self.service.remove(lock, node).await? {
                 return self.read_again(lock).await;
             }
-            self.registry.change(lock, Record::has_no_node);
+            self.registry.change(lock, Record::clear_node);
         }
         Ok(Step::End(end))
     }
@@ -257,10 +255,7 @@ impl<S: Service> CoordinatedStore<S> {
     }
 
     async fn read_again(&self, lock: &Lock<'_>) -> Result<Step> {
-        self.service
-            .read(lock)
-            .await
-            .map(|view| Step::Again(view, false))
+        Ok(Step::Again(self.service.read(lock).await?, false))
     }
 
     /// Sends a request that creates a node. The caller is in doubt until the answer comes.
@@ -271,7 +266,7 @@ impl<S: Service> CoordinatedStore<S> {
     ) -> Result<T> {
         let doubt = self
             .registry
-            .creating(lock, |used| self.service.charge(lock.key, used))?;
+            .begin_create(lock, |used| self.service.charge(lock.key, used))?;
         let answer = request.await;
         if !answer.as_ref().is_err_and(StoreError::is_unanswered) {
             self.registry.change(lock, |record| record.doubt = doubt);
@@ -279,7 +274,7 @@ impl<S: Service> CoordinatedStore<S> {
         answer
     }
 
-    fn grant(&self, lock: &Lock<'_>, node: Node, contended: bool) -> Outcome {
+    fn grant(&self, lock: &Lock<'_>, node: Node, contended: bool) -> Decision {
         self.registry.change(lock, |record| {
             record.wrote(node);
             record.is_granted = true;
@@ -294,8 +289,8 @@ impl<S: Service> CoordinatedStore<S> {
     }
 }
 
-pub(super) fn races() -> StoreError {
+pub(super) fn lost_races() -> StoreError {
     StoreError::transient(format!(
-        "other callers changed the lock {ROUNDS} times during one request"
+        "other callers changed the lock {MAX_ROUNDS} times during one request"
     ))
 }

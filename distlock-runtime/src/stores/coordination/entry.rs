@@ -14,7 +14,7 @@ pub(crate) struct Entry {
     pub(crate) token: String,
     pub(crate) owner: String,
     pub(crate) mode: LockMode,
-    pub(crate) state: State,
+    pub(crate) state: EntryState,
     /// How long the node lasts unless it is written again.
     pub(crate) ttl: Duration,
     /// When the lock was acquired and when the node was written, for people: in milliseconds since
@@ -29,7 +29,7 @@ pub(crate) struct Entry {
 const REVOKED: &str = ".revoked";
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum State {
+pub(crate) enum EntryState {
     Holds,
     /// Once it is this caller's turn, it has `patience` to take the lock.
     Waits {
@@ -41,14 +41,13 @@ pub(crate) enum State {
 
 impl Entry {
     pub(crate) fn holding(lock: &Lock<'_>) -> Entry {
-        let (token, owner, now) = (lock.token.to_owned(), lock.owner.to_owned(), unix_millis());
-        let Lock { mode, ttl, .. } = *lock;
+        let now = unix_millis();
         Entry {
-            token,
-            owner,
-            mode,
-            state: State::Holds,
-            ttl,
+            token: lock.token.to_owned(),
+            owner: lock.owner.to_owned(),
+            mode: lock.mode,
+            state: EntryState::Holds,
+            ttl: lock.ttl,
             since: now,
             written: now,
             is_revoked: false,
@@ -71,7 +70,7 @@ impl Entry {
 
     pub(super) fn waiting(lock: &Lock<'_>, ttl: Duration, patience: Duration) -> Entry {
         Entry {
-            state: State::Waits { patience },
+            state: EntryState::Waits { patience },
             ttl,
             since: 0,
             written: 0,
@@ -83,7 +82,7 @@ impl Entry {
         let owner = format!("{:.256}", OneLine(owner).to_string());
         Entry {
             owner,
-            state: State::Foreign,
+            state: EntryState::Foreign,
             since: 0,
             written: 0,
             ..Entry::holding(&Lock::new("", "", Duration::ZERO))
@@ -95,12 +94,12 @@ impl Entry {
     }
 
     pub(super) fn waits(&self) -> bool {
-        matches!(self.state, State::Waits { .. })
+        matches!(self.state, EntryState::Waits { .. })
     }
 
     /// Whether this is a reservation. Unlike a waiter, it has its whole ttl to take the lock.
     pub(super) fn reserves(&self) -> bool {
-        self.state == State::Waits { patience: self.ttl }
+        self.state == EntryState::Waits { patience: self.ttl }
     }
 
     pub(crate) fn encode(&self) -> String {
@@ -109,59 +108,44 @@ impl Entry {
             LockMode::Read => json!("read"),
             LockMode::Permits(permits) => json!(permits),
         };
-        let waits = if let State::Waits { patience } = self.state {
-            Some(millis(patience))
-        } else {
-            None
+        let waits = match self.state {
+            EntryState::Waits { patience } => Some(millis(patience)),
+            _ => None,
         };
-        let Entry {
-            owner,
-            since,
-            written,
-            ..
-        } = self;
-        let json = json!({
-            "distlock": 1, "token": self.stored_token(), "owner": owner, "mode": mode, "ttl": millis(self.ttl), "waits": waits,
-            "since": since, "written": written,
-        });
-        json.to_string()
+        json!({
+            "distlock": 1, "token": self.stored_token(), "owner": self.owner, "mode": mode,
+            "ttl": millis(self.ttl), "waits": waits, "since": self.since, "written": self.written,
+        })
+        .to_string()
     }
 
     pub(crate) fn stored_token(&self) -> String {
-        [
-            self.token.as_str(),
-            if self.is_revoked { REVOKED } else { "" },
-        ]
-        .concat()
+        self.token.clone() + if self.is_revoked { REVOKED } else { "" }
     }
 
     /// Returns `None` for what another client, or a later format, has written.
     pub(crate) fn decode(data: &[u8]) -> Option<Entry> {
         let json: Value = serde_json::from_slice(data).ok()?;
         let text = |name| json.get(name)?.as_str();
-        let time = |name| json.get(name)?.as_u64().map(Duration::from_millis);
+        let number = |name| json.get(name)?.as_u64();
+        let time = |name| number(name).map(Duration::from_millis);
         let mode = match text("mode") {
             Some("exclusive") => LockMode::Exclusive,
             Some("read") => LockMode::Read,
-            _ => LockMode::Permits(json.get("mode")?.as_u64()?.try_into().ok()?),
+            _ => LockMode::Permits(number("mode")?.try_into().ok()?),
         };
-        let state = time("waits").map_or(State::Holds, |patience| State::Waits { patience });
-        let (token, owner) = (text("token")?, OneLine(text("owner")?).to_string());
-        let (is_revoked, token) = (
-            token.ends_with(REVOKED),
-            token.trim_end_matches(REVOKED).to_owned(),
-        );
-        let [since, written] =
-            ["since", "written"].map(|name| json.get(name).and_then(Value::as_u64).unwrap_or(0));
+        let state =
+            time("waits").map_or(EntryState::Holds, |patience| EntryState::Waits { patience });
+        let token = text("token")?;
         let entry = Entry {
-            token,
-            owner,
+            token: token.trim_end_matches(REVOKED).to_owned(),
+            owner: OneLine(text("owner")?).to_string(),
             mode,
             state,
             ttl: time("ttl")?,
-            since,
-            written,
-            is_revoked,
+            since: number("since").unwrap_or(0),
+            written: number("written").unwrap_or(0),
+            is_revoked: token.ends_with(REVOKED),
         };
         (json.get("distlock")? == 1).then_some(entry)
     }

@@ -6,15 +6,15 @@
 use std::collections::HashMap;
 use std::time::Duration;
 
-use super::{Node, State, rules};
+use super::{EntryState, Node, rules};
 use crate::clock::Time;
 use crate::sync::Mutex;
 
 /// What a refusal reports for the lock of another client, which tells no ttl.
-const UNKNOWN: Duration = Duration::from_secs(10);
+const FOREIGN_TTL: Duration = Duration::from_secs(10);
 
 /// For how long after its ttl a node is remembered, for callers that ask rarely.
-const MEMORY: Duration = Duration::from_secs(60);
+const GRACE: Duration = Duration::from_secs(60);
 
 /// The nodes of further keys are left to the server.
 const MAX_KEYS: usize = 50_000;
@@ -47,13 +47,13 @@ impl Observations {
             .remove(key)
             .map(|observed| observed.nodes)
             .unwrap_or_default();
-        let Some(longest) = nodes.iter().map(|node| node.entry.ttl).max() else {
+        let Some(max_ttl) = nodes.iter().map(|node| node.entry.ttl).max() else {
             return Vec::new();
         };
         let admitted = rules::admitted(nodes.iter().map(|node| node.entry.mode));
         let mut observed = Observed {
             nodes: HashMap::new(),
-            until: now.saturating_add(longest).saturating_add(MEMORY),
+            until: now.saturating_add(max_ttl).saturating_add(GRACE),
         };
         let mut remaining = Vec::with_capacity(nodes.len());
         for (position, node) in nodes.iter().enumerate() {
@@ -62,7 +62,9 @@ impl Observations {
                 first: now,
                 turn: None,
             });
-            observation.turn = observation.turn.or((position < admitted).then_some(now));
+            if position < admitted {
+                observation.turn.get_or_insert(now);
+            }
             remaining.push(observation.remaining(node, now));
             observed.nodes.insert(id, observation);
         }
@@ -98,8 +100,8 @@ impl Observation {
             .ttl
             .saturating_sub(now.saturating_since(self.first).max(node.age));
         match (node.entry.state, self.turn) {
-            (State::Foreign, _) => UNKNOWN,
-            (State::Waits { patience }, Some(turn)) => {
+            (EntryState::Foreign, _) => FOREIGN_TTL,
+            (EntryState::Waits { patience }, Some(turn)) => {
                 unchanged.min(patience.saturating_sub(now.saturating_since(turn)))
             }
             _ => unchanged,

@@ -11,7 +11,7 @@
 
 use tokio::time::timeout;
 
-use super::attempt::{ROUNDS, races};
+use super::attempt::{MAX_ROUNDS, lost_races};
 use super::{CoordinatedStore, Service};
 use crate::FencingToken;
 use crate::clock::unix_micros;
@@ -23,7 +23,7 @@ const LEAD: i128 = 1_000_000;
 
 const STEP: i128 = FencingToken::STEP as i128;
 
-const LAST_TOKEN: i128 = FencingToken::MAX.get() as i128;
+const MAX_TOKEN: i128 = FencingToken::MAX.get() as i128;
 
 /// No store counts this many writes. Such a revision is a time, and may rise too fast.
 const LARGE_REVISION: i64 = 1 << 40;
@@ -35,13 +35,13 @@ pub(crate) struct Base {
     pub(crate) last: Option<i64>,
 }
 
-pub(crate) struct Stored {
+pub(crate) struct StoredBase {
     pub(crate) base: Base,
     pub(crate) version: String,
 }
 
-impl Stored {
-    pub(crate) fn parse(value: &[u8], last: Option<&str>, version: String) -> Result<Stored> {
+impl StoredBase {
+    pub(crate) fn parse(value: &[u8], last: Option<&str>, version: String) -> Result<StoredBase> {
         let damaged = || {
             StoreError::permanent(
                 "the stored base of the fencing tokens is no number; restore or delete it",
@@ -52,7 +52,7 @@ impl Stored {
             value: number(&String::from_utf8_lossy(value))?,
             last: last.map(number).transpose()?,
         };
-        Ok(Stored { base, version })
+        Ok(StoredBase { base, version })
     }
 }
 
@@ -89,7 +89,7 @@ impl<S: Service> CoordinatedStore<S> {
         // The clock is read once. On a slow store, callers would otherwise outbid each other in
         // every round.
         let now = unix_micros().into();
-        for _ in 0..ROUNDS {
+        for _ in 0..MAX_ROUNDS {
             let stored = self.service.base(lock.timeout).await?;
             let old = stored.as_ref().map(|stored| stored.base);
             let new = next(old, revision, now, S::HAS_COUNTER).ok_or_else(used_up)?;
@@ -106,7 +106,7 @@ impl<S: Service> CoordinatedStore<S> {
                 turn = timeout(lock.timeout, self.counter.lock()).await.ok();
             }
         }
-        Err(races())
+        Err(lost_races())
     }
 }
 
@@ -133,7 +133,7 @@ fn next(old: Option<Base>, revision: Option<i64>, now: i128, has_counter: bool) 
             value: value.try_into().ok()?,
             last: None,
         }),
-        Some((_, token)) if token <= LAST_TOKEN => counted(token),
+        Some((_, token)) if token <= MAX_TOKEN => counted(token),
         // No token was made from such a revision, and earlier ones were about the time.
         _ => counted((now + LEAD).max(value.into())),
     }

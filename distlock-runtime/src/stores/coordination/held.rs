@@ -2,7 +2,7 @@
 
 use futures_util::future::try_join_all;
 
-use super::attempt::{OnRefusal, ROUNDS, races};
+use super::attempt::{MAX_ROUNDS, OnRefusal, lost_races};
 use super::registry::Record;
 use super::{CoordinatedStore, Node, Service};
 use crate::clock::Time;
@@ -56,7 +56,7 @@ impl<S: Service> CoordinatedStore<S> {
         must_write: bool,
     ) -> Result<Option<Node>> {
         let mut known = Some(node);
-        for _ in 0..ROUNDS {
+        for _ in 0..MAX_ROUNDS {
             let Some(node) = known.filter(|node| !self.service.is_orphaned(node)) else {
                 return Ok(None);
             };
@@ -66,7 +66,7 @@ impl<S: Service> CoordinatedStore<S> {
             // The write may arrive long before its answer. Meanwhile the node must not be cleaned
             // up as expired.
             self.registry.change(lock, |record| {
-                record.needed = record.needed.max(Time::after(lock.ttl));
+                record.keep_until = record.keep_until.max(Time::after(lock.ttl));
             });
             if let Some(node) = self
                 .service
@@ -82,7 +82,7 @@ impl<S: Service> CoordinatedStore<S> {
                 .into_iter()
                 .find(|found| found.is_same(&node));
         }
-        Err(races())
+        Err(lost_races())
     }
 
     pub(super) async fn release_one(&self, lock: &Lock<'_>) -> Result<Released> {
@@ -101,8 +101,8 @@ impl<S: Service> CoordinatedStore<S> {
             .doubt
             .is_none_or(|since| self.service.is_settled(since));
         self.registry.remove_if(lock, |record| {
-            record.has_no_node();
-            record.needed = record.needed.min(Time::after(lock.ttl));
+            record.clear_node();
+            record.keep_until = record.keep_until.min(Time::after(lock.ttl));
             settled
         });
         Ok(Released {
@@ -114,7 +114,7 @@ impl<S: Service> CoordinatedStore<S> {
     /// Removes every node with the caller's token. Returns whether it held the lock by one of them.
     async fn remove_all(&self, lock: &Lock<'_>, record: &Record) -> Result<bool> {
         let mut held = false;
-        for _ in 0..ROUNDS {
+        for _ in 0..MAX_ROUNDS {
             let mut is_complete = true;
             for node in self.nodes_of(lock).await? {
                 let is_removed = self.remove_own(lock, &node, record).await?;
@@ -125,7 +125,7 @@ impl<S: Service> CoordinatedStore<S> {
                 return Ok(held);
             }
         }
-        Err(races())
+        Err(lost_races())
     }
 
     async fn remove_own(&self, lock: &Lock<'_>, node: &Node, record: &Record) -> Result<bool> {
@@ -141,7 +141,7 @@ impl<S: Service> CoordinatedStore<S> {
     }
 
     pub(super) async fn nodes_of(&self, lock: &Lock<'_>) -> Result<Vec<Node>> {
-        let view = self
+        let mut view = self
             .service
             .read(&Lock {
                 idempotent: false,
@@ -149,11 +149,8 @@ impl<S: Service> CoordinatedStore<S> {
                 ..*lock
             })
             .await?;
-        Ok(view
-            .nodes
-            .into_iter()
-            .filter(|node| node.entry.is_of(lock))
-            .collect())
+        view.nodes.retain(|node| node.entry.is_of(lock));
+        Ok(view.nodes)
     }
 
     /// Whether the lock has a result, and an earlier request has saved it.
@@ -165,13 +162,14 @@ impl<S: Service> CoordinatedStore<S> {
     }
 
     pub(super) async fn saved_result(&self, lock: &Lock<'_>) -> Result<Option<String>> {
-        self.service
+        Ok(self
+            .service
             .read(&Lock {
                 idempotent: true,
                 ..*lock
             })
-            .await
-            .map(|view| view.result)
+            .await?
+            .result)
     }
 
     /// Saves a result whose lock has ended, by taking and releasing the lock once more. Waiters
@@ -209,7 +207,7 @@ impl<S: Service> CoordinatedStore<S> {
             ..*lock
         };
         let is_ours = matches!(
-            self.attempt(plain, &OnRefusal::Never).await?.0,
+            self.attempt(plain, &OnRefusal::Leave).await?.0,
             Acquired::Granted(_)
         );
         Ok(is_ours && self.release_one(lock).await?.held)
@@ -219,7 +217,7 @@ impl<S: Service> CoordinatedStore<S> {
     fn keep_for_result(&self, lock: &Lock<'_>) {
         if let Some(save) = lock.save.filter(|_| !is_mark(lock.key)) {
             self.registry
-                .change(lock, |record| record.needed = Time::after(save.keep));
+                .change(lock, |record| record.keep_until = Time::after(save.keep));
         }
     }
 }

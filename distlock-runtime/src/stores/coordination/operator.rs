@@ -5,17 +5,17 @@ use std::time::Duration;
 use futures_util::future::try_join_all;
 use futures_util::{StreamExt, TryStreamExt, stream};
 
-use super::attempt::{ROUNDS, races};
-use super::{CoordinatedStore, Entry, Listed, Node, Service, View, rules};
+use super::attempt::{MAX_ROUNDS, lost_races};
+use super::{CoordinatedStore, Entry, Listed, Node, Service, View, bare_lock, rules};
 use crate::clock::{from_unix_millis, unix_millis};
 use crate::store::{Holder, Lock, LockStatus, Pages, Waiter, paged};
 use crate::stores::Result;
 
 /// How many locks a page has at most.
-const PAGE: usize = 1_000;
+const MAX_PAGE_LEN: usize = 1_000;
 
 /// How many locks are read at once. A renewal of this process waits for no more than these.
-const CONCURRENCY: usize = 64;
+const MAX_CONCURRENT: usize = 64;
 
 impl<S: Service> CoordinatedStore<S> {
     pub(super) async fn status_of(
@@ -32,10 +32,10 @@ impl<S: Service> CoordinatedStore<S> {
             ..LockStatus::new(lock.key)
         };
         for (node, holds) in holding(&view) {
-            let Node { entry, age, .. } = node;
+            let entry = &node.entry;
             // Kubernetes keeps the Lease of a crashed holder until somebody asks for it, and tells
             // its age.
-            if holds && (entry.token.is_empty() || *age < entry.ttl) {
+            if holds && (entry.token.is_empty() || node.age < entry.ttl) {
                 status.holders.push(holder(entry));
             } else if !holds && !entry.reserves() {
                 status.waiters.push(Waiter::new(&entry.owner, entry.mode));
@@ -46,26 +46,21 @@ impl<S: Service> CoordinatedStore<S> {
 
     pub(super) fn pages<'a>(&'a self, prefix: &'a str, timeout: Duration) -> Pages<'a> {
         let status = move |Listed { key, view }| async move {
-            self.status_of(
-                &Lock {
-                    timeout,
-                    ..Lock::new(&key, "", Duration::ZERO)
-                },
-                view,
-            )
-            .await
+            self.status_of(&bare_lock(&key, "", timeout), view).await
         };
         paged(
             (Vec::new(), Some(String::new())),
             move |(mut keys, mut cursor): (Vec<Listed>, Option<String>)| async move {
-                if let (true, Some(from)) = (keys.is_empty(), &cursor) {
+                if keys.is_empty()
+                    && let Some(from) = &cursor
+                {
                     (keys, cursor) = self.service.keys(prefix, from, timeout).await?;
                     keys.retain(|listed| listed.key.starts_with(prefix));
                 }
-                let page = keys.split_off(keys.len().saturating_sub(PAGE));
+                let page = keys.split_off(keys.len().saturating_sub(MAX_PAGE_LEN));
                 let locks = stream::iter(page)
                     .map(status)
-                    .buffer_unordered(CONCURRENCY)
+                    .buffer_unordered(MAX_CONCURRENT)
                     .try_collect()
                     .await?;
                 Ok((
@@ -83,7 +78,7 @@ impl<S: Service> CoordinatedStore<S> {
             .map(|(node, _)| node.clone())
             .collect();
         let mut holders = Vec::new();
-        for chunk in nodes.chunks(CONCURRENCY) {
+        for chunk in nodes.chunks(MAX_CONCURRENT) {
             holders.extend(
                 try_join_all(
                     chunk
@@ -99,7 +94,7 @@ impl<S: Service> CoordinatedStore<S> {
     /// The write starts the node's ttl again, which only delays the next holder. Returns `None` if
     /// the node is gone.
     async fn revoke_node(&self, lock: &Lock<'_>, mut node: Node) -> Result<Option<Holder>> {
-        for _ in 0..ROUNDS {
+        for _ in 0..MAX_ROUNDS {
             if node.entry.is_revoked || node.entry.token.is_empty() {
                 return Ok(Some(holder(&node.entry)));
             }
@@ -120,7 +115,7 @@ impl<S: Service> CoordinatedStore<S> {
             };
             node = changed;
         }
-        Err(races())
+        Err(lost_races())
     }
 }
 

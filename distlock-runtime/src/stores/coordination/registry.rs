@@ -3,17 +3,17 @@
 use std::collections::HashMap;
 use std::time::Duration;
 
-use super::Node;
+use super::{Node, bare_lock};
 use crate::clock::Time;
-use crate::store::Lock;
+use crate::store::{Lock, OwnedLock};
 use crate::stores::Result;
 use crate::sync::Mutex;
 
 #[derive(Default)]
-pub(super) struct Registry(Mutex<State>);
+pub(super) struct Registry(Mutex<Records>);
 
 #[derive(Default)]
-struct State {
+struct Records {
     /// By key and token.
     records: HashMap<(String, String), Record>,
     /// The sum of their charges.
@@ -30,8 +30,8 @@ pub(super) struct Record {
     pub(super) doubt: Option<Time>,
     pub(super) written: Time,
     /// Until when the caller may have a use for a node, whenever it was written.
-    pub(super) needed: Time,
-    pub(super) timeout: Duration,
+    pub(super) keep_until: Time,
+    timeout: Duration,
     ttl: Duration,
     /// The attempts that haven't ended. One that is stalled may still create a node, so its record
     /// stays.
@@ -40,12 +40,12 @@ pub(super) struct Record {
 }
 
 /// Keeps a record while an attempt exists.
-pub(super) struct Attempt<'a> {
+pub(super) struct AttemptGuard<'a> {
     registry: &'a Registry,
     lock: &'a Lock<'a>,
 }
 
-impl Drop for Attempt<'_> {
+impl Drop for AttemptGuard<'_> {
     fn drop(&mut self) {
         self.registry
             .change(self.lock, |record| record.attempts -= 1);
@@ -59,7 +59,7 @@ impl Record {
             .as_ref()
             .map(|node| node.entry.ttl)
             .unwrap_or_default();
-        now >= self.needed.max(self.written.saturating_add(ttl))
+        now >= self.keep_until.max(self.written.saturating_add(ttl))
     }
 
     pub(super) fn granted(&self) -> Option<&Node> {
@@ -67,7 +67,8 @@ impl Record {
     }
 
     pub(super) fn wrote(&mut self, node: Node) {
-        (self.node, self.written) = (Some(node), Time::now());
+        self.node = Some(node);
+        self.written = Time::now();
     }
 
     /// Notes the node that a read has found. Another one than before wasn't granted.
@@ -82,21 +83,23 @@ impl Record {
 
     /// Notes what a renewal has made of a node, unless a new attempt has replaced that meanwhile.
     pub(super) fn renewed(&mut self, old: &Node, new: Option<Node>) {
-        match new {
-            _ if !self.node.as_ref().is_some_and(|known| known.is_same(old)) => {}
-            Some(new) => self.wrote(new),
-            None => self.has_no_node(),
+        if self.node.as_ref().is_some_and(|known| known.is_same(old)) {
+            match new {
+                Some(new) => self.wrote(new),
+                None => self.clear_node(),
+            }
         }
     }
 
     /// Notes that the nodes of an expired record are gone. A record that has to stay is looked at
     /// again after its ttl.
     pub(super) fn cleaned(&mut self, now: Time) {
-        self.needed = now.saturating_add(self.ttl);
+        self.keep_until = now.saturating_add(self.ttl);
     }
 
-    pub(super) fn has_no_node(&mut self) {
-        (self.node, self.is_granted) = (None, false);
+    pub(super) fn clear_node(&mut self) {
+        self.node = None;
+        self.is_granted = false;
     }
 }
 
@@ -107,15 +110,15 @@ impl Registry {
 
     /// Keeps a caller's node from being cleaned up for a ttl, which outlasts any lease that begins
     /// now. Returns the record so far.
-    pub(super) fn begin<'a>(&'a self, lock: &'a Lock<'a>) -> (Attempt<'a>, Record) {
+    pub(super) fn begin<'a>(&'a self, lock: &'a Lock<'a>) -> (AttemptGuard<'a>, Record) {
         let mut state = self.0.lock();
         let record = state.records.entry(id(lock)).or_default();
-        record.needed = Time::after(lock.ttl);
+        record.keep_until = Time::after(lock.ttl);
         record.timeout = lock.timeout;
         record.ttl = lock.ttl;
         record.attempts += 1;
         (
-            Attempt {
+            AttemptGuard {
                 registry: self,
                 lock,
             },
@@ -124,12 +127,12 @@ impl Registry {
     }
 
     /// Ends what [`begin`](Self::begin) has begun. The record goes if nothing can be in the store.
-    pub(super) fn end(&self, attempt: Attempt<'_>) {
+    pub(super) fn end(&self, attempt: AttemptGuard<'_>) {
         let lock = attempt.lock;
         drop(attempt);
         self.remove_if(lock, |record| {
             if record.doubt.is_none() {
-                record.needed = Time::default();
+                record.keep_until = Time::default();
             }
             record.doubt.is_none() && record.node.is_none()
         });
@@ -137,18 +140,19 @@ impl Registry {
 
     /// Notes that a node is about to be created. `charge` gets the used part of the budget. Returns
     /// the doubt so far.
-    pub(super) fn creating(
+    pub(super) fn begin_create(
         &self,
         lock: &Lock<'_>,
         charge: impl FnOnce(usize) -> Result<usize>,
     ) -> Result<Option<Time>> {
-        let (mut state, now) = (self.0.lock(), Time::now());
-        let State { records, used } = &mut *state;
+        let Records { records, used } = &mut *self.0.lock();
+        let now = Time::now();
         let record = records.entry(id(lock)).or_default();
         if record.charge.is_none() {
             *used += *record.charge.insert(charge(*used)?);
         }
-        (record.needed, record.timeout) = (now.saturating_add(lock.ttl), lock.timeout);
+        record.keep_until = now.saturating_add(lock.ttl);
+        record.timeout = lock.timeout;
         let before = record.doubt;
         record.doubt = before.or(Some(now));
         Ok(before)
@@ -156,33 +160,28 @@ impl Registry {
 
     /// Changes a record, unless a release has removed it meanwhile.
     pub(super) fn change(&self, lock: &Lock<'_>, change: impl FnOnce(&mut Record)) {
-        self.0.lock().records.get_mut(&id(lock)).map(change);
+        if let Some(record) = self.0.lock().records.get_mut(&id(lock)) {
+            change(record);
+        }
     }
 
     pub(super) fn remove_if(&self, lock: &Lock<'_>, is_over: impl FnOnce(&mut Record) -> bool) {
-        let (mut state, id) = (self.0.lock(), id(lock));
-        if state
-            .records
-            .get_mut(&id)
-            .is_some_and(|record| is_over(record) && record.attempts == 0)
+        let mut state = self.0.lock();
+        let id = id(lock);
+        let may_go = |record: &mut Record| is_over(record) && record.attempts == 0;
+        if state.records.get_mut(&id).is_some_and(may_go)
+            && let Some(record) = state.records.remove(&id)
         {
-            state.used -= state
-                .records
-                .remove(&id)
-                .and_then(|record| record.charge)
-                .unwrap_or_default();
+            state.used -= record.charge.unwrap_or(0);
         }
     }
 
     /// The keys, tokens and timeouts of some records.
-    pub(super) fn select(
-        &self,
-        is_wanted: impl Fn(&Record) -> bool,
-    ) -> Vec<(String, String, Duration)> {
+    pub(super) fn select(&self, is_wanted: impl Fn(&Record) -> bool) -> Vec<OwnedLock> {
         let state = self.0.lock();
         let wanted = state.records.iter().filter(|(_, record)| is_wanted(record));
         wanted
-            .map(|((key, token), record)| (key.clone(), token.clone(), record.timeout))
+            .map(|((key, token), record)| OwnedLock::new(&bare_lock(key, token, record.timeout)))
             .collect()
     }
 

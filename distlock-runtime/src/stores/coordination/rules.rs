@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use super::{Entry, State};
+use super::{Entry, EntryState};
 use crate::store::{LockMode, Refusal};
 
 /// How many callers from the front of a queue may hold the lock together.
@@ -10,7 +10,9 @@ use crate::store::{LockMode, Refusal};
 /// Neither a new caller at the end nor one that leaves takes the lock from another. So a caller
 /// that is admitted stays so.
 pub(super) fn admitted(modes: impl IntoIterator<Item = LockMode>) -> usize {
-    let (mut first, mut limit, mut count) = (None, usize::MAX, 0);
+    let mut first = None;
+    let mut limit = usize::MAX;
+    let mut count = 0;
     for mode in modes {
         limit = limit.min(mode.most_holders());
         if count >= limit || !first.get_or_insert(mode).is_like(mode) {
@@ -77,7 +79,7 @@ pub(super) fn may_pass(entry: &Entry, mode: LockMode) -> bool {
 /// Whether callers of another mode share the lock. They may come and go without end.
 pub(super) fn is_shared_by_others(ahead: &[(&Entry, Duration)], mode: LockMode) -> bool {
     ahead.iter().any(|(entry, _)| {
-        entry.state == State::Holds && entry.mode.is_shared() && !entry.mode.is_like(mode)
+        entry.state == EntryState::Holds && entry.mode.is_shared() && !entry.mode.is_like(mode)
     })
 }
 

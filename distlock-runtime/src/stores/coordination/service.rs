@@ -6,7 +6,7 @@ use std::time::Duration;
 use tokio::sync::Notify;
 
 use super::Entry;
-use super::fencing::{Base, Stored};
+use super::fencing::{Base, StoredBase};
 use crate::clock::Time;
 use crate::store::{Finding, Lock, MAX_RESULT_BYTES, SavedResult, Unsupported};
 use crate::stores::Result;
@@ -71,24 +71,20 @@ pub(crate) trait Service: Send + Sync + 'static {
         node: &Node,
         entry: &Entry,
     ) -> impl Future<Output = Result<bool>> + Send {
-        async {
-            self.update(lock, node, entry)
-                .await
-                .map(|node| node.is_some())
-        }
+        async { Ok(self.update(lock, node, entry).await?.is_some()) }
     }
 
     /// Deletes a node unless it has changed or is gone. It saves the lock's result in the same
     /// step.
     fn remove(&self, lock: &Lock<'_>, node: &Node) -> impl Future<Output = Result<bool>> + Send;
 
-    fn base(&self, timeout: Duration) -> impl Future<Output = Result<Option<Stored>>> + Send;
+    fn base(&self, timeout: Duration) -> impl Future<Output = Result<Option<StoredBase>>> + Send;
 
     /// Replaces the base of the fencing tokens. If it isn't `old` any more, this does nothing, and
     /// returns `false`.
     fn set_base(
         &self,
-        old: Option<&Stored>,
+        old: Option<&StoredBase>,
         new: Base,
         timeout: Duration,
     ) -> impl Future<Output = Result<bool>> + Send;
@@ -143,6 +139,13 @@ pub(crate) trait Service: Send + Sync + 'static {
 
     /// Runs for as long as a lock manager does.
     fn maintain(&self) -> impl Future<Output = ()> + Send;
+}
+
+pub(crate) fn bare_lock<'a>(key: &'a str, token: &'a str, timeout: Duration) -> Lock<'a> {
+    Lock {
+        timeout,
+        ..Lock::new(key, token, Duration::ZERO)
+    }
 }
 
 pub(crate) enum First {

@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use futures_util::future::{join3, try_join_all};
 use futures_util::{FutureExt, StreamExt, stream};
+use tokio::sync::Mutex;
 use tokio::time::sleep;
 
 use super::Service;
@@ -13,10 +14,10 @@ use super::registry::{Record, Registry};
 use crate::FencingToken;
 use crate::clock::Time;
 use crate::gauge::Gauge;
-use crate::store::Reply;
+
 use crate::store::{
-    Acquired, Answer, Boxed, Finding, Holder, Lock, LockStatus, Lost, OnWaitEvent, Pages, Released,
-    Renewed, Shard, Store, StoreError, Unsupported, pages,
+    Acquired, Answer, Boxed, Finding, Holder, Lock, LockStatus, Lost, OnWaitEvent, OwnedLock,
+    Pages, Released, Renewed, Reply, Shard, Store, Unsupported, pages,
 };
 use crate::stores::Result;
 
@@ -34,23 +35,22 @@ pub(crate) struct CoordinatedStore<S> {
     pub(super) observations: Observations,
     pub(super) waiters: Gauge,
     /// Callers take turns at the counter of the fencing tokens, or they would defeat each other.
-    pub(super) counter: tokio::sync::Mutex<()>,
+    pub(super) counter: Mutex<()>,
 }
 
 impl<S: Service> CoordinatedStore<S> {
     pub(crate) fn new(name: String, service: S) -> CoordinatedStore<S> {
-        let (registry, observations, waiters, counter) = Default::default();
         CoordinatedStore {
             name,
             service,
-            registry,
-            observations,
-            waiters,
-            counter,
+            registry: Registry::default(),
+            observations: Observations::default(),
+            waiters: Gauge::default(),
+            counter: Mutex::default(),
         }
     }
 
-    fn for_each<'a, T: 'a, F: Future<Output = Result<T, StoreError>> + Send + 'a>(
+    fn for_each<'a, T: 'a, F: Future<Output = Result<T>> + Send + 'a>(
         locks: &'a [Lock<'a>],
         answer: Answer<'a, T>,
         one: impl Fn(&'a Lock<'a>) -> F + Send + 'a,
@@ -69,12 +69,10 @@ impl<S: Service> CoordinatedStore<S> {
                     .granted()
                     .is_some_and(|node| self.service.is_orphaned(node))
             };
-            for (key, token, _) in self.registry.select(is_lost) {
+            for lock in self.registry.select(is_lost) {
                 self.registry
-                    .change(&Lock::new(&key, &token, Duration::ZERO), |record| {
-                        record.is_granted &= !is_lost(record);
-                    });
-                lost(&token);
+                    .change(&lock.get(), |record| record.is_granted &= !is_lost(record));
+                lost(lock.get().token);
             }
             let now = Time::now();
             self.observations.forget_old(now);
@@ -82,7 +80,7 @@ impl<S: Service> CoordinatedStore<S> {
             // One request finds out whether the store is up.
             let (first, rest) = expired.split_at(expired.len().min(1));
             for chunk in [first].into_iter().chain(rest.chunks(S::MAX_IN_FLIGHT / 4)) {
-                if try_join_all(chunk.iter().map(|record| self.remove_expired(record)))
+                if try_join_all(chunk.iter().map(|lock| self.remove_expired(lock.get())))
                     .await
                     .is_err()
                 {
@@ -95,14 +93,8 @@ impl<S: Service> CoordinatedStore<S> {
 
     /// Removes what a caller has neither renewed nor released. The server would keep it for longer,
     /// or for ever.
-    async fn remove_expired(
-        &self,
-        (key, token, timeout): &(String, String, Duration),
-    ) -> Result<(), StoreError> {
-        let lock = &Lock {
-            timeout: *timeout,
-            ..Lock::new(key, token, Duration::ZERO)
-        };
+    async fn remove_expired(&self, lock: Lock<'_>) -> Result<()> {
+        let lock = &lock;
         let nodes = self.nodes_of(lock).await?;
         // An attempt that begins after this check changes the node before it relies on it.
         if self
@@ -127,7 +119,7 @@ impl<S: Service> CoordinatedStore<S> {
         loop {
             sleep(PROBE).await;
             if let Some(timeout) = self.registry.timeout_of_a_waiter() {
-                drop(self.service.base(timeout).await);
+                let _ = self.service.base(timeout).await;
             }
         }
     }
@@ -156,13 +148,7 @@ impl<S: Service> Store for CoordinatedStore<S> {
                 .as_ref()
                 .is_some_and(|node| node.entry.reserves())
         };
-        let remove = async |(key, token, timeout): (String, String, _)| {
-            self.release_one(&Lock {
-                timeout,
-                ..Lock::new(&key, &token, Duration::ZERO)
-            })
-            .await
-        };
+        let remove = async |lock: OwnedLock| self.release_one(&lock.get()).await;
         Box::pin(try_join_all(self.registry.select(reserves).into_iter().map(remove)).map(drop))
     }
 

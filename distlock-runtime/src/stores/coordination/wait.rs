@@ -28,7 +28,7 @@ const WAITERS_PER_SECOND: u64 = 150;
 
 /// The pause in which the callers of other processes can take a lock without a queue, in
 /// milliseconds.
-const FOR_OTHERS: std::ops::Range<u64> = 25..75;
+const YIELD_MILLIS: std::ops::Range<u64> = 25..75;
 
 /// The pause after a watch has broken. Without a watch, the caller polls at this interval.
 const POLL: Duration = Duration::from_millis(300);
@@ -47,9 +47,10 @@ impl<S: Service> CoordinatedStore<S> {
             asked_before: true,
             ..*lock
         };
-        let (wakeup, _counted) = (Arc::new(Notify::new()), self.waiters.count());
+        let wakeup = Arc::new(Notify::new());
+        let _counted = self.waiters.count();
         if !S::HAS_QUEUE && lock.was_ours {
-            sleep(Duration::from_millis(fastrand::u64(FOR_OTHERS))).await;
+            sleep(Duration::from_millis(fastrand::u64(YIELD_MILLIS))).await;
         }
         let watching = async {
             loop {
@@ -74,17 +75,12 @@ impl<S: Service> CoordinatedStore<S> {
     async fn ask_in_queue(&self, lock: &Lock<'_>) -> Result<(Acquired, Duration)> {
         let ttl =
             Duration::from_secs((self.waiters.get() as u64 / WAITERS_PER_SECOND).max(MIN_TTL_SECS));
-        let entry = || OnRefusal::Waiting(Entry::waiting(lock, ttl, waiter_timeout(lock)));
-        let (mut acquired, recheck) = self
-            .attempt(
-                lock,
-                &if S::HAS_QUEUE {
-                    entry()
-                } else {
-                    OnRefusal::Never
-                },
-            )
-            .await?;
+        let on_refusal = if S::HAS_QUEUE {
+            OnRefusal::Wait(Entry::waiting(lock, ttl, waiter_timeout(lock)))
+        } else {
+            OnRefusal::Leave
+        };
+        let (mut acquired, recheck) = self.attempt(lock, &on_refusal).await?;
         if let Acquired::Granted(grant) = acquired {
             // Without a queue, nobody can tell whether others wait.
             acquired = self

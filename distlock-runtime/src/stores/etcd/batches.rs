@@ -22,11 +22,11 @@ const MAX_BYTES: usize = 1 << 20;
 pub(super) struct Scope {
     key: u64,
     node: Option<u64>,
-    pub(super) kind: Kind,
+    pub(super) kind: RequestKind,
 }
 
 #[derive(Clone, Copy, PartialEq, Eq)]
-pub(super) enum Kind {
+pub(super) enum RequestKind {
     /// Renewals have a queue of their own, so that they wait for no other request. Each compares
     /// the revision of its node, so they may also overtake each other.
     Renewal,
@@ -49,13 +49,13 @@ impl Scope {
         Scope {
             key: hash(key),
             node: None,
-            kind: Kind::Other,
+            kind: RequestKind::Other,
         }
     }
 
     pub(super) fn new_node(key: &str) -> Scope {
         Scope {
-            kind: Kind::Creation,
+            kind: RequestKind::Creation,
             ..Scope::key(key)
         }
     }
@@ -83,16 +83,17 @@ fn hash(text: &str) -> u64 {
 }
 
 #[derive(Default)]
-struct Taken {
+struct BusyScopes {
     keys: HashSet<u64>,
     scopes: HashSet<(u64, Option<u64>)>,
 }
 
-impl Taken {
+impl BusyScopes {
     /// Returns whether the scope was free.
     fn take(&mut self, Scope { key, node, .. }: Scope) -> bool {
         let is_whole_key_taken = self.scopes.contains(&(key, None));
-        let (is_new_key, is_new_scope) = (self.keys.insert(key), self.scopes.insert((key, node)));
+        let is_new_key = self.keys.insert(key);
+        let is_new_scope = self.scopes.insert((key, node));
         if node.is_none() {
             is_new_key
         } else {
@@ -108,7 +109,7 @@ impl<T> Queue<T> {
 
     pub(super) fn push(&mut self, request: Queued<T>) {
         let [others, creations] = &mut self.0;
-        if request.scope.kind == Kind::Creation {
+        if request.scope.kind == RequestKind::Creation {
             creations
         } else {
             others
@@ -118,27 +119,31 @@ impl<T> Queue<T> {
 
     /// Takes the next batch. It is empty if every request conflicts with one in flight.
     pub(super) fn next_batch(&mut self, in_flight: impl Iterator<Item = Scope>) -> Vec<Queued<T>> {
-        let (mut taken, mut batch, mut operations, mut bytes) =
-            (Taken::default(), Vec::new(), 0, 0);
-        in_flight.for_each(|scope| _ = taken.take(scope));
+        let mut taken = BusyScopes::default();
+        for scope in in_flight {
+            taken.take(scope);
+        }
+        let mut batch = Vec::new();
+        let mut operations = 0;
+        let mut bytes = 0;
         for queue in &mut self.0 {
-            let (mut skipped, mut is_full) = (Vec::new(), false);
+            let mut skipped = Vec::new();
+            let mut is_full = false;
             while !is_full && let Some(next) = queue.pop_front() {
-                let (more_operations, more_bytes) =
-                    (operations + next.operation_count, bytes + next.bytes);
                 is_full = !batch.is_empty()
-                    && (more_operations > MAX_OPERATIONS || more_bytes > MAX_BYTES);
+                    && (operations + next.operation_count > MAX_OPERATIONS
+                        || bytes + next.bytes > MAX_BYTES);
                 if !is_full && taken.take(next.scope) {
-                    (operations, bytes) = (more_operations, more_bytes);
+                    operations += next.operation_count;
+                    bytes += next.bytes;
                     batch.push(next);
                 } else {
                     skipped.push(next);
                 }
             }
-            skipped
-                .into_iter()
-                .rev()
-                .for_each(|request| queue.push_front(request));
+            while let Some(request) = skipped.pop() {
+                queue.push_front(request);
+            }
             if is_full {
                 break;
             }

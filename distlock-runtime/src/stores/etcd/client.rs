@@ -18,7 +18,7 @@ use super::messages::{
 use crate::store::{Cause, StoreError};
 use crate::stores::Result;
 use crate::stores::net::http2::{Broken, Http2, Stream, broken, read_into};
-use crate::stores::net::link::{Attempt, Link};
+use crate::stores::net::link::{ConnectAttempt, Link};
 use crate::stores::net::target::Target;
 use crate::sync::Mutex;
 
@@ -28,7 +28,7 @@ const TXN: &str = "/etcdserverpb.KV/Txn";
 const FRAME_HEADER: usize = 5;
 
 /// Each repeat goes over a new connection.
-const MAX_REPEATS: usize = 3;
+const MAX_RETRIES: usize = 3;
 
 pub(super) struct Member {
     http: Http2,
@@ -64,7 +64,7 @@ impl Client {
         time: Duration,
     ) -> Result<A> {
         let body = frame(request);
-        let mut repeats = 0..MAX_REPEATS;
+        let mut retries = 0..MAX_RETRIES;
         loop {
             let member = self.link.get_within(time).await?;
             let mut answer = member.within(time, member.call(path, body.clone())).await?;
@@ -75,19 +75,14 @@ impl Client {
                     .map_err(StoreError::nothing_done)?;
                 answer = member.within(time, member.call(path, body.clone())).await?;
             }
-            let is_unprocessed = matches!(
-                &answer,
-                Err(Failure::Broken(Broken {
-                    is_unprocessed: true,
-                    ..
-                }))
-            );
+            let is_unprocessed =
+                matches!(&answer, Err(Failure::Broken(broken)) if broken.is_unprocessed);
             let answer = answer.map_err(|failure| failure.explain(&member.name));
             if answer.as_ref().is_err_and(StoreError::is_unanswered) {
                 // The member may have lost its quorum.
                 member.retire();
             }
-            if !is_unprocessed || repeats.next().is_none() {
+            if !is_unprocessed || retries.next().is_none() {
                 return answer;
             }
         }
@@ -104,7 +99,8 @@ impl Client {
             .send(member.request("/etcdserverpb.Watch/Watch"), body, false)
             .await
             .ok()?;
-        let (mut stream, mut buffer) = (response.await.ok()?.into_body(), Vec::new());
+        let mut stream = response.await.ok()?.into_body();
+        let mut buffer = Vec::new();
         while read_into(&mut stream, &mut buffer).await.ok()? {
             while let Some(message) = unframe(&buffer) {
                 if Watched::decode(message).ok()?.canceled {
@@ -121,11 +117,11 @@ impl Client {
 /// `probe` is a key that the user may read.
 pub(super) fn link(target: Arc<Target>, probe: Range, runtime: Handle) -> Link<Member> {
     Link::new(target.to_string(), move |attempt| {
-        drop(runtime.spawn(connect(attempt, target.clone(), probe.clone())));
+        runtime.spawn(connect(attempt, target.clone(), probe.clone()));
     })
 }
 
-async fn connect(attempt: Attempt<Member>, target: Arc<Target>, probe: Range) {
+async fn connect(attempt: ConnectAttempt<Member>, target: Arc<Target>, probe: Range) {
     let read = frame(&Txn::of(vec![probe.get()]));
     let greet = async |stream: Stream| {
         let name = stream.peer.name.clone();
@@ -174,10 +170,11 @@ impl Member {
     }
 
     fn request(&self, path: &str) -> Builder {
-        let token = self.token.lock();
-        token.iter().fold(grpc(&self.http, path), |request, token| {
-            request.header("token", token)
-        })
+        let request = grpc(&self.http, path);
+        match &*self.token.lock() {
+            Some(token) => request.header("token", token),
+            None => request,
+        }
     }
 
     async fn send<A: Message + Default>(
@@ -190,12 +187,7 @@ impl Member {
             .call(request, body)
             .await
             .map_err(Failure::Broken)?;
-        let header = |name| {
-            response
-                .headers()
-                .get(name)
-                .map(http::HeaderValue::as_bytes)
-        };
+        let header = |name| Some(response.headers().get(name)?.as_bytes());
         let code = header("grpc-status").and_then(|code| str::from_utf8(code).ok()?.parse().ok());
         match code.filter(|_| response.status() == StatusCode::OK) {
             Some(0) => unframe(response.body()).and_then(|message| A::decode(message).ok()),
@@ -218,10 +210,10 @@ impl Member {
 
 /// With `hasleader`, a member without a quorum fails a request at once.
 fn grpc(http: &Http2, path: &str) -> Builder {
-    let request = http
-        .request(Method::POST, path)
-        .header("content-type", "application/grpc");
-    request.header("te", "trailers").header("hasleader", "true")
+    http.request(Method::POST, path)
+        .header("content-type", "application/grpc")
+        .header("te", "trailers")
+        .header("hasleader", "true")
 }
 
 fn frame(message: &impl Message) -> Bytes {
@@ -254,7 +246,8 @@ impl Failure {
             "revision of auth store is old",
             "user name is empty",
         ];
-        matches!(self, Failure::Status { message, .. } if signs.iter().any(|sign| message.contains(sign)))
+        matches!(self, Failure::Status { message, .. }
+            if signs.iter().any(|sign| message.contains(sign)))
     }
 
     fn explain(self, name: &str) -> StoreError {
@@ -266,7 +259,8 @@ impl Failure {
         let fixes = [
             (
                 "space exceeded",
-                "run etcd with `--auto-compaction-retention`, then compact, defragment and disarm the alarm",
+                "run etcd with `--auto-compaction-retention`, then compact, defragment and disarm \
+                 the alarm",
             ),
             (
                 "permission denied",
@@ -311,7 +305,8 @@ impl Failure {
                 ))
             }
             Failure::Broken(Broken { why, .. }) => StoreError::transient(format!(
-                "{name} closed the connection ({why}); check whether it expects TLS, or a client certificate from another authority"
+                "{name} closed the connection ({why}); check whether it expects TLS, or a client \
+                 certificate from another authority"
             )),
             status @ Failure::Status { .. } => status.explain(name),
         }

@@ -39,8 +39,7 @@ pub(super) async fn diagnose(client: &Client, time: Duration) -> Vec<Finding> {
 
 /// After a crash, 3.5.0 to 3.5.2 may lose a write on one member.
 fn version(Status { version }: Status) -> Finding {
-    let is_lossy = ["3.5.0", "3.5.1", "3.5.2"].contains(&version.as_str());
-    if is_lossy {
+    if ["3.5.0", "3.5.1", "3.5.2"].contains(&version.as_str()) {
         return Finding::error(
             "version",
             format!("etcd {version}"),
@@ -75,25 +74,17 @@ async fn compaction(client: &Client, time: Duration) -> Result<Finding> {
         }
         .get(),
     ]);
-    Ok(
-        match client
-            .txn(&first, time)
-            .await
-            .map(|answer| answer.revision())
-        {
-            Err(error) if error.is(Cause::Compacted) => {
-                Finding::ok("compaction", "the history is compacted")
-            }
-            Err(error) => return Err(error),
-            Ok(revision) if revision < LONG_HISTORY => {
-                Finding::ok("compaction", format!("only {revision} revisions so far"))
-            }
-            Ok(revision) => {
-                let found = format!(
-                    "none of {revision} revisions was compacted; a full database takes no locks"
-                );
-                Finding::warning("compaction", found, fix)
-            }
-        },
-    )
+    let revision = match client.txn(&first, time).await {
+        Err(error) if error.is(Cause::Compacted) => {
+            return Ok(Finding::ok("compaction", "the history is compacted"));
+        }
+        answer => answer?.revision(),
+    };
+    Ok(if revision < LONG_HISTORY {
+        Finding::ok("compaction", format!("only {revision} revisions so far"))
+    } else {
+        let found =
+            format!("none of {revision} revisions was compacted; a full database takes no locks");
+        Finding::warning("compaction", found, fix)
+    })
 }

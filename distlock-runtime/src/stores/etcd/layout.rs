@@ -22,11 +22,10 @@ impl Layout {
 
     /// The nodes of all keys that begin with `prefix`, from the name `from` on.
     pub(super) fn nodes_from(&self, prefix: &str, from: &str) -> Vec<Range> {
-        let (first, end) = (
-            self.name(prefix),
-            format!("{}{}", self.name(prefix), char::MAX),
-        );
-        let (own, after_own) = (format!("{}%a", self.prefix), format!("{}%{{", self.prefix));
+        let first = self.name(prefix);
+        let end = format!("{first}{}", char::MAX);
+        let own = self.own("a").key;
+        let after_own = self.own("{").key;
         let parts = [
             (first.as_str(), own.min(end.clone())),
             (after_own.as_str().max(&first), end),
@@ -57,13 +56,17 @@ impl Layout {
         format!("{}distlock.{slot}", self.nodes(key).key)
     }
 
+    fn own(&self, name: &str) -> Range {
+        Range::of(format!("{}%{name}", self.prefix))
+    }
+
     pub(super) fn result(&self, key: &str) -> Range {
-        Range::of(format!("{}%results/{key}", self.prefix))
+        self.own(&format!("results/{key}"))
     }
 
     /// Stands beside a long result, because etcd tells no length without the value.
-    pub(super) fn long_mark(&self, key: &str) -> Range {
-        Range::of(format!("{}%long/{key}", self.prefix))
+    pub(super) fn long_flag(&self, key: &str) -> Range {
+        self.own(&format!("long/{key}"))
     }
 
     pub(super) fn is_result(&self, name: &str) -> bool {
@@ -72,17 +75,17 @@ impl Layout {
     }
 
     pub(super) fn base(&self) -> Range {
-        Range::of(format!("{}%tokens", self.prefix))
+        self.own("tokens")
     }
 
     /// Exists while an hour runs.
-    pub(super) fn hour(&self) -> Range {
-        Range::of(format!("{}%hour", self.prefix))
+    pub(super) fn timer(&self) -> Range {
+        self.own("hour")
     }
 
     /// Is written once for each hour.
     pub(super) fn hours(&self) -> Range {
-        Range::of(format!("{}%hours", self.prefix))
+        self.own("hours")
     }
 
     pub(super) fn long_lease(&self, end: i64, id: i64) -> String {

@@ -39,15 +39,15 @@ pub(super) struct Lease {
     pub(super) last_hour: Option<i64>,
 }
 
-pub(super) struct Shared {
-    grant: Grant,
+pub(super) struct SharedLease {
+    grant: LeaseGrant,
     asked: Time,
     keys: u32,
 }
 
 /// The store's thread asks for a lease, so a stalled caller delays no other.
 #[derive(Clone)]
-pub(super) struct Grant(watch::Receiver<Option<Result<Lease>>>);
+pub(super) struct LeaseGrant(watch::Receiver<Option<Result<Lease>>>);
 
 pub(super) struct Hour {
     number: i64,
@@ -63,17 +63,17 @@ impl Client {
         ttl: Duration,
         name: &str,
         time: Duration,
-    ) -> Grant {
+    ) -> LeaseGrant {
         let now = Time::now();
         let lease = seconds(ttl, is_mark(name));
         let class = (lease, self.layout.is_result(name) || lease > HOUR);
         let length = |seconds: i64| Duration::from_secs(seconds.unsigned_abs());
-        let most_keys = if self.target.has_identity {
+        let max_keys = if self.target.has_identity {
             MAX_CHECKED_KEYS
         } else {
             MAX_KEYS
         };
-        let is_usable = |shared: &&mut Shared| {
+        let is_usable = |shared: &SharedLease| {
             let age = now.saturating_since(shared.asked);
             let works = shared
                 .grant
@@ -81,10 +81,12 @@ impl Client {
                 .borrow()
                 .as_ref()
                 .map_or(age < SLOW_GRANT, Result::is_ok);
-            works && shared.keys < most_keys && age + ttl <= length(class.0)
+            works && shared.keys < max_keys && age + ttl <= length(lease)
         };
         let mut latest = self.leases.lock();
-        if let Some(shared) = latest.get_mut(&class).filter(is_usable) {
+        if let Some(shared) = latest.get_mut(&class)
+            && is_usable(shared)
+        {
             shared.keys += 1;
             return shared.grant.clone();
         }
@@ -93,7 +95,7 @@ impl Client {
         // The listing is a key of the lease, too.
         latest.insert(
             class,
-            Shared {
+            SharedLease {
                 grant: grant.clone(),
                 asked: now,
                 keys: 1 + u32::from(class.1),
@@ -102,7 +104,11 @@ impl Client {
         grant
     }
 
-    fn ask_for_lease(self: &Arc<Self>, (seconds, is_listed): (i64, bool), time: Duration) -> Grant {
+    fn ask_for_lease(
+        self: &Arc<Self>,
+        (seconds, is_listed): (i64, bool),
+        time: Duration,
+    ) -> LeaseGrant {
         let (sender, receiver) = watch::channel(None);
         let client = self.clone();
         self.runtime.spawn(async move {
@@ -122,7 +128,7 @@ impl Client {
                     });
             sender.send_replace(Some(lease));
         });
-        Grant(receiver)
+        LeaseGrant(receiver)
     }
 
     async fn grant(&self, seconds: i64, time: Duration) -> Result<Granted> {
@@ -131,7 +137,7 @@ impl Client {
     }
 
     async fn read_hour(&self, time: Duration) -> Result<Hour> {
-        let read = Txn::of(vec![self.layout.hours().get(), self.layout.hour().get()]);
+        let read = Txn::of(vec![self.layout.hours().get(), self.layout.timer().get()]);
         let mut answer = self.txn(&read, time).await?;
         let number = answer
             .take_range(0)
@@ -157,7 +163,11 @@ impl Client {
         time: Duration,
     ) -> Result<()> {
         let found = self.read_hour(time).await?;
-        seen.take_if(|seen| seen.revision != found.revision || seen.number != found.number);
+        if let Some(old) = seen
+            && (old.revision != found.revision || old.number != found.number)
+        {
+            *seen = None;
+        }
         let Hour {
             number: mut hour,
             revision,
@@ -166,14 +176,10 @@ impl Client {
         if revision == 0 || first_seen.age().as_secs() >= HOUR.unsigned_abs() {
             let lease = self.grant(HOUR, time).await?.id;
             let success = vec![
-                Op::put(self.layout.hour().key, String::new(), lease),
+                Op::put(self.layout.timer().key, String::new(), lease),
                 Op::put(self.layout.hours().key, String::new(), 0),
             ];
-            let next = Txn {
-                compare: vec![self.layout.hour().has_revision(revision)],
-                success,
-                failure: Vec::new(),
-            };
+            let next = Txn::when(self.layout.timer().has_revision(revision), success);
             hour += i64::from(self.txn(&next, time).await?.succeeded);
         }
         for listed in self.get(self.layout.long_leases_until(hour), time).await? {
@@ -189,7 +195,7 @@ impl Client {
     }
 }
 
-impl Grant {
+impl LeaseGrant {
     pub(super) async fn lease(mut self) -> Result<Lease> {
         match self.0.wait_for(Option::is_some).await.as_deref() {
             Ok(Some(Ok(lease))) => Ok(*lease),
@@ -204,10 +210,10 @@ impl Grant {
 ///
 /// The lease of a mark is shared for 10 s at most, because its rest tells the mark's age.
 fn seconds(ttl: Duration, is_mark: bool) -> i64 {
-    let least = if is_mark { Duration::ZERO } else { ttl / 100 };
+    let floor = if is_mark { Duration::ZERO } else { ttl / 100 };
     let shared = (ttl / 10)
         .min(Duration::from_secs(10))
-        .max(least)
+        .max(floor)
         .max(Duration::from_millis(500));
     let step = 1 << (shared.as_secs() / 2).max(1).ilog2();
     i64::try_from(ttl.saturating_add(shared).as_millis().div_ceil(1_000) / step * step)

@@ -8,7 +8,7 @@ use prost::Message;
 #[derive(Clone, Message)]
 pub(super) struct Header {
     #[prost(int64, tag = "3")]
-    pub(super) revision: i64,
+    revision: i64,
 }
 
 #[derive(Message)]
@@ -48,9 +48,9 @@ pub(super) struct Range {
 }
 
 #[derive(Message)]
-pub(super) struct Ranged {
+struct Ranged {
     #[prost(message, repeated, tag = "2")]
-    pub(super) kvs: Vec<KeyValue>,
+    kvs: Vec<KeyValue>,
 }
 
 #[derive(Clone, Message)]
@@ -58,7 +58,7 @@ pub(super) struct Put {
     #[prost(string, tag = "1")]
     pub(super) key: String,
     #[prost(string, tag = "2")]
-    pub(super) value: String,
+    value: String,
     #[prost(int64, tag = "3")]
     pub(super) lease: i64,
 }
@@ -97,21 +97,21 @@ pub(super) struct Op {
 #[derive(Clone, Message)]
 pub(super) struct Txn {
     #[prost(message, repeated, tag = "1")]
-    pub(super) compare: Vec<Compare>,
+    compare: Vec<Compare>,
     #[prost(message, repeated, tag = "2")]
     pub(super) success: Vec<Op>,
     #[prost(message, repeated, tag = "3")]
-    pub(super) failure: Vec<Op>,
+    failure: Vec<Op>,
 }
 
 #[derive(Message)]
 pub(super) struct OpAnswer {
     #[prost(message, optional, tag = "1")]
-    pub(super) range: Option<Ranged>,
+    range: Option<Ranged>,
     #[prost(message, optional, tag = "3")]
     pub(super) delete: Option<Deleted>,
     #[prost(message, optional, tag = "4")]
-    pub(super) txn: Option<TxnAnswer>,
+    txn: Option<TxnAnswer>,
 }
 
 #[derive(Message)]
@@ -271,6 +271,13 @@ impl Txn {
         Txn {
             success,
             ..Txn::default()
+        }
+    }
+
+    pub(super) fn when(compare: Compare, success: Vec<Op>) -> Txn {
+        Txn {
+            compare: vec![compare],
+            ..Txn::of(success)
         }
     }
 }

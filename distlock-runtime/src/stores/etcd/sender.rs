@@ -14,7 +14,7 @@ use prost::Message;
 use tokio::sync::{mpsc, oneshot};
 use tokio::time::{Instant, timeout, timeout_at};
 
-use super::batches::{Kind, Queue, Queued, Scope};
+use super::batches::{Queue, Queued, RequestKind, Scope};
 use super::messages::{Op, Txn, TxnAnswer};
 use super::{Client, Etcd};
 use crate::clock::Time;
@@ -22,7 +22,7 @@ use crate::store::{Cause, StoreError};
 use crate::stores::Result;
 
 /// One transaction is prepared while the other waits for the disks.
-const IN_FLIGHT: usize = 2;
+const MAX_IN_FLIGHT: usize = 2;
 
 /// After this time, the next transaction doesn't wait for those in flight any more.
 const HEAD_START: Duration = Duration::from_millis(100);
@@ -30,7 +30,7 @@ const HEAD_START: Duration = Duration::from_millis(100);
 /// A caller may give up sooner, but a transaction without an answer puts all its callers in doubt.
 const MIN_TIMEOUT: Duration = Duration::from_millis(500);
 
-pub(super) struct Request {
+pub(super) struct TxnPart {
     operations: Vec<Op>,
     /// The keys that list the leases of these operations, each with its lease. A transaction may
     /// write a key only once.
@@ -94,33 +94,31 @@ impl Etcd {
                 .await
                 .map_err(|_| late().nothing_done())??;
             put.lease = lease.id;
-            listings.extend(
-                lease
-                    .last_hour
-                    .map(|hour| (self.layout.long_lease(hour, lease.id), lease.id)),
-            );
+            if let Some(hour) = lease.last_hour {
+                listings.push((self.layout.long_lease(hour, lease.id), lease.id));
+            }
         }
         let (answer, answered) = oneshot::channel();
         let operation_count = operations.len() + listings.len();
         let bytes = operations.iter().map(Message::encoded_len).sum();
-        let request = Request {
+        let request = TxnPart {
             operations,
             listings,
             timeout: time,
             answer,
         };
-        let queue = if scope.kind == Kind::Renewal {
+        let queue = if scope.kind == RequestKind::Renewal {
             &self.renewals
         } else {
             &self.others
         };
         // If the thread has ended, the answer says so.
-        drop(queue.send(Queued {
+        let _ = queue.send(Queued {
             scope,
             operation_count,
             bytes,
             request,
-        }));
+        });
         let answer = timeout(time, answered).await.map_err(|_| late())?;
         answer.unwrap_or_else(|_| Err(StoreError::unanswered("the store's thread has ended")))
     }
@@ -130,56 +128,55 @@ impl Client {
     /// Admission control bounds the queue, and a request whose caller is gone is never sent.
     pub(super) async fn send_queued(
         self: Arc<Self>,
-        mut requests: mpsc::UnboundedReceiver<Queued<Request>>,
+        mut requests: mpsc::UnboundedReceiver<Queued<TxnPart>>,
     ) {
-        let (mut queue, mut flights, mut scopes) = (
-            Queue::new(),
-            FuturesUnordered::new(),
-            Vec::<(u64, Scope)>::new(),
-        );
+        let mut queue = Queue::new();
+        let mut in_flight = FuturesUnordered::new();
+        let mut scopes = Vec::<(u64, Scope)>::new();
         let mut overdue = Instant::now();
         for number in 0.. {
-            std::iter::from_fn(|| requests.try_recv().ok()).for_each(|request| queue.push(request));
-            let in_flight = scopes
+            while let Ok(request) = requests.try_recv() {
+                queue.push(request);
+            }
+            let busy = scopes
                 .iter()
                 .map(|(_, scope)| *scope)
-                .filter(|scope| scope.kind != Kind::Renewal);
-            let has_room = flights.len() < IN_FLIGHT || Instant::now() >= overdue;
+                .filter(|scope| scope.kind != RequestKind::Renewal);
+            let has_room = in_flight.len() < MAX_IN_FLIGHT || Instant::now() >= overdue;
             let batch = if has_room {
-                queue.next_batch(in_flight)
+                queue.next_batch(busy)
             } else {
                 Vec::new()
             };
             if !batch.is_empty() {
                 overdue = Instant::now() + HEAD_START;
                 scopes.extend(batch.iter().map(|queued| (number, queued.scope)));
-                flights.push(self.send_batch(
+                in_flight.push(self.send_batch(
                     number,
                     batch.into_iter().map(|queued| queued.request).collect(),
                 ));
                 continue;
             }
-            let landed = async {
-                match (flights.is_empty(), has_room) {
+            let finished = async {
+                match (in_flight.is_empty(), has_room) {
                     (true, _) => pending().await,
-                    (false, true) => flights.next().await,
-                    (false, false) => timeout_at(overdue, flights.next()).await.ok().flatten(),
+                    (false, true) => in_flight.next().await,
+                    (false, false) => timeout_at(overdue, in_flight.next()).await.ok().flatten(),
                 }
             };
-            match select(pin!(landed), pin!(requests.recv())).await {
-                Either::Left((landed, _)) => scopes.retain(|(flight, _)| Some(*flight) != landed),
+            match select(pin!(finished), pin!(requests.recv())).await {
+                Either::Left((finished, _)) => scopes.retain(|(sent, _)| Some(*sent) != finished),
                 Either::Right((Some(request), _)) => queue.push(request),
                 Either::Right((None, _)) => return,
             }
         }
     }
 
-    async fn send_batch(&self, number: u64, mut batch: Vec<Request>) -> u64 {
-        let connected = if batch.iter().all(|request| request.answer.is_closed()) {
-            Ok(())
-        } else {
-            self.link.get().await.map(drop)
-        };
+    async fn send_batch(&self, number: u64, mut batch: Vec<TxnPart>) -> u64 {
+        if batch.iter().all(|request| request.answer.is_closed()) {
+            return number;
+        }
+        let connected = self.link.get().await.map(drop);
         batch.retain(|request| !request.answer.is_closed());
         let answer = match connected {
             Ok(()) if batch.is_empty() => return number,
@@ -198,9 +195,11 @@ impl Client {
                 )
                 .await;
             }
-            Err(error) => batch
-                .into_iter()
-                .for_each(|request| drop(request.answer.send(Err(error.clone())))),
+            Err(error) => {
+                for request in batch {
+                    let _ = request.answer.send(Err(error.clone()));
+                }
+            }
             Ok(TxnAnswer {
                 header,
                 succeeded,
@@ -209,23 +208,23 @@ impl Client {
                 let mut answers = answers.into_iter();
                 for request in batch {
                     let answers = answers.by_ref().take(request.operations.len()).collect();
-                    drop(request.answer.send(Ok(TxnAnswer {
+                    let _ = request.answer.send(Ok(TxnAnswer {
                         header: header.clone(),
                         succeeded,
                         answers,
-                    })));
+                    }));
                 }
             }
         }
         number
     }
 
-    async fn send_alone(&self, request: Request) {
+    async fn send_alone(&self, request: TxnPart) {
         let answer = self.send(std::slice::from_ref(&request)).await;
-        drop(request.answer.send(answer));
+        let _ = request.answer.send(answer);
     }
 
-    async fn send(&self, batch: &[Request]) -> Result<TxnAnswer> {
+    async fn send(&self, batch: &[TxnPart]) -> Result<TxnAnswer> {
         let time = batch
             .iter()
             .map(|request| request.timeout)
@@ -240,24 +239,19 @@ impl Client {
                 .flat_map(|request| request.operations.iter().cloned())
                 .collect(),
         );
-        txn.success.extend(
-            listings
-                .into_iter()
-                .map(|(key, lease)| Op::put(key, String::new(), lease)),
-        );
+        for (key, lease) in listings {
+            txn.success.push(Op::put(key, String::new(), lease));
+        }
         let answer = self.txn(&txn, time).await;
         if answer.as_ref().is_err_and(StoreError::is_unanswered) {
             *self.last_unanswered.lock() = Time::now();
         }
         // A missing answer would read as a key without nodes.
-        let incomplete =
-            || StoreError::unanswered(format!("{} left out a part of its answer", self.target));
-        answer.and_then(|answer| {
-            if answer.answers.len() == txn.success.len() {
-                Ok(answer)
-            } else {
-                Err(incomplete())
-            }
-        })
+        match answer {
+            Ok(answer) if answer.answers.len() != txn.success.len() => Err(StoreError::unanswered(
+                format!("{} left out a part of its answer", self.target),
+            )),
+            answer => answer,
+        }
     }
 }

@@ -8,40 +8,41 @@ use tokio::time::sleep;
 use tracing::debug;
 
 use super::Etcd;
-use super::batches::{Kind, Scope};
+use super::batches::{RequestKind, Scope};
 use super::diagnose::diagnose;
 use super::messages::{KeyValue, Op, Range, TimeToLive, Txn, TxnAnswer};
 use super::sender::put;
 use crate::clock::Time;
 use crate::store::{Finding, Lock, SHORT_RESULT, SavedResult, StoreError, Unsupported};
 use crate::stores::Result;
-use crate::stores::coordination::{Base, Entry, First, Listed, Node, Page, Service, Stored, View};
+use crate::stores::coordination::{
+    Base, Entry, First, Listed, Node, Page, Service, StoredBase, View,
+};
 use crate::stores::net::http2::STREAM_WINDOW;
 
 /// How many nodes one request lists.
-const PAGE: i64 = 2_000;
+const MAX_PAGE_LEN: i64 = 2_000;
 
 const MAINTENANCE: Duration = Duration::from_secs(600);
 
 impl Etcd {
     /// The reads of a view. A shared transaction carries only short results, and tells whether
     /// there is a long one.
-    fn reads(&self, lock: &Lock<'_>) -> impl Iterator<Item = Op> {
-        let result = lock.idempotent.then(|| {
+    fn reads(&self, lock: &Lock<'_>) -> Vec<Op> {
+        let mut reads = vec![self.layout.nodes(lock.key).get()];
+        if lock.idempotent {
             let result = self.layout.result(lock.key);
             let name = Range {
                 keys_only: true,
                 ..result.clone()
             };
-            Op::when(
-                vec![self.layout.long_mark(lock.key).has_revision(0)],
+            reads.push(Op::when(
+                vec![self.layout.long_flag(lock.key).has_revision(0)],
                 vec![result.get()],
                 vec![name.get()],
-            )
-        });
-        [self.layout.nodes(lock.key).get()]
-            .into_iter()
-            .chain(result)
+            ));
+        }
+        reads
     }
 
     /// Makes a view of the reads from the operation `first` on.
@@ -76,36 +77,33 @@ impl Etcd {
     /// revision.
     async fn change(
         &self,
-        kind: Kind,
+        kind: RequestKind,
         lock: &Lock<'_>,
         node: &Node,
         change: Op,
     ) -> Result<Option<i64>> {
-        let save = lock.save.map(|save| {
-            put(
+        let mut scope = Scope::node(lock.key, &node.name);
+        let mut saves = Vec::new();
+        if let Some(save) = lock.save {
+            scope = Scope::key(lock.key);
+            saves.push(put(
                 self.layout.result(lock.key).key,
                 save.result.to_owned(),
                 save.keep,
-            )
-        });
-        let long = lock.save.filter(|save| save.result.len() > SHORT_RESULT);
-        let mark = long.map(|save| {
-            put(
-                self.layout.long_mark(lock.key).key,
-                String::new(),
-                save.keep,
-            )
-        });
-        let mut scope = if save.is_some() {
-            Scope::key(lock.key)
-        } else {
-            Scope::node(lock.key, &node.name)
-        };
+            ));
+            if save.result.len() > SHORT_RESULT {
+                saves.push(put(
+                    self.layout.long_flag(lock.key).key,
+                    String::new(),
+                    save.keep,
+                ));
+            }
+        }
         scope.kind = kind;
         let unchanged = Range::of(node.name.clone()).has_revision(revision(&node.version));
         let txn = Op::when(
             vec![unchanged],
-            [change].into_iter().chain(save).chain(mark).collect(),
+            [change].into_iter().chain(saves).collect(),
             Vec::new(),
         );
         let mut answer = self.send(scope, vec![txn], lock.timeout).await?;
@@ -130,48 +128,37 @@ impl Service for Etcd {
     async fn ping(&self, lock: &Lock<'_>) -> Result<()> {
         let base = self.layout.base();
         let success = vec![Op::put(base.key.clone(), String::new(), 0)];
-        let never = Txn {
-            compare: vec![base.has_revision(-1)],
-            success,
-            failure: Vec::new(),
-        };
+        let never = Txn::when(base.has_revision(-1), success);
         self.client.txn(&never, lock.timeout).await.map(drop)
     }
 
     async fn read(&self, lock: &Lock<'_>) -> Result<View> {
-        let reads = self.reads(lock).collect();
-        self.view(
-            lock,
-            self.send(Scope::read(lock.key), reads, lock.timeout)
-                .await?,
-            0,
-        )
-        .await
+        let answer = self
+            .send(Scope::read(lock.key), self.reads(lock), lock.timeout)
+            .await?;
+        self.view(lock, answer, 0).await
     }
 
     async fn create_first(&self, lock: &Lock<'_>, entry: &Entry) -> Result<First> {
         let name = self.layout.node(lock.key, 0);
-        let result = lock.idempotent.then(|| self.layout.result(lock.key));
-        let is_free = [self.layout.nodes(lock.key)]
-            .into_iter()
-            .chain(result)
-            .map(|range| range.has_revision(0));
+        let mut is_free = vec![self.layout.nodes(lock.key).has_revision(0)];
+        if lock.idempotent {
+            is_free.push(self.layout.result(lock.key).has_revision(0));
+        }
         let txn = Op::when(
-            is_free.collect(),
+            is_free,
             vec![put(name.clone(), entry.encode(), entry.ttl)],
-            self.reads(lock).collect(),
+            self.reads(lock),
         );
         let mut answer = self
             .send(Scope::new_node(lock.key), vec![txn], lock.timeout)
             .await?;
-        Ok(match (answer.take_nested(0), answer.revision()) {
-            (
-                TxnAnswer {
-                    succeeded: true, ..
-                },
-                revision,
-            ) => First::Created(Node::new(name, entry.clone(), revision, revision)),
-            (found, _) => First::Found(self.view(lock, found, 0).await?),
+        let found = answer.take_nested(0);
+        let revision = answer.revision();
+        Ok(if found.succeeded {
+            First::Created(Node::new(name, entry.clone(), revision, revision))
+        } else {
+            First::Found(self.view(lock, found, 0).await?)
         })
     }
 
@@ -199,9 +186,9 @@ impl Service for Etcd {
 
     async fn update(&self, lock: &Lock<'_>, node: &Node, entry: &Entry) -> Result<Option<Node>> {
         let kind = if node.is_renewed_by(lock, entry) {
-            Kind::Renewal
+            RequestKind::Renewal
         } else {
-            Kind::Other
+            RequestKind::Other
         };
         let revision = self
             .change(
@@ -218,7 +205,7 @@ impl Service for Etcd {
     async fn remove(&self, lock: &Lock<'_>, node: &Node) -> Result<bool> {
         Ok(self
             .change(
-                Kind::Other,
+                RequestKind::Other,
                 lock,
                 node,
                 Range::of(node.name.clone()).delete(),
@@ -227,7 +214,7 @@ impl Service for Etcd {
             .is_some())
     }
 
-    async fn base(&self, time: Duration) -> Result<Option<Stored>> {
+    async fn base(&self, time: Duration) -> Result<Option<StoredBase>> {
         let base = self.layout.base();
         let found = self
             .send(Scope::read(&base.key), vec![base.get()], time)
@@ -235,16 +222,14 @@ impl Service for Etcd {
             .take_range(0)
             .pop();
         found
-            .map(|found| Stored::parse(&found.value, None, found.mod_revision.to_string()))
+            .map(|found| StoredBase::parse(&found.value, None, found.mod_revision.to_string()))
             .transpose()
     }
 
-    async fn set_base(&self, old: Option<&Stored>, new: Base, time: Duration) -> Result<bool> {
+    async fn set_base(&self, old: Option<&StoredBase>, new: Base, time: Duration) -> Result<bool> {
         let base = self.layout.base();
-        let (scope, write) = (
-            Scope::key(&base.key),
-            Op::put(base.key.clone(), new.value.to_string(), 0),
-        );
+        let scope = Scope::key(&base.key);
+        let write = Op::put(base.key.clone(), new.value.to_string(), 0);
         let unchanged = base.has_revision(old.map_or(0, |old| revision(&old.version)));
         let txn = Op::when(vec![unchanged], vec![write], Vec::new());
         Ok(self
@@ -257,7 +242,7 @@ impl Service for Etcd {
     async fn forget(&self, lock: &Lock<'_>) -> Result<bool> {
         let deletes = vec![
             self.layout.result(lock.key).delete(),
-            self.layout.long_mark(lock.key).delete(),
+            self.layout.long_flag(lock.key).delete(),
         ];
         let answer = self
             .send(Scope::key(lock.key), deletes, lock.timeout)
@@ -305,28 +290,17 @@ impl Service for Etcd {
         let Some(range) = ranges.next() else {
             return Ok((Vec::new(), None));
         };
-        let found = self
-            .client
-            .get(
-                Range {
-                    limit: PAGE,
-                    keys_only: true,
-                    ..range
-                },
-                time,
-            )
-            .await?;
+        let found = self.client.get(page(range), time).await?;
         let mut keys: Vec<_> = found
             .iter()
             .filter_map(|node| self.layout.key_of(str::from_utf8(&node.key).ok()?))
             .collect();
         keys.dedup();
-        let next = match found
-            .last()
-            .filter(|_| i64::try_from(found.len()) == Ok(PAGE))
-        {
-            Some(last) => Some(self.layout.after(&String::from_utf8_lossy(&last.key))),
-            None => ranges.next().map(|range| range.key),
+        let next = match found.last() {
+            Some(last) if i64::try_from(found.len()) == Ok(MAX_PAGE_LEN) => {
+                Some(self.layout.after(&String::from_utf8_lossy(&last.key)))
+            }
+            _ => ranges.next().map(|range| range.key),
         };
         Ok((
             keys.into_iter()
@@ -343,24 +317,14 @@ impl Service for Etcd {
             first.as_str().max(from).to_owned(),
             format!("{first}{}", char::MAX),
         );
-        let found = self
-            .client
-            .get(
-                Range {
-                    limit: PAGE,
-                    keys_only: true,
-                    ..range
-                },
-                time,
-            )
-            .await?;
+        let found = self.client.get(page(range), time).await?;
         let names: Vec<_> = found
             .iter()
             .map(|result| String::from_utf8_lossy(&result.key))
             .collect();
         let next = names
             .last()
-            .filter(|_| i64::try_from(names.len()) == Ok(PAGE))
+            .filter(|_| i64::try_from(names.len()) == Ok(MAX_PAGE_LEN))
             .map(|last| format!("{last}\0"));
         let folder = self.layout.result("").key;
         Ok((
@@ -381,13 +345,10 @@ impl Service for Etcd {
     /// an event.
     async fn watch(&self, lock: &Lock<'_>, wakeup: &Arc<Notify>) {
         const NO_PUT: i32 = 0;
-        let result = lock
-            .idempotent
-            .then(|| self.layout.result(lock.key).watch(Vec::new()));
-        let watches: Vec<_> = [self.layout.nodes(lock.key).watch(vec![NO_PUT])]
-            .into_iter()
-            .chain(result)
-            .collect();
+        let mut watches = vec![self.layout.nodes(lock.key).watch(vec![NO_PUT])];
+        if lock.idempotent {
+            watches.push(self.layout.result(lock.key).watch(Vec::new()));
+        }
         self.client.watch(&watches, wakeup).await;
     }
 
@@ -413,6 +374,14 @@ impl Service for Etcd {
 /// No key has the revision -1.
 fn revision(version: &str) -> i64 {
     version.parse().unwrap_or(-1)
+}
+
+fn page(range: Range) -> Range {
+    Range {
+        limit: MAX_PAGE_LEN,
+        keys_only: true,
+        ..range
+    }
 }
 
 fn node(found: &KeyValue) -> Node {

@@ -23,13 +23,14 @@ use crate::sync::Mutex;
 use crate::task::IoThread;
 
 /// The kubelet replaces a token long before it expires.
-const TOKEN_AGE: Duration = Duration::from_secs(60);
+const MAX_TOKEN_AGE: Duration = Duration::from_secs(60);
 
 /// With less time left, a request isn't repeated.
-const MIN_REPEAT_TIME: Duration = Duration::from_millis(100);
+const MIN_RETRY_TIME: Duration = Duration::from_millis(100);
 
-pub(super) const ROLE: &str = "a Role must grant `create` on `leases`, and `get`, `patch` and `delete` on the Lease of each key; fencing \
-                               tokens need the Lease `distlock-tokens`, too";
+pub(super) const ROLE: &str = "a Role must grant `create` on `leases`, and `get`, `patch` and \
+    `delete` on the Lease of each key; fencing tokens need the Lease \
+    `distlock-tokens`, too";
 
 const THROTTLED: &str = "API Priority and Fairness, or a proxy, limits our requests";
 
@@ -60,6 +61,10 @@ impl Found {
     /// The string at a JSON pointer.
     pub(super) fn text(&self, path: &str) -> Option<&str> {
         self.object.pointer(path)?.as_str()
+    }
+
+    pub(super) fn annotation(&self, name: &str) -> Option<&str> {
+        self.text(&format!("/metadata/annotations/distlock~1{name}"))
     }
 }
 
@@ -93,8 +98,8 @@ impl Kubernetes {
     pub(super) fn new(cluster: Cluster) -> Result<Kubernetes, LockError> {
         let thread = IoThread::start("distlock-kubernetes")
             .map_err(|error| LockError::no_thread("the store", &error))?;
-        let (rules, token, throttle) = Default::default();
-        let (target, runtime) = (cluster.target.clone(), thread.runtime.clone());
+        let target = cluster.target.clone();
+        let runtime = thread.runtime.clone();
         let link = Link::new(target.to_string(), move |attempt| {
             let target = target.clone();
             // The TLS handshake shows that a server is alive.
@@ -106,10 +111,10 @@ impl Kubernetes {
         });
         Ok(Kubernetes {
             cluster,
-            rules,
-            token,
+            rules: Mutex::default(),
+            token: Mutex::default(),
             link,
-            throttle,
+            throttle: Throttle::default(),
             _thread: thread,
         })
     }
@@ -148,7 +153,7 @@ impl Kubernetes {
             .await
             .ok()?;
         let (status, headers) = connection.watch(request, || wakeup.notify_one()).await?;
-        self.throttle.note(status, &headers);
+        self.throttle.record(status, &headers);
         Some(status)
     }
 
@@ -192,7 +197,7 @@ impl Kubernetes {
         let deadline = Time::after(call.time);
         let mut time = call.time;
         loop {
-            time -= self.keep_to_retry_after(call.is_of_holder, time).await?;
+            time -= self.await_retry_after(call.is_of_holder, time).await?;
             let connection = self.link.get_within(time).await?;
             let request = self.request(&connection, &call.method, path, time).await?;
             let response = connection
@@ -209,15 +214,15 @@ impl Kubernetes {
             {
                 connection.retire();
             }
-            let may_repeat = match &response {
+            let may_retry = match &response {
                 Ok(response) => {
-                    self.throttle.note(response.status(), response.headers());
+                    self.throttle.record(response.status(), response.headers());
                     response.status() == StatusCode::TOO_MANY_REQUESTS
                 }
                 Err(broken) => broken.is_unprocessed,
             };
             time = deadline.remaining();
-            if !may_repeat || time < MIN_REPEAT_TIME {
+            if !may_retry || time < MIN_RETRY_TIME {
                 return response.map_err(|broken| broken.explain(&connection.name));
             }
         }
@@ -225,7 +230,7 @@ impl Kubernetes {
 
     /// Pauses, and returns for how long. A holder can't put off its renewal or release, so it
     /// pauses for at most half of its `time`.
-    async fn keep_to_retry_after(&self, is_of_holder: bool, time: Duration) -> Result<Duration> {
+    async fn await_retry_after(&self, is_of_holder: bool, time: Duration) -> Result<Duration> {
         let asked = self.throttle.pause();
         if asked > time / 2 && !is_of_holder {
             let seconds = asked.as_secs() + 1;
@@ -266,19 +271,18 @@ impl Kubernetes {
     /// One request refreshes an old token. If that fails or takes long, the old one is used: only a
     /// 401 says that it has expired.
     async fn token(&self, time: Duration) -> Result<Option<String>> {
-        let (now, old) = (Time::now(), self.token.lock().clone());
+        let now = Time::now();
+        let old = self.token.lock().clone();
         let new = match old {
-            Some((token, read)) if now.saturating_since(read) < TOKEN_AGE => {
+            Some((token, read)) if now.saturating_since(read) < MAX_TOKEN_AGE => {
                 return Ok(Some(token));
             }
             Some((token, _)) => {
                 *self.token.lock() = Some((token.clone(), now));
-                timeout(time / 2, self.read_token())
-                    .await
-                    .ok()
-                    .and_then(Result::ok)
-                    .flatten()
-                    .or(Some(token))
+                match timeout(time / 2, self.read_token()).await {
+                    Ok(Ok(Some(new))) => Some(new),
+                    _ => Some(token),
+                }
             }
             None => self.read_token().await?,
         };
@@ -293,12 +297,9 @@ impl Kubernetes {
                 "the file of `token_file`, or the pod's token, can't be read: {error}"
             ))
         };
+        let target = &self.cluster.target;
         let token = match (
-            self.cluster
-                .target
-                .credentials
-                .fetch(self.cluster.target.connect_timeout)
-                .await?,
+            target.credentials.fetch(target.connect_timeout).await?,
             &self.cluster.token_file,
         ) {
             (Some(credentials), _) => credentials.password,

@@ -48,9 +48,8 @@ pub(super) struct Http1 {
 impl Client {
     pub(super) async fn open(stream: Stream, target: &Arc<Target>) -> Result<(Client, Driver)> {
         if stream.is_http2 {
-            return Http2::open(stream)
-                .await
-                .map(|(http, driver)| (Client::Http2(http), driver));
+            let (http, driver) = Http2::open(stream).await?;
+            return Ok((Client::Http2(http), driver));
         }
         let peer = stream.peer.clone();
         let idle = Mutex::new(vec![sender(stream).await?]);
@@ -67,13 +66,11 @@ impl Client {
     pub(super) fn request(&self, method: Method, path: &str) -> Builder {
         match self {
             Client::Http2(http) => http.request(method, path),
-            Client::Http1(http) => {
-                let request = Request::builder()
-                    .method(method)
-                    .uri(path)
-                    .header("user-agent", USER_AGENT);
-                request.header("host", http.peer.host.to_string())
-            }
+            Client::Http1(http) => Request::builder()
+                .method(method)
+                .uri(path)
+                .header("user-agent", USER_AGENT)
+                .header("host", http.peer.host.to_string()),
         }
     }
 
@@ -109,22 +106,24 @@ impl Client {
                 let _counted = http.admit_watch()?;
                 let (response, _open) = http.send(request, Bytes::new(), true).await.ok()?;
                 let (head, mut events) = response.await.ok()?.into_parts();
-                let mut goes_on = head.status.is_success();
-                while goes_on {
+                let mut is_open = head.status.is_success();
+                while is_open {
                     on_event();
-                    goes_on = read_into(&mut events, &mut Vec::new()).await.ok()?;
+                    is_open = read_into(&mut events, &mut Vec::new()).await.ok()?;
                 }
                 head
             }
             Client::Http1(http) => {
-                let _counted =
-                    (http.watches.get() < MAX_CONNECTIONS).then(|| http.watches.count())?;
+                if http.watches.get() >= MAX_CONNECTIONS {
+                    return None;
+                }
+                let _counted = http.watches.count();
                 let (response, _open) = http.send(request, Bytes::new()).await.ok()?;
                 let (head, mut events) = response.into_parts();
-                let mut goes_on = head.status.is_success();
-                while goes_on {
+                let mut is_open = head.status.is_success();
+                while is_open {
                     on_event();
-                    goes_on = events.frame().await.transpose().ok()?.is_some();
+                    is_open = events.frame().await.transpose().ok()?.is_some();
                 }
                 head
             }
@@ -161,7 +160,8 @@ impl Http1 {
     }
 
     async fn connect(&self) -> Result<Sender, Broken> {
-        let (target, peer) = (self.target.clone(), self.peer.clone());
+        let target = self.target.clone();
+        let peer = self.peer.clone();
         let connecting = self.runtime.spawn(async move {
             let tcp = dial::connect(peer.address).await.map_err(unprocessed)?;
             sender(target.secure(&peer.host, tcp).await.map_err(unprocessed)?)

@@ -10,7 +10,7 @@ use sha2::{Digest, Sha256};
 use super::api::Found;
 use crate::store::{Save, StoreError};
 use crate::stores::Result;
-use crate::stores::coordination::{Container, Entry, Node, State, View};
+use crate::stores::coordination::{Container, Entry, EntryState, Node, View};
 
 /// Marks the Leases that distlock has created. It deletes no others.
 pub(super) const LABEL: &str = "app.kubernetes.io/managed-by";
@@ -26,19 +26,19 @@ pub(super) fn name(key: &str) -> String {
     if is_name(key) && !key.starts_with("distlock-") {
         return key.to_owned();
     }
-    Sha256::digest(key)
-        .iter()
-        .fold("distlock-".to_owned(), |mut name, byte| {
-            let _ = write!(name, "{byte:02x}");
-            name
-        })
+    let mut name = "distlock-".to_owned();
+    for byte in Sha256::digest(key) {
+        let _ = write!(name, "{byte:02x}");
+    }
+    name
 }
 
 /// Whether a text is a DNS subdomain by RFC 1123.
 pub(super) fn is_name(text: &str) -> bool {
     let is_label = |label: &str| {
-        let has_plain_ends = !label.is_empty() && !label.starts_with('-') && !label.ends_with('-');
-        has_plain_ends
+        !label.is_empty()
+            && !label.starts_with('-')
+            && !label.ends_with('-')
             && label
                 .bytes()
                 .all(|byte| byte.is_ascii_lowercase() || byte.is_ascii_digit() || byte == b'-')
@@ -48,7 +48,9 @@ pub(super) fn is_name(text: &str) -> bool {
 
 /// A new Lease for a holder.
 pub(super) fn created(key: &str, entry: &Entry) -> Value {
-    let metadata = json!({ "name": name(key), "labels": { LABEL: "distlock" }, "annotations": annotations(key, entry) });
+    let metadata = json!({
+        "name": name(key), "labels": { LABEL: "distlock" }, "annotations": annotations(key, entry)
+    });
     json!({ "metadata": metadata, "spec": spec(entry, Some(0)) })
 }
 
@@ -67,8 +69,8 @@ pub(super) fn freed(version: &str) -> Value {
 
 /// Adds a result to a patch. The Lease then stays until that has expired.
 pub(super) fn saving(mut patch: Value, save: Option<Save<'_>>) -> Value {
-    if let (Some(save), Some(Value::Object(annotations))) =
-        (save, patch.pointer_mut("/metadata/annotations"))
+    if let Some(save) = save
+        && let Some(Value::Object(annotations)) = patch.pointer_mut("/metadata/annotations")
     {
         let expires = humantime::format_rfc3339_millis(SystemTime::now() + save.keep);
         annotations.insert("distlock/result".to_owned(), save.result.into());
@@ -96,8 +98,12 @@ fn spec(entry: &Entry, transitions: Option<u64>) -> Value {
     let now = humantime::format_rfc3339_micros(SystemTime::now()).to_string();
     // client-go compares the times to the second, and can miss a renewal.
     let seconds = entry.ttl.as_millis().div_ceil(1_000) + 1;
-    let mut spec = json!({ "holderIdentity": identity(entry), "leaseDurationSeconds": seconds, "renewTime": now });
-    if let (Some(spec), Some(transitions)) = (spec.as_object_mut(), transitions) {
+    let mut spec = json!({
+        "holderIdentity": identity(entry), "leaseDurationSeconds": seconds, "renewTime": now
+    });
+    if let Some(transitions) = transitions
+        && let Value::Object(spec) = &mut spec
+    {
         spec.insert("acquireTime".to_owned(), now.into());
         // The field has 32 bits, with a sign.
         spec.insert(
@@ -116,13 +122,12 @@ fn identity(entry: &Entry) -> String {
 impl Found {
     /// Kubernetes doesn't promise that this is a number of 64 bits.
     pub(super) fn version(&self) -> Result<String> {
-        let version = self
-            .text("/metadata/resourceVersion")
-            .filter(|text| !text.is_empty());
-        let missing = || {
-            StoreError::unanswered("Kubernetes answered with a Lease that has no `resourceVersion`")
-        };
-        version.map(str::to_owned).ok_or_else(missing)
+        match self.text("/metadata/resourceVersion") {
+            None | Some("") => Err(StoreError::unanswered(
+                "Kubernetes answered with a Lease that has no `resourceVersion`",
+            )),
+            Some(version) => Ok(version.to_owned()),
+        }
     }
 
     pub(super) fn view(&self) -> Result<View> {
@@ -142,18 +147,16 @@ impl Found {
             });
         }
         // Another client that takes the Lease over leaves our annotation.
-        let ours = Entry::decode(text("/metadata/annotations/distlock~1entry").as_bytes())
+        let ours = Entry::decode(self.annotation("entry").unwrap_or_default().as_bytes())
             .filter(|entry| identity(entry) == holder);
         let entry = ours.unwrap_or_else(|| {
             let ttl =
                 number("/spec/leaseDurationSeconds").map_or(UNSTATED_DURATION, Duration::from_secs);
-            let [since, written] = ["/spec/acquireTime", "/spec/renewTime"]
-                .map(|path| millis(text(path)).unwrap_or(0));
             Entry {
-                state: State::Holds,
+                state: EntryState::Holds,
                 ttl,
-                since,
-                written,
+                since: millis(text("/spec/acquireTime")).unwrap_or(0),
+                written: millis(text("/spec/renewTime")).unwrap_or(0),
                 ..Entry::foreign(holder)
             }
         });
@@ -183,7 +186,7 @@ impl Found {
     }
 
     pub(super) fn expires(&self) -> Option<SystemTime> {
-        humantime::parse_rfc3339(self.text("/metadata/annotations/distlock~1expires")?).ok()
+        humantime::parse_rfc3339(self.annotation("expires")?).ok()
     }
 
     /// A result has expired once both our clock and the server's say so.
@@ -192,14 +195,13 @@ impl Found {
             .expires()
             .zip(self.date)
             .is_some_and(|(expires, date)| expires < date.min(SystemTime::now()));
-        self.text("/metadata/annotations/distlock~1result")
-            .filter(|_| !has_expired)
+        self.annotation("result").filter(|_| !has_expired)
     }
 
     /// Returns `None` if no key has this Lease.
     pub(super) fn key(&self) -> Option<&str> {
         let own = self.text("/metadata/name")?;
-        [self.text("/metadata/annotations/distlock~1key"), Some(own)]
+        [self.annotation("key"), Some(own)]
             .into_iter()
             .flatten()
             .find(|key| name(key) == own)

@@ -24,13 +24,13 @@ impl Kubernetes {
             )
             .await;
         // A cluster may forbid the question, or have an authorizer that lists no rules.
-        let status = found
-            .ok()
-            .flatten()
-            .and_then(|found| found.object.get("status").cloned());
-        let status = status.filter(|status| status.get("incomplete") == Some(&Value::Bool(false)));
-        *self.rules.lock() =
-            status.and_then(|status| status.get("resourceRules")?.as_array().cloned());
+        *self.rules.lock() = found.ok().flatten().and_then(|found| {
+            let status = found.object.get("status")?;
+            if status.get("incomplete")? != false {
+                return None;
+            }
+            status.get("resourceRules")?.as_array().cloned()
+        });
         let Some(verb) = self.missing_right(name) else {
             return Ok(());
         };

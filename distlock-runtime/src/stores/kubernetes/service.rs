@@ -16,7 +16,8 @@ use crate::clock::Time;
 use crate::store::{Finding, Lock, LockMode, SHORT_RESULT, SavedResult, StoreError, Unsupported};
 use crate::stores::Result;
 use crate::stores::coordination::{
-    Base, Container, Entry, First, Listed, Node, Page, Service, State, Stored, View,
+    Base, Container, Entry, EntryState, First, Listed, Node, Page, Service, StoredBase, View,
+    bare_lock,
 };
 
 /// The Lease that has the base of the fencing tokens. No key has this name.
@@ -66,13 +67,8 @@ impl Kubernetes {
     /// Deletes the Leases that crashed holders have left, and the free ones whose results have
     /// expired.
     async fn delete_expired(&self, time: Duration) -> Result<()> {
-        let (lock, mut next) = (
-            Lock {
-                timeout: time,
-                ..Lock::new("", "", Duration::ZERO)
-            },
-            Some(String::new()),
-        );
+        let lock = bare_lock("", "", time);
+        let mut next = Some(String::new());
         while let Some(cursor) = next {
             let leases;
             (leases, next) = self
@@ -80,7 +76,9 @@ impl Kubernetes {
                 .await?;
             for found in leases {
                 match found.view()?.nodes.pop() {
-                    Some(node) if node.entry.state == State::Holds && node.age > node.entry.ttl => {
+                    Some(node)
+                        if node.entry.state == EntryState::Holds && node.age > node.entry.ttl =>
+                    {
                         self.remove(&lock, &node).await?;
                     }
                     None if found.expires().is_some() && found.result().is_none() => {
@@ -149,11 +147,8 @@ impl Service for Kubernetes {
 
     async fn connect(&self) -> Result<()> {
         self.link.get().await?;
-        self.ping(&Lock {
-            timeout: self.cluster.target.connect_timeout,
-            ..Lock::new("", "", Duration::ZERO)
-        })
-        .await?;
+        self.ping(&bare_lock("", "", self.cluster.target.connect_timeout))
+            .await?;
         self.read_rights(None).await
     }
 
@@ -200,17 +195,17 @@ impl Service for Kubernetes {
     }
 
     async fn append(&self, lock: &Lock<'_>, entry: &Entry, seen: &View) -> Result<(bool, View)> {
+        let key = self.key(lock);
         let written = match &seen.container {
             Some(Container {
                 version,
                 transitions,
             }) => {
-                let patch = lease::held(&self.key(lock), entry, version, Some(transitions + 1));
-                self.patch(&lease::name(&self.key(lock)), &patch, lock.timeout)
-                    .await?
+                let patch = lease::held(&key, entry, version, Some(transitions + 1));
+                self.patch(&lease::name(&key), &patch, lock.timeout).await?
             }
             None => {
-                self.create(&lease::created(&self.key(lock), entry), lock.timeout)
+                self.create(&lease::created(&key, entry), lock.timeout)
                     .await?
             }
         };
@@ -247,11 +242,13 @@ impl Service for Kubernetes {
     }
 
     async fn forget(&self, lock: &Lock<'_>) -> Result<bool> {
-        let found = self
+        let Some(found) = self
             .get(lock)
             .await?
-            .filter(|found| found.result().is_some());
-        let Some(found) = found else { return Ok(false) };
+            .filter(|found| found.result().is_some())
+        else {
+            return Ok(false);
+        };
         let patch = lease::without_result(&found.version()?);
         let changed = || StoreError::transient("the Lease has changed meanwhile");
         self.patch(&lease::name(&self.key(lock)), &patch, lock.timeout)
@@ -271,30 +268,24 @@ impl Service for Kubernetes {
         }))
     }
 
-    async fn base(&self, time: Duration) -> Result<Option<Stored>> {
+    async fn base(&self, time: Duration) -> Result<Option<StoredBase>> {
         let Some(found) = self.call(&format!("/{TOKENS}"), Call::get(time)).await? else {
             return Ok(None);
         };
-        let value = found
-            .text("/metadata/annotations/distlock~1base")
-            .unwrap_or_default();
-        Stored::parse(
-            value.as_bytes(),
-            found.text("/metadata/annotations/distlock~1last"),
-            found.version()?,
-        )
-        .map(Some)
+        let value = found.annotation("base").unwrap_or_default();
+        StoredBase::parse(value.as_bytes(), found.annotation("last"), found.version()?).map(Some)
     }
 
-    async fn set_base(&self, old: Option<&Stored>, new: Base, time: Duration) -> Result<bool> {
-        let mut annotations =
-            Map::from_iter([("distlock/base".to_owned(), new.value.to_string().into())]);
-        annotations.extend(
-            new.last
-                .map(|last| ("distlock/last".to_owned(), last.to_string().into())),
-        );
+    async fn set_base(&self, old: Option<&StoredBase>, new: Base, time: Duration) -> Result<bool> {
+        let mut annotations = Map::new();
+        annotations.insert("distlock/base".into(), new.value.to_string().into());
+        if let Some(last) = new.last {
+            annotations.insert("distlock/last".into(), last.to_string().into());
+        }
         let version = old.map(|old| &old.version);
-        let lease = json!({ "metadata": { "name": TOKENS, "resourceVersion": version, "annotations": annotations } });
+        let lease = json!({
+            "metadata": { "name": TOKENS, "resourceVersion": version, "annotations": annotations }
+        });
         let written = if old.is_some() {
             self.patch(TOKENS, &lease, time).await
         } else {
@@ -340,14 +331,11 @@ impl Service for Kubernetes {
         let status = self
             .watch_lease(&lease::name(&self.key(lock)), wakeup, lock.timeout)
             .await;
-        let polls = if status == Some(StatusCode::FORBIDDEN) {
-            POLLS_WITHOUT_RIGHT
-        } else {
-            0
-        };
-        for _ in 0..polls {
-            sleep(POLL).await;
-            wakeup.notify_one();
+        if status == Some(StatusCode::FORBIDDEN) {
+            for _ in 0..POLLS_WITHOUT_RIGHT {
+                sleep(POLL).await;
+                wakeup.notify_one();
+            }
         }
         sleep(POLL.saturating_sub(begin.age())).await;
     }

@@ -21,7 +21,7 @@ impl Throttle {
         self.0.lock().remaining()
     }
 
-    pub(super) fn note(&self, status: StatusCode, headers: &HeaderMap) {
+    pub(super) fn record(&self, status: StatusCode, headers: &HeaderMap) {
         let header = headers
             .get("retry-after")
             .and_then(|header| header.to_str().ok());

@@ -4,8 +4,7 @@ use std::fs::File;
 use std::io::Read;
 use std::path::{Path, PathBuf};
 
-use crate::LockError;
-use crate::error::invalid;
+use crate::error::{LockError, invalid};
 use crate::text::OneLine;
 
 /// A system's whole bundle has a tenth of this.
@@ -50,7 +49,9 @@ impl Pem {
     }
 
     fn read(&mut self) -> Result<(), LockError> {
-        if let Some((name, path)) = self.file.as_ref().filter(|_| !self.is_pipe) {
+        if !self.is_pipe
+            && let Some((name, path)) = &self.file
+        {
             self.text.clear();
             match File::open(path)
                 .and_then(|file| file.take(MAX_FILE_BYTES + 1).read_to_end(&mut self.text))
@@ -62,7 +63,8 @@ impl Pem {
                 Err(error) => {
                     let file = Pem::shown(path);
                     let reason = format!(
-                        "`{name}` must be a readable file, and the file{file} can't be read: {error}"
+                        "`{name}` must be a readable file, and the file{file} can't be read: \
+                         {error}"
                     );
                     return Err(invalid(self.option, reason));
                 }
@@ -125,14 +127,13 @@ impl Certificates {
     /// Reads the files, and checks all texts.
     pub(crate) fn read(&self) -> Result<Certificates, LockError> {
         let mut read = self.clone();
-        let client = read
-            .client
-            .iter_mut()
-            .flat_map(|(certificate, key)| [certificate, key]);
-        read.roots
-            .iter_mut()
-            .chain(client)
-            .try_for_each(Pem::read)?;
+        if let Some(roots) = &mut read.roots {
+            roots.read()?;
+        }
+        if let Some((certificate, key)) = &mut read.client {
+            certificate.read()?;
+            key.read()?;
+        }
         #[cfg(feature = "tls")]
         read.check()?;
         Ok(read)
@@ -144,7 +145,8 @@ pub(crate) fn hint(error: &str) -> &'static str {
     if error.contains("UnsupportedCertVersion") {
         "; the certificate is X.509 version 1: issue one of version 3, with a `subjectAltName`"
     } else if error.contains("CaUsedAsEndEntity") {
-        "; the server uses the certificate of an authority as its own: issue one with `basicConstraints=CA:FALSE`"
+        "; the server uses the certificate of an authority as its own: issue one with \
+         `basicConstraints=CA:FALSE`"
     } else {
         ""
     }

@@ -46,7 +46,8 @@ pub(crate) async fn dial<C, E: DialError, F: Future<Output = Result<C, E>>>(
     greet: impl Fn(TcpStream) -> F,
 ) -> Result<C, Vec<E>> {
     let addresses = resolve(host).await.map_err(|error| vec![failed(error)])?;
-    let (failed, greet) = (&failed, &greet);
+    let failed = &failed;
+    let greet = &greet;
     let attempt = |address| async move { greet(connect(address).await.map_err(failed)?).await };
     first_of(addresses, time, E::is_permanent, attempt).await
 }
@@ -89,7 +90,9 @@ pub(crate) async fn first_of<I, C, E, F: Future<Output = Result<C, E>>>(
     let mut pending = FuturesUnordered::new();
     let mut errors = Vec::new();
     loop {
-        pending.extend(candidates.next().map(&attempt));
+        if let Some(next) = candidates.next() {
+            pending.push(attempt(next));
+        }
         let has_more = candidates.len() > 0;
         let limit = if has_more || errors.iter().any(&is_final) {
             HEAD_START.min(time / 4)

@@ -19,7 +19,7 @@ use tokio_rustls::TlsConnector;
 
 use super::certificates::hint;
 use super::dial::{dial, first_of, handshake};
-use super::link::{Attempt, Connection, Task};
+use super::link::{ConnectAttempt, Connection, Task};
 use super::target::Target;
 use super::tls::is_about_certificates;
 use super::url::Host;
@@ -91,10 +91,11 @@ impl Target {
     /// The next attempt begins behind that server.
     pub(crate) async fn serve<C, F: Future<Output = Result<(C, Driver)>>>(
         &self,
-        attempt: Attempt<C>,
+        attempt: ConnectAttempt<C>,
         greet: impl Fn(Stream) -> F,
     ) {
-        let (greet, time) = (&greet, self.connect_timeout);
+        let greet = &greet;
+        let time = self.connect_timeout;
         let mut hosts: Vec<_> = self.hosts.iter().cloned().enumerate().collect();
         hosts.rotate_left(self.next_host.fetch_add(1, Ordering::Relaxed) % self.hosts.len());
         let open = |(index, host): (usize, Host)| async move {
@@ -185,8 +186,7 @@ impl Http2 {
         // a reset.
         builder
             .initial_connection_window_size(1 << 30)
-            .initial_window_size(STREAM_WINDOW);
-        builder
+            .initial_window_size(STREAM_WINDOW)
             .max_concurrent_reset_streams(4_096)
             .max_local_error_reset_streams(None)
             .enable_push(false);
@@ -208,10 +208,10 @@ impl Http2 {
     }
 
     pub(crate) fn request(&self, method: Method, path: &str) -> Builder {
-        let request = Request::builder()
+        Request::builder()
             .method(method)
-            .uri(format!("{}{path}", self.origin));
-        request.header("user-agent", USER_AGENT)
+            .uri(format!("{}{path}", self.origin))
+            .header("user-agent", USER_AGENT)
     }
 
     /// Counts a watch. A proxy may allow few streams, so watches get half of them, and renewals
@@ -224,7 +224,7 @@ impl Http2 {
     /// Sends a request, and reads its whole answer.
     pub(crate) async fn call(&self, request: Builder, body: Bytes) -> Result<Response, Broken> {
         let (response, _stream) = self.send(request, body, true).await?;
-        let (mut head, mut stream) = response.await.map_err(unsent)?.into_parts();
+        let (mut head, mut stream) = response.await.map_err(classify)?.into_parts();
         let mut body = Vec::new();
         while read_into(&mut stream, &mut body).await? {}
         head.headers
@@ -243,7 +243,7 @@ impl Http2 {
         let mut sender = self.sender.clone().ready().await.map_err(unprocessed)?;
         let (response, mut stream) = sender
             .send_request(request, body.is_empty() && is_whole)
-            .map_err(unsent)?;
+            .map_err(classify)?;
         if !body.is_empty() {
             // A server may answer before it has read the body.
             let _ = stream.send_data(body, is_whole);
@@ -269,7 +269,7 @@ pub(crate) async fn read_into(stream: &mut RecvStream, body: &mut Vec<u8>) -> Re
     }
 }
 
-fn unsent(error: h2::Error) -> Broken {
+fn classify(error: h2::Error) -> Broken {
     let refusal = if error.is_go_away() {
         h2::Reason::NO_ERROR
     } else {

@@ -13,7 +13,7 @@ use tokio::sync::watch;
 use tokio::task::{AbortHandle, JoinHandle};
 use tokio::time::{sleep, timeout};
 
-use super::reconnect::{Outcome, Reconnect, Usable};
+use super::reconnect::{Progress, Reconnect, Usable};
 use crate::clock::Time;
 use crate::gauge::Gauge;
 use crate::store::StoreError;
@@ -24,7 +24,7 @@ use crate::sync::Mutex;
 const MIN_SILENCE: Duration = Duration::from_millis(250);
 
 /// How long the requests on a retired connection may go on.
-const DRAIN: Duration = Duration::from_secs(60);
+const MAX_DRAIN: Duration = Duration::from_secs(60);
 
 /// How often a retired connection looks whether it still has requests.
 const DRAIN_CHECK: Duration = Duration::from_millis(250);
@@ -32,12 +32,12 @@ const DRAIN_CHECK: Duration = Duration::from_millis(250);
 pub(crate) struct Link<C> {
     /// That of all servers, for messages.
     name: String,
-    begin: Box<dyn Fn(Attempt<C>) + Send + Sync>,
+    begin: Box<dyn Fn(ConnectAttempt<C>) + Send + Sync>,
     attempt: Mutex<Reconnect<Connection<C>>>,
 }
 
 /// An attempt to connect, which callers wait for.
-pub(crate) struct Attempt<C>(watch::Sender<Outcome<Connection<C>>>);
+pub(crate) struct ConnectAttempt<C>(watch::Sender<Progress<Connection<C>>>);
 
 /// Dereferences to its client.
 pub(crate) struct Connection<C> {
@@ -62,7 +62,10 @@ enum Phase {
 
 impl<C> Link<C> {
     /// `begin` starts an attempt to connect.
-    pub(crate) fn new(name: String, begin: impl Fn(Attempt<C>) + Send + Sync + 'static) -> Link<C> {
+    pub(crate) fn new(
+        name: String,
+        begin: impl Fn(ConnectAttempt<C>) + Send + Sync + 'static,
+    ) -> Link<C> {
         Link {
             name,
             begin: Box::new(begin),
@@ -79,7 +82,7 @@ impl<C> Link<C> {
     pub(crate) async fn get(&self) -> Result<Arc<Connection<C>>> {
         let (mut attempt, sender) = self.attempt.lock().join();
         if let Some(sender) = sender {
-            (self.begin)(Attempt(sender));
+            (self.begin)(ConnectAttempt(sender));
         }
         match attempt.wait_for(Option::is_some).await.as_deref() {
             Ok(Some(Ok(connection))) => Ok(connection.clone()),
@@ -102,7 +105,7 @@ impl<C> Link<C> {
     }
 }
 
-impl<C> Attempt<C> {
+impl<C> ConnectAttempt<C> {
     pub(crate) fn fail(self, error: StoreError) {
         self.0.send_replace(Some(Err(error.nothing_done())));
     }
@@ -112,7 +115,7 @@ impl<C> Attempt<C> {
         self.0.send_replace(Some(Ok(connection.clone())));
         let unused = async {
             select(pin!(self.0.closed()), pin!(connection.retired())).await;
-            let _ = timeout(DRAIN, connection.drained()).await;
+            let _ = timeout(MAX_DRAIN, connection.drained()).await;
         };
         select(
             select(pin!(driver), pin!(connection.closed())),
@@ -139,14 +142,13 @@ impl<C> Usable for Connection<C> {
 
 impl<C> Connection<C> {
     pub(crate) fn new(inner: C, name: String) -> Arc<Connection<C>> {
-        let (phase, requests, pins) = Default::default();
         Arc::new(Connection {
             inner,
             name,
             silent_since: u64::MAX.into(),
-            phase,
-            requests,
-            pins,
+            phase: watch::Sender::default(),
+            requests: Gauge::default(),
+            pins: Gauge::default(),
         })
     }
 
@@ -256,12 +258,15 @@ mod tests {
         };
         assert_eq!(
             connection
-                .within(DRAIN, answered_while_closing)
+                .within(MAX_DRAIN, answered_while_closing)
                 .await
                 .unwrap(),
             "answer"
         );
-        let error = connection.within(DRAIN, pending::<()>()).await.unwrap_err();
+        let error = connection
+            .within(MAX_DRAIN, pending::<()>())
+            .await
+            .unwrap_err();
         assert!(error.to_string().contains("was closed"), "{error}");
     }
 }

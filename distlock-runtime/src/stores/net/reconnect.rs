@@ -8,7 +8,7 @@ use tokio::sync::watch;
 use crate::store::StoreError;
 
 /// `None` while the attempt is under way.
-pub(crate) type Outcome<C> = Option<Result<Arc<C>, StoreError>>;
+pub(crate) type Progress<C> = Option<Result<Arc<C>, StoreError>>;
 
 pub(crate) trait Usable {
     /// Whether new requests may use this connection.
@@ -16,7 +16,7 @@ pub(crate) trait Usable {
 }
 
 /// The latest attempt. It counts as under way for as long as its sender lives.
-pub(crate) struct Reconnect<C>(Option<watch::Receiver<Outcome<C>>>);
+pub(crate) struct Reconnect<C>(Option<watch::Receiver<Progress<C>>>);
 
 impl<C: Usable> Reconnect<C> {
     pub(crate) fn new() -> Self {
@@ -43,7 +43,7 @@ impl<C: Usable> Reconnect<C> {
     }
 
     /// Returns the attempt if it is under way, or has opened a connection that works.
-    pub(crate) fn current(&self) -> Option<watch::Receiver<Outcome<C>>> {
+    pub(crate) fn current(&self) -> Option<watch::Receiver<Progress<C>>> {
         self.0.clone().filter(|attempt| match &*attempt.borrow() {
             None => attempt.has_changed().is_ok(),
             Some(outcome) => outcome
@@ -57,8 +57,8 @@ impl<C: Usable> Reconnect<C> {
     pub(crate) fn join(
         &mut self,
     ) -> (
-        watch::Receiver<Outcome<C>>,
-        Option<watch::Sender<Outcome<C>>>,
+        watch::Receiver<Progress<C>>,
+        Option<watch::Sender<Progress<C>>>,
     ) {
         if let Some(attempt) = self.current() {
             return (attempt, None);
@@ -70,8 +70,7 @@ impl<C: Usable> Reconnect<C> {
 }
 
 pub(crate) fn runtime() -> Result<Handle, StoreError> {
-    let none = |_| {
+    Handle::try_current().map_err(|_| {
         StoreError::permanent("no Tokio runtime is running here; one with I/O and time is needed")
-    };
-    Handle::try_current().map_err(none)
+    })
 }

@@ -9,8 +9,7 @@ use std::time::Duration;
 use super::credentials::CredentialsProvider;
 use super::tls::{Tls, Trust};
 use super::url::{ENCODE, Host, Url, decoded};
-use crate::LockError;
-use crate::error::invalid;
+use crate::error::{LockError, invalid};
 use crate::store::{Finding, StoreError};
 use crate::stores::Result;
 use crate::stores::config::StoreConfig;
@@ -55,12 +54,11 @@ impl Parsed {
             }
             parameters.insert(parameter.name.to_owned(), decoded(parameter.value)?);
         }
-        let login = url
-            .credentials
-            .map(|login| login.split_once(':').unwrap_or((login, "")));
-        let login = login
-            .map(|(user, password)| Ok::<_, LockError>((decoded(user)?, decoded(password)?)))
-            .transpose()?;
+        let mut login = None;
+        if let Some(text) = url.credentials {
+            let (user, password) = text.split_once(':').unwrap_or((text, ""));
+            login = Some((decoded(user)?, decoded(password)?));
+        }
         Ok(Parsed {
             location: url.location.to_owned(),
             login,
@@ -98,21 +96,16 @@ impl Target {
         url: &Parsed,
         config: &StoreConfig,
     ) -> Target {
-        let StoreConfig {
-            certificates,
-            credentials,
-            ..
-        } = config;
         Target {
             store,
             next_host: fastrand::usize(..hosts.len()).into(),
             hosts,
             tls,
             connect_timeout: config.connect_timeout(),
-            credentials: credentials.clone(),
+            credentials: config.credentials.clone(),
             has_identity: url.login.is_some()
-                || credentials.0.is_some()
-                || certificates.client.is_some(),
+                || config.credentials.0.is_some()
+                || config.certificates.client.is_some(),
             login: url.login.clone(),
         }
     }

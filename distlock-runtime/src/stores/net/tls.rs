@@ -26,11 +26,11 @@ pub(crate) struct Tls {
     pub(crate) trust: Trust,
     /// These are offered by ALPN.
     protocols: &'static [&'static str],
-    state: Mutex<State>,
+    loaded: Mutex<Loaded>,
 }
 
 #[derive(Default)]
-struct State {
+struct Loaded {
     certificates: Certificates,
     is_outdated: bool,
     /// Reading the system's roots takes milliseconds, so this is kept until a file changes.
@@ -69,9 +69,9 @@ impl Tls {
         Ok(Tls {
             trust,
             protocols,
-            state: Mutex::new(State {
+            loaded: Mutex::new(Loaded {
                 certificates: certificates.read()?,
-                ..State::default()
+                ..Loaded::default()
             }),
         })
     }
@@ -79,37 +79,40 @@ impl Tls {
     /// Reads the files again. While they can't be used, as when the key is rotated and its
     /// certificate isn't yet, the old ones stay.
     pub(crate) fn certificates(&self) -> Certificates {
-        let mut state = self.state.lock();
-        match state.certificates.read() {
-            Ok(read) if read == state.certificates => state.is_outdated = false,
+        let mut loaded = self.loaded.lock();
+        match loaded.certificates.read() {
+            Ok(read) if read == loaded.certificates => loaded.is_outdated = false,
             Ok(certificates) => {
-                *state = State {
+                *loaded = Loaded {
                     certificates,
-                    ..State::default()
+                    ..Loaded::default()
                 }
             }
-            Err(_) if state.is_outdated => {}
+            Err(_) if loaded.is_outdated => {}
             Err(error) => {
-                state.is_outdated = true;
-                tracing::warn!(target: "distlock", %error, "new certificates can't be used, so the old ones stay");
+                loaded.is_outdated = true;
+                tracing::warn!(
+                    target: "distlock", %error,
+                    "new certificates can't be used, so the old ones stay"
+                );
             }
         }
-        state.certificates.clone()
+        loaded.certificates.clone()
     }
 
     #[cfg(feature = "tls")]
     pub(crate) fn config(&self) -> Result<Arc<rustls::ClientConfig>, LockError> {
         self.certificates();
-        let mut state = self.state.lock();
-        if let Some(config) = &state.config {
+        let mut loaded = self.loaded.lock();
+        if let Some(config) = &loaded.config {
             return Ok(config.clone());
         }
-        let mut config = config::config(self.trust, &state.certificates)?;
+        let mut config = config::config(self.trust, &loaded.certificates)?;
         config.alpn_protocols = self
             .protocols
             .iter()
             .map(|protocol| protocol.as_bytes().to_vec())
             .collect();
-        Ok(state.config.insert(Arc::new(config)).clone())
+        Ok(loaded.config.insert(Arc::new(config)).clone())
     }
 }

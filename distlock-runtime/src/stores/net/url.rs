@@ -5,8 +5,7 @@ use std::fmt;
 
 use percent_encoding::percent_decode_str;
 
-use crate::LockError;
-use crate::error::invalid;
+use crate::error::{LockError, invalid};
 
 pub(crate) const ENCODE: &str =
     "percent-encode special characters in the password, such as `@` as `%40`";
@@ -132,7 +131,8 @@ pub(crate) fn take_parameters<const N: usize>(
             .split_once([';', ','])
             .is_some_and(|(_, rest)| rest.contains('='));
         if value.contains(is_odd) || has_parameter || slot.replace(decoded(value)?).is_some() {
-            let fix = "give it once, write `&` between parameters, and percent-encode spaces, quotes and `?@#;,` in it";
+            let fix = "give it once, write `&` between parameters, and percent-encode spaces, \
+                quotes and `?@#;,` in it";
             return Err(invalid("url", format!("its `{name}` is ambiguous; {fix}")));
         }
     }

@@ -19,7 +19,7 @@ use crate::gauge::Gauge;
 use crate::store::{Lock, OnWaitEvent, OwnedLock, Refusal, StoreError, WaitEvent};
 use crate::sync::Mutex;
 
-const BATCH: usize = 500;
+const MAX_BATCH_LEN: usize = 500;
 const TICK: Duration = Duration::from_millis(25);
 
 /// The interval grows by this with each waiter, which bounds the store's writes.
@@ -52,22 +52,22 @@ pub(crate) trait SendHeartbeats: Sync {
 
 #[derive(Default)]
 pub(crate) struct Heartbeats {
-    due: Mutex<Vec<(Time, Weak<Idle>)>>,
+    due: Mutex<Vec<(Time, Weak<IdleWaiter>)>>,
     added: Notify,
     /// A store may be used without a lock manager. Then nobody sends batches.
     senders: Gauge,
 }
 
-struct Idle {
+struct IdleWaiter {
     lock: OwnedLock,
     pace: Pace,
-    state: Mutex<State>,
+    mailbox: Mutex<Mailbox>,
 }
 
-struct State {
+struct Mailbox {
     polled: Time,
     /// What the last heartbeat found, and when.
-    news: Option<(Refusal, Time)>,
+    refusal: Option<(Refusal, Time)>,
 }
 
 impl Heartbeats {
@@ -84,15 +84,15 @@ impl Heartbeats {
         wakeup: &Wakeup<'_>,
         report: OnWaitEvent<'_>,
     ) {
-        let idle = Arc::new(Idle {
+        let idle = Arc::new(IdleWaiter {
             lock: OwnedLock::new(&Lock {
                 save: None,
                 ..*lock
             }),
             pace,
-            state: Mutex::new(State {
+            mailbox: Mutex::new(Mailbox {
                 polled: Time::now(),
-                news: None,
+                refusal: None,
             }),
         });
         self.due
@@ -101,8 +101,9 @@ impl Heartbeats {
         self.added.notify_one();
         let mut woken = pin!(wakeup.woken());
         poll_fn(|cx| {
-            idle.take_news()
-                .inspect(|refusal| report(WaitEvent::Refused(refusal)));
+            if let Some(refusal) = idle.take_refusal() {
+                report(WaitEvent::Refused(&refusal));
+            }
             woken.as_mut().poll(cx)
         })
         .await;
@@ -111,11 +112,9 @@ impl Heartbeats {
     /// Each node has its own rounds, so that a silent one delays no other.
     pub(crate) async fn run(&self, store: &impl SendHeartbeats, wakeups: &Wakeups) {
         let _sender = (self.senders.count(), WakeAllOnDrop(wakeups));
-        let (mut rounds, mut busy, mut by_node) = (
-            FuturesUnordered::new(),
-            HashSet::new(),
-            HashMap::<u64, Vec<_>>::new(),
-        );
+        let mut rounds = FuturesUnordered::new();
+        let mut busy = HashSet::new();
+        let mut by_node = HashMap::<u64, Vec<_>>::new();
         loop {
             if rounds.is_empty() && self.due.lock().is_empty() {
                 self.added.notified().await;
@@ -139,10 +138,15 @@ impl Heartbeats {
 
     /// Sends one batch at a time, so that a renewal never waits for more. After a failure, the
     /// waiters ask by themselves, under the lock manager's admission control.
-    async fn round(&self, store: &impl SendHeartbeats, due: Vec<Arc<Idle>>, wakeups: &Wakeups) {
+    async fn round(
+        &self,
+        store: &impl SendHeartbeats,
+        due: Vec<Arc<IdleWaiter>>,
+        wakeups: &Wakeups,
+    ) {
         let extra = (SPACING * u32::try_from(wakeups.len()).unwrap_or(u32::MAX)).min(MAX_INTERVAL);
         let mut works = true;
-        for batch in due.chunks(BATCH) {
+        for batch in due.chunks(MAX_BATCH_LEN) {
             let refusals = if works {
                 send(store, batch, extra).await
             } else {
@@ -156,7 +160,7 @@ impl Heartbeats {
         }
     }
 
-    fn take_due(&self) -> Vec<Arc<Idle>> {
+    fn take_due(&self) -> Vec<Arc<IdleWaiter>> {
         let now = Time::now();
         self.due
             .lock()
@@ -167,14 +171,15 @@ impl Heartbeats {
 
     fn reschedule(
         &self,
-        idle: &Arc<Idle>,
+        idle: &Arc<IdleWaiter>,
         obstacle: Option<Refusal>,
         extra: Duration,
         wakeups: &Wakeups,
     ) {
-        let (now, pace) = (Time::now(), idle.pace);
+        let now = Time::now();
+        let pace = idle.pace;
         let stays = wakeups.len() > BATCH_THRESHOLD
-            && now.saturating_since(idle.state.lock().polled) < MAX_SILENCE;
+            && now.saturating_since(idle.mailbox.lock().polled) < MAX_SILENCE;
         let Some(refusal) = obstacle.filter(|_| stays) else {
             return wakeups.wake(idle.lock.get().token);
         };
@@ -186,7 +191,7 @@ impl Heartbeats {
         } else {
             pace.before_expiry(pause, refusal.remaining)
         };
-        idle.state.lock().news = Some((refusal, now));
+        idle.mailbox.lock().refusal = Some((refusal, now));
         self.due
             .lock()
             .push((now.saturating_add(pause), Arc::downgrade(idle)));
@@ -205,7 +210,7 @@ impl Drop for WakeAllOnDrop<'_> {
 /// Tries twice, because a stall of this process fails the request in flight.
 async fn send(
     store: &impl SendHeartbeats,
-    batch: &[Arc<Idle>],
+    batch: &[Arc<IdleWaiter>],
     extra: Duration,
 ) -> Option<Refusals> {
     let timeout = batch.iter().map(|idle| idle.lock.get().timeout).max()?;
@@ -222,17 +227,12 @@ async fn send(
     }
 }
 
-impl Idle {
-    fn take_news(&self) -> Option<Refusal> {
+impl IdleWaiter {
+    fn take_refusal(&self) -> Option<Refusal> {
         let now = Time::now();
-        let (refusal, at) = std::mem::replace(
-            &mut *self.state.lock(),
-            State {
-                polled: now,
-                news: None,
-            },
-        )
-        .news?;
+        let mut mailbox = self.mailbox.lock();
+        mailbox.polled = now;
+        let (refusal, at) = mailbox.refusal.take()?;
         Some(Refusal {
             remaining: refusal.remaining.saturating_sub(now.saturating_since(at)),
             ..refusal

@@ -9,11 +9,11 @@ use crate::store::Lock;
 pub(crate) const BATCH_THRESHOLD: usize = 16;
 
 /// The longest pause. It is less than a third of any [`waiter_timeout`].
-const HEARTBEAT: Duration = Duration::from_millis(300);
+const MAX_PAUSE: Duration = Duration::from_millis(300);
 
 /// The bounds for the pause of the first waiter, if no notifications come.
 const MIN_PAUSE: Duration = Duration::from_millis(1);
-pub(crate) const UNHURRIED: Duration = Duration::from_millis(50);
+pub(crate) const MAX_FIRST_PAUSE: Duration = Duration::from_millis(50);
 
 /// For how long a silent waiter keeps its position, in a store that forgets it afterwards. A
 /// heartbeat that is as slow as the command timeout allows must not cost the position. The upper
@@ -36,10 +36,10 @@ impl Pace {
     /// queue hasn't moved.
     pub(crate) fn pause(self, is_notified: bool, now: Time) -> Duration {
         if is_notified {
-            return HEARTBEAT;
+            return MAX_PAUSE;
         }
-        let of_first = (now.saturating_since(self.moved) / 8).clamp(MIN_PAUSE, UNHURRIED);
-        (of_first * self.ahead.saturating_mul(2).saturating_add(1)).min(HEARTBEAT)
+        let of_first = (now.saturating_since(self.moved) / 8).clamp(MIN_PAUSE, MAX_FIRST_PAUSE);
+        (of_first * self.ahead.saturating_mul(2).saturating_add(1)).min(MAX_PAUSE)
     }
 
     /// Nobody is notified when a lease expires, so the first waiter asks then.
@@ -78,7 +78,7 @@ mod tests {
                 expected,
                 "{ahead} ahead, after {waited} ms"
             );
-            assert_eq!(pace.pause(true, now), HEARTBEAT);
+            assert_eq!(pace.pause(true, now), MAX_PAUSE);
         }
     }
 }

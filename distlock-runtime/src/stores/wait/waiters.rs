@@ -7,7 +7,7 @@ use tokio::time::timeout;
 
 use super::ask_until_granted;
 use super::heartbeats::{Heartbeats, SendHeartbeats};
-use super::pace::{BATCH_THRESHOLD, Pace, UNHURRIED};
+use super::pace::{BATCH_THRESHOLD, MAX_FIRST_PAUSE, Pace};
 use super::wakeups::Wakeups;
 use crate::clock::Time;
 use crate::gauge::Gauge;
@@ -37,7 +37,7 @@ impl From<Reply> for Acquired {
 }
 
 /// The position that is assumed where the server names none.
-const FAR_BACK: u32 = 8;
+const DEFAULT_AHEAD: u32 = 8;
 
 /// The callers that wait in a store's queues.
 #[derive(Default)]
@@ -56,8 +56,7 @@ impl Waiters {
         ask: impl Fn() -> F,
         report: OnWaitEvent<'_>,
     ) -> Result<Acquired, StoreError> {
-        let wakeup = self.wakeups.register(lock.token);
-        let wakeup = &wakeup;
+        let wakeup = &self.wakeups.register(lock.token);
         let mut seen = None;
         let mut moved = Time::now();
         let ask = || {
@@ -66,7 +65,7 @@ impl Waiters {
                     refusal,
                     ahead: Some(ahead),
                 } => (Acquired::Refused(refusal), ahead),
-                reply => (reply.into(), FAR_BACK),
+                reply => (reply.into(), DEFAULT_AHEAD),
             })
         };
         let pause = |refusal: Refusal, ahead| {
@@ -80,7 +79,7 @@ impl Waiters {
                 .mul_f64(1.0 - fastrand::f64() / 10.0);
             let pause = pace.before_expiry(pause, refusal.remaining);
             async move {
-                let hurried = (pause < UNHURRIED / 2 && self.hurried.get() < BATCH_THRESHOLD)
+                let hurried = (pause < MAX_FIRST_PAUSE / 2 && self.hurried.get() < BATCH_THRESHOLD)
                     .then(|| self.hurried.count());
                 if hurried.is_none()
                     && self.wakeups.len() > BATCH_THRESHOLD

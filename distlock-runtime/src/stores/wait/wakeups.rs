@@ -65,7 +65,11 @@ impl Wakeups {
             if self.failed.swap(true, Ordering::Relaxed) {
                 debug!(target: "distlock", %error, "still can't subscribe to notifications");
             } else {
-                warn!(target: "distlock", %error, "can't subscribe to notifications, so waiting callers poll: slower, but still safe");
+                warn!(
+                    target: "distlock", %error,
+                    "can't subscribe to notifications, so waiting callers poll: slower, but still \
+                     safe"
+                );
             }
             tokio::time::sleep(if error.is_transient() {
                 PAUSE
@@ -98,11 +102,9 @@ impl Wakeups {
     }
 
     pub(crate) fn wake_up_to(&self, count: usize) {
-        self.by_token
-            .lock()
-            .values()
-            .take(count)
-            .for_each(|notify| notify.notify_one());
+        for notify in self.by_token.lock().values().take(count) {
+            notify.notify_one();
+        }
     }
 
     /// Wakes the caller that a lock was handed over to.

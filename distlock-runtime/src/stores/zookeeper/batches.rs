@@ -28,16 +28,16 @@ const MAX_BATCH_LEN: usize = 32;
 
 /// Up to this many lookups at once go by themselves. In a batch, one that finds its znode needs a
 /// second request.
-const FEW_LOOKUPS: usize = 8;
+const MAX_LONE_LOOKUPS: usize = 8;
 
 /// For how long a batch waits for the answer to the one before. On a slow server, it would
 /// otherwise wait for a whole round trip.
-const PATIENCE: Duration = Duration::from_millis(10);
+const MAX_DELAY: Duration = Duration::from_millis(10);
 
 /// For how long batches look before they write, after one has met a znode that it was to create.
-const WARY: Duration = Duration::from_secs(1);
+const PRECHECK_TIME: Duration = Duration::from_secs(1);
 
-pub(super) type Written = Result<Vec<MultiWriteResult>, MultiWriteError>;
+pub(super) type WriteResult = Result<Vec<MultiWriteResult>, MultiWriteError>;
 
 pub(super) enum Operation {
     Create(String, Vec<u8>, CreateOptions<'static>),
@@ -50,14 +50,14 @@ pub(super) struct Batches {
     /// That of the connection's thread.
     runtime: Handle,
     /// Unless it is empty, a task is about to send it.
-    unsent: Mutex<Unsent>,
+    unsent: Mutex<Batch>,
     turn: tokio::sync::Mutex<()>,
     lookups: Gauge,
-    wary_until: Mutex<Time>,
+    precheck_until: Mutex<Time>,
 }
 
 #[derive(Default)]
-struct Unsent {
+struct Batch {
     writes: Vec<Member>,
     lookups: Vec<Lookup>,
 }
@@ -70,17 +70,17 @@ struct Lookup {
 
 struct Member {
     operations: Vec<Operation>,
-    caller: oneshot::Sender<Written>,
+    caller: oneshot::Sender<WriteResult>,
 }
 
 /// A member's caller. Once this is dropped, the write has been sent, or never will be. So it can't
 /// follow the request that undoes it.
-struct Caller<'a> {
-    answer: oneshot::Receiver<Written>,
+struct ReplyGuard<'a> {
+    answer: oneshot::Receiver<WriteResult>,
     batches: &'a Batches,
 }
 
-impl Drop for Caller<'_> {
+impl Drop for ReplyGuard<'_> {
     fn drop(&mut self) {
         let _unsent = self.batches.unsent.lock();
         self.answer.close();
@@ -89,26 +89,28 @@ impl Drop for Caller<'_> {
 
 impl Batches {
     pub(super) fn new(client: Client, runtime: Handle) -> Arc<Batches> {
-        let (unsent, turn, lookups, wary_until) = Default::default();
         Arc::new(Batches {
             client,
             runtime,
-            unsent,
-            turn,
-            lookups,
-            wary_until,
+            unsent: Mutex::default(),
+            turn: ().into(),
+            lookups: Gauge::default(),
+            precheck_until: Mutex::default(),
         })
     }
 
-    pub(super) async fn write_alone(&self, operations: &[Operation]) -> Written {
+    pub(super) async fn write_alone(&self, operations: &[Operation]) -> WriteResult {
         multi(&self.client, operations.iter())?.commit().await
     }
 
     /// Members of a batch have the same zxid. So this isn't for a write from which two holders of
     /// one key would get their fencing tokens.
-    pub(super) async fn write_in_batch(self: &Arc<Self>, operations: Vec<Operation>) -> Written {
+    pub(super) async fn write_in_batch(
+        self: &Arc<Self>,
+        operations: Vec<Operation>,
+    ) -> WriteResult {
         let (sender, answer) = oneshot::channel();
-        let mut caller = Caller {
+        let mut caller = ReplyGuard {
             answer,
             batches: self,
         };
@@ -127,7 +129,7 @@ impl Batches {
     /// Looks up a znode that is usually missing.
     pub(super) async fn look_up(self: &Arc<Self>, path: &str) -> Result<Option<Stat>, Error> {
         let _counted = self.lookups.count();
-        if self.lookups.get() > FEW_LOOKUPS {
+        if self.lookups.get() > MAX_LONE_LOOKUPS {
             let (is_missing, answer) = oneshot::channel();
             self.enqueue(|unsent| {
                 unsent.lookups.push(Lookup {
@@ -143,7 +145,7 @@ impl Batches {
     }
 
     /// If the connection ends, no answer may come. The caller has to watch for that.
-    fn enqueue(self: &Arc<Self>, add: impl FnOnce(&mut Unsent)) {
+    fn enqueue(self: &Arc<Self>, add: impl FnOnce(&mut Batch)) {
         let mut unsent = self.unsent.lock();
         let is_first = unsent.writes.is_empty() && unsent.lookups.is_empty();
         add(&mut unsent);
@@ -156,8 +158,8 @@ impl Batches {
     /// This also repeats the writes that were rolled back. So a release goes through although its
     /// caller's runtime is blocked.
     async fn send(self: Arc<Self>) {
-        let _turn = timeout(PATIENCE, self.turn.lock()).await;
-        let Unsent {
+        let _turn = timeout(MAX_DELAY, self.turn.lock()).await;
+        let Batch {
             mut writes,
             lookups,
         } = std::mem::take(&mut *self.unsent.lock());
@@ -167,7 +169,7 @@ impl Batches {
             // Most failures concern one member. A missing folder fails them all, so in the end they
             // go alone.
             for size in [MAX_BATCH_LEN, MAX_BATCH_LEN, 1] {
-                if writes.len() > 1 && Time::now() < *self.wary_until.lock() {
+                if writes.len() > 1 && Time::now() < *self.precheck_until.lock() {
                     writes = self.refuse_existing(writes).await;
                 }
                 let sent = {
@@ -183,7 +185,8 @@ impl Batches {
     /// Answers each member whose first operation would create a znode that exists, and returns the
     /// others.
     async fn refuse_existing(&self, members: Vec<Member>) -> Vec<Member> {
-        let (mut creators, mut others) = (Vec::new(), Vec::new());
+        let mut creators = Vec::new();
+        let mut others = Vec::new();
         for member in members {
             match member.operations.first() {
                 Some(Operation::Create(path, ..)) => creators.push((path.clone(), member)),
@@ -203,7 +206,7 @@ impl Batches {
 
     fn fail(&self, member: Member, index: usize, source: Error) {
         if index == 0 && source == Error::NodeExists {
-            *self.wary_until.lock() = Time::after(WARY);
+            *self.precheck_until.lock() = Time::after(PRECHECK_TIME);
         }
         // The caller may have gone.
         let _ = member
@@ -214,12 +217,10 @@ impl Batches {
     fn send_lookups(&self, lookups: Vec<Lookup>) -> impl Future<Output = ()> {
         self.exists(lookups.iter().map(|lookup| &lookup.path))
             .map(|exists| {
-                for (lookup, _) in lookups
-                    .into_iter()
-                    .zip(exists)
-                    .filter(|(_, exists)| *exists == Some(false))
-                {
-                    let _ = lookup.is_missing.send(());
+                for (lookup, exists) in lookups.into_iter().zip(exists) {
+                    if exists == Some(false) {
+                        let _ = lookup.is_missing.send(());
+                    }
                 }
             })
     }
@@ -233,7 +234,8 @@ impl Batches {
         paths: impl Iterator<Item = &'a String>,
     ) -> BoxFuture<'_, Vec<Option<bool>>> {
         let ask = |paths: Vec<&String>| {
-            let (mut reader, count) = (self.client.new_multi_reader(), paths.len());
+            let mut reader = self.client.new_multi_reader();
+            let count = paths.len();
             let sent = paths
                 .iter()
                 .try_for_each(|path| reader.add_get_children(path))
@@ -269,12 +271,12 @@ impl Batches {
                 if sent.is_err() && batch.len() > 1 {
                     return batch;
                 }
-                self.hand_out(batch, async { sent?.await }.await)
+                self.deliver(batch, async { sent?.await }.await)
             }
         }))
     }
 
-    fn hand_out(&self, mut batch: Vec<Member>, written: Written) -> Vec<Member> {
+    fn deliver(&self, mut batch: Vec<Member>, written: WriteResult) -> Vec<Member> {
         if let Err(MultiWriteError::OperationFailed { index, source }) = &written
             && batch.len() > 1
         {

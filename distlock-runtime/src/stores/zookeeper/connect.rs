@@ -22,7 +22,7 @@ use crate::clock::Time;
 use crate::store::StoreError;
 use crate::stores::Result;
 use crate::stores::net::dial::{handshake, resolve};
-use crate::stores::net::link::{Attempt, Connection};
+use crate::stores::net::link::{ConnectAttempt, Connection};
 use crate::stores::net::target::Target;
 use crate::stores::net::url::Host;
 use crate::sync::Mutex;
@@ -62,7 +62,7 @@ impl Ensemble {
     }
 
     /// Is the whole work of a connection's thread.
-    pub(super) async fn serve(self: Arc<Self>, attempt: Attempt<Session>) {
+    pub(super) async fn serve(self: Arc<Self>, attempt: ConnectAttempt<Session>) {
         let connection = match self.connect().await {
             Ok(connection) => connection,
             Err(error) => return attempt.fail(error),
@@ -85,20 +85,18 @@ impl Ensemble {
                 select(select(disconnected, retired), heartbeats),
             )
             .await;
-        self.session
-            .lock()
-            .iter_mut()
-            .for_each(|(_, connected)| *connected = Time::now());
+        if let Some((_, connected)) = &mut *self.session.lock() {
+            *connected = Time::now();
+        }
     }
 
     /// Tries one server after the other. Two connections at once would take the session from each
     /// other.
     async fn connect(&self) -> Result<Arc<Connection<Session>>> {
         // A server with an older state refuses the session for ever.
-        self.session
-            .lock()
-            .take_if(|(_, connected)| connected.age() > 2 * self.session_timeout);
-        let (login, time) = (self.target.login().await?, self.target.connect_timeout);
+        self.forget_old_session();
+        let login = self.target.login().await?;
+        let time = self.target.connect_timeout;
         let connector = self.connector(login.as_ref())?;
         let hosts = &self.target.hosts;
         let mut errors = Vec::new();
@@ -170,25 +168,22 @@ impl Ensemble {
                 "tcp"
             }
         );
-        let resumed = self
-            .session
-            .lock()
-            .as_ref()
-            .map(|(session, _)| session.clone());
-        let mut connected = resumed
-            .into_iter()
-            .fold(connector.clone(), Connector::with_session)
-            .connect(&address)
-            .await;
+        let mut resuming = connector.clone();
+        if let Some((session, _)) = &*self.session.lock() {
+            resuming = resuming.with_session(session.clone());
+        }
+        let mut connected = resuming.connect(&address).await;
         if matches!(connected, Err(Error::SessionExpired)) {
             *self.session.lock() = None;
             connected = connector.connect(&address).await;
         }
         match connected {
             Err(Error::NoHosts) => Err(diagnose(host, name).await),
-            connected => connected
-                .inspect(|client| self.set_session(client))
-                .map_err(|error| explain(error, name)),
+            Err(error) => Err(explain(error, name)),
+            Ok(client) => {
+                self.set_session(&client);
+                Ok(client)
+            }
         }
     }
 
@@ -216,10 +211,24 @@ impl Ensemble {
         Ok(connector)
     }
 
+    fn forget_old_session(&self) {
+        let mut session = self.session.lock();
+        if let Some((_, connected)) = *session
+            && connected.age() > 2 * self.session_timeout
+        {
+            *session = None;
+        }
+    }
+
     fn set_session(&self, client: &Client) {
-        let (asked, granted) = (self.session_timeout, client.session_timeout());
+        let asked = self.session_timeout;
+        let granted = client.session_timeout();
         if granted < asked && client.session_id().0 != self.session_id() {
-            warn!(target: "distlock", ?asked, ?granted, "ZooKeeper grants a shorter session, which limits `ttl`; raise its `maxSessionTimeout`, or lower `?session_timeout=`");
+            warn!(
+                target: "distlock", ?asked, ?granted,
+                "ZooKeeper grants a shorter session, which limits `ttl`; raise its \
+                 `maxSessionTimeout`, or lower `?session_timeout=`"
+            );
         }
         *self.session.lock() = Some((client.session().clone(), Time::now()));
     }
@@ -245,7 +254,8 @@ async fn diagnose(host: &Host, name: &str) -> StoreError {
         match TcpStream::connect((host.name.as_str(), host.port)).await {
             Err(why) => format!("{name} could not be connected to ({why})"),
             Ok(_) => format!(
-                "{name} closed the connection; it has no quorum, is at `maxClientCnxns`, or TLS or a certificate doesn't match"
+                "{name} closed the connection; it has no quorum, is at `maxClientCnxns`, or TLS or \
+                 a certificate doesn't match"
             ),
         },
     )

@@ -11,17 +11,29 @@ pub(super) fn explain(error: Error, name: &str) -> StoreError {
     let with_fix = |fix| StoreError::permanent(format!("{text}; {fix}"));
     match error {
         // The crate says so of the requests whose connection was closed along with its runtime.
-        Error::UnexpectedError(why) if why.starts_with("BUG") || why.starts_with("expect error state") => {
+        Error::UnexpectedError(why)
+            if why.starts_with("BUG") || why.starts_with("expect error state") =>
+        {
             return StoreError::interrupted(format!("the connection to {name} was closed"));
         }
-        Error::NoAuth => with_fix("check the login: a znode below the root belongs to another identity"),
-        Error::AuthFailed => with_fix("check the user, the password and `auth`; from 3.9.6 on, `auth=sasl` needs `zookeeper.fips-mode=false`"),
+        Error::NoAuth => {
+            with_fix("check the login: a znode below the root belongs to another identity")
+        }
+        Error::AuthFailed => with_fix(
+            "check the user, the password and `auth`; from 3.9.6 on, `auth=sasl` needs \
+             `zookeeper.fips-mode=false`",
+        ),
         Error::UnexpectedErrorCode(EPHEMERAL_ON_LOCAL_SESSION) => StoreError::permanent(format!(
-            "{name} allows our session no ephemeral znode; with `localSessionsEnabled`, set `localSessionsUpgradingEnabled=true`"
+            "{name} allows our session no ephemeral znode; with `localSessionsEnabled`, set \
+             `localSessionsUpgradingEnabled=true`"
         )),
-        Error::InvalidAcl => with_fix("the server has accepted no login; check `auth`, and its `authProvider`"),
+        Error::InvalidAcl => {
+            with_fix("the server has accepted no login; check `auth`, and its `authProvider`")
+        }
         Error::Unimplemented => with_fix("distlock needs ZooKeeper 3.6 or later"),
-        Error::BadArguments(_) | Error::QuotaExceeded | Error::NoChildrenForEphemerals => StoreError::permanent(text),
+        Error::BadArguments(_) | Error::QuotaExceeded | Error::NoChildrenForEphemerals => {
+            StoreError::permanent(text)
+        }
         Error::Throttled
         | Error::NotReadOnly
         | Error::NoNode

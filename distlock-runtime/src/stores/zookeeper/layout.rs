@@ -6,8 +6,7 @@ use std::fmt::Write;
 use percent_encoding::{AsciiSet, CONTROLS, percent_decode_str, utf8_percent_encode};
 use sha2::{Digest, Sha256};
 
-use crate::LockError;
-use crate::error::invalid;
+use crate::error::{LockError, invalid};
 use crate::store::is_listed;
 
 const ESCAPED: &AsciiSet = &CONTROLS.add(b'%').add(b'/');
@@ -23,16 +22,18 @@ pub(super) struct Layout {
 
 impl Layout {
     pub(super) fn new(path: &str) -> Result<Layout, LockError> {
-        let path = Some(path.trim_end_matches('/'))
-            .filter(|path| !path.is_empty())
-            .unwrap_or("distlock");
+        let path = match path.trim_end_matches('/') {
+            "" => "distlock",
+            path => path,
+        };
         let is_name = |name: &str| {
             !["", ".", ".."].contains(&name) && name.bytes().all(|byte| byte.is_ascii_graphic())
         };
         if !path.split('/').all(is_name) || path.len() > MAX_NAME_BYTES {
             return Err(invalid(
                 "url",
-                "the path must be names of printable ASCII between single slashes, in at most 200 bytes",
+                "the path must be names of printable ASCII between single slashes, in at most 200 \
+                 bytes",
             ));
         }
         Ok(Layout {
@@ -111,9 +112,9 @@ fn name(key: &str) -> String {
     if name.len() > MAX_NAME_BYTES {
         name.truncate(100);
         name.push_str(CUT);
-        Sha256::digest(key)
-            .iter()
-            .for_each(|byte| _ = write!(name, "{byte:02x}"));
+        for byte in Sha256::digest(key) {
+            let _ = write!(name, "{byte:02x}");
+        }
     }
     name
 }

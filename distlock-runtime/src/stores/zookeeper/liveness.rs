@@ -36,10 +36,8 @@ impl Liveness {
     }
 
     pub(super) fn answered(&mut self, sent: Time, now: Time) {
-        while let Some(&(earlier, _)) = self
-            .pending
-            .front()
-            .filter(|(_, answered)| sent.saturating_since(*answered) >= PROPAGATION)
+        while let Some(&(earlier, answered)) = self.pending.front()
+            && sent.saturating_since(answered) >= PROPAGATION
         {
             self.known = earlier;
             self.pending.pop_front();

@@ -4,7 +4,7 @@ use zookeeper_client::MultiWriteError::OperationFailed;
 use zookeeper_client::{CreateMode, Error, MultiReadResult, MultiWriteResult, Stat};
 
 use super::batches::Operation::{Create, Delete, SetData};
-use super::batches::Written;
+use super::batches::WriteResult;
 use super::layout::parent_data;
 use super::results;
 use super::session::Session;
@@ -13,10 +13,10 @@ use crate::stores::coordination::{Container, Entry, Node, View};
 
 /// How often a write is repeated in another form: with or without a parent, a folder or an earlier
 /// result.
-const FORMS: usize = 8;
+const MAX_ATTEMPTS: usize = 8;
 
 /// How many znodes one request reads.
-const CHUNK: usize = 500;
+const MAX_READ_LEN: usize = 500;
 
 impl Session {
     /// Reads the nodes, and the length of the result of an idempotent lock. A follower may lag
@@ -26,11 +26,9 @@ impl Session {
         lock: &Lock<'_>,
         has_written: bool,
     ) -> Result<(View, Option<usize>), Error> {
-        let (client, parent) = (&self.client, self.layout.parent(lock.key));
-        let (synced, listed) = (
-            (!has_written).then(|| client.sync("/")),
-            client.get_children(&parent),
-        );
+        let parent = self.layout.parent(lock.key);
+        let synced = (!has_written).then(|| self.client.sync("/"));
+        let listed = self.client.get_children(&parent);
         if let Some(synced) = synced {
             synced.await?;
         }
@@ -46,7 +44,9 @@ impl Session {
         let mark = parent_data(lock.key);
         let may_be_ours = !paths.is_empty()
             && stat.is_some_and(|stat| usize::try_from(stat.data_length) == Ok(mark.len()));
-        paths.extend(may_be_ours.then_some(parent));
+        if may_be_ours {
+            paths.push(parent);
+        }
         let mut found = self.get_all(&paths).await?;
         let owns_container =
             may_be_ours && found.pop().flatten().is_some_and(|(data, _)| data == mark);
@@ -64,11 +64,10 @@ impl Session {
                     stat.ephemeral_owner
                 ))
             };
-            let node = node(path, Entry::decode(&data).unwrap_or_else(foreign), &stat);
             Some(Node {
                 owns_container,
                 is_alone: children.len() == 1,
-                ..node
+                ..node(path, Entry::decode(&data).unwrap_or_else(foreign), &stat)
             })
         };
         let mut nodes: Vec<_> = paths.into_iter().zip(found).filter_map(node).collect();
@@ -86,11 +85,11 @@ impl Session {
 
     async fn get_all(&self, paths: &[String]) -> Result<Vec<Option<(Vec<u8>, Stat)>>, Error> {
         let mut found = Vec::with_capacity(paths.len());
-        for chunk in paths.chunks(CHUNK) {
+        for chunk in paths.chunks(MAX_READ_LEN) {
             let mut reader = self.client.new_multi_reader();
-            chunk
-                .iter()
-                .try_for_each(|path| reader.add_get_data(path))?;
+            for path in chunk {
+                reader.add_get_data(path)?;
+            }
             for answer in reader.commit().await? {
                 found.push(match answer {
                     MultiReadResult::Data { data, stat } => Some((data, stat)),
@@ -134,15 +133,12 @@ impl Session {
                 ],
             ) => {
                 self.wrote(stat);
-                let node = Node {
+                Ok(Some(Node {
                     version: "0".to_owned(),
                     session: self.client.session_id().0,
-                    ..node(path.clone(), entry.clone(), stat)
-                };
-                Ok(Some(Node {
                     owns_container: true,
                     is_alone: true,
-                    ..node
+                    ..node(path.clone(), entry.clone(), stat)
                 }))
             }
             Ok(_) => Err(unexpected()),
@@ -160,11 +156,9 @@ impl Session {
         entry: &Entry,
         mut has_parent: bool,
     ) -> Result<(), Error> {
-        let (data, options) = (
-            entry.encode(),
-            self.options(CreateMode::EphemeralSequential),
-        );
-        for _ in 0..FORMS {
+        let data = entry.encode();
+        let options = self.options(CreateMode::EphemeralSequential);
+        for _ in 0..MAX_ATTEMPTS {
             if has_parent {
                 match self
                     .client
@@ -172,7 +166,10 @@ impl Session {
                     .await
                 {
                     Err(Error::NoNode) => {}
-                    created => return created.map(|(stat, _)| self.wrote(&stat)),
+                    created => {
+                        self.wrote(&created?.0);
+                        return Ok(());
+                    }
                 }
             } else if self.create_first(key, entry).await?.is_some() {
                 return Ok(());
@@ -195,9 +192,10 @@ impl Session {
         entry: Option<&Entry>,
     ) -> Result<Option<Node>, Error> {
         let leaves_container = node.owns_container && entry.is_none();
-        let (mut has_result, mut deletes_parent) = (false, leaves_container && node.is_alone);
-        for _ in 0..FORMS {
-            match self
+        let mut has_result = false;
+        let mut deletes_parent = leaves_container && node.is_alone;
+        for _ in 0..MAX_ATTEMPTS {
+            let (index, error) = match self
                 .commit_change(lock, node, entry, has_result, deletes_parent)
                 .await
             {
@@ -207,34 +205,23 @@ impl Session {
                     }
                     return Ok(Some(self.changed(node, entry, answers.first())));
                 }
-                Err(OperationFailed {
-                    index: 0,
-                    source: Error::NoNode | Error::BadVersion,
-                }) => return Ok(None),
-                Err(OperationFailed {
-                    source: Error::NodeExists,
-                    ..
-                }) => has_result = true,
-                Err(OperationFailed {
-                    source: Error::NoNode,
-                    ..
-                }) if has_result => has_result = false,
-                Err(OperationFailed {
-                    source: Error::NoNode,
-                    ..
-                }) => {
+                Err(OperationFailed { index, source }) => (index, source),
+                Err(error) => return Err(error.into()),
+            };
+            match error {
+                Error::NoNode | Error::BadVersion if index == 0 => return Ok(None),
+                Error::NodeExists => has_result = true,
+                Error::NoNode if has_result => has_result = false,
+                Error::NoNode => {
                     let folder = self.layout.folder_of(lock.key);
                     self.client
                         .mkdir(&folder, &self.options(CreateMode::Persistent))
                         .await?;
                 }
-                Err(OperationFailed {
-                    source: Error::NotEmpty | Error::NoAuth | Error::BadVersion,
-                    ..
-                }) if deletes_parent => {
+                Error::NotEmpty | Error::NoAuth | Error::BadVersion if deletes_parent => {
                     deletes_parent = false;
                 }
-                Err(error) => return Err(error.into()),
+                _ => return Err(error),
             }
         }
         Err(Error::BadVersion)
@@ -263,7 +250,7 @@ impl Session {
         entry: Option<&Entry>,
         has_result: bool,
         deletes_parent: bool,
-    ) -> Written {
+    ) -> WriteResult {
         let key = lock.key;
         let version = Some(node.version.parse().map_err(|_| unexpected())?);
         let mut operations = vec![match entry {
@@ -271,7 +258,8 @@ impl Session {
             None => Delete(node.name.clone(), version),
         }];
         if let Some(save) = &lock.save {
-            let (path, data) = (self.layout.result(key), results::encode(save));
+            let path = self.layout.result(key);
+            let data = results::encode(save);
             let persistent = || self.options(CreateMode::Persistent);
             operations.push(if has_result {
                 SetData(path, data, None)
@@ -287,7 +275,9 @@ impl Session {
                 ]);
             }
         }
-        operations.extend(deletes_parent.then(|| Delete(self.layout.parent(key), Some(0))));
+        if deletes_parent {
+            operations.push(Delete(self.layout.parent(key), Some(0)));
+        }
         if entry.is_none()
             && lock
                 .save

@@ -42,7 +42,8 @@ pub(super) async fn results(
     number: u8,
 ) -> Result<Vec<String>, Error> {
     let folder = layout.folder(number);
-    let (synced, listed) = (client.sync("/"), client.list_children(&folder));
+    let synced = client.sync("/");
+    let listed = client.list_children(&folder);
     synced.await?;
     match listed.await {
         Err(Error::NoNode) => Ok(Vec::new()),
@@ -55,25 +56,23 @@ pub(super) async fn diagnose(
     ensemble: &Ensemble,
     time: Duration,
 ) -> Vec<Finding> {
-    let config = timeout(time, session.client.get_data("/zookeeper/config"))
-        .await
-        .ok()
-        .and_then(Result::ok);
+    let config = timeout(time, session.client.get_data("/zookeeper/config")).await;
     let replicas = match config {
         // A standalone server has an empty one.
-        Some((config, _)) => Finding::of_quorum(
+        Ok(Ok((config, _))) => Finding::of_quorum(
             String::from_utf8_lossy(&config)
                 .matches(":participant")
                 .count()
                 .max(1),
         ),
-        None => Finding::unknown(
+        _ => Finding::unknown(
             "replicas",
             "`/zookeeper/config` can't be read",
             "look them up in `zoo.cfg`",
         ),
     };
-    let (asked, granted) = (ensemble.session_timeout, session.client.session_timeout());
+    let asked = ensemble.session_timeout;
+    let granted = session.client.session_timeout();
     let session = if granted < asked {
         let found = format!("{granted:?} where {asked:?} is asked for, which limits `ttl`");
         Finding::warning(
@@ -107,12 +106,10 @@ async fn version(target: &Target, time: Duration) -> Finding {
 
 /// `srvr` is the one four-letter word that servers allow by default.
 async fn ask_for_version(host: &Host) -> Option<String> {
-    let (mut stream, mut answer) = (
-        TcpStream::connect((host.name.as_str(), host.port))
-            .await
-            .ok()?,
-        String::new(),
-    );
+    let mut stream = TcpStream::connect((host.name.as_str(), host.port))
+        .await
+        .ok()?;
+    let mut answer = String::new();
     stream.write_all(b"srvr").await.ok()?;
     stream.take(4_096).read_to_string(&mut answer).await.ok()?;
     Some(

@@ -48,7 +48,8 @@ impl Session {
     /// An expired result is left to the sweep, which relies on that.
     pub(super) async fn forget(&self, key: &str) -> Result<bool, Error> {
         let path = &self.layout.result(key);
-        let (synced, found) = (self.client.sync("/"), self.client.get_data(path));
+        let synced = self.client.sync("/");
+        let found = self.client.get_data(path);
         synced.await?;
         let deleted = match found.await {
             Ok((data, stat)) if self.decode(&data, &stat).is_none() => return Ok(false),
@@ -64,7 +65,8 @@ impl Session {
 
     /// Deletes the expired results of a folder, unless somebody has done so lately.
     pub(super) async fn sweep(&self, number: u8) -> Result<(), Error> {
-        let (client, folder) = (&self.client, &self.layout.folder(number));
+        let client = &self.client;
+        let folder = &self.layout.folder(number);
         let is_due =
             |stat: &Stat| stat.num_children > 0 && (stat.version == 0 || self.age(stat) >= SWEEP);
         let Some(stat) = client.check_stat(folder).await?.filter(is_due) else {
@@ -95,6 +97,6 @@ impl Session {
 }
 
 fn split(text: &str) -> Option<(Duration, &str)> {
-    text.split_once('\n')
-        .and_then(|(keep, result)| Some((Duration::from_millis(keep.parse().ok()?), result)))
+    let (keep, result) = text.split_once('\n')?;
+    Some((Duration::from_millis(keep.parse().ok()?), result))
 }

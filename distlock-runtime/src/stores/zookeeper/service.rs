@@ -18,7 +18,7 @@ use crate::clock::Time;
 use crate::store::{Finding, Lock, SavedResult, StoreError, Unsupported};
 use crate::stores::Result;
 use crate::stores::coordination::{
-    Base, Entry, First, Listed, Node, Page, Service, State, Stored, View,
+    Base, Entry, EntryState, First, Listed, Node, Page, Service, StoredBase, View,
 };
 use crate::stores::downloads::Downloads;
 use crate::stores::net::link::{Connection, Link, Task};
@@ -26,7 +26,7 @@ use crate::task;
 
 /// The end of a session is one transaction with all its paths. Above 1 MB, the servers can't read
 /// their own log.
-const SESSION_BUDGET: usize = 512 << 10;
+const MAX_SESSION_BYTES: usize = 512 << 10;
 
 /// A longer request makes the server close the connection.
 const MAX_RECORD_BYTES: usize = 1_000_000;
@@ -46,10 +46,7 @@ impl ZooKeeper {
         let served = ensemble.clone();
         // Without a thread, the attempt is dropped, and its callers hear of that.
         let begin = move |attempt| {
-            drop(task::start(
-                "distlock-zookeeper",
-                served.clone().serve(attempt),
-            ));
+            let _ = task::start("distlock-zookeeper", served.clone().serve(attempt));
         };
         ZooKeeper {
             link: Link::new(ensemble.target.to_string(), begin),
@@ -123,8 +120,8 @@ impl Service for ZooKeeper {
             return Ok(());
         }
         let reason = format!(
-            "a lock ends with its ZooKeeper session of {session:?}, so it can be at most {:?}; raise `?session_timeout=` in the URL, and the \
-             server's `maxSessionTimeout`",
+            "a lock ends with its ZooKeeper session of {session:?}, so it can be at most {:?}; \
+             raise `?session_timeout=` in the URL, and the server's `maxSessionTimeout`",
             session.saturating_sub(MARGIN)
         );
         Err(Unsupported {
@@ -175,7 +172,7 @@ impl Service for ZooKeeper {
                 ..View::default()
             }));
         }
-        match call
+        let classify = match call
             .write(Some(entry), call.connection.create_first(lock.key, entry))
             .await?
         {
@@ -185,19 +182,12 @@ impl Service for ZooKeeper {
                     .map_err(StoreError::after_unanswered)?
                     .is_none() =>
             {
-                Ok(First::Created(node))
+                return Ok(First::Created(node));
             }
-            Some(_) => self
-                .read(lock)
-                .await
-                .map(First::Found)
-                .map_err(StoreError::after_unanswered),
-            None => self
-                .read(lock)
-                .await
-                .map(First::Found)
-                .map_err(StoreError::nothing_done),
-        }
+            Some(_) => StoreError::after_unanswered,
+            None => StoreError::nothing_done,
+        };
+        self.read(lock).await.map(First::Found).map_err(classify)
     }
 
     async fn append(&self, lock: &Lock<'_>, entry: &Entry, seen: &View) -> Result<(bool, View)> {
@@ -233,7 +223,7 @@ impl Service for ZooKeeper {
         Ok(self.change(lock, node, None).await?.is_some())
     }
 
-    async fn base(&self, time: Duration) -> Result<Option<Stored>> {
+    async fn base(&self, time: Duration) -> Result<Option<StoredBase>> {
         let call = self.call(time).await?;
         let Session { client, layout, .. } = &**call.connection;
         let read = async {
@@ -244,17 +234,15 @@ impl Service for ZooKeeper {
         };
         call.send(read)
             .await?
-            .map(|(data, stat)| Stored::parse(&data, None, stat.version.to_string()))
+            .map(|(data, stat)| StoredBase::parse(&data, None, stat.version.to_string()))
             .transpose()
     }
 
-    async fn set_base(&self, old: Option<&Stored>, new: Base, time: Duration) -> Result<bool> {
+    async fn set_base(&self, old: Option<&StoredBase>, new: Base, time: Duration) -> Result<bool> {
         let call = self.call(time).await?;
-        let (session, path, data) = (
-            &call.connection,
-            self.ensemble.layout.base(),
-            new.value.to_string().into_bytes(),
-        );
+        let session = &call.connection;
+        let path = session.layout.base();
+        let data = new.value.to_string().into_bytes();
         let write = async {
             let written = match old.and_then(|old| old.version.parse().ok()) {
                 Some(version) => session
@@ -268,10 +256,9 @@ impl Service for ZooKeeper {
                     .await
                     .map(drop),
             };
-            if matches!(written, Err(Error::BadVersion | Error::NodeExists)) {
-                Ok(false)
-            } else {
-                written.map(|()| true)
+            match written {
+                Err(Error::BadVersion | Error::NodeExists) => Ok(false),
+                _ => written.map(|()| true),
             }
         };
         call.send(write).await
@@ -329,7 +316,7 @@ impl Service for ZooKeeper {
             wakeup.clone(),
         ));
         let _task = Task::of(&watching);
-        drop(watching.await);
+        let _ = watching.await;
     }
 
     /// A session's requests are carried out in their order, and none of a connection that it has
@@ -345,8 +332,9 @@ impl Service for ZooKeeper {
     fn charge(&self, key: &str, used: usize) -> Result<usize> {
         // The name of a node, its sequence number and its length.
         let bytes = self.ensemble.layout.parent(key).len() + 60;
-        let full = "this process has as many locks and waiters as one ZooKeeper session can have; use shorter keys, or another lock manager";
-        if used + bytes <= SESSION_BUDGET {
+        let full = "this process has as many locks and waiters as one ZooKeeper session can have; \
+            use shorter keys, or another lock manager";
+        if used + bytes <= MAX_SESSION_BYTES {
             Ok(bytes)
         } else {
             Err(StoreError::permanent(full))
@@ -394,20 +382,23 @@ impl Call<'_> {
         entry: Option<&Entry>,
         request: impl Future<Output = Result<T, Error>>,
     ) -> Result<T> {
-        let (session, sent) = (&self.connection, Time::now());
+        let session = &self.connection;
+        let sent = Time::now();
         let ttl = entry
-            .filter(|entry| entry.state == State::Holds)
+            .filter(|entry| entry.state == EntryState::Holds)
             .map(|entry| entry.ttl);
-        ttl.map_or(Ok(()), |ttl| session.check(ttl))?;
+        if let Some(ttl) = ttl {
+            session.check(ttl)?;
+        }
         let written = self.send(request).await?;
         if ttl.is_none_or(|ttl| session.outlasts(sent, ttl)) {
             return Ok(written);
         }
         // A new connection renews the session at the leader.
-        self.connection.close();
+        session.close();
         Err(StoreError::interrupted(format!(
             "{} hasn't confirmed the session lately",
-            self.connection.name
+            session.name
         )))
     }
 

@@ -52,7 +52,8 @@ impl Session {
             liveness,
             clock: Mutex::default(),
         };
-        let (client, results) = (&session.client, session.layout.results());
+        let client = &session.client;
+        let results = session.layout.results();
         let write = || {
             join(
                 client.set_data(&results, &[], None),
@@ -83,13 +84,15 @@ impl Session {
         let mut writer = self.client.new_multi_writer();
         writer.add_create(&path, &[], &self.options(CreateMode::Ephemeral))?;
         writer.add_delete(&path, None)?;
-        writer.commit().await.map(drop).map_err(Error::from)
+        writer.commit().await?;
+        Ok(())
     }
 
     /// Creates the root with its folder of results. The server checks the right to create a znode
     /// before it sees that it exists, so this goes upwards only as far as znodes are missing.
     async fn create_root(&self) -> Result<(), Error> {
-        let (layout, options) = (&self.layout, self.options(CreateMode::Persistent));
+        let layout = &self.layout;
+        let options = self.options(CreateMode::Persistent);
         let create = async |path: &str| match self.client.create(path, &[], &options).await {
             Ok(_) | Err(Error::NodeExists) => Ok(()),
             Err(error) => Err(error),
@@ -98,8 +101,8 @@ impl Session {
             Err(Error::NoNode) => {}
             created => return created,
         }
-        if let (Err(Error::NoNode), Some((above, _))) =
-            (create(&layout.root).await, layout.root.rsplit_once('/'))
+        if create(&layout.root).await == Err(Error::NoNode)
+            && let Some((above, _)) = layout.root.rsplit_once('/')
         {
             // Other applications may need the folders above the root.
             self.client
@@ -124,17 +127,16 @@ impl Session {
         let heartbeat = async |()| {
             let sent = Time::now();
             // After a timeout, a busy connection stays open, and a silent one is retired.
-            let Ok(answer) = connection.within(time, connection.client.sync("/")).await else {
-                return Ok(());
-            };
-            answer.map(|()| connection.liveness.lock().answered(sent, Time::now()))
+            if let Ok(answer) = connection.within(time, connection.client.sync("/")).await {
+                answer?;
+                connection.liveness.lock().answered(sent, Time::now());
+            }
+            Ok(())
         };
         let beats = stream::repeat(HEARTBEAT).then(sleep).map(Ok);
-        drop(
-            beats
-                .try_for_each_concurrent(MAX_HEARTBEATS, heartbeat)
-                .await,
-        );
+        let _: Result<(), Error> = beats
+            .try_for_each_concurrent(MAX_HEARTBEATS, heartbeat)
+            .await;
     }
 
     /// Refuses a lock whose ttl is too long for the session that the server has granted.
@@ -144,7 +146,8 @@ impl Session {
             return Ok(());
         }
         Err(StoreError::permanent(format!(
-            "ZooKeeper grants sessions of {granted:?}, and a ttl of {ttl:?} needs {MARGIN:?} more; raise its `maxSessionTimeout`, or lower the ttl"
+            "ZooKeeper grants sessions of {granted:?}, and a ttl of {ttl:?} needs {MARGIN:?} more; \
+             raise its `maxSessionTimeout`, or lower the ttl"
         )))
     }
 

@@ -15,8 +15,7 @@ use rustls::{
 };
 
 use super::Trust;
-use crate::LockError;
-use crate::error::invalid;
+use crate::error::{LockError, invalid};
 use crate::stores::net::certificates::{Certificates, Pem};
 
 /// Returns the application's provider, or else installs ring. Without one, the clients of Redis and
@@ -75,7 +74,9 @@ impl Certificates {
     /// Checks what others would find out only when they connect, or never: the `redis` crate
     /// accepts a text without certificates.
     pub(crate) fn check(&self) -> Result<(), LockError> {
-        self.roots.as_ref().map(roots).transpose()?;
+        if let Some(pem) = &self.roots {
+            roots(pem)?;
+        }
         let Some((certificate, key)) = &self.client else {
             return Ok(());
         };
@@ -106,9 +107,10 @@ fn roots(pem: &Pem) -> Result<RootCertStore, LockError> {
 
 fn chain(pem: &Pem) -> Result<Vec<CertificateDer<'static>>, LockError> {
     match CertificateDer::pem_slice_iter(&pem.text).collect::<Result<Vec<_>, _>>() {
-        Ok(found) if found.is_empty() => {
-            Err(pem.wrong("there is no certificate in PEM form in it; decode it if it is in base64, DER or UTF-16"))
-        }
+        Ok(found) if found.is_empty() => Err(pem.wrong(
+            "there is no certificate in PEM form in it; decode it if it is in base64, DER or \
+                 UTF-16",
+        )),
         Ok(found) => Ok(found),
         Err(_) => Err(pem.wrong("it is damaged: not all of it is in PEM form")),
     }
