@@ -1,4 +1,4 @@
-//! What every store is made of: its URL, and the builder's settings.
+//! The configuration from which every store is made: its URL, and the builder's settings.
 
 use std::fmt;
 use std::time::Duration;
@@ -11,7 +11,9 @@ use super::net::url::take_parameters;
 use crate::error::{LockError, invalid};
 use crate::store::StoreError;
 
+/// The default prefix of keys on Redis and etcd.
 pub(crate) const PREFIX: &str = "lock:";
+/// The default of the builder's `connect_timeout`.
 pub(super) const CONNECT_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// The URL and the settings for a store with a [scheme of its
@@ -22,7 +24,7 @@ pub(super) const CONNECT_TIMEOUT: Duration = Duration::from_secs(3);
 #[derive(Clone, Default)]
 pub struct StoreConfig {
     pub(super) url: String,
-    /// The `?prefix=` of the URL. Every store takes it, while only some have the builder's
+    /// The `?prefix=` of the URL. Every store accepts it, while only some accept the builder's
     /// `prefix`.
     pub(super) url_prefix: Option<String>,
     pub(crate) prefix: Option<String>,
@@ -87,12 +89,13 @@ impl StoreConfig {
             .map(|(certificate, key)| (certificate.text, key.text)))
     }
 
-    /// The builder's `prefix`, unless that only repeats the default of Redis and etcd.
+    /// Returns the builder's `prefix`, unless it only repeats the default of Redis and etcd.
     fn own_prefix(&self) -> Option<&String> {
         self.prefix.as_ref().filter(|prefix| *prefix != PREFIX)
     }
 
-    /// The prefix of a store that keeps it beside its keys. It is empty if there is none.
+    /// Returns the prefix for a store that keeps it apart from its keys. It is empty if none is
+    /// set, and has at most 64 bytes.
     #[cfg(any(feature = "mysql", all(unix, feature = "file")))]
     pub(super) fn short_prefix(&self) -> Result<&str, LockError> {
         let prefix = self
@@ -106,7 +109,7 @@ impl StoreConfig {
         }
     }
 
-    /// Adds a URL, and takes out the parameters that all stores have.
+    /// Sets the URL, and moves the parameters that all stores share into their fields.
     pub(super) fn with_url(mut self, url: &str) -> Result<StoreConfig, LockError> {
         let (url, [prefix, roots, certificate, key]) =
             take_parameters(url, ["prefix", "cacert", "cert", "key"])?;
@@ -120,7 +123,8 @@ impl StoreConfig {
                 "the URL has another one than the builder, the file or `DISTLOCK_STORE_PREFIX`",
             ));
         }
-        // It is what an unset variable leaves. Only the keys of `etcdctl lock` have no prefix.
+        // An empty prefix is usually an unset variable. Only etcd allows one, to share the keys of
+        // `etcdctl lock`.
         if prefix.as_deref() == Some("") && !url.to_ascii_lowercase().starts_with("etcd") {
             return Err(invalid(
                 "url",
@@ -152,8 +156,8 @@ impl StoreConfig {
         })
     }
 
-    /// Refuses each setting that `store` neither `uses` nor `ignores`, and warns of the ignored
-    /// ones.
+    /// Checks the settings that were changed from their defaults. Fails for one that `store`
+    /// neither `uses` nor `ignores`, and warns of one that it ignores.
     pub(super) fn check(
         &self,
         store: &str,
@@ -194,6 +198,7 @@ impl StoreConfig {
         Ok(())
     }
 
+    /// Returns the configuration of a URL, with the builder's defaults.
     pub(crate) fn of(url: &str) -> Result<StoreConfig, LockError> {
         StoreConfig::default().with_url(url)
     }
@@ -229,6 +234,7 @@ pub enum ServerCheck {
     Scripts,
 }
 
+/// A setting of the builder that only some stores support.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(super) enum Setting {
     Prefix,
@@ -242,6 +248,7 @@ pub(super) enum Setting {
 }
 
 impl Setting {
+    /// Returns the part of an error that says which stores support the setting.
     fn purpose(self) -> &'static str {
         match self {
             Setting::Prefix => {

@@ -1,8 +1,16 @@
-//! Bounds the bytes of saved results that are being read. Other answers on the connection queue
-//! behind these bytes.
+//! Limits the bytes of saved results that are being read at once. Other replies on the connection,
+//! such as those to renewals, queue behind these bytes.
 //!
-//! No answer to an acquisition contains a long result. It only says that there is one, and a second
-//! request reads it.
+//! The reply to an acquisition never contains a long result. It only says that there is one, and a
+//! second request downloads it.
+//!
+//! The limit is a FIFO semaphore with one permit per byte. A future that nobody polls can keep its
+//! permits for ever, so a waiting read checks for progress after each timeout:
+//!
+//! - If a read has completed, it goes on waiting.
+//! - If reads have only failed, the store is probably down, and it fails, too.
+//! - If nothing has happened, the permits belong to stalled futures. It replaces the semaphore, and
+//!   all waiting reads queue again.
 
 use std::pin::pin;
 use std::sync::Arc;
@@ -15,13 +23,16 @@ use super::Result;
 use crate::store::StoreError;
 use crate::sync::Mutex;
 
+/// The limit on the bytes in flight. A longer result takes all permits.
 const MAX_BYTES: u32 = 1 << 20;
 
-/// A read that times out does so before those that wait for it.
+/// The time that a waiting read adds to its timeout, so that a running read times out first.
 const MARGIN: Duration = Duration::from_millis(100);
 
+/// The limiter for reads of long results.
 pub(crate) struct Downloads(Mutex<Budget>);
 
+/// The semaphore, and the counters by which waiting reads detect progress.
 #[derive(Clone)]
 struct Budget {
     bytes: Arc<Semaphore>,
@@ -43,8 +54,8 @@ impl Default for Downloads {
 }
 
 impl Downloads {
-    /// Awaits `read`, once there is room for its `bytes`. Reads take turns in FIFO order. `time` is
-    /// the timeout of one.
+    /// Awaits `read` once there is room for its `bytes`. `time` is the timeout of `read`, which has
+    /// to enforce it by itself.
     pub(crate) async fn run<T>(
         &self,
         bytes: usize,
@@ -69,11 +80,12 @@ impl Downloads {
         } else {
             self.0.lock().failed += 1;
         }
+        // A read changes nothing, so its failure leaves nothing to undo.
         answer.map_err(StoreError::nothing_done)
     }
 
-    /// Waits for as long as reads complete. If none even fails, the permits belong to futures that
-    /// nobody polls. Then the queue is replaced, and all in it get `None`.
+    /// Waits for `bytes` permits, for as long as other reads complete. Returns `None` if the
+    /// semaphore was replaced, so that the caller has to queue again.
     async fn admit(&self, bytes: u32, time: Duration) -> Result<Option<OwnedSemaphorePermit>> {
         let queue = self.0.lock().bytes.clone();
         let mut turn = pin!(queue.clone().acquire_many_owned(bytes));
@@ -83,6 +95,7 @@ impl Downloads {
                 return Ok(permit.ok());
             }
             let mut budget = self.0.lock();
+            // If another waiting read has closed the semaphore, the next poll returns `None`.
             if budget.completed > before.completed || queue.is_closed() {
                 continue;
             }

@@ -1,4 +1,8 @@
-//! Keeps locks in etcd. A node is the key `<prefix><key>/<name>`, as for `etcdctl lock`.
+//! The etcd store: a gRPC client that implements `Service` for the algorithm in `coordination`.
+//!
+//! A node is the etcd key `<prefix><key>/<name>`, as for `etcdctl lock`. `service` turns each
+//! request into operations of a transaction, `leases` gives their keys an expiry, `sender` and
+//! `batches` merge the operations of many callers, and `client` sends them.
 
 mod service;
 mod diagnose;
@@ -35,28 +39,35 @@ use crate::task::IoThread;
 
 const PORT: u16 = 2379;
 
+/// The side of the store that runs on the callers' tasks.
 struct Etcd {
     client: Arc<Client>,
     layout: Layout,
+    /// The queue of plain renewals. It has its own sender task, so that no other request delays
+    /// them.
     renewals: mpsc::UnboundedSender<Queued<TxnPart>>,
+    /// The queue of all other batched requests.
     others: mpsc::UnboundedSender<Queued<TxnPart>>,
     downloads: Downloads,
+    /// The thread that drives the connection, the sender tasks and the lease grants.
     _thread: IoThread,
 }
 
-/// What the callers share with the tasks on the store's thread.
+/// The state that the callers share with the tasks on the store's thread.
 struct Client {
     target: Arc<Target>,
     layout: Layout,
     link: Link<Member>,
+    /// The runtime of the store's thread.
     runtime: Handle,
-    /// The latest leases, by their length in seconds, and whether they are listed.
+    /// The newest lease of each class. A class is the length in seconds, and whether the lease is
+    /// listed for revocation.
     leases: Mutex<HashMap<(i64, bool), SharedLease>>,
-    /// When a transaction last ended without an answer.
+    /// When a batched transaction last ended without a reply.
     last_unanswered: Mutex<Time>,
 }
 
-/// Makes a store. Nothing is sent before the store is used.
+/// Creates the store. Nothing is sent before the store is used.
 pub(super) fn open(config: &StoreConfig) -> Result<Arc<dyn Store>, LockError> {
     config.check(
         "etcd",
@@ -99,10 +110,11 @@ pub(super) fn open(config: &StoreConfig) -> Result<Arc<dyn Store>, LockError> {
     )))
 }
 
+/// Parses the URL and the settings into the servers to connect to.
 fn read(config: &StoreConfig) -> Result<Target, LockError> {
     let url = config.url();
     let parsed = Parsed::new(url, &[])?;
-    // `ETCDCTL_ENDPOINTS` has a scheme before each host.
+    // Accept a pasted `ETCDCTL_ENDPOINTS`, which has a scheme before each host.
     let is_tls = url.to_ascii_lowercase().starts_with("etcds:")
         || parsed.location.to_ascii_lowercase().contains("https://");
     let hosts = parsed

@@ -1,4 +1,4 @@
-//! What a store remembers of single locks, for as long as it may matter.
+//! A map from locks to a store's local state about them, whose entries expire by themselves.
 
 use std::collections::HashMap;
 use std::sync::atomic::{AtomicUsize, Ordering};
@@ -8,23 +8,25 @@ use crate::clock::Time;
 use crate::store::Lock;
 use crate::sync::Mutex;
 
-/// For how long after its lease a lock may matter. A request that had no answer may arrive late,
-/// and set the lock again.
+/// How long an entry outlives its lock's ttl. A request that had no reply may arrive late, and set
+/// the lock again.
 const GRACE: Duration = Duration::from_secs(10);
 
-/// How often all notes are looked through for those that are over.
+/// The shortest interval between two sweeps for expired entries.
 const PERIOD: Duration = Duration::from_secs(1);
 
-/// Notes by lock. A note ends when nobody has changed it for the ttl of its lock and some seconds.
-/// So notes don't pile up, even if a lock is never released.
+/// A map with one value per token and key. An entry expires once [`change`](Self::change) hasn't
+/// been called for it within its lock's ttl plus [`GRACE`]. So entries don't pile up, even if locks
+/// are never released.
 pub(super) struct ExpiringMap<T> {
-    /// How many notes there are. While there are none, a look costs no more than this.
+    /// The number of entries, so that [`is_empty`](Self::is_empty) needs no mutex.
     count: AtomicUsize,
     table: Mutex<Table<T>>,
 }
 
+/// The data behind the map's mutex.
 struct Table<T> {
-    /// By token and key.
+    /// Each value with its expiry, by the concatenated token and key.
     values: HashMap<String, (T, Time)>,
     last_sweep: Time,
 }
@@ -41,11 +43,13 @@ impl<T> ExpiringMap<T> {
         }
     }
 
+    /// Returns `true` if there is no entry. An expired entry counts until a `change` has swept it.
     pub(super) fn is_empty(&self) -> bool {
         self.count.load(Ordering::Acquire) == 0
     }
 
-    /// Changes the note of a lock, if there is one. The function may also make one, or remove it.
+    /// Calls `change` with the lock's value, which it may set, modify or remove. Restarts the
+    /// value's expiry. `change` runs under the map's mutex.
     pub(super) fn change<R>(&self, lock: &Lock<'_>, change: impl FnOnce(&mut Option<T>) -> R) -> R {
         let (now, id) = (Time::now(), [lock.token, lock.key].concat());
         let mut table = self.table.lock();

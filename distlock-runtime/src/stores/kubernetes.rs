@@ -1,5 +1,8 @@
-//! Keeps exclusive locks in `coordination.k8s.io` Leases, as client-go's leader election does. A
-//! Lease with a holder is a key's only node.
+//! The Kubernetes store: a client that implements `Service` for the algorithm in `coordination`.
+//!
+//! Each key is one `coordination.k8s.io` Lease, as in client-go's leader election. A Lease with a
+//! holder is the key's only node, so locks are exclusive, and there is no queue. `lease` converts
+//! between Leases and nodes, `service` chooses the requests, and `api` sends them.
 
 mod service;
 mod lease;
@@ -22,22 +25,24 @@ use super::net::url::Host;
 use crate::error::{LockError, invalid};
 use crate::store::Store;
 
+/// The folder in which a pod has its token, its namespace and the cluster's authority.
 const SERVICE_ACCOUNT: &str = "/var/run/secrets/kubernetes.io/serviceaccount";
 
-/// A proxy before the API server may speak only the second.
+/// The protocols to offer by ALPN. A proxy before the API server may speak only HTTP/1.1.
 const PROTOCOLS: &[&str] = &["h2", "http/1.1"];
 
+/// The address of the Leases, and the source of our token.
 struct Cluster {
     target: Arc<Target>,
-    /// Where a proxy has the API. It is empty, or begins with a slash.
+    /// The path below which a proxy serves the API. It is empty, or begins with a slash.
     base_path: String,
     namespace: String,
-    /// What comes before each key.
+    /// The text that is put before each key.
     prefix: String,
     token_file: Option<PathBuf>,
 }
 
-/// Makes a store. Nothing is sent before the store is used.
+/// Creates the store. Nothing is sent before the store is used.
 pub(super) fn open(config: &StoreConfig) -> Result<Arc<dyn Store>, LockError> {
     config.check(
         "Kubernetes",
@@ -54,7 +59,10 @@ pub(super) fn open(config: &StoreConfig) -> Result<Arc<dyn Store>, LockError> {
     )))
 }
 
-/// With an explicit server, nothing of the pod is used: its token must not reach another cluster.
+/// Parses the URL and the settings. `account` is the folder of the pod's service account, and
+/// `variable` reads the environment.
+///
+/// With an explicit `server`, nothing of the pod is used: its token must not reach another cluster.
 fn read(
     mut config: StoreConfig,
     account: &Path,
@@ -123,7 +131,7 @@ fn read(
     })
 }
 
-/// Returns the hosts, the base path, and whether they have TLS.
+/// Parses the parameter `server`. Returns the hosts, the base path, and whether to use TLS.
 fn explicit_server(
     server: &str,
     config: &StoreConfig,
@@ -156,6 +164,7 @@ fn explicit_server(
     Ok((hosts, path.trim_end_matches('/').to_owned(), is_tls))
 }
 
+/// Returns the API server that a pod's environment names.
 fn pod_server(variable: impl Fn(&str) -> Option<String>) -> Result<Host, LockError> {
     let port = variable("KUBERNETES_SERVICE_PORT").and_then(|port| port.parse().ok());
     match (variable("KUBERNETES_SERVICE_HOST"), port) {

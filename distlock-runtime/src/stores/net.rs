@@ -1,4 +1,4 @@
-//! The one way to reach a server: from its URL to a connection that is replaced when it breaks.
+//! The networking that the stores share: URLs, credentials, TLS, connecting, and reconnecting.
 
 // Each store uses a part of this.
 #![cfg_attr(

@@ -1,4 +1,4 @@
-//! Chooses the store by the scheme of its URL.
+//! Chooses the store by the scheme of its URL, among the built-in and the registered schemes.
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, LazyLock};
@@ -13,10 +13,13 @@ use crate::error::{LockError, invalid};
 use crate::store::Store;
 use crate::sync::Mutex;
 
+/// A new store, or the mistake in its configuration.
 type Opened = Result<Arc<dyn Store>, LockError>;
+/// A function that creates a store from its configuration.
 type Open = Arc<dyn Fn(&StoreConfig) -> Opened + Send + Sync>;
 
-/// Each scheme has the name of its feature.
+/// Expands to the [`Open`] of a store. Without the store's feature, it returns an error that names
+/// the feature, which is also the store's scheme.
 macro_rules! with_feature {
     ($feature:literal, $store:ident) => {
         Arc::new(|config| {
@@ -40,6 +43,7 @@ macro_rules! with_feature {
     };
 }
 
+/// The stores of this process, by their schemes in lower case.
 static SCHEMES: LazyLock<Mutex<BTreeMap<String, Open>>> = LazyLock::new(|| {
     let built_in: [(&[&str], Open); 8] = [
         (redis::SCHEMES, Arc::new(redis::open)),
@@ -76,10 +80,11 @@ static SCHEMES: LazyLock<Mutex<BTreeMap<String, Open>>> = LazyLock::new(|| {
     Mutex::new(all.collect())
 });
 
-/// Tests swap the store and keep the rest of the builder, so these are no error without a server.
+/// The settings that only cause a warning for `memory://` and for a store object. Tests swap the
+/// store and keep the rest of the builder, so these must not be errors.
 const HARMLESS: &[Setting] = &[Prefix, ConnectTimeout, SkipCheck, Credentials, PoolSize];
 
-/// Where the locks are.
+/// The store that a builder was given, or how to create it.
 pub(crate) enum Source {
     Url(String),
     /// The URLs of independent Redis servers.
@@ -89,7 +94,7 @@ pub(crate) enum Source {
 }
 
 impl Source {
-    /// Makes the store. Nothing is sent yet.
+    /// Creates the store. Nothing is sent yet.
     pub(crate) fn open(self, config: StoreConfig) -> Opened {
         match self {
             Source::Url(url) => open_url(unquoted(&url), config),
@@ -102,6 +107,8 @@ impl Source {
     }
 }
 
+/// Registers a custom store for a scheme, for the whole process. Fails if the scheme is invalid or
+/// taken.
 pub(crate) fn register(
     scheme: &str,
     open: impl Fn(&StoreConfig) -> Opened + Send + Sync + 'static,
@@ -139,6 +146,7 @@ fn open_url(url: &str, config: StoreConfig) -> Opened {
         .split_once("://")
         .map(|(scheme, _)| scheme)
         .or(is_memory(url).then_some("memory"));
+    // Clone the map, so that the application's `open` runs outside the mutex.
     let schemes = SCHEMES.lock().clone();
     if let Some(open) = schemes.get(&scheme.unwrap_or_default().to_ascii_lowercase()) {
         return open(&config.with_url(url)?);
@@ -171,6 +179,7 @@ fn open_memory(config: &StoreConfig) -> Opened {
     Ok(Arc::new(MemoryStore::new()))
 }
 
+/// Returns `true` for `memory:`, with or without slashes.
 fn is_memory(url: &str) -> bool {
     url.trim_end_matches('/').eq_ignore_ascii_case("memory:")
 }

@@ -1,4 +1,18 @@
-//! Waiting for a lock in a store's queue.
+//! The wait loop that the stores share: ask for the lock, pause, and ask again.
+//!
+//! The store keeps the queue, and decides who gets the lock. This module only decides when a waiter
+//! asks. [`ask_until_granted`] is the bare loop. Redis, PostgreSQL and the record stores use it
+//! through `waiters`, which ends a pause in one of three ways:
+//!
+//! - `wakeups`: the server has notified the waiter.
+//! - `pace`: the waiter's polling interval is over. Each request is also the heartbeat that keeps
+//!   the waiter's position in the queue.
+//! - `heartbeats`: with many waiters, a background task sends their heartbeats in batches, and
+//!   wakes a waiter only when it has to ask by itself.
+//!
+//! A notification is only a hint. A waiter learns of a grant only from the reply to its own
+//! request, and every pause ends without a notification, too. So a lost notification costs latency,
+//! and a spurious one costs a request.
 
 pub(super) mod waiters;
 pub(super) mod heartbeats;
@@ -12,11 +26,14 @@ use tokio::time::timeout;
 use super::Result;
 use crate::store::{Acquired, OnWaitEvent, Refusal, WaitEvent};
 
-/// The pause after a transient error, in milliseconds.
+/// The range of the random pause after a transient error.
 const BACKOFF_MILLIS: std::ops::Range<u64> = 50..150;
 
-/// Asks for a lock until it is granted, or has a saved result. With a refusal, `ask` returns what
-/// `pause` needs to know. `woken` may end the pause after an error.
+/// Calls `ask` until the lock is granted, the key has a saved result, or an error is final.
+///
+/// After a refusal, this awaits `pause`, which gets the hint `H` that `ask` has returned. After a
+/// transient error, it backs off briefly, or until `woken` completes. Each step is passed to
+/// `report`.
 pub(crate) async fn ask_until_granted<H, A, P, W>(
     report: OnWaitEvent<'_>,
     ask: impl Fn() -> A,
@@ -30,13 +47,15 @@ where
 {
     loop {
         report(WaitEvent::Asking);
-        // In a box, the request takes no memory while the waiter is idle.
+        // Box the request, so that an idle waiter doesn't keep the memory for its future.
         let answer = Box::pin(ask()).await;
         match answer {
             Ok((Acquired::Refused(refusal), hint)) => {
                 report(WaitEvent::Refused(&refusal));
                 pause(refusal, hint).await;
             }
+            // After an unsettled error, the next attempt needs a new token, so the caller has to
+            // start over.
             Err(error) if error.is_transient() && !error.is_unsettled() => {
                 report(WaitEvent::Failed(&error));
                 let _ = timeout(

@@ -1,5 +1,9 @@
-//! Keeps locks in ZooKeeper. A node is an ephemeral sequential znode below `<root>/<key>`, as for
-//! Curator's `InterProcessMutex`.
+//! The ZooKeeper store: a client that implements `Service` for the algorithm in `coordination`.
+//!
+//! A node is an ephemeral sequential znode below `<root>/<key>`, as for Curator's
+//! `InterProcessMutex`. All nodes of a store belong to one session, and end with it. `connect`
+//! moves the session between servers, `liveness` tells how long it is certain to last, and `nodes`
+//! and `results` make the requests.
 
 mod service;
 mod operator;
@@ -28,10 +32,10 @@ use crate::store::Store;
 
 const PORT: u16 = 2181;
 
-/// The longest session that a default server grants.
+/// The default session timeout in seconds. A server with default settings grants no more.
 const SESSION_TIMEOUT: u64 = 40;
 
-/// Makes a store. Nothing is sent before the store is used.
+/// Creates the store. Nothing is sent before the store is used.
 pub(super) fn open(config: &StoreConfig) -> Result<Arc<dyn Store>, LockError> {
     config.check(
         "ZooKeeper",
@@ -45,6 +49,7 @@ pub(super) fn open(config: &StoreConfig) -> Result<Arc<dyn Store>, LockError> {
     )))
 }
 
+/// Parses the URL and the settings.
 fn read(config: &StoreConfig) -> Result<Ensemble, LockError> {
     let url = config.url();
     let parsed = Parsed::new(url, &["session_timeout", "auth"])?;

@@ -1,4 +1,8 @@
-//! Acquires all of several keys, or none.
+//! Acquires all keys of a call, or none.
+//!
+//! The attempts for all keys run concurrently. Unless all are granted, the granted keys are
+//! released again. A saved result takes precedence over refusals and errors. Among those, the first
+//! key's is returned.
 
 use std::time::Duration;
 
@@ -10,14 +14,17 @@ use super::{CoordinatedStore, Entry, Service};
 use crate::store::{Acquired, Grant, Lock, Refusal, StoreError};
 use crate::stores::Result;
 
-/// A reservation lasts for at most this pause, and for the time that the next request may take.
+/// The longest retry pause that a reservation covers.
 const MAX_RESERVATION: Duration = Duration::from_secs(1);
+/// The time that a reservation adds to the pause, for the next request to arrive.
 const REQUEST_TIME: Duration = Duration::from_millis(500);
 
 impl<S: Service> CoordinatedStore<S> {
+    /// Implements `Store::acquire`. A refusal or error also tells whether a node may be left, which
+    /// the caller then has to release.
     pub(super) async fn acquire_all(&self, locks: &[Lock<'_>]) -> Result<Acquired> {
         let acquired = self.acquire_or_undo(locks).await;
-        // A reservation needs no release: the background removes it when it expires.
+        // A reservation needs no release: the background task removes it when it expires.
         let needs_release = |record: Record| {
             record.doubt.is_some() || !record.node.is_some_and(|node| node.entry.reserves())
         };
@@ -37,6 +44,7 @@ impl<S: Service> CoordinatedStore<S> {
         }
     }
 
+    /// Attempts all keys, and releases the granted ones unless the whole call is granted.
     async fn acquire_or_undo(&self, locks: &[Lock<'_>]) -> Result<Acquired> {
         let decisions = join_all(
             locks
@@ -63,13 +71,14 @@ impl<S: Service> CoordinatedStore<S> {
         let answer = match others.into_iter().next() {
             Some(answer) => answer,
             None => match self.granted(locks.first(), contended).await {
-                // A node that stayed would hide the error, and keep others out while the call
-                // retries.
+                // Undo the grant. If a node stayed, `acquire_all` would report this permanent error
+                // as a transient one, and the node would keep others out while the call retries.
                 Err(error) if !error.is_transient() => Err(error),
                 answer => return answer,
             },
         };
-        // After a result, nobody releases what is left.
+        // A call that gets a saved result sends no release. So release every key here, also those
+        // that were refused or have failed.
         let undone = if matches!(answer, Ok(Acquired::Done(_))) {
             locks.iter().collect()
         } else {
@@ -84,13 +93,14 @@ impl<S: Service> CoordinatedStore<S> {
         };
         let undone = join_all(undone.into_iter().map(undo)).await;
         match (answer, undone.into_iter().find_map(Result::err)) {
+            // A node may be left, and only an error makes the caller release it.
             (Ok(Acquired::Done(_)), Some(error)) => Err(error),
             (answer, _) => answer,
         }
     }
 
-    /// The counter of the fencing tokens is the same for all keys, so one key's token serves them
-    /// all.
+    /// Builds the grant, with a fencing token if the lock asks for one. Tokens rise across all
+    /// keys, so the token of one key serves the whole call.
     pub(super) async fn granted(
         &self,
         lock: Option<&Lock<'_>>,
@@ -108,6 +118,7 @@ impl<S: Service> CoordinatedStore<S> {
     }
 }
 
+/// Returns `Reserve` for a caller that retries after a pause, and otherwise `Leave`.
 fn on_refusal(lock: &Lock<'_>) -> OnRefusal {
     match lock.next_try {
         Some(pause) if !pause.is_zero() => {

@@ -1,4 +1,20 @@
-//! One attempt to get one key.
+//! One attempt to acquire one key.
+//!
+//! A caller without a node first tries [`Service::create_first`], which is all that a free key
+//! takes. Otherwise, and for a waiter, the attempt gets a view of the key, and repeats these steps:
+//!
+//! 1. Find the caller's node in the view. Without one, the caller stands at the end of the queue.
+//! 2. If the view has a saved result, remove the caller's node, and return the result.
+//! 3. If the nodes ahead admit the caller, take the lock. A caller with a node writes it as a
+//!    holder's. A caller without one appends a node and starts over, because another caller may
+//!    have appended first.
+//! 4. If nodes ahead can be evicted, remove them, read again, and start over.
+//! 5. Return a refusal. [`OnRefusal`] says whether the caller keeps a node in the queue.
+//!
+//! A write that loses its compare-and-swap also leads to a new read, up to [`MAX_ROUNDS`] times.
+//!
+//! Step 3 is safe although the view may be old. No node can get ahead of an existing one, so the
+//! caller's node stays admitted for as long as it exists. The write proves that it exists.
 
 use std::time::Duration;
 
@@ -10,32 +26,38 @@ use crate::clock::Time;
 use crate::store::{Acquired, Grant, Lock, StoreError};
 use crate::stores::Result;
 
-/// How often a step is repeated that has lost a race.
+/// The limit on the rounds of a compare-and-swap loop.
 pub(super) const MAX_ROUNDS: usize = 12;
 
-/// What a caller leaves in the queue if it is refused.
+/// The node that a refused caller keeps in the queue.
 pub(super) enum OnRefusal {
+    /// No node.
     Leave,
-    /// A reservation, if callers of another mode share the lock. It is never renewed, and outlasts
-    /// a call that is dropped.
+    /// A [reservation](Entry::reserves), but only if callers of another mode share the lock. A
+    /// reservation is never renewed, and stays if its call is dropped.
     Reserve(Entry),
+    /// A waiter's node, which later attempts keep alive.
     Wait(Entry),
 }
 
-/// The answer, still without a fencing token. A refusal comes with the time after which a node
-/// ahead may have expired. No watch tells of that.
+/// The outcome of an attempt, still without a fencing token. For a refusal, the duration says when
+/// to read again, because no watch reports that a node ahead has become evictable.
 type Decision = (Acquired, Duration);
 
+/// The outcome of one round of an attempt.
 enum Step {
     End(Decision),
-    /// A new view, and whether the caller has just created its node as a holder.
+    /// Start over with this view. The flag is set if the caller has just created its node as a
+    /// holder, so that a grant needs no second write.
     Again(View, bool),
 }
 
 impl<S: Service> CoordinatedStore<S> {
+    /// Makes one attempt to acquire `lock`. Never saves a result.
+    ///
     /// # Cancel safety
     ///
-    /// The registry knows what a dropped attempt may have left.
+    /// If this future is dropped, the registry keeps a record of any node that it may have created.
     pub(super) async fn attempt(
         &self,
         lock: &Lock<'_>,
@@ -54,6 +76,8 @@ impl<S: Service> CoordinatedStore<S> {
         decision
     }
 
+    /// Gets the first view, and runs rounds until one of them decides. `is_new` selects the fast
+    /// path, for a caller that has no node and doesn't queue.
     async fn decide(
         &self,
         lock: &Lock<'_>,
@@ -74,6 +98,7 @@ impl<S: Service> CoordinatedStore<S> {
         };
         let mut is_fresh = false;
         for _ in 0..MAX_ROUNDS {
+            // Box the slow path to keep the future of an uncontended lock small.
             (view, is_fresh) = match Box::pin(self.step(lock, on_refusal, view, is_fresh)).await? {
                 Step::End(decision) => return Ok(decision),
                 Step::Again(view, is_fresh) => (view, is_fresh),
@@ -82,6 +107,7 @@ impl<S: Service> CoordinatedStore<S> {
         Err(lost_races())
     }
 
+    /// Runs one round of the steps in the module's documentation.
     async fn step(
         &self,
         lock: &Lock<'_>,
@@ -112,8 +138,8 @@ impl<S: Service> CoordinatedStore<S> {
             .zip(remaining)
             .collect();
         let Some(refusal) = rules::refusal(&entries, lock.mode) else {
-            // A late request may have created another node with this token, whose ttl has begun
-            // earlier.
+            // A delayed earlier request may have created a second node with this token. Then `own`
+            // may be that older node, whose ttl has begun earlier, so it has to be written again.
             let is_fresh = is_fresh && view.nodes.iter().filter(is_ours).count() == 1;
             return self.take(lock, own, &view, is_fresh).await;
         };
@@ -122,7 +148,9 @@ impl<S: Service> CoordinatedStore<S> {
             .copied()
             .filter(|(entry, _)| !rules::may_pass(entry, lock.mode))
             .collect();
+        // Evict reservations only if they alone keep the caller out.
         let passes = rules::refusal(&obstacles, lock.mode).is_none();
+        // A node with our token that stands ahead of `own` is left from an ended session.
         let evicted = ahead.iter().zip(&entries).filter(|(node, (entry, left))| {
             left.is_zero() || is_ours(node) || passes && rules::may_pass(entry, lock.mode)
         });
@@ -132,7 +160,8 @@ impl<S: Service> CoordinatedStore<S> {
         {
             return self.read_again(lock).await;
         }
-        // Looking three times per ttl finds a holder's last renewal soon enough.
+        // A node's ttl counts from when we first see its version. With three reads per ttl, we see
+        // a holder's last renewal at most a third of its ttl late.
         let recheck = |(entry, left): &(&Entry, Duration)| {
             if entry.ttl.is_zero() {
                 *left
@@ -150,6 +179,7 @@ impl<S: Service> CoordinatedStore<S> {
                 let may_reserve = self.observations.may_reserve(lock.key, &view.nodes);
                 match own {
                     None if may_reserve => self.append(lock, entry, &view).await,
+                    // Keep the reservation until its ttl ends, without renewing it.
                     Some(node) if self.age(lock).is_some_and(|age| age < node.entry.ttl) => {
                         Ok(Step::End(refused))
                     }
@@ -160,9 +190,8 @@ impl<S: Service> CoordinatedStore<S> {
         }
     }
 
-    /// Finds a reservation that another caller of this store has made for the same mode, and whose
-    /// turn has come. The caller takes that node over, and so passes the waiters that the
-    /// reservation keeps out.
+    /// Finds an admitted reservation that another caller of this store has made for the same kind
+    /// of mode. The caller takes that node over, and so passes the waiters behind the reservation.
     fn usable_reservation<'a>(
         &self,
         lock: &Lock<'_>,
@@ -179,13 +208,13 @@ impl<S: Service> CoordinatedStore<S> {
         })
     }
 
-    /// The time since the caller's node was written.
+    /// Returns the time since the caller's node was last written.
     fn age(&self, lock: &Lock<'_>) -> Option<Duration> {
         self.registry.get(lock).map(|record| record.written.age())
     }
 
-    /// Takes a lock that the view admits the caller to. A write proves that its node is still
-    /// there, and starts the ttl.
+    /// Takes a lock that the view admits the caller to. The write proves that the caller's node
+    /// still exists, and restarts its ttl. A node that `is_fresh` has just been written.
     async fn take(
         &self,
         lock: &Lock<'_>,
@@ -212,7 +241,7 @@ impl<S: Service> CoordinatedStore<S> {
         }
     }
 
-    /// Gives a refused caller a position, or keeps it.
+    /// Appends a node for a refused waiter, or keeps the waiter's node alive.
     async fn enqueue(
         &self,
         lock: &Lock<'_>,
@@ -224,6 +253,7 @@ impl<S: Service> CoordinatedStore<S> {
         let Some(node) = own else {
             return self.append(lock, entry, view).await;
         };
+        // Each watch event causes an attempt, so write only once a quarter of the ttl has passed.
         if node.entry != *entry || self.age(lock).is_none_or(|age| age > node.entry.ttl / 4) {
             let Some(node) = self.service.update(lock, node, entry).await? else {
                 return self.read_again(lock).await;
@@ -233,6 +263,7 @@ impl<S: Service> CoordinatedStore<S> {
         Ok(Step::End(end))
     }
 
+    /// Removes the caller's node, if it has one, and ends the attempt with `end`.
     async fn leave(&self, lock: &Lock<'_>, own: Option<&Node>, end: Decision) -> Result<Step> {
         if let Some(node) = own {
             if !self.service.remove(lock, node).await? {
@@ -243,6 +274,7 @@ impl<S: Service> CoordinatedStore<S> {
         Ok(Step::End(end))
     }
 
+    /// Appends a node with `entry`. The next round decides from the new view.
     async fn append(&self, lock: &Lock<'_>, entry: &Entry, seen: &View) -> Result<Step> {
         let (is_created, view) = self
             .create(lock, self.service.append(lock, entry, seen))
@@ -258,7 +290,8 @@ impl<S: Service> CoordinatedStore<S> {
         Ok(Step::Again(self.service.read(lock).await?, false))
     }
 
-    /// Sends a request that creates a node. The caller is in doubt until the answer comes.
+    /// Sends a request that creates a node. The caller's record is in doubt until the reply
+    /// arrives.
     async fn create<T>(
         &self,
         lock: &Lock<'_>,
@@ -268,12 +301,14 @@ impl<S: Service> CoordinatedStore<S> {
             .registry
             .begin_create(lock, |used| self.service.charge(lock.key, used))?;
         let answer = request.await;
+        // The reply settles only this request. The doubt about an earlier request stays.
         if !answer.as_ref().is_err_and(StoreError::is_unanswered) {
             self.registry.change(lock, |record| record.doubt = doubt);
         }
         answer
     }
 
+    /// Records that the caller holds the lock by `node`.
     fn grant(&self, lock: &Lock<'_>, node: Node, contended: bool) -> Decision {
         self.registry.change(lock, |record| {
             record.wrote(node);
@@ -289,6 +324,7 @@ impl<S: Service> CoordinatedStore<S> {
     }
 }
 
+/// Returns the error for a compare-and-swap loop that has used up its rounds.
 pub(super) fn lost_races() -> StoreError {
     StoreError::transient(format!(
         "other callers changed the lock {MAX_ROUNDS} times during one request"

@@ -1,4 +1,4 @@
-//! What a caller writes into its node. `docs/reference/formats.md` has the format.
+//! The content of a node, and its JSON encoding. `docs/reference/formats.md` specifies the format.
 
 use std::time::Duration;
 
@@ -8,34 +8,37 @@ use crate::clock::unix_millis;
 use crate::store::{Lock, LockMode};
 use crate::text::OneLine;
 
+/// The data that a caller writes into its node.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct Entry {
-    /// Empty in the node of another client.
+    /// The caller's token, without the suffix [`REVOKED`]. Empty in the node of another client.
     pub(crate) token: String,
     pub(crate) owner: String,
     pub(crate) mode: LockMode,
     pub(crate) state: EntryState,
     /// How long the node lasts unless it is written again.
     pub(crate) ttl: Duration,
-    /// When the lock was acquired and when the node was written, for people: in milliseconds since
-    /// 1970, or 0.
+    /// When the lock was acquired, in milliseconds since 1970, or 0. Only for display.
     pub(crate) since: u64,
+    /// When the node was last written, in the same form.
     pub(crate) written: u64,
     pub(crate) is_revoked: bool,
 }
 
-/// Follows the token of a revoked holder. So no version of distlock renews the node, and all take
-/// it for a holder.
+/// The suffix of a revoked holder's stored token. With a changed token, no version of distlock
+/// renews the node, but every version still counts it as a holder.
 const REVOKED: &str = ".revoked";
 
+/// Whether a node belongs to a holder, to a waiter or to another client.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum EntryState {
+    /// The caller holds the lock, provided that the nodes ahead admit it.
     Holds,
-    /// Once it is this caller's turn, it has `patience` to take the lock.
-    Waits {
-        patience: Duration,
-    },
-    /// Another client has written the node. It counts as exclusive, and only the server ends it.
+    /// A waiter or a [reservation](Entry::reserves). Once admitted, the caller has `patience` to
+    /// take the lock. After that, others may evict the node.
+    Waits { patience: Duration },
+    /// The node of another client, such as `etcdctl lock`. It counts as exclusive, and is never
+    /// evicted.
     Foreign,
 }
 
@@ -54,7 +57,8 @@ impl Entry {
         }
     }
 
-    /// What the caller of this entry writes to take the lock, or to keep it.
+    /// Returns the entry with which this entry's caller takes or renews the lock. A renewal keeps
+    /// the time of acquisition, and a revocation.
     pub(super) fn renewed(&self, lock: &Lock<'_>) -> Entry {
         let holding = Entry::holding(lock);
         if self.waits() {
@@ -78,6 +82,8 @@ impl Entry {
         }
     }
 
+    /// Returns the entry for a node of another client. `owner` is untrusted, so it is cut to one
+    /// line of 256 characters.
     pub(crate) fn foreign(owner: &str) -> Entry {
         let owner = format!("{:.256}", OneLine(owner).to_string());
         Entry {
@@ -89,6 +95,8 @@ impl Entry {
         }
     }
 
+    /// Returns `true` if the entry has the lock's token. A foreign entry matches no lock, not even
+    /// one with an empty token.
     pub(super) fn is_of(&self, lock: &Lock<'_>) -> bool {
         !self.token.is_empty() && self.token == lock.token
     }
@@ -97,7 +105,10 @@ impl Entry {
         matches!(self.state, EntryState::Waits { .. })
     }
 
-    /// Whether this is a reservation. Unlike a waiter, it has its whole ttl to take the lock.
+    /// Returns `true` if this is a reservation: a short-lived queue entry of a caller that retries
+    /// instead of waiting. Without one, overlapping readers could starve a writer that retries.
+    ///
+    /// The format has no flag for this. A reservation is a waiter whose patience equals its ttl.
     pub(super) fn reserves(&self) -> bool {
         self.state == EntryState::Waits { patience: self.ttl }
     }
@@ -119,11 +130,12 @@ impl Entry {
         .to_string()
     }
 
+    /// Returns the token as it is stored, with the suffix of a revocation.
     pub(crate) fn stored_token(&self) -> String {
         self.token.clone() + if self.is_revoked { REVOKED } else { "" }
     }
 
-    /// Returns `None` for what another client, or a later format, has written.
+    /// Parses a node's data. Returns `None` for the data of another client, or of a later format.
     pub(crate) fn decode(data: &[u8]) -> Option<Entry> {
         let json: Value = serde_json::from_slice(data).ok()?;
         let text = |name| json.get(name)?.as_str();
@@ -151,7 +163,7 @@ impl Entry {
     }
 }
 
-/// Rounds up, because a lease must never end before its ttl.
+/// Converts to milliseconds. Rounds up, because a node must never end before its ttl.
 fn millis(time: Duration) -> u64 {
     u64::try_from(time.as_nanos().div_ceil(1_000_000)).unwrap_or(u64::MAX)
 }

@@ -1,7 +1,14 @@
-//! How long the nodes of other callers have left, by this process's monotonic clock.
+//! Decides when the node of another caller has expired, by this process's monotonic clock.
 //!
-//! A write happens after its caller's lease has begun, and before anybody sees it. So whoever has
-//! seen one revision for its ttl knows that the lease is over, whatever the wall clocks say.
+//! For each key, [`Observations`] remembers when this process first saw the current version of each
+//! node. A node has expired once it has kept that version for its ttl. A waiter's node also expires
+//! once it has been admitted for its patience without taking the lock.
+//!
+//! This is safe without synchronized clocks. A holder counts its lease from before it sends a
+//! write, and an observer counts from after the write was applied. So the holder's lease ends
+//! first. Forgetting an observation is safe, too: it only restarts the count.
+//!
+//! Kubernetes also reports a node's [age](Node::age), which counts if it is longer.
 
 use std::collections::HashMap;
 use std::time::Duration;
@@ -10,37 +17,44 @@ use super::{EntryState, Node, rules};
 use crate::clock::Time;
 use crate::sync::Mutex;
 
-/// What a refusal reports for the lock of another client, which tells no ttl.
+/// The remaining time that is reported for the node of another client, which states no ttl. It
+/// never counts down.
 const FOREIGN_TTL: Duration = Duration::from_secs(10);
 
-/// For how long after its ttl a node is remembered, for callers that ask rarely.
+/// How long an observation is kept beyond its node's ttl, for callers that ask rarely.
 const GRACE: Duration = Duration::from_secs(60);
 
-/// The nodes of further keys are left to the server.
+/// The limit on observed keys. On further keys, only the server or a reported age ends a node.
 const MAX_KEYS: usize = 50_000;
 
+/// When this process first saw the nodes of other callers.
 #[derive(Default)]
 pub(super) struct Observations {
     by_key: Mutex<HashMap<String, Observed>>,
-    /// The keys that have had a reservation, and from when on they may get another one.
+    /// For each key that has had a reservation, the earliest time for the next one.
     cooldowns: Mutex<HashMap<String, Time>>,
 }
 
+/// The observations of one key.
 struct Observed {
-    /// By name, creation and version.
+    /// The observations by a node's name, creation and version. So a renewal starts a new one.
     nodes: HashMap<(String, i64, String), Observation>,
+    /// When the key may be forgotten.
     until: Time,
 }
 
+/// The observation of one version of one node.
 #[derive(Clone, Copy)]
 struct Observation {
+    /// When this version was first seen.
     first: Time,
     /// When the node was first seen to be admitted.
     turn: Option<Time>,
 }
 
 impl Observations {
-    /// Notes the front of a key's queue, and returns the time that each of its nodes has left.
+    /// Records `nodes`, which are the front of a key's queue, and returns the remaining time of
+    /// each. A node with zero time left may be evicted.
     pub(super) fn remaining(&self, key: &str, nodes: &[Node], now: Time) -> Vec<Duration> {
         let mut by_key = self.by_key.lock();
         let known = by_key
@@ -74,9 +88,10 @@ impl Observations {
         remaining
     }
 
-    /// Notes the reservation among a key's nodes, and returns whether a new one may be made. After
-    /// the last sight of one comes a cooldown of its length, in which the callers that were kept
-    /// out get in.
+    /// Records any reservation among a key's nodes, and returns whether a new one may be made.
+    ///
+    /// Each time a reservation is seen, a cooldown of its ttl begins. The callers that the
+    /// reservation has kept out get the lock during the cooldown.
     pub(super) fn may_reserve(&self, key: &str, nodes: &[Node]) -> bool {
         let mut cooldowns = self.cooldowns.lock();
         if let Some(node) = nodes.iter().find(|node| node.entry.reserves()) {
@@ -85,6 +100,7 @@ impl Observations {
         !cooldowns.contains_key(key)
     }
 
+    /// Drops old observations, and ends the cooldowns that are over.
     pub(super) fn forget_old(&self, now: Time) {
         self.by_key
             .lock()

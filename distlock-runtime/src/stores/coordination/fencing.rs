@@ -1,13 +1,20 @@
-//! Fencing tokens: a stored base, plus `STEP` times the revision of a write that proves that the
-//! lock is held.
+//! Makes fencing tokens from the revisions of the service.
 //!
-//! Revisions and the base only rise, and a holder reads the base while it holds the lock. So tokens
-//! rise without any clock. The base is raised to keep tokens above the time in microseconds, which
-//! those of Redis and PostgreSQL are. That carries them over a move from another store, and over a
-//! restored backup.
+//! A token is `base + STEP * revision`. All keys share one stored base. A holder makes its token in
+//! two steps:
 //!
-//! On Kubernetes, a revision may be too large for that, or no number. From then on, each token
-//! comes from a counter beside the base.
+//! 1. Read the base. If the token would be below the wall clock in microseconds, raise the base by
+//!    compare-and-swap.
+//! 2. Write the holder's node again, and take the revision of that write.
+//!
+//! The write proves that the lock was still held after the base was read. So the next holder reads
+//! the same base or a higher one, and gets a higher revision. Tokens rise whatever the clocks say.
+//!
+//! The clock serves only to keep tokens in the range that Redis and PostgreSQL use. So tokens keep
+//! rising after a move from another store, and after a backup is restored.
+//!
+//! On Kubernetes, a revision may be too large for this, or no number. From the first such revision
+//! on, step 1 increments a counter beside the base, and the counter is the token.
 
 use tokio::time::timeout;
 
@@ -18,23 +25,28 @@ use crate::clock::unix_micros;
 use crate::store::{Lock, StoreError};
 use crate::stores::Result;
 
-/// How far a raise goes beyond the present, in microseconds. So there is at most one a second.
+/// How far a raise puts the token ahead of the clock, in microseconds. So the base needs at most
+/// about one write per second.
 const LEAD: i128 = 1_000_000;
 
 const STEP: i128 = FencingToken::STEP as i128;
 
 const MAX_TOKEN: i128 = FencingToken::MAX.get() as i128;
 
-/// No store counts this many writes. Such a revision is a time, and may rise too fast.
+/// The smallest revision that is taken for a timestamp, because no store counts this many writes. A
+/// timestamp may rise too fast for `STEP * revision`.
 const LARGE_REVISION: i64 = 1 << 40;
 
+/// The stored state from which tokens are made.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(crate) struct Base {
+    /// The offset that is added to `STEP * revision`.
     pub(crate) value: i64,
-    /// The last token, once there is a counter.
+    /// The last token, once tokens come from the counter.
     pub(crate) last: Option<i64>,
 }
 
+/// A base as it was read, with the version for its compare-and-swap.
 pub(crate) struct StoredBase {
     pub(crate) base: Base,
     pub(crate) version: String,
@@ -57,7 +69,7 @@ impl StoredBase {
 }
 
 impl<S: Service> CoordinatedStore<S> {
-    /// Returns `None` if the lock isn't held.
+    /// Makes a fencing token for a held lock. Returns `None` if the lock isn't held.
     pub(super) async fn mint(&self, lock: &Lock<'_>) -> Result<Option<FencingToken>> {
         let lock = &Lock {
             save: None,
@@ -84,10 +96,12 @@ impl<S: Service> CoordinatedStore<S> {
             .ok_or_else(used_up)
     }
 
+    /// Reads the base, and raises it or increments its counter if needed. `revision` is that of the
+    /// holder's last write.
     async fn next_base(&self, revision: Option<i64>, lock: &Lock<'_>) -> Result<Base> {
         let mut turn = None;
-        // The clock is read once. On a slow store, callers would otherwise outbid each other in
-        // every round.
+        // Read the clock only once. On a slow store, the base that another caller has just written
+        // would otherwise be too low again in every round.
         let now = unix_micros().into();
         for _ in 0..MAX_ROUNDS {
             let stored = self.service.base(lock.timeout).await?;
@@ -102,7 +116,8 @@ impl<S: Service> CoordinatedStore<S> {
                 return Ok(new);
             }
             if new.last.is_some() && turn.is_none() {
-                // The caller whose turn it is may be stalled.
+                // Each token needs a write of the counter, so after a lost race the callers of this
+                // store queue for it. Go on after the timeout: the mutex's holder may be stalled.
                 turn = timeout(lock.timeout, self.counter.lock()).await.ok();
             }
         }
@@ -110,8 +125,7 @@ impl<S: Service> CoordinatedStore<S> {
     }
 }
 
-/// The base for the next token. `now` is in microseconds. Returns `None` if no higher token can be
-/// made.
+/// Returns the base for the next token, or `None` on overflow. `now` is in microseconds since 1970.
 fn next(old: Option<Base>, revision: Option<i64>, now: i128, has_counter: bool) -> Option<Base> {
     let Base { value, last } = old.unwrap_or_default();
     let by_revision = revision.map(|revision| sum(value, revision));
@@ -124,6 +138,7 @@ fn next(old: Option<Base>, revision: Option<i64>, now: i128, has_counter: bool) 
     if let Some(last) = last {
         return counted(last.into());
     }
+    // The base and the token, after a raise if the token would be below the clock.
     let raised = by_revision.map(|token| match old {
         Some(_) if token >= now => (value.into(), token),
         _ => (i128::from(value) + now + LEAD - token, now + LEAD),
@@ -133,12 +148,14 @@ fn next(old: Option<Base>, revision: Option<i64>, now: i128, has_counter: bool) 
             value: value.try_into().ok()?,
             last: None,
         }),
+        // Start the counter above every token that revisions can have made.
         Some((_, token)) if token <= MAX_TOKEN => counted(token),
-        // No token was made from such a revision, and earlier ones were about the time.
+        // No valid token can come from such a revision, and earlier tokens were near the clock.
         _ => counted((now + LEAD).max(value.into())),
     }
 }
 
+/// Returns the token for a base and a revision.
 fn sum(base: i64, revision: i64) -> i128 {
     i128::from(base) + STEP * i128::from(revision)
 }

@@ -1,4 +1,12 @@
-//! Renewals, releases, and the results that go with them.
+//! Renews and releases held locks, and saves their results.
+//!
+//! Both are one compare-and-swap on the node that the registry has cached. A result is saved in the
+//! same atomic step, so only a holder can save one. If the compare fails, the key is read again:
+//! the node may be gone, or only have a newer version, from a revocation or from a write whose
+//! reply was lost.
+//!
+//! Only the node that was granted counts as the lock. A delayed request can create another node
+//! with the same token. A release removes such a node, too, but saves no result with it.
 
 use futures_util::future::try_join_all;
 
@@ -10,10 +18,12 @@ use crate::store::{Acquired, Lock, LockMode, Released, Renewed, StoreError, is_m
 use crate::stores::Result;
 
 impl<S: Service> CoordinatedStore<S> {
+    /// Renews one lock, and saves its result if it has one.
     pub(super) async fn renew_one(&self, lock: &Lock<'_>) -> Result<Renewed> {
         let is_late = lock.save.is_some_and(|save| save.late);
         let is_extended = if is_late && is_mark(lock.key) {
-            // Nobody waits for the key of a mark, so this needs no reads before.
+            // Nobody waits for the key of an `at_most_once` mark, so skip the read and the
+            // evictions of `save_late`.
             Box::pin(self.lock_and_save(lock)).await?
         } else {
             self.keep_for_result(lock);
@@ -21,6 +31,8 @@ impl<S: Service> CoordinatedStore<S> {
             if lock.save.is_none() && renewed.as_ref().is_some_and(|node| node.entry.is_revoked) {
                 return Err(StoreError::revoked());
             }
+            // Without its node, the renewal still succeeds if its result is saved: by an earlier
+            // request whose reply was lost, or now as a late result.
             renewed.is_some()
                 || self.is_saved(lock).await?
                 || is_late && Box::pin(self.save_late(lock)).await?
@@ -32,9 +44,10 @@ impl<S: Service> CoordinatedStore<S> {
         })
     }
 
-    /// Writes a holder's node again. Returns `None` if it is gone: another node with the same token
-    /// is no substitute. A revoked node stays revoked, and is left alone unless the caller
-    /// `must_write`.
+    /// Writes the granted node again, which restarts its ttl. Returns `None` if that node is gone,
+    /// even if another node has the same token.
+    ///
+    /// A revoked node stays revoked. It is returned without a write, unless `must_write` is set.
     pub(super) async fn rewrite(&self, lock: &Lock<'_>, must_write: bool) -> Result<Option<Node>> {
         let Some(granted) = self
             .registry
@@ -49,6 +62,7 @@ impl<S: Service> CoordinatedStore<S> {
         Ok(renewed)
     }
 
+    /// Runs the compare-and-swap loop of [`rewrite`](Self::rewrite).
     async fn rewrite_node(
         &self,
         lock: &Lock<'_>,
@@ -63,8 +77,8 @@ impl<S: Service> CoordinatedStore<S> {
             if node.entry.is_revoked && !must_write {
                 return Ok(Some(node));
             }
-            // The write may arrive long before its answer. Meanwhile the node must not be cleaned
-            // up as expired.
+            // The server may apply the write long before the reply arrives. Meanwhile, the
+            // background task must not remove the node as expired.
             self.registry.change(lock, |record| {
                 record.keep_until = record.keep_until.max(Time::after(lock.ttl));
             });
@@ -75,7 +89,8 @@ impl<S: Service> CoordinatedStore<S> {
             {
                 return Ok(Some(node));
             }
-            // An earlier write may have had no answer.
+            // The version has changed, or the node is gone. An operator may have revoked the lock,
+            // or an earlier write of ours may have lost its reply.
             known = self
                 .nodes_of(lock)
                 .await?
@@ -85,6 +100,7 @@ impl<S: Service> CoordinatedStore<S> {
         Err(lost_races())
     }
 
+    /// Releases one lock or leaves its queue. Saves the result if the caller still holds the lock.
     pub(super) async fn release_one(&self, lock: &Lock<'_>) -> Result<Released> {
         self.keep_for_result(lock);
         let record = self.registry.get(lock).unwrap_or_default();
@@ -95,11 +111,14 @@ impl<S: Service> CoordinatedStore<S> {
             {
                 self.holds_by(node, &record)
             }
+            // The cached version is outdated, or a request in doubt may have created unknown nodes.
             _ => Box::pin(self.remove_all(lock, &record)).await?,
         };
         let settled = record
             .doubt
             .is_none_or(|since| self.service.is_settled(since));
+        // If a request can still create a node, the record stays for up to one ttl. The background
+        // task then looks for that node.
         self.registry.remove_if(lock, |record| {
             record.clear_node();
             record.keep_until = record.keep_until.min(Time::after(lock.ttl));
@@ -111,7 +130,8 @@ impl<S: Service> CoordinatedStore<S> {
         })
     }
 
-    /// Removes every node with the caller's token. Returns whether it held the lock by one of them.
+    /// Removes every node with the caller's token. Returns whether one of them was the granted
+    /// node.
     async fn remove_all(&self, lock: &Lock<'_>, record: &Record) -> Result<bool> {
         let mut held = false;
         for _ in 0..MAX_ROUNDS {
@@ -128,11 +148,13 @@ impl<S: Service> CoordinatedStore<S> {
         Err(lost_races())
     }
 
+    /// Removes one of the caller's nodes. Saves the result only if this is the granted node.
     async fn remove_own(&self, lock: &Lock<'_>, node: &Node, record: &Record) -> Result<bool> {
         let save = lock.save.filter(|_| self.holds_by(node, record));
         self.service.remove(&Lock { save, ..*lock }, node).await
     }
 
+    /// Returns `true` if `node` is the granted node, and its session hasn't ended.
     fn holds_by(&self, node: &Node, record: &Record) -> bool {
         record
             .granted()
@@ -140,6 +162,7 @@ impl<S: Service> CoordinatedStore<S> {
             && !self.service.is_orphaned(node)
     }
 
+    /// Reads the nodes that have the caller's token.
     pub(super) async fn nodes_of(&self, lock: &Lock<'_>) -> Result<Vec<Node>> {
         let mut view = self
             .service
@@ -153,7 +176,8 @@ impl<S: Service> CoordinatedStore<S> {
         Ok(view.nodes)
     }
 
-    /// Whether the lock has a result, and an earlier request has saved it.
+    /// Returns `true` if the lock has a result to save, and an earlier request has already saved
+    /// it.
     async fn is_saved(&self, lock: &Lock<'_>) -> Result<bool> {
         let Some(save) = lock.save else {
             return Ok(false);
@@ -172,8 +196,10 @@ impl<S: Service> CoordinatedStore<S> {
             .result)
     }
 
-    /// Saves a result whose lock has ended, by taking and releasing the lock once more. Waiters
-    /// give way, or they would repeat the work.
+    /// Saves a result after its lock has ended, by acquiring and releasing the lock once more.
+    /// Returns `false` if the key has a result or another holder.
+    ///
+    /// Waiters are evicted first. One of them would otherwise get the lock, and repeat the work.
     async fn save_late(&self, lock: &Lock<'_>) -> Result<bool> {
         let plain = &Lock {
             mode: LockMode::Exclusive,
@@ -199,7 +225,7 @@ impl<S: Service> CoordinatedStore<S> {
         self.lock_and_save(lock).await
     }
 
-    /// Saves a result if its key is free and has none.
+    /// Saves a result if its key is free and has no result. Returns whether it was saved.
     async fn lock_and_save(&self, lock: &Lock<'_>) -> Result<bool> {
         let plain = &Lock {
             mode: LockMode::Exclusive,
@@ -213,7 +239,8 @@ impl<S: Service> CoordinatedStore<S> {
         Ok(is_ours && self.release_one(lock).await?.held)
     }
 
-    /// A node stays while its result is unsaved, because it keeps others from repeating the work.
+    /// Keeps the background task from removing a node whose result is still unsaved. The node keeps
+    /// other callers from repeating the work.
     fn keep_for_result(&self, lock: &Lock<'_>) {
         if let Some(save) = lock.save.filter(|_| !is_mark(lock.key)) {
             self.registry

@@ -1,4 +1,4 @@
-//! Looking at locks, and revoking them.
+//! The requests of an operator: the status of a lock, the list of locks, and revocation.
 
 use std::time::Duration;
 
@@ -11,13 +11,15 @@ use crate::clock::{from_unix_millis, unix_millis};
 use crate::store::{Holder, Lock, LockStatus, Pages, Waiter, paged};
 use crate::stores::Result;
 
-/// How many locks a page has at most.
+/// The limit on the locks in one page.
 const MAX_PAGE_LEN: usize = 1_000;
 
-/// How many locks are read at once. A renewal of this process waits for no more than these.
+/// The limit on concurrent reads or revocations. A renewal of this process queues behind no more
+/// than these.
 const MAX_CONCURRENT: usize = 64;
 
 impl<S: Service> CoordinatedStore<S> {
+    /// Returns the holders, waiters and result of a key. Reads the key unless `view` is given.
     pub(super) async fn status_of(
         &self,
         lock: &Lock<'_>,
@@ -33,8 +35,8 @@ impl<S: Service> CoordinatedStore<S> {
         };
         for (node, holds) in holding(&view) {
             let entry = &node.entry;
-            // Kubernetes keeps the Lease of a crashed holder until somebody asks for it, and tells
-            // its age.
+            // Hide a holder whose ttl has passed. Kubernetes keeps the Lease of a crashed holder
+            // until a caller or the cleanup removes it.
             if holds && (entry.token.is_empty() || node.age < entry.ttl) {
                 status.holders.push(holder(entry));
             } else if !holds && !entry.reserves() {
@@ -44,10 +46,13 @@ impl<S: Service> CoordinatedStore<S> {
         Ok(status)
     }
 
+    /// Lists the status of each key with `prefix`.
     pub(super) fn pages<'a>(&'a self, prefix: &'a str, timeout: Duration) -> Pages<'a> {
         let status = move |Listed { key, view }| async move {
             self.status_of(&bare_lock(&key, "", timeout), view).await
         };
+        // The state is the listed keys that are still unread, and the service's next cursor. A page
+        // of the service can be much longer than one of ours.
         paged(
             (Vec::new(), Some(String::new())),
             move |(mut keys, mut cursor): (Vec<Listed>, Option<String>)| async move {
@@ -71,6 +76,7 @@ impl<S: Service> CoordinatedStore<S> {
         )
     }
 
+    /// Revokes all current holders of a key, and returns them.
     pub(super) async fn revoke_holders(&self, lock: &Lock<'_>) -> Result<Vec<Holder>> {
         let view = self.service.read(lock).await?;
         let nodes: Vec<_> = holding(&view)
@@ -91,8 +97,10 @@ impl<S: Service> CoordinatedStore<S> {
         Ok(holders.into_iter().flatten().collect())
     }
 
-    /// The write starts the node's ttl again, which only delays the next holder. Returns `None` if
-    /// the node is gone.
+    /// Marks a holder's node as revoked. Returns `None` if the node is gone. The node of another
+    /// client is returned unchanged.
+    ///
+    /// The write restarts the node's ttl, which only delays the next holder.
     async fn revoke_node(&self, lock: &Lock<'_>, mut node: Node) -> Result<Option<Holder>> {
         for _ in 0..MAX_ROUNDS {
             if node.entry.is_revoked || node.entry.token.is_empty() {
@@ -106,6 +114,7 @@ impl<S: Service> CoordinatedStore<S> {
             if self.service.overwrite(lock, &node, &entry).await? {
                 return Ok(Some(holder(&entry)));
             }
+            // The holder has renewed or released the lock since the read.
             let nodes = self.service.read(lock).await?.nodes;
             let Some(changed) = nodes
                 .into_iter()
@@ -119,7 +128,7 @@ impl<S: Service> CoordinatedStore<S> {
     }
 }
 
-/// Each node, with whether it holds the lock.
+/// Returns each node of a view, with whether it holds the lock.
 fn holding(view: &View) -> impl Iterator<Item = (&Node, bool)> {
     let admitted = rules::admitted(view.nodes.iter().map(|node| node.entry.mode));
     view.nodes
@@ -128,6 +137,7 @@ fn holding(view: &View) -> impl Iterator<Item = (&Node, bool)> {
         .map(move |(position, node)| (node, position < admitted && !node.entry.waits()))
 }
 
+/// Describes a holder for display. The remaining time is an estimate from wall clocks.
 fn holder(entry: &Entry) -> Holder {
     let age = Duration::from_millis(unix_millis().saturating_sub(entry.written));
     Holder {

@@ -1,4 +1,18 @@
-//! What this store has written for each of its callers, or may have.
+//! Tracks the nodes that this store has created for its callers, or may have created.
+//!
+//! There is one [`Record`] per key and token. It caches the caller's node, so that a renewal or
+//! release is one compare-and-swap without a read. It also lets the background task find and remove
+//! the nodes of callers that are gone.
+//!
+//! # Invariants
+//!
+//! - A record is *in doubt* from before a request that creates a node is sent, until the reply
+//!   arrives. If the reply is lost or the future is dropped, the doubt stays. A release then has to
+//!   search the key for nodes with the caller's token.
+//! - A grant belongs to one node. A later node with the same token doesn't inherit the grant,
+//!   because somebody else may have held the lock in between.
+//! - No record is removed while an attempt for it exists. A stalled attempt may resume and create a
+//!   node, which would otherwise have no record.
 
 use std::collections::HashMap;
 use std::time::Duration;
@@ -9,37 +23,44 @@ use crate::store::{Lock, OwnedLock};
 use crate::stores::Result;
 use crate::sync::Mutex;
 
+/// The records of all callers of one store.
 #[derive(Default)]
 pub(super) struct Registry(Mutex<Records>);
 
+/// The data behind the registry's mutex.
 #[derive(Default)]
 struct Records {
-    /// By key and token.
+    /// The records by key and token.
     records: HashMap<(String, String), Record>,
-    /// The sum of their charges.
+    /// The sum of the records' charges. See [`Service::charge`](super::Service::charge).
     used: usize,
 }
 
+/// The local state of one caller of one key.
 #[derive(Clone, Default)]
 pub(super) struct Record {
     /// The caller's node, as it was last seen.
     pub(super) node: Option<Node>,
     /// Whether the caller was told that it holds the lock by that node.
     pub(super) is_granted: bool,
-    /// Since when a request that creates a node has had no answer.
+    /// The send time of the earliest request that may have created a node, and has had no reply.
     pub(super) doubt: Option<Time>,
+    /// When the last write of `node` was confirmed.
     pub(super) written: Time,
-    /// Until when the caller may have a use for a node, whenever it was written.
+    /// The record doesn't expire before this time, even if the node's ttl has passed. This covers
+    /// writes in flight, and a result that is still unsaved.
     pub(super) keep_until: Time,
+    /// The caller's request timeout, for the requests of the background task.
     timeout: Duration,
+    /// The ttl that the caller last asked for.
     ttl: Duration,
-    /// The attempts that haven't ended. One that is stalled may still create a node, so its record
-    /// stays.
+    /// The number of live [`AttemptGuard`]s.
     attempts: usize,
+    /// The record's share of [`Records::used`]. It is set before the first node is created.
     charge: Option<usize>,
 }
 
-/// Keeps a record while an attempt exists.
+/// Keeps a record from being removed while an attempt runs.
 pub(super) struct AttemptGuard<'a> {
     registry: &'a Registry,
     lock: &'a Lock<'a>,
@@ -53,6 +74,8 @@ impl Drop for AttemptGuard<'_> {
 }
 
 impl Record {
+    /// Returns `true` if the caller can no longer rely on its node, so that the node may be
+    /// removed.
     pub(super) fn is_expired(&self, now: Time) -> bool {
         let ttl = self
             .node
@@ -62,16 +85,19 @@ impl Record {
         now >= self.keep_until.max(self.written.saturating_add(ttl))
     }
 
+    /// Returns the node by which the caller was granted the lock.
     pub(super) fn granted(&self) -> Option<&Node> {
         self.node.as_ref().filter(|_| self.is_granted)
     }
 
+    /// Records a confirmed write of the caller's node.
     pub(super) fn wrote(&mut self, node: Node) {
         self.node = Some(node);
         self.written = Time::now();
     }
 
-    /// Notes the node that a read has found. Another one than before wasn't granted.
+    /// Records the caller's node as a read has found it. The grant ends unless this is the known
+    /// node.
     pub(super) fn found(&mut self, node: Option<&Node>) {
         self.is_granted &= self
             .node
@@ -81,7 +107,10 @@ impl Record {
         self.node = node.cloned();
     }
 
-    /// Notes what a renewal has made of a node, unless a new attempt has replaced that meanwhile.
+    /// Records the outcome of renewing `old`. `new` is `None` if the node is gone.
+    ///
+    /// Does nothing if a concurrent attempt has replaced `old` meanwhile. That happens when a call
+    /// with several keys acquires them again while the watchdog renews them.
     pub(super) fn renewed(&mut self, old: &Node, new: Option<Node>) {
         if self.node.as_ref().is_some_and(|known| known.is_same(old)) {
             match new {
@@ -91,8 +120,8 @@ impl Record {
         }
     }
 
-    /// Notes that the nodes of an expired record are gone. A record that has to stay is looked at
-    /// again after its ttl.
+    /// Records that the nodes of this expired record were removed. If an attempt keeps the record
+    /// alive, it expires again after one ttl.
     pub(super) fn cleaned(&mut self, now: Time) {
         self.keep_until = now.saturating_add(self.ttl);
     }
@@ -108,8 +137,10 @@ impl Registry {
         self.0.lock().records.get(&id(lock)).cloned()
     }
 
-    /// Keeps a caller's node from being cleaned up for a ttl, which outlasts any lease that begins
-    /// now. Returns the record so far.
+    /// Begins an attempt. Returns its guard, and a copy of the record.
+    ///
+    /// The background task leaves the caller's node alone for one ttl, which outlasts any lease
+    /// that begins now.
     pub(super) fn begin<'a>(&'a self, lock: &'a Lock<'a>) -> (AttemptGuard<'a>, Record) {
         let mut state = self.0.lock();
         let record = state.records.entry(id(lock)).or_default();
@@ -126,11 +157,12 @@ impl Registry {
         )
     }
 
-    /// Ends what [`begin`](Self::begin) has begun. The record goes if nothing can be in the store.
+    /// Ends an attempt. Removes the record if the caller has no node, and isn't in doubt.
     pub(super) fn end(&self, attempt: AttemptGuard<'_>) {
         let lock = attempt.lock;
         drop(attempt);
         self.remove_if(lock, |record| {
+            // No creation is outstanding, so from here on only the node's own ttl counts.
             if record.doubt.is_none() {
                 record.keep_until = Time::default();
             }
@@ -138,8 +170,11 @@ impl Registry {
         });
     }
 
-    /// Notes that a node is about to be created. `charge` gets the used part of the budget. Returns
-    /// the doubt so far.
+    /// Puts the record in doubt, before a request that creates a node is sent. Returns the previous
+    /// doubt, which the caller restores when the reply arrives.
+    ///
+    /// `charge` gets the used part of the session's budget, and returns the cost of the node. A
+    /// record is charged only once.
     pub(super) fn begin_create(
         &self,
         lock: &Lock<'_>,
@@ -158,13 +193,15 @@ impl Registry {
         Ok(before)
     }
 
-    /// Changes a record, unless a release has removed it meanwhile.
+    /// Changes a record. Does nothing if a release has removed the record meanwhile.
     pub(super) fn change(&self, lock: &Lock<'_>, change: impl FnOnce(&mut Record)) {
         if let Some(record) = self.0.lock().records.get_mut(&id(lock)) {
             change(record);
         }
     }
 
+    /// Calls `is_over`, which may change the record. Removes the record if that returns `true` and
+    /// no attempt is running.
     pub(super) fn remove_if(&self, lock: &Lock<'_>, is_over: impl FnOnce(&mut Record) -> bool) {
         let mut state = self.0.lock();
         let id = id(lock);
@@ -176,7 +213,7 @@ impl Registry {
         }
     }
 
-    /// The keys, tokens and timeouts of some records.
+    /// Returns the key, token and timeout of each matching record, as a lock.
     pub(super) fn select(&self, is_wanted: impl Fn(&Record) -> bool) -> Vec<OwnedLock> {
         let state = self.0.lock();
         let wanted = state.records.iter().filter(|(_, record)| is_wanted(record));
@@ -185,7 +222,7 @@ impl Registry {
             .collect()
     }
 
-    /// The timeout of any caller that waits.
+    /// Returns the request timeout of any caller with a waiting node, or `None` if there is none.
     pub(super) fn timeout_of_a_waiter(&self) -> Option<Duration> {
         let waits = |record: &&Record| record.node.as_ref().is_some_and(|node| node.entry.waits());
         self.0

@@ -1,14 +1,19 @@
-//! Who may hold a lock: the queue, readers and permits, as pure functions of a key's entries.
+//! Decides who may hold a lock, as pure functions of a key's queue.
+//!
+//! The *admitted* entries are the longest prefix of the queue in which all entries have the same
+//! kind of mode, and whose length is within the holder limit of each: one for an exclusive lock,
+//! the permits for a semaphore, and no limit for readers. Nobody passes an earlier entry, so the
+//! lock is FIFO, and readers can't starve a queued writer.
+//!
+//! Neither appending an entry nor removing one pushes another entry out of that prefix. So an
+//! admitted caller stays admitted.
 
 use std::time::Duration;
 
 use super::{Entry, EntryState};
 use crate::store::{LockMode, Refusal};
 
-/// How many callers from the front of a queue may hold the lock together.
-///
-/// Neither a new caller at the end nor one that leaves takes the lock from another. So a caller
-/// that is admitted stays so.
+/// Returns how many entries at the front of a queue may hold the lock together.
 pub(super) fn admitted(modes: impl IntoIterator<Item = LockMode>) -> usize {
     let mut first = None;
     let mut limit = usize::MAX;
@@ -23,8 +28,11 @@ pub(super) fn admitted(modes: impl IntoIterator<Item = LockMode>) -> usize {
     count
 }
 
-/// Who keeps a caller from the lock, among the entries ahead of it. Each comes with the time that
-/// it has left.
+/// Returns the refusal for a caller that stands behind the entries `ahead`, or `None` if the caller
+/// is admitted. Each entry comes with its remaining time.
+///
+/// The refusal names a holder if the holders alone keep the caller out, and otherwise the first
+/// waiter.
 pub(super) fn refusal(ahead: &[(&Entry, Duration)], mode: LockMode) -> Option<Refusal> {
     let fits = |entries: &[(&Entry, Duration)]| {
         admitted(entries.iter().map(|(entry, _)| entry.mode).chain([mode])) > entries.len()
@@ -55,7 +63,8 @@ pub(super) fn refusal(ahead: &[(&Entry, Duration)], mode: LockMode) -> Option<Re
             *remaining,
         ));
     }
-    // One permit is enough for the next caller. A writer needs all readers to leave.
+    // A caller of the holders' mode needs only the first permit that expires. A caller of another
+    // mode needs all holders to leave.
     let by_end = |holder: &&(&Entry, Duration)| holder.1;
     let is_alike = holders.iter().all(|(entry, _)| entry.mode.is_like(mode));
     let (holder, remaining) = if is_alike {
@@ -70,13 +79,14 @@ pub(super) fn refusal(ahead: &[(&Entry, Duration)], mode: LockMode) -> Option<Re
     ))
 }
 
-/// Whether a caller of this mode may evict the entry. A reservation keeps out only those who would
-/// share the lock in another mode.
+/// Returns `true` if the entry is a reservation that a caller of `mode` may evict. A reservation
+/// keeps out only callers that would share the lock in another mode.
 pub(super) fn may_pass(entry: &Entry, mode: LockMode) -> bool {
     entry.reserves() && (!mode.is_shared() || entry.mode.is_like(mode))
 }
 
-/// Whether callers of another mode share the lock. They may come and go without end.
+/// Returns `true` if readers or permit holders of another mode hold the lock. They can overlap
+/// without end, so a caller that retries needs a reservation.
 pub(super) fn is_shared_by_others(ahead: &[(&Entry, Duration)], mode: LockMode) -> bool {
     ahead.iter().any(|(entry, _)| {
         entry.state == EntryState::Holds && entry.mode.is_shared() && !entry.mode.is_like(mode)

@@ -1,4 +1,4 @@
-//! What the algorithm needs of a server.
+//! The trait that etcd, ZooKeeper and Kubernetes implement, and the types that it returns.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -11,44 +11,54 @@ use crate::clock::Time;
 use crate::store::{Finding, Lock, MAX_RESULT_BYTES, SavedResult, Unsupported};
 use crate::stores::Result;
 
-/// A part of a list, and the cursor of the next part.
+/// One page of a list, and the cursor of the next page. The last page has no cursor.
 pub(crate) type Page<T> = (Vec<T>, Option<String>);
 
-/// A client of a coordination service. Each method gives up after the timeout of its lock, and a
-/// read sees every write that was confirmed before this client's last one. No grant rests on a read
+/// A client of a coordination service.
+///
+/// Each method gives up after its timeout, or that of its lock. A read may be stale, but it sees
+/// every write that was confirmed before this client's last write. So no grant rests on a read
 /// alone.
 pub(crate) trait Service: Send + Sync + 'static {
-    /// Whether a key can have several nodes.
+    /// Whether a key can have several nodes, so that waiters can queue.
     const HAS_QUEUE: bool;
 
-    /// How many concurrent requests keep the service busy.
+    /// The limit on concurrent requests. This many are enough to keep the service busy.
     const MAX_IN_FLIGHT: usize;
 
+    /// The size of the longest result that the service can save.
     const MAX_RESULT_BYTES: usize = MAX_RESULT_BYTES;
 
-    /// Whether revisions may be of any size, so that fencing tokens may need a
-    /// [counter](Base::last).
+    /// Whether revisions can be too large for a fencing token, or no numbers. Tokens then come from
+    /// a [counter](Base::last).
     const HAS_COUNTER: bool = false;
 
+    /// Checks that the service supports the lock's mode and ttl. Sends nothing.
     fn check(&self, lock: &Lock<'_>) -> Result<(), Unsupported>;
 
     fn connect(&self) -> impl Future<Output = Result<()>> + Send;
 
+    /// Checks that the service accepts writes, without changing anything.
     fn ping(&self, lock: &Lock<'_>) -> impl Future<Output = Result<()>> + Send;
 
-    /// Reads the nodes of a key. For an idempotent lock, it also reads the result, and no earlier
-    /// than the nodes.
+    /// Reads the nodes of a key, and the result if the lock is idempotent.
+    ///
+    /// The result must not be read before the nodes. A holder could otherwise save its result and
+    /// release in between, and the view would show a free key without a result.
     fn read(&self, lock: &Lock<'_>) -> impl Future<Output = Result<View>> + Send;
 
-    /// Creates a node if the key has none and, for an idempotent lock, no result.
+    /// Creates a node if the key has no nodes and, for an idempotent lock, no result. This is the
+    /// fast path for an uncontended lock.
     fn create_first(
         &self,
         lock: &Lock<'_>,
         entry: &Entry,
     ) -> impl Future<Output = Result<First>> + Send;
 
-    /// Creates a node behind all others, and reads. Also returns whether it has created one: a race
-    /// may prevent that.
+    /// Creates a node at the end of the queue, and then reads the key. `seen` is the caller's last
+    /// view.
+    ///
+    /// Returns whether the node was created, and the new view. The creation may lose a race.
     fn append(
         &self,
         lock: &Lock<'_>,
@@ -56,7 +66,8 @@ pub(crate) trait Service: Send + Sync + 'static {
         seen: &View,
     ) -> impl Future<Output = Result<(bool, View)>> + Send;
 
-    /// Writes a node unless it has changed or is gone. It saves the lock's result in the same step.
+    /// Writes `entry` into our own node by compare-and-swap, and saves `lock.save` in the same
+    /// step. Returns the new node, or `None` if the node has changed or is gone.
     fn update(
         &self,
         lock: &Lock<'_>,
@@ -64,7 +75,8 @@ pub(crate) trait Service: Send + Sync + 'static {
         entry: &Entry,
     ) -> impl Future<Output = Result<Option<Node>>> + Send;
 
-    /// Writes the node of another process unless it has changed or is gone.
+    /// Like [`update`](Self::update), for a node that may belong to another process. Returns
+    /// whether the node was written.
     fn overwrite(
         &self,
         lock: &Lock<'_>,
@@ -74,14 +86,15 @@ pub(crate) trait Service: Send + Sync + 'static {
         async { Ok(self.update(lock, node, entry).await?.is_some()) }
     }
 
-    /// Deletes a node unless it has changed or is gone. It saves the lock's result in the same
-    /// step.
+    /// Deletes a node by compare-and-swap, and saves `lock.save` in the same step. Returns `false`
+    /// if the node has changed or is gone.
     fn remove(&self, lock: &Lock<'_>, node: &Node) -> impl Future<Output = Result<bool>> + Send;
 
+    /// Reads the base of the fencing tokens. Returns `None` if none is stored yet.
     fn base(&self, timeout: Duration) -> impl Future<Output = Result<Option<StoredBase>>> + Send;
 
-    /// Replaces the base of the fencing tokens. If it isn't `old` any more, this does nothing, and
-    /// returns `false`.
+    /// Replaces the base of the fencing tokens by compare-and-swap. Returns `false` if the stored
+    /// base is no longer `old`.
     fn set_base(
         &self,
         old: Option<&StoredBase>,
@@ -89,14 +102,14 @@ pub(crate) trait Service: Send + Sync + 'static {
         timeout: Duration,
     ) -> impl Future<Output = Result<bool>> + Send;
 
-    /// Deletes a result, and says whether there was one.
+    /// Deletes the key's result. Returns whether there was one.
     fn forget(&self, lock: &Lock<'_>) -> impl Future<Output = Result<bool>> + Send;
 
-    /// Tells whether the key has a result, and until when.
+    /// Returns when the key's result expires, or `None` if the key has no result.
     fn saved(&self, lock: &Lock<'_>) -> impl Future<Output = Result<Option<SavedResult>>> + Send;
 
-    /// Lists some keys that may have nodes, each once, and returns the cursor of the next ones. The
-    /// first cursor is empty. Keys without the prefix may be among them.
+    /// Lists one page of the keys that may have nodes, each key once. The first cursor is empty.
+    /// The page may include keys without `prefix`.
     fn keys(
         &self,
         prefix: &str,
@@ -104,8 +117,9 @@ pub(crate) trait Service: Send + Sync + 'static {
         timeout: Duration,
     ) -> impl Future<Output = Result<Page<Listed>>> + Send;
 
-    /// Lists some keys that have a result, and returns the cursor of the next ones. All listed keys
-    /// with the prefix are among them.
+    /// Lists one page of the keys that have a result. Together, the pages include every such key
+    /// that has `prefix` and passes [`is_listed`](crate::store::is_listed). They may include
+    /// others.
     fn results(
         &self,
         prefix: &str,
@@ -115,32 +129,34 @@ pub(crate) trait Service: Send + Sync + 'static {
 
     fn diagnose(&self, timeout: Duration) -> impl Future<Output = Vec<Finding>> + Send;
 
-    /// Notifies `wakeup` when the watch begins, when a node of the key is deleted, and when a
-    /// result is saved. Returns when it breaks.
+    /// Watches a key until the watch breaks. Notifies `wakeup` when the watch begins, when a node
+    /// of the key is deleted, and when a result is saved.
     fn watch(&self, lock: &Lock<'_>, wakeup: &Arc<Notify>) -> impl Future<Output = ()> + Send;
 
-    /// Whether no request that began after `since` can still be carried out, given that a later
-    /// read has had its answer.
+    /// Returns `true` if no request sent after `since` can still take effect. The caller must have
+    /// had the reply to a later read.
     fn is_settled(&self, since: Time) -> bool;
 
-    /// Whether one of our nodes belongs to a session that has ended.
+    /// Returns `true` if one of our nodes belongs to a session that has ended.
     fn is_orphaned(&self, _node: &Node) -> bool {
         false
     }
 
-    /// Returns what a new node of this key adds to the `used` part of a session's budget.
+    /// Returns how much of the session's budget a new node of `key` takes. `used` is the sum for
+    /// our other nodes.
     ///
     /// # Errors
     ///
-    /// If there is no room for it.
+    /// Fails if the node would exceed the budget.
     fn charge(&self, _key: &str, _used: usize) -> Result<usize> {
         Ok(0)
     }
 
-    /// Runs for as long as a lock manager does.
+    /// Does the service's background work, for as long as a lock manager exists.
     fn maintain(&self) -> impl Future<Output = ()> + Send;
 }
 
+/// Returns a `Lock` for a request that needs only a key, a token and a timeout.
 pub(crate) fn bare_lock<'a>(key: &'a str, token: &'a str, timeout: Duration) -> Lock<'a> {
     Lock {
         timeout,
@@ -148,48 +164,58 @@ pub(crate) fn bare_lock<'a>(key: &'a str, token: &'a str, timeout: Duration) -> 
     }
 }
 
+/// The outcome of [`Service::create_first`].
 pub(crate) enum First {
+    /// The key was free. The caller holds the lock by this node.
     Created(Node),
+    /// The key may be taken or have a result, so the caller has to decide from this view.
     Found(View),
 }
 
+/// A key in a page of [`Service::keys`].
 pub(crate) struct Listed {
     pub(crate) key: String,
-    /// Set if the list has brought it along.
+    /// The key's nodes, if the list request has returned them. This saves a read.
     pub(crate) view: Option<View>,
 }
 
-/// A key at one moment.
+/// The state of a key, as one read has found it.
 #[derive(Default)]
 pub(crate) struct View {
-    /// In the order of their creation.
+    /// The key's queue, in the order of creation.
     pub(crate) nodes: Vec<Node>,
+    /// The saved result. Only reads for an idempotent lock fill it in.
     pub(crate) result: Option<String>,
-    /// Set if the key has an object beside its nodes: a parent znode, or a Lease.
+    /// The object that contains the nodes, if one exists: a parent znode, or a Lease.
     pub(crate) container: Option<Container>,
 }
 
-/// What the next holder needs to know of a Lease.
+/// The fields that a caller needs to take over a free Lease. ZooKeeper leaves them empty.
 #[derive(Default)]
 pub(crate) struct Container {
+    /// The Lease's `resourceVersion`.
     pub(crate) version: String,
     /// How often the holder has changed.
     pub(crate) transitions: u64,
 }
 
+/// One caller's position in the queue of a key.
 #[derive(Clone, Debug)]
 pub(crate) struct Node {
+    /// The etcd key, the path of the znode, or the name of the Lease.
     pub(crate) name: String,
     pub(crate) entry: Entry,
-    /// Tells nodes apart that have had the same name.
+    /// The revision of the node's creation, or a hash of the Lease's UID. It distinguishes nodes
+    /// that have had the same name.
     pub(crate) created: i64,
-    /// The number of the last write. It rises over all keys. `None` if the store's own is no such
-    /// number.
+    /// The revision of the last write, which rises across all keys. `None` if the server's version
+    /// is no such number.
     pub(crate) revision: Option<i64>,
-    /// What a conditional write compares. It changes with each write.
+    /// The value that a compare-and-swap compares. It changes with each write.
     pub(crate) version: String,
+    /// The ZooKeeper session that owns the node. 0 on other services.
     pub(crate) session: i64,
-    /// For how long the node has been unchanged at least, if the server tells.
+    /// A lower bound on the time since the last write. Only Kubernetes reports one.
     pub(crate) age: Duration,
     /// Whether distlock has created the key's container, and may delete it.
     pub(crate) owns_container: bool,
@@ -212,11 +238,13 @@ impl Node {
         }
     }
 
-    /// Whether writing `entry` into this node is a plain renewal.
+    /// Returns `true` if writing `entry` only extends a held lock: the write saves no result, and
+    /// neither entry is a waiter's.
     pub(crate) fn is_renewed_by(&self, lock: &Lock<'_>, entry: &Entry) -> bool {
         lock.save.is_none() && !self.entry.waits() && !entry.waits()
     }
 
+    /// Returns `true` if both are versions of one node, with the same token.
     pub(super) fn is_same(&self, other: &Node) -> bool {
         (&self.name, self.created, &self.entry.token)
             == (&other.name, other.created, &other.entry.token)

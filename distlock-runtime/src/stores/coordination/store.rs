@@ -1,4 +1,5 @@
-//! A coordination service as a `Store`.
+//! Implements `Store` for any [`Service`], and runs the background task that reports lost locks and
+//! removes expired nodes.
 
 use std::fmt;
 use std::time::Duration;
@@ -21,20 +22,26 @@ use crate::store::{
 };
 use crate::stores::Result;
 
-/// How often the background looks for lost and expired nodes of its own.
+/// The interval at which the background task looks for lost and expired nodes of this store.
 const TICK: Duration = Duration::from_millis(250);
 
-/// How often a store with waiters checks its connection. A watch on a silent one would never tell.
+/// The interval at which a store with waiters checks its connection. Also the backoff after a
+/// failed cleanup.
 const PROBE: Duration = Duration::from_secs(1);
 
+/// A store on a coordination service. The parent module describes its algorithm.
 pub(crate) struct CoordinatedStore<S> {
-    /// Where the locks are, for messages.
+    /// The service and its servers, for messages.
     name: String,
     pub(super) service: S,
+    /// The nodes of this store's callers.
     pub(super) registry: Registry,
+    /// The nodes that stand ahead of this store's callers.
     pub(super) observations: Observations,
+    /// Counts the callers that wait.
     pub(super) waiters: Gauge,
-    /// Callers take turns at the counter of the fencing tokens, or they would defeat each other.
+    /// Serializes local callers at the counter of the fencing tokens, where they would otherwise
+    /// make each other's compare-and-swap fail.
     pub(super) counter: Mutex<()>,
 }
 
@@ -50,6 +57,7 @@ impl<S: Service> CoordinatedStore<S> {
         }
     }
 
+    /// Runs `one` for each lock, with bounded concurrency, and passes each reply to `answer`.
     fn for_each<'a, T: 'a, F: Future<Output = Result<T>> + Send + 'a>(
         locks: &'a [Lock<'a>],
         answer: Answer<'a, T>,
@@ -61,6 +69,8 @@ impl<S: Service> CoordinatedStore<S> {
         )
     }
 
+    /// Reports the locks whose session has ended, and removes this store's expired nodes. Never
+    /// returns.
     async fn report_lost_and_clean(&self, lost: Lost) {
         loop {
             sleep(TICK).await;
@@ -70,6 +80,7 @@ impl<S: Service> CoordinatedStore<S> {
                     .is_some_and(|node| self.service.is_orphaned(node))
             };
             for lock in self.registry.select(is_lost) {
+                // Check again: since `select`, a new attempt may have been granted another node.
                 self.registry
                     .change(&lock.get(), |record| record.is_granted &= !is_lost(record));
                 lost(lock.get().token);
@@ -77,7 +88,7 @@ impl<S: Service> CoordinatedStore<S> {
             let now = Time::now();
             self.observations.forget_old(now);
             let expired = self.registry.select(|record| record.is_expired(now));
-            // One request finds out whether the store is up.
+            // Clean one record first, so that an outage costs one request and not a whole chunk.
             let (first, rest) = expired.split_at(expired.len().min(1));
             for chunk in [first].into_iter().chain(rest.chunks(S::MAX_IN_FLIGHT / 4)) {
                 if try_join_all(chunk.iter().map(|lock| self.remove_expired(lock.get())))
@@ -91,12 +102,14 @@ impl<S: Service> CoordinatedStore<S> {
         }
     }
 
-    /// Removes what a caller has neither renewed nor released. The server would keep it for longer,
-    /// or for ever.
+    /// Removes the nodes that a caller has neither renewed nor released. The server would keep them
+    /// beyond their ttl, or for ever.
     async fn remove_expired(&self, lock: Lock<'_>) -> Result<()> {
         let lock = &lock;
         let nodes = self.nodes_of(lock).await?;
-        // An attempt that begins after this check changes the node before it relies on it.
+        // Check again after the read, because the caller may have begun a new attempt. An attempt
+        // that begins after this check writes the node before it relies on it, and then the removal
+        // fails its compare-and-swap.
         if self
             .registry
             .get(lock)
@@ -115,6 +128,8 @@ impl<S: Service> CoordinatedStore<S> {
         Ok(())
     }
 
+    /// Sends a cheap read at intervals while callers wait. A watch doesn't notice a dead
+    /// connection, but a read that times out gets the connection replaced.
     async fn probe_while_waiting(&self) {
         loop {
             sleep(PROBE).await;
@@ -140,7 +155,8 @@ impl<S: Service> Store for CoordinatedStore<S> {
         Box::pin(self.service.connect())
     }
 
-    /// A reservation outlasts its call. It must not outlast its process, too.
+    /// Removes this store's reservations. A reservation outlives its call, but must not outlive its
+    /// process.
     fn disconnect(&self) -> Boxed<'_, ()> {
         let reserves = |record: &Record| {
             record

@@ -1,5 +1,8 @@
-//! Waiting for a lock. A watch wakes the caller, which otherwise only keeps its node in the queue
-//! alive. Without a queue, it has no node.
+//! Waits for a lock.
+//!
+//! A waiter repeats its attempt when a watch reports a change of the key. It also does so on a
+//! timer, to keep its node in the queue alive and to evict expired nodes ahead. On a service
+//! without a queue, a waiter has no node, and all waiters race for the free lock.
 
 use std::future::pending;
 use std::pin::pin;
@@ -18,26 +21,26 @@ use crate::stores::Result;
 use crate::stores::wait::ask_until_granted;
 use crate::stores::wait::pace::waiter_timeout;
 
-/// The ttl of a waiter's node. Those behind it don't wait for that: they evict it when it misses
-/// its turn.
+/// The shortest ttl of a waiter's node. A crashed waiter doesn't block the queue for that long: the
+/// waiters behind it evict it when it misses its turn.
 const MIN_TTL_SECS: u64 = 21;
 
-/// The ttl is a second for this many waiters, which bounds their writes to three times as many a
-/// second.
+/// The number of waiters in this store per second of a waiter's ttl. A waiter writes about three
+/// times per ttl, so all of them write about three times this number per second at most.
 const WAITERS_PER_SECOND: u64 = 150;
 
-/// The pause in which the callers of other processes can take a lock without a queue, in
-/// milliseconds.
+/// The pause before a process asks for a lock that it has just released, on a service without a
+/// queue. The pause gives other processes a chance.
 const YIELD_MILLIS: std::ops::Range<u64> = 25..75;
 
-/// The pause after a watch has broken. Without a watch, the caller polls at this interval.
+/// The pause after a watch has broken. While no watch works, the waiter polls at this interval.
 const POLL: Duration = Duration::from_millis(300);
 
-/// A caller without a node reads at least this often, because a watch on a dead connection tells
-/// nothing.
+/// The longest pause between two attempts. A watch on a dead connection reports nothing.
 const MAX_PAUSE: Duration = Duration::from_secs(20);
 
 impl<S: Service> CoordinatedStore<S> {
+    /// Waits until the lock is granted, or the key has a saved result.
     pub(super) async fn wait_for(
         &self,
         lock: &Lock<'_>,
@@ -56,6 +59,7 @@ impl<S: Service> CoordinatedStore<S> {
             loop {
                 self.service.watch(lock, &wakeup).await;
                 sleep(POLL).await;
+                // The key may have changed while there was no watch.
                 wakeup.notify_one();
             }
         };
@@ -71,7 +75,7 @@ impl<S: Service> CoordinatedStore<S> {
         select(pin!(asking), pin!(watching)).await.factor_first().0
     }
 
-    /// With a refusal, this also returns when to ask again.
+    /// Makes one attempt as a waiter. For a refusal, the duration says when to read again.
     async fn ask_in_queue(&self, lock: &Lock<'_>) -> Result<(Acquired, Duration)> {
         let ttl =
             Duration::from_secs((self.waiters.get() as u64 / WAITERS_PER_SECOND).max(MIN_TTL_SECS));
@@ -90,6 +94,7 @@ impl<S: Service> CoordinatedStore<S> {
         Ok((acquired, recheck))
     }
 
+    /// Returns the time after which the waiter has to write its node again, or zero if it has none.
     fn until_heartbeat(&self, lock: &Lock<'_>) -> Duration {
         let node = self.registry.get(lock).and_then(|record| record.node);
         node.map(|node| node.entry.ttl / 3).unwrap_or_default()

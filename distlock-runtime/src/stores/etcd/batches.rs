@@ -1,39 +1,59 @@
-//! Which of the queued requests go into the next transaction.
+//! Chooses which queued requests go into the next etcd transaction.
 //!
-//! etcd evaluates all comparisons of a transaction before its first write, so two callers of one
-//! key would both find it free. And a release must not overtake the request that it undoes. So
-//! requests that conflict are never in flight together.
+//! Each request has a [`Scope`]: a whole lock key, or one of its nodes. Two requests conflict if
+//! they are for the same node, or if one is for the whole key of the other.
 //!
-//! A key gets only one new node per transaction. Such requests come last, or a crowd that retries
-//! would keep the holder from renewing.
+//! # Invariants
+//!
+//! - Conflicting requests never share a transaction. etcd evaluates all comparisons of a
+//!   transaction before its first write, so two callers of one key would both find it free.
+//! - Conflicting requests of one queue are never in flight together, except for renewals. Otherwise
+//!   a release could overtake the request that it undoes.
+//! - Conflicting requests of the same priority are sent in FIFO order.
+//!
+//! # Steps
+//!
+//! 1. Mark the scopes of the requests in flight as busy.
+//! 2. Go through the queue, and take each request whose scope is free. Mark its scope as busy
+//!    whether it was taken or not, so that no later request passes a skipped one.
+//! 3. Stop when the transaction is full.
+//!
+//! A request that creates a node needs the whole key, so a key gets one new node per transaction.
+//! These requests have the lower priority. A crowd of callers that retry would otherwise starve the
+//! holder's requests for the key.
 
 use std::collections::{HashSet, VecDeque};
 use std::hash::{DefaultHasher, Hash, Hasher};
 
-/// A transaction may have 128 operations, with those that are nested in one of them.
+/// The limit on the top-level operations of a transaction. etcd allows 128 by default, including
+/// those nested in one of them.
 const MAX_OPERATIONS: usize = 120;
 
-/// etcd takes 1.5 MiB.
+/// The limit on the size of a transaction. etcd allows 1.5 MiB by default.
 const MAX_BYTES: usize = 1 << 20;
 
-/// What a request needs for itself: a whole key, or one node. A collision of the hashes only delays
-/// a request.
+/// The data that a request needs exclusive access to: a whole key, or one node. Both are stored as
+/// hashes. A collision only delays a request.
 #[derive(Clone, Copy)]
 pub(super) struct Scope {
     key: u64,
+    /// `None` for the whole key.
     node: Option<u64>,
     pub(super) kind: RequestKind,
 }
 
+/// The class of a request, which decides its queue and its priority.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(super) enum RequestKind {
-    /// Renewals have a queue of their own, so that they wait for no other request. Each compares
-    /// the revision of its node, so they may also overtake each other.
+    /// A plain renewal. Renewals have their own queue, so that they wait for no other request. Each
+    /// compares the revision of its node, so they may also overtake each other.
     Renewal,
+    /// A request that creates a node.
     Creation,
     Other,
 }
 
+/// A request, with what the batching needs to know about it.
 pub(super) struct Queued<T> {
     pub(super) scope: Scope,
     pub(super) operation_count: usize,
@@ -41,7 +61,8 @@ pub(super) struct Queued<T> {
     pub(super) request: T,
 }
 
-/// First the other requests, then those that create a node. Each part is FIFO.
+/// The unsent requests, as two FIFO queues by priority. The second has the requests that create a
+/// node, and the first has all others.
 pub(super) struct Queue<T>([VecDeque<Queued<T>>; 2]);
 
 impl Scope {
@@ -67,7 +88,8 @@ impl Scope {
         }
     }
 
-    /// A read conflicts only with requests for the whole key.
+    /// Returns the scope of a read. It names a random node, so that it conflicts only with requests
+    /// for the whole key.
     pub(super) fn read(key: &str) -> Scope {
         Scope {
             node: Some(fastrand::u64(..)),
@@ -82,14 +104,16 @@ fn hash(text: &str) -> u64 {
     hasher.finish()
 }
 
+/// The scopes that are closed to further requests of the next batch.
 #[derive(Default)]
 struct BusyScopes {
+    /// The keys of all `scopes`.
     keys: HashSet<u64>,
     scopes: HashSet<(u64, Option<u64>)>,
 }
 
 impl BusyScopes {
-    /// Returns whether the scope was free.
+    /// Marks a scope as busy. Returns whether it was free.
     fn take(&mut self, Scope { key, node, .. }: Scope) -> bool {
         let is_whole_key_taken = self.scopes.contains(&(key, None));
         let is_new_key = self.keys.insert(key);
@@ -117,7 +141,8 @@ impl<T> Queue<T> {
         .push_back(request);
     }
 
-    /// Takes the next batch. It is empty if every request conflicts with one in flight.
+    /// Removes and returns the requests of the next transaction. The batch is empty if no request
+    /// can be sent before one in flight has finished.
     pub(super) fn next_batch(&mut self, in_flight: impl Iterator<Item = Scope>) -> Vec<Queued<T>> {
         let mut taken = BusyScopes::default();
         for scope in in_flight {
@@ -130,6 +155,7 @@ impl<T> Queue<T> {
             let mut skipped = Vec::new();
             let mut is_full = false;
             while !is_full && let Some(next) = queue.pop_front() {
+                // A request that exceeds the limits by itself is still sent, alone.
                 is_full = !batch.is_empty()
                     && (operations + next.operation_count > MAX_OPERATIONS
                         || bytes + next.bytes > MAX_BYTES);

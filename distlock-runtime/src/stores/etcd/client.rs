@@ -1,4 +1,7 @@
-//! gRPC requests to whichever member answers.
+//! A minimal gRPC client for etcd: framing, login, retries, and the classification of errors.
+//!
+//! All requests use one HTTP/2 connection to one member. A request that gets no reply retires the
+//! connection, and the next connection starts with another member.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -24,26 +27,32 @@ use crate::sync::Mutex;
 
 const TXN: &str = "/etcdserverpb.KV/Txn";
 
-/// A flag for compression, and the length of the message.
+/// The size of gRPC's message header: a compression flag, and the length in four bytes.
 const FRAME_HEADER: usize = 5;
 
-/// Each repeat goes over a new connection.
+/// The limit on retries of a request that the server hasn't processed. Each retry uses a new
+/// connection.
 const MAX_RETRIES: usize = 3;
 
+/// A connection to one member of the cluster.
 pub(super) struct Member {
     http: Http2,
+    /// The member, for messages.
     name: String,
+    /// The auth token from the last login.
     token: Mutex<Option<String>>,
 }
 
-/// Why a request has no answer to decode.
+/// The reason why a request has no message to decode.
 enum Failure {
+    /// etcd has replied with a gRPC error.
     Status { code: u8, message: String },
+    /// The transport has failed, or the reply isn't valid gRPC.
     Broken(Broken),
 }
 
 impl Client {
-    /// Reads a range in a transaction of its own.
+    /// Reads a range in a transaction of its own, outside the batches.
     pub(super) async fn get(&self, range: Range, time: Duration) -> Result<Vec<KeyValue>> {
         Ok(self
             .txn(&Txn::of(vec![range.get()]), time)
@@ -55,8 +64,8 @@ impl Client {
         self.call(TXN, txn, time).await
     }
 
-    /// Sends a request. It sends it again if its login has expired, or if the server hasn't looked
-    /// at it.
+    /// Sends a unary request. Retries after a new login if the auth token has expired, and on a new
+    /// connection if the server hasn't processed the request.
     pub(super) async fn call<A: Message + Default>(
         &self,
         path: &str,
@@ -88,8 +97,8 @@ impl Client {
         }
     }
 
-    /// Notifies `wakeup` of each message of some watches, the first of which says that one has
-    /// begun.
+    /// Opens one stream with `watches`, and notifies `wakeup` of each message. The first message of
+    /// a watch confirms that it has begun. Returns `None` when the stream ends or can't be opened.
     pub(super) async fn watch(&self, watches: &[WatchRequest], wakeup: &Notify) -> Option<()> {
         let member = self.link.get().await.ok()?;
         let body = watches.iter().flat_map(frame).collect();
@@ -114,13 +123,15 @@ impl Client {
     }
 }
 
-/// `probe` is a key that the user may read.
+/// Creates the link to the cluster. `probe` is a key that the user may read.
 pub(super) fn link(target: Arc<Target>, probe: Range, runtime: Handle) -> Link<Member> {
     Link::new(target.to_string(), move |attempt| {
         runtime.spawn(connect(attempt, target.clone(), probe.clone()));
     })
 }
 
+/// Connects to the first member that accepts the login and has a quorum, and serves that connection
+/// until it ends.
 async fn connect(attempt: ConnectAttempt<Member>, target: Arc<Target>, probe: Range) {
     let read = frame(&Txn::of(vec![probe.get()]));
     let greet = async |stream: Stream| {
@@ -132,7 +143,7 @@ async fn connect(attempt: ConnectAttempt<Member>, target: Arc<Target>, probe: Ra
             token: Mutex::default(),
         };
         member.log_in(&target).await?;
-        // Only a member with a quorum answers this.
+        // Only a member with a quorum answers a linearizable read.
         member
             .call::<TxnAnswer>(TXN, read.clone())
             .await
@@ -143,11 +154,12 @@ async fn connect(attempt: ConnectAttempt<Member>, target: Arc<Target>, probe: Ra
 }
 
 impl Member {
+    /// Gets a new auth token, if there is a login and the cluster has authentication enabled.
     async fn log_in(&self, target: &Target) -> Result<()> {
         let Some((user, password)) = target.login().await? else {
             return Ok(());
         };
-        // etcd 3.4 refuses a login that comes with an expired token.
+        // Send no token: etcd 3.4 refuses a login that comes with an expired one.
         let request = grpc(&self.http, "/etcdserverpb.Auth/Authenticate");
         let token = match self
             .send::<Authenticated>(request, frame(&Authenticate { user, password }))
@@ -169,6 +181,7 @@ impl Member {
         self.send(self.request(path), body).await
     }
 
+    /// Starts a request with the current auth token.
     fn request(&self, path: &str) -> Builder {
         let request = grpc(&self.http, path);
         match &*self.token.lock() {
@@ -208,7 +221,8 @@ impl Member {
     }
 }
 
-/// With `hasleader`, a member without a quorum fails a request at once.
+/// Starts a gRPC request. With the header `hasleader`, a member without a leader fails the request
+/// at once.
 fn grpc(http: &Http2, path: &str) -> Builder {
     http.request(Method::POST, path)
         .header("content-type", "application/grpc")
@@ -216,6 +230,7 @@ fn grpc(http: &Http2, path: &str) -> Builder {
         .header("hasleader", "true")
 }
 
+/// Encodes a message with gRPC's header, without compression.
 fn frame(message: &impl Message) -> Bytes {
     let length = u32::try_from(message.encoded_len()).unwrap_or(u32::MAX);
     [&[0][..], &length.to_be_bytes(), &message.encode_to_vec()]
@@ -223,7 +238,7 @@ fn frame(message: &impl Message) -> Bytes {
         .into()
 }
 
-/// The first message, if it is complete.
+/// Returns the first message in `frames`, or `None` if it is incomplete.
 fn unframe(frames: &[u8]) -> Option<&[u8]> {
     let ([_, length @ ..], rest) = frames.split_first_chunk::<FRAME_HEADER>()?;
     rest.get(..usize::try_from(u32::from_be_bytes(*length)).ok()?)
@@ -231,7 +246,7 @@ fn unframe(frames: &[u8]) -> Option<&[u8]> {
 
 const NO_LEASE: &str = "requested lease not found";
 
-/// Refusals that pass. Their codes differ between versions.
+/// The messages of transient errors. Their status codes differ between versions of etcd.
 const TRANSIENT: [&str; 4] = [
     "too many requests",
     "auth store is old",
@@ -240,6 +255,7 @@ const TRANSIENT: [&str; 4] = [
 ];
 
 impl Failure {
+    /// Returns `true` if the auth token is missing, expired or outdated.
     fn needs_login(&self) -> bool {
         let signs = [
             "invalid auth token",
@@ -250,6 +266,7 @@ impl Failure {
             if signs.iter().any(|sign| message.contains(sign)))
     }
 
+    /// Converts to a `StoreError` of the right kind, with a fix where one is known.
     fn explain(self, name: &str) -> StoreError {
         let (code, message) = match self {
             Failure::Broken(broken) => return broken.explain(name),
@@ -275,7 +292,7 @@ impl Failure {
                 "distlock needs the default of `--max-txn-ops`, 128",
             ),
         ];
-        // etcd has no codes of its own for these.
+        // etcd has no distinct status codes for these errors.
         let causes = [
             (NO_LEASE, Cause::LeaseNotFound),
             ("has been compacted", Cause::Compacted),
@@ -283,7 +300,8 @@ impl Failure {
         let error = match (code, fixes.iter().find(|(sign, _)| message.contains(sign))) {
             (_, Some((_, fix))) => StoreError::permanent(format!("{text}; {fix}")),
             _ if TRANSIENT.iter().any(|sign| message.contains(sign)) => StoreError::transient(text),
-            // Canceled, unknown, deadline exceeded, internal, unavailable.
+            // Canceled, unknown, deadline exceeded, internal, unavailable: etcd may have applied
+            // the request.
             (1 | 2 | 4 | 13 | 14, _) => StoreError::unanswered(text),
             _ => StoreError::permanent(text),
         };
@@ -295,8 +313,8 @@ impl Failure {
         )
     }
 
-    /// Explains a failure of the first requests. With TLS 1.3, a refused client certificate shows
-    /// only then.
+    /// Like [`explain`](Self::explain), for the login and the first read. With TLS 1.3, a refused
+    /// client certificate shows only after the handshake, as a broken connection.
     fn explain_greeting(self, name: &str) -> StoreError {
         match self {
             Failure::Broken(Broken { why, .. }) if why.contains("ertificate") => {

@@ -1,4 +1,4 @@
-//! Checks etcd's version, its members and its compaction.
+//! Checks etcd's version, members and compaction, for `distlock doctor`.
 
 use std::time::Duration;
 
@@ -7,7 +7,7 @@ use super::messages::{Alarms, Members, Range, Status, Txn};
 use crate::store::{Cause, Finding};
 use crate::stores::Result;
 
-/// A history of this many revisions should have been compacted.
+/// The number of revisions from which an uncompacted history causes a warning.
 const LONG_HISTORY: i64 = 10_000;
 
 pub(super) async fn diagnose(client: &Client, time: Duration) -> Vec<Finding> {
@@ -37,7 +37,7 @@ pub(super) async fn diagnose(client: &Client, time: Duration) -> Vec<Finding> {
         .collect()
 }
 
-/// After a crash, 3.5.0 to 3.5.2 may lose a write on one member.
+/// Checks the version. After a crash, 3.5.0 to 3.5.2 may lose a write on one member.
 fn version(Status { version }: Status) -> Finding {
     if ["3.5.0", "3.5.1", "3.5.2"].contains(&version.as_str()) {
         return Finding::error(
@@ -49,10 +49,12 @@ fn version(Status { version }: Status) -> Finding {
     Finding::of_version("etcd", &version, "3.4.20")
 }
 
-/// etcd doesn't tell its flags. But without compaction, its first revision can still be read.
+/// Checks for alarms, and that the history gets compacted. etcd doesn't report its flags, so this
+/// tries to read the first revision, which fails after a compaction.
 async fn compaction(client: &Client, time: Duration) -> Result<Finding> {
     let fix = "run etcd with `--auto-compaction-retention=1h`";
-    // Only root may ask in later versions. With an alarm, taking a lock fails and says why.
+    // Ignore an error: in later versions only root may list alarms. An alarm also shows in the
+    // error of an acquisition.
     let alarms: Alarms = client
         .call("/etcdserverpb.Maintenance/Alarm", &(), time)
         .await

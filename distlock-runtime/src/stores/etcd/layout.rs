@@ -1,36 +1,42 @@
-//! The names of distlock's keys in etcd. Its own begin with `%` and a letter, which no escaped key
-//! does.
+//! The names of distlock's keys in etcd.
+//!
+//! After the prefix, distlock's own keys begin with `%` and a letter. No escaped lock key does.
 
 use super::messages::Range;
 
+/// Builds the names of etcd keys below one prefix.
 #[derive(Clone)]
 pub(super) struct Layout {
     pub(super) prefix: String,
 }
 
 impl Layout {
-    /// Without escapes, the nodes of `a/b` would count as those of `a`.
+    /// Returns the range of a key's nodes.
     pub(super) fn nodes(&self, key: &str) -> Range {
         let name = self.name(key);
-        // `0` follows on `/`.
+        // `0` is the character after `/`.
         Range::between(format!("{name}/"), format!("{name}0"))
     }
 
+    /// Returns the prefix and the escaped key. Without escaping, the nodes of `a/b` would be in the
+    /// range of `a`.
     fn name(&self, key: &str) -> String {
         [&self.prefix, &*key.replace('%', "%25").replace('/', "%2F")].concat()
     }
 
-    /// The nodes of all keys that begin with `prefix`, from the name `from` on.
+    /// Returns the ranges with the nodes of all keys that begin with `prefix`, from the name `from`
+    /// on. There are up to two ranges: before and after distlock's own keys.
     pub(super) fn nodes_from(&self, prefix: &str, from: &str) -> Vec<Range> {
         let first = self.name(prefix);
         let end = format!("{first}{}", char::MAX);
         let own = self.own("a").key;
+        // `{` is the character after `z`.
         let after_own = self.own("{").key;
         let parts = [
             (first.as_str(), own.min(end.clone())),
             (after_own.as_str().max(&first), end),
         ];
-        // An empty name is none for etcd.
+        // etcd rejects an empty key, so start at `\0`.
         let parts =
             parts.map(|(first, end)| Range::between(first.max(from).max("\0").to_owned(), end));
         parts
@@ -39,23 +45,26 @@ impl Layout {
             .collect()
     }
 
+    /// Returns the lock key of a node's name, or `None` if the name is no node's.
     pub(super) fn key_of(&self, node: &str) -> Option<String> {
         let (name, _) = node.strip_prefix(&self.prefix)?.split_once('/')?;
         let key = name.replace("%2F", "/").replace("%25", "%");
         (!key.is_empty() && node.starts_with(&self.nodes(&key).key)).then_some(key)
     }
 
-    /// The first name after all nodes of the same key.
+    /// Returns the first name after all nodes of `node`'s key.
     pub(super) fn after(&self, node: &str) -> String {
         self.key_of(node)
             .map_or_else(|| format!("{node}\0"), |key| self.nodes(&key).end)
     }
 
-    /// Names are reused, because etcd walks over every deleted one until the next compaction.
+    /// Returns the name of a node. Names are reused, because a range read walks over every deleted
+    /// name until the next compaction.
     pub(super) fn node(&self, key: &str, slot: usize) -> String {
         format!("{}distlock.{slot}", self.nodes(key).key)
     }
 
+    /// Returns one of distlock's own keys.
     fn own(&self, name: &str) -> Range {
         Range::of(format!("{}%{name}", self.prefix))
     }
@@ -64,34 +73,39 @@ impl Layout {
         self.own(&format!("results/{key}"))
     }
 
-    /// Stands beside a long result, because etcd tells no length without the value.
+    /// Returns the empty key that flags a result as long. etcd can't report a value's length
+    /// without the value.
     pub(super) fn long_flag(&self, key: &str) -> Range {
         self.own(&format!("long/{key}"))
     }
 
+    /// Returns `true` if `name` is a result, or the flag of one.
     pub(super) fn is_result(&self, name: &str) -> bool {
         name.strip_prefix(&self.prefix)
             .is_some_and(|name| name.starts_with("%results/") || name.starts_with("%long/"))
     }
 
+    /// Returns the key with the base of the fencing tokens.
     pub(super) fn base(&self) -> Range {
         self.own("tokens")
     }
 
-    /// Exists while an hour runs.
+    /// Returns the key whose lease measures the current hour. See `leases`.
     pub(super) fn timer(&self) -> Range {
         self.own("hour")
     }
 
-    /// Is written once for each hour.
+    /// Returns the key that is written once per hour. Its version is the number of the hour.
     pub(super) fn hours(&self) -> Range {
         self.own("hours")
     }
 
+    /// Returns the key that lists the lease `id` for revocation in the hour `end`.
     pub(super) fn long_lease(&self, end: i64, id: i64) -> String {
         format!("{}%leases/{end:010}.{id:x}", self.prefix)
     }
 
+    /// Returns the range of the listed leases that are due in `hour` or earlier.
     pub(super) fn long_leases_until(&self, hour: i64) -> Range {
         Range::between(
             format!("{}%leases/", self.prefix),

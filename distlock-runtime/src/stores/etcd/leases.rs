@@ -1,12 +1,29 @@
-//! etcd's leases. Keys with about the same ttl share one, and none is kept alive: a renewal moves
-//! its key to a newer lease.
+//! Gives keys an expiry through etcd's leases.
 //!
-//! So an unrenewed lock ends by itself, and no lock depends on a keep-alive, which a leader without
-//! a quorum still confirms.
+//! # Shared leases
 //!
-//! A restart or an election starts every lease again, so one might never end. So long leases, and
-//! those of results, are listed with the hour of their end, and revoked then. The hours are counted
-//! in etcd, each by a lease, so no wall clock can end a result early.
+//! Keys with about the same ttl share a lease, so most writes need no grant of their own. A lease
+//! is a little longer than the ttl ([`seconds`]). The newest lease of each length is cached, and
+//! gets more keys while it has room and its remaining time covers their ttl. That time counts from
+//! before the grant was requested, so a key never expires before its ttl.
+//!
+//! No lease is kept alive. A renewal writes its key again, with a newer lease. So an unrenewed lock
+//! ends by itself, and no lock depends on a keep-alive, which a leader without a quorum still
+//! confirms.
+//!
+//! # Revoking overdue leases
+//!
+//! A restart or an election resets every lease to its full length, so a long lease might never end.
+//! The store therefore counts hours in etcd itself, where no wall clock can end a result early:
+//!
+//! 1. The key `%hour` has a lease of one hour. Once it has expired, the next process that notices
+//!    creates it again and writes `%hours`, by compare-and-swap. The version of `%hours` is the
+//!    number of the current hour.
+//! 2. A lease of more than an hour, or one for results, is *listed*: a key below `%leases/` names
+//!    the hour by which it must have ended.
+//! 3. Each process periodically revokes the listed leases whose hour has come.
+//!
+//! An hour can take too long, but never too short. So no lease is revoked early.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -20,38 +37,45 @@ use crate::clock::Time;
 use crate::store::{Cause, StoreError, is_mark};
 use crate::stores::Result;
 
+/// One hour in seconds.
 const HOUR: i64 = 3_600;
 
-/// A lease with more keys stalls etcd when it ends.
+/// The limit on the keys of one lease. With more keys, etcd stalls when the lease expires.
 const MAX_KEYS: u32 = 1_000;
 
-/// At each put of a user other than root, a current etcd checks the right to every key of the
-/// lease.
+/// The same limit for a client with a login or a certificate. At each put of a user other than
+/// root, current versions of etcd check the user's right to every key of the lease.
 const MAX_CHECKED_KEYS: u32 = 50;
 
-/// Further callers don't wait for a grant that takes longer than this. Its connection may be dead.
+/// The age from which a pending grant is no longer shared. Its connection may be dead.
 const SLOW_GRANT: Duration = Duration::from_secs(2);
 
+/// A lease that etcd has granted.
 #[derive(Clone, Copy)]
 pub(super) struct Lease {
     pub(super) id: i64,
-    /// The hour under which it has to be listed.
+    /// The hour in which the lease is revoked. `None` if the lease isn't listed.
     pub(super) last_hour: Option<i64>,
 }
 
+/// The newest lease of a class, to which more keys can be attached.
 pub(super) struct SharedLease {
     grant: LeaseGrant,
+    /// When the grant was requested. The lease has begun no earlier.
     asked: Time,
+    /// The number of keys that room is reserved for.
     keys: u32,
 }
 
-/// The store's thread asks for a lease, so a stalled caller delays no other.
+/// A pending or finished request for a lease. The request runs on the store's thread, so a stalled
+/// caller can't delay the others that share it.
 #[derive(Clone)]
 pub(super) struct LeaseGrant(watch::Receiver<Option<Result<Lease>>>);
 
+/// One reading of the hour count in etcd.
 pub(super) struct Hour {
     number: i64,
-    /// That of the key whose lease measures the hour, or 0 if the hour is over.
+    /// The revision of the key `%hour`, or 0 if that key has expired.
     revision: i64,
     first_seen: Time,
 }
@@ -66,6 +90,7 @@ impl Client {
     ) -> LeaseGrant {
         let now = Time::now();
         let lease = seconds(ttl, is_mark(name));
+        // The length of the lease, and whether it has to be listed.
         let class = (lease, self.layout.is_result(name) || lease > HOUR);
         let length = |seconds: i64| Duration::from_secs(seconds.unsigned_abs());
         let max_keys = if self.target.has_identity {
@@ -91,8 +116,9 @@ impl Client {
             return shared.grant.clone();
         }
         let grant = self.ask_for_lease(class, time.max(SLOW_GRANT));
+        // Forget the classes whose newest lease has expired.
         latest.retain(|(seconds, _), shared| now.saturating_since(shared.asked) < length(*seconds));
-        // The listing is a key of the lease, too.
+        // The key that lists the lease is attached to the lease, too.
         latest.insert(
             class,
             SharedLease {
@@ -104,6 +130,8 @@ impl Client {
         grant
     }
 
+    /// Starts the grant of a lease on the store's thread. For a listed lease, this also reads the
+    /// current hour.
     fn ask_for_lease(
         self: &Arc<Self>,
         (seconds, is_listed): (i64, bool),
@@ -124,6 +152,8 @@ impl Client {
                     .await
                     .map(|(Granted { id }, hour)| Lease {
                         id,
+                        // One more hour because the division rounds down, and one because the
+                        // current hour may be almost over.
                         last_hour: hour.map(|hour| hour.number + seconds / HOUR + 2),
                     });
             sender.send_replace(Some(lease));
@@ -154,9 +184,10 @@ impl Client {
         })
     }
 
-    /// Begins the next hour if the last one is over, and revokes the leases that are overdue.
-    /// Restarts prolong the lease of an hour, too. So an hour is also over once this process has
-    /// `seen` it for that long.
+    /// Begins the next hour if the current one is over, and revokes the overdue leases.
+    ///
+    /// Restarts also prolong the lease of `%hour`. So an hour is also over once this process has
+    /// seen it unchanged for an hour. `seen` carries that observation from call to call.
     pub(super) async fn revoke_overdue(
         &self,
         seen: &mut Option<Hour>,
@@ -180,6 +211,7 @@ impl Client {
                 Op::put(self.layout.hours().key, String::new(), 0),
             ];
             let next = Txn::when(self.layout.timer().has_revision(revision), success);
+            // The comparison fails if another process has begun the hour first.
             hour += i64::from(self.txn(&next, time).await?.succeeded);
         }
         for listed in self.get(self.layout.long_leases_until(hour), time).await? {
@@ -187,6 +219,7 @@ impl Client {
                 .call("/etcdserverpb.Lease/LeaseRevoke", &listed.lease, time)
                 .await
             {
+                // The lease has expired since the read, or another process has revoked it.
                 Err(error) if error.is(Cause::LeaseNotFound) => {}
                 revoked => revoked?,
             }
@@ -196,6 +229,7 @@ impl Client {
 }
 
 impl LeaseGrant {
+    /// Waits for the grant. After an error, the caller's own request hasn't been sent.
     pub(super) async fn lease(mut self) -> Result<Lease> {
         match self.0.wait_for(Option::is_some).await.as_deref() {
             Ok(Some(Ok(lease))) => Ok(*lease),
@@ -205,10 +239,11 @@ impl LeaseGrant {
     }
 }
 
-/// The length of a lease for a ttl. The rest is the time for which it can be shared. Up to half of
-/// that is rounded away, so that similar times have the same length.
+/// Returns the length of the lease for a ttl. The time beyond the ttl is how long the lease can be
+/// shared. The length is rounded down, so that similar ttls get the same one.
 ///
-/// The lease of a mark is shared for 10 s at most, because its rest tells the mark's age.
+/// The lease of an `at_most_once` mark is shared for at most 10 s, because the mark's age is
+/// computed from the lease's remaining time.
 fn seconds(ttl: Duration, is_mark: bool) -> i64 {
     let floor = if is_mark { Duration::ZERO } else { ttl / 100 };
     let shared = (ttl / 10)

@@ -1,10 +1,12 @@
-//! The parts of etcd's v3 API that distlock uses. A `oneof` is a set of optional fields, which is
-//! the same on the wire. `()` stands for a message of which distlock uses no field, and `i64` for
-//! one whose first field is a number: the seconds of a lease to grant, or the id of one to revoke
-//! or to look at.
+//! The protobuf messages of etcd's v3 API, reduced to the fields that distlock uses.
+//!
+//! A `oneof` is written as optional fields, which is the same on the wire. `()` stands for a
+//! message of which distlock uses no field. `i64` stands for a message whose first field is a
+//! number: the seconds of a lease to grant, or the id of a lease to revoke or to look up.
 
 use prost::Message;
 
+/// etcd's `ResponseHeader`.
 #[derive(Clone, Message)]
 pub(super) struct Header {
     #[prost(int64, tag = "3")]
@@ -28,14 +30,17 @@ pub(super) struct KeyValue {
     pub(super) lease: i64,
 }
 
-/// The keys from `key` to before `end`. Without an end, it is the one key.
+/// The keys from `key` up to, but not including, `end`. With an empty `end`, only `key`.
+///
+/// This serves as `RangeRequest`, `DeleteRangeRequest` and `WatchCreateRequest`, whose first two
+/// fields are the same.
 #[derive(Clone, Message)]
 pub(super) struct Range {
     #[prost(string, tag = "1")]
     pub(super) key: String,
     #[prost(string, tag = "2")]
     pub(super) end: String,
-    /// This and the next two are only for reads.
+    /// Only for reads, like `revision` and `keys_only`.
     #[prost(int64, tag = "3")]
     pub(super) limit: i64,
     #[prost(int64, tag = "4")]
@@ -47,6 +52,7 @@ pub(super) struct Range {
     pub(super) filters: Vec<i32>,
 }
 
+/// etcd's `RangeResponse`.
 #[derive(Message)]
 struct Ranged {
     #[prost(message, repeated, tag = "2")]
@@ -63,13 +69,14 @@ pub(super) struct Put {
     pub(super) lease: i64,
 }
 
+/// etcd's `DeleteRangeResponse`.
 #[derive(Message)]
 pub(super) struct Deleted {
     #[prost(int64, tag = "2")]
     pub(super) count: i64,
 }
 
-/// Whether the `mod_revision` of each key in a range has a value. That of a missing key is 0.
+/// A test that each key in a range has a given `mod_revision`. A missing key has 0.
 #[derive(Clone, Message)]
 pub(super) struct Compare {
     #[prost(int32, tag = "2")]
@@ -82,6 +89,7 @@ pub(super) struct Compare {
     end: String,
 }
 
+/// etcd's `RequestOp`. Exactly one field is set.
 #[derive(Clone, Message)]
 pub(super) struct Op {
     #[prost(message, optional, tag = "1")]
@@ -94,6 +102,7 @@ pub(super) struct Op {
     txn: Option<Txn>,
 }
 
+/// etcd's `TxnRequest`. If all comparisons hold, `success` runs, and otherwise `failure`.
 #[derive(Clone, Message)]
 pub(super) struct Txn {
     #[prost(message, repeated, tag = "1")]
@@ -104,6 +113,7 @@ pub(super) struct Txn {
     failure: Vec<Op>,
 }
 
+/// etcd's `ResponseOp`.
 #[derive(Message)]
 pub(super) struct OpAnswer {
     #[prost(message, optional, tag = "1")]
@@ -114,6 +124,7 @@ pub(super) struct OpAnswer {
     txn: Option<TxnAnswer>,
 }
 
+/// etcd's `TxnResponse`, with one reply for each operation that has run.
 #[derive(Message)]
 pub(super) struct TxnAnswer {
     #[prost(message, optional, tag = "1")]
@@ -124,24 +135,28 @@ pub(super) struct TxnAnswer {
     pub(super) answers: Vec<OpAnswer>,
 }
 
+/// etcd's `LeaseGrantResponse`.
 #[derive(Message)]
 pub(super) struct Granted {
     #[prost(int64, tag = "2")]
     pub(super) id: i64,
 }
 
+/// etcd's `LeaseTimeToLiveResponse`.
 #[derive(Message)]
 pub(super) struct TimeToLive {
     #[prost(int64, tag = "3")]
     pub(super) seconds: i64,
 }
 
+/// etcd's `StatusResponse`.
 #[derive(Message)]
 pub(super) struct Status {
     #[prost(string, tag = "2")]
     pub(super) version: String,
 }
 
+/// etcd's `MemberListResponse`.
 #[derive(Message)]
 pub(super) struct Members {
     #[prost(message, repeated, tag = "2")]
@@ -154,12 +169,14 @@ pub(super) struct Member {
     pub(super) is_learner: bool,
 }
 
+/// etcd's `AlarmResponse`.
 #[derive(Message)]
 pub(super) struct Alarms {
     #[prost(message, repeated, tag = "2")]
     pub(super) alarms: Vec<()>,
 }
 
+/// etcd's `AuthenticateRequest`.
 #[derive(Message)]
 #[prost(skip_debug)]
 pub(super) struct Authenticate {
@@ -169,6 +186,7 @@ pub(super) struct Authenticate {
     pub(super) password: String,
 }
 
+/// etcd's `AuthenticateResponse`.
 #[derive(Message)]
 #[prost(skip_debug)]
 pub(super) struct Authenticated {
@@ -182,6 +200,7 @@ pub(super) struct WatchRequest {
     create: Option<Range>,
 }
 
+/// etcd's `WatchResponse`. The events aren't decoded, because a waiter reads the key anyway.
 #[derive(Message)]
 pub(super) struct Watched {
     #[prost(bool, tag = "4")]
@@ -228,7 +247,7 @@ impl Range {
         }
     }
 
-    /// The `filters` name the events to leave out.
+    /// Returns a request to watch this range. `filters` names the kinds of events to leave out.
     pub(super) fn watch(self, filters: Vec<i32>) -> WatchRequest {
         WatchRequest {
             create: Some(Range { filters, ..self }),
@@ -244,6 +263,7 @@ impl Op {
         }
     }
 
+    /// Returns a nested transaction.
     pub(super) fn when(compare: Vec<Compare>, success: Vec<Op>, failure: Vec<Op>) -> Op {
         Op {
             txn: Some(Txn {
@@ -255,7 +275,7 @@ impl Op {
         }
     }
 
-    /// Its puts, also those in a nested transaction.
+    /// Returns this operation's put, or the puts in the `success` branch of its nested transaction.
     pub(super) fn puts(&mut self) -> impl Iterator<Item = &mut Put> {
         let nested = self
             .txn
@@ -267,6 +287,7 @@ impl Op {
 }
 
 impl Txn {
+    /// Returns an unconditional transaction.
     pub(super) fn of(success: Vec<Op>) -> Txn {
         Txn {
             success,
@@ -274,6 +295,7 @@ impl Txn {
         }
     }
 
+    /// Returns a transaction that runs `success` only if `compare` holds.
     pub(super) fn when(compare: Compare, success: Vec<Op>) -> Txn {
         Txn {
             compare: vec![compare],
@@ -283,7 +305,7 @@ impl Txn {
 }
 
 impl TxnAnswer {
-    /// The keys that an operation has read.
+    /// Takes the keys that the operation at `index` has read. Empty if that was no read.
     pub(super) fn take_range(&mut self, index: usize) -> Vec<KeyValue> {
         self.answers
             .get_mut(index)
@@ -292,7 +314,8 @@ impl TxnAnswer {
             .kvs
     }
 
-    /// The answer of an operation, if that is a transaction.
+    /// Takes the reply of the nested transaction at `index`. If there is none, the reply is empty
+    /// and hasn't succeeded.
     pub(super) fn take_nested(&mut self, index: usize) -> TxnAnswer {
         self.answers
             .get_mut(index)
@@ -300,6 +323,7 @@ impl TxnAnswer {
             .unwrap_or_default()
     }
 
+    /// Returns the store's revision after the transaction.
     pub(super) fn revision(&self) -> i64 {
         self.header.as_ref().map_or(0, |header| header.revision)
     }

@@ -1,5 +1,21 @@
-//! Sends the requests of all callers in shared transactions. A request gets its leases, and then
-//! joins a queue. A lone request never waits for company.
+//! Group commit: sends the requests of many callers as one etcd transaction.
+//!
+//! A request is a [`TxnPart`]: a list of operations, whose conditions are in nested transactions.
+//! So a failed comparison affects only its own caller.
+//!
+//! 1. The caller gets a lease for each of its puts (`leases`), and queues the request.
+//! 2. A task on the store's thread takes all queued requests that fit into one transaction and
+//!    conflict with none in flight (`batches`). It never waits for a batch to fill: requests pile
+//!    up only while [`MAX_IN_FLIGHT`] transactions are in flight, or behind a conflict.
+//! 3. Once it has a connection, the task drops the requests whose callers are gone, and sends the
+//!    others.
+//! 4. The task splits the reply among the callers. If etcd has rejected the whole transaction, each
+//!    request is sent again alone, so that only the faulty one fails.
+//!
+//! If a caller is cancelled while it creates a node, its request is either never sent, or keeps its
+//! key busy until its transaction ends. So the release that follows can't overtake it. Only a
+//! transaction that ends without a reply can still be applied later, and `Client::last_unanswered`
+//! records that.
 
 use std::collections::BTreeMap;
 use std::future::pending;
@@ -21,26 +37,29 @@ use crate::clock::Time;
 use crate::store::{Cause, StoreError};
 use crate::stores::Result;
 
-/// One transaction is prepared while the other waits for the disks.
+/// The limit on transactions in flight, per queue. With two, etcd prepares one transaction while
+/// the other waits for the disks.
 const MAX_IN_FLIGHT: usize = 2;
 
-/// After this time, the next transaction doesn't wait for those in flight any more.
+/// The time after the last send from which the next transaction may exceed [`MAX_IN_FLIGHT`].
 const HEAD_START: Duration = Duration::from_millis(100);
 
-/// A caller may give up sooner, but a transaction without an answer puts all its callers in doubt.
+/// The shortest timeout of a transaction. A caller may give up sooner, but a transaction that times
+/// out puts all its callers in doubt.
 const MIN_TIMEOUT: Duration = Duration::from_millis(500);
 
+/// One caller's part of a transaction.
 pub(super) struct TxnPart {
     operations: Vec<Op>,
-    /// The keys that list the leases of these operations, each with its lease. A transaction may
-    /// write a key only once.
+    /// The keys that list the leases of these operations for revocation, each with its lease. They
+    /// are kept apart because callers share leases, and a transaction may write a key only once.
     listings: Vec<(String, i64)>,
     timeout: Duration,
     answer: oneshot::Sender<Result<TxnAnswer>>,
 }
 
-/// Writes a key that must last for `ttl`. Until the request has its leases, the put has the
-/// milliseconds in place of one.
+/// Returns a put of a key that must last for `ttl`. The put's `lease` field has the ttl in
+/// milliseconds, until [`Etcd::send_once`] replaces that with a lease id.
 pub(super) fn put(key: String, value: String, ttl: Duration) -> Op {
     Op::put(
         key,
@@ -50,6 +69,7 @@ pub(super) fn put(key: String, value: String, ttl: Duration) -> Op {
 }
 
 impl Etcd {
+    /// Sends operations as part of a shared transaction, and returns their replies.
     pub(super) async fn send(
         &self,
         scope: Scope,
@@ -58,7 +78,8 @@ impl Etcd {
     ) -> Result<TxnAnswer> {
         match self.send_once(scope, operations.clone(), time).await {
             Err(error) if error.is(Cause::LeaseNotFound) => {
-                // Somebody has revoked a lease.
+                // Somebody has revoked a cached lease. etcd has applied nothing, so retry with new
+                // leases.
                 self.client.leases.lock().clear();
                 self.send_once(scope, operations, time).await
             }
@@ -66,7 +87,8 @@ impl Etcd {
         }
     }
 
-    /// The grant and the transaction each have `time`.
+    /// Gets the leases for the puts, queues the request, and waits for its reply. The timeout
+    /// `time` applies to each lease and to the transaction separately.
     async fn send_once(
         &self,
         scope: Scope,
@@ -79,6 +101,7 @@ impl Etcd {
                 self.client.target
             ))
         };
+        // Reserve all leases before awaiting one, so that their grants run concurrently.
         let mut reserved = Vec::new();
         for put in operations
             .iter_mut()
@@ -112,7 +135,7 @@ impl Etcd {
         } else {
             &self.others
         };
-        // If the thread has ended, the answer says so.
+        // If the thread has ended, this drops the reply's sender, which is reported below.
         let _ = queue.send(Queued {
             scope,
             operation_count,
@@ -125,19 +148,23 @@ impl Etcd {
 }
 
 impl Client {
-    /// Admission control bounds the queue, and a request whose caller is gone is never sent.
+    /// Runs the sender task of one queue, until the store is dropped.
+    ///
+    /// The channel is unbounded, because the lock manager's admission control bounds the requests.
     pub(super) async fn send_queued(
         self: Arc<Self>,
         mut requests: mpsc::UnboundedReceiver<Queued<TxnPart>>,
     ) {
         let mut queue = Queue::new();
         let mut in_flight = FuturesUnordered::new();
+        // The scopes of the requests in flight, each with the number of its transaction.
         let mut scopes = Vec::<(u64, Scope)>::new();
         let mut overdue = Instant::now();
         for number in 0.. {
             while let Ok(request) = requests.try_recv() {
                 queue.push(request);
             }
+            // Renewals may overtake each other, so a renewal in flight blocks nothing.
             let busy = scopes
                 .iter()
                 .map(|(_, scope)| *scope)
@@ -157,6 +184,8 @@ impl Client {
                 ));
                 continue;
             }
+            // Nothing can be sent now. Wait for a new request, for a transaction to finish, or for
+            // the head start to end.
             let finished = async {
                 match (in_flight.is_empty(), has_room) {
                     (true, _) => pending().await,
@@ -172,11 +201,13 @@ impl Client {
         }
     }
 
+    /// Sends a batch, and delivers the replies. Returns `number`, which identifies the batch.
     async fn send_batch(&self, number: u64, mut batch: Vec<TxnPart>) -> u64 {
         if batch.iter().all(|request| request.answer.is_closed()) {
             return number;
         }
         let connected = self.link.get().await.map(drop);
+        // Callers may have given up during the connect.
         batch.retain(|request| !request.answer.is_closed());
         let answer = match connected {
             Ok(()) if batch.is_empty() => return number,
@@ -184,7 +215,8 @@ impl Client {
             Err(error) => Err(error.nothing_done()),
         };
         match answer {
-            // One request that etcd refuses fails them all.
+            // One faulty request makes etcd reject the whole transaction. Nothing was applied, so
+            // send each request alone.
             Err(error)
                 if (!error.is_transient() || error.is(Cause::LeaseNotFound)) && batch.len() > 1 =>
             {
@@ -224,6 +256,8 @@ impl Client {
         let _ = request.answer.send(answer);
     }
 
+    /// Sends the operations of `batch` as one transaction, followed by the listings of their
+    /// leases.
     async fn send(&self, batch: &[TxnPart]) -> Result<TxnAnswer> {
         let time = batch
             .iter()
@@ -246,7 +280,7 @@ impl Client {
         if answer.as_ref().is_err_and(StoreError::is_unanswered) {
             *self.last_unanswered.lock() = Time::now();
         }
-        // A missing answer would read as a key without nodes.
+        // Reject a short reply, because a missing part would read as a key without nodes.
         match answer {
             Ok(answer) if answer.answers.len() != txn.success.len() => Err(StoreError::unanswered(
                 format!("{} left out a part of its answer", self.target),

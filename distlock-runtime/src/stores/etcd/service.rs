@@ -1,4 +1,7 @@
-//! Nodes, results and watches as etcd's transactions.
+//! Implements [`Service`] with etcd transactions.
+//!
+//! A node's version is its `mod_revision`, and the queue is ordered by `create_revision`. A missing
+//! key has the revision 0, so comparing with 0 tests that a key or a whole range is empty.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -20,14 +23,17 @@ use crate::stores::coordination::{
 };
 use crate::stores::net::http2::STREAM_WINDOW;
 
-/// How many nodes one request lists.
+/// The limit on the names that one request lists.
 const MAX_PAGE_LEN: i64 = 2_000;
 
+/// The interval at which overdue leases are revoked.
 const MAINTENANCE: Duration = Duration::from_secs(600);
 
 impl Etcd {
-    /// The reads of a view. A shared transaction carries only short results, and tells whether
-    /// there is a long one.
+    /// Returns the operations that read a view: the nodes and, for an idempotent lock, the result.
+    ///
+    /// A long result would delay the other callers of a shared transaction. So only its name is
+    /// read, and [`view`](Self::view) downloads it separately.
     fn reads(&self, lock: &Lock<'_>) -> Vec<Op> {
         let mut reads = vec![self.layout.nodes(lock.key).get()];
         if lock.idempotent {
@@ -45,12 +51,13 @@ impl Etcd {
         reads
     }
 
-    /// Makes a view of the reads from the operation `first` on.
+    /// Builds a view from the replies to [`reads`](Self::reads), which begin at the index `first`.
     async fn view(&self, lock: &Lock<'_>, mut answer: TxnAnswer, first: usize) -> Result<View> {
         let mut nodes: Vec<_> = answer.take_range(first).iter().map(node).collect();
         nodes.sort_by_key(|node| node.created);
         let mut found = answer.take_nested(first + 1);
         let result = match found.take_range(0).pop() {
+            // The flag of a long result exists, so the reply has only the result's name.
             Some(_) if !found.succeeded => Box::pin(self.download(lock)).await?,
             short => short,
         };
@@ -62,8 +69,8 @@ impl Etcd {
         })
     }
 
-    /// Reads a result. etcd doesn't tell its length before, but flow control bounds the bytes that
-    /// are in flight.
+    /// Reads a result outside the batches. Its length is unknown, but HTTP/2 flow control bounds
+    /// the bytes in flight, so the read counts as one stream window.
     async fn download(&self, lock: &Lock<'_>) -> Result<Option<KeyValue>> {
         let read = self.client.get(self.layout.result(lock.key), lock.timeout);
         Ok(self
@@ -73,8 +80,8 @@ impl Etcd {
             .pop())
     }
 
-    /// Changes a node that is still at its revision, and saves the lock's result. Returns the new
-    /// revision.
+    /// Applies `change` to a node by compare-and-swap, and saves the lock's result in the same
+    /// transaction. Returns the new revision, or `None` if the node has changed or is gone.
     async fn change(
         &self,
         kind: RequestKind,
@@ -123,8 +130,8 @@ impl Service for Etcd {
         self.client.link.get().await.map(drop)
     }
 
-    /// No key has this revision. etcd still needs its quorum, and checks the right and the space to
-    /// write, unless the put is nested.
+    /// Sends a put under a condition that never holds. etcd still needs its quorum, and checks the
+    /// right and the space to write. It skips those checks for a nested put, so this isn't batched.
     async fn ping(&self, lock: &Lock<'_>) -> Result<()> {
         let base = self.layout.base();
         let success = vec![Op::put(base.key.clone(), String::new(), 0)];
@@ -163,6 +170,7 @@ impl Service for Etcd {
     }
 
     async fn append(&self, lock: &Lock<'_>, entry: &Entry, seen: &View) -> Result<(bool, View)> {
+        // Pick a random slot, from a range that is large enough to make a collision unlikely.
         let name = self
             .layout
             .node(lock.key, fastrand::usize(..64 + 4 * seen.nodes.len()));
@@ -178,6 +186,7 @@ impl Service for Etcd {
         let is_created = answer.take_nested(0).succeeded;
         Ok((
             is_created,
+            // The node may exist by now, so an error of the download must put the caller in doubt.
             self.view(lock, answer, 1)
                 .await
                 .map_err(StoreError::after_unanswered)?,
@@ -269,7 +278,7 @@ impl Service for Etcd {
         {
             return Ok(None);
         }
-        // From 3.7 on, etcd tells the lease of a key only together with its value.
+        // From 3.7 on, etcd returns the lease of a key only together with its value.
         let Some(KeyValue { lease, .. }) = self.download(lock).await? else {
             return Ok(None);
         };
@@ -277,14 +286,14 @@ impl Service for Etcd {
             .client
             .call("/etcdserverpb.Lease/LeaseTimeToLive", &lease, lock.timeout)
             .await?;
-        // etcd rounds the rest of a lease down, so this adds a second.
+        // etcd rounds the remaining time of a lease down, so add a second.
         Ok(Some(SavedResult::lasting((lease != 0).then(|| {
             Duration::from_secs(left.seconds.max(0).unsigned_abs() + 1)
         }))))
     }
 
-    /// Lists the keys that have nodes, from the name `from` on. It reads none of distlock's own
-    /// keys, since results may be large.
+    /// Lists the keys that have nodes, from the name `from` on. Skips distlock's own keys, since
+    /// results may be large.
     async fn keys(&self, prefix: &str, from: &str, time: Duration) -> Result<Page<Listed>> {
         let mut ranges = self.layout.nodes_from(prefix, from).into_iter();
         let Some(range) = ranges.next() else {
@@ -341,8 +350,8 @@ impl Service for Etcd {
         diagnose(&self.client, time).await
     }
 
-    /// A watch begins at the present, and its beginning causes a read. So a compaction can't hide
-    /// an event.
+    /// Watches for deleted nodes and for the result. A watch starts at the current revision, and
+    /// its start makes the waiter read the key. So a compaction can't hide an event.
     async fn watch(&self, lock: &Lock<'_>, wakeup: &Arc<Notify>) {
         const NO_PUT: i32 = 0;
         let mut watches = vec![self.layout.nodes(lock.key).watch(vec![NO_PUT])];
@@ -352,6 +361,9 @@ impl Service for Etcd {
         self.client.watch(&watches, wakeup).await;
     }
 
+    /// Returns `true` unless a transaction has ended without a reply since then. No other creation
+    /// can still be applied: a read waits for one that is in flight for its key, and a queued one
+    /// is dropped with its caller.
     fn is_settled(&self, since: Time) -> bool {
         *self.client.last_unanswered.lock() < since
     }
@@ -371,11 +383,12 @@ impl Service for Etcd {
     }
 }
 
-/// No key has the revision -1.
+/// Parses a version. An invalid one becomes -1, which matches no key.
 fn revision(version: &str) -> i64 {
     version.parse().unwrap_or(-1)
 }
 
+/// Limits a range to one page of names, without their values.
 fn page(range: Range) -> Range {
     Range {
         limit: MAX_PAGE_LEN,

@@ -1,4 +1,4 @@
-//! Requests for the Leases of one namespace.
+//! Sends requests to the API server, with the bearer token, retries and throttling.
 
 use std::time::{Duration, SystemTime};
 
@@ -22,47 +22,56 @@ use crate::stores::net::target::Target;
 use crate::sync::Mutex;
 use crate::task::IoThread;
 
-/// The kubelet replaces a token long before it expires.
+/// The age at which the token is read again. The kubelet replaces a token long before it expires.
 const MAX_TOKEN_AGE: Duration = Duration::from_secs(60);
 
-/// With less time left, a request isn't repeated.
+/// The part of its timeout that a request must have left to be retried.
 const MIN_RETRY_TIME: Duration = Duration::from_millis(100);
 
+/// The fix in an error about a missing right.
 pub(super) const ROLE: &str = "a Role must grant `create` on `leases`, and `get`, `patch` and \
     `delete` on the Lease of each key; fencing tokens need the Lease \
     `distlock-tokens`, too";
 
 const THROTTLED: &str = "API Priority and Fairness, or a proxy, limits our requests";
 
+/// The client for the Leases of one namespace.
 pub(super) struct Kubernetes {
     pub(super) cluster: Cluster,
-    /// The rules of our user, if the server has told them.
+    /// The RBAC rules of our user, or `None` if they are unknown.
     pub(super) rules: Mutex<Option<Vec<Value>>>,
+    /// The bearer token, and when its last refresh has begun.
     token: Mutex<Option<(String, Time)>>,
     pub(super) link: Link<Client>,
     throttle: Throttle,
+    /// The thread that drives the connections.
     _thread: IoThread,
 }
 
+/// An object that the API server has returned, usually a Lease.
 pub(super) struct Found {
     pub(super) object: Value,
-    /// The server's time.
+    /// The server's time, from the reply's `Date` header.
     pub(super) date: Option<SystemTime>,
 }
 
+/// A request without its path.
 pub(super) struct Call {
     method: Method,
     body: Bytes,
+    /// The timeout, including retries and pauses.
     time: Duration,
+    /// Whether the request serves a renewal or release, which throttling may delay but not refuse.
     is_of_holder: bool,
 }
 
 impl Found {
-    /// The string at a JSON pointer.
+    /// Returns the string at a JSON pointer.
     pub(super) fn text(&self, path: &str) -> Option<&str> {
         self.object.pointer(path)?.as_str()
     }
 
+    /// Returns the annotation `distlock/<name>`.
     pub(super) fn annotation(&self, name: &str) -> Option<&str> {
         self.text(&format!("/metadata/annotations/distlock~1{name}"))
     }
@@ -102,7 +111,7 @@ impl Kubernetes {
         let runtime = thread.runtime.clone();
         let link = Link::new(target.to_string(), move |attempt| {
             let target = target.clone();
-            // The TLS handshake shows that a server is alive.
+            // Send no first request: the TLS handshake already shows that the server is alive.
             runtime.spawn(async move {
                 target
                     .serve(attempt, |stream| Client::open(stream, &target))
@@ -119,8 +128,8 @@ impl Kubernetes {
         })
     }
 
-    /// Sends a request to the path of the Leases plus `rest`. Returns `None` if the Lease is
-    /// missing, exists already or has changed.
+    /// Sends a request to the path of the Leases, followed by `rest`. Returns `None` if the Lease
+    /// is missing, exists already or has changed.
     pub(super) async fn call(&self, rest: &str, call: Call) -> Result<Option<Found>> {
         self.call_path(&self.path(rest), call).await
     }
@@ -133,8 +142,8 @@ impl Kubernetes {
         })
     }
 
-    /// Notifies `wakeup` when a watch of the Lease has begun, and of each change. Returns the
-    /// server's status when it ends, if there is one.
+    /// Watches a Lease. Notifies `wakeup` when the watch has begun, and of each change. Returns the
+    /// HTTP status when the watch ends, or `None` if it has failed without one.
     pub(super) async fn watch_lease(
         &self,
         name: &str,
@@ -143,8 +152,8 @@ impl Kubernetes {
     ) -> Option<StatusCode> {
         sleep(self.throttle.pause()).await;
         let connection = self.link.get().await.ok()?;
-        // With the version 0, the server's cache begins the watch before it answers. So no change
-        // after that answer is missed.
+        // With version 0, the server's cache starts the watch before it replies. So no change after
+        // the reply is missed.
         let path = self.path(&format!(
             "?watch=1&resourceVersion=0&fieldSelector=metadata.name%3D{name}"
         ));
@@ -164,9 +173,11 @@ impl Kubernetes {
         )
     }
 
+    /// Like [`call`](Self::call), for any path of the API.
     pub(super) async fn call_path(&self, path: &str, call: Call) -> Result<Option<Found>> {
         let mut response = self.send(path, &call).await?;
         if response.status() == StatusCode::UNAUTHORIZED {
+            // The token may have been rotated. Read it again, and retry once.
             *self.token.lock() = None;
             response = self.send(path, &call).await?;
         }
@@ -179,6 +190,7 @@ impl Kubernetes {
             .map(|object| Found { object, date });
         let detail = |path| found.as_ref()?.text(path);
         match response.status().as_u16() {
+            // A missing namespace is an error, and so is a reply that names no kind of object.
             404 | 409 if detail("/details/kind").is_some_and(|kind| kind != "namespaces") => {
                 Ok(None)
             }
@@ -191,8 +203,8 @@ impl Kubernetes {
         }
     }
 
-    /// Repeats a request that the server hasn't looked at, or has put off, for as long as there is
-    /// time.
+    /// Sends a request. Retries while time is left, if the server hasn't processed the request or
+    /// has replied with 429.
     async fn send(&self, path: &str, call: &Call) -> Result<Response> {
         let deadline = Time::after(call.time);
         let mut time = call.time;
@@ -203,8 +215,8 @@ impl Kubernetes {
             let response = connection
                 .within(time, connection.call(request, call.body.clone()))
                 .await?;
-            // The server ends a connection after a 401. After an error of its own, another server
-            // may do better.
+            // The server closes a connection after a 401. After a 5xx, another server may do
+            // better.
             let is_usable = |status: StatusCode| {
                 status != StatusCode::UNAUTHORIZED && !status.is_server_error()
             };
@@ -228,8 +240,10 @@ impl Kubernetes {
         }
     }
 
-    /// Pauses, and returns for how long. A holder can't put off its renewal or release, so it
-    /// pauses for at most half of its `time`.
+    /// Sleeps for the pause that the server has asked for, and returns the time slept.
+    ///
+    /// If the pause exceeds half of `time`, the request fails. A holder can't put off its renewal
+    /// or release, so it sleeps for half of `time` and goes on.
     async fn await_retry_after(&self, is_of_holder: bool, time: Duration) -> Result<Duration> {
         let asked = self.throttle.pause();
         if asked > time / 2 && !is_of_holder {
@@ -247,6 +261,7 @@ impl Kubernetes {
         Ok(pause)
     }
 
+    /// Starts a request, with the content type and the bearer token.
     async fn request(
         &self,
         http: &Client,
@@ -268,8 +283,8 @@ impl Kubernetes {
         })
     }
 
-    /// One request refreshes an old token. If that fails or takes long, the old one is used: only a
-    /// 401 says that it has expired.
+    /// Returns the bearer token, and refreshes it if it is old. If the refresh fails or is slow,
+    /// the old token is used: only a 401 proves that it has expired.
     async fn token(&self, time: Duration) -> Result<Option<String>> {
         let now = Time::now();
         let old = self.token.lock().clone();
@@ -278,6 +293,7 @@ impl Kubernetes {
                 return Ok(Some(token));
             }
             Some((token, _)) => {
+                // Reset the age first, so that concurrent requests don't refresh the token, too.
                 *self.token.lock() = Some((token.clone(), now));
                 match timeout(time / 2, self.read_token()).await {
                     Ok(Ok(Some(new))) => Some(new),
@@ -290,7 +306,7 @@ impl Kubernetes {
         Ok(new)
     }
 
-    /// The token of the callback, or else of the file.
+    /// Reads the token from the `credentials` callback, or else from the token file.
     async fn read_token(&self) -> Result<Option<String>> {
         let unreadable = |error| {
             StoreError::permanent(format!(
@@ -316,6 +332,8 @@ impl Kubernetes {
     }
 }
 
+/// Converts an error status to a `StoreError`, with a fix where one is known. After a 5xx, the
+/// request may have been applied.
 fn explain(name: &Target, status: StatusCode, message: &str) -> StoreError {
     let text = format!("{name} answered {status}: {message}");
     let with_fix = |fix| StoreError::permanent(format!("{text}; {fix}"));

@@ -1,4 +1,4 @@
-//! Sends requests over HTTP/2, or over HTTP/1.1 to a proxy that has nothing else.
+//! The HTTP client for the API server: HTTP/2, or HTTP/1.1 for a proxy that offers nothing else.
 
 use std::future::pending;
 use std::sync::Arc;
@@ -24,28 +24,32 @@ use crate::stores::net::link::Task;
 use crate::stores::net::target::Target;
 use crate::sync::Mutex;
 
-/// How many connections of HTTP/1.1 may be idle, and how many may have a watch. Further waiters
+/// The limit on idle HTTP/1.1 connections, and separately on those with a watch. Further waiters
 /// poll.
 const MAX_CONNECTIONS: usize = 32;
 
+/// The handle of one HTTP/1.1 connection.
 type Sender = SendRequest<Full<Bytes>>;
 
+/// A client of one API server, in the protocol that the server has chosen.
 pub(super) enum Client {
     Http2(Http2),
     Http1(Http1),
 }
 
-/// Each request has a connection to itself, and all lead to the same address.
+/// A pool of HTTP/1.1 connections to one address. Each request has a connection to itself.
 pub(super) struct Http1 {
     target: Arc<Target>,
     peer: Peer,
     idle: Mutex<Vec<Sender>>,
+    /// Counts the open watches.
     watches: Gauge,
-    /// That of the store's thread, which drives all connections.
+    /// The runtime of the store's thread, which drives all connections.
     runtime: Handle,
 }
 
 impl Client {
+    /// Starts the protocol that ALPN has chosen. Without TLS, that is HTTP/1.1.
     pub(super) async fn open(stream: Stream, target: &Arc<Target>) -> Result<(Client, Driver)> {
         if stream.is_http2 {
             let (http, driver) = Http2::open(stream).await?;
@@ -60,6 +64,7 @@ impl Client {
             watches: Gauge::default(),
             runtime: Handle::current(),
         };
+        // The pool outlives each of its connections, so its driver never ends by itself.
         Ok((Client::Http1(http), tokio::spawn(pending())))
     }
 
@@ -74,6 +79,7 @@ impl Client {
         }
     }
 
+    /// Sends a request, and reads the whole reply.
     pub(super) async fn call(&self, request: Builder, body: Bytes) -> Result<Response, Broken> {
         let http = match self {
             Client::Http2(http) => return http.call(request, body).await,
@@ -94,8 +100,9 @@ impl Client {
         Ok(Response::from_parts(head, body))
     }
 
-    /// Calls `on_event` when the watch has begun, and for each chunk. Returns the head of the
-    /// answer when that ends.
+    /// Runs a watch. Calls `on_event` when the watch has begun, and for each chunk of its body.
+    /// Returns the status and headers when the reply ends, or `None` if the connection has broken
+    /// or has too many watches.
     pub(super) async fn watch(
         &self,
         request: Builder,
@@ -133,6 +140,8 @@ impl Client {
 }
 
 impl Http1 {
+    /// Sends a request on an idle or new connection. Returns the connection with the reply, so that
+    /// the caller can reuse it after reading the body.
     async fn send(
         &self,
         request: Builder,
@@ -154,11 +163,14 @@ impl Http1 {
         sender.ready().await.map_err(unprocessed)?;
         match sender.try_send_request(request).await {
             Ok(response) => Ok((response, sender)),
+            // hyper returns the request if it hasn't been written.
             Err(error) if error.message().is_some() => Err(unprocessed(error.into_error())),
             Err(error) => Err(broken(error.into_error())),
         }
     }
 
+    /// Opens another connection. That happens on the store's thread, so that the connection doesn't
+    /// depend on the caller's runtime.
     async fn connect(&self) -> Result<Sender, Broken> {
         let target = self.target.clone();
         let peer = self.peer.clone();
@@ -173,7 +185,7 @@ impl Http1 {
     }
 }
 
-/// The connection ends when its sender is dropped.
+/// Starts HTTP/1.1 on a stream. The connection ends when the returned sender is dropped.
 async fn sender(Stream { socket, peer, .. }: Stream) -> Result<Sender> {
     let failed =
         |error| StoreError::transient(format!("{} could not be connected to ({error})", peer.name));

@@ -1,4 +1,7 @@
-//! A Lease as a node, and a node as a Lease.
+//! Converts between Leases and nodes: the JSON bodies of our writes, and the view of a Lease.
+//!
+//! The `spec` has the fields that client-go's leader election reads, so both exclude each other.
+//! distlock's own data is in annotations: the key, the entry, and a result with its expiry.
 
 use std::fmt::Write;
 use std::hash::{DefaultHasher, Hash, Hasher};
@@ -12,16 +15,18 @@ use crate::store::{Save, StoreError};
 use crate::stores::Result;
 use crate::stores::coordination::{Container, Entry, EntryState, Node, View};
 
-/// Marks the Leases that distlock has created. It deletes no others.
+/// The label that marks the Leases that distlock has created. distlock deletes no others.
 pub(super) const LABEL: &str = "app.kubernetes.io/managed-by";
 
-/// The server's times have whole seconds, and the clocks of several servers may differ.
+/// The time that is subtracted from a Lease's age. The server's times have whole seconds, and the
+/// clocks of several servers may differ.
 const CLOCK_MARGIN: Duration = Duration::from_secs(5);
 
-/// For a holder that states no duration. client-go takes such a Lease at once.
+/// The ttl of a foreign holder that states no duration. client-go would take such a Lease at once.
 const UNSTATED_DURATION: Duration = Duration::from_secs(10);
 
-/// A key that Kubernetes accepts is the Lease's name, so that other clients find it.
+/// Returns the name of a key's Lease. A valid name is used as it is, so that other clients find the
+/// Lease. Other keys, and those that begin with `distlock-`, are hashed.
 pub(super) fn name(key: &str) -> String {
     if is_name(key) && !key.starts_with("distlock-") {
         return key.to_owned();
@@ -33,7 +38,7 @@ pub(super) fn name(key: &str) -> String {
     name
 }
 
-/// Whether a text is a DNS subdomain by RFC 1123.
+/// Returns `true` if `text` is a DNS subdomain by RFC 1123.
 pub(super) fn is_name(text: &str) -> bool {
     let is_label = |label: &str| {
         !label.is_empty()
@@ -46,7 +51,7 @@ pub(super) fn is_name(text: &str) -> bool {
     text.len() <= 253 && text.split('.').all(is_label)
 }
 
-/// A new Lease for a holder.
+/// Returns a new Lease that `entry` holds.
 pub(super) fn created(key: &str, entry: &Entry) -> Value {
     let metadata = json!({
         "name": name(key), "labels": { LABEL: "distlock" }, "annotations": annotations(key, entry)
@@ -54,20 +59,21 @@ pub(super) fn created(key: &str, entry: &Entry) -> Value {
     json!({ "metadata": metadata, "spec": spec(entry, Some(0)) })
 }
 
-/// A patch for one `version` of a Lease. A new holder sets the number of `transitions`.
+/// Returns a patch that makes `entry` the holder, if the Lease is still at `version`. A new holder
+/// passes `transitions`, and a renewal passes `None`.
 pub(super) fn held(key: &str, entry: &Entry, version: &str, transitions: Option<u64>) -> Value {
     let metadata = json!({ "resourceVersion": version, "annotations": annotations(key, entry) });
     json!({ "metadata": metadata, "spec": spec(entry, transitions) })
 }
 
-/// A patch that frees a Lease as client-go does. The key stays, so that a list can name a saved
-/// result.
+/// Returns a patch that frees a Lease as client-go does. The annotation with the key stays, so that
+/// a list can name a saved result.
 pub(super) fn freed(version: &str) -> Value {
     let metadata = json!({ "resourceVersion": version, "annotations": { "distlock/entry": null } });
     json!({ "metadata": metadata, "spec": { "holderIdentity": "", "leaseDurationSeconds": 1 } })
 }
 
-/// Adds a result to a patch. The Lease then stays until that has expired.
+/// Adds a result to a patch. The Lease then stays until the result has expired.
 pub(super) fn saving(mut patch: Value, save: Option<Save<'_>>) -> Value {
     if let Some(save) = save
         && let Some(Value::Object(annotations)) = patch.pointer_mut("/metadata/annotations")
@@ -79,12 +85,13 @@ pub(super) fn saving(mut patch: Value, save: Option<Save<'_>>) -> Value {
     patch
 }
 
-/// The options of a deletion.
+/// Returns the options for a deletion that applies only at `version`.
 pub(super) fn unchanged(version: &str) -> Value {
     json!({ "preconditions": { "resourceVersion": version } })
 }
 
-/// The time of expiry stays, so that the cleaning deletes the Lease.
+/// Returns a patch that removes the result. Its expiry stays, so that the cleanup still deletes the
+/// Lease.
 pub(super) fn without_result(version: &str) -> Value {
     let annotations = json!({ "distlock/result": null });
     json!({ "metadata": { "resourceVersion": version, "annotations": annotations } })
@@ -96,7 +103,7 @@ fn annotations(key: &str, entry: &Entry) -> Value {
 
 fn spec(entry: &Entry, transitions: Option<u64>) -> Value {
     let now = humantime::format_rfc3339_micros(SystemTime::now()).to_string();
-    // client-go compares the times to the second, and can miss a renewal.
+    // Add a second, because client-go compares times to the second, and can miss a renewal.
     let seconds = entry.ttl.as_millis().div_ceil(1_000) + 1;
     let mut spec = json!({
         "holderIdentity": identity(entry), "leaseDurationSeconds": seconds, "renewTime": now
@@ -105,7 +112,7 @@ fn spec(entry: &Entry, transitions: Option<u64>) -> Value {
         && let Value::Object(spec) = &mut spec
     {
         spec.insert("acquireTime".to_owned(), now.into());
-        // The field has 32 bits, with a sign.
+        // The field is a signed 32-bit number.
         spec.insert(
             "leaseTransitions".to_owned(),
             (transitions % (1 << 31)).into(),
@@ -114,13 +121,14 @@ fn spec(entry: &Entry, transitions: Option<u64>) -> Value {
     spec
 }
 
+/// Returns the `holderIdentity` of an entry.
 fn identity(entry: &Entry) -> String {
     format!("{}_{}", entry.owner, entry.stored_token())
 }
 
-/// Reads a Lease.
 impl Found {
-    /// Kubernetes doesn't promise that this is a number of 64 bits.
+    /// Returns the `resourceVersion`. It stays text, because Kubernetes doesn't promise a 64-bit
+    /// number.
     pub(super) fn version(&self) -> Result<String> {
         match self.text("/metadata/resourceVersion") {
             None | Some("") => Err(StoreError::unanswered(
@@ -130,6 +138,7 @@ impl Found {
         }
     }
 
+    /// Converts the Lease to a view, without its result. A free Lease has no node.
     pub(super) fn view(&self) -> Result<View> {
         let text = |path| self.text(path).unwrap_or_default();
         let number = |path| self.object.pointer(path).and_then(Value::as_u64);
@@ -146,9 +155,11 @@ impl Found {
                 ..View::default()
             });
         }
-        // Another client that takes the Lease over leaves our annotation.
+        // Another client that takes the Lease over leaves our annotation in place. So the
+        // annotation counts only if it matches the holder.
         let ours = Entry::decode(self.annotation("entry").unwrap_or_default().as_bytes())
             .filter(|entry| identity(entry) == holder);
+        // A foreign holder states a duration, so its node can expire. It isn't `Foreign`.
         let entry = ours.unwrap_or_else(|| {
             let ttl =
                 number("/spec/leaseDurationSeconds").map_or(UNSTATED_DURATION, Duration::from_secs);
@@ -162,7 +173,8 @@ impl Found {
         });
         let mut uid = DefaultHasher::new();
         text("/metadata/uid").hash(&mut uid);
-        // A Lease with a finalizer survives its deletion, and would keep its holder.
+        // Free these Leases by a patch. With a finalizer, a deleted Lease would stay with its
+        // holder. With a result, a deletion would lose the result.
         let has_to_stay =
             self.object.pointer("/metadata/finalizers/0").is_some() || self.result().is_some();
         let node = Node {
@@ -185,11 +197,12 @@ impl Found {
         })
     }
 
+    /// Returns when the Lease's result expires.
     pub(super) fn expires(&self) -> Option<SystemTime> {
         humantime::parse_rfc3339(self.annotation("expires")?).ok()
     }
 
-    /// A result has expired once both our clock and the server's say so.
+    /// Returns the saved result, unless it has expired by both our clock and the server's.
     pub(super) fn result(&self) -> Option<&str> {
         let has_expired = self
             .expires()
@@ -198,7 +211,7 @@ impl Found {
         self.annotation("result").filter(|_| !has_expired)
     }
 
-    /// Returns `None` if no key has this Lease.
+    /// Returns the key that maps to this Lease's name, or `None` if there is none.
     pub(super) fn key(&self) -> Option<&str> {
         let own = self.text("/metadata/name")?;
         [self.annotation("key"), Some(own)]
@@ -207,10 +220,13 @@ impl Found {
             .find(|key| name(key) == own)
     }
 
-    /// Nothing expires in Kubernetes, and a new process has observed nothing. So it needs clocks,
-    /// and trusts none alone. It counts from the later of two times: the server's note of the last
-    /// write, which servers before 1.25 don't update, and the holder's `renewTime`. `now` is the
-    /// earlier of our time and that of the answer, which a proxy may have replaced.
+    /// Returns a lower bound on the time since the Lease was last written.
+    ///
+    /// Kubernetes lets nothing expire, and a new process has observed no renewals. So this has to
+    /// use wall clocks, but trusts none alone. The start is the later of two times: the server's
+    /// record of the last write, which servers before 1.25 don't update, and the holder's
+    /// `renewTime`. The end is the earlier of our time and the reply's `Date`, which a proxy may
+    /// have replaced.
     fn age(&self) -> Option<Duration> {
         let now = self.date?.min(SystemTime::now());
         let writes = self
@@ -231,6 +247,7 @@ impl Found {
     }
 }
 
+/// Parses an RFC 3339 time into milliseconds since 1970.
 fn millis(time: &str) -> Option<u64> {
     humantime::parse_rfc3339(time)
         .ok()?

@@ -1,5 +1,5 @@
-//! Checks the Role at the start. A missing right would otherwise show only at the first renewal or
-//! release.
+//! Checks our RBAC rights before a lock is acquired. A missing right would otherwise show only at
+//! the first renewal or release.
 
 use http::Method;
 use serde_json::{Value, json};
@@ -10,11 +10,13 @@ use crate::stores::Result;
 
 const REVIEWS: &str = "/apis/authorization.k8s.io/v1/selfsubjectrulesreviews";
 
+/// The verbs that a holder needs on its Lease. `ping` checks `create`.
 const VERBS: [&str; 3] = ["get", "patch", "delete"];
 
 impl Kubernetes {
-    /// A Role may be limited to the Leases of its keys. Without a `name`, a right to any Lease
-    /// counts.
+    /// Fetches our rules from the server, and fails if they lack a verb for the Lease `name`.
+    /// Without a name, a right to any Lease counts, because a Role may be limited to the Leases of
+    /// its keys.
     pub(super) async fn read_rights(&self, name: Option<&str>) -> Result<()> {
         let review = json!({ "spec": { "namespace": self.cluster.namespace } });
         let found = self
@@ -23,7 +25,8 @@ impl Kubernetes {
                 Call::with_body(Method::POST, &review, self.cluster.target.connect_timeout),
             )
             .await;
-        // A cluster may forbid the question, or have an authorizer that lists no rules.
+        // A cluster may forbid the review, or have an authorizer that lists no rules. Then the
+        // rules are unknown, and nothing is refused.
         *self.rules.lock() = found.ok().flatten().and_then(|found| {
             let status = found.object.get("status")?;
             if status.get("incomplete")? != false {
@@ -41,8 +44,10 @@ impl Kubernetes {
         )))
     }
 
-    /// No Role can limit `create` by name, so we could create a Lease that we can't release. The
-    /// Role may have changed since it was read.
+    /// Fails if we couldn't renew or release the Lease `name`. No Role can limit `create` by name,
+    /// so creating the Lease would succeed.
+    ///
+    /// Before it fails, this fetches the rules again, because the Role may have changed.
     pub(super) async fn check_rights(&self, name: &str) -> Result<()> {
         if self.missing_right(Some(name)).is_some() {
             Box::pin(self.read_rights(Some(name))).await
@@ -51,6 +56,7 @@ impl Kubernetes {
         }
     }
 
+    /// Returns the first verb that the cached rules don't grant. `None` also if they are unknown.
     fn missing_right(&self, name: Option<&str>) -> Option<&'static str> {
         let covers = |rule: &Value| {
             let names = rule
@@ -69,6 +75,7 @@ impl Kubernetes {
     }
 }
 
+/// Returns `true` if a rule grants `verb` on Leases, whatever their names.
 fn grants(rule: &Value, verb: &str) -> bool {
     [
         ("apiGroups", "coordination.k8s.io"),

@@ -1,4 +1,8 @@
-//! Nodes as requests for Leases.
+//! Implements [`Service`] with requests for Leases.
+//!
+//! The compare-and-swap is a merge patch or a deletion that names the Lease's `resourceVersion`. A
+//! release deletes the Lease if distlock owns it and it has no result. Otherwise the release only
+//! clears the holder.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -20,23 +24,27 @@ use crate::stores::coordination::{
     bare_lock,
 };
 
-/// The Lease that has the base of the fencing tokens. No key has this name.
+/// The name of the Lease with the base of the fencing tokens. No key maps to this name.
 const TOKENS: &str = "distlock-tokens";
 
+/// The interval at which expired Leases are deleted.
 const MAINTENANCE: Duration = Duration::from_secs(600);
 
+/// The interval at which a waiter without a watch reads the Lease. It is that of client-go.
 const POLL: Duration = Duration::from_secs(2);
 
-/// After this many reads, a caller whose Role has no `watch` asks for one again.
+/// The number of polls after a forbidden watch, before the waiter tries to watch again.
 const POLLS_WITHOUT_RIGHT: u32 = 300;
 
 impl Kubernetes {
+    /// Creates a Lease. Returns `None` if it exists already.
     async fn create(&self, lease: &Value, time: Duration) -> Result<Option<View>> {
         self.view("", Call::with_body(Method::POST, lease, time))
             .await
     }
 
-    /// A patch never creates a Lease. A PUT would bring a deleted one back.
+    /// Patches a Lease. Returns `None` if it has changed or is gone. A PUT won't do, because it
+    /// would create a deleted Lease again.
     async fn patch(&self, name: &str, patch: &Value, time: Duration) -> Result<Option<View>> {
         self.view(
             &format!("/{name}"),
@@ -45,6 +53,7 @@ impl Kubernetes {
         .await
     }
 
+    /// Sends a request that returns a Lease, and converts the Lease to a view.
     async fn view(&self, rest: &str, call: Call) -> Result<Option<View>> {
         self.call(rest, call)
             .await?
@@ -52,6 +61,7 @@ impl Kubernetes {
             .transpose()
     }
 
+    /// Returns the lock's key with the store's prefix.
     fn key(&self, lock: &Lock<'_>) -> String {
         format!("{}{}", self.cluster.prefix, lock.key)
     }
@@ -64,8 +74,7 @@ impl Kubernetes {
         .await
     }
 
-    /// Deletes the Leases that crashed holders have left, and the free ones whose results have
-    /// expired.
+    /// Deletes the Leases that crashed holders have left, and free Leases whose result has expired.
     async fn delete_expired(&self, time: Duration) -> Result<()> {
         let lock = bare_lock("", "", time);
         let mut next = Some(String::new());
@@ -97,6 +106,7 @@ impl Kubernetes {
         Ok(())
     }
 
+    /// Lists one page of the Leases that match a label selector. `selector` is percent-encoded.
     async fn page(&self, selector: &str, cursor: &str, time: Duration) -> Result<Page<Found>> {
         let query = format!(
             "?limit=500&labelSelector={selector}&continue={}",
@@ -130,8 +140,8 @@ impl Service for Kubernetes {
     const HAS_QUEUE: bool = false;
     const MAX_IN_FLIGHT: usize = 32;
     const HAS_COUNTER: bool = true;
-    /// Each request for a Lease carries its result, so a long one would delay the renewals of other
-    /// locks.
+    /// Results must be short. Each reply with a Lease contains its result, so a long one would
+    /// delay the renewals of other locks.
     const MAX_RESULT_BYTES: usize = SHORT_RESULT;
 
     fn check(&self, lock: &Lock<'_>) -> Result<(), Unsupported> {
@@ -152,7 +162,8 @@ impl Service for Kubernetes {
         self.read_rights(None).await
     }
 
-    /// A dry run checks the namespace, the right to create and the server's own store.
+    /// Creates a Lease as a dry run. That checks the namespace, the right to create, and the API
+    /// server's own store.
     async fn ping(&self, lock: &Lock<'_>) -> Result<()> {
         let lease = json!({ "metadata": { "name": "distlock-ping" } });
         self.call(
@@ -177,7 +188,8 @@ impl Service for Kubernetes {
         })
     }
 
-    /// A caller that was refused before only reads, because the Lease is probably still held.
+    /// Creates the Lease, or else reads it. A caller that has asked before only reads, because the
+    /// Lease is probably still held.
     async fn create_first(&self, lock: &Lock<'_>, entry: &Entry) -> Result<First> {
         self.check_rights(&lease::name(&self.key(lock))).await?;
         if !lock.asked_before
@@ -194,6 +206,7 @@ impl Service for Kubernetes {
             .map_err(StoreError::nothing_done)
     }
 
+    /// Takes over the free Lease in `seen`, or creates the Lease if there was none.
     async fn append(&self, lock: &Lock<'_>, entry: &Entry, seen: &View) -> Result<(bool, View)> {
         let key = self.key(lock);
         let written = match &seen.container {
@@ -325,7 +338,7 @@ impl Service for Kubernetes {
         vec![version, self.cluster.target.transport()]
     }
 
-    /// Without a watch, the caller reads at the interval of client-go.
+    /// Watches the Lease. If the Role forbids that, this wakes the waiter at each [`POLL`] instead.
     async fn watch(&self, lock: &Lock<'_>, wakeup: &Arc<Notify>) {
         let begin = Time::now();
         let status = self
@@ -337,10 +350,11 @@ impl Service for Kubernetes {
                 wakeup.notify_one();
             }
         }
+        // Keep a watch that fails at once from causing a tight loop of requests.
         sleep(POLL.saturating_sub(begin.age())).await;
     }
 
-    /// The server may go on with a request whose stream was reset.
+    /// Always `false`. The server may still apply a request whose stream was reset.
     fn is_settled(&self, _: Time) -> bool {
         false
     }
@@ -355,6 +369,8 @@ impl Service for Kubernetes {
     }
 }
 
+/// Returns a request that changes `node`. It has a holder's priority unless the node belongs to
+/// another caller.
 fn change(method: Method, body: &Value, lock: &Lock<'_>, node: &Node) -> Call {
     Call::with_body(method, body, lock.timeout).of_holder(node.entry.token == lock.token)
 }

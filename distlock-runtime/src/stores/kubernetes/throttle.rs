@@ -1,4 +1,4 @@
-//! Keeps to the `Retry-After` of a server that is overloaded.
+//! Tracks the `Retry-After` of an overloaded server.
 
 use std::time::{Duration, SystemTime};
 
@@ -7,20 +7,23 @@ use http::{HeaderMap, StatusCode};
 use crate::clock::Time;
 use crate::sync::Mutex;
 
+/// The shortest pause. It also applies if the header is missing or invalid.
 const MIN_PAUSE: Duration = Duration::from_secs(1);
 
-/// A wrong header must not stop all locks for longer.
+/// The longest pause, before jitter. A wrong header must not stop all locks for longer.
 const MAX_PAUSE: Duration = Duration::from_secs(60);
 
-/// Until when all requests pause.
+/// The time until which the server has asked for a pause.
 #[derive(Default)]
 pub(super) struct Throttle(Mutex<Time>);
 
 impl Throttle {
+    /// Returns the remaining pause, or zero.
     pub(super) fn pause(&self) -> Duration {
         self.0.lock().remaining()
     }
 
+    /// Extends the pause if a reply is a 429, or a 503 with `Retry-After`.
     pub(super) fn record(&self, status: StatusCode, headers: &HeaderMap) {
         let header = headers
             .get("retry-after")
@@ -37,6 +40,7 @@ impl Throttle {
     }
 }
 
+/// Parses the header, which has a number of seconds or an HTTP date.
 fn retry_after(header: &str, now: SystemTime) -> Duration {
     let date = || {
         httpdate::parse_http_date(header)

@@ -7,9 +7,10 @@ use std::path::{Path, PathBuf};
 use crate::error::{LockError, invalid};
 use crate::text::OneLine;
 
-/// A system's whole bundle has a tenth of this.
+/// The limit on a PEM file. A system's whole bundle of authorities has a tenth of this.
 const MAX_FILE_BYTES: u64 = 4 << 20;
 
+/// The certificates that a store is configured with.
 #[derive(Clone, Default, PartialEq, Eq)]
 pub(crate) struct Certificates {
     /// The authorities to trust, instead of those that the system trusts.
@@ -18,14 +19,16 @@ pub(crate) struct Certificates {
     pub(crate) client: Option<(Pem, Pem)>,
 }
 
+/// A PEM text, given directly or as a file.
 #[derive(Clone, PartialEq, Eq)]
 pub(crate) struct Pem {
+    /// The option that errors name.
     option: &'static str,
     /// The parameter or the variable that names the file, and its path.
     file: Option<(&'static str, PathBuf)>,
-    /// A pipe can be read only once.
+    /// Whether the file is no regular file. A pipe can be read only once.
     is_pipe: bool,
-    /// Of a file, what was read last.
+    /// The content. For a file, this is what was read last.
     pub(crate) text: Vec<u8>,
 }
 
@@ -48,6 +51,7 @@ impl Pem {
         }
     }
 
+    /// Reads the file again, if there is one, and removes byte order marks.
     fn read(&mut self) -> Result<(), LockError> {
         if !self.is_pipe
             && let Some((name, path)) = &self.file
@@ -77,7 +81,8 @@ impl Pem {
         Ok(())
     }
 
-    /// A path may be a pasted key, or a part of a password. Then it isn't shown.
+    /// Formats a path for an error. Returns an empty string if the path doesn't exist and may be a
+    /// pasted key, or a part of a password.
     fn shown(path: &Path) -> String {
         let text = path.to_string_lossy();
         // The shortest key has 64 characters of base64, which has no dot.
@@ -90,7 +95,7 @@ impl Pem {
         }
     }
 
-    /// The error quotes nothing of the text.
+    /// Returns an error that names the option and the file, and quotes nothing of the content.
     pub(crate) fn wrong(&self, reason: &str) -> LockError {
         let Some((name, path)) = &self.file else {
             return invalid(self.option, reason);
@@ -114,17 +119,18 @@ impl Certificates {
             .or(self.client.as_ref().map(|(certificate, _)| certificate))
     }
 
-    /// The option of the builder that was used, if any.
+    /// Returns the option by which a certificate was set, if one was.
     pub(crate) fn option(&self) -> Option<&'static str> {
         self.first().map(|pem| pem.option)
     }
 
-    /// Refuses certificates where they would be ignored, because whoever sets one relies on it.
+    /// Fails with `reason` if any certificate is set. Whoever sets a certificate relies on it, so
+    /// it must not be ignored.
     pub(crate) fn none_for(&self, reason: &str) -> Result<(), LockError> {
         self.first().map_or(Ok(()), |pem| Err(pem.wrong(reason)))
     }
 
-    /// Reads the files, and checks all texts.
+    /// Returns a copy with the current content of all files, and validates each text.
     pub(crate) fn read(&self) -> Result<Certificates, LockError> {
         let mut read = self.clone();
         if let Some(roots) = &mut read.roots {
@@ -140,7 +146,8 @@ impl Certificates {
     }
 }
 
-/// Explains an error of rustls about a certificate that OpenSSL accepts.
+/// Returns a fix to append to an error of rustls, for certificates that OpenSSL accepts and rustls
+/// doesn't. Empty for other errors.
 pub(crate) fn hint(error: &str) -> &'static str {
     if error.contains("UnsupportedCertVersion") {
         "; the certificate is X.509 version 1: issue one of version 3, with a `subjectAltName`"

@@ -1,4 +1,4 @@
-//! Logins that change while the process runs.
+//! Credentials that rotate while the process runs, through a callback of the application.
 
 use std::error::Error;
 use std::fmt;
@@ -9,6 +9,7 @@ use tokio::time::timeout;
 
 use crate::store::{Boxed, StoreError};
 
+/// How long a slow callback may go on beyond the connect timeout.
 const OVERTIME: Duration = Duration::from_secs(30);
 
 /// A login, as the callback of
@@ -36,7 +37,7 @@ impl Credentials {
         }
     }
 
-    /// Returns the user, for a store. `None` means that of the URL.
+    /// Returns the user, for a store. `None` means the user of the URL.
     pub fn user(&self) -> Option<&str> {
         self.user.as_deref()
     }
@@ -58,12 +59,13 @@ impl fmt::Debug for Credentials {
 type Callback =
     dyn Fn() -> Boxed<'static, Result<Credentials, Box<dyn Error + Send + Sync>>> + Send + Sync;
 
-/// The application's callback, if it has one.
+/// The application's `credentials` callback, if it has set one.
 #[derive(Clone, Default)]
 pub(crate) struct CredentialsProvider(pub(crate) Option<Arc<Callback>>);
 
 impl CredentialsProvider {
-    /// Asks the callback. Its failures are transient, since it mostly asks another service.
+    /// Calls the callback. Returns `None` if there is none. Its failures are transient, since a
+    /// callback usually asks another service.
     pub(crate) async fn fetch(
         &self,
         connect_timeout: Duration,
@@ -71,12 +73,12 @@ impl CredentialsProvider {
         let Some(callback) = self.0.clone() else {
             return Ok(None);
         };
-        // A task contains a panic. It also lets a slow callback finish, and fill its cache for the
-        // next connect.
+        // A separate task catches a panic. It also lets a slow callback finish, and fill its cache
+        // for the next connect.
         let task = tokio::spawn(timeout(connect_timeout + OVERTIME, async move {
             callback().await
         }));
-        // This ends before the caller's own timeout, whose error wouldn't name the callback.
+        // Time out before the caller does, whose error wouldn't name the callback.
         let problem = match timeout(connect_timeout * 3 / 4, task).await {
             Ok(Ok(Ok(Ok(credentials)))) => return Ok(Some(credentials)),
             Ok(Ok(Ok(Err(error)))) => format!("failed: {error}"),

@@ -1,4 +1,8 @@
-//! Finds the server that answers, among several hosts and among the addresses of each.
+//! Connects to the first server that replies, among several hosts and among the addresses of each.
+//!
+//! Attempts are staggered as in Happy Eyeballs (RFC 8305): the next one starts when an earlier one
+//! has failed, or after a short head start. So a silent server costs the head start, and not a
+//! whole timeout.
 
 use std::future::poll_fn;
 use std::io;
@@ -15,15 +19,16 @@ use tokio::time::{Instant, sleep, timeout};
 
 use crate::store::StoreError;
 
-/// After this time at the latest, the next server is tried beside a silent one.
+/// The longest time that an attempt runs before the next one starts beside it.
 const HEAD_START: Duration = Duration::from_millis(250);
 
-/// TLS and a login take fewer round trips than this.
+/// The limit on the round trips of a handshake. TLS and a login take fewer.
 pub(crate) const MAX_ROUND_TRIPS: u32 = 8;
 
+/// The error of an attempt to connect.
 pub(crate) trait DialError {
-    /// Whether the server has answered with something that somebody has to fix, such as a wrong
-    /// password.
+    /// Returns `true` if the server has replied with an error that somebody has to fix, such as a
+    /// wrong password.
     fn is_permanent(&self) -> bool;
 }
 
@@ -33,12 +38,14 @@ impl DialError for StoreError {
     }
 }
 
-/// Connects to the first address of `host` that passes `greet`. That must need an answer, since a
-/// frozen server still accepts connections.
+/// Connects to the first address of `host` for which `greet` succeeds. `greet` must wait for a
+/// reply, since a frozen server still accepts connections. `failed` converts I/O errors.
+///
+/// `time` is the caller's timeout. It only shortens the head start: the caller has to enforce it.
 ///
 /// # Errors
 ///
-/// At least one. The caller enforces its time limit, `time`.
+/// Returns the errors of the failed attempts, at least one.
 pub(crate) async fn dial<C, E: DialError, F: Future<Output = Result<C, E>>>(
     host: impl ToSocketAddrs,
     time: Duration,
@@ -52,6 +59,7 @@ pub(crate) async fn dial<C, E: DialError, F: Future<Output = Result<C, E>>>(
     first_of(addresses, time, E::is_permanent, attempt).await
 }
 
+/// Resolves a host to at least one address.
 pub(crate) async fn resolve(host: impl ToSocketAddrs) -> io::Result<Vec<SocketAddr>> {
     let addresses: Vec<_> = lookup_host(host).await?.collect();
     if addresses.is_empty() {
@@ -61,7 +69,7 @@ pub(crate) async fn resolve(host: impl ToSocketAddrs) -> io::Result<Vec<SocketAd
     }
 }
 
-/// The connection sends without delay, and notices a dead server within a minute.
+/// Opens a TCP connection with `TCP_NODELAY` and [`keepalive`].
 pub(crate) async fn connect(address: SocketAddr) -> io::Result<TcpStream> {
     let stream = TcpStream::connect(address).await?;
     let _ = stream.set_nodelay(true);
@@ -69,17 +77,18 @@ pub(crate) async fn connect(address: SocketAddr) -> io::Result<TcpStream> {
     Ok(stream)
 }
 
+/// Returns TCP keepalive settings that detect a dead server within about a minute.
 pub(crate) fn keepalive() -> TcpKeepalive {
     TcpKeepalive::new()
         .with_time(Duration::from_secs(15))
         .with_interval(Duration::from_secs(5))
 }
 
-/// Tries the candidates in turn. The next one begins when one has failed, or has had its head
-/// start. The first success counts.
+/// Runs `attempt` for the candidates in order, and returns the first success. The next attempt
+/// starts when one has failed, or after the head start.
 ///
-/// After an error that `is_final`, a silent candidate gets only its head start. Otherwise a timeout
-/// would hide that error.
+/// After an error that `is_final`, the last attempts also get only the head start. Otherwise a
+/// silent candidate would run into the caller's timeout, which would hide that error.
 pub(crate) async fn first_of<I, C, E, F: Future<Output = Result<C, E>>>(
     candidates: Vec<I>,
     time: Duration,
@@ -109,9 +118,10 @@ pub(crate) async fn first_of<I, C, E, F: Future<Output = Result<C, E>>>(
 }
 
 /// Awaits a handshake of several round trips. Returns `None` once the server has been silent for
-/// `time`. So a dead server costs `time`, and a slow one can still be connected to.
+/// `time`, or after [`MAX_ROUND_TRIPS`] times that. So a dead server costs `time`, and a slow one
+/// can still be connected to.
 ///
-/// Each wake-up counts as an answer, so nothing else may share the waker.
+/// Each poll counts as a sign of life from the server, so nothing else may share the waker.
 pub(crate) async fn handshake<F: Future>(time: Duration, steps: F) -> Option<F::Output> {
     let end = Instant::now() + time * MAX_ROUND_TRIPS;
     let mut steps = pin!(steps);

@@ -1,4 +1,4 @@
-//! HTTP/2, for etcd's gRPC and for the Kubernetes API.
+//! The HTTP/2 client under etcd's gRPC and the Kubernetes API, and how both connect to a server.
 
 use std::fmt::Display;
 use std::io;
@@ -27,35 +27,39 @@ use crate::gauge::{Counted, Gauge};
 use crate::store::StoreError;
 use crate::stores::Result;
 
-/// How many bytes of one answer may be in flight.
+/// The flow control window of a stream: how many bytes of one reply may be in flight.
 pub(crate) const STREAM_WINDOW: u32 = 256 << 10;
 
-/// No answer that distlock asks for is nearly as long.
+/// The limit on the body of a reply. No reply that distlock asks for is nearly as long.
 pub(crate) const MAX_BODY_BYTES: usize = 256 << 20;
 
-/// The error of `http` would quote the header.
+/// The message for a request that can't be built. It replaces the error of `http`, which would
+/// quote the header with the token.
 pub(crate) const BAD_TOKEN: &str = "the token has characters that HTTP doesn't allow";
 
 pub(crate) const USER_AGENT: &str = concat!("distlock/", env!("CARGO_PKG_VERSION"));
 
+/// One HTTP/2 connection. Dropping it ends the connection.
 pub(crate) struct Http2 {
     sender: SendRequest<Bytes>,
+    /// The scheme, host and port, which come before each path.
     origin: String,
+    /// Counts the open watches.
     watches: Gauge,
     _task: Task,
 }
 
-/// Ends with the connection.
+/// The task that does a connection's I/O. It ends with the connection.
 pub(crate) type Driver = JoinHandle<()>;
 
-/// A whole answer. Its headers include the trailers.
+/// A complete reply. Its headers include the trailers.
 pub(crate) type Response = http::Response<Vec<u8>>;
 
-/// Why a request has no answer.
+/// A transport failure that has left a request without a reply.
 pub(crate) struct Broken {
     pub(crate) why: String,
-    /// Whether the server hasn't looked at the request, so that it can be sent again. It has
-    /// crossed a GOAWAY, or its stream was refused.
+    /// Whether the server is known not to have processed the request, so that a retry is safe. For
+    /// example, the request has crossed a graceful GOAWAY, or its stream was refused.
     pub(crate) is_unprocessed: bool,
 }
 
@@ -65,11 +69,12 @@ impl Broken {
     }
 }
 
+/// A byte stream, with or without TLS.
 pub(crate) trait Socket: AsyncRead + AsyncWrite + Send {}
 
 impl<T: AsyncRead + AsyncWrite + Send> Socket for T {}
 
-/// A connection after its TLS handshake.
+/// A connection before HTTP has started on it, and after its TLS handshake if it has one.
 pub(crate) struct Stream {
     pub(crate) socket: Pin<Box<dyn Socket>>,
     pub(crate) peer: Peer,
@@ -77,18 +82,19 @@ pub(crate) struct Stream {
     pub(crate) is_http2: bool,
 }
 
+/// The server at the other end of a connection.
 #[derive(Clone)]
 pub(crate) struct Peer {
     pub(crate) host: Host,
     pub(crate) address: SocketAddr,
-    /// Such as `etcd at host:2379`.
+    /// The server, for messages. For example `etcd at host:2379`.
     pub(crate) name: String,
     scheme: &'static str,
 }
 
 impl Target {
-    /// Connects to the first server that passes `greet`, and offers that connection until it ends.
-    /// The next attempt begins behind that server.
+    /// Connects to the first server for which `greet` succeeds, and serves that connection until it
+    /// ends. The next attempt begins with the server after this one.
     pub(crate) async fn serve<C, F: Future<Output = Result<(C, Driver)>>>(
         &self,
         attempt: ConnectAttempt<C>,
@@ -107,7 +113,7 @@ impl Target {
                 failed,
                 |tcp| async move { greet(self.secure(host, tcp).await?).await },
             );
-            // A server that is silent has no error.
+            // A silent server fails with `None`. `unreachable` adds one message for all of those.
             let (client, driver) = handshake(time, dialed)
                 .await
                 .ok_or(None)?
@@ -127,6 +133,7 @@ impl Target {
         }
     }
 
+    /// Does the TLS handshake on `tcp`, if the target uses TLS.
     pub(crate) async fn secure(&self, host: &Host, tcp: TcpStream) -> Result<Stream> {
         let failed = |error| self.not_connected(host, &error);
         let address = tcp.peer_addr().map_err(failed)?;
@@ -160,6 +167,8 @@ impl Target {
         })
     }
 
+    /// Converts the error of a connect, with a fix where one is known. Only an error about
+    /// certificates is permanent.
     fn not_connected(&self, host: &Host, error: &io::Error) -> StoreError {
         let why = error.to_string();
         let fix = match error.kind() {
@@ -180,10 +189,11 @@ impl Target {
 }
 
 impl Http2 {
+    /// Does the HTTP/2 handshake, and spawns the driver on the current runtime.
     pub(crate) async fn open(Stream { socket, peer, .. }: Stream) -> Result<(Http2, Driver)> {
         let mut builder = h2::client::Builder::new();
-        // A watch that nobody polls must not use up the connection's window, and each that ends is
-        // a reset.
+        // The connection's window is large, so that watches that nobody polls can't use it up. The
+        // limits on resets are raised, because each watch that is dropped resets its stream.
         builder
             .initial_connection_window_size(1 << 30)
             .initial_window_size(STREAM_WINDOW)
@@ -214,14 +224,14 @@ impl Http2 {
             .header("user-agent", USER_AGENT)
     }
 
-    /// Counts a watch. A proxy may allow few streams, so watches get half of them, and renewals
-    /// always have one.
+    /// Counts a new watch, or returns `None` if there are too many. A proxy may allow few streams,
+    /// so watches get at most half of them, and leave the others to renewals and other requests.
     pub(crate) fn admit_watch(&self) -> Option<Counted> {
         (self.watches.get() < self.sender.current_max_send_streams() / 2)
             .then(|| self.watches.count())
     }
 
-    /// Sends a request, and reads its whole answer.
+    /// Sends a request, and reads the whole reply.
     pub(crate) async fn call(&self, request: Builder, body: Bytes) -> Result<Response, Broken> {
         let (response, _stream) = self.send(request, body, true).await?;
         let (mut head, mut stream) = response.await.map_err(classify)?.into_parts();
@@ -232,7 +242,8 @@ impl Http2 {
         Ok(Response::from_parts(head, body))
     }
 
-    /// Begins a request. Unless `is_whole`, it goes on until both results are dropped.
+    /// Starts a request. If `is_whole` is set, `body` ends the request's stream. Otherwise the
+    /// stream stays open until both returned halves are dropped.
     pub(crate) async fn send(
         &self,
         request: Builder,
@@ -245,14 +256,15 @@ impl Http2 {
             .send_request(request, body.is_empty() && is_whole)
             .map_err(classify)?;
         if !body.is_empty() {
-            // A server may answer before it has read the body.
+            // Ignore an error: a server may reply and close the stream before it has read the body.
             let _ = stream.send_data(body, is_whole);
         }
         Ok((response, stream))
     }
 }
 
-/// Appends the next chunk of a body. Returns `false` at its end.
+/// Appends the next chunk of a body, and frees its part of the flow control window. Returns `false`
+/// at the end of the body.
 pub(crate) async fn read_into(stream: &mut RecvStream, body: &mut Vec<u8>) -> Result<bool, Broken> {
     let Some(chunk) = stream.data().await.transpose().map_err(broken)? else {
         return Ok(false);
@@ -269,6 +281,8 @@ pub(crate) async fn read_into(stream: &mut RecvStream, body: &mut Vec<u8>) -> Re
     }
 }
 
+/// Converts an error from before the reply. After a graceful GOAWAY or `REFUSED_STREAM` from the
+/// server, the request hasn't been processed.
 fn classify(error: h2::Error) -> Broken {
     let refusal = if error.is_go_away() {
         h2::Reason::NO_ERROR
@@ -282,6 +296,7 @@ fn classify(error: h2::Error) -> Broken {
     }
 }
 
+/// Returns a failure after which a retry is safe.
 pub(crate) fn unprocessed(why: impl Display) -> Broken {
     Broken {
         is_unprocessed: true,
@@ -289,6 +304,7 @@ pub(crate) fn unprocessed(why: impl Display) -> Broken {
     }
 }
 
+/// Returns a failure after which the request may have been processed.
 pub(crate) fn broken(why: impl Display) -> Broken {
     Broken {
         why: why.to_string(),

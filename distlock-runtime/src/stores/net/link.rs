@@ -1,5 +1,28 @@
-//! One connection for all runtimes, which is replaced when it breaks. A thread of the store drives
-//! it, so no caller can block it.
+//! One connection that all callers and runtimes share, and that is replaced when it breaks.
+//!
+//! A [`Link`] holds the latest attempt to connect, and so the current [`Connection`]. A thread of
+//! the store makes the attempt and drives the connection. So a caller that is blocked or cancelled
+//! can't stall either.
+//!
+//! # Life of a connection
+//!
+//! 1. [`Link::get`] finds no open connection and no attempt in progress, and starts a
+//!    [`ConnectAttempt`]. Concurrent callers wait for the same attempt, and share its outcome.
+//!    There is no backoff here: after a failure, the next `get` starts another attempt.
+//! 2. *Open.* Callers await their requests through [`Connection::within`], which applies a timeout
+//!    and tracks whether the server replies at all.
+//! 3. *Retired.* A request has timed out on a silent connection, or the store has seen an error
+//!    that suggests another server. New requests get a new connection. Requests in flight go on,
+//!    because they may have longer timeouts.
+//! 4. *Closed.* The connection has drained or broken, or the store has closed it. Requests that are
+//!    still in flight fail at once.
+//!
+//! # Invariants
+//!
+//! - At most one attempt is in progress, and at most one connection is open.
+//! - The phase only moves forward.
+//! - A timeout alone doesn't retire a connection. While other requests get replies, the server is
+//!   only busy.
 
 use std::ops::Deref;
 use std::pin::pin;
@@ -20,38 +43,46 @@ use crate::store::StoreError;
 use crate::stores::Result;
 use crate::sync::Mutex;
 
-/// A shorter silence says nothing about a connection.
+/// The shortest silence that retires a connection, however short a request's timeout is.
 const MIN_SILENCE: Duration = Duration::from_millis(250);
 
-/// How long the requests on a retired connection may go on.
+/// The longest time that requests may go on after their connection was retired.
 const MAX_DRAIN: Duration = Duration::from_secs(60);
 
-/// How often a retired connection looks whether it still has requests.
+/// The interval at which a retired connection checks for requests in flight.
 const DRAIN_CHECK: Duration = Duration::from_millis(250);
 
+/// A connection to one of a store's servers, opened on demand. `C` is the protocol's client.
 pub(crate) struct Link<C> {
-    /// That of all servers, for messages.
+    /// The store and all its servers, for messages.
     name: String,
+    /// Starts an attempt on a thread of the store.
     begin: Box<dyn Fn(ConnectAttempt<C>) + Send + Sync>,
+    /// The latest attempt, with its connection if it has succeeded.
     attempt: Mutex<Reconnect<Connection<C>>>,
 }
 
-/// An attempt to connect, which callers wait for.
+/// The sending side of an attempt to connect. It ends with [`fail`](Self::fail) or
+/// [`serve`](Self::serve). If it is dropped before, the waiting callers get an error.
 pub(crate) struct ConnectAttempt<C>(watch::Sender<Progress<Connection<C>>>);
 
-/// Dereferences to its client.
+/// A client with the health of its connection. Dereferences to the client.
 pub(crate) struct Connection<C> {
     inner: C,
-    /// Such as `etcd at host:2379`.
+    /// The server, for messages. For example `etcd at host:2379`.
     pub(crate) name: String,
-    /// When the first request after the last answer was sent.
+    /// The send time of the first request since the last reply, in nanoseconds. `u64::MAX` if there
+    /// is no such request.
     silent_since: AtomicU64,
     phase: watch::Sender<Phase>,
+    /// Counts the requests in flight.
     requests: Gauge,
-    /// While this counts something, a silence doesn't retire the connection.
+    /// Counts the requests that pin the connection. While there is one, a timeout doesn't retire
+    /// it.
     pub(crate) pins: Gauge,
 }
 
+/// The phases in the module's documentation, in their order.
 #[derive(Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord)]
 enum Phase {
     #[default]
@@ -61,7 +92,8 @@ enum Phase {
 }
 
 impl<C> Link<C> {
-    /// `begin` starts an attempt to connect.
+    /// Creates a link without connecting. `begin` must start an attempt, and return without waiting
+    /// for it.
     pub(crate) fn new(
         name: String,
         begin: impl Fn(ConnectAttempt<C>) + Send + Sync + 'static,
@@ -73,12 +105,12 @@ impl<C> Link<C> {
         }
     }
 
-    /// Returns the connection. If there is neither one nor an attempt, this starts an attempt,
-    /// which goes on without this future.
+    /// Returns the open connection. If there is none, this joins or starts an attempt to connect.
+    /// The attempt goes on if this future is dropped.
     ///
     /// # Errors
     ///
-    /// If it fails, nothing was sent.
+    /// Returns the attempt's error. The caller's own request hasn't been sent.
     pub(crate) async fn get(&self) -> Result<Arc<Connection<C>>> {
         let (mut attempt, sender) = self.attempt.lock().join();
         if let Some(sender) = sender {
@@ -93,7 +125,7 @@ impl<C> Link<C> {
         }
     }
 
-    /// The same within a timeout.
+    /// Like [`get`](Self::get), with a timeout.
     pub(crate) async fn get_within(&self, time: Duration) -> Result<Arc<Connection<C>>> {
         let late = |_| {
             Err(StoreError::transient(format!(
@@ -106,13 +138,16 @@ impl<C> Link<C> {
 }
 
 impl<C> ConnectAttempt<C> {
+    /// Fails all callers that wait for this attempt.
     pub(crate) fn fail(self, error: StoreError) {
         self.0.send_replace(Some(Err(error.nothing_done())));
     }
 
-    /// Offers a connection until `driver` ends, somebody closes it, or nobody uses it any more.
+    /// Hands `connection` to the callers, and polls `driver`, which must end when the connection
+    /// breaks. Returns when the connection is closed.
     pub(crate) async fn serve(self, connection: Arc<Connection<C>>, driver: impl Future) {
         self.0.send_replace(Some(Ok(connection.clone())));
+        // The channel closes when the link is dropped, or has moved on to another attempt.
         let unused = async {
             select(pin!(self.0.closed()), pin!(connection.retired())).await;
             let _ = timeout(MAX_DRAIN, connection.drained()).await;
@@ -152,9 +187,10 @@ impl<C> Connection<C> {
         })
     }
 
-    /// Awaits a request. If nothing at all is answered for that long, the connection is retired,
-    /// and the next one goes to another server. Other requests go on, because they may have more
-    /// time.
+    /// Awaits `request` for at most `time`. Fails early if the connection is closed.
+    ///
+    /// A timeout retires the connection if no request at all has had a reply for `time`, unless the
+    /// connection is pinned.
     pub(crate) async fn within<T>(
         &self,
         time: Duration,
@@ -168,8 +204,8 @@ impl<C> Connection<C> {
                 self.silent_since.store(u64::MAX, Ordering::Relaxed);
                 Ok(answer)
             }
-            // The store's thread may have delivered the answer and closed the connection since the
-            // request was polled.
+            // Poll the request once more. Between its last poll and that of `closed`, the store's
+            // thread may have delivered the reply and then closed the connection.
             Ok(Either::Right(((), request))) => request.now_or_never().ok_or_else(|| {
                 StoreError::interrupted(format!("the connection to {} was closed", self.name))
             }),
@@ -185,20 +221,23 @@ impl<C> Connection<C> {
         }
     }
 
+    /// Returns `true` if a request was sent at least `time` ago, and no reply has arrived since.
     pub(crate) fn is_silent_for(&self, time: Duration) -> bool {
         Time::from_nanos(self.silent_since.load(Ordering::Relaxed)).age() >= time.max(MIN_SILENCE)
     }
 
-    /// Has further requests use a new connection, and lets those in flight end.
+    /// Makes new requests use a new connection, and lets those in flight finish.
     pub(crate) fn retire(&self) {
         self.phase
             .send_modify(|phase| *phase = Phase::Retired.max(*phase));
     }
 
+    /// Ends the connection, and fails the requests in flight.
     pub(crate) fn close(&self) {
         self.phase.send_replace(Phase::Closed);
     }
 
+    /// Waits until the connection is retired or closed.
     pub(crate) async fn retired(&self) {
         let _ = self
             .phase
@@ -207,6 +246,7 @@ impl<C> Connection<C> {
             .await;
     }
 
+    /// Waits until the connection is closed.
     pub(crate) async fn closed(&self) {
         let _ = self
             .phase
@@ -215,10 +255,11 @@ impl<C> Connection<C> {
             .await;
     }
 
-    /// The first pause is for a caller that has just got the connection, and hasn't sent its
-    /// request yet.
+    /// Waits until no request is in flight.
     async fn drained(&self) {
         loop {
+            // Sleep first: a caller may have just got the connection, and not yet have sent its
+            // request.
             sleep(DRAIN_CHECK).await;
             if self.requests.get() == 0 {
                 return;
@@ -227,7 +268,7 @@ impl<C> Connection<C> {
     }
 }
 
-/// A task that ends when this is dropped.
+/// A guard that aborts a task when it is dropped.
 pub(crate) struct Task(AbortHandle);
 
 impl Task {

@@ -1,4 +1,8 @@
-//! One attempt to connect at a time, which all callers share.
+//! Shares one attempt to connect among all callers that need the connection.
+//!
+//! An attempt is a watch channel. One caller gets the sender, and has to connect. The others wait
+//! on receivers. The next attempt begins only if this one has failed, its sender was dropped
+//! without an outcome, or its connection is no longer usable.
 
 use std::sync::Arc;
 
@@ -7,15 +11,16 @@ use tokio::sync::watch;
 
 use crate::store::StoreError;
 
-/// `None` while the attempt is under way.
+/// The outcome of an attempt, or `None` while it is in progress.
 pub(crate) type Progress<C> = Option<Result<Arc<C>, StoreError>>;
 
+/// A connection that can become unusable.
 pub(crate) trait Usable {
-    /// Whether new requests may use this connection.
+    /// Returns `true` if new requests may use this connection.
     fn is_usable(&self) -> bool;
 }
 
-/// The latest attempt. It counts as under way for as long as its sender lives.
+/// The latest attempt to connect. Without an outcome, it is in progress while its sender lives.
 pub(crate) struct Reconnect<C>(Option<watch::Receiver<Progress<C>>>);
 
 impl<C: Usable> Reconnect<C> {
@@ -23,10 +28,12 @@ impl<C: Usable> Reconnect<C> {
         Reconnect(None)
     }
 
+    /// Returns `true` if there has ever been an attempt.
     pub(crate) fn has_begun(&self) -> bool {
         self.0.is_some()
     }
 
+    /// Returns the latest attempt's connection, if it is usable.
     pub(crate) fn connection(&self) -> Option<Arc<C>> {
         self.0
             .as_ref()?
@@ -38,13 +45,16 @@ impl<C: Usable> Reconnect<C> {
             .cloned()
     }
 
+    /// Returns the latest attempt's error, if it has failed.
     pub(crate) fn failure(&self) -> Option<StoreError> {
         self.0.as_ref()?.borrow().as_ref()?.as_ref().err().cloned()
     }
 
-    /// Returns the attempt if it is under way, or has opened a connection that works.
+    /// Returns the latest attempt if it is in progress, or has opened a connection that is still
+    /// usable.
     pub(crate) fn current(&self) -> Option<watch::Receiver<Progress<C>>> {
         self.0.clone().filter(|attempt| match &*attempt.borrow() {
+            // `has_changed` fails if the sender was dropped.
             None => attempt.has_changed().is_ok(),
             Some(outcome) => outcome
                 .as_ref()
@@ -52,8 +62,8 @@ impl<C: Usable> Reconnect<C> {
         })
     }
 
-    /// Returns the current attempt. If there is none, this begins another and also returns its
-    /// sender: the caller has to make it.
+    /// Returns the [current](Self::current) attempt. If there is none, this begins one, and also
+    /// returns its sender. The caller then has to connect, and send the outcome.
     pub(crate) fn join(
         &mut self,
     ) -> (
@@ -69,6 +79,7 @@ impl<C: Usable> Reconnect<C> {
     }
 }
 
+/// Returns the current Tokio runtime, or an error that says that one is needed.
 pub(crate) fn runtime() -> Result<Handle, StoreError> {
     Handle::try_current().map_err(|_| {
         StoreError::permanent("no Tokio runtime is running here; one with I/O and time is needed")

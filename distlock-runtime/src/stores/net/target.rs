@@ -1,4 +1,4 @@
-//! Where the servers are, and how to log in:
+//! The servers of a store, and how to log in to them. Both come from a URL of the form
 //! `scheme://[user:password@]host[:port],..[/path][?name=value&..]`.
 
 use std::collections::HashMap;
@@ -14,31 +14,36 @@ use crate::store::{Finding, StoreError};
 use crate::stores::Result;
 use crate::stores::config::StoreConfig;
 
-/// What a URL says.
+/// The parts of a URL, with the login and the parameters decoded.
 pub(crate) struct Parsed {
-    /// What stands between the login and the parameters.
+    /// The hosts and the path, as they are written.
     pub(crate) location: String,
+    /// The user and the password.
     pub(crate) login: Option<(String, String)>,
     pub(crate) parameters: HashMap<String, String>,
 }
 
+/// The servers of a store, with the settings for connecting to them.
 pub(crate) struct Target {
     /// The name of the product, for messages.
     pub(crate) store: &'static str,
-    /// There is at least one.
+    /// The servers. Never empty.
     pub(crate) hosts: Vec<Host>,
-    /// The index of the host that the next attempt begins with, modulo their number.
+    /// The index of the host that the next attempt begins with, modulo the number of hosts. It
+    /// starts at random, which spreads processes over the servers.
     pub(crate) next_host: AtomicUsize,
     pub(crate) tls: Option<Tls>,
     pub(crate) connect_timeout: Duration,
     pub(crate) credentials: CredentialsProvider,
     /// Whether a server may check our rights, by a login or a client certificate.
     pub(crate) has_identity: bool,
+    /// The user and the password from the URL.
     login: Option<(String, String)>,
 }
 
 impl Parsed {
-    /// Splits a URL that may have the `known` parameters. No error quotes what may be a password.
+    /// Parses a URL, and refuses parameters that aren't `known`. No error quotes what may be a
+    /// password.
     pub(crate) fn new(url: &str, known: &[&str]) -> Result<Parsed, LockError> {
         let url = Url::split(url);
         if url.location.contains('@') || url.query.contains('@') {
@@ -68,7 +73,8 @@ impl Parsed {
 }
 
 impl Target {
-    /// `tls` has the protocols to offer, if the URL asks for TLS.
+    /// Creates a target. If the URL asks for TLS, `tls` has the protocols to offer by ALPN, and the
+    /// certificate and the host name are verified. Without TLS, certificates are refused.
     pub(crate) fn new(
         store: &'static str,
         hosts: Vec<Host>,
@@ -89,6 +95,7 @@ impl Target {
         Ok(Target::with_tls(store, hosts, tls, url, config))
     }
 
+    /// Creates a target with TLS settings that the caller has made.
     pub(crate) fn with_tls(
         store: &'static str,
         hosts: Vec<Host>,
@@ -110,6 +117,7 @@ impl Target {
         }
     }
 
+    /// Returns the finding on whether the connections are encrypted.
     pub(crate) fn transport(&self) -> Finding {
         let fix = format!(
             "turn TLS on at the servers, and write `{}s://`",
@@ -122,13 +130,14 @@ impl Target {
         )
     }
 
-    /// Explains why no server was connected to. What somebody has to fix says more than a server
-    /// that is down.
+    /// Combines the errors of a failed attempt to connect. A permanent error wins, because it says
+    /// what to fix.
     pub(crate) fn unreachable(&self, mut errors: Vec<StoreError>) -> StoreError {
         if let Some(permanent) = errors.iter().position(|error| !error.is_transient()) {
             return errors.swap_remove(permanent);
         }
         let mut reasons: Vec<_> = errors.iter().take(3).map(StoreError::to_string).collect();
+        // A silent server has left no error.
         if errors.len() < self.hosts.len() {
             reasons.push(format!(
                 "{self} did not answer within {:?}; a server without a quorum doesn't either",
@@ -139,7 +148,7 @@ impl Target {
         StoreError::transient(reasons.join("; "))
     }
 
-    /// The user and the password, from the callback or else from the URL.
+    /// Returns the user and the password, from the `credentials` callback or else from the URL.
     pub(crate) async fn login(&self) -> Result<Option<(String, String)>> {
         let Some(credentials) = self.credentials.fetch(self.connect_timeout).await? else {
             return Ok(self.login.clone());

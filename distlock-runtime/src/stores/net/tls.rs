@@ -1,4 +1,4 @@
-//! Encrypted connections, and whom they trust.
+//! The TLS settings of a store, with certificates that are read again for each new connection.
 
 #[cfg(feature = "tls")]
 mod config;
@@ -11,35 +11,40 @@ use super::certificates::Certificates;
 use crate::LockError;
 use crate::sync::Mutex;
 
-/// Whom to trust. The first two are what `psql` does unless it's told otherwise.
+/// How much of the server's certificate is verified. The first two levels are the defaults of
+/// `psql`, without and with a root certificate.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Trust {
-    /// The connection is encrypted, and the server may be anybody.
+    /// Any certificate is accepted. The connection is only encrypted.
     Anybody,
     /// A known authority has signed the server's certificate.
     Authority,
-    /// The certificate is also for the name of this host.
+    /// A known authority has signed the certificate, and it matches the host name.
     AuthorityAndName,
 }
 
+/// The TLS settings of a store.
 pub(crate) struct Tls {
     pub(crate) trust: Trust,
-    /// These are offered by ALPN.
+    /// The protocols to offer by ALPN.
     protocols: &'static [&'static str],
     loaded: Mutex<Loaded>,
 }
 
+/// The last usable certificates, and the configuration made from them.
 #[derive(Default)]
 struct Loaded {
     certificates: Certificates,
+    /// Whether the last read of the files has failed. Only the first failure in a row is logged.
     is_outdated: bool,
-    /// Reading the system's roots takes milliseconds, so this is kept until a file changes.
+    /// The cached configuration. Reading the system's roots takes milliseconds, so this is kept
+    /// until a file changes.
     #[cfg(feature = "tls")]
     config: Option<Arc<rustls::ClientConfig>>,
 }
 
-/// Whether TLS failed because of a certificate, ours or the server's. That stays until somebody
-/// replaces it.
+/// Returns `true` if TLS has failed because of a certificate, ours or the server's. Such an error
+/// lasts until somebody replaces the certificate.
 #[cfg_attr(not(feature = "tls"), allow(unused_variables))]
 pub(crate) fn is_about_certificates(error: &std::io::Error) -> bool {
     #[cfg(feature = "tls")]
@@ -76,8 +81,8 @@ impl Tls {
         })
     }
 
-    /// Reads the files again. While they can't be used, as when the key is rotated and its
-    /// certificate isn't yet, the old ones stay.
+    /// Reads the files again, and returns the certificates. While the files are unusable, as when
+    /// the key has been rotated and its certificate hasn't yet, this returns the old ones.
     pub(crate) fn certificates(&self) -> Certificates {
         let mut loaded = self.loaded.lock();
         match loaded.certificates.read() {
@@ -100,8 +105,10 @@ impl Tls {
         loaded.certificates.clone()
     }
 
+    /// Returns the rustls configuration for a new connection.
     #[cfg(feature = "tls")]
     pub(crate) fn config(&self) -> Result<Arc<rustls::ClientConfig>, LockError> {
+        // This drops the cached configuration if a file has changed.
         self.certificates();
         let mut loaded = self.loaded.lock();
         if let Some(config) = &loaded.config {

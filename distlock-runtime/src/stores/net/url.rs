@@ -1,5 +1,7 @@
-//! Splits the URLs of all stores. Passwords are often pasted without percent-encoding, so a part of
-//! one may look like something else.
+//! Splits the URLs of all stores, without ever quoting a password in an error.
+//!
+//! Passwords are often pasted without percent-encoding. A part of one may then look like a host or
+//! a parameter, so errors quote only what can't be such a part.
 
 use std::fmt;
 
@@ -7,10 +9,11 @@ use percent_encoding::percent_decode_str;
 
 use crate::error::{LockError, invalid};
 
+/// The fix in an error about a URL that may have an unencoded password.
 pub(crate) const ENCODE: &str =
     "percent-encode special characters in the password, such as `@` as `%40`";
 
-/// The parts of `scheme://credentials@location?query`, as they are written.
+/// The parts of `scheme://credentials@location?query`, still percent-encoded.
 pub(crate) struct Url<'a> {
     pub(crate) scheme: &'a str,
     pub(crate) credentials: Option<&'a str>,
@@ -19,13 +22,15 @@ pub(crate) struct Url<'a> {
     pub(crate) query: &'a str,
 }
 
+/// One `name=value` of the query, still percent-encoded.
 pub(crate) struct Parameter<'a> {
     pub(crate) name: &'a str,
     pub(crate) value: &'a str,
+    /// Whether this may be a part of a password, so that no error may quote the name.
     may_be_secret: bool,
 }
 
-/// Removes the white space and the quotes that come along from files and terminals.
+/// Removes the white space, quotes and byte order mark that a URL picks up in files and terminals.
 pub(crate) fn unquoted(url: &str) -> &str {
     let url = url.trim_start_matches('\u{feff}').trim();
     ['"', '\'']
@@ -47,7 +52,8 @@ impl<'a> Url<'a> {
         }
     }
 
-    /// Whether a later `@` may be the real end of the password. Then no message may quote anything.
+    /// Returns `true` if a later `@` may be the real end of the password. Then no message may quote
+    /// any part of the URL.
     pub(crate) fn is_ambiguous(&self) -> bool {
         self.credentials.is_some() && (self.location.contains('@') || self.query.contains('@'))
     }
@@ -68,7 +74,8 @@ impl<'a> Url<'a> {
                     value,
                     may_be_secret: may_be_secret || !is_plain,
                 };
-                // A password's `&` looks like the start of a parameter.
+                // After `password=`, an unencoded `&` in the password looks like the next
+                // parameter.
                 may_be_secret |= text.contains("pass");
                 parameter
             })
@@ -76,6 +83,7 @@ impl<'a> Url<'a> {
 }
 
 impl Parameter<'_> {
+    /// Returns the error for a parameter that the store doesn't know.
     pub(crate) fn unsupported(&self) -> LockError {
         if self.may_be_secret {
             return invalid(
@@ -83,7 +91,8 @@ impl Parameter<'_> {
                 format!("it has an unknown parameter; remove it, or {ENCODE}"),
             );
         }
-        // Without these, the locks would be elsewhere.
+        // Name the replacement for parameters of other clients. Dropping one of these would put the
+        // locks elsewhere, or turn TLS off.
         let fix = match self.name {
             "db" | "database" => "write the database into the path, after the host",
             "sslaccept" | "tls" => {
@@ -99,14 +108,15 @@ impl Parameter<'_> {
     }
 }
 
-/// Returns the URL without some parameters, and their values.
+/// Removes the parameters `names` from a URL. Returns the remaining URL, and their decoded values.
 pub(crate) fn take_parameters<const N: usize>(
     url: &str,
     names: [&str; N],
 ) -> Result<(String, [Option<String>; N]), LockError> {
     let Url { scheme, query, .. } = Url::split(url);
     let before = url.strip_suffix(query).unwrap_or(url);
-    // Only there a `#` has a meaning. Elsewhere it may be part of a password.
+    // Only in a Sentinel URL does `#` have a meaning: the service name follows. Elsewhere it may be
+    // part of a password.
     let end = query
         .find('#')
         .filter(|_| scheme.to_ascii_lowercase().ends_with("-sentinel"));
@@ -123,7 +133,8 @@ pub(crate) fn take_parameters<const N: usize>(
             others.push(text);
             continue;
         };
-        // With a wrong separator or a stray character, the locks would be elsewhere.
+        // Refuse a wrong separator or a stray character. It would become part of the value, and a
+        // wrong prefix puts the locks elsewhere.
         let is_odd = |c: char| {
             "?@#".contains(c) || *name == "prefix" && (c.is_whitespace() || "\"'".contains(c))
         };
@@ -144,12 +155,14 @@ pub(crate) fn take_parameters<const N: usize>(
     Ok((format!("{before}{}{service}", others.join("&")), values))
 }
 
+/// Percent-decodes a part of a URL.
 pub(crate) fn decoded(text: &str) -> Result<String, LockError> {
     let text = percent_decode_str(text).decode_utf8();
     text.map(String::from)
         .map_err(|_| invalid("url", "a percent-encoded part of it isn't UTF-8"))
 }
 
+/// A server's name or IP address, and its port. An IPv6 address has no brackets.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub(crate) struct Host {
     pub(crate) name: String,
@@ -157,7 +170,7 @@ pub(crate) struct Host {
 }
 
 impl Host {
-    /// Reads `host[:port],..`. No error quotes a host, which may be a part of a password.
+    /// Parses `host[:port],..`. No error quotes a host, which may be a part of a password.
     pub(crate) fn list(text: &str, default_port: u16) -> Result<Vec<Host>, LockError> {
         let host = |(text, number): (&str, usize)| {
             let form =
@@ -199,8 +212,8 @@ impl fmt::Display for Host {
     }
 }
 
-/// Includes the `@`. A password may have `/` and `?` before its first `@`, as for libpq, and
-/// several `@`, as for sqlx.
+/// Returns the length of `user:password@` at the start of `text`, or 0. A password may have `/` and
+/// `?` before its first `@`, as for libpq, and several `@`, as for sqlx.
 fn length_of_credentials(text: &str) -> usize {
     let Some((before, after)) = text
         .split_once('@')
@@ -212,7 +225,8 @@ fn length_of_credentials(text: &str) -> usize {
     before.len() + 1 + authority.rfind('@').map_or(0, |at| at + 1)
 }
 
-/// Tells `host:5432/db?user=me` from `user:pass?word`.
+/// Returns `true` if the text before the first `@` is hosts and a query, as in
+/// `host:5432/db?user=me`, and not credentials, as in `user:pass?word`.
 fn has_query(text: &str) -> bool {
     let Some((location, query)) = text.split_once('?') else {
         return false;
@@ -227,6 +241,7 @@ fn has_query(text: &str) -> bool {
             })
 }
 
+/// Splits `host`, `host:port` or `[ipv6]:port`. The port isn't validated.
 pub(crate) fn host_and_port(text: &str) -> (&str, Option<&str>) {
     match text.strip_prefix('[').and_then(|rest| rest.split_once(']')) {
         Some((host, "")) => (host, None),
@@ -237,8 +252,8 @@ pub(crate) fn host_and_port(text: &str) -> (&str, Option<&str>) {
     }
 }
 
-/// A password with many special characters. Each part between them has `zq`, which no message may
-/// show.
+/// Returns a password with many special characters. Each part between them has `zq`, which no
+/// message may show.
 #[cfg(test)]
 pub(crate) fn random_password(random: &mut fastrand::Rng) -> String {
     let specials: Vec<_> = "@@//??##&&==::,,%[] +'\\ä"

@@ -1,5 +1,26 @@
-//! Keeps the places of many idle waiters in a few requests. A waiter is woken only when it has to
-//! ask by itself.
+//! Batches the heartbeats of idle waiters, so that many waiters cost few requests.
+//!
+//! A store drops a waiter from its queue unless it hears from it regularly. [`Heartbeats::due`] has
+//! an entry for each idle waiter, with the time of its next heartbeat. The entry is a weak pointer
+//! to an [`IdleWaiter`], which the waiter's future owns. So a waiter that is woken or cancelled
+//! leaves the schedule without a search.
+//!
+//! Every [`TICK`], the background task [`Heartbeats::run`] does this:
+//!
+//! 1. Take the due waiters, and group them by the server that has their key.
+//! 2. For each server without a round in flight, start a round. It sends the server's waiters in
+//!    batches, one after the other.
+//! 3. Schedule each waiter that is still refused again, and leave the refusal in its mailbox.
+//! 4. Wake each other waiter, which then asks by itself.
+//!
+//! # Invariants
+//!
+//! - A heartbeat never adds a waiter to a queue. So a late heartbeat can't bring back a waiter that
+//!   has left.
+//! - Each idle waiter is scheduled, is in a round, or has been woken. A failed request wakes its
+//!   waiters, and so does the end of the background task.
+//! - A waiter whose future hasn't been polled for [`MAX_SILENCE`] gets no more heartbeats. So it
+//!   loses its position, and doesn't block the queue.
 
 use std::collections::{HashMap, HashSet};
 use std::future::poll_fn;
@@ -19,30 +40,36 @@ use crate::gauge::Gauge;
 use crate::store::{Lock, OnWaitEvent, OwnedLock, Refusal, StoreError, WaitEvent};
 use crate::sync::Mutex;
 
+/// The limit on the waiters in one request.
 const MAX_BATCH_LEN: usize = 500;
+/// The interval at which due heartbeats are collected.
 const TICK: Duration = Duration::from_millis(25);
 
-/// The interval grows by this with each waiter, which bounds the store's writes.
+/// The heartbeat interval per waiter of the store. The interval grows with the number of waiters,
+/// which limits the store's writes.
 const SPACING: Duration = Duration::from_micros(100);
 
-/// Redis takes a heartbeat that is dated further ahead for a wrong clock.
+/// The longest heartbeat interval. Redis treats a heartbeat that is dated further ahead as the sign
+/// of a wrong clock.
 const MAX_INTERVAL: Duration = Duration::from_secs(1);
 
-/// A lock manager polls each waiter more often than this. One that isn't polled must not keep its
-/// place for ever.
+/// How long a waiter gets heartbeats without being polled. A lock manager polls each live waiter
+/// more often than this.
 const MAX_SILENCE: Duration = Duration::from_secs(15);
 
-/// For each waiter, who is still in its way. `None` if it has to ask.
+/// The reply to a batch: for each waiter, the refusal that still applies, or `None` if the waiter
+/// has to ask by itself.
 pub(crate) type Refusals = Vec<Option<Refusal>>;
 
+/// A store that can take the heartbeats of several waiters in one request.
 pub(crate) trait SendHeartbeats: Sync {
-    /// Only the keys of one node go into a batch.
+    /// Returns an id of the server that has `key`. A batch has only the keys of one server.
     fn node(&self, _key: &str) -> u64 {
         0
     }
 
-    /// Keeps the places of these waiters, for `extra` longer than their own requests do. It never
-    /// adds a place.
+    /// Extends the queue positions of these waiters, by `extra` more than their own requests would.
+    /// Must never add a waiter to a queue.
     fn send(
         &self,
         locks: &[Lock<'_>],
@@ -50,32 +77,41 @@ pub(crate) trait SendHeartbeats: Sync {
     ) -> impl Future<Output = Result<Refusals, StoreError>> + Send;
 }
 
+/// The heartbeat schedule of one store.
 #[derive(Default)]
 pub(crate) struct Heartbeats {
+    /// The idle waiters, unordered, each with the time of its next heartbeat.
     due: Mutex<Vec<(Time, Weak<IdleWaiter>)>>,
+    /// Wakes the background task when a waiter is added.
     added: Notify,
-    /// A store may be used without a lock manager. Then nobody sends batches.
+    /// Counts the running background tasks. A store that is used without a lock manager has none.
     senders: Gauge,
 }
 
+/// A waiter whose heartbeats the background task sends.
 struct IdleWaiter {
     lock: OwnedLock,
     pace: Pace,
     mailbox: Mutex<Mailbox>,
 }
 
+/// The data that a waiter and the background task pass to each other.
 struct Mailbox {
+    /// When the waiter's future was last polled.
     polled: Time,
-    /// What the last heartbeat found, and when.
+    /// The refusal from the last heartbeat and its time, until the waiter has reported it.
     refusal: Option<(Refusal, Time)>,
 }
 
 impl Heartbeats {
+    /// Returns `true` if a background task is running. Otherwise, waiters have to poll by
+    /// themselves.
     pub(crate) fn are_sent(&self) -> bool {
         self.senders.get() > 0
     }
 
-    /// Has a waiter's place kept, from the end of `pause` on, until the waiter is woken.
+    /// Has the background task send a waiter's heartbeats, the first one after `pause`. Returns
+    /// when the waiter is woken.
     pub(crate) async fn keep(
         &self,
         lock: &Lock<'_>,
@@ -100,6 +136,7 @@ impl Heartbeats {
             .push((Time::after(pause), Arc::downgrade(&idle)));
         self.added.notify_one();
         let mut woken = pin!(wakeup.woken());
+        // A heartbeat doesn't wake the waiter. Its refusal is reported at the next poll.
         poll_fn(|cx| {
             if let Some(refusal) = idle.take_refusal() {
                 report(WaitEvent::Refused(&refusal));
@@ -109,7 +146,8 @@ impl Heartbeats {
         .await;
     }
 
-    /// Each node has its own rounds, so that a silent one delays no other.
+    /// Runs the background task. Each server has its own rounds, so that a silent server delays no
+    /// other.
     pub(crate) async fn run(&self, store: &impl SendHeartbeats, wakeups: &Wakeups) {
         let _sender = (self.senders.count(), WakeAllOnDrop(wakeups));
         let mut rounds = FuturesUnordered::new();
@@ -123,6 +161,7 @@ impl Heartbeats {
             while let Ok(Some(node)) = timeout_at(tick, rounds.next()).await {
                 busy.remove(&node);
             }
+            // The loop above ends before the tick if no round is left.
             sleep_until(tick).await;
             for idle in self.take_due() {
                 by_node
@@ -130,14 +169,18 @@ impl Heartbeats {
                     .or_default()
                     .push(idle);
             }
+            // The waiters of a server with a round in flight stay in `by_node` for a later tick.
             for (node, due) in by_node.extract_if(|node, _| busy.insert(*node)) {
                 rounds.push(self.round(store, due, wakeups).map(move |()| node));
             }
         }
     }
 
-    /// Sends one batch at a time, so that a renewal never waits for more. After a failure, the
-    /// waiters ask by themselves, under the lock manager's admission control.
+    /// Sends the heartbeats of one server. Only one batch is in flight, so that a renewal never
+    /// queues behind more.
+    ///
+    /// After a failure, the remaining waiters are woken without a request. They then ask by
+    /// themselves, under the lock manager's admission control.
     async fn round(
         &self,
         store: &impl SendHeartbeats,
@@ -160,6 +203,7 @@ impl Heartbeats {
         }
     }
 
+    /// Removes the due entries from the schedule, and returns the waiters that still exist.
     fn take_due(&self) -> Vec<Arc<IdleWaiter>> {
         let now = Time::now();
         self.due
@@ -169,6 +213,8 @@ impl Heartbeats {
             .collect()
     }
 
+    /// Schedules a waiter's next heartbeat. Wakes the waiter instead if the heartbeat has found no
+    /// `obstacle`, if too few waiters are left for batching, or if the waiter isn't being polled.
     fn reschedule(
         &self,
         idle: &Arc<IdleWaiter>,
@@ -183,6 +229,7 @@ impl Heartbeats {
         let Some(refusal) = obstacle.filter(|_| stays) else {
             return wakeups.wake(idle.lock.get().token);
         };
+        // Stretch the interval to `extra`, but to at most half the time since the queue has moved.
         let pause = pace
             .pause(wakeups.may_come(), now)
             .max(extra.min(now.saturating_since(pace.moved) / 2));
@@ -198,7 +245,8 @@ impl Heartbeats {
     }
 }
 
-/// A sender that ends takes its rounds with it, and other lock managers may share the store.
+/// Wakes all waiters when a background task ends. The waiters in its rounds would otherwise get no
+/// more heartbeats, and they may belong to another lock manager that shares the store.
 struct WakeAllOnDrop<'a>(&'a Wakeups);
 
 impl Drop for WakeAllOnDrop<'_> {
@@ -207,7 +255,8 @@ impl Drop for WakeAllOnDrop<'_> {
     }
 }
 
-/// Tries twice, because a stall of this process fails the request in flight.
+/// Sends one batch, with the longest timeout among its waiters. Returns `None` after two failures.
+/// It retries once, because a pause of this process makes the request in flight time out.
 async fn send(
     store: &impl SendHeartbeats,
     batch: &[Arc<IdleWaiter>],
@@ -228,6 +277,8 @@ async fn send(
 }
 
 impl IdleWaiter {
+    /// Records a poll, and takes the last heartbeat's refusal, with its remaining time brought up
+    /// to date.
     fn take_refusal(&self) -> Option<Refusal> {
         let now = Time::now();
         let mut mailbox = self.mailbox.lock();

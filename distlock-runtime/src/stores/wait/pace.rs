@@ -1,39 +1,48 @@
-//! How often a waiter polls the store.
+//! Computes the polling interval of a waiter.
+//!
+//! With notifications, a waiter polls only as a heartbeat. Without them, the first waiter polls
+//! fast while the queue moves, and backs off while it stands still. Waiters further back poll more
+//! slowly.
 
 use std::time::Duration;
 
 use crate::clock::Time;
 use crate::store::Lock;
 
-/// Up to this many waiters ask by themselves. That finds a free lock one request sooner.
+/// The number of waiters up to which each polls by itself, without batched heartbeats. Polling
+/// finds a free lock one request sooner.
 pub(crate) const BATCH_THRESHOLD: usize = 16;
 
-/// The longest pause. It is less than a third of any [`waiter_timeout`].
+/// The longest pause, and the heartbeat interval. It is less than a third of any
+/// [`waiter_timeout`].
 const MAX_PAUSE: Duration = Duration::from_millis(300);
 
-/// The bounds for the pause of the first waiter, if no notifications come.
+/// The shortest pause of the first waiter, without notifications.
 const MIN_PAUSE: Duration = Duration::from_millis(1);
+/// The longest pause of the first waiter, without notifications.
 pub(crate) const MAX_FIRST_PAUSE: Duration = Duration::from_millis(50);
 
-/// For how long a silent waiter keeps its position, in a store that forgets it afterwards. A
-/// heartbeat that is as slow as the command timeout allows must not cost the position. The upper
-/// bound limits what a crashed waiter costs the others.
+/// Returns how long a store keeps the position of a silent waiter.
+///
+/// A heartbeat that takes as long as the command timeout allows must not cost the position. The
+/// upper bound limits how long a crashed waiter blocks the others.
 pub(crate) fn waiter_timeout(lock: &Lock<'_>) -> Duration {
     lock.timeout
         .clamp(Duration::from_secs(1), Duration::from_secs(5))
 }
 
+/// A waiter's view of the queue, from which its pauses are computed.
 #[derive(Clone, Copy)]
 pub(crate) struct Pace {
-    /// How many waiters are before this one.
+    /// The number of waiters ahead of this one.
     pub(crate) ahead: u32,
-    /// When the queue last moved.
+    /// When the waiter last saw its position or the holder change.
     pub(crate) moved: Time,
 }
 
 impl Pace {
-    /// Without notifications, the pause grows with the position, and with the time for which the
-    /// queue hasn't moved.
+    /// Returns the pause before the next request. Without notifications, it grows with the
+    /// position, and with the time since the queue has moved.
     pub(crate) fn pause(self, is_notified: bool, now: Time) -> Duration {
         if is_notified {
             return MAX_PAUSE;
@@ -42,7 +51,8 @@ impl Pace {
         (of_first * self.ahead.saturating_mul(2).saturating_add(1)).min(MAX_PAUSE)
     }
 
-    /// Nobody is notified when a lease expires, so the first waiter asks then.
+    /// Shortens the first waiter's pause, so that it asks just after the holder's `remaining` time.
+    /// An expiry causes no notification.
     pub(crate) fn before_expiry(self, pause: Duration, remaining: Duration) -> Duration {
         if self.ahead == 0 {
             pause.min(remaining.saturating_add(MIN_PAUSE))

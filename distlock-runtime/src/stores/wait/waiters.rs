@@ -1,4 +1,10 @@
-//! The waiters of a store that notifies them, and takes their heartbeats in batches.
+//! The wait loop for stores with a queue. It combines notifications, polling and batched
+//! heartbeats.
+//!
+//! After each refusal, a waiter computes its pause from its position in the queue. If the store has
+//! few waiters, the waiter sleeps for that pause or until it is notified, and asks again. With more
+//! than [`BATCH_THRESHOLD`] waiters, it hands its heartbeats to the background task, and sleeps
+//! until it is woken.
 
 use std::sync::Arc;
 
@@ -13,13 +19,13 @@ use crate::clock::Time;
 use crate::gauge::Gauge;
 use crate::store::{Acquired, Grant, Lock, OnWaitEvent, Refusal, StoreError};
 
-/// What a server answers.
+/// A server's reply to a request for a lock. Unlike [`Acquired`], a refusal can have a position.
 #[derive(Debug)]
 pub(crate) enum Reply {
     Granted(Grant),
     Refused {
         refusal: Refusal,
-        /// How many waiters are before the caller, if the server says so.
+        /// The number of waiters ahead of the caller, if the server reports it.
         ahead: Option<u32>,
     },
     /// The saved result of an idempotent call.
@@ -36,7 +42,7 @@ impl From<Reply> for Acquired {
     }
 }
 
-/// The position that is assumed where the server names none.
+/// The number of waiters that are assumed to be ahead, if the server reports no position.
 const DEFAULT_AHEAD: u32 = 8;
 
 /// The callers that wait in a store's queues.
@@ -44,18 +50,20 @@ const DEFAULT_AHEAD: u32 = 8;
 pub(crate) struct Waiters {
     pub(crate) wakeups: Arc<Wakeups>,
     heartbeats: Heartbeats,
-    /// Those whose pause is too short for a batch.
+    /// Counts the waiters that poll by themselves because their pause is too short for a batch.
     hurried: Gauge,
 }
 
 impl Waiters {
-    /// Asks for a lock until it is granted, or has a saved result.
+    /// Calls `ask` until the lock is granted, the key has a saved result, or an error is final.
     pub(crate) async fn ask_until_granted<F: Future<Output = Result<Reply, StoreError>>>(
         &self,
         lock: &Lock<'_>,
         ask: impl Fn() -> F,
         report: OnWaitEvent<'_>,
     ) -> Result<Acquired, StoreError> {
+        // Register before the first request, so that a notification that overtakes its reply is
+        // kept.
         let wakeup = &self.wakeups.register(lock.token);
         let mut seen = None;
         let mut moved = Time::now();
@@ -70,15 +78,19 @@ impl Waiters {
         };
         let pause = |refusal: Refusal, ahead| {
             self.wakeups.need();
+            // The queue has moved if the position or the holder differs from the last refusal's.
             if seen.replace((ahead, refusal.holder)) != seen {
                 moved = Time::now();
             }
             let pace = Pace { ahead, moved };
+            // The jitter only shortens the pause, so that a heartbeat is never late.
             let pause = pace
                 .pause(self.wakeups.may_come(), Time::now())
                 .mul_f64(1.0 - fastrand::f64() / 10.0);
             let pause = pace.before_expiry(pause, refusal.remaining);
             async move {
+                // A batch is sent only every 25 ms. A limited number of waiters with a shorter
+                // pause go on polling by themselves.
                 let hurried = (pause < MAX_FIRST_PAUSE / 2 && self.hurried.get() < BATCH_THRESHOLD)
                     .then(|| self.hurried.count());
                 if hurried.is_none()
@@ -89,7 +101,7 @@ impl Waiters {
                         .keep(lock, pace, pause, wakeup, report)
                         .await;
                 } else {
-                    // Whether a message came or the time is over, the next step is the same.
+                    // After a notification and after the timeout, the next step is the same.
                     let _ = timeout(pause, wakeup.woken()).await;
                 }
             }
@@ -97,7 +109,7 @@ impl Waiters {
         ask_until_granted(report, ask, pause, || wakeup.woken()).await
     }
 
-    /// Runs in the store's background.
+    /// Sends the batched heartbeats. Never returns, and belongs in the store's background task.
     pub(crate) async fn send_heartbeats(&self, store: &impl SendHeartbeats) {
         self.heartbeats.run(store, &self.wakeups).await;
     }

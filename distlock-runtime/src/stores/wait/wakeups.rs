@@ -1,6 +1,8 @@
-//! Wakes waiting callers when a server notifies them. They then ask for the lock.
+//! Routes a server's notifications to the waiters, by their tokens.
 //!
-//! A caller that misses a message finds out when it asks again.
+//! A store has one subscription for all its waiters, which begins when the first caller is refused.
+//! Each waiter has a [`Notify`], which keeps a notification that arrives during a request. A waiter
+//! that misses a notification finds the free lock with its next request or heartbeat.
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -14,28 +16,28 @@ use super::pace::BATCH_THRESHOLD;
 use crate::store::StoreError;
 use crate::sync::Mutex;
 
-/// The pause after a subscription has failed.
+/// The backoff after a subscription has failed with a transient error.
 const PAUSE: Duration = Duration::from_millis(500);
 
-/// The pause if the subscription will fail until somebody fixes something.
+/// The backoff after a permanent error.
 const LONG_PAUSE: Duration = Duration::from_secs(10);
 
-/// The callers of a store that wait.
+/// The waiters of a store, and the state of its subscription.
 #[derive(Default)]
 pub(crate) struct Wakeups {
     by_token: Mutex<HashMap<String, Arc<Notify>>>,
-    /// Whether a caller has waited since the store was made. Before that, nobody needs a
-    /// subscription.
+    /// Whether any caller has waited yet. Until then, the store needs no subscription.
     needed: AtomicBool,
+    /// Wakes [`keep`](Self::keep) when `needed` is set.
     begin: Notify,
-    /// Whether no message will come, so that the first caller in a queue has to ask often.
+    /// Whether the server can't send notifications, so that the first waiter has to poll fast.
     never_come: AtomicBool,
-    /// Whether the last subscription failed. An outage is worth one warning.
+    /// Whether the last subscription has failed. Only the first failure in a row logs a warning.
     failed: AtomicBool,
 }
 
 impl Wakeups {
-    /// Registers a caller, until the result is dropped.
+    /// Registers a waiter, until the returned guard is dropped.
     pub(crate) fn register(&self, token: &str) -> Wakeup<'_> {
         let notify = Arc::new(Notify::new());
         self.by_token
@@ -48,14 +50,15 @@ impl Wakeups {
         }
     }
 
-    /// Has somebody subscribe, from now on.
+    /// Starts the subscription, unless it has been started before.
     pub(crate) fn need(&self) {
         if !self.needed.load(Ordering::Relaxed) && !self.needed.swap(true, Ordering::Relaxed) {
             self.begin.notify_one();
         }
     }
 
-    /// Subscribes again and again, from the first caller that waits.
+    /// Keeps the store subscribed, from the first call of [`need`](Self::need) on. `subscribe` runs
+    /// one subscription until it fails. Never returns.
     pub(crate) async fn keep<F: Future<Output = StoreError>>(&self, subscribe: impl Fn() -> F) {
         if !self.needed.load(Ordering::Relaxed) {
             self.begin.notified().await;
@@ -80,34 +83,37 @@ impl Wakeups {
         }
     }
 
-    /// The server can't notify anybody.
+    /// Records that the server can't send notifications.
     pub(crate) fn never_come(&self) {
         self.never_come.store(true, Ordering::Relaxed);
     }
 
+    /// Returns `true` unless notifications are known not to work at the moment.
     pub(crate) fn may_come(&self) -> bool {
         !self.never_come.load(Ordering::Relaxed) && !self.failed.load(Ordering::Relaxed)
     }
 
-    /// How many callers wait.
+    /// Returns the number of waiters.
     pub(crate) fn len(&self) -> usize {
         self.by_token.lock().len()
     }
 
-    /// A subscription begins. Callers may have missed a message before it. If they are many, their
-    /// next heartbeat finds that out.
+    /// Records that a subscription has begun, and wakes waiters, which may have missed a
+    /// notification before. Beyond [`BATCH_THRESHOLD`] waiters, the next heartbeat catches up
+    /// instead.
     pub(crate) fn subscribed(&self) {
         self.failed.store(false, Ordering::Relaxed);
         self.wake_up_to(BATCH_THRESHOLD);
     }
 
+    /// Wakes up to `count` waiters, in no particular order.
     pub(crate) fn wake_up_to(&self, count: usize) {
         for notify in self.by_token.lock().values().take(count) {
             notify.notify_one();
         }
     }
 
-    /// Wakes the caller that a lock was handed over to.
+    /// Wakes the waiter with this token, if there is one.
     pub(crate) fn wake(&self, token: &str) {
         if let Some(notify) = self.by_token.lock().get(token) {
             notify.notify_one();
@@ -115,7 +121,7 @@ impl Wakeups {
     }
 }
 
-/// A caller that wants to be woken.
+/// The registration of one waiter.
 pub(crate) struct Wakeup<'a> {
     wakeups: &'a Wakeups,
     token: String,
@@ -123,7 +129,7 @@ pub(crate) struct Wakeup<'a> {
 }
 
 impl Wakeup<'_> {
-    /// Returns if there was a message since the last time.
+    /// Waits for a notification. Returns at once if one has arrived since the last call.
     pub(crate) async fn woken(&self) {
         self.notify.notified().await;
     }
@@ -132,7 +138,8 @@ impl Wakeup<'_> {
 impl Drop for Wakeup<'_> {
     fn drop(&mut self) {
         let mut by_token = self.wakeups.by_token.lock();
-        // The next caller of this process may have taken over the token, and wait already.
+        // Remove only our own entry. The next caller of this process may have taken over the token,
+        // and have registered already.
         if by_token
             .get(&self.token)
             .is_some_and(|notify| Arc::ptr_eq(notify, &self.notify))

@@ -1,9 +1,26 @@
-//! Group commit. Concurrent writes share one multi, and so one round of the quorum. Lookups of
-//! results share a multi, too.
+//! Group commit: concurrent writes share one multi, and so one round of the quorum. Lookups of
+//! results share a read-only multi in the same way.
 //!
-//! A multi is one transaction, whose operations run in their order. If one fails, its member gets
-//! the error, and the others are sent again. The usual failure is a key that is held. So for a
-//! while after one, a batch first looks up the znodes that it would create.
+//! Callers add their requests to the next [`Batch`]. The caller that finds the batch empty spawns a
+//! `send` task on the connection's thread:
+//!
+//! 1. Wait until the previous batch has finished, but at most [`MAX_DELAY`]. Meanwhile, more
+//!    callers join. On an idle connection there is no wait.
+//! 2. Take the batch, and send its lookups.
+//! 3. Send the writes, without those whose callers are gone, in multis of up to [`MAX_BATCH_LEN`]
+//!    members.
+//! 4. A multi is atomic. If one operation fails, its member gets the error, and the other members
+//!    are rolled back. Send those again: once more together, and then each alone.
+//!
+//! The usual failure is a creation for a key that is held. So for [`PRECHECK_TIME`] after such a
+//! failure, step 3 first looks up the znodes to create, and fails the members whose znode exists.
+//!
+//! # Invariants
+//!
+//! - While the next batch isn't empty, a `send` task is pending.
+//! - Once a caller has dropped its future, its write has been handed to the client, or never will
+//!   be. The check in step 3 and the hand-over happen under the mutex that [`ReplyGuard`] takes on
+//!   drop. A session's requests run in order, so a write can't follow the release that undoes it.
 
 use std::future::pending;
 use std::sync::Arc;
@@ -23,58 +40,68 @@ use crate::clock::Time;
 use crate::gauge::Gauge;
 use crate::sync::Mutex;
 
-/// With results of up to `SHORT_RESULT`, a batch stays far below the megabyte that a server takes.
+/// The limit on the members or lookups of one multi. With results of up to `SHORT_RESULT`, a multi
+/// stays far below the server's limit of one megabyte.
 const MAX_BATCH_LEN: usize = 32;
 
-/// Up to this many lookups at once go by themselves. In a batch, one that finds its znode needs a
-/// second request.
+/// The number of concurrent lookups that are sent without batching. A batched lookup that finds its
+/// znode needs a second request.
 const MAX_LONE_LOOKUPS: usize = 8;
 
-/// For how long a batch waits for the answer to the one before. On a slow server, it would
-/// otherwise wait for a whole round trip.
+/// The longest time that a batch waits for the previous one. On a slow server, it would otherwise
+/// wait for a whole round trip.
 const MAX_DELAY: Duration = Duration::from_millis(10);
 
-/// For how long batches look before they write, after one has met a znode that it was to create.
+/// How long batches look up their znodes before creating them, after a creation has found its znode
+/// to exist.
 const PRECHECK_TIME: Duration = Duration::from_secs(1);
 
+/// The replies to one caller's operations. The index in an error counts within those operations.
 pub(super) type WriteResult = Result<Vec<MultiWriteResult>, MultiWriteError>;
 
+/// One operation of a multi: the path, the data if any, and the options or the expected version.
 pub(super) enum Operation {
     Create(String, Vec<u8>, CreateOptions<'static>),
     SetData(String, Vec<u8>, Option<i32>),
     Delete(String, Option<i32>),
 }
 
+/// The batcher of one connection.
 pub(super) struct Batches {
     client: Client,
-    /// That of the connection's thread.
+    /// The runtime that drives the connection.
     runtime: Handle,
-    /// Unless it is empty, a task is about to send it.
+    /// The next batch.
     unsent: Mutex<Batch>,
+    /// Held by the `send` task that the next batch waits for.
     turn: tokio::sync::Mutex<()>,
+    /// Counts the lookups in progress, batched or not.
     lookups: Gauge,
+    /// The end of the current [`PRECHECK_TIME`].
     precheck_until: Mutex<Time>,
 }
 
+/// The requests that one `send` task takes.
 #[derive(Default)]
 struct Batch {
     writes: Vec<Member>,
     lookups: Vec<Lookup>,
 }
 
+/// A batched check of whether a znode is missing.
 struct Lookup {
     path: String,
-    /// It is dropped unless the znode is known to be missing.
+    /// Gets a message if the znode is missing. Otherwise, or after an error, it is dropped.
     is_missing: oneshot::Sender<()>,
 }
 
+/// One caller's part of a multi.
 struct Member {
     operations: Vec<Operation>,
     caller: oneshot::Sender<WriteResult>,
 }
 
-/// A member's caller. Once this is dropped, the write has been sent, or never will be. So it can't
-/// follow the request that undoes it.
+/// The receiver of a member's reply. Dropping it withdraws the write, unless that has been sent.
 struct ReplyGuard<'a> {
     answer: oneshot::Receiver<WriteResult>,
     batches: &'a Batches,
@@ -82,6 +109,8 @@ struct ReplyGuard<'a> {
 
 impl Drop for ReplyGuard<'_> {
     fn drop(&mut self) {
+        // Wait for a `send` task that has seen this channel open, and is handing the write to the
+        // client.
         let _unsent = self.batches.unsent.lock();
         self.answer.close();
     }
@@ -99,12 +128,17 @@ impl Batches {
         })
     }
 
+    /// Sends operations as a multi of their own.
     pub(super) async fn write_alone(&self, operations: &[Operation]) -> WriteResult {
         multi(&self.client, operations.iter())?.commit().await
     }
 
-    /// Members of a batch have the same zxid. So this isn't for a write from which two holders of
-    /// one key would get their fencing tokens.
+    /// Sends operations as a member of the next batch.
+    ///
+    /// All members of a multi get the same zxid. So don't use this for a write whose zxid becomes a
+    /// fencing token: two holders of one key could get the same token.
+    ///
+    /// If the connection ends, this may never return. The caller has to watch for that.
     pub(super) async fn write_in_batch(
         self: &Arc<Self>,
         operations: Vec<Operation>,
@@ -121,12 +155,13 @@ impl Batches {
             });
         });
         let Ok(written) = (&mut caller.answer).await else {
+            // The `send` task has ended with the connection's runtime.
             return pending().await;
         };
         written
     }
 
-    /// Looks up a znode that is usually missing.
+    /// Returns the stat of a znode that is usually missing. Under load, the lookup is batched.
     pub(super) async fn look_up(self: &Arc<Self>, path: &str) -> Result<Option<Stat>, Error> {
         let _counted = self.lookups.count();
         if self.lookups.get() > MAX_LONE_LOOKUPS {
@@ -144,7 +179,7 @@ impl Batches {
         self.client.check_stat(path).await
     }
 
-    /// If the connection ends, no answer may come. The caller has to watch for that.
+    /// Adds a request to the next batch, and spawns the `send` task if the batch was empty.
     fn enqueue(self: &Arc<Self>, add: impl FnOnce(&mut Batch)) {
         let mut unsent = self.unsent.lock();
         let is_first = unsent.writes.is_empty() && unsent.lookups.is_empty();
@@ -155,24 +190,27 @@ impl Batches {
         }
     }
 
-    /// This also repeats the writes that were rolled back. So a release goes through although its
-    /// caller's runtime is blocked.
+    /// Sends the next batch, and retries the members that were rolled back. The retries run in this
+    /// task, so a release completes even if its caller's runtime is blocked.
     async fn send(self: Arc<Self>) {
         let _turn = timeout(MAX_DELAY, self.turn.lock()).await;
         let Batch {
             mut writes,
             lookups,
         } = std::mem::take(&mut *self.unsent.lock());
-        // The lookups go first, since a server answers a read only after the writes before it.
+        // Send the lookups first, because a server answers a read only after the session's earlier
+        // writes.
         let lookups = self.send_lookups(lookups);
         let writing = async {
-            // Most failures concern one member. A missing folder fails them all, so in the end they
-            // go alone.
+            // Most failures concern one member. But a missing folder fails every member, so the
+            // last round sends each alone, and gives each its own reply.
             for size in [MAX_BATCH_LEN, MAX_BATCH_LEN, 1] {
                 if writes.len() > 1 && Time::now() < *self.precheck_until.lock() {
                     writes = self.refuse_existing(writes).await;
                 }
                 let sent = {
+                    // Keep callers from cancelling between the check and the send. See
+                    // `ReplyGuard`.
                     let _unsent = self.unsent.lock();
                     self.send_writes(writes, size)
                 };
@@ -182,8 +220,8 @@ impl Batches {
         join(lookups, writing).await;
     }
 
-    /// Answers each member whose first operation would create a znode that exists, and returns the
-    /// others.
+    /// Fails each member whose first operation would create a znode that exists. Returns the other
+    /// members.
     async fn refuse_existing(&self, members: Vec<Member>) -> Vec<Member> {
         let mut creators = Vec::new();
         let mut others = Vec::new();
@@ -204,6 +242,8 @@ impl Batches {
         others
     }
 
+    /// Tells a member that its operation at `index` has failed. A znode that exists turns the
+    /// precheck on.
     fn fail(&self, member: Member, index: usize, source: Error) {
         if index == 0 && source == Error::NodeExists {
             *self.precheck_until.lock() = Time::after(PRECHECK_TIME);
@@ -214,6 +254,7 @@ impl Batches {
             .send(Err(MultiWriteError::OperationFailed { index, source }));
     }
 
+    /// Sends the lookups before it returns. The future delivers their replies.
     fn send_lookups(&self, lookups: Vec<Lookup>) -> impl Future<Output = ()> {
         self.exists(lookups.iter().map(|lookup| &lookup.path))
             .map(|exists| {
@@ -225,8 +266,8 @@ impl Batches {
             })
     }
 
-    /// Sends the requests before it returns. The future tells whether each znode exists, if that is
-    /// known.
+    /// Sends read-only multis before it returns. The future tells whether each znode exists, with
+    /// `None` after an error.
     ///
     /// A multi can't ask for a stat alone, and the data may be long. So this asks for the children.
     fn exists<'a>(
@@ -254,8 +295,8 @@ impl Batches {
             .boxed()
     }
 
-    /// Sends the requests before it returns. The future hands out the answers, and returns the
-    /// members that were rolled back.
+    /// Sends multis of up to `size` members before it returns. The future delivers the replies, and
+    /// returns the members that have to be sent again.
     fn send_writes(
         &self,
         members: Vec<Member>,
@@ -268,6 +309,8 @@ impl Batches {
             let operations = batch.iter().flat_map(|member| &member.operations);
             let sent = multi(&self.client, operations).map(|mut writer| writer.commit());
             async move {
+                // The client has rejected one member's operation. Retry, so that in the end only
+                // that member fails.
                 if sent.is_err() && batch.len() > 1 {
                     return batch;
                 }
@@ -276,10 +319,13 @@ impl Batches {
         }))
     }
 
+    /// Delivers the outcome of a multi to its members. Returns those that were rolled back because
+    /// of another member's failure.
     fn deliver(&self, mut batch: Vec<Member>, written: WriteResult) -> Vec<Member> {
         if let Err(MultiWriteError::OperationFailed { index, source }) = &written
             && batch.len() > 1
         {
+            // Map the index within the multi to a member, and to an index within that member.
             let operations = |(position, member): (usize, &Member)| {
                 (0..member.operations.len()).map(move |own| (position, own))
             };
@@ -300,12 +346,14 @@ impl Batches {
     }
 }
 
+/// Splits an iterator into vectors of up to `size` items.
 fn chunks<T>(mut members: impl Iterator<Item = T>, size: usize) -> impl Iterator<Item = Vec<T>> {
     std::iter::from_fn(move || {
         Some(members.by_ref().take(size).collect::<Vec<_>>()).filter(|batch| !batch.is_empty())
     })
 }
 
+/// Builds a multi. Fails if the client rejects an operation.
 fn multi<'a, 'b>(
     client: &'a Client,
     operations: impl Iterator<Item = &'b Operation>,

@@ -1,8 +1,9 @@
 //! Connects to a server, and resumes the session there.
 //!
-//! The client crate would reconnect by itself, with pauses that double and with every request that
-//! was made meanwhile. So each connection has a thread and a runtime, which end with it and take
-//! the crate's task along.
+//! The client crate would reconnect by itself, with exponential backoff, and would then send every
+//! request that was made meanwhile. To prevent that, each connection has its own thread and
+//! runtime. They end with the connection, which also drops the crate's task. [`Ensemble`] keeps the
+//! session's id and password for the next connection.
 
 use std::pin::pin;
 use std::sync::Arc;
@@ -27,10 +28,11 @@ use crate::stores::net::target::Target;
 use crate::stores::net::url::Host;
 use crate::sync::Mutex;
 
+/// The servers, the settings and the session: the state that outlives a connection.
 pub(super) struct Ensemble {
     pub(super) target: Target,
     pub(super) layout: Layout,
-    /// What is asked for. A server may grant less.
+    /// The session timeout to ask for. A server may grant less.
     pub(super) session_timeout: Duration,
     uses_sasl: bool,
     /// The session to resume, and when it last had a connection.
@@ -53,7 +55,7 @@ impl Ensemble {
         }
     }
 
-    /// 0 without a session.
+    /// Returns the id of the current session, or 0 if there is none.
     pub(super) fn session_id(&self) -> i64 {
         self.session
             .lock()
@@ -61,7 +63,8 @@ impl Ensemble {
             .map_or(0, |(session, _)| session.id().0)
     }
 
-    /// Is the whole work of a connection's thread.
+    /// Connects, and serves the connection until it ends. This is all that a connection's thread
+    /// does.
     pub(super) async fn serve(self: Arc<Self>, attempt: ConnectAttempt<Session>) {
         let connection = match self.connect().await {
             Ok(connection) => connection,
@@ -73,7 +76,8 @@ impl Ensemble {
                 state.changed().await;
             }
         });
-        // The next connection takes the session, so the requests on this one can't go on.
+        // End a retired connection without draining it. The next connection takes the session over,
+        // so requests on this one can't finish.
         let retired = pin!(connection.retired());
         let heartbeats = pin!(Session::send_heartbeats(
             &connection,
@@ -90,10 +94,9 @@ impl Ensemble {
         }
     }
 
-    /// Tries one server after the other. Two connections at once would take the session from each
-    /// other.
+    /// Tries the servers one after the other. Two concurrent connections would take the session
+    /// from each other.
     async fn connect(&self) -> Result<Arc<Connection<Session>>> {
-        // A server with an older state refuses the session for ever.
         self.forget_old_session();
         let login = self.target.login().await?;
         let time = self.target.connect_timeout;
@@ -115,8 +118,8 @@ impl Ensemble {
                     .await
                     .ok_or_else(late)
                 {
-                    // From here on the crate has a task, which ends only with this thread. So no
-                    // other server is tried.
+                    // The client crate now runs a task that ends only with this thread. So don't
+                    // try another server here, even if opening the session fails.
                     Ok(Ok(client)) => {
                         let opened = handshake(
                             time,
@@ -136,8 +139,8 @@ impl Ensemble {
         Err(self.target.unreachable(errors))
     }
 
-    /// Each `round` begins with another address. With TLS, the crate needs the name, and chooses an
-    /// address by itself.
+    /// Resolves a host. Each `round` begins with another address. With TLS, this returns the host
+    /// itself, because the client crate needs the name, and chooses an address.
     async fn addresses(&self, host: &Host, round: usize) -> Vec<Host> {
         if self.target.tls.is_none()
             && let Ok(Ok(mut found)) = timeout(
@@ -159,6 +162,7 @@ impl Ensemble {
         vec![host.clone()]
     }
 
+    /// Connects to one address. Resumes the session, or starts a new one if it has expired.
     async fn connect_to(&self, host: &Host, name: &str, connector: Connector) -> Result<Client> {
         let address = format!(
             "{}://{host}",
@@ -187,6 +191,8 @@ impl Ensemble {
         }
     }
 
+    /// Returns the client's settings. `with_detached` keeps the session open when a client is
+    /// dropped.
     #[cfg_attr(not(feature = "zookeeper-tls"), allow(clippy::unnecessary_wraps))]
     fn connector(&self, login: Option<&(String, String)>) -> Result<Connector> {
         let connector = Client::connector()
@@ -211,6 +217,8 @@ impl Ensemble {
         Ok(connector)
     }
 
+    /// Gives up a session that has had no connection for twice its timeout. A server with an older
+    /// state would refuse to resume it for ever.
     fn forget_old_session(&self) {
         let mut session = self.session.lock();
         if let Some((_, connected)) = *session
@@ -220,6 +228,7 @@ impl Ensemble {
         }
     }
 
+    /// Remembers the client's session, and warns if a new one is shorter than was asked for.
     fn set_session(&self, client: &Client) {
         let asked = self.session_timeout;
         let granted = client.session_timeout();
@@ -238,6 +247,7 @@ impl Ensemble {
 fn tls_options(
     certificates: &crate::stores::Certificates,
 ) -> Result<zookeeper_client::TlsOptions, Error> {
+    // Install a cryptography provider. The client crate would panic without one.
     crate::stores::net::tls::provider();
     let text = |pem: &crate::stores::Pem| String::from_utf8_lossy(&pem.text).into_owned();
     let tls = zookeeper_client::TlsOptions::new()
@@ -248,7 +258,7 @@ fn tls_options(
     }
 }
 
-/// The crate doesn't say why it has no connection.
+/// Finds out why a connect has failed, with a plain TCP connect. The client crate gives no reason.
 async fn diagnose(host: &Host, name: &str) -> StoreError {
     StoreError::transient(
         match TcpStream::connect((host.name.as_str(), host.port)).await {

@@ -1,16 +1,21 @@
-//! What the client's errors say about a request: was it carried out, and may it succeed later?
+//! Classifies the errors of the ZooKeeper client: may the request have been applied, and may a
+//! retry succeed?
 
 use zookeeper_client::Error;
 
 use crate::store::StoreError;
 
+/// The server's error code for an ephemeral znode in a local session.
 pub(super) const EPHEMERAL_ON_LOCAL_SESSION: i32 = -120;
 
+/// Converts an error from the server `name` to a `StoreError`, with a fix where one is known. An
+/// unknown error counts as possibly applied.
 pub(super) fn explain(error: Error, name: &str) -> StoreError {
     let text = format!("{name}: {error}");
     let with_fix = |fix| StoreError::permanent(format!("{text}; {fix}"));
     match error {
-        // The crate says so of the requests whose connection was closed along with its runtime.
+        // The client crate reports these for requests whose connection was dropped with its
+        // runtime.
         Error::UnexpectedError(why)
             if why.starts_with("BUG") || why.starts_with("expect error state") =>
         {

@@ -1,5 +1,7 @@
-//! The paths of distlock's znodes. Its own begin with `%` and a lower-case letter, which no escaped
-//! key does.
+//! The paths of distlock's znodes.
+//!
+//! Below the root, distlock's own znodes begin with `%` and a lower-case letter. No escaped key
+//! does.
 
 use std::fmt::Write;
 
@@ -11,16 +13,20 @@ use crate::store::is_listed;
 
 const ESCAPED: &AsciiSet = &CONTROLS.add(b'%').add(b'/');
 
-/// A longer name is cut, and ends with a hash. All paths of a session must fit into one packet.
+/// The limit on an escaped key, because all paths of a session must fit into one packet. A longer
+/// name is truncated, and ends with a hash.
 const MAX_NAME_BYTES: usize = 200;
+/// The separator between a truncated name and its hash. No escaped key contains it.
 const CUT: &str = "%~";
 
+/// Builds the paths of znodes below one root.
 #[derive(Clone)]
 pub(super) struct Layout {
     pub(super) root: String,
 }
 
 impl Layout {
+    /// Validates the path of the root, which has no leading slash. An empty path means `distlock`.
     pub(super) fn new(path: &str) -> Result<Layout, LockError> {
         let path = match path.trim_end_matches('/') {
             "" => "distlock",
@@ -41,12 +47,14 @@ impl Layout {
         })
     }
 
+    /// Returns the path of the znode whose children are a key's nodes.
     pub(super) fn parent(&self, key: &str) -> String {
         format!("{}/{}", self.root, name(key))
     }
 
-    /// Curator orders by what follows `lock-`. The UUID keeps a name from coming back after its
-    /// parent was deleted.
+    /// Returns the path for a new node, to which the server appends a sequence number. Curator
+    /// sorts by what follows `lock-`. The UUID keeps a name from being reused after its parent was
+    /// deleted.
     pub(super) fn new_node(&self, key: &str) -> String {
         format!("{}/_c_{}-lock-", self.parent(key), crate::task::uuid())
     }
@@ -55,19 +63,22 @@ impl Layout {
         format!("{}/%results", self.root)
     }
 
-    /// Results are spread over 256 folders, so that each can be listed.
+    /// Returns the path of one of the 256 folders of results. Results are spread over them so that
+    /// each folder is small enough to list.
     pub(super) fn folder(&self, number: u8) -> String {
         format!("{}/{number:02x}", self.results())
     }
 
-    /// The folder of a key's result.
+    /// Returns the folder of a key's result.
     pub(super) fn folder_of(&self, key: &str) -> String {
         self.folder(Sha256::digest(key).first().copied().unwrap_or_default())
     }
 
+    /// Returns the path of a key's result.
+    ///
+    /// The name of a key that must be listable isn't truncated, because the list recovers the key
+    /// from the name. A result belongs to no session, so its name may be long.
     pub(super) fn result(&self, key: &str) -> String {
-        // A list has to tell the key from the name. No session owns a result, so that name may be
-        // long.
         format!(
             "{}/{}",
             self.folder_of(key),
@@ -79,15 +90,17 @@ impl Layout {
         )
     }
 
+    /// Returns the path of the base of the fencing tokens.
     pub(super) fn base(&self) -> String {
         format!("{}/%tokens", self.root)
     }
 }
 
-/// The data of a parent znode that distlock creates: the key if the name doesn't tell it, or else a
-/// mark. A client can't tell a container from somebody's persistent znode in another way.
+/// Returns the data of a parent znode that distlock creates: the key if the name is truncated, and
+/// otherwise a fixed mark. A client has no other way to tell our container from somebody's
+/// persistent znode.
 pub(super) fn parent_data(key: &str) -> &[u8] {
-    // Each byte may be escaped as three.
+    // Escaping at most triples the length, so a short key needs no look at its name.
     if 3 * key.len() > MAX_NAME_BYTES && name(key).contains(CUT) {
         key.as_bytes()
     } else {
@@ -95,11 +108,12 @@ pub(super) fn parent_data(key: &str) -> &[u8] {
     }
 }
 
-/// Returns `None` for a name that was cut.
+/// Returns the key of a znode's name, or `None` if the name is truncated.
 pub(super) fn key_of(name: &str) -> Option<String> {
     (!name.contains(CUT)).then(|| percent_decode_str(name).decode_utf8_lossy().into_owned())
 }
 
+/// Percent-encodes a key. A leading dot is encoded, too, because `.` and `..` are no valid names.
 fn escaped(key: &str) -> String {
     let (dot, rest) = key
         .strip_prefix('.')
@@ -107,6 +121,7 @@ fn escaped(key: &str) -> String {
     format!("{dot}{}", utf8_percent_encode(rest, ESCAPED))
 }
 
+/// Returns the znode name of a key: escaped, and truncated if it is too long.
 fn name(key: &str) -> String {
     let mut name = escaped(key);
     if name.len() > MAX_NAME_BYTES {

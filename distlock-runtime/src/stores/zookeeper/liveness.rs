@@ -1,32 +1,42 @@
-//! Until when a session certainly lasts, and with it its nodes.
+//! Computes until when a session, and so its ephemeral nodes, is certain to last.
 //!
-//! Only the leader ends sessions. A follower tells it of its clients twice a tick, and confirms
-//! their writes in between. So a write may be confirmed just before its session ends. A request
-//! counts once the leader has answered another one that was sent a tick later.
+//! Only the leader expires sessions. A follower reports its active clients to the leader twice per
+//! tick, and confirms their writes in between. So a confirmed write doesn't prove that the leader
+//! has extended the session: the session may expire right afterwards.
+//!
+//! A heartbeat therefore counts only later. It is *pending* from its reply on. Once the leader has
+//! answered another heartbeat that was sent at least [`PROPAGATION`] after that reply, the
+//! follower's report has reached the leader. The session then lasts at least until the first
+//! heartbeat's send time plus the session timeout.
 
 use std::collections::VecDeque;
 use std::time::Duration;
 
 use crate::clock::Time;
 
+/// The interval between heartbeats.
 pub(super) const HEARTBEAT: Duration = Duration::from_secs(1);
 
-/// Enough for a `tickTime` of up to 4 s.
+/// The time within which a follower reports a request to the leader. Enough for a `tickTime` of up
+/// to 4 s.
 const PROPAGATION: Duration = Duration::from_secs(2);
 
-/// By how much a session must outlast a ttl: what is certain is up to four heartbeats old.
+/// The time by which the session timeout must exceed a ttl. The latest heartbeat that counts is up
+/// to four intervals old.
 pub(super) const MARGIN: Duration = Duration::from_secs(5);
 
+/// The evidence that a session is alive, from the heartbeats of one connection.
 pub(super) struct Liveness {
+    /// The session timeout that the server has granted.
     timeout: Duration,
-    /// The leader knows that the session was alive then.
+    /// The latest time at which the leader is known to have seen the session alive.
     known: Time,
-    /// When each later heartbeat was sent, and answered.
+    /// The send and reply times of the heartbeats that don't count yet, oldest first.
     pending: VecDeque<(Time, Time)>,
 }
 
 impl Liveness {
-    /// A connect reaches the leader itself.
+    /// Starts counting at the connect, which reaches the leader directly.
     pub(super) fn new(connect_sent: Time, timeout: Duration) -> Liveness {
         Liveness {
             timeout,
@@ -35,6 +45,7 @@ impl Liveness {
         }
     }
 
+    /// Records the reply to a heartbeat, which may confirm earlier heartbeats.
     pub(super) fn answered(&mut self, sent: Time, now: Time) {
         while let Some(&(earlier, answered)) = self.pending.front()
             && sent.saturating_since(answered) >= PROPAGATION
@@ -45,6 +56,7 @@ impl Liveness {
         self.pending.push_back((sent, now));
     }
 
+    /// Returns the time until which the session is certain to last.
     pub(super) fn until(&self) -> Time {
         self.known.saturating_add(self.timeout)
     }

@@ -1,4 +1,11 @@
-//! The requests that read and write a key's znodes.
+//! Reads and writes the znodes of a key.
+//!
+//! A key has a parent znode, a container, whose children are the key's nodes. The parent is created
+//! with the first node, and removed with the last. Its data shows whether distlock has created it,
+//! and distlock deletes no other parent.
+//!
+//! A multi has no branches. So a write guesses whether the parent or an earlier result exists. If
+//! the server's error shows that the guess was wrong, the write is sent again in the other form.
 
 use zookeeper_client::MultiWriteError::OperationFailed;
 use zookeeper_client::{CreateMode, Error, MultiReadResult, MultiWriteResult, Stat};
@@ -11,22 +18,25 @@ use super::session::Session;
 use crate::store::{Lock, SHORT_RESULT};
 use crate::stores::coordination::{Container, Entry, Node, View};
 
-/// How often a write is repeated in another form: with or without a parent, a folder or an earlier
-/// result.
+/// The limit on attempts at one write, which differ in whether they expect a parent, a folder or an
+/// earlier result.
 const MAX_ATTEMPTS: usize = 8;
 
-/// How many znodes one request reads.
+/// The limit on the znodes that one request reads.
 const MAX_READ_LEN: usize = 500;
 
 impl Session {
-    /// Reads the nodes, and the length of the result of an idempotent lock. A follower may lag
-    /// behind. After a write of this session, it doesn't.
+    /// Reads the nodes of a key. For an idempotent lock, also returns the length of its result.
+    ///
+    /// A follower may lag behind the leader, so this sends a `sync` first. `has_written` skips
+    /// that, because the session's own write has brought the follower up to date.
     pub(super) async fn read(
         &self,
         lock: &Lock<'_>,
         has_written: bool,
     ) -> Result<(View, Option<usize>), Error> {
         let parent = self.layout.parent(lock.key);
+        // The client sends a request when it is made, so these two are pipelined.
         let synced = (!has_written).then(|| self.client.sync("/"));
         let listed = self.client.get_children(&parent);
         if let Some(synced) = synced {
@@ -40,7 +50,8 @@ impl Session {
             .iter()
             .map(|child| format!("{parent}/{child}"))
             .collect();
-        // Somebody else's znode may have a megabyte of data.
+        // Read the parent's data only if it has the length of our mark. Somebody else's znode may
+        // have a megabyte of data.
         let mark = parent_data(lock.key);
         let may_be_ours = !paths.is_empty()
             && stat.is_some_and(|stat| usize::try_from(stat.data_length) == Ok(mark.len()));
@@ -50,7 +61,7 @@ impl Session {
         let mut found = self.get_all(&paths).await?;
         let owns_container =
             may_be_ours && found.pop().flatten().is_some_and(|(data, _)| data == mark);
-        // The result comes last. A holder that is gone by then has saved it.
+        // Read the result after the nodes. A holder whose node was gone has then already saved it.
         let result = if lock.idempotent {
             self.result_length(lock.key).await?
         } else {
@@ -71,7 +82,7 @@ impl Session {
             })
         };
         let mut nodes: Vec<_> = paths.into_iter().zip(found).filter_map(node).collect();
-        // That is the order of the sequence numbers, until these overflow.
+        // Sort by `czxid`. That is the order of the sequence numbers, too, until these overflow.
         nodes.sort_by_key(|node| node.created);
         Ok((
             View {
@@ -83,6 +94,7 @@ impl Session {
         ))
     }
 
+    /// Reads the data and stat of each path, with `None` for a znode that is gone.
     async fn get_all(&self, paths: &[String]) -> Result<Vec<Option<(Vec<u8>, Stat)>>, Error> {
         let mut found = Vec::with_capacity(paths.len());
         for chunk in paths.chunks(MAX_READ_LEN) {
@@ -106,7 +118,7 @@ impl Session {
         }
     }
 
-    /// Creates the parent and its first child in one step. Returns `None` if the parent exists.
+    /// Creates the parent and its first child in one multi. Returns `None` if the parent exists.
     pub(super) async fn create_first(
         &self,
         key: &str,
@@ -150,6 +162,8 @@ impl Session {
         }
     }
 
+    /// Creates a node at the end of a key's queue. `has_parent` is the first guess: other callers
+    /// may create or delete the parent at any time.
     pub(super) async fn append(
         &self,
         key: &str,
@@ -179,12 +193,12 @@ impl Session {
         Err(Error::NodeExists)
     }
 
-    /// Writes an entry into a node, or deletes the node, and saves the lock's result. Returns
-    /// `None` if the node has changed.
+    /// Writes `entry` into a node, or deletes the node if `entry` is `None`. Saves the lock's
+    /// result in the same multi. Returns `None` if the node has changed or is gone.
     ///
-    /// The server itself deletes only 10,000 containers a minute. So each node that leaves tries to
-    /// take its container along: in the same step if it seems to be the last one, and otherwise by
-    /// the next request.
+    /// The server deletes only 10,000 empty containers a minute. So a deletion also tries to delete
+    /// the parent: in the same multi if the node seemed to be the only child, and otherwise in a
+    /// later request.
     pub(super) async fn change(
         &self,
         lock: &Lock<'_>,
@@ -209,15 +223,20 @@ impl Session {
                 Err(error) => return Err(error.into()),
             };
             match error {
+                // The first operation is the compare-and-swap on the node.
                 Error::NoNode | Error::BadVersion if index == 0 => return Ok(None),
+                // The result's znode exists, so overwrite it.
                 Error::NodeExists => has_result = true,
+                // That znode has been deleted since the last attempt.
                 Error::NoNode if has_result => has_result = false,
+                // The result's folder is missing. Folders are created on first use.
                 Error::NoNode => {
                     let folder = self.layout.folder_of(lock.key);
                     self.client
                         .mkdir(&folder, &self.options(CreateMode::Persistent))
                         .await?;
                 }
+                // The parent has another child by now, or isn't ours to delete.
                 Error::NotEmpty | Error::NoAuth | Error::BadVersion if deletes_parent => {
                     deletes_parent = false;
                 }
@@ -227,8 +246,8 @@ impl Session {
         Err(Error::BadVersion)
     }
 
-    /// Looks at the container once more, because another znode may have taken its place. The caller
-    /// doesn't wait for that.
+    /// Deletes a key's parent in the background, if it is empty and has our mark. The mark is read
+    /// again, because another znode may have replaced the parent.
     fn delete_parent_if_empty(&self, key: &str) {
         let client = self.client.clone();
         let parent = self.layout.parent(key);
@@ -243,6 +262,7 @@ impl Session {
         });
     }
 
+    /// Sends one attempt of [`change`](Self::change).
     async fn commit_change(
         &self,
         lock: &Lock<'_>,
@@ -267,7 +287,8 @@ impl Session {
                 Create(path, data, persistent())
             });
             if entry.is_some() {
-                // A deletion wakes the waiters. Nobody ever sees this znode.
+                // The node stays, but waiters wake only on a deletion. So create and delete a
+                // child, which nobody can see outside the multi.
                 let signal = self.layout.new_node(key);
                 operations.extend([
                     Create(signal.clone(), Vec::new(), persistent()),
@@ -278,6 +299,8 @@ impl Session {
         if deletes_parent {
             operations.push(Delete(self.layout.parent(key), Some(0)));
         }
+        // Batch only deletions with at most a short result. The zxid of an update may become a
+        // fencing token, and a long result could exceed the size limit of a shared multi.
         if entry.is_none()
             && lock
                 .save
@@ -289,6 +312,7 @@ impl Session {
         }
     }
 
+    /// Returns the node after a successful change. For a deletion, that is the old node.
     fn changed(
         &self,
         old: &Node,

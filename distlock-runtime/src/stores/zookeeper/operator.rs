@@ -1,4 +1,4 @@
-//! What an operator asks of ZooKeeper.
+//! The requests of an operator: lists of keys and results, and the checks of `distlock doctor`.
 
 use std::time::Duration;
 
@@ -15,7 +15,7 @@ use crate::stores::coordination::Listed;
 use crate::stores::net::target::Target;
 use crate::stores::net::url::Host;
 
-/// ZooKeeper lists the children of a znode only all at once.
+/// Lists all keys that have a parent znode. ZooKeeper has no paging for the children of a znode.
 pub(super) async fn keys(Session { client, layout, .. }: &Session) -> Result<Vec<Listed>, Error> {
     client.sync("/").await?;
     let mut keys = Vec::new();
@@ -23,12 +23,13 @@ pub(super) async fn keys(Session { client, layout, .. }: &Session) -> Result<Vec
         let path = format!("{}/{name}", layout.root);
         let key = match key_of(&name) {
             Some(key) => key,
+            // The name is truncated, so the key is in the znode's data.
             None => match client.get_data(&path).await {
                 Err(Error::NoNode) => continue,
                 found => String::from_utf8_lossy(&found?.0).into_owned(),
             },
         };
-        // This leaves out distlock's own znodes.
+        // Skip distlock's own znodes, whose names no key maps to.
         if layout.parent(&key) == path {
             keys.push(Listed { key, view: None });
         }
@@ -36,7 +37,7 @@ pub(super) async fn keys(Session { client, layout, .. }: &Session) -> Result<Vec
     Ok(keys)
 }
 
-/// Lists the keys of the results in a folder, unless their names were cut.
+/// Lists the keys of the results in one folder, except those with a truncated name.
 pub(super) async fn results(
     Session { client, layout, .. }: &Session,
     number: u8,
@@ -51,6 +52,7 @@ pub(super) async fn results(
     }
 }
 
+/// Checks the version, the number of voting servers, the session timeout and TLS.
 pub(super) async fn diagnose(
     session: &Session,
     ensemble: &Ensemble,
@@ -58,7 +60,7 @@ pub(super) async fn diagnose(
 ) -> Vec<Finding> {
     let config = timeout(time, session.client.get_data("/zookeeper/config")).await;
     let replicas = match config {
-        // A standalone server has an empty one.
+        // A standalone server has an empty configuration.
         Ok(Ok((config, _))) => Finding::of_quorum(
             String::from_utf8_lossy(&config)
                 .matches(":participant")
@@ -104,7 +106,8 @@ async fn version(target: &Target, time: Duration) -> Finding {
     )
 }
 
-/// `srvr` is the one four-letter word that servers allow by default.
+/// Asks a server for its version with `srvr`, the only four-letter command that is allowed by
+/// default.
 async fn ask_for_version(host: &Host) -> Option<String> {
     let mut stream = TcpStream::connect((host.name.as_str(), host.port))
         .await

@@ -1,5 +1,8 @@
-//! Saved results. Each is a persistent znode with its milliseconds to keep in the first line, since
-//! servers have ttl nodes turned off.
+//! Saves results as persistent znodes, and deletes the expired ones.
+//!
+//! Servers have TTL nodes turned off by default. So the first line of a result says for how many
+//! milliseconds to keep it, counted from the znode's `mtime` by the leader's clock. Readers ignore
+//! an expired result, and a periodic [sweep](Session::sweep) deletes it.
 
 use std::time::Duration;
 
@@ -8,16 +11,17 @@ use zookeeper_client::{Error, MultiWriteError, Stat};
 use super::session::Session;
 use crate::store::{Save, SavedResult};
 
-/// Each folder is swept once in this time, by whichever process comes first.
+/// The interval at which each folder is swept, by whichever process comes first.
 const SWEEP: Duration = Duration::from_secs(3_600);
 
+/// Returns the data of a result's znode.
 pub(super) fn encode(save: &Save<'_>) -> Vec<u8> {
     format!("{}\n{}", save.keep.as_millis(), save.result).into_bytes()
 }
 
 impl Session {
-    /// Returns a result and its end, or `None` if its time is over. What can't be read stays a
-    /// result, so that no function runs again for it.
+    /// Returns a result and its remaining time, or `None` if it has expired. Malformed data counts
+    /// as a result that never expires, so that no function runs again because of it.
     fn decode(&self, data: &[u8], stat: &Stat) -> Option<(String, SavedResult)> {
         let text = String::from_utf8_lossy(data);
         let Some((keep, result)) = split(&text) else {
@@ -27,7 +31,7 @@ impl Session {
         Some((result.to_owned(), SavedResult::lasting(Some(left))))
     }
 
-    /// The bytes of a result, if the server has one, expired or not.
+    /// Returns the size of a key's result in bytes, even if it has expired.
     pub(super) async fn result_length(&self, key: &str) -> Result<Option<usize>, Error> {
         Ok(self
             .batches
@@ -36,7 +40,7 @@ impl Session {
             .map(|stat| stat.data_length.unsigned_abs() as usize))
     }
 
-    /// Returns the result unless its time is over, and when that will be.
+    /// Reads a key's result and its remaining time. Returns `None` if it is missing or has expired.
     pub(super) async fn result(&self, key: &str) -> Result<Option<(String, SavedResult)>, Error> {
         match self.client.get_data(&self.layout.result(key)).await {
             Ok((data, stat)) => Ok(self.decode(&data, &stat)),
@@ -45,7 +49,10 @@ impl Session {
         }
     }
 
-    /// An expired result is left to the sweep, which relies on that.
+    /// Deletes a key's result. Returns whether there was one.
+    ///
+    /// An expired result is left to the sweep, which relies on nobody else deleting it: a recreated
+    /// znode could have the version that the sweep has read.
     pub(super) async fn forget(&self, key: &str) -> Result<bool, Error> {
         let path = &self.layout.result(key);
         let synced = self.client.sync("/");
@@ -63,7 +70,7 @@ impl Session {
         }
     }
 
-    /// Deletes the expired results of a folder, unless somebody has done so lately.
+    /// Deletes the expired results of a folder, unless a process has swept it within [`SWEEP`].
     pub(super) async fn sweep(&self, number: u8) -> Result<(), Error> {
         let client = &self.client;
         let folder = &self.layout.folder(number);
@@ -72,6 +79,7 @@ impl Session {
         let Some(stat) = client.check_stat(folder).await?.filter(is_due) else {
             return Ok(());
         };
+        // Claim the sweep by a compare-and-swap on the folder, which also records its time.
         let claim = match client.set_data(folder, &[], Some(stat.version)).await {
             Err(Error::BadVersion) => return Ok(()),
             claim => claim?,
@@ -84,7 +92,8 @@ impl Session {
                 Ok(_) | Err(Error::NoNode) => continue,
                 Err(error) => return Err(error),
             };
-            // After a later sweep, a new result could have the same version.
+            // Delete only while our claim is the latest. If this process stalls, a later sweep may
+            // delete the result, and a new result may then have the same version.
             let mut writer = client.new_multi_writer();
             writer.add_check_version(folder, claim.version)?;
             writer.add_delete(&path, Some(version))?;
@@ -96,6 +105,7 @@ impl Session {
     }
 }
 
+/// Splits a result's data into the time to keep it, and the result.
 fn split(text: &str) -> Option<(Duration, &str)> {
     let (keep, result) = text.split_once('\n')?;
     Some((Duration::from_millis(keep.parse().ok()?), result))

@@ -1,4 +1,8 @@
-//! ZooKeeper as a coordination service.
+//! Implements [`Service`] for ZooKeeper, with timeouts and session checks around the requests of
+//! [`Session`].
+//!
+//! An ephemeral node ends with its session, whatever its ttl. So a write that begins or renews a
+//! lease counts only if the session is certain to outlast that lease ([`Call::write`]).
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -24,16 +28,17 @@ use crate::stores::downloads::Downloads;
 use crate::stores::net::link::{Connection, Link, Task};
 use crate::task;
 
-/// The end of a session is one transaction with all its paths. Above 1 MB, the servers can't read
-/// their own log.
+/// The limit on the total length of a session's paths. The end of a session is one transaction with
+/// all its paths. Above 1 MB, the servers can't read their own log.
 const MAX_SESSION_BYTES: usize = 512 << 10;
 
-/// A longer request makes the server close the connection.
+/// The limit on the data of one znode. A longer request makes the server close the connection.
 const MAX_RECORD_BYTES: usize = 1_000_000;
 
-/// The pause before the next folder of results is looked at.
+/// The pause between the sweeps of two folders of results.
 const SWEEP_PAUSE: Duration = Duration::from_secs(5);
 
+/// The client of one ensemble, with one session at a time.
 pub(super) struct ZooKeeper {
     ensemble: Arc<Ensemble>,
     link: Link<Session>,
@@ -44,7 +49,7 @@ impl ZooKeeper {
     pub(super) fn new(ensemble: Ensemble) -> ZooKeeper {
         let ensemble = Arc::new(ensemble);
         let served = ensemble.clone();
-        // Without a thread, the attempt is dropped, and its callers hear of that.
+        // If no thread can be started, the attempt is dropped, and its callers get an error.
         let begin = move |attempt| {
             let _ = task::start("distlock-zookeeper", served.clone().serve(attempt));
         };
@@ -55,6 +60,7 @@ impl ZooKeeper {
         }
     }
 
+    /// Gets the connection, for requests with the timeout `time`.
     async fn call(&self, time: Duration) -> Result<Call<'_>> {
         Ok(Call {
             connection: self.link.get_within(time).await?,
@@ -63,6 +69,7 @@ impl ZooKeeper {
         })
     }
 
+    /// Writes `entry` into a node, or deletes the node if `entry` is `None`.
     async fn change(
         &self,
         lock: &Lock<'_>,
@@ -78,8 +85,8 @@ impl ZooKeeper {
             )));
         }
         let call = self.call(lock.timeout).await?;
-        // A new connection would end the renewal, which has more time than the request that finds
-        // this one silent.
+        // Pin the connection during a renewal. Otherwise, a request with a shorter timeout could
+        // retire it as silent, which would abort the renewal.
         let _pinned = entry
             .is_some_and(|entry| node.is_renewed_by(lock, entry))
             .then(|| call.connection.pins.count());
@@ -87,7 +94,8 @@ impl ZooKeeper {
             .await
     }
 
-    /// A session lives only while it has a connection, also if no call needs one.
+    /// Reconnects whenever the connection closes. A session expires without a connection, so it
+    /// needs one even while no call does.
     async fn stay_connected(&self) {
         loop {
             if let Ok(connection) = self.link.get().await {
@@ -97,6 +105,7 @@ impl ZooKeeper {
         }
     }
 
+    /// Deletes expired results, one folder after the other from a random start. Never returns.
     async fn sweep(&self) {
         for number in (0..=u8::MAX).cycle().skip(fastrand::usize(..256)) {
             if let Ok(connection) = self.link.get_within(SWEEP_PAUSE).await
@@ -134,7 +143,7 @@ impl Service for ZooKeeper {
         self.link.get().await.map(drop)
     }
 
-    /// A check goes through the quorum as a write does.
+    /// Sends a multi with only a version check, which goes through the quorum like a write.
     async fn ping(&self, lock: &Lock<'_>) -> Result<()> {
         let call = self.call(lock.timeout).await?;
         let connection = &call.connection;
@@ -144,6 +153,7 @@ impl Service for ZooKeeper {
             Ok(writer.commit().await.map(drop)?)
         };
         let answer = call.send(check).await;
+        // A ping on behalf of a holder retires a silent connection even if it is pinned.
         if answer.is_err() && lock.is_of_holder && connection.is_silent_for(lock.timeout) {
             connection.retire();
         }
@@ -163,8 +173,9 @@ impl Service for ZooKeeper {
                 Ok(None)
             }
         };
-        // A multi can't test that a result is missing. The look before it spares a repeated call
-        // the writes.
+        // A multi can't test that the result is missing, so look it up before and after the
+        // creation. The first lookup spares a repeated call the writes. The second finds a result
+        // that a holder has saved in between.
         let bytes = result_length().await.map_err(StoreError::nothing_done)?;
         if let Some((result, _)) = call.download(lock.key, bytes).await? {
             return Ok(First::Found(View {
@@ -184,6 +195,7 @@ impl Service for ZooKeeper {
             {
                 return Ok(First::Created(node));
             }
+            // Our node exists, so an error of the read must put the caller in doubt.
             Some(_) => StoreError::after_unanswered,
             None => StoreError::nothing_done,
         };
@@ -203,14 +215,15 @@ impl Service for ZooKeeper {
     }
 
     async fn update(&self, lock: &Lock<'_>, node: &Node, entry: &Entry) -> Result<Option<Node>> {
-        // The session may have ended only with this connect.
+        // This request may have reconnected, and only then have found the session expired.
         Ok(self
             .change(lock, node, Some(entry))
             .await?
             .filter(|node| !self.is_orphaned(node)))
     }
 
-    /// The node stays one of its own session, so ours needn't outlast it.
+    /// Skips the session check of `update`: the node keeps its own session, so ours needn't outlast
+    /// it.
     async fn overwrite(&self, lock: &Lock<'_>, node: &Node, entry: &Entry) -> Result<bool> {
         let call = self.call(lock.timeout).await?;
         Ok(call
@@ -283,7 +296,7 @@ impl Service for ZooKeeper {
         Ok((call.send(operator::keys(&call.connection)).await?, None))
     }
 
-    /// Each page is one folder, and the cursor is its number.
+    /// Lists one folder of results per page. The cursor is the folder's number.
     async fn results(&self, _: &str, cursor: &str, time: Duration) -> Result<Page<String>> {
         let number: u8 = cursor.parse().unwrap_or_default();
         let call = self.call(time).await?;
@@ -304,8 +317,8 @@ impl Service for ZooKeeper {
         }
     }
 
-    /// The crate's watcher panics if it is polled after its connection's runtime has ended. So it
-    /// runs there.
+    /// Runs the watch on the connection's runtime. The client crate's watcher panics if it is
+    /// polled after that runtime has ended.
     async fn watch(&self, lock: &Lock<'_>, wakeup: &Arc<Notify>) {
         let Ok(connection) = self.link.get_within(lock.timeout).await else {
             return;
@@ -319,8 +332,8 @@ impl Service for ZooKeeper {
         let _ = watching.await;
     }
 
-    /// A session's requests are carried out in their order, and none of a connection that it has
-    /// left.
+    /// Always `true`. The server applies a session's requests in order, and none from a connection
+    /// that the session has left.
     fn is_settled(&self, _: Time) -> bool {
         true
     }
@@ -330,7 +343,7 @@ impl Service for ZooKeeper {
     }
 
     fn charge(&self, key: &str, used: usize) -> Result<usize> {
-        // The name of a node, its sequence number and its length.
+        // 60 bytes cover a node's name, its sequence number and the length prefix of the path.
         let bytes = self.ensemble.layout.parent(key).len() + 60;
         let full = "this process has as many locks and waiters as one ZooKeeper session can have; \
             use shorter keys, or another lock manager";
@@ -346,7 +359,7 @@ impl Service for ZooKeeper {
     }
 }
 
-/// Requests on one connection, each within the same time.
+/// A connection and a timeout, for the requests of one `Service` method.
 struct Call<'a> {
     connection: Arc<Connection<Session>>,
     time: Duration,
@@ -354,6 +367,7 @@ struct Call<'a> {
 }
 
 impl Call<'_> {
+    /// Reads the nodes of a key, and the result if the lock is idempotent.
     async fn view(&self, lock: &Lock<'_>, has_written: bool) -> Result<View> {
         let (view, bytes) = self.send(self.connection.read(lock, has_written)).await?;
         Ok(View {
@@ -365,7 +379,8 @@ impl Call<'_> {
         })
     }
 
-    /// Reads the result, if the server has one of some `bytes`.
+    /// Reads a result of `bytes`, within the limit on concurrent downloads. Sends nothing if
+    /// `bytes` is `None`, which means that the key has no result.
     async fn download(
         &self,
         key: &str,
@@ -376,7 +391,8 @@ impl Call<'_> {
         Box::pin(self.downloads.run(bytes, self.time, read)).await
     }
 
-    /// Sends a write. One that begins a lease counts only if the session outlasts that.
+    /// Sends a write. If `entry` is a holder's, this fails unless the session is certain to outlast
+    /// the entry's ttl.
     async fn write<T>(
         &self,
         entry: Option<&Entry>,
@@ -394,7 +410,7 @@ impl Call<'_> {
         if ttl.is_none_or(|ttl| session.outlasts(sent, ttl)) {
             return Ok(written);
         }
-        // A new connection renews the session at the leader.
+        // Force a reconnect, which renews the session directly at the leader.
         session.close();
         Err(StoreError::interrupted(format!(
             "{} hasn't confirmed the session lately",
@@ -402,6 +418,7 @@ impl Call<'_> {
         )))
     }
 
+    /// Awaits a request within the timeout, and converts its error.
     async fn send<T>(&self, request: impl Future<Output = Result<T, Error>>) -> Result<T> {
         self.connection
             .within(self.time, request)
@@ -416,6 +433,8 @@ impl Call<'_> {
     }
 }
 
+/// Notifies `wakeup` when the watch has begun, and when `parent` or one of its children is deleted.
+/// Returns when the session's state changes.
 async fn watch(client: Client, parent: String, wakeup: Arc<Notify>) -> Result<(), Error> {
     let mut watcher = client
         .watch(&parent, AddWatchMode::PersistentRecursive)
@@ -426,7 +445,7 @@ async fn watch(client: Client, parent: String, wakeup: Arc<Notify>) -> Result<()
         match event.event_type {
             EventType::Session => return Ok(()),
             EventType::NodeDeleted => wakeup.notify_one(),
-            // Processes of earlier versions announce a result in this way.
+            // Processes with earlier versions of distlock announce a result by writing the parent.
             EventType::NodeDataChanged if event.path == parent => wakeup.notify_one(),
             _ => {}
         }

@@ -1,4 +1,5 @@
-//! A session on one connection.
+//! A session on one connection: its first writes, its heartbeats, and an estimate of the leader's
+//! clock.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -19,21 +20,27 @@ use crate::stores::Result;
 use crate::stores::net::link::Connection;
 use crate::sync::Mutex;
 
+/// The limit on heartbeats in flight.
 const MAX_HEARTBEATS: usize = 8;
 
+/// The state of one connection. A session that moves to another server gets a new `Session`.
 pub(super) struct Session {
     pub(super) client: Client,
+    /// The runtime that drives the connection.
     pub(super) runtime: Handle,
     pub(super) batches: Arc<Batches>,
     pub(super) layout: Layout,
     has_login: bool,
     liveness: Mutex<Liveness>,
-    /// The leader's time of the last write, in milliseconds, and when that was answered.
+    /// A sample of the leader's clock: the `mtime` of our last write in milliseconds, and when its
+    /// reply arrived.
     clock: Mutex<(i64, Time)>,
 }
 
 impl Session {
-    /// Its first write shows that the login works, tells the leader's time, and comes after all
+    /// Prepares a new connection with a first write, and creates the root if it is missing.
+    ///
+    /// The write checks the login, and samples the leader's clock. It is also ordered after all
     /// requests of an earlier connection.
     pub(super) async fn open(
         client: Client,
@@ -69,7 +76,8 @@ impl Session {
         };
         session.wrote(&written?);
         match tried {
-            // A follower says so of a local session. Ours is too young to have expired.
+            // A follower reports this for a local session that can't be upgraded. Our session is
+            // too young to have really expired.
             Err(Error::SessionExpired) if connect_sent.age() < client.session_timeout() / 2 => {
                 Err(Error::UnexpectedErrorCode(EPHEMERAL_ON_LOCAL_SESSION))
             }
@@ -77,8 +85,8 @@ impl Session {
         }
     }
 
-    /// Creates an ephemeral znode, and deletes it in the same step. That makes a local session
-    /// global, or shows that it can't become so.
+    /// Creates an ephemeral znode, and deletes it in the same multi. This upgrades a local session
+    /// to a global one, or fails if the server doesn't allow that.
     async fn try_ephemeral(&self, parent: &str) -> Result<(), Error> {
         let path = format!("{parent}/{}", self.client.session_id());
         let mut writer = self.client.new_multi_writer();
@@ -88,8 +96,10 @@ impl Session {
         Ok(())
     }
 
-    /// Creates the root with its folder of results. The server checks the right to create a znode
-    /// before it sees that it exists, so this goes upwards only as far as znodes are missing.
+    /// Creates the root and its folder of results.
+    ///
+    /// The server checks the right to create a znode before it checks whether the znode exists. So
+    /// this starts at the bottom, and goes up only while parents are missing.
     async fn create_root(&self) -> Result<(), Error> {
         let layout = &self.layout;
         let options = self.options(CreateMode::Persistent);
@@ -104,7 +114,7 @@ impl Session {
         if create(&layout.root).await == Err(Error::NoNode)
             && let Some((above, _)) = layout.root.rsplit_once('/')
         {
-            // Other applications may need the folders above the root.
+            // Use an open ACL, because other applications may need the folders above the root.
             self.client
                 .mkdir(above, &CreateMode::Persistent.with_acls(Acls::anyone_all()))
                 .await?;
@@ -112,7 +122,7 @@ impl Session {
         self.client.mkdir(&layout.results(), &options).await
     }
 
-    /// With a login, only that identity may use what distlock creates.
+    /// Returns the options for a new znode. With a login, the ACL admits only that identity.
     pub(super) fn options(&self, mode: CreateMode) -> CreateOptions<'static> {
         mode.with_acls(if self.has_login {
             Acls::creator_all()
@@ -121,12 +131,12 @@ impl Session {
         })
     }
 
-    /// Returns when the leader can't be reached. No heartbeat waits for an earlier one, so a slow
-    /// server lags only by its latency.
+    /// Sends a `sync` to the leader at each [`HEARTBEAT`], until one fails. Heartbeats are
+    /// pipelined, so on a slow server the known liveness lags only by the latency.
     pub(super) async fn send_heartbeats(connection: &Connection<Session>, time: Duration) {
         let heartbeat = async |()| {
             let sent = Time::now();
-            // After a timeout, a busy connection stays open, and a silent one is retired.
+            // Ignore a timeout. `within` retires a silent connection, and a busy one stays open.
             if let Ok(answer) = connection.within(time, connection.client.sync("/")).await {
                 answer?;
                 connection.liveness.lock().answered(sent, Time::now());
@@ -139,7 +149,7 @@ impl Session {
             .await;
     }
 
-    /// Refuses a lock whose ttl is too long for the session that the server has granted.
+    /// Fails if `ttl` is too long for the session timeout that the server has granted.
     pub(super) fn check(&self, ttl: Duration) -> Result<()> {
         let granted = self.client.session_timeout();
         if ttl + MARGIN <= granted {
@@ -151,16 +161,18 @@ impl Session {
         )))
     }
 
-    /// Whether the session outlasts a lease that has begun at `sent`.
+    /// Returns `true` if the session is certain to outlast a lease of `ttl` that has begun at
+    /// `sent`.
     pub(super) fn outlasts(&self, sent: Time, ttl: Duration) -> bool {
         self.liveness.lock().until() >= sent.saturating_add(ttl)
     }
 
+    /// Samples the leader's clock from the stat of a write that has just been confirmed.
     pub(super) fn wrote(&self, stat: &Stat) {
         *self.clock.lock() = (stat.mtime, Time::now());
     }
 
-    /// How long ago a znode was written, by the leader's clock.
+    /// Returns how long ago a znode was written, by the leader's clock.
     pub(super) fn age(&self, stat: &Stat) -> Duration {
         let (then, answered) = *self.clock.lock();
         let since = i64::try_from(answered.age().as_millis()).unwrap_or_default();

@@ -1,4 +1,4 @@
-//! From certificates to the configuration of rustls.
+//! Builds the rustls configuration from certificates and a level of [`Trust`].
 
 use std::sync::Arc;
 
@@ -18,8 +18,8 @@ use super::Trust;
 use crate::error::{LockError, invalid};
 use crate::stores::net::certificates::{Certificates, Pem};
 
-/// Returns the application's provider, or else installs ring. Without one, the clients of Redis and
-/// ZooKeeper would panic.
+/// Returns the process's cryptography provider, and installs ring if the application has installed
+/// none. Without a provider, the Redis and ZooKeeper clients would panic.
 #[allow(
     deprecated,
     reason = "newer versions of rustls prefer another provider"
@@ -32,6 +32,7 @@ pub(crate) fn provider() -> Arc<CryptoProvider> {
         .unwrap_or_else(|| Arc::new(ring()))
 }
 
+/// Builds a configuration. Without configured roots, it trusts the system's authorities.
 pub(super) fn config(trust: Trust, certificates: &Certificates) -> Result<ClientConfig, LockError> {
     let unusable = |error: Error| invalid("url", format!("TLS can't be set up: {error}"));
     let authorities = if trust == Trust::Anybody {
@@ -71,8 +72,9 @@ pub(super) fn config(trust: Trust, certificates: &Certificates) -> Result<Client
 }
 
 impl Certificates {
-    /// Checks what others would find out only when they connect, or never: the `redis` crate
-    /// accepts a text without certificates.
+    /// Validates the roots, and that the client certificate matches its key. Otherwise a mistake
+    /// would show only at the first connect, or never: the `redis` crate accepts a text without
+    /// certificates.
     pub(crate) fn check(&self) -> Result<(), LockError> {
         if let Some(pem) = &self.roots {
             roots(pem)?;
@@ -105,6 +107,7 @@ fn roots(pem: &Pem) -> Result<RootCertStore, LockError> {
     Ok(store)
 }
 
+/// Parses all certificates of a PEM text. Fails if there is none.
 fn chain(pem: &Pem) -> Result<Vec<CertificateDer<'static>>, LockError> {
     match CertificateDer::pem_slice_iter(&pem.text).collect::<Result<Vec<_>, _>>() {
         Ok(found) if found.is_empty() => Err(pem.wrong(
@@ -124,8 +127,11 @@ fn private_key(pem: &Pem) -> Result<PrivateKeyDer<'static>, LockError> {
         .map_err(|_| pem.wrong("the key is no private key in PEM form"))
 }
 
+/// Verifies a server's certificate as far as [`Trust`] asks. The signatures of the handshake are
+/// always verified.
 #[derive(Debug)]
 struct Verifier {
+    /// `None` accepts any certificate.
     authorities: Option<Arc<WebPkiServerVerifier>>,
     checks_name: bool,
     algorithms: WebPkiSupportedAlgorithms,
@@ -144,7 +150,7 @@ impl ServerCertVerifier for Verifier {
             return Ok(ServerCertVerified::assertion());
         };
         match authorities.verify_server_cert(certificate, intermediates, name, ocsp, now) {
-            // The name is looked at last, so all else is right.
+            // rustls checks the name last, so this error means that the chain is valid.
             Err(Error::InvalidCertificate(
                 CertificateError::NotValidForName | CertificateError::NotValidForNameContext { .. },
             )) if !self.checks_name => Ok(ServerCertVerified::assertion()),
