@@ -54,7 +54,8 @@ fn path(url: &str) -> Result<PathBuf, LockError> {
     if !location.starts_with('/') {
         return Err(invalid(
             "url",
-            "`file://` needs an absolute path, and so three slashes, as in `file:///var/lib/shop/locks`",
+            "`file://` needs an absolute path, and so three slashes, as in \
+             `file:///var/lib/shop/locks`",
         ));
     }
     decoded(location).map(PathBuf::from)
@@ -65,13 +66,9 @@ struct Files(Arc<Folder>);
 impl Files {
     /// Ends a request: it takes back the spare descriptors that it has used, and names `path` in
     /// its error.
-    fn finish<T>(
-        &self,
-        outcome: io::Result<T>,
-        path: impl FnOnce(&Folder) -> PathBuf,
-    ) -> Result<T> {
-        self.0.tree.keep_spares();
-        outcome.map_err(|error| explain(&path(&self.0), &error))
+    fn finish<T>(&self, result: io::Result<T>, path: impl FnOnce(&Folder) -> PathBuf) -> Result<T> {
+        self.0.tree.refill_spares();
+        result.map_err(|error| explain(&path(&self.0), &error))
     }
 }
 
@@ -100,42 +97,32 @@ impl Backend for Files {
     }
 
     async fn put_if(&self, key: &str, old: Option<Vec<u8>>, change: Change) -> Result<bool> {
-        match self.finish(
-            self.0.put_if(key, old.as_deref(), &change).await,
-            |folder| folder.path(key),
-        )? {
-            Some(synced) => self
-                .finish(synced, |folder| folder.path(key))
-                .map_err(StoreError::after_unanswered)?,
-            None => return Ok(false),
-        }
+        let path = |folder: &Folder| folder.path(key);
+        let swapped = self.0.put_if(key, old.as_deref(), &change).await;
+        let Some(synced) = self.finish(swapped, path)? else {
+            return Ok(false);
+        };
+        self.finish(synced, path)
+            .map_err(StoreError::after_unanswered)?;
         Ok(true)
     }
 
     async fn keys(&self, search: Search, from: Option<u8>) -> Result<Page<u8>> {
         // A process that ends soon sweeps only one page.
-        let number = from.unwrap_or_else(|| {
-            if search == Search::Expired {
-                fastrand::u8(..)
-            } else {
-                0
-            }
-        });
-        let next = if search == Search::Expired {
-            Some(number.wrapping_add(1))
-        } else {
-            number.checked_add(1)
+        let number = match search {
+            Search::Expired => from.unwrap_or_else(|| fastrand::u8(..)),
+            Search::Held => from.unwrap_or(0),
+        };
+        let next = match search {
+            Search::Expired => Some(number.wrapping_add(1)),
+            Search::Held => number.checked_add(1),
         };
         let keys = self
             .0
             .off_thread(move |folder| folder.keys(number, search))
             .await;
-        Ok((
-            self.finish(keys, |folder| {
-                folder.tree.records().join(format!("{number:02x}"))
-            })?,
-            next,
-        ))
+        let keys = self.finish(keys, |folder| folder.tree.subfolder_path(number))?;
+        Ok((keys, next))
     }
 
     async fn diagnose(&self) -> Vec<Finding> {
@@ -168,7 +155,8 @@ fn explain(path: &Path, error: &io::Error) -> StoreError {
             StoreError::transient(format!("{text}; free some space on this disk"))
         }
         PermissionDenied | ReadOnlyFilesystem => StoreError::permanent(format!(
-            "{text}; this user must be able to write in the folder and below it, and to enter its parents"
+            "{text}; this user must be able to write in the folder and below it, and to enter its \
+             parents"
         )),
         InvalidFilename | InvalidInput | IsADirectory | NotADirectory | Unsupported => {
             StoreError::permanent(text)

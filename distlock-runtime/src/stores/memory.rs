@@ -12,10 +12,9 @@ use futures_util::task::AtomicWaker;
 use super::record::rules::{self, Now, Record};
 use crate::FencingToken;
 use crate::clock::{Time, unix_micros};
-use crate::store::Reply;
 use crate::store::{
     Acquired, Answer, Boxed, Finding, Holder, Lock, LockStatus, OnWaitEvent, Pages, Released,
-    Renewed, Store, Unsupported, WaitEvent, each, paged, pages,
+    Renewed, Reply, Store, Unsupported, WaitEvent, each, paged, pages,
 };
 use crate::stores::Result;
 use crate::sync::Mutex;
@@ -24,17 +23,17 @@ use crate::sync::Mutex;
 /// another process.
 #[derive(Default)]
 pub struct MemoryStore {
-    state: Mutex<State>,
+    table: Mutex<Table>,
 }
 
 #[derive(Default)]
-struct State {
+struct Table {
     records: HashMap<String, Record>,
     /// By token. Each belongs to its waiting future: to drop a waker may drop a whole task, which
     /// must not happen under the mutex.
     wakers: HashMap<String, Weak<AtomicWaker>>,
     /// How many records and wakers there may be before the old ones are removed.
-    room: usize,
+    sweep_at: usize,
     /// One counter for all keys, so that no record has to stay for it.
     last_token: u64,
 }
@@ -49,7 +48,7 @@ impl MemoryStore {
     /// The tokens of those who hold a lock.
     #[cfg(any(test, feature = "test-util"))]
     pub(crate) fn holders(&self, key: &str) -> Vec<String> {
-        self.step_of_one(key, |record, _| {
+        self.step_one(key, |record, _| {
             record
                 .holders
                 .iter()
@@ -62,14 +61,14 @@ impl MemoryStore {
     /// polls at least twice a second, so the end of a holder's lease needs no timer.
     pub(crate) async fn queue(&self, lock: Lock<'_>, report: OnWaitEvent<'_>) -> Acquired {
         let waker = Arc::new(AtomicWaker::new());
-        self.state
+        self.table
             .lock()
             .wakers
             .insert(lock.token.to_owned(), Arc::downgrade(&waker));
         poll_fn(|context| {
             waker.register(context.waker());
             report(WaitEvent::Asking);
-            match self.step_of_one(lock.key, |record, now| {
+            match self.step_one(lock.key, |record, now| {
                 record.wait(&lock, Duration::ZERO, now)
             }) {
                 Acquired::Refused(refusal) => {
@@ -82,7 +81,17 @@ impl MemoryStore {
         .await
     }
 
-    fn step_of_one<T>(&self, key: &str, rule: impl FnOnce(&mut Record, Now) -> T) -> T {
+    fn keys(&self, prefix: &str, suffix: &str) -> Vec<String> {
+        self.table
+            .lock()
+            .records
+            .keys()
+            .filter(|key| key.starts_with(prefix) && key.ends_with(suffix))
+            .cloned()
+            .collect()
+    }
+
+    fn step_one<T>(&self, key: &str, rule: impl FnOnce(&mut Record, Now) -> T) -> T {
         self.step(&[key], [Record::default()], |[record], now| {
             rule(record, now)
         })
@@ -96,7 +105,7 @@ impl MemoryStore {
         mut records: R,
         rule: impl FnOnce(&mut R, Now) -> T,
     ) -> T {
-        let mut state = self.state.lock();
+        let mut table = self.table.lock();
         let now = Now {
             time: Time::now(),
             unix_micros: unix_micros(),
@@ -104,44 +113,44 @@ impl MemoryStore {
         let mut results = Vec::new();
         for (key, record) in keys.iter().zip(records.as_mut()) {
             *record = Record {
-                last_token: state.last_token,
-                ..state.records.remove(*key).unwrap_or_default()
+                last_token: table.last_token,
+                ..table.records.remove(*key).unwrap_or_default()
             };
             record.prune(now);
             results.push(record.result.as_ref().map(|saved| saved.until));
         }
-        let answer = rule(&mut records, now);
+        let output = rule(&mut records, now);
         let mut due = Vec::new();
         for ((key, record), result) in keys.iter().zip(records.as_mut()).zip(results) {
             let has_new_result = record.result.as_ref().map(|saved| saved.until) > result;
             due.extend(
                 record
                     .due_waiters(has_new_result)
-                    .filter_map(|token| state.wakers.get(token)?.upgrade()),
+                    .filter_map(|token| table.wakers.get(token)?.upgrade()),
             );
-            state.last_token = record.last_token;
+            table.last_token = record.last_token;
             if record.end() > now.time {
-                state
+                table
                     .records
                     .insert((*key).to_owned(), std::mem::take(record));
             }
         }
-        state.sweep(now);
-        drop(state);
+        table.sweep(now);
+        drop(table);
         // A waker runs code of the application.
         for waker in due {
             waker.wake();
         }
-        answer
+        output
     }
 }
 
-impl State {
+impl Table {
     fn sweep(&mut self, now: Now) {
-        if self.records.len() + self.wakers.len() > self.room {
+        if self.records.len() + self.wakers.len() > self.sweep_at {
             self.records.retain(|_, record| record.end() > now.time);
             self.wakers.retain(|_, waker| waker.strong_count() > 0);
-            self.room = 2 * (self.records.len() + self.wakers.len()) + 64;
+            self.sweep_at = 2 * (self.records.len() + self.wakers.len()) + 64;
         }
     }
 }
@@ -174,14 +183,14 @@ impl Store for MemoryStore {
 
     fn renew<'a>(&'a self, locks: &'a [Lock<'a>], answer: Answer<'a, Renewed>) -> Boxed<'a, ()> {
         each(locks, answer, move |lock| async move {
-            self.step_of_one(lock.key, |record, now| record.renew(lock, now))
+            self.step_one(lock.key, |record, now| record.renew(lock, now))
         })
     }
 
     fn release<'a>(&'a self, locks: &'a [Lock<'a>], answer: Answer<'a, Released>) -> Boxed<'a, ()> {
         each(locks, answer, move |lock| async move {
             Ok(Released {
-                held: self.step_of_one(lock.key, |record, now| record.release(lock, now)),
+                held: self.step_one(lock.key, |record, now| record.release(lock, now)),
                 settled: true,
             })
         })
@@ -189,39 +198,32 @@ impl Store for MemoryStore {
 
     fn fencing_token<'a>(&'a self, lock: Lock<'a>) -> Reply<'a, Option<FencingToken>> {
         Box::pin(async move {
-            Ok(self.step_of_one(lock.key, |record, now| record.fencing_token(&lock, now)))
+            Ok(self.step_one(lock.key, |record, now| record.fencing_token(&lock, now)))
         })
     }
 
     fn result<'a>(&'a self, lock: Lock<'a>) -> Reply<'a, Option<String>> {
-        Box::pin(async move { Ok(self.step_of_one(lock.key, |record, _| record.result())) })
+        Box::pin(async move { Ok(self.step_one(lock.key, |record, _| record.result())) })
     }
 
     fn forget<'a>(&'a self, lock: Lock<'a>) -> Reply<'a, bool> {
-        Box::pin(async move {
-            Ok(self.step_of_one(lock.key, |record, _| record.result.take().is_some()))
-        })
+        Box::pin(
+            async move { Ok(self.step_one(lock.key, |record, _| record.result.take().is_some())) },
+        )
     }
 
     fn status<'a>(&'a self, lock: Lock<'a>) -> Reply<'a, LockStatus> {
-        Box::pin(async move {
-            Ok(self.step_of_one(lock.key, |record, now| record.status(lock.key, now)))
-        })
+        Box::pin(
+            async move { Ok(self.step_one(lock.key, |record, now| record.status(lock.key, now))) },
+        )
     }
 
     fn list<'a>(&'a self, prefix: &'a str, _: Duration) -> Pages<'a> {
         paged((), move |()| async move {
-            let keys: Vec<_> = self
-                .state
-                .lock()
-                .records
-                .keys()
-                .filter(|key| key.starts_with(prefix))
-                .cloned()
-                .collect();
+            let keys = self.keys(prefix, "");
             let all = keys
                 .iter()
-                .map(|key| self.step_of_one(key, |record, now| record.status(key, now)));
+                .map(|key| self.step_one(key, |record, now| record.status(key, now)));
             Ok((all.filter(LockStatus::is_held).collect(), None))
         })
     }
@@ -233,21 +235,12 @@ impl Store for MemoryStore {
         _: Duration,
     ) -> Pages<'a, String> {
         pages((), move |()| async move {
-            let state = self.state.lock();
-            Ok((
-                state
-                    .records
-                    .keys()
-                    .filter(|key| key.starts_with(prefix) && key.ends_with(suffix))
-                    .cloned()
-                    .collect(),
-                None,
-            ))
+            Ok((self.keys(prefix, suffix), None))
         })
     }
 
     fn revoke<'a>(&'a self, lock: Lock<'a>) -> Reply<'a, Vec<Holder>> {
-        Box::pin(async move { Ok(self.step_of_one(lock.key, Record::revoke)) })
+        Box::pin(async move { Ok(self.step_one(lock.key, Record::revoke)) })
     }
 
     fn diagnose(&self, _: Duration) -> Boxed<'_, Vec<Finding>> {

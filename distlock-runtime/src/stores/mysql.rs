@@ -3,7 +3,7 @@
 mod table;
 mod sql;
 mod diagnose;
-mod lane;
+mod batcher;
 mod pool;
 mod servers;
 mod connection;

@@ -9,7 +9,7 @@ mod diagnose;
 mod migrate;
 mod catalog;
 mod queries;
-mod answers;
+mod rows;
 mod owner;
 mod group_commit;
 mod pools;

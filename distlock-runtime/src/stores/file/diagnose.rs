@@ -10,21 +10,24 @@ use super::tree::Tree;
 use crate::store::{Finding, Severity};
 
 /// How many files of each subfolder are looked at.
-const SAMPLE: usize = 100;
+const MAX_SAMPLES: usize = 100;
 
 const CHECK: &str = "file system";
 
 const FIX: &str = "use a local disk; processes on several machines need another store";
 
 pub(super) fn diagnose(tree: &Tree) -> Vec<Finding> {
-    [file_system(&tree.root)]
-        .into_iter()
-        .chain(place(&tree.root))
-        .chain(rights(tree))
-        .collect()
+    [
+        Some(file_system(&tree.root)),
+        location(&tree.root),
+        rights(tree),
+    ]
+    .into_iter()
+    .flatten()
+    .collect()
 }
 
-fn place(root: &Path) -> Option<Finding> {
+fn location(root: &Path) -> Option<Finding> {
     let root = root.canonicalize().ok()?;
     let temporary = ["/tmp".into(), "/var/tmp".into(), env::temp_dir()];
     temporary
@@ -52,10 +55,10 @@ fn rights(tree: &Tree) -> Option<Finding> {
         [folder].into_iter().chain(
             files
                 .filter(|file| file.file_name().is_some_and(|name| name.len() == 64))
-                .take(SAMPLE),
+                .take(MAX_SAMPLES),
         )
     };
-    let subfolders = (0..256).map(|number| tree.records().join(format!("{number:02x}")));
+    let subfolders = (0..=255).map(|number| tree.subfolder_path(number));
     let problems = [tree.records()]
         .into_iter()
         .chain(subfolders.flat_map(with_files))
@@ -76,7 +79,8 @@ fn rights(tree: &Tree) -> Option<Finding> {
             }
         });
     let (severity, who, path) = problems.max()?;
-    let fix = "put all users into the folder's group, and run `chgrp -R <group>` and `chmod -R g+rwX` on the folder";
+    let fix = "put all users into the folder's group, and run `chgrp -R <group>` and \
+        `chmod -R g+rwX` on the folder";
     Some(Finding::problem(
         severity,
         "permissions",

@@ -7,32 +7,32 @@ use std::{io, thread};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, oneshot};
 
 /// Each writer has a thread, and up to three descriptors.
-const MAX_WRITERS: usize = 32;
+const MAX_THREADS: usize = 32;
 
 pub(super) struct Disk(Arc<Semaphore>);
 
 /// The right to wait for the disk. A thread that hangs keeps it, also if its request has timed out.
-pub(super) struct Writer(Arc<OwnedSemaphorePermit>);
+pub(super) struct Permit(Arc<OwnedSemaphorePermit>);
 
 impl Disk {
     pub(super) fn new() -> Disk {
-        Disk(Arc::new(Semaphore::new(MAX_WRITERS)))
+        Disk(Arc::new(Semaphore::new(MAX_THREADS)))
     }
 
-    pub(super) async fn writer(&self) -> io::Result<Writer> {
+    pub(super) async fn permit(&self) -> io::Result<Permit> {
         self.0
             .clone()
             .acquire_owned()
             .await
-            .map(|permit| Writer(Arc::new(permit)))
+            .map(|permit| Permit(Arc::new(permit)))
             .map_err(io::Error::other)
     }
 }
 
-impl Writer {
+impl Permit {
     /// Syncs a file or a folder. The kernel lets concurrent syncs share their commits and flushes.
-    pub(super) async fn sync(&self, file: File) -> io::Result<File> {
-        self.run(move || file.sync_all().map(|()| file)).await
+    pub(super) async fn sync(&self, file: File) -> io::Result<()> {
+        self.run(move || file.sync_all()).await
     }
 
     /// Tokio's `spawn_blocking` would panic if no thread can be started.
@@ -40,10 +40,13 @@ impl Writer {
         &self,
         work: impl FnOnce() -> io::Result<T> + Send + 'static,
     ) -> io::Result<T> {
-        let (sender, outcome) = oneshot::channel();
+        let (sender, result) = oneshot::channel();
         let permit = self.0.clone();
-        let started = thread::Builder::new().spawn(move || drop((sender.send(work()), permit)));
+        let started = thread::Builder::new().spawn(move || {
+            let _ = sender.send(work());
+            drop(permit);
+        });
         started.map_err(|error| io::Error::other(format!("no thread can be started: {error}")))?;
-        outcome.await.map_err(io::Error::other)?
+        result.await.map_err(io::Error::other)?
     }
 }

@@ -3,7 +3,7 @@
 use crc::{CRC_32_ISCSI, Crc};
 
 use crate::stores::record::backend::Change;
-use crate::stores::record::format::{unword, word};
+use crate::stores::record::format::{escape, unescape};
 
 const VERSION: &str = "distlock file 1 ";
 
@@ -27,7 +27,11 @@ pub(super) fn wrap(
         ..
     }: &Change,
 ) -> Option<String> {
-    let rest = format!("{held_until} {expires} {}\n{}", word(key), record.as_ref()?);
+    let rest = format!(
+        "{held_until} {expires} {}\n{}",
+        escape(key),
+        record.as_ref()?
+    );
     Some(format!(
         "{VERSION}{:08x} {rest}",
         CHECKSUM.checksum(rest.as_bytes())
@@ -53,7 +57,7 @@ pub(super) fn head(file: &[u8]) -> Option<Head> {
         return None;
     };
     Some(Head {
-        key: unword(key)?,
+        key: unescape(key)?,
         held_until: held_until.parse().ok()?,
         expires: expires.parse().ok()?,
     })

@@ -33,10 +33,10 @@ use crate::sync::Mutex;
 const MAX_FILE_BYTES: u64 = 64 << 20;
 
 /// After this many seconds, a temporary file is one that a killed process has left.
-const ABANDONED: u64 = 3_600;
+const ABANDONED_SECS: u64 = 3_600;
 
 /// Within this many seconds, the kernel has written a folder to the disk by itself.
-const WRITTEN_BACK: u64 = 60;
+const WRITEBACK_SECS: u64 = 60;
 
 pub(super) struct Folder {
     pub(super) tree: Tree,
@@ -56,7 +56,7 @@ impl Folder {
 
     pub(super) fn path(&self, key: &str) -> PathBuf {
         let (number, name) = hash(key);
-        self.tree.records().join(format!("{number:02x}/{name}"))
+        self.tree.subfolder_path(number).join(name)
     }
 
     /// Tries what the file system needs for a swap. A user who can't create a file may still look
@@ -75,19 +75,20 @@ impl Folder {
     }
 
     pub(super) async fn ping(self: &Arc<Self>) -> io::Result<()> {
-        let folder = self.for_writing(0).await?;
+        let folder = self.ensure_dir(0).await?;
         let (_probe, file) = self.temporary(&folder, "ping", false)?;
-        self.disk.writer().await?.sync(file).await.map(drop)
+        self.disk.permit().await?.sync(file).await
     }
 
     /// Returns `None` if the file is damaged.
     pub(super) async fn get(self: &Arc<Self>, key: &str) -> io::Result<Option<Found<Vec<u8>>>> {
-        let ((number, name), now) = (hash(key), unix_micros());
-        let found = self
-            .tree
-            .subfolder(number, false)?
-            .map(|folder| self.read(&folder, &name, MAX_FILE_BYTES));
-        let Some((bytes, file)) = found.transpose()?.flatten() else {
+        let (number, name) = hash(key);
+        let now = unix_micros();
+        let found = match self.tree.subfolder(number, false)? {
+            Some(folder) => self.read(&folder, &name, MAX_FILE_BYTES)?,
+            None => None,
+        };
+        let Some((bytes, file)) = found else {
             return Ok(Some(Found { record: None, now }));
         };
         let text = match envelope::unwrap(key, &bytes) {
@@ -97,7 +98,7 @@ impl Folder {
         };
         // Its writer may not have synced the folder yet, and a result that was replayed must not
         // vanish.
-        if text.contains("\nresult ") && !is_older(&file, WRITTEN_BACK) {
+        if text.contains("\nresult ") && !is_older(&file, WRITEBACK_SECS) {
             drop(file);
             self.off_thread(move |folder| {
                 folder
@@ -124,11 +125,11 @@ impl Folder {
     ) -> io::Result<Option<io::Result<()>>> {
         let (number, name) = hash(key);
         // A request that waits for its turn at the disk keeps no descriptor open.
-        let mut folder = self.for_writing(number).await?;
-        let mut writer = None;
+        let mut folder = self.ensure_dir(number).await?;
+        let mut permit = None;
         if !change.is_expendable {
             drop(folder);
-            writer = Some(self.disk.writer().await?);
+            permit = Some(self.disk.permit().await?);
             folder = self
                 .tree
                 .subfolder(number, false)?
@@ -139,8 +140,8 @@ impl Folder {
         let contended = self.contended.get(usize::from(number));
         let has_lost = contended.is_some_and(|last| *last.lock() == name);
         let mut locked = None;
-        if let Some(old) = old.filter(|_| has_lost) {
-            locked = self.claim(&folder, &name, old)?;
+        if has_lost && let Some(old) = old {
+            locked = self.lock_if(&folder, &name, old)?;
             if locked.is_none() {
                 return Ok(None);
             }
@@ -148,29 +149,30 @@ impl Folder {
         let mut new = None;
         if let Some(text) = envelope::wrap(key, change) {
             let (temporary, file) = self.temporary(&folder, &text, change.is_expendable)?;
-            match &writer {
-                Some(writer) => drop(writer.sync(file).await?),
+            match &permit {
+                Some(permit) => permit.sync(file).await?,
                 // Some systems drop the sticky bit of a file.
-                None if !is_expendable(&file) => drop(self.disk.writer().await?.sync(file).await?),
+                None if !is_expendable(&file) => self.disk.permit().await?.sync(file).await?,
                 None => {}
             }
             new = Some(temporary);
         }
         let is_swapped = self.swap(&folder, &name, old, locked, new)?;
-        if let Some(last) = contended.filter(|_| has_lost || !is_swapped) {
+        if let Some(last) = contended
+            && (has_lost || !is_swapped)
+        {
             *last.lock() = if is_swapped { String::new() } else { name };
         }
-        Ok(match writer {
-            Some(writer) if is_swapped && change.is_durable => {
-                Some(writer.sync(folder).await.map(drop))
-            }
+        Ok(match permit {
+            Some(permit) if is_swapped && change.is_durable => Some(permit.sync(folder).await),
             _ => is_swapped.then_some(Ok(())),
         })
     }
 
     /// A damaged file is left out. The calls for its key get the error.
     pub(super) fn keys(&self, number: u8, search: Search) -> io::Result<Vec<String>> {
-        let (mut keys, now) = (Vec::new(), unix_micros());
+        let mut keys = Vec::new();
+        let now = unix_micros();
         let Some(folder) = self.tree.subfolder(number, false)? else {
             return Ok(keys);
         };
@@ -181,31 +183,27 @@ impl Folder {
                 let file = self.read(&folder, name, MAX_HEAD_BYTES);
                 // A list must not leave out a lock in silence, and one file must not stop the
                 // sweep.
-                let file = if search == Search::Held {
-                    file?
-                } else {
-                    file.ok().flatten()
+                let file = match search {
+                    Search::Held => file?,
+                    Search::Expired => file.ok().flatten(),
                 };
-                let head = file
-                    .and_then(|(bytes, _)| envelope::head(&bytes))
-                    .filter(|head| {
-                        if search == Search::Held {
-                            head.held_until > now
-                        } else {
-                            head.expires <= now
-                        }
-                    });
-                keys.extend(
-                    head.map(|head| head.key)
-                        .filter(|key| hash(key) == (number, name.to_owned())),
-                );
+                let Some(head) = file.and_then(|(bytes, _)| envelope::head(&bytes)) else {
+                    continue;
+                };
+                let is_match = match search {
+                    Search::Held => head.held_until > now,
+                    Search::Expired => head.expires <= now,
+                };
+                if is_match && hash(&head.key) == (number, name.to_owned()) {
+                    keys.push(head.key);
+                }
             } else if name
                 .strip_suffix(".new")
                 .is_some_and(|stem| uuid::Uuid::try_parse(stem).is_ok())
                 && self
                     .tree
                     .open(&folder, name, OFlags::RDONLY)
-                    .is_ok_and(|file| is_older(&file, ABANDONED))
+                    .is_ok_and(|file| is_older(&file, ABANDONED_SECS))
             {
                 let _ = unlinkat(&folder, name, AtFlags::empty());
             }
@@ -218,22 +216,20 @@ impl Folder {
         work: impl FnOnce(&Folder) -> io::Result<T> + Send + 'static,
     ) -> io::Result<T> {
         let folder = self.clone();
-        self.disk.writer().await?.run(move || work(&folder)).await
+        self.disk.permit().await?.run(move || work(&folder)).await
     }
 
-    async fn for_writing(self: &Arc<Self>, number: u8) -> io::Result<File> {
-        match self.tree.subfolder(number, false)? {
-            Some(folder) => Ok(folder),
-            None => {
-                self.off_thread(move |folder| {
-                    Ok(folder
-                        .tree
-                        .subfolder(number, true)?
-                        .ok_or(ErrorKind::NotFound)?)
-                })
-                .await
-            }
+    async fn ensure_dir(self: &Arc<Self>, number: u8) -> io::Result<File> {
+        if let Some(folder) = self.tree.subfolder(number, false)? {
+            return Ok(folder);
         }
+        self.off_thread(move |folder| {
+            Ok(folder
+                .tree
+                .subfolder(number, true)?
+                .ok_or(ErrorKind::NotFound)?)
+        })
+        .await
     }
 
     fn temporary<'a>(
@@ -255,7 +251,7 @@ impl Folder {
         let mut file = self
             .tree
             .open_with(folder, &temporary.name, flags, sticky)?;
-        self.tree.adopt(&file, 0o660)?;
+        self.tree.set_access(&file, 0o660)?;
         file.write_all(text.as_bytes())?;
         Ok((temporary, file))
     }
@@ -266,17 +262,15 @@ impl Folder {
         folder: &File,
         name: &str,
         old: Option<&[u8]>,
-        locked: Option<File>,
+        mut locked: Option<File>,
         new: Option<Temporary<'_>>,
     ) -> io::Result<bool> {
         let Some(old) = old else {
             return new.map_or(Ok(true), |new| new.link(name));
         };
-        let locked = if locked.is_some() {
-            locked
-        } else {
-            self.claim(folder, name, old)?
-        };
+        if locked.is_none() {
+            locked = self.lock_if(folder, name, old)?;
+        }
         match new {
             _ if locked.is_none() => return Ok(false),
             Some(new) => renameat(folder, &new.name, folder, name)?,
@@ -287,7 +281,7 @@ impl Folder {
 
     /// Locks a record's file until it is closed. Returns `None` if the record is no longer `old`,
     /// or is being replaced.
-    fn claim(&self, folder: &File, name: &str, old: &[u8]) -> io::Result<Option<File>> {
+    fn lock_if(&self, folder: &File, name: &str, old: &[u8]) -> io::Result<Option<File>> {
         let Some((_, file)) = self
             .read(folder, name, MAX_FILE_BYTES)?
             .filter(|(bytes, _)| bytes == old)
@@ -298,10 +292,8 @@ impl Folder {
             Err(Errno::WOULDBLOCK) => return Ok(None),
             locked => locked?,
         }
-        let (own, named) = (
-            fstat(&file)?,
-            existing(statat(folder, name, AtFlags::SYMLINK_NOFOLLOW).map_err(Into::into))?,
-        );
+        let own = fstat(&file)?;
+        let named = existing(statat(folder, name, AtFlags::SYMLINK_NOFOLLOW).map_err(Into::into))?;
         Ok(named
             .is_some_and(|named| (named.st_dev, named.st_ino) == (own.st_dev, own.st_ino))
             .then_some(file))

@@ -36,12 +36,11 @@ impl Tree {
     pub(super) fn new(root: PathBuf, prefix: &str) -> Tree {
         let mut name = "prefix=".to_owned();
         for byte in prefix.bytes() {
-            let is_plain = byte.is_ascii_lowercase() || byte.is_ascii_digit();
-            let _ = if is_plain {
-                name.write_char(byte.into())
+            if byte.is_ascii_lowercase() || byte.is_ascii_digit() {
+                name.push(byte.into());
             } else {
-                write!(name, "%{byte:02X}")
-            };
+                let _ = write!(name, "%{byte:02X}");
+            }
         }
         Tree {
             root,
@@ -58,30 +57,36 @@ impl Tree {
             .collect()
     }
 
+    pub(super) fn subfolder_path(&self, number: u8) -> PathBuf {
+        self.records().join(format!("{number:02x}"))
+    }
+
     /// The first use creates the root. If it vanishes later, results are gone, and that must not
     /// pass unnoticed.
     pub(super) fn root(&self) -> io::Result<File> {
         if !self.has_seen_root.load(Ordering::Relaxed) {
-            create(&self.root, 0o700)?;
+            create_all(&self.root, 0o700)?;
             let root = self.root.metadata()?;
             if !root.is_dir() || root.mode() & 0o002 != 0 {
-                let fix = "it must be a folder in which not every user may write; name a new folder, and distlock creates it";
+                let fix = "it must be a folder in which not every user may write; name a new \
+                    folder, and distlock creates it";
                 return Err(io::Error::new(ErrorKind::InvalidInput, fix));
             }
             self.has_seen_root.store(true, Ordering::Relaxed);
         }
-        let gone = "the store's folder was deleted or unmounted, with all locks and results; restore it, or create it again";
+        let gone = "the store's folder was deleted or unmounted, with all locks and results; \
+            restore it, or create it again";
         existing(self.with_spares(|| File::open(&self.root)))?.ok_or_else(|| io::Error::other(gone))
     }
 
     /// Opens one of the 256 subfolders. If it is missing, it is created only for a caller that
     /// `writes`.
-    pub(super) fn subfolder(&self, number: u8, writes: bool) -> io::Result<Option<File>> {
+    pub(super) fn subfolder(&self, number: u8, create: bool) -> io::Result<Option<File>> {
         let mut folder = self.root()?;
         for name in self.prefix.iter().chain([&format!("{number:02x}")]) {
             folder = match existing(self.open(&folder, name, OFlags::DIRECTORY))? {
                 Some(found) => found,
-                None if writes => self.create_in(&folder, name)?,
+                None if create => self.create_in(&folder, name)?,
                 None => return Ok(None),
             };
         }
@@ -99,20 +104,17 @@ impl Tree {
         let placed = self
             .open(parent, &temporary, OFlags::DIRECTORY)
             .and_then(|new| {
-                self.adopt(&new, 0o770)?;
+                self.set_access(&new, 0o770)?;
                 // A rename would replace an empty folder that another process has just created.
                 self.open(&new, ".keep", OFlags::CREATE)?;
                 let renamed = renameat(parent, &temporary, parent, name);
                 if renamed.is_err() {
                     unlinkat(&new, ".keep", AtFlags::empty())?;
                 }
-                Ok(renamed.or_else(|error| {
-                    if matches!(error, Errno::EXIST | Errno::NOTEMPTY) {
-                        Ok(())
-                    } else {
-                        Err(error)
-                    }
-                })?)
+                match renamed {
+                    Err(Errno::EXIST | Errno::NOTEMPTY) => Ok(()),
+                    renamed => Ok(renamed?),
+                }
             });
         let _ = unlinkat(parent, &temporary, AtFlags::REMOVEDIR);
         placed?;
@@ -124,8 +126,9 @@ impl Tree {
     /// superuser creates must not lock the owner out.
     ///
     /// This does what the process may do. If that isn't enough for other users, `doctor` says so.
-    pub(super) fn adopt(&self, file: &File, shared_mode: u32) -> io::Result<()> {
-        let (root, own) = (self.root.metadata()?, file.metadata()?);
+    pub(super) fn set_access(&self, file: &File, shared_mode: u32) -> io::Result<()> {
+        let root = self.root.metadata()?;
+        let own = file.metadata()?;
         let has_group = || own.gid() == root.gid() || fchown(file, None, Some(root.gid())).is_ok();
         let is_shared = root.mode() & 0o020 != 0 && (has_group() || has_acl(file));
         // A subfolder keeps its setgid bit, so that files inherit the group.
@@ -167,7 +170,7 @@ impl Tree {
         }
     }
 
-    pub(super) fn keep_spares(&self) {
+    pub(super) fn refill_spares(&self) {
         let mut spares = self.spares.lock();
         while spares.len() < SPARE_DESCRIPTORS
             && let Ok(spare) = File::open("/")
@@ -200,13 +203,18 @@ pub(super) fn existing<T>(found: io::Result<T>) -> io::Result<Option<T>> {
 
 /// Creates a folder with this mode, whatever the umask. Everybody may enter the parents that it
 /// creates, so the folder can be shared later.
-fn create(folder: &Path, mode: u32) -> io::Result<()> {
-    let (false, Some(parent)) = (folder.try_exists()?, folder.parent()) else {
+fn create_all(folder: &Path, mode: u32) -> io::Result<()> {
+    if folder.try_exists()? {
+        return Ok(());
+    }
+    let Some(parent) = folder.parent() else {
         return Ok(());
     };
-    create(parent, 0o755)?;
+    create_all(parent, 0o755)?;
     match DirBuilder::new().mode(mode).create(folder) {
-        Ok(()) => drop(fs::set_permissions(folder, Permissions::from_mode(mode))),
+        Ok(()) => {
+            let _ = fs::set_permissions(folder, Permissions::from_mode(mode));
+        }
         Err(error) if error.kind() == ErrorKind::AlreadyExists => {}
         Err(error) => return Err(error),
     }

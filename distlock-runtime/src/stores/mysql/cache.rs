@@ -50,7 +50,7 @@ impl Cache {
             .filter(|_| sent.age().as_micros() < MAX_GUESS_LAG_MICROS.into());
     }
 
-    pub(super) fn note(&mut self, key: &str, row: Option<&(String, u64)>) {
+    pub(super) fn set_row(&mut self, key: &str, row: Option<&(String, u64)>) {
         if self.rows.len() == MAX_ROWS {
             self.rows.clear();
         }

@@ -28,9 +28,11 @@ use crate::sync::Mutex;
 /// locked for long.
 ///
 /// The last statement fails on a server that is too old to renew or release a lock.
-const SESSION: &str = "SET SESSION TRANSACTION ISOLATION LEVEL READ COMMITTED; SET autocommit = 1, completion_type = 0, \
-    sql_mode = 'STRICT_ALL_TABLES,NO_ENGINE_SUBSTITUTION', sql_safe_updates = 0, sql_select_limit = 1000000, \
-    group_concat_max_len = 65536, innodb_lock_wait_timeout = 1, lock_wait_timeout = 1, wait_timeout = 30; \
+const SESSION: &str = "SET SESSION TRANSACTION ISOLATION LEVEL READ COMMITTED; \
+    SET autocommit = 1, completion_type = 0, \
+    sql_mode = 'STRICT_ALL_TABLES,NO_ENGINE_SUBSTITUTION', \
+    sql_safe_updates = 0, sql_select_limit = 1000000, group_concat_max_len = 65536, \
+    innodb_lock_wait_timeout = 1, lock_wait_timeout = 1, wait_timeout = 30; \
     SELECT 1 INTO @stamps FROM DUAL FOR UPDATE SKIP LOCKED";
 
 /// One way to a server.
@@ -63,10 +65,12 @@ pub(super) struct Connection {
     _open: Counted,
 }
 
+pub(super) type Rows = Vec<Vec<Vec<u8>>>;
+
 /// The outcome of one statement.
-pub(super) struct Outcome {
+pub(super) struct ResultSet {
     /// The cells are in the text protocol, and NULL is empty.
-    pub(super) rows: Vec<Vec<Vec<u8>>>,
+    pub(super) rows: Rows,
     pub(super) affected: u64,
     pub(super) has_insert_id: bool,
 }
@@ -111,7 +115,7 @@ impl Dialer {
                     .map(|client| (client, false)),
             }
             .map_err(|error| explain_login(error, &server))?;
-            Connection::begin(client, server.clone(), is_relayed, open).await
+            Connection::init(client, server.clone(), is_relayed, open).await
         };
         let time = target.connect_timeout;
         let silent = || {
@@ -173,7 +177,7 @@ impl Dialer {
 }
 
 impl Connection {
-    async fn begin(
+    async fn init(
         client: Conn,
         server: String,
         is_relayed: bool,
@@ -191,14 +195,15 @@ impl Connection {
         };
         let sql =
             format!("SELECT {IS_READ_ONLY}, @@server_id, @@hostname, @@port, @@datadir; {SESSION}");
-        let outcomes = connection.query(sql).await.map_err(|error| match error {
-            Error::Server(answer) if answer.code == 1064 => StoreError::permanent(format!(
-                "{} has version {major}.{minor}.{patch}, which lacks `SKIP LOCKED`; distlock needs MySQL 8.0.22 or MariaDB 10.6",
+        let sets = connection.query(sql).await.map_err(|error| match error {
+            Error::Server(reply) if reply.code == 1064 => StoreError::permanent(format!(
+                "{} has version {major}.{minor}.{patch}, which lacks `SKIP LOCKED`; distlock needs \
+                 MySQL 8.0.22 or MariaDB 10.6",
                 connection.server
             )),
             error => explain(error, &connection.server),
         })?;
-        if let Some([is_read_only, identity @ ..]) = outcomes
+        if let Some([is_read_only, identity @ ..]) = sets
             .first()
             .and_then(|first| first.rows.first())
             .map(Vec::as_slice)
@@ -209,32 +214,30 @@ impl Connection {
         Ok(connection)
     }
 
-    pub(super) async fn query(&mut self, sql: String) -> mysql_async::Result<Arc<[Outcome]>> {
+    pub(super) async fn query(&mut self, sql: String) -> mysql_async::Result<Arc<[ResultSet]>> {
         let client = self.client.as_mut().ok_or(DriverError::ConnectionClosed)?;
-        let text = |cell| {
-            if let Value::Bytes(bytes) = cell {
-                bytes
-            } else {
-                Vec::new()
-            }
+        let text = |cell| match cell {
+            Value::Bytes(bytes) => bytes,
+            _ => Vec::new(),
         };
-        let (mut answers, mut outcomes) = (client.query_iter(sql).await?, Vec::new());
+        let mut stream = client.query_iter(sql).await?;
+        let mut sets = Vec::new();
         // `is_empty` would skip a last outcome without rows.
-        while answers.columns().is_some() {
-            let (affected, has_insert_id) =
-                (answers.affected_rows(), answers.last_insert_id().is_some());
-            let rows = answers
+        while stream.columns().is_some() {
+            let affected = stream.affected_rows();
+            let has_insert_id = stream.last_insert_id().is_some();
+            let rows = stream
                 .map(|row: Row| row.unwrap().into_iter().map(text).collect())
                 .await?;
-            outcomes.push(Outcome {
+            sets.push(ResultSet {
                 rows,
                 affected,
                 has_insert_id,
             });
         }
         // This returns the error of any statement but the first.
-        answers.drop_result().await?;
-        Ok(outcomes.into())
+        stream.drop_result().await?;
+        Ok(sets.into())
     }
 }
 

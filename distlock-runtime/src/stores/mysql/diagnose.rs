@@ -4,23 +4,26 @@ use std::collections::HashMap;
 
 use futures_util::future::try_join;
 
+use super::connection::Rows;
 use super::servers::{FIX, Servers};
 use super::url::Address;
 use crate::store::{Finding, Severity};
 use crate::stores::Result;
 use crate::stores::net::tls::Trust;
 
-pub(super) const ENGINE: &str = "SELECT engine FROM information_schema.tables WHERE table_schema = DATABASE() AND table_name = 'distlock_records'";
+pub(super) const ENGINE: &str = "SELECT engine FROM information_schema.tables \
+    WHERE table_schema = DATABASE() AND table_name = 'distlock_records'";
 
-const VARIABLES: &str = "SHOW GLOBAL VARIABLES WHERE variable_name IN ('version', 'innodb_flush_log_at_trx_commit', 'log_bin', \
-    'sync_binlog', 'binlog_format', 'max_allowed_packet', 'wsrep_on', 'group_replication_single_primary_mode')";
+const VARIABLES: &str = "SHOW GLOBAL VARIABLES WHERE variable_name IN ('version', \
+    'innodb_flush_log_at_trx_commit', 'log_bin', 'sync_binlog', 'binlog_format', \
+    'max_allowed_packet', 'wsrep_on', 'group_replication_single_primary_mode')";
 
 /// A server falls back to asynchronous replication by itself, so its settings prove nothing.
 const SEMI_SYNC: &str = "SHOW GLOBAL STATUS LIKE 'Rpl_semi_sync_%'";
 
 type Variables = HashMap<String, String>;
 
-pub(super) async fn diagnose<F: Future<Output = Result<Vec<Vec<Vec<u8>>>>>>(
+pub(super) async fn diagnose<F: Future<Output = Result<Rows>>>(
     servers: &Servers,
     query: impl Fn(&'static str) -> F,
 ) -> Vec<Finding> {
@@ -88,17 +91,12 @@ pub(super) async fn diagnose<F: Future<Output = Result<Vec<Vec<Vec<u8>>>>>>(
     if tls.severity != Severity::Ok && target.tls.is_some() {
         "TLS is optional, or the server's certificate isn't verified".clone_into(&mut tls.found);
     }
-    let rivals: Vec<_> = servers
-        .rivals
-        .lock()
-        .values()
-        .map(|rival| Finding::error("replicas", rival, FIX))
-        .collect();
-    settings(&variables)
-        .into_iter()
-        .chain([table, replicas, tls])
-        .chain(rivals)
-        .collect()
+    let mut findings = settings(&variables);
+    findings.extend([table, replicas, tls]);
+    for rival in servers.rivals.lock().values() {
+        findings.push(Finding::error("replicas", rival, FIX));
+    }
+    findings
 }
 
 fn is_mariadb(variables: &Variables) -> bool {
@@ -114,17 +112,16 @@ fn settings(variables: &Variables) -> Vec<Finding> {
     } else {
         ("MySQL", "8.0.22")
     };
-    let (flush, has_log) = (
-        get("innodb_flush_log_at_trx_commit"),
-        get("log_bin") == "ON",
-    );
+    let flush = get("innodb_flush_log_at_trx_commit");
+    let has_log = get("log_bin") == "ON";
     let persistence = if ["0", "2"].contains(&flush) {
         let found = format!(
             "`innodb_flush_log_at_trx_commit = {flush}`: a crash can lose locks and results"
         );
         Finding::error("persistence", found, "set it to 1")
     } else if has_log && get("sync_binlog") != "1" {
-        let found = "the binary log isn't synced at each commit: a power failure can lose locks and results";
+        let found = "the binary log isn't synced at each commit: a power failure can lose locks \
+            and results";
         Finding::warning("persistence", found, "set `sync_binlog = 1`")
     } else {
         Finding::ok(
@@ -132,31 +129,28 @@ fn settings(variables: &Variables) -> Vec<Finding> {
             "each lock is on the disk before it's granted",
         )
     };
-    let format = (has_log && get("binlog_format") == "STATEMENT").then(|| {
-        Finding::error(
+    let mut findings = vec![
+        Finding::of_version(server, get("version"), oldest),
+        persistence,
+    ];
+    if has_log && get("binlog_format") == "STATEMENT" {
+        findings.push(Finding::error(
             "settings",
             "`binlog_format = STATEMENT` refuses our writes",
             "set it to `ROW`",
-        )
-    });
-    let packet = get("max_allowed_packet")
+        ));
+    }
+    if get("max_allowed_packet")
         .parse()
         .is_ok_and(|bytes: u64| bytes < 4 << 20)
-        .then(|| {
-            Finding::warning(
-                "settings",
-                "`max_allowed_packet` is too small for long results",
-                "set it to 4 MiB or more",
-            )
-        });
-    [
-        Finding::of_version(server, get("version"), oldest),
-        persistence,
-    ]
-    .into_iter()
-    .chain(format)
-    .chain(packet)
-    .collect()
+    {
+        findings.push(Finding::warning(
+            "settings",
+            "`max_allowed_packet` is too small for long results",
+            "set it to 4 MiB or more",
+        ));
+    }
+    findings
 }
 
 /// `count` is unknown to a user without the right to list replicas.
@@ -171,7 +165,8 @@ fn replicas(variables: &Variables, count: Option<usize>) -> Finding {
         _ if is("wsrep_on", "ON") || is("group_replication_single_primary_mode", "OFF") => {
             Finding::warning(
                 "replicas",
-                "Galera or a group with several primaries, where two writing nodes can give a lock two holders",
+                "Galera or a group with several primaries, where two writing nodes can give a lock \
+                 two holders",
                 "send all processes to one node, and use fencing tokens",
             )
         }
@@ -179,8 +174,9 @@ fn replicas(variables: &Variables, count: Option<usize>) -> Finding {
             "replicas",
             "semi-synchronous, until a replica is later than the timeout of the server",
         ),
-        _ if is("log_bin", "OFF") => Finding::ok("replicas", "none, so no failover loses a lock"),
-        Some(0) => Finding::ok("replicas", "none, so no failover loses a lock"),
+        _ if is("log_bin", "OFF") || count == Some(0) => {
+            Finding::ok("replicas", "none, so no failover loses a lock")
+        }
         Some(count) => Finding::warning(
             "replicas",
             format!("{count}, all asynchronous, so a failover can lose a lock or a result"),

@@ -12,7 +12,7 @@ pub(super) fn explain(error: Error, server: &str) -> StoreError {
         error.to_string().replace("Input/output error: ", "")
     );
     match &error {
-        Error::Server(answer) => answered(answer, server),
+        Error::Server(reply) => classify(reply, server),
         Error::Io(IoError::Io(cause)) if !is_about_certificates(cause) => {
             StoreError::interrupted(text)
         }
@@ -31,12 +31,13 @@ pub(super) fn explain(error: Error, server: &str) -> StoreError {
 /// The driver fails in several ways if an account has a plugin that it lacks.
 pub(super) fn explain_login(error: Error, server: &str) -> StoreError {
     match error {
-        Error::Driver(DriverError::UnknownAuthPlugin { .. } | DriverError::UnexpectedPacket { .. }) => {
-            StoreError::permanent(format!(
-                "{server} asks for a login that distlock lacks; check the user's name and its authentication plugin"
-            ))
-            .with_source(error)
-        }
+        Error::Driver(
+            DriverError::UnknownAuthPlugin { .. } | DriverError::UnexpectedPacket { .. },
+        ) => StoreError::permanent(format!(
+            "{server} asks for a login that distlock lacks; check the user's name and its \
+                 authentication plugin"
+        ))
+        .with_source(error),
         error => explain(error, server),
     }
 }
@@ -52,7 +53,7 @@ pub(super) fn read_only(server: &str) -> StoreError {
     ))
 }
 
-fn answered(
+fn classify(
     ServerError {
         code,
         message,
@@ -65,11 +66,19 @@ fn answered(
         1146 => StoreError::permanent(format!(
             "{server} has no table of distlock: call `LockManager::migrate` once ({message})"
         )),
-        1054 => StoreError::permanent(format!("{text}; somebody has changed the columns of `distlock_records`")),
+        1054 => StoreError::permanent(format!(
+            "{text}; somebody has changed the columns of `distlock_records`"
+        )),
         1142 | 1143 => StoreError::permanent(format!(
-            "{text}; our user needs SELECT, INSERT, UPDATE and DELETE on `distlock_records`, and CREATE for `migrate`"
+            "{text}; our user needs SELECT, INSERT, UPDATE and DELETE on `distlock_records`, and \
+             CREATE for `migrate`"
         ))
-        .because(["UPDATE", "DELETE"].iter().any(|right| message.contains(right)).then_some(Cause::IncompleteRights)),
+        .because(
+            ["UPDATE", "DELETE"]
+                .iter()
+                .any(|right| message.contains(right))
+                .then_some(Cause::IncompleteRights),
+        ),
         1205 => StoreError::transient(format!(
             "{text}; another session, such as a backup, has locked the table of distlock"
         )),
@@ -84,7 +93,12 @@ fn answered(
         // `binlog_format = STATEMENT`.
         1129 | 1130 | 1820 | 1862 | 3118 | 3955 | 4151 | 3159 | 1665 => StoreError::permanent(text),
         // Wrong data, wrong logins, missing databases and rights, and exceptions of triggers.
-        _ if ["22", "23", "28", "42", "45"].iter().any(|class| state.starts_with(class)) => StoreError::permanent(text),
+        _ if ["22", "23", "28", "42", "45"]
+            .iter()
+            .any(|class| state.starts_with(class)) =>
+        {
+            StoreError::permanent(text)
+        }
         // The server ends our connection, or the commit has failed halfway.
         _ => StoreError::interrupted(text),
     }

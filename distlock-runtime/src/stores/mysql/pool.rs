@@ -37,15 +37,13 @@ pub(super) struct Pool {
 
 impl Pool {
     pub(super) fn new(address: Address) -> Pool {
-        let (idle, returned, refusal) = Default::default();
-        let (connecting, has_logged_in) = (Semaphore::new(1), Once::new());
         Pool {
             servers: Servers::new(address),
-            idle,
-            returned,
-            connecting,
-            has_logged_in,
-            refusal,
+            idle: Mutex::default(),
+            returned: Notify::new(),
+            connecting: Semaphore::new(1),
+            has_logged_in: Once::new(),
+            refusal: Mutex::default(),
         }
     }
 
@@ -84,19 +82,18 @@ impl Pool {
         if !self.idle.lock().is_empty() {
             return Ok(());
         }
-        if let Some((error, _)) = self
-            .refusal
-            .lock()
-            .as_ref()
-            .filter(|(_, time)| time.elapsed() < LOGIN_PAUSE)
+        if let Some((error, time)) = &*self.refusal.lock()
+            && time.elapsed() < LOGIN_PAUSE
         {
             return Err(error.clone());
         }
         let connected = self.servers.connect().await;
-        if let Some(error) = connected.as_ref().err().filter(|error| is_refusal(error)) {
+        if let Err(error) = &connected
+            && is_refusal(error)
+        {
             *self.refusal.lock() = Some((error.clone(), Instant::now()));
         }
-        self.give_back(connected?);
+        self.put(connected?);
         self.has_logged_in
             .call_once(|| self.connecting.add_permits(MAX_CONNECTING - 1));
         Ok(())
@@ -110,7 +107,7 @@ impl Pool {
         idle.pop().map(|(connection, _)| connection)
     }
 
-    pub(super) fn give_back(&self, connection: Connection) {
+    pub(super) fn put(&self, connection: Connection) {
         let mut idle = self.idle.lock();
         // The last one is taken first.
         let position = if connection.is_relayed { 0 } else { idle.len() };

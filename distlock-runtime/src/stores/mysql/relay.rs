@@ -18,7 +18,7 @@ use crate::gauge::Counted;
 use crate::stores::net::dial;
 
 /// How long the port waits for the driver.
-const PATIENCE: Duration = Duration::from_secs(10);
+const ACCEPT_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Returns whether the server offers TLS, and the address at which the driver finds it. `open` is
 /// dropped when the connection has ended.
@@ -29,15 +29,13 @@ pub(super) async fn start(address: SocketAddr, open: Counted) -> io::Result<(boo
     let length = server.peek(&mut greeting).await?;
     let local = listener.local_addr()?;
     tokio::spawn(async move {
-        let (mut driver, _) = timeout(PATIENCE, listener.accept()).await??;
+        let (mut driver, _) = timeout(ACCEPT_TIMEOUT, listener.accept()).await??;
         drop(listener);
         driver.set_nodelay(true)?;
         let (mut requests, mut to_driver) = driver.split();
         let (mut replies, mut to_server) = server.split();
-        let (sending, receiving) = (
-            pin!(copy(&mut requests, &mut to_server)),
-            pin!(copy(&mut replies, &mut to_driver)),
-        );
+        let sending = pin!(copy(&mut requests, &mut to_server));
+        let receiving = pin!(copy(&mut replies, &mut to_driver));
         let _ = select(sending, receiving).await;
         drop(open);
         io::Result::Ok(())

@@ -34,18 +34,17 @@ pub(super) struct Servers {
     /// What to say about a rival that comes before the chosen server in the URL.
     conflict: Mutex<Option<String>>,
     /// When the last survey has ended. It is locked during a survey.
-    surveyed: tokio::sync::Mutex<Option<Instant>>,
+    probed: tokio::sync::Mutex<Option<Instant>>,
 }
 
 impl Servers {
     pub(super) fn new(address: Address) -> Servers {
-        let (chosen, rivals, conflict, surveyed) = Default::default();
         Servers {
             dialer: Dialer::new(address),
-            chosen,
-            rivals,
-            conflict,
-            surveyed,
+            chosen: Mutex::default(),
+            rivals: Mutex::default(),
+            conflict: Mutex::default(),
+            probed: None.into(),
         }
     }
 
@@ -65,9 +64,10 @@ impl Servers {
         }
         let (first, before) = self.chosen.lock().clone().unzip();
         let (mut endpoints, mut errors) = self.endpoints().await;
-        if !errors.is_empty() {
-            // A failed lookup is no reason to leave a server.
-            endpoints.extend(first.clone());
+        if !errors.is_empty()
+            && let Some(first) = &first
+        {
+            endpoints.push(first.clone());
         }
         endpoints.sort_by_key(|endpoint| Some(endpoint) != first.as_ref());
         for endpoint in endpoints {
@@ -79,7 +79,7 @@ impl Servers {
             {
                 // A server that refuses us is up, and may be the primary.
                 Err(error) if !is_refusal(&error) => errors.push(error),
-                outcome => return outcome,
+                result => return result,
             }
         }
         Err(StoreError::of_all(errors))
@@ -108,7 +108,9 @@ impl Servers {
             )));
         }
         let mut chosen = self.chosen.lock();
-        if let Some((_, current)) = chosen.as_ref().filter(|(_, current)| current != identity) {
+        if let Some((_, current)) = &*chosen
+            && current != identity
+        {
             if Some(current) != before {
                 return Err(StoreError::transient(
                     "a concurrent connection has chosen another server",
@@ -121,14 +123,12 @@ impl Servers {
     }
 
     /// Asks all other endpoints whether they take writes, unless that was done within `period`.
-    pub(super) async fn survey(&self, period: Duration) {
-        let mut surveyed = self.surveyed.lock().await;
-        let chosen = self
-            .chosen
-            .lock()
-            .clone()
-            .filter(|_| surveyed.is_none_or(|time| time.elapsed() >= period));
-        let Some((chosen, identity)) = chosen else {
+    pub(super) async fn probe(&self, period: Duration) {
+        let mut probed = self.probed.lock().await;
+        if probed.is_some_and(|time| time.elapsed() < period) {
+            return;
+        }
+        let Some((chosen, identity)) = self.chosen.lock().clone() else {
             return;
         };
         let (endpoints, _) = self.endpoints().await;
@@ -143,7 +143,7 @@ impl Servers {
             .position(|endpoint| *endpoint == chosen)
             .unwrap_or_default();
         *self.conflict.lock() = rivals.into_iter().take(earlier).flatten().next();
-        *surveyed = Some(Instant::now());
+        *probed = Some(Instant::now());
     }
 
     /// Notes whether the server at `endpoint` is a rival. If so, this returns what to say about it.
@@ -190,7 +190,8 @@ impl Servers {
     /// Returns the endpoints in the order of the URL, and an error for each host that has none.
     async fn endpoints(&self) -> (Vec<Endpoint>, Vec<StoreError>) {
         let Address { target, socket, .. } = &self.dialer.address;
-        let (mut endpoints, mut errors) = (Vec::new(), Vec::new());
+        let mut endpoints = Vec::new();
+        let mut errors = Vec::new();
         if let Some(path) = socket {
             return (vec![Endpoint::Socket(path.clone())], errors);
         }
@@ -207,11 +208,11 @@ impl Servers {
             .zip(join_all(target.hosts.iter().map(look_up)).await)
         {
             match found {
-                Ok(found) => endpoints.extend(
-                    found
-                        .into_iter()
-                        .map(|address| Endpoint::Tcp(host.clone(), address)),
-                ),
+                Ok(found) => {
+                    for address in found {
+                        endpoints.push(Endpoint::Tcp(host.clone(), address));
+                    }
+                }
                 Err(error) => errors.push(StoreError::transient(format!(
                     "MySQL at {host} can't be found: {error}"
                 ))),

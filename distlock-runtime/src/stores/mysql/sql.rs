@@ -14,7 +14,7 @@ pub(super) const IS_READ_ONLY: &str =
 pub(super) const NOW: &str = "TIMESTAMPDIFF(MICROSECOND, '1970-01-01', UTC_TIMESTAMP(6))";
 
 /// Longer records travel alone, so that they delay no renewal.
-pub(super) const SHORT: usize = 16 << 10;
+pub(super) const MAX_SHORT_BYTES: usize = 16 << 10;
 
 /// A write that rests on a guess fails if the server's clock is more than this many microseconds
 /// ahead of it.
@@ -41,12 +41,17 @@ pub(super) fn verbatim(_: &str, batch: &[&Request], _: bool) -> String {
 }
 
 pub(super) fn read(prefix: &str, batch: &[&Request], _: bool) -> String {
-    select(prefix, &joined(batch, ",", |request| &request.name), SHORT)
+    select(
+        prefix,
+        &joined(batch, ",", |request| &request.name),
+        MAX_SHORT_BYTES,
+    )
 }
 
-pub(super) fn select(prefix: &str, names: &str, longest: impl Display) -> String {
+pub(super) fn select(prefix: &str, names: &str, max_len: impl Display) -> String {
     format!(
-        "SELECT {NOW}, {IS_READ_ONLY}, name, stamp, LENGTH(record) > {longest}, IF(LENGTH(record) > {longest}, '', record) \
+        "SELECT {NOW}, {IS_READ_ONLY}, name, stamp, LENGTH(record) > {max_len}, \
+         IF(LENGTH(record) > {max_len}, '', record) \
          FROM (SELECT 1) one LEFT JOIN distlock_records ON prefix = {prefix} AND name IN ({names})"
     )
 }
@@ -54,7 +59,7 @@ pub(super) fn select(prefix: &str, names: &str, longest: impl Display) -> String
 /// An insert waits if another session has locked the row. That must not hold up other keys, so in a
 /// crowd, each name that has a row is left out. The first look finds a row that is being deleted,
 /// and the second one a row that is being inserted.
-pub(super) fn insert(prefix: &str, batch: &[&Request], is_crowded: bool) -> String {
+pub(super) fn insert(prefix: &str, batch: &[&Request], is_busy: bool) -> String {
     let into = "INSERT INTO distlock_records (prefix, name, stamp, held_until, expires, record)";
     let values = joined(batch, " UNION ALL ", |Request { name, sql, .. }| {
         format!("SELECT {prefix} p, {name} n, {sql}")
@@ -66,14 +71,18 @@ pub(super) fn insert(prefix: &str, batch: &[&Request], is_crowded: bool) -> Stri
         "{} ON DUPLICATE KEY UPDATE stamp = LAST_INSERT_ID(stamp)",
         guard(batch)
     );
-    if !is_crowded {
+    if !is_busy {
         return format!("{into} {values} FROM DUAL WHERE {end}");
     }
     let rows = rows(prefix, batch);
     format!(
-        "SELECT GROUP_CONCAT(CRC32(name)) INTO @taken {rows}; SET TRANSACTION ISOLATION LEVEL READ UNCOMMITTED; \
-         SELECT CONCAT_WS(',', @taken, GROUP_CONCAT(CRC32(name))) INTO @taken {rows}; START TRANSACTION; \
-         {into} SELECT * FROM ({values}) new WHERE NOT FIND_IN_SET(CRC32(n), @taken) AND {end}; SELECT GROUP_CONCAT(stamp) {rows}; COMMIT"
+        "SELECT GROUP_CONCAT(CRC32(name)) INTO @taken {rows}; \
+         SET TRANSACTION ISOLATION LEVEL READ UNCOMMITTED; \
+         SELECT CONCAT_WS(',', @taken, GROUP_CONCAT(CRC32(name))) INTO @taken {rows}; \
+         START TRANSACTION; \
+         {into} SELECT * FROM ({values}) new \
+         WHERE NOT FIND_IN_SET(CRC32(n), @taken) AND {end}; \
+         SELECT GROUP_CONCAT(stamp) {rows}; COMMIT"
     )
 }
 

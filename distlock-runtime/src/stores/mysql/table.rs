@@ -8,18 +8,19 @@ use std::time::Duration;
 
 use tokio::time::timeout;
 
+use super::batcher::{BatchReply, Batcher};
 use super::cache::Cache;
+use super::connection::Rows;
 use super::diagnose;
 use super::errors::read_only;
-use super::lane::{Answer, Kind, Lane};
 use super::pool::Pool;
-use super::sql::{self, Compose, NOW, Request, SHORT, literal, select, verbatim};
+use super::sql::{self, Compose, MAX_SHORT_BYTES, NOW, Request, literal, select, verbatim};
 use crate::store::{Cause, Finding, StoreError};
 use crate::stores::Result;
 use crate::stores::record::backend::{Backend, Change, Found, Page, Search, damaged};
 use crate::sync::Mutex;
 
-const PAGE: usize = 1_000;
+const PAGE_ROWS: usize = 1_000;
 
 /// Changes nothing, and needs all rights that a lock needs. `INSERT` comes first, since a user
 /// without it can't acquire a lock.
@@ -27,10 +28,10 @@ const RIGHTS: &str = "INSERT INTO distlock_records SELECT * FROM distlock_record
     UPDATE distlock_records SET stamp = stamp WHERE 0; DELETE FROM distlock_records WHERE 0";
 
 /// How often the other hosts are asked whether they take writes.
-const SURVEY_PERIOD: Duration = Duration::from_secs(30);
+const PROBE_PERIOD: Duration = Duration::from_secs(30);
 
 /// How long `connect` waits for their answers.
-const SURVEY_WAIT: Duration = Duration::from_millis(250);
+const PROBE_WAIT: Duration = Duration::from_millis(250);
 
 pub(super) struct Table {
     pool: Arc<Pool>,
@@ -38,58 +39,42 @@ pub(super) struct Table {
     has_rights: AtomicBool,
     /// As a literal.
     prefix: String,
-    reads: Lane,
+    reads: Batcher,
     /// Only these can wait for another session, so they share no batch with renewals.
-    inserts: Lane,
-    changes: Lane,
-    long: Lane,
-    other: Lane,
+    inserts: Batcher,
+    changes: Batcher,
+    long: Batcher,
+    other: Batcher,
 }
 
 impl Table {
     pub(super) fn new(pool: Pool, prefix: &str) -> Table {
-        let (pool, prefix) = (Arc::new(pool), literal(prefix));
-        let lane = |most_requests, is_repeatable, compose| {
-            Lane::new(
-                &pool,
-                &prefix,
-                Kind {
-                    most_requests,
-                    is_repeatable,
-                    compose,
-                },
-            )
-        };
-        let (reads, inserts, changes) = (
-            lane(256, true, sql::read),
-            lane(32, false, sql::insert),
-            lane(32, false, sql::change),
-        );
-        let (long, other) = (lane(1, false, verbatim), lane(1, true, verbatim));
+        let pool = Arc::new(pool);
+        let prefix = literal(prefix);
         Table {
+            reads: Batcher::new(&pool, &prefix, 256, true, sql::read),
+            inserts: Batcher::new(&pool, &prefix, 32, false, sql::insert),
+            changes: Batcher::new(&pool, &prefix, 32, false, sql::change),
+            long: Batcher::new(&pool, &prefix, 1, false, verbatim),
+            other: Batcher::new(&pool, &prefix, 1, true, verbatim),
             pool,
             cache: Mutex::default(),
             has_rights: false.into(),
             prefix,
-            reads,
-            inserts,
-            changes,
-            long,
-            other,
         }
     }
 
     /// Returns the rows of the first statement. It also reads the clock.
-    async fn query(&self, sql: String) -> Result<Vec<Vec<Vec<u8>>>> {
-        let Answer { outcomes, sent } = self
+    async fn query(&self, sql: &str) -> Result<Rows> {
+        let BatchReply { sets, sent } = self
             .other
-            .ask(whole(format!("SELECT {NOW}; {sql}")))
+            .submit(raw(format!("SELECT {NOW}; {sql}")))
             .await?;
-        let now = outcomes
+        let now = sets
             .first()
             .and_then(|clock| parse(clock.rows.first()?.first()?));
         self.cache.lock().set_clock(now, sent);
-        Ok(outcomes
+        Ok(sets
             .get(1)
             .map(|first| first.rows.clone())
             .unwrap_or_default())
@@ -98,28 +83,30 @@ impl Table {
     /// No lock is acquired that our user couldn't renew or release.
     async fn check_rights(&self) -> Result<()> {
         if !self.has_rights.load(Ordering::Relaxed) {
-            self.query(RIGHTS.to_owned())
-                .await
-                .map_err(StoreError::nothing_done)?;
+            self.query(RIGHTS).await.map_err(StoreError::nothing_done)?;
             self.has_rights.store(true, Ordering::Relaxed);
         }
         Ok(())
     }
 
     /// Surveys the other hosts in the background, and waits at most `time` for that.
-    async fn survey(&self, period: Duration, time: Duration) {
+    async fn probe(&self, period: Duration, time: Duration) {
         let pool = self.pool.clone();
         let _ = timeout(
             time,
-            tokio::spawn(async move { pool.servers.survey(period).await }),
+            tokio::spawn(async move { pool.servers.probe(period).await }),
         )
         .await;
     }
 
     /// Reads the answer to [`select`]. Returns `None` if the record is too long for it.
-    fn found(&self, key: &str, Answer { outcomes, sent }: &Answer) -> Result<Option<Found<u64>>> {
+    fn found(
+        &self,
+        key: &str,
+        BatchReply { sets, sent }: &BatchReply,
+    ) -> Result<Option<Found<u64>>> {
         let unreadable = || damaged(&self.locate(key));
-        let rows = outcomes.first().map_or(&[][..], |first| &first.rows);
+        let rows = sets.first().map_or(&[][..], |first| &first.rows);
         let Some([now, is_read_only, ..]) = rows.first().map(Vec::as_slice) else {
             return Err(unreadable());
         };
@@ -139,7 +126,7 @@ impl Table {
         let now = parse(now).ok_or_else(unreadable)?;
         let mut cache = self.cache.lock();
         cache.set_clock(Some(now), *sent);
-        cache.note(key, record.as_ref());
+        cache.set_row(key, record.as_ref());
         Ok(Some(Found { record, now }))
     }
 }
@@ -155,23 +142,18 @@ impl Backend for Table {
     }
 
     async fn get(&self, key: &str) -> Result<Found<u64>> {
-        if let Some(found) = self.found(
-            key,
-            &self
-                .reads
-                .ask(Request {
-                    name: literal(key),
-                    ..Request::default()
-                })
-                .await?,
-        )? {
+        let request = Request {
+            name: literal(key),
+            ..Request::default()
+        };
+        if let Some(found) = self.found(key, &self.reads.submit(request).await?)? {
             return Ok(found);
         }
-        let answer = self
+        let reply = self
             .long
-            .ask(whole(select(&self.prefix, &literal(key), u32::MAX)))
+            .submit(raw(select(&self.prefix, &literal(key), u32::MAX)))
             .await;
-        self.found(key, &answer.map_err(StoreError::nothing_done)?)?
+        self.found(key, &reply.map_err(StoreError::nothing_done)?)?
             .ok_or_else(|| damaged(&self.locate(key)))
     }
 
@@ -192,7 +174,8 @@ impl Backend for Table {
             (None, Some(record)) => format!("{new} s, {held_until} h, {expires} e, {record} r"),
             (Some(_), Some(record)) => {
                 format!(
-                    "stamp = {new}, held_until = {held_until}, expires = {expires}, record = {record}"
+                    "stamp = {new}, held_until = {held_until}, expires = {expires}, \
+                     record = {record}"
                 )
             }
             (Some(_), None) => String::new(),
@@ -204,37 +187,37 @@ impl Backend for Table {
             stamp,
             guessed_now,
         };
-        let (lane, compose): (_, Compose) = if old.is_some() {
+        let (batcher, compose): (_, Compose) = if old.is_some() {
             (&self.changes, sql::change)
         } else {
             (&self.inserts, sql::insert)
         };
-        let answer = if record.as_ref().is_some_and(|record| record.len() > SHORT) {
+        let reply = if record
+            .as_ref()
+            .is_some_and(|record| record.len() > MAX_SHORT_BYTES)
+        {
             self.long
-                .ask(whole(compose(&self.prefix, &[&request], false)))
+                .submit(raw(compose(&self.prefix, &[&request], false)))
                 .await
         } else {
-            lane.ask(request).await
+            batcher.submit(request).await
         };
-        let outcomes = match answer {
+        let sets = match reply {
             Err(error) if error.is(Cause::LockTimeout) => return Ok(false),
-            answer => answer?.outcomes,
+            reply => reply?.sets,
         };
-        let is_written = match outcomes
-            .iter()
-            .find_map(|outcome| outcome.rows.first()?.first())
-        {
+        let is_written = match sets.iter().find_map(|set| set.rows.first()?.first()) {
             Some(stamps) => stamps
                 .split(|byte| *byte == b',')
                 .any(|found| parse(found) == Some(stamp)),
-            None => outcomes
+            None => sets
                 .last()
                 .is_some_and(|own| own.affected == 1 && !own.has_insert_id),
         };
         if is_written {
             self.cache
                 .lock()
-                .note(key, record.map(|record| (record, new)).as_ref());
+                .set_row(key, record.map(|record| (record, new)).as_ref());
         }
         Ok(is_written)
     }
@@ -242,41 +225,37 @@ impl Backend for Table {
     /// It goes by the primary key. An index on the times would deadlock with the writers.
     async fn keys(&self, search: Search, from: Option<String>) -> Result<Page<String>> {
         if search == Search::Expired {
-            self.survey(SURVEY_PERIOD, Duration::ZERO).await;
+            self.probe(PROBE_PERIOD, Duration::ZERO).await;
         }
-        let test = if search == Search::Held {
-            "held_until >"
-        } else {
-            "expires <="
+        let test = match search {
+            Search::Held => "held_until >",
+            Search::Expired => "expires <=",
         };
-        let (prefix, from) = (&self.prefix, from.unwrap_or_else(|| literal("")));
+        let prefix = &self.prefix;
+        let from = from.unwrap_or_else(|| literal(""));
         let sql = format!(
-            "SELECT name, {test} {NOW} FROM distlock_records WHERE prefix = {prefix} AND name > {from} ORDER BY name LIMIT {PAGE}"
+            "SELECT name, {test} {NOW} FROM distlock_records \
+             WHERE prefix = {prefix} AND name > {from} ORDER BY name LIMIT {PAGE_ROWS}"
         );
-        let rows = self.query(sql).await?;
+        let rows = self.query(&sql).await?;
         let found = rows
             .iter()
             .filter(|row| row.last().is_some_and(|is_found| is_found == b"1"));
         let next = rows
-            .get(PAGE - 1)
+            .get(PAGE_ROWS - 1)
             .and_then(|last| last.first())
             .map(literal);
         Ok((found.filter_map(|row| parse(row.first()?)).collect(), next))
     }
 
     async fn connect(&self) -> Result<()> {
-        self.query("DO 0".to_owned())
-            .await
-            .map_err(StoreError::nothing_done)?;
-        self.survey(SURVEY_PERIOD, SURVEY_WAIT).await;
+        self.query("DO 0").await.map_err(StoreError::nothing_done)?;
+        self.probe(PROBE_PERIOD, PROBE_WAIT).await;
         // The table may still be missing, and a user who may only read can look at locks.
-        self.check_rights().await.or_else(|error| {
-            if error.is(Cause::IncompleteRights) {
-                Err(error)
-            } else {
-                Ok(())
-            }
-        })
+        match self.check_rights().await {
+            Err(error) if error.is(Cause::IncompleteRights) => Err(error),
+            _ => Ok(()),
+        }
     }
 
     async fn disconnect(&self) {
@@ -285,25 +264,20 @@ impl Backend for Table {
 
     /// It looks first, so that a user without the right to create tables may call it.
     async fn migrate(&self) -> Result<()> {
-        if self.query(diagnose::ENGINE.to_owned()).await?.is_empty() {
-            self.query(
-                include_str!("table.sql")
-                    .trim_end()
-                    .trim_end_matches(';')
-                    .to_owned(),
-            )
-            .await?;
+        if self.query(diagnose::ENGINE).await?.is_empty() {
+            self.query(include_str!("table.sql").trim_end().trim_end_matches(';'))
+                .await?;
         }
         self.ping().await
     }
 
     async fn diagnose(&self) -> Vec<Finding> {
-        self.survey(
+        self.probe(
             Duration::ZERO,
             self.pool.address().target.connect_timeout / 2,
         )
         .await;
-        diagnose::diagnose(&self.pool.servers, |sql| self.query(sql.to_owned())).await
+        diagnose::diagnose(&self.pool.servers, |sql| self.query(sql)).await
     }
 
     fn locate(&self, _: &str) -> String {
@@ -317,7 +291,7 @@ impl fmt::Debug for Table {
     }
 }
 
-fn whole(sql: String) -> Request {
+fn raw(sql: String) -> Request {
     Request {
         sql,
         ..Request::default()

@@ -11,13 +11,16 @@ use crate::stores::net::tls::{Tls, Trust};
 use crate::stores::net::url::{Host, Url, decoded};
 
 /// The names are in lower case, and without `-` and `_`.
-const USED: &str = "user password socket unixsocket sslmode ssl usessl requiressl verifyca verifyidentity verifyservercertificate sslca sslcert sslkey";
+const USED: &str = "user password socket unixsocket sslmode ssl usessl requiressl verifyca \
+    verifyidentity verifyservercertificate sslca sslcert sslkey";
 
 /// These tune the application's own connections.
-const IGNORED: &str = "charset collation encoding timezone loc localinfile statementcachecapacity stmtcachesize poolmin poolmax \
-    connectionlimit pooltimeout connecttimeout connttl absconnttl absconnttljitter inactiveconnectionttl ttlcheckinterval prefersocket \
-    tcpnodelay tcpkeepalive compression clientfoundrows maxallowedpacket waittimeout resetconnection secureauth enablecleartextplugin \
-    reconnect characterencoding useunicode servertimezone connectiontimezone parsetime autoreconnect allowpublickeyretrieval";
+const IGNORED: &str = "charset collation encoding timezone loc localinfile statementcachecapacity \
+    stmtcachesize poolmin poolmax connectionlimit pooltimeout connecttimeout connttl absconnttl \
+    absconnttljitter inactiveconnectionttl ttlcheckinterval prefersocket tcpnodelay tcpkeepalive \
+    compression clientfoundrows maxallowedpacket waittimeout resetconnection secureauth \
+    enablecleartextplugin reconnect characterencoding useunicode servertimezone connectiontimezone \
+    parsetime autoreconnect allowpublickeyretrieval";
 
 /// Connector/J has about 200 further parameters, all in camel case. They are ignored, unless one of
 /// these is in their name.
@@ -144,14 +147,10 @@ fn tls(
             "its parameters for TLS other than `ssl-mode` must be `true` or `false`",
         )),
     };
-    let (uses, requires) = (
-        flag("ssl")?.or(flag("usessl")?),
-        flag("requiressl")? == Some(true),
-    );
-    let (verifies, checks_name) = (
-        flag("verifyca")?.or(flag("verifyservercertificate")?),
-        flag("verifyidentity")?,
-    );
+    let uses = flag("ssl")?.or(flag("usessl")?);
+    let requires = flag("requiressl")? == Some(true);
+    let verifies = flag("verifyca")?.or(flag("verifyservercertificate")?);
+    let checks_name = flag("verifyidentity")?;
     let default = match (verifies.or(checks_name), uses) {
         (Some(true), _) => "verify_identity",
         // `mysql_async` verifies with `require_ssl`. Connector/J, which also has `useSSL`, doesn't.
@@ -193,9 +192,8 @@ fn tls(
         ));
     }
     let Some(trust) = trust else {
-        return certificates
-            .none_for("the URL turns TLS off")
-            .map(|()| (None, true));
+        certificates.none_for("the URL turns TLS off")?;
+        return Ok((None, true));
     };
     let is_optional = mode == "preferred" && !requires && certificates.option().is_none();
     Ok((Some(Tls::new(trust, &certificates, &[])?), is_optional))

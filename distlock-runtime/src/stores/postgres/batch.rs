@@ -19,10 +19,10 @@ pub(super) const MAX_BATCH_LEN: usize = 128;
 /// The results in the answer of one batch fit into the buffer of a socket. The server commits only
 /// after it has written them, so a client that doesn't read would otherwise keep the rows of all
 /// members.
-const RESULT_BYTES: i64 = 32 << 10;
+const MAX_RESULT_BYTES: i64 = 32 << 10;
 
 /// A member's row, or `None` if its batch was rolled back.
-type Answer = Result<Option<Row>>;
+type MemberReply = Result<Option<Row>>;
 
 /// The batches of one pool.
 #[derive(Default)]
@@ -45,7 +45,7 @@ struct Member {
     /// A JSON object.
     parameters: Arc<str>,
     timeout: Duration,
-    caller: oneshot::Sender<Answer>,
+    caller: oneshot::Sender<MemberReply>,
 }
 
 impl Batches {
@@ -58,16 +58,14 @@ impl Batches {
         parameters: Arc<str>,
         timeout: Duration,
         start: impl FnOnce(),
-    ) -> oneshot::Receiver<Answer> {
-        let (caller, answer) = oneshot::channel();
-        let (member, mut open) = (
-            Member {
-                parameters,
-                timeout,
-                caller,
-            },
-            self.open.lock(),
-        );
+    ) -> oneshot::Receiver<MemberReply> {
+        let (caller, reply) = oneshot::channel();
+        let member = Member {
+            parameters,
+            timeout,
+            caller,
+        };
+        let mut open = self.open.lock();
         let latest = open
             .iter_mut()
             .rfind(|batch| Arc::ptr_eq(&batch.query, query) && batch.size == size);
@@ -82,16 +80,16 @@ impl Batches {
             drop(open);
             start();
         }
-        answer
+        reply
     }
 
     /// Closes the oldest batch of a query, and leaves out the members that were cancelled.
     pub(super) fn close(&self, query: &Arc<Query>) -> Option<Batch> {
         let mut open = self.open.lock();
-        let place = open
+        let index = open
             .iter()
             .position(|batch| Arc::ptr_eq(&batch.query, query))?;
-        let mut batch = open.remove(place);
+        let mut batch = open.remove(index);
         drop(open);
         batch.members.retain(|member| !member.caller.is_closed());
         Some(batch).filter(|batch| !batch.members.is_empty())
@@ -107,7 +105,7 @@ impl Batch {
             .iter()
             .map(|member| &*member.parameters)
             .collect();
-        let timeout = self
+        let time = self
             .members
             .iter()
             .map(|member| member.timeout)
@@ -119,16 +117,10 @@ impl Batch {
             SPLIT_LOCK_TIMEOUT
         };
         let members = format!("[{}]", objects.join(","));
-        let longest_result = RESULT_BYTES / i64::try_from(objects.len()).unwrap_or(i64::MAX).max(1);
+        let max_result = MAX_RESULT_BYTES / i64::try_from(objects.len()).unwrap_or(i64::MAX).max(1);
+        let limits = Limits { time, lock_timeout };
         match connection
-            .ask(
-                &self.query,
-                &[&members, &longest_result],
-                Limits {
-                    time: timeout,
-                    lock_timeout,
-                },
-            )
+            .ask(&self.query, &[&members, &max_result], limits)
             .await
         {
             Ok(mut rows) if rows.len() == objects.len() => {
@@ -143,7 +135,7 @@ impl Batch {
         }
     }
 
-    pub(super) fn answer(self, rows: Rows) {
+    pub(super) fn reply(self, rows: Rows) {
         let mut rows = rows.map(Vec::into_iter);
         for member in self.members {
             // The caller may have gone.

@@ -3,10 +3,10 @@
 
 use std::time::Duration;
 
-use super::answers::Answered;
 use super::limits::Limits;
 use super::pool::Pooled;
 use super::queries::{Query, TEXT, in_schema};
+use super::rows::MaybeRow;
 use crate::store::StoreError;
 use crate::stores::Result;
 
@@ -15,7 +15,8 @@ pub(super) const SCHEMA: &str = include_str!("schema.sql");
 /// The version of the SQL. Raise it with each change.
 pub(super) const VERSION: u32 = 1;
 
-pub(super) const BEYOND_REPAIR: &str = "a repair could lose data: correct or drop that table, or choose another schema with `.schema()`";
+pub(super) const BEYOND_REPAIR: &str = "a repair could lose data: correct or drop that table, or \
+    choose another schema with `.schema()`";
 
 /// What to do with a function that differs.
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -45,21 +46,16 @@ impl<'a> Catalog<'a> {
                 .await?
         } else {
             // Another process may be repairing a table.
-            connection
-                .ask(
-                    &query,
-                    &[&schema],
-                    Limits {
-                        time,
-                        lock_timeout: time,
-                    },
-                )
-                .await?
+            let limits = Limits {
+                time,
+                lock_timeout: time,
+            };
+            connection.ask(&query, &[&schema], limits).await?
         };
         let mut objects = Vec::new();
         for row in rows {
             let text = |column| {
-                Answered(Some(&row))
+                MaybeRow(Some(&row))
                     .get(column)
                     .map(Option::unwrap_or_default)
             };
@@ -78,7 +74,8 @@ impl<'a> Catalog<'a> {
         let found = self
             .details("table", "distlock_locks")
             .find_map(|comment| comment.strip_prefix("distlock ")?.parse().ok());
-        let (is_newer, mut repairs) = (found > Some(VERSION), Vec::new());
+        let is_newer = found > Some(VERSION);
+        let mut repairs = Vec::new();
         for statement in SCHEMA.split("\nCREATE ").skip(1) {
             let name = statement
                 .split("public.")
@@ -96,11 +93,10 @@ impl<'a> Catalog<'a> {
                     repairs.push(create);
                 }
                 _ if is_newer => {}
-                None => repairs.extend(
-                    self.missing_parts(name, statement)?
-                        .into_iter()
-                        .chain(self.relaxed(name, statement)),
-                ),
+                None => {
+                    repairs.extend(self.missing_parts(name, statement)?);
+                    repairs.extend(self.relaxed(name, statement));
+                }
                 Some(body) if self.has_function(name, body) => {}
                 Some(_) if functions == Functions::Replace => repairs.push(create),
                 Some(_) => repairs.extend([format!("DROP FUNCTION public.{name}"), create]),
@@ -115,15 +111,16 @@ impl<'a> Catalog<'a> {
     }
 
     fn has_function(&self, name: &str, body: &str) -> bool {
-        let expected = code(&in_schema(body, self.schema));
+        let expected = normalize(&in_schema(body, self.schema));
         self.details("function", name)
-            .any(|found| code(found) == expected)
+            .any(|found| normalize(found) == expected)
     }
 
     /// Adds the columns and constraints that a table lacks. Its statement has one in each indented
     /// line.
     fn missing_parts(&self, table: &str, statement: &str) -> Result<Vec<String>> {
-        let (mut missing, mut keys) = (Vec::new(), Vec::new());
+        let mut missing = Vec::new();
+        let mut keys = Vec::new();
         for line in statement
             .lines()
             .filter_map(|line| line.strip_prefix("    "))
@@ -153,9 +150,8 @@ impl<'a> Catalog<'a> {
                 Some(_) if !missing.is_empty() && table != "distlock_locks" => {
                     return refuse(format!("follows a missing column ({})", missing.join(", ")));
                 }
-                Some(_) => {
-                    keys.extend(line.ends_with("PRIMARY KEY").then(|| format!("({column})")));
-                }
+                Some(_) if line.ends_with("PRIMARY KEY") => keys.push(format!("({column})")),
+                Some(_) => {}
             }
         }
         keys.retain(|columns| {
@@ -172,10 +168,8 @@ impl<'a> Catalog<'a> {
 
     /// Lets columns that somebody has added be null, since the functions don't fill them.
     fn relaxed(&self, table: &str, statement: &str) -> Vec<String> {
-        let added = self
-            .details("required", table)
-            .filter(|column| !statement.contains(&format!("\n    {column} ")));
-        added
+        self.details("required", table)
+            .filter(|column| !statement.contains(&format!("\n    {column} ")))
             .map(|column| format!("ALTER TABLE public.{table} ALTER {column} DROP NOT NULL"))
             .collect()
     }
@@ -189,11 +183,9 @@ impl<'a> Catalog<'a> {
 }
 
 /// Leaves out what migration tools and formatters change.
-fn code(sql: &str) -> String {
-    let lines = sql
-        .lines()
-        .filter(|line| !line.trim_start().starts_with("--"));
-    lines
+fn normalize(sql: &str) -> String {
+    sql.lines()
+        .filter(|line| !line.trim_start().starts_with("--"))
         .flat_map(str::chars)
         .filter(|c| !c.is_whitespace() && *c != '"')
         .map(|c| c.to_ascii_lowercase())

@@ -5,9 +5,9 @@ use std::sync::atomic::{AtomicBool, Ordering};
 
 use tracing::{debug, warn};
 
-use super::answers::Answered;
 use super::pools::{Pools, Purpose};
 use super::queries::{Query, TEXT};
+use super::rows::MaybeRow;
 use crate::store::StoreError;
 
 /// Each flag says whether its warning is still to be given.
@@ -37,39 +37,40 @@ impl Checks {
                 pools.target.connect_timeout,
             )
             .await;
-        let Ok(rows) = rows.inspect_err(
-            |error| debug!(target: "distlock", %error, "the schema was not inspected"),
-        ) else {
-            return Ok(());
+        let rows = match rows {
+            Ok(rows) => rows,
+            Err(error) => {
+                debug!(target: "distlock", %error, "the schema was not inspected");
+                return Ok(());
+            }
         };
-        let row = Answered(rows.first());
+        let row = MaybeRow(rows.first());
         if let Some(missing) = row.get::<String>("missing")? {
             return Err(StoreError::permanent(format!(
                 "our user lacks {missing}; grant that in the schema `{schema}`"
             )));
         }
-        if let Some(search_path) = row
-            .get::<String>("search_path")?
-            .filter(|first| first != schema)
+        if let Some(search_path) = row.get::<String>("search_path")?
+            && search_path != schema
             && self.search_path.swap(false, Ordering::Relaxed)
         {
-            let text = "distlock ignores `search_path`, and shares the locks and results in `public` with all users of this database; \
-                        call `.schema()` on the builder to choose a schema, or to confirm `public`";
+            let text = "distlock ignores `search_path`, and shares the locks and results in \
+                `public` with all users of this database; call `.schema()` on the builder to \
+                choose a schema, or to confirm `public`";
             warn!(target: "distlock", search_path, "{text}");
         }
-        if let Some(roles) = row
-            .get::<String>("roles")?
-            .filter(|_| self.roles.swap(false, Ordering::Relaxed))
+        if let Some(roles) = row.get::<String>("roles")?
+            && self.roles.swap(false, Ordering::Relaxed)
         {
-            let text = "public roles can read or change saved results; revoke their privileges on the tables of distlock, or choose a \
-                        private schema with `.schema()` on the builder";
+            let text = "public roles can read or change saved results; revoke their privileges on \
+                the tables of distlock, or choose a private schema with `.schema()` on the builder";
             warn!(target: "distlock", schema, roles, "{text}");
         }
-        if let Some(tables) = row
-            .get::<String>("unlogged")?
-            .filter(|_| self.unlogged.swap(false, Ordering::Relaxed))
+        if let Some(tables) = row.get::<String>("unlogged")?
+            && self.unlogged.swap(false, Ordering::Relaxed)
         {
-            let text = "a crash or a failover empties UNLOGGED tables, with their locks and results; run `ALTER TABLE .. SET LOGGED`";
+            let text = "a crash or a failover empties UNLOGGED tables, with their locks and \
+                results; run `ALTER TABLE .. SET LOGGED`";
             warn!(target: "distlock", schema, tables, "{text}");
         }
         Ok(())

@@ -8,21 +8,21 @@ use tokio::time::{Instant, sleep, timeout};
 use tokio_postgres::error::SqlState;
 use tracing::warn;
 
-use super::answers::{Answered, column};
 use super::errors::has_code;
 use super::pools::{Pools, Purpose};
 use super::queries::{NUMBER, Query, TEXT, in_schema};
+use super::rows::{MaybeRow, column};
 use crate::stores::Result;
 
 /// The average time between two rounds.
 const PERIOD: Duration = Duration::from_secs(600);
 
 /// The most rows of one statement. Calls for their keys wait for it.
-const BATCH: i64 = 1_000;
+const MAX_ROWS: i64 = 1_000;
 
 /// After a slower batch, the next ones are smaller. Releases and heartbeats may be waiting for the
 /// connection.
-const SLOW: Duration = Duration::from_millis(250);
+const SLOW_BATCH: Duration = Duration::from_millis(250);
 
 const TIMEOUT: Duration = Duration::from_secs(10);
 
@@ -35,7 +35,10 @@ pub(super) async fn run(pools: &Pools, schema: &str, due: &Notify) {
         if let Err(error) = round(pools, schema).await
             && !has_code(&error, &SqlState::UNDEFINED_TABLE)
         {
-            warn!(target: "distlock", %error, "can't delete expired rows, so the tables of distlock grow");
+            warn!(
+                target: "distlock", %error,
+                "can't delete expired rows, so the tables of distlock grow"
+            );
         }
     }
 }
@@ -46,7 +49,7 @@ async fn round(pools: &Pools, schema: &str) -> Result<()> {
     let sweep = |sql, cursor| Sweep {
         query: Query::new(sql, schema, &[TEXT, NUMBER]),
         cursor,
-        limit: BATCH,
+        limit: MAX_ROWS,
         wraps: false,
     };
     // From the first key on, short-lived processes might all look at the same live rows.
@@ -67,15 +70,15 @@ async fn round(pools: &Pools, schema: &str) -> Result<()> {
             ..sweep(include_str!("sql/clean_locks.sql"), column(&start)?.pop())
         },
     ]);
-    let mut outcome = Ok(());
+    let mut result = Ok(());
     while let Some(mut sweep) = sweeps.pop_front() {
         match sweep.next_batch(pools).await {
             Ok(true) => sweeps.push_back(sweep),
             Ok(false) => {}
-            Err(error) => outcome = Err(error),
+            Err(error) => result = Err(error),
         }
     }
-    outcome
+    result
 }
 
 /// A pass through one table, along an index.
@@ -106,25 +109,22 @@ impl Sweep {
             }
             rows => rows?,
         };
-        let row = Answered(rows.first());
+        let row = MaybeRow(rows.first());
         if row.get("seen")? < Some(self.limit) {
             self.cursor = None;
             return Ok(std::mem::take(&mut self.wraps));
         }
         self.cursor = row.get("cursor")?;
-        if begin.elapsed() > SLOW && self.limit > BATCH / 10 {
+        if begin.elapsed() > SLOW_BATCH && self.limit > MAX_ROWS / 10 {
             self.limit /= 2;
         }
         // Cleaning gets half the time of one connection, and less while it finds nothing.
-        sleep(
-            begin.elapsed()
-                * if row.get("deleted")? == Some(0_i64) {
-                    10
-                } else {
-                    1
-                },
-        )
-        .await;
+        let factor = if row.get("deleted")? == Some(0_i64) {
+            10
+        } else {
+            1
+        };
+        sleep(begin.elapsed() * factor).await;
         Ok(true)
     }
 }

@@ -14,7 +14,7 @@ use tokio_postgres::{Client, Error, Row, Statement};
 use super::backend_pid;
 use super::errors::explain;
 use super::limits::{Limits, settings};
-use super::queries::{COUNT, Query, Rows, Values};
+use super::queries::{PREPARED, Query, Rows, Values};
 use crate::clock::Time;
 use crate::options::COMMAND_TIMEOUT;
 use crate::store::StoreError;
@@ -23,11 +23,11 @@ use crate::sync::Mutex;
 
 /// The least time for which the next request waits for the answer to the one before. After that, it
 /// takes another connection.
-const SETTLING: Duration = Duration::from_millis(300);
+const MIN_GRACE: Duration = Duration::from_millis(300);
 
 /// A process of the server, as an SQL row: its id, and its start in microseconds since 1970. The id
 /// alone may come back, or belong to somebody else after a failover.
-type Backend = String;
+type BackendId = String;
 
 /// What all connections of a store know of each other.
 #[derive(Default)]
@@ -37,13 +37,13 @@ pub(super) struct Health {
     /// How long the latest answer took.
     latency: Mutex<Duration>,
     /// The backends of connections that were closed without an answer, each with its host.
-    abandoned: Mutex<Vec<(String, Backend)>>,
+    abandoned: Mutex<Vec<(String, BackendId)>>,
 }
 
 impl Health {
     /// A slow server gets more time, because a new connection would take several of its answers.
-    fn settling(&self) -> Duration {
-        (2 * *self.latency.lock()).clamp(SETTLING, COMMAND_TIMEOUT)
+    fn grace(&self) -> Duration {
+        (2 * *self.latency.lock()).clamp(MIN_GRACE, COMMAND_TIMEOUT)
     }
 }
 
@@ -69,8 +69,8 @@ pub(super) struct Connection {
 }
 
 struct Session {
-    backend: Option<Backend>,
-    prepared: [OnceCell<Statement>; COUNT],
+    backend: Option<BackendId>,
+    prepared: [OnceCell<Statement>; PREPARED],
     /// Those that were set last.
     limits: Mutex<Option<Limits>>,
 }
@@ -136,7 +136,7 @@ impl Connection {
     /// Ends the backends of our connections that were closed without an answer. No timeout ends a
     /// commit that waits for a standby.
     async fn terminate_abandoned(&self) {
-        let is_here = |(address, _): &mut (String, Backend)| *address == self.address;
+        let is_here = |(address, _): &mut (String, BackendId)| *address == self.address;
         let backends: Vec<_> = self
             .health
             .abandoned
@@ -151,7 +151,7 @@ impl Connection {
                 backends.join(",")
             );
             // Our user may have changed since, or may lack this right.
-            drop(self.client.batch_execute(&sql).await);
+            let _ = self.client.batch_execute(&sql).await;
         }
     }
 
@@ -168,7 +168,8 @@ impl Connection {
     pub(super) fn ping_if_suspect(&self) {
         let timeouts = self.health.timeouts.load(Ordering::Relaxed);
         if self.survived.swap(timeouts, Ordering::Relaxed) != timeouts {
-            let (client, time) = (self.client.clone(), self.health.settling());
+            let client = self.client.clone();
+            let time = self.health.grace();
             let ping =
                 async move { matches!(timeout(time, client.batch_execute("")).await, Ok(Ok(()))) };
             *self.ping.lock() = Some(tokio::spawn(ping));
@@ -186,7 +187,7 @@ impl Connection {
         }
         // The server carries out the requests of a connection in their order.
         let has_answered = !self.is_busy.load(Ordering::Relaxed)
-            || self.run("", self.health.settling()).await.is_ok();
+            || self.run("", self.health.grace()).await.is_ok();
         has_answered && !self.client.is_closed()
     }
 
@@ -218,7 +219,7 @@ impl Connection {
             }
             rows
         };
-        self.answer(rows, limits.time).await
+        self.timed(rows, limits.time).await
     }
 
     /// Sends a query in a transaction that has its own limits.
@@ -228,14 +229,14 @@ impl Connection {
         values: Values<'_>,
         time: Duration,
     ) -> Rows {
-        self.answer(self.send(query, values), time).await
+        self.timed(self.send(query, values), time).await
     }
 
     async fn send(&self, query: &Query, values: Values<'_>) -> Result<Vec<Row>, Error> {
         let Some(statement) = self
             .session
             .as_ref()
-            .and_then(|session| session.prepared.get(query.number?))
+            .and_then(|session| session.prepared.get(query.index?))
         else {
             let typed: Vec<_> = values
                 .iter()
@@ -252,10 +253,10 @@ impl Connection {
 
     /// Runs SQL without parameters.
     pub(super) async fn run(&self, sql: &str, time: Duration) -> Result<()> {
-        self.answer(self.client.batch_execute(sql), time).await
+        self.timed(self.client.batch_execute(sql), time).await
     }
 
-    async fn answer<T>(
+    async fn timed<T>(
         &self,
         request: impl Future<Output = Result<T, Error>>,
         time: Duration,
@@ -266,14 +267,14 @@ impl Connection {
             StoreError::unanswered(format!("{} did not answer within {time:?}", self.address))
         };
         let sent = Time::now();
-        let answer = timeout(time, request).await.map_err(late)?;
+        let reply = timeout(time, request).await.map_err(late)?;
         *self.health.latency.lock() = sent.age();
         self.survived.store(
             self.health.timeouts.load(Ordering::Relaxed),
             Ordering::Relaxed,
         );
         self.is_busy.store(false, Ordering::Relaxed);
-        answer.map_err(|error| self.close_after(error))
+        reply.map_err(|error| self.close_after(error))
     }
 
     /// Explains an error. It may be about this connection, or have left a transaction open, so a
@@ -299,15 +300,15 @@ impl Drop for Connection {
     fn drop(&mut self) {
         self.driver.abort();
         let is_abandoned = *self.is_busy.get_mut() && !*self.is_saving.get_mut();
-        let backend = self
-            .session
-            .as_mut()
-            .and_then(|session| session.backend.take())
-            .filter(|_| is_abandoned);
-        self.health
-            .abandoned
-            .lock()
-            .extend(backend.map(|backend| (self.address.clone(), backend)));
+        if is_abandoned
+            && let Some(session) = &mut self.session
+            && let Some(backend) = session.backend.take()
+        {
+            self.health
+                .abandoned
+                .lock()
+                .push((self.address.clone(), backend));
+        }
     }
 }
 
@@ -326,8 +327,8 @@ fn check(row: &Row, address: &str, is_direct: bool) -> Result<()> {
     match row.get::<_, &str>(2) {
         isolation if is_direct || isolation == "read committed" => Ok(()),
         isolation => Err(StoreError::permanent(format!(
-            "{address} has the `default_transaction_isolation` {isolation}, and distlock needs `read committed`; set it for \
-             our user by `ALTER ROLE .. SET`"
+            "{address} has the `default_transaction_isolation` {isolation}, and distlock needs \
+             `read committed`; set it for our user by `ALTER ROLE .. SET`"
         ))),
     }
 }

@@ -4,11 +4,11 @@ use std::time::Duration;
 
 use tokio_postgres::config::SslMode;
 
-use super::answers::Answered;
 use super::catalog::{Catalog, Functions};
 use super::limits::Limits;
 use super::pools::{Pools, Purpose};
 use super::queries::{Query, TEXT};
+use super::rows::MaybeRow;
 use super::target::Target;
 use crate::store::{Finding, Severity, StoreError};
 use crate::stores::Result;
@@ -40,7 +40,7 @@ async fn of_server(pools: &Pools, schema: &str, time: Duration) -> Result<Vec<Fi
             limits,
         )
         .await?;
-    let settings = Answered(settings.first());
+    let settings = MaybeRow(settings.first());
     let version = version(&settings)?;
     // The further queries may fail on an old server, and that would hide the cause.
     if version.severity == Severity::Error {
@@ -48,7 +48,7 @@ async fn of_server(pools: &Pools, schema: &str, time: Duration) -> Result<Vec<Fi
     }
     let exposure = Query::new(include_str!("sql/exposure.sql"), schema, &[TEXT]);
     let exposure = connection.ask(&exposure, &[&schema], limits).await?;
-    let exposure = Answered(exposure.first());
+    let exposure = MaybeRow(exposure.first());
     let tables = match Catalog::read(&connection, schema, time)
         .await?
         .repairs(Functions::Replace)
@@ -74,18 +74,17 @@ async fn of_server(pools: &Pools, schema: &str, time: Duration) -> Result<Vec<Fi
         pooler(connection.is_direct()),
         vacuum(&settings)?,
     ]);
-    findings.extend(exposure.get::<String>("roles")?.map(|roles| {
-        let fix = "revoke their privileges on the tables of distlock, or choose a private schema";
-        Finding::warning(
+    if let Some(roles) = exposure.get::<String>("roles")? {
+        findings.push(Finding::warning(
             "permissions",
             format!("these roles can read or change saved results: {roles}"),
-            fix,
-        )
-    }));
+            "revoke their privileges on the tables of distlock, or choose a private schema",
+        ));
+    }
     Ok(findings)
 }
 
-fn version(settings: &Answered<'_>) -> Result<Finding> {
+fn version(settings: &MaybeRow<'_>) -> Result<Finding> {
     let found = format!(
         "PostgreSQL {}",
         settings.get::<String>("version")?.unwrap_or_default()
@@ -98,7 +97,7 @@ fn version(settings: &Answered<'_>) -> Result<Finding> {
     })
 }
 
-fn persistence(settings: &Answered<'_>, exposure: &Answered<'_>) -> Result<Vec<Finding>> {
+fn persistence(settings: &MaybeRow<'_>, exposure: &MaybeRow<'_>) -> Result<Vec<Finding>> {
     let lost = |cause: &str, fix| {
         Finding::error(
             "persistence",
@@ -106,59 +105,51 @@ fn persistence(settings: &Answered<'_>, exposure: &Answered<'_>) -> Result<Vec<F
             fix,
         )
     };
-    let is_asynchronous = settings
-        .get::<String>("synchronous_commit")?
-        .is_some_and(|level| level == "off");
-    let problems = [
-        (settings.get("fsync")? == Some(false)).then(|| lost("`fsync = off`", "set `fsync = on`")),
-        is_asynchronous.then(|| {
-            lost(
-                "`synchronous_commit = off`",
-                "run `ALTER ROLE .. SET synchronous_commit = on`",
-            )
-        }),
-        exposure.get::<String>("unlogged")?.map(|tables| {
-            lost(
-                &format!("UNLOGGED {tables}"),
-                "run `ALTER TABLE .. SET LOGGED`",
-            )
-        }),
-    ];
-    let problems: Vec<_> = problems.into_iter().flatten().collect();
-    Ok(if problems.is_empty() {
-        vec![Finding::ok(
+    let mut findings = Vec::new();
+    if settings.get("fsync")? == Some(false) {
+        findings.push(lost("`fsync = off`", "set `fsync = on`"));
+    }
+    if settings.get::<String>("synchronous_commit")?.as_deref() == Some("off") {
+        findings.push(lost(
+            "`synchronous_commit = off`",
+            "run `ALTER ROLE .. SET synchronous_commit = on`",
+        ));
+    }
+    if let Some(tables) = exposure.get::<String>("unlogged")? {
+        findings.push(lost(
+            &format!("UNLOGGED {tables}"),
+            "run `ALTER TABLE .. SET LOGGED`",
+        ));
+    }
+    if findings.is_empty() {
+        findings.push(Finding::ok(
             "persistence",
             "each lock is on the disk before it's granted",
-        )]
-    } else {
-        problems
-    })
+        ));
+    }
+    Ok(findings)
 }
 
-fn replicas(settings: &Answered<'_>) -> Result<Finding> {
+fn replicas(settings: &MaybeRow<'_>) -> Result<Finding> {
     let count: i64 = settings.get("replicas")?.unwrap_or_default();
     let waits = settings
         .get::<String>("synchronous_commit")?
-        .is_some_and(|level| level != "off" && level != "local");
-    Ok(
-        match (
-            count,
-            waits && settings.get("has_synchronous_standbys")? == Some(true),
-        ) {
-            (0, false) => Finding::ok("replicas", "none, so no failover loses a lock"),
-            (0, true) => Finding::error(
-                "replicas",
-                "no standby is connected, and each commit waits for one",
-                "connect one, or clear `synchronous_standby_names`",
-            ),
-            (_, true) => Finding::ok("replicas", format!("{count}, with synchronous replication")),
-            (_, false) => Finding::warning(
-                "replicas",
-                format!("{count}, all asynchronous, so a failover can lose a lock or a result"),
-                "set `synchronous_standby_names` and `synchronous_commit = on`, or use fencing tokens",
-            ),
-        },
-    )
+        .is_some_and(|level| level != "off" && level != "local")
+        && settings.get("has_synchronous_standbys")? == Some(true);
+    Ok(match (count, waits) {
+        (0, false) => Finding::ok("replicas", "none, so no failover loses a lock"),
+        (0, true) => Finding::error(
+            "replicas",
+            "no standby is connected, and each commit waits for one",
+            "connect one, or clear `synchronous_standby_names`",
+        ),
+        (_, true) => Finding::ok("replicas", format!("{count}, with synchronous replication")),
+        (_, false) => Finding::warning(
+            "replicas",
+            format!("{count}, all asynchronous, so a failover can lose a lock or a result"),
+            "set `synchronous_standby_names` and `synchronous_commit = on`, or use fencing tokens",
+        ),
+    })
 }
 
 fn pooler(is_direct: bool) -> Finding {
@@ -173,7 +164,7 @@ fn pooler(is_direct: bool) -> Finding {
     )
 }
 
-fn vacuum(settings: &Answered<'_>) -> Result<Finding> {
+fn vacuum(settings: &MaybeRow<'_>) -> Result<Finding> {
     if settings.get("autovacuum")? == Some(true) {
         return Ok(Finding::ok("compaction", "autovacuum is on"));
     }
@@ -186,16 +177,13 @@ fn vacuum(settings: &Answered<'_>) -> Result<Finding> {
 }
 
 fn transport(target: &Target) -> Finding {
-    let is_verified = target.config.get_ssl_mode() == SslMode::Require
-        && !matches!(target.tls.trust, Trust::Anybody);
+    let is_verified =
+        target.config.get_ssl_mode() == SslMode::Require && target.tls.trust != Trust::Anybody;
     let hosts = target.hosts.iter().map(|host| host.address.as_str());
-    let finding =
+    let mut finding =
         Finding::of_transport(is_verified, hosts, "write `sslmode=verify-full` in the URL");
-    if finding.severity == Severity::Ok || target.config.get_ssl_mode() == SslMode::Disable {
-        return finding;
+    if finding.severity != Severity::Ok && target.config.get_ssl_mode() != SslMode::Disable {
+        finding.found = "TLS is optional, or the server's certificate isn't verified".into();
     }
-    Finding {
-        found: "TLS is optional, or the server's certificate isn't verified".to_owned(),
-        ..finding
-    }
+    finding
 }

@@ -11,7 +11,7 @@ use crate::stores::net::certificates;
 /// Explains the error of a request that was sent.
 pub(crate) fn explain(error: Error, address: &str) -> StoreError {
     let explained = match error.as_db_error() {
-        Some(answer) => answered(answer, address),
+        Some(reply) => classify(reply, address),
         None if error.is_closed() => {
             StoreError::interrupted(format!("the connection to {address} was closed"))
         }
@@ -34,7 +34,8 @@ pub(super) fn explain_connect(
     let has_line_break = matches!(config.get_password(), Some([.., b'\r' | b'\n']));
     if has_line_break && error.code() == Some(&SqlState::INVALID_PASSWORD) {
         let text = format!(
-            "{address} refused the password, which ends in a line break; remove that where it is set"
+            "{address} refused the password, which ends in a line break; remove that where it is \
+             set"
         );
         return StoreError::permanent(text).with_source(error);
     }
@@ -68,7 +69,7 @@ pub(super) fn is_lock_timeout(error: &StoreError) -> bool {
 }
 
 pub(super) fn has_code(error: &StoreError, code: &SqlState) -> bool {
-    db_error(error).is_some_and(|said| said.code() == code)
+    db_error(error).is_some_and(|reply| reply.code() == code)
 }
 
 /// What the server itself has said.
@@ -76,8 +77,9 @@ pub(super) fn db_error(error: &StoreError) -> Option<&DbError> {
     error.source()?.downcast_ref::<Error>()?.as_db_error()
 }
 
-fn answered(answer: &DbError, address: &str) -> StoreError {
-    let (code, message) = (answer.code(), answer.message());
+fn classify(reply: &DbError, address: &str) -> StoreError {
+    let code = reply.code();
+    let message = reply.message();
     let text = format!("{address} answered: {message} ({})", code.code());
     let text = match *code {
         SqlState::UNDEFINED_TABLE
@@ -85,15 +87,16 @@ fn answered(answer: &DbError, address: &str) -> StoreError {
         | SqlState::UNDEFINED_COLUMN
         | SqlState::INVALID_COLUMN_REFERENCE
         | SqlState::INVALID_SCHEMA_NAME => format!(
-            "{address} has no tables of distlock, or old ones: call `LockManager::migrate` once, or run the SQL of \
-             `distlock::postgres::migration` ({message})"
+            "{address} has no tables of distlock, or old ones: call `LockManager::migrate` once, \
+             or run the SQL of `distlock::postgres::migration` ({message})"
         ),
         SqlState::INSUFFICIENT_PRIVILEGE if message.contains("row-level security") => {
             format!("{text}; our user must own the table, or have a policy for all rows")
         }
         SqlState::INSUFFICIENT_PRIVILEGE => format!(
-            "{address} refused our user, who lacks a right: {message}; it needs USAGE on the schema, and SELECT, INSERT, \
-             UPDATE and DELETE on the tables of distlock, EXECUTE on its functions, and CONNECT on the database"
+            "{address} refused our user, who lacks a right: {message}; it needs USAGE on the \
+             schema, and SELECT, INSERT, UPDATE and DELETE on the tables of distlock, EXECUTE on \
+             its functions, and CONNECT on the database"
         ),
         SqlState::READ_ONLY_SQL_TRANSACTION => {
             format!("{address} takes no writes, as a standby does: {message}")
@@ -113,7 +116,8 @@ fn answered(answer: &DbError, address: &str) -> StoreError {
             || message.contains("no more connections allowed") =>
         {
             return StoreError::transient(format!(
-                "{text}; lower `pool_size`, or raise the server's connection limit; a lock manager needs two connections"
+                "{text}; lower `pool_size`, or raise the server's connection limit; a lock manager \
+                 needs two connections"
             ))
             .because(Cause::ConnectionLimit);
         }

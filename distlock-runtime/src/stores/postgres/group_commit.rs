@@ -24,7 +24,7 @@ use crate::store::StoreError;
 use crate::stores::Result;
 
 /// A longer request gains nothing from a batch, and would delay the others.
-const MAX_BYTES: usize = 8 << 10;
+const MAX_MEMBER_BYTES: usize = 8 << 10;
 
 impl Pools {
     /// Sends a query, and doesn't repeat one that had no answer. `member` has the same `values` as
@@ -39,11 +39,10 @@ impl Pools {
         let pool = self.pool()?;
         let _caller = pool.batches.callers.count();
         let mut limits = Limits::within(time);
-        if let Some(batched) = query
-            .batched
-            .as_ref()
-            .filter(|_| pool.batches.callers.get() > 1)
-            && let Some(member) = Some(member().to_string()).filter(|text| text.len() <= MAX_BYTES)
+        if let Some(batched) = &query.batched
+            && pool.batches.callers.get() > 1
+            && let member = member().to_string()
+            && member.len() <= MAX_MEMBER_BYTES
         {
             if let Some(row) =
                 Box::pin(self.query_in_batch(&pool, batched, member.into(), time)).await?
@@ -74,18 +73,16 @@ impl Pools {
         });
         for size in [MAX_BATCH_LEN, MAX_BATCH_LEN.isqrt()] {
             let start = || {
-                drop(tokio::spawn(
-                    self.clone().send_batch(pool.clone(), query.clone()),
-                ));
+                tokio::spawn(self.clone().send_batch(pool.clone(), query.clone()));
             };
-            let answer = pool.batches.join(query, size, member.clone(), time, start);
-            let Either::Left((Ok(answer), _)) = select(answer, deadline.as_mut()).await else {
+            let reply = pool.batches.join(query, size, member.clone(), time, start);
+            let Either::Left((Ok(reply), _)) = select(reply, deadline.as_mut()).await else {
                 return Err(StoreError::unanswered(format!(
                     "{} did not answer within {time:?}",
                     self.target.address()
                 )));
             };
-            if let Some(row) = answer? {
+            if let Some(row) = reply? {
                 return Ok(Some(row));
             }
         }
@@ -101,6 +98,6 @@ impl Pools {
             Ok(connection) => batch.send(&connection).await,
             Err(error) => Err(error),
         };
-        batch.answer(rows);
+        batch.reply(rows);
     }
 }

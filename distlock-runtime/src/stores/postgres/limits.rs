@@ -19,7 +19,7 @@ pub(super) const RENEWAL_LOCK_TIMEOUT: Duration = Duration::from_millis(250);
 
 /// After this many milliseconds, the server ends a transaction whose client neither reads nor goes
 /// on.
-const STALLED_CLIENT: u32 = 5_000;
+const MAX_STALL_MILLIS: u32 = 5_000;
 
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(super) struct Limits {
@@ -38,8 +38,8 @@ impl Limits {
 
     /// The commands that set these limits for a `scope`: `SESSION` or `LOCAL`. A lower
     /// `statement_timeout` of the user stays.
-    pub(super) fn commands(self, scope: &str, of_user: Option<Duration>) -> String {
-        let statement = millis((self.time * 3 / 4).min(of_user.unwrap_or(Duration::MAX)));
+    pub(super) fn commands(self, scope: &str, user_max: Option<Duration>) -> String {
+        let statement = millis((self.time * 3 / 4).min(user_max.unwrap_or(Duration::MAX)));
         let lock = millis(self.lock_timeout.min(self.time / 2));
         format!("SET {scope} statement_timeout = {statement}; SET {scope} lock_timeout = {lock}")
     }
@@ -50,7 +50,8 @@ impl Limits {
 /// that grows. A scan that can't be avoided then seems so costly that `jit` would compile it.
 pub(super) fn settings(scope: &str) -> String {
     format!(
-        "SET {scope} tcp_user_timeout = {STALLED_CLIENT}; SET {scope} idle_in_transaction_session_timeout = {STALLED_CLIENT}; \
+        "SET {scope} tcp_user_timeout = {MAX_STALL_MILLIS}; \
+         SET {scope} idle_in_transaction_session_timeout = {MAX_STALL_MILLIS}; \
          SET {scope} enable_seqscan = off; SET {scope} jit = off"
     )
 }

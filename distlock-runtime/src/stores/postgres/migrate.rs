@@ -30,7 +30,8 @@ const LOCK: &str =
 /// [`LockManager::migrate`](crate::LockManager::migrate) does the same.
 #[must_use]
 pub fn migration(schema: &str) -> String {
-    let (name, text) = (quoted(schema, '"'), quoted(schema, '\''));
+    let name = quoted(schema, '"');
+    let text = quoted(schema, '\'');
     let create = format!(
         "DO $$ BEGIN
     IF NOT EXISTS (SELECT FROM pg_namespace WHERE nspname = {text}) THEN
@@ -90,14 +91,15 @@ async fn attempt(pools: &Pools, schema: &str, functions: Functions) -> Result<()
 
 /// The usual advice is for calls, and would mislead here.
 fn explain(error: StoreError) -> StoreError {
-    let Some(said) = db_error(&error) else {
+    let Some(reply) = db_error(&error) else {
         return error;
     };
-    let message = said.message();
-    match *said.code() {
+    let message = reply.message();
+    match *reply.code() {
         SqlState::INSUFFICIENT_PRIVILEGE => StoreError::permanent(format!(
-            "{message}; `migrate` needs CREATE on the schema (on the database for a new schema), and must own distlock's tables and \
-             functions; grant that, choose another schema with `.schema()`, or have the owner run the SQL of `distlock::postgres::migration`"
+            "{message}; `migrate` needs CREATE on the schema (on the database for a new schema), \
+             and must own distlock's tables and functions; grant that, choose another schema with \
+             `.schema()`, or have the owner run the SQL of `distlock::postgres::migration`"
         )),
         SqlState::LOCK_NOT_AVAILABLE => StoreError::transient(format!(
             "{message}; an open transaction uses a table that needs repair; try again"

@@ -12,7 +12,7 @@ use super::pools::{Pools, Purpose};
 use crate::store::StoreError;
 
 /// After how many seconds the connection is tested again.
-const TEST: u32 = 30;
+const RELISTEN_SECS: u32 = 30;
 
 /// Listens until that fails. Returns why.
 pub(super) async fn subscribe(pools: &Pools) -> StoreError {
@@ -39,7 +39,7 @@ async fn listen(pools: &Pools) -> Result<Infallible, StoreError> {
             .run("LISTEN distlock", pools.target.connect_timeout)
             .await?;
         pools.target.wakeups.subscribed();
-        for _ in 0..TEST {
+        for _ in 0..RELISTEN_SECS {
             if timeout(Duration::from_secs(1), evicted.changed())
                 .await
                 .is_ok()

@@ -21,10 +21,10 @@ use crate::sync::Mutex;
 const IDLE_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// How often idle connections are looked at.
-pub(super) const UPKEEP: Duration = Duration::from_secs(2);
+pub(super) const IDLE_CHECK: Duration = Duration::from_secs(2);
 
 /// What came of the renewal of each lock, in their order, unless the whole statement has failed.
-pub(super) type Outcomes = Result<Vec<Result<Renewed>>>;
+pub(super) type Renewals = Result<Vec<Result<Renewed>>>;
 
 pub(super) struct Pool {
     /// Whoever uses or opens a connection has a slot.
@@ -42,23 +42,23 @@ pub(super) struct Pool {
     pub(super) batches: Batches,
     pub(super) downloads: Downloads,
     /// The renewals that wait for a connection.
-    pub(super) renewals: Mutex<Vec<(Vec<OwnedLock>, oneshot::Sender<Outcomes>)>>,
+    pub(super) renewals: Mutex<Vec<(Vec<OwnedLock>, oneshot::Sender<Renewals>)>>,
     pub(super) renewals_in_flight: Gauge,
     /// Until when the pool doesn't grow.
     backoff: Mutex<Time>,
-    owes_one: AtomicBool,
+    must_close: AtomicBool,
     /// The last one is used first, so that the others can time out.
-    idle: Mutex<Vec<(Arc<Open>, Instant)>>,
+    idle: Mutex<Vec<(Arc<Tracked>, Instant)>>,
 }
 
-pub(super) struct Open {
+pub(super) struct Tracked {
     pub(super) connection: Connection,
     pub(super) _counted: [Counted; 2],
 }
 
 /// A connection that returns to its pool when it is dropped.
 pub(super) struct Pooled {
-    open: Arc<Open>,
+    open: Arc<Tracked>,
     pool: Arc<Pool>,
     /// While this is set, the connection is unfit for others.
     pub(super) is_in_transaction: bool,
@@ -69,10 +69,9 @@ pub(super) struct Pooled {
 impl Pool {
     pub(super) fn new(size: usize, reserves_one: bool) -> Pool {
         let semaphore = |permits| Arc::new(Semaphore::new(permits));
-        let unreserved = reserves_one.then(|| semaphore(size - 1));
         Pool {
             slots: semaphore(size),
-            unreserved,
+            unreserved: reserves_one.then(|| semaphore(size - 1)),
             connections: Gauge::default(),
             established: Gauge::default(),
             turn: tokio::sync::Mutex::default(),
@@ -82,12 +81,12 @@ impl Pool {
             renewals: Mutex::default(),
             renewals_in_flight: Gauge::default(),
             backoff: Mutex::default(),
-            owes_one: false.into(),
+            must_close: false.into(),
             idle: Mutex::default(),
         }
     }
 
-    pub(super) fn lend(self: &Arc<Self>, open: Arc<Open>, slot: OwnedSemaphorePermit) -> Pooled {
+    pub(super) fn lend(self: &Arc<Self>, open: Arc<Tracked>, slot: OwnedSemaphorePermit) -> Pooled {
         Pooled {
             open,
             pool: self.clone(),
@@ -98,14 +97,13 @@ impl Pool {
     }
 
     /// Takes an idle connection that works.
-    pub(super) async fn reuse(&self) -> Option<Arc<Open>> {
+    pub(super) async fn reuse(&self) -> Option<Arc<Tracked>> {
         loop {
             // A failover or a NAT silences all connections at once. To try one after the other
             // would take longer than a lease.
-            self.idle
-                .lock()
-                .iter()
-                .for_each(|(open, _)| open.connection.ping_if_suspect());
+            for (open, _) in &*self.idle.lock() {
+                open.connection.ping_if_suspect();
+            }
             let (open, _) = self.idle.lock().pop()?;
             if open.connection.is_reusable().await {
                 return Some(open);
@@ -113,9 +111,9 @@ impl Pool {
         }
     }
 
-    pub(super) async fn keep_shrinking(self: Arc<Self>) {
+    pub(super) async fn reap_idle(self: Arc<Self>) {
         loop {
-            sleep(UPKEEP).await;
+            sleep(IDLE_CHECK).await;
             let mut idle = self.idle.lock();
             idle.retain(|(open, _)| !open.connection.is_closed());
             let old = idle
@@ -142,7 +140,7 @@ impl Pool {
 
     /// Closes an idle connection, or else the next one that returns.
     pub(super) fn close_one(&self) {
-        self.owes_one
+        self.must_close
             .store(self.idle.lock().pop().is_none(), Ordering::Relaxed);
     }
 }
@@ -157,7 +155,7 @@ impl Deref for Pooled {
 
 impl Drop for Pooled {
     fn drop(&mut self) {
-        if !self.pool.owes_one.swap(false, Ordering::Relaxed) && !self.is_in_transaction {
+        if !self.pool.must_close.swap(false, Ordering::Relaxed) && !self.is_in_transaction {
             self.pool
                 .idle
                 .lock()

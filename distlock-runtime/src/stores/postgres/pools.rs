@@ -14,7 +14,7 @@ use tokio::time::{Instant, sleep, timeout, timeout_at};
 
 use super::errors::{is_connection_limit, is_lock_timeout};
 use super::limits::{LOCK_TIMEOUT, Limits, RENEWAL_LOCK_TIMEOUT};
-use super::pool::{Open, Pool, Pooled, UPKEEP};
+use super::pool::{IDLE_CHECK, Pool, Pooled, Tracked};
 use super::queries::{Query, Rows, Values};
 use super::target::Target;
 use crate::store::StoreError;
@@ -28,20 +28,20 @@ use crate::task;
 const BACKOFF: Duration = Duration::from_secs(3);
 
 /// How long a renewal queues before it insists on a new connection.
-const RENEWAL_PATIENCE: Duration = Duration::from_millis(100);
+const MAX_RENEWAL_WAIT: Duration = Duration::from_millis(100);
 
 /// How long the server may take to notice that a connection was closed.
-const CLOSING: Duration = Duration::from_millis(20);
+const CLOSE_DELAY: Duration = Duration::from_millis(20);
 
 pub(super) struct Pools {
     pub(super) target: Arc<Target>,
     pub(super) size: usize,
-    by_runtime: RwLock<Vec<OfRuntime>>,
+    by_runtime: RwLock<Vec<RuntimePool>>,
     /// The listener for notifications subscribes to this. Waiters can do without it.
     pub(super) evict_listener: watch::Sender<()>,
 }
 
-struct OfRuntime {
+struct RuntimePool {
     id: runtime::Id,
     /// A task of the runtime owns it, so it's gone when the runtime has ended. Another runtime may
     /// get the same id then.
@@ -77,17 +77,11 @@ impl Pools {
     ) -> Rows {
         let send = async || match purpose {
             Purpose::Renewal => {
-                self.get(purpose)
-                    .await?
-                    .ask(
-                        query,
-                        values,
-                        Limits {
-                            time,
-                            lock_timeout: RENEWAL_LOCK_TIMEOUT,
-                        },
-                    )
-                    .await
+                let limits = Limits {
+                    time,
+                    lock_timeout: RENEWAL_LOCK_TIMEOUT,
+                };
+                self.get(purpose).await?.ask(query, values, limits).await
             }
             Purpose::Other => self.query_alone(query, values, Limits::within(time)).await,
         };
@@ -142,22 +136,15 @@ impl Pools {
     /// If the future is dropped while it connects, that goes on, and the next caller gets the
     /// connection.
     pub(super) async fn get(&self, purpose: Purpose) -> Result<Pooled> {
-        let (pool, deadline) = (self.pool()?, Instant::now() + self.target.connect_timeout);
-        let unreserved = match pool
-            .unreserved
-            .as_ref()
-            .filter(|_| purpose != Purpose::Renewal)
-        {
-            Some(unreserved) => Some(
-                take(unreserved, deadline)
-                    .await
-                    .ok_or_else(|| self.busy())?,
-            ),
-            None => None,
+        let pool = self.pool()?;
+        let deadline = Instant::now() + self.target.connect_timeout;
+        let unreserved = match &pool.unreserved {
+            Some(permits) if purpose != Purpose::Renewal => {
+                Some(self.permit(permits, deadline).await?)
+            }
+            _ => None,
         };
-        let slot = take(&pool.slots, deadline)
-            .await
-            .ok_or_else(|| self.busy())?;
+        let slot = self.permit(&pool.slots, deadline).await?;
         let idle = if pool.may_grow() {
             pool.reuse().await
         } else {
@@ -178,7 +165,9 @@ impl Pools {
         purpose: Purpose,
         deadline: Instant,
     ) -> Result<Pooled> {
-        let (mut turn, mut is_urgent, mut failure) = (None, false, None);
+        let mut turn = None;
+        let mut is_urgent = false;
+        let mut failure = None;
         loop {
             if turn.is_none() && purpose != Purpose::Renewal && !pool.may_grow() {
                 let Ok(ours) = timeout_at(deadline, pool.turn.lock()).await else {
@@ -199,22 +188,20 @@ impl Pools {
                 };
                 // At the limit, a connect that is under way may be the one that succeeds. Any other
                 // error awaits it, too.
-                let is_empty = if is_connection_limit(&error) {
+                let is_full = is_connection_limit(&error);
+                let usable = if is_full {
                     &pool.connections
                 } else {
                     &pool.established
-                }
-                .get()
-                    == 0;
-                is_urgent = (is_urgent || is_empty)
-                    && is_connection_limit(&error)
-                    && self.make_room(pool).await;
+                };
+                let is_empty = usable.get() == 0;
+                is_urgent = (is_urgent || is_empty) && is_full && self.make_room(pool).await;
                 if is_empty && !is_urgent {
                     return Err(error);
                 }
                 failure = Some(error);
             } else {
-                is_urgent = timeout(RENEWAL_PATIENCE, returned).await.is_err()
+                is_urgent = timeout(MAX_RENEWAL_WAIT, returned).await.is_err()
                     && purpose == Purpose::Renewal;
             }
             if Instant::now() >= deadline {
@@ -222,6 +209,17 @@ impl Pools {
             }
         }
         Err(failure.unwrap_or_else(|| self.busy()))
+    }
+
+    async fn permit(
+        &self,
+        semaphore: &Arc<Semaphore>,
+        deadline: Instant,
+    ) -> Result<OwnedSemaphorePermit> {
+        match timeout_at(deadline, semaphore.clone().acquire_owned()).await {
+            Ok(Ok(permit)) => Ok(permit),
+            _ => Err(self.busy()),
+        }
     }
 
     fn busy(&self) -> StoreError {
@@ -235,9 +233,9 @@ impl Pools {
     /// last one.
     pub(super) async fn stay_connected(&self) {
         loop {
-            sleep(2 * UPKEEP).await;
+            sleep(2 * IDLE_CHECK).await;
             if self.pool().is_ok_and(|pool| pool.connections.get() == 0) {
-                drop(self.get(Purpose::Renewal).await);
+                let _ = self.get(Purpose::Renewal).await;
             }
         }
     }
@@ -249,11 +247,12 @@ impl Pools {
         slot: OwnedSemaphorePermit,
     ) -> Result<Result<Pooled, (StoreError, OwnedSemaphorePermit)>> {
         let target = self.target.clone();
-        let (pool, counted) = (pool.clone(), pool.connections.count());
+        let pool = pool.clone();
+        let counted = pool.connections.count();
         let opening = tokio::spawn(async move {
             match target.connect().await {
                 Ok(connection) => Ok(pool.lend(
-                    Arc::new(Open {
+                    Arc::new(Tracked {
                         connection,
                         _counted: [counted, pool.established.count()],
                     }),
@@ -296,13 +295,13 @@ impl Pools {
             None if self.evict_listener.send(()).is_ok() => {}
             None => return false,
         }
-        sleep(CLOSING).await;
+        sleep(CLOSE_DELAY).await;
         true
     }
 
     pub(super) fn pool(&self) -> Result<Arc<Pool>> {
         let runtime = reconnect::runtime()?;
-        let known = |pools: &[OfRuntime]| {
+        let known = |pools: &[RuntimePool]| {
             pools
                 .iter()
                 .filter(|known| known.id == runtime.id())
@@ -320,9 +319,9 @@ impl Pools {
                 self.size
             };
             let pool = Arc::new(Pool::new(size, task::is_watchdog()));
-            let task = Task::of(&runtime.spawn(pool.clone().keep_shrinking()));
+            let task = Task::of(&runtime.spawn(pool.clone().reap_idle()));
             pools.retain(|known| known.pool.strong_count() > 0);
-            pools.push(OfRuntime {
+            pools.push(RuntimePool {
                 id: runtime.id(),
                 pool: Arc::downgrade(&pool),
                 _task: task,
@@ -330,11 +329,4 @@ impl Pools {
             pool
         }))
     }
-}
-
-async fn take(semaphore: &Arc<Semaphore>, deadline: Instant) -> Option<OwnedSemaphorePermit> {
-    timeout_at(deadline, semaphore.clone().acquire_owned())
-        .await
-        .ok()?
-        .ok()
 }

@@ -18,7 +18,7 @@ const FLAG: Type = Type::BOOL;
 const ASK: &[Type] = &[TEXTS, TEXTS, TEXT, Type::INT4, NUMBER, TEXTS, FLAG, NUMBER];
 
 /// How many queries a connection prepares.
-pub(super) const COUNT: usize = 18;
+pub(super) const PREPARED: usize = 18;
 
 /// The values for the parameters of a query.
 pub(super) type Values<'a> = &'a [&'a (dyn ToSql + Sync)];
@@ -29,7 +29,7 @@ pub(super) type Rows = Result<Vec<Row>>;
 pub(super) struct Query {
     /// Its index among the prepared queries. The others are planned each time, so that their plans
     /// follow the size of the tables.
-    pub(super) number: Option<usize>,
+    pub(super) index: Option<usize>,
     pub(super) text: String,
     pub(super) types: &'static [Type],
     /// The same for the members of a batch. It returns one row for each, with its `ordinality`.
@@ -45,7 +45,7 @@ impl Query {
             .filter(|line| !line.starts_with("--"))
             .collect();
         Query {
-            number: None,
+            index: None,
             text: in_schema(&with_answer(&code.join(" "), SHORT_RESULT), schema),
             types,
             batched: None,
@@ -70,7 +70,8 @@ impl Query {
 /// result of up to `longest` bytes, and the length of any.
 fn with_answer(sql: &str, longest: impl Display) -> String {
     let result = format!(
-        "CASE WHEN octet_length(result) <= {longest} THEN result END AS result, octet_length(result) AS result_bytes"
+        "CASE WHEN octet_length(result) <= {longest} THEN result END AS result, \
+         octet_length(result) AS result_bytes"
     );
     sql.replace(
         "<answer>",
@@ -121,31 +122,59 @@ pub(super) struct Queries {
 
 impl Queries {
     pub(super) fn new(schema: &str) -> Queries {
-        let mut numbers = 0..COUNT;
+        let mut indexes = 0..PREPARED;
         let mut query = |sql: &str, types| Query {
-            number: numbers.next(),
+            index: indexes.next(),
             ..Query::new(sql, schema, types)
         };
-        let release_several = format!(
-            "SELECT held FROM (SELECT l.index, {} held \
-             FROM unnest($1, $2, $3) WITH ORDINALITY AS l (key, token, in_doubt, index) ORDER BY l.key) released ORDER BY index",
-            release("l.key", "l.token", "NULL, NULL", "l.in_doubt")
-        );
-        let [
-            acquire,
-            ask,
-            release,
-            release_saving,
-            release_share,
-            download,
-        ] = batched(&mut query);
+        let mut batched = |sql: &str, types, batch: &str, columns: &str| {
+            let members =
+                include_str!("sql/batch.sql").replace("(<columns>)", &format!("({columns})"));
+            let batch = with_answer(batch, "$2").replace("<members>", &format!("\n{members}"));
+            Query {
+                batched: Some(Arc::new(query(&batch, &[TEXT, NUMBER]))),
+                ..query(sql, types)
+            }
+        };
+        let single = format!("SELECT {}", release("$1", "$2", "$3, $4", "$5"));
+        let member = release("key", "token", "result, keep", "in_doubt");
+        let [release, release_saving, release_share] = [
+            include_str!("sql/batch_release.sql"),
+            "SELECT <release>, ordinality FROM (<members>) m",
+            include_str!("sql/batch_release_shares.sql"),
+        ]
+        .map(|batch| {
+            batched(
+                &single,
+                &[TEXT, TEXT, TEXT, NUMBER, FLAG],
+                &batch.replace("<release>", &member),
+                "key text, token text, result text, keep bigint, in_doubt boolean",
+            )
+        });
         Queries {
-            acquire,
-            ask,
+            acquire: batched(
+                "SELECT fence, <result> FROM public.distlock_acquire_free($1, $2, $3, $4, $5)",
+                &[TEXT, TEXT, TEXT, NUMBER, FLAG],
+                include_str!("sql/batch_acquire.sql"),
+                "key text, token text, owner text, ttl bigint, idempotent boolean",
+            ),
+            ask: batched(
+                "SELECT <answer> \
+                 FROM public.distlock_acquire_or_queue($1, $2, $3, $4, $5, $6, $7, $8)",
+                ASK,
+                include_str!("sql/batch_ask.sql"),
+                "keys text[], tokens text[], owner text, mode integer, ttl bigint, \
+                 idempotent text[], waits boolean, patience bigint, is_plain_share boolean",
+            ),
             release,
             release_saving: release_saving.saving(),
             release_share,
-            download,
+            download: batched(
+                "SELECT public.distlock_result($1) AS result",
+                &[TEXT],
+                "SELECT public.distlock_result(key) AS result, ordinality FROM (<members>) m",
+                "key text",
+            ),
             renew: query(
                 include_str!("sql/renew.sql"),
                 &[TEXTS, TEXTS, NUMBERS, FLAG],
@@ -156,10 +185,11 @@ impl Queries {
                 &[TEXT, TEXT, NUMBER, TEXT, NUMBER, FLAG],
             )
             .saving(),
-            release_several: query(&release_several, &[TEXTS, TEXTS, Type::BOOL_ARRAY]),
+            release_several: query(&release_several(), &[TEXTS, TEXTS, Type::BOOL_ARRAY]),
             fence: query(
                 "UPDATE public.distlock_locks SET fence = public.distlock_fence(fence) \
-                 WHERE key = $1 AND token IN ($2, $2 || '.revoked') AND expires > clock_timestamp() RETURNING fence",
+                 WHERE key = $1 AND token IN ($2, $2 || '.revoked') \
+                 AND expires > clock_timestamp() RETURNING fence",
                 &[TEXT, TEXT],
             ),
             result: query(
@@ -167,7 +197,8 @@ impl Queries {
                 &[TEXT],
             ),
             forget: query(
-                "DELETE FROM public.distlock_results WHERE key = $1 RETURNING expires > clock_timestamp()",
+                "DELETE FROM public.distlock_results WHERE key = $1 \
+                 RETURNING expires > clock_timestamp()",
                 &[TEXT],
             ),
             poll: Query::new(include_str!("sql/poll.sql"), schema, ASK),
@@ -191,64 +222,6 @@ impl Queries {
     }
 }
 
-/// The queries that have group commit.
-fn batched(mut query: impl FnMut(&str, &'static [Type]) -> Query) -> [Query; 6] {
-    let mut with_batch = |sql: &str, types, batched: &str, columns: &str| {
-        let members = include_str!("sql/batch.sql").replace("(<columns>)", &format!("({columns})"));
-        let batched = with_answer(batched, "$2").replace("<members>", &format!("\n{members}"));
-        let batched = query(&batched, &[TEXT, NUMBER]);
-        Query {
-            batched: Some(Arc::new(batched)),
-            ..query(sql, types)
-        }
-    };
-    let acquire = with_batch(
-        "SELECT fence, <result> FROM public.distlock_acquire_free($1, $2, $3, $4, $5)",
-        &[TEXT, TEXT, TEXT, NUMBER, FLAG],
-        include_str!("sql/batch_acquire.sql"),
-        "key text, token text, owner text, ttl bigint, idempotent boolean",
-    );
-    let ask = with_batch(
-        "SELECT <answer> FROM public.distlock_acquire_or_queue($1, $2, $3, $4, $5, $6, $7, $8)",
-        ASK,
-        include_str!("sql/batch_ask.sql"),
-        "keys text[], tokens text[], owner text, mode integer, ttl bigint, idempotent text[], waits boolean, patience bigint, \
-         is_plain_share boolean",
-    );
-    let (of_one, of_member) = (
-        release("$1", "$2", "$3, $4", "$5"),
-        release("key", "token", "result, keep", "in_doubt"),
-    );
-    let each = "SELECT <release>, ordinality FROM (<members>) m";
-    let [release, release_saving, release_share] = [
-        include_str!("sql/batch_release.sql"),
-        each,
-        include_str!("sql/batch_release_shares.sql"),
-    ]
-    .map(|batched| {
-        with_batch(
-            &format!("SELECT {of_one}"),
-            &[TEXT, TEXT, TEXT, NUMBER, FLAG],
-            &batched.replace("<release>", &of_member),
-            "key text, token text, result text, keep bigint, in_doubt boolean",
-        )
-    });
-    let download = with_batch(
-        "SELECT public.distlock_result($1) AS result",
-        &[TEXT],
-        "SELECT public.distlock_result(key) AS result, ordinality FROM (<members>) m",
-        "key text",
-    );
-    [
-        acquire,
-        ask,
-        release,
-        release_saving,
-        release_share,
-        download,
-    ]
-}
-
 /// Releases a lock, revoked or not. `result` also says for how long to keep that.
 fn release(key: &str, token: &str, result: &str, in_doubt: &str) -> String {
     format!(
@@ -257,12 +230,21 @@ fn release(key: &str, token: &str, result: &str, in_doubt: &str) -> String {
     )
 }
 
+fn release_several() -> String {
+    format!(
+        "SELECT held FROM (SELECT l.index, {} held \
+         FROM unnest($1, $2, $3) WITH ORDINALITY AS l (key, token, in_doubt, index) \
+         ORDER BY l.key) released ORDER BY index",
+        release("l.key", "l.token", "NULL, NULL", "l.in_doubt")
+    )
+}
+
 #[cfg(test)]
 mod tests {
-    use super::{COUNT, Queries};
+    use super::{PREPARED, Queries};
 
     #[test]
     fn a_connection_has_a_place_for_each_prepared_query() {
-        assert_eq!(Queries::new("public").forget.number, Some(COUNT - 1));
+        assert_eq!(Queries::new("public").forget.index, Some(PREPARED - 1));
     }
 }

@@ -11,24 +11,24 @@ use futures_util::FutureExt;
 use futures_util::future::join4;
 use serde_json::{Value, json};
 
-use super::answers::{Answered, column};
 use super::batch::MAX_BATCH_LEN;
 use super::diagnose::diagnose;
 use super::migrate::migrate;
 use super::notifications::subscribe;
 use super::pools::Purpose;
 use super::queries::{Query, Rows, Values};
+use super::rows::{MaybeRow, column};
 use super::{PostgresStore, cleaning, owner};
 use crate::store::{
     Acquired, Answer, Boxed, Finding, Grant, Holder, Lock, LockMode, LockStatus, Lost, OnWaitEvent,
-    Pages, Refusal, Released, Renewed, Shard, Store, StoreError, Unsupported, WILL_QUEUE, paged,
-    pages,
+    Pages, Refusal, Released, Renewed, Reply, Shard, Store, StoreError, Unsupported, WILL_QUEUE,
+    paged, pages,
 };
 use crate::stores::Result;
 use crate::stores::expiring_map::ExpiringMap;
 use crate::stores::wait::heartbeats::{Refusals, SendHeartbeats};
 use crate::stores::wait::pace::waiter_timeout;
-use crate::stores::wait::waiters::Reply;
+use crate::stores::wait::waiters;
 use crate::{FencingToken, task};
 
 /// A caller that tries again after a pause reserves a lock for at most this time, and a quarter of
@@ -52,14 +52,14 @@ impl PostgresStore {
         member: impl Fn() -> Value,
         time: Duration,
     ) -> Rows {
-        let mut request = Request {
+        let mut doubt = DoubtGuard {
             in_doubt: &self.in_doubt,
             locks,
         };
         let mut rows = self.pools.query_once(query, values, &member, time).await;
         if rows.as_ref().is_err_and(StoreError::is_interrupted) {
             // Whatever comes of the second request, the first one may arrive later.
-            request.is_in_doubt();
+            doubt.record();
             rows = self
                 .pools
                 .query_once(query, values, &member, time)
@@ -67,32 +67,29 @@ impl PostgresStore {
                 .map_err(StoreError::after_unanswered);
         }
         if !rows.as_ref().is_err_and(StoreError::is_unanswered) {
-            request.locks = &[];
+            doubt.locks = &[];
         }
         rows
     }
 
-    async fn ask(&self, locks: &[Lock<'_>], waits: bool) -> Result<Reply> {
+    async fn ask(&self, locks: &[Lock<'_>], waits: bool) -> Result<waiters::Reply> {
         let Some(lock) = locks.first() else {
-            return Ok(Reply::Granted(Grant::default()));
+            return Ok(waiters::Reply::Granted(Grant::default()));
         };
         let (keys, tokens) = keys_and_tokens(locks);
-        let idempotent: Vec<&str> = locks
+        let idempotent: Vec<_> = locks
             .iter()
             .filter(|lock| lock.idempotent)
             .map(|lock| lock.key)
             .collect();
-        let patience = if waits {
+        let patience = millis(if waits {
             waiter_timeout(lock)
         } else {
             lock.next_try.unwrap_or_default().min(MAX_RESERVATION)
-        };
-        let (owner, mode, ttl, patience) = (
-            owner::stored(lock),
-            mode_code(lock.mode),
-            millis(lock.ttl),
-            millis(patience),
-        );
+        });
+        let owner = owner::stored(lock);
+        let mode = mode_code(lock.mode);
+        let ttl = millis(lock.ttl);
         let values: Values<'_> = &[
             &keys,
             &tokens,
@@ -110,7 +107,8 @@ impl PostgresStore {
         let member = || {
             json!({
                 "keys": keys, "tokens": tokens, "owner": owner, "mode": mode, "ttl": ttl,
-                "idempotent": idempotent, "waits": waits, "patience": patience, "is_plain_share": is_plain_share,
+                "idempotent": idempotent, "waits": waits, "patience": patience,
+                "is_plain_share": is_plain_share,
             })
         };
         let polls = waits && !self.waiters.wakeups.may_come();
@@ -122,7 +120,7 @@ impl PostgresStore {
         let rows = self
             .query_for(locks, query, values, member, lock.timeout)
             .await?;
-        let row = Answered(rows.first());
+        let row = MaybeRow(rows.first());
         if let Some(result) = self
             .result_in(
                 &row,
@@ -130,7 +128,7 @@ impl PostgresStore {
             )
             .await?
         {
-            return Ok(Reply::Done(result));
+            return Ok(waiters::Reply::Done(result));
         }
         if row.get::<i32>("result_bytes")?.is_some() {
             // The result has expired before it was read.
@@ -138,7 +136,7 @@ impl PostgresStore {
         }
         if let Some(fence) = row.get("fence")? {
             let contended = row.get("contended")?.unwrap_or_default();
-            return Ok(Reply::Granted(Grant {
+            return Ok(waiters::Reply::Granted(Grant {
                 fencing_token: fencing_token(fence, lock),
                 contended,
             }));
@@ -158,16 +156,15 @@ impl PostgresStore {
                 .and_then(|ahead| ahead.max(1).try_into().ok()),
             _ => None,
         };
-        Ok(Reply::Refused { refusal, ahead })
+        Ok(waiters::Reply::Refused { refusal, ahead })
     }
 
     /// The result that an answer has. If it has only the length of one, this reads it.
-    async fn result_in(&self, row: &Answered<'_>, lock: &Lock<'_>) -> Result<Option<String>> {
-        let (None, Some(bytes)) = (
-            row.get::<String>("result")?,
-            row.get::<i32>("result_bytes")?,
-        ) else {
-            return row.get("result");
+    async fn result_in(&self, row: &MaybeRow<'_>, lock: &Lock<'_>) -> Result<Option<String>> {
+        let result = row.get("result")?;
+        let bytes = row.get::<i32>("result_bytes")?;
+        let (None, Some(bytes)) = (&result, bytes) else {
+            return Ok(result);
         };
         let values: Values<'_> = &[&lock.key];
         let read = self.query_for(
@@ -183,14 +180,14 @@ impl PostgresStore {
                 .run(bytes.unsigned_abs() as usize, lock.timeout, read),
         )
         .await?;
-        Answered(rows.first()).get("result")
+        MaybeRow(rows.first()).get("result")
     }
 
     fn are_in_doubt(&self, locks: &[Lock<'_>]) -> bool {
         !self.in_doubt.is_empty()
             && locks
                 .iter()
-                .any(|lock| self.in_doubt.change(lock, |note| note.is_some()))
+                .any(|lock| self.in_doubt.change(lock, |entry| entry.is_some()))
     }
 }
 
@@ -205,7 +202,8 @@ impl SendHeartbeats for PostgresStore {
         let Some(first) = locks.first() else {
             return Ok(Refusals::new());
         };
-        let (keep, mut refusals) = (millis(waiter_timeout(first) + extra), HashMap::new());
+        let keep = millis(waiter_timeout(first) + extra);
+        let mut refusals = HashMap::new();
         for row in self
             .query(
                 &self.queries.heartbeat,
@@ -214,35 +212,34 @@ impl SendHeartbeats for PostgresStore {
             )
             .await?
         {
-            let row = Answered(Some(&row));
+            let row = MaybeRow(Some(&row));
             let remaining =
                 Duration::from_millis(row.get("remaining")?.map_or(0, i64::unsigned_abs));
-            let refusal = row
-                .get::<String>("holder")?
-                .map(|holder| Refusal::by(owner::split(holder).0, remaining));
-            refusals.extend(row.get::<String>("token")?.zip(refusal));
+            if let (Some(holder), Some(token)) = (row.get("holder")?, row.get::<String>("token")?) {
+                refusals.insert(token, Refusal::by(owner::split(holder).0, remaining));
+            }
         }
         Ok(tokens.iter().map(|token| refusals.remove(*token)).collect())
     }
 }
 
 /// A request for locks that may have no answer.
-struct Request<'a> {
+struct DoubtGuard<'a> {
     in_doubt: &'a ExpiringMap<()>,
     locks: &'a [Lock<'a>],
 }
 
-impl Request<'_> {
-    fn is_in_doubt(&self) {
+impl DoubtGuard<'_> {
+    fn record(&self) {
         for lock in self.locks {
-            self.in_doubt.change(lock, |note| *note = Some(()));
+            self.in_doubt.change(lock, |entry| *entry = Some(()));
         }
     }
 }
 
-impl Drop for Request<'_> {
+impl Drop for DoubtGuard<'_> {
     fn drop(&mut self) {
-        self.is_in_doubt();
+        self.record();
     }
 }
 
@@ -290,16 +287,16 @@ impl Store for PostgresStore {
         true
     }
 
-    fn migrate(&self) -> Boxed<'_, Result<(), StoreError>> {
+    fn migrate(&self) -> Reply<'_, ()> {
         Box::pin(async {
             migrate(&self.pools, &self.schema).await?;
             self.checks.run(&self.pools, &self.schema).await
         })
     }
 
-    fn connect(&self) -> Boxed<'_, Result<(), StoreError>> {
+    fn connect(&self) -> Reply<'_, ()> {
         Box::pin(async {
-            drop(self.pools.get(Purpose::Other).await?);
+            self.pools.get(Purpose::Other).await?;
             if task::is_watchdog() {
                 self.checks.run(&self.pools, &self.schema).await?;
                 self.cleaning_is_due.notify_one();
@@ -313,7 +310,7 @@ impl Store for PostgresStore {
         Some(Shard::new(0, 2 * self.pools.size.max(MAX_BATCH_LEN)))
     }
 
-    fn ping<'a>(&'a self, lock: Lock<'a>) -> Boxed<'a, Result<()>> {
+    fn ping<'a>(&'a self, lock: Lock<'a>) -> Reply<'a, ()> {
         Box::pin(async move {
             // No lock has the empty key. Unlike a read, this fails for a user or a session that
             // can't write.
@@ -325,27 +322,30 @@ impl Store for PostgresStore {
         })
     }
 
-    fn acquire<'a>(&'a self, locks: &'a [Lock<'a>]) -> Boxed<'a, Result<Acquired>> {
+    fn acquire<'a>(&'a self, locks: &'a [Lock<'a>]) -> Reply<'a, Acquired> {
         Box::pin(async move {
             if let [lock] = locks
                 && !lock.mode.is_shared()
             {
-                let (
-                    Lock {
-                        key,
-                        token,
-                        owner,
-                        idempotent,
-                        ..
-                    },
-                    ttl,
-                ) = (*lock, millis(lock.ttl));
+                let Lock {
+                    key,
+                    token,
+                    owner,
+                    idempotent,
+                    ..
+                } = *lock;
+                let ttl = millis(lock.ttl);
                 let values: Values<'_> = &[&key, &token, &owner, &ttl, &idempotent];
-                let member = || json!({ "key": key, "token": token, "owner": owner, "ttl": ttl, "idempotent": idempotent });
+                let member = || {
+                    json!({
+                        "key": key, "token": token, "owner": owner, "ttl": ttl,
+                        "idempotent": idempotent,
+                    })
+                };
                 let rows = self
                     .query_for(locks, &self.queries.acquire, values, member, lock.timeout)
                     .await?;
-                let row = Answered(rows.first());
+                let row = MaybeRow(rows.first());
                 if let Some(result) = self.result_in(&row, lock).await? {
                     return Ok(Acquired::Done(result));
                 }
@@ -367,11 +367,7 @@ impl Store for PostgresStore {
         })
     }
 
-    fn wait<'a>(
-        &'a self,
-        lock: Lock<'a>,
-        report: OnWaitEvent<'a>,
-    ) -> Option<Boxed<'a, Result<Acquired>>> {
+    fn wait<'a>(&'a self, lock: Lock<'a>, report: OnWaitEvent<'a>) -> Option<Reply<'a, Acquired>> {
         Some(Box::pin(async move {
             self.waiters
                 .ask_until_granted(&lock, || self.ask(from_ref(&lock), true), report)
@@ -387,7 +383,7 @@ impl Store for PostgresStore {
         Box::pin(self.release(locks, answer))
     }
 
-    fn fencing_token<'a>(&'a self, lock: Lock<'a>) -> Boxed<'a, Result<Option<FencingToken>>> {
+    fn fencing_token<'a>(&'a self, lock: Lock<'a>) -> Reply<'a, Option<FencingToken>> {
         Box::pin(async move {
             let rows = self
                 .query(&self.queries.fence, &[&lock.key, &lock.token], lock.timeout)
@@ -404,16 +400,16 @@ impl Store for PostgresStore {
         })
     }
 
-    fn result<'a>(&'a self, lock: Lock<'a>) -> Boxed<'a, Result<Option<String>>> {
+    fn result<'a>(&'a self, lock: Lock<'a>) -> Reply<'a, Option<String>> {
         Box::pin(async move {
             let rows = self
                 .query(&self.queries.result, &[&lock.key], lock.timeout)
                 .await?;
-            self.result_in(&Answered(rows.first()), &lock).await
+            self.result_in(&MaybeRow(rows.first()), &lock).await
         })
     }
 
-    fn forget<'a>(&'a self, lock: Lock<'a>) -> Boxed<'a, Result<bool>> {
+    fn forget<'a>(&'a self, lock: Lock<'a>) -> Reply<'a, bool> {
         Box::pin(async move {
             let rows = self
                 .query(&self.queries.forget, &[&lock.key], lock.timeout)
@@ -422,7 +418,7 @@ impl Store for PostgresStore {
         })
     }
 
-    fn status<'a>(&'a self, lock: Lock<'a>) -> Boxed<'a, Result<LockStatus>> {
+    fn status<'a>(&'a self, lock: Lock<'a>) -> Reply<'a, LockStatus> {
         Box::pin(async move {
             let found = self
                 .statuses(vec![lock.key.to_owned()], lock.timeout)
@@ -437,7 +433,7 @@ impl Store for PostgresStore {
             let rows = self
                 .query(&self.queries.keys, &[&cursor, &prefix], timeout)
                 .await?;
-            let row = Answered(rows.first());
+            let row = MaybeRow(rows.first());
             let locks = match row.get("keys")? {
                 Some(keys) => self.statuses(keys, timeout).await?,
                 None => Vec::new(),
@@ -456,12 +452,12 @@ impl Store for PostgresStore {
             let rows = self
                 .query(&self.queries.marks, &[&cursor, &prefix, &suffix], timeout)
                 .await?;
-            let row = Answered(rows.first());
+            let row = MaybeRow(rows.first());
             Ok((row.get("keys")?.unwrap_or_default(), row.get("cursor")?))
         })
     }
 
-    fn revoke<'a>(&'a self, lock: Lock<'a>) -> Boxed<'a, Result<Vec<Holder>>> {
+    fn revoke<'a>(&'a self, lock: Lock<'a>) -> Reply<'a, Vec<Holder>> {
         Box::pin(self.revoke_holders(lock))
     }
 

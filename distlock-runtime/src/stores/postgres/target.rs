@@ -60,10 +60,10 @@ impl Target {
             .map_or(Ok(0), |text| text.trim().parse::<i64>());
         let seconds = seconds.map_err(|_| bad("connect_timeout", "a number of seconds"))?;
         // For libpq, zero means no limit. A connection that hangs would then block its pool.
-        let of_url = (seconds > 0).then(|| Duration::from_secs(seconds.unsigned_abs()));
+        let from_url = (seconds > 0).then(|| Duration::from_secs(seconds.unsigned_abs()));
         let connect_timeout = settings
             .connect_timeout
-            .or(of_url)
+            .or(from_url)
             .unwrap_or(CONNECT_TIMEOUT);
         let (mode, tls) = sslmode::tls(parameters, &settings.certificates)?;
         let mut config = login(parameters)?;
@@ -90,26 +90,27 @@ impl Target {
 
     /// Opens a connection. It wakes those callers that a notification names.
     pub(super) async fn connect(&self) -> Result<Connection> {
+        let time = self.connect_timeout;
         let mut config = self.config.clone();
-        if let Some(Credentials { user, password }) =
-            self.credentials.fetch(self.connect_timeout).await?
-        {
-            user.map(|user| config.user(user));
+        if let Some(Credentials { user, password }) = self.credentials.fetch(time).await? {
+            if let Some(user) = user {
+                config.user(user);
+            }
             config.password(password);
         }
         let attempts = first_of(
             self.hosts.iter().collect(),
-            self.connect_timeout,
+            time,
             |_| false,
             |host| self.connect_to(&config, host),
         );
         let late = || {
-            let (address, time) = (self.address(), self.connect_timeout);
+            let address = self.address();
             StoreError::transient(format!(
                 "{address} could not be connected to within {time:?}"
             ))
         };
-        handshake(self.connect_timeout, attempts)
+        handshake(time, attempts)
             .await
             .ok_or_else(late)?
             .map_err(StoreError::of_all)
@@ -184,14 +185,18 @@ impl Target {
 
 fn login(parameters: &Parameters) -> Result<Config, LockError> {
     let mut config = Config::new();
-    parameters.get("user").map(|user| config.user(user));
-    parameters
-        .password()
-        .map(|password| config.password(password));
-    parameters.get("dbname").map(|name| config.dbname(name));
-    parameters
-        .get("options")
-        .map(|options| config.options(options));
+    if let Some(user) = parameters.get("user") {
+        config.user(user);
+    }
+    if let Some(password) = parameters.password() {
+        config.password(password);
+    }
+    if let Some(name) = parameters.get("dbname") {
+        config.dbname(name);
+    }
+    if let Some(options) = parameters.get("options") {
+        config.options(options);
+    }
     config.application_name(parameters.get("application_name").unwrap_or("distlock"));
     config.channel_binding(match parameters.get("channel_binding") {
         Some("disable") => ChannelBinding::Disable,
@@ -222,7 +227,9 @@ fn hosts(parameters: &Parameters) -> Result<Vec<Host>, LockError> {
             .map(str::trim)
             .collect::<Vec<_>>()
     };
-    let (names, addresses, ports) = (list("host"), list("hostaddr"), list("port"));
+    let names = list("host");
+    let addresses = list("hostaddr");
+    let ports = list("port");
     let count = names.len().max(addresses.len());
     if ports.len() != 1 && ports.len() != count {
         return Err(bad("port", "one number, or one for each host"));

@@ -65,8 +65,8 @@ const HARMLESS: &[&str] = &[
 
 #[derive(Default)]
 pub(super) struct Parameters {
-    of_url: HashMap<&'static str, Vec<u8>>,
-    of_variables: HashMap<&'static str, String>,
+    from_url: HashMap<&'static str, Vec<u8>>,
+    from_env: HashMap<&'static str, String>,
     /// See [`Url::is_ambiguous`].
     pub(super) is_ambiguous: bool,
 }
@@ -88,28 +88,28 @@ impl Parameters {
         let credentials = url.credentials.unwrap_or_default();
         let (user, password) = credentials.split_once(':').unwrap_or((credentials, ""));
         let (hosts, database) = url.location.split_once('/').unwrap_or((url.location, ""));
-        hides_no_parameter(database)?;
+        check_separators(database)?;
         let (hosts, ports): (Vec<_>, Vec<_>) = hosts
             .split(',')
             .map(host_and_port)
             .map(|(host, port)| (host, port.unwrap_or_default()))
             .unzip();
-        let (hosts, ports) = (hosts.join(","), ports.join(","));
+
         for (name, value) in [
             ("user", user),
             ("password", password),
-            ("host", &hosts),
-            ("port", &ports),
+            ("host", &hosts.join(",")),
+            ("port", &ports.join(",")),
             ("dbname", database),
         ] {
-            read.of_url
+            read.from_url
                 .entry(name)
                 .or_insert_with(|| percent_decode_str(value).collect());
         }
-        read.of_url.retain(|name, value| {
+        read.from_url.retain(|name, value| {
             !value.is_empty() || name.starts_with("ssl") || *name == "channel_binding"
         });
-        if let Some((name, _)) = read.of_url.iter().find(|(name, value)| {
+        if let Some((name, _)) = read.from_url.iter().find(|(name, value)| {
             value.contains(&0) || **name != "password" && str::from_utf8(value).is_err()
         }) {
             return Err(bad(name, "UTF-8 without NUL"));
@@ -117,19 +117,17 @@ impl Parameters {
         let variables = HONOURED
             .iter()
             .filter_map(|(name, known, _)| Some((*name, variable((*known)?)?)));
-        read.of_variables = variables.filter(|(_, value)| !value.is_empty()).collect();
+        read.from_env = variables.filter(|(_, value)| !value.is_empty()).collect();
         if read.in_url("host").is_some() {
-            read.of_variables.remove("hostaddr");
+            read.from_env.remove("hostaddr");
         }
         Ok(read)
     }
 
     fn add(&mut self, parameter: &Parameter<'_>) -> Result<(), LockError> {
-        hides_no_parameter(parameter.value)?;
-        let (given, value) = (
-            percent_decode_str(parameter.name).decode_utf8_lossy(),
-            percent_decode_str(parameter.value),
-        );
+        check_separators(parameter.value)?;
+        let given = percent_decode_str(parameter.name).decode_utf8_lossy();
+        let value = percent_decode_str(parameter.value);
         if let Some(setting) = given
             .strip_prefix("options[")
             .and_then(|rest| rest.strip_suffix(']'))
@@ -146,7 +144,9 @@ impl Parameters {
         {
             Some((name @ ("host" | "hostaddr" | "port"), ..)) => self.append(name, b',', value),
             Some(("options", ..)) => self.append("options", b' ', value),
-            Some((name, ..)) => drop(self.of_url.insert(name, value.collect())),
+            Some((name, ..)) => {
+                self.from_url.insert(name, value.collect());
+            }
             None if HARMLESS.contains(&&*given) => {}
             None => return Err(parameter.unsupported()),
         }
@@ -154,7 +154,7 @@ impl Parameters {
     }
 
     fn append(&mut self, name: &'static str, separator: u8, value: impl Iterator<Item = u8>) {
-        self.of_url
+        self.from_url
             .entry(name)
             .and_modify(|list| list.push(separator))
             .or_default()
@@ -163,15 +163,15 @@ impl Parameters {
 
     pub(super) fn get(&self, name: &str) -> Option<&str> {
         self.in_url(name)
-            .or_else(|| self.of_variables.get(name).map(String::as_str))
+            .or_else(|| self.from_env.get(name).map(String::as_str))
     }
 
     pub(super) fn in_url(&self, name: &str) -> Option<&str> {
-        str::from_utf8(self.of_url.get(name)?).ok()
+        str::from_utf8(self.from_url.get(name)?).ok()
     }
 
     pub(super) fn password(&self) -> Option<&[u8]> {
-        self.of_url
+        self.from_url
             .get("password")
             .map(Vec::as_slice)
             .or_else(|| self.get("password").map(str::as_bytes))
@@ -192,7 +192,7 @@ pub(super) fn bad(name: &str, expected: &str) -> LockError {
 
 /// After a wrong separator, a parameter becomes a part of another value. Then TLS is not enforced,
 /// or the server quotes the password.
-fn hides_no_parameter(text: &str) -> Result<(), LockError> {
+fn check_separators(text: &str) -> Result<(), LockError> {
     let mut names = text
         .split(['?', '&', ';', ',', ' '])
         .skip(1)

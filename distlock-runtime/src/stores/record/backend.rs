@@ -140,7 +140,7 @@ pub enum Search {
 
 pub(crate) fn damaged(place: &str) -> StoreError {
     StoreError::permanent(format!(
-        "{place} is damaged, or a later version of distlock wrote it; it may have had a saved result, so delete it only if that work may \
-         run again"
+        "{place} is damaged, or a later version of distlock wrote it; it may have had a saved \
+         result, so delete it only if that work may run again"
     ))
 }

@@ -45,16 +45,12 @@ pub(super) fn write(record: &Record) -> String {
             text,
             "{role} {mode} {} {since} {} {}",
             micros(*until),
-            word(token),
-            word(owner)
+            escape(token),
+            escape(owner)
         );
     }
-    if let Some(Saved {
-        text: result,
-        until,
-    }) = &record.result
-    {
-        let _ = write!(text, "result {}\n{result}", micros(*until));
+    if let Some(saved) = &record.result {
+        let _ = write!(text, "result {}\n{}", micros(saved.until), saved.text);
     }
     text
 }
@@ -69,10 +65,9 @@ pub(super) fn read(text: &str) -> Option<Record> {
         match line.split(' ').collect::<Vec<_>>()[..] {
             ["token", token] => record.last_token = token.parse().ok()?,
             ["result", until] => {
-                let until = time(until.parse().ok()?);
                 record.result = Some(Saved {
                     text: std::mem::take(&mut rest).into(),
-                    until,
+                    until: time(until.parse().ok()?),
                 });
             }
             [role, mode, until, since, token, owner] => {
@@ -82,7 +77,6 @@ pub(super) fn read(text: &str) -> Option<Record> {
                     "read" => LockMode::Read,
                     permits => LockMode::Permits(permits.parse().ok()?),
                 };
-                let (until, since) = (time(until.parse().ok()?), since.parse().ok()?);
                 let callers = if matches!(role, Role::Holds | Role::Revoked) {
                     &mut record.holders
                 } else {
@@ -91,10 +85,10 @@ pub(super) fn read(text: &str) -> Option<Record> {
                 callers.push(Caller {
                     role,
                     mode,
-                    until,
-                    since,
-                    token: unword(token)?,
-                    owner: unword(owner)?,
+                    until: time(until.parse().ok()?),
+                    since: since.parse().ok()?,
+                    token: unescape(token)?,
+                    owner: unescape(owner)?,
                 });
             }
             _ => return None,
@@ -104,13 +98,13 @@ pub(super) fn read(text: &str) -> Option<Record> {
 }
 
 /// Any text as one word of a line.
-pub(crate) fn word(text: &str) -> PercentEncode<'_> {
+pub(crate) fn escape(text: &str) -> PercentEncode<'_> {
     const SEPARATORS: &AsciiSet = &CONTROLS.add(b' ').add(b'%');
     utf8_percent_encode(text, SEPARATORS)
 }
 
-pub(crate) fn unword(word: &str) -> Option<String> {
-    percent_decode_str(word)
+pub(crate) fn unescape(text: &str) -> Option<String> {
+    percent_decode_str(text)
         .decode_utf8()
         .ok()
         .map(String::from)

@@ -15,7 +15,7 @@ use crate::stores::wait::pace::waiter_timeout;
 const MAX_RESERVATION: Duration = Duration::from_secs(1);
 
 /// A caller that tries again may be later than it said by this much.
-const DELAY: Duration = Duration::from_millis(250);
+const RETRY_SLACK: Duration = Duration::from_millis(250);
 
 /// The token of the entry that follows a reservation. While it lasts, nobody reserves the key, so
 /// the callers that were kept out get in.
@@ -77,7 +77,7 @@ pub(crate) struct Saved {
 /// Acquires all locks or none. Each lock has the record at its own index.
 pub(crate) fn acquire(records: &mut [Record], locks: &[Lock<'_>], now: Now) -> Acquired {
     let pairs = || records.iter().zip(locks);
-    if let Some(done) = pairs().find_map(|(record, lock)| record.done(lock)) {
+    if let Some(done) = pairs().find_map(|(record, lock)| record.replay(lock)) {
         return done;
     }
     let refusal = pairs().enumerate().find_map(|(index, (record, lock))| {
@@ -101,7 +101,7 @@ fn grant(records: &mut [Record], locks: &[Lock<'_>], now: Now) -> Acquired {
         record.queue.retain(|entry| {
             entry.token != lock.token && !(entry.reserves() && entry.mode.is_like(lock.mode))
         });
-        keep(&mut record.holders, Role::Holds, lock, lock.ttl, now);
+        upsert(&mut record.holders, Role::Holds, lock, lock.ttl, now);
         grant.contended |= record.waiters().next().is_some();
     }
     if locks.iter().any(|lock| lock.fenced) {
@@ -132,28 +132,35 @@ impl Record {
     /// Removes what has expired. Each step begins with this.
     pub(crate) fn prune(&mut self, now: Now) {
         self.holders.retain(|holder| holder.until > now.time);
-        self.queue.retain(|waiting| waiting.until > now.time);
-        self.result.take_if(|saved| saved.until <= now.time);
+        self.queue.retain(|entry| entry.until > now.time);
+        if self
+            .result
+            .as_ref()
+            .is_some_and(|saved| saved.until <= now.time)
+        {
+            self.result = None;
+        }
     }
 
     /// Notes when the record is written, as a reservation that has expired already. Every version
     /// of distlock skips that.
-    pub(crate) fn note_write(&mut self, now: Now) {
+    pub(crate) fn stamp_write(&mut self, now: Now) {
         if !self.holders.is_empty() || !self.queue.is_empty() {
             // It ends at the time 0, and its `since` is now.
             let lock = Lock {
                 owner: "-",
                 ..Lock::new("", WRITTEN, Duration::ZERO)
             };
-            keep(
+            let epoch = Now {
+                time: Time::default(),
+                ..now
+            };
+            upsert(
                 &mut self.queue,
                 Role::Reserves,
                 &lock,
                 Duration::ZERO,
-                Now {
-                    time: Time::default(),
-                    ..now
-                },
+                epoch,
             );
         }
     }
@@ -164,7 +171,7 @@ impl Record {
     ///
     /// Earlier versions don't note the write. With `trusts_since`, the time at which a caller came
     /// stands in for it.
-    pub(crate) fn follow_clock(&mut self, trusts_since: bool, now: Now) -> bool {
+    pub(crate) fn rewind(&mut self, trusts_since: bool, now: Now) -> bool {
         let written = self
             .queue
             .iter()
@@ -203,7 +210,7 @@ impl Record {
     /// position that was extended less than `slack` ago stays as it is, so that most polls write
     /// nothing.
     pub(crate) fn wait(&mut self, lock: &Lock<'_>, slack: Duration, now: Now) -> Acquired {
-        if let Some(done) = self.done(lock) {
+        if let Some(done) = self.replay(lock) {
             self.remove(lock);
             return done;
         }
@@ -223,9 +230,7 @@ impl Record {
         slack: Duration,
         now: Now,
     ) -> Option<Refusal> {
-        self.queue
-            .iter()
-            .find(|waiting| waiting.token == lock.token)?;
+        self.queue.iter().find(|entry| entry.token == lock.token)?;
         self.keep_waiting(lock, time, slack, now);
         self.refusal(lock, now)
             .filter(|_| !(lock.idempotent && self.result.is_some()))
@@ -236,15 +241,15 @@ impl Record {
         if !self
             .queue
             .iter()
-            .any(|one| one.token == lock.token && one.role == Role::Waits && one.until > fresh)
+            .any(|own| own.token == lock.token && own.role == Role::Waits && own.until > fresh)
         {
-            keep(&mut self.queue, Role::Waits, lock, time, now);
+            upsert(&mut self.queue, Role::Waits, lock, time, now);
         }
     }
 
     pub(crate) fn renew(&mut self, lock: &Lock<'_>, now: Now) -> Result<Renewed, StoreError> {
         match self.holder(lock).map(|holder| holder.role) {
-            Some(Role::Holds) => keep(&mut self.holders, Role::Holds, lock, lock.ttl, now),
+            Some(Role::Holds) => upsert(&mut self.holders, Role::Holds, lock, lock.ttl, now),
             Some(_) if lock.save.is_none() => return Err(StoreError::revoked()),
             _ => {}
         }
@@ -272,9 +277,9 @@ impl Record {
     }
 
     pub(crate) fn revoke(&mut self, now: Now) -> Vec<Holder> {
-        self.holders
-            .iter_mut()
-            .for_each(|holder| holder.role = Role::Revoked);
+        for holder in &mut self.holders {
+            holder.role = Role::Revoked;
+        }
         self.status("", now).holders
     }
 
@@ -341,20 +346,15 @@ impl Record {
         if is_shared && !pause.is_zero() && self.queue.iter().all(|entry| entry.role == Role::Waits)
         {
             for (token, time) in [
-                ("reservation", pause + DELAY),
-                (COOLDOWN, 2 * pause + DELAY),
+                ("reservation", pause + RETRY_SLACK),
+                (COOLDOWN, 2 * pause + RETRY_SLACK),
             ] {
-                keep(
-                    &mut self.queue,
-                    Role::Reserves,
-                    &Lock {
-                        token,
-                        owner: "another caller",
-                        ..*lock
-                    },
-                    time,
-                    now,
-                );
+                let entry = Lock {
+                    token,
+                    owner: "another caller",
+                    ..*lock
+                };
+                upsert(&mut self.queue, Role::Reserves, &entry, time, now);
             }
         }
     }
@@ -365,16 +365,16 @@ impl Record {
             .find(|holder| holder.token == lock.token)
     }
 
-    fn done(&self, lock: &Lock<'_>) -> Option<Acquired> {
-        lock.idempotent
-            .then(|| self.result())
-            .flatten()
-            .map(Acquired::Done)
+    fn replay(&self, lock: &Lock<'_>) -> Option<Acquired> {
+        if !lock.idempotent {
+            return None;
+        }
+        self.result().map(Acquired::Done)
     }
 
     fn remove(&mut self, lock: &Lock<'_>) {
         self.holders.retain(|holder| holder.token != lock.token);
-        self.queue.retain(|waiting| waiting.token != lock.token);
+        self.queue.retain(|entry| entry.token != lock.token);
     }
 
     /// Saves the result of a call, if it has one. Returns whether the lock is held, or was when the
@@ -435,23 +435,20 @@ impl Record {
 }
 
 /// Adds a caller, or gives a known one more time in its position. A revoked one stays revoked.
-fn keep(callers: &mut Vec<Caller>, role: Role, lock: &Lock<'_>, time: Duration, now: Now) {
+fn upsert(callers: &mut Vec<Caller>, role: Role, lock: &Lock<'_>, time: Duration, now: Now) {
     let until = now.time.saturating_add(time);
     if let Some(known) = callers.iter_mut().find(|known| known.token == lock.token) {
-        known.role = if known.role == Role::Revoked {
-            Role::Revoked
-        } else {
-            role
-        };
+        if known.role != Role::Revoked {
+            known.role = role;
+        }
         known.mode = lock.mode;
         known.until = until;
     } else {
-        let since = now.unix_micros / 1_000;
         callers.push(Caller {
             role,
             mode: lock.mode,
             until,
-            since,
+            since: now.unix_micros / 1_000,
             token: lock.token.into(),
             owner: lock.owner.into(),
         });

@@ -25,10 +25,10 @@ use crate::sync::Mutex;
 
 /// For how long the last fencing token is kept. So tokens rise although the clock is set back by
 /// less than this.
-const TOKEN_LIFE: u64 = 3_600_000_000;
+const TOKEN_LIFE_MICROS: u64 = 3_600_000_000;
 
 /// For how long a write without an answer may still arrive.
-const DOUBT: Duration = Duration::from_secs(60);
+const MAX_WRITE_DELAY: Duration = Duration::from_secs(60);
 
 /// The longest pause after a conflict, in milliseconds.
 const MAX_PAUSE_MILLIS: u64 = 20;
@@ -43,10 +43,12 @@ pub(super) const REVOKER: &str = "revoker";
 /// With more keys than this, a step writes several of them at once.
 const MAX_SERIAL_WRITES: usize = 16;
 
+type KeyMutexes = Mutex<HashMap<String, Arc<tokio::sync::Mutex<()>>>>;
+
 pub(super) struct Steps<B> {
     pub(super) backend: B,
     pub(super) waiters: Waiters,
-    turns: Mutex<HashMap<String, Arc<tokio::sync::Mutex<()>>>>,
+    mutexes: KeyMutexes,
     /// The tokens with a write that may still arrive, and until when.
     doubts: Mutex<HashMap<String, Time>>,
 }
@@ -58,7 +60,7 @@ impl<B: Backend> Steps<B> {
         Steps {
             backend,
             waiters,
-            turns: Mutex::default(),
+            mutexes: Mutex::default(),
             doubts: Mutex::default(),
         }
     }
@@ -69,6 +71,12 @@ impl<B: Backend> Steps<B> {
             .lock()
             .get(token)
             .is_some_and(|until| Time::now() < *until)
+    }
+
+    fn key_mutex<'a>(&'a self, key: &'a str) -> KeyMutex<'a> {
+        let all = &self.mutexes;
+        let mutex = all.lock().entry(key.to_owned()).or_default().clone();
+        KeyMutex { all, key, mutex }
     }
 
     /// `rule` gets the record of each lock. If the caller `is_gone` when the step's turn comes,
@@ -82,31 +90,31 @@ impl<B: Backend> Steps<B> {
     ) -> Result<T> {
         let mut keys: Vec<_> = locks.iter().map(|lock| lock.key).collect();
         keys.sort_unstable();
-        let turns: Vec<_> = keys.iter().map(|key| Turn::new(self, key)).collect();
-        let mut taken = Vec::new();
-        for turn in &turns {
-            taken.push(turn.mutex.lock().await);
+        let entries: Vec<_> = keys.iter().map(|key| self.key_mutex(key)).collect();
+        let mut guards = Vec::new();
+        for entry in &entries {
+            guards.push(entry.mutex.lock().await);
         }
         // This includes a write without an answer.
         let mut has_written = false;
-        let mut longest_pause = 0;
-        let mut lost_answer = None;
+        let mut max_pause = 0;
+        let mut lost_reply = None;
         if let [lock] = locks
-            && let Some(found) = self
-                .backend
-                .guess(lock.key)
-                .filter(|found| corrected(lock, found).is_none() && !is_gone())
+            && let Some(found) = self.backend.guess(lock.key)
+            && corrected(lock, &found).is_none()
+            && !is_gone()
         {
             let has_record = found.record.is_some();
             match self
-                .attempt(locks, vec![found], true, &rule, &mut has_written)
+                .apply(locks, vec![found], true, &rule, &mut has_written)
                 .await
             {
-                Ok(Attempt::Done(answer)) if has_written => return Ok(answer),
+                Ok(Applied::Done(output)) if has_written => return Ok(output),
                 // Usually, the server had closed an idle connection. An acquisition can simply be
                 // repeated, and a change can't: see below.
                 Err(error) if error.is_unanswered() && has_record => {
-                    (lost_answer, has_written) = (Some(error), false);
+                    lost_reply = Some(error);
+                    has_written = false;
                 }
                 _ => {}
             }
@@ -117,16 +125,19 @@ impl<B: Backend> Steps<B> {
             }
             let attempt = async {
                 let found = try_join_all(locks.iter().map(|lock| self.get(lock))).await?;
-                self.attempt(locks, found, false, &rule, &mut has_written)
+                self.apply(locks, found, false, &rule, &mut has_written)
                     .await
             };
             let conflict = match attempt.await {
                 // If nothing is left to write, the lost request may have done it. A release would
                 // then report a lock that wasn't held.
-                Ok(Attempt::Done(answer)) => {
-                    return lost_answer.filter(|_| !has_written).map_or(Ok(answer), Err);
+                Ok(Applied::Done(output)) => {
+                    return match lost_reply {
+                        Some(error) if !has_written => Err(error),
+                        _ => Ok(output),
+                    };
                 }
-                Ok(Attempt::Conflict(key)) => key,
+                Ok(Applied::Conflict(key)) => key,
                 Err(error) => break error,
             };
             if Instant::now() + 2 * Duration::from_millis(MAX_PAUSE_MILLIS) >= deadline {
@@ -136,12 +147,12 @@ impl<B: Backend> Steps<B> {
                 ));
             }
             // The first repeats follow at once, since a timer takes a millisecond.
-            if longest_pause > 2 {
-                sleep(Duration::from_millis(fastrand::u64(..=longest_pause - 2))).await;
+            if max_pause > 2 {
+                sleep(Duration::from_millis(fastrand::u64(..=max_pause - 2))).await;
             }
-            longest_pause = (longest_pause + 1).min(MAX_PAUSE_MILLIS);
+            max_pause = (max_pause + 1).min(MAX_PAUSE_MILLIS);
         };
-        Err(if has_written || lost_answer.is_some() {
+        Err(if has_written || lost_reply.is_some() {
             error.after_unanswered()
         } else {
             error
@@ -150,14 +161,14 @@ impl<B: Backend> Steps<B> {
 
     /// Records are written in the order of their keys, and the first one alone. So of two callers
     /// that want the same keys, the second writes none.
-    async fn attempt<'a, T>(
+    async fn apply<'a, T>(
         &self,
         locks: &[Lock<'a>],
         found: Vec<Found<B::Version>>,
         is_guess: bool,
         rule: impl Fn(&mut [Record], Now) -> T,
         has_written: &mut bool,
-    ) -> Result<Attempt<'a, T>> {
+    ) -> Result<Applied<'a, T>> {
         let now = clocks(
             found
                 .iter()
@@ -165,16 +176,15 @@ impl<B: Backend> Steps<B> {
                 .min()
                 .unwrap_or_default(),
         );
-        let read =
-            |(index, (lock, found))| self.read(lock, found, now).map_err(|error| error.at(index));
-        let before = locks
-            .iter()
-            .zip(&found)
-            .enumerate()
-            .map(read)
-            .collect::<Result<Vec<_>>>()?;
+        let mut before = Vec::with_capacity(locks.len());
+        for (index, (lock, found)) in locks.iter().zip(&found).enumerate() {
+            before.push(
+                self.parse(lock, found, now)
+                    .map_err(|error| error.at(index))?,
+            );
+        }
         let mut after = before.clone();
-        let answer = rule(&mut after, now);
+        let output = rule(&mut after, now);
         let mut keys: Vec<_> = locks
             .iter()
             .zip(found)
@@ -191,35 +201,31 @@ impl<B: Backend> Steps<B> {
                     guessed_now,
                     ..change(lock, before, after, now)
                 };
-                writes.push(async move {
-                    (
-                        lock.key,
-                        self.write(lock, record.map(|(_, old)| old), change).await,
-                    )
-                });
+                let old = record.map(|(_, old)| old);
+                writes.push(async move { (lock.key, self.write(lock, old, change).await) });
             }
         }
         let mut at_once = 1;
         while !writes.is_empty() {
-            let outcomes = join_all(writes.drain(..at_once.min(writes.len()))).await;
+            let results = join_all(writes.drain(..at_once.min(writes.len()))).await;
             at_once = locks.len().div_ceil(MAX_SERIAL_WRITES);
-            *has_written |= outcomes.iter().any(|(_, written)| {
+            *has_written |= results.iter().any(|(_, written)| {
                 written
                     .as_ref()
                     .map_or_else(StoreError::is_unanswered, |done| *done)
             });
-            for (key, written) in outcomes {
+            for (key, written) in results {
                 if !written? {
-                    return Ok(Attempt::Conflict(key));
+                    return Ok(Applied::Conflict(key));
                 }
             }
         }
         for (before, after) in before.iter().zip(&after) {
-            after
-                .due_waiters(after.result != before.result)
-                .for_each(|token| self.waiters.wakeups.wake(token));
+            for token in after.due_waiters(after.result != before.result) {
+                self.waiters.wakeups.wake(token);
+            }
         }
-        Ok(Attempt::Done(answer))
+        Ok(Applied::Done(output))
     }
 
     /// Reads a record. If the clock was set back since it was written, this corrects it first.
@@ -245,7 +251,7 @@ impl<B: Backend> Steps<B> {
         self.backend.get(lock.key).await
     }
 
-    fn read(&self, lock: &Lock<'_>, found: &Found<B::Version>, now: Now) -> Result<Record> {
+    fn parse(&self, lock: &Lock<'_>, found: &Found<B::Version>, now: Now) -> Result<Record> {
         let Some((text, _)) = &found.record else {
             return Ok(Record::default());
         };
@@ -262,7 +268,7 @@ impl<B: Backend> Steps<B> {
         change: Change,
     ) -> Result<bool> {
         // At the timeout, this future is dropped.
-        let mut doubt = Doubt(Some(&self.doubts), lock.token);
+        let mut doubt = DoubtGuard(Some(&self.doubts), lock.token);
         let written = self.backend.put_if(lock.key, old, change).await;
         if !written.as_ref().is_err_and(StoreError::is_unanswered) {
             doubt.0 = None;
@@ -271,7 +277,7 @@ impl<B: Backend> Steps<B> {
     }
 }
 
-enum Attempt<'a, T> {
+enum Applied<'a, T> {
     Done(T),
     /// Somebody else has changed the record of this key.
     Conflict(&'a str),
@@ -289,7 +295,7 @@ fn clocks(unix_micros: u64) -> Now {
 fn corrected<V>(lock: &Lock<'_>, found: &Found<V>) -> Option<Record> {
     let mut record = format::read(&found.record.as_ref()?.0)?;
     record
-        .follow_clock(lock.token == REVOKER, clocks(found.now))
+        .rewind(lock.token == REVOKER, clocks(found.now))
         .then_some(record)
 }
 
@@ -309,7 +315,7 @@ fn change(lock: &Lock<'_>, before: &Record, after: &Record, now: Now) -> Change 
     };
     let is_durable = before.result != after.result || before.last_token != after.last_token;
     let mut written = after.clone();
-    written.note_write(now);
+    written.stamp_write(now);
     Change {
         record: (expires > now.unix_micros).then(|| format::write(&written)),
         held_until,
@@ -321,51 +327,36 @@ fn change(lock: &Lock<'_>, before: &Record, after: &Record, now: Now) -> Change 
 }
 
 fn expires(record: &Record) -> u64 {
-    format::micros(record.end()).max(record.last_token.saturating_add(TOKEN_LIFE))
+    format::micros(record.end()).max(record.last_token.saturating_add(TOKEN_LIFE_MICROS))
 }
 
 /// Notes a write in doubt when it is dropped.
-struct Doubt<'a>(Option<&'a Mutex<HashMap<String, Time>>>, &'a str);
+struct DoubtGuard<'a>(Option<&'a Mutex<HashMap<String, Time>>>, &'a str);
 
-impl Drop for Doubt<'_> {
+impl Drop for DoubtGuard<'_> {
     fn drop(&mut self) {
         if let Some(mut doubts) = self.0.map(Mutex::lock) {
             let now = Time::now();
             if doubts.len() == doubts.capacity() {
                 doubts.retain(|_, until| *until > now);
             }
-            doubts.insert(self.1.to_owned(), now.saturating_add(DOUBT));
+            doubts.insert(self.1.to_owned(), now.saturating_add(MAX_WRITE_DELAY));
         }
     }
 }
 
 /// The FIFO mutex of a key. It exists while a step has it or waits for it.
-struct Turn<'a, B> {
-    steps: &'a Steps<B>,
+struct KeyMutex<'a> {
+    all: &'a KeyMutexes,
     key: &'a str,
     mutex: Arc<tokio::sync::Mutex<()>>,
 }
 
-impl<'a, B> Turn<'a, B> {
-    fn new(steps: &'a Steps<B>, key: &'a str) -> Turn<'a, B> {
-        Turn {
-            steps,
-            key,
-            mutex: steps
-                .turns
-                .lock()
-                .entry(key.to_owned())
-                .or_default()
-                .clone(),
-        }
-    }
-}
-
-impl<B> Drop for Turn<'_, B> {
+impl Drop for KeyMutex<'_> {
     fn drop(&mut self) {
         // All steps run on one thread, so the count can't change meanwhile.
         if Arc::strong_count(&self.mutex) == 2 {
-            self.steps.turns.lock().remove(self.key);
+            self.all.lock().remove(self.key);
         }
     }
 }

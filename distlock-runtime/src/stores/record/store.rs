@@ -6,7 +6,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use futures_util::future::{join, join_all};
-use futures_util::{FutureExt, StreamExt, stream};
+use futures_util::{FutureExt, StreamExt, TryFutureExt, stream};
 use tokio::sync::oneshot;
 use tokio::time::{Instant, sleep, timeout};
 use tracing::{debug, warn};
@@ -16,7 +16,8 @@ use super::rules::{self, Now, Record};
 use super::step::{REVOKER, SWEEPER, Steps};
 use crate::store::{
     Acquired, Answer, Boxed, Finding, Holder, Lock, LockStatus, Lost, OnWaitEvent, OwnedLock,
-    Pages, Released, Renewed, Shard, Store, StoreError, Unsupported, is_listed, paged, pages,
+    Pages, Released, Renewed, Reply, Shard, Store, StoreError, Unsupported, is_listed, paged,
+    pages,
 };
 use crate::stores::Result;
 use crate::stores::wait::heartbeats::{Refusals, SendHeartbeats};
@@ -28,16 +29,16 @@ use crate::{FencingToken, LockError};
 const MAX_IN_FLIGHT: usize = 64;
 
 /// How many records a sweep or a list has in flight.
-const IN_BACKGROUND: usize = MAX_IN_FLIGHT / 4;
+const MAX_BACKGROUND: usize = MAX_IN_FLIGHT / 4;
 
 /// The pause between two pages of a search for expired records, unless a page has many.
 const SWEEP_PAUSE: Duration = Duration::from_secs(2);
 
 /// The timeout of requests that have no caller with one of its own.
-const LONG: Duration = Duration::from_secs(30);
+const LONG_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// How long a shutdown waits for requests that are under way, to close their connections.
-const GOODBYE: Duration = Duration::from_millis(500);
+const CLOSE_TIMEOUT: Duration = Duration::from_millis(500);
 
 /// A [`Store`] on a [`Backend`]. It has a thread of its own, and deletes expired records in the
 /// background.
@@ -97,12 +98,12 @@ impl<B: Backend> RecordStore<B> {
         locks: &[Lock<'_>],
         rule: impl Fn(&mut [Record], &[Lock<'_>], Now) -> T + Send + Sync + 'static,
     ) -> Result<T> {
-        let time = locks.first().map_or(LONG, |lock| lock.timeout);
+        let time = locks.first().map_or(LONG_TIMEOUT, |lock| lock.timeout);
         let locks: Vec<_> = locks.iter().map(OwnedLock::new).collect();
-        let (caller, _is_here) = oneshot::channel::<()>();
+        let (caller, _alive) = oneshot::channel::<()>();
         self.on_thread(time, |steps| async move {
             let locks: Vec<_> = locks.iter().map(OwnedLock::get).collect();
-            let deadline = Instant::now() + time.min(LONG);
+            let deadline = Instant::now() + time.min(LONG_TIMEOUT);
             steps
                 .run(
                     &locks,
@@ -115,7 +116,7 @@ impl<B: Backend> RecordStore<B> {
         .await
     }
 
-    async fn step_of_one<T: Send + 'static>(
+    async fn step_one<T: Send + 'static>(
         &self,
         lock: Lock<'_>,
         rule: impl Fn(&mut Record, &Lock<'_>, Now) -> T + Send + Sync + 'static,
@@ -133,13 +134,11 @@ impl<B: Backend> RecordStore<B> {
         answer: Answer<'a, T>,
         one: impl Fn(Lock<'a>) -> F + Send + 'a,
     ) -> Boxed<'a, ()> {
-        let answered = move |(index, lock): (usize, &Lock<'a>)| {
+        let send = move |(index, lock): (usize, &Lock<'a>)| {
             let reply = one(*lock);
             async move { answer(index, reply.await) }
         };
-        Box::pin(
-            stream::iter(locks.iter().enumerate()).for_each_concurrent(MAX_IN_FLIGHT, answered),
-        )
+        Box::pin(stream::iter(locks.iter().enumerate()).for_each_concurrent(MAX_IN_FLIGHT, send))
     }
 
     async fn keys(
@@ -155,11 +154,10 @@ impl<B: Backend> RecordStore<B> {
     }
 
     async fn sweep(&self, from: Option<B::Cursor>) -> Result<Option<B::Cursor>> {
-        let (keys, next) = self.keys(Search::Expired, from, LONG).await?;
+        let (keys, next) = self.keys(Search::Expired, from, LONG_TIMEOUT).await?;
         let mut deleted = 0;
-        for keys in keys.chunks(IN_BACKGROUND) {
-            let delete =
-                |key| self.step_of_one(Lock::new(key, SWEEPER, Duration::ZERO), |_, _, _| ());
+        for keys in keys.chunks(MAX_BACKGROUND) {
+            let delete = |key| self.step_one(Lock::new(key, SWEEPER, Duration::ZERO), |_, _, _| ());
             for outcome in join_all(keys.iter().map(|key| delete(key))).await {
                 match outcome {
                     Ok(()) => deleted += 1,
@@ -169,7 +167,7 @@ impl<B: Backend> RecordStore<B> {
                 }
             }
         }
-        if deleted < IN_BACKGROUND {
+        if deleted < MAX_BACKGROUND {
             sleep(SWEEP_PAUSE).await;
         }
         Ok(next)
@@ -187,7 +185,7 @@ impl<B: Backend> Store for RecordStore<B> {
         Ok(())
     }
 
-    fn connect(&self) -> Boxed<'_, Result<()>> {
+    fn connect(&self) -> Reply<'_, ()> {
         Box::pin(self.on_thread(self.connect_timeout, |steps| async move {
             steps.backend.connect().await
         }))
@@ -196,29 +194,31 @@ impl<B: Backend> Store for RecordStore<B> {
     fn disconnect(&self) -> Boxed<'_, ()> {
         self.is_disconnected.store(true, Ordering::Relaxed);
         Box::pin(
-            self.on_thread(GOODBYE, |steps| async move {
+            self.on_thread(CLOSE_TIMEOUT, |steps| async move {
                 steps.backend.disconnect().map(Ok).await
             })
             .map(drop),
         )
     }
 
-    fn migrate(&self) -> Boxed<'_, Result<()>> {
-        Box::pin(self.on_thread(LONG, |steps| async move { steps.backend.migrate().await }))
+    fn migrate(&self) -> Reply<'_, ()> {
+        Box::pin(self.on_thread(LONG_TIMEOUT, |steps| async move {
+            steps.backend.migrate().await
+        }))
     }
 
     fn shard(&self, _: &str) -> Option<Shard> {
         Some(Shard::new(0, MAX_IN_FLIGHT))
     }
 
-    fn ping<'a>(&'a self, lock: Lock<'a>) -> Boxed<'a, Result<()>> {
+    fn ping<'a>(&'a self, lock: Lock<'a>) -> Reply<'a, ()> {
         Box::pin(self.on_thread(
             lock.timeout,
             |steps| async move { steps.backend.ping().await },
         ))
     }
 
-    fn acquire<'a>(&'a self, locks: &'a [Lock<'a>]) -> Boxed<'a, Result<Acquired>> {
+    fn acquire<'a>(&'a self, locks: &'a [Lock<'a>]) -> Reply<'a, Acquired> {
         self.is_disconnected.store(false, Ordering::Relaxed);
         let step = self.step(locks, |records, locks, now| {
             let answer = rules::acquire(records, locks, now);
@@ -238,24 +238,18 @@ impl<B: Backend> Store for RecordStore<B> {
         }))
     }
 
-    fn wait<'a>(
-        &'a self,
-        lock: Lock<'a>,
-        report: OnWaitEvent<'a>,
-    ) -> Option<Boxed<'a, Result<Acquired>>> {
+    fn wait<'a>(&'a self, lock: Lock<'a>, report: OnWaitEvent<'a>) -> Option<Reply<'a, Acquired>> {
         let ask = move || {
-            self.step_of_one(lock, |record, lock, now| {
+            self.step_one(lock, |record, lock, now| {
                 match record.wait(lock, waiter_timeout(lock) / 4, now) {
                     Acquired::Granted(grant) => waiters::Reply::Granted(grant),
                     Acquired::Done(result) => waiters::Reply::Done(result),
                     Acquired::Refused(refusal) => {
                         let ahead = record
                             .waiters()
-                            .position(|waiting| waiting.token == lock.token);
-                        waiters::Reply::Refused {
-                            refusal,
-                            ahead: ahead.and_then(|ahead| ahead.try_into().ok()),
-                        }
+                            .position(|waiter| waiter.token == lock.token)
+                            .and_then(|ahead| ahead.try_into().ok());
+                        waiters::Reply::Refused { refusal, ahead }
                     }
                 }
             })
@@ -270,13 +264,13 @@ impl<B: Backend> Store for RecordStore<B> {
 
     fn renew<'a>(&'a self, locks: &'a [Lock<'a>], answer: Answer<'a, Renewed>) -> Boxed<'a, ()> {
         Self::for_each(locks, answer, move |lock| async move {
-            self.step_of_one(lock, Record::renew).await?
+            self.step_one(lock, Record::renew).await?
         })
     }
 
     fn release<'a>(&'a self, locks: &'a [Lock<'a>], answer: Answer<'a, Released>) -> Boxed<'a, ()> {
         Self::for_each(locks, answer, move |lock| async move {
-            let held = self.step_of_one(lock, Record::release).await?;
+            let held = self.step_one(lock, Record::release).await?;
             Ok(Released {
                 held,
                 settled: !self.steps.is_in_doubt(lock.token),
@@ -284,20 +278,20 @@ impl<B: Backend> Store for RecordStore<B> {
         })
     }
 
-    fn fencing_token<'a>(&'a self, lock: Lock<'a>) -> Boxed<'a, Result<Option<FencingToken>>> {
-        Box::pin(self.step_of_one(lock, Record::fencing_token))
+    fn fencing_token<'a>(&'a self, lock: Lock<'a>) -> Reply<'a, Option<FencingToken>> {
+        Box::pin(self.step_one(lock, Record::fencing_token))
     }
 
-    fn result<'a>(&'a self, lock: Lock<'a>) -> Boxed<'a, Result<Option<String>>> {
-        Box::pin(self.step_of_one(lock, |record, _, _| record.result()))
+    fn result<'a>(&'a self, lock: Lock<'a>) -> Reply<'a, Option<String>> {
+        Box::pin(self.step_one(lock, |record, _, _| record.result()))
     }
 
-    fn forget<'a>(&'a self, lock: Lock<'a>) -> Boxed<'a, Result<bool>> {
-        Box::pin(self.step_of_one(lock, |record, _, _| record.result.take().is_some()))
+    fn forget<'a>(&'a self, lock: Lock<'a>) -> Reply<'a, bool> {
+        Box::pin(self.step_one(lock, |record, _, _| record.result.take().is_some()))
     }
 
-    fn status<'a>(&'a self, lock: Lock<'a>) -> Boxed<'a, Result<LockStatus>> {
-        Box::pin(self.step_of_one(lock, |record, lock, now| record.status(lock.key, now)))
+    fn status<'a>(&'a self, lock: Lock<'a>) -> Reply<'a, LockStatus> {
+        Box::pin(self.step_one(lock, |record, lock, now| record.status(lock.key, now)))
     }
 
     fn list<'a>(&'a self, prefix: &'a str, timeout: Duration) -> Pages<'a> {
@@ -305,7 +299,7 @@ impl<B: Backend> Store for RecordStore<B> {
             let (mut keys, next) = self.keys(Search::Held, from, timeout).await?;
             keys.retain(|key| key.starts_with(prefix) && !is_listed(key));
             let mut page = Vec::new();
-            for keys in keys.chunks(IN_BACKGROUND) {
+            for keys in keys.chunks(MAX_BACKGROUND) {
                 let status = |key| {
                     self.status(Lock {
                         timeout,
@@ -314,7 +308,8 @@ impl<B: Backend> Store for RecordStore<B> {
                 };
                 for status in join_all(keys.iter().map(|key| status(key))).await {
                     match status {
-                        Ok(status) => page.extend(Some(status).filter(LockStatus::is_held)),
+                        Ok(status) if status.is_held() => page.push(status),
+                        Ok(_) => {}
                         Err(error) if error.is_transient() => return Err(error),
                         Err(error) => {
                             warn!(target: "distlock", %error, "a lock is missing from the list");
@@ -339,31 +334,25 @@ impl<B: Backend> Store for RecordStore<B> {
         })
     }
 
-    fn revoke<'a>(&'a self, lock: Lock<'a>) -> Boxed<'a, Result<Vec<Holder>>> {
-        Box::pin(self.step_of_one(
-            Lock {
-                token: REVOKER,
-                ..lock
-            },
-            |record, _, now| record.revoke(now),
-        ))
+    fn revoke<'a>(&'a self, lock: Lock<'a>) -> Reply<'a, Vec<Holder>> {
+        let lock = Lock {
+            token: REVOKER,
+            ..lock
+        };
+        Box::pin(self.step_one(lock, |record, _, now| record.revoke(now)))
     }
 
     fn diagnose(&self, timeout: Duration) -> Boxed<'_, Vec<Finding>> {
-        Box::pin(async move {
-            let findings = self
-                .on_thread(timeout, |steps| async move {
-                    Ok(steps.backend.diagnose().await)
-                })
-                .await;
-            findings.unwrap_or_else(|error| {
-                vec![Finding::error(
-                    "connection",
-                    error.to_string(),
-                    "check the store",
-                )]
-            })
-        })
+        let findings = self.on_thread(timeout, |steps| async move {
+            Ok(steps.backend.diagnose().await)
+        });
+        Box::pin(findings.unwrap_or_else(|error| {
+            vec![Finding::error(
+                "connection",
+                error.to_string(),
+                "check the store",
+            )]
+        }))
     }
 
     fn run_in_background(&self, _: Lost) -> Boxed<'_, ()> {
@@ -398,7 +387,7 @@ impl<B: Backend> SendHeartbeats for RecordStore<B> {
                     timeout: time / 4,
                     ..*lock
                 };
-                steps.push(self.step_of_one(lock, move |record, lock, now| {
+                steps.push(self.step_one(lock, move |record, lock, now| {
                     record.heartbeat(lock, time + extra, time / 4, now)
                 }));
             }

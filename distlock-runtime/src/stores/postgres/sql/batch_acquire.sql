@@ -6,7 +6,8 @@ WITH members AS (
     SELECT *, CASE WHEN idempotent THEN public.distlock_result(key) END AS result FROM (<members>) m
 ), created AS (
     INSERT INTO public.distlock_locks (key, token, owner, expires, fence)
-        SELECT key, token, owner, clock_timestamp() + ttl * interval '1 ms', public.distlock_fence(0) FROM members
+        SELECT key, token, owner, clock_timestamp() + ttl * interval '1 ms',
+            public.distlock_fence(0) FROM members
         WHERE CASE WHEN result IS NULL THEN true END
         ON CONFLICT DO NOTHING RETURNING key, token, fence
 ), tried AS (
@@ -14,7 +15,8 @@ WITH members AS (
 ), answers AS (
     SELECT fence, result, ordinality FROM tried WHERE fence IS NOT NULL OR result IS NOT NULL
     UNION ALL
-    SELECT answer.*, m.ordinality FROM (SELECT * FROM tried WHERE fence IS NULL AND result IS NULL ORDER BY key, ordinality) m,
+    SELECT answer.*, m.ordinality
+    FROM (SELECT * FROM tried WHERE fence IS NULL AND result IS NULL ORDER BY key, ordinality) m,
         LATERAL public.distlock_acquire_free(m.key, m.token, m.owner, m.ttl, m.idempotent) answer
 )
 SELECT fence, <result>, ordinality FROM answers

@@ -9,10 +9,12 @@ WITH members AS (<members>), shares AS (
             min(mode) OVER by_key = max(mode) OVER by_key AS same_mode
         FROM members WHERE is_plain_share WINDOW by_key AS (PARTITION BY keys)
     ) m, LATERAL (
-        SELECT count(*), bool_or(c.state <> 'holds' OR c.mode <> m.mode OR c.token = m.tokens[1]) AS has_others
+        SELECT count(*),
+            bool_or(c.state <> 'holds' OR c.mode <> m.mode OR c.token = m.tokens[1]) AS has_others
         FROM public.distlock_callers c WHERE c.key = m.keys[1]
     ) holders
-    WHERE m.same_mode AND holders.has_others IS NOT TRUE AND (m.mode = -1 OR holders.count + m.number <= m.mode)
+    WHERE m.same_mode AND holders.has_others IS NOT TRUE
+        AND (m.mode = -1 OR holders.count + m.number <= m.mode)
 ), claimed AS (
     -- This also locks the rows that it doesn't update. If a row has a token, its last exclusive holder may still be in `distlock_hold`.
     INSERT INTO public.distlock_locks AS l (key, has_callers, fence)
@@ -24,18 +26,21 @@ WITH members AS (<members>), shares AS (
         RETURNING key
 ), granted AS (
     INSERT INTO public.distlock_callers
-        SELECT key, tokens[1], owner, mode, 'holds', 0, clock_timestamp() + ttl * interval '1 ms' FROM shares
+        SELECT key, tokens[1], owner, mode, 'holds', 0, clock_timestamp() + ttl * interval '1 ms'
+        FROM shares
         WHERE (key IN (SELECT key FROM claimed)) IS TRUE
         ON CONFLICT DO NOTHING RETURNING key, token
 )
 -- A refusal turns `synchronous_commit` off for the transaction, and a grant needs it. A null resets the setting.
 SELECT <answer>, m.ordinality, set_config('synchronous_commit', NULL, true)
 FROM (
-    SELECT *, is_plain_share AND (keys[1], tokens[1]) IN (SELECT * FROM granted) AS is_granted FROM members
+    SELECT *, is_plain_share AND (keys[1], tokens[1]) IN (SELECT * FROM granted) AS is_granted
+    FROM members
     -- The counts complete the writes before the function runs.
     WHERE (SELECT count(*) FROM claimed) + (SELECT count(*) FROM granted) >= 0 OFFSET 0
 ) m LEFT JOIN LATERAL (
-    SELECT * FROM public.distlock_acquire_or_queue(m.keys, m.tokens, m.owner, m.mode, m.ttl, m.idempotent, m.waits, m.patience)
+    SELECT * FROM public.distlock_acquire_or_queue(m.keys, m.tokens, m.owner, m.mode, m.ttl,
+        m.idempotent, m.waits, m.patience)
     WHERE NOT m.is_granted OFFSET 0
 ) answer (new_fence) ON true,
 -- Any fence means a grant.

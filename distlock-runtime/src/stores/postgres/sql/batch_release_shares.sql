@@ -6,21 +6,25 @@ WITH members AS (<members>), locked AS (
     SELECT m.* FROM members m,
         LATERAL (SELECT l.key FROM public.distlock_locks l WHERE l.key = m.key FOR NO KEY UPDATE) l,
         -- A renewal locks only these rows. To skip one here, and wait for it later, would deadlock.
-        LATERAL (SELECT FROM public.distlock_callers c WHERE c.key = l.key AND c.token = m.token FOR NO KEY UPDATE) c
+        LATERAL (SELECT FROM public.distlock_callers c WHERE c.key = l.key AND c.token = m.token
+            FOR NO KEY UPDATE) c
     OFFSET 0
 ), ended AS (
     DELETE FROM public.distlock_callers WHERE ctid = ANY (ARRAY(
         SELECT share.ctid FROM locked l, LATERAL (
             SELECT c.ctid FROM public.distlock_callers c
-            WHERE c.key = l.key AND c.token = l.token AND c.state = 'holds' AND c.expires > clock_timestamp() AND NOT l.in_doubt
+            WHERE c.key = l.key AND c.token = l.token AND c.state = 'holds'
+                AND c.expires > clock_timestamp() AND NOT l.in_doubt
             FOR UPDATE SKIP LOCKED
         ) share))
     RETURNING key, token
 )
-SELECT CASE WHEN NOT in_doubt AND (key, token) IN (SELECT * FROM ended) THEN public.distlock_notify(key, false) IS NOT NULL
+SELECT CASE WHEN NOT in_doubt AND (key, token) IN (SELECT * FROM ended)
+    THEN public.distlock_notify(key, false) IS NOT NULL
     ELSE <release> END, ordinality
 FROM members
 -- The count completes the deletion before a function runs. A crash may undo a release, and the share then ends with its lease.
 -- `distlock_notify` expects the plan mode of its callers. Its `void` is never null.
 WHERE (SELECT count(*) FROM ended) >= 0
-    AND (SELECT set_config('synchronous_commit', 'off', true) || set_config('plan_cache_mode', 'force_generic_plan', true)) IS NOT NULL
+    AND (SELECT set_config('synchronous_commit', 'off', true)
+        || set_config('plan_cache_mode', 'force_generic_plan', true)) IS NOT NULL

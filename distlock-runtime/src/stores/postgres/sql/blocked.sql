@@ -4,6 +4,8 @@
 SELECT index FROM unnest($1, $2) WITH ORDINALITY asked (key, token, index)
 WHERE (SELECT set_config('synchronous_commit', 'off', true)) IS NOT NULL
 AND (EXISTS (SELECT FROM public.distlock_locks WHERE (key, token) = (asked.key, asked.token))
-    AND NOT EXISTS (SELECT FROM public.distlock_locks WHERE (key, token) = (asked.key, asked.token) FOR NO KEY UPDATE SKIP LOCKED)
+    AND NOT EXISTS (SELECT FROM public.distlock_locks WHERE (key, token) = (asked.key, asked.token)
+        FOR NO KEY UPDATE SKIP LOCKED)
 OR EXISTS (SELECT FROM public.distlock_callers WHERE (key, token) = (asked.key, asked.token))
-    AND NOT EXISTS (SELECT FROM public.distlock_callers WHERE (key, token) = (asked.key, asked.token) FOR NO KEY UPDATE SKIP LOCKED))
+    AND NOT EXISTS (SELECT FROM public.distlock_callers
+        WHERE (key, token) = (asked.key, asked.token) FOR NO KEY UPDATE SKIP LOCKED))

@@ -3,7 +3,8 @@
 -- Returns  how many rows it has `seen` and `deleted`, and the `cursor` of the next batch
 WITH deleted AS (
     DELETE FROM public.distlock_results r WHERE r.ctid = ANY (ARRAY(
-        SELECT e.ctid FROM public.distlock_results e WHERE e.expires BETWEEN coalesce($1, '-infinity')::timestamptz AND now()
+        SELECT e.ctid FROM public.distlock_results e
+        WHERE e.expires BETWEEN coalesce($1, '-infinity')::timestamptz AND now()
         ORDER BY e.expires LIMIT $2 FOR UPDATE SKIP LOCKED))
     RETURNING r.expires
 )

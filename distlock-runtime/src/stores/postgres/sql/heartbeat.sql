@@ -10,17 +10,21 @@ WITH kept AS (
     WHERE c.ctid = ANY (ARRAY(
         SELECT waiter.ctid FROM unnest($1, $2) AS asked (key, token), LATERAL (
             SELECT w.ctid FROM public.distlock_callers w
-            WHERE w.key = asked.key AND w.token = asked.token AND w.state = 'waits' FOR UPDATE SKIP LOCKED) waiter))
+            WHERE w.key = asked.key AND w.token = asked.token AND w.state = 'waits'
+                FOR UPDATE SKIP LOCKED) waiter))
         -- A crash may lose a heartbeat. `distlock_refusal` expects the plan mode of its callers.
-        AND (SELECT set_config('synchronous_commit', 'off', true) || set_config('plan_cache_mode', 'force_generic_plan', true)) IS NOT NULL
+        AND (SELECT set_config('synchronous_commit', 'off', true)
+            || set_config('plan_cache_mode', 'force_generic_plan', true)) IS NOT NULL
     RETURNING c.key, c.token, c.mode
 )
 SELECT k.token, coalesce(exclusive.owner, other.holder) AS holder,
-    ceil(date_part('epoch', greatest(exclusive.expires, other.until, now()) - now()) * 1000)::bigint AS remaining
+    ceil(date_part('epoch', greatest(exclusive.expires, other.until, now()) - now()) * 1000)::bigint
+        AS remaining
 -- The sort completes the update before `distlock_refusal` deletes expired places. `OFFSET 0` keeps each lookup on its index.
 FROM (SELECT * FROM kept ORDER BY mode) k
     LEFT JOIN LATERAL (SELECT l.owner, l.expires FROM public.distlock_locks l
         WHERE l.key = k.key AND l.token <> k.token AND l.expires > now() OFFSET 0) exclusive ON true
     LEFT JOIN LATERAL (SELECT * FROM public.distlock_refusal(k.key, k.token, k.mode)
         WHERE exclusive.owner IS NULL OFFSET 0) other ON true
-WHERE NOT EXISTS (SELECT FROM public.distlock_results r WHERE r.key = k.key AND r.expires > now() AND k.token = ANY ($3) OFFSET 0)
+WHERE NOT EXISTS (SELECT FROM public.distlock_results r
+    WHERE r.key = k.key AND r.expires > now() AND k.token = ANY ($3) OFFSET 0)

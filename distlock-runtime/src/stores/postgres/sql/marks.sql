@@ -3,6 +3,7 @@
 -- Returns  the `keys` that begin with $2 and end with $3, and the `cursor` of the next batch if there is one. It leaves out the mark of a key
 --          that has a result, which spares the client a request for each finished call
 SELECT array_agg(key) FILTER (WHERE starts_with(key, $2) AND right(key, length($3)) = $3
-        AND ($3 <> '%distlock.mark' OR public.distlock_result(left(key, -length($3))) IS NULL)) AS keys,
+        AND ($3 <> '%distlock.mark'
+            OR public.distlock_result(left(key, -length($3))) IS NULL)) AS keys,
     CASE WHEN count(*) = 1000 THEN max(key) END AS cursor
 FROM (SELECT key FROM public.distlock_results WHERE key > $1 ORDER BY key LIMIT 1000) batch

@@ -1,5 +1,7 @@
 -- Replaces the result of the key $1 by $3 for $4 milliseconds, if the token $2 holds its lock. The schema's functions replace no result.
 WITH held AS (
-    SELECT key FROM public.distlock_locks WHERE key = $1 AND token = $2 AND expires > clock_timestamp() FOR NO KEY UPDATE
+    SELECT key FROM public.distlock_locks
+    WHERE key = $1 AND token = $2 AND expires > clock_timestamp() FOR NO KEY UPDATE
 )
-UPDATE public.distlock_results SET result = $3, expires = clock_timestamp() + $4 * interval '1 ms' WHERE key = (SELECT key FROM held)
+UPDATE public.distlock_results SET result = $3, expires = clock_timestamp() + $4 * interval '1 ms'
+WHERE key = (SELECT key FROM held)

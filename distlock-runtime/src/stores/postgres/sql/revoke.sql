@@ -7,7 +7,8 @@
 -- Returns  the tokens that it has revoked
 WITH exclusive AS (
     UPDATE public.distlock_locks SET token = token || '.revoked'
-    WHERE key = $1 AND token = ANY ($2) AND expires > clock_timestamp() RETURNING left(token, -8) AS token
+    WHERE key = $1 AND token = ANY ($2) AND expires > clock_timestamp()
+    RETURNING left(token, -8) AS token
 ), shares AS (
     SELECT * FROM public.distlock_callers c
     WHERE c.key = $1 AND c.token = ANY ($2) AND c.state = 'holds' AND c.expires > clock_timestamp()
@@ -15,9 +16,11 @@ WITH exclusive AS (
         AND EXISTS (SELECT FROM public.distlock_locks l WHERE l.key = $1 FOR NO KEY UPDATE)
     FOR NO KEY UPDATE OF c SKIP LOCKED
 ), ended AS (
-    UPDATE public.distlock_callers c SET expires = '-infinity' FROM shares s WHERE c.key = s.key AND c.token = s.token
+    UPDATE public.distlock_callers c SET expires = '-infinity' FROM shares s
+    WHERE c.key = s.key AND c.token = s.token
 ), marked AS (
-    INSERT INTO public.distlock_callers AS c SELECT key, token || '.revoked', owner, mode, state, place, expires FROM shares
+    INSERT INTO public.distlock_callers AS c
+        SELECT key, token || '.revoked', owner, mode, state, place, expires FROM shares
     ON CONFLICT (key, token) DO UPDATE SET expires = greatest(c.expires, excluded.expires)
 )
 SELECT token FROM exclusive UNION ALL SELECT token FROM shares

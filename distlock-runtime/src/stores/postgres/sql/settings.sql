@@ -1,6 +1,8 @@
 -- Returns what decides whether locks survive a crash and a failover.
-SELECT current_setting('server_version') AS version, current_setting('server_version_num')::int AS version_number,
-    current_setting('fsync')::bool AS fsync, current_setting('synchronous_commit') AS synchronous_commit,
+SELECT current_setting('server_version') AS version,
+    current_setting('server_version_num')::int AS version_number,
+    current_setting('fsync')::bool AS fsync,
+    current_setting('synchronous_commit') AS synchronous_commit,
     current_setting('synchronous_standby_names') <> '' AS has_synchronous_standbys,
     (SELECT count(*) FROM pg_stat_replication) AS replicas,
     current_setting('autovacuum')::bool AND current_setting('track_counts')::bool AS autovacuum

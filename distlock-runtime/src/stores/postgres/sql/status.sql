@@ -3,12 +3,16 @@
 -- A holder whose lease has ended `is_kept` while a transaction has its row `FOR KEY SHARE`. Only `FOR UPDATE` conflicts with that. `xmax`
 -- is 0 in a row that nobody has locked. Each key is looked up by itself: for a list of them, the planner would scan the whole table.
 SELECT key, state, token, owner, mode, since, is_kept, CASE WHEN expires < 'infinity' THEN
-    ceil(date_part('epoch', greatest(expires, clock_timestamp()) - clock_timestamp()) * 1000)::bigint END AS remaining
+    ceil(date_part('epoch', greatest(expires, clock_timestamp()) - clock_timestamp())
+        * 1000)::bigint END AS remaining
 FROM (SELECT DISTINCT unnest($1)) asked (name), LATERAL (
-    SELECT l.key, 'holds' AS state, l.token, l.owner, 0 AS mode, l.fence / 1000 AS since, 0::bigint AS place, l.expires,
+    SELECT l.key, 'holds' AS state, l.token, l.owner, 0 AS mode, l.fence / 1000 AS since,
+        0::bigint AS place, l.expires,
         CASE WHEN l.expires > now() OR l.token = '' OR l.xmax = 0 THEN false
-            WHEN NOT EXISTS (SELECT FROM public.distlock_locks k WHERE k.key = l.key FOR NO KEY UPDATE SKIP LOCKED) THEN false
-            ELSE NOT EXISTS (SELECT FROM public.distlock_locks k WHERE k.key = l.key FOR UPDATE SKIP LOCKED) END AS is_kept
+            WHEN NOT EXISTS (SELECT FROM public.distlock_locks k WHERE k.key = l.key
+                FOR NO KEY UPDATE SKIP LOCKED) THEN false
+            ELSE NOT EXISTS (SELECT FROM public.distlock_locks k WHERE k.key = l.key
+                FOR UPDATE SKIP LOCKED) END AS is_kept
     FROM public.distlock_locks l WHERE l.key = asked.name
     UNION ALL
     SELECT c.key, c.state, c.token, c.owner, c.mode, 0, c.place, c.expires,
@@ -19,7 +23,8 @@ FROM (SELECT DISTINCT unnest($1)) asked (name), LATERAL (
                 WHERE k.key = c.key AND k.token = c.token FOR UPDATE SKIP LOCKED) END
     FROM public.distlock_callers c WHERE c.key = asked.name AND c.state IN ('holds', 'waits')
     UNION ALL
-    SELECT r.key, 'result', '', '', 0, 0, 0, r.expires, false FROM public.distlock_results r WHERE r.key = asked.name
+    SELECT r.key, 'result', '', '', 0, 0, 0, r.expires, false FROM public.distlock_results r
+    WHERE r.key = asked.name
     OFFSET 0
 ) found
 WHERE expires > now() OR is_kept ORDER BY place

@@ -16,12 +16,12 @@ use super::{PostgresStore, keys_and_tokens, millis};
 use crate::options::COMMAND_TIMEOUT;
 use crate::store::{Answer, Lock, OwnedLock, Released, Renewed, Save, StoreError, is_mark};
 use crate::stores::Result;
-use crate::stores::postgres::answers::column;
 use crate::stores::postgres::errors::is_lock_timeout;
 use crate::stores::postgres::limits::{Limits, RENEWAL_LOCK_TIMEOUT};
-use crate::stores::postgres::pool::{Outcomes, Pool, Pooled};
+use crate::stores::postgres::pool::{Pool, Pooled, Renewals};
 use crate::stores::postgres::pools::Purpose;
 use crate::stores::postgres::queries::Values;
+use crate::stores::postgres::rows::column;
 
 impl PostgresStore {
     pub(super) async fn renew(&self, locks: &[Lock<'_>], answer: Answer<'_, Renewed>) {
@@ -71,7 +71,7 @@ impl PostgresStore {
             return;
         };
         let renewing = async {
-            let mut renewed = self.renew_with_others(&locks, time).await;
+            let mut renewed = self.renew_merged(&locks, time).await;
             if renewed.as_ref().is_err_and(StoreError::is_interrupted) {
                 renewed = self.renew_alone(&locks, time).await;
             }
@@ -90,7 +90,8 @@ impl PostgresStore {
                         time,
                     )
                     .await?;
-                let (blocked, mut places) = (HashSet::<i64>::from_iter(column(&blocked)?), 1..);
+                let blocked = HashSet::<i64>::from_iter(column(&blocked)?);
+                let mut places = 1..;
                 if blocked.len() == locks.len() {
                     return Err(error);
                 }
@@ -103,33 +104,36 @@ impl PostgresStore {
             }
         };
         match within(time, renewing).await {
-            Ok(outcomes) => locks
-                .iter()
-                .zip(outcomes)
-                .for_each(|((index, _), outcome)| answer(*index, outcome)),
-            Err(error) => locks
-                .iter()
-                .for_each(|(index, _)| answer(*index, Err(error.clone()))),
+            Ok(results) => {
+                for ((index, _), result) in locks.iter().zip(results) {
+                    answer(*index, result);
+                }
+            }
+            Err(error) => {
+                for (index, _) in locks {
+                    answer(index, Err(error.clone()));
+                }
+            }
         }
     }
 
     /// Whoever gets a connection first sends all renewals that wait.
-    async fn renew_with_others(&self, locks: &[(usize, &Lock<'_>)], time: Duration) -> Outcomes {
+    async fn renew_merged(&self, locks: &[(usize, &Lock<'_>)], time: Duration) -> Renewals {
         let pool = self.pools.pool()?;
-        let (sender, mut answer) = oneshot::channel();
+        let (sender, mut reply) = oneshot::channel();
         let owned = locks.iter().map(|(_, lock)| OwnedLock::new(lock)).collect();
         pool.renewals
             .lock()
-            .retain(|(_, answer)| !answer.is_closed());
+            .retain(|(_, sender)| !sender.is_closed());
         pool.renewals.lock().push((owned, sender));
-        let answered = match select(&mut answer, Box::pin(self.pools.get(Purpose::Renewal))).await {
-            Either::Left((answered, _)) => answered,
+        let result = match select(&mut reply, Box::pin(self.pools.get(Purpose::Renewal))).await {
+            Either::Left((result, _)) => result,
             Either::Right((connection, _)) => {
                 self.send_waiting(&pool, &connection?, time).await;
-                answer.await
+                reply.await
             }
         };
-        answered.unwrap_or_else(|_| {
+        result.unwrap_or_else(|_| {
             Err(StoreError::interrupted(
                 "the renewal that took this one along has ended",
             ))
@@ -138,7 +142,7 @@ impl PostgresStore {
 
     async fn send_waiting(&self, pool: &Pool, connection: &Pooled, time: Duration) {
         let mut waiting = std::mem::take(&mut *pool.renewals.lock());
-        waiting.retain(|(_, answer)| !answer.is_closed());
+        waiting.retain(|(_, sender)| !sender.is_closed());
         if waiting.is_empty() {
             return;
         }
@@ -147,23 +151,21 @@ impl PostgresStore {
             .flat_map(|(locks, _)| locks)
             .map(OwnedLock::get)
             .collect();
-        let mut outcomes = self
+        let mut results = self
             .send_renewals(connection, &all, time)
             .await
             .map(Vec::into_iter);
-        for (locks, answer) in waiting {
-            drop(
-                answer.send(
-                    outcomes
-                        .as_mut()
-                        .map(|all| all.take(locks.len()).collect())
-                        .map_err(|error| error.clone()),
-                ),
+        for (locks, sender) in waiting {
+            let _ = sender.send(
+                results
+                    .as_mut()
+                    .map(|all| all.take(locks.len()).collect())
+                    .map_err(|error| error.clone()),
             );
         }
     }
 
-    async fn renew_alone(&self, locks: &[(usize, &Lock<'_>)], time: Duration) -> Outcomes {
+    async fn renew_alone(&self, locks: &[(usize, &Lock<'_>)], time: Duration) -> Renewals {
         let locks: Vec<_> = locks.iter().map(|(_, lock)| **lock).collect();
         self.send_renewals(&self.pools.get(Purpose::Renewal).await?, &locks, time)
             .await
@@ -174,7 +176,7 @@ impl PostgresStore {
         connection: &Pooled,
         locks: &[Lock<'_>],
         mut time: Duration,
-    ) -> Outcomes {
+    ) -> Renewals {
         let in_flight = &self.pools.pool()?.renewals_in_flight;
         let _counted = in_flight.count();
         if in_flight.get() > 1 {
@@ -199,7 +201,7 @@ impl PostgresStore {
         // The places of the renewed locks, counted from 1, and the negative places of the revoked
         // ones.
         let places = HashSet::<i64>::from_iter(column(&rows)?);
-        let outcome = |place: i64| {
+        let result = |place: i64| {
             if places.contains(&place) {
                 Ok(Renewed::Extended)
             } else if places.contains(&-place) {
@@ -208,7 +210,7 @@ impl PostgresStore {
                 Ok(Renewed::Lost)
             }
         };
-        Ok((1..).take(locks.len()).map(outcome).collect())
+        Ok((1..).take(locks.len()).map(result).collect())
     }
 
     pub(super) async fn release(&self, locks: &[Lock<'_>], answer: Answer<'_, Released>) {
@@ -230,7 +232,7 @@ impl PostgresStore {
         let Some(time) = locks.iter().map(|(_, lock)| lock.timeout).min() else {
             return;
         };
-        let in_doubt: Vec<bool> = locks
+        let in_doubt: Vec<_> = locks
             .iter()
             .map(|(_, lock)| self.are_in_doubt(from_ref(lock)))
             .collect();
@@ -238,7 +240,7 @@ impl PostgresStore {
         for (place, ((index, lock), was_in_doubt)) in locks.iter().zip(in_doubt).enumerate() {
             let released = released.as_ref().map_err(StoreError::clone);
             if released.is_ok() && was_in_doubt {
-                self.in_doubt.change(lock, |note| *note = None);
+                self.in_doubt.change(lock, |entry| *entry = None);
             }
             answer(
                 *index,
@@ -258,10 +260,8 @@ impl PostgresStore {
         time: Duration,
     ) -> Result<Vec<bool>> {
         if let ([(_, lock)], [in_doubt]) = (locks, in_doubt) {
-            let (result, keep) = (
-                lock.save.map(|save| save.result),
-                lock.save.map(|save| millis(save.keep)),
-            );
+            let result = lock.save.map(|save| save.result);
+            let keep = lock.save.map(|save| millis(save.keep));
             if result.is_some() && is_mark(lock.key) {
                 self.query(
                     &self.queries.replace_mark,
@@ -271,7 +271,12 @@ impl PostgresStore {
                 .await?;
             }
             let values: Values<'_> = &[&lock.key, &lock.token, &result, &keep, in_doubt];
-            let member = || json!({ "key": lock.key, "token": lock.token, "result": result, "keep": keep, "in_doubt": in_doubt });
+            let member = || {
+                json!({
+                    "key": lock.key, "token": lock.token, "result": result, "keep": keep,
+                    "in_doubt": in_doubt,
+                })
+            };
             let query = match result {
                 Some(_) => &self.queries.release_saving,
                 None if lock.mode.is_shared() => &self.queries.release_share,

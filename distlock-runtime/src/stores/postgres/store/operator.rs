@@ -9,8 +9,8 @@ use super::PostgresStore;
 use crate::clock::from_unix_millis;
 use crate::store::{Holder, Lock, LockMode, LockStatus, SavedResult, Store, StoreError, Waiter};
 use crate::stores::Result;
-use crate::stores::postgres::answers::{Answered, column};
 use crate::stores::postgres::owner;
+use crate::stores::postgres::rows::{MaybeRow, column};
 
 /// The pause before a share is tried again whose row was in use.
 const PAUSE: Duration = Duration::from_millis(10);
@@ -23,9 +23,9 @@ impl PostgresStore {
     ) -> Result<Vec<LockStatus>> {
         let mut by_key = BTreeMap::new();
         for row in self.query(&self.queries.status, &[&keys], time).await? {
-            let row = Answered(Some(&row));
+            let row = MaybeRow(Some(&row));
             let key: String = row.get("key")?.unwrap_or_default();
-            add(
+            add_row(
                 by_key
                     .entry(key.clone())
                     .or_insert_with(|| LockStatus::new(key)),
@@ -37,27 +37,28 @@ impl PostgresStore {
 
     /// Revokes those who hold the lock now, and nobody who gets it meanwhile.
     pub(super) async fn revoke_holders(&self, lock: Lock<'_>) -> Result<Vec<Holder>> {
-        let (mut holders, deadline) = (
-            self.status(lock).await?.holders,
-            Instant::now() + lock.timeout,
-        );
-        let (mut open, mut revoked) = (revocable(&holders), HashSet::new());
-        while !open.is_empty() {
-            let tokens: Vec<_> = open.iter().collect();
+        let mut holders = self.status(lock).await?.holders;
+        let deadline = Instant::now() + lock.timeout;
+        let mut pending = revocable(&holders);
+        let mut revoked = HashSet::new();
+        while !pending.is_empty() {
+            let tokens: Vec<_> = pending.iter().collect();
             revoked.extend(column::<String>(
                 &self
                     .query(&self.queries.revoke, &[&lock.key, &tokens], lock.timeout)
                     .await?,
             )?);
-            open.retain(|token| !revoked.contains(token));
-            if Instant::now() > deadline && !open.is_empty() {
+            pending.retain(|token| !revoked.contains(token));
+            if pending.is_empty() {
+                break;
+            }
+            if Instant::now() > deadline {
                 return Err(StoreError::unanswered(
                     "the rows of some holders stay in use, so these aren't revoked",
                 ));
-            } else if !open.is_empty() {
-                sleep(PAUSE).await;
-                open = &open & &revocable(&self.status(lock).await?.holders);
             }
+            sleep(PAUSE).await;
+            pending = &pending & &revocable(&self.status(lock).await?.holders);
         }
         for holder in &mut holders {
             holder.is_revoked |= holder
@@ -71,17 +72,17 @@ impl PostgresStore {
 }
 
 fn revocable(holders: &[Holder]) -> HashSet<String> {
-    let revocable = holders
+    holders
         .iter()
-        .filter(|holder| !holder.is_revoked && !holder.is_kept_by_transaction);
-    revocable
+        .filter(|holder| !holder.is_revoked && !holder.is_kept_by_transaction)
         .filter_map(|holder| holder.token.clone())
         .collect()
 }
 
-fn add(status: &mut LockStatus, row: &Answered<'_>) -> Result<()> {
+fn add_row(status: &mut LockStatus, row: &MaybeRow<'_>) -> Result<()> {
     let text = |column| row.get::<String>(column).map(Option::unwrap_or_default);
-    let ((name, asked_at), token) = (owner::split(text("owner")?), text("token")?);
+    let (name, asked_at) = owner::split(text("owner")?);
+    let token = text("token")?;
     let remaining = row
         .get::<i64>("remaining")?
         .map(|millis| Duration::from_millis(millis.max(0).unsigned_abs()));

@@ -7,9 +7,9 @@ use crate::store::StoreError;
 use crate::stores::Result;
 
 /// The row that a server answers with.
-pub(super) struct Answered<'a>(pub(super) Option<&'a Row>);
+pub(super) struct MaybeRow<'a>(pub(super) Option<&'a Row>);
 
-impl Answered<'_> {
+impl MaybeRow<'_> {
     pub(super) fn get<T: FromSqlOwned>(&self, column: &str) -> Result<Option<T>> {
         self.0
             .map_or(Ok(None), |row| row.try_get(column).map_err(unexpected))
@@ -25,7 +25,8 @@ pub(super) fn column<T: FromSqlOwned>(rows: &[Row]) -> Result<Vec<T>> {
 
 fn unexpected(error: Error) -> StoreError {
     StoreError::permanent(
-        "the functions of distlock in the database are those of another version: call `LockManager::migrate`",
+        "the functions of distlock in the database are those of another version: call \
+         `LockManager::migrate`",
     )
     .with_source(error)
 }
