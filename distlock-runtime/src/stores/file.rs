@@ -1,4 +1,8 @@
-//! Keeps locks in a folder, for the processes of one machine.
+//! The `file://` store, for the processes of one machine: a record [`Backend`] with one file for
+//! each key.
+//!
+//! `folder` has the compare-and-swap, `tree` the directories and their permissions, `disk` the
+//! threads that wait for `fsync`, and `envelope` the first line of a file.
 
 mod folder;
 mod tree;
@@ -41,6 +45,7 @@ pub(super) fn open(config: &StoreConfig) -> Result<Arc<dyn Store>, LockError> {
     )?))
 }
 
+/// Returns the absolute path that a `file://` URL names.
 fn path(url: &str) -> Result<PathBuf, LockError> {
     let location = url.split_once("://").map_or("", |(_, location)| location);
     let location = location.strip_prefix("localhost").unwrap_or(location);
@@ -50,7 +55,7 @@ fn path(url: &str) -> Result<PathBuf, LockError> {
             "`file://` takes only `?prefix=`; in its path, write `?` as `%3F` and `#` as `%23`",
         ));
     }
-    // Processes with different working directories would exclude nobody.
+    // With a relative path, processes in different working directories wouldn't exclude each other.
     if !location.starts_with('/') {
         return Err(invalid(
             "url",
@@ -61,11 +66,12 @@ fn path(url: &str) -> Result<PathBuf, LockError> {
     decoded(location).map(PathBuf::from)
 }
 
+/// The [`Backend`]. It calls [`Folder`], and converts its I/O errors.
 struct Files(Arc<Folder>);
 
 impl Files {
-    /// Ends a request: it takes back the spare descriptors that it has used, and names `path` in
-    /// its error.
+    /// Ends a request: reopens the spare file descriptors that the request has used up, and adds
+    /// `path` to its error.
     fn finish<T>(&self, result: io::Result<T>, path: impl FnOnce(&Folder) -> PathBuf) -> Result<T> {
         self.0.tree.refill_spares();
         result.map_err(|error| explain(&path(&self.0), &error))
@@ -73,14 +79,14 @@ impl Files {
 }
 
 impl Backend for Files {
-    /// The bytes of the file. Two files with the same bytes are the same state, and a step keeps no
-    /// descriptor open.
+    /// The bytes of the file. Files with the same bytes are the same state, so a step needs no open
+    /// descriptor between its read and its write.
     type Version = Vec<u8>;
     /// The number of a subfolder.
     type Cursor = u8;
 
-    /// What usually stays in the page cache runs on the store's thread, since a change of threads
-    /// would take longer.
+    /// File operations that usually hit the page cache run on the store's thread, since a switch of
+    /// threads would take longer.
     const MAY_BLOCK: bool = true;
 
     async fn connect(&self) -> Result<()> {
@@ -102,13 +108,16 @@ impl Backend for Files {
         let Some(synced) = self.finish(swapped, path)? else {
             return Ok(false);
         };
+        // The record is in place even if the sync has failed, so the error must say that the write
+        // may have happened.
         self.finish(synced, path)
             .map_err(StoreError::after_unanswered)?;
         Ok(true)
     }
 
     async fn keys(&self, search: Search, from: Option<u8>) -> Result<Page<u8>> {
-        // A process that ends soon sweeps only one page.
+        // A sweep starts at a random subfolder and wraps around, because a short-lived process
+        // sweeps only one.
         let number = match search {
             Search::Expired => from.unwrap_or_else(|| fastrand::u8(..)),
             Search::Held => from.unwrap_or(0),
@@ -143,6 +152,7 @@ impl fmt::Debug for Files {
     }
 }
 
+/// Converts an I/O error into a transient or permanent store error, with advice.
 fn explain(path: &Path, error: &io::Error) -> StoreError {
     use io::ErrorKind::{
         InvalidFilename, InvalidInput, IsADirectory, NotADirectory, PermissionDenied,

@@ -1,4 +1,7 @@
-//! Locks in the memory of this process.
+//! The in-memory store: the rules of `record::rules`, applied to a map under one mutex.
+//!
+//! It needs no Tokio runtime and has no timers. Expired entries are removed when their key is next
+//! used, or by a sweep when the map has doubled.
 
 use std::collections::HashMap;
 use std::fmt;
@@ -26,15 +29,16 @@ pub struct MemoryStore {
     table: Mutex<Table>,
 }
 
+/// The data of a [`MemoryStore`].
 #[derive(Default)]
 struct Table {
     records: HashMap<String, Record>,
-    /// By token. Each belongs to its waiting future: to drop a waker may drop a whole task, which
-    /// must not happen under the mutex.
+    /// The waiters' wakers, by token. The references are weak, because dropping a waker may drop a
+    /// whole task, which must not happen under the mutex.
     wakers: HashMap<String, Weak<AtomicWaker>>,
-    /// How many records and wakers there may be before the old ones are removed.
+    /// The number of records and wakers above which the next sweep runs.
     sweep_at: usize,
-    /// One counter for all keys, so that no record has to stay for it.
+    /// The last fencing token. All keys share it, so that no record has to be kept for its token.
     last_token: u64,
 }
 
@@ -45,7 +49,7 @@ impl MemoryStore {
         MemoryStore::default()
     }
 
-    /// The tokens of those who hold a lock.
+    /// Returns the tokens of a lock's holders.
     #[cfg(any(test, feature = "test-util"))]
     pub(crate) fn holders(&self, key: &str) -> Vec<String> {
         self.step_one(key, |record, _| {
@@ -57,8 +61,9 @@ impl MemoryStore {
         })
     }
 
-    /// Looks at a lock whenever this is polled, until it's granted or has a saved result. distlock
-    /// polls at least twice a second, so the end of a holder's lease needs no timer.
+    /// Waits in a lock's queue until the lock is granted or has a saved result. Each poll checks
+    /// the record. distlock polls at least twice a second, so the expiry of a holder's lease needs
+    /// no timer.
     pub(crate) async fn queue(&self, lock: Lock<'_>, report: OnWaitEvent<'_>) -> Acquired {
         let waker = Arc::new(AtomicWaker::new());
         self.table
@@ -66,6 +71,7 @@ impl MemoryStore {
             .wakers
             .insert(lock.token.to_owned(), Arc::downgrade(&waker));
         poll_fn(|context| {
+            // Register before the check, so that a release in between wakes this task.
             waker.register(context.waker());
             report(WaitEvent::Asking);
             match self.step_one(lock.key, |record, now| {
@@ -81,6 +87,7 @@ impl MemoryStore {
         .await
     }
 
+    /// Returns the keys with this prefix and suffix that have a record, even an expired one.
     fn keys(&self, prefix: &str, suffix: &str) -> Vec<String> {
         self.table
             .lock()
@@ -91,14 +98,15 @@ impl MemoryStore {
             .collect()
     }
 
+    /// Like [`step`](Self::step), for one key.
     fn step_one<T>(&self, key: &str, rule: impl FnOnce(&mut Record, Now) -> T) -> T {
         self.step(&[key], [Record::default()], |[record], now| {
             rule(record, now)
         })
     }
 
-    /// Applies a rule, which nobody else sees half done. Then it wakes those who wait for that.
-    /// `records` has room for each key's.
+    /// Applies `rule` atomically to the records of `keys`, and wakes the waiters that can proceed.
+    /// `records` is a buffer with one element for each key.
     fn step<R: AsMut<[Record]>, T>(
         &self,
         keys: &[&str],
@@ -137,7 +145,7 @@ impl MemoryStore {
         }
         table.sweep(now);
         drop(table);
-        // A waker runs code of the application.
+        // Wake outside the mutex, because a waker runs code of the application.
         for waker in due {
             waker.wake();
         }
@@ -146,6 +154,8 @@ impl MemoryStore {
 }
 
 impl Table {
+    /// Removes expired records and dropped wakers once their total has doubled, so the amortized
+    /// cost is constant.
     fn sweep(&mut self, now: Now) {
         if self.records.len() + self.wakers.len() > self.sweep_at {
             self.records.retain(|_, record| record.end() > now.time);

@@ -1,4 +1,8 @@
-//! Keeps locks in MySQL or MariaDB, as one row for each key.
+//! The MySQL and MariaDB store: a record backend with one row for each key.
+//!
+//! A request goes from `table` (the backend) through a `batcher`, which merges it with concurrent
+//! requests, to a connection of the `pool`. `sql` builds the statements, `servers` chooses the
+//! primary, and `cache` saves the read before a write.
 
 mod table;
 mod sql;
@@ -31,7 +35,7 @@ pub(super) fn open(config: &StoreConfig) -> Result<Arc<dyn Store>, LockError> {
         &[PoolSize],
     )?;
     let table = Table::new(Pool::new(url::read(config)?), config.short_prefix()?);
-    // A silent server is given up after one `connect_timeout`.
+    // This timeout covers the whole login. A silent server fails after a single `connect_timeout`.
     Ok(Arc::new(RecordStore::new(
         table,
         config.connect_timeout() * MAX_ROUND_TRIPS,

@@ -1,5 +1,9 @@
-//! Keeps locks in PostgreSQL. `postgres/schema.sql` has the tables, and the rules by which callers
-//! get a lock.
+//! The PostgreSQL store. `postgres/schema.sql` has the tables, and the functions that decide who
+//! gets a lock.
+//!
+//! A request goes from `store` through `group_commit`, which merges it with concurrent requests, to
+//! a `connection` from the `pools`. `queries` has its SQL, and `limits` its server-side timeouts.
+//! `notifications` and `cleaning` run in the background.
 
 mod store;
 mod notifications;
@@ -49,13 +53,15 @@ struct PostgresStore {
     schema: Arc<str>,
     waiters: Waiters,
     checks: Checks,
+    /// Starts a round of cleaning at once.
     cleaning_is_due: Notify,
-    /// The locks for which a request had no answer, so that it may still be on its way.
+    /// The locks with an acquisition that got no reply, and may still reach the server. Their
+    /// release leaves a tombstone, which refuses the late request.
     in_doubt: ExpiringMap<()>,
 }
 
-/// Makes a store. Nothing is sent before the store is used. The builder's settings come before
-/// those of the URL.
+/// Makes a store. Nothing is sent before the store is used. The builder's settings take precedence
+/// over the URL's.
 pub(super) fn open(config: &StoreConfig) -> Result<Arc<dyn Store>, LockError> {
     config.check(
         "PostgreSQL",
@@ -83,6 +89,7 @@ pub(super) fn open(config: &StoreConfig) -> Result<Arc<dyn Store>, LockError> {
             format!("{pool_size}; it must be from 1 to 1,000"),
         ));
     }
+    // The name is put into function bodies that are quoted with `$$`.
     let is_odd = schema.contains('\0') || schema.contains("$$");
     if schema.is_empty() || schema.len() > 63 || is_odd {
         return Err(invalid(

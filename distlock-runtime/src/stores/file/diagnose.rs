@@ -1,4 +1,4 @@
-//! Judges the folder: its file system, its place, and the rights below it.
+//! The checks of `doctor` for the file store: the folder's file system, location and permissions.
 
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
@@ -9,7 +9,7 @@ use rustix::fs::{Access, access};
 use super::tree::Tree;
 use crate::store::{Finding, Severity};
 
-/// How many files of each subfolder are looked at.
+/// The number of files in each subfolder whose permissions are checked.
 const MAX_SAMPLES: usize = 100;
 
 const CHECK: &str = "file system";
@@ -27,6 +27,7 @@ pub(super) fn diagnose(tree: &Tree) -> Vec<Finding> {
     .collect()
 }
 
+/// Warns if the root is in a temporary directory.
 fn location(root: &Path) -> Option<Finding> {
     let root = root.canonicalize().ok()?;
     let temporary = ["/tmp".into(), "/var/tmp".into(), env::temp_dir()];
@@ -89,6 +90,7 @@ fn rights(tree: &Tree) -> Option<Finding> {
     ))
 }
 
+/// Checks the type of the file system that the folder is on.
 #[cfg(target_os = "linux")]
 fn file_system(folder: &Path) -> Finding {
     // The type is signed on some platforms, and has 32 bits on all.
@@ -107,7 +109,7 @@ fn file_system(_: &Path) -> Finding {
     )
 }
 
-/// The numbers are those of `statfs(2)`.
+/// Returns the finding for a file system, given its magic number from `statfs(2)`.
 #[cfg(target_os = "linux")]
 fn judge(magic: i128) -> Finding {
     let keep = "use a folder on a disk, or a volume";
@@ -119,6 +121,7 @@ fn judge(magic: i128) -> Finding {
         0x5346_414F | 0x6B41_4653 => "AFS",
         0x0BD0_0BD0 | 0x0116_1970 | 0x7461_636F | 0x4750_4653 => "a cluster file system",
         0x6573_5546 => "FUSE",
+        // tmpfs and ramfs.
         0x0102_1994 | 0x8584_58F6 => {
             return Finding::warning(
                 CHECK,
@@ -126,6 +129,7 @@ fn judge(magic: i128) -> Finding {
                 keep,
             );
         }
+        // overlayfs.
         0x794C_7630 => {
             return Finding::warning(
                 CHECK,

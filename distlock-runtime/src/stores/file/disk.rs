@@ -1,4 +1,5 @@
-//! Waits for the disk on threads of their own, so that the store's thread goes on with other keys.
+//! Runs `fsync` and other slow file operations on threads of their own, so that the store's thread
+//! can go on with other keys.
 
 use std::fs::File;
 use std::sync::Arc;
@@ -6,12 +7,14 @@ use std::{io, thread};
 
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, oneshot};
 
-/// Each writer has a thread, and up to three descriptors.
+/// The limit on concurrent operations. Each has a thread, and up to three file descriptors.
 const MAX_THREADS: usize = 32;
 
+/// The semaphore that limits the threads.
 pub(super) struct Disk(Arc<Semaphore>);
 
-/// The right to wait for the disk. A thread that hangs keeps it, also if its request has timed out.
+/// The right to run one blocking operation at a time. A thread that hangs keeps the permit, even
+/// after its request has timed out.
 pub(super) struct Permit(Arc<OwnedSemaphorePermit>);
 
 impl Disk {
@@ -35,7 +38,8 @@ impl Permit {
         self.run(move || file.sync_all()).await
     }
 
-    /// Tokio's `spawn_blocking` would panic if no thread can be started.
+    /// Runs `work` on a new thread. Tokio's `spawn_blocking` isn't used, because it panics if no
+    /// thread can be started.
     pub(super) async fn run<T: Send + 'static>(
         &self,
         work: impl FnOnce() -> io::Result<T> + Send + 'static,

@@ -1,4 +1,7 @@
-//! The first line of a file. It has what a search needs, and a checksum of all that follows.
+//! The first line of a record's file: `distlock file 1 <checksum> <held_until> <expires> <key>`.
+//!
+//! A search reads only this line. The CRC-32C checksum covers everything after it, including the
+//! record.
 
 use crc::{CRC_32_ISCSI, Crc};
 
@@ -7,17 +10,19 @@ use crate::stores::record::format::{escape, unescape};
 
 const VERSION: &str = "distlock file 1 ";
 
-/// A key has 1,024 bytes, and each may be percent-encoded.
+/// An upper bound for the first line. A key has up to 1,024 bytes, and each may be percent-encoded.
 pub(super) const MAX_HEAD_BYTES: u64 = 4_096;
 
 static CHECKSUM: Crc<u32> = Crc::<u32>::new(&CRC_32_ISCSI);
 
+/// The fields of the first line that a search needs.
 pub(super) struct Head {
     pub(super) key: String,
     pub(super) held_until: u64,
     pub(super) expires: u64,
 }
 
+/// Returns the content of a key's file, or `None` if the change deletes the record.
 pub(super) fn wrap(
     key: &str,
     Change {
@@ -38,7 +43,7 @@ pub(super) fn wrap(
     ))
 }
 
-/// Returns the record, if the file is whole and is that of `key`.
+/// Returns the record in a file, if the checksum is right and the file belongs to `key`.
 pub(super) fn unwrap<'a>(key: &str, file: &'a [u8]) -> Option<&'a str> {
     let (checksum, rest) = str::from_utf8(file)
         .ok()?
@@ -48,7 +53,7 @@ pub(super) fn unwrap<'a>(key: &str, file: &'a [u8]) -> Option<&'a str> {
     (is_whole && head(file)?.key == key).then_some(rest.split_once('\n')?.1)
 }
 
-/// Reads the beginning of a file, without a look at its checksum.
+/// Parses the first line of a file, without verifying the checksum.
 pub(super) fn head(file: &[u8]) -> Option<Head> {
     let line = str::from_utf8(file.split(|byte| *byte == b'\n').next()?).ok()?;
     let [_, held_until, expires, key] =

@@ -1,14 +1,27 @@
-//! Compare-and-swap on files. A record is written under another name, and then put in place in one
-//! step. So a reader needs no lock, and a process that is killed leaves the old record or the new
-//! one.
+//! Compare-and-swap on files.
 //!
-//! A hard link creates a record, and fails if there is one. To replace or delete a record, a writer
-//! takes `flock` on its file, and checks that this still has the name and the bytes that were read.
-//! A process that is paused just then blocks this one key.
+//! The record of a key is the file `<subfolder>/<SHA-256 of the key>`, and its version is the
+//! file's content. A write takes these steps:
 //!
-//! A file with a result or a fencing token is synced before it is put in place. Any other file
-//! isn't, because a power failure ends its holders, too. It is created with the sticky bit, and if
-//! it turns out to be damaged, it counts as an empty record.
+//! 1. Write the new record to a temporary file in the same subfolder.
+//! 2. Sync that file, unless the record is expendable (see below).
+//! 3. To create a record, hard-link the file to the record's name. That fails if the name exists.
+//! 4. To replace or delete a record, open its file, compare the bytes, take `flock` without
+//!    waiting, and check that the name still refers to the locked file. Then rename the temporary
+//!    file over it, or unlink it.
+//! 5. Sync the subfolder if a result or a fencing token has changed.
+//!
+//! # Invariants
+//!
+//! - A file is never modified once it has a record's name, and names change atomically. So a reader
+//!   needs no lock, and a killed process leaves either the old record or the new one.
+//! - Only the process that has `flock` on the current file replaces or deletes it. So of two
+//!   writers that have read the same version, at most one succeeds.
+//! - No writer waits for `flock`. A process that is paused while it has the lock blocks only that
+//!   key.
+//! - A file with a result or a fencing token is synced before it gets the record's name. Any other
+//!   file is *expendable*, because a power failure ends its holders, too. An expendable file has
+//!   the sticky bit and isn't synced. If it turns out to be damaged, it counts as an empty record.
 
 use std::fs::File;
 use std::io::{self, ErrorKind, Read, Write};
@@ -29,19 +42,21 @@ use crate::clock::unix_micros;
 use crate::stores::record::backend::{Change, Found, Search};
 use crate::sync::Mutex;
 
-/// A record with the longest result and 10,000 holders has less than a quarter of this.
+/// The limit on reading a file. A record with the longest result and 10,000 holders has less than a
+/// quarter of this.
 const MAX_FILE_BYTES: u64 = 64 << 20;
 
-/// After this many seconds, a temporary file is one that a killed process has left.
+/// The age at which a temporary file counts as left behind by a killed process.
 const ABANDONED_SECS: u64 = 3_600;
 
-/// Within this many seconds, the kernel has written a folder to the disk by itself.
+/// The time within which the kernel writes a directory to disk without a sync.
 const WRITEBACK_SECS: u64 = 60;
 
+/// The record files of one store.
 pub(super) struct Folder {
     pub(super) tree: Tree,
     disk: Disk,
-    /// For each subfolder, the file whose last swap has failed.
+    /// For each subfolder, the name of the file whose last swap has failed, or an empty string.
     contended: [Mutex<String>; 256],
 }
 
@@ -54,15 +69,16 @@ impl Folder {
         }
     }
 
+    /// Returns the path of a key's file, for messages.
     pub(super) fn path(&self, key: &str) -> PathBuf {
         let (number, name) = hash(key);
         self.tree.subfolder_path(number).join(name)
     }
 
-    /// Tries what the file system needs for a swap. A user who can't create a file may still look
-    /// at locks, and can't acquire one.
+    /// Checks that the file system supports `flock` and hard links.
     pub(super) fn connect(&self) -> io::Result<()> {
         let root = self.tree.root()?;
+        // A user who can't create files may still inspect locks, and can't acquire any.
         let Ok((probe, file)) = self.temporary(&root, "", true) else {
             return Ok(());
         };
@@ -74,13 +90,14 @@ impl Folder {
         probe.link(&second_name.name).map(drop)
     }
 
+    /// Checks that a file can be written and synced.
     pub(super) async fn ping(self: &Arc<Self>) -> io::Result<()> {
         let folder = self.ensure_dir(0).await?;
         let (_probe, file) = self.temporary(&folder, "ping", false)?;
         self.disk.permit().await?.sync(file).await
     }
 
-    /// Returns `None` if the file is damaged.
+    /// Reads a key's record. Returns `None` if the file is damaged.
     pub(super) async fn get(self: &Arc<Self>, key: &str) -> io::Result<Option<Found<Vec<u8>>>> {
         let (number, name) = hash(key);
         let now = unix_micros();
@@ -93,11 +110,12 @@ impl Folder {
         };
         let text = match envelope::unwrap(key, &bytes) {
             Some(text) => text.to_owned(),
+            // A power failure may have truncated this unsynced file.
             None if is_expendable(&file) => "record 1\n".to_owned(),
             None => return Ok(None),
         };
-        // Its writer may not have synced the folder yet, and a result that was replayed must not
-        // vanish.
+        // The writer may be between its rename and its sync of the subfolder. Sync here, so that a
+        // power failure can't undo a result that was already replayed.
         if text.contains("\nresult ") && !is_older(&file, WRITEBACK_SECS) {
             drop(file);
             self.off_thread(move |folder| {
@@ -115,8 +133,10 @@ impl Folder {
         }))
     }
 
-    /// Returns `None` if the file has changed. Otherwise, the record is in place, and this returns
-    /// whether it is as durable as it has to be.
+    /// Writes or deletes a key's record if its file still has the bytes `old`, or is still missing.
+    ///
+    /// Returns `None` after a conflict. Otherwise, the record is in place, and the inner result is
+    /// that of the final sync.
     pub(super) async fn put_if(
         self: &Arc<Self>,
         key: &str,
@@ -124,10 +144,10 @@ impl Folder {
         change: &Change,
     ) -> io::Result<Option<io::Result<()>>> {
         let (number, name) = hash(key);
-        // A request that waits for its turn at the disk keeps no descriptor open.
         let mut folder = self.ensure_dir(number).await?;
         let mut permit = None;
         if !change.is_expendable {
+            // Keep no descriptor open while waiting for a permit.
             drop(folder);
             permit = Some(self.disk.permit().await?);
             folder = self
@@ -135,8 +155,8 @@ impl Folder {
                 .subfolder(number, false)?
                 .ok_or(ErrorKind::NotFound)?;
         }
-        // Whoever has lost a race locks before the slow write. Otherwise, a busy process would
-        // always be ahead.
+        // After losing a race for this file, lock it before the slow write. Otherwise, a busy
+        // process could change the record during each of our tries.
         let contended = self.contended.get(usize::from(number));
         let has_lost = contended.is_some_and(|last| *last.lock() == name);
         let mut locked = None;
@@ -151,7 +171,8 @@ impl Folder {
             let (temporary, file) = self.temporary(&folder, &text, change.is_expendable)?;
             match &permit {
                 Some(permit) => permit.sync(file).await?,
-                // Some systems drop the sticky bit of a file.
+                // Some systems drop a file's sticky bit. The file then isn't recognized as
+                // expendable, and needs the sync.
                 None if !is_expendable(&file) => self.disk.permit().await?.sync(file).await?,
                 None => {}
             }
@@ -169,7 +190,10 @@ impl Folder {
         })
     }
 
-    /// A damaged file is left out. The calls for its key get the error.
+    /// Returns the keys of one subfolder that match `search`, and deletes abandoned temporary
+    /// files. Blocks the thread.
+    ///
+    /// Skips a file whose first line is damaged. The calls for its key report the error.
     pub(super) fn keys(&self, number: u8, search: Search) -> io::Result<Vec<String>> {
         let mut keys = Vec::new();
         let now = unix_micros();
@@ -181,7 +205,7 @@ impl Folder {
             let name = entry.file_name().to_str().unwrap_or_default();
             if name.len() == 64 && name.bytes().all(|digit| digit.is_ascii_hexdigit()) {
                 let file = self.read(&folder, name, MAX_HEAD_BYTES);
-                // A list must not leave out a lock in silence, and one file must not stop the
+                // A listing must not silently omit a lock, but one unreadable file must not stop a
                 // sweep.
                 let file = match search {
                     Search::Held => file?,
@@ -194,6 +218,7 @@ impl Folder {
                     Search::Held => head.held_until > now,
                     Search::Expired => head.expires <= now,
                 };
+                // The checksum isn't verified here, so check the key against the file's name.
                 if is_match && hash(&head.key) == (number, name.to_owned()) {
                     keys.push(head.key);
                 }
@@ -211,6 +236,7 @@ impl Folder {
         Ok(keys)
     }
 
+    /// Runs blocking `work` on a thread of its own, so that the store's thread isn't blocked.
     pub(super) async fn off_thread<T: Send + 'static>(
         self: &Arc<Self>,
         work: impl FnOnce(&Folder) -> io::Result<T> + Send + 'static,
@@ -219,6 +245,7 @@ impl Folder {
         self.disk.permit().await?.run(move || work(&folder)).await
     }
 
+    /// Opens a subfolder. Creates it if it is missing, on another thread, since that needs a sync.
     async fn ensure_dir(self: &Arc<Self>, number: u8) -> io::Result<File> {
         if let Some(folder) = self.tree.subfolder(number, false)? {
             return Ok(folder);
@@ -232,6 +259,8 @@ impl Folder {
         .await
     }
 
+    /// Writes `text` to a new temporary file, without a sync. An expendable file gets the sticky
+    /// bit.
     fn temporary<'a>(
         &self,
         folder: &'a File,
@@ -256,7 +285,10 @@ impl Folder {
         Ok((temporary, file))
     }
 
-    /// `locked` is the file of `old`, if the caller has claimed it already.
+    /// Replaces the record `old` with `new`, where `None` means no file. Returns `false` after a
+    /// conflict.
+    ///
+    /// `locked` is the result of [`lock_if`](Self::lock_if), if the caller already has the lock.
     fn swap(
         &self,
         folder: &File,
@@ -279,8 +311,9 @@ impl Folder {
         Ok(true)
     }
 
-    /// Locks a record's file until it is closed. Returns `None` if the record is no longer `old`,
-    /// or is being replaced.
+    /// Takes `flock` on a record's file if the file has the bytes `old`. The lock lasts until the
+    /// returned file is closed. Returns `None` if the record has changed, or another writer has the
+    /// lock.
     fn lock_if(&self, folder: &File, name: &str, old: &[u8]) -> io::Result<Option<File>> {
         let Some((_, file)) = self
             .read(folder, name, MAX_FILE_BYTES)?
@@ -292,6 +325,8 @@ impl Folder {
             Err(Errno::WOULDBLOCK) => return Ok(None),
             locked => locked?,
         }
+        // Between our `open` and our `flock`, another writer may have replaced or deleted the file
+        // and released its lock. We would then have locked a file without a name.
         let own = fstat(&file)?;
         let named = existing(statat(folder, name, AtFlags::SYMLINK_NOFOLLOW).map_err(Into::into))?;
         Ok(named
@@ -299,6 +334,7 @@ impl Folder {
             .then_some(file))
     }
 
+    /// Opens a file, and reads up to `limit` bytes. Returns `None` if the file is missing.
     fn read(&self, folder: &File, name: &str, limit: u64) -> io::Result<Option<(Vec<u8>, File)>> {
         let Some(file) = existing(self.tree.open(folder, name, OFlags::RDONLY))? else {
             return Ok(None);
@@ -309,7 +345,7 @@ impl Folder {
     }
 }
 
-/// The number of a key's subfolder, and the name of its file.
+/// Returns the number of a key's subfolder, and the name of its file.
 fn hash(key: &str) -> (u8, String) {
     let hash = Sha256::digest(key);
     let digits = hash.iter().flat_map(|byte| [byte >> 4, byte & 15]);
@@ -319,23 +355,25 @@ fn hash(key: &str) -> (u8, String) {
     (hash.first().copied().unwrap_or_default(), name)
 }
 
+/// Returns whether a file has the sticky bit.
 fn is_expendable(file: &File) -> bool {
     file.metadata().is_ok_and(|file| file.mode() & 0o1000 != 0)
 }
 
+/// Returns whether a file was last modified more than `seconds` ago.
 fn is_older(file: &File, seconds: u64) -> bool {
     file.metadata()
         .is_ok_and(|file| file.mtime().unsigned_abs() + seconds < unix_micros() / 1_000_000)
 }
 
-/// The name of a new record before it is put in place. The name is removed when this is dropped.
+/// The temporary name of a new file. Dropping this unlinks the name.
 struct Temporary<'a> {
     folder: &'a File,
     name: String,
 }
 
 impl Temporary<'_> {
-    /// Gives the file a further name. Returns `false` if that is taken.
+    /// Hard-links the file to `name`. Returns `false` if that name exists.
     fn link(&self, name: &str) -> io::Result<bool> {
         match linkat(self.folder, &self.name, self.folder, name, AtFlags::empty()) {
             Err(Errno::EXIST) => Ok(false),

@@ -1,7 +1,8 @@
-//! The folders of the store, and who owns what is in them.
+//! The directories of the file store, and the owners and permissions of what it creates.
 //!
-//! The superuser may work in a folder that another user can change. So below the root, all is
-//! opened relative to its parent, and no symbolic link is followed.
+//! The layout is `<root>[/prefix=<prefix>]/<00..ff>/<file>`. The superuser may work in a root that
+//! another user can change. So everything below the root is opened relative to its parent, and no
+//! symbolic link is followed.
 
 use std::fmt::Write;
 use std::fs::{self, DirBuilder, File, Permissions};
@@ -18,24 +19,29 @@ use rustix::io::Errno;
 use crate::sync::Mutex;
 use crate::task;
 
+/// The number of file descriptors that are kept in reserve.
 const SPARE_DESCRIPTORS: usize = 8;
 
+/// Opens and creates the directories and files below a root.
 pub(super) struct Tree {
-    /// That of the URL. Its owner and its permissions count for all below it.
+    /// The folder that the URL names. Its owner and permissions determine those of everything below
+    /// it.
     pub(super) root: PathBuf,
     /// The name of the prefix's folder.
     prefix: Option<String>,
+    /// Whether the root was created or checked. From then on, a missing root is an error.
     has_seen_root: AtomicBool,
-    /// Descriptors that are closed when the process has no other left, so that held locks can still
-    /// be renewed.
+    /// Descriptors that are closed when the process runs out of them (`EMFILE`), so that held locks
+    /// can still be renewed.
     spares: Mutex<Vec<File>>,
 }
 
 impl Tree {
-    /// Capitals are escaped, since some file systems ignore case.
+    /// Makes the tree of a prefix. Doesn't touch the disk.
     pub(super) fn new(root: PathBuf, prefix: &str) -> Tree {
         let mut name = "prefix=".to_owned();
         for byte in prefix.bytes() {
+            // Capitals are escaped, too, since some file systems ignore case.
             if byte.is_ascii_lowercase() || byte.is_ascii_digit() {
                 name.push(byte.into());
             } else {
@@ -50,6 +56,7 @@ impl Tree {
         }
     }
 
+    /// Returns the path of the folder that contains the subfolders.
     pub(super) fn records(&self) -> PathBuf {
         self.root
             .iter()
@@ -61,8 +68,8 @@ impl Tree {
         self.records().join(format!("{number:02x}"))
     }
 
-    /// The first use creates the root. If it vanishes later, results are gone, and that must not
-    /// pass unnoticed.
+    /// Opens the root. The first call creates it, and refuses a world-writable root. If the root
+    /// vanishes later, this fails: saved results are gone, and that must not pass unnoticed.
     pub(super) fn root(&self) -> io::Result<File> {
         if !self.has_seen_root.load(Ordering::Relaxed) {
             create_all(&self.root, 0o700)?;
@@ -79,8 +86,7 @@ impl Tree {
         existing(self.with_spares(|| File::open(&self.root)))?.ok_or_else(|| io::Error::other(gone))
     }
 
-    /// Opens one of the 256 subfolders. If it is missing, it is created only for a caller that
-    /// `writes`.
+    /// Opens one of the 256 subfolders. Returns `None` if it is missing and `create` is false.
     pub(super) fn subfolder(&self, number: u8, create: bool) -> io::Result<Option<File>> {
         let mut folder = self.root()?;
         for name in self.prefix.iter().chain([&format!("{number:02x}")]) {
@@ -93,11 +99,12 @@ impl Tree {
         Ok(Some(folder))
     }
 
-    /// The folder gets its name only after its owner, so that a kill in between locks nobody out.
+    /// Creates and opens a folder. The folder gets its name only after its owner and mode, so a
+    /// process that is killed in between leaves nothing that other users can't write to.
     fn create_in(&self, parent: &File, name: &str) -> io::Result<File> {
         let temporary = temporary_name();
         mkdirat(parent, &temporary, Mode::RWXU)?;
-        // The umask may take even the owner's rights.
+        // The umask may remove even the owner's permissions.
         if accessat(parent, &temporary, Access::READ_OK, AtFlags::empty()) == Err(Errno::ACCESS) {
             chmodat(parent, &temporary, Mode::RWXU, AtFlags::empty())?;
         }
@@ -105,13 +112,15 @@ impl Tree {
             .open(parent, &temporary, OFlags::DIRECTORY)
             .and_then(|new| {
                 self.set_access(&new, 0o770)?;
-                // A rename would replace an empty folder that another process has just created.
+                // A rename replaces an empty folder, even one that another process has just created
+                // and opened. This file keeps every folder from being empty.
                 self.open(&new, ".keep", OFlags::CREATE)?;
                 let renamed = renameat(parent, &temporary, parent, name);
                 if renamed.is_err() {
                     unlinkat(&new, ".keep", AtFlags::empty())?;
                 }
                 match renamed {
+                    // Another process has created the folder first.
                     Err(Errno::EXIST | Errno::NOTEMPTY) => Ok(()),
                     renamed => Ok(renamed?),
                 }
@@ -122,10 +131,13 @@ impl Tree {
         self.open(parent, name, OFlags::DIRECTORY)
     }
 
-    /// Shares a new file with the root's group or ACL, if those may write there. And what the
-    /// superuser creates must not lock the owner out.
+    /// Sets the owner, group and mode of a new file or folder.
     ///
-    /// This does what the process may do. If that isn't enough for other users, `doctor` says so.
+    /// If the root is group-writable, the file is shared with the root's group or ACL, and gets
+    /// `shared_mode`. What the superuser creates is given to the root's owner, who would otherwise
+    /// be locked out.
+    ///
+    /// This is best effort. If other users are left without access, `doctor` reports that.
     pub(super) fn set_access(&self, file: &File, shared_mode: u32) -> io::Result<()> {
         let root = self.root.metadata()?;
         let own = file.metadata()?;
@@ -142,12 +154,13 @@ impl Tree {
         Ok(())
     }
 
+    /// Opens `name` in `folder`, as [`open_with`](Self::open_with) does.
     pub(super) fn open(&self, folder: &File, name: &str, flags: OFlags) -> io::Result<File> {
         self.open_with(folder, name, flags, Mode::empty())
     }
 
-    /// A new file is for this user alone, and also gets the bits of `mode`. A named pipe doesn't
-    /// block.
+    /// Opens `name` in `folder`, without following a symbolic link or blocking on a named pipe. A
+    /// new file is private to this user, and also gets the bits of `mode`.
     pub(super) fn open_with(
         &self,
         folder: &File,
@@ -159,6 +172,7 @@ impl Tree {
         self.with_spares(|| Ok(openat(folder, name, flags, mode | Mode::RUSR | Mode::WUSR)?.into()))
     }
 
+    /// Calls `open`. While that fails with `EMFILE`, closes one spare descriptor and retries.
     fn with_spares(&self, open: impl Fn() -> io::Result<File>) -> io::Result<File> {
         loop {
             match open() {
@@ -170,6 +184,7 @@ impl Tree {
         }
     }
 
+    /// Reopens the spare descriptors, as far as possible.
     pub(super) fn refill_spares(&self) {
         let mut spares = self.spares.lock();
         while spares.len() < SPARE_DESCRIPTORS
@@ -180,6 +195,7 @@ impl Tree {
     }
 }
 
+/// Returns whether a file has a POSIX ACL.
 #[cfg(target_os = "linux")]
 fn has_acl(file: &File) -> bool {
     rustix::fs::fgetxattr(file, "system.posix_acl_access", &mut [0_u8; 0]).is_ok()
@@ -194,6 +210,7 @@ pub(super) fn temporary_name() -> String {
     format!("{}.new", task::uuid())
 }
 
+/// Turns the error `NotFound` into `None`.
 pub(super) fn existing<T>(found: io::Result<T>) -> io::Result<Option<T>> {
     match found {
         Err(error) if error.kind() == ErrorKind::NotFound => Ok(None),
@@ -201,8 +218,8 @@ pub(super) fn existing<T>(found: io::Result<T>) -> io::Result<Option<T>> {
     }
 }
 
-/// Creates a folder with this mode, whatever the umask. Everybody may enter the parents that it
-/// creates, so the folder can be shared later.
+/// Creates a folder with `mode`, whatever the umask. Missing parents get the mode 755, so that the
+/// folder can be shared later.
 fn create_all(folder: &Path, mode: u32) -> io::Result<()> {
     if folder.try_exists()? {
         return Ok(());

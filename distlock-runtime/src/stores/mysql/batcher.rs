@@ -1,5 +1,29 @@
-//! A queue of requests of one kind. All that queue while a batch is under way form the next batch,
-//! which takes one round trip and one commit.
+//! Merges concurrent requests of one kind into batches. A batch takes one round trip and one
+//! commit.
+//!
+//! Callers put their requests into an unbounded FIFO channel. One worker task loops:
+//!
+//! 1. Wait until fewer than [`MAX_IN_FLIGHT`] batches are in flight.
+//! 2. Wait for a request, and then for a connection. Take all requests that have queued by then, up
+//!    to the maximum length of a batch.
+//! 3. Sort the batch by key, and spawn a task that sends it.
+//! 4. Wait for that task, but only for [`STALL_TIMEOUT`], or a quarter of the last round trip if
+//!    that is longer.
+//!
+//! So usually one batch is in flight while the next one fills, and a lone request waits for no
+//! timer. Further batches overlap only if a connection is slow or dead.
+//!
+//! # Invariants
+//!
+//! - All members of a batch get the same reply or error. Each caller picks its own part from the
+//!   result sets.
+//! - A request that was cancelled before its batch is sent is left out. Cancelling it later doesn't
+//!   affect the other members.
+//! - All batches lock rows in key order, so two batches can't deadlock.
+//! - A connection returns to the pool only after a successful reply. Otherwise it is closed, which
+//!   rolls back an open transaction.
+//! - Only a repeatable batch is ever resent, and only if a reused connection turns out to be
+//!   closed.
 
 use std::pin::pin;
 use std::sync::{Arc, OnceLock};
@@ -18,37 +42,46 @@ use crate::store::StoreError;
 use crate::stores::Result;
 use crate::sync::Mutex;
 
-/// After this time, the next batch takes another connection. So a dead connection or a slow link
-/// delays it no longer.
+/// How long the next batch waits for the one in flight. It then takes another connection, so a dead
+/// connection or a slow link delays it no further.
 const STALL_TIMEOUT: Duration = Duration::from_millis(100);
 
-/// The most batches of one lane that are under way.
+/// The limit on one batcher's batches in flight.
 const MAX_IN_FLIGHT: u32 = 4;
 
+/// A request, and the channel to its caller.
 struct Queued {
     request: Request,
     reply: oneshot::Sender<Result<BatchReply>>,
 }
 
+/// The server's reply to a batch.
 #[derive(Clone)]
 pub(super) struct BatchReply {
-    /// Of all statements in the batch.
+    /// One result set for each statement of the batch.
     pub(super) sets: Arc<[ResultSet]>,
+    /// The time just before the batch was sent.
     pub(super) sent: Time,
 }
 
+/// The queue for one kind of request.
 pub(super) struct Batcher {
     worker: Arc<Worker>,
+    /// Created with the worker task by the first request, which runs on the store's runtime.
     queue: OnceLock<mpsc::UnboundedSender<Queued>>,
 }
 
+/// The settings and state that the worker task shares with the tasks of its batches.
 struct Worker {
     pool: Arc<Pool>,
+    /// The key prefix, as an SQL literal.
     prefix: String,
+    /// The maximum number of requests in a batch.
     max_len: usize,
+    /// Whether a batch may be sent twice.
     is_repeatable: bool,
     compose: Compose,
-    /// Of the last batch that was answered.
+    /// The round-trip time of the last successful batch.
     round_trip: Mutex<Duration>,
 }
 
@@ -73,7 +106,8 @@ impl Batcher {
         }
     }
 
-    /// A request that is dropped in the queue is never sent.
+    /// Queues a request, and returns the reply to its batch. If this future is dropped while the
+    /// request is queued, the request is never sent.
     pub(super) async fn submit(&self, request: Request) -> Result<BatchReply> {
         let queue = self.queue.get_or_init(|| {
             let (sender, requests) = mpsc::unbounded_channel();
@@ -89,6 +123,7 @@ impl Batcher {
 }
 
 impl Worker {
+    /// Forms and dispatches batches until the [`Batcher`] is dropped.
     async fn run(self: Arc<Self>, mut queue: mpsc::UnboundedReceiver<Queued>) {
         let slots = Arc::new(Semaphore::new(MAX_IN_FLIGHT as usize));
         while let Ok(slot) = slots.clone().acquire_owned().await {
@@ -106,6 +141,7 @@ impl Worker {
                 batch.push(request);
             }
             batch.sort_by(|one, other| one.request.name.cmp(&other.request.name));
+            // Whether other requests are in this batch or in flight. One slot is this batch's own.
             let is_busy = batch.len() > 1 || slots.available_permits() + 1 < MAX_IN_FLIGHT as usize;
             let worker = self.clone();
             let task = tokio::spawn(async move {
@@ -115,12 +151,13 @@ impl Worker {
                 }
                 drop(slot);
             });
-            // On a slow link, the batches spread over a round trip.
+            // On a slow link, spread the batches evenly over a round trip.
             let spacing = *self.round_trip.lock() / MAX_IN_FLIGHT;
             let _ = timeout(STALL_TIMEOUT.max(spacing), task).await;
         }
     }
 
+    /// Sends a batch over the connection `next`, and waits for the reply.
     async fn send(
         &self,
         mut next: Result<Connection>,
@@ -129,6 +166,8 @@ impl Worker {
     ) -> Result<BatchReply> {
         loop {
             let mut connection = next?;
+            // The server may have closed a reused connection while it was idle. A new connection
+            // gets no retry, which ends this loop.
             let may_repeat =
                 std::mem::replace(&mut connection.was_used, true) && self.is_repeatable;
             batch.retain(|request| !request.reply.is_closed());
@@ -144,6 +183,8 @@ impl Worker {
                     request.reply.closed().await;
                 }
             };
+            // A batch has no timeout of its own. It is abandoned once all its callers are gone and
+            // `connect_timeout` has passed.
             let given_up = join(all_gone, sleep(self.pool.address().target.connect_timeout));
             let server = connection.server.clone();
             let result = match select(pin!(connection.query(sql)), pin!(given_up)).await {
@@ -151,7 +192,7 @@ impl Worker {
                 Either::Left((Err(error), _)) => Err(explain(error, &server)),
                 Either::Right(_) => Err(StoreError::unanswered(format!("{server} did not answer"))),
             };
-            // After an error, the end of the connection rolls the batch back.
+            // After an error, the connection is dropped, which rolls the batch back.
             let Err(error) = &result else {
                 *self.round_trip.lock() = sent.age();
                 self.pool.put(connection);

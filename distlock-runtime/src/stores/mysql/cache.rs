@@ -1,5 +1,8 @@
-//! What this process has last seen of the server's clock and of each row. A write that rests on it
-//! needs no read before.
+//! Caches the server's clock and the rows that this process has last read or written, so that a
+//! write needs no read before it.
+//!
+//! A stale entry is harmless: the write compares the row's stamp and checks the time on the server,
+//! and the step reads the row after a conflict.
 
 use std::collections::HashMap;
 
@@ -7,24 +10,28 @@ use super::sql::MAX_GUESS_LAG_MICROS;
 use crate::clock::Time;
 use crate::stores::record::backend::Found;
 
+/// The number of rows at which the cache is emptied.
 const MAX_ROWS: usize = 4_096;
 
+/// The size above which a record isn't cached.
 const MAX_RECORD_BYTES: usize = 1_024;
 
-/// A guess is this much earlier than the estimate, so that jitter rarely puts it after the server's
-/// clock. The drift of a lease covers it.
+/// Subtracted from the estimated time, so that jitter rarely puts a guess ahead of the server's
+/// clock. A lease's allowance for drift covers it.
 const JITTER_MICROS: u64 = 1_000;
 
 #[derive(Default)]
 pub(super) struct Cache {
-    /// A reading of the server's clock, and when its request was sent.
+    /// A reading of the server's clock in microseconds, and the time at which its request was sent.
     clock: Option<(u64, Time)>,
-    /// Each record with its stamp, or `None` if it is too long. A key that isn't here is taken to
-    /// have no row.
+    /// Each record with its stamp, or `None` if the record is too long. A key without an entry is
+    /// assumed to have no row.
     rows: HashMap<String, Option<(String, u64)>>,
 }
 
 impl Cache {
+    /// Predicts a read. Returns `None` without a reading of the clock, or for a long record.
+    ///
     /// The estimate of the clock errs on the late side, so that no lease ends early: it counts from
     /// before the reading, and runs 0.05 % fast.
     pub(super) fn guess(&self, key: &str) -> Option<Found<u64>> {
@@ -42,14 +49,15 @@ impl Cache {
         })
     }
 
-    /// Saves a reading of the server's clock. On a slow link, it turns guessing off: a write waits
-    /// so long for its batch that the guess would be stale, and would cost a third round trip.
+    /// Saves a reading of the server's clock. A slow reply turns guessing off instead: a write
+    /// would wait so long for its batch that the guess would be stale, and cost a third round trip.
     pub(super) fn set_clock(&mut self, reading: Option<u64>, sent: Time) {
         self.clock = reading
             .zip(Some(sent))
             .filter(|_| sent.age().as_micros() < MAX_GUESS_LAG_MICROS.into());
     }
 
+    /// Caches a key's record and stamp. `None` means that the key has no row.
     pub(super) fn set_row(&mut self, key: &str, row: Option<&(String, u64)>) {
         if self.rows.len() == MAX_ROWS {
             self.rows.clear();

@@ -1,4 +1,4 @@
-//! One connection: its login, its requests and its goodbye.
+//! One MySQL connection: its login, its session settings, its queries and its orderly close.
 
 use std::collections::HashMap;
 use std::net::SocketAddr;
@@ -24,10 +24,11 @@ use crate::stores::net::tls::{Tls, Trust, provider};
 use crate::stores::net::url::Host;
 use crate::sync::Mutex;
 
-/// `READ COMMITTED` takes no gap locks. With `wait_timeout`, a client that vanishes leaves nothing
-/// locked for long.
+/// The settings of each session. `READ COMMITTED` takes no gap locks. `wait_timeout` limits how
+/// long a client that has vanished can hold row locks.
 ///
-/// The last statement fails on a server that is too old to renew or release a lock.
+/// The last statement fails on a server without `SKIP LOCKED`, which couldn't renew or release a
+/// lock.
 const SESSION: &str = "SET SESSION TRANSACTION ISOLATION LEVEL READ COMMITTED; \
     SET autocommit = 1, completion_type = 0, \
     sql_mode = 'STRICT_ALL_TABLES,NO_ENGINE_SUBSTITUTION', \
@@ -35,42 +36,47 @@ const SESSION: &str = "SET SESSION TRANSACTION ISOLATION LEVEL READ COMMITTED; \
     innodb_lock_wait_timeout = 1, lock_wait_timeout = 1, wait_timeout = 30; \
     SELECT 1 INTO @stamps FROM DUAL FOR UPDATE SKIP LOCKED";
 
-/// One way to a server.
+/// An address at which a server is reached: one IP address of a host, or a Unix socket.
 #[derive(Clone, PartialEq, Eq, Hash)]
 pub(super) enum Endpoint {
     Tcp(Host, SocketAddr),
     Socket(String),
 }
 
+/// Opens connections with the settings of a URL.
 pub(super) struct Dialer {
     pub(super) address: Address,
-    /// The connections that are open, or are being opened.
+    /// Counts the connections that are open, or are being opened.
     pub(super) open: Gauge,
     /// Whether each server offers TLS, if the URL leaves that open.
     has_tls: Mutex<HashMap<SocketAddr, bool>>,
 }
 
+/// A connection that is logged in, and has its session settings.
 pub(super) struct Connection {
-    /// It is `None` only during the goodbye.
+    /// `None` only during `drop`.
     client: Option<Conn>,
-    /// Such as `MySQL at host:3306`.
+    /// The name of the server in messages, such as `MySQL at host:3306`.
     pub(super) server: String,
-    /// Tells servers apart, by whatever endpoint they are reached.
+    /// Identifies the server across all its endpoints: its id, host name, port and data directory.
     pub(super) identity: Vec<u8>,
+    /// Whether the server was read-only at login.
     pub(super) is_read_only: bool,
     /// Whether it goes through the [`relay`], which is a little slower.
     pub(super) is_relayed: bool,
-    /// Such a one may have been closed while it was idle.
+    /// Whether a batch was sent over it. If so, the server may since have closed it while it was
+    /// idle.
     pub(super) was_used: bool,
     _open: Counted,
 }
 
+/// Rows of cells in the text protocol. NULL is an empty cell.
 pub(super) type Rows = Vec<Vec<Vec<u8>>>;
 
-/// The outcome of one statement.
+/// The result of one statement.
 pub(super) struct ResultSet {
-    /// The cells are in the text protocol, and NULL is empty.
     pub(super) rows: Rows,
+    /// The number of affected rows.
     pub(super) affected: u64,
     pub(super) has_insert_id: bool,
 }
@@ -84,6 +90,7 @@ impl Dialer {
         }
     }
 
+    /// Connects to an endpoint, logs in and sets up the session.
     pub(super) async fn connect(&self, endpoint: &Endpoint) -> Result<Connection> {
         let Address {
             target, database, ..
@@ -129,7 +136,8 @@ impl Dialer {
             .map_err(StoreError::nothing_done)
     }
 
-    /// Also returns whether the connection is relayed.
+    /// Logs in over TCP. Also returns whether the connection goes through the [`relay`], which is
+    /// used if TLS is optional and the server may or may not offer it.
     async fn log_in(
         &self,
         options: OptsBuilder,
@@ -153,8 +161,8 @@ impl Dialer {
             .resolved_ips(Some([address.ip()]))
             .tcp_port(address.port());
         let tls = target.tls.as_ref().filter(|_| has_tls);
-        // The plugin for access tokens sends them as they are, so it needs a server that has proved
-        // who it is.
+        // The cleartext plugin sends an access token as it is, so enable it only if the server is
+        // verified.
         let is_verified = tls.is_some_and(|tls| tls.trust != Trust::Anybody);
         let client = Conn::new(
             options
@@ -162,12 +170,14 @@ impl Dialer {
                 .enable_cleartext_plugin(is_verified),
         )
         .await;
-        // After a failed login, the server is asked again. It may have got or lost its TLS.
+        // After a failed login, forget whether the server has TLS: that may have changed.
         match client {
             Ok(_) => self.has_tls.lock().insert(server, has_tls),
             Err(_) => self.has_tls.lock().remove(&server),
         };
         match client {
+            // The server no longer offers TLS. Report a transient error, so that the next try
+            // detects that.
             Err(Error::Driver(DriverError::NoClientSslFlagFromServer)) if *is_tls_optional => {
                 Err(DriverError::ConnectionClosed.into())
             }
@@ -177,6 +187,7 @@ impl Dialer {
 }
 
 impl Connection {
+    /// Applies the session settings, and reads the server's identity and read-only flag.
     async fn init(
         client: Conn,
         server: String,
@@ -196,6 +207,7 @@ impl Connection {
         let sql =
             format!("SELECT {IS_READ_ONLY}, @@server_id, @@hostname, @@port, @@datadir; {SESSION}");
         let sets = connection.query(sql).await.map_err(|error| match error {
+            // A syntax error.
             Error::Server(reply) if reply.code == 1064 => StoreError::permanent(format!(
                 "{} has version {major}.{minor}.{patch}, which lacks `SKIP LOCKED`; distlock needs \
                  MySQL 8.0.22 or MariaDB 10.6",
@@ -214,6 +226,7 @@ impl Connection {
         Ok(connection)
     }
 
+    /// Sends one or more statements as one request, and returns a result set for each.
     pub(super) async fn query(&mut self, sql: String) -> mysql_async::Result<Arc<[ResultSet]>> {
         let client = self.client.as_mut().ok_or(DriverError::ConnectionClosed)?;
         let text = |cell| match cell {
@@ -222,7 +235,7 @@ impl Connection {
         };
         let mut stream = client.query_iter(sql).await?;
         let mut sets = Vec::new();
-        // `is_empty` would skip a last outcome without rows.
+        // `is_empty` would skip a last result set without rows.
         while stream.columns().is_some() {
             let affected = stream.affected_rows();
             let has_insert_id = stream.last_insert_id().is_some();
@@ -241,8 +254,8 @@ impl Connection {
     }
 }
 
-/// Sends `COM_QUIT`, or the server would log an aborted connection. An idle socket takes these few
-/// bytes at once.
+/// Sends `COM_QUIT`, or the server would log an aborted connection. One poll is enough, because an
+/// idle socket accepts these few bytes at once.
 impl Drop for Connection {
     fn drop(&mut self) {
         if let Some(client) = self.client.take() {
@@ -251,15 +264,16 @@ impl Drop for Connection {
     }
 }
 
+/// Converts our TLS settings into the driver's.
 fn ssl_options(tls: &Tls) -> SslOpts {
-    // The driver fails at the first root that it can't parse.
+    // Filter the roots, because the driver fails at the first one that it can't parse.
     static SYSTEM_ROOTS: LazyLock<Vec<CertificateDer<'static>>> = LazyLock::new(|| {
         let mut roots = rustls_native_certs::load_native_certs().certs;
         roots.retain(|root| RootCertStore::empty().add(root.clone()).is_ok());
         roots
     });
 
-    // The driver would panic if rustls had no default.
+    // Install a default crypto provider for rustls, without which the driver would panic.
     provider();
     let certificates = tls.certificates();
     let roots = match certificates.roots {

@@ -1,4 +1,5 @@
-//! Judges the settings of a server. A read-only one is refused when it is connected to.
+//! The checks of `doctor` for MySQL. There is none for `read_only`, since connecting to a read-only
+//! server already fails.
 
 use std::collections::HashMap;
 
@@ -11,6 +12,7 @@ use crate::store::{Finding, Severity};
 use crate::stores::Result;
 use crate::stores::net::tls::Trust;
 
+/// Returns the table's storage engine, or no row if the table is missing.
 pub(super) const ENGINE: &str = "SELECT engine FROM information_schema.tables \
     WHERE table_schema = DATABASE() AND table_name = 'distlock_records'";
 
@@ -18,11 +20,14 @@ const VARIABLES: &str = "SHOW GLOBAL VARIABLES WHERE variable_name IN ('version'
     'innodb_flush_log_at_trx_commit', 'log_bin', 'sync_binlog', 'binlog_format', \
     'max_allowed_packet', 'wsrep_on', 'group_replication_single_primary_mode')";
 
-/// A server falls back to asynchronous replication by itself, so its settings prove nothing.
+/// Returns the status of semi-synchronous replication. The settings prove nothing, since a server
+/// falls back to asynchronous replication by itself.
 const SEMI_SYNC: &str = "SHOW GLOBAL STATUS LIKE 'Rpl_semi_sync_%'";
 
+/// The server's settings and status variables, by name.
 type Variables = HashMap<String, String>;
 
+/// Runs all checks. `query` sends a statement to the chosen server.
 pub(super) async fn diagnose<F: Future<Output = Result<Rows>>>(
     servers: &Servers,
     query: impl Fn(&'static str) -> F,
@@ -105,6 +110,7 @@ fn is_mariadb(variables: &Variables) -> bool {
         .is_some_and(|version| version.contains("MariaDB"))
 }
 
+/// Checks the server's version, durability, binary log format and packet size.
 fn settings(variables: &Variables) -> Vec<Finding> {
     let get = |name: &str| variables.get(name).map_or("", String::as_str);
     let (server, oldest) = if is_mariadb(variables) {
@@ -153,7 +159,8 @@ fn settings(variables: &Variables) -> Vec<Finding> {
     findings
 }
 
-/// `count` is unknown to a user without the right to list replicas.
+/// Checks whether a failover can lose locks. `count` is the number of replicas, or `None` if the
+/// user may not list them.
 fn replicas(variables: &Variables, count: Option<usize>) -> Finding {
     let is = |name: &str, value: &str| variables.get(name).is_some_and(|found| found == value);
     let is_semi_sync = |role: &&str| {

@@ -1,4 +1,4 @@
-//! What the errors of a server say about a request: was it carried out, and may it succeed later?
+//! Classifies MySQL errors: may the request have been carried out, and may a retry succeed?
 
 use mysql_async::{DriverError, Error, IoError, ServerError};
 
@@ -6,6 +6,7 @@ use crate::store::{Cause, StoreError};
 use crate::stores::net::certificates::hint;
 use crate::stores::net::tls::is_about_certificates;
 
+/// Converts an error of the driver into a store error.
 pub(super) fn explain(error: Error, server: &str) -> StoreError {
     let text = format!(
         "the connection to {server} failed ({})",
@@ -28,7 +29,8 @@ pub(super) fn explain(error: Error, server: &str) -> StoreError {
     .with_source(error)
 }
 
-/// The driver fails in several ways if an account has a plugin that it lacks.
+/// Like [`explain`], for a login. Recognizes the several ways in which the driver fails on an
+/// authentication plugin that it lacks.
 pub(super) fn explain_login(error: Error, server: &str) -> StoreError {
     match error {
         Error::Driver(
@@ -42,17 +44,20 @@ pub(super) fn explain_login(error: Error, server: &str) -> StoreError {
     }
 }
 
-/// Whether a server that is up has refused a connection.
+/// Returns whether a connection has failed although the server is up: permanently, or at the
+/// connection limit.
 pub(super) fn is_refusal(error: &StoreError) -> bool {
     !error.is_transient() || error.is(Cause::ConnectionLimit)
 }
 
+/// Returns the error for a read-only server.
 pub(super) fn read_only(server: &str) -> StoreError {
     StoreError::transient(format!(
         "{server} is read-only, as a replica is; connect to the primary"
     ))
 }
 
+/// Converts an error reply of the server, by its code or SQLSTATE class.
 fn classify(
     ServerError {
         code,
@@ -63,12 +68,15 @@ fn classify(
 ) -> StoreError {
     let text = format!("{server} answered: {message} ({code})");
     match code {
+        // The table is missing.
         1146 => StoreError::permanent(format!(
             "{server} has no table of distlock: call `LockManager::migrate` once ({message})"
         )),
+        // An unknown column.
         1054 => StoreError::permanent(format!(
             "{text}; somebody has changed the columns of `distlock_records`"
         )),
+        // A missing privilege.
         1142 | 1143 => StoreError::permanent(format!(
             "{text}; our user needs SELECT, INSERT, UPDATE and DELETE on `distlock_records`, and \
              CREATE for `migrate`"
@@ -79,13 +87,17 @@ fn classify(
                 .any(|right| message.contains(right))
                 .then_some(Cause::IncompleteRights),
         ),
+        // A lock wait timeout.
         1205 => StoreError::transient(format!(
             "{text}; another session, such as a backup, has locked the table of distlock"
         )),
         // A deadlock, whose transaction is rolled back.
         1213 => StoreError::transient(text).because(Cause::LockTimeout),
+        // The server or the transaction is read-only.
         1290 | 1792 | 1836 => StoreError::transient(format!("{text}; connect to the primary")),
+        // The request exceeds `max_allowed_packet`.
         1153 => StoreError::permanent(format!("{text}; set it to 4 MiB or more")),
+        // A limit on connections or resources, of the server or the user.
         1040 | 1203 | 1226 => StoreError::transient(text).because(Cause::ConnectionLimit),
         // A Galera node that isn't ready, and a full disk.
         1047 | 1114 => StoreError::transient(text),

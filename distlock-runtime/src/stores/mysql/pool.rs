@@ -1,4 +1,7 @@
-//! The idle connections, and when a new one is made.
+//! The connection pool: a LIFO stack of idle connections, and the rules for opening new ones.
+//!
+//! The pool has no size limit, since each batcher limits its batches in flight. A caller takes a
+//! connection, and puts it back only after a successful request.
 
 use std::pin::pin;
 use std::sync::{Arc, Once};
@@ -16,22 +19,27 @@ use crate::store::StoreError;
 use crate::stores::Result;
 use crate::sync::Mutex;
 
-/// It is less than the session's `wait_timeout`.
+/// The idle time after which a connection is discarded. It is less than the session's
+/// `wait_timeout`.
 const MAX_IDLE_TIME: Duration = Duration::from_secs(15);
 
+/// The limit on concurrent logins.
 const MAX_CONNECTING: usize = 8;
 
-/// After a refused login, no other one is tried for this time.
+/// The backoff after a refused login.
 const LOGIN_PAUSE: Duration = Duration::from_secs(1);
 
 pub(super) struct Pool {
     pub(super) servers: Servers,
+    /// The idle connections, each with the time of its return.
     idle: Mutex<Vec<(Connection, Instant)>>,
+    /// Notified when a connection becomes idle.
     returned: Notify,
-    /// It has one permit until the first login has succeeded. So a process that is refused leaves
-    /// no second handshake unfinished.
+    /// Limits concurrent logins. It has one permit until the first login has succeeded, so a
+    /// process that is refused leaves no second handshake unfinished.
     connecting: Semaphore,
     has_logged_in: Once,
+    /// The last refused login, which callers get during the backoff.
     refusal: Mutex<Option<(StoreError, Instant)>>,
 }
 
@@ -51,23 +59,25 @@ impl Pool {
         &self.servers.dialer.address
     }
 
-    /// Returns an idle connection. If there is none, this makes one, and takes whichever is free
-    /// first.
+    /// Takes an idle connection. If there is none, starts to open one, and takes whichever
+    /// connection is available first.
     pub(super) async fn get(self: &Arc<Self>) -> Result<Connection> {
         let mut connecting = None;
         loop {
+            // Register before the check, so that a connection that returns in between wakes us.
             let returned = pin!(self.returned.notified());
             if let Some(idle) = self.take() {
                 return Ok(idle);
             }
-            // The task goes on without its caller, or a slow server would never be connected to.
+            // Connect in a task that outlives a cancelled caller. Otherwise, a server that is
+            // slower than the timeout could never be connected to.
             let task = connecting.get_or_insert_with(|| tokio::spawn(self.clone().grow()));
             if let Either::Right((connected, returned)) = select(returned, task).await {
                 connecting = None;
                 match connected.map_err(|_| {
                     StoreError::permanent("the MySQL driver has panicked while it logged in")
                 })? {
-                    // The server has no room for a further connection, and a busy one will return.
+                    // The server refuses a further connection, so wait for a busy one to return.
                     Err(error) if is_refusal(&error) && self.servers.dialer.open.get() > 0 => {
                         let _ = timeout(LOGIN_PAUSE / 10, returned).await;
                     }
@@ -77,8 +87,10 @@ impl Pool {
         }
     }
 
+    /// Opens a connection, and adds it to the idle ones.
     async fn grow(self: Arc<Self>) -> Result<()> {
         let _turn = self.connecting.acquire().await;
+        // A connection may have become idle while this task waited for its permit.
         if !self.idle.lock().is_empty() {
             return Ok(());
         }
@@ -99,6 +111,7 @@ impl Pool {
         Ok(())
     }
 
+    /// Pops an idle connection. First discards those that are too old, or not to the chosen server.
     fn take(&self) -> Option<Connection> {
         let mut idle = self.idle.lock();
         idle.retain(|(connection, since)| {
@@ -107,9 +120,10 @@ impl Pool {
         idle.pop().map(|(connection, _)| connection)
     }
 
+    /// Adds an idle connection, and wakes the callers that wait for one.
     pub(super) fn put(&self, connection: Connection) {
         let mut idle = self.idle.lock();
-        // The last one is taken first.
+        // A relayed connection is slower, so it goes to the bottom of the stack.
         let position = if connection.is_relayed { 0 } else { idle.len() };
         idle.insert(position, (connection, Instant::now()));
         self.returned.notify_waiters();
@@ -120,7 +134,7 @@ impl Pool {
         self.idle.lock().clear();
     }
 
-    /// Closes all connections, each when it is idle. The caller sets the time limit.
+    /// Closes each connection as it becomes idle, until none is left. The caller sets the timeout.
     pub(super) async fn close(&self) {
         while self.servers.dialer.open.get() > 0 {
             self.clear();

@@ -1,8 +1,9 @@
-//! Finds out whether a server offers TLS, within the connection that is then used.
+//! Detects whether a server offers TLS, without wasting a connection.
 //!
 //! The driver has to be told before it connects, and drops the connection if it was told wrong. The
-//! server counts that as an error of this host, and blocks the host after a hundred. So the first
-//! connection is ours, and the driver gets it through a port on the loopback.
+//! server counts that as an error of this host, and blocks the host after a hundred. So this module
+//! opens the first connection itself, peeks at the server's greeting, and relays the connection to
+//! the driver through a loopback port.
 
 use std::io;
 use std::net::{Ipv4Addr, SocketAddr};
@@ -17,11 +18,11 @@ use tokio::time::timeout;
 use crate::gauge::Counted;
 use crate::stores::net::dial;
 
-/// How long the port waits for the driver.
+/// How long the loopback port waits for the driver.
 const ACCEPT_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// Returns whether the server offers TLS, and the address at which the driver finds it. `open` is
-/// dropped when the connection has ended.
+/// Connects to a server, and starts the relay. Returns whether the server offers TLS, and the
+/// loopback address for the driver. `open` is dropped when the connection has ended.
 pub(super) async fn start(address: SocketAddr, open: Counted) -> io::Result<(bool, SocketAddr)> {
     let listener = TcpListener::bind((Ipv4Addr::LOCALHOST, 0)).await?;
     let mut server = dial::connect(address).await?;
@@ -46,9 +47,11 @@ pub(super) async fn start(address: SocketAddr, open: Counted) -> io::Result<(boo
     ))
 }
 
-/// The version follows a header of 5 bytes, and ends with a zero. The 15th byte after that has the
-/// flag `CLIENT_SSL`.
+/// Reads the flag `CLIENT_SSL` from a server's greeting. Returns `None` if the greeting is too
+/// short.
 fn offers_tls(greeting: &[u8]) -> Option<bool> {
+    // The version follows a header of 5 bytes, and ends with a zero. The 15th byte after that has
+    // the flag.
     let rest = greeting.get(5..)?;
     let end_of_version = rest.iter().position(|byte| *byte == 0)?;
     rest.get(end_of_version + 15).map(|flags| flags & 0x08 != 0)

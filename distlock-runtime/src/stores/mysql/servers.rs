@@ -1,10 +1,17 @@
-//! Chooses the one server that gets all connections.
+//! Chooses the one server that gets all connections, and guards against split brain.
 //!
-//! A replica takes writes unless somebody has set `read_only`, and two servers that take writes can
-//! both grant a lock. So the hosts are never raced: the chosen one comes first, and the next one is
-//! tried only if it is down, silent or read-only. A survey of the other hosts finds the rivals,
-//! which take writes while the chosen server does. A rival is never chosen. If it comes earlier in
-//! the URL, new processes choose it, so this one stops until a survey finds it gone or read-only.
+//! A replica accepts writes unless `read_only` is set, and two writable servers can both grant a
+//! lock. So a connect tries one host at a time:
+//!
+//! 1. A new connection tries the chosen server first, and then the others in the order of the URL.
+//! 2. It moves on only if a server is down, silent or read-only. A refused login ends the search,
+//!    since that server may be the primary.
+//! 3. The first writable server becomes the chosen one, unless it is a known rival.
+//!
+//! A *rival* is a server that was writable while the chosen server was, too. A periodic probe of
+//! the other hosts finds rivals. A rival is never chosen until a probe has seen it read-only. If a
+//! rival comes earlier in the URL, new processes would choose it, so this process fails all
+//! requests until a probe finds the rival down or read-only.
 
 use std::collections::HashMap;
 use std::time::Duration;
@@ -22,18 +29,21 @@ use crate::stores::net::dial::resolve;
 use crate::stores::net::url::Host;
 use crate::sync::Mutex;
 
+/// The advice that goes with each report of a rival.
 pub(super) const FIX: &str =
     "set `read_only = ON` in the configuration of every server but the primary";
 
+/// The URL's servers, and which of them is in use.
 pub(super) struct Servers {
     pub(super) dialer: Dialer,
-    /// With the server's identity.
+    /// The endpoint and identity of the server in use.
     chosen: Mutex<Option<(Endpoint, Vec<u8>)>>,
-    /// What to say about each rival, by its identity.
+    /// The message about each rival, by the rival's identity.
     pub(super) rivals: Mutex<HashMap<Vec<u8>, String>>,
-    /// What to say about a rival that comes before the chosen server in the URL.
+    /// The message about a rival that comes before the chosen server in the URL. While this is set,
+    /// no connection is handed out.
     conflict: Mutex<Option<String>>,
-    /// When the last survey has ended. It is locked during a survey.
+    /// The time at which the last probe ended. Locked during a probe, so that only one runs.
     probed: tokio::sync::Mutex<Option<Instant>>,
 }
 
@@ -48,6 +58,8 @@ impl Servers {
         }
     }
 
+    /// Returns whether a connection may be used: it goes to the chosen server, and there is no
+    /// conflict.
     pub(super) fn is_chosen(&self, connection: &Connection) -> bool {
         self.chosen
             .lock()
@@ -56,6 +68,7 @@ impl Servers {
             && self.conflict.lock().is_none()
     }
 
+    /// Connects to the chosen server, or fails over to the next writable one.
     pub(super) async fn connect(&self) -> Result<Connection> {
         if let Some(rival) = self.conflict.lock().as_ref() {
             return Err(StoreError::transient(format!(
@@ -64,11 +77,14 @@ impl Servers {
         }
         let (first, before) = self.chosen.lock().clone().unzip();
         let (mut endpoints, mut errors) = self.endpoints().await;
+        // A failed DNS lookup is no reason to leave the chosen server.
         if !errors.is_empty()
             && let Some(first) = &first
         {
             endpoints.push(first.clone());
         }
+        // The chosen endpoint moves to the front. The sort is stable, so the others keep their
+        // order.
         endpoints.sort_by_key(|endpoint| Some(endpoint) != first.as_ref());
         for endpoint in endpoints {
             match self
@@ -85,8 +101,8 @@ impl Servers {
         Err(StoreError::of_all(errors))
     }
 
-    /// `before` is the server that was the chosen one when this attempt began. If another attempt
-    /// has replaced it since, that choice stands.
+    /// Makes a connection's server the chosen one, unless it is read-only or a rival. `before` is
+    /// the identity of the server that was chosen when this attempt began.
     fn choose(
         &self,
         endpoint: Endpoint,
@@ -111,6 +127,8 @@ impl Servers {
         if let Some((_, current)) = &*chosen
             && current != identity
         {
+            // Another attempt has chosen a server while this one was connecting. That choice
+            // stands.
             if Some(current) != before {
                 return Err(StoreError::transient(
                     "a concurrent connection has chosen another server",
@@ -122,7 +140,7 @@ impl Servers {
         Ok(connection)
     }
 
-    /// Asks all other endpoints whether they take writes, unless that was done within `period`.
+    /// Checks all other endpoints for rivals, unless that was done within `period`.
     pub(super) async fn probe(&self, period: Duration) {
         let mut probed = self.probed.lock().await;
         if probed.is_some_and(|time| time.elapsed() < period) {
@@ -146,7 +164,8 @@ impl Servers {
         *probed = Some(Instant::now());
     }
 
-    /// Notes whether the server at `endpoint` is a rival. If so, this returns what to say about it.
+    /// Checks whether the server at `endpoint` is a rival, and updates `rivals`. Returns the
+    /// message about it if so.
     async fn rival_at(
         &self,
         endpoint: &Endpoint,
@@ -166,7 +185,8 @@ impl Servers {
             self.rivals.lock().remove(&other.identity);
             return None;
         }
-        // The chosen server is asked last. If it takes no writes any more, this is a failover.
+        // Check the chosen server last. If it is no longer writable, the other server was promoted
+        // in a failover, and is no rival.
         self.dialer
             .connect(chosen)
             .await
@@ -187,7 +207,8 @@ impl Servers {
         Some(text)
     }
 
-    /// Returns the endpoints in the order of the URL, and an error for each host that has none.
+    /// Resolves the hosts. Returns the endpoints in the order of the URL, and an error for each
+    /// host that can't be resolved.
     async fn endpoints(&self) -> (Vec<Endpoint>, Vec<StoreError>) {
         let Address { target, socket, .. } = &self.dialer.address;
         let mut endpoints = Vec::new();

@@ -1,45 +1,52 @@
-//! The SQL of a batch. Keys and records are hexadecimal literals, so no character set and no
+//! Builds the SQL of a batch. Keys and records are hexadecimal literals, so no character set and no
 //! `sql_mode` can change them.
 //!
-//! A batch is one request, so a client that is paused or cut off holds no row. A batch of several
-//! writes returns a list of stamps, which tells who has succeeded. A lone write commits by itself,
-//! and the count of its rows tells that.
+//! A batch is one multi-statement request that includes its `COMMIT`, so a client that is paused or
+//! partitioned holds no row lock. A transaction returns a list of stamps, from which each caller
+//! learns whether its write was made. A lone write runs in autocommit mode, and its count of
+//! affected rows tells the same.
 
 use std::fmt::{Display, Write};
 
-/// Whether the server is a replica. Without this check, a user with all rights could write there.
+/// An expression for whether the server is read-only, as a replica is. Without this check, a user
+/// with all privileges could write there.
 pub(super) const IS_READ_ONLY: &str =
     "CONCAT(@@read_only) NOT IN ('0', 'OFF') OR @@innodb_read_only";
 
+/// An expression for the server's time, in microseconds since 1970.
 pub(super) const NOW: &str = "TIMESTAMPDIFF(MICROSECOND, '1970-01-01', UTC_TIMESTAMP(6))";
 
-/// Longer records travel alone, so that they delay no renewal.
+/// The size limit for a record in a batch. Longer records are sent alone, so that they don't delay
+/// renewals.
 pub(super) const MAX_SHORT_BYTES: usize = 16 << 10;
 
-/// A write that rests on a guess fails if the server's clock is more than this many microseconds
-/// ahead of it.
+/// How far the server's clock may be ahead of a guessed time. Beyond this, the write fails.
 pub(super) const MAX_GUESS_LAG_MICROS: u64 = 100_000;
 
+/// One member of a batch.
 #[derive(Default)]
 pub(super) struct Request {
-    /// As a literal. A batch is sorted by it, so two batches can't deadlock.
+    /// The key, as an SQL literal. A batch is sorted by it, so two batches can't deadlock.
     pub(super) name: String,
-    /// The values of an insert, the assignments of an update, nothing for a deletion, or else a
-    /// whole statement.
+    /// The values of an insert, the assignments of an update, or the complete SQL for [`verbatim`].
+    /// Empty for a read or a deletion.
     pub(super) sql: String,
-    /// The stamp that the row has to have for a change, or that an insert gives it.
+    /// The stamp that an update or a deletion expects, or that an insert writes.
     pub(super) stamp: u64,
+    /// The time that the write assumes, if it is based on a guess.
     pub(super) guessed_now: Option<u64>,
 }
 
-/// Makes the SQL of a batch, with the prefix as a literal. The flag tells whether the lane has
-/// further requests, in this batch or another.
+/// Builds the SQL of a batch from the prefix (as a literal) and the members. The flag tells whether
+/// the batcher is busy: it has several requests, in this batch or in flight.
 pub(super) type Compose = fn(&str, &[&Request], bool) -> String;
 
+/// Returns the members' SQL as it is.
 pub(super) fn verbatim(_: &str, batch: &[&Request], _: bool) -> String {
     joined(batch, ";", |request| &request.sql)
 }
 
+/// Builds the `SELECT` for a batch of reads.
 pub(super) fn read(prefix: &str, batch: &[&Request], _: bool) -> String {
     select(
         prefix,
@@ -48,6 +55,9 @@ pub(super) fn read(prefix: &str, batch: &[&Request], _: bool) -> String {
     )
 }
 
+/// Builds a `SELECT` of the rows `names`. Its columns are the time, the read-only flag, the name,
+/// the stamp, whether the record exceeds `max_len`, and the record unless it does. The outer join
+/// returns the first two even if no row matches.
 pub(super) fn select(prefix: &str, names: &str, max_len: impl Display) -> String {
     format!(
         "SELECT {NOW}, {IS_READ_ONLY}, name, stamp, LENGTH(record) > {max_len}, \
@@ -56,17 +66,20 @@ pub(super) fn select(prefix: &str, names: &str, max_len: impl Display) -> String
     )
 }
 
-/// An insert waits if another session has locked the row. That must not hold up other keys, so in a
-/// crowd, each name that has a row is left out. The first look finds a row that is being deleted,
-/// and the second one a row that is being inserted.
+/// Builds the SQL for a batch of inserts.
+///
+/// An insert waits if another session has locked the row. That must not delay other keys, so a busy
+/// batcher first collects the names that have a row, and leaves those out. The `READ COMMITTED`
+/// read finds a row that is being deleted, and the `READ UNCOMMITTED` read a row that is being
+/// inserted.
 pub(super) fn insert(prefix: &str, batch: &[&Request], is_busy: bool) -> String {
     let into = "INSERT INTO distlock_records (prefix, name, stamp, held_until, expires, record)";
     let values = joined(batch, " UNION ALL ", |Request { name, sql, .. }| {
         format!("SELECT {prefix} p, {name} n, {sql}")
     });
-    // A plain duplicate would take a shared lock, and two of those deadlock. With the flag
-    // `CLIENT_FOUND_ROWS` of a proxy, a duplicate counts as an affected row, so it also reports an
-    // insert id.
+    // A plain duplicate-key error would take a shared lock, and two of those deadlock. If a proxy
+    // sets `CLIENT_FOUND_ROWS`, a duplicate counts as an affected row, so `LAST_INSERT_ID` marks it
+    // with an insert id.
     let end = format!(
         "{} ON DUPLICATE KEY UPDATE stamp = LAST_INSERT_ID(stamp)",
         guard(batch)
@@ -86,8 +99,11 @@ pub(super) fn insert(prefix: &str, batch: &[&Request], is_busy: bool) -> String 
     )
 }
 
-/// First locks the rows that nobody else has locked, and notes their stamps. The name of any other
-/// row becomes NULL, so none is waited for.
+/// Builds the SQL for a batch of updates and deletions.
+///
+/// It first locks the rows with `SKIP LOCKED`, and saves their stamps in `@stamps`. Each write then
+/// names its row only if the expected stamp is in that list, and NULL otherwise. So no write waits
+/// for another session's row lock.
 pub(super) fn change(prefix: &str, batch: &[&Request], _: bool) -> String {
     let stamps = if batch.len() == 1 {
         "CONCAT(MAX(stamp))"
@@ -119,7 +135,7 @@ pub(super) fn change(prefix: &str, batch: &[&Request], _: bool) -> String {
         );
     }
     if !deletions.is_empty() {
-        // A scan would wait for the rows of other keys.
+        // Force the index, because a table scan would wait for the row locks of other keys.
         let _ = write!(
             sql,
             "; DELETE d FROM distlock_records d FORCE INDEX (PRIMARY) {}",
@@ -133,8 +149,9 @@ pub(super) fn change(prefix: &str, batch: &[&Request], _: bool) -> String {
     }
 }
 
-/// After a guess, no read has checked the server. So the write checks that it takes writes, and
-/// that the guessed times have just passed.
+/// Builds the condition for writes that are based on a guess, and so had no read to check the
+/// server. The server must be writable, and all guessed times must have just passed. Returns `1` if
+/// there are no guesses.
 fn guard(batch: &[&Request]) -> String {
     let guesses = || batch.iter().filter_map(|request| request.guessed_now);
     let Some((first, last)) = guesses().min().zip(guesses().max()) else {
@@ -146,6 +163,7 @@ fn guard(batch: &[&Request]) -> String {
     )
 }
 
+/// Builds the `FROM` and `WHERE` clauses for the rows of a batch.
 fn rows(prefix: &str, batch: &[&Request]) -> String {
     let names = joined(batch, ",", |request| &request.name);
     format!(
@@ -153,6 +171,7 @@ fn rows(prefix: &str, batch: &[&Request]) -> String {
     )
 }
 
+/// Formats each member with `part`, and joins the texts.
 fn joined<'a, T: Display>(
     batch: &[&'a Request],
     separator: &str,
@@ -165,6 +184,7 @@ fn joined<'a, T: Display>(
         .join(separator)
 }
 
+/// Returns a hexadecimal SQL literal.
 pub(super) fn literal(text: impl AsRef<[u8]>) -> String {
     let digits = text.as_ref().iter().flat_map(|byte| [byte >> 4, byte & 15]);
     let digits: String = digits

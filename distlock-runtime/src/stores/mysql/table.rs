@@ -1,4 +1,8 @@
-//! The table as a [`Backend`]. Each kind of request has a lane of its own.
+//! The table `distlock_records` as a record [`Backend`].
+//!
+//! Each row has a random `stamp`, which every write replaces. A compare-and-swap is an `UPDATE` or
+//! `DELETE` that requires the old stamp, or an `INSERT` that requires the row to be missing. Each
+//! kind of request has its own [`Batcher`], so a slow kind doesn't delay the others.
 
 use std::fmt;
 use std::str::FromStr;
@@ -20,30 +24,36 @@ use crate::stores::Result;
 use crate::stores::record::backend::{Backend, Change, Found, Page, Search, damaged};
 use crate::sync::Mutex;
 
+/// The number of rows that one page of a search scans.
 const PAGE_ROWS: usize = 1_000;
 
-/// Changes nothing, and needs all rights that a lock needs. `INSERT` comes first, since a user
-/// without it can't acquire a lock.
+/// Statements that change nothing, but need every write privilege that a lock needs. `INSERT` comes
+/// first: a user without it can't acquire a lock, so its other privileges don't matter.
 const RIGHTS: &str = "INSERT INTO distlock_records SELECT * FROM distlock_records WHERE 0; \
     UPDATE distlock_records SET stamp = stamp WHERE 0; DELETE FROM distlock_records WHERE 0";
 
-/// How often the other hosts are asked whether they take writes.
+/// How often the other hosts are checked for being writable.
 const PROBE_PERIOD: Duration = Duration::from_secs(30);
 
-/// How long `connect` waits for their answers.
+/// How long `connect` waits for that check.
 const PROBE_WAIT: Duration = Duration::from_millis(250);
 
+/// The [`Backend`] for one key prefix.
 pub(super) struct Table {
     pool: Arc<Pool>,
     cache: Mutex<Cache>,
+    /// Whether [`RIGHTS`] has succeeded once.
     has_rights: AtomicBool,
-    /// As a literal.
+    /// The key prefix, as an SQL literal.
     prefix: String,
     reads: Batcher,
-    /// Only these can wait for another session, so they share no batch with renewals.
+    /// Only inserts can wait for another session's row lock, so they share no batch with renewals.
     inserts: Batcher,
+    /// Updates and deletions.
     changes: Batcher,
+    /// Reads and writes of records above [`MAX_SHORT_BYTES`], one in each batch.
     long: Batcher,
+    /// Searches, checks and the migration, one in each batch.
     other: Batcher,
 }
 
@@ -64,7 +74,8 @@ impl Table {
         }
     }
 
-    /// Returns the rows of the first statement. It also reads the clock.
+    /// Runs SQL that is safe to repeat, and returns the rows of its first statement. Also refreshes
+    /// the cached reading of the server's clock.
     async fn query(&self, sql: &str) -> Result<Rows> {
         let BatchReply { sets, sent } = self
             .other
@@ -80,7 +91,8 @@ impl Table {
             .unwrap_or_default())
     }
 
-    /// No lock is acquired that our user couldn't renew or release.
+    /// Checks the user's privileges until that has succeeded once, so that it never acquires a lock
+    /// that it can't renew or release.
     async fn check_rights(&self) -> Result<()> {
         if !self.has_rights.load(Ordering::Relaxed) {
             self.query(RIGHTS).await.map_err(StoreError::nothing_done)?;
@@ -89,7 +101,8 @@ impl Table {
         Ok(())
     }
 
-    /// Surveys the other hosts in the background, and waits at most `time` for that.
+    /// Probes the other hosts in a task, unless that was done within `period`. Waits at most `time`
+    /// for the task.
     async fn probe(&self, period: Duration, time: Duration) {
         let pool = self.pool.clone();
         let _ = timeout(
@@ -99,7 +112,8 @@ impl Table {
         .await;
     }
 
-    /// Reads the answer to [`select`]. Returns `None` if the record is too long for it.
+    /// Extracts a key's record from the reply to [`select`], and caches it. Returns `None` if the
+    /// record was left out for its length.
     fn found(
         &self,
         key: &str,
@@ -111,6 +125,7 @@ impl Table {
             return Err(unreadable());
         };
         if is_read_only != b"0" {
+            // The server has become a replica. New connections will look for the primary.
             self.pool.clear();
             return Err(read_only(&self.pool.address().target.to_string()));
         }
@@ -132,9 +147,9 @@ impl Table {
 }
 
 impl Backend for Table {
-    /// A random number that each write replaces.
+    /// The row's `stamp`: a random number that each write replaces.
     type Version = u64;
-    /// The last name of a page, as a literal.
+    /// The last key of the previous page, as an SQL literal.
     type Cursor = String;
 
     fn guess(&self, key: &str) -> Option<Found<u64>> {
@@ -149,6 +164,7 @@ impl Backend for Table {
         if let Some(found) = self.found(key, &self.reads.submit(request).await?)? {
             return Ok(found);
         }
+        // The record is too long for a batch, so read it alone.
         let reply = self
             .long
             .submit(raw(select(&self.prefix, &literal(key), u32::MAX)))
@@ -166,7 +182,7 @@ impl Backend for Table {
             guessed_now,
             ..
         } = change;
-        // The seed of `fastrand` may be the same in two processes.
+        // A UUID is the source, because `fastrand` may have the same seed in two processes.
         let (high, low) = crate::task::uuid().as_u64_pair();
         let new = (high ^ low).max(1);
         let sql = match (old, record.as_ref().map(literal)) {
@@ -203,9 +219,13 @@ impl Backend for Table {
             batcher.submit(request).await
         };
         let sets = match reply {
+            // The server has rolled back a deadlock. Report a conflict, so that the step retries.
             Err(error) if error.is(Cause::LockTimeout) => return Ok(false),
             reply => reply?.sets,
         };
+        // A batch returns a list of stamps, which has ours if our write was made. A lone write
+        // returns no rows, and only its count of affected rows. See `sql::insert` for the insert
+        // id.
         let is_written = match sets.iter().find_map(|set| set.rows.first()?.first()) {
             Some(stamps) => stamps
                 .split(|byte| *byte == b',')
@@ -222,9 +242,10 @@ impl Backend for Table {
         Ok(is_written)
     }
 
-    /// It goes by the primary key. An index on the times would deadlock with the writers.
+    /// Scans one page along the primary key. An index on the times would deadlock with the writers.
     async fn keys(&self, search: Search, from: Option<String>) -> Result<Page<String>> {
         if search == Search::Expired {
+            // The sweep calls this regularly, so it also drives the periodic probe.
             self.probe(PROBE_PERIOD, Duration::ZERO).await;
         }
         let test = match search {
@@ -251,7 +272,8 @@ impl Backend for Table {
     async fn connect(&self) -> Result<()> {
         self.query("DO 0").await.map_err(StoreError::nothing_done)?;
         self.probe(PROBE_PERIOD, PROBE_WAIT).await;
-        // The table may still be missing, and a user who may only read can look at locks.
+        // Other errors are ignored: the table may still be missing, and a read-only user can
+        // inspect locks.
         match self.check_rights().await {
             Err(error) if error.is(Cause::IncompleteRights) => Err(error),
             _ => Ok(()),
@@ -262,7 +284,8 @@ impl Backend for Table {
         self.pool.close().await;
     }
 
-    /// It looks first, so that a user without the right to create tables may call it.
+    /// Creates the table if it is missing. Checks first, so that a user without `CREATE` can call
+    /// this.
     async fn migrate(&self) -> Result<()> {
         if self.query(diagnose::ENGINE).await?.is_empty() {
             self.query(include_str!("table.sql").trim_end().trim_end_matches(';'))
@@ -291,6 +314,7 @@ impl fmt::Debug for Table {
     }
 }
 
+/// Makes a request from complete SQL, for [`verbatim`].
 fn raw(sql: String) -> Request {
     Request {
         sql,
@@ -298,6 +322,7 @@ fn raw(sql: String) -> Request {
     }
 }
 
+/// Parses a cell of the text protocol.
 fn parse<T: FromStr>(cell: &[u8]) -> Option<T> {
     str::from_utf8(cell).ok()?.parse().ok()
 }

@@ -1,4 +1,4 @@
-//! Reads the URLs of sqlx, `mysql_async`, Diesel and Connector/J.
+//! Parses MySQL URLs, in the dialects of sqlx, `mysql_async`, Diesel and Connector/J.
 
 use std::collections::HashMap;
 
@@ -10,11 +10,11 @@ use crate::stores::net::target::{Parsed, Target};
 use crate::stores::net::tls::{Tls, Trust};
 use crate::stores::net::url::{Host, Url, decoded};
 
-/// The names are in lower case, and without `-` and `_`.
+/// The parameters that have an effect, in lower case and without `-` and `_`.
 const USED: &str = "user password socket unixsocket sslmode ssl usessl requiressl verifyca \
     verifyidentity verifyservercertificate sslca sslcert sslkey";
 
-/// These tune the application's own connections.
+/// The parameters that are ignored, because they tune the application's own connections.
 const IGNORED: &str = "charset collation encoding timezone loc localinfile statementcachecapacity \
     stmtcachesize poolmin poolmax connectionlimit pooltimeout connecttimeout connttl absconnttl \
     absconnttljitter inactiveconnectionttl ttlcheckinterval prefersocket tcpnodelay tcpkeepalive \
@@ -22,18 +22,21 @@ const IGNORED: &str = "charset collation encoding timezone loc localinfile state
     enablecleartextplugin reconnect characterencoding useunicode servertimezone connectiontimezone \
     parsetime autoreconnect allowpublickeyretrieval";
 
-/// Connector/J has about 200 further parameters, all in camel case. They are ignored, unless one of
-/// these is in their name.
+/// The parts of a name that mark a parameter as too important to ignore. Connector/J has about 200
+/// further parameters, all in camel case. They are ignored unless their name contains one of these.
 const NEVER_IGNORED: &str = "ssl tls cert verify trust keystore cipher password prefix dbname";
 
+/// A parsed URL.
 pub(super) struct Address {
     pub(super) target: Target,
+    /// The path of a Unix socket, which replaces the hosts.
     pub(super) socket: Option<String>,
     pub(super) database: String,
-    /// Whether a server without TLS will do.
+    /// Whether a server without TLS is accepted.
     pub(super) is_tls_optional: bool,
 }
 
+/// Parses and validates the configuration's URL.
 pub(super) fn read(config: &StoreConfig) -> Result<Address, LockError> {
     let plain = |name: &str| name.to_ascii_lowercase().replace(['-', '_'], "");
     let is_known = |name: &&str| {
@@ -110,7 +113,10 @@ pub(super) fn read(config: &StoreConfig) -> Result<Address, LockError> {
     })
 }
 
-/// As for `mysql`, TLS is preferred by default, and an authority in the URL is checked.
+/// Returns the TLS settings, and whether TLS is optional.
+///
+/// As with the `mysql` client, TLS is preferred by default, and the server is verified if the URL
+/// names a certificate authority.
 fn tls(
     parameters: &HashMap<String, String>,
     config: &StoreConfig,
@@ -151,6 +157,7 @@ fn tls(
     let requires = flag("requiressl")? == Some(true);
     let verifies = flag("verifyca")?.or(flag("verifyservercertificate")?);
     let checks_name = flag("verifyidentity")?;
+    // Without `ssl-mode`, the flags of the other dialects determine the mode.
     let default = match (verifies.or(checks_name), uses) {
         (Some(true), _) => "verify_identity",
         // `mysql_async` verifies with `require_ssl`. Connector/J, which also has `useSSL`, doesn't.
@@ -167,7 +174,7 @@ fn tls(
     let trust = match mode.as_str() {
         "disabled" | "disable" => None,
         "preferred" | "required" if certificates.roots.is_none() => Some(Trust::Anybody),
-        // The driver can't check an authority without the name.
+        // The driver can't verify the authority without also verifying the host name.
         "preferred" | "required" | "verify_ca" | "verify_identity" | "verify_full" => {
             Some(Trust::AuthorityAndName)
         }

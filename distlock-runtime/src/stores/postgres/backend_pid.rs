@@ -1,7 +1,8 @@
-//! Reads the process id that the server has named at login. A pooler names one of its own making.
+//! Reads the process id that the server reported at login. A pooler reports a made-up id, so a
+//! comparison with `pg_backend_pid()` detects poolers.
 //!
-//! tokio-postgres shows the id only in a cancel request. So this has one written into memory.
-//! Nothing is sent.
+//! tokio-postgres exposes the id only in a cancel request. So this module has the driver write one
+//! to an in-memory stream. Nothing is sent.
 
 use std::future::{Ready, ready};
 use std::io;
@@ -13,6 +14,7 @@ use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio_postgres::Client;
 use tokio_postgres::tls::{ChannelBinding, TlsConnect, TlsStream};
 
+/// Returns the process id that `client` got at login.
 pub(super) fn at_login(client: &Client) -> Option<i32> {
     let mut request = Vec::new();
     client
@@ -24,10 +26,11 @@ pub(super) fn at_login(client: &Client) -> Option<i32> {
     Some(i32::from_be_bytes(request.get(8..12)?.try_into().ok()?))
 }
 
+/// An in-memory stream that keeps only the last write.
 struct LastWrite<'a>(&'a mut Vec<u8>);
 
 impl AsyncRead for LastWrite<'_> {
-    /// Accepts the request for TLS.
+    /// Replies `S` (yes) to the 8-byte `SSLRequest`.
     fn poll_read(
         self: Pin<&mut Self>,
         _: &mut Context<'_>,
@@ -65,6 +68,7 @@ impl TlsStream for LastWrite<'_> {
     }
 }
 
+/// A TLS connector that returns the stream unchanged.
 struct Unencrypted;
 
 impl<'a> TlsConnect<LastWrite<'a>> for Unencrypted {

@@ -1,4 +1,19 @@
-//! The requests that wait for a connection together.
+//! The batches of `group_commit`: lists of requests that wait for a connection together.
+//!
+//! Each pool has one list of open batches, oldest first. A batch has one query and a maximum size.
+//!
+//! 1. [`Batches::join`] adds a request to the newest batch with that query and size. If there is
+//!    none with room, it opens a batch and starts a task.
+//! 2. When the task has a connection, [`Batches::close`] removes the oldest batch of the query.
+//! 3. [`Batch::send`] passes the members to the server as one JSON array.
+//! 4. [`Batch::reply`] gives each member its row.
+//!
+//! # Invariants
+//!
+//! - Each query has as many tasks that have yet to call `close` as it has open batches. A task may
+//!   send a batch that another task was started for, but none is left behind.
+//! - A closed batch is no longer in the list, so no request can join a batch in flight.
+//! - The n-th row, by `ordinality`, belongs to the n-th member.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -14,11 +29,12 @@ use crate::store::StoreError;
 use crate::stores::Result;
 use crate::sync::Mutex;
 
+/// The maximum number of members in a batch.
 pub(super) const MAX_BATCH_LEN: usize = 128;
 
-/// The results in the answer of one batch fit into the buffer of a socket. The server commits only
-/// after it has written them, so a client that doesn't read would otherwise keep the rows of all
-/// members.
+/// The budget for saved results in the reply to one batch, so that the reply fits into a socket's
+/// buffer. The server commits only after it has written the reply, so a client that doesn't read
+/// would otherwise keep the rows of all members locked.
 const MAX_RESULT_BYTES: i64 = 32 << 10;
 
 /// A member's row, or `None` if its batch was rolled back.
@@ -27,30 +43,34 @@ type MemberReply = Result<Option<Row>>;
 /// The batches of one pool.
 #[derive(Default)]
 pub(super) struct Batches {
-    /// The requests in flight that could be members.
+    /// Counts the requests in `query_once`. A request joins a batch only if there are others.
     pub(super) callers: Gauge,
-    /// Requests that are blocked take turns, so that together they use one connection.
+    /// Serializes the retries of requests that hit a `lock_timeout`, so that together they use one
+    /// connection.
     pub(super) blocked: tokio::sync::Mutex<()>,
-    /// The oldest comes first. Each has a task that will take one batch of its query.
+    /// The batches that can be joined, oldest first.
     open: Mutex<Vec<Batch>>,
 }
 
+/// Requests that are sent as one statement.
 pub(super) struct Batch {
     query: Arc<Query>,
+    /// The maximum number of members. It is below [`MAX_BATCH_LEN`] for a retry after a rollback.
     size: usize,
     members: Vec<Member>,
 }
 
+/// One request in a batch.
 struct Member {
-    /// A JSON object.
+    /// The request's parameters, as a JSON object.
     parameters: Arc<str>,
     timeout: Duration,
     caller: oneshot::Sender<MemberReply>,
 }
 
 impl Batches {
-    /// Adds a request to a batch of at most `size` members. If that opens a batch, `start` has to
-    /// start its task.
+    /// Adds a request to a batch of at most `size` members, and returns the channel for its reply.
+    /// If that opens a batch, calls `start`, which must spawn a task for it.
     pub(super) fn join(
         &self,
         query: &Arc<Query>,
@@ -83,7 +103,8 @@ impl Batches {
         reply
     }
 
-    /// Closes the oldest batch of a query, and leaves out the members that were cancelled.
+    /// Removes the oldest batch of a query, and drops its cancelled members. Returns `None` if no
+    /// member is left.
     pub(super) fn close(&self, query: &Arc<Query>) -> Option<Batch> {
         let mut open = self.open.lock();
         let index = open
@@ -97,8 +118,8 @@ impl Batches {
 }
 
 impl Batch {
-    /// Returns a row for each member, in their order. There are none if the transaction was rolled
-    /// back.
+    /// Sends the batch, and returns one row for each member, in their order. Returns no rows if the
+    /// transaction was rolled back.
     pub(super) async fn send(&self, connection: &Connection) -> Rows {
         let objects: Vec<_> = self
             .members
@@ -117,6 +138,7 @@ impl Batch {
             SPLIT_LOCK_TIMEOUT
         };
         let members = format!("[{}]", objects.join(","));
+        // Each member gets an equal share. For a longer result, the server returns only the length.
         let max_result = MAX_RESULT_BYTES / i64::try_from(objects.len()).unwrap_or(i64::MAX).max(1);
         let limits = Limits { time, lock_timeout };
         match connection
@@ -130,11 +152,13 @@ impl Batch {
             Ok(_) => Err(StoreError::unanswered(
                 "the server left out an answer of a batch",
             )),
+            // The batch may have committed, so its members must not be resent here.
             Err(error) if error.is_unanswered() => Err(error),
             Err(_) => Ok(Vec::new()),
         }
     }
 
+    /// Gives each member its row, `None` after a rollback, or the error.
     pub(super) fn reply(self, rows: Rows) {
         let mut rows = rows.map(Vec::into_iter);
         for member in self.members {

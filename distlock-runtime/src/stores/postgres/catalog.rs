@@ -1,5 +1,8 @@
-//! Compares what a database has with `schema.sql`. A version number alone would miss a dropped
-//! table or a partial restore.
+//! Compares the objects in a database with `schema.sql`, and derives the statements that repair the
+//! differences. A version number alone would miss a dropped table or a partial restore.
+//!
+//! The parsing relies on the layout of `schema.sql`: each statement starts a line with `CREATE`, a
+//! function's body is between `$$`, and a table has one column or constraint in each indented line.
 
 use std::time::Duration;
 
@@ -12,28 +15,32 @@ use crate::stores::Result;
 
 pub(super) const SCHEMA: &str = include_str!("schema.sql");
 
-/// The version of the SQL. Raise it with each change.
+/// The version of `schema.sql`, which is stored as the comment on `distlock_locks`. Raise it with
+/// each change.
 pub(super) const VERSION: u32 = 1;
 
+/// The advice for a table that can't be repaired automatically.
 pub(super) const BEYOND_REPAIR: &str = "a repair could lose data: correct or drop that table, or \
     choose another schema with `.schema()`";
 
-/// What to do with a function that differs.
+/// How to repair a function whose body differs.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(super) enum Functions {
-    /// Keeps its privileges, and disturbs no running process.
+    /// `CREATE OR REPLACE`, which keeps the function's privileges, and disturbs no running process.
     Replace,
-    /// For a function with another signature.
+    /// `DROP` and `CREATE`, which is needed if the signature has changed.
     Recreate,
 }
 
+/// A snapshot of distlock's objects in one schema.
 pub(super) struct Catalog<'a> {
     schema: &'a str,
-    /// The kind, name and detail of each object.
+    /// The rows of `catalog.sql`: the kind, name and detail of each object.
     objects: Vec<[String; 3]>,
 }
 
 impl<'a> Catalog<'a> {
+    /// Reads the objects from the server's catalog.
     pub(super) async fn read(
         connection: &Pooled,
         schema: &'a str,
@@ -45,7 +52,7 @@ impl<'a> Catalog<'a> {
                 .ask_in_transaction(&query, &[&schema], time)
                 .await?
         } else {
-            // Another process may be repairing a table.
+            // A long `lock_timeout`, because another process may be repairing a table.
             let limits = Limits {
                 time,
                 lock_timeout: time,
@@ -68,8 +75,8 @@ impl<'a> Catalog<'a> {
         self.details("schema", "").next().is_some()
     }
 
-    /// The statements that are needed, with names in `public`. What a newer version has made stays
-    /// as it is.
+    /// Returns the statements that bring the schema up to date, with names in `public`. If a newer
+    /// version of distlock has migrated the schema, they only create missing objects.
     pub(super) fn repairs(&self, functions: Functions) -> Result<Vec<String>> {
         let found = self
             .details("table", "distlock_locks")
@@ -82,6 +89,7 @@ impl<'a> Catalog<'a> {
                 .nth(1)
                 .and_then(|rest| rest.split([' ', '(']).next())
                 .unwrap_or_default();
+            // Only a function has a body, so `None` means a table.
             let body = statement.split("$$").nth(1);
             let create = format!("CREATE {statement}\n");
             match body {
@@ -110,14 +118,16 @@ impl<'a> Catalog<'a> {
         Ok(repairs)
     }
 
+    /// Returns whether the function exists with this body, apart from formatting.
     fn has_function(&self, name: &str, body: &str) -> bool {
         let expected = normalize(&in_schema(body, self.schema));
         self.details("function", name)
             .any(|found| normalize(found) == expected)
     }
 
-    /// Adds the columns and constraints that a table lacks. Its statement has one in each indented
-    /// line.
+    /// Returns the statements that add the columns and constraints that a table lacks, given its
+    /// `CREATE TABLE` statement. Fails if a column has another type, or can't be added in its
+    /// position.
     fn missing_parts(&self, table: &str, statement: &str) -> Result<Vec<String>> {
         let mut missing = Vec::new();
         let mut keys = Vec::new();
@@ -145,8 +155,8 @@ impl<'a> Catalog<'a> {
                 Some(found) if found != kind => {
                     return refuse(format!("has the type {found}, not {kind}"));
                 }
-                // A new column comes last, and the functions insert into the other tables by
-                // position.
+                // An added column comes last, but the functions insert by position into all tables
+                // except `distlock_locks`.
                 Some(_) if !missing.is_empty() && table != "distlock_locks" => {
                     return refuse(format!("follows a missing column ({})", missing.join(", ")));
                 }
@@ -166,7 +176,8 @@ impl<'a> Catalog<'a> {
             .collect())
     }
 
-    /// Lets columns that somebody has added be null, since the functions don't fill them.
+    /// Returns the statements that drop `NOT NULL` from columns that the user has added, since our
+    /// functions don't fill them.
     fn relaxed(&self, table: &str, statement: &str) -> Vec<String> {
         self.details("required", table)
             .filter(|column| !statement.contains(&format!("\n    {column} ")))
@@ -174,6 +185,7 @@ impl<'a> Catalog<'a> {
             .collect()
     }
 
+    /// Returns the detail of each object with this kind and name.
     fn details(&self, kind: &str, name: &str) -> impl Iterator<Item = &str> {
         self.objects
             .iter()
@@ -182,7 +194,8 @@ impl<'a> Catalog<'a> {
     }
 }
 
-/// Leaves out what migration tools and formatters change.
+/// Removes the differences that migration tools and formatters introduce: comment lines,
+/// whitespace, double quotes and case.
 fn normalize(sql: &str) -> String {
     sql.lines()
         .filter(|line| !line.trim_start().starts_with("--"))

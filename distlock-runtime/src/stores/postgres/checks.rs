@@ -1,5 +1,6 @@
-//! Warns if the tables are in a place that their user may not expect, or aren't durable. They never
-//! move, because old and new processes must find the same.
+//! The checks after a connect or a migration. They warn if the tables are in an unexpected schema,
+//! open to public roles, or unlogged. distlock never moves the tables, because old and new
+//! processes must use the same ones.
 
 use std::sync::atomic::{AtomicBool, Ordering};
 
@@ -10,7 +11,7 @@ use super::queries::{Query, TEXT};
 use super::rows::MaybeRow;
 use crate::store::StoreError;
 
-/// Each flag says whether its warning is still to be given.
+/// The warnings that may still be logged. Each is logged at most once.
 pub(super) struct Checks {
     search_path: AtomicBool,
     roles: AtomicBool,
@@ -26,7 +27,8 @@ impl Checks {
         }
     }
 
-    /// Fails only if our user may acquire a lock, and lacks a right that the call needs later.
+    /// Logs the warnings that apply. Fails if our user may acquire a lock, but lacks a privilege
+    /// that the call needs later. A failed query is no error.
     pub(super) async fn run(&self, pools: &Pools, schema: &str) -> Result<(), StoreError> {
         let query = Query::new(include_str!("sql/exposure.sql"), schema, &[TEXT]);
         let rows = pools

@@ -1,4 +1,9 @@
-//! Deletes expired rows in batches. The statements are the client's, so they need no migration.
+//! Deletes expired rows in the background. The statements are in `sql/clean_*.sql` rather than in
+//! the schema, so changing them needs no migration.
+//!
+//! A *round* makes one pass through each of the three tables, in batches along an index. The
+//! statements skip locked rows, so several processes can clean at once. Batches shrink on a slow
+//! server, and pauses between them leave the connection to other requests.
 
 use std::collections::VecDeque;
 use std::time::Duration;
@@ -17,21 +22,22 @@ use crate::stores::Result;
 /// The average time between two rounds.
 const PERIOD: Duration = Duration::from_secs(600);
 
-/// The most rows of one statement. Calls for their keys wait for it.
+/// The maximum number of rows in a batch. Calls for their keys wait for the batch.
 const MAX_ROWS: i64 = 1_000;
 
-/// After a slower batch, the next ones are smaller. Releases and heartbeats may be waiting for the
-/// connection.
+/// The duration above which the batch size is halved. Releases and heartbeats may be waiting for
+/// the connection.
 const SLOW_BATCH: Duration = Duration::from_millis(250);
 
+/// The timeout of one statement.
 const TIMEOUT: Duration = Duration::from_secs(10);
 
-/// Cleans periodically, and when `due` is notified: at the start, because a process may not live
-/// for a whole period.
+/// Runs a round periodically, and whenever `due` is notified. The store notifies it at the start,
+/// because a process may not live for a whole period.
 pub(super) async fn run(pools: &Pools, schema: &str, due: &Notify) {
     loop {
         let _ = timeout(PERIOD.mul_f64(0.5 + fastrand::f64()), due.notified()).await;
-        // Without tables, each call says what to do.
+        // Missing tables need no warning here, since each call reports them.
         if let Err(error) = round(pools, schema).await
             && !has_code(&error, &SqlState::UNDEFINED_TABLE)
         {
@@ -43,8 +49,8 @@ pub(super) async fn run(pools: &Pools, schema: &str, due: &Notify) {
     }
 }
 
-/// The tables take turns, so that a short life is enough to clean some of each. One that fails
-/// doesn't stop the others.
+/// Cleans all tables, one batch of each in turn, so that a short-lived process cleans some of each.
+/// An error in one table doesn't stop the others.
 async fn round(pools: &Pools, schema: &str) -> Result<()> {
     let sweep = |sql, cursor| Sweep {
         query: Query::new(sql, schema, &[TEXT, NUMBER]),
@@ -52,7 +58,8 @@ async fn round(pools: &Pools, schema: &str) -> Result<()> {
         limit: MAX_ROWS,
         wraps: false,
     };
-    // From the first key on, short-lived processes might all look at the same live rows.
+    // Start at a random lock. From the first key on, short-lived processes might all scan the same
+    // live rows.
     let random_key = Query::new(include_str!("sql/random_key.sql"), schema, &[TEXT]);
     let start = pools
         .query(
@@ -84,14 +91,16 @@ async fn round(pools: &Pools, schema: &str) -> Result<()> {
 /// A pass through one table, along an index.
 struct Sweep {
     query: Query,
+    /// The position of the next batch, or `None` for the first row.
     cursor: Option<String>,
+    /// The current batch size.
     limit: i64,
-    /// Whether it began in the middle, and has to go on from the first row.
+    /// Whether the pass began in the middle, and has to continue from the first row.
     wraps: bool,
 }
 
 impl Sweep {
-    /// Returns whether there is more to do.
+    /// Cleans one batch, and pauses. Returns whether there is more to do.
     async fn next_batch(&mut self, pools: &Pools) -> Result<bool> {
         let begin = Instant::now();
         let rows = match pools
@@ -103,6 +112,7 @@ impl Sweep {
             )
             .await
         {
+            // The statement has timed out, so retry with a much smaller batch.
             Err(error) if self.limit > 1 && has_code(&error, &SqlState::QUERY_CANCELED) => {
                 self.limit = (self.limit / 10).max(1);
                 return Ok(true);
@@ -110,6 +120,7 @@ impl Sweep {
             rows => rows?,
         };
         let row = MaybeRow(rows.first());
+        // A short batch means that the end of the table is reached.
         if row.get("seen")? < Some(self.limit) {
             self.cursor = None;
             return Ok(std::mem::take(&mut self.wraps));
@@ -118,7 +129,7 @@ impl Sweep {
         if begin.elapsed() > SLOW_BATCH && self.limit > MAX_ROWS / 10 {
             self.limit /= 2;
         }
-        // Cleaning gets half the time of one connection, and less while it finds nothing.
+        // Use at most half of one connection's time, and less while there is nothing to delete.
         let factor = if row.get("deleted")? == Some(0_i64) {
             10
         } else {

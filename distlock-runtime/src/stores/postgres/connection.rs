@@ -1,4 +1,17 @@
-//! A connection to a server, or to a pooler before it.
+//! One connection to a PostgreSQL server, or to a pooler in front of it.
+//!
+//! A *direct* connection has a session: it prepares statements, and changes its timeouts only when
+//! a request needs other ones. Behind a pooler, each transaction may run on another backend
+//! process. So each query is unprepared, and pipelined with `BEGIN`, `SET LOCAL` and `COMMIT`.
+//!
+//! A request may be cancelled or time out while the server still works on it. Three things clean up
+//! after that:
+//!
+//! - The connection stays *busy*, and is reused only after a round trip has shown that the request
+//!   is over.
+//! - After a timeout on any connection, the idle ones are pinged before their next use.
+//! - If a busy connection is closed, the next direct connection to that host terminates its backend
+//!   process, unless that process was saving a result.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
@@ -21,27 +34,27 @@ use crate::store::StoreError;
 use crate::stores::Result;
 use crate::sync::Mutex;
 
-/// The least time for which the next request waits for the answer to the one before. After that, it
-/// takes another connection.
+/// The lower bound of [`Health::grace`].
 const MIN_GRACE: Duration = Duration::from_millis(300);
 
-/// A process of the server, as an SQL row: its id, and its start in microseconds since 1970. The id
-/// alone may come back, or belong to somebody else after a failover.
+/// Identifies a server process, as an SQL row value: its pid, and its start in microseconds
+/// since 1970. The pid alone may be reused, or belong to another client after a failover.
 type BackendId = String;
 
-/// What all connections of a store know of each other.
+/// The state that all connections of a store share.
 #[derive(Default)]
 pub(super) struct Health {
-    /// How many requests have timed out.
+    /// The number of requests that have timed out.
     timeouts: AtomicU64,
-    /// How long the latest answer took.
+    /// The round-trip time of the latest reply.
     latency: Mutex<Duration>,
-    /// The backends of connections that were closed without an answer, each with its host.
+    /// The backend processes of connections that were closed while busy, each with its host.
     abandoned: Mutex<Vec<(String, BackendId)>>,
 }
 
 impl Health {
-    /// A slow server gets more time, because a new connection would take several of its answers.
+    /// Returns how long a busy or suspect connection gets to reply before it is closed. A slow
+    /// server gets more time, because a new connection would take several round trips.
     fn grace(&self) -> Duration {
         (2 * *self.latency.lock()).clamp(MIN_GRACE, COMMAND_TIMEOUT)
     }
@@ -50,33 +63,39 @@ impl Health {
 /// A connection, which a task of its runtime drives.
 pub(super) struct Connection {
     client: Arc<Client>,
+    /// The host and port, for messages and for [`Health::abandoned`].
     address: String,
+    /// The task that drives the socket. Aborting it closes the connection.
     driver: AbortHandle,
-    /// `None` if a pooler may stand between, which gives each transaction to another backend.
+    /// `None` behind a pooler, which may give each transaction to another backend process.
     session: Option<Session>,
     /// The `statement_timeout` that our user has on the server.
     statement_timeout: Option<Duration>,
-    /// Whether there is a request without an answer.
+    /// Whether a request has had no reply yet, or an error has closed the connection.
     is_busy: AtomicBool,
-    /// Whether the last query saves a result. To terminate its backend would show that result
-    /// before a synchronous standby has it.
+    /// Whether the last query saves a result. Terminating its backend process would make that
+    /// result visible before a synchronous standby has it.
     is_saving: AtomicBool,
     health: Arc<Health>,
-    /// The count of timeouts at the last answer or ping over this connection.
+    /// The value of [`Health::timeouts`] at this connection's last reply or ping.
     survived: AtomicU64,
-    /// Ends with whether the ping was answered.
+    /// The task of a ping that nobody has awaited yet. It returns whether the server replied in
+    /// time.
     ping: Mutex<Option<JoinHandle<bool>>>,
 }
 
+/// The server-side state of a direct connection.
 struct Session {
     backend: Option<BackendId>,
+    /// The statements that were prepared so far, by [`Query::index`].
     prepared: [OnceCell<Statement>; PREPARED],
-    /// Those that were set last.
+    /// The timeouts that were set last, or `None` if they are unknown.
     limits: Mutex<Option<Limits>>,
 }
 
 impl Connection {
-    /// Makes sure that the server can keep locks.
+    /// Sets up a connection after its login: checks that the server can keep locks, detects a
+    /// pooler, and applies the session settings.
     pub(super) async fn open(
         client: Client,
         driver: AbortHandle,
@@ -133,8 +152,8 @@ impl Connection {
         Ok(connection)
     }
 
-    /// Ends the backends of our connections that were closed without an answer. No timeout ends a
-    /// commit that waits for a standby.
+    /// Terminates the abandoned backend processes on this host. That is needed because no timeout
+    /// ends a commit that waits for a standby.
     async fn terminate_abandoned(&self) {
         let is_here = |(address, _): &mut (String, BackendId)| *address == self.address;
         let backends: Vec<_> = self
@@ -150,12 +169,12 @@ impl Connection {
                  WHERE (pid, (date_part('epoch', backend_start) * 1e6)::bigint) IN ({})",
                 backends.join(",")
             );
-            // Our user may have changed since, or may lack this right.
+            // Ignore a failure: our user may have changed since, or may lack the privilege.
             let _ = self.client.batch_execute(&sql).await;
         }
     }
 
-    /// Whether this is a connection to the server itself, and to no pooler.
+    /// Returns whether the connection goes to the server itself, without a pooler.
     pub(super) fn is_direct(&self) -> bool {
         self.session.is_some()
     }
@@ -164,7 +183,7 @@ impl Connection {
         self.client.is_closed()
     }
 
-    /// Starts a ping if another connection has timed out since this one's last answer.
+    /// Starts a ping if any request has timed out since this connection's last reply.
     pub(super) fn ping_if_suspect(&self) {
         let timeouts = self.health.timeouts.load(Ordering::Relaxed);
         if self.survived.swap(timeouts, Ordering::Relaxed) != timeouts {
@@ -176,8 +195,8 @@ impl Connection {
         }
     }
 
-    /// Waits for the answer to a request that nobody waits for any more. Returns whether the
-    /// connection can be used again.
+    /// Returns whether the connection can take another request. First waits for a running ping, and
+    /// for the reply to a cancelled request.
     pub(super) async fn is_reusable(&self) -> bool {
         let ping = self.ping.lock().take();
         if let Some(ping) = ping
@@ -185,14 +204,15 @@ impl Connection {
         {
             return false;
         }
-        // The server carries out the requests of a connection in their order.
+        // The server handles a connection's requests in order, so the reply to an empty query
+        // proves that the earlier request is over.
         let has_answered = !self.is_busy.load(Ordering::Relaxed)
             || self.run("", self.health.grace()).await.is_ok();
         has_answered && !self.client.is_closed()
     }
 
-    /// Sends a query as a transaction of its own, and waits for the answer. The commands that set
-    /// its limits are pipelined with it.
+    /// Sends a query as a transaction of its own, and waits for the reply. The commands that set
+    /// its timeouts are pipelined with it.
     pub(super) async fn ask(&self, query: &Query, values: Values<'_>, limits: Limits) -> Rows {
         self.is_saving.store(query.saves_results, Ordering::Relaxed);
         let rows = async {
@@ -208,6 +228,7 @@ impl Connection {
                 .await;
                 return started.and(rows).and_then(|rows| committed.map(|()| rows));
             };
+            // The session usually has the right timeouts already.
             if session.limits.lock().replace(limits) == Some(limits) {
                 return self.send(query, values).await;
             }
@@ -222,7 +243,7 @@ impl Connection {
         self.timed(rows, limits.time).await
     }
 
-    /// Sends a query in a transaction that has its own limits.
+    /// Sends a query inside an open transaction, which has set its own server-side timeouts.
     pub(super) async fn ask_in_transaction(
         &self,
         query: &Query,
@@ -232,6 +253,7 @@ impl Connection {
         self.timed(self.send(query, values), time).await
     }
 
+    /// Sends a query, as a prepared statement if the connection is direct and the query has a slot.
     async fn send(&self, query: &Query, values: Values<'_>) -> Result<Vec<Row>, Error> {
         let Some(statement) = self
             .session
@@ -256,6 +278,8 @@ impl Connection {
         self.timed(self.client.batch_execute(sql), time).await
     }
 
+    /// Awaits a request for at most `time`, and updates [`Health`]. After a timeout or a
+    /// cancellation, the connection stays busy.
     async fn timed<T>(
         &self,
         request: impl Future<Output = Result<T, Error>>,
@@ -277,10 +301,11 @@ impl Connection {
         reply.map_err(|error| self.close_after(error))
     }
 
-    /// Explains an error. It may be about this connection, or have left a transaction open, so a
-    /// new one is the safe choice.
+    /// Converts an error, and usually closes the connection. The error may be specific to this
+    /// connection, or have left a transaction open, so a new connection is the safe choice.
     fn close_after(&self, error: Error) -> StoreError {
-        // These are about one statement. A full server might not give the connection back.
+        // These errors concern only one statement. Keep the connection, since a full server might
+        // not accept a new one.
         if !matches!(
             error.code(),
             Some(
@@ -312,7 +337,7 @@ impl Drop for Connection {
     }
 }
 
-/// Judges the answer to `look.sql`.
+/// Checks the row of `look.sql`: the server must be writable, use UTF8, and run `READ COMMITTED`.
 fn check(row: &Row, address: &str, is_direct: bool) -> Result<()> {
     if row.get(1) {
         return Err(StoreError::transient(format!(
@@ -325,6 +350,7 @@ fn check(row: &Row, address: &str, is_direct: bool) -> Result<()> {
         )));
     }
     match row.get::<_, &str>(2) {
+        // A direct connection sets the isolation level for its session.
         isolation if is_direct || isolation == "read committed" => Ok(()),
         isolation => Err(StoreError::permanent(format!(
             "{address} has the `default_transaction_isolation` {isolation}, and distlock needs \

@@ -1,4 +1,4 @@
-//! Judges the settings of a server.
+//! The checks of `doctor` for PostgreSQL.
 
 use std::time::Duration;
 
@@ -14,7 +14,7 @@ use crate::store::{Finding, Severity, StoreError};
 use crate::stores::Result;
 use crate::stores::net::tls::Trust;
 
-/// As `server_version_num`.
+/// The oldest supported version, in the format of `server_version_num`.
 const MIN_VERSION: i32 = 120_000;
 
 pub(super) async fn diagnose(pools: &Pools, schema: &str, time: Duration) -> Vec<Finding> {
@@ -30,6 +30,7 @@ pub(super) async fn diagnose(pools: &Pools, schema: &str, time: Duration) -> Vec
     findings
 }
 
+/// Runs the checks that query the server.
 async fn of_server(pools: &Pools, schema: &str, time: Duration) -> Result<Vec<Finding>> {
     let connection = pools.get(Purpose::Other).await?;
     let limits = Limits::within(time);
@@ -97,6 +98,7 @@ fn version(settings: &MaybeRow<'_>) -> Result<Finding> {
     })
 }
 
+/// Checks whether a crash can lose locks and results.
 fn persistence(settings: &MaybeRow<'_>, exposure: &MaybeRow<'_>) -> Result<Vec<Finding>> {
     let lost = |cause: &str, fix| {
         Finding::error(
@@ -130,8 +132,10 @@ fn persistence(settings: &MaybeRow<'_>, exposure: &MaybeRow<'_>) -> Result<Vec<F
     Ok(findings)
 }
 
+/// Checks whether a failover can lose locks and results.
 fn replicas(settings: &MaybeRow<'_>) -> Result<Finding> {
     let count: i64 = settings.get("replicas")?.unwrap_or_default();
+    // Whether a commit waits for a standby.
     let waits = settings
         .get::<String>("synchronous_commit")?
         .is_some_and(|level| level != "off" && level != "local")
@@ -176,6 +180,7 @@ fn vacuum(settings: &MaybeRow<'_>) -> Result<Finding> {
     ))
 }
 
+/// Checks whether TLS is enforced, and the server verified.
 fn transport(target: &Target) -> Finding {
     let is_verified =
         target.config.get_ssl_mode() == SslMode::Require && target.tls.trust != Trust::Anybody;

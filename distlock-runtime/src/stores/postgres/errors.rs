@@ -1,4 +1,4 @@
-//! What the errors of a server say about a request: was it carried out, and may it succeed later?
+//! Classifies PostgreSQL errors: may the request have been carried out, and may a retry succeed?
 
 use std::error::Error as _;
 
@@ -8,7 +8,7 @@ use tokio_postgres::error::{DbError, SqlState};
 use crate::store::{Cause, StoreError};
 use crate::stores::net::certificates;
 
-/// Explains the error of a request that was sent.
+/// Converts the error of a request that was sent into a store error.
 pub(crate) fn explain(error: Error, address: &str) -> StoreError {
     let explained = match error.as_db_error() {
         Some(reply) => classify(reply, address),
@@ -25,7 +25,7 @@ pub(crate) fn explain(error: Error, address: &str) -> StoreError {
     explained.with_source(error)
 }
 
-/// Explains why there is no connection. Nothing was sent.
+/// Converts the error of a failed connect. No request was sent, so the error is never unanswered.
 pub(super) fn explain_connect(
     error: Error,
     config: &tokio_postgres::Config,
@@ -68,15 +68,18 @@ pub(super) fn is_lock_timeout(error: &StoreError) -> bool {
     error.is(Cause::LockTimeout)
 }
 
+/// Returns whether the server has replied with this SQLSTATE.
 pub(super) fn has_code(error: &StoreError, code: &SqlState) -> bool {
     db_error(error).is_some_and(|reply| reply.code() == code)
 }
 
-/// What the server itself has said.
+/// Returns the server's error reply, if that is the source of `error`.
 pub(super) fn db_error(error: &StoreError) -> Option<&DbError> {
     error.source()?.downcast_ref::<Error>()?.as_db_error()
 }
 
+/// Converts an error reply of the server. The SQLSTATE determines first the advice, and then the
+/// kind of error.
 fn classify(reply: &DbError, address: &str) -> StoreError {
     let code = reply.code();
     let message = reply.message();

@@ -1,10 +1,23 @@
-//! Group commit. Concurrent requests of one kind share a statement, and so a round trip and a flush
-//! of the write-ahead log.
+//! Group commit: concurrent requests for the same query share one statement, and so one round trip
+//! and one flush of the write-ahead log.
 //!
-//! A request that is alone is sent at once. Any other joins a batch, which stays open until its
-//! task has a connection. So nobody waits for a timer, and a cancelled caller holds up nobody. A
-//! batch is one transaction. If that fails, as when a row stays locked, its members join smaller
-//! batches. If such a one fails, too, each is sent by itself.
+//! 1. A request is sent alone if no other is in flight, if its query has no batched form, or if it
+//!    is large.
+//! 2. Otherwise, it joins the newest open batch of its query, or opens one (see `batch`). Opening a
+//!    batch spawns a task.
+//! 3. The task waits for a connection, closes the batch and sends it. So a batch grows exactly
+//!    while the pool is busy, and nobody waits for a timer.
+//! 4. A batch is one transaction. If the server rolls it back, for example because one row stays
+//!    locked, the members join smaller batches (the square root of [`MAX_BATCH_LEN`]).
+//! 5. If the smaller batch is rolled back, too, each member is sent alone. So only the request that
+//!    caused the failure gets the error.
+//!
+//! # Invariants
+//!
+//! - This module resends a request only after the server has reported an error, which proves the
+//!   rollback. If a batch gets no reply, all members get that error, since it may have committed.
+//! - A task sends the batch, so a member that is cancelled or isn't polled delays no other member.
+//! - A batched query returns exactly one row for each member.
 
 use std::pin::pin;
 use std::sync::Arc;
@@ -23,12 +36,13 @@ use super::queries::{Query, Rows, Values};
 use crate::store::StoreError;
 use crate::stores::Result;
 
-/// A longer request gains nothing from a batch, and would delay the others.
+/// The size limit for a member's JSON. A larger request gains nothing from a batch, and would delay
+/// the other members.
 const MAX_MEMBER_BYTES: usize = 8 << 10;
 
 impl Pools {
-    /// Sends a query, and doesn't repeat one that had no answer. `member` has the same `values` as
-    /// a JSON object, for a batch.
+    /// Sends a query, in a batch if possible. Never retries a request that got no reply. `member`
+    /// returns the same `values` as a JSON object, for a batch.
     pub(super) async fn query_once(
         self: &Arc<Self>,
         query: &Query,
@@ -49,12 +63,15 @@ impl Pools {
             {
                 return Ok(vec![row]);
             }
+            // Both batches were rolled back. This request may be the blocked one, so keep its first
+            // try short.
             limits.lock_timeout = SPLIT_LOCK_TIMEOUT;
         }
         self.query_alone(query, values, limits).await
     }
 
-    /// Returns `None` if a batch and a smaller one were rolled back.
+    /// Sends a request in a full-size batch and, after a rollback, in a smaller one. Returns the
+    /// request's row, or `None` if both were rolled back.
     async fn query_in_batch(
         self: &Arc<Self>,
         pool: &Arc<Pool>,
@@ -62,8 +79,8 @@ impl Pools {
         member: Arc<str>,
         time: Duration,
     ) -> Result<Option<Row>> {
-        // A batch has the longest timeout of its members, so each has its own, too. A slow server
-        // may need longer to connect.
+        // A batch runs with the longest timeout of its members, so each member needs its own
+        // deadline, too. The deadline is extended while the pool connects to a slow server.
         let mut deadline = pin!(async {
             sleep(self.target.connect_timeout).await;
             while pool.is_connecting() {
@@ -89,7 +106,9 @@ impl Pools {
         Ok(None)
     }
 
+    /// Waits for a connection, sends the oldest open batch of `query`, and replies to its members.
     async fn send_batch(self: Arc<Self>, pool: Arc<Pool>, query: Arc<Query>) {
+        // Get the connection first, so that requests can join the batch meanwhile.
         let connection = self.get(Purpose::Other).await;
         let Some(batch) = pool.batches.close(&query) else {
             return;

@@ -1,34 +1,36 @@
-//! What keeps a statement from outliving its request on the server.
+//! Server-side timeouts, which keep a statement from outliving its request.
 //!
-//! A backend doesn't notice that its client has gone while it waits for a row, a standby or the
-//! network. Without these limits, each retry would add one more such backend, with the rows that it
-//! has locked.
+//! A backend process doesn't notice that its client has gone while it waits for a row lock, a
+//! standby or the network. Without these timeouts, each retry would leave one more such backend,
+//! with the row locks that it holds.
 
 use std::time::Duration;
 
-/// For how long a statement waits for a row or a table. It keeps its other rows meanwhile, so it
-/// soon gives up, and is repeated.
+/// The usual `lock_timeout`. A statement holds its other row locks while it waits, so it gives up
+/// soon, and is retried.
 pub(super) const LOCK_TIMEOUT: Duration = Duration::from_millis(100);
 
-/// The same while a batch is split. Each part may be blocked, and the other callers wait for them
-/// all. It still outlasts a flush.
+/// The `lock_timeout` for the parts of a batch that was rolled back. Each part may be blocked, and
+/// other callers wait for all of them. It is still longer than a flush.
 pub(super) const SPLIT_LOCK_TIMEOUT: Duration = Duration::from_millis(20);
 
-/// The same for a renewal. It outlasts the other statements, which may have its row.
+/// The `lock_timeout` of a renewal. It is longer than that of the other statements, which may hold
+/// its row.
 pub(super) const RENEWAL_LOCK_TIMEOUT: Duration = Duration::from_millis(250);
 
-/// After this many milliseconds, the server ends a transaction whose client neither reads nor goes
-/// on.
+/// The time after which the server ends a transaction whose client neither reads nor sends.
 const MAX_STALL_MILLIS: u32 = 5_000;
 
+/// The timeouts of one request.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(super) struct Limits {
-    /// How long the client waits for the answer.
+    /// How long the client waits for the reply.
     pub(super) time: Duration,
     pub(super) lock_timeout: Duration,
 }
 
 impl Limits {
+    /// Returns the limits for a request with this timeout and the usual [`LOCK_TIMEOUT`].
     pub(super) fn within(time: Duration) -> Limits {
         Limits {
             time,
@@ -36,18 +38,21 @@ impl Limits {
         }
     }
 
-    /// The commands that set these limits for a `scope`: `SESSION` or `LOCAL`. A lower
-    /// `statement_timeout` of the user stays.
+    /// Returns the `SET` commands for a `scope`: `SESSION` or `LOCAL`. `user_max` is the user's own
+    /// `statement_timeout`, which is never exceeded.
     pub(super) fn commands(self, scope: &str, user_max: Option<Duration>) -> String {
+        // Both are shorter than the client's timeout, so that the server gives up first.
         let statement = millis((self.time * 3 / 4).min(user_max.unwrap_or(Duration::MAX)));
         let lock = millis(self.lock_timeout.min(self.time / 2));
         format!("SET {scope} statement_timeout = {statement}; SET {scope} lock_timeout = {lock}")
     }
 }
 
-/// The settings of every statement. The timeouts end the transaction of a paused or partitioned
-/// client. With `enable_seqscan = off`, a plan that was made for a small table stays quick when
-/// that grows. A scan that can't be avoided then seems so costly that `jit` would compile it.
+/// Returns the `SET` commands that apply to every statement.
+///
+/// The timeouts end the transaction of a paused or partitioned client. With `enable_seqscan = off`,
+/// a plan that was made for a small table stays fast when the table grows. An unavoidable scan then
+/// seems so costly that `jit` would compile it, so that is off, too.
 pub(super) fn settings(scope: &str) -> String {
     format!(
         "SET {scope} tcp_user_timeout = {MAX_STALL_MILLIS}; \
@@ -56,7 +61,7 @@ pub(super) fn settings(scope: &str) -> String {
     )
 }
 
-/// 0 would mean no limit.
+/// Converts a timeout to milliseconds. Returns at least 1, because 0 turns a timeout off.
 fn millis(time: Duration) -> u128 {
     time.as_millis().clamp(1, i32::MAX.unsigned_abs().into())
 }

@@ -1,4 +1,4 @@
-//! Creates the tables and functions.
+//! Creates and repairs the tables and functions. `catalog` finds out what is needed.
 
 use std::time::Duration;
 
@@ -11,22 +11,25 @@ use super::queries::{in_schema, quoted};
 use crate::store::StoreError;
 use crate::stores::Result;
 
-/// For how long a migration may wait for others.
+/// The timeout of each request of a migration, which may wait for other migrations.
 const TIMEOUT: Duration = Duration::from_secs(60);
 
-/// The application's timeouts don't apply.
+/// Starts the migration's transaction, and overrides the session's timeouts.
 const BEGIN: &str = "BEGIN; SET LOCAL statement_timeout = '55s'; SET LOCAL lock_timeout = 0; \
                      SET LOCAL idle_in_transaction_session_timeout = '30s'";
 
-/// While a repair waits for a table, renewals queue behind it, so it soon gives up. On PostgreSQL
-/// 12, a new `statement_timeout` counts only from the next request on.
+/// Serializes migrations with an advisory lock, and then sets a short `lock_timeout`: while a
+/// repair waits for a table, renewals queue behind it.
+///
+/// This is sent after [`BEGIN`] as a separate request, because on PostgreSQL 12 a new
+/// `statement_timeout` applies only from the next request on.
 const LOCK: &str =
     "SELECT pg_advisory_xact_lock(hashtext('distlock')); SET LOCAL lock_timeout = '1500ms'";
 
 /// Returns the SQL that creates the tables and functions of distlock in a schema, for those who
 /// keep migrations of their own.
 ///
-/// It may run again, also while locks are held.
+/// The SQL may run again, also while locks are held.
 /// [`LockManager::migrate`](crate::LockManager::migrate) does the same.
 #[must_use]
 pub fn migration(schema: &str) -> String {
@@ -48,10 +51,11 @@ END $$;\n\n"
     format!("{create}{tables}\nCOMMENT ON TABLE {name}.distlock_locks IS 'distlock {VERSION}';\n")
 }
 
-/// Creates what is missing, and replaces functions that differ. If nothing does, this needs no
-/// privileges.
+/// Creates the missing objects, and replaces functions that differ. Needs no privileges if the
+/// schema is up to date.
 pub(super) async fn migrate(pools: &Pools, schema: &str) -> Result<()> {
     let migrated = match attempt(pools, schema, Functions::Replace).await {
+        // `CREATE OR REPLACE` can't change a function's result type or parameter names.
         Err(error) if has_code(&error, &SqlState::INVALID_FUNCTION_DEFINITION) => {
             attempt(pools, schema, Functions::Recreate).await
         }
@@ -61,6 +65,7 @@ pub(super) async fn migrate(pools: &Pools, schema: &str) -> Result<()> {
     migrated.map_err(explain)
 }
 
+/// Applies all repairs in one transaction.
 async fn attempt(pools: &Pools, schema: &str, functions: Functions) -> Result<()> {
     let mut connection = pools.get(Purpose::Other).await?;
     if Catalog::read(&connection, schema, TIMEOUT)
@@ -89,7 +94,7 @@ async fn attempt(pools: &Pools, schema: &str, functions: Functions) -> Result<()
     Ok(())
 }
 
-/// The usual advice is for calls, and would mislead here.
+/// Replaces the advice in an error. The usual advice is for lock calls, and would mislead here.
 fn explain(error: StoreError) -> StoreError {
     let Some(reply) = db_error(&error) else {
         return error;

@@ -1,4 +1,4 @@
-//! The subscription by which waiters learn of releases.
+//! The `LISTEN` connection, over which the server wakes waiters after a release.
 
 use std::convert::Infallible;
 use std::future::pending;
@@ -11,13 +11,13 @@ use super::errors::is_connection_limit;
 use super::pools::{Pools, Purpose};
 use crate::store::StoreError;
 
-/// After how many seconds the connection is tested again.
+/// The interval at which `LISTEN` is repeated, to detect a dead connection.
 const RELISTEN_SECS: u32 = 30;
 
-/// Listens until that fails. Returns why.
+/// Listens until that fails, and returns the error.
 pub(super) async fn subscribe(pools: &Pools) -> StoreError {
     let Err(error) = listen(pools).await;
-    // After a permanent error, the next attempt comes much later.
+    // Report the connection limit as permanent, so that the caller backs off for much longer.
     if is_connection_limit(&error) {
         StoreError::permanent(error.to_string())
     } else {
@@ -25,10 +25,12 @@ pub(super) async fn subscribe(pools: &Pools) -> StoreError {
     }
 }
 
+/// Opens a connection outside the pools, and keeps it subscribed. The connection's driver task
+/// delivers the notifications.
 async fn listen(pools: &Pools) -> Result<Infallible, StoreError> {
-    // Renewals get their connection first.
+    // Connect the pool first, so that renewals have a connection before the listener takes one.
     if !pools.get(Purpose::Other).await?.is_direct() {
-        // A pooler would give the messages to other clients, who don't expect them.
+        // A pooler would deliver the notifications to other clients, which don't expect them.
         info!(target: "distlock", "there is a pooler before PostgreSQL, so waiting callers poll");
         return pending().await;
     }

@@ -1,10 +1,11 @@
-//! The owner of a share. Its row has no column for the time of the acquisition, so that follows the
-//! name, behind a tab. No name has one.
+//! Encodes the `owner` column of a reader or permit. Its row has no column for the time of the
+//! acquisition, so the time follows the name after a tab. No name contains a tab.
 
 use std::borrow::Cow;
 
 use crate::store::Lock;
 
+/// Returns the text for a lock's `owner` column.
 pub(super) fn stored<'a>(lock: &Lock<'a>) -> Cow<'a, str> {
     if lock.mode.is_shared() && lock.asked_at > 0 {
         format!("{}\t{}", lock.owner, lock.asked_at).into()
@@ -13,8 +14,8 @@ pub(super) fn stored<'a>(lock: &Lock<'a>) -> Cow<'a, str> {
     }
 }
 
-/// Takes the time out of a text that begins with a stored owner. It is in milliseconds since 1970,
-/// and 0 if there is none.
+/// Splits a text that begins with a stored owner into the text without the time, and the time in
+/// milliseconds since 1970. The time is 0 if there is none.
 pub(super) fn split(text: String) -> (String, u64) {
     let Some((name, rest)) = text.split_once('\t') else {
         return (text, 0);

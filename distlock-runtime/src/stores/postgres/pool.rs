@@ -1,4 +1,8 @@
-//! The connections of one Tokio runtime.
+//! The connection pool of one Tokio runtime. `pools` has the logic that opens connections.
+//!
+//! A semaphore limits the connections in use, and the idle ones are on a LIFO stack. A [`Pooled`]
+//! connection returns to the stack even if its request was cancelled or has failed, so
+//! [`Pool::reuse`] checks each connection before it is used again.
 
 use std::ops::Deref;
 use std::sync::Arc;
@@ -17,40 +21,46 @@ use crate::stores::Result;
 use crate::stores::downloads::Downloads;
 use crate::sync::Mutex;
 
-/// After this time, an idle connection is closed, unless it is the pool's last.
+/// The idle time after which a connection is closed, unless it is the pool's last.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// How often idle connections are looked at.
+/// How often idle connections are checked for that timeout.
 pub(super) const IDLE_CHECK: Duration = Duration::from_secs(2);
 
-/// What came of the renewal of each lock, in their order, unless the whole statement has failed.
+/// The result of a statement of renewals: one result for each lock, in their order.
 pub(super) type Renewals = Result<Vec<Result<Renewed>>>;
 
+/// The connections of one runtime, and the requests that wait for them.
 pub(super) struct Pool {
-    /// Whoever uses or opens a connection has a slot.
+    /// One permit for each connection that is in use or being opened.
     pub(super) slots: Arc<Semaphore>,
-    /// In the watchdog's pool, all but renewals need one of these, too. There is one fewer than
-    /// slots.
+    /// Only in the watchdog's pool: permits that all requests but renewals need, too. There is one
+    /// fewer than `slots`, which reserves a connection for renewals.
     pub(super) unreserved: Option<Arc<Semaphore>>,
-    /// The connections that are open or being opened.
+    /// Counts the connections that are open or being opened.
     pub(super) connections: Gauge,
+    /// Counts the connections that are open.
     pub(super) established: Gauge,
-    /// While the pool may not grow, it has more slots than connections. This keeps their holders in
-    /// FIFO order.
+    /// Keeps callers in FIFO order while the pool may not grow, and so has more slots than
+    /// connections.
     pub(super) turn: tokio::sync::Mutex<()>,
+    /// Notified when a connection becomes idle.
     pub(super) returned: Notify,
     pub(super) batches: Batches,
     pub(super) downloads: Downloads,
-    /// The renewals that wait for a connection.
+    /// The renewals that wait for a connection, with the channel to each caller.
     pub(super) renewals: Mutex<Vec<(Vec<OwnedLock>, oneshot::Sender<Renewals>)>>,
     pub(super) renewals_in_flight: Gauge,
-    /// Until when the pool doesn't grow.
+    /// The time until which the pool doesn't grow.
     backoff: Mutex<Time>,
+    /// Whether the next connection that returns is closed, to make room for another pool.
     must_close: AtomicBool,
-    /// The last one is used first, so that the others can time out.
+    /// The idle connections, each with the time of its return. The newest is used first, so that
+    /// the others can time out.
     idle: Mutex<Vec<(Arc<Tracked>, Instant)>>,
 }
 
+/// A connection that counts in its pool's `connections` and `established` until it is dropped.
 pub(super) struct Tracked {
     pub(super) connection: Connection,
     pub(super) _counted: [Counted; 2],
@@ -60,13 +70,14 @@ pub(super) struct Tracked {
 pub(super) struct Pooled {
     open: Arc<Tracked>,
     pool: Arc<Pool>,
-    /// While this is set, the connection is unfit for others.
+    /// Whether a transaction is open. If so, the connection is closed on drop.
     pub(super) is_in_transaction: bool,
     pub(super) unreserved: Option<OwnedSemaphorePermit>,
     _slot: OwnedSemaphorePermit,
 }
 
 impl Pool {
+    /// Makes an empty pool. With `reserves_one`, one of its `size` slots is only for renewals.
     pub(super) fn new(size: usize, reserves_one: bool) -> Pool {
         let semaphore = |permits| Arc::new(Semaphore::new(permits));
         Pool {
@@ -86,6 +97,7 @@ impl Pool {
         }
     }
 
+    /// Wraps a connection, so that it returns to this pool and frees `slot` on drop.
     pub(super) fn lend(self: &Arc<Self>, open: Arc<Tracked>, slot: OwnedSemaphorePermit) -> Pooled {
         Pooled {
             open,
@@ -96,11 +108,11 @@ impl Pool {
         }
     }
 
-    /// Takes an idle connection that works.
+    /// Takes an idle connection that works, and closes those that turn out not to.
     pub(super) async fn reuse(&self) -> Option<Arc<Tracked>> {
         loop {
-            // A failover or a NAT silences all connections at once. To try one after the other
-            // would take longer than a lease.
+            // A failover or a NAT silences all connections at once, so ping them concurrently.
+            // Trying one after the other would take longer than a lease.
             for (open, _) in &*self.idle.lock() {
                 open.connection.ping_if_suspect();
             }
@@ -111,6 +123,7 @@ impl Pool {
         }
     }
 
+    /// Periodically removes the idle connections that are closed or have timed out. Never returns.
     pub(super) async fn reap_idle(self: Arc<Self>) {
         loop {
             sleep(IDLE_CHECK).await;
@@ -125,7 +138,7 @@ impl Pool {
         }
     }
 
-    /// Stops growing for a while.
+    /// Keeps the pool from growing for `time`.
     pub(super) fn back_off(&self, time: Duration) {
         *self.backoff.lock() = Time::after(time);
     }
@@ -134,6 +147,7 @@ impl Pool {
         self.connections.get() > self.established.get()
     }
 
+    /// Returns whether a new connection may be opened. An empty pool ignores the backoff.
     pub(super) fn may_grow(&self) -> bool {
         self.connections.get() == 0 || Time::now() >= *self.backoff.lock()
     }

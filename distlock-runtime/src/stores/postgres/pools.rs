@@ -1,9 +1,17 @@
-//! The connections of a store: a pool for each Tokio runtime that asks. If a runtime is blocked or
-//! ends, the others go on.
+//! The connections of a store: one pool for each Tokio runtime that sends requests. So a runtime
+//! that is blocked or has ended doesn't affect the others.
 //!
-//! If the server refuses a connection, that pool stops growing for a while, and requests queue for
-//! its open connections. For a pool without any, and for a renewal that has waited, another pool
-//! gives one up.
+//! [`Pools::get`] takes these steps:
+//!
+//! 1. Take a slot of the current runtime's pool.
+//! 2. Reuse an idle connection if there is one, or else open a new one.
+//! 3. If the server refuses the connection, the pool stops growing for a while, and requests queue
+//!    in FIFO order for its open connections. Renewals skip that queue.
+//! 4. At the server's connection limit, a request is *urgent* if its pool has no connection, or if
+//!    it is a renewal that has waited too long. Another pool or the notification listener then
+//!    closes a connection, and the request connects again.
+//!
+//! The watchdog's pool reserves one slot for renewals, so that other requests can't starve them.
 
 use std::sync::{Arc, Weak};
 use std::time::Duration;
@@ -24,31 +32,36 @@ use crate::stores::net::reconnect;
 use crate::sync::RwLock;
 use crate::task;
 
-/// For how long a pool doesn't grow after the server's limit was reached.
+/// How long a pool doesn't grow after the server's connection limit was reached.
 const BACKOFF: Duration = Duration::from_secs(3);
 
-/// How long a renewal queues before it insists on a new connection.
+/// How long a renewal waits for an open connection before it ignores the backoff.
 const MAX_RENEWAL_WAIT: Duration = Duration::from_millis(100);
 
 /// How long the server may take to notice that a connection was closed.
 const CLOSE_DELAY: Duration = Duration::from_millis(20);
 
+/// The pools of one store.
 pub(super) struct Pools {
     pub(super) target: Arc<Target>,
+    /// The `pool_size`. The watchdog's pool has half as many slots, but at least two.
     pub(super) size: usize,
     by_runtime: RwLock<Vec<RuntimePool>>,
-    /// The listener for notifications subscribes to this. Waiters can do without it.
+    /// Tells the notification listener to close its connection. Waiters then poll.
     pub(super) evict_listener: watch::Sender<()>,
 }
 
+/// The entry of one runtime.
 struct RuntimePool {
     id: runtime::Id,
-    /// A task of the runtime owns it, so it's gone when the runtime has ended. Another runtime may
-    /// get the same id then.
+    /// A task of the runtime owns the pool, so the pool is gone when the runtime has ended. That
+    /// matters, because another runtime may then get the same id.
     pool: Weak<Pool>,
+    /// The task that owns the pool. Dropping this aborts it.
     _task: Task,
 }
 
+/// The priority of a request for a connection.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(super) enum Purpose {
     /// May use the reserved connection.
@@ -66,8 +79,8 @@ impl Pools {
         }
     }
 
-    /// Sends a query that may be repeated. If its connection turns out to be closed, it is sent
-    /// once more.
+    /// Sends a query that is safe to repeat, outside any batch. Retries once if the connection
+    /// turns out to be closed.
     pub(super) async fn query(
         &self,
         purpose: Purpose,
@@ -93,9 +106,11 @@ impl Pools {
         }
     }
 
-    /// Sends a query by itself. While a row is locked, the query is repeated in turn with the
-    /// others that are blocked. So together they use one connection, and each keeps its other rows
-    /// only for a moment.
+    /// Sends a query outside any batch, and retries after each `lock_timeout` until `limits.time`
+    /// is over.
+    ///
+    /// The retries of all blocked queries run one at a time. So together they use one connection,
+    /// and each holds its other row locks only briefly.
     pub(super) async fn query_alone(
         &self,
         query: &Query,
@@ -111,6 +126,7 @@ impl Pools {
                 .await?
                 .ask(query, values, limits)
                 .await;
+            // Let the next blocked query retry before this one does again.
             drop(turn.take());
             if !rows.as_ref().is_err_and(is_lock_timeout)
                 || Instant::now() + LOCK_TIMEOUT >= deadline
@@ -125,16 +141,16 @@ impl Pools {
         }
     }
 
-    /// Returns a connection of the running runtime that nobody else uses.
+    /// Returns a connection of the current runtime, for exclusive use.
     ///
     /// # Errors
     ///
-    /// If it fails, nothing was sent.
+    /// If this fails, nothing was sent.
     ///
     /// # Cancel safety
     ///
-    /// If the future is dropped while it connects, that goes on, and the next caller gets the
-    /// connection.
+    /// If the future is dropped while it connects, the connect goes on, and the next caller gets
+    /// the connection.
     pub(super) async fn get(&self, purpose: Purpose) -> Result<Pooled> {
         let pool = self.pool()?;
         let deadline = Instant::now() + self.target.connect_timeout;
@@ -145,6 +161,7 @@ impl Pools {
             _ => None,
         };
         let slot = self.permit(&pool.slots, deadline).await?;
+        // During a backoff, an idle connection belongs to the callers that already queue for one.
         let idle = if pool.may_grow() {
             pool.reuse().await
         } else {
@@ -158,6 +175,8 @@ impl Pools {
         Ok(pooled)
     }
 
+    /// The slow path of [`get`](Self::get): opens a connection or, during a backoff, waits for one
+    /// to return.
     async fn open_or_queue(
         &self,
         pool: &Arc<Pool>,
@@ -175,6 +194,7 @@ impl Pools {
                 };
                 turn = Some(ours);
             }
+            // Register before the check, so that a connection that returns in between wakes us.
             let returned = pool.returned.notified();
             if let Some(open) = pool.reuse().await {
                 return Ok(pool.lend(open, slot));
@@ -186,8 +206,8 @@ impl Pools {
                     Ok(pooled) => return Ok(pooled),
                     Err(failed) => failed,
                 };
-                // At the limit, a connect that is under way may be the one that succeeds. Any other
-                // error awaits it, too.
+                // At the limit, a connect in progress may be the one that succeeds, so it counts.
+                // Any other error will fail that connect, too.
                 let is_full = is_connection_limit(&error);
                 let usable = if is_full {
                     &pool.connections
@@ -211,6 +231,7 @@ impl Pools {
         Err(failure.unwrap_or_else(|| self.busy()))
     }
 
+    /// Acquires a permit, or fails at `deadline`.
     async fn permit(
         &self,
         semaphore: &Arc<Semaphore>,
@@ -222,6 +243,7 @@ impl Pools {
         }
     }
 
+    /// Returns the error for a request that got no connection in time.
     fn busy(&self) -> StoreError {
         StoreError::transient(format!(
             "all connections to {} are busy: the server is slow, or `pool_size` too small",
@@ -229,8 +251,8 @@ impl Pools {
         ))
     }
 
-    /// Runs on the watchdog. It replaces a closed connection before others can take the server's
-    /// last one.
+    /// Reconnects whenever the watchdog's pool is empty, before other clients can take the server's
+    /// last connection. Runs on the watchdog, and never returns.
     pub(super) async fn stay_connected(&self) {
         loop {
             sleep(2 * IDLE_CHECK).await;
@@ -240,7 +262,8 @@ impl Pools {
         }
     }
 
-    /// If the connect fails, the slot comes back.
+    /// Opens a connection in a task, which outlives a cancelled caller. If the connect fails,
+    /// returns the slot with the error. The outer error means that the runtime has ended.
     async fn open(
         &self,
         pool: &Arc<Pool>,
@@ -274,8 +297,8 @@ impl Pools {
             .map_err(|_| StoreError::transient("the runtime ended while it was connecting"))
     }
 
-    /// Has another pool close a spare connection, or else the listener its own. Returns whether
-    /// there was one.
+    /// Frees a connection on the server for the pool `needy`. The largest other pool closes one if
+    /// it has several, or else the notification listener does. Returns `false` if neither can.
     async fn make_room(&self, needy: &Arc<Pool>) -> bool {
         let pools: Vec<_> = self
             .by_runtime
@@ -289,6 +312,7 @@ impl Pools {
             .filter(|pool| pool.connections.get() > 1)
         {
             Some(donor) => {
+                // Keep the donor from reopening the connection at once.
                 donor.back_off(BACKOFF);
                 donor.close_one();
             }
@@ -299,6 +323,7 @@ impl Pools {
         true
     }
 
+    /// Returns the current runtime's pool, and creates it on first use.
     pub(super) fn pool(&self) -> Result<Arc<Pool>> {
         let runtime = reconnect::runtime()?;
         let known = |pools: &[RuntimePool]| {
@@ -311,7 +336,7 @@ impl Pools {
             return Ok(pool);
         }
         let mut pools = self.by_runtime.write();
-        // Another thread of the same runtime may have been faster.
+        // Another thread of this runtime may have created the pool between the two locks.
         Ok(known(&pools).unwrap_or_else(|| {
             let size = if task::is_watchdog() {
                 (self.size / 2).max(2)

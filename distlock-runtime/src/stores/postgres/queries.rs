@@ -1,5 +1,11 @@
-//! The requests that a server gets. `schema.sql` has the functions that they call. `sql/revoke.sql`
-//! explains the ending `.revoked`.
+//! The SQL statements of the store. `schema.sql` has the functions that they call. `sql/revoke.sql`
+//! explains the token suffix `.revoked`.
+//!
+//! The SQL has placeholders, which are expanded when the store is made:
+//!
+//! - `<answer>` and `<result>`: lists of columns, see [`with_answer`].
+//! - `<members>`: the members of a batch as a table, from `sql/batch.sql`.
+//! - `<release>`: the release of one member, see [`release`].
 
 use std::fmt::Display;
 use std::sync::Arc;
@@ -15,29 +21,35 @@ pub(super) const NUMBER: Type = Type::INT8;
 const TEXTS: Type = Type::TEXT_ARRAY;
 const NUMBERS: Type = Type::INT8_ARRAY;
 const FLAG: Type = Type::BOOL;
+/// The parameter types of `distlock_acquire_or_queue`.
 const ASK: &[Type] = &[TEXTS, TEXTS, TEXT, Type::INT4, NUMBER, TEXTS, FLAG, NUMBER];
 
-/// How many queries a connection prepares.
+/// The number of queries that a connection may prepare.
 pub(super) const PREPARED: usize = 18;
 
 /// The values for the parameters of a query.
 pub(super) type Values<'a> = &'a [&'a (dyn ToSql + Sync)];
 
-/// The answer to a query.
+/// The reply to a query.
 pub(super) type Rows = Result<Vec<Row>>;
 
+/// A statement, with the types of its parameters.
 pub(super) struct Query {
-    /// Its index among the prepared queries. The others are planned each time, so that their plans
-    /// follow the size of the tables.
+    /// The query's slot among a connection's prepared statements. A query without one is planned
+    /// each time, so that its plan follows the size of the tables.
     pub(super) index: Option<usize>,
     pub(super) text: String,
     pub(super) types: &'static [Type],
-    /// The same for the members of a batch. It returns one row for each, with its `ordinality`.
+    /// The form of this query for a batch. It returns one row for each member, with its
+    /// `ordinality`.
     pub(super) batched: Option<Arc<Query>>,
+    /// Whether the query writes a result. The backend process of such a query is never terminated.
     pub(super) saves_results: bool,
 }
 
 impl Query {
+    /// Makes an unprepared query: strips comment lines, expands the column lists, and inserts the
+    /// schema.
     pub(super) fn new(sql: &str, schema: &str, types: &'static [Type]) -> Query {
         let code: Vec<_> = sql
             .lines()
@@ -53,6 +65,7 @@ impl Query {
         }
     }
 
+    /// Marks the query and its batched form as saving results.
     fn saving(self) -> Query {
         let batched = self
             .batched
@@ -66,8 +79,8 @@ impl Query {
     }
 }
 
-/// Expands the columns `<answer>` of `distlock_acquire_or_queue`, and `<result>`. They have a
-/// result of up to `longest` bytes, and the length of any.
+/// Expands `<answer>` to the columns of `distlock_acquire_or_queue`, and `<result>` to two columns:
+/// the result if it has at most `longest` bytes, and its length in any case.
 fn with_answer(sql: &str, longest: impl Display) -> String {
     let result = format!(
         "CASE WHEN octet_length(result) <= {longest} THEN result END AS result, \
@@ -80,7 +93,7 @@ fn with_answer(sql: &str, longest: impl Display) -> String {
     .replace("<result>", &result)
 }
 
-/// Moves the names in our SQL from `public` to a schema.
+/// Replaces `public` with `schema` in the names of our tables and functions.
 pub(super) fn in_schema(sql: &str, schema: &str) -> String {
     sql.replace(
         "public.distlock_",
@@ -88,6 +101,7 @@ pub(super) fn in_schema(sql: &str, schema: &str) -> String {
     )
 }
 
+/// Quotes an SQL identifier or string, and doubles the quotes inside it.
 pub(super) fn quoted(text: &str, quote: char) -> String {
     format!(
         "{quote}{}{quote}",
@@ -95,26 +109,40 @@ pub(super) fn quoted(text: &str, quote: char) -> String {
     )
 }
 
+/// The statements for one schema.
 pub(super) struct Queries {
+    /// The fast path for a free exclusive lock.
     pub(super) acquire: Query,
+    /// The general acquisition, which can also queue the caller.
     pub(super) ask: Query,
     pub(super) renew: Query,
+    /// Renews one lock, and saves its result.
     pub(super) renew_saving: Query,
+    /// Releases one exclusive lock without a result.
     pub(super) release: Query,
-    /// The same with a result. It has batches of its own, since only these wait for the disk.
+    /// Releases one lock, and saves its result. It has batches of its own, since only these have to
+    /// wait for a flush.
     pub(super) release_saving: Query,
+    /// Releases one reader or permit without a result.
     pub(super) release_share: Query,
     pub(super) release_several: Query,
+    /// Issues a new fencing token to the holder of an exclusive lock.
     pub(super) fence: Query,
+    /// Returns a short result, or the length of a long one.
     pub(super) result: Query,
     /// Returns a result of any length.
     pub(super) download: Query,
+    /// Deletes a result.
     pub(super) forget: Query,
+    /// Like `ask`, and also returns the position in the queue.
     pub(super) poll: Query,
+    /// Finds the renewals whose rows are locked.
     pub(super) blocked: Query,
     pub(super) heartbeat: Query,
     pub(super) status: Query,
+    /// Lists the keys that may be held.
     pub(super) keys: Query,
+    /// Lists the keys of results, by prefix and suffix.
     pub(super) marks: Query,
     pub(super) replace_mark: Query,
     pub(super) revoke: Query,
@@ -123,10 +151,13 @@ pub(super) struct Queries {
 impl Queries {
     pub(super) fn new(schema: &str) -> Queries {
         let mut indexes = 0..PREPARED;
+        // Makes a prepared query.
         let mut query = |sql: &str, types| Query {
             index: indexes.next(),
             ..Query::new(sql, schema, types)
         };
+        // Makes a prepared query with a batched form. `columns` declares the fields of a member's
+        // JSON object.
         let mut batched = |sql: &str, types, batch: &str, columns: &str| {
             let members =
                 include_str!("sql/batch.sql").replace("(<columns>)", &format!("({columns})"));
@@ -222,7 +253,8 @@ impl Queries {
     }
 }
 
-/// Releases a lock, revoked or not. `result` also says for how long to keep that.
+/// Returns an SQL expression that releases a lock, whether it is revoked or not. `result` is two
+/// arguments: the result, and how long to keep it.
 fn release(key: &str, token: &str, result: &str, in_doubt: &str) -> String {
     format!(
         "CASE WHEN public.distlock_release({key}, {token}, {result}, {in_doubt}) THEN true \
@@ -230,6 +262,8 @@ fn release(key: &str, token: &str, result: &str, in_doubt: &str) -> String {
     )
 }
 
+/// Returns a statement that releases several locks in key order, and returns whether each was held
+/// in the order of the parameters.
 fn release_several() -> String {
     format!(
         "SELECT held FROM (SELECT l.index, {} held \

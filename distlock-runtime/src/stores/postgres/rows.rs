@@ -1,4 +1,4 @@
-//! Reads what a server answers.
+//! Reads typed values from the rows of a reply.
 
 use tokio_postgres::types::FromSqlOwned;
 use tokio_postgres::{Error, Row};
@@ -6,23 +6,25 @@ use tokio_postgres::{Error, Row};
 use crate::store::StoreError;
 use crate::stores::Result;
 
-/// The row that a server answers with.
+/// A row that may be missing. A missing row reads as NULL in every column.
 pub(super) struct MaybeRow<'a>(pub(super) Option<&'a Row>);
 
 impl MaybeRow<'_> {
+    /// Returns the value of a column, or `None` for NULL.
     pub(super) fn get<T: FromSqlOwned>(&self, column: &str) -> Result<Option<T>> {
         self.0
             .map_or(Ok(None), |row| row.try_get(column).map_err(unexpected))
     }
 }
 
-/// The first column of all rows.
+/// Returns the first column of all rows.
 pub(super) fn column<T: FromSqlOwned>(rows: &[Row]) -> Result<Vec<T>> {
     rows.iter()
         .map(|row| row.try_get(0).map_err(unexpected))
         .collect()
 }
 
+/// Returns the error for a column that is missing or has another type.
 fn unexpected(error: Error) -> StoreError {
     StoreError::permanent(
         "the functions of distlock in the database are those of another version: call \

@@ -1,4 +1,4 @@
-//! What `sslmode` and the certificates ask for.
+//! Derives the TLS settings from `sslmode` and the certificates.
 
 use tokio_postgres::config::SslMode;
 
@@ -8,7 +8,8 @@ use crate::error::invalid;
 use crate::stores::net::certificates::{Certificates, Pem};
 use crate::stores::net::tls::{Tls, Trust};
 
-/// The files replace the builder's `certificates`.
+/// Returns the driver's TLS mode, and our TLS settings. Certificate files in the URL take
+/// precedence over the builder's `certificates`.
 pub(super) fn tls(
     parameters: &Parameters,
     certificates: &Certificates,
@@ -25,7 +26,7 @@ pub(super) fn tls(
             ));
         }
     };
-    // The variables replace nothing of the builder, and count only where TLS is enforced.
+    // Environment variables never override the builder, and count only if TLS is enforced.
     let file = |name, may_default| {
         if may_default {
             parameters.get(name)
@@ -63,7 +64,8 @@ pub(super) fn tls(
         return Err(bad("sslmode", "`verify-full` with `sslrootcert=system`"));
     }
     let has_roots = root.is_some() || certificates.roots.is_some();
-    // A public authority signs for anybody, so its signature proves nothing without the name.
+    // A public authority signs for anybody, so its signature proves nothing without a check of the
+    // host name.
     let trust = if is_system || name == "verify-full" || name == "verify-ca" && !has_roots {
         Trust::AuthorityAndName
     } else if has_roots {
@@ -84,13 +86,15 @@ pub(super) fn tls(
     if mode == SslMode::Disable {
         certificates.none_for("the URL has `sslmode=disable`")?;
     }
-    // `sslnegotiation=direct` needs the protocol.
+    // `sslnegotiation=direct` needs this ALPN protocol.
     let tls = Tls::new(trust, &certificates, &["postgresql"])?;
+    // Report invalid certificates now, rather than at the first connect.
     tls.config()?;
     Ok((mode, tls))
 }
 
-/// Certificates and `ssl=true` ask for TLS. `PGSSLMODE` can only add to that.
+/// Returns the effective `sslmode`. `ssl=true` raises it to `require`, and so do certificates
+/// unless the URL has an `sslmode`. `PGSSLMODE` can't lower that.
 fn mode_name(parameters: &Parameters, certificates: &Certificates) -> Result<String, LockError> {
     let has_ssl = match parameters
         .get("ssl")

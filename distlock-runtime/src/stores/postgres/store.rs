@@ -1,3 +1,19 @@
+//! Implements [`Store`] for PostgreSQL. Renewals and releases are in `held`, status and revocation
+//! in `operator`.
+//!
+//! An acquisition takes up to three requests:
+//!
+//! 1. A single exclusive lock first tries `distlock_acquire_free`, the fast path for a free key
+//!    without waiters.
+//! 2. Any other acquisition, or one that the fast path didn't grant, calls
+//!    `distlock_acquire_or_queue`. That function also names the holder, and maintains the queue.
+//! 3. If the key has a long saved result, the reply has only its length, and another request
+//!    downloads the result.
+//!
+//! Requests use several connections, so an acquisition without a reply may reach the server after
+//! its own release. Its locks are therefore recorded as *in doubt*. Their release leaves a
+//! tombstone row (the state `left`), for which the server refuses the late acquisition.
+
 mod held;
 mod operator;
 
@@ -31,19 +47,20 @@ use crate::stores::wait::pace::waiter_timeout;
 use crate::stores::wait::waiters;
 use crate::{FencingToken, task};
 
-/// A caller that tries again after a pause reserves a lock for at most this time, and a quarter of
-/// a second for its request.
+/// The longest pause of a retrying caller that a reservation covers. The server adds 250 ms for the
+/// request.
 const MAX_RESERVATION: Duration = Duration::from_secs(1);
 
 impl PostgresStore {
+    /// Sends a query that is safe to repeat, outside any batch.
     async fn query(&self, query: &Query, values: Values<'_>, time: Duration) -> Rows {
         self.pools.query(Purpose::Other, query, values, time).await
     }
 
-    /// Sends a query over any connection. If that turns out to be closed, the query is sent once
-    /// more over a new one.
+    /// Sends a query that may acquire `locks`, in a batch if possible. Retries once if the
+    /// connection turns out to be closed.
     ///
-    /// If a request for `locks` has no answer, they are in doubt, also if this future is dropped.
+    /// If a request gets no reply, or this future is dropped, `locks` are recorded as in doubt.
     async fn query_for(
         &self,
         locks: &[Lock<'_>],
@@ -58,7 +75,7 @@ impl PostgresStore {
         };
         let mut rows = self.pools.query_once(query, values, &member, time).await;
         if rows.as_ref().is_err_and(StoreError::is_interrupted) {
-            // Whatever comes of the second request, the first one may arrive later.
+            // Even if the retry succeeds, the first request may still arrive later.
             doubt.record();
             rows = self
                 .pools
@@ -67,11 +84,14 @@ impl PostgresStore {
                 .map_err(StoreError::after_unanswered);
         }
         if !rows.as_ref().is_err_and(StoreError::is_unanswered) {
+            // Disarm the guard.
             doubt.locks = &[];
         }
         rows
     }
 
+    /// Calls `distlock_acquire_or_queue` for all `locks`. With `waits`, a refused caller joins the
+    /// queue, or refreshes its entry.
     async fn ask(&self, locks: &[Lock<'_>], waits: bool) -> Result<waiters::Reply> {
         let Some(lock) = locks.first() else {
             return Ok(waiters::Reply::Granted(Grant::default()));
@@ -82,6 +102,7 @@ impl PostgresStore {
             .filter(|lock| lock.idempotent)
             .map(|lock| lock.key)
             .collect();
+        // How long the server keeps the caller's queue entry or reservation.
         let patience = millis(if waits {
             waiter_timeout(lock)
         } else {
@@ -100,8 +121,8 @@ impl PostgresStore {
             &waits,
             &patience,
         ];
-        // A batch grants these together. It makes no fencing token for them, and looks for no
-        // result.
+        // `batch_ask.sql` grants plain shares together, but issues no fencing token for them, and
+        // looks for no result.
         let is_plain_share =
             locks.len() == 1 && lock.mode.is_shared() && !lock.fenced && !lock.idempotent;
         let member = || {
@@ -111,6 +132,8 @@ impl PostgresStore {
                 "is_plain_share": is_plain_share,
             })
         };
+        // Without notifications, a waiter paces its polls by its position, which `poll.sql`
+        // returns.
         let polls = waits && !self.waiters.wakeups.may_come();
         let query = if polls {
             &self.queries.poll
@@ -131,7 +154,7 @@ impl PostgresStore {
             return Ok(waiters::Reply::Done(result));
         }
         if row.get::<i32>("result_bytes")?.is_some() {
-            // The result has expired before it was read.
+            // The result has expired between the reply and its download.
             return Box::pin(self.ask(locks, waits)).await;
         }
         if let Some(fence) = row.get("fence")? {
@@ -141,6 +164,7 @@ impl PostgresStore {
                 contended,
             }));
         }
+        // The server counts the locks from 1.
         let place: i32 = row.get("refused")?.unwrap_or(1);
         let remaining: i64 = row.get("remaining")?.unwrap_or_default();
         let refusal = Refusal {
@@ -159,7 +183,8 @@ impl PostgresStore {
         Ok(waiters::Reply::Refused { refusal, ahead })
     }
 
-    /// The result that an answer has. If it has only the length of one, this reads it.
+    /// Returns the saved result in a reply. If the reply has only the length of the result,
+    /// downloads it.
     async fn result_in(&self, row: &MaybeRow<'_>, lock: &Lock<'_>) -> Result<Option<String>> {
         let result = row.get("result")?;
         let bytes = row.get::<i32>("result_bytes")?;
@@ -183,6 +208,7 @@ impl PostgresStore {
         MaybeRow(rows.first()).get("result")
     }
 
+    /// Returns whether an earlier request for any of `locks` may still arrive.
     fn are_in_doubt(&self, locks: &[Lock<'_>]) -> bool {
         !self.in_doubt.is_empty()
             && locks
@@ -223,7 +249,7 @@ impl SendHeartbeats for PostgresStore {
     }
 }
 
-/// A request for locks that may have no answer.
+/// Records `locks` as in doubt when dropped. Emptying `locks` disarms the guard.
 struct DoubtGuard<'a> {
     in_doubt: &'a ExpiringMap<()>,
     locks: &'a [Lock<'a>],
@@ -249,7 +275,7 @@ fn keys_and_tokens<'a>(
     locks.into_iter().map(|lock| (lock.key, lock.token)).unzip()
 }
 
-/// How the server knows a mode.
+/// Encodes a mode as `schema.sql` expects it.
 fn mode_code(mode: LockMode) -> i32 {
     match mode {
         LockMode::Exclusive => 0,
@@ -259,10 +285,11 @@ fn mode_code(mode: LockMode) -> i32 {
 }
 
 fn millis(time: Duration) -> i64 {
-    // A lease must never end before its ttl.
+    // Round up, because a lease must never end before its ttl.
     i64::try_from(time.as_micros().div_ceil(1_000)).unwrap_or(i64::MAX)
 }
 
+/// Converts the server's `fence`. Returns `None` if it is out of range, or the lock wants no token.
 fn fencing_token(fence: i64, lock: &Lock<'_>) -> Option<FencingToken> {
     FencingToken::new(fence.try_into().ok()?).filter(|_| lock.fenced)
 }
@@ -282,7 +309,7 @@ impl Store for PostgresStore {
         Some(self.schema.clone())
     }
 
-    /// Each request goes over another connection.
+    /// Returns `true`, because two requests may use different connections.
     fn may_overtake(&self) -> bool {
         true
     }
@@ -297,6 +324,7 @@ impl Store for PostgresStore {
     fn connect(&self) -> Reply<'_, ()> {
         Box::pin(async {
             self.pools.get(Purpose::Other).await?;
+            // Each runtime connects its own pool. Only the watchdog's also runs the checks.
             if task::is_watchdog() {
                 self.checks.run(&self.pools, &self.schema).await?;
                 self.cleaning_is_due.notify_one();
@@ -306,14 +334,14 @@ impl Store for PostgresStore {
     }
 
     fn shard(&self, _: &str) -> Option<Shard> {
-        // One batch is in flight, and the next one is ready.
+        // Admit enough requests for one batch in flight, and a full one that is waiting.
         Some(Shard::new(0, 2 * self.pools.size.max(MAX_BATCH_LEN)))
     }
 
     fn ping<'a>(&'a self, lock: Lock<'a>) -> Reply<'a, ()> {
         Box::pin(async move {
-            // No lock has the empty key. Unlike a read, this fails for a user or a session that
-            // can't write.
+            // Renew the empty key, which no lock has. Unlike a read, this fails for a user or a
+            // session that can't write.
             let values: Values<'_> = &[&vec![""], &vec![""], &vec![0_i64], &true];
             self.pools
                 .query(Purpose::Renewal, &self.queries.renew, values, lock.timeout)
@@ -355,7 +383,9 @@ impl Store for PostgresStore {
                         contended: false,
                     }));
                 }
-                // A late request of this call may have had the row just now.
+                // A caller that will queue needn't know the holder, so skip the second request. But
+                // not if the lock is in doubt: a late request of this same call may have had the
+                // row locked just now.
                 if lock.next_try == WILL_QUEUE && !self.are_in_doubt(locks) {
                     return Ok(Acquired::Refused(Refusal::by(
                         "another caller",

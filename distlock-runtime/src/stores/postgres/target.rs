@@ -1,5 +1,5 @@
-//! Whom to connect to, and how: the checked form of a URL's parameters. If there are several hosts,
-//! the one that takes writes is used.
+//! The validated connection settings, and the code that connects with them. If there are several
+//! hosts, the first that turns out to be writable is used.
 
 use std::future::poll_fn;
 use std::net::IpAddr;
@@ -27,25 +27,27 @@ use crate::stores::net::url::ENCODE;
 use crate::stores::wait::wakeups::Wakeups;
 use crate::stores::{Credentials, CredentialsProvider};
 
+/// The hosts to connect to, and how to log in.
 pub(super) struct Target {
     pub(super) hosts: Vec<Host>,
-    /// The login.
+    /// The driver's settings for the login, without the hosts.
     pub(super) config: Config,
     credentials: CredentialsProvider,
     pub(super) tls: Tls,
     pub(super) connect_timeout: Duration,
     health: Arc<Health>,
-    /// The callers that notifications wake.
+    /// The waiters that notifications wake.
     pub(super) wakeups: Arc<Wakeups>,
 }
 
+/// One host of the URL.
 pub(super) struct Host {
-    /// The name on the certificate.
+    /// The name that the server's certificate must have.
     name: String,
     /// A name, an IP address, or the folder of a Unix socket.
     pub(super) address: String,
     port: u16,
-    /// What messages call it.
+    /// The name of the host in messages.
     label: String,
 }
 
@@ -79,7 +81,7 @@ impl Target {
         })
     }
 
-    /// The hosts, for messages.
+    /// Returns the list of hosts, for messages.
     pub(super) fn address(&self) -> String {
         self.hosts
             .iter()
@@ -88,7 +90,8 @@ impl Target {
             .join(",")
     }
 
-    /// Opens a connection. It wakes those callers that a notification names.
+    /// Opens a connection. The hosts are tried in order, and a slow host is raced against the next
+    /// one.
     pub(super) async fn connect(&self) -> Result<Connection> {
         let time = self.connect_timeout;
         let mut config = self.config.clone();
@@ -116,6 +119,7 @@ impl Target {
             .map_err(StoreError::of_all)
     }
 
+    /// Connects to one host, over TCP or a Unix socket.
     async fn connect_to(&self, config: &Config, host: &Host) -> Result<Connection> {
         let failed = |error| {
             StoreError::transient(format!(
@@ -147,6 +151,8 @@ impl Target {
         .map_err(StoreError::of_all)
     }
 
+    /// Logs in over `stream`, and spawns the connection's driver task. That task also wakes the
+    /// waiter whose token a notification carries.
     async fn log_in<S: AsyncRead + AsyncWrite + Unpin + Send + 'static>(
         &self,
         stream: S,
@@ -183,6 +189,7 @@ impl Target {
     }
 }
 
+/// Converts the parameters for the login into the driver's settings.
 fn login(parameters: &Parameters) -> Result<Config, LockError> {
     let mut config = Config::new();
     if let Some(user) = parameters.get("user") {
@@ -218,6 +225,7 @@ fn login(parameters: &Parameters) -> Result<Config, LockError> {
     }
 }
 
+/// Combines the lists `host`, `hostaddr` and `port` into hosts.
 fn hosts(parameters: &Parameters) -> Result<Vec<Host>, LockError> {
     let list = |name| {
         parameters
@@ -259,6 +267,8 @@ fn hosts(parameters: &Parameters) -> Result<Vec<Host>, LockError> {
             ));
         }
         let address = address.unwrap_or(name).to_owned();
+        // With an unescaped character in the password, the supposed host may be a part of that
+        // password.
         let label = if parameters.is_ambiguous {
             format!("the URL's host (not shown, because an `@` follows it; {ENCODE})")
         } else {

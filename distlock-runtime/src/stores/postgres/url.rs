@@ -1,4 +1,5 @@
-//! Reads a URL and the `PG*` variables into libpq's parameters. No error quotes a value.
+//! Parses a URL and the `PG*` environment variables into libpq's parameters. No error quotes a
+//! value, since it might be a password.
 
 #[cfg(test)]
 mod tests;
@@ -37,8 +38,8 @@ const HONOURED: &[(&str, Option<&str>, &[&str])] = &[
     ("gssencmode", Some("PGGSSENCMODE"), &[]),
 ];
 
-/// These tune other clients, or what distlock decides itself: it finds the primary, detects
-/// poolers, and times out each request.
+/// The parameters that are ignored. They tune other clients, or things that distlock decides
+/// itself: it finds the primary, detects poolers, and times out each request.
 const HARMLESS: &[&str] = &[
     "client_encoding",
     "connection_limit",
@@ -63,8 +64,10 @@ const HARMLESS: &[&str] = &[
     "tcp_user_timeout",
 ];
 
+/// The connection parameters, by libpq's names.
 #[derive(Default)]
 pub(super) struct Parameters {
+    /// The URL's values, percent-decoded. They are bytes, because a password needn't be UTF-8.
     from_url: HashMap<&'static str, Vec<u8>>,
     from_env: HashMap<&'static str, String>,
     /// See [`Url::is_ambiguous`].
@@ -72,7 +75,8 @@ pub(super) struct Parameters {
 }
 
 impl Parameters {
-    /// The query comes before the rest of the URL, and the URL before the variables.
+    /// Parses a URL, and looks up the environment with `variable`. The query string takes
+    /// precedence over the rest of the URL, and the URL over the environment.
     pub(super) fn read(
         url: &str,
         variable: impl Fn(&str) -> Option<String>,
@@ -106,6 +110,7 @@ impl Parameters {
                 .entry(name)
                 .or_insert_with(|| percent_decode_str(value).collect());
         }
+        // An empty value counts as unset, except in the parameters for TLS.
         read.from_url.retain(|name, value| {
             !value.is_empty() || name.starts_with("ssl") || *name == "channel_binding"
         });
@@ -118,16 +123,19 @@ impl Parameters {
             .iter()
             .filter_map(|(name, known, _)| Some((*name, variable((*known)?)?)));
         read.from_env = variables.filter(|(_, value)| !value.is_empty()).collect();
+        // `PGHOSTADDR` would redirect the URL's host to another address.
         if read.in_url("host").is_some() {
             read.from_env.remove("hostaddr");
         }
         Ok(read)
     }
 
+    /// Adds a parameter of the query string. Fails if it is unknown.
     fn add(&mut self, parameter: &Parameter<'_>) -> Result<(), LockError> {
         check_separators(parameter.value)?;
         let given = percent_decode_str(parameter.name).decode_utf8_lossy();
         let value = percent_decode_str(parameter.value);
+        // `options[name]=value` is short for `-c name=value` in `options`.
         if let Some(setting) = given
             .strip_prefix("options[")
             .and_then(|rest| rest.strip_suffix(']'))
@@ -153,6 +161,7 @@ impl Parameters {
         Ok(())
     }
 
+    /// Appends a value to a parameter that is a list.
     fn append(&mut self, name: &'static str, separator: u8, value: impl Iterator<Item = u8>) {
         self.from_url
             .entry(name)
@@ -161,11 +170,13 @@ impl Parameters {
             .extend(value);
     }
 
+    /// Returns a parameter from the URL, or else from the environment.
     pub(super) fn get(&self, name: &str) -> Option<&str> {
         self.in_url(name)
             .or_else(|| self.from_env.get(name).map(String::as_str))
     }
 
+    /// Returns a parameter only if the URL has it.
     pub(super) fn in_url(&self, name: &str) -> Option<&str> {
         str::from_utf8(self.from_url.get(name)?).ok()
     }
@@ -178,7 +189,7 @@ impl Parameters {
     }
 }
 
-/// The error for a parameter's value.
+/// Returns the error for an invalid value of a parameter.
 pub(super) fn bad(name: &str, expected: &str) -> LockError {
     let variable = HONOURED
         .iter()
@@ -190,8 +201,8 @@ pub(super) fn bad(name: &str, expected: &str) -> LockError {
     invalid("url", format!("its `{name}` must be {expected}{default}"))
 }
 
-/// After a wrong separator, a parameter becomes a part of another value. Then TLS is not enforced,
-/// or the server quotes the password.
+/// Fails if a value contains a parameter for TLS or a password, as happens after a wrong separator.
+/// TLS would then not be enforced, or the server would quote the password in an error.
 fn check_separators(text: &str) -> Result<(), LockError> {
     let mut names = text
         .split(['?', '&', ';', ',', ' '])

@@ -1,22 +1,24 @@
-//! What keeps the records of a [`RecordStore`](super::store::RecordStore).
+//! The key-value store below a [`RecordStore`](super::store::RecordStore).
 
 use std::fmt;
 use std::future::ready;
 
 use crate::store::{Finding, StoreError};
 
+/// A page of keys, and the cursor of the next page if there is one.
 pub(crate) type Page<C> = (Vec<String>, Option<C>);
 
 /// A map from keys to texts, with compare-and-swap and a clock that all processes share. Times are
 /// microseconds since 1970 by that clock.
 ///
-/// Its methods run on the store's own Tokio runtime, which they must not block. They are dropped at
-/// their timeout. In one process, the requests for one key come one after the other. Its `Debug`
-/// text appears in errors, so it must show no secret.
+/// The methods run on the store's own Tokio runtime, which they must not block. Their futures are
+/// dropped at the timeout. In one process, the requests for one key come one after the other. The
+/// backend's `Debug` text appears in errors, so it must show no secret.
 pub trait Backend: fmt::Debug + Send + Sync + 'static {
-    /// What tells one write of a key from any other, also after the key was deleted in between.
+    /// Identifies one write of a key. A version must not repeat, even if the key was deleted in
+    /// between.
     type Version: Send;
-    /// Where a page of keys begins.
+    /// The position at which a page of keys begins.
     type Cursor: Send + 'static;
 
     /// Whether the methods may block the store's thread. Another thread then counts the timeouts.
@@ -24,10 +26,11 @@ pub trait Backend: fmt::Debug + Send + Sync + 'static {
     #[doc(hidden)]
     const MAY_BLOCK: bool = false;
 
-    /// Returns what `get` probably would, without a request. Only for the built-in backends.
+    /// Predicts the result of `get` without a request, for example from a cache. Only for the
+    /// built-in backends.
     ///
-    /// A step uses a guess only for a write, whose compare-and-swap proves it. That write must also
-    /// fail if the guessed time is still to come, or long past.
+    /// A step uses a guess only for a write, whose compare-and-swap verifies the guessed record.
+    /// That write must also fail if the guessed time is in the future, or long past.
     #[doc(hidden)]
     fn guess(&self, _key: &str) -> Option<Found<Self::Version>> {
         None
@@ -90,54 +93,55 @@ pub trait Backend: fmt::Debug + Send + Sync + 'static {
         ready(Vec::new())
     }
 
-    /// Says where a key's record is, for errors that an operator has to act on.
+    /// Describes where a key's record is, for errors that an operator has to act on.
     fn locate(&self, key: &str) -> String {
         let _ = key;
         format!("the key's record in {self:?}")
     }
 }
 
-/// What a [`Backend`] has for a key.
+/// The result of [`Backend::get`].
 #[derive(Debug)]
 pub struct Found<V> {
-    /// The text and its version.
+    /// The text and its version, or `None` if the key has no record.
     pub record: Option<(String, V)>,
     /// The backend's clock. It may be earlier than the read, but not earlier than the request.
     pub now: u64,
 }
 
-/// What a [`Backend`] is to write.
+/// The write that [`Backend::put_if`] has to make.
 #[derive(Debug)]
 #[non_exhaustive]
 pub struct Change {
     /// The new text, which may have a saved result of 1 MiB. `None` deletes the record.
     pub record: Option<String>,
-    /// When the last lease ends, or the mark of a call with `at_most_once`. Keep it for
-    /// [`Search::Held`].
+    /// The time at which the last lease ends, or the mark of a call with `at_most_once` expires.
+    /// Keep it for [`Search::Held`].
     pub held_until: u64,
-    /// From when on the record may be deleted. Keep it for [`Search::Expired`].
+    /// The time from which the record may be deleted. Keep it for [`Search::Expired`].
     pub expires: u64,
     /// Whether a result or a fencing token has changed. Such a change has to survive a power
     /// failure.
     pub is_durable: bool,
-    /// Whether the record has only holders and waiters, and has replaced nothing else. A power
-    /// failure may then take all of it.
+    /// Whether the record has no result and no fencing token, and had none before. Such a record
+    /// may be lost entirely in a power failure.
     #[cfg_attr(not(all(unix, feature = "file")), allow(dead_code))]
     pub(crate) is_expendable: bool,
-    /// The time of a guess, if the change rests on one.
+    /// The time that the rule assumed, if the change is based on [`Backend::guess`].
     #[cfg_attr(not(feature = "mysql"), allow(dead_code))]
     pub(crate) guessed_now: Option<u64>,
 }
 
-/// Which keys [`Backend::keys`] returns.
+/// The filter of [`Backend::keys`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Search {
-    /// [`Change::held_until`] is still to come.
+    /// The keys whose [`Change::held_until`] is in the future.
     Held,
-    /// [`Change::expires`] has passed.
+    /// The keys whose [`Change::expires`] has passed.
     Expired,
 }
 
+/// Returns the error for a record that can't be parsed. `place` comes from [`Backend::locate`].
 pub(crate) fn damaged(place: &str) -> StoreError {
     StoreError::permanent(format!(
         "{place} is damaged, or a later version of distlock wrote it; it may have had a saved \

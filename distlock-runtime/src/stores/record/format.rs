@@ -1,4 +1,7 @@
-//! A record as text. `docs/reference/formats.md` describes it.
+//! The text format of a record. `docs/reference/formats.md` describes it.
+//!
+//! A version line is followed by the last fencing token, one line for each holder and queue entry,
+//! and the saved result. The result comes last, so it needs no escaping.
 
 use std::borrow::Cow;
 use std::fmt::Write;
@@ -11,6 +14,7 @@ use super::rules::{Caller, Record, Role, Saved};
 use crate::clock::Time;
 use crate::store::LockMode;
 
+/// The first line of a record.
 const VERSION: &str = "record 1";
 
 const ROLES: [(Role, &str); 4] = [
@@ -20,6 +24,7 @@ const ROLES: [(Role, &str); 4] = [
     (Role::Reserves, "reserves"),
 ];
 
+/// Serializes a record.
 pub(super) fn write(record: &Record) -> String {
     let mut text = format!("{VERSION}\ntoken {}\n", record.last_token);
     for Caller {
@@ -55,7 +60,7 @@ pub(super) fn write(record: &Record) -> String {
     text
 }
 
-/// Returns `None` for a damaged record, or one of a later format.
+/// Parses a record. Returns `None` if it is damaged, or has a later format.
 pub(super) fn read(text: &str) -> Option<Record> {
     let mut rest = text.strip_prefix(VERSION)?.strip_prefix('\n')?;
     let mut record = Record::default();
@@ -97,12 +102,13 @@ pub(super) fn read(text: &str) -> Option<Record> {
     Some(record)
 }
 
-/// Any text as one word of a line.
+/// Percent-encodes a text, so that it has no space or line break.
 pub(crate) fn escape(text: &str) -> PercentEncode<'_> {
     const SEPARATORS: &AsciiSet = &CONTROLS.add(b' ').add(b'%');
     utf8_percent_encode(text, SEPARATORS)
 }
 
+/// Reverses [`escape`]. Returns `None` if the result isn't UTF-8.
 pub(crate) fn unescape(text: &str) -> Option<String> {
     percent_decode_str(text)
         .decode_utf8()
@@ -110,11 +116,12 @@ pub(crate) fn unescape(text: &str) -> Option<String> {
         .map(String::from)
 }
 
-/// It rounds up, so that no lease ends early.
+/// Converts a time to microseconds. Rounds up, so that no lease ends early.
 pub(super) fn micros(time: Time) -> u64 {
     time.as_nanos().div_ceil(1_000)
 }
 
+/// Converts microseconds to a time.
 pub(super) fn time(micros: u64) -> Time {
     Time::from_nanos(micros.saturating_mul(1_000))
 }

@@ -1,4 +1,30 @@
-//! The rules by which callers get a lock, without a clock, I/O or waiting.
+//! The lock algorithm, as pure functions on the [`Record`] of a key. The caller passes in the time,
+//! and makes each call atomic, with a mutex or with compare-and-swap.
+//!
+//! A record has the holders, a FIFO queue, the saved result and the last fencing token. Holders,
+//! queue entries and the result each have an expiry, and [`Record::prune`] runs before every rule.
+//! So a crashed process needs no cleanup.
+//!
+//! An acquisition is decided in this order:
+//!
+//! 1. An idempotent call gets the saved result, if there is one.
+//! 2. A token that already holds the lock is granted again, so a request can be retried.
+//! 3. The caller is refused if the holders leave no room for its mode.
+//! 4. The caller is refused if it would share the lock, and the key is reserved for another mode.
+//! 5. The caller is refused if another waiter is next in the queue.
+//! 6. Otherwise, the lock is granted.
+//!
+//! A *reservation* keeps a caller that retries without queueing from starving, such as a writer
+//! behind overlapping readers. It refuses new sharers of other modes until the caller's next try. A
+//! *cooldown* follows, in which the key can't be reserved, so those don't starve either.
+//!
+//! # Invariants
+//!
+//! - All holders have compatible modes, and don't outnumber the permits of any of them.
+//! - A revoked holder keeps its place until it releases or expires, but its renewals fail.
+//! - Only a holder saves a result. The exception is a late result, if the key has neither a holder
+//!   nor a result.
+//! - Each fencing token is at least [`FencingToken::STEP`] above the last, and at least the time.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -14,67 +40,74 @@ use crate::stores::wait::pace::waiter_timeout;
 /// The longest pause of a retrying caller that a reservation covers.
 const MAX_RESERVATION: Duration = Duration::from_secs(1);
 
-/// A caller that tries again may be later than it said by this much.
+/// How much later than announced a retry may arrive and still find its reservation.
 const RETRY_SLACK: Duration = Duration::from_millis(250);
 
-/// The token of the entry that follows a reservation. While it lasts, nobody reserves the key, so
-/// the callers that were kept out get in.
+/// The token of the queue entry that outlasts a reservation. While it exists, nobody can reserve
+/// the key, so the callers that the reservation refused get the lock.
 const COOLDOWN: &str = "cooldown";
 
-/// The token of the entry that has the time of the last write.
+/// The token of the queue entry whose `since` is the time of the last write.
 const WRITTEN: &str = "written";
 
-/// A smaller difference may come from an estimate of the clock.
+/// The backward step of the clock above which records are corrected. A smaller difference may come
+/// from an estimate of the clock.
 const MIN_CLOCK_STEP_MILLIS: u64 = 1_000;
 
-/// The store's clocks.
+/// The current time, by the store's two clocks.
 #[derive(Clone, Copy)]
 pub(crate) struct Now {
-    /// Leases and results end by this one.
+    /// The clock by which leases and results expire.
     pub(crate) time: Time,
-    /// Fencing tokens are at least this, so they rise also after a record was deleted.
+    /// The wall clock. Fencing tokens are at least this, so they keep rising after a record was
+    /// deleted.
     pub(crate) unix_micros: u64,
 }
 
-/// All that a store knows of one key. Callers stand in the order in which they came.
+/// The whole state of one key. Both lists are in order of arrival.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct Record {
     pub(crate) holders: Vec<Caller>,
+    /// The waiters, and the entries with [`Role::Reserves`].
     pub(crate) queue: Vec<Caller>,
     pub(crate) result: Option<Saved>,
-    /// 0 if there was none.
+    /// The last fencing token issued, or 0.
     pub(crate) last_token: u64,
 }
 
+/// A holder, or an entry of the queue.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct Caller {
     pub(crate) role: Role,
     pub(crate) mode: LockMode,
-    /// When a holder's lease ends, or a position in the queue.
+    /// The expiry of a holder's lease, or of a queue entry.
     pub(crate) until: Time,
-    /// In milliseconds since 1970.
+    /// The time at which the entry was added, in milliseconds since 1970.
     pub(crate) since: u64,
     pub(crate) token: String,
     pub(crate) owner: String,
 }
 
+/// A caller's relation to the lock.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Role {
     Holds,
-    /// It holds the lock, and can't renew it.
+    /// Holds the lock, but can't renew it.
     Revoked,
     Waits,
-    /// A reservation for callers of this mode. Nobody owns or renews it.
+    /// A reservation for callers of this mode, which nobody owns or renews. The [`COOLDOWN`] and
+    /// [`WRITTEN`] entries have this role, too.
     Reserves,
 }
 
+/// The saved result of an idempotent call, and its expiry.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct Saved {
     pub(crate) text: Arc<str>,
     pub(crate) until: Time,
 }
 
-/// Acquires all locks or none. Each lock has the record at its own index.
+/// Acquires all locks or none, without queueing. `records[i]` is the record of `locks[i]`.
 pub(crate) fn acquire(records: &mut [Record], locks: &[Lock<'_>], now: Now) -> Acquired {
     let pairs = || records.iter().zip(locks);
     if let Some(done) = pairs().find_map(|(record, lock)| record.replay(lock)) {
@@ -95,9 +128,11 @@ pub(crate) fn acquire(records: &mut [Record], locks: &[Lock<'_>], now: Now) -> A
     Acquired::Refused(refusal)
 }
 
+/// Makes the caller a holder of all locks. The caller must have passed [`Record::refusal`].
 fn grant(records: &mut [Record], locks: &[Lock<'_>], now: Now) -> Acquired {
     let mut grant = Grant::default();
     for (record, lock) in records.iter_mut().zip(locks) {
+        // Remove the caller's queue entry, and use up a reservation for its mode.
         record.queue.retain(|entry| {
             entry.token != lock.token && !(entry.reserves() && entry.mode.is_like(lock.mode))
         });
@@ -110,6 +145,7 @@ fn grant(records: &mut [Record], locks: &[Lock<'_>], now: Now) -> Acquired {
     Acquired::Granted(grant)
 }
 
+/// Issues one fencing token for all records, above the last token of each.
 fn issue_token(records: &mut [Record], now: Now) -> Option<FencingToken> {
     let token = records
         .iter()
@@ -123,13 +159,14 @@ fn issue_token(records: &mut [Record], now: Now) -> Option<FencingToken> {
 }
 
 impl Caller {
+    /// Returns whether this entry is a reservation, as opposed to a waiter or a cooldown.
     fn reserves(&self) -> bool {
         self.role == Role::Reserves && self.token != COOLDOWN
     }
 }
 
 impl Record {
-    /// Removes what has expired. Each step begins with this.
+    /// Removes the expired holders, queue entries and result. Each step begins with this.
     pub(crate) fn prune(&mut self, now: Now) {
         self.holders.retain(|holder| holder.until > now.time);
         self.queue.retain(|entry| entry.until > now.time);
@@ -142,11 +179,11 @@ impl Record {
         }
     }
 
-    /// Notes when the record is written, as a reservation that has expired already. Every version
-    /// of distlock skips that.
+    /// Stores the time of this write for [`rewind`](Self::rewind). It takes the form of an expired
+    /// reservation, which every version of distlock ignores.
     pub(crate) fn stamp_write(&mut self, now: Now) {
         if !self.holders.is_empty() || !self.queue.is_empty() {
-            // It ends at the time 0, and its `since` is now.
+            // The entry expires at time 0, and its `since` is now.
             let lock = Lock {
                 owner: "-",
                 ..Lock::new("", WRITTEN, Duration::ZERO)
@@ -165,12 +202,14 @@ impl Record {
         }
     }
 
-    /// If the clock was set back since the record was written, this sets the times of its callers
-    /// back as well, and returns `true`. Each caller keeps what it had left at that write. Results
-    /// keep their end, since the clock may be corrected again.
+    /// Corrects the record if the clock was set back since the last write. Returns whether the
+    /// record has changed.
     ///
-    /// Earlier versions don't note the write. With `trusts_since`, the time at which a caller came
-    /// stands in for it.
+    /// Each caller keeps the time that it had left at that write. Results keep their expiry, since
+    /// the clock may be set forward again.
+    ///
+    /// A record that an older version of distlock wrote lacks the time of the write. With
+    /// `trusts_since`, each caller's arrival time stands in for it.
     pub(crate) fn rewind(&mut self, trusts_since: bool, now: Now) -> bool {
         let written = self
             .queue
@@ -193,7 +232,7 @@ impl Record {
         has_changed
     }
 
-    /// When nothing is left but the last fencing token.
+    /// Returns the latest expiry in the record. After that, only the fencing token is left.
     pub(crate) fn end(&self) -> Time {
         let callers = self
             .holders
@@ -206,8 +245,9 @@ impl Record {
             .unwrap_or_default()
     }
 
-    /// Grants the lock to a waiter if it is next. Otherwise, the waiter keeps its position. A
-    /// position that was extended less than `slack` ago stays as it is, so that most polls write
+    /// Enqueues a waiter or refreshes its entry, and grants the lock if the waiter is next.
+    ///
+    /// An entry that was refreshed less than `slack` ago stays as it is, so that most polls write
     /// nothing.
     pub(crate) fn wait(&mut self, lock: &Lock<'_>, slack: Duration, now: Now) -> Acquired {
         if let Some(done) = self.replay(lock) {
@@ -221,8 +261,11 @@ impl Record {
         }
     }
 
-    /// Keeps a waiter's position for `time`, and returns who is still in its way. Returns `None` if
-    /// the waiter has to ask.
+    /// Extends a waiter's entry to `time` from now, and returns who still blocks the waiter. Never
+    /// adds an entry or grants the lock.
+    ///
+    /// Returns `None` if the waiter has to call [`wait`](Self::wait): its entry is gone, it can get
+    /// the lock, or there is a result for it.
     pub(crate) fn heartbeat(
         &mut self,
         lock: &Lock<'_>,
@@ -236,6 +279,7 @@ impl Record {
             .filter(|_| !(lock.idempotent && self.result.is_some()))
     }
 
+    /// Adds or extends a waiter's entry, unless that was done less than `slack` ago.
     fn keep_waiting(&mut self, lock: &Lock<'_>, time: Duration, slack: Duration, now: Now) {
         let fresh = now.time.saturating_add(time).saturating_sub(slack);
         if !self
@@ -247,9 +291,11 @@ impl Record {
         }
     }
 
+    /// Extends a holder's lease, and saves the lock's result if it has one.
     pub(crate) fn renew(&mut self, lock: &Lock<'_>, now: Now) -> Result<Renewed, StoreError> {
         match self.holder(lock).map(|holder| holder.role) {
             Some(Role::Holds) => upsert(&mut self.holders, Role::Holds, lock, lock.ttl, now),
+            // A revoked holder gets no more time, but may still save its result.
             Some(_) if lock.save.is_none() => return Err(StoreError::revoked()),
             _ => {}
         }
@@ -260,13 +306,15 @@ impl Record {
         })
     }
 
-    /// Returns whether the lock was still held.
+    /// Saves the lock's result if it has one, and removes the caller as holder and as waiter.
+    /// Returns whether the lock was still held, as [`save`](Self::save) does.
     pub(crate) fn release(&mut self, lock: &Lock<'_>, now: Now) -> bool {
         let held = self.save(lock, now);
         self.remove(lock);
         held
     }
 
+    /// Issues a new fencing token to a holder. Returns `None` to any other caller.
     pub(crate) fn fencing_token(&mut self, lock: &Lock<'_>, now: Now) -> Option<FencingToken> {
         self.holder(lock)?;
         issue_token(std::slice::from_mut(self), now)
@@ -276,6 +324,7 @@ impl Record {
         self.result.as_ref().map(|saved| saved.text.to_string())
     }
 
+    /// Marks all holders as revoked, and returns them.
     pub(crate) fn revoke(&mut self, now: Now) -> Vec<Holder> {
         for holder in &mut self.holders {
             holder.role = Role::Revoked;
@@ -305,8 +354,8 @@ impl Record {
         }
     }
 
-    /// The tokens of the waiters that should ask now: all after a new result, and else the first if
-    /// there is room for it. So readers wake each other.
+    /// Returns the tokens of the waiters to wake: all after a new result, and otherwise the next
+    /// waiter if there is room for it. So a reader that gets the lock wakes the next reader.
     pub(crate) fn due_waiters(&self, has_new_result: bool) -> impl Iterator<Item = &str> {
         let first = self
             .next_waiter()
@@ -316,33 +365,37 @@ impl Record {
             .map(|waiter| &*waiter.token)
     }
 
+    /// Returns the waiters in FIFO order, without the reservations.
     pub(crate) fn waiters(&self) -> impl Iterator<Item = &Caller> {
         self.queue
             .iter()
             .filter(|caller| caller.role == Role::Waits)
     }
 
-    /// Returns the first waiter that no reservation keeps out.
+    /// Returns the first waiter that no reservation blocks.
     fn next_waiter(&self) -> Option<&Caller> {
         self.waiters()
             .find(|waiter| self.reservation_against(waiter.mode).is_none())
     }
 
-    /// A reservation keeps out only the callers that would share the lock in another mode.
+    /// Returns the reservation that blocks callers of `mode`. A reservation blocks only callers
+    /// that would share the lock in another mode.
     fn reservation_against(&self, mode: LockMode) -> Option<&Caller> {
         self.queue
             .iter()
             .find(|entry| entry.reserves() && mode.is_shared() && !entry.mode.is_like(mode))
     }
 
-    /// Reserves the key until the caller's next try if others share it. They may come and go
-    /// without end, so it might never be free.
+    /// Reserves the key until a refused caller's next try, if others share the lock in another
+    /// mode. Their leases may overlap without end, so the lock might never be free.
     fn reserve(&mut self, lock: &Lock<'_>, now: Now) {
         let pause = lock.next_try.unwrap_or_default().min(MAX_RESERVATION);
         let is_shared = self
             .holders
             .iter()
             .any(|holder| holder.mode.is_shared() && !holder.mode.is_like(lock.mode));
+        // A zero pause means that the caller gives up or will queue. An existing reservation or
+        // cooldown prevents a new reservation.
         if is_shared && !pause.is_zero() && self.queue.iter().all(|entry| entry.role == Role::Waits)
         {
             for (token, time) in [
@@ -365,6 +418,7 @@ impl Record {
             .find(|holder| holder.token == lock.token)
     }
 
+    /// Returns the saved result, if there is one and the call is idempotent.
     fn replay(&self, lock: &Lock<'_>) -> Option<Acquired> {
         if !lock.idempotent {
             return None;
@@ -377,8 +431,8 @@ impl Record {
         self.queue.retain(|entry| entry.token != lock.token);
     }
 
-    /// Saves the result of a call, if it has one. Returns whether the lock is held, or was when the
-    /// result was saved.
+    /// Saves the lock's result, if it has one and may save it. Returns whether the lock is held or,
+    /// with a result, whether that result is saved.
     fn save(&mut self, lock: &Lock<'_>, now: Now) -> bool {
         let held = self.holder(lock).is_some();
         let Some(Save { result, keep, late }) = lock.save else {
@@ -391,17 +445,21 @@ impl Record {
             });
             return true;
         }
+        // This may be the retry of a request that saved the result, and whose reply was lost.
         self.result
             .as_ref()
             .is_some_and(|saved| *saved.text == *result)
     }
 
+    /// Returns whether one more holder in `mode` is compatible with all current holders.
     fn has_room_for(&self, mode: LockMode) -> bool {
         let mut modes = self.holders.iter().map(|holder| holder.mode).chain([mode]);
+        // If callers disagree on the number of permits, the lowest number counts.
         modes.all(|other| other.is_like(mode) && self.holders.len() < other.most_holders())
     }
 
-    /// Who keeps a caller from the lock: its holders, a reservation, or the first in the queue.
+    /// Returns who blocks the caller: the holders, a reservation, or the next waiter. Returns
+    /// `None` if the caller may have the lock.
     fn refusal(&self, lock: &Lock<'_>, now: Now) -> Option<Refusal> {
         if self.holder(lock).is_some() {
             return None;
@@ -414,7 +472,8 @@ impl Record {
                 first.until.saturating_since(now.time),
             ));
         }
-        // One permit is enough for the next caller. A writer needs all readers to leave.
+        // Report the holder whose expiry lets the caller in. One free permit is enough, but a
+        // writer needs all readers to leave.
         let alike = self
             .holders
             .iter()
@@ -434,7 +493,8 @@ impl Record {
     }
 }
 
-/// Adds a caller, or gives a known one more time in its position. A revoked one stays revoked.
+/// Appends a caller that expires after `time`, or updates a known caller in its position. A revoked
+/// caller stays revoked.
 fn upsert(callers: &mut Vec<Caller>, role: Role, lock: &Lock<'_>, time: Duration, now: Now) {
     let until = now.time.saturating_add(time);
     if let Some(known) = callers.iter_mut().find(|known| known.token == lock.token) {

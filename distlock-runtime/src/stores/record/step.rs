@@ -1,11 +1,23 @@
-//! One step: read the records, apply a rule, write what has changed. After a conflict, it begins
-//! again.
+//! The read-modify-write loop (a *step*) that applies a rule to the records of one or more keys.
 //!
-//! Steps run on the store's own thread, so a caller that isn't polled keeps nobody waiting. Those
-//! of one key take turns, so a release follows the acquisition that it undoes.
+//! 1. Lock the in-process mutex of each key, in key order.
+//! 2. If there is one key and the backend can guess its record, apply the rule to the guess and try
+//!    the compare-and-swap (CAS) at once. A free key then takes one round trip.
+//! 3. Read the records, and remove their expired entries.
+//! 4. Apply the rule to a copy.
+//! 5. Write each changed record by CAS, in key order. After a conflict, back off and go to 3.
+//! 6. Wake the waiters of this process that may now get the lock.
 //!
-//! If the backend can guess the record, the step first tries to write without a read. So a free key
-//! takes one round trip.
+//! # Invariants
+//!
+//! - The CAS alone provides mutual exclusion between processes. The mutexes are FIFO, and only
+//!   order the steps of this process: a release follows the acquisition that it undoes.
+//! - Steps run on the store's own thread, so a caller that isn't polled blocks no other caller.
+//! - A step over several keys isn't atomic. A rule may run again on records that an earlier try has
+//!   already changed, so it must be idempotent.
+//! - The output of a rule that ran on a guess is returned only if its CAS has succeeded.
+//! - A write without a reply may still be applied later. Its token is then *in doubt* for
+//!   [`MAX_WRITE_DELAY`], and refusals and releases for that token are reported as unsettled.
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -23,14 +35,14 @@ use crate::stores::Result;
 use crate::stores::wait::waiters::Waiters;
 use crate::sync::Mutex;
 
-/// For how long the last fencing token is kept. So tokens rise although the clock is set back by
-/// less than this.
+/// How long a record is kept for its last fencing token. Tokens keep rising if the clock is set
+/// back by less than this.
 const TOKEN_LIFE_MICROS: u64 = 3_600_000_000;
 
-/// For how long a write without an answer may still arrive.
+/// How long a write without a reply may still reach the backend.
 const MAX_WRITE_DELAY: Duration = Duration::from_secs(60);
 
-/// The longest pause after a conflict, in milliseconds.
+/// The upper bound of the backoff after a conflict.
 const MAX_PAUSE_MILLIS: u64 = 20;
 
 /// The token of a step that deletes an expired record. Other steps that change nothing write
@@ -40,22 +52,26 @@ pub(super) const SWEEPER: &str = "sweeper";
 /// The token of a step that revokes a lock.
 pub(super) const REVOKER: &str = "revoker";
 
-/// With more keys than this, a step writes several of them at once.
+/// The number of keys up to which a step writes one at a time. With more keys, it writes them in
+/// about this many rounds, each with several concurrent writes.
 const MAX_SERIAL_WRITES: usize = 16;
 
+/// The mutexes of the keys that have a running or waiting step.
 type KeyMutexes = Mutex<HashMap<String, Arc<tokio::sync::Mutex<()>>>>;
 
+/// Runs steps on a backend.
 pub(super) struct Steps<B> {
     pub(super) backend: B,
     pub(super) waiters: Waiters,
     mutexes: KeyMutexes,
-    /// The tokens with a write that may still arrive, and until when.
+    /// The tokens with a write that may still arrive, each with the time at which the doubt ends.
     doubts: Mutex<HashMap<String, Time>>,
 }
 
 impl<B: Backend> Steps<B> {
     pub(super) fn new(backend: B) -> Steps<B> {
         let waiters = Waiters::default();
+        // A backend has no notifications, so waiters poll.
         waiters.wakeups.never_come();
         Steps {
             backend,
@@ -65,7 +81,7 @@ impl<B: Backend> Steps<B> {
         }
     }
 
-    /// Whether an earlier write for this token may still arrive.
+    /// Returns whether an earlier write for this token may still arrive.
     pub(super) fn is_in_doubt(&self, token: &str) -> bool {
         self.doubts
             .lock()
@@ -73,14 +89,18 @@ impl<B: Backend> Steps<B> {
             .is_some_and(|until| Time::now() < *until)
     }
 
+    /// Returns the mutex of a key, unlocked. Creates the mutex if the key has none.
     fn key_mutex<'a>(&'a self, key: &'a str) -> KeyMutex<'a> {
         let all = &self.mutexes;
         let mutex = all.lock().entry(key.to_owned()).or_default().clone();
         KeyMutex { all, key, mutex }
     }
 
-    /// `rule` gets the record of each lock. If the caller `is_gone` when the step's turn comes,
-    /// nothing is done.
+    /// Runs one step, and returns the output of `rule`. `rule` gets the records in the order of
+    /// `locks`, and is called again after each conflict until `deadline`.
+    ///
+    /// `is_gone` tells whether the caller was cancelled. The step then stops, unless it has already
+    /// written.
     pub(super) async fn run<T>(
         &self,
         locks: &[Lock<'_>],
@@ -89,15 +109,17 @@ impl<B: Backend> Steps<B> {
         rule: impl Fn(&mut [Record], Now) -> T,
     ) -> Result<T> {
         let mut keys: Vec<_> = locks.iter().map(|lock| lock.key).collect();
+        // One order for all steps, so that two of them never deadlock.
         keys.sort_unstable();
         let entries: Vec<_> = keys.iter().map(|key| self.key_mutex(key)).collect();
         let mut guards = Vec::new();
         for entry in &entries {
             guards.push(entry.mutex.lock().await);
         }
-        // This includes a write without an answer.
+        // A write without a reply counts as written.
         let mut has_written = false;
         let mut max_pause = 0;
+        // The error of a guessed write to an existing record, if that write got no reply.
         let mut lost_reply = None;
         if let [lock] = locks
             && let Some(found) = self.backend.guess(lock.key)
@@ -110,12 +132,14 @@ impl<B: Backend> Steps<B> {
                 .await
             {
                 Ok(Applied::Done(output)) if has_written => return Ok(output),
-                // Usually, the server had closed an idle connection. An acquisition can simply be
-                // repeated, and a change can't: see below.
+                // Usually, the server had closed an idle connection, so go on with a read. An
+                // acquisition can simply be repeated. For a change of an existing record, keep the
+                // error in case the read finds nothing left to write.
                 Err(error) if error.is_unanswered() && has_record => {
                     lost_reply = Some(error);
                     has_written = false;
                 }
+                // The guess was wrong or remains unverified, or the write has failed.
                 _ => {}
             }
         }
@@ -129,8 +153,8 @@ impl<B: Backend> Steps<B> {
                     .await
             };
             let conflict = match attempt.await {
-                // If nothing is left to write, the lost request may have done it. A release would
-                // then report a lock that wasn't held.
+                // If nothing was left to write, the lost request may have made the change. A
+                // release would then wrongly report that the lock wasn't held.
                 Ok(Applied::Done(output)) => {
                     return match lost_reply {
                         Some(error) if !has_written => Err(error),
@@ -140,13 +164,15 @@ impl<B: Backend> Steps<B> {
                 Ok(Applied::Conflict(key)) => key,
                 Err(error) => break error,
             };
+            // Give up before the timeout, which would report the request as unanswered.
             if Instant::now() + 2 * Duration::from_millis(MAX_PAUSE_MILLIS) >= deadline {
                 let place = self.backend.locate(conflict);
                 break StoreError::transient(format!(
                     "other processes keep {place} busy; one of them may be paused"
                 ));
             }
-            // The first repeats follow at once, since a timer takes a millisecond.
+            // Random backoff with a bound that grows linearly. The first retries follow at once,
+            // since a timer takes at least a millisecond.
             if max_pause > 2 {
                 sleep(Duration::from_millis(fastrand::u64(..=max_pause - 2))).await;
             }
@@ -159,8 +185,10 @@ impl<B: Backend> Steps<B> {
         })
     }
 
-    /// Records are written in the order of their keys, and the first one alone. So of two callers
-    /// that want the same keys, the second writes none.
+    /// Makes one try: applies `rule` to the `found` records, and writes those that have changed.
+    ///
+    /// Records are written in key order, and the first one alone. So of two callers that race for
+    /// the same keys, the loser fails on the first key and writes none.
     async fn apply<'a, T>(
         &self,
         locks: &[Lock<'a>],
@@ -228,21 +256,23 @@ impl<B: Backend> Steps<B> {
         Ok(Applied::Done(output))
     }
 
-    /// Reads a record. If the clock was set back since it was written, this corrects it first.
+    /// Reads a record. If the clock was set back since the record was written, first writes it back
+    /// with corrected times.
     async fn get(&self, lock: &Lock<'_>) -> Result<Found<B::Version>> {
         let first = self.backend.get(lock.key).await?;
         if corrected(lock, &first).is_none() {
             return Ok(first);
         }
-        // The first reading of the clock may be older than the record. The second one isn't, if the
-        // record is still the same.
+        // The backend may read its clock before the record, and another process may write in
+        // between. That looks like a clock that was set back. The second reading of the clock is
+        // later than the write, if the record is still the same.
         let second = self.backend.get(lock.key).await?;
         let now = clocks(second.now);
         if let (Some(mut record), Some((text, old))) = (corrected(lock, &second), second.record)
             && first.record.is_some_and(|(first, _)| first == text)
         {
             record.prune(now);
-            // A user who may only read gets the record as it is.
+            // Ignore a failure: a read-only user gets the record uncorrected.
             let _ = self
                 .backend
                 .put_if(lock.key, Some(old), change(lock, &record, &record, now))
@@ -251,6 +281,7 @@ impl<B: Backend> Steps<B> {
         self.backend.get(lock.key).await
     }
 
+    /// Parses a record, and removes its expired entries. A missing record counts as empty.
     fn parse(&self, lock: &Lock<'_>, found: &Found<B::Version>, now: Now) -> Result<Record> {
         let Some((text, _)) = &found.record else {
             return Ok(Record::default());
@@ -261,13 +292,14 @@ impl<B: Backend> Steps<B> {
         Ok(record)
     }
 
+    /// Sends one CAS, and returns whether it has succeeded. Without a reply, the token is in doubt.
     async fn write(
         &self,
         lock: &Lock<'_>,
         old: Option<B::Version>,
         change: Change,
     ) -> Result<bool> {
-        // At the timeout, this future is dropped.
+        // A guard, because this future is dropped at the timeout.
         let mut doubt = DoubtGuard(Some(&self.doubts), lock.token);
         let written = self.backend.put_if(lock.key, old, change).await;
         if !written.as_ref().is_err_and(StoreError::is_unanswered) {
@@ -277,12 +309,15 @@ impl<B: Backend> Steps<B> {
     }
 }
 
+/// The result of one try of a step.
 enum Applied<'a, T> {
+    /// All changed records are written. Contains the output of the rule.
     Done(T),
-    /// Somebody else has changed the record of this key.
+    /// The CAS for this key has failed: another process has changed the record, or is changing it.
     Conflict(&'a str),
 }
 
+/// Derives both of the rules' clocks from the backend's.
 fn clocks(unix_micros: u64) -> Now {
     Now {
         time: format::time(unix_micros),
@@ -299,6 +334,7 @@ fn corrected<V>(lock: &Lock<'_>, found: &Found<V>) -> Option<Record> {
         .then_some(record)
 }
 
+/// Builds the write that replaces `before` with `after`. It deletes a record that has expired.
 fn change(lock: &Lock<'_>, before: &Record, after: &Record, now: Now) -> Change {
     let expires = expires(after);
     let lease_end = after
@@ -326,17 +362,20 @@ fn change(lock: &Lock<'_>, before: &Record, after: &Record, now: Now) -> Change 
     }
 }
 
+/// Returns the time from which a record may be deleted, in microseconds since 1970.
 fn expires(record: &Record) -> u64 {
+    // A fencing token is at least the time of its issue, so it serves as a timestamp.
     format::micros(record.end()).max(record.last_token.saturating_add(TOKEN_LIFE_MICROS))
 }
 
-/// Notes a write in doubt when it is dropped.
+/// Marks a token as in doubt when dropped. Setting the first field to `None` disarms the guard.
 struct DoubtGuard<'a>(Option<&'a Mutex<HashMap<String, Time>>>, &'a str);
 
 impl Drop for DoubtGuard<'_> {
     fn drop(&mut self) {
         if let Some(mut doubts) = self.0.map(Mutex::lock) {
             let now = Time::now();
+            // Remove expired entries only when the map would have to grow.
             if doubts.len() == doubts.capacity() {
                 doubts.retain(|_, until| *until > now);
             }
@@ -345,7 +384,7 @@ impl Drop for DoubtGuard<'_> {
     }
 }
 
-/// The FIFO mutex of a key. It exists while a step has it or waits for it.
+/// A handle to the FIFO mutex of a key. Dropping the last handle removes the mutex from the map.
 struct KeyMutex<'a> {
     all: &'a KeyMutexes,
     key: &'a str,
@@ -354,7 +393,8 @@ struct KeyMutex<'a> {
 
 impl Drop for KeyMutex<'_> {
     fn drop(&mut self) {
-        // All steps run on one thread, so the count can't change meanwhile.
+        // The two references are the map's and this one. All steps run on one thread, so no other
+        // step can clone the mutex between the check and the removal.
         if Arc::strong_count(&self.mutex) == 2 {
             self.all.lock().remove(self.key);
         }

@@ -1,4 +1,8 @@
-//! The trait `Store` over any [`Backend`].
+//! Implements [`Store`] for any [`Backend`].
+//!
+//! Each request is spawned as a task on the store's own thread, where it runs one step (see
+//! `step`). The task has its own timeout, and outlives a cancelled caller. In the background, a
+//! sweep deletes expired records, and heartbeats keep the waiters in their queues.
 
 use std::fmt;
 use std::sync::Arc;
@@ -26,18 +30,20 @@ use crate::stores::wait::waiters;
 use crate::task::IoThread;
 use crate::{FencingToken, LockError};
 
+/// The limit on concurrent steps: for acquisitions, and within each list of renewals, releases or
+/// heartbeats.
 const MAX_IN_FLIGHT: usize = 64;
 
-/// How many records a sweep or a list has in flight.
+/// The limit on concurrent steps of a sweep or a listing.
 const MAX_BACKGROUND: usize = MAX_IN_FLIGHT / 4;
 
-/// The pause between two pages of a search for expired records, unless a page has many.
+/// The pause between two pages of a sweep. It is skipped after a page with many expired records.
 const SWEEP_PAUSE: Duration = Duration::from_secs(2);
 
-/// The timeout of requests that have no caller with one of its own.
+/// The timeout of sweeps and migrations, and the longest time that a step retries after conflicts.
 const LONG_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// How long a shutdown waits for requests that are under way, to close their connections.
+/// How long a shutdown waits for requests in flight, so that it can close their connections.
 const CLOSE_TIMEOUT: Duration = Duration::from_millis(500);
 
 /// A [`Store`] on a [`Backend`]. It has a thread of its own, and deletes expired records in the
@@ -45,10 +51,11 @@ const CLOSE_TIMEOUT: Duration = Duration::from_millis(500);
 pub struct RecordStore<B> {
     steps: Arc<Steps<B>>,
     connect_timeout: Duration,
+    /// Runs all calls of the backend.
     thread: IoThread,
-    /// Counts the timeouts if the backend may block `thread`.
+    /// A second thread for the timeouts, if the backend may block `thread`.
     timers: Option<IoThread>,
-    /// Set from a shutdown to the next acquisition. A sweep would connect again.
+    /// Set from a shutdown until the next acquisition. Pauses the sweep, which would reconnect.
     is_disconnected: AtomicBool,
 }
 
@@ -70,6 +77,8 @@ impl<B: Backend> RecordStore<B> {
         })
     }
 
+    /// Spawns `work` on the store's thread, and waits at most `time` for it. Dropping this future
+    /// doesn't cancel the work.
     async fn on_thread<T: Send + 'static, F: Future<Output = Result<T>> + Send + 'static>(
         &self,
         time: Duration,
@@ -93,6 +102,7 @@ impl<B: Backend> RecordStore<B> {
         }
     }
 
+    /// Applies `rule` to the records of `locks`, with the timeout of the first lock.
     async fn step<T: Send + 'static>(
         &self,
         locks: &[Lock<'_>],
@@ -100,6 +110,8 @@ impl<B: Backend> RecordStore<B> {
     ) -> Result<T> {
         let time = locks.first().map_or(LONG_TIMEOUT, |lock| lock.timeout);
         let locks: Vec<_> = locks.iter().map(OwnedLock::new).collect();
+        // Nothing is sent. The channel closes when this future is dropped, which tells the step
+        // that its caller is gone.
         let (caller, _alive) = oneshot::channel::<()>();
         self.on_thread(time, |steps| async move {
             let locks: Vec<_> = locks.iter().map(OwnedLock::get).collect();
@@ -116,6 +128,7 @@ impl<B: Backend> RecordStore<B> {
         .await
     }
 
+    /// Like [`step`](Self::step), for one lock.
     async fn step_one<T: Send + 'static>(
         &self,
         lock: Lock<'_>,
@@ -129,6 +142,7 @@ impl<B: Backend> RecordStore<B> {
             .ok_or_else(|| StoreError::permanent("a step has lost its record"))
     }
 
+    /// Runs `one` for all locks concurrently, and passes each result to `answer` as it arrives.
     fn for_each<'a, T: 'a, F: Future<Output = Result<T>> + Send + 'a>(
         locks: &'a [Lock<'a>],
         answer: Answer<'a, T>,
@@ -153,10 +167,13 @@ impl<B: Backend> RecordStore<B> {
         .await
     }
 
+    /// Deletes the expired records of one page, and returns the cursor of the next page.
     async fn sweep(&self, from: Option<B::Cursor>) -> Result<Option<B::Cursor>> {
         let (keys, next) = self.keys(Search::Expired, from, LONG_TIMEOUT).await?;
         let mut deleted = 0;
         for keys in keys.chunks(MAX_BACKGROUND) {
+            // The rule changes nothing. The step reads the record again, so it spares a record that
+            // another process has used since the search.
             let delete = |key| self.step_one(Lock::new(key, SWEEPER, Duration::ZERO), |_, _, _| ());
             for outcome in join_all(keys.iter().map(|key| delete(key))).await {
                 match outcome {
@@ -223,7 +240,8 @@ impl<B: Backend> Store for RecordStore<B> {
         let step = self.step(locks, |records, locks, now| {
             let answer = rules::acquire(records, locks, now);
             if locks.len() > 1 && !matches!(answer, Acquired::Granted(_)) {
-                // Records are written one by one, so an earlier try may have taken some.
+                // Records are written one by one, so an earlier try of this step may have acquired
+                // some of the locks. Give those back.
                 for (record, lock) in records.iter_mut().zip(locks) {
                     record.holders.retain(|holder| holder.token != lock.token);
                 }
@@ -335,6 +353,8 @@ impl<B: Backend> Store for RecordStore<B> {
     }
 
     fn revoke<'a>(&'a self, lock: Lock<'a>) -> Reply<'a, Vec<Holder>> {
+        // The step recognizes this token, and then also corrects an older version's record after
+        // the clock was set back.
         let lock = Lock {
             token: REVOKER,
             ..lock
@@ -382,7 +402,8 @@ impl<B: Backend> SendHeartbeats for RecordStore<B> {
             let mut steps = Vec::new();
             for lock in locks {
                 let time = waiter_timeout(lock);
-                // A key that is stuck must not cost the others their positions.
+                // A short timeout, so that one stuck key doesn't cost the other waiters their
+                // positions.
                 let lock = Lock {
                     timeout: time / 4,
                     ..*lock
@@ -391,6 +412,7 @@ impl<B: Backend> SendHeartbeats for RecordStore<B> {
                     record.heartbeat(lock, time + extra, time / 4, now)
                 }));
             }
+            // An error becomes `None`, which makes that waiter poll by itself.
             refusals.extend(
                 join_all(steps)
                     .await

@@ -1,7 +1,9 @@
--- `distlock_acquire_free` for a batch. Most keys are new, and one `INSERT` for all of them costs less than the function for each.
+-- `distlock_acquire_free` for a batch. Most keys are new, and one `INSERT` for all of them costs
+-- less than a function call for each.
 --
--- The function then takes rows in a second pass. That can deadlock with a call for several of these keys, until the `lock_timeout`.
--- Without the `CASE`, the planner would expect one new row, and join by a nested loop.
+-- The function handles the other keys in a second pass. That can deadlock with a call for several
+-- of these keys, until the `lock_timeout`. Without the `CASE` in the `INSERT`, the planner would
+-- expect one new row, and join by a nested loop.
 WITH members AS (
     SELECT *, CASE WHEN idempotent THEN public.distlock_result(key) END AS result FROM (<members>) m
 ), created AS (

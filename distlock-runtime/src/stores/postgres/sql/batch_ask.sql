@@ -1,8 +1,12 @@
--- `distlock_acquire_or_queue` for a batch. A member may have several keys, so the rows of all are locked first, in their order.
+-- `distlock_acquire_or_queue` for a batch. A member may have several keys, so the rows of all
+-- members are locked first, in key order.
 --
--- Readers and permits that find room, and only holders like themselves, are granted together. That costs a fraction of the function.
--- The callers are read before the rows are locked. Each grant changes its row, so an unchanged row proves that no holder was missed.
--- A waiter that was missed has come after this statement.
+-- Readers and permits are granted together if there is room, and the key has only holders of the
+-- same mode. That costs a fraction of the function, which handles all other members.
+--
+-- The holders are read before the rows are locked. Each grant changes the key's row, so an
+-- unchanged row proves that no holder was missed. A waiter that was missed arrived after this
+-- statement began.
 WITH members AS (<members>), shares AS (
     SELECT m.keys[1] AS key, m.* FROM (
         SELECT *, row_number() OVER (by_key ORDER BY ordinality) AS number,
@@ -16,7 +20,8 @@ WITH members AS (<members>), shares AS (
     WHERE m.same_mode AND holders.has_others IS NOT TRUE
         AND (m.mode = -1 OR holders.count + m.number <= m.mode)
 ), claimed AS (
-    -- This also locks the rows that it doesn't update. If a row has a token, its last exclusive holder may still be in `distlock_hold`.
+    -- This also locks the rows that it doesn't update. If a row has a token, its last exclusive
+    -- holder may still be in `distlock_hold`.
     INSERT INTO public.distlock_locks AS l (key, has_callers, fence)
         SELECT key, key IN (SELECT key FROM shares), public.distlock_fence(0)
         FROM (SELECT DISTINCT unnest(keys) AS key FROM members) asked ORDER BY key
@@ -31,12 +36,13 @@ WITH members AS (<members>), shares AS (
         WHERE (key IN (SELECT key FROM claimed)) IS TRUE
         ON CONFLICT DO NOTHING RETURNING key, token
 )
--- A refusal turns `synchronous_commit` off for the transaction, and a grant needs it. A null resets the setting.
+-- A refusal turns `synchronous_commit` off for the whole transaction, but a grant needs it. NULL
+-- resets the setting.
 SELECT <answer>, m.ordinality, set_config('synchronous_commit', NULL, true)
 FROM (
     SELECT *, is_plain_share AND (keys[1], tokens[1]) IN (SELECT * FROM granted) AS is_granted
     FROM members
-    -- The counts complete the writes before the function runs.
+    -- The counts force the writes to complete before the function runs.
     WHERE (SELECT count(*) FROM claimed) + (SELECT count(*) FROM granted) >= 0 OFFSET 0
 ) m LEFT JOIN LATERAL (
     SELECT * FROM public.distlock_acquire_or_queue(m.keys, m.tokens, m.owner, m.mode, m.ttl,

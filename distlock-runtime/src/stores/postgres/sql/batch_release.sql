@@ -1,13 +1,16 @@
--- `distlock_release` for a batch of exclusive locks without results. It locks all rows in their order, and then ends the leases together.
--- `<release>` is for those that are in doubt, revoked, expired or waited for. The update can't see a row that has changed since the
--- statement began, so that one is left to `<release>`, too.
+-- `distlock_release` for a batch of exclusive locks without results. It locks all rows in key
+-- order, and then ends the leases in one update.
+--
+-- The function handles the locks that are in doubt, revoked, expired or waited for. It also gets a
+-- row that has changed since the statement began, which the update can't see.
 WITH members AS (<members>), ended AS (
     UPDATE public.distlock_locks SET expires = '-infinity' WHERE ctid = ANY (ARRAY(
         SELECT l.ctid FROM members m, LATERAL (
             SELECT l.ctid, l.token, l.expires, l.has_callers FROM public.distlock_locks l
             WHERE l.key = m.key OFFSET 0 FOR NO KEY UPDATE
         ) l
-        -- Without the `CASE`, the planner would leave out a member in doubt before it locks its row.
+        -- Without the `CASE`, the planner would filter out a member in doubt before locking its
+        -- row.
         WHERE CASE WHEN NOT m.in_doubt
             THEN l.token = m.token AND l.expires > clock_timestamp() AND NOT l.has_callers END))
     RETURNING key, token
@@ -15,6 +18,7 @@ WITH members AS (<members>), ended AS (
 SELECT CASE WHEN NOT in_doubt AND (key, token) IN (SELECT * FROM ended) THEN true
     ELSE <release> END, ordinality
 FROM members
--- The count completes the update before a function runs. A crash may undo a release, and the lock then ends with its lease.
+-- The count forces the update to complete before a function runs. The commit is asynchronous: if a
+-- crash undoes a release, the lock ends with its lease.
 WHERE (SELECT count(*) FROM ended) >= 0
     AND (SELECT set_config('synchronous_commit', 'off', true)) IS NOT NULL

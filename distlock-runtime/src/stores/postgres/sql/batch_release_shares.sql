@@ -1,11 +1,14 @@
--- `distlock_release` for a batch of readers and permits. It locks all rows in their order, and then ends the shares together.
--- `<release>` is for those that are in doubt, revoked, expired, renewed just now, or that a transaction holds on to.
+-- `distlock_release` for a batch of readers and permits. It locks all rows in key order, and then
+-- deletes the shares together. The function handles the shares that are in doubt, revoked, expired,
+-- renewed just now, or kept by a transaction.
 --
--- This can't see a waiter that has come since the statement began. So `has_callers` stays set, and `distlock_notify` looks for whom to wake.
+-- This can't see a waiter that has arrived since the statement began. So `has_callers` stays set,
+-- and `distlock_notify` finds the waiters to wake.
 WITH members AS (<members>), locked AS (
     SELECT m.* FROM members m,
         LATERAL (SELECT l.key FROM public.distlock_locks l WHERE l.key = m.key FOR NO KEY UPDATE) l,
-        -- A renewal locks only these rows. To skip one here, and wait for it later, would deadlock.
+        -- A renewal locks only these rows. Skipping one here and waiting for it later would
+        -- deadlock.
         LATERAL (SELECT FROM public.distlock_callers c WHERE c.key = l.key AND c.token = m.token
             FOR NO KEY UPDATE) c
     OFFSET 0
@@ -23,8 +26,9 @@ SELECT CASE WHEN NOT in_doubt AND (key, token) IN (SELECT * FROM ended)
     THEN public.distlock_notify(key, false) IS NOT NULL
     ELSE <release> END, ordinality
 FROM members
--- The count completes the deletion before a function runs. A crash may undo a release, and the share then ends with its lease.
--- `distlock_notify` expects the plan mode of its callers. Its `void` is never null.
+-- The count forces the deletion to complete before a function runs. The commit is asynchronous: if
+-- a crash undoes a release, the share ends with its lease. `distlock_notify` relies on its caller
+-- to set the plan mode. Its `void` result is never null.
 WHERE (SELECT count(*) FROM ended) >= 0
     AND (SELECT set_config('synchronous_commit', 'off', true)
         || set_config('plan_cache_mode', 'force_generic_plan', true)) IS NOT NULL

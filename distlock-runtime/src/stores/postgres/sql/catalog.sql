@@ -1,4 +1,4 @@
--- Lists what schema $1 has of distlock's: the `kind` of each object, its `name`, and a `detail`.
+-- Lists distlock's objects in the schema $1: the `kind` of each, its `name`, and a `detail`.
 WITH schema AS (SELECT oid FROM pg_namespace WHERE nspname = $1),
     tables AS (SELECT c.oid, c.relname::text AS name FROM pg_class c
         JOIN schema s ON s.oid = c.relnamespace

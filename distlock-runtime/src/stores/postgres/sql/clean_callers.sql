@@ -1,6 +1,6 @@
--- Looks at the $2 callers after the cursor $1, and deletes the expired ones. It waits for no row.
+-- Scans the $2 callers after the cursor $1, and deletes the expired ones. Skips locked rows.
 --
--- Returns  how many rows it has `seen` and `deleted`, and the `cursor` of the next batch
+-- Returns the number of rows `seen` and `deleted`, and the `cursor` of the next batch.
 WITH batch AS (
     SELECT ctid, key, token FROM public.distlock_callers
     WHERE (key, token) > (coalesce($1::json ->> 0, ''), coalesce($1::json ->> 1, ''))

@@ -1,7 +1,8 @@
--- Looks at the $2 keys after $1, and deletes the rows that nobody has used for an hour. A row stays that long in case the server's clock
--- is set back. This walks the primary key, because an index on `expires` would slow every acquisition. It waits for no row.
+-- Scans the $2 keys after $1, and deletes the rows that nobody has used for an hour. A row stays
+-- that long so that fencing tokens keep rising if the server's clock is set back. The scan follows
+-- the primary key, because an index on `expires` would slow every acquisition. Skips locked rows.
 --
--- Returns  how many rows it has `seen` and `deleted`, and the `cursor` of the next batch
+-- Returns the number of rows `seen` and `deleted`, and the `cursor` of the next batch.
 WITH batch AS (
     SELECT ctid, key FROM public.distlock_locks WHERE key > coalesce($1, '') ORDER BY key LIMIT $2
 ), deleted AS (

@@ -1,6 +1,6 @@
--- Deletes up to $2 expired results, from the expiry $1 on. It waits for no row.
+-- Deletes up to $2 expired results, from the expiry $1 on. Skips locked rows.
 --
--- Returns  how many rows it has `seen` and `deleted`, and the `cursor` of the next batch
+-- Returns the number of rows `seen` and `deleted`, and the `cursor` of the next batch.
 WITH deleted AS (
     DELETE FROM public.distlock_results r WHERE r.ctid = ANY (ARRAY(
         SELECT e.ctid FROM public.distlock_results e

@@ -1,5 +1,6 @@
--- Returns the first schema of the `search_path`, and the `roles` of anonymous users that can read or change the results in schema $1.
--- `anon`, `authenticated` and `web_anon` are those of Supabase and PostgREST. `unlogged` names the tables that a crash empties.
+-- Returns the first schema of the `search_path`, and the `roles` of anonymous users that can read
+-- or change the results in the schema $1. `anon`, `authenticated` and `web_anon` are the roles of
+-- Supabase and PostgREST. `unlogged` names the tables that a crash empties.
 SELECT coalesce(current_schema()::text, current_setting('search_path')) AS search_path, (
     SELECT string_agg(role, ', ' ORDER BY role)
     FROM (SELECT 'public' UNION SELECT rolname::text FROM pg_roles
@@ -14,7 +15,8 @@ SELECT coalesce(current_schema()::text, current_setting('search_path')) AS searc
     WHERE n.nspname = $1 AND c.relname IN ('distlock_locks', 'distlock_callers', 'distlock_results')
         AND c.relpersistence = 'u'
 ) AS unlogged, (
-    -- The rights that a user lacks who may acquire a lock. Without them, a call could run and then fail to save its result.
+    -- The privileges that our user lacks although it may acquire a lock. Without them, a call could
+    -- run and then fail to save its result.
     SELECT string_agg(privilege || ' on ' || c.relname, ', ')
         FILTER (WHERE NOT has_table_privilege(c.oid, privilege))
     FROM unnest('{SELECT,INSERT,UPDATE,DELETE}'::text[]) privilege, pg_class c

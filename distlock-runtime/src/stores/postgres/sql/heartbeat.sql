@@ -1,10 +1,11 @@
--- Keeps the places of several waiters. It never adds a place, and waits for no row.
+-- Extends the queue entries of several waiters. Never adds an entry, and skips locked rows.
 --
--- $1, $2   their keys and tokens
--- $3       the tokens of the idempotent ones
--- $4       for how many milliseconds to keep the places
+-- - $1, $2: the waiters' keys and tokens
+-- - $3: the tokens of the idempotent waiters
+-- - $4: how many milliseconds to keep the entries
 --
--- Returns  a waiter's token, who is in its way, and for how many milliseconds yet. A waiter without a row or a holder has to ask.
+-- Returns each waiter's `token`, the `holder` that blocks it, and the milliseconds `remaining`. A
+-- waiter without a row or a holder has to poll by itself.
 WITH kept AS (
     UPDATE public.distlock_callers c SET expires = now() + $4 * interval '1 ms'
     WHERE c.ctid = ANY (ARRAY(
@@ -12,7 +13,8 @@ WITH kept AS (
             SELECT w.ctid FROM public.distlock_callers w
             WHERE w.key = asked.key AND w.token = asked.token AND w.state = 'waits'
                 FOR UPDATE SKIP LOCKED) waiter))
-        -- A crash may lose a heartbeat. `distlock_refusal` expects the plan mode of its callers.
+        -- A crash may lose a heartbeat. `distlock_refusal` relies on its caller to set the plan
+        -- mode.
         AND (SELECT set_config('synchronous_commit', 'off', true)
             || set_config('plan_cache_mode', 'force_generic_plan', true)) IS NOT NULL
     RETURNING c.key, c.token, c.mode
@@ -20,7 +22,8 @@ WITH kept AS (
 SELECT k.token, coalesce(exclusive.owner, other.holder) AS holder,
     ceil(date_part('epoch', greatest(exclusive.expires, other.until, now()) - now()) * 1000)::bigint
         AS remaining
--- The sort completes the update before `distlock_refusal` deletes expired places. `OFFSET 0` keeps each lookup on its index.
+-- The sort forces the update to complete before `distlock_refusal` deletes expired entries.
+-- `OFFSET 0` keeps each lookup on its index.
 FROM (SELECT * FROM kept ORDER BY mode) k
     LEFT JOIN LATERAL (SELECT l.owner, l.expires FROM public.distlock_locks l
         WHERE l.key = k.key AND l.token <> k.token AND l.expires > now() OFFSET 0) exclusive ON true

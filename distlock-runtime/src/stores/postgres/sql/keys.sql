@@ -1,6 +1,8 @@
--- Looks at the 1,000 keys after $1. The order is that of the database's collation, in which those with one prefix needn't be adjacent.
+-- Scans the 1,000 keys after $1. They are in the order of the database's collation, in which the
+-- keys with one prefix needn't be adjacent.
 --
--- Returns  the `keys` that begin with $2 and may be held, and the `cursor` of the next batch if there is one
+-- Returns the `keys` that begin with $2 and may be held, and the `cursor` of the next page if there
+-- is one.
 SELECT array_agg(key) FILTER (WHERE may_be_held AND starts_with(key, $2)) AS keys,
     CASE WHEN count(*) = 1000 THEN max(key) END AS cursor
 FROM (

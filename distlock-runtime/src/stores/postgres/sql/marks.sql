@@ -1,7 +1,8 @@
--- Looks at the 1,000 results after the key $1.
+-- Scans the 1,000 results after the key $1.
 --
--- Returns  the `keys` that begin with $2 and end with $3, and the `cursor` of the next batch if there is one. It leaves out the mark of a key
---          that has a result, which spares the client a request for each finished call
+-- Returns the `keys` that begin with $2 and end with $3, and the `cursor` of the next page if there
+-- is one. Leaves out the mark of a key that has a result, which saves the client a request for each
+-- finished call.
 SELECT array_agg(key) FILTER (WHERE starts_with(key, $2) AND right(key, length($3)) = $3
         AND ($3 <> '%distlock.mark'
             OR public.distlock_result(left(key, -length($3))) IS NULL)) AS keys,

@@ -1,4 +1,5 @@
--- `distlock_acquire_or_queue` for a waiter that gets no notifications. It also returns how many waiters are `ahead`.
+-- `distlock_acquire_or_queue` for a waiter that gets no notifications. It also returns how many
+-- waiters are `ahead`.
 SELECT <answer>, (
     SELECT coalesce(array_position(array_agg(c.token ORDER BY c.place), $2[1]) - 1, count(*))
     FROM public.distlock_callers c WHERE c.key = $1[1] AND c.state = 'waits'

@@ -1,4 +1,5 @@
--- Replaces the result of the key $1 by $3 for $4 milliseconds, if the token $2 holds its lock. The schema's functions replace no result.
+-- Replaces the result of the key $1 with $3 for $4 milliseconds, if the token $2 holds the key's
+-- lock. The schema's functions never replace a result.
 WITH held AS (
     SELECT key FROM public.distlock_locks
     WHERE key = $1 AND token = $2 AND expires > clock_timestamp() FOR NO KEY UPDATE

@@ -1,10 +1,10 @@
--- Revokes those holders of the key $1 that have the tokens $2. Their tokens get the ending `.revoked`. So no version of distlock renews
--- them, and all take them for holders until they expire.
+-- Revokes the holders of the key $1 that have the tokens $2, and returns the revoked tokens. The
+-- stored tokens get the suffix `.revoked`. So no version of distlock renews them, and all versions
+-- treat them as holders until they expire.
 --
--- A share gets a new row, because an open transaction keeps the primary key of the old one from being changed. One that is being renewed
--- is skipped: a renewal of several shares could otherwise deadlock with this.
---
--- Returns  the tokens that it has revoked
+-- A share gets a new row, because an open transaction may keep the old row's primary key from being
+-- changed. A share that is being renewed is skipped, since a renewal of several shares could
+-- otherwise deadlock with this statement.
 WITH exclusive AS (
     UPDATE public.distlock_locks SET token = token || '.revoked'
     WHERE key = $1 AND token = ANY ($2) AND expires > clock_timestamp()
@@ -12,7 +12,7 @@ WITH exclusive AS (
 ), shares AS (
     SELECT * FROM public.distlock_callers c
     WHERE c.key = $1 AND c.token = ANY ($2) AND c.state = 'holds' AND c.expires > clock_timestamp()
-        -- A release has this row, too.
+        -- Lock the key's row, as a release does.
         AND EXISTS (SELECT FROM public.distlock_locks l WHERE l.key = $1 FOR NO KEY UPDATE)
     FOR NO KEY UPDATE OF c SKIP LOCKED
 ), ended AS (

@@ -1,7 +1,9 @@
--- Returns a row for each holder, waiter and result of the keys $1, with the milliseconds that are `remaining`. It waits for no row.
+-- Returns a row for each holder, waiter and result of the keys $1, with the milliseconds that are
+-- `remaining`. Never waits for a row lock.
 --
--- A holder whose lease has ended `is_kept` while a transaction has its row `FOR KEY SHARE`. Only `FOR UPDATE` conflicts with that. `xmax`
--- is 0 in a row that nobody has locked. Each key is looked up by itself: for a list of them, the planner would scan the whole table.
+-- A holder whose lease has ended `is_kept` while a transaction has its row `FOR KEY SHARE`. Only
+-- `FOR UPDATE` conflicts with that. `xmax` is 0 in a row that nobody has locked. Each key is looked
+-- up by itself: for a list of keys, the planner would scan the whole table.
 SELECT key, state, token, owner, mode, since, is_kept, CASE WHEN expires < 'infinity' THEN
     ceil(date_part('epoch', greatest(expires, clock_timestamp()) - clock_timestamp())
         * 1000)::bigint END AS remaining

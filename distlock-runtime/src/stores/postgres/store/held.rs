@@ -1,7 +1,18 @@
 //! Renewals and releases.
 //!
-//! Renewals that wait for a connection share one statement. On a slow server, more would come due
-//! than the connections can serve.
+//! Renewals that wait for a connection are merged into one statement. Otherwise, on a slow server,
+//! more renewals would come due than the connections can serve.
+//!
+//! 1. Each caller adds its locks to the pool's list of pending renewals, and waits for a reply or a
+//!    connection.
+//! 2. The first caller that gets a connection takes the whole list, sends it, and distributes the
+//!    results.
+//! 3. If that caller is cancelled or its connection is closed, each caller retries with its own
+//!    locks.
+//! 4. After a `lock_timeout`, each caller asks which of its rows are locked, fails those renewals,
+//!    and retries the others. So a locked row fails only its own renewal.
+//!
+//! A renewal that saves a result is sent alone. The release of one lock uses group commit.
 
 use std::collections::HashSet;
 use std::slice::from_ref;
@@ -24,6 +35,7 @@ use crate::stores::postgres::queries::Values;
 use crate::stores::postgres::rows::column;
 
 impl PostgresStore {
+    /// Renews the locks without a result in one statement, and then each lock with a result.
     pub(super) async fn renew(&self, locks: &[Lock<'_>], answer: Answer<'_, Renewed>) {
         let (saving, plain): (Vec<_>, Vec<_>) = locks
             .iter()
@@ -61,7 +73,8 @@ impl PostgresStore {
         }
     }
 
-    /// A row that another transaction has locked costs the other renewals one `lock_timeout`.
+    /// Renews locks without results, each given with its index for `answer`. A row that another
+    /// transaction has locked delays the other renewals by one `lock_timeout`.
     async fn renew_together(
         &self,
         mut locks: Vec<(usize, &Lock<'_>)>,
@@ -91,6 +104,7 @@ impl PostgresStore {
                     )
                     .await?;
                 let blocked = HashSet::<i64>::from_iter(column(&blocked)?);
+                // `blocked.sql` counts the locks from 1.
                 let mut places = 1..;
                 if blocked.len() == locks.len() {
                     return Err(error);
@@ -117,11 +131,13 @@ impl PostgresStore {
         }
     }
 
-    /// Whoever gets a connection first sends all renewals that wait.
+    /// Renews `locks` in one statement with all other pending renewals of the pool. The first
+    /// caller that gets a connection sends it.
     async fn renew_merged(&self, locks: &[(usize, &Lock<'_>)], time: Duration) -> Renewals {
         let pool = self.pools.pool()?;
         let (sender, mut reply) = oneshot::channel();
         let owned = locks.iter().map(|(_, lock)| OwnedLock::new(lock)).collect();
+        // Drop the entries of cancelled callers, so that the list doesn't grow during an outage.
         pool.renewals
             .lock()
             .retain(|(_, sender)| !sender.is_closed());
@@ -140,9 +156,11 @@ impl PostgresStore {
         })
     }
 
+    /// Sends all pending renewals of the pool, and gives each caller its results.
     async fn send_waiting(&self, pool: &Pool, connection: &Pooled, time: Duration) {
         let mut waiting = std::mem::take(&mut *pool.renewals.lock());
         waiting.retain(|(_, sender)| !sender.is_closed());
+        // Another caller got a connection first, and has taken our renewal.
         if waiting.is_empty() {
             return;
         }
@@ -165,12 +183,14 @@ impl PostgresStore {
         }
     }
 
+    /// Renews `locks` without those of other callers.
     async fn renew_alone(&self, locks: &[(usize, &Lock<'_>)], time: Duration) -> Renewals {
         let locks: Vec<_> = locks.iter().map(|(_, lock)| **lock).collect();
         self.send_renewals(&self.pools.get(Purpose::Renewal).await?, &locks, time)
             .await
     }
 
+    /// Sends one `renew.sql`, and returns the result for each lock.
     async fn send_renewals(
         &self,
         connection: &Pooled,
@@ -180,8 +200,8 @@ impl PostgresStore {
         let in_flight = &self.pools.pool()?.renewals_in_flight;
         let _counted = in_flight.count();
         if in_flight.get() > 1 {
-            // If all connections are dead, one has to be given up in time, for the ping that finds
-            // out.
+            // Renewals now occupy several connections, and all may be dead. Time out early, so that
+            // a slot is free in time for the ping that detects the outage.
             time = (time / 2).min(COMMAND_TIMEOUT);
         }
         let (keys, tokens) = keys_and_tokens(locks);
@@ -198,8 +218,8 @@ impl PostgresStore {
                 limits,
             )
             .await?;
-        // The places of the renewed locks, counted from 1, and the negative places of the revoked
-        // ones.
+        // The positions of the renewed locks, counted from 1, and the negated positions of the
+        // revoked locks.
         let places = HashSet::<i64>::from_iter(column(&rows)?);
         let result = |place: i64| {
             if places.contains(&place) {
@@ -213,13 +233,15 @@ impl PostgresStore {
         Ok((1..).take(locks.len()).map(result).collect())
     }
 
+    /// Releases the locks without a result in one statement, and concurrently each lock with a
+    /// result.
     pub(super) async fn release(&self, locks: &[Lock<'_>], answer: Answer<'_, Released>) {
         let (saving, plain): (Vec<_>, Vec<_>) = locks
             .iter()
             .enumerate()
             .partition(|(_, lock)| lock.save.is_some());
-        // A result has to be on the disk before the call goes on. The release of other locks
-        // needn't wait for the disk.
+        // A result has to be flushed before the call goes on. The other releases needn't wait for a
+        // flush, so they don't share its transaction.
         let saved = join_all(
             saving
                 .iter()
@@ -228,6 +250,7 @@ impl PostgresStore {
         join(saved, self.release_together(&plain, answer)).await;
     }
 
+    /// Releases locks in one statement, each given with its index for `answer`.
     async fn release_together(&self, locks: &[(usize, &Lock<'_>)], answer: Answer<'_, Released>) {
         let Some(time) = locks.iter().map(|(_, lock)| lock.timeout).min() else {
             return;
@@ -239,6 +262,7 @@ impl PostgresStore {
         let released = within(time, self.release_all(locks, &in_doubt, time)).await;
         for (place, ((index, lock), was_in_doubt)) in locks.iter().zip(in_doubt).enumerate() {
             let released = released.as_ref().map_err(StoreError::clone);
+            // The server now has a tombstone, so a late acquisition can't take the lock.
             if released.is_ok() && was_in_doubt {
                 self.in_doubt.change(lock, |entry| *entry = None);
             }
@@ -252,7 +276,8 @@ impl PostgresStore {
         }
     }
 
-    /// Returns whether each lock was held.
+    /// Sends the release, and returns whether each lock was held. Only a single lock can have a
+    /// result.
     async fn release_all(
         &self,
         locks: &[(usize, &Lock<'_>)],
@@ -262,6 +287,8 @@ impl PostgresStore {
         if let ([(_, lock)], [in_doubt]) = (locks, in_doubt) {
             let result = lock.save.map(|save| save.result);
             let keep = lock.save.map(|save| millis(save.keep));
+            // `distlock_release` never replaces a saved result, but the mark of an `at_most_once`
+            // call has to be replaceable.
             if result.is_some() && is_mark(lock.key) {
                 self.query(
                     &self.queries.replace_mark,
@@ -295,7 +322,7 @@ impl PostgresStore {
     }
 }
 
-/// Gives up after some time. If a new connection is needed, that takes a part of it.
+/// Limits a request to `time`, including the wait for a connection.
 async fn within<T>(time: Duration, request: impl Future<Output = Result<T>>) -> Result<T> {
     let late = |_| Err(StoreError::unanswered(format!("no answer within {time:?}")));
     timeout(time, request).await.unwrap_or_else(late)

@@ -1,4 +1,4 @@
-//! Looking at locks, and revoking them.
+//! The requests of operators: the status of locks, and their revocation.
 
 use std::collections::{BTreeMap, HashSet};
 use std::time::Duration;
@@ -12,10 +12,11 @@ use crate::stores::Result;
 use crate::stores::postgres::owner;
 use crate::stores::postgres::rows::{MaybeRow, column};
 
-/// The pause before a share is tried again whose row was in use.
+/// The pause before retrying to revoke a holder whose row was locked.
 const PAUSE: Duration = Duration::from_millis(10);
 
 impl PostgresStore {
+    /// Returns the status of each key that has a holder, a waiter or a result, sorted by key.
     pub(super) async fn statuses(
         &self,
         keys: Vec<String>,
@@ -35,12 +36,14 @@ impl PostgresStore {
         Ok(by_key.into_values().collect())
     }
 
-    /// Revokes those who hold the lock now, and nobody who gets it meanwhile.
+    /// Revokes the current holders of a lock, but no caller that acquires it meanwhile. Returns the
+    /// revoked holders, and those that an open transaction keeps.
     pub(super) async fn revoke_holders(&self, lock: Lock<'_>) -> Result<Vec<Holder>> {
         let mut holders = self.status(lock).await?.holders;
         let deadline = Instant::now() + lock.timeout;
         let mut pending = revocable(&holders);
         let mut revoked = HashSet::new();
+        // `revoke.sql` skips a share whose row is locked, so this may take several rounds.
         while !pending.is_empty() {
             let tokens: Vec<_> = pending.iter().collect();
             revoked.extend(column::<String>(
@@ -58,6 +61,7 @@ impl PostgresStore {
                 ));
             }
             sleep(PAUSE).await;
+            // Forget the holders that have released the lock meanwhile.
             pending = &pending & &revocable(&self.status(lock).await?.holders);
         }
         for holder in &mut holders {
@@ -71,6 +75,7 @@ impl PostgresStore {
     }
 }
 
+/// Returns the tokens of the holders that are neither revoked nor kept by a transaction.
 fn revocable(holders: &[Holder]) -> HashSet<String> {
     holders
         .iter()
@@ -79,6 +84,7 @@ fn revocable(holders: &[Holder]) -> HashSet<String> {
         .collect()
 }
 
+/// Adds a row of `status.sql` to a status, as a result, a waiter or a holder.
 fn add_row(status: &mut LockStatus, row: &MaybeRow<'_>) -> Result<()> {
     let text = |column| row.get::<String>(column).map(Option::unwrap_or_default);
     let (name, asked_at) = owner::split(text("owner")?);
