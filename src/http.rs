@@ -215,6 +215,36 @@ impl IdempotencyLayer {
     /// Sets what must be equal in a retry, beside its method and path. The closure gets the
     /// request's head and body. By default, these are the query, the `Content-Type` and the body. A
     /// request with a used key and another fingerprint gets 422.
+    ///
+    /// # Examples
+    ///
+    /// A client that builds a multipart body again chooses a new boundary. This fingerprint takes
+    /// the query and the body without its boundaries, and leaves out the `Content-Type`:
+    ///
+    /// ```rust
+    /// use axum::http::request::Parts;
+    ///
+    /// /// Pass it to the layer: `.fingerprint(without_boundary)`.
+    /// fn without_boundary(head: &Parts, body: &[u8]) -> Vec<u8> {
+    ///     let kind = head.headers.get("content-type");
+    ///     let is_multipart = kind.is_some_and(|kind| kind.as_bytes().starts_with(b"multipart/"));
+    ///     // The first line of a multipart body is its boundary.
+    ///     let first = body.split(|byte| *byte == b'\r').next();
+    ///     let boundary = first.filter(|line| is_multipart && line.starts_with(b"--"));
+    ///     let mut fingerprint = format!("{}\n", head.uri.query().unwrap_or_default()).into_bytes();
+    ///     for line in body.split_inclusive(|byte| *byte == b'\n') {
+    ///         let is_boundary = boundary.is_some_and(|boundary| line.starts_with(boundary));
+    ///         fingerprint.extend(if is_boundary { b"--\n" } else { line });
+    ///     }
+    ///     fingerprint
+    /// }
+    ///
+    /// let request = axum::http::Request::post("/").header("content-type", "multipart/form-data");
+    /// let (head, ()) = request.body(()).unwrap().into_parts();
+    /// let of = |body: &str| without_boundary(&head, body.as_bytes());
+    /// assert_eq!(of("--a\r\n\r\n7\r\n--a--"), of("--b\r\n\r\n7\r\n--b--"));
+    /// assert_ne!(of("--a\r\n\r\n7\r\n--a--"), of("--a\r\n\r\n8\r\n--a--"));
+    /// ```
     pub fn fingerprint<T: AsRef<[u8]>>(
         self,
         of: impl Fn(&Parts, &[u8]) -> T + Send + Sync + 'static,

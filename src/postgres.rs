@@ -39,6 +39,23 @@
 //!
 //! For sqlx, use [`sqlx_hold!`] and [`sqlx_save!`]. They are macros, so that they use your own
 //! version of sqlx. For other libraries, send a [`Statement`].
+//!
+//! # What distlock does on the server
+//!
+//! `connect` refuses a user who may insert a lock and lacks another right on the tables.
+//!
+//! distlock's statements run with `enable_seqscan` and `jit` off, so that their plans stay quick
+//! when a table grows. Each has a `statement_timeout` and a `lock_timeout`, so it ends on the
+//! server before distlock gives up on it. Calls that wait for row locks share one connection, and
+//! one connection is reserved for renewals. The server ends a transaction of distlock whose client
+//! is silent or doesn't read for 5 s. Waiters poll behind a pooler, but not behind NAT or a TCP
+//! proxy.
+//!
+//! No timeout ends a commit that waits for a synchronous standby. So distlock terminates its own
+//! stuck backend when it reconnects, except behind a pooler. It never terminates one that saves a
+//! result, because others would see the result before the standby has it.
+//!
+//! [`hold`] and [`save`] call the SQL functions `distlock_hold` and `distlock_save`.
 
 pub use distlock_runtime::postgres::*;
 
@@ -84,6 +101,14 @@ pub use crate::__sqlx_save as sqlx_save;
 ///     Ok(transaction.commit().await?)
 /// }
 /// ```
+///
+/// A pool doesn't compile:
+///
+/// ```rust,compile_fail,E0308
+/// async fn pay(mut database: sqlx::PgPool, lease: distlock::Lease) {
+///     distlock::postgres::sqlx_hold!(&mut database, &lease).await;
+/// }
+/// ```
 #[doc(hidden)]
 #[macro_export]
 macro_rules! __sqlx_hold {
@@ -102,6 +127,16 @@ macro_rules! __sqlx_hold {
 /// # Cancel safety
 ///
 /// As for [`sqlx_hold!`](crate::postgres::sqlx_hold).
+///
+/// # Examples
+///
+/// A connection outside of a transaction doesn't compile:
+///
+/// ```rust,compile_fail,E0308
+/// async fn pay(connection: &mut sqlx::PgConnection, lease: distlock::Lease) {
+///     distlock::postgres::sqlx_save!(connection, &lease, &"receipt").await;
+/// }
+/// ```
 #[cfg(feature = "idempotent")]
 #[doc(hidden)]
 #[macro_export]

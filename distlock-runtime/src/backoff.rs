@@ -87,7 +87,7 @@ impl Backoff {
 
     /// Returns the upper bound of the pause after an attempt, including jitter. Attempts count
     /// from 1.
-    pub(crate) fn longest_pause_after(&self, attempt: u32) -> Duration {
+    pub(crate) fn max_pause_after(&self, attempt: u32) -> Duration {
         let doubled = attempt.saturating_sub(1);
         let pause = self.first.saturating_mul(2_u32.saturating_pow(doubled));
         pause.min(self.longest).saturating_add(self.jitter())
@@ -169,7 +169,7 @@ mod tests {
             let backoff = Backoff::from_millis(first, longest);
             let mut pauses = backoff.pauses();
             for attempt in 1..100 {
-                let (pause, told) = (pauses.next(None), backoff.longest_pause_after(attempt));
+                let (pause, told) = (pauses.next(None), backoff.max_pause_after(attempt));
                 assert!(
                     pause <= told + Duration::from_micros(1),
                     "{pause:?} after attempt {attempt}, and not {told:?}"

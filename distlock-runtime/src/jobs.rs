@@ -100,6 +100,22 @@ impl LockRequest {
     /// goes on. The error's text is logged and saved. An `Err` during a shutdown counts as an
     /// interruption.
     ///
+    /// With `lock_all`, the first key names the job, and its runs hold all keys. If two jobs have
+    /// one key, only one runs at a due time of both, and a process that has both warns. Between due
+    /// times, a job sends no request, except to save its status every 100 days.
+    ///
+    /// `max_hold` also ends the lock of a run that blocks its thread. Such a run can't be stopped.
+    /// Another replica takes over twice `max_hold` after the next due time.
+    ///
+    /// After a change of schedule, a missed run is made up for only if it was due under the old
+    /// schedule, too. While two schedules or sets of time zone rules run side by side, the due
+    /// times of both count.
+    ///
+    /// If the replica with the fastest clock leaves, the others go on after a period and 5 s, also
+    /// with earlier due times that have never run. A replica whose clock is set back warns, and
+    /// goes on from the new time within a period or a minute. After a restart, a last run that is
+    /// up to an hour in the future delays the job by a period and 5 s.
+    ///
     /// # Errors
     ///
     /// Only those that each run would repeat: [`LockError::InvalidKey`],

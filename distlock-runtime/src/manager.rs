@@ -255,6 +255,12 @@ impl LockManager {
     /// Creates the tables of a store that needs them, such as PostgreSQL. You can call it at each
     /// start: existing tables are kept.
     ///
+    /// On PostgreSQL, it also adds missing tables, columns and keys, and replaces functions that
+    /// differ. It blocks only a table that lacks a column or its primary key. If a repair could
+    /// lose data, the error names the table. It drops `NOT NULL` from columns that you have added,
+    /// and warns of an `UNLOGGED` table. It never deletes a row, or changes what a newer version
+    /// has created.
+    ///
     /// # Errors
     ///
     /// [`LockError::Store`] if the database can't be reached, or if its user may not create tables.

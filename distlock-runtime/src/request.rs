@@ -111,7 +111,7 @@ impl Request {
     pub(crate) fn next_try(&self) -> Option<Duration> {
         let Settings { retry, backoff, .. } = self.settings;
         let attempt = self.context.attempts() + 1;
-        (attempt <= retry).then(|| backoff.longest_pause_after(attempt))
+        (attempt <= retry).then(|| backoff.max_pause_after(attempt))
     }
 }
 

@@ -86,6 +86,10 @@ pub fn exclusively_held_keys() -> Vec<String> {
 /// that can't deadlock. No deadlock has to happen for that: it is enough that each path has run
 /// once.
 ///
+/// The check compares key templates without their placeholders. A key without literal text, such as
+/// an expression, counts as a template of its own. Only calls with `wait` count, including readers,
+/// which queue behind writers. It doesn't see guards, `run`, spawned tasks or other lock managers.
+///
 /// # Panics
 ///
 /// With the warnings about the lock order, if there are any.

@@ -10,6 +10,11 @@
 //! [`Probe`] that pings the shard. Requests still pass while the shard is suspect. If pings still
 //! fail after [`GRACE`], the shard is down: requests fail at once or wait for the end of the
 //! incident, so their retries don't overload a server that is recovering.
+//!
+//! While the store is down, each attempt of a call with `retry` waits as long as the last ping
+//! took, and then counts as failed. After an outage of more than a third of their `ttl`, delayed
+//! idempotent calls wait another 0.5 s for pending saves. That doesn't cover requests that a paused
+//! server had already received.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};

@@ -25,6 +25,13 @@
 //!   an ended one.
 //! - A mark's age comes from the store's clock or from this process's monotonic clock, and never
 //!   from the wall clock of another process.
+//!
+//! # Edge cases
+//!
+//! If the store loses a mark while a call waits for `settle`, that call writes it again, unless its
+//! own lock is lost first. A call that has lost its lock and is neither polled nor dropped keeps
+//! its mark fresh, so `settle` doesn't pass. In a Redis Cluster, a mark may be on another node than
+//! its lock.
 
 mod gate;
 mod attempt;

@@ -1,4 +1,16 @@
 //! The trait `Backend` and its types. Programs depend on each signature and default in this module.
+//!
+//! A `Backend` runs through an adapter, with these limits:
+//!
+//! - It saves no results.
+//! - `migrate` does nothing. If your `Backend` wraps the result of `LockManager::backend`, call
+//!   `migrate` on that lock manager.
+//! - A single lock always goes to `release`, never to `release_all`. Nothing calls `passed_on`.
+//! - An `interrupted` attempt is repeated at once only if its values can be reused. Otherwise it
+//!   counts against `retry`.
+//! - The built-in backends ignore the fields of `Fencing`, and always reserve 16 tokens.
+//! - The result of `LockManager::backend` names a holder without its token. Its `listen` reports
+//!   only releases that go through it.
 
 #![allow(missing_docs, reason = "the module is hidden")]
 

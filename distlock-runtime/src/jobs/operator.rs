@@ -36,7 +36,7 @@ pub struct JobStatus {
     pub last_due: Option<SystemTime>,
     /// When the last run ended.
     pub last_end: Option<SystemTime>,
-    /// The beginning of the last run's error, if that run failed.
+    /// The first 500 characters of the last run's error, if that run failed.
     pub last_error: Option<String>,
     /// When the last successful run ended.
     pub last_success: Option<SystemTime>,

@@ -50,6 +50,12 @@ impl Schedule {
     /// Makes a job due at the times of a cron expression with five fields, in a time zone such as
     /// `Europe/Berlin` or `UTC`. It needs the Cargo feature `cron`.
     ///
+    /// The fields take lists, ranges, steps, names, nicknames such as `@daily`, and Quartz's `?`,
+    /// `L` (the last day), `15W` (the nearest working day), `5L` (the last Friday) and `MON#1` (the
+    /// first Monday). `*/2 * MON` means odd days and each Monday, with a warning. A step above its
+    /// field's range, such as `*/90`, also gets a warning, and so does `MON/2`, which includes
+    /// Sunday.
+    ///
     /// A fixed time that daylight saving time skips is due when the gap ends. A fixed time that
     /// occurs twice is due the first time. An expression with `*` or a step in its hour or minute
     /// follows real time. An expression that versions of cron read differently gets a warning when

@@ -103,6 +103,33 @@ impl LockManagerBuilder {
     /// `rediss-sentinel://` or `rediss-cluster://`. TLS needs a rustls `CryptoProvider`. If your
     /// application has one of its own, install it before you call [`build`](Self::build). Otherwise
     /// `build` installs `ring`.
+    ///
+    /// Case doesn't matter in the scheme, and white space or quotes around the URL are ignored.
+    ///
+    /// # PostgreSQL
+    ///
+    /// | `sslmode` | Encryption | Verifies |
+    /// |---|---|---|
+    /// | `disable` | none | |
+    /// | `prefer` (default), `allow` | if the server offers it | the authority, if you give a root certificate |
+    /// | `require` (default with certificates in the URL or the builder) | enforced | the same |
+    /// | `verify-ca` | enforced | the authority. Without a root certificate, it equals `verify-full` |
+    /// | `verify-full` | enforced | the authority and the host name |
+    ///
+    /// `sslmode` doesn't apply to a Unix socket. `sslrootcert=system` implies `verify-full`.
+    /// `ssl=true`, `requiressl=1` and `PGREQUIRESSL` mean at least `require`. Files named by
+    /// variables apply only with `require` or a stricter mode. `ssl-mode`, `ssl-root-cert`,
+    /// `ssl-ca`, `ssl-cert`, `ssl-key` and `options[name]` work as in sqlx. `gssencmode=require` is
+    /// refused.
+    ///
+    /// The defaults are `localhost:5432` and the `application_name` `distlock`. `connect_timeout`
+    /// is in seconds, also bounds the wait for a busy pool, and `0` means the default. The
+    /// builder's `schema` and `connect_timeout` override the URL's.
+    ///
+    /// Ignored: `client_encoding`, `connection_limit`, `fallback_application_name`, `keepalives`,
+    /// `keepalives_*`, `load_balance_hosts`, `pgbouncer`, `pool_max_conns`, `pool_min_conns`,
+    /// `pool_timeout`, `socket_timeout`, `sslcompression`, `sslsni`, `statement-cache-capacity`,
+    /// `statement_cache_size`, `supa`, `target_session_attrs`, `tcp_user_timeout`.
     pub fn url(mut self, url: impl Into<String>) -> Self {
         self.source = Some(Source::Url(url.into()));
         self

@@ -25,12 +25,14 @@ impl LockRequest {
     ///
     /// This waits without a deadline, also through outages of the store. When the lock is lost or
     /// revoked, the task is stopped at its next `.await`, and this campaigns again. With
-    /// [`OnLost::Finish`](crate::OnLost::Finish), the task has to return first.
+    /// [`OnLost::Finish`](crate::OnLost::Finish), the task has to return first. It then runs
+    /// **without the lock**, also after the deadline of a shutdown. [`Lease::stopping`] returns on
+    /// the loss, and the output of that term is dropped.
     ///
-    /// When the task returns, the lock goes to the next candidate at once, and this returns its
-    /// output. Have the task return after [`Lease::stopping`], so that it can clean up during a
-    /// [shutdown](crate::LockManager::shutdown), also under further locks. A shutdown that finds no
-    /// task running, or has to stop it at its deadline, gives `None`.
+    /// When the task returns, also with an `Err`, the lock goes to the next candidate at once, and
+    /// this returns its output. Have the task return after [`Lease::stopping`], so that it can
+    /// clean up during a [shutdown](crate::LockManager::shutdown), also under further locks. A
+    /// shutdown that finds no task running, or has to stop it at its deadline, gives `None`.
     ///
     /// # Errors
     ///

@@ -141,6 +141,11 @@ impl LockRequest {
     /// Not available over several independent servers
     /// ([`LockManagerBuilder::redlock`](crate::LockManagerBuilder::redlock)).
     ///
+    /// A writer with `retry` keeps new readers out until its next attempt, for up to 1.5 s, and
+    /// then lets them in for a while. It keeps no other writer out. With several keys, Redis and
+    /// PostgreSQL keep readers from all of them, and the other stores only from those that are
+    /// being read.
+    ///
     /// # Examples
     ///
     /// ```

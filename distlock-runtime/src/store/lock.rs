@@ -127,7 +127,7 @@ impl LockMode {
     }
 
     /// Returns the maximum number of holders.
-    pub(crate) fn most_holders(self) -> usize {
+    pub(crate) fn max_holders(self) -> usize {
         match self {
             LockMode::Exclusive => 1,
             LockMode::Read => usize::MAX,

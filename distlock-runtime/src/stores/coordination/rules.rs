@@ -19,7 +19,7 @@ pub(super) fn admitted(modes: impl IntoIterator<Item = LockMode>) -> usize {
     let mut limit = usize::MAX;
     let mut count = 0;
     for mode in modes {
-        limit = limit.min(mode.most_holders());
+        limit = limit.min(mode.max_holders());
         if count >= limit || !first.get_or_insert(mode).is_like(mode) {
             break;
         }

@@ -92,9 +92,9 @@ impl PostgresStore {
 
     /// Calls `distlock_acquire_or_queue` for all `locks`. With `waits`, a refused caller joins the
     /// queue, or refreshes its entry.
-    async fn ask(&self, locks: &[Lock<'_>], waits: bool) -> Result<waiters::Reply> {
+    async fn ask(&self, locks: &[Lock<'_>], waits: bool) -> Result<waiters::AcquireReply> {
         let Some(lock) = locks.first() else {
-            return Ok(waiters::Reply::Granted(Grant::default()));
+            return Ok(waiters::AcquireReply::Granted(Grant::default()));
         };
         let (keys, tokens) = keys_and_tokens(locks);
         let idempotent: Vec<_> = locks
@@ -151,7 +151,7 @@ impl PostgresStore {
             )
             .await?
         {
-            return Ok(waiters::Reply::Done(result));
+            return Ok(waiters::AcquireReply::Done(result));
         }
         if row.get::<i32>("result_bytes")?.is_some() {
             // The result has expired between the reply and its download.
@@ -159,7 +159,7 @@ impl PostgresStore {
         }
         if let Some(fence) = row.get("fence")? {
             let contended = row.get("contended")?.unwrap_or_default();
-            return Ok(waiters::Reply::Granted(Grant {
+            return Ok(waiters::AcquireReply::Granted(Grant {
                 fencing_token: fencing_token(fence, lock),
                 contended,
             }));
@@ -180,7 +180,7 @@ impl PostgresStore {
                 .and_then(|ahead| ahead.max(1).try_into().ok()),
             _ => None,
         };
-        Ok(waiters::Reply::Refused { refusal, ahead })
+        Ok(waiters::AcquireReply::Refused { refusal, ahead })
     }
 
     /// Returns the saved result in a reply. If the reply has only the length of the result,

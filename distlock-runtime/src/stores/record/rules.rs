@@ -455,7 +455,7 @@ impl Record {
     fn has_room_for(&self, mode: LockMode) -> bool {
         let mut modes = self.holders.iter().map(|holder| holder.mode).chain([mode]);
         // If callers disagree on the number of permits, the lowest number counts.
-        modes.all(|other| other.is_like(mode) && self.holders.len() < other.most_holders())
+        modes.all(|other| other.is_like(mode) && self.holders.len() < other.max_holders())
     }
 
     /// Returns who blocks the caller: the holders, a reservation, or the next waiter. Returns

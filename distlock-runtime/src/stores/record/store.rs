@@ -260,14 +260,14 @@ impl<B: Backend> Store for RecordStore<B> {
         let ask = move || {
             self.step_one(lock, |record, lock, now| {
                 match record.wait(lock, waiter_timeout(lock) / 4, now) {
-                    Acquired::Granted(grant) => waiters::Reply::Granted(grant),
-                    Acquired::Done(result) => waiters::Reply::Done(result),
+                    Acquired::Granted(grant) => waiters::AcquireReply::Granted(grant),
+                    Acquired::Done(result) => waiters::AcquireReply::Done(result),
                     Acquired::Refused(refusal) => {
                         let ahead = record
                             .waiters()
                             .position(|waiter| waiter.token == lock.token)
                             .and_then(|ahead| ahead.try_into().ok());
-                        waiters::Reply::Refused { refusal, ahead }
+                        waiters::AcquireReply::Refused { refusal, ahead }
                     }
                 }
             })

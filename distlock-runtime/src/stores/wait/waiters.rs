@@ -21,7 +21,7 @@ use crate::store::{Acquired, Grant, Lock, OnWaitEvent, Refusal, StoreError};
 
 /// A server's reply to a request for a lock. Unlike [`Acquired`], a refusal can have a position.
 #[derive(Debug)]
-pub(crate) enum Reply {
+pub(crate) enum AcquireReply {
     Granted(Grant),
     Refused {
         refusal: Refusal,
@@ -32,12 +32,12 @@ pub(crate) enum Reply {
     Done(String),
 }
 
-impl From<Reply> for Acquired {
-    fn from(reply: Reply) -> Acquired {
+impl From<AcquireReply> for Acquired {
+    fn from(reply: AcquireReply) -> Acquired {
         match reply {
-            Reply::Granted(grant) => Acquired::Granted(grant),
-            Reply::Refused { refusal, .. } => Acquired::Refused(refusal),
-            Reply::Done(result) => Acquired::Done(result),
+            AcquireReply::Granted(grant) => Acquired::Granted(grant),
+            AcquireReply::Refused { refusal, .. } => Acquired::Refused(refusal),
+            AcquireReply::Done(result) => Acquired::Done(result),
         }
     }
 }
@@ -56,7 +56,7 @@ pub(crate) struct Waiters {
 
 impl Waiters {
     /// Calls `ask` until the lock is granted, the key has a saved result, or an error is final.
-    pub(crate) async fn ask_until_granted<F: Future<Output = Result<Reply, StoreError>>>(
+    pub(crate) async fn ask_until_granted<F: Future<Output = Result<AcquireReply, StoreError>>>(
         &self,
         lock: &Lock<'_>,
         ask: impl Fn() -> F,
@@ -69,7 +69,7 @@ impl Waiters {
         let mut moved = Time::now();
         let ask = || {
             ask().map_ok(|reply| match reply {
-                Reply::Refused {
+                AcquireReply::Refused {
                     refusal,
                     ahead: Some(ahead),
                 } => (Acquired::Refused(refusal), ahead),

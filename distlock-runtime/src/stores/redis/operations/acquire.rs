@@ -21,7 +21,7 @@ use crate::stores::redis::protocol::scripts::{
 };
 use crate::stores::redis::protocol::value::{Name, is_value_of, owner};
 use crate::stores::redis::transport::connection::{Connection, since, timeout_of};
-use crate::stores::wait::waiters::Reply;
+use crate::stores::wait::waiters::AcquireReply;
 
 /// The kind of an acquisition, which decides on the command.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -36,7 +36,11 @@ pub(crate) enum AcquireKind {
 
 impl Connection {
     /// Acquires all locks, or none.
-    pub(crate) async fn acquire(&self, locks: &[Lock<'_>], kind: AcquireKind) -> Result<Reply> {
+    pub(crate) async fn acquire(
+        &self,
+        locks: &[Lock<'_>],
+        kind: AcquireKind,
+    ) -> Result<AcquireReply> {
         // A plain `SET` also serves a retry if there are no scripts: `query_holder` then recognizes
         // our own value.
         let may_set = kind == AcquireKind::First
@@ -52,7 +56,7 @@ impl Connection {
     }
 
     /// Acquires a lock by a plain `SET`, which costs as much as in hand-written code.
-    async fn set(&self, lock: &Lock<'_>) -> Result<Reply> {
+    async fn set(&self, lock: &Lock<'_>) -> Result<AcquireReply> {
         let name = self.identity().name_of(lock);
         let set = Command::new("SET")
             .name(&name, "")
@@ -61,9 +65,9 @@ impl Connection {
             .arg("PX")
             .number(millis(lock.ttl));
         match self.send(&set, lock.timeout).await {
-            Ok(Value::Okay) => Ok(Reply::Granted(Grant::default())),
+            Ok(Value::Okay) => Ok(AcquireReply::Granted(Grant::default())),
             // The caller joins the queue next, so it doesn't need the holder's name.
-            Ok(Value::Nil) if lock.next_try == WILL_QUEUE => Ok(Reply::Refused {
+            Ok(Value::Nil) if lock.next_try == WILL_QUEUE => Ok(AcquireReply::Refused {
                 refusal: Refusal::by("another caller", Duration::ZERO),
                 ahead: None,
             }),
@@ -78,7 +82,7 @@ impl Connection {
     ///
     /// The holder may have changed since the `SET`. A stale refusal is harmless: it only serves
     /// messages and the backoff before the next attempt.
-    async fn query_holder(&self, name: &Name<'_>, lock: &Lock<'_>) -> Result<Reply> {
+    async fn query_holder(&self, name: &Name<'_>, lock: &Lock<'_>) -> Result<AcquireReply> {
         let begin = Time::now();
         // Read only the start, because another program's value may be megabytes long.
         let holder = Command::new("GETRANGE")
@@ -114,7 +118,7 @@ impl Connection {
                     }
                     let mut renewed = self.renew_without_scripts(&[lock], Time::now()).await;
                     if renewed.pop().unwrap_or_else(too_few)? == 1 {
-                        return Ok(Reply::Granted(Grant::default()));
+                        return Ok(AcquireReply::Granted(Grant::default()));
                     }
                 }
                 self.refused(&found, remaining, 0, false)
@@ -124,7 +128,7 @@ impl Connection {
     }
 
     /// Acquires one lock with the script for its mode and for `kind`.
-    async fn acquire_by_script(&self, lock: &Lock<'_>, kind: AcquireKind) -> Result<Reply> {
+    async fn acquire_by_script(&self, lock: &Lock<'_>, kind: AcquireKind) -> Result<AcquireReply> {
         let script = match kind {
             AcquireKind::Wait => &WAIT,
             _ if lock.mode.is_shared() => &SHARE,
@@ -135,9 +139,9 @@ impl Connection {
     }
 
     /// Acquires several locks atomically, with `ACQUIRE_ALL`.
-    async fn acquire_all(&self, locks: &[Lock<'_>]) -> Result<Reply> {
+    async fn acquire_all(&self, locks: &[Lock<'_>]) -> Result<AcquireReply> {
         let Some(first) = locks.first() else {
-            return Ok(Reply::Granted(Grant::default()));
+            return Ok(AcquireReply::Granted(Grant::default()));
         };
         let has_result = locks.iter().any(|lock| lock.idempotent);
         let command = |eval| {
@@ -160,9 +164,9 @@ impl Connection {
         reply: &Value,
         locks: &[Lock<'_>],
         kind: AcquireKind,
-    ) -> Result<Reply> {
+    ) -> Result<AcquireReply> {
         match elements(reply) {
-            [] if *reply == Value::Int(1) => Ok(Reply::Granted(Grant::default())),
+            [] if *reply == Value::Int(1) => Ok(AcquireReply::Granted(Grant::default())),
             [Value::Int(1), token, Value::Int(others)] => {
                 let fencing_token = if locks.first().is_some_and(|lock| lock.fenced) {
                     let parsed = self.text(token)?.parse().ok().and_then(FencingToken::new);
@@ -170,7 +174,7 @@ impl Connection {
                 } else {
                     None
                 };
-                Ok(Reply::Granted(Grant {
+                Ok(AcquireReply::Granted(Grant {
                     fencing_token,
                     contended: *others > 0,
                 }))
@@ -180,7 +184,7 @@ impl Connection {
                 self.replay(locks, usize::try_from(*bytes).unwrap_or(usize::MAX), kind)
                     .await
             }
-            [Value::Int(2), result, _] => Ok(Reply::Done(self.text(result)?)),
+            [Value::Int(2), result, _] => Ok(AcquireReply::Done(self.text(result)?)),
             [
                 Value::Int(0),
                 holder,
@@ -202,13 +206,13 @@ impl Connection {
         locks: &'a [Lock<'a>],
         bytes: usize,
         kind: AcquireKind,
-    ) -> Boxed<'a, Result<Reply>> {
+    ) -> Boxed<'a, Result<AcquireReply>> {
         Box::pin(async move {
             let Some(lock) = locks.iter().find(|lock| lock.idempotent) else {
                 return too_few();
             };
             match self.download(lock, bytes).await? {
-                Some(result) => Ok(Reply::Done(result)),
+                Some(result) => Ok(AcquireReply::Done(result)),
                 None => self.acquire(locks, kind).await,
             }
         })
@@ -222,7 +226,7 @@ impl Connection {
         remaining: &Value,
         index: usize,
         is_first: bool,
-    ) -> Result<Reply> {
+    ) -> Result<AcquireReply> {
         let remaining = match remaining {
             Value::Int(-1) if holder.is_empty() => {
                 return Err(StoreError::foreign("a value that is not a string").at(index));
@@ -246,7 +250,7 @@ impl Connection {
             remaining,
             unsettled: false,
         };
-        Ok(Reply::Refused {
+        Ok(AcquireReply::Refused {
             refusal,
             ahead: is_first.then_some(0),
         })

@@ -34,7 +34,7 @@ use crate::store::{Lock, Released, StoreError};
 use crate::stores::Result;
 use crate::stores::expiring_map::ExpiringMap;
 use crate::stores::redis::transport::connection::{Connection, since};
-use crate::stores::wait::waiters::Reply;
+use crate::stores::wait::waiters::AcquireReply;
 
 /// The most connections in an entry. An entry keeps its connections open, so it drops the oldest.
 const MAX_CONNECTIONS: usize = 4;
@@ -143,14 +143,14 @@ enum Origin {
 impl InFlight<'_> {
     /// Records the outcome of the request. Unless it is an unanswered error, this disarms the
     /// guard, and resolves earlier requests on the same connection.
-    pub(crate) fn finish(&mut self, reply: &Result<Reply>) {
+    pub(crate) fn finish(&mut self, reply: &Result<AcquireReply>) {
         if reply.as_ref().is_err_and(StoreError::is_unanswered) {
             return;
         }
         let Some(connection) = self.sent_on.take().filter(|_| !self.in_doubt.0.is_empty()) else {
             return;
         };
-        let granted = matches!(reply, Ok(Reply::Granted(_)));
+        let granted = matches!(reply, Ok(AcquireReply::Granted(_)));
         for lock in self.locks {
             self.in_doubt.0.change(lock, |entry| {
                 Entry::resolve(entry, &connection, true);

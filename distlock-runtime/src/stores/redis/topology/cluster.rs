@@ -32,7 +32,7 @@ use crate::stores::redis::operations::acquire::AcquireKind;
 use crate::stores::redis::transport::connection::{Connection, time_to_connect};
 use crate::stores::redis::transport::pool::Pool;
 use crate::stores::wait::heartbeats::{Refusals, SendHeartbeats};
-use crate::stores::wait::waiters::Reply;
+use crate::stores::wait::waiters::AcquireReply;
 use crate::stores::wait::wakeups::Wakeups;
 use crate::sync::Mutex;
 
@@ -143,7 +143,7 @@ impl Servers for Cluster {
         locks: &[Lock<'_>],
         kind: AcquireKind,
         sent_on: &mut Option<Arc<Connection>>,
-    ) -> Result<Reply> {
+    ) -> Result<AcquireReply> {
         let mut redirects =
             Redirects::begin(self, locks, time_to_connect(locks, self.connect_timeout())).await?;
         loop {
@@ -157,7 +157,7 @@ impl Servers for Cluster {
             {
                 // The script's keys are split between two nodes, but a read of the result names
                 // only one key, and so works during the migration.
-                return Ok(Reply::Done(result));
+                return Ok(AcquireReply::Done(result));
             }
             match reply {
                 Err(error) if redirects.follow(&error).await => {}

@@ -33,7 +33,7 @@ use crate::stores::redis::transport::connection::{
 use crate::stores::redis::transport::connector::{Connector, Target};
 use crate::stores::redis::transport::pool::Pool;
 use crate::stores::wait::heartbeats::{Refusals, SendHeartbeats};
-use crate::stores::wait::waiters::Reply;
+use crate::stores::wait::waiters::AcquireReply;
 use crate::stores::wait::wakeups::Wakeups;
 
 /// One server.
@@ -124,7 +124,7 @@ impl Server {
         locks: &[Lock<'_>],
         kind: AcquireKind,
         sent_on: &mut Option<Arc<Connection>>,
-    ) -> Result<Reply> {
+    ) -> Result<AcquireReply> {
         let connection = self
             .connection(time_to_connect(locks, self.connect_timeout()))
             .await?;
@@ -139,14 +139,16 @@ impl Server {
         locks: &[Lock<'_>],
         kind: AcquireKind,
         sent_on: &mut Option<Arc<Connection>>,
-    ) -> Result<Reply> {
+    ) -> Result<AcquireReply> {
         // Open both connections first, so that connecting takes nothing from the request's timeout.
         let begin = Time::now();
         let timeout = time_to_connect(locks, self.connect_timeout());
         self.pool.get(timeout).await?;
         let route = replicas.connect(left(timeout, begin)).await?;
         let reply = self.acquire_unconfirmed(locks, kind, sent_on).await?;
-        if let (Reply::Done(_), Some(asked)) = (&reply, locks.iter().find(|lock| lock.idempotent)) {
+        if let (AcquireReply::Done(_), Some(asked)) =
+            (&reply, locks.iter().find(|lock| lock.idempotent))
+        {
             // Confirm the result, too. If a failover lost it, the work would run again, and later
             // callers would get another result than this one.
             return match self.confirm_result(replicas, &route, asked).await {
@@ -156,7 +158,7 @@ impl Server {
                 Err(error) => Err(error.nothing_done()),
             };
         }
-        let Reply::Granted(_) = reply else {
+        let AcquireReply::Granted(_) = reply else {
             return Ok(reply);
         };
         let Err(unconfirmed) = replicas.confirm(renewal, &route, locks).await else {
@@ -371,7 +373,7 @@ pub(crate) trait Servers: SendHeartbeats + fmt::Debug + Send + Sync + 'static {
         locks: &[Lock<'_>],
         kind: AcquireKind,
         sent_on: &mut Option<Arc<Connection>>,
-    ) -> impl Future<Output = Result<Reply>> + Send;
+    ) -> impl Future<Output = Result<AcquireReply>> + Send;
 
     fn renew(
         &self,
@@ -434,7 +436,7 @@ impl Servers for Server {
         locks: &[Lock<'_>],
         kind: AcquireKind,
         sent_on: &mut Option<Arc<Connection>>,
-    ) -> Result<Reply> {
+    ) -> Result<AcquireReply> {
         match &self.replicas {
             None => self.acquire_unconfirmed(locks, kind, sent_on).await,
             Some(replicas) => {

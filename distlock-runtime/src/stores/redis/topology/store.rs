@@ -28,7 +28,7 @@ use crate::stores::redis::operations::inspect::Pattern;
 use crate::stores::redis::protocol::errors::is_cross_slot;
 use crate::stores::redis::protocol::scripts::{REVOKE, STATUS, Script};
 use crate::stores::redis::transport::client::Setup;
-use crate::stores::wait::waiters::{Reply, Waiters};
+use crate::stores::wait::waiters::{AcquireReply, Waiters};
 
 /// The most acquisitions in flight per server. A server handles this many pipelined requests within
 /// some milliseconds.
@@ -63,7 +63,7 @@ impl<S: Servers> RedisStore<S> {
     }
 
     /// Acquires locks that are in one slot. Retries once if the connection was closed.
-    async fn acquire_slot(&self, locks: &[Lock<'_>], kind: AcquireKind) -> Result<Reply> {
+    async fn acquire_slot(&self, locks: &[Lock<'_>], kind: AcquireKind) -> Result<AcquireReply> {
         match self.acquire_once(locks, kind).await {
             Err(error) if error.is_interrupted() => {
                 let again = if kind == AcquireKind::Wait {
@@ -81,21 +81,21 @@ impl<S: Servers> RedisStore<S> {
     }
 
     /// Sends one acquisition. It is in doubt if it gets no reply, or if the future is dropped.
-    async fn acquire_once(&self, locks: &[Lock<'_>], kind: AcquireKind) -> Result<Reply> {
+    async fn acquire_once(&self, locks: &[Lock<'_>], kind: AcquireKind) -> Result<AcquireReply> {
         let mut request = self.in_doubt.begin(locks);
         let reply = self
             .servers
             .acquire(locks, kind, &mut request.sent_on)
             .await;
         request.finish(&reply);
-        if let Ok(Reply::Granted(grant)) = &reply {
+        if let Ok(AcquireReply::Granted(grant)) = &reply {
             self.setup.identity.observe(grant.fencing_token);
         }
         reply
     }
 
     /// Acquires several locks in one command if the server allows that, or else slot by slot.
-    async fn acquire_several(&self, locks: &[Lock<'_>], kind: AcquireKind) -> Result<Reply> {
+    async fn acquire_several(&self, locks: &[Lock<'_>], kind: AcquireKind) -> Result<AcquireReply> {
         if !locks.is_empty() && !self.has_slots.load(Ordering::Relaxed) {
             match self.acquire_slot(locks, kind).await {
                 Err(error) if is_cross_slot(&error) => {
@@ -109,20 +109,20 @@ impl<S: Servers> RedisStore<S> {
 
     /// Acquires locks slot by slot, in ascending order, which is the same for all callers. If a
     /// slot isn't granted, releases the slots before it.
-    async fn acquire_by_slot(&self, locks: &[Lock<'_>], kind: AcquireKind) -> Result<Reply> {
+    async fn acquire_by_slot(&self, locks: &[Lock<'_>], kind: AcquireKind) -> Result<AcquireReply> {
         let slots = Part::by(locks, |lock| slot(lock.key));
         let mut grants = Vec::with_capacity(slots.len());
         for slot in &slots {
             let refused = match self.acquire_slot(&slot.locks, kind).await {
-                Ok(Reply::Granted(grant)) => {
+                Ok(AcquireReply::Granted(grant)) => {
                     grants.push(grant);
                     continue;
                 }
-                Ok(Reply::Refused { mut refusal, ahead }) => {
+                Ok(AcquireReply::Refused { mut refusal, ahead }) => {
                     refusal.index = slot.outer_index(refusal.index);
-                    Ok(Reply::Refused { refusal, ahead })
+                    Ok(AcquireReply::Refused { refusal, ahead })
                 }
-                done @ Ok(Reply::Done(_)) => done,
+                done @ Ok(AcquireReply::Done(_)) => done,
                 Err(error) => {
                     let index = slot.outer_index(error.index());
                     Err(error.at(index))
@@ -152,7 +152,7 @@ impl<S: Servers> RedisStore<S> {
                 }
             }
         }
-        Ok(Reply::Granted(Grant {
+        Ok(AcquireReply::Granted(Grant {
             fencing_token: highest,
             contended: false,
         }))
@@ -163,8 +163,8 @@ impl<S: Servers> RedisStore<S> {
     async fn roll_back<'a>(
         &self,
         taken: impl Iterator<Item = &'a Part<'a>>,
-        refused: Result<Reply>,
-    ) -> Result<Reply> {
+        refused: Result<AcquireReply>,
+    ) -> Result<AcquireReply> {
         let taken: Vec<Lock<'_>> = taken.flat_map(|slot| &slot.locks).copied().collect();
         let left = AtomicUsize::new(taken.len());
         let count = |_, released: Result<Released>| {
@@ -177,11 +177,11 @@ impl<S: Servers> RedisStore<S> {
             return refused;
         }
         let (text, index) = match &refused {
-            Ok(Reply::Refused { refusal, .. }) => {
+            Ok(AcquireReply::Refused { refusal, .. }) => {
                 (format!("{} holds a lock", refusal.holder), refusal.index)
             }
-            Ok(Reply::Done(_)) => ("the work was done before".to_owned(), 0),
-            Ok(Reply::Granted(_)) => return refused,
+            Ok(AcquireReply::Done(_)) => ("the work was done before".to_owned(), 0),
+            Ok(AcquireReply::Granted(_)) => return refused,
             Err(error) => (error.to_string(), error.index()),
         };
         Err(StoreError::unsettled(format!(

@@ -14,7 +14,7 @@ use std::fmt;
 use crate::FencingToken;
 use crate::store::{Acquired, Refusal, StoreError};
 use crate::stores::Result;
-use crate::stores::wait::waiters::Reply;
+use crate::stores::wait::waiters::AcquireReply;
 
 /// Whether a quorum has said yes, no longer can, or still might.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -158,15 +158,15 @@ impl AcquireVotes {
     }
 
     /// Counts the reply of the server with the index `node`.
-    pub(super) fn add(&mut self, node: usize, answer: Result<Reply>) {
+    pub(super) fn add(&mut self, node: usize, answer: Result<AcquireReply>) {
         let answer = match answer {
-            Ok(Reply::Granted(grant)) => {
+            Ok(AcquireReply::Granted(grant)) => {
                 if let Some(token) = grant.fencing_token {
                     self.minted.insert(token);
                 }
                 Ok(true)
             }
-            Ok(Reply::Refused { refusal, .. }) => {
+            Ok(AcquireReply::Refused { refusal, .. }) => {
                 // Leases of several holders may be in the way. The shortest is a safe guess.
                 if self
                     .refusal
@@ -178,7 +178,7 @@ impl AcquireVotes {
                 Ok(false)
             }
             // This doesn't happen: `check` rejects idempotent calls.
-            Ok(Reply::Done(_)) => Ok(false),
+            Ok(AcquireReply::Done(_)) => Ok(false),
             Err(error) => Err(error),
         };
         self.count.add(node, answer);
@@ -255,7 +255,7 @@ mod tests {
 
     use super::{AcquireVotes, Tally, Verdict, Votes};
     use crate::store::{Acquired, Refusal, StoreError};
-    use crate::stores::wait::waiters::Reply;
+    use crate::stores::wait::waiters::AcquireReply;
 
     fn count(nodes: usize, answers: &str) -> Votes {
         let mut count = Votes::new(nodes);
@@ -338,7 +338,7 @@ mod tests {
             unsettled: false,
         };
         let held = |refusal| {
-            Ok(Reply::Refused {
+            Ok(AcquireReply::Refused {
                 refusal,
                 ahead: None,
             })

@@ -17,7 +17,7 @@ use crate::stores::Result;
 use crate::stores::redis::operations::acquire::AcquireKind;
 use crate::stores::redis::protocol::scripts::FREE;
 use crate::stores::redis::topology::server::Servers;
-use crate::stores::wait::waiters::Reply;
+use crate::stores::wait::waiters::AcquireReply;
 
 type Requests = Arc<[Request]>;
 
@@ -33,7 +33,11 @@ pub(super) async fn connect(node: Arc<Node>) -> Result<()> {
 
 /// Acquires all locks, or none. If values of earlier attempts may exist on the server, the script
 /// replaces them. `ready` says that the server is connected already.
-pub(super) async fn acquire(node: Arc<Node>, requests: Requests, ready: bool) -> Result<Reply> {
+pub(super) async fn acquire(
+    node: Arc<Node>,
+    requests: Requests,
+    ready: bool,
+) -> Result<AcquireReply> {
     let index = node.index;
     let timeout = timeout_of(&requests);
     // Limit connecting to the timeout of a command.
@@ -75,7 +79,7 @@ pub(super) async fn acquire(node: Arc<Node>, requests: Requests, ready: bool) ->
         record_set(&request.value, index, &answer);
     }
     // The server has our value, so it has none of the earlier ones.
-    if let Ok(Reply::Granted(_)) = answer {
+    if let Ok(AcquireReply::Granted(_)) = answer {
         for probe in probes {
             probe.found_nothing();
         }
@@ -98,9 +102,9 @@ fn begin_all(requests: &[Request], index: usize, begin: fn(&LockValue, usize) ->
 }
 
 /// Records the outcome of a request that sets a value.
-fn record_set(value: &LockValue, index: usize, answer: &Result<Reply>) {
+fn record_set(value: &LockValue, index: usize, answer: &Result<AcquireReply>) {
     match answer {
-        Ok(Reply::Granted(_)) => value.was_set(index),
+        Ok(AcquireReply::Granted(_)) => value.was_set(index),
         // The request may still arrive, so it stays in flight.
         Err(error) if error.is_unanswered() => {}
         _ => value.mark_absent(index),
