@@ -99,8 +99,8 @@ impl Job<'_> {
                 return Err(self.stopped(cause.unwrap_or_else(|| pauses.cause()), "killed"));
             }
             Some(Report::Failed(code, text)) => {
-                // 126 and 127 mean that the command couldn't be executed, so it had no effect.
-                return Err(Failure::with(code, text).definite_if(matches!(code, 126 | 127)));
+                // The supervisor fails only before it has started the command, which had no effect.
+                return Err(Failure::with(code, text).definite_if(true));
             }
             // The supervisor died without a report. Kill its orphans before the lock is released.
             None => {

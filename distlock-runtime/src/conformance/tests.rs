@@ -190,3 +190,16 @@ impl Store for Flawed {
         Box::pin(async move { self.memory.release(&self.read(locks), &answer).await })
     }
 }
+
+#[tokio::test]
+async fn one_by_one_names_the_lock_that_failed() {
+    let store = MemoryStore::new();
+    let locks = ["a", "b"].map(|key| Lock::new(key, "token", Duration::from_secs(60)));
+    let acquired = crate::store::one_by_one(&store, &locks, |lock| async {
+        match lock.key {
+            "a" => store.acquire(std::slice::from_ref(lock)).await,
+            _ => Err(StoreError::foreign("a list")),
+        }
+    });
+    assert_eq!(acquired.await.unwrap_err().index(), 1);
+}

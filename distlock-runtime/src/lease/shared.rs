@@ -112,6 +112,10 @@ impl Shared {
     /// Schedules a cleanup for `at`. If the schedule is full, its locks are left to expire.
     pub(super) fn release(&self, cleanup: Cleanup, at: Time) {
         if let Err(cleanup) = self.add(|schedule| (at, schedule.add(cleanup, at))) {
+            // A lease that is kept for its result would otherwise be renewed for ever.
+            if let Some(lease) = &cleanup.lease {
+                self.lock().schedule.unwatch(lease);
+            }
             cleanup
                 .acquisition
                 .reporter()

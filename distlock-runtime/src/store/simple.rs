@@ -38,7 +38,7 @@ where
     Box::pin(async move {
         let mut all = Grant::default();
         for (index, lock) in locks.iter().enumerate() {
-            let answer = one(lock).await;
+            let answer = one(lock).await.map_err(|error| error.at(index));
             if let Ok(Acquired::Granted(grant)) = answer {
                 all.fencing_token = all.fencing_token.max(grant.fencing_token);
                 all.contended |= grant.contended;
@@ -59,7 +59,7 @@ where
                 Ok(Acquired::Done(_)) if !settled => Err(StoreError::unsettled(
                     "whether the locks of a repeated call could be released isn't known",
                 )),
-                Err(error) if !settled => Err(StoreError::unanswered(error.to_string())),
+                Err(error) if !settled => Err(StoreError::unanswered(error.to_string()).at(index)),
                 answer => answer,
             };
         }

@@ -201,3 +201,17 @@ fn a_panicking_waker_does_not_end_the_watchdog() {
         locks.lock("ours").run(work(10 * LEASE)).await.unwrap();
     });
 }
+
+#[test]
+fn a_lease_is_not_renewed_for_a_cleanup_that_the_full_schedule_drops() {
+    scenario(async |locks, _| {
+        let guard = locks.lock("k").acquire().await.unwrap();
+        let lease = guard.lease();
+        let watchdog = &locks.engine.watchdog;
+        for _ in 0..1 << 16 {
+            watchdog.release_again(lease.acquisition().clone());
+        }
+        watchdog.save_and_release(lease, lease.acquisition().clone(), None);
+        assert!(watchdog.unwatch(lease).is_none());
+    });
+}

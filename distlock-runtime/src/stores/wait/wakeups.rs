@@ -62,6 +62,8 @@ impl Wakeups {
     pub(crate) async fn keep<F: Future<Output = StoreError>>(&self, subscribe: impl Fn() -> F) {
         if !self.needed.load(Ordering::Relaxed) {
             self.begin.notified().await;
+            // Another lock manager that shares the store may wait here, too, and may outlive ours.
+            self.begin.notify_one();
         }
         loop {
             let error = subscribe().await;
@@ -146,5 +148,33 @@ impl Drop for Wakeup<'_> {
         {
             by_token.remove(&self.token);
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::cell::Cell;
+    use std::future::pending;
+
+    use futures_util::FutureExt;
+
+    use super::*;
+
+    #[test]
+    fn each_lock_manager_of_a_shared_store_subscribes() {
+        let wakeups = Wakeups::default();
+        let subscriptions = Cell::new(0);
+        let subscribe = || {
+            subscriptions.set(subscriptions.get() + 1);
+            pending()
+        };
+        let mut tasks = [(); 2].map(|()| Box::pin(wakeups.keep(subscribe)));
+        for _ in 0..2 {
+            for task in &mut tasks {
+                assert!(task.now_or_never().is_none());
+            }
+            wakeups.need();
+        }
+        assert_eq!(subscriptions.get(), 2);
     }
 }
