@@ -12,7 +12,8 @@
 //!
 //! Under `run`, the command and the witness share the process group of `distlock`, so prompts,
 //! Ctrl-C and Ctrl-Z work as under `flock`. The supervisor moves to a session of its own, where no
-//! signal to that group can pause or kill it.
+//! signal to that group can pause or kill it. It can do so only just after it has started the
+//! command.
 //!
 //! # Who signals whom
 //!
@@ -21,6 +22,9 @@
 //! - The supervisor forwards a signal to the work, unless the witness shows that the work has
 //!   received it directly. It sends SIGTERM when it is asked to stop, and SIGKILL at the deadline.
 //! - `distlock` signals the work itself only if the supervisor was killed.
+//!
+//! A paused `distlock` sends nothing, so its work gets SIGKILL at the deadline, daemons included,
+//! without a SIGTERM before.
 //!
 //! # Why the lock outlasts the work
 //!

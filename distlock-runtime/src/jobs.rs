@@ -25,8 +25,10 @@
 //!
 //! - An attempt has one outcome, because only the holder of its lock can save a result. A crash
 //!   saves nothing, so a waiting replica takes over, and the job's function may start again.
-//! - Runs never overlap, because each holds the job's lock.
-//! - No run starts after a run with a later due time (`order`).
+//! - Runs exclude each other by the job's lock. Like any lease, that can't stop a run that blocks
+//!   its thread after it has lost the lock.
+//! - No run starts after a run with a later due time, unless a clock was wrong and has been
+//!   corrected (`order`).
 //!
 //! Jobs use only the public API of [`LockManager`], apart from the options of their request and
 //! their log. So they work on every store that saves results.
@@ -92,8 +94,8 @@ pub struct JobRun {
 impl LockRequest {
     /// Runs `job` at each due time of `schedule`, until the lock manager [shuts
     /// down](crate::LockManager::shutdown). Of all processes that call this with the same key, one
-    /// runs each due time. Runs never overlap, and no run follows a run with a later due time. The
-    /// attribute `scheduled` does the same for a function.
+    /// runs each due time. Each run holds the key's lock, and no run follows a run with a later due
+    /// time, unless a clock is set back. The attribute `scheduled` does the same for a function.
     ///
     /// After a crash, a lost lock or a shutdown, another process runs the same due time. An `Err`,
     /// a panic or the end of [`max_hold`](Self::max_hold) is a failed attempt, and the schedule
@@ -268,7 +270,8 @@ impl Job {
                 return Ok(self.schedule.latest(next, now()));
             }
             self.records.locks.sleep(left.min(MAX_SLEEP)).await?;
-            // Rewrite the records once in each era, so that they don't expire between rare runs.
+            // Rewrite the records once in each era of 100 days, so that they don't expire between
+            // rare runs.
             if era != records::era() {
                 era = records::era();
                 self.register().await?;

@@ -149,7 +149,8 @@ pub(crate) struct CallResult {
     pub(crate) keep: Duration,
     /// Whether the watchdog has finished with the result: the store has saved or refused it.
     pub(crate) is_settled: AtomicBool,
-    /// Whether the watchdog has saved the result.
+    /// Whether the caller may keep the result: the watchdog has saved it, or has given it up while
+    /// the lock was still ours.
     pub(crate) is_saved: AtomicBool,
 }
 

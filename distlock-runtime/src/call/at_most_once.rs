@@ -6,6 +6,10 @@
 //! and says whether that is running or has ended. A key is *in doubt* if it has a mark, no result,
 //! and no holder that is the mark's author.
 //!
+//! `recover` is the application's function that asks whether an interrupted attempt had an effect.
+//! `settle` is how long such an effect can take to appear, so "none found" counts only after that
+//! time. A *definite* error is one by which the application proves that there was no effect.
+//!
 //! # Steps
 //!
 //! 1. The call acquires its lock like any idempotent call. So a saved result wins over a mark, and
@@ -19,8 +23,8 @@
 //!
 //! # Invariants
 //!
-//! - A mark changes only by compare-and-swap, and is never deleted (`slot.rs`). So a late request
-//!   can't erase a successor's mark.
+//! - A mark changes only by compare-and-swap, and is never deleted (`slot.rs`): clearing it writes
+//!   a short-lived tombstone. So a late request can't erase a successor's mark.
 //! - An attempt is over at most one ttl after the last write of a running mark, and at the write of
 //!   an ended one.
 //! - A mark's age comes from the store's clock or from this process's monotonic clock, and never

@@ -2,8 +2,8 @@
 //!
 //! [`LockGuard::free`] takes the first case that applies:
 //!
-//! 1. The call has an open at-most-once mark. The mark is closed first, and then the cases below
-//!    apply.
+//! 1. The call has an at-most-once mark that is *open*: it still lacks its final write. That is
+//!    sent first, and then the cases below apply.
 //! 2. The call is nested, its lease is retained, or it has a result but has lost its lock. The
 //!    watchdog saves the result, and the locks are left to the outer call or to `Drop`.
 //! 3. The call has a result. One request saves it and releases the locks.
@@ -175,9 +175,10 @@ impl LockGuard {
         self.lease.settings().ttl
     }
 
-    /// Frees the lock, and waits until the store has confirmed it. This takes no longer than the
-    /// command timeout, and no longer than the rest of the lease. While a closure of
-    /// [`Lease::spawn_blocking`] runs, this returns at once, and the lock is freed after it.
+    /// Frees the lock, and waits until the store has confirmed it, or hands the lock to a waiting
+    /// call of this process. This takes no longer than the command timeout, and no longer than the
+    /// rest of the lease. While a closure of [`Lease::spawn_blocking`] runs, this returns at once,
+    /// and the lock is freed after it.
     ///
     /// # Errors
     ///
@@ -233,9 +234,9 @@ impl LockGuard {
         mark.close().await.is_ok()
     }
 
-    /// Waits for a slot in the upload lane, and then saves and releases. The lease is renewed
-    /// meanwhile. Stops waiting on a shutdown or an outage, or if only a third of the ttl is left
-    /// because renewals fail.
+    /// Saves a long result and releases, once admission control has room for its bytes. The lease
+    /// is renewed meanwhile. Stops waiting on a shutdown or an outage, or if only a third of the
+    /// ttl is left because renewals fail.
     async fn upload_and_release(&mut self, lane: Lane) -> Result<(), NotReleased> {
         let engine = self.call.engine.clone();
         let request = self.lease.request().clone();
@@ -406,8 +407,9 @@ impl LockGuard {
         let (Some((front, hand_overs)), Some(progress)) = (&self.front, progress) else {
             return false;
         };
-        // An idempotent call has to release in the store, which saves its result. An open
-        // transaction keeps out only callers that ask the store.
+        // After an idempotent call, the next one has to ask the store, which may have a result. And
+        // a PostgreSQL transaction that has called `hold` may still be open: it blocks the lock's
+        // row, which a hand-over would bypass.
         let can_pass = settings.idempotent.is_none() && !self.lease.is_held_in_transaction();
         let is_fresh = remaining > settings.ttl / 2 && can_pass && !self.call.engine.is_closing();
         let Some(hand_overs) = hand_overs
@@ -450,7 +452,8 @@ impl LockGuard {
             self.lease.clone(),
             None,
         );
-        // `counted` stays behind, so the calling task stops being a holder now.
+        // `rest` replaces `self`, and is dropped with it. It gets `counted`, so that the calling
+        // task stops being a holder now.
         rest.counted = self.counted.take();
         mem::replace(self, rest)
     }

@@ -155,8 +155,9 @@ impl JobAttempt<'_> {
             .run(decide)
             .await
         {
-            // Count this as a failure. With a retry, the replicas would take a blocking run over
-            // from each other for ever.
+            // The outer lock has reached its limit, so this outcome reaches only the status. Count
+            // it as a failure. If this replica retried, too, the replicas would take a blocking run
+            // over from each other for ever.
             Err(LockError::Lost {
                 reason: LostReason::HeldTooLong,
                 ..

@@ -1,4 +1,5 @@
-//! Ordering of runs: a due time never runs after a later one.
+//! Ordering of runs: a due time doesn't run after a later one, unless that one came from a wrong
+//! clock.
 //!
 //! Under the job's lock, each run reads `<job>@started`. If that has a later due time, the run is
 //! skipped. Otherwise the run saves its own due time there, and starts.

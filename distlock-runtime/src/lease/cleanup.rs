@@ -12,7 +12,9 @@
 //! 2. The release fails. The lock may be held and block others, so the cleanup is *urgent*. It is
 //!    retried with a backoff of at most 500 ms, until the lock has expired.
 //! 3. The release succeeds, but is *unsettled*: a delayed acquisition may still arrive and set the
-//!    lock. The release is repeated with a longer backoff, for at most [`MAX_DELAY`].
+//!    lock. The release is repeated with a longer backoff, until the store has been replying for
+//!    [`MAX_DELAY`]. A request that arrives even later sets a lock that nobody renews, and that
+//!    expires after its ttl.
 //!
 //! A shutdown waits for urgent cleanups, but not for the next retry of an unsettled one.
 
@@ -26,7 +28,7 @@ use crate::clock::Time;
 use crate::request::Acquisition;
 use crate::store::{Released, StoreError};
 
-/// How long an unanswered request may still be in flight, counted from when the store replies
+/// How long a cleanup guards against an unanswered request, counted from when the store replies
 /// again.
 const MAX_DELAY: Duration = Duration::from_secs(10);
 
@@ -51,7 +53,8 @@ pub(super) struct Cleanup {
     pub(super) is_parked: bool,
     /// Whether a successful release has been reported. Further ones aren't.
     pub(super) is_reported: bool,
-    /// Whether this is the last try after an outage, for locks that were already left to expire.
+    /// Whether this is the one further cleanup after an outage, for locks that were already left to
+    /// expire.
     pub(super) is_overdue: bool,
     /// The time at which an urgent cleanup is given up: the locks, and the result if there is one,
     /// would have expired by then.

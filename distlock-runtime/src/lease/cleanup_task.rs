@@ -116,6 +116,8 @@ impl CleanupTask {
                     .await
                     .unwrap_or(false);
                 reporter.saving_refused(&error, has_tombstone);
+                // The result is given up, but the lock wasn't lost. So the caller keeps its value,
+                // as after a save.
                 true
             }
         };

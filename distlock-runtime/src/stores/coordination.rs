@@ -19,8 +19,8 @@
 //! - Each update or removal of a node is a compare-and-swap on its version. A late renewal can't
 //!   bring a node back, and an eviction fails if the holder has renewed meanwhile.
 //! - A grant needs a confirmed write of the caller's own node, because a read may be stale.
-//! - A holder is evicted only once its node has kept one version for its whole ttl (`expiry`). By
-//!   then, the holder's own lease has ended.
+//! - Another caller's holding node is evicted only once it has kept one version for its whole ttl
+//!   (`expiry`). By then, the holder's own lease has ended.
 //! - `registry` has a record of each node that this store may have created, also if the reply was
 //!   lost or the call was cancelled. A release or the background task removes those nodes.
 //!

@@ -8,8 +8,8 @@
 //! - any other descendant that still shares our standard output or error.
 //!
 //! All others count as daemons, and may outlive the lock. That exemption ends once the command was
-//! interrupted or stopped: what it leaves in other groups may be unfinished work, as under `su -c`.
-//! Those processes then get SIGTERM, and are waited for.
+//! interrupted or asked to terminate: what it leaves in other groups may be unfinished work, as
+//! under `su -c`. Those processes then get SIGTERM, and are waited for.
 //!
 //! A list of processes may have gaps, so it can only prove that work is left. The end of the work
 //! is always confirmed with `waitid`.
@@ -134,7 +134,7 @@ impl Program {
         if ENDING.contains(&signal) && signal != Signal::HUP {
             self.was_interrupted.set(true);
             // The command has succeeded, but its background processes are interrupted. The work
-            // must not count as done.
+            // must not count as done. The wait status of a death by signal is the signal's number.
             if self.status.get() == Some(0) {
                 self.status.set(Some(signal.as_raw()));
             }

@@ -1,5 +1,7 @@
 //! One attempt of an at-most-once call, and the life cycle of its mark.
 //!
+//! The diagram has the usual path, and the list below has the shortcuts.
+//!
 //! ```text
 //! Unmarked ◀─▶ NoEffect ◀─▶ Running ──▶ Ended ──▶ Closed
 //! ```
@@ -266,6 +268,7 @@ impl Mark for MarkedAttempt {
     }
 
     fn body_ended(&self, has_result: bool) {
+        // With equal durations, the mark expires first, because it was written before the result.
         let expires_first = Some(self.mark.keep) == self.lease.settings().idempotent;
         match (self.phase(), has_result) {
             (Phase::Running, true) => {

@@ -8,6 +8,9 @@
 //! 3. Release the lock, and save the new text in the same request.
 //!
 //! If the request of step 3 arrives late, it finds the lock gone, and changes nothing.
+//!
+//! [`Slot::create`] needs no lock. It is a *late* save (`Save::late`), which a store accepts only
+//! while the key has neither a holder nor a result. So it can't come between the steps of a swap.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -22,7 +25,7 @@ use crate::request::{Acquisition, CallResult, Request};
 use crate::store::{Acquired, Cause, Lock, StoreError};
 
 /// How long a cleared mark is kept. Meanwhile, the store refuses a [`Slot::create`] that was still
-/// in flight.
+/// in flight. One that arrives even later causes a false doubt, but no repeat.
 const CLEARED_KEEP: Duration = Duration::from_secs(60);
 
 const NOT_REPLACED: &str =

@@ -15,6 +15,15 @@
 //!
 //! Step 3 is safe although the view may be old. No node can get ahead of an existing one, so the
 //! caller's node stays admitted for as long as it exists. The write proves that it exists.
+//!
+//! # Reservations
+//!
+//! A writer with `retry` has no node between its attempts, so overlapping readers could starve it.
+//! At step 5 it therefore leaves a *reservation*: a waiter's node with a short ttl, behind which
+//! new readers are refused. A caller that the reservation isn't meant to keep out, such as another
+//! writer, evicts it at step 4. A caller of this store with the same mode may also adopt it as its
+//! own node at step 1. That is safe, because step 3 writes the node by compare-and-swap, so only
+//! one caller gets it.
 
 use std::time::Duration;
 

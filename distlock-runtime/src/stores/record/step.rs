@@ -1,8 +1,8 @@
 //! The read-modify-write loop (a *step*) that applies a rule to the records of one or more keys.
 //!
 //! 1. Lock the in-process mutex of each key, in key order.
-//! 2. If there is one key and the backend can guess its record, apply the rule to the guess and try
-//!    the compare-and-swap (CAS) at once. A free key then takes one round trip.
+//! 2. If there is one key and the backend can guess its record from a cache, apply the rule to the
+//!    guess and try the compare-and-swap (CAS) at once. A free key then takes one round trip.
 //! 3. Read the records, and remove their expired entries.
 //! 4. Apply the rule to a copy.
 //! 5. Write each changed record by CAS, in key order. After a conflict, back off and go to 3.
@@ -116,7 +116,8 @@ impl<B: Backend> Steps<B> {
         for entry in &entries {
             guards.push(entry.mutex.lock().await);
         }
-        // A write without a reply counts as written.
+        // Whether this step may have changed a record. A write without a reply counts, except for a
+        // guessed one that is tracked in `lost_reply`.
         let mut has_written = false;
         let mut max_pause = 0;
         // The error of a guessed write to an existing record, if that write got no reply.
@@ -132,9 +133,9 @@ impl<B: Backend> Steps<B> {
                 .await
             {
                 Ok(Applied::Done(output)) if has_written => return Ok(output),
-                // Usually, the server had closed an idle connection, so go on with a read. An
-                // acquisition can simply be repeated. For a change of an existing record, keep the
-                // error in case the read finds nothing left to write.
+                // Usually, the server had closed an idle connection, so go on with a read. The
+                // creation of a record can simply be repeated (next arm). For a change of an
+                // existing record, keep the error in case the read finds nothing left to write.
                 Err(error) if error.is_unanswered() && has_record => {
                     lost_reply = Some(error);
                     has_written = false;
@@ -343,7 +344,8 @@ fn change(lock: &Lock<'_>, before: &Record, after: &Record, now: Now) -> Change 
         .map(|holder| format::micros(holder.until))
         .max()
         .unwrap_or_default();
-    // A backend lists only held keys, so a result that has to be listed counts as held.
+    // A backend lists only held keys, so the record of a mark or a job, which `list_results` must
+    // find, counts as held.
     let held_until = if is_listed(lock.key) {
         expires
     } else {

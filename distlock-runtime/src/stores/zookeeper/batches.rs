@@ -307,6 +307,7 @@ impl Batches {
             .filter(|member| !member.caller.is_closed());
         join_all(chunks(wanted, size).map(|batch| {
             let operations = batch.iter().flat_map(|member| &member.operations);
+            // The client queues a request when `commit` is called, not when its future is polled.
             let sent = multi(&self.client, operations).map(|mut writer| writer.commit());
             async move {
                 // The client has rejected one member's operation. Retry, so that in the end only

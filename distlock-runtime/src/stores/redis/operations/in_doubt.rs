@@ -18,7 +18,7 @@
 //!    guard adds its connection to the entry.
 //! 2. A reply to a later acquisition of the lock resolves the requests on that connection.
 //! 3. A release first goes over the current connection. If it finds the lock held and the
-//!    [`Origin`] is known, it is done.
+//!    [`Origin`] is known, it skips step 4.
 //! 4. Otherwise the release is repeated over each connection in the entry. A reply resolves the
 //!    requests on that connection. Without a reply, the connection is dropped, and its requests
 //!    stay in doubt.
@@ -36,7 +36,8 @@ use crate::stores::expiring_map::ExpiringMap;
 use crate::stores::redis::transport::connection::{Connection, since};
 use crate::stores::wait::waiters::AcquireReply;
 
-/// The most connections in an entry. An entry keeps its connections open, so it drops the oldest.
+/// The number of connections from which an entry gives up that of its oldest request for each new
+/// request. An entry keeps its connections open.
 const MAX_CONNECTIONS: usize = 4;
 
 /// The requests in doubt of a store.
