@@ -96,7 +96,8 @@ impl JobLog {
                 before,
                 date,
                 skipped,
-                "job was skipped, because a run took too long, or no replica could reach the store"
+                "job was skipped, because a run took too long or crashed, or no replica could reach the \
+             store"
             );
             self.count("skipped", skipped as u64);
         }

@@ -52,8 +52,8 @@ fn each_layer_imports_only_what_stands_below_it() {
         .filter(|file| layer(file) != "lib" && !OUTSIDE.contains(&layer(file)))
     {
         let from = layer(file);
-        for (line, number) in code(file) {
-            let imported = imports(line)
+        for (line, number) in lines(file.code()) {
+            let imported = imports(&line)
                 .into_iter()
                 .map(|name| layer_of(name, exports));
             let bad = imported.filter(|to| *to != from && !may_import(from, to));
@@ -71,7 +71,7 @@ fn only_the_seams_have_time_threads_and_chance() {
         .iter()
         .filter(is_simulated)
     {
-        for (line, number) in code(file) {
+        for (line, number) in lines(file.code()) {
             let bad = SEAMS
                 .iter()
                 .filter(|(name, layers)| line.contains(name) && !layers.contains(&layer(file)));
@@ -107,12 +107,18 @@ fn layer(file: &File) -> &str {
     Path::new(path).file_stem().unwrap().to_str().unwrap()
 }
 
-/// The lines of a file, with their numbers, without comments and unit tests.
-fn code(file: &File) -> impl Iterator<Item = (&str, usize)> {
-    file.code()
-        .lines()
-        .zip(1..)
-        .filter(|(line, _)| !line.trim_start().starts_with("//"))
+/// Returns the lines of `code` with their numbers, without comments. A list of imports that spans
+/// several lines counts as one.
+fn lines(code: &str) -> Vec<(String, usize)> {
+    let mut lines: Vec<(String, usize)> = Vec::new();
+    for (line, number) in code.lines().map(str::trim).zip(1..) {
+        match lines.last_mut() {
+            _ if line.starts_with("//") => {}
+            Some((last, _)) if last.contains("::{") && !last.ends_with(';') => last.push_str(line),
+            _ => lines.push((line.to_owned(), number)),
+        }
+    }
+    lines
 }
 
 /// The names that follow on `crate::` in a line.
@@ -136,18 +142,18 @@ fn imports(line: &str) -> Vec<&str> {
 /// The layer that a name is from: `lib.rs` exports types under their bare names.
 fn layer_of<'a>(name: &'a str, exports: &'a str) -> &'a str {
     let exported = exports
-        .lines()
-        .filter_map(|line| line.strip_prefix("pub use ")?.split_once("::"));
+        .split(';')
+        .filter_map(|statement| statement.rsplit_once("pub use ")?.1.split_once("::"));
     let mut from = exported.filter(|(_, names)| {
         names
-            .split([',', '{', '}', ';', ' '])
+            .split([',', '{', '}', '\n', ' '])
             .any(|known| known == name)
     });
     from.next().map_or(name, |(layer, _)| layer)
 }
 
 mod tests {
-    use super::{imports, layer_of, may_import};
+    use super::{imports, layer_of, lines, may_import};
 
     #[test]
     fn an_import_may_lead_only_downwards() {
@@ -156,6 +162,9 @@ mod tests {
             ["LostReason", "task"]
         );
         assert_eq!(imports("use crate::store::Store;"), ["store"]);
+        let wrapped = lines("use crate::{\n    Key, task,\n};\nfn f() {}");
+        assert_eq!(imports(&wrapped[0].0), ["Key", "task"]);
+        assert_eq!(wrapped[1].1, 4);
         assert_eq!(layer_of("Lease", "pub use lease::Lease;"), "lease");
         assert!(
             may_import("call", "lease")
