@@ -15,6 +15,6 @@ CREATE VIEW stands AS
         -- There may be thousands of saved results. One is of interest only if it stays for too long.
         SELECT format('lock:{%s}:result', key), expires, ''
             FROM distlock_results
-            -- The status of a job is kept for a year.
-            WHERE expires > now() + CASE WHEN key LIKE '%@status' THEN interval '366 days' ELSE interval '61 min' END
+            -- The records of a job, apart from those of its attempts, are kept for a year.
+            WHERE expires > now() + CASE WHEN key ~ '(@status|@copy|@started|%distlock\.job)$' THEN interval '366 days' ELSE interval '61 min' END
     ) everything;
