@@ -29,10 +29,10 @@ pub(crate) struct Contender {
 /// In each workload, the others are compared with the first one that takes part.
 const BY_HAND: &[Contender] = &[
     Contender::new("hand-written, `TCP_NODELAY`", &[Network], |urls| {
-        serve(ByHand::connect(&urls[0], true))
+        serve(ByHand::connect(&urls[0], true));
     }),
     Contender::new("hand-written, idempotent", &[Idempotent], |urls| {
-        serve(IdempotentByHand::connect(&urls[0]))
+        serve(IdempotentByHand::connect(&urls[0]));
     }),
     Contender::new("hand-written, in steps", &[AtMostOnce], |urls| {
         serve(AtMostOnceByHand::connect(&urls[0], Begin::InSteps));
@@ -69,10 +69,10 @@ pub(crate) const LIBRARIES: &[Contender] = &[
         |urls| serve(Rslock::connect(urls)),
     ),
     Contender::new("async-redis-lock", &[Shared, Contended, Held], |urls| {
-        serve(AsyncRedisLock::connect(&urls[0]))
+        serve(AsyncRedisLock::connect(&urls[0]));
     }),
     Contender::new("distkit", &[Shared, Contended, Held], |urls| {
-        serve(Distkit::connect(&urls[0]))
+        serve(Distkit::connect(&urls[0]));
     }),
     // It doesn't wait: `acquire` fails at once if the lock is held.
     Contender::new(

@@ -85,7 +85,7 @@ pub(crate) async fn axum_idempotent(url: String) -> SocketAddr {
             session
                 .set("user", &1, Ttl::new(3_600).unwrap(), None)
                 .await,
-        )
+        );
     };
     let options = IdempotentOptions::default()
         .use_idempotency_key_header(None, false)

@@ -84,7 +84,7 @@ pub(crate) const MODES: &[Contender] = &[
         });
     }),
     Contender::new("distlock, `wait`, two `keys`", &[Shared], |urls| {
-        run(urls, transfer)
+        run(urls, transfer);
     }),
     Contender::new(
         "distlock, `wait`, `mode = read`",
@@ -92,10 +92,10 @@ pub(crate) const MODES: &[Contender] = &[
         |urls| run(urls, read),
     ),
     Contender::new("distlock, `wait`, `mode = write`", &[Shared], |urls| {
-        run(urls, write)
+        run(urls, write);
     }),
     Contender::new("distlock, `wait`, `permits`", &[Shared], |urls| {
-        run(urls, look_up)
+        run(urls, look_up);
     }),
     Contender::new("Redis", &[Stores], |_| on_its_own("Redis")),
     Contender::new("PostgreSQL", &[Stores], |_| on_its_own("PostgreSQL")),

@@ -38,7 +38,7 @@ impl Peer for Rslock {
         let _ = self
             .0
             .using(format!("held:{id}").as_bytes(), TTL, async || {
-                stay.until_the_end().await
+                stay.until_the_end().await;
             })
             .await;
     }

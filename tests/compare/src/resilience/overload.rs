@@ -66,7 +66,7 @@ async fn run(case: &str) -> String {
     let best = rate_during(closed_loop(tasks, seconds(20))).await;
     let begin = Instant::now();
     let completed = rate_during(open_loop(2.0 * best, seconds(20), |_| {
-        drop(tokio::spawn(call()))
+        drop(tokio::spawn(call()));
     }))
     .await;
     let offered = 2.0 * best * 20.0 / begin.elapsed().as_secs_f64();

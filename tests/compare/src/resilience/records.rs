@@ -91,7 +91,7 @@ impl Contender {
         match self {
             Contender::Plain(locks) => locks.lock(key).run(work).await.unwrap(),
             Contender::Idempotent(locks) => {
-                locks.lock(key).idempotent(LONG).run(work).await.unwrap()
+                locks.lock(key).idempotent(LONG).run(work).await.unwrap();
             }
             Contender::Flock(folder) => {
                 let path = folder.root().with_file_name(key);

@@ -64,7 +64,7 @@ async fn run(case: &str) -> String {
 
     let (mut waiters, before) = (JoinSet::new(), resident_kilobytes());
     let arrivals = open_loop(count / 10.0, seconds(10), |_| {
-        drop(waiters.spawn(wait_for(waiters.len() as u64 % keys)))
+        drop(waiters.spawn(wait_for(waiters.len() as u64 % keys)));
     });
     let ((), mut failed) = tokio::join!(arrivals, unrelated_calls(seconds(15)));
     stall();

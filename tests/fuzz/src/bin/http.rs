@@ -10,6 +10,7 @@ mod problem;
 #[rustfmt::skip]
 #[path = "../../../../src/http/request.rs"]
 mod request;
+#[allow(dead_code)]
 #[rustfmt::skip]
 #[path = "../../../../src/http/saved.rs"]
 mod saved;

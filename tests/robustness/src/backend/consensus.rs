@@ -72,8 +72,13 @@ impl Backend for Kubernetes {
 
     async fn entries(&self) -> Vec<String> {
         let leases = self.leases(NAMESPACE).await;
+        // A saved result keeps its Lease, which then has no holder.
         let keys = leases
             .iter()
+            .filter(|lease| {
+                let holder = lease["spec"]["holderIdentity"].as_str().unwrap_or_default();
+                !holder.is_empty() || lease["metadata"]["annotations"]["distlock/result"].is_null()
+            })
             .filter_map(|lease| lease["metadata"]["annotations"]["distlock/key"].as_str());
         keys.map(str::to_owned).collect()
     }
