@@ -131,6 +131,10 @@ impl Worker {
             if queue.recv_many(&mut batch, self.max_len).await == 0 {
                 return;
             }
+            // During an outage, each batch of cancelled requests would cost an attempt to connect.
+            if batch.iter().all(|queued| queued.reply.is_closed()) {
+                continue;
+            }
             // Requests join the batch until it has a connection. Otherwise, many small batches
             // would queue where connections are scarce.
             let connection = self.pool.get().await;
@@ -206,5 +210,27 @@ impl Worker {
             }
             next = self.pool.get().await;
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use futures_util::FutureExt;
+    use tokio::net::TcpListener;
+
+    use super::*;
+    use crate::stores::StoreConfig;
+    use crate::stores::mysql::{sql, url};
+
+    #[tokio::test]
+    async fn a_cancelled_request_opens_no_connection() {
+        let server = TcpListener::bind("127.0.0.1:0").await.unwrap();
+        let url = format!("mysql://app@{}/shop", server.local_addr().unwrap());
+        let address = url::read(&StoreConfig::of(&url).unwrap()).unwrap();
+        let batcher = Batcher::new(&Arc::new(Pool::new(address)), "''", 1, true, sql::verbatim);
+        assert!(batcher.submit(Request::default()).now_or_never().is_none());
+        // No event shows that nothing happens. A slow machine can only hide a connection.
+        let accepted = timeout(Duration::from_millis(500), server.accept()).await;
+        assert!(accepted.is_err());
     }
 }
