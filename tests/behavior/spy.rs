@@ -42,6 +42,8 @@ pub(crate) enum Caller {
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Fault {
     HoldRequests,
+    /// Holds only the requests of this method.
+    HoldRequestsTo(&'static str),
     HoldAnswers,
     /// Only those to this method.
     HoldAnswersTo(&'static str),
@@ -124,6 +126,7 @@ impl Spy {
 
     async fn send<T>(&self, method: &'static str, request: Boxed<'_, T>) -> Result<T, StoreError> {
         self.requests.lock().unwrap().push(method);
+        self.wait_out(Fault::HoldRequestsTo(method)).await;
         if self.wait_out(Fault::HoldRequests).await == Some(Fault::DropRequests) {
             return Err(dropped());
         }

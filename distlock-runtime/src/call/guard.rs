@@ -336,9 +336,10 @@ impl LockGuard {
                 .backup
                 .take()
                 .is_some_and(|backup| backup.take().is_none());
-            if was_taken_over && is_saved {
-                // The watchdog's release raced with this one, and may have freed the call's other
-                // keys first. They only seem to be lost.
+            if was_taken_over && is_saved || self.is_saved_by_watchdog() {
+                // The watchdog's release raced with this one, and may have freed the locks first.
+                // They only seem to be lost. The reply doesn't show the watchdog's save if that
+                // result has since expired, or `forget` has deleted it.
                 self.publish_result();
                 return Ok(());
             }
@@ -367,11 +368,15 @@ impl LockGuard {
     fn is_result_safe(&self) -> bool {
         // The watchdog sets `is_saved` before it stops the renewals. Reading in the opposite order
         // can't miss both.
-        self.lease.is_kept_for_result()
-            || self
-                .result
-                .as_ref()
-                .is_some_and(|result| result.is_saved.load(Ordering::Acquire))
+        self.lease.is_kept_for_result() || self.is_saved_by_watchdog()
+    }
+
+    /// Returns whether the watchdog has saved the result, or given it up after a refusal. The
+    /// watchdog records that before it releases the locks.
+    fn is_saved_by_watchdog(&self) -> bool {
+        self.result
+            .as_ref()
+            .is_some_and(|result| result.is_saved.load(Ordering::Acquire))
     }
 
     /// Returns the timeout of a release. It is shorter than the rest of the lease, so that without

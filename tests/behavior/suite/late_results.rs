@@ -7,6 +7,7 @@ use super::*;
 
 tests![
     blocked_runtime_keeps_its_result(Results),
+    overtaken_release_is_no_loss(Results),
     result_is_saved_after_a_loss(Results),
     late_result_yields_to_a_rival(Results),
     slow_link_keeps_the_result(Results, Servers)
@@ -33,6 +34,21 @@ async fn blocked_runtime_keeps_its_result(cx: &Context) {
             .unwrap(),
         7
     );
+}
+
+/// The watchdog saves the result and frees the lock in place of an overdue release. When that
+/// release arrives, the result is gone, too, as if it had expired.
+async fn overtaken_release_is_no_loss(cx: &Context) {
+    let (locks, spy) = cx.spied().await;
+    let mut call = pay(locks.lock("k").ttl(SHORT_TTL), returns(7));
+    spy.inject(Fault::HoldRequestsTo("release"));
+    let is_releasing = async || spy.requests().contains(&"release");
+    poll_until(&mut call, until("the release", is_releasing)).await;
+    // The call isn't polled now, so only the watchdog's requests reach the store.
+    spy.heal();
+    spy.until_released("k").await;
+    assert!(cx.other.forget("k").await.unwrap());
+    assert_eq!(call.await.unwrap(), 7);
 }
 
 async fn result_is_saved_after_a_loss(cx: &Context) {
