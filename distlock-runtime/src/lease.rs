@@ -356,8 +356,12 @@ impl Lease {
     }
 
     fn lose_if(&self, test: impl Fn(Phase) -> bool, reason: LostReason, key: usize) {
-        if self.0.state.change_if(test, Phase::Lost(reason)).is_ok() {
+        // Store the key first, because the call may see the new phase before it is woken. If two
+        // losses race, either key is a lost one.
+        if test(self.0.state.phase()) {
             self.0.lost_key.store(key, Ordering::Relaxed);
+        }
+        if self.0.state.change_if(test, Phase::Lost(reason)).is_ok() {
             self.announce(reason);
         }
     }
