@@ -1,12 +1,13 @@
 //! Neither readers nor writers starve. A caller that retries reserves a shared lock for about a
 //! second.
 
-use distlock::Backoff;
+use distlock::{Backoff, LockGuard};
 
 use super::*;
 
 tests![
     readers_do_not_starve_writers(Shared),
+    readers_do_not_starve_a_writer_of_two_keys(Shared),
     retrying_writer_does_not_starve_readers(Shared),
     reservation_admits_only_writers_and_expires(Shared),
     reservation_overtakes_the_queue(Shared, Queue),
@@ -20,25 +21,25 @@ async fn is_reserved(request: LockRequest) -> bool {
     matches!(request.run(returns(1)).await, Err(LockError::Busy { holder, .. }) if holder == RESERVED)
 }
 
+/// Keeps each reader until the next one is in. So the lock is never free, unless newcomers are
+/// refused. Never returns.
+async fn relay(mut current: LockGuard, reader: impl Fn() -> LockRequest) {
+    loop {
+        let next = reader().acquire().await;
+        current.release().await.unwrap();
+        current = match next {
+            Ok(next) => next,
+            Err(_) => hold(reader().retry(u32::MAX)).await,
+        };
+        yield_now().await;
+    }
+}
+
 async fn readers_do_not_starve_writers(cx: &Context) {
     let case = async |mode: Mode, turn: usize| {
         let key = format!("{mode:?}:{turn}");
         let reader = || mode.of(cx.other.lock(&key));
-        let mut current = hold(reader()).await;
-        // Each reader stays until the next one is in. So the lock is never free, unless newcomers
-        // are refused.
-        let relay = async {
-            loop {
-                current = if let Ok(next) = reader().acquire().await {
-                    current.release().await.unwrap();
-                    next
-                } else {
-                    current.release().await.unwrap();
-                    hold(reader().retry(u32::MAX)).await
-                };
-                yield_now().await;
-            }
-        };
+        let relay = relay(hold(reader()).await, reader);
         poll_until(relay, hold(wait_or_retry(cx.locks.lock(&key), turn))).await;
     };
     join_all([
@@ -48,6 +49,35 @@ async fn readers_do_not_starve_writers(cx: &Context) {
         case(Permits(9), 1),
     ])
     .await;
+}
+
+/// The second key gets its readers after the writer has reserved the first. If each key had its own
+/// cycle of reservation and cooldown, the two would never be free together.
+async fn readers_do_not_starve_a_writer_of_two_keys(cx: &Context) {
+    let every = |millis| {
+        let pause = Duration::from_millis(millis);
+        Backoff::new(pause, pause).unwrap()
+    };
+    let reader = |key| Read.of(cx.other.lock(key)).backoff(every(20));
+    let first = hold(reader("a")).await;
+    let request = cx.locks.lock_all(["a", "b"]);
+    // A cluster can't reserve keys of two slots together, so `docs/reference/limits.md` asks for
+    // `wait` there.
+    let address = cx.fixture.address("");
+    let request = if address.is_some_and(|(url, _)| url.contains("cluster://")) {
+        request.wait(LONG)
+    } else {
+        request.backoff(every(800)).retry(60)
+    };
+    let writer = start(hold(request).boxed()).await;
+    until("a refused reader", async || {
+        reader("a").run(returns(1)).await.is_err()
+    })
+    .await;
+    let second = hold(reader("b").retry(u32::MAX)).await;
+    let relays =
+        async { tokio::join!(relay(first, || reader("a")), relay(second, || reader("b"))) };
+    poll_until(relays, writer.map(Result::unwrap)).await;
 }
 
 async fn retrying_writer_does_not_starve_readers(cx: &Context) {

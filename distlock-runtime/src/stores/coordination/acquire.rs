@@ -46,6 +46,7 @@ impl<S: Service> CoordinatedStore<S> {
 
     /// Attempts all keys, and releases the granted ones unless the whole call is granted.
     async fn acquire_or_undo(&self, locks: &[Lock<'_>]) -> Result<Acquired> {
+        self.observations.align_cooldowns(locks);
         let decisions = join_all(
             locks
                 .iter()

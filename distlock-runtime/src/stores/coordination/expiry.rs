@@ -15,6 +15,7 @@ use std::time::Duration;
 
 use super::{EntryState, Node, rules};
 use crate::clock::Time;
+use crate::store::Lock;
 use crate::sync::Mutex;
 
 /// The remaining time that is reported for the node of another client, which states no ttl. It
@@ -100,6 +101,19 @@ impl Observations {
         !cooldowns.contains_key(key)
     }
 
+    /// Gives all keys of a call the longest of their cooldowns. Otherwise, the keys could be
+    /// reserved in turns, and never be free together.
+    pub(super) fn align_cooldowns(&self, locks: &[Lock<'_>]) {
+        let mut cooldowns = self.cooldowns.lock();
+        if let Some(&end) = locks
+            .iter()
+            .filter_map(|lock| cooldowns.get(lock.key))
+            .max()
+        {
+            cooldowns.extend(locks.iter().map(|lock| (lock.key.to_owned(), end)));
+        }
+    }
+
     /// Drops old observations, and ends the cooldowns that are over.
     pub(super) fn forget_old(&self, now: Time) {
         self.by_key
@@ -128,7 +142,6 @@ impl Observation {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::store::Lock;
     use crate::stores::coordination::Entry;
 
     const SECOND: Duration = Duration::from_secs(1);

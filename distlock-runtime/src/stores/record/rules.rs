@@ -122,8 +122,13 @@ pub(crate) fn acquire(records: &mut [Record], locks: &[Lock<'_>], now: Now) -> A
     let Some(refusal) = refusal else {
         return grant(records, locks, now);
     };
-    for (record, lock) in records.iter_mut().zip(locks) {
-        record.reserve(lock, now);
+    // A reservation or cooldown of one key prevents a new reservation of any. Otherwise, the keys
+    // could be reserved in turns, and never be free together.
+    let mut entries = records.iter().flat_map(|record| &record.queue);
+    if entries.all(|entry| entry.role == Role::Waits) {
+        for (record, lock) in records.iter_mut().zip(locks) {
+            record.reserve(lock, now);
+        }
     }
     Acquired::Refused(refusal)
 }
@@ -394,10 +399,8 @@ impl Record {
             .holders
             .iter()
             .any(|holder| holder.mode.is_shared() && !holder.mode.is_like(lock.mode));
-        // A zero pause means that the caller gives up or will queue. An existing reservation or
-        // cooldown prevents a new reservation.
-        if is_shared && !pause.is_zero() && self.queue.iter().all(|entry| entry.role == Role::Waits)
-        {
+        // A zero pause means that the caller gives up or will queue.
+        if is_shared && !pause.is_zero() {
             for (token, time) in [
                 ("reservation", pause + RETRY_SLACK),
                 (COOLDOWN, 2 * pause + RETRY_SLACK),
