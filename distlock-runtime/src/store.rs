@@ -114,6 +114,7 @@ pub use self::lock::{Lock, LockMode, Save};
 )]
 pub(crate) use self::marks::{MARK_SUFFIX, is_listed, is_mark};
 pub(crate) use self::owned::OwnedLock;
+pub(crate) use self::simple::concurrently;
 pub use self::simple::{each, one_by_one};
 pub use self::status::{Holder, LockStatus, Pages, SavedResult, Waiter};
 pub(crate) use self::status::{paged, pages};

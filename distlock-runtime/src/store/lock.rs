@@ -99,6 +99,14 @@ impl<'a> Lock<'a> {
             was_ours: false,
         }
     }
+
+    /// Returns the part of the pause before the next try that a reservation covers: at most a
+    /// second. It is zero if the caller gives up or will queue.
+    pub(crate) fn reserved_pause(&self) -> Duration {
+        self.next_try
+            .unwrap_or_default()
+            .min(Duration::from_secs(1))
+    }
 }
 
 /// Tells who may hold a lock at the same time. Locks of different modes exclude each other.

@@ -1,6 +1,8 @@
-//! Helpers for stores that ask for one lock after the other.
+//! Helpers for stores that send one request for each lock.
 
 use std::sync::atomic::{AtomicUsize, Ordering};
+
+use futures_util::{FutureExt, StreamExt, stream};
 
 use super::{Acquired, Answer, Boxed, Grant, Lock, Refusal, Released, Store, StoreError};
 
@@ -15,11 +17,18 @@ where
     T: 'a,
     F: Future<Output = Result<T, StoreError>> + Send + 'a,
 {
-    Box::pin(async move {
-        for (index, lock) in locks.iter().enumerate() {
-            answer(index, one(lock).await);
-        }
-    })
+    concurrently(1, locks, answer, one)
+}
+
+/// Like [`each`], with up to `limit` calls of `one` in flight.
+pub(crate) fn concurrently<'a, T: 'a, F: Future<Output = Result<T, StoreError>> + Send + 'a>(
+    limit: usize,
+    locks: &'a [Lock<'a>],
+    answer: Answer<'a, T>,
+    one: impl Fn(&'a Lock<'a>) -> F + Send + 'a,
+) -> Boxed<'a, ()> {
+    let send = move |(index, lock)| one(lock).map(move |reply| answer(index, reply));
+    Box::pin(stream::iter(locks.iter().enumerate()).for_each_concurrent(limit, send))
 }
 
 /// Acquires one lock after the other, for [`Store::acquire`]. If a lock is refused or its request

@@ -14,8 +14,6 @@ use super::{CoordinatedStore, Entry, Service};
 use crate::store::{Acquired, Grant, Lock, Refusal, StoreError};
 use crate::stores::Result;
 
-/// The longest retry pause that a reservation covers.
-const MAX_RESERVATION: Duration = Duration::from_secs(1);
 /// The time that a reservation adds to the pause, for the next request to arrive.
 const REQUEST_TIME: Duration = Duration::from_millis(500);
 
@@ -121,11 +119,10 @@ impl<S: Service> CoordinatedStore<S> {
 
 /// Returns `Reserve` for a caller that retries after a pause, and otherwise `Leave`.
 fn on_refusal(lock: &Lock<'_>) -> OnRefusal {
-    match lock.next_try {
-        Some(pause) if !pause.is_zero() => {
-            let ttl = pause.min(MAX_RESERVATION) + REQUEST_TIME;
-            OnRefusal::Reserve(Entry::waiting(lock, ttl, ttl))
-        }
-        _ => OnRefusal::Leave,
+    let pause = lock.reserved_pause();
+    if pause.is_zero() {
+        return OnRefusal::Leave;
     }
+    let ttl = pause + REQUEST_TIME;
+    OnRefusal::Reserve(Entry::waiting(lock, ttl, ttl))
 }

@@ -4,8 +4,8 @@
 use std::fmt;
 use std::time::Duration;
 
+use futures_util::FutureExt;
 use futures_util::future::{join3, try_join_all};
-use futures_util::{FutureExt, StreamExt, stream};
 use tokio::sync::Mutex;
 use tokio::time::sleep;
 
@@ -18,7 +18,7 @@ use crate::gauge::Gauge;
 
 use crate::store::{
     Acquired, Answer, Boxed, Finding, Holder, Lock, LockStatus, Lost, OnWaitEvent, OwnedLock,
-    Pages, Released, Renewed, Reply, Shard, Store, Unsupported, pages,
+    Pages, Released, Renewed, Reply, Shard, Store, Unsupported, concurrently, pages,
 };
 use crate::stores::Result;
 
@@ -55,18 +55,6 @@ impl<S: Service> CoordinatedStore<S> {
             waiters: Gauge::default(),
             counter: Mutex::default(),
         }
-    }
-
-    /// Runs `one` for each lock, with bounded concurrency, and passes each reply to `answer`.
-    fn for_each<'a, T: 'a, F: Future<Output = Result<T>> + Send + 'a>(
-        locks: &'a [Lock<'a>],
-        answer: Answer<'a, T>,
-        one: impl Fn(&'a Lock<'a>) -> F + Send + 'a,
-    ) -> Boxed<'a, ()> {
-        let answered = move |(index, lock)| one(lock).map(move |reply| answer(index, reply));
-        Box::pin(
-            stream::iter(locks.iter().enumerate()).for_each_concurrent(S::MAX_IN_FLIGHT, answered),
-        )
     }
 
     /// Reports the locks whose session has ended, and removes this store's expired nodes. Never
@@ -194,11 +182,13 @@ impl<S: Service> Store for CoordinatedStore<S> {
     }
 
     fn renew<'a>(&'a self, locks: &'a [Lock<'a>], answer: Answer<'a, Renewed>) -> Boxed<'a, ()> {
-        Self::for_each(locks, answer, |lock| self.renew_one(lock))
+        concurrently(S::MAX_IN_FLIGHT, locks, answer, |lock| self.renew_one(lock))
     }
 
     fn release<'a>(&'a self, locks: &'a [Lock<'a>], answer: Answer<'a, Released>) -> Boxed<'a, ()> {
-        Self::for_each(locks, answer, |lock| self.release_one(lock))
+        concurrently(S::MAX_IN_FLIGHT, locks, answer, |lock| {
+            self.release_one(lock)
+        })
     }
 
     fn fencing_token<'a>(&'a self, lock: Lock<'a>) -> Reply<'a, Option<FencingToken>> {

@@ -47,10 +47,6 @@ use crate::stores::wait::pace::waiter_timeout;
 use crate::stores::wait::waiters;
 use crate::{FencingToken, task};
 
-/// The longest pause of a retrying caller that a reservation covers. The server adds 250 ms for the
-/// request.
-const MAX_RESERVATION: Duration = Duration::from_secs(1);
-
 impl PostgresStore {
     /// Sends a query that is safe to repeat, outside any batch.
     async fn query(&self, query: &Query, values: Values<'_>, time: Duration) -> Rows {
@@ -106,7 +102,7 @@ impl PostgresStore {
         let patience = millis(if waits {
             waiter_timeout(lock)
         } else {
-            lock.next_try.unwrap_or_default().min(MAX_RESERVATION)
+            lock.reserved_pause()
         });
         let owner = owner::stored(lock);
         let mode = mode_code(lock.mode);

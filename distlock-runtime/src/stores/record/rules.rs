@@ -37,9 +37,6 @@ use crate::store::{
 };
 use crate::stores::wait::pace::waiter_timeout;
 
-/// The longest pause of a retrying caller that a reservation covers.
-const MAX_RESERVATION: Duration = Duration::from_secs(1);
-
 /// How much later than announced a retry may arrive and still find its reservation.
 const RETRY_SLACK: Duration = Duration::from_millis(250);
 
@@ -394,12 +391,11 @@ impl Record {
     /// Reserves the key until a refused caller's next try, if others share the lock in another
     /// mode. Their leases may overlap without end, so the lock might never be free.
     fn reserve(&mut self, lock: &Lock<'_>, now: Now) {
-        let pause = lock.next_try.unwrap_or_default().min(MAX_RESERVATION);
+        let pause = lock.reserved_pause();
         let is_shared = self
             .holders
             .iter()
             .any(|holder| holder.mode.is_shared() && !holder.mode.is_like(lock.mode));
-        // A zero pause means that the caller gives up or will queue.
         if is_shared && !pause.is_zero() {
             for (token, time) in [
                 ("reservation", pause + RETRY_SLACK),

@@ -10,7 +10,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use futures_util::future::{join, join_all};
-use futures_util::{FutureExt, StreamExt, TryFutureExt, stream};
+use futures_util::{FutureExt, TryFutureExt};
 use tokio::sync::oneshot;
 use tokio::time::{Instant, sleep, timeout};
 use tracing::{debug, warn};
@@ -20,8 +20,8 @@ use super::rules::{self, Now, Record};
 use super::step::{REVOKER, SWEEPER, Steps};
 use crate::store::{
     Acquired, Answer, Boxed, Finding, Holder, Lock, LockStatus, Lost, OnWaitEvent, OwnedLock,
-    Pages, Released, Renewed, Reply, Shard, Store, StoreError, Unsupported, is_listed, paged,
-    pages,
+    Pages, Released, Renewed, Reply, Shard, Store, StoreError, Unsupported, concurrently,
+    is_listed, paged, pages,
 };
 use crate::stores::Result;
 use crate::stores::wait::heartbeats::{Refusals, SendHeartbeats};
@@ -140,19 +140,6 @@ impl<B: Backend> RecordStore<B> {
         self.step(&[lock], first)
             .await?
             .ok_or_else(|| StoreError::permanent("a step has lost its record"))
-    }
-
-    /// Runs `one` for all locks concurrently, and passes each result to `answer` as it arrives.
-    fn for_each<'a, T: 'a, F: Future<Output = Result<T>> + Send + 'a>(
-        locks: &'a [Lock<'a>],
-        answer: Answer<'a, T>,
-        one: impl Fn(Lock<'a>) -> F + Send + 'a,
-    ) -> Boxed<'a, ()> {
-        let send = move |(index, lock): (usize, &Lock<'a>)| {
-            let reply = one(*lock);
-            async move { answer(index, reply.await) }
-        };
-        Box::pin(stream::iter(locks.iter().enumerate()).for_each_concurrent(MAX_IN_FLIGHT, send))
     }
 
     async fn keys(
@@ -281,13 +268,13 @@ impl<B: Backend> Store for RecordStore<B> {
     }
 
     fn renew<'a>(&'a self, locks: &'a [Lock<'a>], answer: Answer<'a, Renewed>) -> Boxed<'a, ()> {
-        Self::for_each(locks, answer, move |lock| async move {
+        concurrently(MAX_IN_FLIGHT, locks, answer, move |&lock| async move {
             self.step_one(lock, Record::renew).await?
         })
     }
 
     fn release<'a>(&'a self, locks: &'a [Lock<'a>], answer: Answer<'a, Released>) -> Boxed<'a, ()> {
-        Self::for_each(locks, answer, move |lock| async move {
+        concurrently(MAX_IN_FLIGHT, locks, answer, move |&lock| async move {
             let held = self.step_one(lock, Record::release).await?;
             Ok(Released {
                 held,
