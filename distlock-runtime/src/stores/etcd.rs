@@ -5,6 +5,7 @@
 //! `batches` merge the operations of many callers, and `client` sends them.
 
 mod service;
+mod rights;
 mod diagnose;
 mod layout;
 mod batches;
@@ -15,6 +16,7 @@ mod messages;
 
 use std::collections::HashMap;
 use std::sync::Arc;
+use std::sync::atomic::AtomicBool;
 
 use tokio::runtime::Handle;
 use tokio::sync::mpsc;
@@ -49,6 +51,8 @@ struct Etcd {
     /// The queue of all other batched requests.
     others: mpsc::UnboundedSender<Queued<TxnPart>>,
     downloads: Downloads,
+    /// Whether the user is known to have the right to save the result of any key.
+    may_save: AtomicBool,
     /// The thread that drives the connection, the sender tasks and the lease grants.
     _thread: IoThread,
 }
@@ -99,6 +103,7 @@ pub(super) fn open(config: &StoreConfig) -> Result<Arc<dyn Store>, LockError> {
     let etcd = Etcd {
         renewals: start_sender(),
         others: start_sender(),
+        may_save: (!client.target.has_identity).into(),
         client,
         layout,
         downloads: Downloads::default(),

@@ -410,3 +410,64 @@ async fn tls_verifies_both_sides() {
     .await;
     is_refused(builder(format!("etcd://127.0.0.1:{port}")), "expects TLS").await;
 }
+
+#[tokio::test]
+async fn no_function_starts_whose_result_the_user_may_not_save() {
+    let (etcd, anonymous) = single().await;
+    pay(&anonymous, "order:1", "first".to_owned())
+        .await
+        .unwrap();
+    for line in [
+        "user add root:root",
+        "user add app:app",
+        "role add locks",
+        "user grant-role app locks",
+        "role grant-permission locks --prefix read lock:",
+        "role grant-permission locks --prefix readwrite lock:order",
+        "auth enable",
+    ] {
+        run(&etcd, line).await;
+    }
+    let locks = connect(format!("etcd://app:app@{}", etcd.addresses[0])).await;
+    never_starts(locks.lock("order:2")).await;
+    never_starts(locks.lock("order:2").wait(LONG)).await;
+    never_starts(locks.lock_all(["order:3", "order:2"]).wait(LONG)).await;
+
+    // These rights are enough for a plain lock and for a replay.
+    let nested = async {
+        never_starts(locks.lock("order:2")).await;
+        Ok::<_, LockError>(())
+    };
+    locks.lock("order:2").wait(LONG).run(nested).await.unwrap();
+    assert_eq!(
+        pay(&locks, "order:1", "second".to_owned()).await.unwrap(),
+        "first"
+    );
+
+    // The right to one key's result proves nothing for another key.
+    for prefix in ["%leases/", "%results/order:2"] {
+        never_starts(locks.lock("order:2")).await;
+        let line = format!(
+            "--user root:root role grant-permission locks --prefix readwrite lock:{prefix}"
+        );
+        run(&etcd, &line).await;
+    }
+    for receipt in ["first", "second"] {
+        assert_eq!(
+            pay(&locks, "order:2", receipt.to_owned()).await.unwrap(),
+            "first"
+        );
+    }
+    never_starts(locks.lock("order:3")).await;
+}
+
+/// Requires that an idempotent call is refused for its rights, before its function starts.
+async fn never_starts(request: distlock::LockRequest) {
+    let body = async { panic!("the function has started") };
+    let outcome: Result<(), LockError> = request.idempotent(FOR_EVER).run(body).await;
+    let error = outcome.unwrap_err();
+    assert!(
+        !error.is_transient() && error.to_string().contains("`readwrite` on the prefix"),
+        "{error}"
+    );
+}

@@ -13,7 +13,7 @@ use tracing::debug;
 use super::Etcd;
 use super::batches::{RequestKind, Scope};
 use super::diagnose::diagnose;
-use super::messages::{KeyValue, Op, Range, TimeToLive, Txn, TxnAnswer};
+use super::messages::{KeyValue, Op, Range, TimeToLive, TxnAnswer};
 use super::sender::put;
 use crate::clock::Time;
 use crate::store::{Finding, Lock, SHORT_RESULT, SavedResult, StoreError, Unsupported};
@@ -130,23 +130,28 @@ impl Service for Etcd {
         self.client.link.get().await.map(drop)
     }
 
-    /// Sends a put under a condition that never holds. etcd still needs its quorum, and checks the
-    /// right and the space to write. It skips those checks for a nested put, so this isn't batched.
     async fn ping(&self, lock: &Lock<'_>) -> Result<()> {
-        let base = self.layout.base();
-        let success = vec![Op::put(base.key.clone(), String::new(), 0)];
-        let never = Txn::when(base.has_revision(-1), success);
-        self.client.txn(&never, lock.timeout).await.map(drop)
+        let write = Op::put(self.layout.base().key, String::new(), 0);
+        self.probe(vec![write], lock.timeout).await
     }
 
     async fn read(&self, lock: &Lock<'_>) -> Result<View> {
         let answer = self
             .send(Scope::read(lock.key), self.reads(lock), lock.timeout)
             .await?;
-        self.view(lock, answer, 0).await
+        let view = self.view(lock, answer, 0).await?;
+        // Without a result, the caller may go on to run its function.
+        if view.result.is_none() && self.must_check_rights(lock) {
+            Box::pin(self.check_rights(lock)).await?;
+        }
+        Ok(view)
     }
 
     async fn create_first(&self, lock: &Lock<'_>, entry: &Entry) -> Result<First> {
+        if self.must_check_rights(lock) {
+            // Take the slow path, whose read checks the rights before a node is created.
+            return self.read(lock).await.map(First::Found);
+        }
         let name = self.layout.node(lock.key, 0);
         let mut is_free = vec![self.layout.nodes(lock.key).has_revision(0)];
         if lock.idempotent {
