@@ -6,7 +6,9 @@ use distlock::LostReason;
 use harness::certificates::Certificates;
 use harness::daemon::words;
 use harness::proxy::Trip;
-use harness::zookeeper::client::{Acls, Client, CreateMode, CreateOptions, Error};
+use harness::zookeeper::client::{
+    Acl, Acls, AuthId, Client, CreateMode, CreateOptions, Error, Permission,
+};
 use harness::zookeeper::{JAVA, Options, ZooKeeper, class_path};
 
 use super::*;
@@ -216,6 +218,8 @@ async fn expired_results_are_deleted() {
     let save = |key: usize, keep| {
         locks
             .lock(key.to_string())
+            // On a slow machine, 1,000 saves can take longer than the default ttl.
+            .ttl(FOR_EVER / 2)
             .idempotent(keep)
             .run(async { Ok::<_, LockError>(1) })
     };
@@ -378,6 +382,61 @@ async fn a_tenant_needs_rights_only_on_its_subtree() {
     for root in ["shop/locks", "shop/team/locks", "shop"] {
         release(hold(connect(format!("{}/{root}", server.url())).await.lock("k")).await).await;
     }
+}
+
+/// A user who lacks a right must not get as far as a function whose result or release then fails.
+#[tokio::test]
+async fn a_missing_right_shows_before_a_function_starts() {
+    const RIGHTS: [Permission; 4] = [
+        Permission::READ,
+        Permission::WRITE,
+        Permission::CREATE,
+        Permission::DELETE,
+    ];
+    let server = Options::single("").start().await;
+    let client = server.client().await;
+    for (number, (folder, missing, expected)) in [
+        ("", Permission::READ, "works"),
+        ("", Permission::WRITE, "works"),
+        ("", Permission::CREATE, "no lock"),
+        ("", Permission::DELETE, "works"),
+        ("/%results", Permission::READ, "works"),
+        ("/%results", Permission::WRITE, "no connection"),
+        ("/%results", Permission::CREATE, "no connection"),
+        ("/%results", Permission::DELETE, "no connection"),
+    ]
+    .into_iter()
+    .enumerate()
+    {
+        client
+            .mkdir(&format!("/{number}/%results"), &PERSISTENT)
+            .await
+            .unwrap();
+        let granted = RIGHTS.into_iter().filter(|right| *right != missing);
+        let acl: Vec<_> = granted
+            .map(|right| Acl::new(right, AuthId::anyone()))
+            .collect();
+        client
+            .set_acl(&format!("/{number}{folder}"), &acl, None)
+            .await
+            .unwrap();
+        let found = try_a_payment(format!("{}/{number}", server.url())).await;
+        assert_eq!(found, expected, "without {missing} on `{folder}`");
+    }
+}
+
+/// Returns how far a payment gets. If it runs, its result must be saved, and its lock released.
+async fn try_a_payment(url: String) -> &'static str {
+    let Ok(locks) = builder(url).build().await else {
+        return "no connection";
+    };
+    if let Err(error) = pay(&locks, "k", String::new()).await {
+        assert!(error.to_string().contains("could not acquire"), "{error}");
+        return "no lock";
+    }
+    let status = locks.status("k").await.unwrap();
+    assert!(status.result.is_some() && !status.is_held(), "{status:?}");
+    "works"
 }
 
 #[tokio::test]
