@@ -124,6 +124,28 @@ async fn a_process_on_the_second_host_stops_while_the_first_takes_writes() {
 }
 
 #[tokio::test]
+async fn doctor_names_a_host_that_could_not_take_over() {
+    let (primary, replica) = tokio::join!(Mysql::start(""), Mysql::start(""));
+    replica.run("SET GLOBAL read_only = 1").await;
+    let hosts = [
+        primary.address(),
+        replica.address(),
+        format!("127.0.0.1:{}", free_port()),
+    ];
+    let locks = connect(&primary.url_at(&hosts.join(","))).await;
+    let warned_of = async || {
+        let mut findings = locks.diagnose().await;
+        findings.retain(|finding| finding.severity == Severity::Warning);
+        hosts
+            .each_ref()
+            .map(|host| findings.iter().any(|finding| finding.found.contains(host)))
+    };
+    assert_eq!(warned_of().await, [false, false, true]);
+    replica.run("ALTER USER app IDENTIFIED BY 'rotated'").await;
+    assert_eq!(warned_of().await, [false, true, true]);
+}
+
+#[tokio::test]
 async fn a_primary_that_refuses_the_login_is_not_passed_over() {
     let (primary, replica) = tokio::join!(Mysql::start(""), Mysql::start(""));
     primary.run("ALTER USER app IDENTIFIED BY 'rotated'").await;

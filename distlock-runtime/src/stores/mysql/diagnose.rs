@@ -5,7 +5,7 @@ use std::collections::HashMap;
 
 use futures_util::future::try_join;
 
-use super::connection::Rows;
+use super::connection::{Endpoint, Rows};
 use super::servers::{FIX, Servers};
 use super::url::Address;
 use crate::store::{Finding, Severity};
@@ -100,6 +100,20 @@ pub(super) async fn diagnose<F: Future<Output = Result<Rows>>>(
     findings.extend([table, replicas, tls]);
     for rival in servers.rivals.lock().values() {
         findings.push(Finding::error("replicas", rival, FIX));
+    }
+    for host in &target.hosts {
+        // One address is enough, since a server may listen only on IPv4.
+        let is_up = servers.reachable.lock().iter().any(|found| match found {
+            (Endpoint::Tcp(name, _), is_up) => name == host && *is_up,
+            (Endpoint::Socket(_), _) => true,
+        });
+        if !is_up {
+            findings.push(Finding::warning(
+                "replicas",
+                format!("no login succeeds at {host}, so a failover to it would fail"),
+                "run `doctor` with only that host, to see why",
+            ));
+        }
     }
     findings
 }

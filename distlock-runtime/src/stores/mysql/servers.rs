@@ -43,6 +43,8 @@ pub(super) struct Servers {
     /// The message about a rival that comes before the chosen server in the URL. While this is set,
     /// no connection is handed out.
     conflict: Mutex<Option<String>>,
+    /// Whether each endpoint has accepted our login when it was last probed or chosen.
+    pub(super) reachable: Mutex<HashMap<Endpoint, bool>>,
     /// The time at which the last probe ended. Locked during a probe, so that only one runs.
     probed: tokio::sync::Mutex<Option<Instant>>,
 }
@@ -54,6 +56,7 @@ impl Servers {
             chosen: Mutex::default(),
             rivals: Mutex::default(),
             conflict: Mutex::default(),
+            reachable: Mutex::default(),
             probed: None.into(),
         }
     }
@@ -136,6 +139,7 @@ impl Servers {
             }
             warn!(target: "distlock", server, "the locks are on another server from now on");
         }
+        self.reachable.lock().insert(endpoint.clone(), true);
         *chosen = Some((endpoint, identity.clone()));
         Ok(connection)
     }
@@ -150,6 +154,10 @@ impl Servers {
             return;
         };
         let (endpoints, _) = self.endpoints().await;
+        // Forget the addresses that a host no longer has.
+        self.reachable
+            .lock()
+            .retain(|known, _| *known == chosen || endpoints.contains(known));
         let rivals = join_all(
             endpoints
                 .iter()
@@ -164,8 +172,8 @@ impl Servers {
         *probed = Some(Instant::now());
     }
 
-    /// Checks whether the server at `endpoint` is a rival, and updates `rivals`. Returns the
-    /// message about it if so.
+    /// Checks whether the server at `endpoint` is a rival, and updates `rivals` and `reachable`.
+    /// Returns the message about it if so.
     async fn rival_at(
         &self,
         endpoint: &Endpoint,
@@ -175,12 +183,11 @@ impl Servers {
         if endpoint == chosen {
             return None;
         }
-        let other = self
-            .dialer
-            .connect(endpoint)
-            .await
-            .ok()
-            .filter(|other| other.identity != identity)?;
+        let other = self.dialer.connect(endpoint).await;
+        self.reachable
+            .lock()
+            .insert(endpoint.clone(), other.is_ok());
+        let other = other.ok().filter(|other| other.identity != identity)?;
         if other.is_read_only {
             self.rivals.lock().remove(&other.identity);
             return None;
