@@ -17,6 +17,7 @@ mod output;
 mod run;
 mod schedule;
 mod signals;
+mod systems;
 mod terminal;
 
 use std::os::unix::process::ExitStatusExt;

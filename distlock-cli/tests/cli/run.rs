@@ -288,47 +288,6 @@ async fn work_in_another_session_is_awaited_while_it_shares_the_output() {
 }
 
 #[tokio::test]
-async fn the_command_runs_under_the_loader_and_without_procfs() {
-    let maps = std::fs::read_to_string("/proc/self/maps").unwrap();
-    let loader = maps
-        .split_whitespace()
-        .find(|path| path.contains("/ld-"))
-        .unwrap();
-    let hiding = [
-        "unshare",
-        "-rm",
-        "sh",
-        "-c",
-        r#"mount -t tmpfs none /proc && exec "$@""#,
-        "sh",
-    ];
-    for (wrapper, warning) in [(&[loader][..], ""), (&hiding, "can't be listed")] {
-        let wrapped = || {
-            let mut command = Command::new(wrapper[0]);
-            command
-                .args(&wrapper[1..])
-                .stdout(Stdio::piped())
-                .stderr(Stdio::piped());
-            command
-        };
-        if output(wrapped().arg("/bin/true")).await.code != Some(0) {
-            println!("not run, because this machine doesn't allow it: {wrapper:?}");
-            continue;
-        }
-        let Ended {
-            code,
-            stdout,
-            stderr,
-            ..
-        } = output(wrapped().args([BINARY, "--url", MEMORY, "run", "k", "echo", "ran"])).await;
-        assert!(
-            code == Some(0) && stdout == "ran\n" && stderr.contains(warning),
-            "{stderr}"
-        );
-    }
-}
-
-#[tokio::test]
 async fn the_descendants_end_with_a_killed_distlock() {
     let (child, grandchild) = script(MEMORY, "k --ttl 1h", STUBBORN).await;
     signal(&child, Signal::KILL);

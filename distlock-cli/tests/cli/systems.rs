@@ -1,0 +1,155 @@
+//! The command on unusual systems: without procfs, a subreaper or threads, and with a broken
+//! certificate.
+
+use harness::certificates::Certificates;
+use harness::mysql::Mysql;
+
+use super::*;
+
+#[tokio::test]
+async fn the_command_runs_under_the_loader_and_without_procfs() {
+    let maps = std::fs::read_to_string("/proc/self/maps").unwrap();
+    let loader = maps
+        .split_whitespace()
+        .find(|path| path.contains("/ld-"))
+        .unwrap();
+    let hiding = [
+        "unshare",
+        "-rm",
+        "sh",
+        "-c",
+        r#"mount -t tmpfs none /proc && exec "$@""#,
+        "sh",
+    ];
+    for (wrapper, warning) in [(&[loader][..], ""), (&hiding, "can't be listed")] {
+        let wrapped = || {
+            let mut command = Command::new(wrapper[0]);
+            command
+                .args(&wrapper[1..])
+                .stdout(Stdio::piped())
+                .stderr(Stdio::piped());
+            command
+        };
+        if output(wrapped().arg("/bin/true")).await.code != Some(0) {
+            println!("not run, because this machine doesn't allow it: {wrapper:?}");
+            continue;
+        }
+        let Ended {
+            code,
+            stdout,
+            stderr,
+            ..
+        } = output(wrapped().args([BINARY, "--url", MEMORY, "run", "k", "echo", "ran"])).await;
+        assert!(
+            code == Some(0) && stdout == "ran\n" && stderr.contains(warning),
+            "{stderr}"
+        );
+    }
+}
+
+#[tokio::test]
+async fn the_command_warns_and_runs_without_a_subreaper() {
+    let mut command = distlock(MEMORY, "run k echo ran");
+    // SAFETY: between fork and exec, this only makes system calls.
+    unsafe { command.pre_exec(refuse_subreapers) };
+    let Ended {
+        code,
+        stdout,
+        stderr,
+        ..
+    } = output(&mut command).await;
+    assert!(
+        code == Some(0) && stdout == "ran\n" && stderr.contains("no subreaper"),
+        "{stderr}"
+    );
+}
+
+/// Installs a seccomp filter that answers `PR_SET_CHILD_SUBREAPER` with `EINVAL`, as QEMU's user
+/// mode does.
+fn refuse_subreapers() -> std::io::Result<()> {
+    const LOAD: u32 = libc::BPF_LD | libc::BPF_W | libc::BPF_ABS;
+    const IF_EQUAL: u32 = libc::BPF_JMP | libc::BPF_JEQ;
+    // Offsets in `seccomp_data`.
+    const NUMBER: u32 = 0;
+    const FIRST_ARGUMENT: u32 = if cfg!(target_endian = "little") {
+        16
+    } else {
+        20
+    };
+    // Each instruction has an operand, and the number of instructions that a failed test skips.
+    let mut filter = [
+        (LOAD, NUMBER, 0),
+        (IF_EQUAL, libc::SYS_prctl.try_into().unwrap(), 3),
+        (LOAD, FIRST_ARGUMENT, 0),
+        (IF_EQUAL, libc::PR_SET_CHILD_SUBREAPER.cast_unsigned(), 1),
+        (
+            libc::BPF_RET,
+            libc::SECCOMP_RET_ERRNO | libc::EINVAL.cast_unsigned(),
+            0,
+        ),
+        (libc::BPF_RET, libc::SECCOMP_RET_ALLOW, 0),
+    ]
+    .map(|(code, k, jf)| libc::sock_filter {
+        code: code.try_into().unwrap(),
+        jt: 0,
+        jf,
+        k,
+    });
+    let program = libc::sock_fprog {
+        len: filter.len().try_into().unwrap(),
+        filter: filter.as_mut_ptr(),
+    };
+    // SAFETY: the kernel copies the program, which lives until the end of this function.
+    let is_installed = unsafe {
+        libc::prctl(
+            libc::PR_SET_NO_NEW_PRIVS,
+            1_usize,
+            0_usize,
+            0_usize,
+            0_usize,
+        ) == 0
+            && libc::prctl(
+                libc::PR_SET_SECCOMP,
+                libc::SECCOMP_MODE_FILTER as usize,
+                &raw const program,
+            ) == 0
+    };
+    if is_installed {
+        Ok(())
+    } else {
+        Err(std::io::Error::last_os_error())
+    }
+}
+
+#[tokio::test]
+async fn a_thread_that_cannot_start_is_named() {
+    let folder = Folder::new();
+    for url in [MEMORY, &format!("file://{}/locks", folder.0.display())] {
+        let mut command = distlock(url, "run k echo ran");
+        // No address space has room for such a stack.
+        command.env("RUST_MIN_STACK", (1_u64 << 60).to_string());
+        let Ended {
+            code,
+            stdout,
+            stderr,
+            ..
+        } = output(&mut command).await;
+        assert!(code != Some(0) && stdout.is_empty(), "{url}: {stderr}");
+        assert!(
+            stderr.contains("start a thread") && !stderr.contains("panic"),
+            "{url}: {stderr}"
+        );
+    }
+}
+
+#[tokio::test]
+async fn mysql_skips_a_malformed_system_certificate() {
+    const MALFORMED: &[u8] = b"-----BEGIN CERTIFICATE-----\nAAAA\n-----END CERTIFICATE-----\n";
+    let files = Certificates::new();
+    let [cert, key, system] = ["cert.pem", "key.pem", "system.pem"].map(|name| files.path(name));
+    std::fs::write(&system, [MALFORMED, &files.pem("ca.pem")].concat()).unwrap();
+    let server = Mysql::start(&format!("--ssl-cert={cert} --ssl-key={key}")).await;
+    let mut command = distlock(&(server.url() + "?ssl-mode=VERIFY_IDENTITY"), "migrate");
+    let Ended { code, stderr, .. } = output(command.env("SSL_CERT_FILE", system)).await;
+    assert_eq!(code, Some(0), "{stderr}");
+}
