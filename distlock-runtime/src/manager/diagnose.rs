@@ -43,11 +43,7 @@ impl LockManager {
         if let Err(error) = store.connect().await
             && !error.is(Cause::IncompleteRights)
         {
-            return vec![Finding::error(
-                "connection",
-                error.to_string(),
-                "check the URL, the network and the server",
-            )];
+            return Finding::of_connection(&error);
         }
         let mut findings = store.diagnose(timeout).await;
         let key = format!("distlock-doctor:{}", task::uuid());

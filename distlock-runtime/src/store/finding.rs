@@ -1,5 +1,6 @@
 //! The findings of `LockManager::diagnose`, and the checks that several stores share.
 
+use super::StoreError;
 use crate::text::OneLine;
 
 /// Describes the outcome of one check of [`LockManager::diagnose`](crate::LockManager::diagnose).
@@ -84,6 +85,12 @@ impl Finding {
         fix: impl Into<String>,
     ) -> Finding {
         Finding::problem(Severity::Error, check, found, fix)
+    }
+
+    /// Returns the findings for a store that can't be reached, or refuses us.
+    pub(crate) fn of_connection(error: &StoreError) -> Vec<Finding> {
+        let fix = "check the URL, the login, the network and the server";
+        vec![Finding::error("connection", error.to_string(), fix)]
     }
 
     /// Compares a server's version, such as `v1.34.2-gke.7`, with the oldest version that is safe.

@@ -143,6 +143,15 @@ async fn doctor_names_a_host_that_could_not_take_over() {
     assert_eq!(warned_of().await, [false, false, true]);
     replica.run("ALTER USER app IDENTIFIED BY 'rotated'").await;
     assert_eq!(warned_of().await, [false, true, true]);
+
+    // The second server doesn't replicate, so a failover to it would repeat finished work.
+    let findings = locks.diagnose().await;
+    assert!(
+        findings
+            .iter()
+            .any(|finding| finding.found.contains("may lack all results")),
+        "{findings:?}"
+    );
 }
 
 #[tokio::test]

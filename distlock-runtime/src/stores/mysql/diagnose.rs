@@ -43,11 +43,7 @@ pub(super) async fn diagnose<F: Future<Output = Result<Rows>>>(
             .map(|row| (text(row.first()), text(row.last())))
             .collect(),
         Err(error) => {
-            return vec![Finding::error(
-                "connection",
-                error.to_string(),
-                "check the server and the URL",
-            )];
+            return Finding::of_connection(&error);
         }
     };
     let table = match query(ENGINE)
@@ -73,7 +69,7 @@ pub(super) async fn diagnose<F: Future<Output = Result<Rows>>>(
     } else {
         "SHOW REPLICAS"
     };
-    let replicas = replicas(&variables, query(list).await.ok().map(|rows| rows.len()));
+    let count = query(list).await.ok().map(|rows| rows.len());
     let Address {
         target,
         socket,
@@ -97,7 +93,7 @@ pub(super) async fn diagnose<F: Future<Output = Result<Rows>>>(
         "TLS is optional, or the server's certificate isn't verified".clone_into(&mut tls.found);
     }
     let mut findings = settings(&variables);
-    findings.extend([table, replicas, tls]);
+    findings.extend([table, replicas(&variables, count, target.hosts.len()), tls]);
     for rival in servers.rivals.lock().values() {
         findings.push(Finding::error("replicas", rival, FIX));
     }
@@ -110,8 +106,8 @@ pub(super) async fn diagnose<F: Future<Output = Result<Rows>>>(
         if !is_up {
             findings.push(Finding::warning(
                 "replicas",
-                format!("no login succeeds at {host}, so a failover to it would fail"),
-                "run `doctor` with only that host, to see why",
+                format!("can't log in at {host}, so it can't take over"),
+                "run `doctor` with only that host",
             ));
         }
     }
@@ -174,8 +170,8 @@ fn settings(variables: &Variables) -> Vec<Finding> {
 }
 
 /// Checks whether a failover can lose locks. `count` is the number of replicas, or `None` if the
-/// user may not list them.
-fn replicas(variables: &Variables, count: Option<usize>) -> Finding {
+/// user may not list them. `hosts` is the number of hosts in the URL.
+fn replicas(variables: &Variables, count: Option<usize>, hosts: usize) -> Finding {
     let is = |name: &str, value: &str| variables.get(name).is_some_and(|found| found == value);
     let is_semi_sync = |role: &&str| {
         is(&format!("Rpl_semi_sync_{role}_status"), "ON")
@@ -195,9 +191,14 @@ fn replicas(variables: &Variables, count: Option<usize>) -> Finding {
             "replicas",
             "semi-synchronous, until a replica is later than the timeout of the server",
         ),
-        _ if is("log_bin", "OFF") || count == Some(0) => {
-            Finding::ok("replicas", "none, so no failover loses a lock")
-        }
+        _ if is("log_bin", "OFF") || count == Some(0) => match hosts {
+            0 | 1 => Finding::ok("replicas", "none, so no failover loses a lock"),
+            _ => Finding::warning(
+                "replicas",
+                "none, so the URL's other hosts may lack all results",
+                "name only hosts that replicate",
+            ),
+        },
         Some(count) => Finding::warning(
             "replicas",
             format!("{count}, all asynchronous, so a failover can lose a lock or a result"),
@@ -236,7 +237,7 @@ mod tests {
             ),
         ] {
             assert_eq!(
-                replicas(&[(name.to_owned(), value.to_owned())].into(), count).severity,
+                replicas(&[(name.to_owned(), value.to_owned())].into(), count, 1).severity,
                 expected,
                 "{name}"
             );

@@ -121,8 +121,11 @@ pub(crate) fn acquire(records: &mut [Record], locks: &[Lock<'_>], now: Now) -> A
     };
     // A reservation or cooldown of one key prevents a new reservation of any. Otherwise, the keys
     // could be reserved in turns, and never be free together.
-    let mut entries = records.iter().flat_map(|record| &record.queue);
-    if entries.all(|entry| entry.role == Role::Waits) {
+    if records
+        .iter()
+        .flat_map(|record| &record.queue)
+        .all(|entry| entry.role == Role::Waits)
+    {
         for (record, lock) in records.iter_mut().zip(locks) {
             record.reserve(lock, now);
         }

@@ -353,13 +353,7 @@ impl<B: Backend> Store for RecordStore<B> {
         let findings = self.on_thread(timeout, |steps| async move {
             Ok(steps.backend.diagnose().await)
         });
-        Box::pin(findings.unwrap_or_else(|error| {
-            vec![Finding::error(
-                "connection",
-                error.to_string(),
-                "check the store",
-            )]
-        }))
+        Box::pin(findings.unwrap_or_else(|error| Finding::of_connection(&error)))
     }
 
     fn run_in_background(&self, _: Lost) -> Boxed<'_, ()> {

@@ -309,11 +309,7 @@ impl Service for ZooKeeper {
     async fn diagnose(&self, time: Duration) -> Vec<Finding> {
         match self.link.get_within(time).await {
             Ok(connection) => operator::diagnose(&connection, &self.ensemble, time).await,
-            Err(error) => vec![Finding::error(
-                "connection",
-                error.to_string(),
-                "check the network and the servers",
-            )],
+            Err(error) => Finding::of_connection(&error),
         }
     }
 
