@@ -18,6 +18,12 @@ tests![
 
 const SECOND: Duration = Duration::from_secs(1);
 
+/// The name of the file that makes one run hang. That run deletes the file.
+const HANG: &str = "hang";
+
+/// How often a fault is repeated until it leads to a takeover.
+const MAX_REPEATS: u32 = 5;
+
 fn has_jobs(cx: &Context) -> bool {
     cx.fixture
         .address("")
@@ -46,34 +52,21 @@ async fn three_replicas_run_each_due_time_once(cx: &Context) {
         prefix.as_deref().unwrap_or_default(),
         folder.path().to_str().unwrap(),
     ];
-    let replicas = join_all((0..3).map(|_| Child::spawn("replica", &arguments))).await;
-    let all = |event| {
-        replicas
-            .iter()
-            .flat_map(|replica| events(replica, event))
-            .collect::<Vec<_>>()
-    };
-    let mut interrupted = Vec::new();
+    let mut replicas = join_all((0..3).map(|_| Child::spawn("replica", &arguments))).await;
     for fault in [Child::kill, Child::end_input] {
-        let hangs = |replica: &&Child| {
-            events(replica, "@hangs")
-                .iter()
-                .any(|(due, _)| !interrupted.contains(due))
-        };
-        until("a run that hangs", async || {
-            replicas.iter().any(|replica| hangs(&replica))
-        })
-        .await;
-        let victim = replicas.iter().find(hangs).unwrap();
-        let (due, _) = *events(victim, "@hangs").last().unwrap();
-        fault(victim);
-        victim.wait().await;
-        interrupted.push(due);
-        until("the takeover", async || {
-            all("@ends").iter().any(|(ended, _)| *ended == due)
-        })
-        .await;
+        // On a slow machine, a replica may lag by a period, and miss the interrupted due time. Its
+        // later run then rules out the takeover. The simulation tests the exact times.
+        let mut repeats = 0;
+        while !is_taken_over(&replicas, folder.path(), fault).await {
+            repeats += 1;
+            assert!(repeats <= MAX_REPEATS, "no run is taken over");
+            println!(
+                "NOTE jobs: REPEAT {repeats}, because a later due time ran before the takeover"
+            );
+            replicas.push(Child::spawn("replica", &arguments).await);
+        }
     }
+    let all = |event| all_events(&replicas, event);
     replicas.iter().for_each(Child::end_input);
     join_all(replicas.iter().map(Child::wait)).await;
     let mut ends = all("@ends");
@@ -97,6 +90,38 @@ async fn three_replicas_run_each_due_time_once(cx: &Context) {
     }
 }
 
+/// Lets two runs end, and applies `fault` to the replica of the next run. Returns whether another
+/// replica finishes that due time before a later one.
+async fn is_taken_over(replicas: &[Child], folder: &Path, fault: fn(&Child)) -> bool {
+    let ends = || all_events(replicas, "@ends");
+    let before = ends().len();
+    until("two runs", async || ends().len() >= before + 2).await;
+    let earlier = all_events(replicas, "@hangs");
+    let hanging = || {
+        replicas.iter().find_map(|replica| {
+            let run = events(replica, "@hangs").pop()?;
+            (!earlier.contains(&run)).then_some((replica, run.0))
+        })
+    };
+    std::fs::write(folder.join(HANG), "").unwrap();
+    until("a run that hangs", async || hanging().is_some()).await;
+    let (victim, due) = hanging().unwrap();
+    fault(victim);
+    victim.wait().await;
+    until("the next run", async || {
+        ends().iter().any(|run| run.0 >= due)
+    })
+    .await;
+    ends().iter().any(|run| run.0 == due)
+}
+
+fn all_events(replicas: &[Child], event: &str) -> Vec<(u128, u128)> {
+    replicas
+        .iter()
+        .flat_map(|replica| events(replica, event))
+        .collect()
+}
+
 /// The due times of an event in seconds, each with the event's time in microseconds.
 fn events(replica: &Child, event: &str) -> Vec<(u128, u128)> {
     let numbers = |line: &str| {
@@ -109,8 +134,6 @@ fn events(replica: &Child, event: &str) -> Vec<(u128, u128)> {
 /// The role of a child process. It shuts down when its input ends.
 #[tokio::main(flavor = "current_thread")]
 pub(crate) async fn replica(arguments: &[String]) {
-    /// The third and the sixth due time hang in the first process that runs them. Each due time
-    /// leaves a file.
     #[scheduled(key = "job", every = "2s", ttl = "8s", due = due, manager = locks)]
     async fn job(locks: &LockManager, folder: &Path) {
         let due = due.duration_since(UNIX_EPOCH).unwrap().as_secs();
@@ -121,10 +144,7 @@ pub(crate) async fn replica(arguments: &[String]) {
             );
         };
         note("starts");
-        let count = std::fs::read_dir(folder).unwrap().count();
-        if std::fs::File::create_new(folder.join(due.to_string())).is_ok()
-            && [2, 5].contains(&count)
-        {
+        if std::fs::remove_file(folder.join(HANG)).is_ok() {
             note("hangs");
             pending::<()>().await;
         }
