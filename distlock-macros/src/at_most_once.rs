@@ -1,4 +1,4 @@
-//! Checks `at_most_once`, `recover`, `settle` and `definite`.
+//! Checks `at_most_once`, `recover`, `settle`, `keep_doubt` and `definite`.
 
 use syn::{Expr, Pat};
 
@@ -46,6 +46,11 @@ pub(crate) fn check(args: &mut Args) -> Option<AtMostOnce> {
         args.errors.at(&recover, message);
     }
     if !is_asked_for {
+        args.reject(
+            "keep_doubt",
+            "`keep_doubt` says how long interrupted work stays blocked; add `at_most_once`, or \
+             leave it out",
+        );
         args.reject(
             "definite",
             "`definite` names the errors that leave no doubt; add `at_most_once`, or leave it out",

@@ -31,6 +31,7 @@ pub(crate) fn bind(
     params: &[Param],
     spec: &Spec,
     mutable: bool,
+    is_stacked: bool,
 ) -> TokenStream {
     let Spec { krate, .. } = spec;
     let name = function.name().to_string();
@@ -43,6 +44,7 @@ pub(crate) fn bind(
         .then(|| quote_mixed!(.in_function(|| ())));
     let result_name = spec.name.as_ref().map(|name| quote_mixed!(.name(#name)));
     let fingerprint = spec.fingerprint.as_ref().map(fingerprint);
+    let stacked = (is_stacked && spec.at_most_once.is_some()).then(|| quote_mixed!(.stacked()));
     let call = quote_mixed! {
         #krate::__private::Call::new(
             #manager,
@@ -53,6 +55,7 @@ pub(crate) fn bind(
         #here
         #result_name
         #fingerprint
+        #stacked
     };
     let before = quote_mixed!(#key #late_options);
     let mentions = spec.mentions();

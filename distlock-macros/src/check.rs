@@ -30,6 +30,7 @@ const OPTIONS: &[&str] = &[
     "max_hold",
     "idempotent",
     "settle",
+    "keep_doubt",
     "permits",
     "reentrant",
 ];

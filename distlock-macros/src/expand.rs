@@ -5,8 +5,9 @@
 //!
 //! 1. The body becomes a future that owns the parameters, so they are dropped before the release.
 //! 2. With `on_drop = finish`, that future is wrapped to mark when it starts.
-//! 3. Each attribute with `at_most_once` wraps it in a gate.
-//! 4. Each attribute wraps it in a call of `run`. The top attribute is the outermost lock.
+//! 3. Each idempotent attribute above another one wraps it, to see what the body has returned.
+//! 4. If an attribute has `at_most_once`, the gates of all such attributes wrap it.
+//! 5. Each attribute wraps it in a call of `run`. The top attribute is the outermost lock.
 //!
 //! Spans matter throughout. `place` is the location at which the compiler reports an error in the
 //! generated tokens. `tests/ui` tests those errors, and `tests/macro_parity` that a locked function
@@ -21,7 +22,7 @@ use syn::{Path, ReturnType, Type};
 use crate::call::{self, private};
 use crate::check::Spec;
 use crate::function::Function;
-use crate::gate::Gated;
+use crate::gate::{self, Gated};
 use crate::mentions::Mentions;
 use crate::params::{self, Param};
 use crate::returning::{self, Shape};
@@ -82,23 +83,19 @@ pub(crate) fn expand(mut function: Function, spec: &Spec) -> TokenStream {
     if on_drop.is_some() {
         inner = quote_mixed!(__distlock_start.mark(#inner));
     }
+    inner = with_results(inner, &function, spec, &mut leases);
     // The gates are inside all locks, so a failed acquisition leaves no key in doubt.
-    let declared = return_type_hint(returning::output(&function.sig), &spec.krate);
-    let gated = Gated {
-        params: &seen,
-        declared,
-        is_blocking: function.shape == Shape::Blocking,
-    };
-    for (number, (spec, leases)) in spec.all().zip(&mut leases).enumerate() {
-        if let Some(options) = &spec.at_most_once {
-            let source = format_ident!("__distlock_gate{number}", span = Span::mixed_site());
-            inner = gated.around(&inner, spec, options, &source);
-            leases.push(source);
-        }
-    }
+    inner = with_gates(inner, &function, &seen, spec, &mut leases);
     let awaited = (function.shape == Shape::Async).then(|| quote_spanned!(output=> .await));
-    for (spec, leases) in spec.lower.iter().zip(leases.iter().skip(1)).rev() {
-        let (call, run) = locked(&function, &seen, spec, leases, &inner, on_drop.is_some());
+    let layer = |index: usize, of| Layer {
+        spec: of,
+        index,
+        leases: leases.get(index).map_or(&[], Vec::as_slice),
+        is_stacked: !spec.lower.is_empty(),
+        may_detach: on_drop.is_some(),
+    };
+    for (index, lower) in spec.lower.iter().enumerate().rev() {
+        let (call, run) = locked(&function, &seen, &layer(index + 1, lower), &inner);
         let call = quote_spanned!(output=> { #call #run #awaited });
         inner = match function.shape {
             Shape::Async => quote_spanned!(output=> async move #call),
@@ -106,14 +103,7 @@ pub(crate) fn expand(mut function: Function, spec: &Spec) -> TokenStream {
             Shape::Opaque | Shape::Boxed => call,
         };
     }
-    let (call, run) = locked(
-        &function,
-        &seen,
-        spec,
-        leases.first().map_or(&[], Vec::as_slice),
-        &inner,
-        on_drop.is_some(),
-    );
+    let (call, run) = locked(&function, &seen, &layer(0, spec), &inner);
     let run = finish_on_drop(run, on_drop, &spec.krate);
     let no_future = no_future(&function, &spec.krate);
     let mut body = quote!(#warning #no_future #call #run #awaited);
@@ -122,6 +112,68 @@ pub(crate) fn expand(mut function: Function, spec: &Spec) -> TokenStream {
         body = quote_spanned!(output=> #private::Box::pin({ #body }));
     }
     Function { body, ..function }.into_token_stream()
+}
+
+/// One attribute of the function.
+struct Layer<'a> {
+    spec: &'a Spec,
+    /// The attribute's position, counted from the top.
+    index: usize,
+    /// The variables that need a `LeaseSource` from its call.
+    leases: &'a [Ident],
+    /// Whether the function has further attributes.
+    is_stacked: bool,
+    /// Whether the call may go on in a task of its own.
+    may_detach: bool,
+}
+
+// Input:
+//     BODY
+//
+// Output:
+//     __distlock_result0.saving(BODY, Returned::<Result<Receipt, PayError>>::new().saving())
+//
+/// Makes each idempotent attribute above another one save what the body returns. Its own call
+/// would see only the lower call's output, which is an error if the lower lock was lost.
+fn with_results(
+    mut body: TokenStream,
+    function: &Function,
+    top: &Spec,
+    leases: &mut [Vec<Ident>],
+) -> TokenStream {
+    let upper = top.all().zip(leases).enumerate().take(top.lower.len());
+    for (index, (spec, leases)) in upper.filter(|(_, (spec, _))| spec.is_idempotent()) {
+        let source = format_ident!("__distlock_result{index}", span = Span::mixed_site());
+        let saving = saving(function, spec);
+        body = quote_mixed!(#source.saving(#body, #saving));
+        leases.push(source);
+    }
+    body
+}
+
+/// Wraps the body in the gates of the attributes with `at_most_once`, if there are any.
+fn with_gates(
+    body: TokenStream,
+    function: &Function,
+    seen: &[Param],
+    top: &Spec,
+    leases: &mut [Vec<Ident>],
+) -> TokenStream {
+    if top.all().all(|spec| spec.at_most_once.is_none()) {
+        return body;
+    }
+    for (index, (spec, leases)) in top.all().zip(leases).enumerate() {
+        if spec.is_idempotent() {
+            leases.push(gate::source(index));
+        }
+    }
+    let gated = Gated {
+        params: seen,
+        declared: return_type_hint(returning::output(&function.sig), &top.krate),
+        output: output_span(function),
+        is_blocking: function.shape == Shape::Blocking,
+    };
+    gated.around(&body, top)
 }
 
 /// Generates a compile-time check that a `blocking` function doesn't return a future under an
@@ -213,15 +265,19 @@ fn source(name: &Ident) -> Ident {
 fn locked(
     function: &Function,
     seen: &[Param],
-    spec: &Spec,
-    leases: &[Ident],
+    layer: &Layer<'_>,
     inner: &TokenStream,
-    may_detach: bool,
 ) -> (TokenStream, TokenStream) {
-    let call = call::bind(function, seen, spec, !leases.is_empty());
+    let Layer { spec, leases, .. } = layer;
+    let call = call::bind(function, seen, spec, !leases.is_empty(), layer.is_stacked);
     let warning = rollback_warning(function, spec);
-    let bind = quote_mixed!(#warning #call #(let #leases = __distlock_call.lease();)*);
-    (bind, run(function, spec, inner, may_detach))
+    let shared = (spec.or_else.is_some() && spec.at_most_once.is_some()).then(|| {
+        let private = private(&spec.krate, Span::mixed_site());
+        let [or_else, refusal] = gate::or_else_pair(layer.index);
+        quote_mixed!(let (#or_else, #refusal) = #private::SharedOrElse::pair();)
+    });
+    let bind = quote_mixed!(#warning #call #(let #leases = __distlock_call.lease();)* #shared);
+    (bind, run(function, layer, inner))
 }
 
 /// Generates a warning if an idempotent function borrows a transaction and has no `lease`, because
@@ -239,18 +295,15 @@ fn rollback_warning(function: &Function, spec: &Spec) -> Option<TokenStream> {
 }
 
 /// Generates the call of `run`, `run_blocking`, or their variant with `or_else`.
-fn run(function: &Function, spec: &Spec, inner: &TokenStream, may_detach: bool) -> TokenStream {
+fn run(function: &Function, layer: &Layer<'_>, inner: &TokenStream) -> TokenStream {
+    let Layer {
+        spec, may_detach, ..
+    } = *layer;
     let output = output_span(function);
     let private = private(&spec.krate, output);
     let saving = spec.is_idempotent().then(|| {
-        let saving = match returned(function) {
-            Some(Type::Infer(_)) => quote_spanned!(output=> #private::Plain::new()),
-            returned => {
-                let returned = returned.map_or_else(|| quote!(()), ToTokens::into_token_stream);
-                quote_spanned!(output=> #private::Returned::<#returned>::new())
-            }
-        };
-        quote_spanned!(output=> .saving(#saving.saving()))
+        let saving = saving(function, spec);
+        quote_spanned!(output=> .saving(#saving))
     });
     let run = if function.shape == Shape::Blocking {
         "run_blocking"
@@ -272,9 +325,27 @@ fn run(function: &Function, spec: &Spec, inner: &TokenStream, may_detach: bool) 
     // Report an unsatisfied bound of the closure at the closure.
     let place = Span::mixed_site().located_at(or_else.span());
     let asking = call::private(&spec.krate, place);
-    let settled = quote_spanned!(place=> #asking::or_else(#inner, #or_else));
+    let paired = if spec.at_most_once.is_some() {
+        let [shared, _] = gate::or_else_pair(layer.index);
+        quote_spanned!(place=> #shared.or_else(#inner, #or_else))
+    } else {
+        quote_spanned!(place=> #asking::or_else(#inner, #or_else))
+    };
     let run = format_ident!("{run}_or_else", span = output);
-    quote_spanned!(output=> #private::#run(__distlock_call, #settled #saving))
+    quote_spanned!(output=> #private::#run(__distlock_call, #paired #saving))
+}
+
+/// Generates the functions that serialize and replay the function's result.
+fn saving(function: &Function, spec: &Spec) -> TokenStream {
+    let output = output_span(function);
+    let private = private(&spec.krate, output);
+    match returned(function) {
+        Some(Type::Infer(_)) => quote_spanned!(output=> #private::Plain::new().saving()),
+        returned => {
+            let returned = returned.map_or_else(|| quote!(()), ToTokens::into_token_stream);
+            quote_spanned!(output=> #private::Returned::<#returned>::new().saving())
+        }
+    }
 }
 
 /// Returns the declared type of the function's result, with `_` for each `impl Trait`.

@@ -2,7 +2,7 @@
 //! of this attempt, or calls `recover` if it finds an earlier one.
 
 use proc_macro2::{Ident, Span, TokenStream};
-use quote::quote_spanned;
+use quote::{format_ident, quote_spanned};
 use syn::Expr;
 use syn::spanned::Spanned;
 
@@ -18,73 +18,140 @@ pub(crate) struct Gated<'a> {
     pub(crate) params: &'a [Param],
     /// The statement that tells the compiler the type of the result.
     pub(crate) declared: TokenStream,
+    /// The span of the return type.
+    pub(crate) output: Span,
     pub(crate) is_blocking: bool,
+}
+
+/// The generated code for one attribute with `at_most_once`, in the order in which it runs.
+struct Gate {
+    marking: TokenStream,
+    opening: TokenStream,
+    closing: TokenStream,
+}
+
+/// Returns the `LeaseSource` variable through which the gates reach the call of the attribute with
+/// this index.
+pub(crate) fn source(index: usize) -> Ident {
+    format_ident!("__distlock_source{index}", span = Span::mixed_site())
+}
+
+/// Returns the two `SharedOrElse` variables of the attribute with this index: the call's, and the
+/// gate's.
+pub(crate) fn or_else_pair(index: usize) -> [Ident; 2] {
+    ["or_else", "refusal"]
+        .map(|name| format_ident!("__distlock_{name}{index}", span = Span::mixed_site()))
 }
 
 impl Gated<'_> {
     // Input:
     //     recover = find_charge(id), definite = PayError::Declined
     //
-    // Output:
+    // Output, where REFUSE returns the error as the function's value:
     //     async move {
-    //         let mut __distlock_gate = SOURCE.gate(false);
-    //         while __distlock_gate.needs_recovery().await {
+    //         let mut __distlock_gate0 = SOURCE.again().gate(false);
+    //         while match __distlock_gate0.needs_recovery().await {
+    //             Ok(__distlock_needed) => __distlock_needed,
+    //             Err(__distlock_error) => REFUSE,
+    //         } {
     //             let __distlock_found = find_charge(id).await?;
     //             if let Some(__distlock_found) = __distlock_found {
     //                 return Ok(__distlock_found);
     //             }
     //         }
+    //         if let Err(__distlock_error) = __distlock_gate0.open() { REFUSE }
     //         let __distlock_returned = BODY.await;
     //         match &__distlock_returned {
-    //             Err(PayError::Declined) => __distlock_gate.had_no_effect(),
-    //             _ => {}
+    //             Err(PayError::Declined) => __distlock_gate0.had_no_effect(),
+    //             _ => __distlock_gate0.failed(ERROR_TEXT),
     //         }
     //         __distlock_returned
     //     }
     //
-    /// Wraps the future `body` in a gate. The parameters move into the body only after the gate, so
-    /// `recover` can borrow them.
-    pub(crate) fn around(
-        &self,
-        body: &TokenStream,
-        spec: &Spec,
-        options: &AtMostOnce,
-        source: &Ident,
-    ) -> TokenStream {
-        let private = private(&spec.krate, Span::mixed_site());
-        let Gated {
-            declared,
-            is_blocking,
-            ..
-        } = self;
-        let (before, recover) = options
-            .recover
-            .as_ref()
-            .map(|recover| self.recover(recover, spec, source))
-            .unzip();
-        let definite = options
-            .definite
-            .as_ref()
-            .map(|Definite { pattern, guard }| {
-                let guard = guard.as_slice();
-                quote_mixed! {
-                    match &__distlock_returned {
-                        #private::Result::Err(#pattern) #(if #guard)* =>
-                            __distlock_gate.had_no_effect(),
-                        _ => {}
-                    }
-                }
-            });
+    /// Wraps the future `body` in the gates of all attributes. The parameters move into the body
+    /// only after the gates, so `recover` can borrow them.
+    pub(crate) fn around(&self, body: &TokenStream, top: &Spec) -> TokenStream {
+        let gates: Vec<_> = top
+            .all()
+            .enumerate()
+            .filter_map(|(index, spec)| {
+                Some(self.gate(top, index, spec, spec.at_most_once.as_ref()?))
+            })
+            .collect();
+        let declared = &self.declared;
+        let marking = gates.iter().map(|gate| &gate.marking);
+        let opening = gates.iter().map(|gate| &gate.opening);
+        let closing = gates.iter().map(|gate| &gate.closing);
         quote_mixed! {
             async move {
                 #declared
-                #before
-                let mut __distlock_gate = #source.gate(#is_blocking);
-                while __distlock_gate.needs_recovery().await { #recover }
+                #(#marking)*
+                #(#opening)*
                 let __distlock_returned = #body.await;
-                #definite
+                #(#closing)*
                 __distlock_returned
             }
+        }
+    }
+
+    /// Generates the gate of `spec`, which has this index among the attributes of `top`.
+    fn gate(&self, top: &Spec, index: usize, spec: &Spec, options: &AtMostOnce) -> Gate {
+        let private = private(&spec.krate, Span::mixed_site());
+        let gate = format_ident!("__distlock_gate{index}", span = Span::mixed_site());
+        let source = source(index);
+        let is_blocking = self.is_blocking;
+        let refuse = self.refuse(top, index, spec);
+        let (before, recover) = options
+            .recover
+            .as_ref()
+            .map(|recover| self.recover(recover, spec, &source))
+            .unzip();
+        let definite = options.definite.as_ref().map(|Definite { pattern, guard }| {
+            let guard = guard.as_slice();
+            quote_mixed!(#private::Result::Err(#pattern) #(if #guard)* => #gate.had_no_effect(),)
+        });
+        Gate {
+            marking: quote_mixed! {
+                #before
+                let mut #gate = #source.again().gate(#is_blocking);
+                while match #gate.needs_recovery().await {
+                    #private::Result::Ok(__distlock_needed) => __distlock_needed,
+                    #private::Result::Err(__distlock_error) => { #refuse }
+                } { #recover }
+            },
+            opening: quote_mixed! {
+                if let #private::Result::Err(__distlock_error) = #gate.open() { #refuse }
+            },
+            closing: quote_mixed! {
+                match &__distlock_returned {
+                    #definite
+                    _ => #gate.failed({
+                        use #private::{ByDebug as _, ByDisplay as _, ByNothing as _};
+                        (&&&#private::Output(&__distlock_returned)).error_text()
+                    }),
+                }
+            },
+        }
+    }
+
+    /// Generates the statements that return `__distlock_error` as the attribute with this index
+    /// returns any lock error. No attribute saves that value as a result.
+    fn refuse(&self, top: &Spec, index: usize, spec: &Spec) -> TokenStream {
+        let others = top
+            .all()
+            .enumerate()
+            .filter(|(other, spec)| *other != index && spec.is_idempotent())
+            .map(|(other, _)| source(other));
+        let private = private(&spec.krate, self.output);
+        let [_, refusal] = or_else_pair(index);
+        let error = quote_mixed!(__distlock_error);
+        let value = match spec.or_else {
+            Some(_) => quote_mixed!(#refusal.refuse(#error)),
+            None => quote_spanned!(self.output=> #private::Outcome::lock_failed(#error)),
+        };
+        quote_mixed! {
+            #(#others.set_refused();)*
+            return #value;
         }
     }
 

@@ -20,6 +20,7 @@ const ARGUMENTS: &[(&str, &str)] = &[
     ("definite", "PayError::Declined"),
     ("recover", "find_charge(id)"),
     ("settle", "\"20s\""),
+    ("keep_doubt", "\"365d\""),
     ("watchdog", "false"),
     ("min_hold", "\"1s\""),
     ("max_hold", "\"5m\""),

@@ -66,6 +66,10 @@ pub(crate) fn parse(name: &str, value: &Expr) -> Result<Value, String> {
             MIN_KEEP_MILLIS..=MAX_KEEP_MILLIS,
             "a result is kept for 1s to 365 days",
         ),
+        ("keep_doubt", _) => within(
+            MIN_KEEP_MILLIS..=MAX_KEEP_MILLIS,
+            "a doubt is kept for 1s to 365 days",
+        ),
         ("every", _) => every(literal),
         ("attempts", _) => attempts(literal),
         ("retry", _) => retry(literal),

@@ -61,7 +61,7 @@ pub(crate) use self::frames::innermost;
 pub use self::guard::LockGuard;
 pub(crate) use self::lifecycle::{LeaseCell, Lifecycle, Prepared, lifecycle, of_prepared};
 pub use self::outcome::{
-    BodyOrElse, Failure, Fallback, OrElse, Outcome, Saving, by_outcome, or_else,
+    BodyOrElse, Failure, Fallback, OrElse, Outcome, Saving, SharedOrElse, by_outcome, or_else,
 };
 #[cfg(feature = "idempotent")]
 pub use self::replay::track_replay;

@@ -142,6 +142,9 @@ pub enum LockError {
         owner: String,
         /// When the attempt began, by that process's clock.
         since: SystemTime,
+        /// When the doubt expires, if the store tells. From then on, a call runs the function
+        /// again, although nobody has decided. `keep_doubt` sets that time.
+        expires: Option<SystemTime>,
         /// The rest of `settle`, if `recover` has found nothing so far. Then the error is
         /// transient.
         retry_after: Option<Duration>,
@@ -272,6 +275,9 @@ impl LockError {
         }
     }
 }
+
+/// The beginning of the reason of a [`LockError::DifferentRequest`] whose key has no result.
+pub(crate) const IN_DOUBT: &str = "there is no result yet, but an attempt in doubt, and ";
 
 impl Error for LockError {
     fn source(&self) -> Option<&(dyn Error + 'static)> {

@@ -63,7 +63,6 @@ use futures_util::future::select_all;
 use futures_util::task::AtomicWaker;
 use tokio::sync::{Notify, Semaphore};
 
-pub(crate) use self::mark::Mark;
 use self::phase::{AtomicPhase, Phase};
 pub(crate) use self::release::{ReleaseOutcome, release};
 pub(crate) use self::retention::Retention;
@@ -114,8 +113,8 @@ struct Inner {
     number: u64,
     state: AtomicPhase,
     acquisition: Acquisition,
-    /// The marks of at-most-once calls, which each renewal refreshes.
-    marks: OnceLock<mark::Marks>,
+    /// The state of at-most-once calls, whose horizons each renewal checks.
+    attempts: OnceLock<Box<Mutex<mark::Attempts>>>,
     /// The leases that hold the locks of a nested call. Empty for any other call.
     outer: Box<[Lease]>,
     /// The fencing token. A nested call may set or raise it.
@@ -167,7 +166,7 @@ impl Lease {
         static NUMBER: AtomicU64 = AtomicU64::new(0);
         Lease(Arc::new(Inner {
             acquisition,
-            marks: OnceLock::new(),
+            attempts: OnceLock::new(),
             outer,
             fencing_token: Mutex::new(fencing_token),
             acquired,

@@ -34,6 +34,8 @@ mod stores;
 pub mod conformance;
 #[cfg(feature = "test-util")]
 pub mod test_util;
+#[cfg(feature = "idempotent")]
+mod doubt;
 mod error;
 mod text;
 mod options;
@@ -49,12 +51,14 @@ mod sync;
 mod sim;
 
 pub use backoff::Backoff;
-pub use call::{BlockingGuard, LockGuard};
 #[cfg(feature = "idempotent")]
-pub use call::{at_most_once::Doubt, track_replay};
+pub use call::track_replay;
+pub use call::{BlockingGuard, LockGuard};
 #[doc(hidden)]
 #[allow(deprecated)]
 pub use compat::backend;
+#[cfg(feature = "idempotent")]
+pub use doubt::Doubt;
 pub use error::{LockError, LostReason};
 pub use events::{LockEvent, LockEventKind};
 pub use fence::FencingToken;

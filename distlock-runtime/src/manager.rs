@@ -226,7 +226,7 @@ impl LockManager {
     /// # Errors
     ///
     /// - [`LockError::InvalidKey`] if the key is empty or too long.
-    /// - [`LockError::Busy`] if the key has a mark, and a call holds it.
+    /// - [`LockError::Busy`] if the key has a mark, and a call holds it or may still be running.
     /// - [`LockError::Store`] if the store can't be reached, or refuses the request.
     ///
     /// # Examples

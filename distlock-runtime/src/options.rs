@@ -42,7 +42,10 @@ pub struct Options {
     permits: Option<u32>,
     idempotent: Option<Duration>,
     at_most_once: bool,
+    keep_doubt: Option<Duration>,
     settle: Option<Duration>,
+    /// Whether the function has further attributes.
+    is_stacked: bool,
     /// Whether the call is a campaign of `LockRequest::lead`.
     leads: bool,
 }
@@ -119,7 +122,9 @@ impl Options {
             permits: None,
             idempotent: None,
             at_most_once: false,
+            keep_doubt: None,
             settle: None,
+            is_stacked: false,
             leads: false,
         }
     }
@@ -211,6 +216,18 @@ impl Options {
     /// Asks for a mark before the body runs.
     pub const fn at_most_once(mut self) -> Options {
         self.at_most_once = true;
+        self
+    }
+
+    /// Sets how long a doubt lasts without a decision.
+    pub const fn keep_doubt(mut self, keep: Duration) -> Options {
+        self.keep_doubt = Some(keep);
+        self
+    }
+
+    /// Says that the function has further attributes, so that its body doesn't follow the grant.
+    pub const fn stacked(mut self) -> Options {
+        self.is_stacked = true;
         self
     }
 
@@ -407,6 +424,12 @@ impl Options {
             Options::MIN_KEEP..=Options::MAX_KEEP,
             "a result is kept for 1 s to 365 days",
         )?;
+        check_range(
+            "keep_doubt",
+            self.keep_doubt,
+            Options::MIN_KEEP..=Options::MAX_KEEP,
+            "a doubt is kept for 1 s to 365 days",
+        )?;
         check_wait("settle", self.settle)?;
         Ok(Settings {
             mode: self.lock_mode()?,
@@ -424,6 +447,8 @@ impl Options {
             release: self.release.unwrap_or(defaults.release),
             idempotent: self.idempotent,
             at_most_once: self.at_most_once,
+            marks_with_lock: self.at_most_once && !self.is_stacked,
+            keep_doubt: self.keep_doubt,
             settle: self.settle,
             leads: self.leads,
             command_timeout: defaults.command_timeout.min(ttl / 3),

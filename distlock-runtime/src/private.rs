@@ -1,20 +1,29 @@
 //! The functions and types that the attributes' generated code uses. They aren't a stable API.
 
+#[cfg(feature = "idempotent")]
+mod error_text;
 mod no_future;
 #[cfg(feature = "idempotent")]
 mod scheduled;
 
 pub use std::boxed::Box;
+#[cfg(feature = "idempotent")]
+use std::panic::AssertUnwindSafe;
 
 pub use core::format_args;
 pub use core::option::Option;
 pub use core::result::Result;
 pub use core::time::Duration;
 
+#[cfg(feature = "idempotent")]
+use futures_util::FutureExt;
+
 pub use crate::key::{Key, KeyBuilder, KeyPart, Keys};
 pub use crate::options::{Mode, OnLost, Options, Release};
 pub use crate::{Backoff, FencingToken, Lease, LockError, LockManager};
 
+#[cfg(feature = "idempotent")]
+pub use self::error_text::{ByDebug, ByDisplay, ByNothing, Output};
 pub use self::no_future::{AnyValue, NoFuture, Probe, ReturnedFuture, no_future};
 #[cfg(feature = "idempotent")]
 pub use self::scheduled::{
@@ -24,7 +33,7 @@ pub use self::scheduled::{
 pub use crate::Schedule;
 use crate::call::{self, LeaseCell, Lifecycle, Prepared};
 pub use crate::call::{
-    BodyOrElse, Failure, Fallback, OrElse, Outcome, Saving, by_outcome, or_else,
+    BodyOrElse, Failure, Fallback, OrElse, Outcome, Saving, SharedOrElse, by_outcome, or_else,
 };
 #[cfg(feature = "idempotent")]
 pub use crate::call::{Plain, Returned, Savable, at_most_once::Gate};
@@ -144,6 +153,15 @@ impl Call {
         }
     }
 
+    /// Says that the function has further attributes.
+    #[must_use]
+    pub fn stacked(self) -> Call {
+        Call {
+            options: self.options.stacked(),
+            ..self
+        }
+    }
+
     /// Returns the handle from which the body gets its lease once it runs.
     pub fn lease(&mut self) -> LeaseSource {
         LeaseSource(self.lease.get_or_insert_default().clone())
@@ -237,6 +255,35 @@ impl LeaseSource {
         self.0
             .get()
             .map_or_else(Lease::none, |held| held.lease.clone())
+    }
+
+    /// Makes the call save what `body` returns. A lower attribute may still turn that into the loss
+    /// of its own lock.
+    #[cfg(feature = "idempotent")]
+    pub fn saving<F: Future>(
+        self,
+        body: F,
+        saving: Saving<F::Output>,
+    ) -> impl Future<Output = F::Output> {
+        // A panic leaves the lease in a valid state.
+        let source = AssertUnwindSafe(self);
+        body.inspect(move |returned| {
+            let source = source;
+            if let Some(held) = source.0.0.get() {
+                held.lease
+                    .set_outcome(saving.serialize(returned, &held.lease));
+            }
+        })
+    }
+
+    /// Keeps the call from saving a result, because the gate of another attribute has refused the
+    /// function.
+    #[cfg(feature = "idempotent")]
+    pub fn set_refused(&self) {
+        if let Some(held) = self.0.get() {
+            held.lease.set_outcome(None);
+            Gate::new(held.attempt.clone(), false).had_no_effect();
+        }
     }
 
     /// Returns the gate of a call with `at_most_once`. Only a running body may call this.

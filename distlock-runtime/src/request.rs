@@ -3,7 +3,10 @@
 
 #[cfg_attr(not(feature = "idempotent"), allow(dead_code))]
 mod identity;
+#[cfg_attr(not(feature = "idempotent"), allow(dead_code))]
+mod mark;
 
+use std::fmt;
 use std::ops::{Deref, DerefMut};
 use std::sync::Arc;
 use std::sync::atomic::AtomicBool;
@@ -12,6 +15,7 @@ use std::time::Duration;
 #[cfg(feature = "idempotent")]
 pub(crate) use self::identity::Fingerprint;
 pub(crate) use self::identity::{Identity, ResultType};
+pub(crate) use self::mark::{Mark, ResultMark};
 use crate::clock::unix_millis;
 use crate::events::{CallContext, Reporter};
 use crate::key::{Key, Keys};
@@ -84,6 +88,8 @@ impl Request {
             keys,
             settings: Settings {
                 idempotent,
+                // The part lacks the identity that a mark needs.
+                marks_with_lock: false,
                 ..*settings
             },
             owner: self.owner.clone(),
@@ -112,6 +118,16 @@ impl Request {
         let Settings { retry, backoff, .. } = self.settings;
         let attempt = self.context.attempts() + 1;
         (attempt <= retry).then(|| backoff.max_pause_after(attempt))
+    }
+}
+
+impl fmt::Debug for Request {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("Request")
+            .field("keys", &self.keys.iter().collect::<Vec<_>>())
+            .field("owner", &self.owner)
+            .field("settings", &self.settings)
+            .finish_non_exhaustive()
     }
 }
 
@@ -147,8 +163,10 @@ pub(crate) struct CallResult {
     pub(crate) text: Arc<str>,
     /// How long the store keeps the result.
     pub(crate) keep: Duration,
+    /// Set for a call with `at_most_once`.
+    pub(crate) mark: Option<ResultMark>,
     /// Whether the watchdog has finished with the result: the store has saved or refused it.
-    pub(crate) is_settled: AtomicBool,
+    pub(crate) is_final: AtomicBool,
     /// Whether the caller may keep the result: the watchdog has saved it, or has given it up while
     /// the lock was still ours.
     pub(crate) is_saved: AtomicBool,
@@ -156,14 +174,38 @@ pub(crate) struct CallResult {
 
 impl CallResult {
     /// Creates an unsaved result. The call and the watchdog share it.
-    pub(crate) fn new(key: Key, text: String, keep: Duration) -> Arc<CallResult> {
+    pub(crate) fn new(
+        key: Key,
+        text: String,
+        keep: Duration,
+        mark: Option<ResultMark>,
+    ) -> Arc<CallResult> {
         Arc::new(CallResult {
             key,
             text: text.into(),
             keep,
-            is_settled: false.into(),
+            mark,
+            is_final: false.into(),
             is_saved: false.into(),
         })
+    }
+
+    /// Tells the call's mark, if it has one, that the store has saved the result or won't.
+    pub(crate) fn close_mark(&self, is_saved: bool) {
+        if let Some(mark) = &self.mark {
+            mark.attempt.clone().close_after_save(is_saved);
+        }
+    }
+}
+
+/// Leaves out the text, which may have secrets.
+impl fmt::Debug for CallResult {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("CallResult")
+            .field("key", &self.key)
+            .field("is_final", &self.is_final)
+            .field("is_saved", &self.is_saved)
+            .finish_non_exhaustive()
     }
 }
 
@@ -253,20 +295,20 @@ impl Acquisition {
     pub(crate) fn locks<'a>(&'a self, timeout: Duration) -> Locks<'a> {
         let keys = &self.request.keys;
         let asked_before = self.request.context.attempts() > 1 || !self.others.is_empty();
-        let save = |key: &Key| {
-            let result = self.result().filter(|result| result.key == *key)?;
-            Some(Save {
-                result: &result.text,
-                keep: result.keep,
-                late: false,
-            })
-        };
-        let lock = |key, token: &'a Token| Lock {
-            waits: token.waits,
-            asked_at: token.asked_at,
-            asked_before,
-            save: save(key),
-            ..self.request.lock(key, token.as_str(), timeout)
+        let lock = |key: &'a Key, token: &'a Token| {
+            let result = self.result().filter(|result| result.key == *key);
+            Lock {
+                waits: token.waits,
+                asked_at: token.asked_at,
+                asked_before,
+                save: result.map(|result| Save {
+                    result: &result.text,
+                    keep: result.keep,
+                    late: false,
+                }),
+                mark: result.and_then(|result| result.mark.as_ref()?.deletion.as_ref()),
+                ..self.request.lock(key, token.as_str(), timeout)
+            }
         };
         if keys.len() == 1 {
             return Locks::One([lock(keys.first(), &self.token)]);
@@ -302,6 +344,16 @@ impl Acquisition {
             result_key: self.request.result_key(),
             at_most_once: settings.at_most_once,
         }
+    }
+}
+
+impl fmt::Debug for Acquisition {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("Acquisition")
+            .field("request", &self.request)
+            .field("token", &self.token())
+            .field("result", &self.result)
+            .finish_non_exhaustive()
     }
 }
 

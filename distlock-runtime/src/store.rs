@@ -93,6 +93,7 @@ mod finding;
 mod lock;
 mod marks;
 mod owned;
+mod replace;
 mod simple;
 mod status;
 
@@ -108,12 +109,9 @@ pub use self::error::StoreError;
 pub use self::finding::{Finding, Severity};
 pub(crate) use self::lock::WILL_QUEUE;
 pub use self::lock::{Lock, LockMode, Save};
-#[allow(
-    unused_imports,
-    reason = "only some stores treat marks in their own way"
-)]
-pub(crate) use self::marks::{MARK_SUFFIX, is_listed, is_mark};
+pub(crate) use self::marks::{MARK_SUFFIX, MarkChange, is_listed};
 pub(crate) use self::owned::OwnedLock;
+pub(crate) use self::replace::{Replacement, key_is_busy, last_answer, replace_under_lock};
 pub(crate) use self::simple::concurrently;
 pub use self::simple::{each, one_by_one};
 pub use self::status::{Holder, LockStatus, Pages, SavedResult, Waiter};
@@ -278,8 +276,8 @@ pub trait Store: fmt::Debug + Send + Sync + 'static {
     /// Frees each lock that is stored with its token, gives up its place in the queue, and undoes
     /// what an [`acquire`](Self::acquire) without an answer has left. If there is a result to
     /// [`save`](Lock::save), it's saved in the same step, and only if the lock is ours. If saving
-    /// fails, the lock stays. The result replaces an earlier one: calls with `at_most_once` need
-    /// that, and fail without it.
+    /// fails, the lock stays. The default of [`replace_result`](Self::replace_result) needs the
+    /// result to replace an earlier one, and fails if it doesn't.
     ///
     /// `answer` is called with each lock's index and result, as soon as that is known. The future
     /// may be dropped after the last answer.
@@ -309,6 +307,34 @@ pub trait Store: fmt::Debug + Send + Sync + 'static {
     /// Removes the saved result of a key, and says whether there was one.
     fn forget<'a>(&'a self, lock: Lock<'a>) -> Boxed<'a, Result<bool, StoreError>> {
         Box::pin(ready(Err(no_results())))
+    }
+
+    /// Replaces the saved result of a key with `new` if it is `old`, in one atomic step: a
+    /// compare-and-swap. Returns the result that the key had, so it was replaced if that is `old`.
+    /// `None` stands for no result. distlock keeps small values of its own in this way, such as the
+    /// marks of calls with `at_most_once`.
+    ///
+    /// The new result is kept for `keep`. A `keep` of zero deletes the result. A store that can't
+    /// compare and delete in one step keeps `new` for a moment instead.
+    ///
+    /// While somebody holds the key's exclusive lock, this must change nothing, and return a
+    /// [transient](StoreError::transient) error or a result that isn't `old`.
+    ///
+    /// By default, this acquires `lock`, reads the result, and saves the new one with the release.
+    /// That takes four requests. distlock releases `lock` if the future is dropped, and after an
+    /// [unsettled](StoreError::unsettled) error.
+    fn replace_result<'a>(
+        &'a self,
+        lock: Lock<'a>,
+        old: Option<&'a str>,
+        new: &'a str,
+        keep: Duration,
+    ) -> Boxed<'a, Result<Option<String>, StoreError>> {
+        Box::pin(replace_under_lock(
+            self,
+            lock,
+            Replacement { old, new, keep },
+        ))
     }
 
     /// Tells who holds the lock on a key and who waits for it, and whether it has a saved result.

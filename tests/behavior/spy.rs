@@ -278,6 +278,17 @@ impl Store for Spy {
         Box::pin(async move { self.send("result", self.inner.result(lock)).await? })
     }
 
+    fn replace_result<'a>(
+        &'a self,
+        lock: Lock<'a>,
+        old: Option<&'a str>,
+        new: &'a str,
+        keep: Duration,
+    ) -> Boxed<'a, Result<Option<String>, StoreError>> {
+        let request = self.inner.replace_result(lock, old, new, keep);
+        Box::pin(async move { self.send("replace_result", request).await? })
+    }
+
     fn forget<'a>(&'a self, lock: Lock<'a>) -> Boxed<'a, Result<bool, StoreError>> {
         Box::pin(async move { self.send("forget", self.inner.forget(lock)).await? })
     }

@@ -1,6 +1,7 @@
 //! `at_most_once` as an application tests it: with crashes on demand, on Tokio's paused clock.
 
 mod shapes;
+mod stacked;
 mod stores;
 
 use std::sync::{Arc, Mutex};
@@ -8,7 +9,7 @@ use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use distlock::store::Lock;
 use distlock::test_util::{TestStore, follow_tokio_clock};
-use distlock::{LockError, LockEventKind, LockManager, distributed_lock, scheduled};
+use distlock::{Lease, LockError, LockEventKind, LockManager, OnLost, distributed_lock, scheduled};
 use tokio::time::{Instant, sleep, timeout};
 
 const SECOND: Duration = Duration::from_secs(1);
@@ -115,7 +116,7 @@ async fn after_a_crash_before_the_charge_the_retry_waits_for_lease_and_settle() 
     assert!(
         early
             .to_string()
-            .ends_with("its effect may still appear, so try again in 14.5s"),
+            .ends_with("its effect may still appear, so try again in 15.0s"),
         "{early}"
     );
 
@@ -141,7 +142,7 @@ async fn a_nested_call_may_run_for_the_ttl_of_its_outer_call() {
     timeout(SECOND / 2, store.crash(nested)).await.unwrap_err();
     let begin = Instant::now();
     locks.scope(pay(provider, 1, DAY)).await.unwrap();
-    assert_eq!(begin.elapsed().as_secs(), 60 + 20);
+    assert_eq!(begin.elapsed().as_secs(), 60 + 20 + 1);
 }
 
 #[tokio::test(start_paused = true)]
@@ -153,7 +154,8 @@ async fn a_late_retry_does_not_wait() {
     )
     .await
     .unwrap_err();
-    sleep(25 * SECOND).await;
+    // The first horizon of a mark, and `settle`.
+    sleep((60 + 20) * SECOND).await;
     assert_eq!(
         locks.scope(pay(provider, 1, Duration::ZERO)).await.unwrap(),
         1
@@ -218,7 +220,8 @@ async fn results_and_doubts_end_with_idempotent() {
         .await;
     sleep(DAY.checked_sub(10 * SECOND).unwrap()).await;
     assert_eq!(locks.doubts("").await.unwrap().len(), 1);
-    sleep(10 * SECOND).await;
+    // After a crash, the time counts from the mark's horizon.
+    sleep((10 + 60) * SECOND).await;
     assert_eq!(locks.doubts("").await.unwrap(), []);
     assert_eq!(
         locks.scope(pay(provider, 1, Duration::ZERO)).await.unwrap(),
@@ -294,12 +297,12 @@ async fn decline(locks: &LockManager, work: impl Future<Output = ()>) -> PayErro
         .unwrap_err()
 }
 
-/// The first renewal is due after about three seconds, and rewrites the mark.
+/// The first renewal after 20 s rewrites the mark.
 #[tokio::test(start_paused = true)]
 async fn a_definite_error_during_a_renewal_frees_the_key_at_once() {
     let (store, locks, _) = start().await;
     store.delay(SECOND / 10);
-    for tenths in 15..45 {
+    for tenths in 195..240 {
         assert!(matches!(
             decline(&locks, sleep(tenths * SECOND / 10)).await,
             PayError::Declined
@@ -331,6 +334,124 @@ async fn a_shutdown_waits_until_a_mark_is_cleared() {
     let next = LockManager::builder().store(store).build().await.unwrap();
     assert_eq!(next.doubts("").await.unwrap(), []);
     assert!(matches!(decline(&next, async {}).await, PayError::Declined));
+}
+
+/// Each retry is a new process, which has never seen the mark.
+#[tokio::test(start_paused = true)]
+async fn retries_of_other_processes_share_the_wait() {
+    let (store, _, provider) = start().await;
+    timeout(
+        SECOND / 2,
+        store.crash(|_| pay(provider.clone(), 1, Duration::ZERO)),
+    )
+    .await
+    .unwrap_err();
+    let mut refusals = 0;
+    loop {
+        let locks = LockManager::builder()
+            .store(store.clone())
+            .build()
+            .await
+            .unwrap();
+        if locks
+            .scope(pay(provider.clone(), 1, Duration::ZERO))
+            .await
+            .is_ok()
+        {
+            break;
+        }
+        refusals += 1;
+        sleep(SECOND).await;
+    }
+    assert_eq!(refusals, 5 + 20);
+}
+
+#[tokio::test(start_paused = true)]
+async fn forget_after_a_crash_waits_for_one_lease() {
+    let (store, locks, provider) = start().await;
+    store
+        .crash(|_| pay(provider.clone(), 1, Duration::ZERO))
+        .await;
+    let begin = Instant::now();
+    assert!(locks.forget("order:1").await.unwrap());
+    assert_eq!(begin.elapsed().as_secs(), 5);
+}
+
+#[tokio::test(start_paused = true)]
+async fn forget_notices_a_body_that_runs_on_without_its_lock() {
+    let (store, locks, _) = start().await;
+    let request = locks.lock("k").ttl(5 * SECOND).on_lost(OnLost::Finish);
+    let work = async {
+        store.lose("k");
+        sleep(DAY).await;
+        Ok::<_, LockError>(())
+    };
+    let other = LockManager::builder()
+        .store(store.clone())
+        .build()
+        .await
+        .unwrap();
+    let forgetting = async {
+        for _ in 0..3 {
+            sleep(100 * SECOND).await;
+            assert!(other.forget("k").await.unwrap_err().is_busy());
+        }
+    };
+    let (finished, ()) = tokio::join!(request.idempotent(DAY).at_most_once().run(work), forgetting);
+    finished.unwrap();
+}
+
+#[tokio::test(start_paused = true)]
+async fn constant_retries_do_not_outlast_keep_doubt() {
+    #[distributed_lock(
+        key = "k",
+        global,
+        ttl = "1s",
+        idempotent = "2s",
+        at_most_once,
+        keep_doubt = "365d"
+    )]
+    async fn pay(provider: &Provider) -> Result<u32, PayError> {
+        provider.charge().await?;
+        Err(PayError::Timeout)
+    }
+
+    let (_, locks, provider) = start().await;
+    for _ in 0..360 {
+        locks.scope(pay(&provider)).await.unwrap_err();
+        sleep(DAY).await;
+    }
+    assert_eq!(provider.charges(), 1);
+    let doubt = locks.doubt("k").await.unwrap().unwrap();
+    assert_eq!(
+        doubt.error.as_deref(),
+        Some("Timeout"),
+        "an error without `Display` shows its `Debug`"
+    );
+}
+
+#[tokio::test(start_paused = true)]
+async fn recover_learns_when_the_attempt_began() {
+    #[distributed_lock(key = "k", global, idempotent = "1h", lease = lease, recover = find(&lease), settle = "0s")]
+    async fn pay() -> Result<(SystemTime, String), LockError> {
+        assert_eq!(lease.doubt(), None);
+        Err(LockError::NotInstalled)
+    }
+
+    #[allow(clippy::unused_async)]
+    async fn find(lease: &Lease) -> Result<Option<(SystemTime, String)>, LockError> {
+        Ok(lease.doubt().map(|doubt| (doubt.since, doubt.token)))
+    }
+
+    let (_, locks, _) = start().await;
+    let error = locks.scope(pay()).await.unwrap_err();
+    let doubt = locks.doubt("k").await.unwrap().unwrap();
+    assert_eq!(doubt.error, Some(error.to_string()));
+    sleep(60 * SECOND).await;
+    assert_eq!(
+        locks.scope(pay()).await.unwrap(),
+        (doubt.since, doubt.token)
+    );
 }
 
 #[tokio::test]

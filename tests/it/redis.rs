@@ -18,6 +18,7 @@ mod foreign;
 mod full_memory;
 mod in_doubt;
 mod managed;
+mod marks;
 #[cfg(feature = "new-servers")]
 mod native;
 mod queue;

@@ -41,7 +41,7 @@ pub(super) fn expand(mut function: Function, spec: &Spec, schedule: &Schedule) -
     let krate = &spec.krate;
     let mut used = spec.used(&function);
     let (params, warning) = neighbours::params(&mut function, krate, params::borrows_mutably);
-    let call = call::bind(&function, &params, spec, false);
+    let call = call::bind(&function, &params, spec, false, false);
     let make_schedule = make_schedule(schedule, krate);
     let due = schedule.due.as_slice();
     let schedule_mentions = Mentions::of(make_schedule.clone());

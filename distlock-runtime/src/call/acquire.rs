@@ -5,6 +5,8 @@ use std::sync::Arc;
 use futures_util::FutureExt;
 
 use super::acquiring::Acquiring;
+#[cfg(feature = "idempotent")]
+use super::at_most_once::MarkedAttempt;
 use super::claim::NoLock;
 use super::engine::Engine;
 use super::frames;
@@ -126,5 +128,12 @@ async fn find(engine: Arc<Engine>, acquisition: &Acquisition) -> Result<LockGuar
     } else {
         (acquiring.wait_for_several().boxed().await?, None)
     };
-    Ok(LockGuard::new(acquiring.call, lease, front).reported()?)
+    #[cfg_attr(not(feature = "idempotent"), allow(unused_mut))]
+    let mut guard = LockGuard::new(acquiring.call, lease, front);
+    // From here on, the guard clears a mark that the acquisition has created.
+    #[cfg(feature = "idempotent")]
+    if let Some(first) = acquiring.claim.first_write.take() {
+        guard.attempt = MarkedAttempt::begin(guard.engine(), guard.lease(), Some(first));
+    }
+    Ok(guard.reported()?)
 }

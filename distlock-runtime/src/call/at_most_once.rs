@@ -4,7 +4,10 @@
 //!
 //! A key's *mark* is the saved result of the side key `<key>%distlock.mark`. It names one attempt,
 //! and says whether that is running or has ended. A key is *in doubt* if it has a mark, no result,
-//! and no holder that is the mark's author.
+//! and no holder that is running the mark's attempt.
+//!
+//! Each write of a running mark has a *horizon*: the attempt is over at most that long after the
+//! write. The first horizon is far longer than a lease, so most attempts write their mark once.
 //!
 //! `recover` is the application's function that asks whether an interrupted attempt had an effect.
 //! `settle` is how long such an effect can take to appear, so "none found" counts only after that
@@ -13,32 +16,37 @@
 //! # Steps
 //!
 //! 1. The call acquires its lock like any idempotent call. So a saved result wins over a mark, and
-//!    a duplicate waits for a live call.
-//! 2. `gate.rs` creates the mark. If there is one already, its author is gone: the call fails, or
-//!    asks `recover`.
-//! 3. The body runs, and each renewal of its lease writes the mark again.
-//! 4. After a success, the result is saved, and the mark is left to expire. If the attempt had no
-//!    effect, `attempt.rs` clears the mark before the release. After any other end, it notes the
-//!    end in the mark.
+//!    a duplicate waits for a live call. The store may create the mark in the same request
+//!    (`first_write.rs`).
+//! 2. Otherwise `gate.rs` creates the mark. If there is one already, its author has lost the lock,
+//!    and so stops within one lease. The call shortens the horizon to that (`slot.rs`). Then it
+//!    fails, or asks `recover`.
+//! 3. The body runs. After a third of the horizon, `attempt.rs` writes the mark again in the
+//!    background, with twice the horizon.
+//! 4. After a success, the mark is deleted: with the release if the store can do that, and else in
+//!    the background. If the attempt had no effect, `closing.rs` clears the mark before the
+//!    release. After any other end, it notes the end in the mark.
 //!
 //! # Invariants
 //!
-//! - A mark changes only by compare-and-swap, and is never deleted (`slot.rs`): clearing it writes
-//!   a short-lived tombstone. So a late request can't erase a successor's mark.
-//! - An attempt is over at most one ttl after the last write of a running mark, and at the write of
-//!   an ended one.
+//! - A mark changes only by compare-and-swap, and no two writes have the same text. So a late
+//!   request can't erase a successor's mark.
+//! - A mark is deleted only while its key has a result. Without one, it is *cleared*: replaced by a
+//!   short-lived tombstone, which keeps a late first write from creating it again.
+//! - No lease is extended beyond the last horizon that the store has confirmed.
 //! - A mark's age comes from the store's clock or from this process's monotonic clock, and never
 //!   from the wall clock of another process.
 //!
 //! # Edge cases
 //!
-//! If the store loses a mark while a call waits for `settle`, that call writes it again, unless its
-//! own lock is lost first. A call that has lost its lock and is neither polled nor dropped keeps
-//! its mark fresh, so `settle` doesn't pass. In a Redis Cluster, a mark may be on another node than
-//! its lock.
+//! A body that runs on without its lock writes its mark three times in each lease, with one lease
+//! as the horizon. So does a call that has lost its lock, and is neither polled nor dropped. If the
+//! store loses a mark while a call waits for `settle`, that call writes it again.
 
+mod first_write;
 mod gate;
 mod attempt;
+mod closing;
 mod operator;
 mod slot;
 mod format;
@@ -46,5 +54,6 @@ mod format;
 pub mod fuzz;
 
 pub(crate) use self::attempt::MarkedAttempt;
+pub(super) use self::first_write::FirstWrite;
 pub use self::gate::Gate;
-pub use self::operator::Doubt;
+pub(crate) use self::operator::Forget;

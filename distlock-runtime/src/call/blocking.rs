@@ -77,12 +77,14 @@ async fn acquire_with_io(
 /// Releases the lock. If the I/O thread is unavailable, the guard is dropped, and the watchdog
 /// releases the lock.
 async fn free_with_io(guard: LockGuard) -> Result<(), LockError> {
-    guard
-        .engine()
-        .clone()
-        .with_io(free(guard))
-        .await
-        .unwrap_or(Ok(()))
+    let engine = guard.engine().clone();
+    let mark = guard.result_mark();
+    let freed = engine.with_io(free(guard)).await.unwrap_or(Ok(()));
+    // The process may exit as soon as the call returns, and leave the mark behind.
+    if let Some(mark) = mark {
+        mark.deleted().await;
+    }
+    freed
 }
 
 impl Engine {

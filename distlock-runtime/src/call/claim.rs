@@ -12,6 +12,8 @@ use std::time::Duration;
 
 use futures_util::FutureExt;
 
+#[cfg(feature = "idempotent")]
+use super::at_most_once::FirstWrite;
 use super::engine::Engine;
 use super::frames;
 use crate::LockError;
@@ -19,7 +21,7 @@ use crate::admission::Permit;
 use crate::clock::Time;
 use crate::lease::{Lease, deadline};
 use crate::request::{Acquisition, Request};
-use crate::store::{Acquired, Grant, Refusal, StoreError, WILL_QUEUE};
+use crate::store::{Acquired, Grant, MarkChange, Refusal, StoreError, WILL_QUEUE};
 
 /// The permit for an attempt, or the error with which the attempt fails unsent. The box keeps the
 /// futures small.
@@ -32,6 +34,9 @@ pub(super) struct Claim {
     pub(super) acquisition: Acquisition,
     /// Whether a request may have set a lock that no lease is responsible for.
     pub(super) is_unsettled: bool,
+    /// The mark that the first request with this token has carried.
+    #[cfg(feature = "idempotent")]
+    pub(super) first_write: Option<Box<FirstWrite>>,
 }
 
 /// The reason why one attempt didn't get the locks.
@@ -120,10 +125,12 @@ impl Claim {
         if !was_unsettled {
             self.acquisition.note_time();
         }
+        let mark = self.first_mark(was_unsettled);
         let sent = Time::now();
         let mut locks = self.acquisition.locks(timeout);
         for lock in &mut *locks {
             lock.next_try = next_try;
+            lock.mark = mark.as_ref();
         }
         let answer = self.engine.store.acquire(&locks).await;
         self.engine
@@ -153,9 +160,33 @@ impl Claim {
         Err(refused)
     }
 
+    /// Returns the mark that the next request carries, if that is the call's first one.
+    #[cfg(feature = "idempotent")]
+    fn first_mark(&mut self, was_unsettled: bool) -> Option<Arc<MarkChange>> {
+        let request = &self.acquisition.request;
+        if !request.settings.marks_with_lock || request.context.attempts() > 1 || was_unsettled {
+            return None;
+        }
+        self.first_write = FirstWrite::of(&self.engine, &self.acquisition);
+        self.first_write.as_ref().map(|first| first.change.clone())
+    }
+
+    #[cfg(not(feature = "idempotent"))]
+    fn first_mark(&mut self, _: bool) -> Option<Arc<MarkChange>> {
+        None
+    }
+
     /// Has the watchdog release what a request may have left. The token must not be used again.
     pub(super) fn undo(&mut self) {
-        if std::mem::take(&mut self.is_unsettled) {
+        let is_unsettled = std::mem::take(&mut self.is_unsettled);
+        #[cfg(feature = "idempotent")]
+        if let Some(first) = self.first_write.take()
+            && is_unsettled
+            && first.change.is_sent()
+        {
+            return first.undo(self.engine.clone(), self.acquisition.clone());
+        }
+        if is_unsettled {
             self.engine.watchdog.release(self.acquisition.clone());
         }
     }

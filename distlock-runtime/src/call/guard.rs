@@ -2,8 +2,8 @@
 //!
 //! [`LockGuard::free`] takes the first case that applies:
 //!
-//! 1. The call has an at-most-once mark that is *open*: it still lacks its final write. That is
-//!    sent first, and then the cases below apply.
+//! 1. The call has an at-most-once mark and no result. The mark's last write is sent first, and
+//!    then the cases below apply.
 //! 2. The call is nested, its lease is retained, or it has a result but has lost its lock. The
 //!    watchdog saves the result, and the locks are left to the outer call or to `Drop`.
 //! 3. The call has a result. One request saves it and releases the locks.
@@ -27,14 +27,16 @@ use futures_util::FutureExt;
 use futures_util::future::select;
 use tokio::sync::OwnedSemaphorePermit;
 
+#[cfg(feature = "idempotent")]
+use super::at_most_once::MarkedAttempt;
 use super::engine::{ActiveCall, Engine};
 use super::holders::CountedGuard;
 use super::release::{NotReleased, release_in_background, report};
 use crate::admission::Lane;
 use crate::clock::Time;
-use crate::lease::{Lease, Mark, Parked, Progress, ReleaseOutcome, release};
+use crate::lease::{Lease, Parked, Progress, ReleaseOutcome, release};
 use crate::queue::{Front, HandOver, HandOvers, MAX_SILENCE, PassedLock};
-use crate::request::{Acquisition, CallResult};
+use crate::request::{Acquisition, CallResult, Mark, ResultMark};
 use crate::store::StoreError;
 use crate::{FencingToken, LockError, LostReason, Release};
 
@@ -70,8 +72,9 @@ pub struct LockGuard {
     result: Option<Arc<CallResult>>,
     /// The parked cleanup that takes over if this call doesn't manage to save its result.
     backup: Option<Parked>,
-    /// The mark of a call with `at_most_once`.
-    pub(super) mark: Option<Arc<dyn Mark>>,
+    /// Set for a call with `at_most_once`, until its result takes care of the mark.
+    #[cfg(feature = "idempotent")]
+    pub(super) attempt: Option<Arc<MarkedAttempt>>,
     /// The front of the local queue in which this call has waited, and the lock's hand-over budget.
     front: Option<(Front, HandOvers)>,
     /// The permits with which a nested call excludes its siblings.
@@ -98,7 +101,8 @@ impl LockGuard {
             is_reported: false,
             result: None,
             backup: None,
-            mark: None,
+            #[cfg(feature = "idempotent")]
+            attempt: None,
             front,
             nested_locks: Vec::new(),
             added: None,
@@ -138,26 +142,46 @@ impl LockGuard {
         guard
     }
 
-    /// Sets the result that the release saves, and tells the mark that the body has ended.
+    /// Sets the result that the release saves, and tells the mark that the call has returned.
     pub(super) fn save(&mut self, result: Option<String>) {
+        let mark = self.mark_for(result.is_some());
         let request = self.lease.request();
-        let saved = result
-            .zip(request.settings.idempotent)
-            .zip(request.result_key());
-        self.result = saved.map(|((text, keep), key)| CallResult::new(key.clone(), text, keep));
-        let has_result = self.result.is_some() || self.lease.is_saved_in_transaction();
-        // After a failed body, work that retains the lease may still have effects. So an open mark
-        // without a result is told of the end only at the release.
-        if let Some(mark) = &self.mark
-            && (has_result || !mark.is_open())
+        if let (Some(text), Some(keep), Some(key)) =
+            (result, request.settings.idempotent, request.result_key())
         {
-            mark.body_ended(has_result);
+            self.result = Some(CallResult::new(key.clone(), text, keep, mark));
         }
+    }
+
+    /// Returns the mark that the call's result makes needless.
+    #[cfg(feature = "idempotent")]
+    fn mark_for(&mut self, has_result: bool) -> Option<ResultMark> {
+        if has_result {
+            return self.attempt.take()?.returned_result();
+        }
+        if self.lease.is_saved_in_transaction() {
+            self.attempt.take()?.returned_in_transaction();
+        } else {
+            // Work that retains the lease may still have effects, so the attempt ends only at the
+            // release.
+            self.attempt.as_ref()?.returned_no_result();
+        }
+        None
+    }
+
+    #[cfg(not(feature = "idempotent"))]
+    fn mark_for(&mut self, _: bool) -> Option<ResultMark> {
+        None
     }
 
     /// Returns the locks, with the result to save.
     fn acquisition(&self) -> Acquisition {
         self.lease.acquisition().saving(self.result.clone())
+    }
+
+    /// Returns the mark that is deleted once the call's result is saved.
+    pub(super) fn result_mark(&self) -> Option<Arc<dyn Mark>> {
+        Some(self.result.as_ref()?.mark.as_ref()?.attempt.clone())
     }
 
     pub(super) fn engine(&self) -> &Arc<Engine> {
@@ -203,8 +227,8 @@ impl LockGuard {
     /// Releases the locks, in one of the ways that the module lists. `Drop` finishes what this
     /// leaves undone.
     pub(super) async fn free(&mut self, how: Release) -> Result<(), NotReleased> {
-        if self.mark.as_ref().is_some_and(|mark| mark.is_open()) && !self.close_mark().boxed().await
-        {
+        #[cfg(feature = "idempotent")]
+        if self.attempt.is_some() && !self.close_mark().boxed().await {
             return self.lease.check().map_err(NotReleased::Lost);
         }
         let is_late = self.result.is_some() && !self.lease.is_held();
@@ -224,14 +248,17 @@ impl LockGuard {
 
     /// Closes the mark before the next caller can read it. Returns `false` if that is left to the
     /// guard's drop.
+    #[cfg(feature = "idempotent")]
     async fn close_mark(&mut self) -> bool {
-        self.save_while_held().await;
-        // Work that retains the lease may still have effects.
-        let Some(mark) = self.mark.as_ref().filter(|_| self.lease.seal()) else {
-            return false;
+        let Some(attempt) = self.attempt.as_ref().filter(|attempt| attempt.is_open()) else {
+            return true;
         };
-        mark.body_ended(false);
-        mark.close().await.is_ok()
+        // Work that retains the lease may still have effects.
+        if !self.lease.seal() {
+            return false;
+        }
+        attempt.body_ended();
+        attempt.close().await.is_ok()
     }
 
     /// Saves a long result and releases, once admission control has room for its bytes. The lease
@@ -330,6 +357,9 @@ impl LockGuard {
         );
         let answer = self.send_release(timeout).await;
         let is_saved = answer.as_ref().is_ok_and(|outcome| outcome.is_saved);
+        if let Some(result) = self.result.as_ref().filter(|_| is_saved) {
+            result.close_mark(true);
+        }
         if answer.is_ok() {
             self.call.engine.watchdog.unwatch(&self.lease);
             let was_taken_over = self
@@ -471,9 +501,10 @@ impl Drop for LockGuard {
             return;
         }
         // The mark has to be closed before the next caller can get the lock.
-        if let Some(mark) = self.mark.take().filter(|mark| mark.is_open()) {
-            mark.body_ended(false);
-            return mark.close_in_background(Box::new(self.take()));
+        #[cfg(feature = "idempotent")]
+        if let Some(attempt) = self.attempt.take().filter(|attempt| attempt.is_open()) {
+            attempt.body_ended();
+            return attempt.close_in_background(self.take());
         }
         if self.is_released {
             let _ = self.lease.end();

@@ -74,8 +74,7 @@ pub(super) struct Ended {
 
 /// The way in which a call has ended.
 pub(super) enum Ending {
-    /// The call went through its release. The error says that the lock had been lost, or why the
-    /// at-most-once gate didn't start the body.
+    /// The call went through its release. The error says that the lock had been lost.
     Returned(Result<(), LockError>),
     /// The call has found this saved result, so the body didn't run.
     Replayed(Arc<str>, Acquisition),
@@ -147,15 +146,11 @@ pub(super) fn with_steps<
     }
 }
 
-/// Releases the lock of a function that has ended. Fails if the at-most-once gate has refused the
-/// body, or if the lock was lost and the call has `on_lost = cancel`. A failed release is no error,
+/// Releases the lock of a function that has ended. Fails if the lock was lost and the call has `on_lost = cancel`. A failed release is no error,
 /// because the watchdog retries it.
 pub(super) async fn free(mut guard: LockGuard) -> Result<(), LockError> {
     let release = guard.lease().settings().release;
     let released = guard.free(release).await;
-    if let Some(refusal) = guard.mark.as_ref().and_then(|mark| mark.take_refusal()) {
-        return Err(refusal);
-    }
     let lease = guard.lease();
     match released {
         Err(NotReleased::Lost(reason)) if lease.settings().on_lost == OnLost::Cancel => {
@@ -263,7 +258,11 @@ where
                 ) {
                     Ok(mut guard) => {
                         *this.part = Span::none();
-                        guard.save(body.as_mut().result_to_save(guard.lease()));
+                        let result = match guard.lease().take_outcome() {
+                            Some(outcome) => outcome.result,
+                            None => body.as_mut().result_to_save(guard.lease()),
+                        };
+                        guard.save(result);
                         this.phase.set(Phase::Releasing {
                             releasing: free(guard),
                         });
@@ -299,11 +298,15 @@ where
 struct Running(Option<LockGuard>);
 
 impl Drop for Running {
-    /// Reports the cancellation of an idempotent function, which may have done its work without
-    /// saving a result.
+    /// Saves the result of a function that has ended under a lower attribute. Otherwise reports the
+    /// cancellation of an idempotent function, which may have done its work without a result.
     fn drop(&mut self) {
-        if let Some(lease) = self.0.as_ref().map(LockGuard::lease)
-            && lease.settings().idempotent.is_some()
+        let Some(guard) = &mut self.0 else { return };
+        if let Some(outcome) = guard.lease().take_outcome() {
+            return guard.save(outcome.result);
+        }
+        let lease = guard.lease();
+        if lease.settings().idempotent.is_some()
             && !lease.settings().at_most_once
             && lease.is_held()
         {
@@ -321,12 +324,17 @@ fn begin_to_hold(
     part: &mut Span,
 ) -> Result<LockGuard, NoLock> {
     if let Some(cell) = cell {
-        // The cell is empty, because a call gets its lock only once.
-        let _ = cell.set(Held {
+        #[cfg(feature = "idempotent")]
+        if guard.attempt.is_none() {
+            guard.attempt = MarkedAttempt::begin(guard.engine(), guard.lease(), None);
+        }
+        let held = Held {
             lease: guard.lease().clone(),
             #[cfg(feature = "idempotent")]
-            attempt: MarkedAttempt::attach(&mut guard),
-        });
+            attempt: guard.attempt.clone(),
+        };
+        let is_first = cell.set(held).is_ok();
+        debug_assert!(is_first, "a call gets its lock only once");
     }
     *part = guard.lease().request().context.holding();
     guard.lease().ensure_held()?;
@@ -374,26 +382,24 @@ fn poll_body(
 ) -> Poll<Result<(), LockError>> {
     let lease = guard.lease();
     let cancels = lease.settings().on_lost == OnLost::Cancel;
-    if !checked
-        && let Err(error) = lease.ensure_held()
-        && cancels
-    {
-        return Poll::Ready(Err(error));
+    // After the function has ended, only the releases of lower attributes are left. Stopping those
+    // would lose its result.
+    let check = || match lease.ensure_held() {
+        Err(error) if cancels && !lease.has_outcome() => Err(error),
+        _ => Ok(()),
+    };
+    if !checked {
+        check()?;
     }
     let polling = Polling::begin(lease);
     if body.as_mut().poll(cx).is_ready() {
         return Poll::Ready(Ok(()));
     }
     drop(polling);
-    // The at-most-once gate stays pending for ever after a refusal. `free` returns its error.
-    if guard.mark.as_ref().is_some_and(|mark| mark.is_refused()) {
-        body.stop();
-        return Poll::Ready(Ok(()));
-    }
     if cancels {
         lease.watch_body(cx.waker());
         // A loss between the check above and the registration of the waker has woken nobody.
-        lease.ensure_held()?;
+        check()?;
     }
     Poll::Pending
 }

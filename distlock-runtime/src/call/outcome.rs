@@ -1,9 +1,12 @@
 //! Converts a lock error or a saved result into the return type of a locked function.
 
+use std::sync::Arc;
+
 use super::replay;
 use crate::LockError;
 use crate::lease::Lease;
 use crate::request::{Request, ResultType};
+use crate::sync::Mutex;
 
 /// A return type that can represent a [`LockError`].
 #[diagnostic::on_unimplemented(
@@ -81,6 +84,22 @@ pub struct Saving<R> {
     pub(super) result_type: ResultType,
 }
 
+impl<R> Saving<R> {
+    /// Serializes a result. Returns `None` for a failure, and if a transaction has saved the
+    /// result.
+    pub(crate) fn serialize(&self, returned: &R, lease: &Lease) -> Option<String> {
+        if (self.is_failure)(returned) {
+            // A transaction that was to save the result has probably been rolled back.
+            lease.set_saved_in_transaction(false);
+        }
+        if lease.is_saved_in_transaction() {
+            None
+        } else {
+            (self.write)(returned, lease)
+        }
+    }
+}
+
 /// Returns the fallback of a function without `or_else`, which converts errors through [`Outcome`].
 pub fn by_outcome<R: Outcome>() -> Fallback<R, ()> {
     let lost = |(), returned: R, error| {
@@ -121,6 +140,54 @@ pub fn or_else<F: Future, G: OrElse<F::Output>>(body: F, or_else: G) -> BodyOrEl
     BodyOrElse(body, fallback)
 }
 
+/// The closure of `or_else`, shared between a call and its gate. The gate has to turn a refusal into
+/// the function's return value.
+pub struct SharedOrElse<G>(Arc<Mutex<Option<G>>>);
+
+impl<G> SharedOrElse<G> {
+    /// Returns one handle for the call, and one for its gate.
+    #[must_use]
+    pub fn pair() -> (SharedOrElse<G>, SharedOrElse<G>) {
+        let shared = Arc::new(Mutex::new(None));
+        (SharedOrElse(shared.clone()), SharedOrElse(shared))
+    }
+
+    /// Does what [`or_else`] does, and shares the closure.
+    pub fn or_else<F: Future>(self, body: F, or_else: G) -> BodyOrElse<F, SharedOrElse<G>>
+    where
+        G: OrElse<F::Output>,
+    {
+        *self.0.lock() = Some(or_else);
+        let fallback = Fallback {
+            given: self,
+            failed: |shared: SharedOrElse<G>, error| shared.refuse(error),
+            // After a refusal, the call returns that, and not the loss of its lock.
+            lost: |shared, returned, error| match shared.take() {
+                Some(or_else) => or_else(error),
+                None => returned,
+            },
+            saving: None,
+        };
+        BodyOrElse(body, fallback)
+    }
+
+    /// Calls the closure.
+    pub fn refuse<R>(self, error: LockError) -> R
+    where
+        G: FnOnce(LockError) -> R,
+    {
+        // A refused call isn't stopped any more (`Lease::has_outcome`), so it can't fail again.
+        let or_else = self
+            .take()
+            .unwrap_or_else(|| unreachable!("a call fails once"));
+        or_else(error)
+    }
+
+    fn take(&self) -> Option<G> {
+        self.0.lock().take()
+    }
+}
+
 impl<R, G> Fallback<R, G> {
     /// Makes the call save and replay its result.
     #[must_use]
@@ -142,19 +209,9 @@ impl<R, G> Fallback<R, G> {
         (self.lost)(self.given, returned, error)
     }
 
-    /// Serializes the result of an idempotent call. Returns `None` for a failure, and if a
-    /// transaction has saved the result.
+    /// Serializes the result, if the call is idempotent and has something to save.
     pub(super) fn save(&self, returned: &R, lease: &Lease) -> Option<String> {
-        let saving = self.saving.as_ref()?;
-        if (saving.is_failure)(returned) {
-            // A transaction that was to save the result has probably been rolled back.
-            lease.set_saved_in_transaction(false);
-        }
-        if lease.is_saved_in_transaction() {
-            None
-        } else {
-            (saving.write)(returned, lease)
-        }
+        self.saving.as_ref()?.serialize(returned, lease)
     }
 
     pub(crate) fn result_type(&self) -> Option<ResultType> {

@@ -2,10 +2,11 @@
 
 use std::time::Duration;
 
+use futures_util::future::join_all;
 use tokio::time::sleep;
 
 use super::{Rule, Tested, in_time, rules};
-use crate::store::{Acquired, Lock, Save};
+use crate::store::{Acquired, Cause, Lock, Save, StoreError};
 
 const ONE: Save<'static> = Save {
     result: r#"{"result":"one"}"#,
@@ -31,6 +32,8 @@ pub(super) fn rules(store: &Tested) -> Vec<Rule> {
         a_late_result_is_saved_unless_somebody_came_first,
         a_result_is_kept_for_its_time,
         the_result_of_one_of_several_keys_is_found,
+        a_result_is_replaced_only_if_it_is_the_expected_one,
+        one_of_several_replacements_wins,
     );
     if store.has_queue() {
         rules.extend(rules!(store, waiting_callers_get_the_result));
@@ -269,4 +272,96 @@ async fn waiting_callers_get_the_result(store: Tested) {
         assert!(matches!(answer, Ok(Ok(Acquired::Done(result))) if result == ONE.result));
     }
     forgotten(&store).await;
+}
+
+/// Calls `Store::replace_result` with a new token, as distlock does.
+async fn replace(
+    store: &Tested,
+    old: Option<&str>,
+    new: &str,
+    keep: Duration,
+) -> Result<Option<String>, StoreError> {
+    store
+        .replace_result(store.lock("anna"), old, new, keep)
+        .await
+}
+
+async fn a_result_is_replaced_only_if_it_is_the_expected_one(store: Tested) {
+    const RULE: &str = "`replace_result` must return what the key had, and replace only `old`";
+    let (one, other) = (Some(ONE.result), Some(OTHER.result));
+    let swap = async |old, new, keep| replace(&store, old, new, keep).await.expect(RULE);
+    assert_eq!(swap(other, OTHER.result, ONE.keep).await, None, "{RULE}");
+    assert_eq!(swap(None, ONE.result, ONE.keep).await, None, "{RULE}");
+    for (old, keep) in [(None, ONE.keep), (other, ONE.keep), (other, Duration::ZERO)] {
+        assert_eq!(
+            swap(old, OTHER.result, keep).await.as_deref(),
+            one,
+            "{RULE}"
+        );
+    }
+    has_result(&store, Some(ONE), RULE).await;
+
+    let holder = store.lock("holder");
+    store.granted(holder).await;
+    let held = replace(&store, one, OTHER.result, ONE.keep).await;
+    assert!(
+        held.is_err_and(|error| error.is_transient()),
+        "the result of a held key must not be replaced"
+    );
+    store.released(holder).await;
+
+    match replace(&store, one, OTHER.result, ONE.keep).await {
+        // A store that keeps the first result of a key is fine without `at_most_once`.
+        Err(error) if error.is(Cause::NotImplemented) => return forgotten(&store).await,
+        found => assert_eq!(found.expect(RULE).as_deref(), one, "{RULE}"),
+    }
+    has_result(&store, Some(OTHER), RULE).await;
+    assert_eq!(
+        swap(other, "none", Duration::ZERO).await.as_deref(),
+        other,
+        "{RULE}"
+    );
+    let left = store.result(idempotent(&store, "last")).await.expect(RULE);
+    assert!(
+        left.is_none_or(|left| left == "none"),
+        "a `keep` of zero must delete the result, or keep `new`"
+    );
+    clean_up(&store).await;
+}
+
+async fn one_of_several_replacements_wins(store: Tested) {
+    let mut old = None;
+    for round in 0..2 {
+        let texts: Vec<_> = (0..8).map(|caller| format!("{round}.{caller}")).collect();
+        let tries = texts
+            .iter()
+            .map(|new| replace(&store, old.as_deref(), new, ONE.keep));
+        let found = join_all(tries).await;
+        let mut winners = texts
+            .iter()
+            .zip(found)
+            .filter(|(_, found)| found.as_ref().is_ok_and(|found| *found == old));
+        // The callers may also refuse each other.
+        let Some((winner, _)) = winners.next() else {
+            break;
+        };
+        assert!(
+            winners.next().is_none(),
+            "`replace_result` must compare and set in one step"
+        );
+        let saved = store.result(idempotent(&store, "last")).await;
+        old = saved.expect("`result` returns what is saved");
+        assert_eq!(
+            old.as_ref(),
+            Some(winner),
+            "the winner's result must be saved"
+        );
+    }
+    clean_up(&store).await;
+}
+
+/// Deletes the saved result, if there is one.
+async fn clean_up(store: &Tested) {
+    let forgotten = store.forget(store.lock("last")).await;
+    forgotten.expect("`forget` removes a result");
 }

@@ -4,7 +4,7 @@
 use std::fmt;
 use std::time::Duration;
 
-use super::{LockError, LostReason};
+use super::{IN_DOUBT, LockError, LostReason};
 use crate::clock::wall_time;
 use crate::text::OneLine;
 
@@ -114,12 +114,21 @@ impl fmt::Display for LockError {
                 OneLine(key),
                 OneLine(found)
             ),
-            LockError::DifferentRequest { key, reason } => write!(
-                f,
-                "the saved result of `{}` belongs to another request: {}",
-                OneLine(key),
-                OneLine(reason)
-            ),
+            LockError::DifferentRequest { key, reason } => match reason.strip_prefix(IN_DOUBT) {
+                Some(reason) => write!(
+                    f,
+                    "`{}` is in doubt after another request: {}; repeat that request, or find out \
+                     whether its work was done, and then `resolve` or `forget` the key",
+                    OneLine(key),
+                    OneLine(reason)
+                ),
+                None => write!(
+                    f,
+                    "the saved result of `{}` belongs to another request: {}",
+                    OneLine(key),
+                    OneLine(reason)
+                ),
+            },
             LockError::UnreadableResult { key, reason } => write!(
                 f,
                 "the work of `{}` is done, but its saved result can't be used: {}",
@@ -130,6 +139,7 @@ impl fmt::Display for LockError {
                 key,
                 owner,
                 since,
+                expires,
                 retry_after,
             } => {
                 let age = brief(wall_time().duration_since(*since).unwrap_or_default());
@@ -145,10 +155,20 @@ impl fmt::Display for LockError {
                         "its effect may still appear, so try again in {}",
                         brief(*left)
                     ),
-                    None => f.write_str(
-                        "find out whether the work was done, and then `resolve` or `forget` the \
-                         key",
-                    ),
+                    None => {
+                        f.write_str(
+                            "find out whether the work was done, and then `resolve` or `forget` \
+                             the key",
+                        )?;
+                        let Some(expires) = expires else {
+                            return Ok(());
+                        };
+                        let left = brief(expires.duration_since(wall_time()).unwrap_or_default());
+                        write!(
+                            f,
+                            "; otherwise the doubt expires in {left}, and the work runs again"
+                        )
+                    }
                 }
             }
             LockError::Store {

@@ -20,7 +20,7 @@ use super::shared::Shared;
 use crate::admission::{Lane, Permit};
 use crate::clock::Time;
 use crate::request::Acquisition;
-use crate::store::{Released, StoreError};
+use crate::store::{Released, Store, StoreError};
 use crate::task;
 
 const NOT_ACCEPTED: &str = "the store didn't accept it in time";
@@ -93,8 +93,17 @@ impl CleanupTask {
         };
         let reporter = acquisition.reporter();
         let is_shutting_down = self.shared.lock().schedule.is_shutting_down;
-        let is_saved = match save(store, &acquisition, None).await {
-            Ok(is_saved) => is_saved,
+        let is_saved = match save_or_postpone(store, &acquisition).await {
+            Ok(Saving::Over { is_saved }) => {
+                result.close_mark(is_saved);
+                is_saved
+            }
+            Ok(Saving::Postponed) => {
+                if self.finish(Err(&StoreError::transient("another call holds the key"))) {
+                    reporter.result_lost(NOT_ACCEPTED);
+                }
+                return ControlFlow::Break(());
+            }
             Err(error) => {
                 let is_refusal = renew_unsaved(store, &acquisition, &error).await;
                 let gives_up =
@@ -116,6 +125,7 @@ impl CleanupTask {
                     .await
                     .unwrap_or(false);
                 reporter.saving_refused(&error, has_tombstone);
+                result.close_mark(has_tombstone);
                 // The result is given up, but the lock wasn't lost. So the caller keeps its value,
                 // as after a save.
                 true
@@ -124,7 +134,7 @@ impl CleanupTask {
         // Set before the renewals stop. `LockGuard::is_result_safe` reads the two in the opposite
         // order, so it can't miss both.
         result.is_saved.store(is_saved, Ordering::Release);
-        result.is_settled.store(true, Ordering::Release);
+        result.is_final.store(true, Ordering::Release);
         if let Some(lease) = cleanup.lease.take() {
             self.shared.lock().schedule.unwatch(&lease);
         }
@@ -198,6 +208,31 @@ impl CleanupTask {
         self.shared.settled.notify_waiters();
         left.is_some()
     }
+}
+
+/// The outcome of one try to save a result.
+enum Saving {
+    Over {
+        is_saved: bool,
+    },
+    /// Another call has the lock, but the mark shows that it hasn't begun the work again. It may
+    /// hold the lock only to report the doubt, so a later try can succeed.
+    Postponed,
+}
+
+async fn save_or_postpone(
+    store: &dyn Store,
+    acquisition: &Acquisition,
+) -> Result<Saving, StoreError> {
+    let is_saved = save(store, acquisition, None).await?;
+    let mark = acquisition.result().and_then(|result| result.mark.as_ref());
+    if !is_saved
+        && let Some(mark) = mark
+        && mark.attempt.awaits_result().await?
+    {
+        return Ok(Saving::Postponed);
+    }
+    Ok(Saving::Over { is_saved })
 }
 
 /// Releases the locks once more when an outage ends.

@@ -1,62 +1,128 @@
-//! Ties the mark of an at-most-once call to its lease.
+//! Ties the marks of at-most-once calls to their lease.
 //!
-//! A lease with a mark is extended only if the mark was written again, too. So the body can't have
-//! run for longer than one ttl after the mark's last write, and a successor can tell from the
-//! mark's age when the attempt was over.
+//! A mark promises that its body is over by a time, the *horizon*. A renewal sends nothing for the
+//! mark. It only checks that the lease stays within the horizon, which the mark moves long before.
 
 use std::sync::{Arc, Weak};
-use std::time::Duration;
 
 use super::Lease;
-use crate::LockError;
-use crate::store::{Renewed, Reply};
-use crate::sync::Mutex;
+use crate::LostReason;
+use crate::clock::Time;
+use crate::request::Mark;
 
-/// The interface of an at-most-once call for leases and guards. `call/at_most_once/attempt.rs`
-/// implements it.
-pub(crate) trait Mark: Send + Sync {
-    /// Writes the mark again. Returns `Lost` if somebody else has replaced it.
-    fn refresh(&self, timeout: Duration) -> Reply<'_, Renewed>;
-
-    /// Keeps refreshing the mark for as long as the body runs, although its lease is lost.
-    fn outlive_lease(self: Arc<Self>);
-
-    /// Returns whether the body must not start.
-    fn is_refused(&self) -> bool;
-
-    /// Returns why the body must not start.
-    fn take_refusal(&self) -> Option<LockError>;
-
-    /// Records that the body has returned or was dropped.
-    fn body_ended(&self, has_result: bool);
-
-    /// Returns whether the mark has to be cleared or ended before the lock is released.
-    fn is_open(&self) -> bool;
-
-    /// Tries once to clear or end the mark.
-    fn close(&self) -> Reply<'_, ()>;
-
-    /// Closes the mark on the watchdog's runtime, and then drops `guard`.
-    fn close_in_background(self: Arc<Self>, guard: Box<dyn Send>);
+/// The part of a lease that only at-most-once calls and stacked attributes use.
+#[derive(Default)]
+pub(super) struct Attempts {
+    /// The marks under this lease: that of its own call, and those of nested calls.
+    marks: Vec<Weak<dyn Mark>>,
+    /// The doubt that this call has found.
+    #[cfg(feature = "idempotent")]
+    doubt: Option<crate::Doubt>,
+    /// Set if the call's function has ended, and the call's output isn't what it has returned.
+    outcome: Option<EarlyOutcome>,
 }
 
-/// The marks that a lease renews: that of its own call, and those of nested calls.
-pub(super) type Marks = Box<Mutex<Vec<Weak<dyn Mark>>>>;
+/// What a call has to save, if that is known before the call's future has its output.
+#[cfg_attr(not(feature = "idempotent"), allow(dead_code))]
+pub(crate) struct EarlyOutcome {
+    /// The serialized result. `None` if the function has failed, or was refused.
+    pub(crate) result: Option<String>,
+}
 
 impl Lease {
-    /// Has each renewal of this lease refresh `mark`, for as long as the mark exists.
+    #[cfg(feature = "idempotent")]
+    fn attempts(&self) -> &crate::sync::Mutex<Attempts> {
+        self.0.attempts.get_or_init(Box::default)
+    }
+
+    /// Returns the attempt in doubt that this call has found, for `recover` to look for. It stays
+    /// available to the function, if that runs again. Returns `None` for any other call.
+    ///
+    /// A charge from before [`Doubt::since`](crate::Doubt::since) isn't that attempt's. It may have
+    /// been refunded.
+    ///
+    /// # Examples
+    ///
+    /// ```
+    /// use distlock::{Lease, LockError, distributed_lock};
+    /// # use std::time::SystemTime;
+    /// # async fn charge(id: u64) -> Result<String, LockError> { Ok(String::new()) }
+    /// # async fn charge_since(id: u64, since: SystemTime) -> Result<Option<String>, LockError> { Ok(None) }
+    ///
+    /// #[distributed_lock(
+    ///     key = "order:<id>", idempotent = "24h", lease = lease,
+    ///     recover = find_charge(id, &lease), settle = "20s",
+    /// )]
+    /// async fn pay(id: u64) -> Result<String, LockError> {
+    ///     lease.ensure_held()?;
+    ///     charge(id).await
+    /// }
+    ///
+    /// async fn find_charge(id: u64, lease: &Lease) -> Result<Option<String>, LockError> {
+    ///     let began = lease.doubt().map_or(SystemTime::UNIX_EPOCH, |doubt| doubt.since);
+    ///     // The provider's clock may be behind ours.
+    ///     charge_since(id, began - std::time::Duration::from_secs(60)).await
+    /// }
+    /// ```
+    #[cfg(feature = "idempotent")]
+    pub fn doubt(&self) -> Option<crate::Doubt> {
+        self.0.attempts.get()?.lock().doubt.clone()
+    }
+
+    #[cfg(feature = "idempotent")]
+    pub(crate) fn set_doubt(&self, doubt: crate::Doubt) {
+        self.attempts().lock().doubt = Some(doubt);
+    }
+
+    /// Has each renewal of this lease check `mark`, for as long as the mark exists.
     #[cfg(feature = "idempotent")]
     pub(crate) fn add_mark(&self, mark: Weak<dyn Mark>) {
-        let mut marks = self.0.marks.get_or_init(Marks::default).lock();
+        let marks = &mut self.attempts().lock().marks;
         marks.retain(|mark| mark.strong_count() > 0);
         marks.push(mark);
     }
 
     pub(super) fn marks(&self) -> Vec<Arc<dyn Mark>> {
         self.0
-            .marks
+            .attempts
             .get()
-            .map(|marks| marks.lock().iter().filter_map(Weak::upgrade).collect())
+            .map(|attempts| {
+                attempts
+                    .lock()
+                    .marks
+                    .iter()
+                    .filter_map(Weak::upgrade)
+                    .collect()
+            })
             .unwrap_or_default()
+    }
+
+    /// Gives the lease up if a renewal at `now` would extend it beyond the horizon of a mark. A
+    /// successor would otherwise take a running attempt for one that is over.
+    pub(super) fn check_horizons(&self, now: Time) {
+        let until = now.saturating_add(self.settings().ttl);
+        for mark in self.marks() {
+            if !mark.covers(until) {
+                self.lose(LostReason::Expired, 0);
+            }
+        }
+    }
+
+    /// Sets what the call saves, whatever its future returns.
+    #[cfg(feature = "idempotent")]
+    pub(crate) fn set_outcome(&self, result: Option<String>) {
+        self.attempts().lock().outcome = Some(EarlyOutcome { result });
+    }
+
+    /// Returns whether the call's function has ended, although its future may still be pending.
+    pub(crate) fn has_outcome(&self) -> bool {
+        self.0
+            .attempts
+            .get()
+            .is_some_and(|attempts| attempts.lock().outcome.is_some())
+    }
+
+    pub(crate) fn take_outcome(&self) -> Option<EarlyOutcome> {
+        self.0.attempts.get()?.lock().outcome.take()
     }
 }

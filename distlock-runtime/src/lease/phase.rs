@@ -6,7 +6,7 @@ use crate::LostReason;
 use crate::clock::Time;
 
 /// The state of a lease.
-#[derive(Clone, Copy, PartialEq)]
+#[derive(Clone, Copy, Debug, PartialEq)]
 pub(super) enum Phase {
     /// The lock is held until this time, unless the lease is extended.
     Until(Time),

@@ -2,7 +2,7 @@
 //!
 //! 1. The leases are grouped by the time that they have left, and split into batches. Each batch is
 //!    one task and one `Store::renew`.
-//! 2. A lease is extended when all its locks and marks are. It is lost if one of them is. After an
+//! 2. A lease is extended when all its locks are. It is lost if one of them is. After an
 //!    error, the schedule retries it until its deadline.
 //! 3. A slow reply isn't given up early, because a retry would be no faster. So the timeout is all
 //!    the time that the leases have left. Meanwhile, pings tell a slow store from a dead
@@ -19,13 +19,13 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::time::Duration;
 
-use futures_util::future::{Either, join, join_all, select};
+use futures_util::future::{Either, select};
 use tokio::time::sleep;
 
+use super::Lease;
 use super::schedule::MAX_RENEWALS;
 use super::shared::Shared;
 use super::timing::Verdict;
-use super::{Lease, Mark};
 use crate::clock::Time;
 use crate::options::COMMAND_TIMEOUT;
 use crate::request::key_only;
@@ -48,8 +48,7 @@ struct Renewal {
     lease: Lease,
     /// When the renewal was due, to report its delay.
     due: Time,
-    marks: Vec<Arc<dyn Mark>>,
-    /// How many of the lease's locks and marks haven't been extended yet.
+    /// How many of the lease's locks haven't been extended yet.
     open: AtomicUsize,
     /// Whether the schedule has its verdict.
     is_over: AtomicBool,
@@ -68,13 +67,11 @@ impl Renewals {
             .flat_map(|alike| alike.chunks(MAX_RENEWALS))
         {
             let renewal = |(lease, due): &(Lease, Time)| {
-                let marks = lease.marks();
-                let open = AtomicUsize::new(lease.request().keys.len() + marks.len());
+                lease.check_horizons(now);
                 Renewal {
                     lease: lease.clone(),
                     due: *due,
-                    marks,
-                    open,
+                    open: AtomicUsize::new(lease.request().keys.len()),
                     is_over: AtomicBool::new(false),
                 }
             };
@@ -122,13 +119,7 @@ impl Renewals {
                 self.answered(renewal, *key, answer);
             }
         };
-        let renewing = pin!(async {
-            join(
-                self.shared.store.renew(&locks, &answer),
-                self.refresh_marks(timeout),
-            )
-            .await;
-        });
+        let renewing = self.shared.store.renew(&locks, &answer);
         if !has_pings {
             return renewing.await;
         }
@@ -150,18 +141,6 @@ impl Renewals {
                 self.answered(renewal, 0, Err(error.clone()));
             }
         }
-    }
-
-    /// Writes the marks of at-most-once calls again, concurrently.
-    async fn refresh_marks(&self, timeout: Duration) {
-        let mut refreshes = Vec::new();
-        for renewal in &self.batch {
-            for mark in &renewal.marks {
-                refreshes
-                    .push(async move { self.answered(renewal, 0, mark.refresh(timeout).await) });
-            }
-        }
-        join_all(refreshes).await;
     }
 
     /// Returns once a later ping was answered, and the renewal should have been answered, too.
@@ -203,7 +182,7 @@ impl Renewals {
             .filter(|renewal| !renewal.is_over.load(Ordering::Acquire))
     }
 
-    /// Applies the reply for one lock or mark. `key` is the lock's index in its lease.
+    /// Applies the reply for one lock. `key` is the lock's index in its lease.
     fn answered(&self, renewal: &Renewal, key: usize, answer: Result<Renewed, StoreError>) {
         let (answer, reason) = match answer {
             Err(error) if error.is_revoked() => (Ok(Renewed::Lost), LostReason::Revoked),

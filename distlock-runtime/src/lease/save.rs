@@ -2,8 +2,7 @@
 //! call's own release couldn't save the result, or if the lock stays held.
 
 use crate::request::Acquisition;
-use crate::store::{Lock, Renewed, Save, Store, StoreError};
-use crate::sync::Mutex;
+use crate::store::{Lock, Renewed, Save, Store, StoreError, last_answer};
 
 /// A record that says only that the work is done. It is short and plain ASCII, so a store that
 /// refuses a result may accept this instead.
@@ -51,7 +50,5 @@ pub(crate) async fn save(
 
 /// Renews locks, and returns the last of their replies.
 async fn renew(store: &dyn Store, locks: &[Lock<'_>]) -> Result<Renewed, StoreError> {
-    let last = Mutex::new(Err(StoreError::unanswered("the store left out an answer")));
-    store.renew(locks, &|_, answer| *last.lock() = answer).await;
-    last.into_inner()
+    last_answer(locks, store, Store::renew).await
 }

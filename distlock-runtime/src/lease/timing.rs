@@ -48,7 +48,7 @@ pub(super) enum Action {
 }
 
 /// The renewal state of a held lock.
-#[derive(Clone, Copy)]
+#[derive(Clone, Copy, Debug)]
 pub(crate) struct Progress {
     ttl: Duration,
     /// The end of the lease, unless it is renewed.

@@ -70,6 +70,6 @@ impl Unsaved {
     fn result(&self) -> Option<Arc<CallResult>> {
         self.result
             .upgrade()
-            .filter(|result| !result.is_settled.load(Ordering::Acquire))
+            .filter(|result| !result.is_final.load(Ordering::Acquire))
     }
 }

@@ -1,4 +1,4 @@
-//! The options `at_most_once`, `definite` and `recover`, without the attribute.
+//! The options `at_most_once`, `keep_doubt`, `definite` and `recover`, without the attribute.
 
 use std::fmt;
 use std::time::Duration;
@@ -14,6 +14,7 @@ use crate::call::LeaseCell;
 use crate::call::at_most_once::Gate;
 
 type Definite<'a, E> = Box<dyn Fn(&E) -> bool + Send + 'a>;
+type Describe<E> = fn(&E) -> String;
 type Recover<'a, T, E> = Box<dyn FnMut() -> BoxFuture<'a, Result<Option<T>, E>> + Send + 'a>;
 
 /// Asks for a lock under which some work begins at most once, also after a crash.
@@ -54,6 +55,7 @@ pub struct AtMostOnceRequest<'a, T, E> {
     request: IdempotentRequest,
     definite: Option<Definite<'a, E>>,
     recover: Option<Recover<'a, T, E>>,
+    describe: Option<Describe<E>>,
 }
 
 impl IdempotentRequest {
@@ -68,11 +70,32 @@ impl IdempotentRequest {
             request: self,
             definite: None,
             recover: None,
+            describe: None,
         }
     }
 }
 
 impl<'a, T, E> AtMostOnceRequest<'a, T, E> {
+    /// Sets how long a doubt lasts if nobody decides it. After that time, the next call runs the
+    /// work again. Default: the time of [`idempotent`](crate::LockRequest::idempotent). Range: 1 s
+    /// to 365 days.
+    pub fn keep_doubt(mut self, keep: Duration) -> Self {
+        self.request.request.options = self.request.request.options.keep_doubt(keep);
+        self
+    }
+
+    /// Saves the text of an error that leaves a doubt, for [`Doubt::error`](crate::Doubt::error).
+    /// The attribute does that by itself.
+    pub fn save_error(self) -> Self
+    where
+        E: fmt::Display,
+    {
+        AtMostOnceRequest {
+            describe: Some(E::to_string),
+            ..self
+        }
+    }
+
     /// Sets which errors prove that the work has had no effect, such as a declined card. They leave
     /// no doubt, so the next call runs.
     pub fn definite(self, is_definite: impl Fn(&E) -> bool + Send + 'a) -> Self {
@@ -83,7 +106,8 @@ impl<'a, T, E> AtMostOnceRequest<'a, T, E> {
     }
 
     /// Sets how to find out what has become of an attempt in doubt. `recover` runs under the lease,
-    /// and may run several times.
+    /// and may run several times. [`Lease::doubt`](crate::Lease::doubt) tells it when the attempt
+    /// began. If it finds a result, no part of the work runs.
     ///
     /// `Some` is saved and returned. `None` lets the work run, but only once `settle` has passed
     /// since the earlier attempt could last have been running. Until then the call asks again
@@ -105,6 +129,15 @@ impl<'a, T, E> AtMostOnceRequest<'a, T, E> {
             recover: Some(Box::new(move || recover().boxed())),
             ..self
         }
+    }
+
+    /// Checks the keys and options, and that the store supports them. It sends nothing.
+    ///
+    /// # Errors
+    ///
+    /// Those of [`IdempotentRequest::check`].
+    pub fn check(self) -> Result<(), LockError> {
+        self.request.check()
     }
 
     /// Returns the saved result of the key. If there is none and the key isn't in doubt, this runs
@@ -130,18 +163,21 @@ impl<'a, T, E> AtMostOnceRequest<'a, T, E> {
             // The lock is held by now, so the cell is set. The gate writes the mark before `future`
             // starts. If it finds the mark of an earlier attempt, it asks for `recover` instead.
             let mut gate = Gate::new(held.get().and_then(|held| held.attempt.clone()), false);
-            while gate.needs_recovery().await {
+            while gate.needs_recovery().await? {
                 if let Some(recover) = &mut self.recover
                     && let Some(found) = recover().await?
                 {
                     return Ok(found);
                 }
             }
+            gate.open()?;
             let returned = future.await;
-            if let (Err(error), Some(is_definite)) = (&returned, self.definite)
-                && is_definite(error)
-            {
-                gate.had_no_effect();
+            if let Err(error) = &returned {
+                if self.definite.is_some_and(|is_definite| is_definite(error)) {
+                    gate.had_no_effect();
+                } else {
+                    gate.failed(self.describe.map(|describe| describe(error)));
+                }
             }
             returned
         };

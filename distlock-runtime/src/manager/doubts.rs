@@ -3,15 +3,15 @@
 
 use serde::Serialize;
 
-use crate::call::at_most_once::Doubt;
+use crate::call::at_most_once::Forget;
 use crate::key::Key;
-use crate::{Lease, LockError, LockManager};
+use crate::{Doubt, Lease, LockError, LockManager};
 
 impl LockManager {
     /// Lists the keys in doubt that begin with `prefix`, the oldest first.
     ///
-    /// This looks at every key with that prefix that a call with `at_most_once` has used within its
-    /// `idempotent` time. So call it from a job or by hand, and not in each request.
+    /// This sends a few requests for each doubt and each running call. To find them, most stores
+    /// scan the names of all their keys. So call it from a job or by hand, and not in each request.
     ///
     /// # Errors
     ///
@@ -58,7 +58,7 @@ impl LockManager {
 
     /// Ends a doubt with the result that you have found out. Later calls get `result` as if their
     /// function had returned it in an `Ok`. Returns `false`, and saves nothing, if the key isn't in
-    /// doubt. If the work wasn't done, call [`forget`](Self::forget) instead.
+    /// doubt. If the work wasn't done, call [`forget_doubt`](Self::forget_doubt) instead.
     ///
     /// Nothing checks that `result` has the function's type. If it doesn't, calls get
     /// [`LockError::UnreadableResult`]. Call this again to correct it.
@@ -80,39 +80,75 @@ impl LockManager {
         self.lock(key)
             .run(async {
                 self.engine
+                    .clone()
                     .resolve(&Lease::current().unwrap_or_else(Lease::none), result)
                     .await
             })
             .await
     }
 
+    /// Ends a doubt whose work you know wasn't done, so that the next call runs the function.
+    /// Returns `false`, and deletes nothing, if the key isn't in doubt about this very attempt: it
+    /// has a result by now, or another attempt has begun.
+    ///
+    /// Unlike [`forget`](Self::forget), this refuses while the attempt's effect may still appear.
+    /// Like it, this may wait for one `ttl` after a crash.
+    ///
+    /// # Errors
+    ///
+    /// - [`LockError::InDoubt`] with a `retry_after`, until the `settle` of the attempt's call has
+    ///   passed. Look for its effect again after that time.
+    /// - Those of [`forget`](Self::forget).
+    ///
+    /// # Cancel safety
+    ///
+    /// If the future is dropped, the doubt may be ended or not.
+    ///
+    /// # Examples
+    ///
+    /// ```
+    /// use distlock::{LockError, LockManager};
+    /// use std::time::Duration;
+    ///
+    /// # #[tokio::main(flavor = "current_thread")] async fn main() -> Result<(), LockError> {
+    /// let locks = LockManager::in_memory();
+    /// let pay = || locks.lock("order:42").idempotent(Duration::from_secs(86_400)).at_most_once();
+    /// let timeout: Result<u32, Box<dyn std::error::Error>> =
+    ///     pay().run(async { Err("no answer".into()) }).await;
+    ///
+    /// let doubt = locks.doubt("order:42").await?.unwrap();
+    /// assert!(locks.forget_doubt(&doubt).await?); // the provider says that it hasn't charged
+    /// assert!(!locks.forget_doubt(&doubt).await?);
+    /// # Ok(()) }
+    /// ```
+    pub async fn forget_doubt(&self, doubt: &Doubt) -> Result<bool, LockError> {
+        self.forget_marked(&Key::new(doubt.key.clone())?, Forget::Doubt(doubt))
+            .await
+    }
+
     /// Clears the mark of `key`, and deletes its result. Returns `false`, and does nothing, if
     /// there is no mark.
-    ///
-    /// This holds the key's lock, so that it removes neither the mark of a running call nor the
-    /// result of the next call.
     pub(super) async fn forget_with_mark(&self, key: &Key) -> Result<bool, LockError> {
         let failed = |source| LockError::store(format!("forget the result of `{key}`"), source);
-        if !self.engine.has_mark(key).await.map_err(failed)? {
-            return Ok(false);
-        }
-        let forget = async {
-            // Clear the mark first. A mark without a result would put the key in doubt.
+        Ok(self.engine.has_mark(key).await.map_err(failed)?
+            && self.forget_marked(key, Forget::All).await?)
+    }
+
+    /// Deletes `what` under the key's lock, so that it removes neither the mark of a running call
+    /// nor the result of the next call.
+    async fn forget_marked(&self, key: &Key, what: Forget<'_>) -> Result<bool, LockError> {
+        let engine = &self.engine;
+        let locked = async {
             let lease = Lease::current().unwrap_or_else(Lease::none);
-            // Delete only if there is a result. A delayed deletion could arrive after the next call
-            // has saved its own result.
-            if self
-                .engine
-                .clone()
-                .clear_mark(&lease)
-                .await
-                .map_err(failed)?
-            {
-                lease.ensure_held()?;
-                self.engine.forget(key).await?;
-            }
-            Ok(true)
+            Ok(engine.clone().forget_marked(key, what, Some(&lease)).await)
         };
-        self.lock(key.clone()).run(forget).await
+        match self.lock(key.clone()).run(locked).await {
+            // A full store grants no lock, but still deletes. The mark's compare-and-swap is enough
+            // to spare a running call.
+            Err(LockError::Store { source, .. }) if !source.is_unanswered() => {
+                engine.clone().forget_marked(key, what, None).await
+            }
+            forgotten => forgotten?,
+        }
     }
 }

@@ -1,6 +1,7 @@
 //! The API for operators to inspect and revoke locks: `status`, `list` and `revoke`.
 
 use std::fmt;
+use std::future::ready;
 use std::pin::Pin;
 use std::task::{Context, Poll};
 use std::time::Duration;
@@ -9,7 +10,7 @@ use futures_util::stream::{self, BoxStream};
 use futures_util::{Stream, StreamExt, TryStreamExt};
 
 use crate::key::Key;
-use crate::store::{Holder, Lock, LockStatus, StoreError};
+use crate::store::{Holder, Lock, LockStatus, MARK_SUFFIX, StoreError};
 use crate::{LockError, LockManager, events};
 
 /// The shortest timeout for these requests. They do more work than a call's requests, and no lease
@@ -85,6 +86,8 @@ impl LockManager {
             pages
                 .map_ok(|page| stream::iter(page).map(Ok))
                 .try_flatten()
+                // Earlier versions and custom stores lock the key of a mark to replace it.
+                .try_filter(|status| ready(!status.key.ends_with(MARK_SUFFIX)))
                 .boxed(),
         )
     }

@@ -4,6 +4,7 @@
 //! The wall clocks of the processes are days apart.
 
 use std::collections::BTreeSet;
+use std::sync::atomic::Ordering;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
@@ -61,8 +62,10 @@ struct World {
 }
 
 impl World {
-    fn new() -> World {
+    /// `changes_marks` says whether the store creates and deletes marks with the lock's requests.
+    fn new(changes_marks: bool) -> World {
         let server = Server::new(Process::new(0, 0.0));
+        server.changes_marks.store(changes_marks, Ordering::Relaxed);
         World {
             link: Link {
                 server,
@@ -150,7 +153,10 @@ impl World {
                 .step(|store| (store.holders(key), now(store.result(lock)).unwrap()));
             (
                 holders.len(),
-                text.map(|text| text.split_once("\"write\"").map(|(_, end)| end.to_owned())),
+                text.map(|text| {
+                    let (_, tail) = text.split_once("\"ttl\"")?;
+                    Some(tail.split(",\"ended\"").next()?.to_owned())
+                }),
             )
         };
         format!(
@@ -178,17 +184,29 @@ impl World {
     }
 }
 
-/// The first call outlasts its `ttl`, so its mark is refreshed. The second one recovers, and may
-/// run the body.
 #[test]
 fn a_crash_at_each_step_of_call_and_recovery_charges_once() {
+    crash_at_each_step(true);
+}
+
+#[test]
+fn a_crash_at_each_step_charges_once_if_marks_take_their_own_requests() {
+    crash_at_each_step(false);
+}
+
+/// The first call outlasts its `ttl`, and one of them also rewrites its mark. The second one recovers, and may run the body.
+fn crash_at_each_step(changes_marks: bool) {
     let mut states = BTreeSet::new();
     for answer in ANSWERS {
+        let work = if answer == Answer::TimeoutAfterCharge {
+            7 * TTL
+        } else {
+            TTL
+        } + TTL / 6;
         for first in 1.. {
-            let first_call =
-                async |world: &World| world.pay_until_crash(first, TTL + TTL / 6, answer).await;
+            let first_call = async |world: &World| world.pay_until_crash(first, work, answer).await;
             let (has_ended, state) = run(0, async || {
-                let world = World::new();
+                let world = World::new(changes_marks);
                 let ended = (first_call(&world).await, world.state());
                 world
                     .assert_charged_once(&format!("{answer:?}, a crash after {first} steps"))
@@ -202,7 +220,7 @@ fn a_crash_at_each_step_of_call_and_recovery_charges_once() {
             while !is_swept {
                 second += 1;
                 is_swept = run(0, async || {
-                    let world = World::new();
+                    let world = World::new(changes_marks);
                     first_call(&world).await;
                     let has_ended = world
                         .pay_until_crash(second, Duration::ZERO, Answer::Receipt)
@@ -220,7 +238,20 @@ fn a_crash_at_each_step_of_call_and_recovery_charges_once() {
             }
         }
     }
-    assert!(states.len() > 12, "{states:?}");
+    // The crashes have left a first and a second horizon, an ended and a cleared mark, and a result
+    // without a mark.
+    for part in [
+        ":60000,",
+        ":120000,",
+        "ended",
+        "(0, Some(None)))",
+        "Some(None)), (0, None))",
+    ] {
+        assert!(
+            states.iter().any(|state| state.contains(part)),
+            "no {part} in {states:?}"
+        );
+    }
 }
 
 #[test]
@@ -228,7 +259,7 @@ fn random_faults_charge_once() {
     let millis = |most| Duration::from_millis(fastrand::u64(..most));
     for seed in 0..300 {
         run(seed, async || {
-            let mut world = World::new();
+            let mut world = World::new(seed % 2 == 0);
             (world.link.lost, world.link.late) = (0.05, 0.05);
             for name in 1..=4 {
                 let process = Process::new(name, 0.004);
@@ -251,11 +282,62 @@ fn random_faults_charge_once() {
     }
 }
 
+/// The body outlasts two horizons, and charges in its last step before the crash.
+#[test]
+fn a_long_body_is_not_repeated_before_settle() {
+    for seconds in [19, 21, 59, 61, 150, 400] {
+        run(0, async || {
+            let world = World::new(true);
+            let process = Process::new(1, 0.0);
+            process.spawn(
+                world
+                    .clone()
+                    .pay(Duration::from_secs(seconds), Answer::TimeoutAfterCharge),
+            );
+            while world.charges.lock().unwrap().is_empty() {
+                sleep(Duration::from_millis(10)).await;
+            }
+            process.crash();
+            world
+                .assert_charged_once(&format!("a crash after {seconds} s"))
+                .await;
+        });
+    }
+}
+
+/// The store loses only the lock, so the first call runs on until its next renewal.
+#[test]
+fn a_successor_waits_for_the_lease_of_a_lost_lock() {
+    run(0, async || {
+        let world = World::new(true);
+        let work = TTL / 10;
+        let process = Process::new(1, 0.0);
+        process.spawn(world.clone().pay(work, Answer::TimeoutAfterCharge));
+        let holder = || world.link.server.step(|store| store.holders("order")).pop();
+        while holder().is_none() {
+            sleep(Duration::from_millis(1)).await;
+        }
+        let token = holder().unwrap();
+        let lock = [Lock::new("order", &token, TTL)];
+        world
+            .link
+            .server
+            .step(|store| now(store.release(&lock, &|_, _| ())));
+        let second = Process::new(2, 0.0).spawn(world.clone().pay(Duration::ZERO, Answer::Receipt));
+        while world.charges.lock().unwrap().is_empty() {
+            sleep(Duration::from_millis(1)).await;
+        }
+        process.crash();
+        second.await.unwrap().unwrap();
+        assert_eq!(world.charges.lock().unwrap().len(), 1);
+    });
+}
+
 /// Nothing stops this body, so `settle` must count from its end, and not from that of its lease.
 #[test]
 fn a_body_that_outlives_its_lease_is_not_repeated() {
     run(0, async || {
-        let world = World::new();
+        let world = World::new(false);
         let first = world.clone();
         Process::new(1, 0.0).spawn(async move {
             let request = first.request().await.max_hold(TTL).on_lost(OnLost::Finish);
@@ -274,11 +356,23 @@ fn a_body_that_outlives_its_lease_is_not_repeated() {
 /// longer still.
 #[test]
 fn an_unconfirmed_mark_is_cleared_after_the_outage() {
+    lose_the_reply_to_the_mark(false);
+}
+
+#[test]
+fn the_mark_of_an_unanswered_acquisition_is_cleared_after_the_outage() {
+    lose_the_reply_to_the_mark(true);
+}
+
+fn lose_the_reply_to_the_mark(changes_marks: bool) {
     run(0, async || {
-        let world = World::new();
+        let world = World::new(changes_marks);
         let first = world.clone();
         let process = Process::new(1, 0.0);
-        let call = process.spawn(first.pay(Duration::ZERO, Answer::Receipt));
+        let call = process.spawn(async move {
+            let request = first.request().await.wait(TTL);
+            first.pay_by(request, Duration::ZERO, Answer::Receipt).await
+        });
         let mark = Lock::new(MARK, "", TTL);
         while world
             .link
@@ -292,10 +386,11 @@ fn an_unconfirmed_mark_is_cleared_after_the_outage() {
         process.block(2 * TTL);
         world.link.server.cut(4 * TTL);
         let stopped = call.await.unwrap();
-        assert!(
-            matches!(stopped, Err(PayError::Lock(LockError::Lost { .. }))),
-            "{stopped:?}"
-        );
+        match stopped {
+            Err(PayError::Lock(LockError::Lost { .. })) if !changes_marks => {}
+            Err(PayError::Lock(LockError::Store { .. })) if changes_marks => {}
+            other => panic!("{other:?}"),
+        }
         sleep(4 * TTL).await;
         let second = async move {
             let request = world

@@ -2,6 +2,7 @@ pub(super) mod batches;
 
 use std::collections::BTreeMap;
 use std::fmt;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex};
 use std::task::Poll;
 use std::time::Duration;
@@ -49,6 +50,8 @@ pub(super) enum Flaw {
 pub(super) struct Server {
     pub(super) process: Arc<Process>,
     pub(super) locks: MemoryStore,
+    /// Whether acquisitions and releases also create and delete marks.
+    pub(super) changes_marks: AtomicBool,
     /// Until when nothing reaches the server.
     cut: Mutex<Option<Instant>>,
     /// How many requests for each token are on their way.
@@ -64,6 +67,7 @@ impl Server {
         Arc::new(Server {
             process,
             locks: MemoryStore::new(),
+            changes_marks: true.into(),
             cut: Mutex::default(),
             on_their_way: Mutex::default(),
         })
@@ -84,6 +88,17 @@ impl Server {
     /// Does one step of the store, by the server's clock.
     pub(super) fn step<T>(&self, step: impl FnOnce(&MemoryStore) -> T) -> T {
         self.process.enter(super::APPLICATION, || step(&self.locks))
+    }
+
+    /// Returns a lock as this server sees it.
+    fn sees<'a>(&self, lock: &'a OwnedLock) -> Lock<'a> {
+        let lock = lock.get();
+        Lock {
+            mark: lock
+                .mark
+                .filter(|_| self.changes_marks.load(Ordering::Relaxed)),
+            ..lock
+        }
     }
 
     fn count(&self, token: &str, change: impl Fn(usize) -> usize) {
@@ -168,7 +183,7 @@ impl Link {
                     .iter()
                     .map(|lock| Lock {
                         ttl: short(lock),
-                        ..lock.get()
+                        ..server.sees(lock)
                     })
                     .collect(),
             );
@@ -201,6 +216,11 @@ impl Store for Link {
     }
 
     fn acquire<'a>(&'a self, locks: &'a [Lock<'a>]) -> Boxed<'a, Result<Acquired, StoreError>> {
+        for mark in locks.iter().filter_map(|lock| lock.mark) {
+            if self.server.changes_marks.load(Ordering::Relaxed) {
+                mark.note_sent();
+            }
+        }
         let locks = owned(locks);
         Box::pin(async move {
             self.ask_for(locks, |server, locks| {
@@ -260,6 +280,21 @@ impl Store for Link {
             })
             .await?
         })
+    }
+
+    fn replace_result<'a>(
+        &'a self,
+        lock: Lock<'a>,
+        old: Option<&'a str>,
+        new: &'a str,
+        keep: Duration,
+    ) -> Boxed<'a, Result<Option<String>, StoreError>> {
+        let owned = OwnedLock::new(&lock);
+        let (old, new) = (old.map(str::to_owned), new.to_owned());
+        let request = move |server: &Server| {
+            server.step(|store| now(store.replace_result(owned.get(), old.as_deref(), &new, keep)))
+        };
+        Box::pin(async move { self.ask(lock.timeout, request).await? })
     }
 
     fn status<'a>(&'a self, lock: Lock<'a>) -> Boxed<'a, Result<LockStatus, StoreError>> {
@@ -331,7 +366,7 @@ impl Store for Link {
                     now(store.release(
                         &[Lock {
                             token,
-                            ..lock.get()
+                            ..server.sees(lock)
                         }],
                         &answer,
                     ));

@@ -7,6 +7,8 @@ mod hand_over;
 mod holds;
 mod leaders;
 mod leases;
+#[cfg(feature = "idempotent")]
+mod marks;
 mod outages;
 mod crowds;
 mod shutdown;

@@ -1,7 +1,10 @@
 //! `Lock`, the description of a lock in a request to a store.
 
 use std::mem::discriminant;
+use std::sync::Arc;
 use std::time::Duration;
+
+use super::MarkChange;
 
 /// One lock, as a store sees it. A simple store needs only `key`, `token`, `owner`, `ttl` and
 /// `timeout`.
@@ -45,11 +48,16 @@ pub struct Lock<'a> {
     /// When the caller asked for the lock, in milliseconds since 1970, or 0. It stays the same
     /// while a request may have set the lock.
     pub(crate) asked_at: u64,
-    /// Whether this ping or read is made for a renewal or a release.
+    /// The change of a mark that the store may make with this acquisition or release.
+    pub(crate) mark: Option<&'a Arc<MarkChange>>,
+    /// Whether the lock is held only to replace its key's result.
     #[cfg_attr(
-        not(any(feature = "zookeeper", feature = "kubernetes")),
+        not(any(feature = "postgres", feature = "test-util")),
         allow(dead_code)
     )]
+    pub(crate) replaces_result: bool,
+    /// Whether this ping, read or replacement is made for a renewal or a release. Like those, it
+    /// doesn't wait for replicas.
     pub(crate) is_of_holder: bool,
     /// Whether [`Store::wait`](super::Store::wait) may do without a queue, and grant the lock in
     /// any order.
@@ -94,6 +102,8 @@ impl<'a> Lock<'a> {
             idempotent: false,
             save: None,
             asked_at: 0,
+            mark: None,
+            replaces_result: false,
             is_of_holder: false,
             allows_any_order: false,
             was_ours: false,

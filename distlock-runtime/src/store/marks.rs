@@ -1,16 +1,68 @@
-//! The keys of distlock's own records. Each ends with `%distlock.` and a word, and every built-in
-//! store can list them.
+//! What a store knows of the marks of at-most-once calls, and of distlock's other records.
+//!
+//! The key of such a record ends with `%distlock.` and a word, and every built-in store can list
+//! those keys.
+
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::Duration;
 
 /// The suffix of the key under which a call with `at_most_once` saves its mark.
 pub(crate) const MARK_SUFFIX: &str = "%distlock.mark";
-
-#[allow(dead_code, reason = "only some stores treat marks in their own way")]
-pub(crate) fn is_mark(key: &str) -> bool {
-    key.ends_with(MARK_SUFFIX)
-}
 
 /// Returns whether [`Store::list_results`](super::Store::list_results) has to find this key.
 pub(crate) fn is_listed(key: &str) -> bool {
     key.rsplit_once('%')
         .is_some_and(|(_, end)| end.starts_with("distlock."))
+}
+
+/// A change of a mark that a store may piggyback on a request for the lock, to save a round trip.
+///
+/// - With `acquire`: if the lock is granted, and `key` has neither a holder nor a result, the store
+///   saves `text` as the result of `key`.
+/// - With a `release` that saves a result: once that result is saved, the store deletes the result
+///   of `key`.
+///
+/// A store may ignore it. Unless the store calls [`confirm`](Self::confirm), distlock makes the
+/// change with `Store::replace_result`.
+#[derive(Debug)]
+#[cfg_attr(not(feature = "idempotent"), allow(dead_code))]
+pub(crate) struct MarkChange {
+    pub(crate) key: String,
+    /// The text to save, or the one that the mark to delete is believed to have.
+    pub(crate) text: String,
+    /// How long to keep a new mark.
+    pub(crate) keep: Duration,
+    is_sent: AtomicBool,
+    is_confirmed: AtomicBool,
+}
+
+#[cfg_attr(not(feature = "idempotent"), allow(dead_code))]
+impl MarkChange {
+    pub(crate) fn new(key: String, text: String, keep: Duration) -> MarkChange {
+        MarkChange {
+            key,
+            text,
+            keep,
+            is_sent: AtomicBool::new(false),
+            is_confirmed: AtomicBool::new(false),
+        }
+    }
+
+    /// Records that a request may create the mark. A store calls this before it sends the request.
+    pub(crate) fn note_sent(&self) {
+        self.is_sent.store(true, Ordering::Release);
+    }
+
+    pub(crate) fn is_sent(&self) -> bool {
+        self.is_sent.load(Ordering::Acquire)
+    }
+
+    /// Records that the store has made the change.
+    pub(crate) fn confirm(&self) {
+        self.is_confirmed.store(true, Ordering::Release);
+    }
+
+    pub(crate) fn is_confirmed(&self) -> bool {
+        self.is_confirmed.load(Ordering::Acquire)
+    }
 }

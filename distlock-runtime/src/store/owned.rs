@@ -1,8 +1,9 @@
 //! An owned copy of a `Lock`.
 
+use std::sync::Arc;
 use std::time::Duration;
 
-use super::{Lock, Save};
+use super::{Lock, MarkChange, Save};
 
 /// A [`Lock`] that owns its strings, so that it can outlive the borrow of a request.
 #[derive(Clone)]
@@ -12,6 +13,7 @@ pub(crate) struct OwnedLock {
     owner: String,
     /// The fields of [`Save`]: `result`, `keep` and `late`.
     result: Option<(String, Duration, bool)>,
+    mark: Option<Arc<MarkChange>>,
     /// All other fields. Its strings are empty.
     lock: Lock<'static>,
 }
@@ -25,11 +27,13 @@ impl OwnedLock {
             result: lock
                 .save
                 .map(|save| (save.result.to_owned(), save.keep, save.late)),
+            mark: lock.mark.cloned(),
             lock: Lock {
                 key: "",
                 token: "",
                 owner: "",
                 save: None,
+                mark: None,
                 ..*lock
             },
         }
@@ -47,6 +51,7 @@ impl OwnedLock {
             token: &self.token,
             owner: &self.owner,
             save,
+            mark: self.mark.as_ref(),
             ..self.lock
         }
     }

@@ -55,5 +55,7 @@ mod entry;
 
 pub(super) use self::entry::{Entry, EntryState};
 pub(super) use self::fencing::{Base, StoredBase};
-pub(super) use self::service::{Container, First, Listed, Node, Page, Service, View, bare_lock};
+pub(super) use self::service::{
+    Container, First, Listed, Node, Page, Replaced, Service, View, bare_lock,
+};
 pub(super) use self::store::CoordinatedStore;

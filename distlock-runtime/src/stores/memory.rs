@@ -16,8 +16,8 @@ use super::record::rules::{self, Now, Record};
 use crate::FencingToken;
 use crate::clock::{Time, unix_micros};
 use crate::store::{
-    Acquired, Answer, Boxed, Finding, Holder, Lock, LockStatus, OnWaitEvent, Pages, Released,
-    Renewed, Reply, Store, Unsupported, WaitEvent, each, paged, pages,
+    Acquired, Answer, Boxed, Finding, Holder, Lock, LockStatus, MarkChange, OnWaitEvent, Pages,
+    Released, Renewed, Replacement, Reply, Store, Unsupported, WaitEvent, each, paged, pages,
 };
 use crate::stores::Result;
 use crate::sync::Mutex;
@@ -85,6 +85,21 @@ impl MemoryStore {
             }
         })
         .await
+    }
+
+    /// Makes the change of a mark that came with a request, if the mark is `old`.
+    fn change_mark(&self, mark: &MarkChange, old: Option<&str>, keep: Duration) {
+        let replacement = Replacement {
+            old,
+            new: &mark.text,
+            keep,
+        };
+        let found = self.step_one(&mark.key, |record, now| {
+            record.replace_result(replacement, now)
+        });
+        if found.is_ok_and(|found| found.as_deref() == old) {
+            mark.confirm();
+        }
     }
 
     /// Returns the keys with this prefix and suffix that have a record, even an expired one.
@@ -179,11 +194,24 @@ impl Store for MemoryStore {
     fn acquire<'a>(&'a self, locks: &'a [Lock<'a>]) -> Reply<'a, Acquired> {
         Box::pin(async move {
             let keys: Vec<_> = locks.iter().map(|lock| lock.key).collect();
-            Ok(self.step(
+            let acquired = self.step(
                 &keys,
                 vec![Record::default(); keys.len()],
                 |records, now| rules::acquire(records, locks, now),
-            ))
+            );
+            if let (
+                Acquired::Granted(_),
+                [
+                    Lock {
+                        mark: Some(mark), ..
+                    },
+                ],
+            ) = (&acquired, locks)
+            {
+                mark.note_sent();
+                self.change_mark(mark, None, mark.keep);
+            }
+            Ok(acquired)
         })
     }
 
@@ -199,8 +227,12 @@ impl Store for MemoryStore {
 
     fn release<'a>(&'a self, locks: &'a [Lock<'a>], answer: Answer<'a, Released>) -> Boxed<'a, ()> {
         each(locks, answer, move |lock| async move {
+            let held = self.step_one(lock.key, |record, now| record.release(lock, now));
+            if let Some(mark) = lock.mark.filter(|_| held && lock.save.is_some()) {
+                self.change_mark(mark, Some(&mark.text), Duration::ZERO);
+            }
             Ok(Released {
-                held: self.step_one(lock.key, |record, now| record.release(lock, now)),
+                held,
                 settled: true,
             })
         })
@@ -220,6 +252,21 @@ impl Store for MemoryStore {
         Box::pin(
             async move { Ok(self.step_one(lock.key, |record, _| record.result.take().is_some())) },
         )
+    }
+
+    fn replace_result<'a>(
+        &'a self,
+        lock: Lock<'a>,
+        old: Option<&'a str>,
+        new: &'a str,
+        keep: Duration,
+    ) -> Reply<'a, Option<String>> {
+        let replacement = Replacement { old, new, keep };
+        Box::pin(async move {
+            self.step_one(lock.key, |record, now| {
+                record.replace_result(replacement, now)
+            })
+        })
     }
 
     fn status<'a>(&'a self, lock: Lock<'a>) -> Reply<'a, LockStatus> {

@@ -10,7 +10,7 @@ use tokio::sync::watch;
 use crate::FencingToken;
 use crate::store::{
     Acquired, Answer, Boxed, Finding, Holder, Lock, LockStatus, Lost, OnWaitEvent, Pages, Refusal,
-    Released, Renewed, Reply, Store, StoreError, Unsupported, WaitEvent, is_mark,
+    Released, Renewed, Reply, Store, StoreError, Unsupported, WaitEvent,
 };
 use crate::stores::memory::MemoryStore;
 use crate::sync::Mutex;
@@ -134,7 +134,7 @@ impl TestStore {
     fn request<'a, T: Send + 'a>(
         &'a self,
         lock: Lock<'a>,
-        send: fn(&'a MemoryStore, Lock<'a>) -> Reply<'a, T>,
+        send: impl FnOnce(&'a MemoryStore, Lock<'a>) -> Reply<'a, T> + Send + 'a,
     ) -> Reply<'a, T> {
         Box::pin(async move {
             let is_answered = self.begin(lock.timeout).await?;
@@ -157,7 +157,7 @@ impl TestStore {
         let timeout = timeout(locks);
         let saves = locks
             .iter()
-            .any(|lock| lock.save.is_some() && !is_mark(lock.key));
+            .any(|lock| lock.save.is_some() && !lock.replaces_result);
         // Crash before `begin`, which then hangs. So the result is never saved.
         if saves && let Some(has_crashed) = &self.has_crashed {
             has_crashed.send_replace(true);
@@ -259,6 +259,18 @@ impl Store for TestStore {
 
     fn forget<'a>(&'a self, lock: Lock<'a>) -> Reply<'a, bool> {
         self.request(lock, Store::forget)
+    }
+
+    fn replace_result<'a>(
+        &'a self,
+        lock: Lock<'a>,
+        old: Option<&'a str>,
+        new: &'a str,
+        keep: Duration,
+    ) -> Reply<'a, Option<String>> {
+        self.request(lock, move |memory, lock| {
+            memory.replace_result(lock, old, new, keep)
+        })
     }
 
     fn status<'a>(&'a self, lock: Lock<'a>) -> Reply<'a, LockStatus> {

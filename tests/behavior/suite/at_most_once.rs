@@ -1,6 +1,12 @@
 //! No function starts again after an attempt without a known end, until `recover` has decided.
 
+use std::sync::Arc;
+
 use distlock::AtMostOnceRequest;
+use distlock::store::{
+    Acquired, Answer, Boxed, Lock, LockStatus, Released, Renewed, Store, StoreError, Unsupported,
+};
+use harness::proxy::Way;
 
 use super::*;
 
@@ -13,14 +19,19 @@ tests![
     recovered_result_is_saved(Results),
     body_runs_again_after_settle(Results),
     store_tells_the_age_of_a_mark(Results),
-    renewal_refreshes_the_mark(Results),
+    renewal_leaves_the_mark_alone(Results),
+    success_leaves_no_mark(Results),
+    success_takes_few_requests(Results),
+    many_calls_keep_their_locks(Results, Servers),
+    slow_link_keeps_the_lock(Results, Servers),
+    refused_retry_spares_a_late_result(Results),
+    default_replacement_works(Results),
     other_fingerprint_is_refused_in_doubt(Results),
     late_end_spares_the_successor(Results),
     short_result_leaves_no_mark(Results),
     nested_attempts_are_told_apart(Results)
 ];
 
-/// Long enough that a successful call leaves its mark to expire.
 pub(super) const KEEP: Duration = Duration::from_secs(86_400);
 
 /// Stands for a declined card. Any other error stands for a timeout.
@@ -41,7 +52,7 @@ pub(super) fn must_not_run() -> Work<'static> {
     async { panic!("the function runs again") }.boxed()
 }
 
-fn fails(error: LockError) -> Work<'static> {
+pub(super) fn fails(error: LockError) -> Work<'static> {
     async { Err(error) }.boxed()
 }
 
@@ -63,8 +74,8 @@ async fn doubted(request: LockRequest) -> String {
 }
 
 /// Returns the mark of the key `k`, or null.
-async fn mark(cx: &Context) -> serde_json::Value {
-    let mut lock = distlock::store::Lock::new("k%distlock.mark", "", TTL);
+pub(super) async fn mark(cx: &Context) -> serde_json::Value {
+    let mut lock = Lock::new("k%distlock.mark", "", TTL);
     lock.timeout = LONG;
     let text = cx.other.store().result(lock).await.unwrap();
     text.map(|text| serde_json::from_str(&text).unwrap())
@@ -191,7 +202,13 @@ async fn definite_error_leaves_no_doubt(cx: &Context) {
 /// The store has the mark, and the call is dropped before it hears that.
 async fn unstarted_body_leaves_no_doubt(cx: &Context) {
     let (locks, spy) = cx.spied().await;
-    spy.inject(Fault::HoldAnswersTo("renew"));
+    // The acquisition has created the mark, or else the next request does.
+    let method = if is_piggybacked(cx).await {
+        "acquire"
+    } else {
+        "replace_result"
+    };
+    spy.inject(Fault::HoldAnswersTo(method));
     poll_until(
         charge(locks.lock("k"), must_not_run()),
         until("the mark", async || mark(cx).await.is_object()),
@@ -286,13 +303,222 @@ async fn store_tells_the_age_of_a_mark(cx: &Context) {
     .await;
 }
 
-async fn renewal_refreshes_the_mark(cx: &Context) {
-    let first = Call::of(|work| charge(cx.locks.lock("k").ttl(SHORT_TTL), work)).await;
-    until("two refreshes", async || {
-        mark(cx).await["write"].as_u64() >= Some(2)
+async fn renewal_leaves_the_mark_alone(cx: &Context) {
+    let (locks, spy) = cx.spied().await;
+    let first = Call::of(|work| charge(locks.lock("k").ttl(SHORT_TTL), work)).await;
+    let before = spy.requests().len();
+    until("a renewal", async || spy.requests().len() > before).await;
+    assert_eq!(spy.requests()[before], "renew");
+    until("another request", async || {
+        spy.requests().len() > before + 1
     })
     .await;
+    assert_eq!(spy.requests()[before + 1], "renew");
     assert_eq!(first.finish().await.unwrap(), 7);
+}
+
+/// Each way in which a result gets saved: with the release, after a queue, with several keys, under
+/// an outer lock, and from `recover`.
+async fn success_leaves_no_mark(cx: &Context) {
+    let assert_no_mark = async |case: &str| {
+        until(&format!("the deletion of the mark {case}"), async || {
+            mark(cx).await.is_null()
+        })
+        .await;
+        assert!(cx.locks.forget("k").await.unwrap(), "{case}");
+    };
+    charge(cx.locks.lock("k"), returns(1)).await.unwrap();
+    assert_no_mark("of a plain call").await;
+
+    let holder = hold(cx.other.lock("k")).await;
+    let waiting = start(charge(cx.locks.lock("k").wait(LONG), returns(1))).await;
+    cx.until_waiters("k", usize::from(cx.has(Capability::Queue)))
+        .await;
+    holder.release().await.unwrap();
+    waiting.await.unwrap().unwrap();
+    assert_no_mark("of a waiter").await;
+
+    charge(cx.locks.lock_all(["k", "a"]), returns(1))
+        .await
+        .unwrap();
+    assert_no_mark("of several keys").await;
+
+    under(
+        cx.locks.lock("k"),
+        charge(cx.locks.lock("k"), returns(1)).map(|paid| assert_eq!(paid.unwrap(), 1)),
+    )
+    .await;
+    assert_no_mark("of a nested call").await;
+
+    leave_in_doubt(cx.locks.lock("k")).await;
+    recover(cx.other.lock("k"), TTL, Some(5), must_not_run())
+        .await
+        .unwrap();
+    assert_no_mark("after `recover`").await;
+}
+
+/// Returns whether the store creates a mark with the acquisition.
+async fn is_piggybacked(cx: &Context) -> bool {
+    let (locks, spy) = cx.spied().await;
+    let call = Call::of(|work| charge(locks.lock("probe"), work)).await;
+    let requests = spy.requests();
+    call.finish().await.unwrap();
+    requests == ["acquire"]
+}
+
+async fn success_takes_few_requests(cx: &Context) {
+    let (locks, spy) = cx.spied().await;
+    // The caller doesn't wait for a deletion that takes a request of its own.
+    let call = Call::of(|work| charge(locks.lock("k").fencing_token(true), work)).await;
+    spy.inject(Fault::HoldRequestsTo("replace_result"));
+    call.finish().await.unwrap();
+    spy.heal();
+    locks.shutdown(LONG).await;
+    let url = cx
+        .fixture
+        .address("")
+        .map_or("memory:".to_owned(), |(url, _)| url);
+    let expected: &[&str] = match url.split(':').next().unwrap() {
+        "memory" | "redis" | "redis-sentinel" | "postgres" => &["acquire", "release"],
+        "file" => &["acquire", "replace_result", "release"],
+        _ => &["acquire", "replace_result", "release", "replace_result"],
+    };
+    assert_eq!(spy.requests(), expected);
+    assert!(
+        mark(cx).await.is_null(),
+        "a shutdown waits for the deletion"
+    );
+}
+
+/// The calls outlast their ttl, 5 ms from the store, and so does a bystander without a mark.
+async fn many_calls_keep_their_locks(cx: &Context) {
+    // Kubernetes has no batches, and a server that allows only few requests a second.
+    let calls = if cx.has(Capability::Queue) { 400 } else { 40 };
+    for proxy in cx.servers().proxies() {
+        proxy.delay(Way::Replies, Duration::from_millis(5));
+    }
+    let request = |key: String| cx.locks.lock(key).ttl(SHORT_TTL).wait(LONG);
+    let bystander = Call::idempotent(request("bystander".to_owned())).await;
+    let all_run = Arc::new(Barrier::new(calls));
+    let work = || {
+        let all_run = all_run.clone();
+        async move {
+            all_run.wait().await;
+            sleep(SHORT_TTL).await;
+            Ok(1)
+        }
+    };
+    let charges = (0..calls)
+        .map(|order| tokio::spawn(charge(request(format!("order:{order}")), work().boxed())));
+    futures_util::future::try_join_all(charges.map(async |call| call.await.unwrap()))
+        .await
+        .unwrap();
+    bystander.finish().await.unwrap();
+}
+
+/// A renewal has time for only a few requests.
+async fn slow_link_keeps_the_lock(cx: &Context) {
+    // On MySQL, any renewal takes several round trips. `docs/guarantees.md` states that limit.
+    let is_mysql = cx
+        .fixture
+        .address("")
+        .is_some_and(|(url, _)| url.starts_with("mysql"));
+    let round_trip = if is_mysql {
+        SHORT_TTL / 25
+    } else {
+        SHORT_TTL / 8
+    };
+    let (locks, spy) = cx.spied().await;
+    let call = Call::of(|work| charge(locks.lock("k").ttl(SHORT_TTL), work)).await;
+    for proxy in cx.servers().proxies() {
+        proxy.delay(Way::Replies, round_trip);
+    }
+    let renewals = || {
+        spy.requests()
+            .iter()
+            .filter(|method| **method == "renew")
+            .count()
+    };
+    until("four renewals", async || {
+        renewals() >= 4 || !call.body.is_running()
+    })
+    .await;
+    for proxy in cx.servers().proxies() {
+        proxy.pass();
+    }
+    assert_eq!(call.finish().await.unwrap(), 7);
+}
+
+/// Somebody has the lock when the result arrives, but doesn't begin the work.
+async fn refused_retry_spares_a_late_result(cx: &Context) {
+    let (locks, spy) = cx.spied().await;
+    let first = Call::of(|work| charge(locks.lock("k"), work)).await;
+    cx.expire("k").await;
+    let retry = hold(cx.other.lock("k")).await;
+    let first = tokio::spawn(first.finish());
+    let saves = || {
+        spy.requests()
+            .iter()
+            .filter(|method| **method == "renew")
+            .count()
+    };
+    until("a second try to save", async || saves() >= 2).await;
+    retry.release().await.unwrap();
+    cx.until_saved("k").await;
+    assert_eq!(lost(first.await.unwrap()), LostReason::Gone);
+    assert_eq!(
+        charge(cx.other.lock("k").wait(LONG), must_not_run())
+            .await
+            .unwrap(),
+        7
+    );
+}
+
+/// Wraps a store without `replace_result`, and so changes marks as earlier versions do.
+#[derive(Debug)]
+struct Wrapper {
+    inner: Arc<dyn Store>,
+}
+
+impl Store for Wrapper {
+    harness::forward_store!(inner: check, connect, forget, status);
+
+    fn acquire<'a>(&'a self, locks: &'a [Lock<'a>]) -> Boxed<'a, Result<Acquired, StoreError>> {
+        self.inner.acquire(locks)
+    }
+
+    fn renew<'a>(&'a self, locks: &'a [Lock<'a>], answer: Answer<'a, Renewed>) -> Boxed<'a, ()> {
+        self.inner.renew(locks, answer)
+    }
+
+    fn release<'a>(&'a self, locks: &'a [Lock<'a>], answer: Answer<'a, Released>) -> Boxed<'a, ()> {
+        self.inner.release(locks, answer)
+    }
+
+    fn result<'a>(&'a self, lock: Lock<'a>) -> Boxed<'a, Result<Option<String>, StoreError>> {
+        self.inner.result(lock)
+    }
+}
+
+async fn default_replacement_works(cx: &Context) {
+    let inner = cx.manager().await.store();
+    let builder = LockManager::builder().store(Wrapper { inner });
+    let wrapped = builder
+        .ttl(TTL)
+        .command_timeout(LONG)
+        .build()
+        .await
+        .unwrap();
+    charge(wrapped.lock("k"), fails(DECLINED))
+        .await
+        .unwrap_err();
+    leave_in_doubt(wrapped.lock("k")).await;
+    assert_eq!(mark(cx).await["state"], "ended");
+    doubted(cx.locks.lock("k")).await;
+    let rerun = recover(wrapped.lock("k"), Duration::ZERO, None, returns(2));
+    assert_eq!(rerun.await.unwrap(), 2);
+    wrapped.shutdown(LONG).await;
+    assert_ne!(mark(cx).await["state"], "running");
 }
 
 async fn other_fingerprint_is_refused_in_doubt(_: &Context) {
@@ -314,13 +540,16 @@ async fn other_fingerprint_is_refused_in_doubt(_: &Context) {
     assert_eq!(pay(1, 100).await.unwrap(), 5);
 }
 
-/// The first call clears its mark only after an operator has let a second one begin.
+/// The first call clears its mark only after a second one has begun.
 async fn late_end_spares_the_successor(cx: &Context) {
     let first =
         Call::of(|work| charge(cx.locks.lock("k"), work.map(|_| Err(DECLINED)).boxed())).await;
     cx.expire("k").await;
-    until("the lock", async || cx.other.forget("k").await.is_ok()).await;
-    leave_in_doubt(cx.other.lock("k")).await;
+    // The store loses the mark, too.
+    let mut lock = Lock::new("k%distlock.mark", "", TTL);
+    lock.timeout = LONG;
+    assert!(cx.other.store().forget(lock).await.unwrap());
+    leave_in_doubt(cx.other.lock("k").wait(LONG)).await;
     first.finish().await.unwrap_err();
     assert_eq!(doubted(cx.locks.lock("k").wait(LONG)).await, "other");
 }

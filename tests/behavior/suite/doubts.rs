@@ -1,6 +1,6 @@
 //! An operator finds the keys in doubt, and ends each doubt.
 
-use super::at_most_once::{KEEP, charge, leave_in_doubt, must_not_run};
+use super::at_most_once::{KEEP, charge, fails, leave_in_doubt, mark, must_not_run, once};
 use super::*;
 
 tests![
@@ -8,7 +8,14 @@ tests![
     any_key_is_listed(Results),
     resolve_saves_a_result(Results),
     forget_deletes_under_the_lock(Results),
-    forget_spares_a_live_call(Results)
+    forget_spares_a_live_call(Results),
+    forget_spares_a_call_without_its_lock(Results),
+    forget_doubt_spares_another_attempt(Results),
+    forget_doubt_waits_for_settle(Results),
+    doubt_tells_how_the_attempt_ended(Results),
+    doubt_is_seen_under_an_outer_lock(Results),
+    keep_doubt_outlasts_idempotent(Results),
+    resolve_leaves_no_mark(Results)
 ];
 
 async fn listed(cx: &Context, prefix: &str) -> Vec<String> {
@@ -122,11 +129,159 @@ async fn forget_deletes_under_the_lock(cx: &Context) {
         !spy.requests().contains(&"forget"),
         "a doubt has no result to delete"
     );
-    charge(cx.locks.lock("k"), returns(1)).await.unwrap();
+    // A call without `at_most_once` saves a result beside the mark.
+    leave_in_doubt(cx.locks.lock("k")).await;
+    pay(cx.locks.lock("k"), returns(1)).await.unwrap();
     spy.inject(Fault::HoldAnswersTo("forget"));
     let forgetting = tokio::spawn(async move { locks.forget("k").await });
     until("the deletion", async || spy.requests().contains(&"forget")).await;
     assert!(cx.other.lock("k").acquire().await.unwrap_err().is_busy());
     spy.heal();
     assert!(forgetting.await.unwrap().unwrap());
+}
+
+async fn forget_spares_a_call_without_its_lock(cx: &Context) {
+    let running = Call::of(|work| charge(cx.locks.lock("k").on_lost(OnLost::Finish), work)).await;
+    cx.expire("k").await;
+    let doubt = cx.other.doubt("k").await.unwrap().unwrap();
+    assert_eq!(doubt.ended, None);
+    for refused in [
+        cx.other.forget("k").await,
+        cx.other.forget_doubt(&doubt).await,
+    ] {
+        let refused = refused.unwrap_err();
+        assert!(
+            refused.is_busy() && refused.to_string().contains("may still be running"),
+            "{refused}"
+        );
+    }
+    assert_eq!(running.finish().await.unwrap(), 7);
+    assert_eq!(
+        charge(cx.other.lock("k").wait(LONG), must_not_run())
+            .await
+            .unwrap(),
+        7
+    );
+}
+
+async fn forget_doubt_spares_another_attempt(cx: &Context) {
+    leave_in_doubt(cx.locks.lock("k")).await;
+    let seen = cx.other.doubt("k").await.unwrap().unwrap();
+    let again = once(cx.locks.lock("k")).recover(Duration::ZERO, || async { Ok(None) });
+    again.run(fails(LockError::NotInstalled)).await.unwrap_err();
+    assert!(!cx.other.forget_doubt(&seen).await.unwrap());
+
+    let seen = cx.other.doubt("k").await.unwrap().unwrap();
+    assert!(cx.other.forget_doubt(&seen).await.unwrap());
+    charge(cx.locks.lock("k"), returns(1)).await.unwrap();
+    assert!(!cx.other.forget_doubt(&seen).await.unwrap());
+    assert_eq!(charge(cx.locks.lock("k"), must_not_run()).await.unwrap(), 1);
+}
+
+async fn forget_doubt_waits_for_settle(cx: &Context) {
+    let request = once(cx.locks.lock("k")).recover(TTL, || async { Ok(None) });
+    request
+        .run(fails(LockError::NotInstalled))
+        .await
+        .unwrap_err();
+    let doubt = cx.other.doubt("k").await.unwrap().unwrap();
+    let refused = cx.other.forget_doubt(&doubt).await;
+    assert!(
+        matches!(refused, Err(LockError::InDoubt { retry_after: Some(left), .. }) if left > TTL / 2),
+        "{refused:?}"
+    );
+    assert!(
+        cx.other.forget("k").await.unwrap(),
+        "`forget` doesn't ask for `settle`"
+    );
+}
+
+async fn doubt_tells_how_the_attempt_ended(cx: &Context) {
+    let ended = async |key: &str| {
+        let has_ended = async || {
+            cx.other
+                .doubt(key)
+                .await
+                .unwrap()
+                .is_some_and(|doubt| doubt.ended.is_some())
+        };
+        until("the end of the attempt", has_ended).await;
+        let doubt = cx.other.doubt(key).await.unwrap().unwrap();
+        assert!(doubt.ended >= Some(doubt.since), "{doubt:?}");
+        doubt.error
+    };
+    let failing = once(cx.locks.lock("error")).save_error();
+    let error = failing
+        .run(fails(LockError::NotInstalled))
+        .await
+        .unwrap_err();
+    assert_eq!(ended("error").await, Some(error.to_string()));
+
+    let body = Body::default();
+    poll_until(
+        charge(cx.locks.lock("drop"), body.returns(1)),
+        body.started(),
+    )
+    .await;
+    assert!(ended("drop").await.unwrap().contains("cancelled"));
+
+    let stopped = cx.manager().await;
+    let call = Call::of(|work| charge(stopped.lock("lost"), work)).await;
+    stopped.shutdown(Duration::ZERO).await;
+    lost(call.ended().await);
+    assert!(ended("lost").await.unwrap().contains("lock `lost`"));
+}
+
+/// The attempt has the token of the outer call, which goes on.
+async fn doubt_is_seen_under_an_outer_lock(cx: &Context) {
+    under(cx.locks.lock("k"), async {
+        leave_in_doubt(cx.locks.lock("k")).await;
+        assert_eq!(listed(cx, "").await, ["k"]);
+    })
+    .await;
+}
+
+async fn keep_doubt_outlasts_idempotent(cx: &Context) {
+    let year = 365 * KEEP;
+    let request = || {
+        let request = cx.locks.lock("k").idempotent(Duration::from_secs(1));
+        request.at_most_once().keep_doubt(year)
+    };
+    request()
+        .run(fails(LockError::NotInstalled))
+        .await
+        .unwrap_err();
+    let refused = request().run(must_not_run()).await.unwrap_err();
+    let LockError::InDoubt {
+        since,
+        expires: Some(expires),
+        ..
+    } = refused
+    else {
+        panic!("{refused:?}")
+    };
+    assert!(expires > since + year - KEEP, "{refused}");
+    assert!(
+        refused.to_string().ends_with("and the work runs again"),
+        "{refused}"
+    );
+
+    // A resolved result lasts for the time of `idempotent`, and no doubt follows it.
+    assert!(cx.other.resolve("k", &1).await.unwrap());
+    until("the next run", async || {
+        request().run(returns(2)).await.unwrap() == 2
+    })
+    .await;
+}
+
+async fn resolve_leaves_no_mark(cx: &Context) {
+    leave_in_doubt(cx.locks.lock("k")).await;
+    for result in [1, 2] {
+        assert!(cx.other.resolve("k", &result).await.unwrap());
+        assert!(mark(cx).await.is_null());
+        assert_eq!(
+            charge(cx.locks.lock("k"), must_not_run()).await.unwrap(),
+            result
+        );
+    }
 }

@@ -29,6 +29,17 @@ macro_rules! forward_store {
     (@forget $inner:ident) => {
         fn forget<'a>(&'a self, lock: Lock<'a>) -> Boxed<'a, Result<bool, StoreError>> { self.$inner.forget(lock) }
     };
+    (@replace_result $inner:ident) => {
+        fn replace_result<'a>(
+            &'a self,
+            lock: Lock<'a>,
+            old: Option<&'a str>,
+            new: &'a str,
+            keep: Duration,
+        ) -> Boxed<'a, Result<Option<String>, StoreError>> {
+            self.$inner.replace_result(lock, old, new, keep)
+        }
+    };
     (@status $inner:ident) => {
         fn status<'a>(&'a self, lock: Lock<'a>) -> Boxed<'a, Result<LockStatus, StoreError>> {
             self.$inner.status(lock)

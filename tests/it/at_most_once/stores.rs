@@ -142,3 +142,64 @@ async fn marks_of_format_1_are_read() {
         Err(LockError::InDoubt { .. })
     ));
 }
+
+/// An earlier version rewrites a running mark with each renewal, and its `ttl` is the lease.
+#[tokio::test(start_paused = true)]
+async fn a_running_mark_of_an_earlier_version_settles_after_its_ttl() {
+    const RUNNING: &str = r#"{"mark":1,"token":"6d0f8fad-d9cb-469f-a165-70867728950e","attempt":0,"owner":"web-1/3121","since":1798233849000,"ttl":5000,"keep":86400000,"format":2,"write":3,"state":"running"}"#;
+    follow_tokio_clock(UNIX_EPOCH);
+    let locks = LockManager::in_memory();
+    let lock = Lock::new("k%distlock.mark", "", SECOND);
+    locks
+        .store()
+        .replace_result(lock, None, RUNNING, DAY)
+        .await
+        .unwrap();
+    sleep(24 * SECOND).await;
+    pay(&locks, Ok(1)).await.unwrap_err();
+    assert_eq!(
+        locks.store().result(lock).await.unwrap().as_deref(),
+        Some(RUNNING)
+    );
+    sleep(SECOND).await;
+    assert_eq!(pay(&locks, Ok(1)).await.unwrap(), 1);
+}
+
+/// An earlier version takes a running attempt to be over `ttl` after the write, whose age is `keep`
+/// minus the time that the mark has left.
+#[tokio::test(start_paused = true)]
+async fn an_earlier_version_never_takes_a_running_call_for_over() {
+    follow_tokio_clock(UNIX_EPOCH);
+    let locks = LockManager::in_memory();
+    let begin = tokio::time::Instant::now();
+    let watch = async {
+        let (store, lock) = (locks.store(), Lock::new("k%distlock.mark", "", SECOND));
+        for _ in 0..600 {
+            let text = store.result(lock).await.unwrap().unwrap();
+            let mark: serde_json::Value = serde_json::from_str(&text).unwrap();
+            let millis = |name: &str| Duration::from_millis(mark[name].as_u64().unwrap());
+            let saved = store.status(lock).await.unwrap().result.unwrap();
+            let remaining = saved
+                .expires
+                .unwrap()
+                .duration_since(UNIX_EPOCH + begin.elapsed())
+                .unwrap();
+            let age = millis("keep").saturating_sub(remaining);
+            let lease = distlock::Lease::current().unwrap().remaining();
+            assert!(
+                mark["state"] == "running" && age + lease <= millis("ttl"),
+                "{text} after {age:?}"
+            );
+            assert!(remaining >= DAY, "the doubt would expire early: {text}");
+            sleep(SECOND).await;
+        }
+        Ok::<_, LockError>(())
+    };
+    locks
+        .lock("k")
+        .idempotent(DAY)
+        .at_most_once()
+        .run(watch)
+        .await
+        .unwrap();
+}

@@ -3,6 +3,7 @@
 use std::time::Duration;
 
 use distlock::{Lease, LockError, LockEventKind, LockManager, distributed_lock, postgres};
+use futures_util::future::join_all;
 use harness::eventually::{eventually, soon};
 use harness::postgres::Database;
 use rstest::rstest;
@@ -110,6 +111,59 @@ async fn a_failure_after_the_save_is_reported_as_a_doubt() {
         .unwrap_err();
     assert_eq!(soon("the event", outcomes.recv()).await, Some("left"));
     assert!(locks.doubt("k").await.unwrap().is_some());
+}
+
+/// The caller's transaction commits only after the call has ended.
+#[tokio::test]
+async fn a_commit_after_the_call_leaves_no_mark() {
+    let (database, locks, mut client) = shop().await;
+    let transaction = client.transaction().await.unwrap();
+    let saves = async {
+        postgres::save(&transaction, &Lease::current().unwrap(), &7).await?;
+        Ok::<_, LockError>(7)
+    };
+    let request = locks.lock("k").idempotent(Duration::from_secs(86_400));
+    request.at_most_once().run(saves).await.unwrap();
+    let marks = async |state: &str| {
+        let sql = format!(
+            "SELECT FROM distlock_results WHERE key LIKE '%.mark' AND result LIKE '%{state}%'"
+        );
+        database.query(&sql).await.len()
+    };
+    eventually("the end in the mark", async || marks("ended").await == 1).await;
+    transaction.commit().await.unwrap();
+    eventually("the deletion of the mark", async || marks("").await == 0).await;
+}
+
+#[tokio::test]
+async fn batches_create_replace_and_delete_marks() {
+    let (database, locks, _) = shop().await;
+    let pay = |order: u32| {
+        let request = locks
+            .lock(format!("order:{order}"))
+            .idempotent(Duration::from_secs(86_400));
+        let outcome = match order % 3 {
+            0 => Ok(order),
+            1 => Err(LockError::NotInstalled),
+            _ => Err(LockError::AlreadyInstalled),
+        };
+        let request = request
+            .at_most_once()
+            .definite(|error| matches!(error, LockError::AlreadyInstalled));
+        request.run(async { outcome })
+    };
+    join_all((0..90).map(pay)).await;
+    for (order, again) in (0..).zip(join_all((0..90).map(pay)).await) {
+        match (order % 3, again) {
+            (0, Ok(paid)) => assert_eq!(paid, order),
+            (1, Err(LockError::InDoubt { .. })) | (2, Err(LockError::AlreadyInstalled)) => {}
+            other => panic!("order {order}: {other:?}"),
+        }
+    }
+    for (state, count) in [("running", 0), ("ended", 30), ("cleared", 30)] {
+        let sql = format!("SELECT FROM distlock_results WHERE result LIKE '%\"state\":\"{state}%'");
+        assert_eq!(database.query(&sql).await.len(), count, "{state}");
+    }
 }
 
 /// The result comes after the caller has looked for it, and before the caller gets the lock.

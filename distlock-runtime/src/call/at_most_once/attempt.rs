@@ -1,90 +1,147 @@
-//! One attempt of an at-most-once call, and the life cycle of its mark.
-//!
-//! The diagram has the usual path, and the list below has the shortcuts.
+//! One attempt of an at-most-once call: its phases, and the writes of its mark while it runs.
 //!
 //! ```text
-//! Unmarked ◀─▶ NoEffect ◀─▶ Running ──▶ Ended ──▶ Closed
+//! Unmarked ◀─▶ NoEffect ◀─▶ Running ──▶ Ended ───────────┐
+//!     │                        │          ▲              ▼
+//!     └────────────────────────┴─────▶ Saving ──▶ Saved ──▶ Closed
 //! ```
 //!
 //! 1. The attempt enters `NoEffect` *before* it sends its mark, because a write without a reply may
 //!    still arrive. It goes back to `Unmarked` if it finds an earlier attempt's mark.
 //! 2. The gate enters `Running` before the body starts. A definite error leads back to `NoEffect`.
-//! 3. A result leads to `Closed` without a write, if the mark expires before the result. Any other
-//!    end of the body leads to `Ended`, as does a result from `recover`.
-//! 4. Before the lock is released, a mark in `NoEffect` is cleared. One in `Ended` is cleared if
-//!    the key has a result, and otherwise rewritten as ended. Both lead to `Closed`.
+//! 3. A result of the body or of `recover` leads to `Saving`, and its save to `Saved`. Any other
+//!    end of the body leads to `Ended`, as does a result that can't be saved.
+//! 4. `closing.rs` makes the last write for `NoEffect`, `Ended` and `Saved`, and enters `Closed`.
 
-use std::future::pending;
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
-use super::format::{CLEARED, OwnMark, StoredMark};
-use super::slot::Slot;
-use crate::call::guard::LockGuard;
+use tokio::sync::Notify;
+
+use super::first_write::{FirstWrite, first_horizon};
+use super::format::{OwnMark, StoredMark, Write, mark_key};
+use super::slot::{MAX_SWAPS, Purpose, Slot};
+use crate::call::engine::Engine;
 use crate::clock::Time;
-use crate::lease::{Lease, Mark};
-use crate::store::{Renewed, Reply, StoreError};
+use crate::lease::{Lease, deadline};
+use crate::options::Options;
+use crate::request::Mark;
+use crate::store::{MarkChange, StoreError, key_is_busy};
 use crate::sync::Mutex;
-use crate::{LockError, events, task};
+use crate::{LostReason, events, task};
 
-/// The maximum backoff between two tries to close a mark.
-const MAX_PAUSE: Duration = Duration::from_secs(5);
-
-/// The state of an at-most-once call while it holds its lock.
+/// The state of an at-most-once call from its grant until its mark is closed.
+#[derive(Debug)]
 pub(crate) struct MarkedAttempt {
     pub(super) lease: Lease,
     pub(super) slot: Slot,
-    mark: OwnMark,
-    phase: Mutex<Phase>,
+    pub(super) mark: OwnMark,
+    pub(super) state: Mutex<State>,
+    /// Notified when the attempt enters [`Phase::Closed`].
+    pub(super) closed: Notify,
+}
+
+/// The part of an attempt that changes.
+#[derive(Debug, Default)]
+pub(super) struct State {
+    pub(super) phase: Phase,
+    /// The last text of this attempt's mark that the store has confirmed.
+    pub(super) stored: Option<String>,
+    /// The last horizon that the store has confirmed.
+    horizon: Option<Horizon>,
+    /// Whether a task is moving the horizon.
+    is_rewriting: bool,
+    /// Whether a first write has had no reply, and may still arrive.
+    pub(super) has_unanswered_write: bool,
     /// The mark of an earlier attempt, if this call has found one.
-    found: Mutex<Option<StoredMark>>,
-    /// The error with which the gate keeps the body from starting.
-    pub(super) refusal: Mutex<Option<LockError>>,
+    pub(super) earlier: Option<StoredMark>,
+    /// Whether the call is inside `recover`, so that its output comes from there.
+    pub(super) is_recovering: bool,
+    /// Whether the call's future has returned.
+    pub(super) has_returned: bool,
+    /// The text of the error that the body has returned.
+    pub(super) error: Option<String>,
+    /// The deletion that the release may have made.
+    pub(super) deletion: Option<Arc<MarkChange>>,
 }
 
 /// The progress of an attempt, which decides what happens to its mark.
-#[derive(Clone, Copy, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(super) enum Phase {
     /// The store has no mark of this attempt, and won't get one.
+    #[default]
     Unmarked,
     /// The store may have the mark. The body hasn't started, or has returned a definite error.
     NoEffect,
     /// The store has confirmed the mark, and the body may be running.
     Running,
-    /// The body or `recover` has ended, and may have had an effect.
+    /// The body has ended without a saved result, and may have had an effect.
     Ended,
+    /// The call has a result, which the store doesn't have yet.
+    Saving,
+    /// The store has the result, so the mark is needless.
+    Saved,
     /// The mark needs no further write.
     Closed,
 }
 
+/// The promise of one write of a running mark.
+#[derive(Clone, Copy, Debug)]
+struct Horizon {
+    /// A time before the write was sent.
+    from: Time,
+    length: Duration,
+}
+
 impl MarkedAttempt {
-    /// Creates the attempt of an at-most-once call, and ties it to the guard and the lease. Returns
-    /// `None` for any other call.
-    pub(crate) fn attach(guard: &mut LockGuard) -> Option<Arc<MarkedAttempt>> {
-        let lease = guard.lease();
+    /// Creates the attempt of an at-most-once call, and ties it to the lease. Returns `None` for
+    /// any other call. `first` is the mark that the acquisition may have created.
+    pub(crate) fn begin(
+        engine: &Arc<Engine>,
+        lease: &Lease,
+        first: Option<Box<FirstWrite>>,
+    ) -> Option<Arc<MarkedAttempt>> {
         let request = lease.request();
         let key = request
             .result_key()
             .filter(|_| request.settings.at_most_once)?;
         let root = lease.root_of(key);
-        let locks = root.acquisition().locks(Duration::ZERO);
-        let token = locks
-            .iter()
-            .find(|lock| lock.key == key.as_str())
-            .map_or("", |lock| lock.token);
+        let (mark, state) = if let Some(first) = first.filter(|first| first.change.is_sent()) {
+            let state = State::after(&first, request.context.attempts());
+            (first.mark, state)
+        } else {
+            let locks = root.acquisition().locks(Duration::ZERO);
+            let lock = locks.iter().find(|lock| lock.key == key.as_str());
+            debug_assert!(lock.is_some(), "the root of a key has its lock");
+            let token = lock.map_or("", |lock| lock.token);
+            (
+                OwnMark::new(request, token, root.settings().ttl),
+                State::default(),
+            )
+        };
         let attempt = Arc::new(MarkedAttempt {
             lease: lease.clone(),
-            slot: Slot::of(guard.engine().clone(), request),
-            mark: OwnMark::new(request, token, root.settings().ttl),
-            phase: Mutex::new(Phase::Unmarked),
-            found: Mutex::default(),
-            refusal: Mutex::default(),
+            slot: Slot::of(engine.clone(), request.clone()),
+            mark,
+            state: Mutex::new(state),
+            closed: Notify::new(),
         });
-        // Each renewal from now on refreshes the mark. The mark's first write covers the renewals
-        // that were sent before.
         root.add_mark(Arc::downgrade(&attempt) as Weak<dyn Mark>);
-        guard.mark = Some(attempt.clone());
         Some(attempt)
+    }
+
+    /// Returns the lease that holds the mark's key, which in a nested call is an outer one.
+    pub(super) fn root(&self) -> &Lease {
+        self.lease.root_of(self.lease.request().keys.given_first())
+    }
+
+    pub(super) fn phase(&self) -> Phase {
+        self.state.lock().phase
+    }
+
+    /// Returns whether the store has confirmed this attempt's mark.
+    pub(super) fn is_marked(&self) -> bool {
+        self.state.lock().horizon.is_some()
     }
 
     /// Writes the mark of this attempt, and returns `None`. If an earlier attempt has left a mark,
@@ -96,60 +153,162 @@ impl MarkedAttempt {
         &self,
         settled: Option<&str>,
     ) -> Result<Option<StoredMark>, StoreError> {
-        let found = self.found.lock().clone().filter(|_| settled.is_none());
-        let before = self.enter(Phase::NoEffect);
-        // The fast path takes one request. A retry skips it, because the store may already have
-        // this attempt's own mark.
-        if before == Phase::Unmarked && settled.is_none() {
-            if found.is_none()
-                && self
-                    .slot
-                    .create(self.mark.text(true), self.mark.keep)
-                    .await?
-            {
+        let earlier = self.state.lock().earlier.clone();
+        let mut stored = match settled {
+            Some(text) => Some(text.to_owned()),
+            None if earlier.is_some() => self.slot.read().await?,
+            None => None,
+        };
+        for _ in 0..MAX_SWAPS {
+            if let (None, Some(earlier)) = (&stored, &earlier) {
+                stored = self.restore(earlier).await?;
+                return Ok(Some(
+                    self.note_earlier(
+                        stored
+                            .and_then(StoredMark::parse)
+                            .unwrap_or_else(|| earlier.clone()),
+                    ),
+                ));
+            }
+            let other = stored
+                .clone()
+                .filter(|text| !self.mark.is(text) && Some(text.as_str()) != settled);
+            if let Some(other) = other.and_then(StoredMark::parse) {
+                return Ok(Some(self.note_earlier(other)));
+            }
+            let found = self.write_first(stored.as_deref()).await?;
+            if found == stored {
                 return Ok(None);
             }
-            if let Some(earlier) = self.slot.read().await? {
-                return Ok(Some(self.note_earlier(earlier)));
-            }
+            stored = found;
         }
-        // If a mark is kept for longer than its text says, it only seems younger. That is safe.
-        let keep = found
-            .as_ref()
-            .map_or(self.mark.keep, |found| found.keep.max(self.mark.keep));
-        let mut earlier = None;
-        let replace = |stored: Option<&str>| {
-            if let (None, Some(found)) = (stored, found) {
-                // The store has lost the earlier mark, so restore it. The lost mark may have been
-                // newer than the one that this call has seen, so `settle` starts again.
-                self.slot.engine.seen_marks.lock().remove(&found.text);
-                self.report(
-                    "left",
-                    "the store has lost the key's mark, so it is written again",
-                );
-                return Some(earlier.insert(found).text.clone());
-            }
-            let other = stored.filter(|text| !self.mark.is(text) && Some(*text) != settled);
-            earlier = other.and_then(|text| StoredMark::parse(text.to_owned()));
-            earlier.is_none().then(|| self.mark.text(true))
+        Err(key_is_busy())
+    }
+
+    /// Replaces the text `old` by this attempt's mark. Returns the text that the store had.
+    async fn write_first(&self, old: Option<&str>) -> Result<Option<String>, StoreError> {
+        let key = self.slot.key();
+        let horizon = Horizon {
+            from: Time::now(),
+            length: first_horizon(
+                &self.slot.engine,
+                key,
+                &mark_key(key),
+                self.root().settings().ttl,
+            ),
         };
-        self.slot.swap(self.slot.timeout(), keep, replace).await?;
-        Ok(earlier.map(|earlier| self.note_earlier(earlier)))
+        let write = self.mark.running(horizon.length);
+        self.state.lock().phase = Phase::NoEffect;
+        let found = self.slot.swap(old, &write, Purpose::Start).await;
+        let mut state = self.state.lock();
+        match &found {
+            Ok(found) if found.as_deref() == old => {
+                state.stored = Some(write.text);
+                state.horizon = Some(horizon);
+            }
+            Ok(_) => {}
+            Err(error) => state.has_unanswered_write |= error.is_unanswered(),
+        }
+        found
+    }
+
+    /// Writes an earlier attempt's mark again, after the store has lost it. Returns the text that
+    /// another request has written meanwhile, if any.
+    async fn restore(&self, earlier: &StoredMark) -> Result<Option<String>, StoreError> {
+        // The lost mark may have been newer than the one that this call has seen, so `settle`
+        // starts again.
+        self.slot.engine.seen_marks.lock().remove(&earlier.text);
+        self.report(
+            "left",
+            "the store has lost the key's mark, so it is written again",
+        );
+        // If a mark is kept for longer than its text says, it only seems younger. That is safe.
+        let write = Write {
+            text: earlier.text.clone(),
+            keep: earlier.keep.max(self.mark.keep).min(Options::MAX_KEEP),
+        };
+        self.slot.swap(None, &write, Purpose::Start).await
     }
 
     /// Remembers an earlier attempt's mark, which means that this attempt has written none.
-    fn note_earlier(&self, earlier: StoredMark) -> StoredMark {
-        self.enter(Phase::Unmarked);
-        self.found.lock().insert(earlier).clone()
+    pub(super) fn note_earlier(&self, earlier: StoredMark) -> StoredMark {
+        let mut state = self.state.lock();
+        debug_assert!(state.horizon.is_none(), "a key has one mark");
+        state.phase = Phase::Unmarked;
+        state.earlier.insert(earlier).clone()
     }
 
-    /// Sets the phase, and returns the previous one.
-    pub(super) fn enter(&self, phase: Phase) -> Phase {
-        std::mem::replace(&mut *self.phase.lock(), phase)
+    /// Writes the mark again with a new horizon. Returns `false` if it needs no further writes: the
+    /// body has ended, or the mark is another attempt's.
+    async fn rewrite(&self, length: Duration) -> Result<bool, StoreError> {
+        let from = Time::now();
+        let stored = self.state.lock().stored.clone();
+        // The phase is read before each compare-and-swap, so this never overwrites the end.
+        let next = || {
+            self.state
+                .lock()
+                .may_run()
+                .then(|| self.mark.running(length))
+        };
+        let Some(text) = self.slot.replace_own(&self.mark, stored, next).await? else {
+            return Ok(false);
+        };
+        let mut state = self.state.lock();
+        if state.may_run() {
+            state.stored = Some(text);
+            state.horizon = Some(Horizon { from, length });
+        }
+        Ok(true)
     }
 
-    fn phase(&self) -> Phase {
-        *self.phase.lock()
+    /// Returns whether the horizon lets the body run until `until`, and starts to move it once a
+    /// third of it has passed.
+    pub(super) fn check_horizon(self: Arc<Self>, until: Time) -> bool {
+        let mut state = self.state.lock();
+        let Some(horizon) = state.horizon.filter(|_| state.may_run()) else {
+            return true;
+        };
+        if horizon.from.age() >= horizon.length / 3 && !state.is_rewriting {
+            state.is_rewriting = true;
+            drop(state);
+            self.spawn(|attempt| async move { attempt.move_horizon(horizon).await });
+        }
+        until <= deadline(horizon.from, horizon.length)
+    }
+
+    /// Shows successors that the body runs on without its lock.
+    pub(super) async fn rewrite_while_running(&self) {
+        let lease = self.root().settings().ttl;
+        // Most bodies are cancelled within this pause, and then nothing is sent.
+        tokio::time::sleep(Duration::from_millis(10)).await;
+        while self.phase() == Phase::Running && !matches!(self.rewrite(lease).await, Ok(false)) {
+            tokio::time::sleep(lease / 3).await;
+        }
+    }
+
+    /// Doubles the horizon, and tries until the `last` one has passed.
+    async fn move_horizon(&self, last: Horizon) {
+        let length = (2 * last.length).min(Options::MAX_TTL).max(last.length);
+        let until = last.from.saturating_add(last.length);
+        let moved = self.slot.retry_until(until, || self.rewrite(length)).await;
+        match moved {
+            // Only a holder of the lock replaces a mark.
+            Ok(false) if self.phase() == Phase::Running => self.root().lose(LostReason::Gone, 0),
+            Ok(_) => {}
+            Err(error) => self.lease.reporter().failed(&error),
+        }
+        self.state.lock().is_rewriting = false;
+    }
+
+    /// Spawns a task for this attempt on the watchdog's runtime.
+    pub(super) fn spawn<F: Future<Output = ()> + Send + 'static>(
+        self: Arc<Self>,
+        work: impl FnOnce(Arc<Self>) -> F,
+    ) {
+        // Without a watchdog, no lock was ever acquired.
+        if let Ok(runtime) = self.slot.engine.watchdog.ensure_running().cloned() {
+            task::spawn_on(&runtime, work(self));
+        }
     }
 
     /// Reports an event about a key in doubt.
@@ -157,182 +316,28 @@ impl MarkedAttempt {
         // The caller may be unwinding, and a second panic would abort the process.
         let _ = events::contained(|| self.lease.reporter().doubt(outcome, text));
     }
-
-    /// Closes the mark. Clears it if the attempt had no effect or its result is saved. Otherwise
-    /// records the end, from which `settle` counts.
-    async fn write_end(&self) -> Result<(), StoreError> {
-        let request = self.lease.request();
-        let timeout = self.slot.timeout();
-        let had_no_effect = self.phase() == Phase::NoEffect;
-        let key = request.lock(request.keys.given_first(), "", timeout);
-        let is_saved = !had_no_effect && self.slot.engine.store.result(key).await?.is_some();
-        let end = |stored: Option<&str>| {
-            // This write may be late. It must not touch the mark of a successor.
-            let is_ours = stored.is_none_or(|text| self.mark.is(text));
-            let is_recovered =
-                is_saved && stored == self.found.lock().as_ref().map(|found| &*found.text);
-            if is_recovered || is_ours && (had_no_effect || is_saved) {
-                Some(CLEARED.to_owned())
-            } else {
-                is_ours.then(|| self.mark.text(false))
-            }
-        };
-        self.slot.swap(timeout, self.mark.keep, end).await?;
-        self.enter(Phase::Closed);
-        Ok(())
-    }
-
-    /// Tries to close the mark, with backoff. Returns `false` if `until` has passed and a later try
-    /// may succeed.
-    async fn close_until(&self, until: Time) -> bool {
-        let engine = &self.slot.engine;
-        let mut pause = Duration::from_millis(10);
-        loop {
-            let Err(error) = self.write_end().await else {
-                return true;
-            };
-            if !error.is_transient() {
-                self.report(
-                    "left",
-                    "the end of the attempt couldn't be saved in its mark, \
-                     so the key may stay in doubt",
-                );
-                return true;
-            }
-            // The first pause also works during a shutdown. The second one waits out an outage.
-            let _ = engine.until(Time::after(pause), pending::<()>()).await;
-            let _ = engine.pause_after(&error, &self.slot.request, until).await;
-            pause = MAX_PAUSE.min(2 * pause);
-            if Time::now() >= until {
-                return false;
-            }
-        }
-    }
 }
 
-impl Mark for MarkedAttempt {
-    fn refresh(&self, timeout: Duration) -> Reply<'_, Renewed> {
-        Box::pin(async move {
-            if !matches!(self.phase(), Phase::NoEffect | Phase::Running) {
-                return Ok(Renewed::Extended);
-            }
-            let mut is_replaced = false;
-            // The phase is read again under the lock of the mark's key, so this never overwrites
-            // the end of the attempt.
-            let rewrite = |stored: Option<&str>| {
-                let phase = self.phase();
-                let is_ours = stored.map_or(phase == Phase::Running, |text| self.mark.is(text));
-                is_replaced = phase == Phase::Running && !is_ours;
-                (is_ours && matches!(phase, Phase::NoEffect | Phase::Running))
-                    .then(|| self.mark.text(true))
-            };
-            self.slot.swap(timeout, self.mark.keep, rewrite).await?;
-            Ok(if is_replaced {
-                Renewed::Lost
-            } else {
-                Renewed::Extended
-            })
-        })
-    }
-
-    fn outlive_lease(self: Arc<Self>) {
-        let Ok(runtime) = self.slot.engine.watchdog.ensure_running().cloned() else {
-            return;
+impl State {
+    /// Returns the state after an acquisition that has carried a first write, and has taken this
+    /// many attempts.
+    fn after(first: &FirstWrite, attempts: u32) -> State {
+        // After a retry, the confirmation may be that of a request whose reply was lost.
+        let is_confirmed = first.change.is_confirmed() && attempts == 1;
+        let horizon = Horizon {
+            from: first.sent,
+            length: first.horizon,
         };
-        task::spawn_on(&runtime, async move {
-            // Most bodies are cancelled within this pause, and then nothing is sent.
-            let mut pause = Duration::from_millis(10);
-            loop {
-                tokio::time::sleep(pause).await;
-                if self.phase() != Phase::Running
-                    || matches!(self.refresh(self.slot.timeout()).await, Ok(Renewed::Lost))
-                {
-                    return;
-                }
-                pause = self
-                    .lease
-                    .root_of(self.lease.request().keys.given_first())
-                    .settings()
-                    .ttl
-                    / 3;
-            }
-        });
-    }
-
-    fn is_refused(&self) -> bool {
-        self.refusal.lock().is_some()
-    }
-
-    fn take_refusal(&self) -> Option<LockError> {
-        self.refusal.lock().take()
-    }
-
-    fn body_ended(&self, has_result: bool) {
-        // With equal durations, the mark expires first, because it was written before the result.
-        let expires_first = Some(self.mark.keep) == self.lease.settings().idempotent;
-        match (self.phase(), has_result) {
-            (Phase::Running, true) => {
-                self.enter(if expires_first {
-                    Phase::Closed
-                } else {
-                    Phase::Ended
-                });
-            }
-            (Phase::Running, false) => {
-                self.enter(Phase::Ended);
-                self.report(
-                    "left",
-                    "the function has ended without a result, \
-                     so the key is in doubt unless it is decided already",
-                );
-            }
-            (Phase::Unmarked, true) => {
-                self.enter(Phase::Ended);
-                self.report(
-                    "recovered",
-                    "the key was in doubt, and `recover` has found the result",
-                );
-            }
-            (Phase::Unmarked, false) if !self.is_refused() => {
-                self.report("failed", "`recover` has failed, so the key stays in doubt");
-            }
-            _ => {}
+        State {
+            phase: Phase::NoEffect,
+            stored: is_confirmed.then(|| first.change.text.clone()),
+            horizon: is_confirmed.then_some(horizon),
+            ..State::default()
         }
     }
 
-    fn is_open(&self) -> bool {
-        !matches!(self.phase(), Phase::Unmarked | Phase::Closed)
-    }
-
-    fn close(&self) -> Reply<'_, ()> {
-        Box::pin(self.write_end())
-    }
-
-    fn close_in_background(self: Arc<Self>, guard: Box<dyn Send>) {
-        let watchdog = &self.slot.engine.watchdog;
-        let Ok(runtime) = watchdog.ensure_running().cloned() else {
-            return;
-        };
-        // An outer call must not release the key before the mark is closed, either. The tuple's
-        // fields are dropped in order.
-        let outer: Vec<_> = self
-            .lease
-            .roots()
-            .into_iter()
-            .filter_map(Lease::retain)
-            .collect();
-        let locks = (guard, outer, watchdog.expect_release());
-        task::spawn_on(&runtime, async move {
-            let start = Time::now();
-            let is_over = self
-                .close_until(start.saturating_add(self.lease.remaining()))
-                .await;
-            drop(locks);
-            // A mark that stays "running" only delays a recovery. But a mark that should be cleared
-            // puts the key in doubt for no reason, so keep trying without the lock.
-            if !is_over && self.phase() == Phase::NoEffect {
-                self.close_until(start.saturating_add(self.mark.keep)).await;
-            }
-        });
+    /// Returns whether the body is running, or may still start.
+    fn may_run(&self) -> bool {
+        self.phase == Phase::Running || self.phase == Phase::NoEffect && !self.has_returned
     }
 }

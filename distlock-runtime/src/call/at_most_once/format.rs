@@ -6,9 +6,9 @@ use std::time::{Duration, SystemTime, UNIX_EPOCH};
 use serde::de::DeserializeOwned;
 use sha2::{Digest, Sha256};
 
+use crate::Doubt;
 use crate::call::saved::{Record, hex, identity_members, member};
-use crate::clock::{from_unix_millis, unix_millis};
-use crate::key::Key;
+use crate::clock::{from_unix_millis, unix_millis, wall_time};
 use crate::options::Options;
 use crate::request::Request;
 use crate::store::MARK_SUFFIX;
@@ -16,48 +16,108 @@ use crate::store::MARK_SUFFIX;
 /// The text of a mark whose attempt has had no effect. It counts as no mark.
 pub(super) const CLEARED: &str = r#"{"mark":1,"state":"cleared"}"#;
 
+/// How long a cleared mark is kept. Meanwhile, the store refuses a first write that was still in
+/// flight. One that arrives even later causes a false doubt, but no repeat.
+const CLEARED_KEEP: Duration = Duration::from_secs(60);
+
 /// The longest key that its mark's key contains in full. A longer one is truncated and gets its
 /// hash appended, so that the suffix fits.
 const MAX_WHOLE_KEY_BYTES: usize = 900;
 
+/// The limit on the text of an error in a mark.
+const MAX_ERROR_BYTES: usize = 256;
+
+/// The beginning of the members that change from write to write.
+const TAIL: &str = r#","ttl":"#;
+
 /// Returns the key under which the mark of `key` is saved.
-pub(super) fn mark_key(key: &str) -> Key {
+pub(super) fn mark_key(key: &str) -> String {
     let start = cut(key);
     let hash = if start == key {
         String::new()
     } else {
         hex(&Sha256::digest(key))
     };
-    Key::new([start, &hash, MARK_SUFFIX].concat()).unwrap_or_else(|_| Key::nothing())
+    [start, &hash, MARK_SUFFIX].concat()
 }
 
-/// Truncates a key to [`MAX_WHOLE_KEY_BYTES`], at a character boundary.
+/// Truncates a key to [`MAX_WHOLE_KEY_BYTES`].
 pub(super) fn cut(key: &str) -> &str {
-    (0..=MAX_WHOLE_KEY_BYTES)
+    truncated(key, MAX_WHOLE_KEY_BYTES)
+}
+
+/// Truncates a text at a character boundary.
+fn truncated(text: &str, max_bytes: usize) -> &str {
+    (0..=max_bytes.min(text.len()))
         .rev()
-        .find_map(|end| key.get(..end.min(key.len())))
+        .find_map(|end| text.get(..end))
         .unwrap_or_default()
 }
 
+/// A new text for a key's mark.
+#[derive(Debug)]
+pub(super) struct Write {
+    pub(super) text: String,
+    /// How long the store keeps the text. Zero deletes the mark.
+    pub(super) keep: Duration,
+}
+
+impl Write {
+    pub(super) fn cleared() -> Write {
+        Write {
+            text: CLEARED.to_owned(),
+            keep: CLEARED_KEEP,
+        }
+    }
+
+    pub(super) fn deleted() -> Write {
+        Write {
+            keep: Duration::ZERO,
+            ..Write::cleared()
+        }
+    }
+
+    /// Returns a mark for the call whose result an operator has saved as `resolved`. It guards the
+    /// key while that result is replaced.
+    pub(super) fn reopened(resolved: &Record<'_>, keep: Duration) -> Write {
+        let mut text = resolved.identity();
+        member(&mut text, "mark", Some(1));
+        member(&mut text, "since", Some(unix_millis()));
+        member(&mut text, "keep", Some(keep.as_millis()));
+        member(&mut text, "state", Some("ended"));
+        Write::of(text, keep)
+    }
+
+    /// Closes a JSON object.
+    fn of(mut object: Vec<u8>, keep: Duration) -> Write {
+        object.push(b'}');
+        Write {
+            text: String::from_utf8(object).unwrap_or_default(),
+            keep,
+        }
+    }
+}
+
 /// The mark of one attempt of this process.
+#[derive(Debug)]
 pub(super) struct OwnMark {
     /// The JSON members that never change, without the closing brace.
-    head: String,
-    /// How long the store keeps each write.
+    head: Vec<u8>,
+    /// How long the mark is kept after the end of the attempt.
     pub(super) keep: Duration,
     /// The sequence number of the next write.
     writes: AtomicU64,
 }
 
 impl OwnMark {
-    /// Creates the mark of a new attempt. `token` and `ttl` belong to the key's lock, which in a
+    /// Creates the mark of a new attempt. `token` and `lease` belong to the key's lock, which in a
     /// nested call is that of an outer call.
-    pub(super) fn new(request: &Request, token: &str, ttl: Duration) -> OwnMark {
+    pub(super) fn new(request: &Request, token: &str, lease: Duration) -> OwnMark {
         // Nested calls share the token of their outer call, so the token alone doesn't identify an
         // attempt.
         static ATTEMPTS: AtomicU64 = AtomicU64::new(0);
         let key = request.keys.given_first().as_str();
-        let keep = keep(request, ttl);
+        let millis = |time: Option<Duration>| time.map(|time| time.as_millis());
         let mut head = Vec::with_capacity(384);
         member(&mut head, "mark", Some(1));
         member(&mut head, "token", Some(token));
@@ -73,41 +133,69 @@ impl OwnMark {
         );
         member(&mut head, "owner", Some(&*request.owner));
         member(&mut head, "since", Some(unix_millis()));
-        member(&mut head, "ttl", Some(ttl.as_millis()));
-        member(&mut head, "keep", Some(keep.as_millis()));
+        member(&mut head, "lease", Some(lease.as_millis()));
+        member(&mut head, "settle", millis(request.settings.settle));
+        member(&mut head, "idempotent", millis(request.settings.idempotent));
         identity_members(&mut head, request, token);
         OwnMark {
-            head: String::from_utf8(head).unwrap_or_default(),
-            keep,
+            head,
+            keep: keep(request, lease),
             writes: AtomicU64::new(0),
         }
     }
 
-    /// Returns the text of the next write. No two are equal, so a comparison of texts notices each
-    /// write.
-    pub(super) fn text(&self, is_running: bool) -> String {
-        let state = if is_running { "running" } else { "ended" };
-        format!(
-            r#"{},"write":{},"state":"{state}"}}"#,
-            self.head,
-            self.writes.fetch_add(1, Ordering::Relaxed)
-        )
+    /// Returns the write that promises that the attempt is over within `horizon`.
+    pub(super) fn running(&self, horizon: Duration) -> Write {
+        let keep = Options::MAX_KEEP.min(self.keep + horizon);
+        let mut text = self.begin_write(horizon, keep);
+        member(&mut text, "state", Some("running"));
+        Write::of(text, keep)
+    }
+
+    /// Returns the write that records the end of the attempt, and its error.
+    pub(super) fn ended(&self, error: Option<&str>) -> Write {
+        let mut text = self.begin_write(Duration::ZERO, self.keep);
+        member(&mut text, "state", Some("ended"));
+        member(&mut text, "ended", Some(unix_millis()));
+        member(
+            &mut text,
+            "error",
+            error.map(|error| truncated(error, MAX_ERROR_BYTES)),
+        );
+        Write::of(text, self.keep)
+    }
+
+    /// Begins the text of the next write. Its number makes it differ from all others.
+    fn begin_write(&self, horizon: Duration, keep: Duration) -> Vec<u8> {
+        let mut text = Vec::with_capacity(self.head.len() + 80);
+        text.extend_from_slice(&self.head);
+        member(&mut text, "ttl", Some(horizon.as_millis()));
+        member(&mut text, "keep", Some(keep.as_millis()));
+        member(
+            &mut text,
+            "write",
+            Some(self.writes.fetch_add(1, Ordering::Relaxed)),
+        );
+        text
     }
 
     /// Returns whether `text` is a write of this mark.
     pub(super) fn is(&self, text: &str) -> bool {
-        text.starts_with(&self.head)
+        text.as_bytes().starts_with(&self.head)
     }
 }
 
-/// Returns how long a mark is kept.
+/// Returns how long a mark is kept after the end of its attempt.
 ///
-/// If it is kept for the time of `idempotent`, the mark expires before the result, and needn't be
-/// cleared. But it also has to outlast the lock of a crashed call, plus `settle`. So a short
-/// `idempotent` gets that margin on top, and then a successful call clears its mark.
-fn keep(request: &Request, ttl: Duration) -> Duration {
-    let keep = request.settings.idempotent.unwrap_or_default();
-    let margin = ttl + request.settings.settle.unwrap_or_default();
+/// It has to outlast the lock of a crashed call, plus `settle`. So a short time gets that margin on
+/// top.
+fn keep(request: &Request, lease: Duration) -> Duration {
+    let settings = &request.settings;
+    let keep = settings
+        .keep_doubt
+        .or(settings.idempotent)
+        .unwrap_or_default();
+    let margin = lease + settings.settle.unwrap_or_default();
     if keep >= 10 * margin {
         keep
     } else {
@@ -117,7 +205,7 @@ fn keep(request: &Request, ttl: Duration) -> Duration {
 
 /// A mark that was read from the store. An unreadable member gets the value that keeps the key in
 /// doubt for longest.
-#[derive(Clone)]
+#[derive(Clone, Debug)]
 pub(super) struct StoredMark {
     pub(super) text: String,
     pub(super) token: String,
@@ -127,9 +215,20 @@ pub(super) struct StoredMark {
     /// The call's `name`, or else the path of its function.
     pub(super) name: Option<String>,
     pub(super) since: SystemTime,
+    /// How long the store keeps this write.
     pub(super) keep: Duration,
-    /// How long after this write the body may still have run.
-    pub(super) runs_for: Duration,
+    /// How long after this write the body may still have run. Zero if the attempt has ended.
+    pub(super) horizon: Duration,
+    /// The ttl of the attempt's lock. `None` if its author rewrites the mark with each renewal, as
+    /// earlier versions do.
+    pub(super) lease: Option<Duration>,
+    /// The `settle` of the attempt's call.
+    pub(super) settle: Duration,
+    /// How long the attempt's result would have been kept.
+    pub(super) idempotent: Duration,
+    ended: Option<SystemTime>,
+    error: Option<String>,
+    write: u64,
 }
 
 impl StoredMark {
@@ -141,23 +240,71 @@ impl StoredMark {
         let record = Record::parse(&text).ok();
         let record = record.as_ref();
         let millis = |name| get(record, name).map(Duration::from_millis);
+        let time = |name| get(record, name).and_then(from_unix_millis);
         let has_ended = get::<String>(record, "state").is_some_and(|state| state == "ended");
+        let keep = millis("keep").unwrap_or_default();
         Some(StoredMark {
             token: get(record, "token").unwrap_or_default(),
             key: get(record, "key"),
             owner: get(record, "owner").unwrap_or_else(|| "an unknown process".to_owned()),
             name: get(record, "name").or_else(|| get(record, "function")),
-            since: get(record, "since")
-                .and_then(from_unix_millis)
-                .unwrap_or(UNIX_EPOCH),
-            keep: millis("keep").unwrap_or_default(),
-            runs_for: if has_ended {
+            since: time("since").unwrap_or(UNIX_EPOCH),
+            keep,
+            horizon: if has_ended {
                 Duration::ZERO
             } else {
                 millis("ttl").unwrap_or(Options::MAX_TTL)
             },
+            lease: millis("lease"),
+            settle: millis("settle").unwrap_or_default(),
+            idempotent: millis("idempotent").unwrap_or(keep),
+            ended: time("ended"),
+            error: get(record, "error"),
+            write: get(record, "write").unwrap_or_default(),
             text,
         })
+    }
+
+    /// Returns the write that shortens the horizon to one lease, or `None` if the mark doesn't
+    /// allow that. The author still recognizes the text as its own.
+    pub(super) fn shortened(&self) -> Option<Write> {
+        let lease = self.lease?;
+        // Quotes inside a JSON string are escaped, so this can't match within one.
+        let (head, _) = self.text.rsplit_once(TAIL)?;
+        let keep = self
+            .keep
+            .saturating_sub(self.horizon.checked_sub(lease)?)
+            .clamp(Options::MIN_KEEP, Options::MAX_KEEP);
+        let mut text = head.as_bytes().to_vec();
+        member(&mut text, "ttl", Some(lease.as_millis()));
+        member(&mut text, "keep", Some(keep.as_millis()));
+        member(&mut text, "write", Some(self.write));
+        member(&mut text, "state", Some("running"));
+        Some(Write::of(text, keep))
+    }
+
+    /// Describes the doubt about `key` that this mark stands for. The store deletes the mark at
+    /// `expires`.
+    pub(super) fn doubt(&self, key: &str, expires: Option<SystemTime>) -> Doubt {
+        let latest_end = || {
+            let written = expires?.checked_sub(self.keep)?;
+            let now = wall_time();
+            if self.horizon.is_zero() {
+                Some(written.min(now))
+            } else {
+                written.checked_add(self.horizon).filter(|end| *end <= now)
+            }
+        };
+        Doubt {
+            key: key.to_owned(),
+            owner: self.owner.clone(),
+            since: self.since,
+            ended: self.ended.or_else(latest_end),
+            error: self.error.clone(),
+            token: self.token.clone(),
+            name: self.name.clone(),
+            expires,
+        }
     }
 }
 

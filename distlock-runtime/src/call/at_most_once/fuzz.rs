@@ -59,9 +59,9 @@ pub fn mark(text: &str) {
         ..Request::nothing()
     };
     let ttl = Duration::from_secs(5);
-    let written = OwnMark::new(&request, text, ttl).text(true);
+    let written = OwnMark::new(&request, text, ttl).running(ttl).text;
     let read = StoredMark::parse(written.clone())
-        .map(|mark| (mark.token, mark.owner, mark.name, mark.runs_for));
+        .map(|mark| (mark.token, mark.owner, mark.name, mark.horizon));
     assert_eq!(
         read,
         Some((text.to_owned(), text.to_owned(), Some(text.to_owned()), ttl))
@@ -70,8 +70,8 @@ pub fn mark(text: &str) {
 }
 
 fn assert_resolves(text: &str, request: &Request, value: &Value) {
-    let resolved =
-        to_json(value, usize::MAX).and_then(|json| Ok(Record::parse(text)?.resolved(&json)));
+    let resolved = to_json(value, usize::MAX)
+        .and_then(|json| Ok(Record::parse(text)?.resolved(&json, Duration::ZERO)));
     let replayed =
         resolved.and_then(|record| replay(&record, request).map_err(|error| error.to_string()));
     assert_eq!(replayed.as_ref(), Ok(value));

@@ -4,43 +4,51 @@
 //! function's parameters:
 //!
 //! ```text
-//! while gate.needs_recovery().await {
+//! while gate.needs_recovery().await? {
 //!     if let Some(found) = RECOVER.await? {
 //!         return Ok(found);
 //!     }
 //! }
+//! gate.open()?;
 //! BODY
 //! ```
+//!
+//! With several attributes, all gates write their marks before any of them opens. So a refusal by
+//! one leaves no doubt about the key of another.
 
-use std::future::pending;
 use std::pin::pin;
 use std::sync::Arc;
 use std::time::Duration;
 
-use futures_util::future::{BoxFuture, select};
+use futures_util::FutureExt;
+use futures_util::future::{BoxFuture, ready, select};
 
 use super::attempt::{MarkedAttempt, Phase};
 use super::format::StoredMark;
+use super::slot::{DatedMark, Purpose};
 use crate::LockError;
 use crate::call::saved::Record;
 use crate::clock::Time;
+use crate::error::{IN_DOUBT, invalid};
 use crate::store::StoreError;
 
 /// The pause before `recover` is called again.
 const RECOVERY_PAUSE: Duration = Duration::from_secs(1);
 
 /// The check that an at-most-once call makes before its body.
+#[derive(Debug)]
 pub struct Gate {
     /// `None` outside of a call. Then the gate never opens.
     attempt: Option<Arc<MarkedAttempt>>,
     is_blocking: bool,
     /// The mark for which `recover` was last called.
-    asked: Option<Question>,
+    asked: Option<Box<Question>>,
 }
 
 /// One call of `recover`, for the mark of an earlier attempt.
+#[derive(Debug)]
 struct Question {
-    mark: StoredMark,
+    earlier: DatedMark,
     /// The rest of `settle` before `recover` began. Only if this is zero does a `None` from
     /// `recover` prove that nothing has happened.
     left: Duration,
@@ -60,14 +68,22 @@ impl Gate {
     /// Returns `false` once the store has confirmed the mark, and `true` if the caller has to ask
     /// `recover` and then call this again.
     ///
-    /// If the body must not start, this never returns. The call then drops this future, and ends
-    /// with the error.
-    pub fn needs_recovery(&mut self) -> BoxFuture<'_, bool> {
+    /// # Errors
+    ///
+    /// The reason why the body must not start.
+    pub fn needs_recovery(&mut self) -> BoxFuture<'_, Result<bool, LockError>> {
+        if self
+            .attempt
+            .as_ref()
+            .is_some_and(|attempt| attempt.is_marked())
+        {
+            return ready(Ok(false)).boxed();
+        }
         Box::pin(async {
-            let Some(attempt) = &self.attempt else {
-                return pending().await;
-            };
-            let deciding = decide(attempt, self.asked.take());
+            let answered = self.asked.take();
+            let attempt = self.attempt()?;
+            attempt.state.lock().is_recovering = false;
+            let deciding = decide(attempt, answered);
             let decided = if self.is_blocking {
                 Box::pin(attempt.slot.engine.with_io(deciding))
                     .await
@@ -75,22 +91,57 @@ impl Gate {
             } else {
                 deciding.await
             };
-            match decided {
-                Ok(question) => self.asked = question,
-                Err(error) => {
-                    *attempt.refusal.lock() = Some(error);
-                    return pending().await;
-                }
-            }
-            self.asked.is_some()
+            let asked = decided.inspect_err(|_| attempt.lease.set_outcome(None))?;
+            attempt.state.lock().is_recovering = asked.is_some();
+            self.asked = asked;
+            Ok(self.asked.is_some())
         })
     }
 
-    /// Records that the body has returned a `definite` error.
+    /// Records that the body starts now.
+    ///
+    /// # Errors
+    ///
+    /// [`LockError::Lost`] if the lock is lost. With `on_lost = finish`, nothing else checks that.
+    pub fn open(&self) -> Result<(), LockError> {
+        let attempt = self.attempt()?;
+        debug_assert!(attempt.is_marked(), "no body starts without its mark");
+        // Set before the check: a loss after that must find a running attempt, whose mark then
+        // outlives the lease.
+        attempt.state.lock().phase = Phase::Running;
+        if let Err(error) = attempt.lease.ensure_held() {
+            self.had_no_effect();
+            attempt.lease.set_outcome(None);
+            return Err(error);
+        }
+        if attempt.state.lock().earlier.is_some() {
+            attempt.report("reran", "the key was in doubt, and `recover` has found nothing after `settle`; the function runs");
+        }
+        Ok(())
+    }
+
+    /// Records that the body has returned a `definite` error, or doesn't start after all.
     pub fn had_no_effect(&self) {
         if let Some(attempt) = &self.attempt {
-            attempt.enter(Phase::NoEffect);
+            let mut state = attempt.state.lock();
+            if state.phase == Phase::Running {
+                state.phase = Phase::NoEffect;
+            }
         }
+    }
+
+    /// Records the text of the error that the body has returned, for the mark.
+    pub fn failed(&self, error: Option<String>) {
+        if let Some(attempt) = &self.attempt {
+            attempt.state.lock().error = error;
+        }
+    }
+
+    fn attempt(&self) -> Result<&MarkedAttempt, LockError> {
+        debug_assert!(self.attempt.is_some(), "a gate runs inside its call");
+        self.attempt
+            .as_deref()
+            .ok_or_else(|| invalid("at_most_once", "the function runs outside of its call"))
     }
 }
 
@@ -98,49 +149,43 @@ impl Gate {
 /// for `recover`. `answered` is the previous question, for which `recover` has found nothing.
 async fn decide(
     attempt: &MarkedAttempt,
-    answered: Option<Question>,
-) -> Result<Option<Question>, LockError> {
+    answered: Option<Box<Question>>,
+) -> Result<Option<Box<Question>>, LockError> {
     let settled = match answered {
-        Some(question) if question.left.is_zero() => Some(question.mark.text),
+        Some(question) if question.left.is_zero() => Some(question.earlier.mark.text),
         Some(question) => {
             Box::pin(pause(attempt, &question)).await?;
             None
         }
         None => None,
     };
-    let earlier = with_retries(attempt, || attempt.write_mark(settled.as_deref())).await?;
-    // With `on_lost = finish`, nothing else checks the lease.
+    // `recover` may have taken long. With `on_lost = finish`, nothing else checks the lease.
     attempt.lease.ensure_held()?;
-    if let Some(mark) = earlier {
-        return Box::pin(question(attempt, mark)).await.map(Some);
+    let earlier = with_retries(attempt, || attempt.write_mark(settled.as_deref())).await?;
+    attempt.lease.ensure_held()?;
+    match earlier {
+        Some(mark) => Box::pin(question(attempt, mark)).await.map(Some),
+        None => Ok(None),
     }
-    // Set before the report, because the log may be slow: if the lease is lost meanwhile, only the
-    // mark of a running attempt is still refreshed.
-    attempt.enter(Phase::Running);
-    if settled.is_some() {
-        attempt.report(
-            "reran",
-            "the key was in doubt, and `recover` has found nothing after `settle`; \
-             the function runs",
-        );
-    }
-    Ok(None)
 }
 
 /// Prepares a call of `recover`. Fails if the call has no `recover`, or if the mark belongs to
 /// another request.
-async fn question(attempt: &MarkedAttempt, mark: StoredMark) -> Result<Question, LockError> {
+async fn question(attempt: &MarkedAttempt, mark: StoredMark) -> Result<Box<Question>, LockError> {
     let request = attempt.lease.request();
-    let difference = Record::parse(&mark.text).and_then(|record| record.difference(request));
+    let earlier = with_retries(attempt, || attempt.slot.date(mark.clone(), Purpose::Start)).await?;
+    let at = Time::now();
+    attempt.note_earlier(earlier.mark.clone());
+    let difference =
+        Record::parse(&earlier.mark.text).and_then(|record| record.difference(request));
     if let Ok(Some(reason)) = difference {
         attempt.report(
             "refused",
             "the key is in doubt, and belongs to another request; the function didn't run",
         );
-        let reason = format!("there is no result yet, but an attempt in doubt, and {reason}");
         return Err(LockError::DifferentRequest {
             key: attempt.lease.key().to_owned(),
-            reason,
+            reason: format!("{IN_DOUBT}{reason}"),
         });
     }
     let (Some(settle), Ok(None)) = (request.settings.settle, difference) else {
@@ -148,22 +193,24 @@ async fn question(attempt: &MarkedAttempt, mark: StoredMark) -> Result<Question,
             "refused",
             "the key is in doubt, so the function didn't run; `resolve` or `forget` the key",
         );
-        return Err(in_doubt(attempt, &mark, None));
+        return Err(earlier.in_doubt(attempt.lease.key(), None));
     };
-    let age = with_retries(attempt, || attempt.slot.age(&mark)).await?;
     attempt.lease.ensure_held()?;
-    Ok(Question {
-        left: (mark.runs_for + settle).saturating_sub(age),
-        mark,
-        at: Time::now(),
-    })
+    attempt
+        .lease
+        .set_doubt(earlier.mark.doubt(attempt.lease.key(), earlier.expires));
+    Ok(Box::new(Question {
+        left: earlier.until_over_for(settle),
+        earlier,
+        at,
+    }))
 }
 
 /// Waits until `recover` is to be called again. Fails if the call's `wait` ends before `settle` has
 /// passed.
 async fn pause(
     attempt: &MarkedAttempt,
-    Question { mark, left, at }: &Question,
+    Question { earlier, left, at }: &Question,
 ) -> Result<(), LockError> {
     let now = Time::now();
     let settled = at.saturating_add(*left);
@@ -173,7 +220,7 @@ async fn pause(
             "settling",
             "the key is in doubt, and `settle` hasn't passed yet; the function didn't run",
         );
-        return Err(in_doubt(attempt, mark, Some(settled.saturating_since(now))));
+        return Err(earlier.in_doubt(attempt.lease.key(), Some(settled.saturating_since(now))));
     }
     let engine = &attempt.slot.engine;
     let until = settled
@@ -240,20 +287,7 @@ async fn with_retries<T, F: Future<Output = Result<T, StoreError>>>(
                 source,
             });
         }
-        Box::pin(slot.engine.pause_after(&source, &slot.request, until)).await?;
+        Box::pin(slot.engine.pause_after(&source, slot.request(), until)).await?;
         attempt.lease.ensure_held()?;
-    }
-}
-
-fn in_doubt(
-    attempt: &MarkedAttempt,
-    mark: &StoredMark,
-    retry_after: Option<Duration>,
-) -> LockError {
-    LockError::InDoubt {
-        key: attempt.lease.key().to_owned(),
-        owner: mark.owner.clone(),
-        since: mark.since,
-        retry_after,
     }
 }

@@ -1,44 +1,41 @@
 //! The operator's API for at-most-once calls: lists the keys in doubt, and resolves or clears them.
 
+use std::future::pending;
 use std::sync::Arc;
-use std::time::{Duration, SystemTime};
+use std::time::Duration;
 
 use futures_util::{StreamExt, TryStreamExt, stream};
 use serde::Serialize;
 
-use super::format::{CLEARED, StoredMark, cut, mark_key};
-use super::slot::Slot;
-use crate::LockError;
+use super::format::{StoredMark, Write, cut, mark_key};
+use super::slot::{DatedMark, Purpose, Slot, is_running};
 use crate::call::engine::Engine;
 use crate::call::saved::{Record, to_json};
+use crate::clock::Time;
 use crate::error::invalid;
 use crate::key::Key;
 use crate::lease::{Lease, save};
 use crate::options::Options;
-use crate::request::{CallResult, key_only};
-use crate::store::{MARK_SUFFIX, StoreError};
+use crate::request::{CallResult, Identity, key_only};
+use crate::store::{MARK_SUFFIX, StoreError, key_is_busy};
+use crate::{Doubt, LockError};
 
 /// How many keys a listing checks concurrently.
 const CONCURRENCY: usize = 32;
 
-/// Describes a key in doubt: a call with `at_most_once` has begun, and has ended without a result.
-///
-/// The texts come from the store. Escape them before you show them.
-#[derive(Clone, Debug, PartialEq, Eq)]
-#[non_exhaustive]
-pub struct Doubt {
-    /// The key of the call.
-    pub key: String,
-    /// The process that began the attempt: `host/pid`, or the name that it has set.
-    pub owner: String,
-    /// When the attempt began, by that process's clock.
-    pub since: SystemTime,
-    /// The token of the attempt's lock, which its log shows, too.
-    pub token: String,
-    /// The call's `name`, or else the path of its function.
-    pub name: Option<String>,
-    /// When the store deletes the mark. From then on, the next call runs the function.
-    pub expires: Option<SystemTime>,
+/// The longest time that `forget` waits for the horizon of an attempt.
+const MAX_FORGET_WAIT: Duration = Duration::from_secs(60);
+
+/// The interval at which `forget` reads the mark meanwhile, to notice an attempt that runs on.
+const FORGET_PAUSE: Duration = Duration::from_millis(500);
+
+/// What an operator wants to delete.
+#[derive(Clone, Copy, Debug)]
+pub(crate) enum Forget<'a> {
+    /// The key's result and its doubt.
+    All,
+    /// Only this doubt, and only after its `settle`.
+    Doubt(&'a Doubt),
 }
 
 impl Engine {
@@ -70,12 +67,11 @@ impl Engine {
         key: &Key,
         timeout: Duration,
     ) -> Result<Option<Doubt>, StoreError> {
-        self.doubt_at(mark_key(key.as_str()).as_str(), timeout)
-            .await
+        self.doubt_at(&mark_key(key.as_str()), timeout).await
     }
 
     /// Returns the doubt that a mark stands for. There is none if the key has a result, or if the
-    /// mark's author still holds the lock.
+    /// mark's attempt is running under the lock.
     async fn doubt_at(
         &self,
         mark_key: &str,
@@ -91,12 +87,7 @@ impl Engine {
             .unwrap_or_default()
             .to_owned();
         let status = self.store.status(key_only(&key, timeout)).await?;
-        if status.result.is_some()
-            || status
-                .holders
-                .iter()
-                .any(|holder| holder.token.as_ref() == Some(&mark.token))
-        {
+        if status.result.is_some() || is_running(&mark, &status) {
             return Ok(None);
         }
         let expires = self
@@ -110,14 +101,7 @@ impl Engine {
             .mark_at(mark_key, timeout)
             .await?
             .filter(|again| again.token == mark.token);
-        Ok(mark.map(|mark| Doubt {
-            key,
-            owner: mark.owner,
-            since: mark.since,
-            token: mark.token,
-            name: mark.name,
-            expires,
-        }))
+        Ok(mark.map(|mark| mark.doubt(&key, expires)))
     }
 
     async fn mark_at(
@@ -136,10 +120,7 @@ impl Engine {
     /// no results, or this user may not read marks.
     pub(crate) async fn has_mark(&self, key: &Key) -> Result<bool, StoreError> {
         match self
-            .mark_at(
-                mark_key(key.as_str()).as_str(),
-                self.defaults.command_timeout,
-            )
+            .mark_at(&mark_key(key.as_str()), self.defaults.command_timeout)
             .await
         {
             Err(error) if !error.is_transient() => Ok(false),
@@ -147,71 +128,188 @@ impl Engine {
         }
     }
 
-    /// Clears the mark of the key that `lease` holds. Returns whether the key has a result.
-    pub(crate) async fn clear_mark(self: Arc<Self>, lease: &Lease) -> Result<bool, StoreError> {
-        let slot = Slot::of(self, lease.request());
-        // If this process was paused, the mark may be that of a new holder.
-        let clear = |stored: Option<&str>| {
-            (stored.is_some_and(|text| text != CLEARED) && lease.is_held())
-                .then(|| CLEARED.to_owned())
-        };
-        slot.swap(slot.timeout(), Duration::ZERO, clear).await?;
-        Ok(slot
-            .engine
-            .store
-            .result(key_only(lease.key(), slot.timeout()))
-            .await?
-            .is_some())
+    /// Clears the mark of `key`, and deletes its result. Returns `false` if it has neither, or not
+    /// the doubt that `what` names. `lease` is the key's lock, if the store has granted it.
+    pub(crate) async fn forget_marked(
+        self: Arc<Self>,
+        key: &Key,
+        what: Forget<'_>,
+        lease: Option<&Lease>,
+    ) -> Result<bool, LockError> {
+        let failed = |source| LockError::store(format!("forget `{key}`"), source);
+        let request = self.request(
+            key.clone().into(),
+            &Options::new(),
+            None,
+            Identity::default(),
+        )?;
+        let slot = Slot::of(self.clone(), request);
+        let has_result = slot.result().await.map_err(failed)?.is_some();
+        if has_result && matches!(what, Forget::Doubt(_)) {
+            return Ok(false);
+        }
+        // The write of the mark that this call has been watching.
+        let mut watched = None;
+        let mut is_cleared = false;
+        while !is_cleared {
+            let Some(mut mark) = slot
+                .read()
+                .await
+                .map_err(failed)?
+                .and_then(StoredMark::parse)
+            else {
+                break;
+            };
+            if matches!(what, Forget::Doubt(doubt) if (&doubt.token, doubt.since) != (&mark.token, mark.since))
+            {
+                return Ok(false);
+            }
+            // An attempt whose result is saved is over.
+            if !has_result {
+                if slot.is_held_by(&mark).await.map_err(failed)? {
+                    return Err(may_still_run(
+                        key,
+                        &mark,
+                        mark.lease.unwrap_or(mark.horizon),
+                    ));
+                }
+                let dated = slot.date(mark, Purpose::Operator).await.map_err(failed)?;
+                let left = time_to_wait(key, &dated, what, watched.as_deref())?;
+                mark = dated.mark;
+                if !left.is_zero() {
+                    watched = Some(mark.text);
+                    self.until_or_closed(Time::after(left.min(FORGET_PAUSE)), pending::<()>())
+                        .await?;
+                    continue;
+                }
+            }
+            lease.map_or(Ok(()), Lease::ensure_held)?;
+            // Clear the mark first. A mark without a result would put the key in doubt.
+            let old = Some(mark.text.as_str());
+            let found = slot
+                .swap(old, &Write::cleared(), Purpose::Operator)
+                .await
+                .map_err(failed)?;
+            is_cleared = found.as_deref() == old;
+            watched = Some(mark.text);
+        }
+        // Delete only if there is a result. A delayed deletion could arrive after the next call has
+        // saved its own result.
+        if has_result {
+            lease.map_or(Ok(()), Lease::ensure_held)?;
+            self.forget(key).await?;
+        }
+        Ok(has_result || is_cleared)
     }
 
-    /// Saves `result` for the key that `lease` holds, as its attempt would have. Returns `false` if
-    /// there is no doubt to resolve.
-    ///
-    /// The mark stays, so that a mistake can be corrected.
+    /// Saves `result` for the key that `lease` holds, as its attempt would have, and deletes the
+    /// mark. Returns `false` if there is no doubt to resolve, and no operator's result to correct.
     pub(crate) async fn resolve(
-        &self,
+        self: Arc<Self>,
         lease: &Lease,
         result: &impl Serialize,
     ) -> Result<bool, LockError> {
         let request = lease.request();
         let key = request.keys.given_first();
-        let timeout = request.settings.command_timeout;
         let result =
             to_json(result, request.max_result_bytes).map_err(|why| invalid("result", why))?;
+        let slot = Slot::of(self.clone(), request.clone());
         let resolving = async {
-            let Some(mark) = self
-                .mark_at(mark_key(key.as_str()).as_str(), timeout)
-                .await?
-            else {
+            let Some(mark) = mark_to_resolve(&slot).await? else {
                 return Ok(false);
             };
             let record = Record::parse(&mark.text)
                 .map_err(|_| StoreError::permanent("the key's mark can't be read"))?;
-            if let Some(saved) = self.store.result(key_only(key.as_str(), timeout)).await? {
-                // Only an operator's earlier result may be replaced, never that of the function.
-                if Record::parse(&saved).and_then(|saved| saved.get("resolved")) != Ok(Some(true)) {
-                    return Ok(false);
-                }
-                self.store.forget(key_only(key.as_str(), timeout)).await?;
-            }
-            let keep = mark.keep.clamp(Options::MIN_KEEP, Options::MAX_KEEP);
-            let saved = CallResult::new(key.clone(), record.resolved(&result), keep);
-            let is_saved = save(
-                &*self.store,
-                &lease.root_of(key).acquisition().saving(Some(saved)),
-                None,
-            )
-            .await?;
-            if is_saved {
-                Ok(true)
-            } else {
-                Err(StoreError::transient(
+            let keep = mark.idempotent.clamp(Options::MIN_KEEP, Options::MAX_KEEP);
+            let saved = CallResult::new(key.clone(), record.resolved(&result, keep), keep, None);
+            let saving = lease.root_of(key).acquisition().saving(Some(saved));
+            if !save(&*self.store, &saving, None).await? {
+                return Err(StoreError::transient(
                     "the lock was lost before the result was saved",
-                ))
+                ));
             }
+            // The mark may outlast the result. If this fails, the operator can resolve again.
+            slot.swap(Some(&mark.text), &Write::deleted(), Purpose::Operator)
+                .await?;
+            Ok(true)
         };
         resolving
             .await
             .map_err(|source| LockError::store(format!("resolve `{key}`"), source))
     }
+}
+
+/// Returns how long `forget` has to wait until the attempt of a mark is certainly over. `watched`
+/// is the text that the mark had before.
+///
+/// # Errors
+///
+/// If the attempt runs on, if the wait would be long, or if `what` asks for `settle` to have passed.
+fn time_to_wait(
+    key: &Key,
+    dated: &DatedMark,
+    what: Forget<'_>,
+    watched: Option<&str>,
+) -> Result<Duration, LockError> {
+    let mark = &dated.mark;
+    let until_settled = dated.until_over_for(mark.settle);
+    if matches!(what, Forget::Doubt(_)) && !mark.settle.is_zero() && !until_settled.is_zero() {
+        return Err(dated.in_doubt(key.as_str(), Some(until_settled)));
+    }
+    let left = dated.until_over_for(Duration::ZERO);
+    // An attempt that has ended only now may have had an effect that the operator doesn't know of.
+    if left > MAX_FORGET_WAIT || watched.is_some_and(|watched| watched != mark.text) {
+        return Err(may_still_run(key, mark, left));
+    }
+    Ok(left)
+}
+
+/// Returns the error for a mark whose attempt may run for another `remaining`.
+fn may_still_run(key: &Key, mark: &StoredMark, remaining: Duration) -> LockError {
+    LockError::Busy {
+        key: key.to_string(),
+        holder: format!("{}, whose attempt may still be running", mark.owner),
+        remaining,
+        attempts: 1,
+        waited: Duration::ZERO,
+        held: Box::default(),
+    }
+}
+
+/// Returns the mark of a key in doubt. If an operator has resolved the key before, deletes that
+/// result, and puts the key in doubt again. The result of a function is never replaced.
+async fn mark_to_resolve(slot: &Slot) -> Result<Option<StoredMark>, StoreError> {
+    let stored = slot.read().await?;
+    let mut mark = stored.clone().and_then(StoredMark::parse);
+    let Some(saved) = slot.result().await? else {
+        return Ok(mark);
+    };
+    let Some(saved) = Record::parse(&saved)
+        .ok()
+        .filter(|saved| saved.get("resolved") == Ok(Some(true)))
+    else {
+        return Ok(None);
+    };
+    // Without a mark, a crash after the deletion would let the work run again.
+    if mark.is_none() {
+        let keep = saved
+            .get("keep")
+            .ok()
+            .flatten()
+            .map_or(Options::MAX_KEEP, Duration::from_millis);
+        let write = Write::reopened(&saved, keep.clamp(Options::MIN_KEEP, Options::MAX_KEEP));
+        if slot
+            .swap(stored.as_deref(), &write, Purpose::Operator)
+            .await?
+            != stored
+        {
+            return Err(key_is_busy());
+        }
+        mark = StoredMark::parse(write.text);
+    }
+    slot.engine
+        .store
+        .forget(key_only(slot.key(), slot.timeout()))
+        .await?;
+    Ok(mark)
 }

@@ -1,161 +1,303 @@
-//! Create, read and compare-and-swap for a key's mark, built from the operations that every store
-//! with results has.
-//!
-//! A store saves a result only for the holder of the key's lock. So a swap has three steps:
-//!
-//! 1. Acquire the lock of the mark's key.
-//! 2. Read the mark, which is that key's saved result.
-//! 3. Release the lock, and save the new text in the same request.
-//!
-//! If the request of step 3 arrives late, it finds the lock gone, and changes nothing.
-//!
-//! [`Slot::create`] needs no lock. It is a *late* save (`Save::late`), which a store accepts only
-//! while the key has neither a holder nor a result. So it can't come between the steps of a swap.
+//! The requests for one key's mark: read, compare-and-swap, and finding out its age.
 
-use std::sync::Arc;
-use std::time::Duration;
+use std::sync::{Arc, OnceLock};
+use std::time::{Duration, SystemTime};
 
-use super::format::{CLEARED, StoredMark, mark_key};
-use crate::call::claim::Claim;
+use super::format::{OwnMark, StoredMark, Write, mark_key};
+use crate::LockError;
+use crate::admission::{Lane, Permit};
 use crate::call::engine::Engine;
 use crate::clock::Time;
-use crate::lease::{release, save};
+use crate::key::Key;
 use crate::options::Settings;
-use crate::request::{Acquisition, CallResult, Request};
-use crate::store::{Acquired, Cause, Lock, StoreError};
+use crate::request::{Acquisition, Request, key_only};
+use crate::store::{Cause, Lock, LockStatus, StoreError, key_is_busy};
 
-/// How long a cleared mark is kept. Meanwhile, the store refuses a [`Slot::create`] that was still
-/// in flight. One that arrives even later causes a false doubt, but no repeat.
-const CLEARED_KEEP: Duration = Duration::from_secs(60);
+/// The limit on the compare-and-swaps of one change. Only few requests can race for a mark.
+pub(super) const MAX_SWAPS: usize = 4;
 
-const NOT_REPLACED: &str =
-    "`Store::release` didn't save the mark in place of the key's earlier result";
+/// The maximum backoff between two tries to write a mark in the background.
+pub(super) const MAX_PAUSE: Duration = Duration::from_secs(5);
 
 /// The maximum size of `Engine::seen_marks`.
 const MAX_SEEN_MARKS: usize = 10_000;
 
 /// The place of one key's mark in the store.
+#[derive(Debug)]
 pub(super) struct Slot {
     pub(super) engine: Arc<Engine>,
-    /// The request for the lock of the mark's key.
-    pub(super) request: Arc<Request>,
-    /// Serializes the swaps of one attempt, so that a refresh and the final write don't refuse each
-    /// other.
-    turn: tokio::sync::Mutex<()>,
+    /// The request whose first key has the mark.
+    call: Arc<Request>,
+    /// The request for the mark's own key. Most attempts never need it.
+    request: OnceLock<Arc<Request>>,
+}
+
+/// The reason for a write, which decides how it waits.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Purpose {
+    /// A body waits for the write. Replicas confirm it, as they confirm a lock.
+    Start,
+    /// The attempt is running or has ended. Like a renewal, the write doesn't wait for replicas.
+    Progress,
+    /// The key has its result, so nobody waits for the write.
+    Deletion,
+    /// An operator's request, which bypasses admission control.
+    Operator,
+}
+
+/// A mark, with its times by the store's clock.
+#[derive(Debug)]
+pub(super) struct DatedMark {
+    pub(super) mark: StoredMark,
+    /// A lower bound for the time since the mark was written.
+    age: Duration,
+    pub(super) expires: Option<SystemTime>,
+}
+
+impl DatedMark {
+    /// Returns how long it takes until the attempt has certainly been over for `time`.
+    pub(super) fn until_over_for(&self, time: Duration) -> Duration {
+        self.mark
+            .horizon
+            .saturating_add(time)
+            .saturating_sub(self.age)
+    }
+
+    /// Returns the error for a caller that this mark of `key` keeps from going on.
+    pub(super) fn in_doubt(&self, key: &str, retry_after: Option<Duration>) -> LockError {
+        LockError::InDoubt {
+            key: key.to_owned(),
+            owner: self.mark.owner.clone(),
+            since: self.mark.since,
+            expires: self.expires,
+            retry_after,
+        }
+    }
 }
 
 impl Slot {
     /// Returns the slot for the result key of `call`.
-    pub(super) fn of(engine: Arc<Engine>, call: &Request) -> Slot {
-        let key = mark_key(call.keys.given_first().as_str());
-        let settings = Settings {
-            fencing_token: false,
-            ..call.settings
-        };
+    pub(super) fn of(engine: Arc<Engine>, call: Arc<Request>) -> Slot {
         Slot {
             engine,
-            request: Arc::new(call.part(key.into(), &settings)),
-            turn: tokio::sync::Mutex::default(),
+            call,
+            request: OnceLock::new(),
         }
+    }
+
+    /// Returns the key that the mark belongs to.
+    pub(super) fn key(&self) -> &str {
+        self.call.keys.given_first().as_str()
+    }
+
+    /// Returns the request for the mark's own key, which may be on another shard than the lock.
+    pub(super) fn request(&self) -> &Arc<Request> {
+        self.request.get_or_init(|| {
+            let key = Key::new(mark_key(self.key()));
+            debug_assert!(key.is_ok(), "a mark's key is within the limits");
+            let settings = Settings {
+                fencing_token: false,
+                ..self.call.settings
+            };
+            let keys = key.unwrap_or_else(|_| Key::nothing()).into();
+            Arc::new(self.call.part(keys, &settings))
+        })
     }
 
     pub(super) fn timeout(&self) -> Duration {
-        self.request.settings.command_timeout
+        self.call.settings.command_timeout
     }
 
-    /// Saves a mark in one request if the key has none, not even a cleared one. Returns whether it
-    /// did.
-    pub(super) async fn create(&self, text: String, keep: Duration) -> Result<bool, StoreError> {
-        // A store may take the lock to do this save. After an error, the claim releases it.
-        let mut claim = self.claim();
-        let is_created = save(
-            &*self.engine.store,
-            &claim.acquisition.saving(Some(self.result(text, keep))),
-            None,
-        )
-        .await?;
-        claim.is_unsettled = false;
-        Ok(is_created)
+    /// Reads the text of the mark, which may be a tombstone.
+    pub(super) async fn read(&self) -> Result<Option<String>, StoreError> {
+        self.engine.store.result(self.lookup()).await
     }
 
-    pub(super) async fn read(&self) -> Result<Option<StoredMark>, StoreError> {
-        Ok(self
-            .engine
+    /// Reads the saved result of the key that the mark belongs to.
+    pub(super) async fn result(&self) -> Result<Option<String>, StoreError> {
+        self.engine
             .store
-            .result(self.lookup(self.timeout()))
-            .await?
-            .and_then(StoredMark::parse))
+            .result(key_only(self.key(), self.timeout()))
+            .await
     }
 
-    /// Replaces the mark by the text that `change` returns for the stored one. `None` leaves it as
-    /// it is.
-    ///
-    /// Each request takes at most `timeout`.
+    /// Replaces the mark if its text is `old`. Returns the text that the store had.
     pub(super) async fn swap(
         &self,
-        timeout: Duration,
-        keep: Duration,
-        change: impl FnOnce(Option<&str>) -> Option<String>,
-    ) -> Result<(), StoreError> {
-        let store = &*self.engine.store;
-        // After a timeout, go on without the mutex. The lock in the store still keeps swaps apart.
-        let _turn = self
-            .engine
-            .until(Time::after(timeout), self.turn.lock())
-            .await;
-        let mut claim = self.claim();
-        claim.acquisition.note_time();
-        let acquired = store.acquire(&claim.acquisition.locks(timeout)).await?;
-        if let Acquired::Refused(refusal) = acquired {
-            claim.is_unsettled = refusal.unsettled;
-            return Err(StoreError::transient(
-                "another request is changing the mark",
-            ));
-        }
-        let old = store.result(self.lookup(timeout)).await?;
-        let new = change(old.as_deref());
-        let is_repeated = old == new;
-        let keep = if new.as_deref() == Some(CLEARED) {
-            CLEARED_KEEP
-        } else {
-            keep
+        old: Option<&str>,
+        new: &Write,
+        purpose: Purpose,
+    ) -> Result<Option<String>, StoreError> {
+        let _permit = self.admit(purpose).await?;
+        let mut acquisition = Acquisition::new(self.request().clone());
+        acquisition.note_time();
+        let mut guard = ReleaseOnDrop {
+            engine: &self.engine,
+            acquisition: &acquisition,
+            is_needed: true,
         };
-        let saving = claim
-            .acquisition
-            .saving(new.map(|text| self.result(text, keep)));
-        let released = release(store, &saving, timeout).await?.released;
-        claim.is_unsettled = !released.settled;
-        drop(claim);
-        if saving.result().is_none() {
-            return Ok(());
-        }
-        // The mark is saved only if the lock was still held.
-        if !released.held {
-            return Err(StoreError::transient(NOT_REPLACED));
-        }
-        // Verify the write: a custom store may keep the first result of a key, and still reply that
-        // it has saved the new one.
-        if old.is_some() && !is_repeated && store.result(self.lookup(timeout)).await? == old {
-            return Err(StoreError::permanent(NOT_REPLACED));
-        }
-        Ok(())
+        let locks = acquisition.locks(self.timeout());
+        let lock = Lock {
+            is_of_holder: matches!(purpose, Purpose::Progress | Purpose::Deletion),
+            ..*locks.first().ok_or_else(key_is_busy)?
+        };
+        let found = self
+            .engine
+            .store
+            .replace_result(lock, old, &new.text, new.keep)
+            .await;
+        guard.is_needed = found.as_ref().is_err_and(StoreError::is_unsettled);
+        found
     }
 
-    /// Returns a lower bound for the time since a mark was written.
+    /// Waits for a permit, for at most one command timeout.
+    ///
+    /// Writes share the lanes of releases. Acquisitions yield to those, so calls can't start faster
+    /// than their marks are written and deleted.
+    async fn admit(&self, purpose: Purpose) -> Result<Permit, StoreError> {
+        let lane = match purpose {
+            Purpose::Start | Purpose::Progress => Lane::Save,
+            Purpose::Deletion => Lane::Cleanup,
+            Purpose::Operator => return Ok(Permit::default()),
+        };
+        let admission = self.engine.admission();
+        let keys = &self.request().keys;
+        if let Some(permit) = admission.try_admit(keys, lane) {
+            return Ok(permit);
+        }
+        let admitted = Box::pin(admission.admit(keys, lane));
+        match self
+            .engine
+            .until(Time::after(self.timeout()), admitted)
+            .await
+        {
+            Ok(Some(admitted)) => admitted.map_err(|outage| outage.error.nothing_done()),
+            _ => Err(StoreError::transient(
+                "the store is overloaded: earlier requests are still queued",
+            )),
+        }
+    }
+
+    /// Replaces an attempt's own mark by the write that `next` returns. `stored` is the text that
+    /// the mark is believed to have. Returns the new text, or `None` if the mark is another
+    /// attempt's by now, or if `next` has returned `None`.
+    ///
+    /// A missing mark is written, too, unless the key has a result: the store may have lost it.
+    pub(super) async fn replace_own(
+        &self,
+        mark: &OwnMark,
+        mut stored: Option<String>,
+        next: impl Fn() -> Option<Write>,
+    ) -> Result<Option<String>, StoreError> {
+        for _ in 0..MAX_SWAPS {
+            let is_own = match &stored {
+                Some(text) => mark.is(text),
+                None => self.result().await?.is_none(),
+            };
+            if !is_own {
+                return Ok(None);
+            }
+            let Some(write) = next() else {
+                return Ok(None);
+            };
+            let found = self
+                .swap(stored.as_deref(), &write, Purpose::Progress)
+                .await?;
+            if found == stored {
+                return Ok(Some(write.text));
+            }
+            stored = found;
+        }
+        Err(key_is_busy())
+    }
+
+    /// Retries a change of a mark with backoff, until it succeeds, fails for good, or `until` has
+    /// passed. During an outage, it sends nothing. Only for the watchdog's runtime.
+    pub(super) async fn retry_until<T, F: Future<Output = Result<T, StoreError>>>(
+        &self,
+        until: Time,
+        change: impl Fn() -> F,
+    ) -> Result<T, StoreError> {
+        let mut pause = Duration::from_millis(10);
+        loop {
+            let error = match change().await {
+                Err(error) if error.is_transient() => error,
+                outcome => return outcome,
+            };
+            // The first pause also works during a shutdown. The second one waits out an outage.
+            tokio::time::sleep(pause).await;
+            let _ = self.engine.pause_after(&error, self.request(), until).await;
+            pause = MAX_PAUSE.min(2 * pause);
+            if Time::now() >= until {
+                return Err(error);
+            }
+        }
+    }
+
+    /// Finds out the age of another attempt's mark. If its author no longer has the lock, also
+    /// shortens its horizon to one lease: within that time, the author stops or writes the mark
+    /// again. All later callers then count from this write.
+    pub(super) async fn date(
+        &self,
+        mark: StoredMark,
+        purpose: Purpose,
+    ) -> Result<DatedMark, StoreError> {
+        let dated = self.read_age(mark).await?;
+        let is_far = dated
+            .mark
+            .lease
+            .is_some_and(|lease| dated.until_over_for(Duration::ZERO) > lease);
+        let Some(write) = dated.mark.shortened().filter(|_| is_far) else {
+            return Ok(dated);
+        };
+        if self.is_held_by(&dated.mark).await? {
+            return Ok(dated);
+        }
+        let old = Some(dated.mark.text.as_str());
+        let found = self.swap(old, &write, purpose).await?;
+        let text = if found.as_deref() == old {
+            Some(write.text)
+        } else {
+            found
+        };
+        match text.and_then(StoredMark::parse) {
+            Some(mark) => self.read_age(mark).await,
+            None => Ok(dated),
+        }
+    }
+
+    /// Returns whether the author of a mark holds the key's lock. A caller can't conclude the
+    /// opposite from its own lease, because the store may have lost that lock.
+    pub(super) async fn is_held_by(&self, mark: &StoredMark) -> Result<bool, StoreError> {
+        let status = self.status(key_only(self.key(), self.timeout())).await?;
+        Ok(status.is_some_and(|status| is_running(mark, &status)))
+    }
+
+    /// Adds the age and the expiry to a mark.
     ///
     /// The age is the mark's `keep` minus its remaining time in the store. A store may round that
-    /// time up, or not report it. So the result is at least the time for which this lock manager
-    /// has seen the mark unchanged.
-    pub(super) async fn age(&self, mark: &StoredMark) -> Result<Duration, StoreError> {
-        let rest = match self.engine.store.status(self.lookup(self.timeout())).await {
-            Ok(status) => status.result.and_then(|result| result.remaining),
-            Err(error) if error.is(Cause::NotImplemented) => None,
-            Err(error) => return Err(error),
-        };
-        Ok(mark
-            .keep
-            .saturating_sub(rest.unwrap_or(Duration::MAX))
-            .max(self.seen_for(mark)))
+    /// time up, or not report it. So the age is at least the time for which this lock manager has
+    /// seen the mark unchanged.
+    async fn read_age(&self, mark: StoredMark) -> Result<DatedMark, StoreError> {
+        let saved = self
+            .status(self.lookup())
+            .await?
+            .and_then(|status| status.result);
+        let remaining = saved.as_ref().and_then(|saved| saved.remaining);
+        let age = mark.keep.saturating_sub(remaining.unwrap_or(Duration::MAX));
+        Ok(DatedMark {
+            age: age.max(self.seen_for(&mark)),
+            expires: saved.and_then(|saved| saved.expires),
+            mark,
+        })
+    }
+
+    /// Returns `None` if the store doesn't implement `Store::status`.
+    async fn status(&self, lock: Lock<'_>) -> Result<Option<LockStatus>, StoreError> {
+        match self.engine.store.status(lock).await {
+            Err(error) if error.is(Cause::NotImplemented) => Ok(None),
+            status => status.map(Some),
+        }
     }
 
     /// Returns the time since this lock manager first saw exactly this write of the mark.
@@ -170,21 +312,33 @@ impl Slot {
     }
 
     /// Describes the mark's key to the store, for a read.
-    fn lookup(&self, timeout: Duration) -> Lock<'_> {
-        self.request.lock(self.request.keys.first(), "", timeout)
+    fn lookup(&self) -> Lock<'_> {
+        let request = self.request();
+        request.lock(request.keys.first(), "", self.timeout())
     }
+}
 
-    /// Returns a claim for the lock of the mark's key. If it is dropped before the lock is known to
-    /// be free, the watchdog releases the lock.
-    fn claim(&self) -> Claim {
-        Claim {
-            engine: self.engine.clone(),
-            acquisition: Acquisition::new(self.request.clone()),
-            is_unsettled: true,
+/// Returns whether a mark's attempt is running under one of the holders in `status`. The token
+/// alone doesn't tell: an outer call keeps it after the attempt, and hands it over.
+pub(super) fn is_running(mark: &StoredMark, status: &LockStatus) -> bool {
+    !mark.horizon.is_zero()
+        && status
+            .holders
+            .iter()
+            .any(|holder| holder.token.as_ref() == Some(&mark.token))
+}
+
+/// Has the watchdog release the lock that the default of `Store::replace_result` may have left.
+struct ReleaseOnDrop<'a> {
+    engine: &'a Engine,
+    acquisition: &'a Acquisition,
+    is_needed: bool,
+}
+
+impl Drop for ReleaseOnDrop<'_> {
+    fn drop(&mut self) {
+        if self.is_needed {
+            self.engine.watchdog.release(self.acquisition.clone());
         }
-    }
-
-    fn result(&self, text: String, keep: Duration) -> Arc<CallResult> {
-        CallResult::new(self.request.keys.first().clone(), text, keep)
     }
 }

@@ -3,6 +3,7 @@
 
 use std::collections::BTreeMap;
 use std::panic::{AssertUnwindSafe, catch_unwind};
+use std::time::Duration;
 
 use serde::Serialize;
 use serde::de::DeserializeOwned;
@@ -127,16 +128,23 @@ impl Record<'_> {
     }
 
     /// Returns the record that this mark's call would have saved for `result`, flagged as resolved
-    /// by an operator.
-    pub(crate) fn resolved(&self, result: &RawValue) -> String {
-        let mut record = Vec::new();
-        for name in ["fingerprint", "format", "function", "keys", "name", "token"] {
-            member(&mut record, name, self.0.get(name));
-        }
+    /// by an operator. A correction needs to know for how long it is kept.
+    pub(crate) fn resolved(&self, result: &RawValue, keep: Duration) -> String {
+        let mut record = self.identity();
+        member(&mut record, "keep", Some(keep.as_millis()));
         member(&mut record, "resolved", Some(true));
         member(&mut record, "result", Some(result));
         record.push(b'}');
         String::from_utf8(record).unwrap_or_default()
+    }
+
+    /// Begins a JSON object with the members that identify this record's call.
+    pub(crate) fn identity(&self) -> Vec<u8> {
+        let mut object = Vec::new();
+        for name in ["fingerprint", "format", "function", "keys", "name", "token"] {
+            member(&mut object, name, self.0.get(name));
+        }
+        object
     }
 
     /// Returns how `request` differs from the call that has saved this record, if it does.

@@ -10,7 +10,6 @@ use super::*;
 use crate::MemoryStore;
 use crate::sim::here;
 use crate::sim::link::{look, now, owned};
-use crate::store::OwnedLock;
 use crate::store::{
     Acquired, Answer, Boxed, Lock, OnWaitEvent, Released, Renewed, Shard, Store, StoreError,
     Unsupported, WaitEvent,
@@ -80,7 +79,7 @@ impl SlowStore {
         &self,
         method: &'static str,
         locks: &[Lock<'_>],
-        run: fn(&MemoryStore, &[Lock<'_>]) -> T,
+        run: impl FnOnce(&MemoryStore, &[Lock<'_>]) -> T + Send + 'static,
     ) -> Result<T, StoreError> {
         self.requests
             .lock()
@@ -115,7 +114,14 @@ impl SlowStore {
             }
             run(
                 &store.memory,
-                &sent.iter().map(OwnedLock::get).collect::<Vec<_>>(),
+                // Each change of a mark takes a request of its own.
+                &sent
+                    .iter()
+                    .map(|lock| Lock {
+                        mark: None,
+                        ..lock.get()
+                    })
+                    .collect::<Vec<_>>(),
             )
         });
         let latency = *self.latency.lock().unwrap();
@@ -192,6 +198,20 @@ impl Store for SlowStore {
             })
             .await?
         })
+    }
+
+    fn replace_result<'a>(
+        &'a self,
+        lock: Lock<'a>,
+        old: Option<&'a str>,
+        new: &'a str,
+        keep: Duration,
+    ) -> Boxed<'a, Result<Option<String>, StoreError>> {
+        let (old, new) = (old.map(str::to_owned), new.to_owned());
+        let replace = move |memory: &MemoryStore, locks: &[Lock<'_>]| {
+            now(memory.replace_result(locks[0], old.as_deref(), &new, keep))
+        };
+        Box::pin(async move { self.send("replace_result", &[lock], replace).await? })
     }
 
     fn renew<'a>(&'a self, locks: &'a [Lock<'a>], answer: Answer<'a, Renewed>) -> Boxed<'a, ()> {

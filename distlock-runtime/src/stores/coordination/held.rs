@@ -14,29 +14,23 @@ use super::attempt::{MAX_ROUNDS, OnRefusal, lost_races};
 use super::registry::Record;
 use super::{CoordinatedStore, Node, Service};
 use crate::clock::Time;
-use crate::store::{Acquired, Lock, LockMode, Released, Renewed, StoreError, is_mark};
+use crate::store::{Acquired, Lock, LockMode, Released, Renewed, StoreError};
 use crate::stores::Result;
 
 impl<S: Service> CoordinatedStore<S> {
     /// Renews one lock, and saves its result if it has one.
     pub(super) async fn renew_one(&self, lock: &Lock<'_>) -> Result<Renewed> {
         let is_late = lock.save.is_some_and(|save| save.late);
-        let is_extended = if is_late && is_mark(lock.key) {
-            // Nobody waits for the key of an `at_most_once` mark, so skip the read and the
-            // evictions of `save_late`.
-            Box::pin(self.lock_and_save(lock)).await?
-        } else {
-            self.keep_for_result(lock);
-            let renewed = self.rewrite(lock, lock.save.is_some()).await?;
-            if lock.save.is_none() && renewed.as_ref().is_some_and(|node| node.entry.is_revoked) {
-                return Err(StoreError::revoked());
-            }
-            // Without its node, the renewal still succeeds if its result is saved: by an earlier
-            // request whose reply was lost, or now as a late result.
-            renewed.is_some()
-                || self.is_saved(lock).await?
-                || is_late && Box::pin(self.save_late(lock)).await?
-        };
+        self.keep_for_result(lock);
+        let renewed = self.rewrite(lock, lock.save.is_some()).await?;
+        if lock.save.is_none() && renewed.as_ref().is_some_and(|node| node.entry.is_revoked) {
+            return Err(StoreError::revoked());
+        }
+        // Without its node, the renewal still succeeds if its result is saved: by an earlier
+        // request whose reply was lost, or now as a late result.
+        let is_extended = renewed.is_some()
+            || self.is_saved(lock).await?
+            || is_late && Box::pin(self.save_late(lock)).await?;
         Ok(if is_extended {
             Renewed::Extended
         } else {
@@ -222,18 +216,12 @@ impl<S: Service> CoordinatedStore<S> {
                 .map(|node| self.service.remove(plain, node)),
         )
         .await?;
-        self.lock_and_save(lock).await
-    }
-
-    /// Saves a result if its key is free and has no result. Returns whether it was saved.
-    async fn lock_and_save(&self, lock: &Lock<'_>) -> Result<bool> {
-        let plain = &Lock {
-            mode: LockMode::Exclusive,
-            idempotent: true,
-            ..*lock
+        let saving = &Lock {
+            save: lock.save,
+            ..*plain
         };
         let is_ours = matches!(
-            self.attempt(plain, &OnRefusal::Leave).await?.0,
+            self.attempt(saving, &OnRefusal::Leave).await?.0,
             Acquired::Granted(_)
         );
         Ok(is_ours && self.release_one(lock).await?.held)
@@ -242,7 +230,7 @@ impl<S: Service> CoordinatedStore<S> {
     /// Keeps the background task from removing a node whose result is still unsaved. The node keeps
     /// other callers from repeating the work.
     fn keep_for_result(&self, lock: &Lock<'_>) {
-        if let Some(save) = lock.save.filter(|_| !is_mark(lock.key)) {
+        if let Some(save) = lock.save {
             self.registry
                 .change(lock, |record| record.keep_until = Time::after(save.keep));
         }

@@ -8,7 +8,7 @@ use tokio::sync::Notify;
 use super::Entry;
 use super::fencing::{Base, StoredBase};
 use crate::clock::Time;
-use crate::store::{Finding, Lock, MAX_RESULT_BYTES, SavedResult, Unsupported};
+use crate::store::{Finding, Lock, MAX_RESULT_BYTES, Replacement, SavedResult, Unsupported};
 use crate::stores::Result;
 
 /// One page of a list, and the cursor of the next page. The last page has no cursor.
@@ -105,6 +105,14 @@ pub(crate) trait Service: Send + Sync + 'static {
     /// Deletes the key's result. Returns whether there was one.
     fn forget(&self, lock: &Lock<'_>) -> impl Future<Output = Result<bool>> + Send;
 
+    /// Replaces or deletes the key's result in one write, if it is the expected one and the key has
+    /// no nodes.
+    fn replace_result(
+        &self,
+        lock: &Lock<'_>,
+        replacement: Replacement<'_>,
+    ) -> impl Future<Output = Result<Replaced>> + Send;
+
     /// Returns when the key's result expires, or `None` if the key has no result.
     fn saved(&self, lock: &Lock<'_>) -> impl Future<Output = Result<Option<SavedResult>>> + Send;
 
@@ -170,6 +178,15 @@ pub(crate) enum First {
     Created(Node),
     /// The key may be taken or have a result, so the caller has to decide from this view.
     Found(View),
+}
+
+/// The outcome of [`Service::replace_result`].
+pub(crate) enum Replaced {
+    Done,
+    /// The key has this result, which isn't the expected one.
+    Found(Option<String>),
+    /// The key may have nodes, or has changed during the request. Nothing was written.
+    Contended,
 }
 
 /// A key in a page of [`Service::keys`].

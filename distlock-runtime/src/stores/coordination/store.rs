@@ -12,13 +12,15 @@ use tokio::time::sleep;
 use super::Service;
 use super::expiry::Observations;
 use super::registry::{Record, Registry};
+use super::service::Replaced;
 use crate::FencingToken;
 use crate::clock::Time;
 use crate::gauge::Gauge;
 
 use crate::store::{
     Acquired, Answer, Boxed, Finding, Holder, Lock, LockStatus, Lost, OnWaitEvent, OwnedLock,
-    Pages, Released, Renewed, Reply, Shard, Store, Unsupported, concurrently, pages,
+    Pages, Released, Renewed, Replacement, Reply, Shard, Store, Unsupported, concurrently, pages,
+    replace_under_lock,
 };
 use crate::stores::Result;
 
@@ -201,6 +203,24 @@ impl<S: Service> Store for CoordinatedStore<S> {
 
     fn forget<'a>(&'a self, lock: Lock<'a>) -> Reply<'a, bool> {
         Box::pin(async move { self.service.forget(&lock).await })
+    }
+
+    fn replace_result<'a>(
+        &'a self,
+        lock: Lock<'a>,
+        old: Option<&'a str>,
+        new: &'a str,
+        keep: Duration,
+    ) -> Reply<'a, Option<String>> {
+        let replacement = Replacement { old, new, keep };
+        Box::pin(async move {
+            match self.service.replace_result(&lock, replacement).await? {
+                Replaced::Done => Ok(replacement.done()),
+                Replaced::Found(found) => Ok(found),
+                // Only an acquisition can evict the node of a holder that has crashed.
+                Replaced::Contended => Box::pin(replace_under_lock(self, lock, replacement)).await,
+            }
+        })
     }
 
     fn status<'a>(&'a self, lock: Lock<'a>) -> Reply<'a, LockStatus> {

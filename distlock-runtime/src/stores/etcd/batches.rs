@@ -50,6 +50,9 @@ pub(super) enum RequestKind {
     Renewal,
     /// A request that creates a node.
     Creation,
+    /// A compare-and-swap of a result. Its lease outlasts its ttl only by seconds, because callers
+    /// compute the age of such a result from its remaining time.
+    Replacement,
     Other,
 }
 

@@ -34,7 +34,7 @@ use tokio::sync::watch;
 use super::Client;
 use super::messages::{Granted, Op, Txn};
 use crate::clock::Time;
-use crate::store::{Cause, StoreError, is_mark};
+use crate::store::{Cause, StoreError};
 use crate::stores::Result;
 
 /// One hour in seconds.
@@ -81,15 +81,17 @@ pub(super) struct Hour {
 }
 
 impl Client {
-    /// Reserves room for one key on a lease that lasts for at least `ttl` from now.
+    /// Reserves room for one key on a lease that lasts for at least `ttl` from now. For
+    /// `is_exact`, see [`seconds`].
     pub(super) fn reserve_lease(
         self: &Arc<Self>,
         ttl: Duration,
+        is_exact: bool,
         name: &str,
         time: Duration,
     ) -> LeaseGrant {
         let now = Time::now();
-        let lease = seconds(ttl, is_mark(name));
+        let lease = seconds(ttl, is_exact);
         // The length of the lease, and whether it has to be listed.
         let class = (lease, self.layout.is_result(name) || lease > HOUR);
         let length = |seconds: i64| Duration::from_secs(seconds.unsigned_abs());
@@ -242,10 +244,9 @@ impl LeaseGrant {
 /// Returns the length of the lease for a ttl. The time beyond the ttl is how long the lease can be
 /// shared. The length is rounded down, so that similar ttls get the same one.
 ///
-/// The lease of an `at_most_once` mark is shared for at most 10 s, because the mark's age is
-/// computed from the lease's remaining time.
-fn seconds(ttl: Duration, is_mark: bool) -> i64 {
-    let floor = if is_mark { Duration::ZERO } else { ttl / 100 };
+/// With `is_exact`, the lease is shared for at most 10 s, however long the ttl is.
+fn seconds(ttl: Duration, is_exact: bool) -> i64 {
+    let floor = if is_exact { Duration::ZERO } else { ttl / 100 };
     let shared = (ttl / 10)
         .min(Duration::from_secs(10))
         .max(floor)

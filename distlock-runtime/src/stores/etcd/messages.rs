@@ -76,7 +76,8 @@ pub(super) struct Deleted {
     pub(super) count: i64,
 }
 
-/// A test that each key in a range has a given `mod_revision`. A missing key has 0.
+/// A test that each key in a range has a given `mod_revision`, or a given value. A missing key has
+/// the revision 0, and no value.
 #[derive(Clone, Message)]
 pub(super) struct Compare {
     #[prost(int32, tag = "2")]
@@ -85,6 +86,8 @@ pub(super) struct Compare {
     key: String,
     #[prost(int64, optional, tag = "6")]
     mod_revision: Option<i64>,
+    #[prost(string, optional, tag = "7")]
+    value: Option<String>,
     #[prost(string, tag = "64")]
     end: String,
 }
@@ -230,6 +233,18 @@ impl Range {
             key: self.key,
             end: self.end,
             mod_revision: Some(mod_revision),
+            value: None,
+        }
+    }
+
+    pub(super) fn has_value(self, value: String) -> Compare {
+        const VALUE: i32 = 3;
+        Compare {
+            target: VALUE,
+            key: self.key,
+            end: self.end,
+            mod_revision: None,
+            value: Some(value),
         }
     }
 

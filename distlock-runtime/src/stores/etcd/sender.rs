@@ -109,7 +109,11 @@ impl Etcd {
             .filter(|put| put.lease > 0)
         {
             let ttl = Duration::from_millis(put.lease.unsigned_abs());
-            reserved.push((self.client.reserve_lease(ttl, &put.key, time), put));
+            let is_exact = scope.kind == RequestKind::Replacement;
+            reserved.push((
+                self.client.reserve_lease(ttl, is_exact, &put.key, time),
+                put,
+            ));
         }
         let mut listings = Vec::new();
         for (grant, put) in reserved {

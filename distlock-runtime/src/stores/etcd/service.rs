@@ -16,10 +16,12 @@ use super::diagnose::diagnose;
 use super::messages::{KeyValue, Op, Range, TimeToLive, TxnAnswer};
 use super::sender::put;
 use crate::clock::Time;
-use crate::store::{Finding, Lock, SHORT_RESULT, SavedResult, StoreError, Unsupported};
+use crate::store::{
+    Finding, Lock, Replacement, SHORT_RESULT, Save, SavedResult, StoreError, Unsupported,
+};
 use crate::stores::Result;
 use crate::stores::coordination::{
-    Base, Entry, First, Listed, Node, Page, Service, StoredBase, View,
+    Base, Entry, First, Listed, Node, Page, Replaced, Service, StoredBase, View,
 };
 use crate::stores::net::http2::STREAM_WINDOW;
 
@@ -80,6 +82,15 @@ impl Etcd {
             .pop())
     }
 
+    /// Returns the operations that save a result.
+    fn saves(&self, key: &str, Save { result, keep, .. }: Save<'_>) -> Vec<Op> {
+        let mut saves = vec![put(self.layout.result(key).key, result.to_owned(), keep)];
+        if result.len() > SHORT_RESULT {
+            saves.push(put(self.layout.long_flag(key).key, String::new(), keep));
+        }
+        saves
+    }
+
     /// Applies `change` to a node by compare-and-swap, and saves the lock's result in the same
     /// transaction. Returns the new revision, or `None` if the node has changed or is gone.
     async fn change(
@@ -89,23 +100,10 @@ impl Etcd {
         node: &Node,
         change: Op,
     ) -> Result<Option<i64>> {
-        let mut scope = Scope::node(lock.key, &node.name);
-        let mut saves = Vec::new();
-        if let Some(save) = lock.save {
-            scope = Scope::key(lock.key);
-            saves.push(put(
-                self.layout.result(lock.key).key,
-                save.result.to_owned(),
-                save.keep,
-            ));
-            if save.result.len() > SHORT_RESULT {
-                saves.push(put(
-                    self.layout.long_flag(lock.key).key,
-                    String::new(),
-                    save.keep,
-                ));
-            }
-        }
+        let (mut scope, saves) = match lock.save {
+            Some(save) => (Scope::key(lock.key), self.saves(lock.key, save)),
+            None => (Scope::node(lock.key, &node.name), Vec::new()),
+        };
         scope.kind = kind;
         let unchanged = Range::of(node.name.clone()).has_revision(revision(&node.version));
         let txn = Op::when(
@@ -267,6 +265,43 @@ impl Service for Etcd {
             .take(1)
             .flat_map(|answer| &answer.delete)
             .any(|deleted| deleted.count > 0))
+    }
+
+    async fn replace_result(
+        &self,
+        lock: &Lock<'_>,
+        replacement: Replacement<'_>,
+    ) -> Result<Replaced> {
+        let result = self.layout.result(lock.key);
+        let writes = match replacement.save() {
+            Some(save) => self.saves(lock.key, save),
+            None => vec![result.clone().delete()],
+        };
+        let is_expected = match replacement.old {
+            Some(old) => result.has_value(old.to_owned()),
+            None => result.has_revision(0),
+        };
+        let is_free = self.layout.nodes(lock.key).has_revision(0);
+        let lock = &Lock {
+            idempotent: true,
+            ..*lock
+        };
+        let txn = Op::when(vec![is_free, is_expected], writes, self.reads(lock));
+        let mut scope = Scope::key(lock.key);
+        scope.kind = RequestKind::Replacement;
+        let answer = self
+            .send(scope, vec![txn], lock.timeout)
+            .await?
+            .take_nested(0);
+        if answer.succeeded {
+            return Ok(Replaced::Done);
+        }
+        let found = self.view(lock, answer, 0).await?.result;
+        Ok(if found.as_deref() == replacement.old {
+            Replaced::Contended
+        } else {
+            Replaced::Found(found)
+        })
     }
 
     async fn saved(&self, lock: &Lock<'_>) -> Result<Option<SavedResult>> {

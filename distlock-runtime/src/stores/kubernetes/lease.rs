@@ -59,6 +59,14 @@ pub(super) fn created(key: &str, entry: &Entry) -> Value {
     json!({ "metadata": metadata, "spec": spec(entry, Some(0)) })
 }
 
+/// Returns a new Lease without a holder, for a result.
+pub(super) fn created_free(key: &str) -> Value {
+    let annotations = json!({ "distlock/key": key });
+    let metadata =
+        json!({ "name": name(key), "labels": { LABEL: "distlock" }, "annotations": annotations });
+    json!({ "metadata": metadata, "spec": { "holderIdentity": "", "leaseDurationSeconds": 1 } })
+}
+
 /// Returns a patch that makes `entry` the holder, if the Lease is still at `version`. A new holder
 /// passes `transitions`, and a renewal passes `None`.
 pub(super) fn held(key: &str, entry: &Entry, version: &str, transitions: Option<u64>) -> Value {
@@ -173,16 +181,12 @@ impl Found {
         });
         let mut uid = DefaultHasher::new();
         text("/metadata/uid").hash(&mut uid);
-        // Free these Leases by a patch. With a finalizer, a deleted Lease would stay with its
-        // holder. With a result, a deletion would lose the result.
-        let has_to_stay =
-            self.object.pointer("/metadata/finalizers/0").is_some() || self.result().is_some();
         let node = Node {
             revision: version.parse().ok(),
             version,
             age: self.age().unwrap_or_default(),
-            owns_container: text("/metadata/labels/app.kubernetes.io~1managed-by") == "distlock"
-                && !has_to_stay,
+            // A deletion would lose the result, so such a Lease is freed by a patch.
+            owns_container: self.may_be_deleted() && self.result().is_none(),
             ..Node::new(
                 text("/metadata/name").to_owned(),
                 entry,
@@ -195,6 +199,13 @@ impl Found {
             result: None,
             container,
         })
+    }
+
+    /// Returns whether distlock has created the Lease, and can delete it. With a finalizer, a
+    /// deleted Lease would stay with its holder and its result.
+    pub(super) fn may_be_deleted(&self) -> bool {
+        self.text("/metadata/labels/app.kubernetes.io~1managed-by") == Some("distlock")
+            && self.object.pointer("/metadata/finalizers/0").is_none()
     }
 
     /// Returns when the Lease's result expires.

@@ -17,11 +17,13 @@ use tracing::debug;
 use super::api::{Call, Found, Kubernetes};
 use super::lease;
 use crate::clock::Time;
-use crate::store::{Finding, Lock, LockMode, SHORT_RESULT, SavedResult, StoreError, Unsupported};
+use crate::store::{
+    Finding, Lock, LockMode, Replacement, SHORT_RESULT, SavedResult, StoreError, Unsupported,
+};
 use crate::stores::Result;
 use crate::stores::coordination::{
-    Base, Container, Entry, EntryState, First, Listed, Node, Page, Service, StoredBase, View,
-    bare_lock,
+    Base, Container, Entry, EntryState, First, Listed, Node, Page, Replaced, Service, StoredBase,
+    View, bare_lock,
 };
 
 /// The name of the Lease with the base of the fencing tokens. No key maps to this name.
@@ -268,6 +270,47 @@ impl Service for Kubernetes {
             .await?
             .map(|_| true)
             .ok_or_else(changed)
+    }
+
+    /// Creates the Lease for the first result of a key. Any other write needs the Lease's version,
+    /// and so a read before it.
+    async fn replace_result(
+        &self,
+        lock: &Lock<'_>,
+        replacement: Replacement<'_>,
+    ) -> Result<Replaced> {
+        let key = self.key(lock);
+        let save = replacement.save();
+        if replacement.old.is_none() && save.is_some() {
+            let lease = lease::saving(lease::created_free(&key), save);
+            if self.create(&lease, lock.timeout).await?.is_some() {
+                return Ok(Replaced::Done);
+            }
+        }
+        let stored = self.get(lock).await?;
+        let found = stored.as_ref().and_then(Found::result);
+        if found != replacement.old {
+            return Ok(Replaced::Found(found.map(str::to_owned)));
+        }
+        let Some(stored) = stored else {
+            return Ok(Replaced::Contended);
+        };
+        if !stored.view()?.nodes.is_empty() {
+            return Ok(Replaced::Contended);
+        }
+        let version = stored.version()?;
+        let (method, body) = match save {
+            Some(_) => (Method::PATCH, lease::saving(lease::freed(&version), save)),
+            None if stored.may_be_deleted() => (Method::DELETE, lease::unchanged(&version)),
+            None => (Method::PATCH, lease::without_result(&version)),
+        };
+        let call = Call::with_body(method, &body, lock.timeout);
+        Ok(
+            match self.call(&format!("/{}", lease::name(&key)), call).await? {
+                Some(_) => Replaced::Done,
+                None => Replaced::Contended,
+            },
+        )
     }
 
     async fn saved(&self, lock: &Lock<'_>) -> Result<Option<SavedResult>> {

@@ -24,8 +24,12 @@ const FLAG: Type = Type::BOOL;
 /// The parameter types of `distlock_acquire_or_queue`.
 const ASK: &[Type] = &[TEXTS, TEXTS, TEXT, Type::INT4, NUMBER, TEXTS, FLAG, NUMBER];
 
+/// The fields of a member in a batch of acquisitions, and in a batch of releases.
+const ACQUIRE_COLUMNS: &str = "key text, token text, owner text, ttl bigint, idempotent boolean";
+const RELEASE_COLUMNS: &str = "key text, token text, result text, keep bigint, in_doubt boolean";
+
 /// The number of queries that a connection may prepare.
-pub(super) const PREPARED: usize = 18;
+pub(super) const PREPARED: usize = 24;
 
 /// The values for the parameters of a query.
 pub(super) type Values<'a> = &'a [&'a (dyn ToSql + Sync)];
@@ -113,6 +117,8 @@ pub(super) fn quoted(text: &str, quote: char) -> String {
 pub(super) struct Queries {
     /// The fast path for a free exclusive lock.
     pub(super) acquire: Query,
+    /// Like `acquire`, and also creates the mark of a call with `at_most_once`.
+    pub(super) acquire_marking: Query,
     /// The general acquisition, which can also queue the caller.
     pub(super) ask: Query,
     pub(super) renew: Query,
@@ -123,6 +129,8 @@ pub(super) struct Queries {
     /// Releases one lock, and saves its result. It has batches of its own, since only these have to
     /// wait for a flush.
     pub(super) release_saving: Query,
+    /// Like `release_saving`, and also deletes the mark of a call with `at_most_once`.
+    pub(super) release_unmarking: Query,
     /// Releases one reader or permit without a result.
     pub(super) release_share: Query,
     pub(super) release_several: Query,
@@ -143,8 +151,11 @@ pub(super) struct Queries {
     /// Lists the keys that may be held.
     pub(super) keys: Query,
     /// Lists the keys of results, by prefix and suffix.
-    pub(super) marks: Query,
-    pub(super) replace_mark: Query,
+    pub(super) result_keys: Query,
+    /// Compares and swaps a result.
+    pub(super) replace: Query,
+    /// Replaces the result of a key whose lock the caller holds.
+    pub(super) replace_held: Query,
     pub(super) revoke: Query,
 }
 
@@ -179,15 +190,23 @@ impl Queries {
                 &single,
                 &[TEXT, TEXT, TEXT, NUMBER, FLAG],
                 &batch.replace("<release>", &member),
-                "key text, token text, result text, keep bigint, in_doubt boolean",
+                RELEASE_COLUMNS,
             )
         });
+        let unmarking = include_str!("sql/release_unmarking.sql").replace("<release>", &member);
+        let replace = include_str!("sql/batch_replace.sql");
         Queries {
             acquire: batched(
                 "SELECT fence, <result> FROM public.distlock_acquire_free($1, $2, $3, $4, $5)",
                 &[TEXT, TEXT, TEXT, NUMBER, FLAG],
-                include_str!("sql/batch_acquire.sql"),
-                "key text, token text, owner text, ttl bigint, idempotent boolean",
+                &batch_acquire("SELECT fence, <result>, ordinality FROM answers"),
+                ACQUIRE_COLUMNS,
+            ),
+            acquire_marking: batched(
+                include_str!("sql/acquire_marking.sql"),
+                &[TEXT, TEXT, TEXT, NUMBER, FLAG, TEXT, TEXT, NUMBER],
+                &batch_acquire(include_str!("sql/batch_acquire_marking.sql")),
+                &format!("{ACQUIRE_COLUMNS}, mark_key text, mark text, keep bigint"),
             ),
             ask: batched(
                 "SELECT <answer> \
@@ -199,7 +218,27 @@ impl Queries {
             ),
             release,
             release_saving: release_saving.saving(),
+            release_unmarking: batched(
+                &unmarking.replace(
+                    "(<members>) m",
+                    "(VALUES ($1, $2, $3, $4, $5, $6, 1)) \
+                     m (key, token, result, keep, in_doubt, mark_key, ordinality)",
+                ),
+                &[TEXT, TEXT, TEXT, NUMBER, FLAG, TEXT],
+                &unmarking,
+                &format!("{RELEASE_COLUMNS}, mark_key text"),
+            )
+            .saving(),
             release_share,
+            replace: batched(
+                &replace.replace(
+                    "<members>",
+                    "SELECT $1 AS key, $2 AS old, $3 AS new, $4 AS keep, 1 AS ordinality",
+                ),
+                &[TEXT, TEXT, TEXT, NUMBER],
+                replace,
+                "key text, old text, new text, keep bigint",
+            ),
             download: batched(
                 "SELECT public.distlock_result($1) AS result",
                 &[TEXT],
@@ -241,9 +280,13 @@ impl Queries {
             ),
             status: Query::new(include_str!("sql/status.sql"), schema, &[TEXTS]),
             keys: Query::new(include_str!("sql/keys.sql"), schema, &[TEXT, TEXT]),
-            marks: Query::new(include_str!("sql/marks.sql"), schema, &[TEXT, TEXT, TEXT]),
-            replace_mark: Query::new(
-                include_str!("sql/replace_mark.sql"),
+            result_keys: Query::new(
+                include_str!("sql/result_keys.sql"),
+                schema,
+                &[TEXT, TEXT, TEXT],
+            ),
+            replace_held: Query::new(
+                include_str!("sql/replace_held.sql"),
                 schema,
                 &[TEXT, TEXT, TEXT, NUMBER],
             )
@@ -251,6 +294,11 @@ impl Queries {
             revoke: Query::new(include_str!("sql/revoke.sql"), schema, &[TEXT, TEXTS]),
         }
     }
+}
+
+/// Returns `sql/batch_acquire.sql` with this end.
+fn batch_acquire(select: &str) -> String {
+    include_str!("sql/batch_acquire.sql").replace("\n<select>", &format!("\n{select}"))
 }
 
 /// Returns an SQL expression that releases a lock, whether it is revoked or not. `result` is two

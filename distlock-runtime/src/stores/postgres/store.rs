@@ -37,8 +37,8 @@ use super::rows::{MaybeRow, column};
 use super::{PostgresStore, cleaning, owner};
 use crate::store::{
     Acquired, Answer, Boxed, Finding, Grant, Holder, Lock, LockMode, LockStatus, Lost, OnWaitEvent,
-    Pages, Refusal, Released, Renewed, Reply, Shard, Store, StoreError, Unsupported, WILL_QUEUE,
-    paged, pages,
+    Pages, Refusal, Released, Renewed, Replacement, Reply, Shard, Store, StoreError, Unsupported,
+    WILL_QUEUE, key_is_busy, paged, pages,
 };
 use crate::stores::Result;
 use crate::stores::expiring_map::ExpiringMap;
@@ -84,6 +84,82 @@ impl PostgresStore {
             doubt.locks = &[];
         }
         rows
+    }
+
+    /// Calls `distlock_acquire_free` for an exclusive lock, and creates its mark with a grant.
+    async fn acquire_free(&self, lock: &Lock<'_>) -> Rows {
+        let Lock {
+            key,
+            token,
+            owner,
+            idempotent,
+            timeout,
+            ..
+        } = *lock;
+        let locks = from_ref(lock);
+        let ttl = millis(lock.ttl);
+        let Some(mark) = lock.mark else {
+            let values: Values<'_> = &[&key, &token, &owner, &ttl, &idempotent];
+            let member = || {
+                json!({
+                    "key": key, "token": token, "owner": owner, "ttl": ttl,
+                    "idempotent": idempotent,
+                })
+            };
+            return self
+                .query_for(locks, &self.queries.acquire, values, member, timeout)
+                .await;
+        };
+        let keep = millis(mark.keep);
+        let values: Values<'_> = &[
+            &key,
+            &token,
+            &owner,
+            &ttl,
+            &idempotent,
+            &mark.key,
+            &mark.text,
+            &keep,
+        ];
+        let member = || {
+            json!({
+                "key": key, "token": token, "owner": owner, "ttl": ttl, "idempotent": idempotent,
+                "mark_key": mark.key, "mark": mark.text, "keep": keep,
+            })
+        };
+        mark.note_sent();
+        self.query_for(
+            locks,
+            &self.queries.acquire_marking,
+            values,
+            member,
+            timeout,
+        )
+        .await
+    }
+
+    /// Compares and swaps a result, by group commit.
+    async fn replace(
+        &self,
+        lock: &Lock<'_>,
+        replacement: Replacement<'_>,
+    ) -> Result<Option<String>> {
+        let Replacement { old, new, keep } = replacement;
+        let keep = millis(keep);
+        let values: Values<'_> = &[&lock.key, &old, &new, &keep];
+        let member = || json!({ "key": lock.key, "old": old, "new": new, "keep": keep });
+        let rows = self
+            .query_for(&[], &self.queries.replace, values, member, lock.timeout)
+            .await?;
+        let row = MaybeRow(rows.first());
+        if row.get("is_replaced")? == Some(true) {
+            return Ok(replacement.done());
+        }
+        let found = self.result_in(&row, lock).await?;
+        if found.as_deref() == old {
+            return Err(key_is_busy());
+        }
+        Ok(found)
     }
 
     /// Calls `distlock_acquire_or_queue` for all `locks`. With `waits`, a refused caller joins the
@@ -351,29 +427,17 @@ impl Store for PostgresStore {
             if let [lock] = locks
                 && !lock.mode.is_shared()
             {
-                let Lock {
-                    key,
-                    token,
-                    owner,
-                    idempotent,
-                    ..
-                } = *lock;
-                let ttl = millis(lock.ttl);
-                let values: Values<'_> = &[&key, &token, &owner, &ttl, &idempotent];
-                let member = || {
-                    json!({
-                        "key": key, "token": token, "owner": owner, "ttl": ttl,
-                        "idempotent": idempotent,
-                    })
-                };
-                let rows = self
-                    .query_for(locks, &self.queries.acquire, values, member, lock.timeout)
-                    .await?;
+                let rows = self.acquire_free(lock).await?;
                 let row = MaybeRow(rows.first());
                 if let Some(result) = self.result_in(&row, lock).await? {
                     return Ok(Acquired::Done(result));
                 }
                 if let Some(fence) = row.get("fence")? {
+                    if let Some(mark) = lock.mark
+                        && row.get("is_marked")? == Some(true)
+                    {
+                        mark.confirm();
+                    }
                     return Ok(Acquired::Granted(Grant {
                         fencing_token: fencing_token(fence, lock),
                         contended: false,
@@ -444,6 +508,16 @@ impl Store for PostgresStore {
         })
     }
 
+    fn replace_result<'a>(
+        &'a self,
+        lock: Lock<'a>,
+        old: Option<&'a str>,
+        new: &'a str,
+        keep: Duration,
+    ) -> Reply<'a, Option<String>> {
+        Box::pin(async move { self.replace(&lock, Replacement { old, new, keep }).await })
+    }
+
     fn status<'a>(&'a self, lock: Lock<'a>) -> Reply<'a, LockStatus> {
         Box::pin(async move {
             let found = self
@@ -476,7 +550,11 @@ impl Store for PostgresStore {
     ) -> Pages<'a, String> {
         pages(String::new(), move |cursor| async move {
             let rows = self
-                .query(&self.queries.marks, &[&cursor, &prefix, &suffix], timeout)
+                .query(
+                    &self.queries.result_keys,
+                    &[&cursor, &prefix, &suffix],
+                    timeout,
+                )
                 .await?;
             let row = MaybeRow(rows.first());
             Ok((row.get("keys")?.unwrap_or_default(), row.get("cursor")?))

@@ -22,8 +22,8 @@
 //!
 //! - All holders have compatible modes, and don't outnumber the permits of any of them.
 //! - A revoked holder keeps its place until it releases or expires, but its renewals fail.
-//! - Only a holder saves a result. The exception is a late result, if the key has neither a holder
-//!   nor a result.
+//! - Only a holder saves a result. The exceptions need a key without a holder: a late result if
+//!   the key has none, and a compare-and-swap of the result.
 //! - Each fencing token is at least [`FencingToken::STEP`] above the last, and at least the time.
 
 use std::sync::Arc;
@@ -32,8 +32,8 @@ use std::time::Duration;
 use crate::FencingToken;
 use crate::clock::{Time, from_unix_millis};
 use crate::store::{
-    Acquired, Grant, Holder, Lock, LockMode, LockStatus, Refusal, Renewed, Save, SavedResult,
-    StoreError, Waiter,
+    Acquired, Grant, Holder, Lock, LockMode, LockStatus, Refusal, Renewed, Replacement, Save,
+    SavedResult, StoreError, Waiter, key_is_busy,
 };
 use crate::stores::wait::pace::waiter_timeout;
 
@@ -323,6 +323,26 @@ impl Record {
     pub(crate) fn fencing_token(&mut self, lock: &Lock<'_>, now: Now) -> Option<FencingToken> {
         self.holder(lock)?;
         issue_token(std::slice::from_mut(self), now)
+    }
+
+    /// Replaces or deletes the result if it is the expected one. Returns the result that was found.
+    pub(crate) fn replace_result(
+        &mut self,
+        replacement: Replacement<'_>,
+        now: Now,
+    ) -> Result<Option<String>, StoreError> {
+        let found = self.result();
+        if found.as_deref() != replacement.old {
+            return Ok(found);
+        }
+        if !self.holders.is_empty() {
+            return Err(key_is_busy());
+        }
+        self.result = replacement.save().map(|save| Saved {
+            text: save.result.into(),
+            until: now.time.saturating_add(save.keep),
+        });
+        Ok(found)
     }
 
     pub(crate) fn result(&self) -> Option<String> {

@@ -19,9 +19,9 @@ use super::backend::{Backend, Page, Search};
 use super::rules::{self, Now, Record};
 use super::step::{REVOKER, SWEEPER, Steps};
 use crate::store::{
-    Acquired, Answer, Boxed, Finding, Holder, Lock, LockStatus, Lost, OnWaitEvent, OwnedLock,
-    Pages, Released, Renewed, Reply, Shard, Store, StoreError, Unsupported, concurrently,
-    is_listed, paged, pages,
+    Acquired, Answer, Boxed, Finding, Holder, Lock, LockStatus, Lost, MarkChange, OnWaitEvent,
+    OwnedLock, Pages, Released, Renewed, Replacement, Reply, Shard, Store, StoreError, Unsupported,
+    concurrently, is_listed, paged, pages,
 };
 use crate::stores::Result;
 use crate::stores::wait::heartbeats::{Refusals, SendHeartbeats};
@@ -140,6 +140,19 @@ impl<B: Backend> RecordStore<B> {
         self.step(&[lock], first)
             .await?
             .ok_or_else(|| StoreError::permanent("a step has lost its record"))
+    }
+
+    /// Deletes the mark of a call whose result is saved. After a failure, distlock tries again.
+    async fn delete_mark(&self, mark: &MarkChange, timeout: Duration) {
+        let lock = Lock {
+            timeout,
+            ..Lock::new(&mark.key, "", Duration::ZERO)
+        };
+        let old = Some(mark.text.as_str());
+        let found = self.replace_result(lock, old, "", Duration::ZERO).await;
+        if found.is_ok_and(|found| found.as_deref() == old) {
+            mark.confirm();
+        }
     }
 
     async fn keys(
@@ -276,6 +289,14 @@ impl<B: Backend> Store for RecordStore<B> {
     fn release<'a>(&'a self, locks: &'a [Lock<'a>], answer: Answer<'a, Released>) -> Boxed<'a, ()> {
         concurrently(MAX_IN_FLIGHT, locks, answer, move |&lock| async move {
             let held = self.step_one(lock, Record::release).await?;
+            // A backend that blocks is on this machine, so a second write costs no round trip. The
+            // mark is then gone even if the process exits right after the call.
+            if let Some(mark) = lock
+                .mark
+                .filter(|_| B::MAY_BLOCK && held && lock.save.is_some())
+            {
+                self.delete_mark(mark, lock.timeout).await;
+            }
             Ok(Released {
                 held,
                 settled: !self.steps.is_in_doubt(lock.token),
@@ -293,6 +314,26 @@ impl<B: Backend> Store for RecordStore<B> {
 
     fn forget<'a>(&'a self, lock: Lock<'a>) -> Reply<'a, bool> {
         Box::pin(self.step_one(lock, |record, _, _| record.result.take().is_some()))
+    }
+
+    fn replace_result<'a>(
+        &'a self,
+        lock: Lock<'a>,
+        old: Option<&'a str>,
+        new: &'a str,
+        keep: Duration,
+    ) -> Reply<'a, Option<String>> {
+        let old = old.map(str::to_owned);
+        let new = new.to_owned();
+        let step = self.step_one(lock, move |record, _, now| {
+            let replacement = Replacement {
+                old: old.as_deref(),
+                new: &new,
+                keep,
+            };
+            record.replace_result(replacement, now)
+        });
+        Box::pin(async { step.await? })
     }
 
     fn status<'a>(&'a self, lock: Lock<'a>) -> Reply<'a, LockStatus> {

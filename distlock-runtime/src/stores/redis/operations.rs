@@ -4,6 +4,7 @@ pub(super) mod replicas;
 pub(super) mod in_doubt;
 pub(super) mod acquire;
 pub(super) mod renew;
+mod results;
 pub(super) mod native;
 pub(super) mod eval;
 pub(super) mod diagnose;

@@ -6,10 +6,14 @@
 
 use std::time::Duration;
 
-use zookeeper_client::{Error, MultiWriteError, Stat};
+use zookeeper_client::MultiWriteError::OperationFailed;
+use zookeeper_client::{CreateMode, Error, MultiWriteError, Stat};
 
+use super::batches::Operation::{Create, Delete, SetData};
 use super::session::Session;
-use crate::store::{Save, SavedResult};
+use crate::clock::Time;
+use crate::store::{Replacement, SHORT_RESULT, Save, SavedResult};
+use crate::stores::coordination::Replaced;
 
 /// The interval at which each folder is swept, by whichever process comes first.
 const SWEEP: Duration = Duration::from_secs(3_600);
@@ -67,6 +71,93 @@ impl Session {
             Ok(false)
         } else {
             deleted.map(|()| true)
+        }
+    }
+
+    /// Replaces or deletes a key's result, if it is the expected one and the key has no parent
+    /// znode. The first result of a key takes one request, and any other a read before it.
+    ///
+    /// A znode that is created again repeats its versions. So a version counts only until
+    /// `deadline`, which leaves no time for its result to be deleted, created and written.
+    pub(super) async fn replace_result(
+        &self,
+        key: &str,
+        replacement: Replacement<'_>,
+        deadline: Time,
+    ) -> Result<Replaced, Error> {
+        if replacement.old.is_none() && self.write_result(key, replacement, None).await? {
+            return Ok(Replaced::Done);
+        }
+        let synced = self.client.sync("/");
+        let stored = self.client.get_data(&self.layout.result(key));
+        synced.await?;
+        let (found, version) = match stored.await {
+            Ok((data, stat)) => (self.decode(&data, &stat), Some(stat.version)),
+            Err(Error::NoNode) => (None, None),
+            Err(error) => return Err(error),
+        };
+        let found = found.map(|(text, _)| text);
+        if found.as_deref() != replacement.old {
+            return Ok(Replaced::Found(found));
+        }
+        if Time::now() < deadline && self.write_result(key, replacement, version).await? {
+            Ok(Replaced::Done)
+        } else {
+            Ok(Replaced::Contended)
+        }
+    }
+
+    /// Writes a result whose znode has this `version`, or doesn't exist. Returns `false` if that
+    /// isn't so, or if the key has a parent znode.
+    async fn write_result(
+        &self,
+        key: &str,
+        replacement: Replacement<'_>,
+        version: Option<i32>,
+    ) -> Result<bool, Error> {
+        let persistent = || self.options(CreateMode::Persistent);
+        let send = async || {
+            let path = self.layout.result(key);
+            // A multi can't test that a znode is missing, but it can create and delete it.
+            let mut operations = vec![
+                Create(self.layout.parent(key), Vec::new(), persistent()),
+                Delete(self.layout.parent(key), None),
+            ];
+            operations.extend(match (replacement.save(), version) {
+                (Some(save), None) => Some(Create(path, encode(&save), persistent())),
+                (Some(save), Some(_)) => Some(SetData(path, encode(&save), version)),
+                // An expired result is left to the sweep.
+                (None, _) => replacement.old.map(|_| Delete(path, version)),
+            });
+            if replacement.new.len() <= SHORT_RESULT {
+                self.batches.write_in_batch(operations).await
+            } else {
+                self.batches.write_alone(&operations).await
+            }
+        };
+        let mut written = send().await;
+        // The folders of results are created on first use.
+        if version.is_none()
+            && matches!(
+                written,
+                Err(OperationFailed {
+                    source: Error::NoNode,
+                    ..
+                })
+            )
+        {
+            self.client
+                .mkdir(&self.layout.folder_of(key), &persistent())
+                .await?;
+            written = send().await;
+        }
+        match written {
+            Ok(_) => Ok(true),
+            Err(OperationFailed {
+                source: Error::NodeExists | Error::NoNode | Error::BadVersion,
+                ..
+            }) => Ok(false),
+            Err(error) => Err(error.into()),
         }
     }
 

@@ -19,10 +19,10 @@ use super::liveness::MARGIN;
 use super::operator;
 use super::session::Session;
 use crate::clock::Time;
-use crate::store::{Finding, Lock, SavedResult, StoreError, Unsupported};
+use crate::store::{Finding, Lock, Replacement, SavedResult, StoreError, Unsupported};
 use crate::stores::Result;
 use crate::stores::coordination::{
-    Base, Entry, EntryState, First, Listed, Node, Page, Service, StoredBase, View,
+    Base, Entry, EntryState, First, Listed, Node, Page, Replaced, Service, StoredBase, View,
 };
 use crate::stores::downloads::Downloads;
 use crate::stores::net::link::{Connection, Link, Task};
@@ -76,13 +76,8 @@ impl ZooKeeper {
         node: &Node,
         entry: Option<&Entry>,
     ) -> Result<Option<Node>> {
-        if lock
-            .save
-            .is_some_and(|save| save.result.len() > MAX_RECORD_BYTES)
-        {
-            return Err(StoreError::permanent(format!(
-                "ZooKeeper takes records of up to {MAX_RECORD_BYTES} bytes"
-            )));
+        if let Some(save) = lock.save {
+            check_length(save.result)?;
         }
         let call = self.call(lock.timeout).await?;
         // Pin the connection during a renewal. Otherwise, a request with a shorter timeout could
@@ -116,6 +111,16 @@ impl ZooKeeper {
             sleep(SWEEP_PAUSE).await;
         }
     }
+}
+
+/// Refuses a result that is too long for one request.
+fn check_length(result: &str) -> Result<()> {
+    if result.len() > MAX_RECORD_BYTES {
+        return Err(StoreError::permanent(format!(
+            "ZooKeeper takes records of up to {MAX_RECORD_BYTES} bytes"
+        )));
+    }
+    Ok(())
 }
 
 impl Service for ZooKeeper {
@@ -280,6 +285,21 @@ impl Service for ZooKeeper {
     async fn forget(&self, lock: &Lock<'_>) -> Result<bool> {
         let call = self.call(lock.timeout).await?;
         call.send(call.connection.forget(lock.key)).await
+    }
+
+    async fn replace_result(
+        &self,
+        lock: &Lock<'_>,
+        replacement: Replacement<'_>,
+    ) -> Result<Replaced> {
+        check_length(replacement.new)?;
+        let call = self.call(lock.timeout).await?;
+        let deadline = Time::after(lock.timeout);
+        call.send(
+            call.connection
+                .replace_result(lock.key, replacement, deadline),
+        )
+        .await
     }
 
     async fn saved(&self, lock: &Lock<'_>) -> Result<Option<SavedResult>> {

@@ -163,7 +163,7 @@ fn result_of<'a>(lock: &Lock<'a>) -> Option<Save<'a>> {
 )]
 impl Store for ClientStore {
     harness::forward_store!(store: check, connect, disconnect, shard, ping, may_overtake, longest_result, schema, migrate);
-    harness::forward_store!(store: fencing_token, forget, status, list, list_results, list_marks, revoke, diagnose, run_in_background);
+    harness::forward_store!(store: fencing_token, forget, replace_result, status, list, list_results, list_marks, revoke, diagnose, run_in_background);
 
     fn acquire<'a>(&'a self, locks: &'a [Lock<'a>]) -> Boxed<'a, Result<Acquired, StoreError>> {
         Box::pin(async move {

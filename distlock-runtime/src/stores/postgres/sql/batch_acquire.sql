@@ -4,6 +4,8 @@
 -- The function handles the other keys in a second pass. That can deadlock with a call for several
 -- of these keys, until the `lock_timeout`. Without the `CASE` in the `INSERT`, the planner would
 -- expect one new row, and join by a nested loop.
+--
+-- `<select>` stands for the end of the statement, which returns the `answers`.
 WITH members AS (
     SELECT *, CASE WHEN idempotent THEN public.distlock_result(key) END AS result FROM (<members>) m
 ), created AS (
@@ -21,4 +23,4 @@ WITH members AS (
     FROM (SELECT * FROM tried WHERE fence IS NULL AND result IS NULL ORDER BY key, ordinality) m,
         LATERAL public.distlock_acquire_free(m.key, m.token, m.owner, m.ttl, m.idempotent) answer
 )
-SELECT fence, <result>, ordinality FROM answers
+<select>

@@ -25,7 +25,7 @@ use tokio::time::timeout;
 
 use super::{PostgresStore, keys_and_tokens, millis};
 use crate::options::COMMAND_TIMEOUT;
-use crate::store::{Answer, Lock, OwnedLock, Released, Renewed, Save, StoreError, is_mark};
+use crate::store::{Answer, Lock, OwnedLock, Released, Renewed, Save, StoreError};
 use crate::stores::Result;
 use crate::stores::postgres::errors::is_lock_timeout;
 use crate::stores::postgres::limits::{Limits, RENEWAL_LOCK_TIMEOUT};
@@ -285,31 +285,7 @@ impl PostgresStore {
         time: Duration,
     ) -> Result<Vec<bool>> {
         if let ([(_, lock)], [in_doubt]) = (locks, in_doubt) {
-            let result = lock.save.map(|save| save.result);
-            let keep = lock.save.map(|save| millis(save.keep));
-            // `distlock_release` never replaces a saved result, but the mark of an `at_most_once`
-            // call has to be replaceable.
-            if result.is_some() && is_mark(lock.key) {
-                self.query(
-                    &self.queries.replace_mark,
-                    &[&lock.key, &lock.token, &result, &keep],
-                    time,
-                )
-                .await?;
-            }
-            let values: Values<'_> = &[&lock.key, &lock.token, &result, &keep, in_doubt];
-            let member = || {
-                json!({
-                    "key": lock.key, "token": lock.token, "result": result, "keep": keep,
-                    "in_doubt": in_doubt,
-                })
-            };
-            let query = match result {
-                Some(_) => &self.queries.release_saving,
-                None if lock.mode.is_shared() => &self.queries.release_share,
-                None => &self.queries.release,
-            };
-            return column(&self.pools.query_once(query, values, member, time).await?);
+            return self.release_one(lock, *in_doubt, time).await;
         }
         let (keys, tokens) = keys_and_tokens(locks.iter().map(|(_, lock)| *lock));
         let values: Values<'_> = &[&keys, &tokens, &in_doubt];
@@ -319,6 +295,47 @@ impl PostgresStore {
                 .query_once(&self.queries.release_several, values, Value::default, time)
                 .await?,
         )
+    }
+
+    /// Releases one lock by group commit. Saves its result, and deletes its mark with that.
+    async fn release_one(
+        &self,
+        lock: &Lock<'_>,
+        in_doubt: bool,
+        time: Duration,
+    ) -> Result<Vec<bool>> {
+        let result = lock.save.map(|save| save.result);
+        let keep = lock.save.map(|save| millis(save.keep));
+        // `distlock_release` never replaces a saved result.
+        if result.is_some() && lock.replaces_result {
+            let values: Values<'_> = &[&lock.key, &lock.token, &result, &keep];
+            self.query(&self.queries.replace_held, values, time).await?;
+        }
+        let mark = lock.mark.filter(|_| result.is_some());
+        let mark_key = mark.map(|mark| mark.key.as_str());
+        let plain: Values<'_> = &[&lock.key, &lock.token, &result, &keep, &in_doubt];
+        let unmarking: Values<'_> = &[&lock.key, &lock.token, &result, &keep, &in_doubt, &mark_key];
+        let (query, values) = match result {
+            Some(_) if mark.is_some() => (&self.queries.release_unmarking, unmarking),
+            Some(_) => (&self.queries.release_saving, plain),
+            None if lock.mode.is_shared() => (&self.queries.release_share, plain),
+            None => (&self.queries.release, plain),
+        };
+        let member = || {
+            let mut member = json!({
+                "key": lock.key, "token": lock.token, "result": result, "keep": keep,
+                "in_doubt": in_doubt,
+            });
+            if let (Some(mark_key), Value::Object(fields)) = (mark_key, &mut member) {
+                fields.insert("mark_key".to_owned(), mark_key.into());
+            }
+            member
+        };
+        let held = column(&self.pools.query_once(query, values, member, time).await?)?;
+        if let Some(mark) = mark.filter(|_| held == [true]) {
+            mark.confirm();
+        }
+        Ok(held)
     }
 }
 

@@ -17,7 +17,7 @@ use crate::stores::redis::protocol::address::elements;
 use crate::stores::redis::protocol::command::Command;
 use crate::stores::redis::protocol::errors::is_wrong_type;
 use crate::stores::redis::protocol::scripts::{
-    ACQUIRE, ACQUIRE_ALL, SHARE, WAIT, acquire_all, millis,
+    ACQUIRE, ACQUIRE_ALL, SHARE, WAIT, acquire_all, acquire_marking, millis,
 };
 use crate::stores::redis::protocol::value::{Name, is_value_of, owner};
 use crate::stores::redis::transport::connection::{Connection, since, timeout_of};
@@ -134,7 +134,27 @@ impl Connection {
             _ if lock.mode.is_shared() => &SHARE,
             _ => &ACQUIRE,
         };
-        let reply = self.eval(script, lock).await?;
+        let marking = match kind {
+            AcquireKind::First => self.eval_with_mark(script, acquire_marking, lock).await,
+            AcquireKind::Retry | AcquireKind::Wait => None,
+        };
+        let reply = match marking {
+            Some(reply) => reply?,
+            None => {
+                self.eval(
+                    script,
+                    &Lock {
+                        mark: None,
+                        ..*lock
+                    },
+                )
+                .await?
+            }
+        };
+        let status = elements(&reply).first().unwrap_or(&reply);
+        if let Some(mark) = lock.mark.filter(|_| *status == Value::Int(3)) {
+            mark.confirm();
+        }
         self.parse_reply(&reply, from_ref(lock), kind).await
     }
 
@@ -158,7 +178,7 @@ impl Connection {
     }
 
     /// Parses the reply of an acquiring script: 1 or `[1, ..]` for a grant, `[2, ..]` for a saved
-    /// result, and `[0, ..]` for a refusal.
+    /// result, and `[0, ..]` for a refusal. A grant that has created a mark has 3 in place of 1.
     async fn parse_reply(
         &self,
         reply: &Value,
@@ -166,8 +186,8 @@ impl Connection {
         kind: AcquireKind,
     ) -> Result<AcquireReply> {
         match elements(reply) {
-            [] if *reply == Value::Int(1) => Ok(AcquireReply::Granted(Grant::default())),
-            [Value::Int(1), token, Value::Int(others)] => {
+            [] if matches!(reply, Value::Int(1 | 3)) => Ok(AcquireReply::Granted(Grant::default())),
+            [Value::Int(1 | 3), token, Value::Int(others)] => {
                 let fencing_token = if locks.first().is_some_and(|lock| lock.fenced) {
                     let parsed = self.text(token)?.parse().ok().and_then(FencingToken::new);
                     Some(parsed.ok_or_else(|| self.unexpected(token))?)

@@ -1,4 +1,4 @@
-//! Runs scripts over a connection. Also has releases, pings and reads of saved results.
+//! Runs scripts over a connection. Also has releases and pings.
 //!
 //! A script is sent as `EVALSHA`. After a `NOSCRIPT` error it is resent as `EVAL`, within the same
 //! timeout.
@@ -9,11 +9,12 @@ use std::time::Duration;
 use redis::{RedisError, Value};
 
 use crate::clock::Time;
-use crate::store::{Lock, MAX_RESULT_BYTES, SHORT_RESULT, StoreError};
+use crate::store::{Lock, MarkChange, StoreError};
 use crate::stores::Result;
 use crate::stores::redis::protocol::batches;
 use crate::stores::redis::protocol::command::Command;
-use crate::stores::redis::protocol::errors::is_noscript;
+use crate::stores::redis::protocol::errors::{is_cross_slot, is_noscript};
+use crate::stores::redis::protocol::identity::Identity;
 use crate::stores::redis::protocol::scripts::{self, RELEASE, Script, Source};
 use crate::stores::redis::transport::connection::{Connection, left, since, timeout_of};
 
@@ -35,10 +36,25 @@ impl Connection {
     /// Releases a lock that others may wait for. Returns 1 if the lock was ours.
     pub(crate) async fn release(&self, lock: &Lock<'_>) -> Result<i64> {
         // Without scripts there are no queues.
-        if self.link.capabilities.has_scripts {
-            self.run(&RELEASE, lock).await
-        } else {
-            self.free_unwaited(lock).await
+        if !self.link.capabilities.has_scripts {
+            return self.free_unwaited(lock).await;
+        }
+        let Some(mark) = lock.mark.filter(|_| lock.save.is_some()) else {
+            return self.run(&RELEASE, lock).await;
+        };
+        match self
+            .eval_with_mark(&RELEASE, scripts::release_unmarking, lock)
+            .await
+        {
+            None => self.run(&RELEASE, lock).await,
+            Some(Err(error)) if error.is_foreign() => Ok(0),
+            Some(reply) => {
+                let freed = self.number(&reply?)?;
+                if freed == 1 {
+                    mark.confirm();
+                }
+                Ok(freed)
+            }
         }
     }
 
@@ -128,39 +144,6 @@ impl Connection {
         self.request(&ping, lock.timeout).await.map(drop)
     }
 
-    /// Runs a command on the saved result of a lock.
-    pub(crate) async fn on_result(&self, command: &str, lock: &Lock<'_>) -> Result<Value> {
-        let command = scripts::on_result(command, lock, self.identity());
-        self.request(&command, lock.timeout).await
-    }
-
-    /// Reads the saved result of a lock. Reads the start first, so that only a long result counts
-    /// against the limit on downloads.
-    pub(crate) async fn result(&self, lock: &Lock<'_>) -> Result<Option<String>> {
-        let head = scripts::on_result("GETRANGE", lock, self.identity())
-            .number(0)
-            .number(SHORT_RESULT as u64);
-        match self.request(&head, lock.timeout).await? {
-            Value::BulkString(head) if head.len() > SHORT_RESULT => {
-                self.download(lock, MAX_RESULT_BYTES).await
-            }
-            // `GETRANGE` returns an empty string for a missing key.
-            whole => Ok(Some(self.text(&whole)?).filter(|result| !result.is_empty())),
-        }
-    }
-
-    /// Reads a long result of about `bytes` bytes, within the connection's limit on downloads.
-    pub(crate) async fn download(&self, lock: &Lock<'_>, bytes: usize) -> Result<Option<String>> {
-        match self
-            .downloads
-            .run(bytes, lock.timeout, self.on_result("GET", lock))
-            .await?
-        {
-            Value::Nil => Ok(None),
-            result => self.text(&result).map(Some),
-        }
-    }
-
     /// Runs a script for one lock, in a batch if possible.
     pub(crate) async fn eval(&self, script: &'static Script, lock: &Lock<'_>) -> Result<Value> {
         let command = |eval| {
@@ -172,6 +155,36 @@ impl Connection {
             )
         };
         self.call(&script.source, command, lock.timeout).await
+    }
+
+    /// Runs a script for one lock that also changes the lock's mark. `command` adds the keys and
+    /// arguments. Returns `None`, with nothing done, if the lock has no mark, or if the mark may be
+    /// on another server.
+    pub(crate) async fn eval_with_mark(
+        &self,
+        script: &'static Script,
+        command: fn(Command, &Lock<'_>, &MarkChange, &Identity) -> Command,
+        lock: &Lock<'_>,
+    ) -> Option<Result<Value>> {
+        let mark = lock.mark.filter(|_| self.has_all_keys())?;
+        let command = |eval| {
+            let command = command(eval, lock, mark, self.identity());
+            self.batchable(command, &script.source, lock, true)
+        };
+        mark.note_sent();
+        match self.call(&script.source, command, lock.timeout).await {
+            // A single endpoint may have shards behind it.
+            Err(error) if is_cross_slot(&error) => {
+                self.has_slots.store(true, Ordering::Relaxed);
+                None
+            }
+            reply => Some(reply),
+        }
+    }
+
+    /// Returns whether one command may name the keys of several locks.
+    fn has_all_keys(&self) -> bool {
+        self.link.capabilities.is_standalone && !self.has_slots.load(Ordering::Relaxed)
     }
 
     /// Runs a script by its hash. If the server doesn't know the script, for example after a
@@ -200,10 +213,8 @@ impl Connection {
         lock: &Lock<'_>,
         is_only: bool,
     ) -> Command {
-        let has_all_keys =
-            self.link.capabilities.is_standalone && !self.has_slots.load(Ordering::Relaxed);
         command.batch = batches::of(script, lock, is_only)
-            .filter(|_| has_all_keys && self.endpoint.setup.has_batches);
+            .filter(|_| self.has_all_keys() && self.endpoint.setup.has_batches);
         command
     }
 }

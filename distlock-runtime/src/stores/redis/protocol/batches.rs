@@ -24,6 +24,15 @@ static ACQUIRING: Lazy = Lazy::new(|| BatchScript {
     has_key: is_lock_or_result,
     ..script(include_str!("scripts/batches/acquire.lua"), &ACQUIRE.source)
 });
+static ACQUIRING_MARKED: Lazy = Lazy::new(|| BatchScript {
+    has_key: is_lock_or_result,
+    // Each member has its own value and its own mark.
+    is_own: |index| matches!(index, 0 | 5),
+    ..script(
+        include_str!("scripts/batches/acquire_marking.lua"),
+        &ACQUIRE.source,
+    )
+});
 static ACQUIRING_ALL: Lazy = Lazy::new(|| BatchScript {
     // The values of the locks follow six common arguments.
     is_own: |index| index >= 6,
@@ -47,10 +56,10 @@ static RELEASING_SHARES: Lazy = Lazy::new(|| {
     )
 });
 
-/// Returns `true` for the indexes of the lock and the result among the keys of `ACQUIRE` and
-/// `RELEASE`.
+/// Returns `true` for the indexes of the lock, the result and the mark among the keys of `ACQUIRE`
+/// and `RELEASE`.
 fn is_lock_or_result(index: usize) -> bool {
-    index == 0 || index == 3
+    index == 0 || index >= 3
 }
 
 /// Builds a batch script that gets all keys of its members, which differ only in their first
@@ -86,7 +95,11 @@ pub(crate) fn of(
     } else if is(&ACQUIRE.source) {
         // A caller that has asked before may have a reservation to use up.
         (
-            &ACQUIRING,
+            if lock.mark.is_some() {
+                &ACQUIRING_MARKED
+            } else {
+                &ACQUIRING
+            },
             is_plain && lock.idempotent && !lock.asked_before,
         )
     } else if is(&ACQUIRE_ALL) {

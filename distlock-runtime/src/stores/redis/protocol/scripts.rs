@@ -7,7 +7,7 @@ use std::time::Duration;
 use super::command::Command;
 use super::identity::Identity;
 use crate::FencingToken;
-use crate::store::{Lock, LockMode, Save};
+use crate::store::{Lock, LockMode, MarkChange, Replacement, Save};
 
 /// The time that a waiter may be silent before others overtake it. The scripts have the same
 /// constant.
@@ -139,6 +139,8 @@ pub(crate) static REVOKE: Script = Script {
 pub(crate) static ACQUIRE_ALL: Source = Source::new(include_str!("scripts/acquire_all.lua"));
 pub(crate) static RENEW_ALL: Source = Source::new(include_str!("scripts/renew_all.lua"));
 pub(crate) static HEARTBEAT: Source = Source::new(include_str!("scripts/heartbeat.lua"));
+pub(crate) static REPLACE: Source = Source::new(include_str!("scripts/replace.lua"));
+pub(crate) static ON_RESULT: Source = Source::new(include_str!("scripts/on_result.lua"));
 pub(crate) static RAISE: Source = Source::new(include_str!("scripts/raise.lua"));
 
 /// Returns the script that renews a lock of this mode.
@@ -236,10 +238,16 @@ pub(crate) struct Script {
 impl Script {
     /// Adds the keys and arguments for a lock to `eval`, which is an `EVAL` or `EVALSHA`.
     pub(crate) fn command(&self, eval: Command, lock: &Lock<'_>, identity: &Identity) -> Command {
+        let command = self.keys(eval, lock, identity, 0);
+        (self.arguments)(command.value(lock), lock, identity)
+    }
+
+    /// Adds `numkeys`, and the keys for a lock. The caller adds `further` keys after them.
+    fn keys(&self, eval: Command, lock: &Lock<'_>, identity: &Identity, further: usize) -> Command {
         let name = &identity.name_of(lock);
         let has_result = (self.has_result)(lock);
         let mut command = eval
-            .key_count(1 + self.helpers.len() + usize::from(has_result))
+            .key_count(1 + self.helpers.len() + usize::from(has_result) + further)
             .name(name, "");
         for helper in self.helpers {
             command = command.name(name, helper);
@@ -247,13 +255,70 @@ impl Script {
         if has_result {
             command = command.name(name, RESULT);
         }
-        (self.arguments)(command.value(lock), lock, identity)
+        command
     }
 }
 
-/// Builds a command on the key of a lock's saved result.
-pub(crate) fn on_result(command: &str, lock: &Lock<'_>, identity: &Identity) -> Command {
+/// Adds the keys and arguments of an `ACQUIRE` that also creates a mark.
+pub(crate) fn acquire_marking(
+    eval: Command,
+    lock: &Lock<'_>,
+    mark: &MarkChange,
+    identity: &Identity,
+) -> Command {
+    let name = &identity.name_of(&Lock::new(&mark.key, "", Duration::ZERO));
+    let command = ACQUIRE
+        .keys(eval, lock, identity, 2)
+        .name(name, "")
+        .name(name, RESULT);
+    (ACQUIRE.arguments)(command.value(lock), lock, identity)
+        .arg(&mark.text)
+        .number(millis(mark.keep))
+}
+
+/// Adds the keys and arguments of a `RELEASE` that saves a result, and then deletes a mark.
+pub(crate) fn release_unmarking(
+    eval: Command,
+    lock: &Lock<'_>,
+    mark: &MarkChange,
+    identity: &Identity,
+) -> Command {
+    let name = &identity.name_of(&Lock::new(&mark.key, "", Duration::ZERO));
+    let command = RELEASE.keys(eval, lock, identity, 1).name(name, RESULT);
+    (RELEASE.arguments)(command.value(lock), lock, identity)
+}
+
+/// Adds the keys and arguments of `REPLACE`.
+pub(crate) fn replace(
+    eval: Command,
+    lock: &Lock<'_>,
+    replacement: Replacement<'_>,
+    identity: &Identity,
+) -> Command {
+    let keep = replacement.save().map_or(0, |save| millis(save.keep));
+    let command = eval
+        .lock_and_result(lock, identity)
+        .arg(replacement.new)
+        .number(keep);
+    match replacement.old {
+        Some(old) => command.arg(old),
+        None => command,
+    }
+}
+
+/// Builds a plain command on the key of a lock's saved result.
+pub(crate) fn plain_on_result(command: &str, lock: &Lock<'_>, identity: &Identity) -> Command {
     Command::new(command).name(&identity.name_of(lock), RESULT)
+}
+
+/// Adds the keys of `ON_RESULT`, and the name of the command that it runs.
+pub(crate) fn on_result(
+    eval: Command,
+    command: &str,
+    lock: &Lock<'_>,
+    identity: &Identity,
+) -> Command {
+    eval.lock_and_result(lock, identity).arg(command)
 }
 
 /// Adds the keys and arguments of `ACQUIRE_ALL`. The options of `first` apply to all locks.
@@ -354,6 +419,12 @@ impl Command {
             .fold(self.key_count(locks.len()), |command, lock| {
                 command.name(&identity.name_of(lock), ending)
             })
+    }
+
+    /// Adds `numkeys`, and the keys of a lock and of its saved result.
+    fn lock_and_result(self, lock: &Lock<'_>, identity: &Identity) -> Command {
+        let name = &identity.name_of(lock);
+        self.key_count(2).name(name, "").name(name, RESULT)
     }
 
     /// Adds the ttl, whether a fencing token is needed, and the highest token seen.

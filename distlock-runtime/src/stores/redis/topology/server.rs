@@ -19,7 +19,9 @@ use tracing::warn;
 use self::release::released;
 use crate::FencingToken;
 use crate::clock::Time;
-use crate::store::{Answer, Boxed, Finding, Lock, LockStatus, Released, Renewed, StoreError};
+use crate::store::{
+    Answer, Boxed, Finding, Lock, LockStatus, Released, Renewed, Replacement, StoreError,
+};
 use crate::stores::Result;
 use crate::stores::redis::operations::acquire::AcquireKind;
 use crate::stores::redis::operations::eval::too_few;
@@ -319,9 +321,27 @@ impl Server {
 
     /// Deletes a lock's saved result. Returns `true` if there was one.
     pub(crate) async fn forget(&self, lock: &Lock<'_>) -> Result<bool> {
-        let connection = self.connected().await?;
-        let removed = connection.on_result("DEL", lock).await?;
-        Ok(connection.number(&removed)? == 1)
+        self.connected().await?.forget(lock).await
+    }
+
+    /// Compares and swaps a lock's saved result, and waits until enough replicas have the new one.
+    pub(crate) async fn replace_result(
+        &self,
+        lock: &Lock<'_>,
+        replacement: Replacement<'_>,
+    ) -> Result<Option<String>> {
+        let connection = self.connection(lock.timeout).await?;
+        let must_confirm = !lock.is_of_holder && replacement.save().is_some();
+        let Some(replicas) = self.replicas.as_ref().filter(|_| must_confirm) else {
+            return connection.replace_result(lock, replacement).await;
+        };
+        let route = replicas.connect(self.connect_timeout()).await?;
+        let found = connection.replace_result(lock, replacement).await?;
+        if found.as_deref() == replacement.old {
+            let confirmed = replicas.confirm(|_| &KEEP, &route, from_ref(lock)).await;
+            confirmed.map_err(StoreError::after_unanswered)?;
+        }
+        Ok(found)
     }
 
     /// Runs `STATUS` or `REVOKE`.

@@ -19,7 +19,7 @@ use super::server::Servers;
 use crate::FencingToken;
 use crate::store::{
     Acquired, Answer, Boxed, Finding, Grant, Holder, Lock, LockStatus, Lost, OnWaitEvent, Pages,
-    Released, Renewed, Shard, Store, StoreError, Unsupported,
+    Released, Renewed, Replacement, Shard, Store, StoreError, Unsupported,
 };
 use crate::stores::Result;
 use crate::stores::redis::operations::acquire::AcquireKind;
@@ -317,6 +317,31 @@ impl<S: Servers> Store for RedisStore<S> {
         Box::pin(async move {
             self.servers
                 .on_owner(&lock, |server, lock| Box::pin(server.forget(lock)))
+                .await
+        })
+    }
+
+    fn replace_result<'a>(
+        &'a self,
+        lock: Lock<'a>,
+        old: Option<&'a str>,
+        new: &'a str,
+        keep: Duration,
+    ) -> Boxed<'a, Result<Option<String>>> {
+        Box::pin(async move {
+            // The request can borrow only from the lock, so it owns its texts.
+            self.servers
+                .on_owner(&lock, |server, lock| {
+                    let (old, new) = (old.map(str::to_owned), new.to_owned());
+                    Box::pin(async move {
+                        let replacement = Replacement {
+                            old: old.as_deref(),
+                            new: &new,
+                            keep,
+                        };
+                        server.replace_result(lock, replacement).await
+                    })
+                })
                 .await
         })
     }

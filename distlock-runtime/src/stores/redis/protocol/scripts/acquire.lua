@@ -5,24 +5,34 @@
 -- KEYS[2]  its last fencing token
 -- KEYS[3]  its reservation
 -- KEYS[4]  its saved result, if the call is idempotent
+-- KEYS[5]  the lock of its mark's key, if the call has a mark to create
+-- KEYS[6]  that mark
 -- ARGV[1]  our value: token and owner
 -- ARGV[2]  the ttl in milliseconds
 -- ARGV[3]  1 if a fencing token is needed, else 0
 -- ARGV[4]  the highest fencing token that our store has seen
 -- ARGV[5]  how many milliseconds our pause before the next try may last, or 0 for the last try
+-- ARGV[6]  the text of the mark
+-- ARGV[7]  for how many milliseconds to keep it
 --
 -- Returns  {2, the saved result or the length of a long one, 0} if there is one,
 --          1 or {1, the fencing token or '', 0} if the lock is ours now, else {0, who is in the way, for how many milliseconds yet or -1 for
---          something that is no lock, 0, 0}
+--          something that is no lock, 0, 0}. A grant has 3 in place of 1 if the mark was created
 
 local result = KEYS[4] and redis.call('GET', KEYS[4])
 if result then
   return {2, #result > 8192 and #result or result, 0}
 end
 
--- Nobody has the lock. This comes before all functions, because Redis makes these anew in each run.
+-- An error must not end the script after it has set the lock.
+local function granted()
+  local set = KEYS[6] and redis.pcall('PTTL', KEYS[5]) == -2 and redis.pcall('SET', KEYS[6], ARGV[6], 'NX', 'PX', ARGV[7])
+  return set and set.ok and 3 or 1
+end
+
+-- Nobody has the lock. This comes before the other functions, because Redis makes these anew in each run.
 if ARGV[3] == '0' and redis.call('PTTL', KEYS[3]) < 0 and redis.call('SET', KEYS[1], ARGV[1], 'NX', 'PX', ARGV[2]) then
-  return 1
+  return granted()
 end
 
 local value = redis.pcall('GET', KEYS[1])
@@ -67,4 +77,4 @@ end
 if fence ~= '' then
   fence = mint(KEYS[2], fence)
 end
-return {1, fence, 0}
+return {granted(), fence, 0}

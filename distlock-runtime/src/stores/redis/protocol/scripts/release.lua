@@ -5,6 +5,7 @@
 -- KEYS[2]  its queue
 -- KEYS[3]  its reservation
 -- KEYS[4]  where the result is saved, if there is one
+-- KEYS[5]  the mark to delete once the result is saved, if there is one
 -- ARGV[1]  our value: token and owner
 -- ARGV[2]  the name of our store, in 32 characters, if we may have a place in the queue; else nothing, or an empty text
 -- ARGV[3]  the kind of share; for an exclusive lock nothing, or an empty text
@@ -15,11 +16,15 @@
 
 local lock, queue, reservation = KEYS[1], KEYS[2], KEYS[3]
 local value, store, kind = ARGV[1], ARGV[2] or '', ARGV[3] or ''
-local result = KEYS[4]
+local result, mark = KEYS[4], KEYS[5]
 -- Waiters would have added their sign to this value.
 if kind == '' and store == '' and string.sub(value, -1) == '/' and redis.call('GET', lock) == value then
   if result then
     redis.call('SET', result, ARGV[4], 'PX', ARGV[5])
+  end
+  if mark then
+    redis.call('DEL', lock, mark)
+    return 1
   end
   return redis.call('DEL', lock)
 end
@@ -35,9 +40,15 @@ end
 -- include value
 
 if result then
-  if state_of(redis.call('GET', lock), value) then
+  local is_held = state_of(redis.call('GET', lock), value)
+  local is_repeated = not is_held and redis.call('GET', result) == ARGV[4]
+  if is_held then
     redis.call('SET', result, ARGV[4], 'PX', ARGV[5])
-  elseif redis.call('GET', result) == ARGV[4] then
+  end
+  if mark and (is_held or is_repeated) then
+    redis.call('DEL', mark)
+  end
+  if is_repeated then
     return 1
   end
 end

@@ -1,6 +1,6 @@
 -- `release.lua` for exclusive locks that nobody waits for.
 --
--- KEYS     for each member its lock and, if it has a result, where that is saved
+-- KEYS     for each member its lock and, if it has a result, where that is saved, and perhaps its mark
 -- ARGV[1]  how many keys a member has
 -- ARGV[2]  without results the first member's value, and so on
 -- ARGV[4]  with results, for how many milliseconds to keep them. Each member's value and result follow
@@ -8,12 +8,16 @@
 -- Returns  for each member its answer, or nothing if it has to be sent by itself
 
 local call, keys, arguments, step, freed, answers = redis.pcall, KEYS, ARGV, tonumber(ARGV[1]), {}, {}
-local offset = step == 1 and 1 or 4
+local own = step == 1 and 2 or 5
 for i = 1, #keys, step do
-  local is_done = call('GET', keys[i]) == arguments[offset + i]
-    and (step == 1 or call('SET', keys[i + 1], arguments[offset + i + 1], 'PX', arguments[4]).ok ~= nil)
+  local is_done = call('GET', keys[i]) == arguments[own]
+    and (step == 1 or call('SET', keys[i + 1], arguments[own + 1], 'PX', arguments[4]).ok ~= nil)
   answers[#answers + 1] = is_done and 1
   freed[#freed + 1] = is_done and keys[i] or nil
+  if is_done and step == 3 then
+    freed[#freed + 1] = keys[i + 2]
+  end
+  own = own + (step == 1 and 1 or 2)
 end
 if freed[1] then
   redis.call('DEL', unpack(freed))

@@ -1,0 +1,315 @@
+//! The end of an at-most-once attempt, and the last write of its mark.
+//!
+//! | The attempt | Its mark | When |
+//! |---|---|---|
+//! | has had no effect | is cleared | before the release, or the next caller would find a doubt |
+//! | has ended without a result | records the end, from which `settle` counts | before the release |
+//! | has a result | is deleted | with the save or after it, so that the key always has one of both |
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use super::attempt::{MarkedAttempt, Phase};
+use super::format::{Write, mark_key};
+use super::slot::{MAX_PAUSE, MAX_SWAPS, Purpose};
+use crate::LostReason;
+use crate::clock::Time;
+use crate::lease::Lease;
+use crate::request::{Mark, ResultMark};
+use crate::store::{Boxed, MarkChange, Reply, StoreError, key_is_busy};
+use crate::sync::when;
+
+/// How long an attempt waits for the commit of the transaction that saves its result.
+const MAX_COMMIT_TIME: Duration = Duration::from_secs(600);
+
+impl MarkedAttempt {
+    /// Records that the call has returned a result, and returns what its save needs to close the
+    /// mark.
+    pub(crate) fn returned_result(self: &Arc<Self>) -> Option<ResultMark> {
+        self.begin_saving().then(|| {
+            let mut state = self.state.lock();
+            let earlier = state.earlier.as_ref().map(|earlier| &earlier.text);
+            // A write without a reply could create the mark again, so that needs a tombstone.
+            let text = state
+                .stored
+                .as_ref()
+                .or(earlier)
+                .filter(|_| !state.has_unanswered_write);
+            state.deletion = text.map(|text| {
+                let key = mark_key(self.slot.key());
+                Arc::new(MarkChange::new(key, text.clone(), Duration::ZERO))
+            });
+            ResultMark {
+                attempt: self.clone(),
+                deletion: state.deletion.clone(),
+            }
+        })
+    }
+
+    /// Records that the call has returned, and has saved its result in a transaction of the
+    /// application. That may be open still, so the mark stays until the result appears.
+    pub(crate) fn returned_in_transaction(self: Arc<Self>) {
+        if !self.begin_saving() {
+            return;
+        }
+        let expected = self.slot.engine.watchdog.expect_release();
+        self.spawn(|attempt| async move {
+            let until = Time::after(MAX_COMMIT_TIME);
+            let keep = attempt.lease.settings().idempotent.unwrap_or_default();
+            let mut expected = Some(expected);
+            let mut pause = Duration::from_millis(10);
+            while Time::now() < until {
+                let is_saved = attempt
+                    .slot
+                    .retry_until(until, || attempt.slot.result())
+                    .await;
+                if is_saved.is_ok_and(|result| result.is_some()) {
+                    return attempt.saved(true);
+                }
+                // A shutdown waits for the first look, but not for the application's transaction.
+                if let Some(_expected) = expected.take() {
+                    let _ = attempt.write_end().await;
+                }
+                tokio::time::sleep(pause).await;
+                pause = (2 * pause).min(MAX_PAUSE).min(keep / 4);
+            }
+        });
+    }
+
+    /// Records that the call has returned without a result.
+    pub(crate) fn returned_no_result(&self) {
+        let mut state = self.state.lock();
+        state.has_returned = true;
+        if std::mem::take(&mut state.is_recovering) {
+            drop(state);
+            self.report("failed", "`recover` has failed, so the key stays in doubt");
+        }
+    }
+
+    /// Enters [`Phase::Saving`]. Returns `false` if the call knows of no mark: its result comes
+    /// from a lower attribute, and its gate was never reached.
+    fn begin_saving(&self) -> bool {
+        let mut state = self.state.lock();
+        state.has_returned = true;
+        if state.phase == Phase::Unmarked && state.earlier.is_none() {
+            return false;
+        }
+        state.phase = Phase::Saving;
+        if std::mem::take(&mut state.is_recovering) {
+            drop(state);
+            self.report(
+                "recovered",
+                "the key was in doubt, and `recover` has found the result",
+            );
+        }
+        true
+    }
+
+    /// Closes the mark in the background, after the result was saved or given up. The call and the
+    /// watchdog may both report that, and only the first report counts.
+    fn saved(self: Arc<Self>, is_saved: bool) {
+        let mut state = self.state.lock();
+        if state.phase != Phase::Saving {
+            return;
+        }
+        let is_deleted = state
+            .deletion
+            .as_ref()
+            .is_some_and(|deletion| deletion.is_confirmed());
+        state.phase = match (is_saved, &state.stored) {
+            (true, _) if is_deleted => Phase::Closed,
+            (true, _) => Phase::Saved,
+            (false, Some(_)) => Phase::Ended,
+            // The result came from `recover`, so the mark is the earlier attempt's.
+            (false, None) => Phase::Closed,
+        };
+        if state.phase != Phase::Closed {
+            drop(state);
+            let time = self.root().settings().ttl;
+            self.close_within(time, ());
+        }
+    }
+
+    /// Returns whether the mark has to be cleared or ended before the lock is released.
+    pub(crate) fn is_open(&self) -> bool {
+        matches!(
+            self.phase(),
+            Phase::NoEffect | Phase::Running | Phase::Ended
+        )
+    }
+
+    /// Records that neither the body nor any work that has retained its lease is running.
+    pub(crate) fn body_ended(&self) {
+        // Checked outside of the mutex, because that may announce a loss.
+        let lost = self
+            .lease
+            .check()
+            .err()
+            .filter(|reason| *reason != LostReason::Released);
+        let mut state = self.state.lock();
+        let has_returned = std::mem::replace(&mut state.has_returned, true);
+        if state.phase != Phase::Running {
+            return;
+        }
+        state.phase = Phase::Ended;
+        if !has_returned {
+            state.error = Some(match lost {
+                Some(reason) => self.lease.lost_error(reason).to_string(),
+                None => "the call was cancelled, or its function has panicked".to_owned(),
+            });
+        }
+        drop(state);
+        self.report(
+            "left",
+            "the function has ended without a result, \
+             so the key is in doubt unless it is decided already",
+        );
+    }
+
+    /// Tries once to make the last write of the mark.
+    pub(crate) async fn close(&self) -> Result<(), StoreError> {
+        match self.phase() {
+            Phase::NoEffect => {
+                let stored = self.state.lock().stored.clone();
+                self.slot
+                    .replace_own(&self.mark, stored, || Some(Write::cleared()))
+                    .await?;
+            }
+            // A transaction or a successor's `recover` may have saved a result.
+            Phase::Ended if self.slot.result().await?.is_none() => self.write_end().await?,
+            Phase::Ended | Phase::Saved => self.delete().await?,
+            phase => debug_assert_eq!(phase, Phase::Closed, "the body must have ended"),
+        }
+        self.state.lock().phase = Phase::Closed;
+        self.closed.notify_waiters();
+        Ok(())
+    }
+
+    /// Records the end of the attempt in its mark.
+    async fn write_end(&self) -> Result<(), StoreError> {
+        let (stored, error) = {
+            let state = self.state.lock();
+            (state.stored.clone(), state.error.clone())
+        };
+        if stored.is_some() {
+            let ended = || Some(self.mark.ended(error.as_deref()));
+            self.slot.replace_own(&self.mark, stored, ended).await?;
+        }
+        Ok(())
+    }
+
+    /// Deletes the mark of this attempt, or the earlier one that it has recovered.
+    async fn delete(&self) -> Result<(), StoreError> {
+        let (mut stored, earlier, needs_tombstone) = {
+            let state = self.state.lock();
+            let earlier = state.earlier.as_ref().map(|earlier| earlier.text.clone());
+            (
+                state.stored.clone().or(earlier.clone()),
+                earlier,
+                state.has_unanswered_write,
+            )
+        };
+        let write = if needs_tombstone || stored.is_none() {
+            Write::cleared()
+        } else {
+            Write::deleted()
+        };
+        for _ in 0..MAX_SWAPS {
+            let found = self
+                .slot
+                .swap(stored.as_deref(), &write, Purpose::Deletion)
+                .await?;
+            // This request may be late. It must not touch the mark of a later attempt.
+            let is_needless = found
+                .as_ref()
+                .is_some_and(|text| self.mark.is(text) || found == earlier);
+            if found == stored || !is_needless {
+                return Ok(());
+            }
+            stored = found;
+        }
+        Err(key_is_busy())
+    }
+
+    /// Closes the mark on the watchdog's runtime, and then drops `guard`.
+    pub(crate) fn close_in_background(self: Arc<Self>, guard: impl Send + 'static) {
+        // An outer call must not release the key before the mark is closed, either. The tuple's
+        // fields are dropped in order.
+        let outer: Vec<_> = self
+            .lease
+            .roots()
+            .into_iter()
+            .filter_map(Lease::retain)
+            .collect();
+        let time = self.lease.remaining();
+        self.close_within(time, (guard, outer));
+    }
+
+    /// Spawns the task that closes the mark. It keeps `locks`, and delays a shutdown, for its first
+    /// try and at most for `time`.
+    fn close_within(self: Arc<Self>, time: Duration, locks: impl Send + 'static) {
+        let locks = (locks, self.slot.engine.watchdog.expect_release());
+        self.spawn(|attempt| async move {
+            let start = Time::now();
+            let close_for = |time| {
+                attempt
+                    .slot
+                    .retry_until(start.saturating_add(time), || attempt.close())
+            };
+            let mut closed = close_for(time).await;
+            drop(locks);
+            // A mark that stays "running" only delays a recovery. But one that should be gone puts
+            // the key in doubt for no reason, so keep trying without the lock.
+            if closed.as_ref().is_err_and(StoreError::is_transient)
+                && attempt.phase() != Phase::Ended
+            {
+                closed = close_for(attempt.mark.keep).await;
+            }
+            if closed.is_err_and(|error| !error.is_transient()) {
+                attempt.report(
+                    "left",
+                    "the end of the attempt couldn't be saved in its mark, \
+                     so the key may stay in doubt",
+                );
+            }
+        });
+    }
+}
+
+impl Mark for MarkedAttempt {
+    fn covers(self: Arc<Self>, until: Time) -> bool {
+        self.check_horizon(until)
+    }
+
+    fn outlive_lease(self: Arc<Self>) {
+        self.spawn(|attempt| async move { attempt.rewrite_while_running().await });
+    }
+
+    fn awaits_result(&self) -> Reply<'_, bool> {
+        Box::pin(async {
+            let is_own = self
+                .slot
+                .read()
+                .await?
+                .is_some_and(|text| self.mark.is(&text));
+            Ok(is_own && self.slot.result().await?.is_none())
+        })
+    }
+
+    fn close_after_save(self: Arc<Self>, is_saved: bool) {
+        self.saved(is_saved);
+    }
+
+    fn deleted(&self) -> Boxed<'_, ()> {
+        Box::pin(async {
+            let deleted = when(&self.closed, || {
+                (self.phase() != Phase::Saved).then_some(())
+            });
+            let _ = self
+                .slot
+                .engine
+                .until(Time::after(self.slot.timeout()), deleted)
+                .await;
+        })
+    }
+}

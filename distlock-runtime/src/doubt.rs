@@ -1,0 +1,29 @@
+//! The description of a key in doubt.
+
+use std::time::SystemTime;
+
+/// Describes a key in doubt: a call with `at_most_once` has begun, and has ended without a result.
+///
+/// The texts come from the store. Escape them before you show them.
+#[derive(Clone, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct Doubt {
+    /// The key of the call.
+    pub key: String,
+    /// The process that began the attempt: `host/pid`, or the name that it has set.
+    pub owner: String,
+    /// When the attempt began, by that process's clock.
+    pub since: SystemTime,
+    /// When the attempt ended. If its process couldn't record that, this is the latest time at
+    /// which it can have ended, and `None` until then.
+    pub ended: Option<SystemTime>,
+    /// Why the attempt ended, in up to 256 bytes: the function's error, the loss of its lock, or a
+    /// cancellation. `None` after a crash, and for an error without a text.
+    pub error: Option<String>,
+    /// The token of the attempt's lock, which its log shows, too.
+    pub token: String,
+    /// The call's `name`, or else the path of its function.
+    pub name: Option<String>,
+    /// When the doubt expires. From then on, the next call runs the function.
+    pub expires: Option<SystemTime>,
+}

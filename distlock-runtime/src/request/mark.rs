@@ -1,0 +1,35 @@
+//! The interface through which leases and the watchdog reach the mark of an at-most-once call.
+
+use std::fmt;
+use std::sync::Arc;
+
+use crate::clock::Time;
+use crate::store::{Boxed, MarkChange, Reply};
+
+/// The mark of a call with `at_most_once`. `call/at_most_once/closing.rs` implements it.
+pub(crate) trait Mark: fmt::Debug + Send + Sync {
+    /// Returns whether the mark's horizon lets the body run until `until`. Starts to move the
+    /// horizon in the background if that is due. Each renewal of the lease calls this.
+    fn covers(self: Arc<Self>, until: Time) -> bool;
+
+    /// Keeps rewriting the mark for as long as the body runs, although its lease is lost.
+    fn outlive_lease(self: Arc<Self>);
+
+    /// Returns whether the key still has this mark and no result. Then no other attempt has begun,
+    /// and the call's result is still the right one to save.
+    fn awaits_result(&self) -> Reply<'_, bool>;
+
+    /// Closes the mark after the store has saved the call's result, or that was given up.
+    fn close_after_save(self: Arc<Self>, is_saved: bool);
+
+    /// Waits until the mark of a saved result is deleted, for at most one command timeout.
+    fn deleted(&self) -> Boxed<'_, ()>;
+}
+
+/// The mark that a call's result makes needless.
+#[derive(Debug)]
+pub(crate) struct ResultMark {
+    pub(crate) attempt: Arc<dyn Mark>,
+    /// The deletion that the store may make together with the release.
+    pub(crate) deletion: Option<Arc<MarkChange>>,
+}

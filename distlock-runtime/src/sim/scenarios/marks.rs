@@ -1,0 +1,101 @@
+//! A call with a mark keeps its lock on a slow store, as a call without one does.
+
+use futures_util::future::join_all;
+use tokio::time::sleep;
+
+use super::slow_store::{SlowStore, with_slow_store};
+use super::*;
+use crate::store::Lock;
+
+async fn pay(locks: &LockManager, key: String, time: Duration) -> Result<(), LockError> {
+    let request = locks.lock(key).ttl(ms(5_000)).wait(ms(60_000));
+    request
+        .idempotent(ms(3_600_000))
+        .at_most_once()
+        .run(work(time))
+        .await
+}
+
+fn count(store: &SlowStore, method: &str) -> usize {
+    store
+        .take_requests()
+        .iter()
+        .filter(|(sent, _)| *sent == method)
+        .count()
+}
+
+async fn has_mark(locks: &LockManager, key: &str) -> bool {
+    let key = format!("{key}%distlock.mark");
+    locks
+        .store()
+        .result(Lock::new(&key, "", ms(0)))
+        .await
+        .unwrap()
+        .is_some()
+}
+
+/// One request for each mark in each renewal would take the store longer than a lease.
+#[test]
+fn many_long_calls_keep_their_locks() {
+    with_slow_store(async |locks, store| {
+        let calls = (0..200).map(|order| pay(&locks, format!("k{order}"), ms(15_000)));
+        for paid in join_all(calls).await {
+            paid.unwrap();
+        }
+        locks.shutdown(ms(60_000)).await;
+        assert_eq!(
+            count(&store, "replace_result"),
+            2 * 200,
+            "one write and one deletion each"
+        );
+        assert!(!has_mark(&locks, "k199").await);
+    });
+}
+
+#[test]
+fn a_burst_costs_no_lock() {
+    with_slow_store(async |locks, _| {
+        let long = pay(&locks, "long".to_owned(), ms(30_000));
+        let burst = join_all((0..500).map(|order| pay(&locks, format!("k{order}"), ms(50))));
+        let (long, burst) = tokio::join!(long, burst);
+        long.unwrap();
+        for paid in burst {
+            paid.unwrap();
+        }
+    });
+}
+
+#[test]
+fn a_long_round_trip_costs_no_lock() {
+    with_slow_store(async |locks, store| {
+        store.delay(ms(1_200));
+        pay(&locks, "k".to_owned(), ms(200_000)).await.unwrap();
+    });
+}
+
+#[test]
+fn an_hour_of_work_rewrites_its_mark_a_few_times() {
+    with_slow_store(async |locks, store| {
+        pay(&locks, "k".to_owned(), ms(3_600_000)).await.unwrap();
+        sleep(ms(1_000)).await;
+        assert_eq!(count(&store, "replace_result"), 9);
+    });
+}
+
+/// Otherwise a successor would take the running call for one that has long been over.
+#[test]
+fn a_call_stops_before_a_horizon_that_it_cannot_move() {
+    with_slow_store(async |locks, store| {
+        let begin = age();
+        let refuse_marks = async {
+            sleep(ms(1_000)).await;
+            store.lose_all(|method, _| method == "replace_result");
+        };
+        let (lost, ()) = tokio::join!(loss(pay(&locks, "k".to_owned(), ms(600_000))), refuse_marks);
+        assert_eq!(lost.0, LostReason::Expired);
+        assert!(
+            (ms(50_000)..ms(60_000)).contains(&lost.1.saturating_sub(begin)),
+            "{lost:?}"
+        );
+    });
+}

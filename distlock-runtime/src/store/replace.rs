@@ -1,0 +1,154 @@
+//! The default of [`Store::replace_result`], built from the methods that every store with results
+//! has.
+//!
+//! A store saves a result only for the holder of the key's lock. So a replacement has three steps:
+//!
+//! 1. Acquire the lock.
+//! 2. Read the result, and compare it.
+//! 3. Release the lock, and save the new result in the same request.
+//!
+//! If the request of step 3 arrives late, it finds the lock gone, and changes nothing.
+//!
+//! The first result of a key needs no lock. It is a [late](Save::late) save, which a store accepts
+//! only while the key has neither a holder nor a result. So it can't come between those steps.
+
+use std::slice::from_ref;
+use std::time::Duration;
+
+use super::{Acquired, Answer, Boxed, Cause, Lock, Released, Renewed, Save, Store, StoreError};
+use crate::sync::Mutex;
+
+/// How long the text that stands for a deleted result is kept. `Store::forget` can't delete it,
+/// because a late request would delete a newer result.
+const TOMBSTONE_KEEP: Duration = Duration::from_secs(1);
+
+const NOT_REPLACED: &str =
+    "`Store::release` didn't save a result in place of the key's earlier one";
+
+/// The arguments of [`Store::replace_result`], after the lock.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct Replacement<'a> {
+    pub(crate) old: Option<&'a str>,
+    pub(crate) new: &'a str,
+    pub(crate) keep: Duration,
+}
+
+impl<'a> Replacement<'a> {
+    /// Returns the result to save, or `None` if the old one is to be deleted.
+    pub(crate) fn save(&self) -> Option<Save<'a>> {
+        (!self.keep.is_zero()).then_some(Save {
+            result: self.new,
+            keep: self.keep,
+            late: false,
+        })
+    }
+
+    /// Returns the answer for a replacement that was made.
+    pub(crate) fn done(&self) -> Option<String> {
+        self.old.map(str::to_owned)
+    }
+}
+
+/// Returns the error for a replacement that another request has prevented.
+pub(crate) fn key_is_busy() -> StoreError {
+    StoreError::transient("another request is changing the saved result")
+}
+
+/// Replaces a result under the lock of its key. If the lock may be left in the store, the error is
+/// unsettled, or else the replacement has failed for good.
+pub(crate) async fn replace_under_lock<S: Store + ?Sized>(
+    store: &S,
+    lock: Lock<'_>,
+    replacement: Replacement<'_>,
+) -> Result<Option<String>, StoreError> {
+    let lock = Lock {
+        replaces_result: true,
+        ..lock
+    };
+    let save = Save {
+        result: replacement.new,
+        keep: replacement.keep.max(TOMBSTONE_KEEP),
+        late: false,
+    };
+    if replacement.old.is_none() {
+        if create(store, lock, save).await.map_err(unsettled)? {
+            return Ok(None);
+        }
+        return store.result(lock).await?.map(Some).ok_or_else(key_is_busy);
+    }
+    match store.acquire(from_ref(&lock)).await.map_err(unsettled)? {
+        Acquired::Refused(refusal) if refusal.unsettled => return Err(unsettled(key_is_busy())),
+        Acquired::Refused(_) | Acquired::Done(_) => return Err(key_is_busy()),
+        Acquired::Granted(_) => {}
+    }
+    let found = match store.result(lock).await {
+        Ok(found) => found,
+        Err(error) if error.is_transient() => return Err(error.into_unsettled()),
+        Err(error) => {
+            release(store, lock).await.map_err(unsettled)?;
+            return Err(error);
+        }
+    };
+    let is_expected = found.as_deref() == replacement.old;
+    let save = is_expected.then_some(save);
+    let released = match release(store, Lock { save, ..lock }).await {
+        Ok(released) => released,
+        Err(error) if error.is_transient() => return Err(error.into_unsettled()),
+        Err(error) => {
+            // A store keeps the lock if it can't save the result.
+            release(store, lock).await.map_err(unsettled)?;
+            return Err(error);
+        }
+    };
+    if !is_expected {
+        return Ok(found);
+    }
+    // The result is saved only if the lock was still held.
+    if !released.held {
+        return Err(StoreError::unsettled(NOT_REPLACED));
+    }
+    // A custom store may keep the first result of a key, and still reply that it has saved the new
+    // one.
+    if replacement.old != Some(replacement.new) && store.result(lock).await? == found {
+        return Err(StoreError::permanent(NOT_REPLACED).because(Cause::NotImplemented));
+    }
+    Ok(found)
+}
+
+/// Saves the first result of a free key. Returns whether it did.
+async fn create<S: Store + ?Sized>(
+    store: &S,
+    lock: Lock<'_>,
+    save: Save<'_>,
+) -> Result<bool, StoreError> {
+    let locks = [Lock {
+        save: Some(Save { late: true, ..save }),
+        ..lock
+    }];
+    let renewed = last_answer(&locks, store, S::renew).await?;
+    Ok(renewed == Renewed::Extended)
+}
+
+async fn release<S: Store + ?Sized>(store: &S, lock: Lock<'_>) -> Result<Released, StoreError> {
+    last_answer(&[lock], store, S::release).await
+}
+
+/// Sends a renewal or a release and returns the last of its answers.
+pub(crate) async fn last_answer<S: Store + ?Sized, T: Send>(
+    locks: &[Lock<'_>],
+    store: &S,
+    send: impl for<'a> FnOnce(&'a S, &'a [Lock<'a>], Answer<'a, T>) -> Boxed<'a, ()>,
+) -> Result<T, StoreError> {
+    let last = Mutex::new(Err(StoreError::unanswered("the store left out an answer")));
+    send(store, locks, &|_, answer| *last.lock() = answer).await;
+    last.into_inner()
+}
+
+/// Makes distlock release the lock after a request that may have set it.
+fn unsettled(error: StoreError) -> StoreError {
+    if error.is_transient() {
+        error.into_unsettled()
+    } else {
+        error
+    }
+}

@@ -1,0 +1,12 @@
+-- The end of `batch_acquire.sql` for calls with `at_most_once`. It does for each member what
+-- `acquire_marking.sql` does.
+, marked AS (
+    INSERT INTO public.distlock_results
+        SELECT mark_key, mark, clock_timestamp() + keep * interval '1 ms' FROM members m
+        WHERE ordinality = ANY (ARRAY(SELECT ordinality FROM answers WHERE fence IS NOT NULL))
+            AND (SELECT l.expires > clock_timestamp() FROM public.distlock_locks l WHERE l.key = m.mark_key) IS NOT TRUE
+        ON CONFLICT DO NOTHING RETURNING key
+)
+SELECT fence, <result>, ordinality, fence IS NOT NULL AND ordinality = ANY (ARRAY(
+    SELECT ordinality FROM members WHERE mark_key = ANY (ARRAY(TABLE marked))
+)) AS is_marked FROM answers

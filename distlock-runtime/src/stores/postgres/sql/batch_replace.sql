@@ -1,0 +1,38 @@
+-- Replaces the result of each member's key with `new` if it is `old`. A `keep` of 0 deletes it.
+--
+-- Returns for each member whether it `is_replaced`, and otherwise the `result` that was found.
+--
+-- The key's row is locked, so that nobody acquires the lock meanwhile and reads the old result. Of
+-- several members with one key, only the first is tried.
+WITH members AS (<members>), free AS (
+    INSERT INTO public.distlock_locks AS l (key) SELECT DISTINCT key FROM members ORDER BY key
+        ON CONFLICT (key) DO UPDATE SET fence = l.fence WHERE l.expires <= clock_timestamp()
+        RETURNING key
+), tried AS (
+    SELECT DISTINCT ON (key) *, clock_timestamp() + keep * interval '1 ms' AS until FROM members
+    WHERE key = ANY (ARRAY(SELECT key FROM free)) ORDER BY key, ordinality
+), created AS (
+    INSERT INTO public.distlock_results AS r SELECT key, new, until FROM tried WHERE old IS NULL
+        ON CONFLICT (key) DO UPDATE SET result = excluded.result, expires = excluded.expires
+        WHERE r.expires <= clock_timestamp()
+        RETURNING key
+), updated AS (
+    UPDATE public.distlock_results r SET result = t.new, expires = t.until FROM tried t
+    WHERE r.key = ANY (ARRAY(SELECT key FROM tried WHERE keep > 0))
+        AND r.key = t.key AND r.result = t.old AND r.expires > clock_timestamp()
+    RETURNING r.key
+), deleted AS (
+    DELETE FROM public.distlock_results r USING tried t
+    WHERE r.key = ANY (ARRAY(SELECT key FROM tried WHERE keep = 0))
+        AND r.key = t.key AND r.result = t.old AND r.expires > clock_timestamp()
+    RETURNING r.key
+), answers AS (
+    SELECT key, ordinality, ordinality = ANY (ARRAY(
+        SELECT ordinality FROM tried
+        WHERE key = ANY (ARRAY(TABLE created UNION ALL TABLE updated UNION ALL TABLE deleted))
+    )) AS is_replaced FROM members
+)
+SELECT is_replaced, <result>, ordinality FROM (
+    SELECT *, CASE WHEN NOT is_replaced THEN public.distlock_result(key) END AS result
+    FROM answers OFFSET 0
+) found

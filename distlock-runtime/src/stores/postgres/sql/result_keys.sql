@@ -1,0 +1,7 @@
+-- Scans the 1,000 results after the key $1.
+--
+-- Returns the `keys` that begin with $2 and end with $3, and the `cursor` of the next page if there
+-- is one.
+SELECT array_agg(key) FILTER (WHERE starts_with(key, $2) AND right(key, length($3)) = $3) AS keys,
+    CASE WHEN count(*) = 1000 THEN max(key) END AS cursor
+FROM (SELECT key FROM public.distlock_results WHERE key > $1 ORDER BY key LIMIT 1000) batch

@@ -1,0 +1,30 @@
+-- `acquire.lua` for calls with a mark that find a result or a free lock.
+--
+-- KEYS     for each member its lock, its saved result, the lock of its mark's key, and its mark
+-- ARGV[2]  the ttl in milliseconds
+-- ARGV[6]  for how many milliseconds to keep the marks
+-- ARGV[7]  the first member's value and the text of its mark, and so on
+--
+-- Returns  for each member its answer, or nothing if it has to be sent by itself
+
+local call, keys, arguments, answers, mark_locks = redis.pcall, KEYS, ARGV, {}, {}
+for i = 1, #keys / 4 do
+  mark_locks[i] = keys[4 * i - 1]
+end
+local are_free = call('EXISTS', unpack(mark_locks)) == 0
+for i = 1, #mark_locks do
+  local result = call('GET', keys[4 * i - 2])
+  if result then
+    answers[i] = type(result) == 'string' and {2, #result > 8192 and #result or result, 0}
+  else
+    local set = call('SET', keys[4 * i - 3], arguments[5 + 2 * i], 'NX', 'PX', arguments[2])
+    if set and set.ok then
+      local is_free = are_free or call('PTTL', mark_locks[i]) == -2
+      local marked = is_free and call('SET', keys[4 * i], arguments[6 + 2 * i], 'NX', 'PX', arguments[6])
+      answers[i] = marked and marked.ok and 3 or 1
+    else
+      answers[i] = false
+    end
+  end
+end
+return answers

@@ -1,0 +1,27 @@
+-- Replaces a saved result if it is the expected one, and nobody holds its lock.
+--
+-- KEYS[1]  the lock
+-- KEYS[2]  its saved result
+-- ARGV[1]  the new result
+-- ARGV[2]  for how many milliseconds to keep it, or 0 to delete the result
+-- ARGV[3]  the expected result, or nothing if there should be none
+--
+-- Returns  1 if it was replaced, 0 if somebody holds the lock, else the result or nothing
+
+local found = redis.call('GET', KEYS[2])
+if found ~= (ARGV[3] or false) then
+  return found
+end
+if redis.call('PTTL', KEYS[1]) ~= -2 then
+  return 0
+end
+if ARGV[2] == '0' then
+  redis.call('DEL', KEYS[2])
+  return 1
+end
+if found then
+  -- A server that is out of memory refuses a SET only as a script's first write. This one needs no further memory.
+  redis.call('PEXPIRE', KEYS[2], ARGV[2])
+end
+redis.call('SET', KEYS[2], ARGV[1], 'PX', ARGV[2])
+return 1

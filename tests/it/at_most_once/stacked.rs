@@ -1,0 +1,140 @@
+//! Functions with two attributes, of which one or both are idempotent.
+
+use std::sync::atomic::{AtomicU32, Ordering};
+use std::time::Duration;
+
+use distlock::test_util::TestStore;
+use distlock::{LockError, LockEventKind, LockManager, distributed_lock};
+use tokio::time::{sleep, timeout};
+
+use super::{SECOND, start};
+
+#[test]
+fn a_blocking_function_in_doubt_returns() {
+    #[distributed_lock(key = "order", global, blocking, manager = locks, idempotent = "1h", at_most_once)]
+    #[distributed_lock(key = "account", global, blocking, manager = locks)]
+    fn pay(locks: &LockManager) -> Result<u32, LockError> {
+        Err(LockError::NotInstalled)
+    }
+
+    let locks = LockManager::in_memory();
+    assert!(matches!(pay(&locks), Err(LockError::NotInstalled)));
+    assert!(matches!(pay(&locks), Err(LockError::InDoubt { .. })));
+}
+
+#[tokio::test(start_paused = true)]
+async fn the_loss_of_the_lower_lock_keeps_the_result() {
+    #[distributed_lock(key = "order", global, idempotent = "1h")]
+    #[distributed_lock(key = "account", global)]
+    async fn pay(store: &TestStore, charges: &AtomicU32) -> Result<u32, LockError> {
+        store.lose("account");
+        Ok(charges.fetch_add(1, Ordering::Relaxed))
+    }
+
+    let (store, locks, _) = start().await;
+    let charges = AtomicU32::new(0);
+    assert!(matches!(
+        locks.scope(pay(&store, &charges)).await,
+        Err(LockError::Lost { .. })
+    ));
+    assert_eq!(locks.scope(pay(&store, &charges)).await.unwrap(), 0);
+}
+
+/// The function has returned, and the lower lock's release is still on its way.
+#[tokio::test(start_paused = true)]
+async fn a_loss_or_a_drop_during_the_lower_release_keeps_the_result() {
+    #[distributed_lock(key = "order:<id>", idempotent = "1h", at_most_once)]
+    #[distributed_lock(key = "account:<id>")]
+    async fn pay(store: &TestStore, id: u32, receipt: u32) -> Result<u32, LockError> {
+        store.delay(SECOND);
+        Ok(receipt)
+    }
+
+    let (store, locks, _) = start().await;
+    let lose = async {
+        sleep(SECOND / 2).await;
+        store.lose("order:1");
+    };
+    let (lost, ()) = tokio::join!(locks.scope(pay(&store, 1, 7)), lose);
+    assert!(matches!(lost, Err(LockError::Lost { .. })), "{lost:?}");
+    store.delay(Duration::ZERO);
+    timeout(SECOND / 2, locks.scope(pay(&store, 2, 7)))
+        .await
+        .unwrap_err();
+    sleep(10 * SECOND).await;
+    let other = LockManager::builder()
+        .store(store.clone())
+        .build()
+        .await
+        .unwrap();
+    for id in [1, 2] {
+        assert_eq!(other.scope(pay(&store, id, 8)).await.unwrap(), 7);
+    }
+}
+
+#[tokio::test]
+async fn a_doubt_about_one_key_leaves_none_about_the_other() {
+    #[distributed_lock(key = "<upper>", idempotent = "1h", at_most_once)]
+    #[distributed_lock(key = "<lower>", idempotent = "1h", at_most_once)]
+    async fn pay(upper: &str, lower: &str) -> Result<u32, LockError> {
+        Err(LockError::NotInstalled)
+    }
+
+    let locks = LockManager::in_memory();
+    locks.scope(pay("order", "account")).await.unwrap_err();
+    for (upper, lower) in [("order", "new"), ("new", "account")] {
+        let refused = locks.scope(pay(upper, lower)).await;
+        assert!(
+            matches!(refused, Err(LockError::InDoubt { .. })),
+            "{refused:?}"
+        );
+        assert_eq!(locks.doubt("new").await.unwrap(), None);
+    }
+}
+
+#[tokio::test]
+async fn the_value_of_or_else_for_a_doubt_is_not_saved() {
+    #[distributed_lock(key = "order", global, idempotent = "1h", at_most_once, or_else = |_| Ok(0))]
+    #[distributed_lock(key = "account", global, idempotent = "1h")]
+    async fn pay(outcome: Result<u32, LockError>) -> Result<u32, LockError> {
+        outcome
+    }
+
+    let locks = LockManager::in_memory();
+    locks
+        .scope(pay(Err(LockError::NotInstalled)))
+        .await
+        .unwrap_err();
+    assert_eq!(locks.scope(pay(Ok(1))).await.unwrap(), 0);
+    for key in ["order", "account"] {
+        assert_eq!(locks.status(key).await.unwrap().result, None, "{key}");
+    }
+}
+
+#[tokio::test]
+async fn a_busy_lower_lock_reports_no_doubt() {
+    #[distributed_lock(key = "order", idempotent = "1h", at_most_once)]
+    #[distributed_lock(key = "account")]
+    async fn pay() -> Result<(), LockError> {
+        Err(LockError::NotInstalled)
+    }
+
+    let (sender, mut outcomes) = tokio::sync::mpsc::unbounded_channel();
+    let builder = LockManager::builder()
+        .url("memory://")
+        .listener(move |event| {
+            if let LockEventKind::InDoubt { outcome, .. } = event.kind {
+                sender.send(outcome).unwrap();
+            }
+        });
+    let locks = builder.build().await.unwrap();
+    let account = locks.lock("account").acquire().await.unwrap();
+    assert!(locks.scope(pay()).await.unwrap_err().is_busy());
+    account.release().await.unwrap();
+    locks.scope(pay()).await.unwrap_err();
+    assert_eq!(
+        outcomes.recv().await,
+        Some("left"),
+        "the first event is that of the second call"
+    );
+}

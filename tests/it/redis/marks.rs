@@ -1,0 +1,199 @@
+//! The marks of `at_most_once` under the faults that only Redis has.
+
+use distlock::store::Lock;
+use distlock::{AtMostOnceRequest, LockError};
+
+use super::*;
+
+fn once(request: LockRequest) -> AtMostOnceRequest<'static, u32, LockError> {
+    request.wait(LONG).idempotent(10 * LONG).at_most_once()
+}
+
+/// Starts a call, and returns when its body runs.
+async fn charge(request: LockRequest) -> (Body, JoinHandle<Result<u32, LockError>>) {
+    let body = Body::default();
+    let call = tokio::spawn(once(request.ttl(SHORT)).run(body.clone().future(Ok(7))));
+    body.runs().await;
+    (body, call)
+}
+
+async fn leave_in_doubt(request: LockRequest) {
+    let failed = once(request)
+        .run(async { Err(LockError::NotInstalled) })
+        .await;
+    assert!(matches!(failed, Err(LockError::NotInstalled)), "{failed:?}");
+}
+
+/// Rewrites the mark of `k`, as a long call does.
+async fn rewrite_mark(locks: &LockManager) {
+    let (store, lock) = (locks.store(), Lock::new("k%distlock.mark", "", LONG));
+    let text = store.result(lock).await.unwrap().unwrap();
+    let found = store.replace_result(lock, Some(&text), &text, LONG).await;
+    assert_eq!(found.unwrap(), Some(text));
+}
+
+#[tokio::test]
+async fn a_full_server_stops_no_running_call() {
+    let server = Server::start().await;
+    let locks = connect(&server.url()).await;
+    leave_in_doubt(locks.lock("doubt")).await;
+    let (body, call) = charge(locks.lock("k")).await;
+    server.config("maxmemory", "1").await;
+    sleep(SHORT).await; // The call has to outlast its first lease.
+    rewrite_mark(&locks).await;
+    body.finish();
+    assert_eq!(call.await.unwrap().unwrap(), 7);
+    assert!(locks.forget("doubt").await.unwrap());
+    locks.shutdown(LONG).await;
+    let mut keys = server.keys().await;
+    keys.sort();
+    assert_eq!(
+        keys,
+        ["lock:{doubt%25distlock.mark}:result", "lock:{k}:result"]
+    );
+}
+
+#[tokio::test]
+async fn a_missing_replica_stops_no_running_call() {
+    let servers = followed(1, Server::options()).await;
+    let locks = builder(servers[0].url())
+        .replica_acks(1)
+        .build()
+        .await
+        .unwrap();
+    let body = Body::default();
+    let failing = body.clone().future(Err(LockError::NotInstalled));
+    let call = tokio::spawn(once(locks.lock("k").ttl(SHORT)).run(failing));
+    body.runs().await;
+    servers[1].kill();
+    sleep(SHORT).await; // The call has to outlast its first lease.
+    body.finish();
+    assert!(matches!(call.await.unwrap(), Err(LockError::NotInstalled)));
+    let reader = connect(&servers[0].url()).await;
+    let has_ended = async || {
+        reader
+            .doubt("k")
+            .await
+            .unwrap()
+            .is_some_and(|doubt| doubt.ended.is_some())
+    };
+    eventually("the end in the mark", has_ended).await;
+}
+
+#[tokio::test]
+async fn a_dead_node_with_the_mark_stops_no_running_call() {
+    let options = Server::options().directive("cluster-require-full-coverage", "no");
+    let cluster = Cluster::start_with(3, 0, options).await;
+    let locks = connect(&cluster.url()).await;
+    for key in cluster.keys_at(0, 20).await {
+        let home = cluster.home(&format!("{key}%25distlock.mark")).await;
+        if home == 0 {
+            continue;
+        }
+        let (body, call) = charge(locks.lock(&key)).await;
+        cluster.nodes[home].kill();
+        sleep(SHORT).await; // The call has to outlast its first lease.
+        body.finish();
+        assert_eq!(call.await.unwrap().unwrap(), 7);
+        return;
+    }
+    panic!("all marks are on the node of their locks");
+}
+
+/// A proxy may send a plain command to a replica, or to another shard than a script.
+#[tokio::test]
+async fn marks_and_results_are_read_where_scripts_write_them() {
+    let server = Server::start().await;
+    let locks = connect(&format!("{}?protocol=resp2", server.url())).await;
+    leave_in_doubt(locks.lock("k")).await;
+    let monitor = server.monitor().await;
+    let refused = once(locks.lock("k")).run(async { Ok(1) }).await;
+    assert!(
+        matches!(refused, Err(LockError::InDoubt { .. })),
+        "{refused:?}"
+    );
+    assert!(locks.forget("k").await.unwrap());
+    once(locks.lock("k")).run(async { Ok(1) }).await.unwrap();
+    assert!(locks.forget("k").await.unwrap());
+    let lines = monitor.lines_with(&[":result"]).await;
+    assert!(!lines.is_empty());
+    for line in lines {
+        assert!(line.contains(" lua] ") || line.contains("\"EVAL"), "{line}");
+        // A script goes to the shard of its first key, so it may name only that key's result.
+        assert!(
+            !(line.contains("lock:{k}") && line.contains("distlock.mark}")),
+            "{line}"
+        );
+    }
+}
+
+/// A cluster of one node refuses keys of several slots, as a proxy before shards does.
+#[tokio::test]
+async fn marks_work_behind_a_sharded_endpoint() {
+    let cluster = Cluster::start(1, 0).await;
+    let locks = connect(&cluster.nodes[0].url()).await;
+    leave_in_doubt(locks.lock("k")).await;
+    let recovered = once(locks.lock("k")).recover(LONG, || async { Ok(Some(5)) });
+    assert_eq!(recovered.run(async { Ok(1) }).await.unwrap(), 5);
+    locks.shutdown(LONG).await;
+    assert_eq!(cluster.nodes[0].keys().await, ["lock:{k}:result"]);
+}
+
+/// An earlier version has read the mark under its lock, and is about to write it.
+#[tokio::test]
+async fn no_mark_is_created_while_its_key_is_held() {
+    let server = Server::start().await;
+    let locks = connect(&server.url()).await;
+    let keys: Vec<_> = (0..20).map(|order| format!("order:{order}")).collect();
+    let held = hold(locks.lock_all(keys.iter().map(|key| format!("{key}%distlock.mark")))).await;
+    assert_eq!(
+        locks.list("").into_vec().await.unwrap(),
+        [],
+        "a mark is no lock"
+    );
+    let call = |key| {
+        let request = locks.lock(key).ttl(SHORT).idempotent(LONG).at_most_once();
+        request.run(async { Ok::<_, LockError>(1) })
+    };
+    // One call alone, and then a batch.
+    let mut outcomes = vec![call(&keys[0]).await];
+    outcomes.extend(join_all(keys[1..].iter().map(call)).await);
+    for outcome in outcomes {
+        assert!(outcome.unwrap_err().to_string().contains("mark the start"));
+    }
+    release(held).await;
+}
+
+#[tokio::test]
+async fn batches_create_and_delete_marks() {
+    let server = Server::start().await;
+    let locks = connect(&server.url()).await;
+    leave_in_doubt(locks.lock("order:3")).await;
+    let call = |order: u32| {
+        let (store, key) = (locks.store(), format!("order:{order}%distlock.mark"));
+        once(locks.lock(format!("order:{order}"))).run(async move {
+            let mark = store
+                .result(Lock::new(&key, "", LONG))
+                .await
+                .unwrap()
+                .unwrap();
+            assert!(
+                mark.contains(distlock::Lease::current().unwrap().token()),
+                "{mark}"
+            );
+            Ok(order)
+        })
+    };
+    for _ in 0..2 {
+        for (order, paid) in (0..).zip(join_all((0..100).map(call)).await) {
+            assert_eq!(paid.ok(), (order != 3).then_some(order));
+        }
+    }
+    let marks: Vec<_> = server
+        .keys()
+        .await
+        .into_iter()
+        .filter(|key| key.contains("mark"))
+        .collect();
+    assert_eq!(marks, ["lock:{order:3%25distlock.mark}:result"]);
+}
