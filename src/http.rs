@@ -62,6 +62,7 @@ pub struct IdempotencyLayer {
     max_hold: Option<Duration>,
     on_lost: OnLost,
     at_most_once: bool,
+    keep_doubt: Option<Duration>,
     definite: Arc<dyn Fn(&response::Parts) -> bool + Send + Sync>,
     max_request: usize,
     max_response: usize,
@@ -96,6 +97,7 @@ impl IdempotencyLayer {
             max_hold: None,
             on_lost: OnLost::Cancel,
             at_most_once: false,
+            keep_doubt: None,
             definite: Arc::new(is_refusal),
             max_request: 2 << 20,
             max_response: saved::MAX_RESPONSE_BYTES,
@@ -156,10 +158,21 @@ impl IdempotencyLayer {
     ///
     /// With `true`, a crash, a panic, a lost lock or a response that is neither saved nor
     /// [definite](Self::definite) leaves the key in doubt. A retry then gets the problem
-    /// `in-doubt`, and the handler doesn't run.
+    /// `in-doubt`, and the handler doesn't run, until the [doubt expires](Self::keep_doubt).
     pub fn at_most_once(self, at_most_once: bool) -> Self {
         Self {
             at_most_once,
+            ..self
+        }
+    }
+
+    /// Turns on [`at_most_once`](Self::at_most_once), and sets how long a doubt lasts if nobody
+    /// decides it. After that time, a retry runs the handler again. Default: the time of
+    /// [`keep`](Self::keep). Range: 1 s to 365 days.
+    pub fn keep_doubt(self, keep: Duration) -> Self {
+        Self {
+            at_most_once: true,
+            keep_doubt: Some(keep),
             ..self
         }
     }

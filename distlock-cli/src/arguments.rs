@@ -97,19 +97,30 @@ pub(crate) enum Command {
         #[arg(value_parser = json, allow_negative_numbers = true)]
         result: Box<RawValue>,
     },
-    /// Deletes a saved result or ends a doubt, so that the next call does the work again
-    Forget {
-        key: String,
-        /// Only ends a doubt, and keeps a result that a call has saved meanwhile
-        #[arg(long)]
-        in_doubt: bool,
-    },
+    /// Deletes a saved result or ends a doubt, so that the next call does the work again. Refuses
+    /// while the work may still be running
+    Forget(Forget),
     /// Creates or repairs the tables in PostgreSQL or MySQL
     Migrate,
     /// Checks the store's settings, and says what to change
     Doctor,
     /// Prints the completions for a shell
     Completions { shell: Shell },
+}
+
+#[derive(Args)]
+pub(crate) struct Forget {
+    pub(crate) key: String,
+    /// Only ends a doubt, and keeps a result that a call has saved meanwhile. Refuses until the
+    /// attempt's `settle` has passed
+    #[arg(long)]
+    pub(crate) in_doubt: bool,
+    /// Only ends the doubt about the attempt with this token, which `show` prints
+    #[arg(long, requires = "in_doubt", value_parser = name)]
+    pub(crate) token: Option<String>,
+    /// Ends the doubt although `settle` hasn't passed
+    #[arg(long, requires = "in_doubt")]
+    pub(crate) force: bool,
 }
 
 #[derive(Args)]
@@ -134,10 +145,14 @@ pub(crate) struct Run {
         conflicts_with_all = ["permits", "read"]
     )]
     pub(crate) idempotent: Option<Duration>,
-    /// Never starts the command again after a crash or a failure, until somebody runs `resolve` or
-    /// `forget`
+    /// After a crash or a failure, doesn't start the command again until somebody runs `resolve` or
+    /// `forget`, or until the time of --keep-doubt is over
     #[arg(long, requires = "idempotent")]
     pub(crate) at_most_once: bool,
+    /// How long a crash or a failure blocks the command if nobody decides, up to 365d. After that,
+    /// the command runs again. Default: the time of --idempotent
+    #[arg(long, value_name = "TIME", value_parser = duration, requires = "at_most_once")]
+    pub(crate) keep_doubt: Option<Duration>,
     /// The exit codes which prove that the command has had no effect, such as 1,64. After these, it
     /// may run again
     #[arg(

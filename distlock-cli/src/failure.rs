@@ -1,5 +1,6 @@
 //! Error messages and exit codes.
 
+use std::fmt;
 use std::io::{self, Write};
 
 use distlock::LockError;
@@ -17,7 +18,7 @@ const IN_DOUBT: u8 = 77;
 pub(crate) const FAILED: u8 = 125;
 
 /// Phrases in the library's messages that name its API, each with its command-line equivalent.
-const CLI_TERMS: [(&str, &str); 14] = [
+const CLI_TERMS: [(&str, &str); 15] = [
     ("use `every`", "use `--every`"),
     ("with `tz`", "with `--tz`"),
     (
@@ -34,6 +35,7 @@ const CLI_TERMS: [(&str, &str); 14] = [
     ("option `replica_acks`", "option `replica-acks`"),
     ("option `command_timeout`", "option `timeout`"),
     ("option `start_within`", "option `start-within`"),
+    ("option `keep_doubt`", "option `keep-doubt`"),
     ("option `mode`", "option `read`"),
 ];
 
@@ -131,12 +133,27 @@ pub(crate) fn in_cli_terms(text: &str) -> String {
         })
 }
 
+impl fmt::Display for Failure {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match &self.text {
+            Some(text) => f.write_str(text),
+            None => write!(f, "the command has ended with the exit code {}", self.code),
+        }
+    }
+}
+
 impl From<LockError> for Failure {
     fn from(error: LockError) -> Failure {
         let code = match error {
             LockError::Busy { .. } => BUSY,
             LockError::Lost { .. } => LOST,
             LockError::InDoubt { .. } => IN_DOUBT,
+            // The attempt in doubt has another `--name`.
+            LockError::DifferentRequest { ref reason, .. }
+                if reason.contains("an attempt in doubt") =>
+            {
+                IN_DOUBT
+            }
             LockError::InvalidKey { .. } | LockError::InvalidOption { .. } => USAGE,
             _ => FAILED,
         };

@@ -1,16 +1,18 @@
 //! The subcommands `list`, `show`, `revoke`, `resolve`, `forget` and `migrate`.
 
+mod forget;
 mod json;
 mod text;
 
 use std::io::{self, IsTerminal};
 use std::time::{Duration, SystemTime};
 
+use distlock::LockManager;
 use distlock::store::{Holder, Lock};
-use distlock::{LockError, LockManager};
 use serde_json::value::RawValue;
 use serde_json::{Value, json};
 
+pub(crate) use self::forget::forget;
 use crate::escape::printable;
 use crate::failure::{Failure, NEGATIVE, Outcome, note};
 use crate::output::{Output, timestamp};
@@ -182,37 +184,6 @@ pub(crate) async fn revoke(locks: &LockManager, key: &str, wait: bool, output: O
         tokio::time::sleep(POLL_INTERVAL).await;
     }
     Ok(if holders.is_empty() { NEGATIVE } else { 0 })
-}
-
-/// Deletes the saved result or the doubt of a key. With `only_doubt`, never deletes a result.
-pub(crate) async fn forget(
-    locks: &LockManager,
-    key: &str,
-    only_doubt: bool,
-    output: Output,
-) -> Outcome {
-    let forget_doubt =
-        async { Ok::<_, LockError>(locks.doubt(key).await?.is_some() && locks.forget(key).await?) };
-    // Under the lock, no call can save a result between the check and the deletion.
-    let forgotten = if only_doubt {
-        locks.lock(key).run(forget_doubt).await?
-    } else {
-        locks.forget(key).await?
-    };
-    let said = match (forgotten, only_doubt) {
-        (true, true) => "isn't in doubt any more; the next call does the work",
-        (false, true) => "isn't in doubt; nothing was deleted",
-        (true, false) => "has no saved result now; the next call does the work again",
-        (false, false) => "had no saved result",
-    };
-    output.print(
-        || json!({ "key": key, "forgotten": forgotten }),
-        || format!("`{}` {said}\n", printable(key)),
-    )?;
-    if locks.status(key).await.is_ok_and(|status| status.is_held()) {
-        note("the lock is held, so its holder may still save a result");
-    }
-    Ok(if forgotten { 0 } else { NEGATIVE })
 }
 
 pub(crate) async fn migrate(locks: &LockManager, output: Output) -> Outcome {

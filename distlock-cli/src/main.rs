@@ -112,7 +112,7 @@ async fn operate(locks: &LockManager, command: Command, output: Output) -> Outco
         Command::Show { key, result } => locks::show(locks, &key, result, output).await,
         Command::Revoke { key, wait } => locks::revoke(locks, &key, wait, output).await,
         Command::Resolve { key, result } => locks::resolve(locks, &key, &result, output).await,
-        Command::Forget { key, in_doubt } => locks::forget(locks, &key, in_doubt, output).await,
+        Command::Forget(what) => locks::forget(locks, &what, output).await,
         Command::Migrate => locks::migrate(locks, output).await,
         // `execute` handles these.
         Command::Run(_) | Command::Schedule(_) | Command::Doctor | Command::Completions { .. } => {

@@ -198,8 +198,11 @@ impl Invocation<'_> {
             Some(keep) => {
                 let request = self.request().idempotent(keep).name(&run.name);
                 if run.at_most_once {
+                    let mut request = request.at_most_once().save_error();
+                    if let Some(keep) = run.keep_doubt {
+                        request = request.keep_doubt(keep);
+                    }
                     request
-                        .at_most_once()
                         .definite(|failure: &Failure| failure.is_definite)
                         .run(work)
                         .await

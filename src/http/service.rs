@@ -148,6 +148,8 @@ where
     let Done { mut saved, first } = if at_most_once {
         let call = call
             .at_most_once()
+            .keep_doubt(config.keep_doubt.unwrap_or(config.keep))
+            .save_error()
             .definite(|error| matches!(error, NotSaved::Definite(_)));
         call.on_drop(OnDrop::Finish).run(handle).await?
     } else {
@@ -182,7 +184,10 @@ impl IdempotencyLayer {
                         response gets 500";
             tracing::warn!(target: "distlock", max_response = self.max_response, fits, "{text}");
         }
-        self.call(request::lock_key(&self.name, "", b"")).check()
+        self.call(request::lock_key(&self.name, "", b""))
+            .at_most_once::<(), LockError>()
+            .keep_doubt(self.keep_doubt.unwrap_or(self.keep))
+            .check()
     }
 
     /// Builds the idempotent request for `key` from the layer's options.
@@ -219,6 +224,20 @@ enum NotSaved<R, E> {
     Definite(Response<R>),
     /// Any other response or error of the inner service.
     Returned(Result<Response<R>, E>),
+}
+
+/// The text that the key's mark keeps. The inner service's error may have no `Display`.
+impl<R, E> fmt::Display for NotSaved<R, E> {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            NotSaved::Definite(response) | NotSaved::Returned(Ok(response)) => {
+                write!(f, "the handler has answered {}", response.status())
+            }
+            NotSaved::Problem(_) | NotSaved::Returned(Err(_)) => {
+                f.write_str("the handler has failed")
+            }
+        }
+    }
 }
 
 impl<R, E> From<Problem> for NotSaved<R, E> {

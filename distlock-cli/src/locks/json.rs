@@ -20,6 +20,8 @@ pub(super) fn doubt(doubt: &Doubt) -> Value {
         "key": doubt.key,
         "owner": doubt.owner,
         "since": timestamp(Some(doubt.since)),
+        "ended": timestamp(doubt.ended),
+        "error": doubt.error,
         "token": doubt.token,
         "name": doubt.name,
         "expires": timestamp(doubt.expires),

@@ -68,11 +68,12 @@ pub(super) fn doubts(doubts: &[Doubt], prefix: &str) -> String {
             or_unknown(doubt.name.clone()),
             doubt.owner.clone(),
             or_unknown(timestamp(Some(doubt.since))),
+            or_unknown(timestamp(doubt.ended)),
             or_unknown(timestamp(doubt.expires)),
         ]
     };
     with_heading(
-        ["KEY", "NAME", "BEGUN BY", "BEGUN AT", "EXPIRES"],
+        ["KEY", "NAME", "BEGUN BY", "BEGUN AT", "ENDED AT", "EXPIRES"],
         doubts.iter().map(row),
     )
 }
@@ -82,8 +83,23 @@ pub(super) fn doubt(doubt: &Doubt) -> String {
     let advice = "It is in doubt. If its function has `recover`, the next call decides. Otherwise \
                   wait until the work can no longer take effect.\n\
                   If it was done, run `distlock resolve` with the result. If not, run \
-                  `distlock forget --in-doubt`.";
-    format!("\n{advice}\n\n{}", doubts(std::slice::from_ref(doubt), ""))
+                  `distlock forget --in-doubt --token`. When the doubt expires, the work runs \
+                  again.";
+    format!("\n{advice}\n{}", attempt(doubt))
+}
+
+/// Describes the attempt that has left a key in doubt.
+pub(super) fn attempt(doubt: &Doubt) -> String {
+    let table = doubts(std::slice::from_ref(doubt), "");
+    let error = doubt
+        .error
+        .as_ref()
+        .map(|error| format!("error: {}\n", printable(error)));
+    format!(
+        "\n{table}\ntoken: {}\n{}",
+        printable(&doubt.token),
+        error.unwrap_or_default()
+    )
 }
 
 /// Returns the main section of `show`. `record` is the saved result, if it is to be printed.

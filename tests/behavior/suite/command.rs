@@ -13,6 +13,7 @@ tests![
     run_show_and_revoke(Url),
     run_once_and_forget(Url, Results),
     run_at_most_once(Url, Results),
+    forget_waits_for_settle(Url, Results),
     permits(Url, Shared),
     migrate_and_doctor(Url)
 ];
@@ -209,6 +210,29 @@ async fn migrate_and_doctor(cx: &Context) {
     );
 }
 
+async fn forget_waits_for_settle(cx: &Context) {
+    let request = at_most_once::once(cx.locks.lock("k")).recover(TTL, || async { Ok(None) });
+    request
+        .run(async { Err(LockError::NotInstalled) })
+        .await
+        .unwrap_err();
+    assert!(
+        output(cx, "forget k --in-doubt", 75)
+            .await
+            .contains("`--force`")
+    );
+    output(cx, "forget k --in-doubt --force", 0).await;
+
+    output(
+        cx,
+        "run k --idempotent 1s --at-most-once --keep-doubt 30d -- false",
+        1,
+    )
+    .await;
+    let doubt = cx.locks.doubt("k").await.unwrap().unwrap();
+    assert!(doubt.expires.unwrap() > doubt.since + Duration::from_secs(29 * 86_400));
+}
+
 async fn run_at_most_once(cx: &Context) {
     let run = |program: &str| {
         format!("run job --idempotent 1h --at-most-once --definite 2,3 -- {program}")
@@ -228,7 +252,26 @@ async fn run_at_most_once(cx: &Context) {
     assert_eq!(json(cx, "list --in-doubt").await[0]["key"], "job");
     assert_eq!(json(cx, "show job").await["doubt"]["name"], "distlock run");
 
-    output(cx, "forget job --in-doubt", 0).await;
+    let other_name = run("echo again").replace(" -- ", " --name other -- ");
+    assert!(
+        output(cx, &other_name, 77)
+            .await
+            .contains("in doubt after another request")
+    );
+
+    let doubt = &json(cx, "show job").await["doubt"];
+    assert_eq!(doubt["error"], "the command has ended with the exit code 1");
+    let token = doubt["token"].as_str().unwrap();
+    let other = output(cx, "forget job --in-doubt --token 0", 1).await;
+    assert!(
+        other.contains("another attempt") && other.contains(token),
+        "{other}"
+    );
+    let deleted = output(cx, &format!("forget job --in-doubt --token {token}"), 0).await;
+    assert!(
+        deleted.contains(token) && deleted.contains("exit code 1"),
+        "{deleted}"
+    );
     output(cx, "resolve job null", 1).await;
     output(cx, &run("false"), 1).await;
     assert!(

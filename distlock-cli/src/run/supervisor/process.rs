@@ -23,7 +23,7 @@ use tokio::time::sleep;
 use super::program::Program;
 use super::relay::Relay;
 use super::{Report, STOP, Start, now, receive};
-use crate::failure::{FAILED, USAGE, note};
+use crate::failure::{FAILED, LOST, USAGE, note};
 use crate::run::descendants::{Descendants, KILL_INTERVAL};
 
 /// The maximum time between two checks. Polling is needed because timers stop while the machine is
@@ -83,7 +83,8 @@ async fn supervise(socket: &UnixStream) -> io::Result<Report> {
     let (mut relay, witness) = Relay::start().await?;
     // This process or `distlock` may have been paused since the deadline was computed.
     if control.is_overdue() {
-        return Ok(Report::Killed);
+        let text = "the lock wasn't renewed in time, so the command didn't start";
+        return Ok(Report::Failed(LOST, text.to_owned()));
     }
     let program = match Program::start(&start, descendants, witness) {
         Ok(program) => program,

@@ -1,0 +1,90 @@
+//! The subcommand `forget`.
+
+use distlock::{Doubt, LockError, LockManager};
+
+use super::{json, text};
+use crate::arguments::Forget;
+use crate::escape::printable;
+use crate::failure::{BUSY, Failure, NEGATIVE, Outcome, note};
+use crate::output::{Output, brief};
+
+/// Deletes the saved result or the doubt of a key, and prints what it has deleted.
+pub(crate) async fn forget(locks: &LockManager, what: &Forget, output: Output) -> Outcome {
+    let key = &what.key;
+    let doubt = match locks.doubt(key).await {
+        Ok(doubt) => doubt,
+        Err(error) if what.in_doubt => return Err(error.into()),
+        // The store may save no results, or hide marks from this user. `forget` tells what matters.
+        Err(_) => None,
+    };
+    let is_other = doubt
+        .as_ref()
+        .zip(what.token.as_ref())
+        .is_some_and(|(doubt, token)| !doubt.token.eq_ignore_ascii_case(token.trim()));
+    if !is_other && doubt.as_ref().is_some_and(|doubt| doubt.ended.is_none()) {
+        note(
+            "the attempt hasn't recorded its end; making sure that it has stopped can take its ttl",
+        );
+    }
+    let forgotten = match &doubt {
+        _ if is_other => false,
+        _ if !what.in_doubt => locks.forget(key).await?,
+        Some(doubt) if !what.force => locks.forget_doubt(doubt).await.map_err(explain)?,
+        seen => forget_if_unchanged(locks, key, seen.as_ref()).await?,
+    };
+    let said = match (forgotten, &doubt) {
+        (true, Some(_)) => "isn't in doubt any more; the next call does the work. Deleted:",
+        (true, None) => "has no saved result now; the next call does the work again",
+        (false, _) if is_other => "is in doubt about another attempt; nothing was deleted:",
+        (false, Some(_)) => "has changed meanwhile; nothing was deleted",
+        (false, None) if what.in_doubt => "isn't in doubt; nothing was deleted",
+        (false, None) => "had no saved result",
+    };
+    let shown = doubt.as_ref().filter(|_| forgotten || is_other);
+    output.print(
+        || serde_json::json!({ "key": key, "forgotten": forgotten, "doubt": shown.map(json::doubt) }),
+        || {
+            let attempt = shown.map(text::attempt).unwrap_or_default();
+            format!("`{}` {said}\n{attempt}", printable(key))
+        },
+    )?;
+    if locks.status(key).await.is_ok_and(|status| status.is_held()) {
+        note("the lock is held, so its holder may still save a result");
+    }
+    Ok(if forgotten { 0 } else { NEGATIVE })
+}
+
+/// Ends the doubt that was `seen`, whatever its `settle`. Fails if the key is held, also without a
+/// doubt: its holder may leave one.
+async fn forget_if_unchanged(
+    locks: &LockManager,
+    key: &str,
+    seen: Option<&Doubt>,
+) -> Result<bool, LockError> {
+    let attempt = |doubt: &Doubt| (doubt.token.clone(), doubt.since);
+    // Under the lock, no call can save a result between the check and the deletion.
+    let forget = async {
+        let found = locks.doubt(key).await?;
+        let is_unchanged = seen.is_some() && seen.map(attempt) == found.as_ref().map(attempt);
+        Ok(is_unchanged && locks.forget(key).await?)
+    };
+    locks.lock(key).run(forget).await
+}
+
+/// Turns the refusal before the end of `settle` into advice for the command line.
+fn explain(error: LockError) -> Failure {
+    let LockError::InDoubt {
+        key,
+        retry_after: Some(left),
+        ..
+    } = error
+    else {
+        return error.into();
+    };
+    let text = format!(
+        "the effect of the attempt at `{key}` may still appear, so nothing was deleted; look for \
+         it again in {}, or add `--force`",
+        brief(left)
+    );
+    Failure::with(BUSY, text)
+}
