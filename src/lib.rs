@@ -36,7 +36,7 @@
 //! | connect to Redis, Sentinel, a cluster, several servers, PostgreSQL, MySQL, etcd, ZooKeeper, Kubernetes or a folder | [`LockManagerBuilder::url`] |
 //! | take the settings from the environment or a file | [`LockManagerBuilder::env`], [`Config`] |
 //! | do some work once, and return its result to repeated calls | [idempotent calls](macro@distributed_lock#idempotent-calls) |
-//! | never repeat work after a crash | [interrupted calls](macro@distributed_lock#interrupted-calls), [`LockManager::doubts`] |
+//! | keep a crash from repeating work | [interrupted calls](macro@distributed_lock#interrupted-calls), [`LockManager::doubts`] |
 //! | answer requests with an `Idempotency-Key` once | the module `http` |
 //! | finish the work when its caller leaves | [`OnDrop`] |
 //! | do blocking work under the lock | [`Lease::spawn_blocking`] |

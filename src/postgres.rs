@@ -35,7 +35,9 @@
 //! ```
 //!
 //! [`save`] makes the result of an idempotent call a part of the transaction. So a crash leaves
-//! both the work and its result, or neither.
+//! both the work and its result, or neither. With `at_most_once`, distlock looks for the commit for
+//! up to 10 minutes, and deletes the mark once it sees the result. Otherwise the mark stays, and
+//! the key is in doubt whenever it has no result.
 //!
 //! For sqlx, use [`sqlx_hold!`] and [`sqlx_save!`]. They are macros, so that they use your own
 //! version of sqlx. For other libraries, send a [`Statement`].

@@ -131,9 +131,9 @@ pub enum LockError {
     /// An earlier call with `at_most_once` has begun, and has ended without a result. So its work
     /// may be done. The function didn't run.
     ///
-    /// Without `recover`, the key stays in doubt until somebody calls
+    /// Without `recover`, the key stays in doubt until the doubt expires, or somebody calls
     /// [`LockManager::resolve`](crate::LockManager::resolve) or
-    /// [`LockManager::forget`](crate::LockManager::forget).
+    /// [`LockManager::forget_doubt`](crate::LockManager::forget_doubt).
     #[non_exhaustive]
     InDoubt {
         /// The key of the lock.

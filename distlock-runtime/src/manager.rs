@@ -220,13 +220,17 @@ impl LockManager {
     /// `at_most_once`. So the next call does the work again. Returns whether there was a result or
     /// a mark.
     ///
+    /// This never clears the mark of work that may still run. After a crash, it may wait for one
+    /// `ttl` to be sure. It ignores `settle`, so end a doubt with `forget_doubt` instead.
+    ///
     /// The attribute percent-encodes some characters of its arguments.
     /// `distlock::key!("order:<id>")` makes the same key.
     ///
     /// # Errors
     ///
     /// - [`LockError::InvalidKey`] if the key is empty or too long.
-    /// - [`LockError::Busy`] if the key has a mark, and a call holds it or may still be running.
+    /// - [`LockError::Busy`] if the key has a mark, and a call holds it or may still be running,
+    ///   or if the wait would exceed a minute.
     /// - [`LockError::Store`] if the store can't be reached, or refuses the request.
     ///
     /// # Examples

@@ -46,12 +46,13 @@ pub async fn pay(app: Arc<App>, order: String, amount: i64) -> Result<Receipt, E
     }
 }
 
-// A doubt expires with `idempotent`, too. A week gives the nightly reconciliation several chances
-// to settle it.
+// Once a doubt has expired, the next call charges without asking the provider. So doubts are kept
+// for as long as possible.
 #[distributed_lock(
     key = "order:<order>",
     name = "pay",
     idempotent = "7d",
+    keep_doubt = "365d",
     on_drop = finish,
     recover = find_charge(&app, &order),
     settle = app.config.settle_after(),
