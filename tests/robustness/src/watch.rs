@@ -8,7 +8,7 @@ use harness::holders::now;
 use redis::cmd;
 use tokio::time::sleep;
 
-use crate::client::ttl;
+use crate::client::{MARK, ttl};
 use crate::history::nanos;
 use crate::scale::scaled;
 use crate::settings::Topology;
@@ -22,6 +22,9 @@ pub(crate) const LIST_PAUSE: Duration = Duration::from_millis(100);
 /// The longest expiry that anything has, of fencing tokens: an hour, and what the server's clock
 /// may be set back by, from five seconds ahead to five behind.
 const LONGEST: i64 = (60 * 60 + 11) * 1_000;
+/// A running mark is kept for its horizon on top of that. The horizon is a minute, and doubles once
+/// if a body runs for 20 s.
+const LONGEST_HORIZON: i64 = 2 * 60 * 1_000;
 
 /// What stands in Redis at one moment: the time, and for each name its expiry and what it has: one
 /// value, or members and scores.
@@ -131,7 +134,12 @@ pub(crate) fn note(world: &World, sent: u64, time: i64, entries: &[Entry]) {
 /// What there is to say of one name, where the server's clock and that of all processes say so.
 fn lines((name, millis, has): &Entry, time: i64, now: u64) -> Vec<String> {
     let mut lines = Vec::new();
-    if !(0..=LONGEST).contains(millis) {
+    let horizon = if name.contains(MARK) {
+        LONGEST_HORIZON
+    } else {
+        0
+    };
+    if !(0..=LONGEST + horizon).contains(millis) {
         lines.push(format!("endless {name} ({millis} ms)"));
     }
     let Some(key) = name
@@ -140,8 +148,6 @@ fn lines((name, millis, has): &Entry, time: i64, now: u64) -> Vec<String> {
     else {
         return lines;
     };
-    // The key of a mark has a percent sign, which Redis names escape.
-    let key = &key.replace("%25", "%");
     let until = |millis: i64| {
         now.saturating_add(nanos(Duration::from_millis(
             u64::try_from(millis + 1).unwrap_or(0),
@@ -192,6 +198,15 @@ mod tests {
     }
 
     #[test]
+    fn only_a_mark_is_kept_for_a_horizon_more() {
+        let is_endless =
+            |key: &str, millis| !told(&format!("lock:{{{key}}}:result"), millis, &[]).is_empty();
+        let mark = "charge:1%distlock.mark";
+        assert!(!is_endless(mark, LONGEST + 60_000) && is_endless(mark, 2 * LONGEST));
+        assert!(is_endless("charge:1", LONGEST + 60_000));
+    }
+
+    #[test]
     fn a_lock_stands_with_its_token_and_its_owner_whatever_sign_it_has() {
         for value in [
             "t/client-7",
@@ -212,15 +227,6 @@ mod tests {
         assert_eq!(
             told("lock:{x:1}", 100, &["t/a b"]),
             ["stands x:1 t a_b 106000000"]
-        );
-    }
-
-    #[test]
-    fn the_key_of_a_mark_is_unescaped() {
-        let lines = told("lock:{charge:1%25distlock.mark}", 100, &["t/client-7"]);
-        assert_eq!(
-            lines,
-            ["stands charge:1%distlock.mark t client-7 106000000"]
         );
     }
 

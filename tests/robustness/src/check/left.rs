@@ -27,17 +27,15 @@ const OVERLOADED: u32 = 3;
 /// What stands for longer than a lease was set when the server's clock was ahead, by this at most.
 const STEP: u64 = 12_000_000_000;
 
-/// The excuses of a slow machine. The report limits their number.
+/// The excuse of a slow machine. The report limits its number.
 const SLOW_RELEASE: &str = "leftover locks with a slow release";
-const SLOW_MARK: &str = "leftover locks of a mark that changed slowly";
 
 /// What the check has found.
 pub(super) struct Left {
     pub(super) violations: Vec<Violation>,
     /// How many locks the watcher saw.
     pub(super) seen: usize,
-    /// How many of these stayed too long, and were excused by a slow release or a slow change of a
-    /// mark.
+    /// How many of these stayed too long, and were excused by a slow release.
     pub(super) slow: usize,
 }
 
@@ -109,7 +107,7 @@ pub(super) fn check(events: &[Event], failed: &Failed, excuses: &mut Excuses) ->
                 report(
                     name,
                     key_of(name),
-                    format!("on the server stands {name}, which is to have an end within a day"),
+                    format!("on the server stands {name}, which expires too late or never"),
                 );
             }
             What::Stands {
@@ -129,8 +127,8 @@ pub(super) fn check(events: &[Event], failed: &Failed, excuses: &mut Excuses) ->
                     );
                     continue;
                 };
-                // The watchdog may clear a mark long after its call, so the age of a mark's lock
-                // counts.
+                // Under contention, the coordination stores lock a mark to change it. The watchdog
+                // may do that long after the call, so the age of such a lock counts.
                 let is_new_mark = key.ends_with(MARK) && looked <= seen + scaled_nanos(FREED);
                 if is_new_mark || calls.needs(key, looked.saturating_sub(scaled_nanos(FREED))) {
                     continue;
@@ -140,7 +138,6 @@ pub(super) fn check(events: &[Event], failed: &Failed, excuses: &mut Excuses) ->
                     token,
                     owner,
                     first,
-                    seen,
                     looked,
                     at: event.at,
                     until: *until,
@@ -163,11 +160,7 @@ pub(super) fn check(events: &[Event], failed: &Failed, excuses: &mut Excuses) ->
     for (excuse, locks) in &by_excuse {
         excuses.add(excuse, locks.len());
     }
-    let slow = [SLOW_RELEASE, SLOW_MARK]
-        .iter()
-        .filter_map(|excuse| by_excuse.get(excuse))
-        .map(BTreeSet::len)
-        .sum();
+    let slow = by_excuse.get(SLOW_RELEASE).map_or(0, BTreeSet::len);
     Left {
         violations: violations.into_values().collect(),
         seen: first.len(),
@@ -180,9 +173,8 @@ struct Leftover<'a> {
     key: &'a str,
     token: &'a str,
     owner: &'a str,
-    /// Since when the lock may have been in the store, and when the watcher first saw it.
+    /// Since when the lock may have been in the store.
     first: u64,
-    seen: u64,
     /// When the watcher sent this request, and when it had the answer.
     looked: u64,
     at: u64,
@@ -198,7 +190,6 @@ impl Leftover<'_> {
             token,
             owner,
             first,
-            seen,
             looked,
             at,
             until,
@@ -206,7 +197,7 @@ impl Leftover<'_> {
         let long = if until > at + nanos(ttl()) {
             STEP
         } else {
-            freed(key)
+            scaled_nanos(FREED)
         };
         let recent = looked.saturating_sub(scaled_nanos(FREED))..=at;
         if may_be_left(
@@ -217,35 +208,14 @@ impl Leftover<'_> {
             failed,
         ) {
             Some("leftover locks during a fault")
-        } else if calls.needs(key, looked.saturating_sub(freed(key))) {
-            Some("leftover locks of a charge within one more ttl")
         } else if calls.heard + scaled_nanos(SILENT) < looked {
             Some("leftover locks of a silent client")
-        } else if key.ends_with(MARK) && is_changed_slowly(events, token, &(seen..=looked)) {
-            Some(SLOW_MARK)
         } else if is_released_slowly(events, token, &recent) && is_overloaded(events, &recent) {
             Some(SLOW_RELEASE)
         } else {
             None
         }
     }
-}
-
-/// How long a lock may outlast its call. An at-most-once call keeps it until its mark is written,
-/// for at most the rest of its lease. The lock of the mark may hold that up, even if a fault of
-/// another client has left it behind.
-fn freed(key: &str) -> u64 {
-    if key.starts_with("charge:") && !key.ends_with(MARK) {
-        scaled_nanos(FREED) + nanos(ttl())
-    } else {
-        scaled_nanos(FREED)
-    }
-}
-
-/// Whether a slow store or an overloaded machine has stretched the change of a mark, which takes
-/// several requests. `time` is for how long the watcher has seen its lock.
-fn is_changed_slowly(events: &[Event], token: &str, time: &RangeInclusive<u64>) -> bool {
-    is_released_slowly(events, token, &(0..=*time.end())) || is_overloaded(events, time)
 }
 
 /// Whether something was in the way when this was to be given back. What was given back since a
@@ -450,32 +420,15 @@ mod tests {
     }
 
     #[test]
-    fn locks_of_charges_and_marks_are_freed_too() {
-        let is_left = |key: &str, looks: &[u64]| is_wrong(&charge_seen_at(key, looks));
-        assert!(!is_left("charge:1", &[1_100]) && is_left("charge:1", &[1_300]));
-        let mark = "charge:1%distlock.mark";
-        let looks: Vec<u64> = (2_000..2_400).step_by(10).collect();
-        assert!(!is_left(mark, &looks[..30]) && is_left(mark, &looks));
-        assert!(
-            !is_left(mark, &[2_000, 2_200, 2_400]),
-            "the watcher was slow, too"
-        );
+    fn the_lock_of_a_charge_has_no_extra_time() {
+        let is_left = |at| is_wrong(&charge_seen_at("charge:1", &[at]));
+        assert!(!is_left(300) && is_left(500));
     }
 
     #[test]
-    fn late_locks_of_charges_and_marks_are_counted() {
-        let counted = |key: &str, looks: &[u64]| {
-            let events = read(&charge_seen_at(key, looks));
-            let mut excuses = Excuses::default();
-            let left = check(&events, &Failed::default(), &mut excuses);
-            (excuses.total(), left.slow)
-        };
-        assert_eq!(counted("charge:1", &[300]), (0, 0));
-        assert_eq!(counted("charge:1", &[1_000, 1_100]), (1, 0));
-        assert_eq!(
-            counted("charge:1%distlock.mark", &[2_000, 2_200, 2_400]),
-            (1, 1)
-        );
+    fn the_lock_of_a_mark_counts_from_its_first_sighting() {
+        let is_left = |looks| is_wrong(&charge_seen_at("charge:1%distlock.mark", looks));
+        assert!(!is_left(&[2_000, 2_300]) && is_left(&[2_000, 2_400]));
     }
 
     #[test]

@@ -14,8 +14,8 @@
 //!   forgotten it.
 //! - `results`: once the result of a call is saved, the function doesn't run again, and all callers
 //!   get that result, until a server has forgotten it.
-//! - `effects`: an at-most-once call has no second effect, unless a server has forgotten its mark,
-//!   or `settle` was too short.
+//! - `effects`: an at-most-once call has no second effect, unless a server has forgotten its mark
+//!   or its result, or `settle` was too short.
 //! - `jobs`: a due time doesn't run again once it has finished, unless a server has forgotten that,
 //!   or a fault kept it from the store.
 //! - no body does anything after the deadline of its lease.
@@ -82,8 +82,7 @@ pub(crate) struct Checked {
     pub(crate) compared: usize,
     /// How many locks the watcher saw in the store.
     pub(crate) seen: usize,
-    /// How many of these outlasted their calls, and were excused by a slow release or a slow change
-    /// of a mark.
+    /// How many of these outlasted their calls, and were excused by a slow release.
     pub(crate) slow: usize,
     /// How many calls ended as lost, and were checked for that.
     pub(crate) lost: usize,

@@ -253,7 +253,7 @@ fn steps(random: &mut Rng, call: Call, takes_its_time: bool) -> u32 {
             }
         }
         Call::Paid | Call::Posted if is_long && random.bool() => random.u32(50..200),
-        // Long enough for renewals, which write the mark again.
+        // Long enough for renewals, and for a fault to end the lease while the mark is running.
         Call::Charged if is_long && random.bool() => random.u32(50..300),
         Call::Paid | Call::Posted | Call::Charged => random.u32(1..8),
         // All bodies together are to last about as long as one; and two locks are held for a short

@@ -147,11 +147,11 @@ impl ClientStore {
     }
 }
 
-/// Returns the result of a call that a request saves. A mark and a job's status are saved in the
-/// same way, but change.
+/// Returns the result of a call that a request saves. A job's status is saved in the same way, but
+/// changes.
 fn result_of<'a>(lock: &Lock<'a>) -> Option<Save<'a>> {
     lock.save.filter(|_| {
-        ![MARK, "@status", "@started", "@copy", "%distlock.job"]
+        !["@status", "@started", "@copy", "%distlock.job"]
             .iter()
             .any(|end| lock.key.ends_with(end))
     })
@@ -163,7 +163,7 @@ fn result_of<'a>(lock: &Lock<'a>) -> Option<Save<'a>> {
 )]
 impl Store for ClientStore {
     harness::forward_store!(store: check, connect, disconnect, shard, ping, may_overtake, longest_result, schema, migrate);
-    harness::forward_store!(store: fencing_token, forget, replace_result, status, list, list_results, list_marks, revoke, diagnose, run_in_background);
+    harness::forward_store!(store: fencing_token, forget, status, list, list_results, list_marks, revoke, diagnose, run_in_background);
 
     fn acquire<'a>(&'a self, locks: &'a [Lock<'a>]) -> Boxed<'a, Result<Acquired, StoreError>> {
         Box::pin(async move {
@@ -236,10 +236,21 @@ impl Store for ClientStore {
     }
 
     fn result<'a>(&'a self, lock: Lock<'a>) -> Boxed<'a, Result<Option<String>, StoreError>> {
-        if self.has(Plant::MarkNotRead).is_some() && lock.key.ends_with(MARK) {
-            return Box::pin(async { Ok(None) });
-        }
         self.store.result(lock)
+    }
+
+    fn replace_result<'a>(
+        &'a self,
+        lock: Lock<'a>,
+        old: Option<&'a str>,
+        new: &'a str,
+        keep: Duration,
+    ) -> Boxed<'a, Result<Option<String>, StoreError>> {
+        let replacing = self.store.replace_result(lock, old, new, keep);
+        if self.has(Plant::MarkNotRead).is_some() && lock.key.ends_with(MARK) {
+            return Box::pin(async move { replacing.await.map(|_| old.map(str::to_owned)) });
+        }
+        replacing
     }
 }
 
