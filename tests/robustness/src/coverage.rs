@@ -32,12 +32,12 @@ const ALWAYS: [&str; 3] = [
     "dropped before a grant",
     "granted Blocking",
 ];
-const ALWAYS_WHERE_SHARED: [&str; 3] = [
-    "all permits given",
-    "a reader beside a reader",
+const ALWAYS_WHERE_SHARED: [&str; 2] = ["all permits given", "a reader beside a reader"];
+const ALWAYS_WITH_RESULTS: [&str; 3] = [
     "a response replayed",
+    "a due time finished",
+    "an outcome of a job saved",
 ];
-const ALWAYS_WITH_JOBS: [&str; 2] = ["a due time finished", "an outcome of a job saved"];
 
 /// And what does not: with how many grants of which of [`KINDS`] it is to be expected.
 const RARE: [(&str, usize, usize); 8] = [
@@ -62,23 +62,30 @@ struct Current<'a> {
 impl Coverage {
     pub(crate) fn of(events: &[Event], holds: &[Hold], topology: Topology) -> Coverage {
         let only_exclusive = topology.has_only_exclusive_locks();
-        let of_jobs = ALWAYS_WITH_JOBS.iter().filter(|_| topology.has_jobs());
-        let kinds = if only_exclusive {
-            &KINDS[..1]
-        } else {
-            &KINDS[..]
+        let is_called = |calls: &[Call]| {
+            if calls == READERS_AND_WRITERS || calls == PERMITTED {
+                !only_exclusive
+            } else {
+                calls == EXCLUSIVE || topology.has_results()
+            }
         };
-        let grants = kinds.iter().flat_map(|(calls, _)| names(calls));
+        let grants = KINDS
+            .iter()
+            .filter(|(calls, _)| is_called(calls))
+            .flat_map(|(calls, _)| names(calls));
         let of_shared = ALWAYS_WHERE_SHARED.iter().filter(|_| !only_exclusive);
+        let of_results = ALWAYS_WITH_RESULTS
+            .iter()
+            .filter(|_| topology.has_results());
         let rare = RARE
             .iter()
-            .filter(|(_, kind, _)| *kind == 0 || !only_exclusive)
+            .filter(|(_, kind, _)| is_called(KINDS[*kind].0))
             .map(|(what, ..)| what);
         let others = ALWAYS
             .iter()
             .chain(rare)
             .chain(of_shared)
-            .chain(of_jobs)
+            .chain(of_results)
             .map(|what| (*what).to_owned());
         let mut seen = Coverage(grants.chain(others).map(|what| (what, 0)).collect());
         seen.calls(events, holds);
@@ -345,6 +352,15 @@ mod tests {
             };
             assert!(is_missing("") && !is_missing(journal), "{what}");
         }
+    }
+
+    #[test]
+    fn kubernetes_needs_results_and_marks_but_no_shared_locks() {
+        let Coverage(counts) = Coverage::of(&[], &[], Topology::Kubernetes);
+        for what in ["granted Paid", "granted Charged", "refused in doubt"] {
+            assert!(counts.contains_key(what), "{what}");
+        }
+        assert!(!counts.contains_key("granted ReadTried"));
     }
 
     #[test]

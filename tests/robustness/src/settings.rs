@@ -106,7 +106,7 @@ pub(crate) enum Plant {
     RenewalErrorIgnored,
     /// The result of a call is saved, whoever holds the lock by now.
     SaveWithoutCheck,
-    /// A read of the mark of an at-most-once call finds nothing.
+    /// A compare-and-swap of a mark reports success, whatever mark the key has.
     MarkNotRead,
     /// Every second client has another prefix, so it misses the locks and results of the others.
     OtherPrefix,
@@ -171,8 +171,9 @@ impl Topology {
         matches!(self, Topology::Redlock | Topology::Kubernetes)
     }
 
-    /// Whether the store can save the outcome of a scheduled job.
-    pub(crate) fn has_jobs(self) -> bool {
+    /// Whether the store can save results, which idempotent calls, at-most-once calls and
+    /// scheduled jobs need.
+    pub(crate) fn has_results(self) -> bool {
         self != Topology::Redlock
     }
 

@@ -186,12 +186,10 @@ async fn call_all(orders: Orders) -> Vec<String> {
         complaints: Arc::clone(&complaints),
     };
     let only_exclusive = orders.topology.has_only_exclusive_locks();
+    let has_results = orders.topology.has_results();
+    let customers = if has_results { CUSTOMERS } else { 0 };
     let mut tasks = Vec::new();
-    for task in 0..if only_exclusive {
-        TASKS
-    } else {
-        TASKS + CUSTOMERS
-    } {
+    for task in 0..TASKS + customers {
         let random = Rng::with_seed(orders.seed.wrapping_mul(31).wrapping_add(task as u64));
         tasks.push(tokio::spawn(calls::call_on(
             worker(&task.to_string()),
@@ -201,9 +199,7 @@ async fn call_all(orders: Orders) -> Vec<String> {
             stopping.clone(),
         )));
     }
-    let job = orders
-        .topology
-        .has_jobs()
+    let job = has_results
         .then(|| tokio::spawn(job::schedule(worker("job"), Rng::with_seed(orders.seed))));
     for task in tasks {
         task.await.expect("no task panics");
