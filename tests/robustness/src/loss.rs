@@ -1,10 +1,11 @@
 //! What was made to fail, as the journal has it: when a server forgot, and who was being broken
 //! when.
 
+use std::ops::RangeInclusive;
 use std::time::Duration;
 
 use crate::client::calls::KEYS;
-use crate::client::ttl;
+use crate::client::{MARK, ttl};
 use crate::history::{Event, What, nanos};
 use crate::scale::scaled;
 
@@ -31,8 +32,8 @@ const SLACK: Duration = Duration::from_millis(50);
 /// requests that were lost are given up, the next ones have to be answered. A PostgreSQL also
 /// starts a process for each new connection.
 const AFTERMATH: Duration = Duration::from_secs(1);
-/// The same of a Redis, which then does at once what it was asked for meanwhile: clients have to
-/// connect to it anew.
+/// How long a client may still suffer from a fault of Redis. The server answers its backlog at
+/// once, so clients only have to reconnect.
 const AFTERMATH_OF_SERVER: Duration = Duration::from_millis(200);
 
 /// A server has forgotten what it had granted.
@@ -45,7 +46,8 @@ pub(crate) struct Loss {
     pub(crate) to: u64,
     /// When the server, or its successor, answered again.
     pub(crate) back: u64,
-    /// The locks on that server, or nothing for all there are.
+    /// The locks on that node of a cluster, and its hash slots as `<first>-<last>` or `<slot>`.
+    /// Empty for all keys.
     pub(crate) keys: Vec<String>,
 }
 
@@ -109,11 +111,23 @@ impl Loss {
     }
 
     pub(crate) fn concerns(&self, key: &str) -> bool {
-        // There are too many orders, charges and due times to ask each server which ones it has.
-        let is_numerous = ["order:", "charge:", "job:"]
-            .iter()
-            .any(|kind| key.starts_with(kind));
-        self.keys.is_empty() || is_numerous || self.keys.iter().any(|other| other == key)
+        if self.keys.is_empty() {
+            return true;
+        }
+        if key.starts_with("charge:") {
+            // Redis names escape the percent sign of a mark's key.
+            let mark = format!("{key}{}", MARK.replace('%', "%25"));
+            return self.has_slot_of(key) || self.has_slot_of(&mark);
+        }
+        // There are too many orders and due times to ask each server which ones it has.
+        let is_numerous = key.starts_with("order:") || key.starts_with("job:");
+        is_numerous || self.keys.iter().any(|other| other == key)
+    }
+
+    fn has_slot_of(&self, key: &str) -> bool {
+        let slot = hash_slot(key);
+        let mut ranges = self.keys.iter().filter_map(|word| slot_range(word));
+        ranges.any(|range| range.contains(&slot))
     }
 
     /// Until when a client goes on at most by a lock that was forgotten: for its lease, and not
@@ -138,7 +152,25 @@ impl Loss {
     }
 }
 
-/// Who is broken that is no single client.
+/// Parses hash slots as `CLUSTER NODES` prints them.
+pub(crate) fn slot_range(word: &str) -> Option<RangeInclusive<u16>> {
+    let (first, last) = word.split_once('-').unwrap_or((word, word));
+    Some(first.parse().ok()?..=last.parse().ok()?)
+}
+
+/// Returns the hash slot of a hash tag: its CRC-16/XMODEM, modulo the number of slots.
+fn hash_slot(tag: &str) -> u16 {
+    let mut crc = 0_u16;
+    for byte in tag.bytes() {
+        crc ^= u16::from(byte) << 8;
+        for _ in 0..8 {
+            crc = (crc << 1) ^ if crc & 0x8000 == 0 { 0 } else { 0x1021 };
+        }
+    }
+    crc % 16_384
+}
+
+/// The values of [`Broken::who`] for a fault that hits more than one client.
 pub(crate) const SERVER: &str = "server";
 pub(crate) const POSTGRES: &str = "postgres";
 pub(crate) const CLIENTS: &str = "clients";
@@ -247,7 +279,7 @@ impl Failed {
     /// that was.
     pub(crate) fn share_of_time(&self, events: &[Event]) -> f64 {
         let (Some(begin), Some(end)) =
-            (events.first(), events.iter().rfind(|event| is_mark(event)))
+            (events.first(), events.iter().rfind(|event| is_fault(event)))
         else {
             return 0.0;
         };
@@ -287,8 +319,7 @@ impl Failed {
     }
 }
 
-/// The last thing that is told of faults.
-fn is_mark(event: &Event) -> bool {
+fn is_fault(event: &Event) -> bool {
     matches!(event.what, What::Fault(_))
 }
 
@@ -375,6 +406,17 @@ mod tests {
         assert!(is_forgotten(failed(&[]), 190, 200) && is_forgotten(failed(&["j", "k"]), 190, 200));
         assert!(!is_forgotten(failed(&["j"]), 190, 200));
         assert!(!is_forgotten(failed(&[]), 210, 300) && !is_forgotten(failed(&[]), 100, 199));
+    }
+
+    /// The slots were measured with `CLUSTER KEYSLOT`.
+    #[test]
+    fn a_charge_is_lost_only_with_the_slot_of_its_key_or_of_its_mark() {
+        let concerns = |slots: &str| {
+            let keys = vec!["x:1".to_owned(), slots.to_owned()];
+            Loss { keys, ..loss() }.concerns("charge:1")
+        };
+        assert!(concerns("4751") && concerns("13303") && concerns("0-16383"));
+        assert!(!concerns("0-100"));
     }
 
     #[test]

@@ -42,10 +42,14 @@ pub(crate) enum Verdict {
     Broken,
 }
 
-/// At most one in so many locks may be excused by a slow release or a slow change of a mark. A
-/// stall of the machine delays only the few releases in flight. A fault in the release hits the
-/// same share of the locks at any time scale.
+/// At most one in so many locks may be excused by a slow release. A stall of the machine delays
+/// only the few releases in flight. A fault in the release hits the same share of the locks at any
+/// time scale.
 const LOCKS_PER_SLOW_RELEASE: usize = 100;
+
+/// The share of charges that may be repeated where no fault loses data. Only a pause of a client
+/// right before its effect excuses that.
+const MAX_REPEATED_WITHOUT_LOSS: f64 = 0.01;
 
 impl Report {
     /// A planted fault has to be found by what it can break, and not by anything that was left by
@@ -129,6 +133,10 @@ impl Report {
                 "time without a loss",
                 !self.checked.exempt.is_above(self.max_exempt()),
             ),
+            (
+                "charges without a repeat",
+                !self.checked.effects.is_above(self.max_repeated()),
+            ),
         ];
         let unmet = minimums
             .into_iter()
@@ -155,6 +163,11 @@ impl Report {
         }
     }
 
+    /// The largest share of the charges that may have an excused second effect.
+    fn max_repeated(&self) -> f64 {
+        self.max_exempt().max(MAX_REPEATED_WITHOUT_LOSS)
+    }
+
     /// Returns what the run has left out or excused, as lines that begin with `NOTE `.
     pub(crate) fn notes(&self) -> Vec<String> {
         let Exempt {
@@ -166,6 +179,13 @@ impl Report {
             time * 100.0,
             self.max_exempt() * 100.0
         )];
+        let (repeated, charged) = self.checked.effects.repeated;
+        if repeated > 0 {
+            notes.push(format!(
+                "the clients repeated {repeated} of {charged} charges (limit {:.0} %)",
+                self.max_repeated() * 100.0
+            ));
+        }
         let excuses: Vec<_> = self
             .checked
             .excuses
@@ -438,6 +458,21 @@ mod tests {
             [verdict(0.0, false), verdict(0.01, false)],
             [Verdict::Good, Verdict::Broken]
         );
+    }
+
+    #[test]
+    fn each_setup_limits_the_share_of_repeated_charges() {
+        let verdict = |repeated, has_clock_faults| {
+            let mut report = Report {
+                has_clock_faults,
+                ..with_locks(100, 0)
+            };
+            report.checked.effects.repeated = (repeated, 100);
+            report.verdict(None)
+        };
+        let expected = [Verdict::Good, Verdict::TooLittle];
+        assert_eq!([verdict(25, true), verdict(26, true)], expected);
+        assert_eq!([verdict(1, false), verdict(2, false)], expected);
     }
 
     #[test]

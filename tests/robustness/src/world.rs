@@ -14,7 +14,7 @@ use tokio::time::sleep;
 use crate::backend::{self, Backend};
 use crate::client::calls::{KEYS, current_order};
 use crate::journal::Journal;
-use crate::loss::CONFIRMED_FAILOVER;
+use crate::loss::{CONFIRMED_FAILOVER, slot_range};
 use crate::rights;
 use crate::scale::scaled;
 use crate::settings::Topology;
@@ -256,10 +256,22 @@ impl World {
         primaries
     }
 
-    /// The keys of the locks on one node of a cluster. None where all servers have all.
+    /// The keys of the locks on one node of a cluster, and its hash slots. None where all servers
+    /// have all, or if the node doesn't tell its slots.
     pub(crate) async fn locks_of(&self, server: &Server) -> Vec<String> {
         let mut locks = Vec::new();
         if let Servers::Cluster(_) = &self.servers {
+            let Ok(nodes) = server.query::<String>(cmd("CLUSTER").arg("NODES")).await else {
+                return locks;
+            };
+            let own = nodes.lines().filter(|line| line.contains("myself"));
+            // The slots follow eight other fields.
+            let words = own.flat_map(|line| line.split(' ').skip(8));
+            locks.extend(
+                words
+                    .filter(|word| slot_range(word).is_some())
+                    .map(str::to_owned),
+            );
             for key in ["x", "rw", "p"]
                 .iter()
                 .flat_map(|kind| (0..KEYS).map(move |key| format!("{kind}:{key}")))

@@ -1,14 +1,14 @@
-//! An at-most-once call has no two effects for one key, unless a server has forgotten the mark of
-//! one of them.
+//! An at-most-once call has no two effects for one key, unless a server has forgotten the mark or
+//! the result of one of them. A success leaves no mark, so nothing else remembers a lost result.
 //!
-//! `recover` also relies on time. With it, two more things excuse a repeat: the mark of an attempt
-//! looked too old before its effect could be found, or the client was paused right before its
-//! effect until `settle` had passed after its lease.
+//! `recover` also relies on time. With it, two more things excuse a repeat: a step of the clock made
+//! the mark of an attempt look too old before its effect could be found, or the client was paused
+//! right before its effect until `settle` had passed after its lease.
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use super::{Promise, Violation};
-use crate::client::charging::{LAG, has_recover};
+use crate::client::charging::{FINISHER, LAG, has_recover};
 use crate::history::{Event, What, nanos};
 use crate::loss::{Failed, Loss};
 use crate::scale::scaled;
@@ -20,6 +20,21 @@ pub(crate) struct Effects {
     pub(crate) keys: usize,
     /// Each excuse, with the keys whose repeat it has excused.
     pub(crate) excused: BTreeMap<String, BTreeSet<String>>,
+    /// For how many keys the clients have had more than one effect, and for how many at least one.
+    ///
+    /// The calls at the end of a run don't count. They repeat every charge with `recover` that the
+    /// store has ever forgotten, which is half of all keys after one late `FLUSHALL`.
+    pub(crate) repeated: (usize, usize),
+}
+
+impl Effects {
+    /// Returns whether the clients have repeated more than this share of their charges.
+    pub(crate) fn is_above(&self, share: f64) -> bool {
+        let (repeated, charged) = self.repeated;
+        #[allow(clippy::cast_precision_loss, reason = "some thousands")]
+        let of_charges = repeated as f64 / charged.max(1) as f64;
+        of_charges > share
+    }
 }
 
 struct Effect<'a> {
@@ -40,6 +55,12 @@ pub(super) fn check(events: &[Event], failed: &Failed) -> (Effects, Vec<Violatio
     let begin = events.first().map_or(0, |event| event.at);
     for (key, effects) in effects(events) {
         found.keys += 1;
+        let of_clients = effects
+            .iter()
+            .filter(|effect| effect.who != FINISHER)
+            .count();
+        found.repeated.0 += usize::from(of_clients > 1);
+        found.repeated.1 += usize::from(of_clients > 0);
         for (index, later) in effects.iter().enumerate() {
             for earlier in &effects[..index] {
                 let excuse = |one, other| excuse(key, one, other, failed, begin);
@@ -117,9 +138,7 @@ fn excuse(
     {
         return None;
     }
-    // A mark looks too old after a step of the clock, and after a restart that has forgotten its
-    // last writes.
-    if let Some(loss) = losses().find(|loss| !loss.keeps_grants() && loss.from <= one.visible) {
+    if let Some(loss) = losses().find(|loss| loss.is_step() && loss.from <= one.visible) {
         return Some(told(loss));
     }
     let is_paused = one.overdue.is_some_and(|settled| settled <= other.marked);
@@ -194,10 +213,30 @@ mod tests {
 
     #[test]
     fn an_aged_mark_excuses_only_recover_before_the_effect_is_visible() {
-        for why in [STEP, SAVED] {
-            assert_eq!(is_wrong(&loss(why, 200)), [true, false]);
-            assert_eq!(is_wrong(&loss(why, 500)), [true, true]);
-        }
+        assert_eq!(is_wrong(&loss(STEP, 200)), [true, false]);
+        assert_eq!(is_wrong(&loss(STEP, 500)), [true, true]);
+    }
+
+    /// No renewal writes the mark, so a snapshot with the first write has all that a successor
+    /// needs.
+    #[test]
+    fn a_restart_that_keeps_the_mark_excuses_nothing() {
+        assert_eq!(is_wrong(&loss(SAVED, 200)), [true, true]);
+    }
+
+    #[test]
+    fn the_share_of_repeats_counts_only_the_clients() {
+        let journal = [
+            effect("1.7", 1, 100),
+            effect("1.7", 2, 150),
+            loss("flush", 200),
+            effect("2.7", 1, 300),
+            effect(FINISHER, 2, 400),
+            effect(FINISHER, 4, 400),
+        ];
+        let events = read(&journal.concat());
+        let (found, _) = check(&events, &Failed::of(&events));
+        assert_eq!(found.repeated, (1, 2));
     }
 
     #[test]

@@ -23,6 +23,9 @@ const SETTLE: Duration = Duration::from_millis(400);
 /// repeats the effect.
 pub(crate) const LAG: Duration = Duration::from_millis(300);
 
+/// The name of the caller that finishes the charges at the end of a run.
+pub(crate) const FINISHER: &str = "-";
+
 pub(crate) fn has_recover(number: u32) -> bool {
     number.is_multiple_of(2)
 }
@@ -75,7 +78,10 @@ pub(crate) async fn finish(
     number: u32,
     patience: Duration,
 ) -> Result<(), String> {
-    let (customer, begin) = (Customer::new("-", locks, folder, number), Instant::now());
+    let (customer, begin) = (
+        Customer::new(FINISHER, locks, folder, number),
+        Instant::now(),
+    );
     loop {
         let plan = Plan {
             work: None,
