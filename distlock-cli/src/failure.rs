@@ -22,7 +22,7 @@ const CLI_TERMS: [(&str, &str); 15] = [
     ("use `every`", "use `--every`"),
     ("with `tz`", "with `--tz`"),
     (
-        "`resolve` or `forget` the key",
+        "call `resolve` or `forget_doubt`",
         "run `distlock resolve` or `distlock forget --in-doubt`",
     ),
     ("`client_key`", "`--cert-key`"),

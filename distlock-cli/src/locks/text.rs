@@ -83,8 +83,8 @@ pub(super) fn doubt(doubt: &Doubt) -> String {
     let advice = "It is in doubt. If its function has `recover`, the next call decides. Otherwise \
                   wait until the work can no longer take effect.\n\
                   If it was done, run `distlock resolve` with the result. If not, run \
-                  `distlock forget --in-doubt --token`. When the doubt expires, the work runs \
-                  again.";
+                  `distlock forget --in-doubt`, with `--token` and the token below. When the doubt \
+                  expires, the work runs again.";
     format!("\n{advice}\n{}", attempt(doubt))
 }
 

@@ -43,7 +43,7 @@ pub(crate) fn run_blocking<F: Future, G>(
     let ended = run_to_end(prepared, function.as_mut());
     function
         .output(ended)
-        .unwrap_or_else(|| unreachable!("a call is settled once"))
+        .unwrap_or_else(|| unreachable!("a call ends once"))
 }
 
 /// Drives the call's lifecycle on this thread. Not generic, so it is compiled once.
@@ -59,9 +59,8 @@ fn run_to_end(prepared: Result<Prepared, LockError>, mut body: Pin<&mut dyn Body
     catch_unwind(AssertUnwindSafe(call)).unwrap_or_else(|panic| {
         if let Some(engine) = engine {
             // The panic may end the process before the watchdog has released the lock.
-            let _ = engine.block_on(
-                engine.wait_for(engine.defaults.command_timeout, engine.watchdog.settled()),
-            );
+            let _ = engine
+                .block_on(engine.wait_for(engine.defaults.command_timeout, engine.watchdog.idle()));
         }
         resume_unwind(panic)
     })

@@ -328,7 +328,7 @@ impl Engine {
             }
         }
         // Saving results may use what is left of the deadline.
-        self.wait_for(until.remaining().max(GRACE), self.watchdog.settled())
+        self.wait_for(until.remaining().max(GRACE), self.watchdog.idle())
             .await;
         self.watchdog.unsaved.report();
         if self.watchdog.ensure_not_forked().is_ok() {

@@ -118,7 +118,7 @@ impl fmt::Display for LockError {
                 Some(reason) => write!(
                     f,
                     "`{}` is in doubt after another request: {}; repeat that request, or find out \
-                     whether its work was done, and then `resolve` or `forget` the key",
+                     whether its work was done, and then call `resolve` or `forget_doubt`",
                     OneLine(key),
                     OneLine(reason)
                 ),
@@ -157,8 +157,8 @@ impl fmt::Display for LockError {
                     ),
                     None => {
                         f.write_str(
-                            "find out whether the work was done, and then `resolve` or `forget` \
-                             the key",
+                            "find out whether the work was done, and then call `resolve` or \
+                             `forget_doubt`",
                         )?;
                         let Some(expires) = expires else {
                             return Ok(());

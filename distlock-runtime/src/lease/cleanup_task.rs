@@ -205,7 +205,7 @@ impl CleanupTask {
         }
         drop(state);
         self.shared.wake.notify_one();
-        self.shared.settled.notify_waiters();
+        self.shared.cleanup_ended.notify_waiters();
         left.is_some()
     }
 }

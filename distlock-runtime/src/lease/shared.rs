@@ -20,7 +20,7 @@ pub(super) struct Shared {
     /// Wakes the watchdog's thread before its timer does.
     pub(super) wake: Notify,
     /// Notified whenever an attempt of a cleanup has finished.
-    pub(super) settled: Notify,
+    pub(super) cleanup_ended: Notify,
 }
 
 /// The part of [`Shared`] that its mutex protects.
@@ -38,7 +38,7 @@ pub(super) struct Workload {
 
 impl Workload {
     /// Returns whether no release is in flight, and no cleanup is urgent.
-    pub(super) fn is_settled(&self) -> bool {
+    pub(super) fn is_idle(&self) -> bool {
         self.releasing == 0 && !self.schedule.has_urgent_cleanups()
     }
 }
@@ -50,7 +50,7 @@ impl Shared {
             admission,
             state: Mutex::default(),
             wake: Notify::new(),
-            settled: Notify::new(),
+            cleanup_ended: Notify::new(),
         }
     }
 
@@ -62,7 +62,7 @@ impl Shared {
     /// manager is gone and all cleanups are done.
     pub(super) fn take_due(&self) -> Option<(Work, Time)> {
         let mut state = self.lock();
-        if state.ending && state.is_settled() && !state.schedule.has_cleanups() {
+        if state.ending && state.is_idle() && !state.schedule.has_cleanups() {
             return None;
         }
         let now = Time::now();

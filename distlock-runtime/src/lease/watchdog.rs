@@ -275,7 +275,7 @@ impl Watchdog {
     }
 
     /// Counts a release as in flight until the returned value is dropped. So
-    /// [`settled`](Self::settled) also waits for work that precedes a release.
+    /// [`idle`](Self::idle) also waits for work that precedes a release.
     #[cfg(feature = "idempotent")]
     pub(crate) fn expect_release(&self) -> impl Send + use<> {
         struct Expected(Arc<Shared>);
@@ -283,7 +283,7 @@ impl Watchdog {
         impl Drop for Expected {
             fn drop(&mut self) {
                 self.0.lock().releasing -= 1;
-                self.0.settled.notify_waiters();
+                self.0.cleanup_ended.notify_waiters();
             }
         }
 
@@ -338,9 +338,9 @@ impl Watchdog {
 
     /// Waits until no cleanup is in flight or urgent. Doesn't wait for the retries that guard
     /// against delayed requests.
-    pub(crate) async fn settled(&self) {
-        when(&self.shared.settled, || {
-            self.shared.lock().is_settled().then_some(())
+    pub(crate) async fn idle(&self) {
+        when(&self.shared.cleanup_ended, || {
+            self.shared.lock().is_idle().then_some(())
         })
         .await;
     }

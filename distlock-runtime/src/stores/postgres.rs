@@ -57,7 +57,7 @@ struct PostgresStore {
     cleaning_is_due: Notify,
     /// The locks with an acquisition that got no reply, and may still reach the server. Their
     /// release leaves a tombstone, which refuses the late request.
-    in_doubt: ExpiringMap<()>,
+    unanswered: ExpiringMap<()>,
 }
 
 /// Makes a store. Nothing is sent before the store is used. The builder's settings take precedence
@@ -106,6 +106,6 @@ pub(super) fn open(config: &StoreConfig) -> Result<Arc<dyn Store>, LockError> {
         waiters,
         checks: Checks::new(chosen.is_none()),
         cleaning_is_due: Notify::new(),
-        in_doubt: ExpiringMap::new(),
+        unanswered: ExpiringMap::new(),
     }))
 }

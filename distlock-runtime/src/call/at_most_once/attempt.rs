@@ -147,14 +147,14 @@ impl MarkedAttempt {
     /// Writes the mark of this attempt, and returns `None`. If an earlier attempt has left a mark,
     /// returns that instead.
     ///
-    /// `settled` is the text of an earlier mark that may be replaced, because `recover` has found
-    /// nothing after `settle`.
+    /// `replaceable` is the text of an earlier mark that may be replaced, because `recover` has
+    /// found nothing after `settle`.
     pub(super) async fn write_mark(
         &self,
-        settled: Option<&str>,
+        replaceable: Option<&str>,
     ) -> Result<Option<StoredMark>, StoreError> {
         let earlier = self.state.lock().earlier.clone();
-        let mut stored = match settled {
+        let mut stored = match replaceable {
             Some(text) => Some(text.to_owned()),
             None if earlier.is_some() => self.slot.read().await?,
             None => None,
@@ -172,7 +172,7 @@ impl MarkedAttempt {
             }
             let other = stored
                 .clone()
-                .filter(|text| !self.mark.is(text) && Some(text.as_str()) != settled);
+                .filter(|text| !self.mark.is(text) && Some(text.as_str()) != replaceable);
             if let Some(other) = other.and_then(StoredMark::parse) {
                 return Ok(Some(self.note_earlier(other)));
             }

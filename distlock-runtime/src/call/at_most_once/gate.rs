@@ -151,7 +151,7 @@ async fn decide(
     attempt: &MarkedAttempt,
     answered: Option<Box<Question>>,
 ) -> Result<Option<Box<Question>>, LockError> {
-    let settled = match answered {
+    let replaceable = match answered {
         Some(question) if question.left.is_zero() => Some(question.earlier.mark.text),
         Some(question) => {
             Box::pin(pause(attempt, &question)).await?;
@@ -161,7 +161,7 @@ async fn decide(
     };
     // `recover` may have taken long. With `on_lost = finish`, nothing else checks the lease.
     attempt.lease.ensure_held()?;
-    let earlier = with_retries(attempt, || attempt.write_mark(settled.as_deref())).await?;
+    let earlier = with_retries(attempt, || attempt.write_mark(replaceable.as_deref())).await?;
     attempt.lease.ensure_held()?;
     match earlier {
         Some(mark) => Box::pin(question(attempt, mark)).await.map(Some),
@@ -191,7 +191,7 @@ async fn question(attempt: &MarkedAttempt, mark: StoredMark) -> Result<Box<Quest
     let (Some(settle), Ok(None)) = (request.settings.settle, difference) else {
         attempt.report(
             "refused",
-            "the key is in doubt, so the function didn't run; `resolve` or `forget` the key",
+            "the key is in doubt, so the function didn't run; call `resolve` or `forget_doubt`",
         );
         return Err(earlier.in_doubt(attempt.lease.key(), None));
     };

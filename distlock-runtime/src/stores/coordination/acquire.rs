@@ -24,7 +24,8 @@ impl<S: Service> CoordinatedStore<S> {
         let acquired = self.acquire_or_undo(locks).await;
         // A reservation needs no release: the background task removes it when it expires.
         let needs_release = |record: Record| {
-            record.doubt.is_some() || !record.node.is_some_and(|node| node.entry.reserves())
+            record.unanswered_since.is_some()
+                || !record.node.is_some_and(|node| node.entry.reserves())
         };
         let is_unsettled = || {
             locks

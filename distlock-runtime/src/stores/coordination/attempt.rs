@@ -78,7 +78,7 @@ impl<S: Service> CoordinatedStore<S> {
         };
         let (attempt, known) = self.registry.begin(lock);
         let is_new = known.node.is_none()
-            && known.doubt.is_none()
+            && known.unanswered_since.is_none()
             && !matches!(on_refusal, OnRefusal::Wait(_));
         let decision = self.decide(lock, on_refusal, is_new).await;
         self.registry.end(attempt);
@@ -299,20 +299,21 @@ impl<S: Service> CoordinatedStore<S> {
         Ok(Step::Again(self.service.read(lock).await?, false))
     }
 
-    /// Sends a request that creates a node. The caller's record is in doubt until the reply
-    /// arrives.
+    /// Sends a request that creates a node. The caller's record counts it as unanswered until the
+    /// reply arrives.
     async fn create<T>(
         &self,
         lock: &Lock<'_>,
         request: impl Future<Output = Result<T>>,
     ) -> Result<T> {
-        let doubt = self
+        let earlier = self
             .registry
             .begin_create(lock, |used| self.service.charge(lock.key, used))?;
         let answer = request.await;
-        // The reply settles only this request. The doubt about an earlier request stays.
+        // The reply answers only this request. An earlier one stays unanswered.
         if !answer.as_ref().is_err_and(StoreError::is_unanswered) {
-            self.registry.change(lock, |record| record.doubt = doubt);
+            self.registry
+                .change(lock, |record| record.unanswered_since = earlier);
         }
         answer
     }

@@ -99,17 +99,19 @@ impl<S: Service> CoordinatedStore<S> {
         self.keep_for_result(lock);
         let record = self.registry.get(lock).unwrap_or_default();
         let held = match &record.node {
-            None if record.doubt.is_none() => false,
+            None if record.unanswered_since.is_none() => false,
             Some(node)
-                if record.doubt.is_none() && self.remove_own(lock, node, &record).await? =>
+                if record.unanswered_since.is_none()
+                    && self.remove_own(lock, node, &record).await? =>
             {
                 self.holds_by(node, &record)
             }
-            // The cached version is outdated, or a request in doubt may have created unknown nodes.
+            // The cached version is outdated, or an unanswered request may have created unknown
+            // nodes.
             _ => Box::pin(self.remove_all(lock, &record)).await?,
         };
         let settled = record
-            .doubt
+            .unanswered_since
             .is_none_or(|since| self.service.is_settled(since));
         // If a request can still create a node, the record stays for up to one ttl. The background
         // task then looks for that node.

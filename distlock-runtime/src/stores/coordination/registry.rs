@@ -6,8 +6,8 @@
 //!
 //! # Invariants
 //!
-//! - A record is *in doubt* from before a request that creates a node is sent, until the reply
-//!   arrives. If the reply is lost or the future is dropped, the doubt stays. A release then has to
+//! - A request that creates a node is *unanswered* from before it is sent, until its reply
+//!   arrives. If the reply is lost or the future is dropped, it stays so. A release then has to
 //!   search the key for nodes with the caller's token.
 //! - A grant belongs to one node. A later node with the same token doesn't inherit the grant,
 //!   because somebody else may have held the lock in between.
@@ -44,7 +44,7 @@ pub(super) struct Record {
     /// Whether the caller was told that it holds the lock by that node.
     pub(super) is_granted: bool,
     /// The send time of the earliest request that may have created a node, and has had no reply.
-    pub(super) doubt: Option<Time>,
+    pub(super) unanswered_since: Option<Time>,
     /// When the last write of `node` was confirmed.
     pub(super) written: Time,
     /// The record doesn't expire before this time, even if the node's ttl has passed. This covers
@@ -157,21 +157,21 @@ impl Registry {
         )
     }
 
-    /// Ends an attempt. Removes the record if the caller has no node, and isn't in doubt.
+    /// Ends an attempt. Removes the record if the caller has no node and no unanswered request.
     pub(super) fn end(&self, attempt: AttemptGuard<'_>) {
         let lock = attempt.lock;
         drop(attempt);
         self.remove_if(lock, |record| {
             // No creation is outstanding, so from here on only the node's own ttl counts.
-            if record.doubt.is_none() {
+            if record.unanswered_since.is_none() {
                 record.keep_until = Time::default();
             }
-            record.doubt.is_none() && record.node.is_none()
+            record.unanswered_since.is_none() && record.node.is_none()
         });
     }
 
-    /// Puts the record in doubt, before a request that creates a node is sent. Returns the previous
-    /// doubt, which the caller restores when the reply arrives.
+    /// Records a request that creates a node as unanswered, before it is sent. Returns the previous
+    /// `unanswered_since`, which the caller restores when the reply arrives.
     ///
     /// `charge` gets the used part of the session's budget, and returns the cost of the node. A
     /// record is charged only once.
@@ -188,8 +188,8 @@ impl Registry {
         }
         record.keep_until = now.saturating_add(lock.ttl);
         record.timeout = lock.timeout;
-        let before = record.doubt;
-        record.doubt = before.or(Some(now));
+        let before = record.unanswered_since;
+        record.unanswered_since = before.or(Some(now));
         Ok(before)
     }
 

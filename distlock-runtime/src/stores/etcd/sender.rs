@@ -45,7 +45,7 @@ const MAX_IN_FLIGHT: usize = 2;
 const HEAD_START: Duration = Duration::from_millis(100);
 
 /// The shortest timeout of a transaction. A caller may give up sooner, but a transaction that times
-/// out puts all its callers in doubt.
+/// out leaves all its callers unanswered.
 const MIN_TIMEOUT: Duration = Duration::from_millis(500);
 
 /// One caller's part of a transaction.

@@ -189,7 +189,7 @@ impl Service for Etcd {
         let is_created = answer.take_nested(0).succeeded;
         Ok((
             is_created,
-            // The node may exist by now, so an error of the download must put the caller in doubt.
+            // The node may exist by now, so an error of the download must count as unanswered.
             self.view(lock, answer, 1)
                 .await
                 .map_err(StoreError::after_unanswered)?,

@@ -26,7 +26,7 @@ const ASK: &[Type] = &[TEXTS, TEXTS, TEXT, Type::INT4, NUMBER, TEXTS, FLAG, NUMB
 
 /// The fields of a member in a batch of acquisitions, and in a batch of releases.
 const ACQUIRE_COLUMNS: &str = "key text, token text, owner text, ttl bigint, idempotent boolean";
-const RELEASE_COLUMNS: &str = "key text, token text, result text, keep bigint, in_doubt boolean";
+const RELEASE_COLUMNS: &str = "key text, token text, result text, keep bigint, unanswered boolean";
 
 /// The number of queries that a connection may prepare.
 pub(super) const PREPARED: usize = 24;
@@ -179,7 +179,7 @@ impl Queries {
             }
         };
         let single = format!("SELECT {}", release("$1", "$2", "$3, $4", "$5"));
-        let member = release("key", "token", "result, keep", "in_doubt");
+        let member = release("key", "token", "result, keep", "unanswered");
         let [release, release_saving, release_share] = [
             include_str!("sql/batch_release.sql"),
             "SELECT <release>, ordinality FROM (<members>) m",
@@ -222,7 +222,7 @@ impl Queries {
                 &unmarking.replace(
                     "(<members>) m",
                     "(VALUES ($1, $2, $3, $4, $5, $6, 1)) \
-                     m (key, token, result, keep, in_doubt, mark_key, ordinality)",
+                     m (key, token, result, keep, unanswered, mark_key, ordinality)",
                 ),
                 &[TEXT, TEXT, TEXT, NUMBER, FLAG, TEXT],
                 &unmarking,
@@ -303,9 +303,9 @@ fn batch_acquire(select: &str) -> String {
 
 /// Returns an SQL expression that releases a lock, whether it is revoked or not. `result` is two
 /// arguments: the result, and how long to keep it.
-fn release(key: &str, token: &str, result: &str, in_doubt: &str) -> String {
+fn release(key: &str, token: &str, result: &str, unanswered: &str) -> String {
     format!(
-        "CASE WHEN public.distlock_release({key}, {token}, {result}, {in_doubt}) THEN true \
+        "CASE WHEN public.distlock_release({key}, {token}, {result}, {unanswered}) THEN true \
          ELSE public.distlock_release({key}, {token} || '.revoked', {result}, false) END"
     )
 }
@@ -315,9 +315,9 @@ fn release(key: &str, token: &str, result: &str, in_doubt: &str) -> String {
 fn release_several() -> String {
     format!(
         "SELECT held FROM (SELECT l.index, {} held \
-         FROM unnest($1, $2, $3) WITH ORDINALITY AS l (key, token, in_doubt, index) \
+         FROM unnest($1, $2, $3) WITH ORDINALITY AS l (key, token, unanswered, index) \
          ORDER BY l.key) released ORDER BY index",
-        release("l.key", "l.token", "NULL, NULL", "l.in_doubt")
+        release("l.key", "l.token", "NULL, NULL", "l.unanswered")
     )
 }
 

@@ -11,7 +11,7 @@
 //!    downloads the result.
 //!
 //! Requests use several connections, so an acquisition without a reply may reach the server after
-//! its own release. Its locks are therefore recorded as *in doubt*. Their release leaves a
+//! its own release. Its locks are therefore recorded as *unanswered*. Their release leaves a
 //! tombstone row (the state `left`), for which the server refuses the late acquisition.
 
 mod held;
@@ -56,7 +56,7 @@ impl PostgresStore {
     /// Sends a query that may acquire `locks`, in a batch if possible. Retries once if the
     /// connection turns out to be closed.
     ///
-    /// If a request gets no reply, or this future is dropped, `locks` are recorded as in doubt.
+    /// If a request gets no reply, or this future is dropped, `locks` are recorded as unanswered.
     async fn query_for(
         &self,
         locks: &[Lock<'_>],
@@ -65,14 +65,14 @@ impl PostgresStore {
         member: impl Fn() -> Value,
         time: Duration,
     ) -> Rows {
-        let mut doubt = DoubtGuard {
-            in_doubt: &self.in_doubt,
+        let mut guard = UnansweredGuard {
+            unanswered: &self.unanswered,
             locks,
         };
         let mut rows = self.pools.query_once(query, values, &member, time).await;
         if rows.as_ref().is_err_and(StoreError::is_interrupted) {
             // Even if the retry succeeds, the first request may still arrive later.
-            doubt.record();
+            guard.record();
             rows = self
                 .pools
                 .query_once(query, values, &member, time)
@@ -81,7 +81,7 @@ impl PostgresStore {
         }
         if !rows.as_ref().is_err_and(StoreError::is_unanswered) {
             // Disarm the guard.
-            doubt.locks = &[];
+            guard.locks = &[];
         }
         rows
     }
@@ -243,7 +243,7 @@ impl PostgresStore {
             index: usize::try_from(place - 1).unwrap_or_default(),
             holder: owner::split(row.get("holder")?.unwrap_or_default()).0,
             remaining: Duration::from_millis(remaining.unsigned_abs()),
-            unsettled: self.are_in_doubt(locks),
+            unsettled: self.has_unanswered(locks),
         };
         let ahead = match row.get("is_first")? {
             Some(true) => Some(0),
@@ -281,11 +281,11 @@ impl PostgresStore {
     }
 
     /// Returns whether an earlier request for any of `locks` may still arrive.
-    fn are_in_doubt(&self, locks: &[Lock<'_>]) -> bool {
-        !self.in_doubt.is_empty()
+    fn has_unanswered(&self, locks: &[Lock<'_>]) -> bool {
+        !self.unanswered.is_empty()
             && locks
                 .iter()
-                .any(|lock| self.in_doubt.change(lock, |entry| entry.is_some()))
+                .any(|lock| self.unanswered.change(lock, |entry| entry.is_some()))
     }
 }
 
@@ -321,21 +321,21 @@ impl SendHeartbeats for PostgresStore {
     }
 }
 
-/// Records `locks` as in doubt when dropped. Emptying `locks` disarms the guard.
-struct DoubtGuard<'a> {
-    in_doubt: &'a ExpiringMap<()>,
+/// Records `locks` as unanswered when dropped. Emptying `locks` disarms the guard.
+struct UnansweredGuard<'a> {
+    unanswered: &'a ExpiringMap<()>,
     locks: &'a [Lock<'a>],
 }
 
-impl DoubtGuard<'_> {
+impl UnansweredGuard<'_> {
     fn record(&self) {
         for lock in self.locks {
-            self.in_doubt.change(lock, |entry| *entry = Some(()));
+            self.unanswered.change(lock, |entry| *entry = Some(()));
         }
     }
 }
 
-impl Drop for DoubtGuard<'_> {
+impl Drop for UnansweredGuard<'_> {
     fn drop(&mut self) {
         self.record();
     }
@@ -444,9 +444,9 @@ impl Store for PostgresStore {
                     }));
                 }
                 // A caller that will queue needn't know the holder, so skip the second request. But
-                // not if the lock is in doubt: a late request of this same call may have had the
+                // not if the lock is unanswered: a late request of this same call may have had the
                 // row locked just now.
-                if lock.next_try == WILL_QUEUE && !self.are_in_doubt(locks) {
+                if lock.next_try == WILL_QUEUE && !self.has_unanswered(locks) {
                     return Ok(Acquired::Refused(Refusal::by(
                         "another caller",
                         Duration::ZERO,

@@ -16,7 +16,7 @@
 //! - A step over several keys isn't atomic. A rule may run again on records that an earlier try has
 //!   already changed, so it must be idempotent.
 //! - The output of a rule that ran on a guess is returned only if its CAS has succeeded.
-//! - A write without a reply may still be applied later. Its token is then *in doubt* for
+//! - A write without a reply may still be applied later. Its token then counts as *unanswered* for
 //!   [`MAX_WRITE_DELAY`], and refusals and releases for that token are reported as unsettled.
 
 use std::collections::HashMap;
@@ -64,8 +64,8 @@ pub(super) struct Steps<B> {
     pub(super) backend: B,
     pub(super) waiters: Waiters,
     mutexes: KeyMutexes,
-    /// The tokens with a write that may still arrive, each with the time at which the doubt ends.
-    doubts: Mutex<HashMap<String, Time>>,
+    /// The tokens with a write that may still arrive, each with the time until which it may.
+    unanswered: Mutex<HashMap<String, Time>>,
 }
 
 impl<B: Backend> Steps<B> {
@@ -77,13 +77,13 @@ impl<B: Backend> Steps<B> {
             backend,
             waiters,
             mutexes: Mutex::default(),
-            doubts: Mutex::default(),
+            unanswered: Mutex::default(),
         }
     }
 
     /// Returns whether an earlier write for this token may still arrive.
-    pub(super) fn is_in_doubt(&self, token: &str) -> bool {
-        self.doubts
+    pub(super) fn has_unanswered(&self, token: &str) -> bool {
+        self.unanswered
             .lock()
             .get(token)
             .is_some_and(|until| Time::now() < *until)
@@ -293,7 +293,8 @@ impl<B: Backend> Steps<B> {
         Ok(record)
     }
 
-    /// Sends one CAS, and returns whether it has succeeded. Without a reply, the token is in doubt.
+    /// Sends one CAS, and returns whether it has succeeded. Without a reply, the token is
+    /// unanswered.
     async fn write(
         &self,
         lock: &Lock<'_>,
@@ -301,10 +302,10 @@ impl<B: Backend> Steps<B> {
         change: Change,
     ) -> Result<bool> {
         // A guard, because this future is dropped at the timeout.
-        let mut doubt = DoubtGuard(Some(&self.doubts), lock.token);
+        let mut guard = UnansweredGuard(Some(&self.unanswered), lock.token);
         let written = self.backend.put_if(lock.key, old, change).await;
         if !written.as_ref().is_err_and(StoreError::is_unanswered) {
-            doubt.0 = None;
+            guard.0 = None;
         }
         written
     }
@@ -370,18 +371,18 @@ fn expires(record: &Record) -> u64 {
     format::micros(record.end()).max(record.last_token.saturating_add(TOKEN_LIFE_MICROS))
 }
 
-/// Marks a token as in doubt when dropped. Setting the first field to `None` disarms the guard.
-struct DoubtGuard<'a>(Option<&'a Mutex<HashMap<String, Time>>>, &'a str);
+/// Marks a token as unanswered when dropped. Setting the first field to `None` disarms the guard.
+struct UnansweredGuard<'a>(Option<&'a Mutex<HashMap<String, Time>>>, &'a str);
 
-impl Drop for DoubtGuard<'_> {
+impl Drop for UnansweredGuard<'_> {
     fn drop(&mut self) {
-        if let Some(mut doubts) = self.0.map(Mutex::lock) {
+        if let Some(mut unanswered) = self.0.map(Mutex::lock) {
             let now = Time::now();
             // Remove expired entries only when the map would have to grow.
-            if doubts.len() == doubts.capacity() {
-                doubts.retain(|_, until| *until > now);
+            if unanswered.len() == unanswered.capacity() {
+                unanswered.retain(|_, until| *until > now);
             }
-            doubts.insert(self.1.to_owned(), now.saturating_add(MAX_WRITE_DELAY));
+            unanswered.insert(self.1.to_owned(), now.saturating_add(MAX_WRITE_DELAY));
         }
     }
 }

@@ -250,7 +250,9 @@ impl<B: Backend> Store for RecordStore<B> {
         });
         Box::pin(step.map(|mut answer| {
             if let Ok(Acquired::Refused(refusal)) = &mut answer {
-                refusal.unsettled = locks.iter().any(|lock| self.steps.is_in_doubt(lock.token));
+                refusal.unsettled = locks
+                    .iter()
+                    .any(|lock| self.steps.has_unanswered(lock.token));
             }
             answer
         }))
@@ -299,7 +301,7 @@ impl<B: Backend> Store for RecordStore<B> {
             }
             Ok(Released {
                 held,
-                settled: !self.steps.is_in_doubt(lock.token),
+                settled: !self.steps.has_unanswered(lock.token),
             })
         })
     }

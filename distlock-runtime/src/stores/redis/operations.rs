@@ -1,7 +1,7 @@
 //! The lock operations, as requests over one connection, and the tracking of unanswered requests.
 
 pub(super) mod replicas;
-pub(super) mod in_doubt;
+pub(super) mod unanswered;
 pub(super) mod acquire;
 pub(super) mod renew;
 mod results;

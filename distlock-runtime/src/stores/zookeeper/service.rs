@@ -200,7 +200,7 @@ impl Service for ZooKeeper {
             {
                 return Ok(First::Created(node));
             }
-            // Our node exists, so an error of the read must put the caller in doubt.
+            // Our node exists, so an error of the read must count as unanswered.
             Some(_) => StoreError::after_unanswered,
             None => StoreError::nothing_done,
         };

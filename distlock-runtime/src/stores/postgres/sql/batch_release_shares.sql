@@ -1,6 +1,6 @@
 -- `distlock_release` for a batch of readers and permits. It locks all rows in key order, and then
--- deletes the shares together. The function handles the shares that are in doubt, revoked, expired,
--- renewed just now, or kept by a transaction.
+-- deletes the shares together. The function handles the shares that are unanswered, revoked,
+-- expired, renewed just now, or kept by a transaction.
 --
 -- This can't see a waiter that has arrived since the statement began. So `has_callers` stays set,
 -- and `distlock_notify` finds the waiters to wake.
@@ -17,12 +17,12 @@ WITH members AS (<members>), locked AS (
         SELECT share.ctid FROM locked l, LATERAL (
             SELECT c.ctid FROM public.distlock_callers c
             WHERE c.key = l.key AND c.token = l.token AND c.state = 'holds'
-                AND c.expires > clock_timestamp() AND NOT l.in_doubt
+                AND c.expires > clock_timestamp() AND NOT l.unanswered
             FOR UPDATE SKIP LOCKED
         ) share))
     RETURNING key, token
 )
-SELECT CASE WHEN NOT in_doubt AND (key, token) IN (SELECT * FROM ended)
+SELECT CASE WHEN NOT unanswered AND (key, token) IN (SELECT * FROM ended)
     THEN public.distlock_notify(key, false) IS NOT NULL
     ELSE <release> END, ordinality
 FROM members

@@ -255,16 +255,16 @@ impl PostgresStore {
         let Some(time) = locks.iter().map(|(_, lock)| lock.timeout).min() else {
             return;
         };
-        let in_doubt: Vec<_> = locks
+        let unanswered: Vec<_> = locks
             .iter()
-            .map(|(_, lock)| self.are_in_doubt(from_ref(lock)))
+            .map(|(_, lock)| self.has_unanswered(from_ref(lock)))
             .collect();
-        let released = within(time, self.release_all(locks, &in_doubt, time)).await;
-        for (place, ((index, lock), was_in_doubt)) in locks.iter().zip(in_doubt).enumerate() {
+        let released = within(time, self.release_all(locks, &unanswered, time)).await;
+        for (place, ((index, lock), was_unanswered)) in locks.iter().zip(unanswered).enumerate() {
             let released = released.as_ref().map_err(StoreError::clone);
             // The server now has a tombstone, so a late acquisition can't take the lock.
-            if released.is_ok() && was_in_doubt {
-                self.in_doubt.change(lock, |entry| *entry = None);
+            if released.is_ok() && was_unanswered {
+                self.unanswered.change(lock, |entry| *entry = None);
             }
             answer(
                 *index,
@@ -281,14 +281,14 @@ impl PostgresStore {
     async fn release_all(
         &self,
         locks: &[(usize, &Lock<'_>)],
-        in_doubt: &[bool],
+        unanswered: &[bool],
         time: Duration,
     ) -> Result<Vec<bool>> {
-        if let ([(_, lock)], [in_doubt]) = (locks, in_doubt) {
-            return self.release_one(lock, *in_doubt, time).await;
+        if let ([(_, lock)], [unanswered]) = (locks, unanswered) {
+            return self.release_one(lock, *unanswered, time).await;
         }
         let (keys, tokens) = keys_and_tokens(locks.iter().map(|(_, lock)| *lock));
-        let values: Values<'_> = &[&keys, &tokens, &in_doubt];
+        let values: Values<'_> = &[&keys, &tokens, &unanswered];
         column(
             &self
                 .pools
@@ -301,7 +301,7 @@ impl PostgresStore {
     async fn release_one(
         &self,
         lock: &Lock<'_>,
-        in_doubt: bool,
+        unanswered: bool,
         time: Duration,
     ) -> Result<Vec<bool>> {
         let result = lock.save.map(|save| save.result);
@@ -313,8 +313,15 @@ impl PostgresStore {
         }
         let mark = lock.mark.filter(|_| result.is_some());
         let mark_key = mark.map(|mark| mark.key.as_str());
-        let plain: Values<'_> = &[&lock.key, &lock.token, &result, &keep, &in_doubt];
-        let unmarking: Values<'_> = &[&lock.key, &lock.token, &result, &keep, &in_doubt, &mark_key];
+        let plain: Values<'_> = &[&lock.key, &lock.token, &result, &keep, &unanswered];
+        let unmarking: Values<'_> = &[
+            &lock.key,
+            &lock.token,
+            &result,
+            &keep,
+            &unanswered,
+            &mark_key,
+        ];
         let (query, values) = match result {
             Some(_) if mark.is_some() => (&self.queries.release_unmarking, unmarking),
             Some(_) => (&self.queries.release_saving, plain),
@@ -324,7 +331,7 @@ impl PostgresStore {
         let member = || {
             let mut member = json!({
                 "key": lock.key, "token": lock.token, "result": result, "keep": keep,
-                "in_doubt": in_doubt,
+                "unanswered": unanswered,
             });
             if let (Some(mark_key), Value::Object(fields)) = (mark_key, &mut member) {
                 fields.insert("mark_key".to_owned(), mark_key.into());

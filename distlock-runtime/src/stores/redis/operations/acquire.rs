@@ -26,7 +26,7 @@ use crate::stores::wait::waiters::AcquireReply;
 /// The kind of an acquisition, which decides on the command.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum AcquireKind {
-    /// No earlier request with these tokens is in doubt.
+    /// No earlier request with these tokens is unanswered.
     First,
     /// An earlier request may have set the locks.
     Retry,

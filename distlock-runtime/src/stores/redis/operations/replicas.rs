@@ -147,7 +147,7 @@ impl Replicas {
             match are_held(connection, &member.renewals, replies.by_ref()) {
                 // Leave the member unsettled: it may have time left for another `WAIT`.
                 Ok(()) if enough.is_err() => {}
-                reply => member.settle(reply),
+                reply => member.complete(reply),
             }
         }
         enough

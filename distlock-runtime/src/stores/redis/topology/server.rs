@@ -387,7 +387,7 @@ pub(crate) trait Servers: SendHeartbeats + fmt::Debug + Send + Sync + 'static {
     fn connect(&self) -> impl Future<Output = Result<()>> + Send;
 
     /// Acquires all locks, or none. They are in one slot. Stores the connection in `sent_on` before
-    /// sending, so that the caller can track a request in doubt.
+    /// sending, so that the caller can track an unanswered request.
     fn acquire(
         &self,
         locks: &[Lock<'_>],

@@ -1,8 +1,8 @@
 //! The `Store` for deployments with one primary copy of each lock: a single server, a Sentinel
 //! service, and a cluster.
 //!
-//! On top of [`Servers`], it retries an acquisition after a closed connection, tracks requests in
-//! doubt, acquires locks across slots, and runs the waiters' subscription and heartbeats.
+//! On top of [`Servers`], it retries an acquisition after a closed connection, tracks unanswered
+//! requests, acquires locks across slots, and runs the waiters' subscription and heartbeats.
 
 use std::fmt;
 use std::slice::from_ref;
@@ -23,8 +23,8 @@ use crate::store::{
 };
 use crate::stores::Result;
 use crate::stores::redis::operations::acquire::AcquireKind;
-use crate::stores::redis::operations::in_doubt::InDoubt;
 use crate::stores::redis::operations::inspect::Pattern;
+use crate::stores::redis::operations::unanswered::Unanswered;
 use crate::stores::redis::protocol::errors::is_cross_slot;
 use crate::stores::redis::protocol::scripts::{REVOKE, STATUS, Script};
 use crate::stores::redis::transport::client::Setup;
@@ -38,7 +38,7 @@ pub(super) const MAX_IN_FLIGHT: usize = 256;
 pub(crate) struct RedisStore<S> {
     servers: S,
     setup: Arc<Setup>,
-    in_doubt: InDoubt,
+    unanswered: Unanswered,
     waiters: Waiters,
     /// Whether a command may only name keys of one slot. Set for a cluster, and after the first
     /// `CROSSSLOT` error: a single endpoint may have shards behind it.
@@ -55,7 +55,7 @@ impl<S: Servers> RedisStore<S> {
     pub(crate) fn new(servers: S, setup: Arc<Setup>) -> RedisStore<S> {
         RedisStore {
             servers,
-            in_doubt: InDoubt::new(),
+            unanswered: Unanswered::new(),
             waiters: Waiters::default(),
             has_slots: setup.in_cluster.into(),
             setup,
@@ -80,9 +80,9 @@ impl<S: Servers> RedisStore<S> {
         }
     }
 
-    /// Sends one acquisition. It is in doubt if it gets no reply, or if the future is dropped.
+    /// Sends one acquisition. It is unanswered if it gets no reply, or if the future is dropped.
     async fn acquire_once(&self, locks: &[Lock<'_>], kind: AcquireKind) -> Result<AcquireReply> {
-        let mut request = self.in_doubt.begin(locks);
+        let mut request = self.unanswered.begin(locks);
         let reply = self
             .servers
             .acquire(locks, kind, &mut request.sent_on)
@@ -197,28 +197,28 @@ impl<S: Servers> RedisStore<S> {
             .await
     }
 
-    /// Releases locks of which some have requests in doubt. Those go through [`InDoubt::release`],
-    /// concurrently with the others.
-    async fn release_in_doubt(&self, locks: &[Lock<'_>], answer: Answer<'_, Released>) {
+    /// Releases locks of which some have unanswered requests. Those go through
+    /// [`Unanswered::release`], concurrently with the others.
+    async fn release_unanswered(&self, locks: &[Lock<'_>], answer: Answer<'_, Released>) {
         let mut certain = Part::default();
-        let mut doubtful = Part::default();
+        let mut with_unanswered = Part::default();
         for (index, lock) in locks.iter().enumerate() {
-            if self.in_doubt.has(from_ref(lock)) {
-                doubtful.push(index, *lock);
+            if self.unanswered.has(from_ref(lock)) {
+                with_unanswered.push(index, *lock);
             } else {
                 certain.push(index, *lock);
             }
         }
-        let each = doubtful
+        let each = with_unanswered
             .locks
             .iter()
             .enumerate()
             .map(async |(index, lock)| {
                 let released = self
-                    .in_doubt
+                    .unanswered
                     .release(lock, self.servers.release_one(lock))
                     .await;
-                answer(doubtful.outer_index(index), released);
+                answer(with_unanswered.outer_index(index), released);
             });
         let answer = |index, released| answer(certain.outer_index(index), released);
         join(
@@ -263,7 +263,7 @@ impl<S: Servers> Store for RedisStore<S> {
             };
             let mut acquired = Acquired::from(reply);
             if let Acquired::Refused(refusal) = &mut acquired {
-                refusal.unsettled = refusal.unsettled || self.in_doubt.has(locks);
+                refusal.unsettled = refusal.unsettled || self.unanswered.has(locks);
             }
             Ok(acquired)
         })
@@ -286,8 +286,8 @@ impl<S: Servers> Store for RedisStore<S> {
 
     fn release<'a>(&'a self, locks: &'a [Lock<'a>], answer: Answer<'a, Released>) -> Boxed<'a, ()> {
         Box::pin(async move {
-            if self.in_doubt.has(locks) {
-                Box::pin(self.release_in_doubt(locks, answer)).await;
+            if self.unanswered.has(locks) {
+                Box::pin(self.release_unanswered(locks, answer)).await;
             } else {
                 self.servers.release(locks, answer).await;
             }

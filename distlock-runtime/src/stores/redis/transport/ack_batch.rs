@@ -58,7 +58,7 @@ impl AckBatch {
 
 impl Member {
     /// Stores the member's result.
-    pub(crate) fn settle(&self, result: Result<()>) {
+    pub(crate) fn complete(&self, result: Result<()>) {
         *self.result.lock() = Some(result);
     }
 

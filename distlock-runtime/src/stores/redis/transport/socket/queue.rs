@@ -152,10 +152,10 @@ impl Queue {
         }
     }
 
-    /// Encodes a command by itself. For `doubt`, see [`Callers::One`].
-    fn add_alone(&mut self, command: &Command, caller: Sender<Value>, doubt: Option<Value>) {
+    /// Encodes a command by itself. For `batch_error`, see [`Callers::One`].
+    fn add_alone(&mut self, command: &Command, caller: Sender<Value>, batch_error: Option<Value>) {
         command.write_to(&mut self.unsent);
-        self.callers.push_back(Callers::One(caller, doubt));
+        self.callers.push_back(Callers::One(caller, batch_error));
     }
 
     fn is_paused(&self) -> bool {
@@ -188,14 +188,14 @@ impl Queue {
 
     /// Queues the members of a failed batch again, each by itself.
     pub(super) fn resend(&mut self, failed: Retries) {
-        let mut doubt = None;
+        let mut batch_error = None;
         match failed.refusal.clone().map(Value::extract_error) {
             // The server has lost its scripts. The batch hasn't run, and the next one uses `EVAL`.
             Some(Err(error)) if is_noscript(&error) => self.loaded.clear(),
             Some(_) => {
                 self.refused_at = Some(Time::now());
                 if failed.are_releases {
-                    doubt = failed.refusal;
+                    batch_error = failed.refusal;
                 }
             }
             None => {}
@@ -204,7 +204,7 @@ impl Queue {
         // and its acquisition must not run after that.
         for Member { command, caller } in failed.members {
             if !caller.is_closed() {
-                self.add_alone(&command, caller, doubt.clone());
+                self.add_alone(&command, caller, batch_error.clone());
             }
         }
     }

@@ -1,11 +1,11 @@
-//! Tracks acquisitions that are in doubt: they got no reply, so they may have set a lock, or may
+//! Tracks unanswered acquisitions. They got no reply, so they may have set a lock, or may
 //! still set it. A release over another connection could overtake such a request. The lock would
 //! then block others until it expires.
 //!
 //! # Data
 //!
-//! [`InDoubt`] maps a lock (token and key) to an [`Entry`], which lists the connection of each
-//! request in doubt. An entry expires some seconds after the lock's ttl.
+//! [`Unanswered`] maps a lock (token and key) to an [`Entry`], which lists the connection of each
+//! unanswered request. An entry expires some seconds after the lock's ttl.
 //!
 //! # Invariant
 //!
@@ -21,7 +21,7 @@
 //!    [`Origin`] is known, it skips step 4.
 //! 4. Otherwise the release is repeated over each connection in the entry. A reply resolves the
 //!    requests on that connection. Without a reply, the connection is dropped, and its requests
-//!    stay in doubt.
+//!    stay unanswered.
 //! 5. While the entry exists, a release reports `settled: false`, and the lock manager repeats it
 //!    later.
 
@@ -40,10 +40,10 @@ use crate::stores::wait::waiters::AcquireReply;
 /// request. An entry keeps its connections open.
 const MAX_CONNECTIONS: usize = 4;
 
-/// The requests in doubt of a store.
-pub(crate) struct InDoubt(ExpiringMap<Entry>);
+/// The unanswered requests of a store.
+pub(crate) struct Unanswered(ExpiringMap<Entry>);
 
-/// The requests in doubt for one lock.
+/// The unanswered requests for one lock.
 #[derive(Default)]
 struct Entry {
     /// The connection of each request. `None` if the connection has failed or was dropped for
@@ -53,20 +53,20 @@ struct Entry {
     granted: bool,
 }
 
-/// A guard for an acquisition in flight. Dropping it without a reply puts the request in doubt.
+/// A guard for an acquisition in flight. Dropping it without a reply records it as unanswered.
 pub(crate) struct InFlight<'a> {
-    in_doubt: &'a InDoubt,
+    unanswered: &'a Unanswered,
     locks: &'a [Lock<'a>],
     /// The connection of the request. `None` before the request is sent, and after its reply.
     pub(crate) sent_on: Option<Arc<Connection>>,
 }
 
-impl InDoubt {
-    pub(crate) fn new() -> InDoubt {
-        InDoubt(ExpiringMap::new())
+impl Unanswered {
+    pub(crate) fn new() -> Unanswered {
+        Unanswered(ExpiringMap::new())
     }
 
-    /// Returns `true` if a request for one of the locks is in doubt.
+    /// Returns `true` if a request for one of the locks is unanswered.
     pub(crate) fn has(&self, locks: &[Lock<'_>]) -> bool {
         !self.0.is_empty()
             && locks
@@ -77,13 +77,13 @@ impl InDoubt {
     /// Returns the guard for an acquisition of `locks`.
     pub(crate) fn begin<'a>(&'a self, locks: &'a [Lock<'a>]) -> InFlight<'a> {
         InFlight {
-            in_doubt: self,
+            unanswered: self,
             locks,
             sent_on: None,
         }
     }
 
-    /// Awaits `release`, and then releases the lock behind its requests in doubt (steps 3 to 5).
+    /// Awaits `release`, and then releases the lock behind its unanswered requests (steps 3 to 5).
     pub(crate) async fn release(
         &self,
         lock: &Lock<'_>,
@@ -133,9 +133,9 @@ impl InDoubt {
 /// The request that has set a lock which a release finds held.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Origin {
-    /// A request that was granted. The requests in doubt may still arrive.
+    /// A request that was granted. The unanswered requests may still arrive.
     Grant,
-    /// The only request in doubt, which so has arrived.
+    /// The only unanswered request, which so has arrived.
     OnlyRequest,
     /// Any of several requests, or a handover from the queue.
     Unknown,
@@ -148,12 +148,16 @@ impl InFlight<'_> {
         if reply.as_ref().is_err_and(StoreError::is_unanswered) {
             return;
         }
-        let Some(connection) = self.sent_on.take().filter(|_| !self.in_doubt.0.is_empty()) else {
+        let Some(connection) = self
+            .sent_on
+            .take()
+            .filter(|_| !self.unanswered.0.is_empty())
+        else {
             return;
         };
         let granted = matches!(reply, Ok(AcquireReply::Granted(_)));
         for lock in self.locks {
-            self.in_doubt.0.change(lock, |entry| {
+            self.unanswered.0.change(lock, |entry| {
                 Entry::resolve(entry, &connection, true);
                 if let Some(entry) = entry {
                     entry.granted |= granted;
@@ -169,7 +173,7 @@ impl Drop for InFlight<'_> {
             return;
         };
         for lock in self.locks {
-            self.in_doubt
+            self.unanswered
                 .0
                 .change(lock, |entry| entry.get_or_insert_default().add(&connection));
         }
@@ -177,7 +181,7 @@ impl Drop for InFlight<'_> {
 }
 
 impl Entry {
-    /// Adds a request in doubt.
+    /// Adds an unanswered request.
     fn add(&mut self, connection: &Arc<Connection>) {
         if self.connections().len() >= MAX_CONNECTIONS
             && let Some(oldest) = self.requests.iter_mut().find(|request| request.is_some())
