@@ -208,10 +208,21 @@ impl fmt::Write for Encoder<'_> {
 /// where the key ends. So no key collides with another key, or with another key's auxiliary keys.
 pub(crate) fn encode_hash_tag(key: &str) -> Cow<'_, str> {
     // Bytes suffice, and are faster: neither occurs within a multi-byte character.
-    if !key.bytes().any(|byte| matches!(byte, b'%' | b'}')) {
+    let find = |text: &str| text.bytes().position(|byte| matches!(byte, b'%' | b'}'));
+    let mut tag = String::new();
+    let mut rest = key;
+    while let Some(index) = find(rest) {
+        let (plain, special) = rest.split_at(index);
+        let (special, after) = special.split_at(1);
+        tag.reserve(rest.len() + 2);
+        tag.push_str(plain);
+        tag.push_str(if special == "%" { "%25" } else { "%7D" });
+        rest = after;
+    }
+    if tag.is_empty() {
         return Cow::Borrowed(key);
     }
-    Cow::Owned(key.replace('%', "%25").replace('}', "%7D"))
+    Cow::Owned(tag + rest)
 }
 
 /// Undoes [`encode_hash_tag`].

@@ -87,6 +87,7 @@ pub(crate) fn to_json<T: Serialize>(value: &T, max_bytes: usize) -> Result<Box<R
 
 /// Appends a member to a JSON object, unless `value` is `None`. The first member also opens the
 /// object.
+#[inline]
 pub(crate) fn member(object: &mut Vec<u8>, name: &str, value: Option<impl Serialize>) {
     let Some(value) = value else { return };
     object.extend_from_slice(if object.is_empty() { b"{\"" } else { b",\"" });

@@ -36,7 +36,11 @@ impl<'a> Iterator for Arguments<'a> {
     type Item = &'a [u8];
 
     fn next(&mut self) -> Option<&'a [u8]> {
-        let (digits, length) = decimal(self.0.get(1..)?);
+        let (digits, length) = match *self.0 {
+            [_, ones, b'\r', ..] => (1, usize::from(ones - b'0')),
+            [_, tens, ones, b'\r', ..] => (2, usize::from(10 * (tens - b'0') + (ones - b'0'))),
+            _ => decimal(self.0.get(1..)?),
+        };
         let (first, rest) = self
             .0
             .split_at_checked("$\r\n\r\n".len() + digits + length)?;
@@ -63,8 +67,8 @@ fn decimal(text: &[u8]) -> (usize, usize) {
 
 impl Command {
     pub(crate) fn new(name: &str) -> Command {
-        // This is usually enough for one lock, also with a short result.
-        Command::with_capacity(name, 640)
+        // This is usually enough for one lock, also with a mark or a short result.
+        Command::with_capacity(name, 1_000)
     }
 
     pub(crate) fn with_capacity(name: &str, bytes: usize) -> Command {
@@ -76,6 +80,7 @@ impl Command {
         .arg(name)
     }
 
+    #[inline]
     pub(crate) fn arg(self, text: &str) -> Command {
         self.joined(&[text])
     }
@@ -85,6 +90,7 @@ impl Command {
     }
 
     /// Adds the concatenation of `parts` as one argument.
+    #[inline]
     pub(crate) fn joined(mut self, parts: &[&str]) -> Command {
         self.arguments += 1;
         write_count(
@@ -135,6 +141,7 @@ impl Command {
 }
 
 /// Appends the header of an array (`*`) or of a bulk string (`$`).
+#[inline]
 fn write_count(kind: u8, count: usize, out: &mut Vec<u8>) {
     // Nearly all counts are short, and a copy of a fixed length needs no call to `memcpy`.
     match u8::try_from(count) {

@@ -141,7 +141,8 @@ impl Socket {
         let reply = {
             let mut state = self.shared.state.lock();
             let is_alone = state.queue.is_idle();
-            let reply = state.add(command);
+            // A command that is written at once needs no batch.
+            let reply = state.add(command, !is_alone);
             self.shared.send(state, is_alone);
             reply
         };
@@ -157,7 +158,7 @@ impl Socket {
         let replies: Vec<_> = {
             let mut state = self.shared.state.lock();
             let is_alone = state.queue.is_idle();
-            let replies = commands.iter().map(|command| state.add(command)).collect();
+            let replies = commands.iter().map(|command| state.add(command, true)).collect();
             self.shared.send(state, is_alone);
             replies
         };
@@ -185,11 +186,16 @@ async fn in_time<T>(
 
 impl SocketState {
     /// Queues a command, and returns the receiver of its reply.
-    fn add(&mut self, command: &Command) -> oneshot::Receiver<Value> {
+    fn add(&mut self, command: &Command, may_batch: bool) -> oneshot::Receiver<Value> {
         let (caller, reply) = oneshot::channel();
-        // After the end, the sender is dropped here, so the caller fails at once.
-        if !self.has_ended {
+        if self.has_ended {
+            // The sender is dropped here, so the caller fails at once.
+            return reply;
+        }
+        if may_batch {
             self.queue.add(command, caller);
+        } else {
+            self.queue.add_unbatched(command, caller);
         }
         reply
     }

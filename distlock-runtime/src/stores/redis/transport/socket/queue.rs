@@ -109,12 +109,12 @@ impl Queue {
             .batch
             .filter(|_| command.bytes() <= MAX_MEMBER_BYTES && !self.is_paused())
         else {
-            self.close_batches();
-            return self.add_alone(command, caller, None);
+            return self.add_unbatched(command, caller);
         };
-        let (keys, arguments) = command.of_script();
+        let (keys, mut arguments) = command.of_script();
+        // Skip the keys now, and not again for each open batch.
+        arguments.by_ref().take(keys).for_each(drop);
         let common = arguments
-            .skip(keys)
             .enumerate()
             .filter(|(index, _)| !(script.is_own)(*index))
             .map(|(_, argument)| argument);
@@ -145,11 +145,17 @@ impl Queue {
             let batch = Batch {
                 script,
                 keys,
-                common: common.flatten().copied().collect(),
+                common: common.collect::<Vec<_>>().concat(),
                 members: vec![member],
             };
             self.open.insert(index, batch);
         }
+    }
+
+    /// Queues a command behind all open batches. `caller` gets the reply.
+    pub(super) fn add_unbatched(&mut self, command: &Command, caller: Sender<Value>) {
+        self.close_batches();
+        self.add_alone(command, caller, None);
     }
 
     /// Encodes a command by itself. For `batch_error`, see [`Callers::One`].

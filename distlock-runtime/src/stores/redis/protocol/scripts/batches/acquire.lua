@@ -6,9 +6,14 @@
 --
 -- Returns  for each member its answer, or nothing if it has to be sent by itself
 
-local call, keys, arguments, answers = redis.pcall, KEYS, ARGV, {}
+local call, keys, arguments, answers, results = redis.pcall, KEYS, ARGV, {}, {}
+-- Mostly no member has a result. One command shows that.
 for i = 1, #keys / 2 do
-  local result = call('GET', keys[2 * i])
+  results[i] = keys[2 * i]
+end
+local are_new = call('EXISTS', unpack(results)) == 0
+for i = 1, #results do
+  local result = not are_new and call('GET', results[i])
   if result then
     answers[i] = type(result) == 'string' and {2, #result > 8192 and #result or result, 0}
   else

@@ -7,19 +7,20 @@
 --
 -- Returns  for each member its answer, or nothing if it has to be sent by itself
 
-local call, keys, arguments, answers, mark_locks = redis.pcall, KEYS, ARGV, {}, {}
+local call, keys, arguments, answers, obstacles = redis.pcall, KEYS, ARGV, {}, {}
+-- Mostly no member has a result, and nobody holds the lock of a mark. One command shows that.
 for i = 1, #keys / 4 do
-  mark_locks[i] = keys[4 * i - 1]
+  obstacles[2 * i - 1], obstacles[2 * i] = keys[4 * i - 2], keys[4 * i - 1]
 end
-local are_free = call('EXISTS', unpack(mark_locks)) == 0
-for i = 1, #mark_locks do
-  local result = call('GET', keys[4 * i - 2])
+local are_new = call('EXISTS', unpack(obstacles)) == 0
+for i = 1, #keys / 4 do
+  local result = not are_new and call('GET', keys[4 * i - 2])
   if result then
     answers[i] = type(result) == 'string' and {2, #result > 8192 and #result or result, 0}
   else
     local set = call('SET', keys[4 * i - 3], arguments[5 + 2 * i], 'NX', 'PX', arguments[2])
     if set and set.ok then
-      local is_free = are_free or call('PTTL', mark_locks[i]) == -2
+      local is_free = are_new or call('PTTL', keys[4 * i - 1]) == -2
       local marked = is_free and call('SET', keys[4 * i], arguments[6 + 2 * i], 'NX', 'PX', arguments[6])
       answers[i] = marked and marked.ok and 3 or 1
     else
