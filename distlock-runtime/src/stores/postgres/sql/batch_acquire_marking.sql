@@ -5,7 +5,7 @@
         SELECT mark_key, mark, clock_timestamp() + keep * interval '1 ms' FROM members m
         WHERE ordinality = ANY (ARRAY(SELECT ordinality FROM answers WHERE fence IS NOT NULL))
             AND (SELECT l.expires > clock_timestamp() FROM public.distlock_locks l WHERE l.key = m.mark_key) IS NOT TRUE
-        ON CONFLICT DO NOTHING RETURNING key
+        ON CONFLICT (key) DO NOTHING RETURNING key
 )
 SELECT fence, <result>, ordinality, fence IS NOT NULL AND ordinality = ANY (ARRAY(
     SELECT ordinality FROM members WHERE mark_key = ANY (ARRAY(TABLE marked))
