@@ -7,11 +7,11 @@
 //! 2. Wait for a request, and then for a connection. Take all requests that have queued by then, up
 //!    to the maximum length of a batch.
 //! 3. Sort the batch by key, and spawn a task that sends it.
-//! 4. Wait for that task, but only for [`STALL_TIMEOUT`], or a quarter of the last round trip if
-//!    that is longer.
+//! 4. Unless the batch was full, wait for that task, but only for [`STALL_TIMEOUT`], or a quarter
+//!    of the last round trip if that is longer.
 //!
 //! So usually one batch is in flight while the next one fills, and a lone request waits for no
-//! timer. Further batches overlap only if a connection is slow or dead.
+//! timer. Further batches overlap only if there is a backlog, or if a connection is slow or dead.
 //!
 //! # Invariants
 //!
@@ -147,6 +147,7 @@ impl Worker {
             batch.sort_by(|one, other| one.request.name.cmp(&other.request.name));
             // Whether other requests are in this batch or in flight. One slot is this batch's own.
             let is_busy = batch.len() > 1 || slots.available_permits() + 1 < MAX_IN_FLIGHT as usize;
+            let is_full = batch.len() > 1 && batch.len() == self.max_len;
             let worker = self.clone();
             let task = tokio::spawn(async move {
                 let result = worker.send(connection, &mut batch, is_busy).await;
@@ -157,7 +158,9 @@ impl Worker {
             });
             // On a slow link, spread the batches evenly over a round trip.
             let spacing = *self.round_trip.lock() / MAX_IN_FLIGHT;
-            let _ = timeout(STALL_TIMEOUT.max(spacing), task).await;
+            if !is_full {
+                let _ = timeout(STALL_TIMEOUT.max(spacing), task).await;
+            }
         }
     }
 

@@ -49,7 +49,9 @@ pub(super) struct Table {
     reads: Batcher,
     /// Only inserts can wait for another session's row lock, so they share no batch with renewals.
     inserts: Batcher,
-    /// Updates and deletions.
+    /// Renewals, which must not queue behind a burst of releases.
+    renewals: Batcher,
+    /// Other updates, and deletions.
     changes: Batcher,
     /// Reads and writes of records above [`MAX_SHORT_BYTES`], one in each batch.
     long: Batcher,
@@ -64,6 +66,7 @@ impl Table {
         Table {
             reads: Batcher::new(&pool, &prefix, 256, true, sql::read),
             inserts: Batcher::new(&pool, &prefix, 32, false, sql::insert),
+            renewals: Batcher::new(&pool, &prefix, 32, false, sql::change),
             changes: Batcher::new(&pool, &prefix, 32, false, sql::change),
             long: Batcher::new(&pool, &prefix, 1, false, verbatim),
             other: Batcher::new(&pool, &prefix, 1, true, verbatim),
@@ -179,6 +182,7 @@ impl Backend for Table {
             record,
             held_until,
             expires,
+            is_renewal,
             guessed_now,
             ..
         } = change;
@@ -203,10 +207,10 @@ impl Backend for Table {
             stamp,
             guessed_now,
         };
-        let (batcher, compose): (_, Compose) = if old.is_some() {
-            (&self.changes, sql::change)
-        } else {
-            (&self.inserts, sql::insert)
+        let (batcher, compose): (_, Compose) = match old {
+            None => (&self.inserts, sql::insert),
+            Some(_) if is_renewal => (&self.renewals, sql::change),
+            Some(_) => (&self.changes, sql::change),
         };
         let reply = if record
             .as_ref()

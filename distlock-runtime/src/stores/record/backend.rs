@@ -127,6 +127,9 @@ pub struct Change {
     /// may be lost entirely in a power failure.
     #[cfg_attr(not(all(unix, feature = "file")), allow(dead_code))]
     pub(crate) is_expendable: bool,
+    /// Whether the change extends a lease, so that a delay can cost a held lock.
+    #[cfg_attr(not(feature = "mysql"), allow(dead_code))]
+    pub(crate) is_renewal: bool,
     /// The time that the rule assumed, if the change is based on [`Backend::guess`].
     #[cfg_attr(not(feature = "mysql"), allow(dead_code))]
     pub(crate) guessed_now: Option<u64>,

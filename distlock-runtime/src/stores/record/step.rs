@@ -353,6 +353,10 @@ fn change(lock: &Lock<'_>, before: &Record, after: &Record, now: Now) -> Change 
         lease_end
     };
     let is_durable = before.result != after.result || before.last_token != after.last_token;
+    let is_holder = |record: &Record| {
+        let mut holders = record.holders.iter();
+        holders.any(|holder| &*holder.token == lock.token)
+    };
     let mut written = after.clone();
     written.stamp_write(now);
     Change {
@@ -361,6 +365,7 @@ fn change(lock: &Lock<'_>, before: &Record, after: &Record, now: Now) -> Change 
         expires,
         is_durable,
         is_expendable: !is_durable && after.result.is_none() && after.last_token == 0,
+        is_renewal: is_holder(before) && is_holder(after) && before.result == after.result,
         guessed_now: None,
     }
 }

@@ -158,7 +158,10 @@ impl Socket {
         let replies: Vec<_> = {
             let mut state = self.shared.state.lock();
             let is_alone = state.queue.is_idle();
-            let replies = commands.iter().map(|command| state.add(command, true)).collect();
+            let replies = commands
+                .iter()
+                .map(|command| state.add(command, true))
+                .collect();
             self.shared.send(state, is_alone);
             replies
         };
