@@ -3,6 +3,7 @@
 
 mod builds;
 mod cleaning;
+mod marks;
 mod operations;
 mod outage;
 mod overload;
@@ -35,7 +36,7 @@ This page measures outages and overload. Unless a section says otherwise, calls 
 Redis has `appendonly yes`, and PostgreSQL `fsync = on`. Each row is one run of a release build.";
 
 /// Each page with its file and its introduction.
-const PAGES: [(&str, &str, &[Scenario]); 6] = [
+const PAGES: [(&str, &str, &[Scenario]); 7] = [
     (
         "resilience.md",
         RESILIENCE,
@@ -46,6 +47,11 @@ const PAGES: [(&str, &str, &[Scenario]); 6] = [
             poolers::SCENARIO,
             cleaning::SCENARIO,
         ],
+    ),
+    (
+        "marks.md",
+        marks::ABOUT,
+        &[marks::LOAD, marks::ROUND_TRIPS, marks::BYTES],
     ),
     (
         "recipes.md",

@@ -60,7 +60,7 @@ pub(crate) const MODES: &[Contender] = &[
         choose_if: Some("a repeated call must not do the work again"),
         ..Contender::new(
             "distlock, `wait`, `idempotent`",
-            &[Idempotent, Postgres],
+            &[Idempotent, AtMostOnce, Postgres],
             |urls| run(urls, pay),
         )
     },
@@ -73,7 +73,7 @@ pub(crate) const MODES: &[Contender] = &[
     ),
     Contender::new(
         "distlock, `wait`, `idempotent`, `at_most_once`",
-        &[AtMostOnce],
+        &[AtMostOnce, Postgres],
         |urls| run(urls, charge),
     ),
     Contender::new("distlock, `wait`, `redis_client`", &[Tls], |urls| {

@@ -103,7 +103,7 @@ fn words(workload: Workload) -> (&'static str, &'static str) {
             "An at-most-once call",
             "The same, but Redis confirms a mark before the function starts. The hand-written code in steps sets the mark once it has the \
              lock and has found no result, which makes three round trips. By script, it does all that at once, which makes two. Both delete \
-             the mark with the save. distlock's mark is longer, and is left to expire.",
+             the mark with the save. distlock makes two round trips, and its mark is longer. Its call without `at_most_once` sets no mark.",
         ),
         Tls => (
             "A free lock, over TLS",
