@@ -145,9 +145,10 @@ impl Gated<'_> {
         let private = private(&spec.krate, self.output);
         let [_, refusal] = or_else_pair(index);
         let error = quote_mixed!(__distlock_error);
-        let value = match spec.or_else {
-            Some(_) => quote_mixed!(#refusal.refuse(#error)),
-            None => quote_spanned!(self.output=> #private::Outcome::lock_failed(#error)),
+        let value = if spec.or_else.is_some() {
+            quote_mixed!(#refusal.refuse(#error))
+        } else {
+            quote_spanned!(self.output=> #private::Outcome::lock_failed(#error))
         };
         quote_mixed! {
             #(#others.set_refused();)*

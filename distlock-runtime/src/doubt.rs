@@ -8,7 +8,8 @@ use std::time::SystemTime;
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct Doubt {
-    /// The key of the call.
+    /// The key of the call. The attribute percent-encodes some characters of its arguments, so
+    /// compare this with `distlock::key!` unless they are numbers or UUIDs.
     pub key: String,
     /// The process that began the attempt: `host/pid`, or the name that it has set.
     pub owner: String,

@@ -225,6 +225,14 @@ pub trait Store: fmt::Debug + Send + Sync + 'static {
         None
     }
 
+    /// Returns whether a request for a lock may also carry a change of its mark. Only built-in
+    /// stores may say so. Behind a wrapper that changes or routes keys, the mark would end up where
+    /// no later call looks for it.
+    #[doc(hidden)]
+    fn carries_marks(&self) -> bool {
+        false
+    }
+
     /// Creates what the store needs, such as tables. It may be called again. By default, this does
     /// nothing.
     fn migrate(&self) -> Boxed<'_, Result<(), StoreError>> {

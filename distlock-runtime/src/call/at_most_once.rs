@@ -30,7 +30,8 @@
 //! # Invariants
 //!
 //! - A mark changes only by compare-and-swap, and no two writes have the same text. So a late
-//!   request can't erase a successor's mark.
+//!   request can't erase a successor's mark. Tombstones are all alike, so a late first write may
+//!   replace another one than it has seen. That causes a false doubt, but no repeat.
 //! - A mark is deleted only while its key has a result. Without one, it is *cleared*: replaced by a
 //!   short-lived tombstone, which keeps a late first write from creating it again.
 //! - No lease is extended beyond the last horizon that the store has confirmed.

@@ -164,7 +164,8 @@ impl Claim {
     #[cfg(feature = "idempotent")]
     fn first_mark(&mut self, was_unsettled: bool) -> Option<Arc<MarkChange>> {
         let request = &self.acquisition.request;
-        if !request.settings.marks_with_lock || request.context.attempts() > 1 || was_unsettled {
+        let is_first = request.context.attempts() <= 1 && !was_unsettled;
+        if !(request.settings.marks_with_lock && is_first && self.engine.store.carries_marks()) {
             return None;
         }
         self.first_write = FirstWrite::of(&self.engine, &self.acquisition);

@@ -157,7 +157,7 @@ impl LockGuard {
     #[cfg(feature = "idempotent")]
     fn mark_for(&mut self, has_result: bool) -> Option<ResultMark> {
         if has_result {
-            return self.attempt.take()?.returned_result();
+            return Some(self.attempt.take()?.returned_result());
         }
         if self.lease.is_saved_in_transaction() {
             self.attempt.take()?.returned_in_transaction();

@@ -146,8 +146,8 @@ pub(super) fn with_steps<
     }
 }
 
-/// Releases the lock of a function that has ended. Fails if the lock was lost and the call has `on_lost = cancel`. A failed release is no error,
-/// because the watchdog retries it.
+/// Releases the lock of a function that has ended. Fails if the lock was lost and the call has
+/// `on_lost = cancel`. A failed release is no error, because the watchdog retries it.
 pub(super) async fn free(mut guard: LockGuard) -> Result<(), LockError> {
     let release = guard.lease().settings().release;
     let released = guard.free(release).await;

@@ -2,7 +2,7 @@
 //! with `OneLine`.
 
 use std::fmt;
-use std::time::Duration;
+use std::time::{Duration, SystemTime};
 
 use super::{IN_DOUBT, LockError, LostReason};
 use crate::clock::wall_time;
@@ -149,27 +149,7 @@ impl fmt::Display for LockError {
                     OneLine(key),
                     OneLine(owner)
                 )?;
-                match retry_after {
-                    Some(left) => write!(
-                        f,
-                        "its effect may still appear, so try again in {}",
-                        brief(*left)
-                    ),
-                    None => {
-                        f.write_str(
-                            "find out whether the work was done, and then call `resolve` or \
-                             `forget_doubt`",
-                        )?;
-                        let Some(expires) = expires else {
-                            return Ok(());
-                        };
-                        let left = brief(expires.duration_since(wall_time()).unwrap_or_default());
-                        write!(
-                            f,
-                            "; otherwise the doubt expires in {left}, and the work runs again"
-                        )
-                    }
-                }
+                advise(f, *retry_after, *expires)
             }
             LockError::Store {
                 operation,
@@ -202,6 +182,27 @@ impl fmt::Display for LockError {
             }
         }
     }
+}
+
+/// Writes what to do about a key in doubt.
+fn advise(
+    f: &mut fmt::Formatter<'_>,
+    retry_after: Option<Duration>,
+    expires: Option<SystemTime>,
+) -> fmt::Result {
+    if let Some(left) = retry_after {
+        let left = brief(left);
+        return write!(f, "its effect may still appear, so try again in {left}");
+    }
+    f.write_str("find out whether the work was done, and then call `resolve` or `forget_doubt`")?;
+    let Some(expires) = expires else {
+        return Ok(());
+    };
+    let left = brief(expires.duration_since(wall_time()).unwrap_or_default());
+    write!(
+        f,
+        "; otherwise the doubt expires in {left}, and the work runs again"
+    )
 }
 
 /// Shows the kind and the sentence, for the places where Rust shows errors by `Debug`: `main`,

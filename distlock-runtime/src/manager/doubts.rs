@@ -143,12 +143,17 @@ impl LockManager {
             Ok(engine.clone().forget_marked(key, what, Some(&lease)).await)
         };
         match self.lock(key.clone()).run(locked).await {
-            // A full store grants no lock, but still deletes. The mark's compare-and-swap is enough
-            // to spare a running call.
-            Err(LockError::Store { source, .. }) if !source.is_unanswered() => {
+            // A full store grants no lock, but still deletes. Without the lock, only the key's
+            // status shows whether the mark's call is running.
+            Err(error) if is_refusal(&error) && self.status(key.clone()).await.is_ok() => {
                 engine.clone().forget_marked(key, what, None).await
             }
             forgotten => forgotten?,
         }
     }
+}
+
+/// Returns whether the store has answered with this error.
+fn is_refusal(error: &LockError) -> bool {
+    matches!(error, LockError::Store { source, .. } if !source.is_unanswered())
 }

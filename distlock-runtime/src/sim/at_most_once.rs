@@ -62,10 +62,10 @@ struct World {
 }
 
 impl World {
-    /// `changes_marks` says whether the store creates and deletes marks with the lock's requests.
-    fn new(changes_marks: bool) -> World {
+    /// `carries_marks` says whether the store creates and deletes marks with the lock's requests.
+    fn new(carries_marks: bool) -> World {
         let server = Server::new(Process::new(0, 0.0));
-        server.changes_marks.store(changes_marks, Ordering::Relaxed);
+        server.carries_marks.store(carries_marks, Ordering::Relaxed);
         World {
             link: Link {
                 server,
@@ -194,8 +194,9 @@ fn a_crash_at_each_step_charges_once_if_marks_take_their_own_requests() {
     crash_at_each_step(false);
 }
 
-/// The first call outlasts its `ttl`, and one of them also rewrites its mark. The second one recovers, and may run the body.
-fn crash_at_each_step(changes_marks: bool) {
+/// The first call outlasts its `ttl`, and one of them also rewrites its mark. The second one
+/// recovers, and may run the body.
+fn crash_at_each_step(carries_marks: bool) {
     let mut states = BTreeSet::new();
     for answer in ANSWERS {
         let work = if answer == Answer::TimeoutAfterCharge {
@@ -206,7 +207,7 @@ fn crash_at_each_step(changes_marks: bool) {
         for first in 1.. {
             let first_call = async |world: &World| world.pay_until_crash(first, work, answer).await;
             let (has_ended, state) = run(0, async || {
-                let world = World::new(changes_marks);
+                let world = World::new(carries_marks);
                 let ended = (first_call(&world).await, world.state());
                 world
                     .assert_charged_once(&format!("{answer:?}, a crash after {first} steps"))
@@ -220,7 +221,7 @@ fn crash_at_each_step(changes_marks: bool) {
             while !is_swept {
                 second += 1;
                 is_swept = run(0, async || {
-                    let world = World::new(changes_marks);
+                    let world = World::new(carries_marks);
                     first_call(&world).await;
                     let has_ended = world
                         .pay_until_crash(second, Duration::ZERO, Answer::Receipt)
@@ -238,15 +239,15 @@ fn crash_at_each_step(changes_marks: bool) {
             }
         }
     }
-    // The crashes have left a first and a second horizon, an ended and a cleared mark, and a result
-    // without a mark.
-    for part in [
-        ":60000,",
-        ":120000,",
-        "ended",
-        "(0, Some(None)))",
-        "Some(None)), (0, None))",
-    ] {
+    // A deletion that takes its own request comes after the call has returned.
+    let result = if carries_marks {
+        "Some(None)), (0, None))"
+    } else {
+        "Some(None)), (0, Some("
+    };
+    // The crashes have left a first and a second horizon, an ended and a cleared mark, and a
+    // result.
+    for part in [":60000,", ":120000,", "ended", "(0, Some(None)))", result] {
         assert!(
             states.iter().any(|state| state.contains(part)),
             "no {part} in {states:?}"
@@ -364,9 +365,9 @@ fn the_mark_of_an_unanswered_acquisition_is_cleared_after_the_outage() {
     lose_the_reply_to_the_mark(true);
 }
 
-fn lose_the_reply_to_the_mark(changes_marks: bool) {
+fn lose_the_reply_to_the_mark(carries_marks: bool) {
     run(0, async || {
-        let world = World::new(changes_marks);
+        let world = World::new(carries_marks);
         let first = world.clone();
         let process = Process::new(1, 0.0);
         let call = process.spawn(async move {
@@ -387,8 +388,8 @@ fn lose_the_reply_to_the_mark(changes_marks: bool) {
         world.link.server.cut(4 * TTL);
         let stopped = call.await.unwrap();
         match stopped {
-            Err(PayError::Lock(LockError::Lost { .. })) if !changes_marks => {}
-            Err(PayError::Lock(LockError::Store { .. })) if changes_marks => {}
+            Err(PayError::Lock(LockError::Lost { .. })) if !carries_marks => {}
+            Err(PayError::Lock(LockError::Store { .. })) if carries_marks => {}
             other => panic!("{other:?}"),
         }
         sleep(4 * TTL).await;

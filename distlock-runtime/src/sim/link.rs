@@ -51,7 +51,7 @@ pub(super) struct Server {
     pub(super) process: Arc<Process>,
     pub(super) locks: MemoryStore,
     /// Whether acquisitions and releases also create and delete marks.
-    pub(super) changes_marks: AtomicBool,
+    pub(super) carries_marks: AtomicBool,
     /// Until when nothing reaches the server.
     cut: Mutex<Option<Instant>>,
     /// How many requests for each token are on their way.
@@ -67,7 +67,7 @@ impl Server {
         Arc::new(Server {
             process,
             locks: MemoryStore::new(),
-            changes_marks: true.into(),
+            carries_marks: true.into(),
             cut: Mutex::default(),
             on_their_way: Mutex::default(),
         })
@@ -88,17 +88,6 @@ impl Server {
     /// Does one step of the store, by the server's clock.
     pub(super) fn step<T>(&self, step: impl FnOnce(&MemoryStore) -> T) -> T {
         self.process.enter(super::APPLICATION, || step(&self.locks))
-    }
-
-    /// Returns a lock as this server sees it.
-    fn sees<'a>(&self, lock: &'a OwnedLock) -> Lock<'a> {
-        let lock = lock.get();
-        Lock {
-            mark: lock
-                .mark
-                .filter(|_| self.changes_marks.load(Ordering::Relaxed)),
-            ..lock
-        }
     }
 
     fn count(&self, token: &str, change: impl Fn(usize) -> usize) {
@@ -183,7 +172,7 @@ impl Link {
                     .iter()
                     .map(|lock| Lock {
                         ttl: short(lock),
-                        ..server.sees(lock)
+                        ..lock.get()
                     })
                     .collect(),
             );
@@ -207,6 +196,10 @@ impl Store for Link {
         Ok(())
     }
 
+    fn carries_marks(&self) -> bool {
+        self.server.carries_marks.load(Ordering::Relaxed)
+    }
+
     fn shard(&self, _: &str) -> Option<Shard> {
         Some(Shard::new(0, 4))
     }
@@ -217,9 +210,7 @@ impl Store for Link {
 
     fn acquire<'a>(&'a self, locks: &'a [Lock<'a>]) -> Boxed<'a, Result<Acquired, StoreError>> {
         for mark in locks.iter().filter_map(|lock| lock.mark) {
-            if self.server.changes_marks.load(Ordering::Relaxed) {
-                mark.note_sent();
-            }
+            mark.note_sent();
         }
         let locks = owned(locks);
         Box::pin(async move {
@@ -366,7 +357,7 @@ impl Store for Link {
                     now(store.release(
                         &[Lock {
                             token,
-                            ..server.sees(lock)
+                            ..lock.get()
                         }],
                         &answer,
                     ));

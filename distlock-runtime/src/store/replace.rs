@@ -54,8 +54,8 @@ pub(crate) fn key_is_busy() -> StoreError {
     StoreError::transient("another request is changing the saved result")
 }
 
-/// Replaces a result under the lock of its key. If the lock may be left in the store, the error is
-/// unsettled, or else the replacement has failed for good.
+/// Replaces a result under the lock of its key. After a transient error that may have left that
+/// lock in the store, the caller gets an unsettled error, and has to release the lock.
 pub(crate) async fn replace_under_lock<S: Store + ?Sized>(
     store: &S,
     lock: Lock<'_>,

@@ -191,6 +191,10 @@ impl Store for MemoryStore {
         Ok(())
     }
 
+    fn carries_marks(&self) -> bool {
+        true
+    }
+
     fn acquire<'a>(&'a self, locks: &'a [Lock<'a>]) -> Reply<'a, Acquired> {
         Box::pin(async move {
             let keys: Vec<_> = locks.iter().map(|lock| lock.key).collect();

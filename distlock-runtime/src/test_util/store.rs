@@ -206,6 +206,10 @@ impl Store for TestStore {
         self.memory.check(lock)
     }
 
+    fn carries_marks(&self) -> bool {
+        true
+    }
+
     fn acquire<'a>(&'a self, locks: &'a [Lock<'a>]) -> Reply<'a, Acquired> {
         Box::pin(async move {
             let is_answered = self.begin(timeout(locks)).await?;

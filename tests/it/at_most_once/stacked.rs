@@ -3,6 +3,7 @@
 use std::sync::atomic::{AtomicU32, Ordering};
 use std::time::Duration;
 
+use distlock::store::{Lock, Store};
 use distlock::test_util::TestStore;
 use distlock::{LockError, LockEventKind, LockManager, distributed_lock};
 use tokio::time::{sleep, timeout};
@@ -55,8 +56,8 @@ async fn a_loss_or_a_drop_during_the_lower_release_keeps_the_result() {
         sleep(SECOND / 2).await;
         store.lose("order:1");
     };
-    let (lost, ()) = tokio::join!(locks.scope(pay(&store, 1, 7)), lose);
-    assert!(matches!(lost, Err(LockError::Lost { .. })), "{lost:?}");
+    let (paid, ()) = tokio::join!(locks.scope(pay(&store, 1, 7)), lose);
+    assert!(matches!(paid, Err(LockError::Lost { .. })), "{paid:?}");
     store.delay(Duration::ZERO);
     timeout(SECOND / 2, locks.scope(pay(&store, 2, 7)))
         .await
@@ -89,6 +90,29 @@ async fn a_doubt_about_one_key_leaves_none_about_the_other() {
             "{refused:?}"
         );
         assert_eq!(locks.doubt("new").await.unwrap(), None);
+    }
+}
+
+#[tokio::test]
+async fn a_result_from_the_upper_recover_ends_both_doubts() {
+    #[distributed_lock(key = "order", idempotent = "1h", recover = find(), settle = "1m")]
+    #[distributed_lock(key = "account", idempotent = "1h", at_most_once)]
+    async fn pay() -> Result<u32, LockError> {
+        Err(LockError::NotInstalled)
+    }
+    fn find() -> std::future::Ready<Result<Option<u32>, LockError>> {
+        std::future::ready(Ok(Some(7)))
+    }
+
+    let store = TestStore::new();
+    let connect = || LockManager::builder().store(store.clone()).build();
+    let locks = connect().await.unwrap();
+    locks.scope(pay()).await.unwrap_err();
+    assert_eq!(locks.scope(pay()).await.unwrap(), 7);
+    locks.shutdown(60 * SECOND).await;
+    for key in ["order%distlock.mark", "account%distlock.mark"] {
+        let mark = store.result(Lock::new(key, "", SECOND)).await;
+        assert_eq!(mark.unwrap(), None, "{key}");
     }
 }
 

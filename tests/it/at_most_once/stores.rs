@@ -46,6 +46,63 @@ impl Store for Minimal {
     }
 }
 
+/// Puts a tenant's name before each key.
+#[derive(Debug, Default)]
+struct Tenant(MemoryStore);
+
+impl Tenant {
+    fn key(lock: &Lock<'_>) -> String {
+        format!("tenant/{}", lock.key)
+    }
+
+    fn moved<'a>(mut lock: Lock<'a>, key: &'a str) -> Lock<'a> {
+        lock.key = key;
+        lock
+    }
+}
+
+impl Store for Tenant {
+    fn check(&self, _: &Lock<'_>) -> Result<(), Unsupported> {
+        Ok(())
+    }
+
+    fn acquire<'a>(&'a self, locks: &'a [Lock<'a>]) -> Boxed<'a, Result<Acquired, StoreError>> {
+        let key = Tenant::key(&locks[0]);
+        Box::pin(async move { self.0.acquire(&[Tenant::moved(locks[0], &key)]).await })
+    }
+
+    fn renew<'a>(&'a self, locks: &'a [Lock<'a>], answer: Answer<'a, Renewed>) -> Boxed<'a, ()> {
+        let key = Tenant::key(&locks[0]);
+        Box::pin(async move { self.0.renew(&[Tenant::moved(locks[0], &key)], answer).await })
+    }
+
+    fn release<'a>(&'a self, locks: &'a [Lock<'a>], answer: Answer<'a, Released>) -> Boxed<'a, ()> {
+        let key = Tenant::key(&locks[0]);
+        Box::pin(async move {
+            self.0
+                .release(&[Tenant::moved(locks[0], &key)], answer)
+                .await;
+        })
+    }
+
+    fn result<'a>(&'a self, lock: Lock<'a>) -> Boxed<'a, Result<Option<String>, StoreError>> {
+        let key = Tenant::key(&lock);
+        Box::pin(async move { self.0.result(Tenant::moved(lock, &key)).await })
+    }
+}
+
+#[tokio::test]
+async fn a_wrapper_that_changes_keys_gets_the_mark_under_its_own() {
+    let builder = LockManager::builder().store(Tenant::default());
+    let locks = builder.build().await.unwrap();
+    let request = locks.lock("k").idempotent(DAY).at_most_once();
+    let mark = request.run(async {
+        let mark = Lock::new("k%distlock.mark", "", SECOND);
+        Ok::<_, LockError>(locks.store().result(mark).await.unwrap())
+    });
+    assert!(mark.await.unwrap().is_some());
+}
+
 async fn pay(locks: &LockManager, returned: Result<u32, PayError>) -> Result<u32, PayError> {
     let request = locks.lock("k").idempotent(DAY).at_most_once();
     request
@@ -141,6 +198,8 @@ async fn marks_of_format_1_are_read() {
         locks.scope(pay(3, 1200)).await,
         Err(LockError::InDoubt { .. })
     ));
+    assert!(locks.forget("order:3").await.unwrap());
+    assert_eq!(locks.scope(pay(3, 1200)).await.unwrap(), 1200);
 }
 
 /// An earlier version rewrites a running mark with each renewal, and its `ttl` is the lease.

@@ -81,6 +81,23 @@ async fn a_missing_replica_stops_no_running_call() {
 }
 
 #[tokio::test]
+async fn a_lock_that_no_replica_confirms_leaves_no_doubt() {
+    let servers = followed(1, Server::options()).await;
+    let builder = builder(servers[0].url()).replica_acks(1);
+    let locks = builder.build().await.unwrap();
+    servers[1].kill();
+    let request = locks.lock("k").ttl(SHORT).idempotent(LONG).at_most_once();
+    let refused = request.run(async { Ok(7) }).await;
+    assert!(
+        matches!(refused, Err(LockError::Store { .. })),
+        "{refused:?}"
+    );
+    let reader = connect(&servers[0].url()).await;
+    let retry = once(reader.lock("k")).run(async { Ok(8) }).await;
+    assert_eq!(retry.unwrap(), 8);
+}
+
+#[tokio::test]
 async fn a_dead_node_with_the_mark_stops_no_running_call() {
     let options = Server::options().directive("cluster-require-full-coverage", "no");
     let cluster = Cluster::start_with(3, 0, options).await;

@@ -43,6 +43,10 @@ pub(crate) struct MarkedAttempt {
 
 /// The part of an attempt that changes.
 #[derive(Debug, Default)]
+#[allow(
+    clippy::struct_excessive_bools,
+    reason = "each changes independently of the phase"
+)]
 pub(super) struct State {
     pub(super) phase: Phase,
     /// The last text of this attempt's mark that the store has confirmed.
@@ -161,14 +165,8 @@ impl MarkedAttempt {
         };
         for _ in 0..MAX_SWAPS {
             if let (None, Some(earlier)) = (&stored, &earlier) {
-                stored = self.restore(earlier).await?;
-                return Ok(Some(
-                    self.note_earlier(
-                        stored
-                            .and_then(StoredMark::parse)
-                            .unwrap_or_else(|| earlier.clone()),
-                    ),
-                ));
+                let restored = self.restore(earlier).await?;
+                return Ok(Some(self.note_earlier(restored)));
             }
             let other = stored
                 .clone()
@@ -212,9 +210,9 @@ impl MarkedAttempt {
         found
     }
 
-    /// Writes an earlier attempt's mark again, after the store has lost it. Returns the text that
-    /// another request has written meanwhile, if any.
-    async fn restore(&self, earlier: &StoredMark) -> Result<Option<String>, StoreError> {
+    /// Writes an earlier attempt's mark again, after the store has lost it. Returns that mark, or
+    /// the one that another request has written meanwhile.
+    async fn restore(&self, earlier: &StoredMark) -> Result<StoredMark, StoreError> {
         // The lost mark may have been newer than the one that this call has seen, so `settle`
         // starts again.
         self.slot.engine.seen_marks.lock().remove(&earlier.text);
@@ -227,7 +225,10 @@ impl MarkedAttempt {
             text: earlier.text.clone(),
             keep: earlier.keep.max(self.mark.keep).min(Options::MAX_KEEP),
         };
-        self.slot.swap(None, &write, Purpose::Start).await
+        let found = self.slot.swap(None, &write, Purpose::Start).await?;
+        Ok(found
+            .and_then(StoredMark::parse)
+            .unwrap_or_else(|| earlier.clone()))
     }
 
     /// Remembers an earlier attempt's mark, which means that this attempt has written none.
@@ -322,7 +323,7 @@ impl State {
     /// Returns the state after an acquisition that has carried a first write, and has taken this
     /// many attempts.
     fn after(first: &FirstWrite, attempts: u32) -> State {
-        // After a retry, the confirmation may be that of a request whose reply was lost.
+        // If a later request has got the lock, another holder may have changed the mark since.
         let is_confirmed = first.change.is_confirmed() && attempts == 1;
         let horizon = Horizon {
             from: first.sent,
@@ -334,6 +335,12 @@ impl State {
             horizon: is_confirmed.then_some(horizon),
             ..State::default()
         }
+    }
+
+    /// Returns the text that the key's mark had when this attempt last wrote or read it.
+    pub(super) fn known_text(&self) -> Option<String> {
+        let earlier = self.earlier.as_ref().map(|earlier| &earlier.text);
+        self.stored.as_ref().or(earlier).cloned()
     }
 
     /// Returns whether the body is running, or may still start.

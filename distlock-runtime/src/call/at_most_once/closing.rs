@@ -25,33 +25,28 @@ const MAX_COMMIT_TIME: Duration = Duration::from_secs(600);
 impl MarkedAttempt {
     /// Records that the call has returned a result, and returns what its save needs to close the
     /// mark.
-    pub(crate) fn returned_result(self: &Arc<Self>) -> Option<ResultMark> {
-        self.begin_saving().then(|| {
-            let mut state = self.state.lock();
-            let earlier = state.earlier.as_ref().map(|earlier| &earlier.text);
-            // A write without a reply could create the mark again, so that needs a tombstone.
-            let text = state
-                .stored
-                .as_ref()
-                .or(earlier)
-                .filter(|_| !state.has_unanswered_write);
-            state.deletion = text.map(|text| {
-                let key = mark_key(self.slot.key());
-                Arc::new(MarkChange::new(key, text.clone(), Duration::ZERO))
-            });
-            ResultMark {
-                attempt: self.clone(),
-                deletion: state.deletion.clone(),
-            }
-        })
+    pub(crate) fn returned_result(self: &Arc<Self>) -> ResultMark {
+        self.begin_saving();
+        let is_carried = self.slot.engine.store.carries_marks();
+        let mut state = self.state.lock();
+        // A write without a reply could create the mark again, so that needs a tombstone.
+        let text = state
+            .known_text()
+            .filter(|_| is_carried && !state.has_unanswered_write);
+        state.deletion = text.map(|text| {
+            let key = mark_key(self.slot.key());
+            Arc::new(MarkChange::new(key, text, Duration::ZERO))
+        });
+        ResultMark {
+            attempt: self.clone(),
+            deletion: state.deletion.clone(),
+        }
     }
 
     /// Records that the call has returned, and has saved its result in a transaction of the
     /// application. That may be open still, so the mark stays until the result appears.
     pub(crate) fn returned_in_transaction(self: Arc<Self>) {
-        if !self.begin_saving() {
-            return;
-        }
+        self.begin_saving();
         let expected = self.slot.engine.watchdog.expect_release();
         self.spawn(|attempt| async move {
             let until = Time::after(MAX_COMMIT_TIME);
@@ -67,8 +62,9 @@ impl MarkedAttempt {
                     return attempt.saved(true);
                 }
                 // A shutdown waits for the first look, but not for the application's transaction.
-                if let Some(_expected) = expected.take() {
+                if expected.is_some() {
                     let _ = attempt.write_end().await;
+                    drop(expected.take());
                 }
                 tokio::time::sleep(pause).await;
                 pause = (2 * pause).min(MAX_PAUSE).min(keep / 4);
@@ -86,14 +82,9 @@ impl MarkedAttempt {
         }
     }
 
-    /// Enters [`Phase::Saving`]. Returns `false` if the call knows of no mark: its result comes
-    /// from a lower attribute, and its gate was never reached.
-    fn begin_saving(&self) -> bool {
+    fn begin_saving(&self) {
         let mut state = self.state.lock();
         state.has_returned = true;
-        if state.phase == Phase::Unmarked && state.earlier.is_none() {
-            return false;
-        }
         state.phase = Phase::Saving;
         if std::mem::take(&mut state.is_recovering) {
             drop(state);
@@ -102,7 +93,6 @@ impl MarkedAttempt {
                 "the key was in doubt, and `recover` has found the result",
             );
         }
-        true
     }
 
     /// Closes the mark in the background, after the result was saved or given up. The call and the
@@ -198,37 +188,48 @@ impl MarkedAttempt {
         Ok(())
     }
 
-    /// Deletes the mark of this attempt, or the earlier one that it has recovered.
+    /// Deletes the mark of this attempt, or the earlier one that the result has made needless.
     async fn delete(&self) -> Result<(), StoreError> {
-        let (mut stored, earlier, needs_tombstone) = {
+        let (known, needs_tombstone) = {
             let state = self.state.lock();
-            let earlier = state.earlier.as_ref().map(|earlier| earlier.text.clone());
-            (
-                state.stored.clone().or(earlier.clone()),
-                earlier,
-                state.has_unanswered_write,
-            )
+            (state.known_text(), state.has_unanswered_write)
         };
-        let write = if needs_tombstone || stored.is_none() {
+        let needless = match known {
+            None if !needs_tombstone => self.unseen_mark().await?,
+            known => known,
+        };
+        if needless.is_none() && !needs_tombstone {
+            return Ok(());
+        }
+        let write = if needs_tombstone {
             Write::cleared()
         } else {
             Write::deleted()
         };
+        let mut stored = needless;
         for _ in 0..MAX_SWAPS {
             let found = self
                 .slot
                 .swap(stored.as_deref(), &write, Purpose::Deletion)
                 .await?;
             // This request may be late. It must not touch the mark of a later attempt.
-            let is_needless = found
-                .as_ref()
-                .is_some_and(|text| self.mark.is(text) || found == earlier);
-            if found == stored || !is_needless {
+            let is_own = found.as_ref().is_some_and(|text| self.mark.is(text));
+            if found == stored || !is_own {
                 return Ok(());
             }
             stored = found;
         }
         Err(key_is_busy())
+    }
+
+    /// Returns the mark of a key whose result came from another attribute, before this attempt's
+    /// gate could look for one.
+    async fn unseen_mark(&self) -> Result<Option<String>, StoreError> {
+        let Some(text) = self.slot.read().await? else {
+            return Ok(None);
+        };
+        // Without the result, the mark may be that of a later attempt.
+        Ok(self.slot.result().await?.map(|_| text))
     }
 
     /// Closes the mark on the watchdog's runtime, and then drops `guard`.

@@ -265,6 +265,11 @@ impl StoredMark {
         })
     }
 
+    /// Returns whether the text tells nothing about its attempt's times.
+    pub(super) fn is_unreadable(&self) -> bool {
+        self.keep.is_zero()
+    }
+
     /// Returns the write that shortens the horizon to one lease, or `None` if the mark doesn't
     /// allow that. The author still recognizes the text as its own.
     pub(super) fn shortened(&self) -> Option<Write> {

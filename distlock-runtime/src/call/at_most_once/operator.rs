@@ -164,8 +164,10 @@ impl Engine {
             {
                 return Ok(false);
             }
-            // An attempt whose result is saved is over.
-            if !has_result {
+            // An attempt whose result is saved is over. No wait would tell more about an unreadable
+            // mark, so the key's lock has to be enough.
+            let is_over = has_result || mark.is_unreadable() && lease.is_some();
+            if !is_over {
                 if slot.is_held_by(&mark).await.map_err(failed)? {
                     return Err(may_still_run(
                         key,

@@ -155,6 +155,10 @@ impl Store for SlowStore {
         Ok(())
     }
 
+    fn carries_marks(&self) -> bool {
+        true
+    }
+
     fn shard(&self, key: &str) -> Option<Shard> {
         Some(Shard::new(key.starts_with('b').into(), MAX_IN_FLIGHT))
     }

@@ -160,6 +160,10 @@ pub(super) struct Queries {
 }
 
 impl Queries {
+    #[allow(
+        clippy::too_many_lines,
+        reason = "a table with an entry for each query"
+    )]
     pub(super) fn new(schema: &str) -> Queries {
         let mut indexes = 0..PREPARED;
         // Makes a prepared query.

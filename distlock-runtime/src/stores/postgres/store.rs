@@ -377,6 +377,10 @@ impl Store for PostgresStore {
         Ok(())
     }
 
+    fn carries_marks(&self) -> bool {
+        true
+    }
+
     fn schema(&self) -> Option<Arc<str>> {
         Some(self.schema.clone())
     }

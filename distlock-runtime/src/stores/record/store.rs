@@ -202,6 +202,10 @@ impl<B: Backend> Store for RecordStore<B> {
         Ok(())
     }
 
+    fn carries_marks(&self) -> bool {
+        B::MAY_BLOCK
+    }
+
     fn connect(&self) -> Reply<'_, ()> {
         Box::pin(self.on_thread(self.connect_timeout, |steps| async move {
             steps.backend.connect().await
@@ -293,10 +297,7 @@ impl<B: Backend> Store for RecordStore<B> {
             let held = self.step_one(lock, Record::release).await?;
             // A backend that blocks is on this machine, so a second write costs no round trip. The
             // mark is then gone even if the process exits right after the call.
-            if let Some(mark) = lock
-                .mark
-                .filter(|_| B::MAY_BLOCK && held && lock.save.is_some())
-            {
+            if let Some(mark) = lock.mark.filter(|_| held && lock.save.is_some()) {
                 self.delete_mark(mark, lock.timeout).await;
             }
             Ok(Released {

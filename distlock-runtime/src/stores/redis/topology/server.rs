@@ -147,7 +147,12 @@ impl Server {
         let timeout = time_to_connect(locks, self.connect_timeout());
         self.pool.get(timeout).await?;
         let route = replicas.connect(left(timeout, begin)).await?;
-        let reply = self.acquire_unconfirmed(locks, kind, sent_on).await?;
+        // A lock that the replicas don't confirm is released here, and its mark would stay.
+        let unmarked: Vec<_> = locks
+            .iter()
+            .map(|&lock| Lock { mark: None, ..lock })
+            .collect();
+        let reply = self.acquire_unconfirmed(&unmarked, kind, sent_on).await?;
         if let (AcquireReply::Done(_), Some(asked)) =
             (&reply, locks.iter().find(|lock| lock.idempotent))
         {

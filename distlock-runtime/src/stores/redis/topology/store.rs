@@ -234,6 +234,10 @@ impl<S: Servers> Store for RedisStore<S> {
         Ok(())
     }
 
+    fn carries_marks(&self) -> bool {
+        true
+    }
+
     fn connect(&self) -> Boxed<'_, Result<()>> {
         Box::pin(self.servers.connect())
     }
