@@ -11,7 +11,7 @@ use std::io::{BufRead, BufReader, Write};
 use std::process::{Command, id as process};
 use std::time::{Duration, UNIX_EPOCH};
 
-use distlock::{LockManager, distributed_lock};
+use distlock::LockManager;
 
 type AnyError = Box<dyn Error + Send + Sync>;
 
@@ -20,10 +20,7 @@ const CHARGES: &str = "charges.txt";
 
 // One lock and one result for each order. If its holder dies, the lock is free after three seconds,
 // and the next call runs `recover`.
-#[distributed_lock(
-    key = "order:<id>", ttl = "3s", wait = "60s", idempotent = "24h", on_drop = finish,
-    recover = find_charge(id), settle = "5s"
-)]
+#[distlock::once(key = "order:<id>", ttl = "3s", recover = find_charge(id), settle = "5s")]
 async fn pay(id: u64) -> Result<String, AnyError> {
     let receipt = format!("receipt {} for order {id}", process());
     File::options()

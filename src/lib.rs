@@ -1,30 +1,36 @@
-//! distlock is a distributed lock for async functions, across all your processes and machines. With
-//! `idempotent`, a repeated call gets the first one's result, and your function doesn't run again.
-//! You add the attribute [`#[distributed_lock]`](macro@distributed_lock), and a store such as
-//! Redis, PostgreSQL or etcd keeps locks and results.
+//! distlock is a distributed lock for async functions, across all your processes and machines. You
+//! add an attribute, and a store such as Redis, PostgreSQL or etcd keeps locks and results.
+//!
+//! - [`#[distributed_lock]`](macro@distributed_lock) runs one call at a time for each key.
+//! - [`#[once]`](macro@once) also returns the first result to retries, and doesn't repeat the work
+//!   after a crash.
+//! - [`#[scheduled]`](macro@scheduled) runs a job at each due time, on one of your replicas.
 //!
 //! ```no_run
-//! use distlock::{LockError, LockManager, distributed_lock};
+//! use distlock::{LockError, LockManager, distributed_lock, once};
 //!
-//! #[distributed_lock(
-//!     key = "order:<id>",
-//!     ttl = "5s",
-//!     wait = "10s",
-//!     idempotent = "24h",
-//!     on_drop = finish,
-//! )]
-//! async fn pay(id: u64) -> Result<String, LockError> {
-//!     // At most one call for each `id` is here at a time. If it succeeds, the others get its
-//!     // receipt.
-//!     Ok(format!("receipt for order {id}"))
+//! #[distributed_lock(key = "parcel:<id>", ttl = "5s", wait = "10s")]
+//! async fn ship(id: u64) -> Result<(), LockError> {
+//!     Ok(()) // at most one call for each `id` is here at a time
+//! }
+//!
+//! // For 24 hours, retries get the first receipt.
+//! #[once(key = "order:<id>", recover = find_charge(id), settle = "20s", max_hold = "2m")]
+//! async fn pay(id: u64, cents: u64) -> Result<String, LockError> {
+//!     todo!("charge the card, and return the receipt")
+//! }
+//!
+//! // Runs only after an interrupted attempt.
+//! async fn find_charge(id: u64) -> Result<Option<String>, LockError> {
+//!     todo!("ask the provider for this order's receipt")
 //! }
 //!
 //! #[tokio::main]
 //! async fn main() -> Result<(), LockError> {
 //!     let locks = LockManager::connect("redis://127.0.0.1").await?;
 //!     locks.install()?; // all annotated functions of this process use it from now on
-//!     println!("{}", pay(42).await?);
-//!     Ok(())
+//!     println!("{}", pay(42, 1200).await?);
+//!     ship(42).await
 //! }
 //! ```
 //!
@@ -32,10 +38,10 @@
 //!
 //! | .. | Look at |
 //! |---|---|
-//! | know all arguments of the attribute | [`distributed_lock`](macro@distributed_lock) |
+//! | know all arguments | [`distributed_lock`](macro@distributed_lock#arguments) |
 //! | connect to Redis, Sentinel, a cluster, several servers, PostgreSQL, MySQL, etcd, ZooKeeper, Kubernetes or a folder | [`LockManagerBuilder::url`] |
 //! | take the settings from the environment or a file | [`LockManagerBuilder::env`], [`Config`] |
-//! | do some work once, and return its result to repeated calls | [idempotent calls](macro@distributed_lock#idempotent-calls) |
+//! | do some work once, and return its result to repeated calls | [`once`](macro@once), [idempotent calls](macro@distributed_lock#idempotent-calls) |
 //! | keep a crash from repeating work | [interrupted calls](macro@distributed_lock#interrupted-calls), [`LockManager::doubts`] |
 //! | answer requests with an `Idempotency-Key` once | the module `http` |
 //! | finish the work when its caller leaves | [`OnDrop`] |
@@ -54,8 +60,8 @@
 //!
 //! # Cargo features
 //!
-//! - `idempotent`, on by default: saved results. It needs the crates `serde`, `serde_json` and
-//!   `sha2`.
+//! - `idempotent`, on by default: saved results, `#[once]` and `#[scheduled]`. It needs the crates
+//!   `serde`, `serde_json` and `sha2`.
 //! - `cron`: cron expressions and time zones for scheduled jobs.
 //! - `tower`: a layer for the header `Idempotency-Key`.
 //! - `tls`: `rediss://` URLs.
@@ -71,8 +77,8 @@
 //!
 //! # Guides
 //!
-//! The folder `docs/` in this crate's source has a tutorial, and guides on payments, scheduled
-//! jobs, production, monitoring, testing and troubleshooting.
+//! The folder `docs/` in this crate's source has a tutorial, a glossary, and guides on locks,
+//! payments, scheduled jobs, production, monitoring, testing and troubleshooting.
 
 #![forbid(unsafe_code)]
 #![cfg_attr(docsrs, feature(doc_cfg))]
@@ -84,7 +90,7 @@ pub mod postgres;
 
 pub use distlock_macros::distributed_lock;
 #[cfg(feature = "idempotent")]
-pub use distlock_macros::scheduled;
+pub use distlock_macros::{once, scheduled};
 pub use distlock_runtime::{
     Backoff, BlockingGuard, Config, Credentials, DetachableRequest, FencingToken, Finding, Holder,
     Key, Lease, LockError, LockEvent, LockEventKind, LockGuard, LockList, LockManager,
@@ -164,6 +170,7 @@ mod documents {
         ZooKeeper: "docs/stores/zookeeper.md",
         Monitoring: "docs/guides/monitoring.md",
         Production: "docs/guides/production.md",
+        Locks: "docs/guides/locks.md",
         LockModes: "docs/guides/lock-modes.md",
         Troubleshooting: "docs/guides/troubleshooting.md",
     }
@@ -181,6 +188,7 @@ mod documents {
     #[cfg(feature = "test-util")]
     documents! {
         Testing: "docs/guides/testing.md",
+        WithoutAGlobal: "docs/guides/without-a-global.md",
     }
 
     #[cfg(all(feature = "postgres", feature = "tower"))]

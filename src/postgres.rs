@@ -18,6 +18,7 @@
 //!
 //! #[distributed_lock(
 //!     key = "order:<id>",
+//!     ttl = "5s",
 //!     wait = "10s",
 //!     idempotent = "24h",
 //!     on_drop = finish,

@@ -1,7 +1,15 @@
-//! Runs the examples in the attribute's reference as doctests.
+//! Runs the examples in the attributes' references as doctests.
 //!
-//! They need the crate `distlock`, whose package doesn't contain that file.
+//! They need the crate `distlock`, whose package doesn't contain these files.
 
 #[cfg(doctest)]
 #[doc = include_str!("../distlock-macros/src/attribute.md")]
 struct Attribute;
+
+#[cfg(doctest)]
+#[doc = include_str!("../distlock-macros/src/once.md")]
+struct Once;
+
+#[cfg(doctest)]
+#[doc = include_str!("../distlock-macros/src/scheduled.md")]
+struct Scheduled;

@@ -6,11 +6,11 @@
 
 use std::collections::BTreeMap;
 
-use proc_macro2::{Delimiter, Group, TokenStream, TokenTree};
+use proc_macro2::{Delimiter, Group, Span, TokenStream, TokenTree};
 use quote::ToTokens;
 use syn::ext::IdentExt;
 use syn::parse::{Parse, ParseStream, Parser};
-use syn::{Error, Expr, Ident, Lit, Pat, Token, token};
+use syn::{Error, Expr, Ident, Lit, Pat, Token, parenthesized, token};
 
 use crate::duration::{millis, seems_cron};
 use crate::errors::Errors;
@@ -24,6 +24,8 @@ pub(crate) struct Args {
     pub(crate) names: BTreeMap<String, Option<Ident>>,
     values: BTreeMap<String, Expr>,
     pub(crate) definite: Option<Definite>,
+    /// The names in `skip(..)`.
+    pub(crate) skipped: Vec<Ident>,
     pub(crate) errors: Errors,
 }
 
@@ -77,7 +79,17 @@ impl Args {
         self.values.remove(name);
     }
 
-    /// Parses the arguments of `#[distributed_lock]`.
+    /// Adds an argument unless the user has written it. Errors about it are reported at the
+    /// attribute.
+    pub(crate) fn or_default(&mut self, name: &str, value: Expr) {
+        if !self.is_present(name) {
+            let token = Ident::new(name, Span::call_site());
+            self.names.insert(name.to_owned(), Some(token));
+            self.values.insert(name.to_owned(), value);
+        }
+    }
+
+    /// Parses the arguments of `#[distributed_lock]` and `#[once]`.
     pub(crate) fn read(tokens: TokenStream) -> Self {
         Self::read_as(&LOCK, tokens)
     }
@@ -159,6 +171,10 @@ impl Args {
                     self.errors.push(error);
                 }
             }
+            "skip" => {
+                self.skipped.extend(names_in_parentheses(name, input)?);
+                self.insert_name(name)?;
+            }
             _ => {
                 let value = value(name, input)?;
                 self.insert_name(name)?;
@@ -239,6 +255,20 @@ fn definite(name: &Ident, input: ParseStream<'_>) -> syn::Result<Definite> {
         .map(|_| input.parse())
         .transpose()?;
     Ok(Definite { pattern, guard })
+}
+
+/// Parses `(name, name)`.
+fn names_in_parentheses(name: &Ident, input: ParseStream<'_>) -> syn::Result<Vec<Ident>> {
+    if !input.peek(token::Paren) {
+        let message = "`skip` takes parameters in parentheses, as in `skip(db, request_id)`; to \
+                       skip a call when the lock is busy, write `or_else = |error| ..`, and check \
+                       `error.is_busy()` in it";
+        return Err(Error::new_spanned(name, message));
+    }
+    let names;
+    parenthesized!(names in input);
+    let names = names.parse_terminated(Ident::parse_any, Token![,])?;
+    Ok(names.into_iter().collect())
 }
 
 /// Consumes the `=`, and checks that a value follows.

@@ -6,12 +6,14 @@ use syn::ReturnType;
 
 use crate::args::Args;
 use crate::function::Function;
+use crate::kind::Kind;
 use crate::returning::Shape;
 use crate::words::{ON_LOST, Word};
 
 /// Checks that `blocking` is given if and only if the function is synchronous.
-pub(crate) fn check(args: &mut Args, function: &Function) {
+pub(crate) fn check(args: &mut Args, function: &Function, kind: Kind) {
     let name = &function.sig.ident;
+    let ours = kind.name();
     if function.shape != Shape::Blocking {
         args.reject(
             "blocking",
@@ -31,7 +33,7 @@ pub(crate) fn check(args: &mut Args, function: &Function) {
             format!(
                 "only an `async fn` can wait for a lock without blocking; write `async fn {name}`, \
                  or add `blocking` to the attribute if it is synchronous; if it is async already, \
-                 move `#[distributed_lock(..)]` above the other attribute, which has changed it"
+                 move `#[{ours}(..)]` above the other attribute, which has changed it"
             )
         };
         args.errors.at(&function.sig.fn_token, message);
@@ -77,7 +79,12 @@ mod tests {
             quote!(Box<dyn Future<Output = u8> + Unpin>),
         ];
         for ty in types {
-            let message = crate::attribute(quote!(key = "k"), quote!(fn f() -> #ty {})).to_string();
+            let message = crate::attribute(
+                super::Kind::Lock,
+                quote!(key = "k"),
+                quote!(fn f() -> #ty {}),
+            )
+            .to_string();
             assert!(
                 message.contains("say so in its return type"),
                 "`{ty}`: {message}"

@@ -6,8 +6,10 @@ use syn::spanned::Spanned;
 use syn::{Expr, Path};
 
 use crate::check::Spec;
-use crate::function::Function;
+use crate::fingerprint::Fingerprint;
+use crate::function::{Binding, Function};
 use crate::key::{Key, Keys};
+use crate::kind::Kind;
 use crate::options::Value;
 use crate::params::{self, Param};
 use crate::template::{Piece, Placeholder};
@@ -43,7 +45,10 @@ pub(crate) fn bind(
         .is_idempotent()
         .then(|| quote_mixed!(.in_function(|| ())));
     let result_name = spec.name.as_ref().map(|name| quote_mixed!(.name(#name)));
-    let fingerprint = spec.fingerprint.as_ref().map(fingerprint);
+    let fingerprint = spec
+        .fingerprint
+        .as_ref()
+        .map(|values| fingerprint(values, krate));
     let stacked = (is_stacked && spec.at_most_once.is_some()).then(|| quote_mixed!(.stacked()));
     let call = quote_mixed! {
         #krate::__private::Call::new(
@@ -105,14 +110,47 @@ fn classes(keys: &Keys) -> Vec<TokenStream> {
 //
 /// Generates the call that sets the fingerprint. Borrows each element of a tuple, so that none is
 /// moved.
-fn fingerprint(fingerprint: &Expr) -> TokenStream {
-    let place = Span::mixed_site().located_at(fingerprint.span());
-    if let Expr::Tuple(tuple) = fingerprint {
-        let parts = tuple.elems.iter().map(|part| operand(part, place));
-        return quote_spanned!(place=> .fingerprint(&(#(&#parts,)*)));
+///
+/// Parameters get the form in which a user would write them: one alone, and several as a tuple. So
+/// both attributes replay each other's results.
+fn fingerprint(values: &Fingerprint, krate: &Path) -> TokenStream {
+    match values {
+        Fingerprint::Expression(expr) => {
+            let place = Span::mixed_site().located_at(expr.span());
+            if let Expr::Tuple(tuple) = expr {
+                let parts = tuple.elems.iter().map(|part| operand(part, place));
+                return quote_spanned!(place=> .fingerprint(&(#(&#parts,)*)));
+            }
+            let expr = operand(expr, place);
+            quote_spanned!(place=> .fingerprint(&#expr))
+        }
+        Fingerprint::Parameters(parameters) => match parameters.as_slice() {
+            [only] if only.conditions.is_empty() => {
+                let only = checked_parameter(only, krate);
+                quote_mixed!(.fingerprint(&#only))
+            }
+            several => {
+                let parts = several.iter().map(|one| checked_parameter(one, krate));
+                quote_mixed!(.fingerprint(&(#(#parts,)*)))
+            }
+        },
     }
-    let fingerprint = operand(fingerprint, place);
-    quote_spanned!(place=> .fingerprint(&#fingerprint))
+}
+
+/// Generates one parameter's part of the fingerprint. The compiler reports a type that can't be
+/// serialized at the parameter.
+fn checked_parameter(parameter: &Binding, krate: &Path) -> TokenStream {
+    let Binding {
+        name, conditions, ..
+    } = parameter;
+    let place = Span::mixed_site().located_at(name.span());
+    let private = private(krate, place);
+    let value = if name.to_string().starts_with('_') {
+        quote_spanned!(place=> { #[allow(clippy::used_underscore_binding)] &#name })
+    } else {
+        quote_spanned!(place=> &#name)
+    };
+    quote_spanned!(place=> #(#conditions)* #private::Parameter::of(#value).checked())
 }
 
 /// Returns the path `distlock::__private`, located at `place`. The compiler reports an error in a
@@ -255,6 +293,7 @@ fn key_piece(krate: &Path, piece: &Piece, next: Option<&Piece>) -> TokenStream {
 /// options are set in a `const` block, and need no statement.
 fn options(
     Spec {
+        kind,
         krate,
         options,
         fencing_token,
@@ -269,6 +308,9 @@ fn options(
     }
     if at_most_once.is_some() {
         constant.extend(quote_mixed!(.at_most_once()));
+    }
+    if *kind == Kind::Once {
+        constant.extend(quote_mixed!(.wait_out_a_crash()));
     }
     for (name, value) in options {
         let name = Ident::new(

@@ -8,8 +8,10 @@ use crate::args::Args;
 use crate::at_most_once::{self, AtMostOnce};
 use crate::duration::millis;
 use crate::errors::Errors;
+use crate::fingerprint::{self, Fingerprint};
 use crate::function::Function;
 use crate::key::{self, Key, Keys};
+use crate::kind::Kind;
 use crate::literal::Literal;
 use crate::mentions::Mentions;
 use crate::names::example;
@@ -37,6 +39,7 @@ const OPTIONS: &[&str] = &[
 
 /// The validated arguments of one attribute.
 pub(crate) struct Spec {
+    pub(crate) kind: Kind,
     /// The path of the crate `distlock`.
     pub(crate) krate: Path,
     pub(crate) keys: Keys,
@@ -50,7 +53,9 @@ pub(crate) struct Spec {
     pub(crate) or_else: Option<Expr>,
     /// The name of the saved result.
     pub(crate) name: Option<Expr>,
-    pub(crate) fingerprint: Option<Expr>,
+    pub(crate) fingerprint: Option<Fingerprint>,
+    /// The parameters that are left out of the fingerprint on purpose.
+    pub(crate) skipped: Vec<Ident>,
     pub(crate) at_most_once: Option<AtMostOnce>,
     /// The token `on_drop`, if its value is `finish`. Errors about it are reported there.
     pub(crate) finish_on_drop: Option<Ident>,
@@ -69,7 +74,7 @@ impl Spec {
     pub(crate) fn mentions(&self) -> Mentions {
         let mut mentions = Mentions::of(self.manager.to_token_stream());
         mentions.add(self.name.to_token_stream());
-        mentions.add(self.fingerprint.to_token_stream());
+        mentions.add(self.fingerprint.iter().map(Fingerprint::tokens).collect());
         if let Keys::Expression(keys) = &self.keys {
             mentions.add(keys.to_token_stream());
         }
@@ -112,7 +117,7 @@ impl Spec {
 }
 
 /// Validates the arguments of one attribute. The error combines all that were found.
-pub(crate) fn check(mut args: Args, function: &Function) -> syn::Result<Spec> {
+pub(crate) fn check(mut args: Args, function: &Function, kind: Kind) -> syn::Result<Spec> {
     name_in_place_of_key(&mut args);
     let keys = key::check(&mut args, function);
     sharing(&mut args);
@@ -137,6 +142,7 @@ pub(crate) fn check(mut args: Args, function: &Function) -> syn::Result<Spec> {
         );
     }
     let spec = Spec {
+        kind,
         krate: args
             .checked("crate", krate)
             .unwrap_or_else(|| parse_quote!(::distlock)),
@@ -148,7 +154,10 @@ pub(crate) fn check(mut args: Args, function: &Function) -> syn::Result<Spec> {
         fencing_token: binding(&mut args, "fencing_token", function),
         or_else: args.checked("or_else", closure),
         name: args.checked("name", result_name),
-        fingerprint: args.checked("fingerprint", expression),
+        fingerprint: args
+            .checked("fingerprint", expression)
+            .map(Fingerprint::Expression),
+        skipped: fingerprint::skipped(&mut args, function),
         at_most_once,
         finish_on_drop: match args.checked("on_drop", |_, value| ON_DROP.parse(value)) {
             Some(Word::Finish) => args.name("on_drop"),
@@ -197,7 +206,7 @@ fn saving(args: &mut Args) {
         );
     }
     if !args.is_present("idempotent") {
-        for name in ["name", "fingerprint"] {
+        for name in ["name", "fingerprint", "skip"] {
             args.reject(
                 name,
                 format!(

@@ -6,10 +6,13 @@ use quote::ToTokens;
 use crate::check::Spec;
 use crate::errors::Errors;
 use crate::function::Function;
+use crate::kind::Kind;
 use crate::returning::Shape;
 use crate::{params, types};
 
 const WHY: &str = "with `on_drop = finish` the function may outlive its caller, so it can't borrow";
+const WHY_ONCE: &str = "a function with `#[once]` finishes even if its caller leaves, unless it has \
+                        `on_drop = cancel`; so it can't borrow";
 
 /// Returns the first `on_drop = finish` among the attributes of a function. It applies to all its
 /// locks.
@@ -17,8 +20,14 @@ pub(crate) fn requested(spec: &Spec) -> Option<&Ident> {
     spec.all().find_map(|spec| spec.finish_on_drop.as_ref())
 }
 
-/// Reports each parameter that visibly borrows. The compiler finds the others.
-pub(crate) fn check(function: &Function, errors: &mut Errors) {
+/// Reports each parameter that visibly borrows, if the function has `on_drop = finish`. The
+/// compiler finds the others.
+pub(crate) fn check(function: &Function, top: &Spec, errors: &mut Errors) {
+    let why = match top.all().find(|spec| spec.finish_on_drop.is_some()) {
+        Some(spec) if spec.kind == Kind::Once => WHY_ONCE,
+        Some(_) => WHY,
+        None => return,
+    };
     // A function that returns a `'static` future may borrow while it builds the future.
     let output = function.sig.output.to_token_stream().to_string();
     if function.shape != Shape::Async && !output.replace("'static", "").contains('\'') {
@@ -27,12 +36,12 @@ pub(crate) fn check(function: &Function, errors: &mut Errors) {
     if let Some(receiver) = function.sig.receiver() {
         let text = receiver.to_token_stream().to_string();
         if text.contains('&') && !text.contains("'static") {
-            errors.at(receiver, format!("{WHY} `self`; write `self: Arc<Self>`"));
+            errors.at(receiver, format!("{why} `self`; write `self: Arc<Self>`"));
         }
     }
     for typed in params::typed(&function.sig).filter(|typed| types::borrows(&typed.ty)) {
         let fix = "take an owned value, such as a `String`, a `Vec<T>` or an `Arc<T>`";
-        errors.at(&typed.ty, format!("{WHY} this argument; {fix}"));
+        errors.at(&typed.ty, format!("{why} this argument; {fix}"));
     }
 }
 

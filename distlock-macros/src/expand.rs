@@ -26,7 +26,7 @@ use crate::gate::{self, Gated};
 use crate::mentions::Mentions;
 use crate::params::{self, Param};
 use crate::returning::{self, Shape};
-use crate::{detach, neighbours, types};
+use crate::{detach, neighbours, types, warnings};
 
 // Input:
 //     #[distributed_lock(key = "order:<id>", ttl = "30s", lease = lease)]
@@ -59,9 +59,10 @@ use crate::{detach, neighbours, types};
 ///
 /// Generated variables begin with `__distlock_`. Hygiene alone wouldn't do, because a pattern still
 /// resolves to a unit struct or a constant of the same name.
-pub(crate) fn expand(mut function: Function, spec: &Spec) -> TokenStream {
+pub(crate) fn expand(mut function: Function, spec: &Spec, imports: &TokenStream) -> TokenStream {
     let used = spec.used(&function);
     let on_drop = detach::requested(spec);
+    let warnings = warnings::of_function(&function, spec);
     let (params, warning) = neighbours::params(
         &mut function,
         &spec.krate,
@@ -106,7 +107,7 @@ pub(crate) fn expand(mut function: Function, spec: &Spec) -> TokenStream {
     let (call, run) = locked(&function, &seen, &layer(0, spec), &inner);
     let run = finish_on_drop(run, on_drop, &spec.krate);
     let no_future = no_future(&function, &spec.krate);
-    let mut body = quote!(#warning #no_future #call #run #awaited);
+    let mut body = quote!(#imports #warning #warnings #no_future #call #run #awaited);
     if function.shape == Shape::Boxed {
         let private = private(&spec.krate, output);
         body = quote_spanned!(output=> #private::Box::pin({ #body }));
@@ -270,28 +271,13 @@ fn locked(
 ) -> (TokenStream, TokenStream) {
     let Layer { spec, leases, .. } = layer;
     let call = call::bind(function, seen, spec, !leases.is_empty(), layer.is_stacked);
-    let warning = rollback_warning(function, spec);
     let shared = (spec.or_else.is_some() && spec.at_most_once.is_some()).then(|| {
         let private = private(&spec.krate, Span::mixed_site());
         let [or_else, refusal] = gate::or_else_pair(layer.index);
         quote_mixed!(let (#or_else, #refusal) = #private::SharedOrElse::pair();)
     });
-    let bind = quote_mixed!(#warning #call #(let #leases = __distlock_call.lease();)* #shared);
+    let bind = quote_mixed!(#call #(let #leases = __distlock_call.lease();)* #shared);
     (bind, run(function, layer, inner))
-}
-
-/// Generates a warning if an idempotent function borrows a transaction and has no `lease`, because
-/// it then can't save its result in that transaction. A macro can warn only through a deprecation.
-fn rollback_warning(function: &Function, spec: &Spec) -> Option<TokenStream> {
-    if !spec.is_idempotent() || spec.lease.is_some() {
-        return None;
-    }
-    let (transaction, attrs) = params::typed(&function.sig)
-        .find_map(|typed| Some((types::transaction(&typed.ty)?, &typed.attrs)))?;
-    let place = transaction.span();
-    let private = private(&spec.krate, place);
-    let allowed = attrs.iter().filter(|attr| attr.path().is_ident("allow"));
-    Some(quote_spanned!(place=> #(#allowed)* #private::result_survives_rollback();))
 }
 
 /// Generates the call of `run`, `run_blocking`, or their variant with `or_else`.

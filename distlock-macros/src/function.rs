@@ -5,12 +5,13 @@ use quote::{ToTokens, TokenStreamExt, quote};
 use syn::ext::IdentExt;
 use syn::parse::{Parse, ParseStream};
 use syn::{
-    AttrStyle, Attribute, Error, LitStr, Meta, Pat, Signature, Token, Visibility, braced, token,
+    AttrStyle, Attribute, Error, LitStr, Pat, Signature, Token, Type, Visibility, braced, token,
 };
 
 use crate::hygiene;
 use crate::params;
 use crate::returning::{self, Shape};
+use crate::types;
 
 /// The annotated function.
 pub(crate) struct Function {
@@ -27,6 +28,17 @@ pub(crate) struct Function {
     pub(crate) hidden: Vec<(Ident, Pat)>,
 }
 
+/// A variable that a parameter binds.
+pub(crate) struct Binding {
+    pub(crate) name: Ident,
+    /// The variable's type, if the signature shows it.
+    pub(crate) ty: Option<Type>,
+    /// The attributes of the parameter.
+    pub(crate) attrs: Vec<Attribute>,
+    /// Those of them that are `#[cfg]`.
+    pub(crate) conditions: Vec<Attribute>,
+}
+
 impl Parse for Function {
     fn parse(input: ParseStream<'_>) -> syn::Result<Self> {
         let mut attrs = Attribute::parse_outer(input)?;
@@ -34,7 +46,7 @@ impl Parse for Function {
         let vis = input.parse()?;
         if !starts_function(input) {
             return Err(start.error(
-                "`distributed_lock` belongs on an `async fn`; put it on each function to be locked",
+                "this attribute belongs on an `async fn`; put it on each function to be locked",
             ));
         }
         let sig: Signature = input.parse()?;
@@ -79,25 +91,36 @@ impl ToTokens for Function {
 }
 
 impl Function {
-    /// Removes the further `#[distributed_lock]` attributes, and returns the arguments of each.
-    ///
-    /// Left in place, each would be expanded after this one and wrap it, so the last one written
-    /// would be the outermost lock.
-    pub(crate) fn take_locks(&mut self) -> Vec<TokenStream> {
-        let ours = self
-            .attrs
-            .extract_if(.., |attr| is_called(attr, "distributed_lock"));
-        let arguments = ours.map(|attr| match attr.meta {
-            Meta::List(list) => list.tokens,
-            Meta::NameValue(pair) => pair.value.into_token_stream(),
-            Meta::Path(_) => TokenStream::new(),
-        });
-        arguments.collect()
-    }
-
     /// Returns the variables that the parameters bind, which the attribute's arguments may use.
     pub(crate) fn names(&self) -> Vec<String> {
         self.bindings().map(|name| name.to_string()).collect()
+    }
+
+    /// Returns the variables that the user's parameters bind, in their order.
+    pub(crate) fn parameters(&self) -> Vec<Binding> {
+        let mut bindings = Vec::new();
+        for typed in params::typed(&self.sig) {
+            let mut typed = typed.clone();
+            let is_replaced =
+                |(name, _): &&(Ident, Pat)| params::bindings(&typed.pat) == [name.clone()];
+            if let Some((_, pattern)) = self.hidden.iter().find(is_replaced) {
+                *typed.pat = pattern.clone();
+            }
+            let conditions = typed
+                .attrs
+                .iter()
+                .filter(|attr| attr.path().is_ident("cfg"));
+            let mut names = params::certain_bindings(&typed);
+            // `#[async_trait]` gives such a name to `_`.
+            names.retain(|name| !name.to_string().starts_with("__arg"));
+            bindings.extend(names.into_iter().map(|name| Binding {
+                ty: types::of_variable(&name, &typed.pat, &typed.ty).cloned(),
+                name,
+                attrs: typed.attrs.clone(),
+                conditions: conditions.clone().cloned().collect(),
+            }));
+        }
+        bindings
     }
 
     fn bindings(&self) -> impl Iterator<Item = Ident> {

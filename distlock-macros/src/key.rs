@@ -255,7 +255,7 @@ fn unknown_name(name: &str, shown: &str, names: &[String]) -> String {
 }
 
 /// Lists the parameters for an error message.
-fn known(names: &[String]) -> String {
+pub(crate) fn known(names: &[String]) -> String {
     let list: Vec<String> = names.iter().map(|name| format!("`{name}`")).collect();
     match list.as_slice() {
         [] => "the function has no parameter with a name".to_owned(),

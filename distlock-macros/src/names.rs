@@ -3,8 +3,8 @@
 use crate::suggest;
 use crate::words::MODE;
 
-/// The arguments of `#[distributed_lock]`, each with an example value, in the order of the
-/// documentation.
+/// The arguments of `#[distributed_lock]` and `#[once]`, each with an example value, in the order
+/// of the documentation.
 const ARGUMENTS: &[(&str, &str)] = &[
     ("key", "\"order:<id>\""),
     ("global", ""),
@@ -16,6 +16,7 @@ const ARGUMENTS: &[(&str, &str)] = &[
     ("idempotent", "\"24h\""),
     ("name", "\"pay\""),
     ("fingerprint", "amount"),
+    ("skip", ""),
     ("at_most_once", ""),
     ("definite", "PayError::Declined"),
     ("recover", "find_charge(id)"),
@@ -223,7 +224,11 @@ const ADVICE: &[(&[&str], &str)] = &[
          `#[scheduled(key = \"report\", every = \"1h\")]`",
     ),
     (
-        &["skip_if_busy", "skip", "on_busy"],
+        &["skip_all"],
+        "to compare no parameter of a retry, write `fingerprint = ()`",
+    ),
+    (
+        &["skip_if_busy", "on_busy"],
         "to skip a call when the lock is busy, write `or_else = |error| ..`, and check \
          `error.is_busy()` in it",
     ),

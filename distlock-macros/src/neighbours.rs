@@ -7,15 +7,15 @@
 //! warning.
 
 use proc_macro2::{Delimiter, Group, Span, TokenStream, TokenTree};
-use quote::{TokenStreamExt, quote, quote_spanned};
+use quote::{TokenStreamExt, quote};
 use syn::spanned::Spanned;
 use syn::{Attribute, Pat, Path};
 
-use crate::call::private;
 use crate::check::Spec;
 use crate::detach;
 use crate::function::{Function, is_called};
 use crate::params::{self, Param};
+use crate::warnings::warning;
 
 /// A predicate that says whether a pattern's whole argument has to move into the body, and not only
 /// its bindings.
@@ -94,11 +94,8 @@ pub(crate) fn params(
         (false, _) => (params::name_all(&mut function.sig), TokenStream::new()),
         (true, None) => (params::bind_all(&mut function.sig), TokenStream::new()),
         (true, Some(place)) => {
-            let private = private(krate, place);
-            (
-                params::name_all(&mut function.sig),
-                quote_spanned!(place=> #private::pattern_is_hidden();),
-            )
+            let warning = warning(krate, "pattern_is_hidden", place, &[]);
+            (params::name_all(&mut function.sig), warning)
         }
     }
 }

@@ -16,7 +16,7 @@ use syn::{
 use crate::hygiene::map_group;
 use crate::mentions::Mentions;
 use crate::params;
-use crate::types::{arguments, last_segment, traits};
+use crate::types::{arguments, bare, last_segment, traits};
 
 /// The kind of a function, by how it makes its future.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -83,15 +83,6 @@ fn boxed(last: &PathSegment) -> Option<&Type> {
             future_bound(bare(type_arguments(pointer).next()?))
         }
         _ => None,
-    }
-}
-
-/// Returns the type without parentheses, and without the invisible groups of `macro_rules!`.
-pub(crate) fn bare(ty: &Type) -> &Type {
-    match ty {
-        Type::Group(group) => bare(&group.elem),
-        Type::Paren(paren) => bare(&paren.elem),
-        ty => ty,
     }
 }
 

@@ -9,8 +9,10 @@ use quote::{ToTokens, quote};
 use syn::{Error, Expr, ItemFn, Signature, parse_quote};
 
 use crate::args::Args;
+use crate::attribute::take_locks;
 use crate::check::{self, Spec};
 use crate::function::{Function, is_called};
+use crate::kind::Kind;
 use crate::names::JOB;
 use crate::options::{self, Value};
 use crate::{neighbours, params};
@@ -65,10 +67,11 @@ fn checked(args: TokenStream, item: TokenStream) -> syn::Result<(Function, Spec,
     };
     let mut function: Function = syn::parse2(item).map_err(misplaced)?;
     let mut args = Args::read_as(&JOB, args);
-    if let Some(lock) = function.take_locks().first() {
+    if let Some(lock) = take_locks(&mut function).first() {
         args.errors.at(
-            lock,
-            "this lock would be held between the runs, too; lock a function that the job calls",
+            &lock.args,
+            "this lock would be held between the runs, too; lock a function that the job calls, or \
+             swap the two attributes if that is meant",
         );
     }
     if let Some(second) = function
@@ -91,7 +94,7 @@ fn checked(args: TokenStream, item: TokenStream) -> syn::Result<(Function, Spec,
         args.invalidate("key");
     }
     let mut errors = std::mem::take(&mut args.errors);
-    let spec = match check::check(args, &function) {
+    let spec = match check::check(args, &function, Kind::Lock) {
         Ok(spec) => Some(spec),
         Err(error) => {
             errors.push(error);

@@ -3,10 +3,11 @@
 use proc_macro2::TokenStream;
 use quote::quote;
 
-use crate::attribute;
+use crate::attribute::attribute;
+use crate::kind::Kind;
 
 fn expansion(args: TokenStream, item: TokenStream) -> String {
-    let expanded = attribute(args, item).to_string();
+    let expanded = attribute(Kind::Lock, args, item).to_string();
     match syn::parse_file(&expanded) {
         Ok(file) => prettyplease::unparse(&file),
         Err(error) => format!("{error}:\n{expanded}"),

@@ -4,7 +4,7 @@
 use proc_macro2::Ident;
 use syn::punctuated::Punctuated;
 use syn::{
-    GenericArgument, Path, PathArguments, PathSegment, Token, Type, TypeInfer, TypeParamBound,
+    GenericArgument, Pat, Path, PathArguments, PathSegment, Token, Type, TypeInfer, TypeParamBound,
 };
 
 // Input:
@@ -61,6 +61,15 @@ pub(crate) fn unfinished_work(ty: &Type) -> Option<Ident> {
 
 fn is_one_of(segment: &PathSegment, names: &[&str]) -> bool {
     names.iter().any(|name| segment.ident == name)
+}
+
+/// Returns the type without parentheses, and without the invisible groups of `macro_rules!`.
+pub(crate) fn bare(ty: &Type) -> &Type {
+    match ty {
+        Type::Group(group) => bare(&group.elem),
+        Type::Paren(paren) => bare(&paren.elem),
+        ty => ty,
+    }
 }
 
 /// Returns the last segment, if the type is a path.
@@ -152,6 +161,65 @@ pub(crate) fn saved_reference(returned: &Type) -> Option<Type> {
     parts(saved)
         .into_iter()
         .find(|ty| matches!(ty, Type::Reference(_)))
+}
+
+/// Returns the type of the variable `name`, if the signature shows it: in `id: u64`, in a tuple,
+/// and in an extractor such as `Path((user, id)): Path<(u64, u64)>`.
+pub(crate) fn of_variable<'a>(name: &Ident, pat: &Pat, ty: &'a Type) -> Option<&'a Type> {
+    match (pat, bare(ty)) {
+        (Pat::Ident(binding), _) => (binding.ident == *name).then_some(ty),
+        (Pat::Tuple(pats), Type::Tuple(types)) if pats.elems.len() == types.elems.len() => {
+            let mut elements = pats.elems.iter().zip(&types.elems);
+            elements.find_map(|(pat, ty)| of_variable(name, pat, ty))
+        }
+        (Pat::TupleStruct(outer), ty) if outer.elems.len() == 1 => {
+            match arguments(last_segment(ty)?).collect::<Vec<_>>()[..] {
+                [GenericArgument::Type(inner)] => of_variable(name, outer.elems.first()?, inner),
+                _ => None,
+            }
+        }
+        _ => None,
+    }
+}
+
+/// Returns whether the type is a number, a text or an id, also behind a reference or in an
+/// `Option`.
+pub(crate) fn is_plain_value(ty: &Type) -> bool {
+    const PLAIN: &[&str] = &[
+        "u8",
+        "u16",
+        "u32",
+        "u64",
+        "u128",
+        "usize",
+        "i8",
+        "i16",
+        "i32",
+        "i64",
+        "i128",
+        "isize",
+        "f32",
+        "f64",
+        "str",
+        "String",
+        "Uuid",
+        "Decimal",
+        "BigDecimal",
+    ];
+    const WRAPPERS: &[&str] = &["Option", "Box", "Rc", "Arc", "Cow"];
+    match bare(ty) {
+        // A mutable reference is a place for output.
+        Type::Reference(reference) => {
+            reference.mutability.is_none() && is_plain_value(&reference.elem)
+        }
+        ty => last_segment(ty).is_some_and(|last| {
+            let is_plain =
+                |argument: &_| matches!(argument, GenericArgument::Type(ty) if is_plain_value(ty));
+            is_one_of(last, PLAIN)
+                || last.ident.to_string().ends_with("Id")
+                || is_one_of(last, WRAPPERS) && arguments(last).any(is_plain)
+        }),
+    }
 }
 
 /// Returns whether the type has a reference or a lifetime argument that isn't `'static`.

@@ -7,7 +7,7 @@ use syn::{Expr, Pat, PatType, Type};
 use crate::function::Function;
 use crate::mentions::Mentions;
 use crate::params;
-use crate::returning::bare;
+use crate::types::bare;
 
 /// How much a key varies, from least to most.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]

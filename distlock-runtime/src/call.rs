@@ -41,6 +41,8 @@ mod result_poll;
 mod claim;
 mod nested;
 mod order;
+#[cfg(feature = "idempotent")]
+mod conflicts;
 mod fencing;
 mod frames;
 mod holders;

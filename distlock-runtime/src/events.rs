@@ -13,6 +13,8 @@ mod failures;
 mod jobs;
 mod listener;
 mod mistakes;
+#[cfg(feature = "idempotent")]
+mod replays;
 mod revocation;
 #[cfg(feature = "metrics")]
 mod meters;
@@ -32,6 +34,8 @@ pub use self::listener::{LockEvent, LockEventKind};
 pub(crate) use self::mistakes::{
     lock_order, not_run, polled_after_its_end, prefix_cleaned, prefix_ignored,
 };
+#[cfg(feature = "idempotent")]
+pub(crate) use self::replays::{dropped_member, ignored_marks, shared_name};
 pub(crate) use self::revocation::revoked;
 use crate::key::{Key, Keys, encode_hash_tag};
 use crate::store::{LockMode, Refusal, Released, StoreError};

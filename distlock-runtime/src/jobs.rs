@@ -55,6 +55,7 @@ pub use self::schedule::Schedule;
 use crate::clock::unix_millis;
 use crate::error::invalid;
 use crate::events::{JobLog, Outcome};
+use crate::manager::scope;
 use crate::options::Options;
 use crate::sync::Mutex;
 use crate::{Lease, LockError, LockManager, LockRequest};
@@ -161,7 +162,12 @@ impl LockRequest {
             let work = job(run);
             async { work.await.map_err(|error| format!("{error:#}")) }
         };
-        match Box::pin(Job::new(self, schedule)?.run(work)).await {
+        // The request may have been made before a test tool began to watch.
+        let request = LockRequest {
+            engine: scope::intercepted(self.engine),
+            ..self
+        };
+        match Box::pin(Job::new(request, schedule)?.run(work)).await {
             Err(LockError::ShuttingDown) => Ok(()),
             ended => ended,
         }

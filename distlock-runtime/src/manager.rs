@@ -210,7 +210,7 @@ impl LockManager {
     /// [`wait`](LockRequest::wait), a call holds its first locks while it waits for the rest.
     pub fn lock_all<K: Into<String>>(&self, keys: impl IntoIterator<Item = K>) -> LockRequest {
         LockRequest {
-            engine: self.engine.clone(),
+            engine: scope::intercepted(self.engine.clone()),
             keys: keys.into_iter().map(Into::into).collect(),
             options: Options::new(),
         }

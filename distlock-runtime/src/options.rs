@@ -44,6 +44,8 @@ pub struct Options {
     at_most_once: bool,
     keep_doubt: Option<Duration>,
     settle: Option<Duration>,
+    /// Whether the default `wait` outlasts the recovery from a crash.
+    waits_out_a_crash: bool,
     /// Whether the function has further attributes.
     is_stacked: bool,
     /// Whether the call is a campaign of `LockRequest::lead`.
@@ -124,6 +126,7 @@ impl Options {
             at_most_once: false,
             keep_doubt: None,
             settle: None,
+            waits_out_a_crash: false,
             is_stacked: false,
             leads: false,
         }
@@ -222,6 +225,13 @@ impl Options {
     /// Sets how long a doubt lasts without a decision.
     pub const fn keep_doubt(mut self, keep: Duration) -> Options {
         self.keep_doubt = Some(keep);
+        self
+    }
+
+    /// Raises the default `wait`, so that a retry outlasts the crash of the call before it. That
+    /// depends on the `ttl`, which may be the lock manager's.
+    pub const fn wait_out_a_crash(mut self) -> Options {
+        self.waits_out_a_crash = true;
         self
     }
 
@@ -412,10 +422,16 @@ impl Options {
             format_args!("it must not be below the ttl, which is {ttl:?}"),
         )?;
         check_wait("wait", self.wait)?;
+        check_wait("settle", self.settle)?;
+        // After a crash, a retry waits for the lock, for the attempt's last lease, and for
+        // `settle`. The third ttl is a margin.
+        let recovery = self
+            .waits_out_a_crash
+            .then(|| Options::MAX_WAIT.min(3 * ttl + self.settle.unwrap_or_default()));
         // The default `wait` doesn't apply to a call that sets its own `retry`.
         let wait = self
             .wait
-            .or(defaults.wait.filter(|_| self.retry.is_none()))
+            .or(defaults.wait.max(recovery).filter(|_| self.retry.is_none()))
             .filter(|wait| !wait.is_zero());
 
         check_range(
@@ -430,7 +446,6 @@ impl Options {
             Options::MIN_KEEP..=Options::MAX_KEEP,
             "a doubt is kept for 1 s to 365 days",
         )?;
-        check_wait("settle", self.settle)?;
         Ok(Settings {
             mode: self.lock_mode()?,
             ttl,

@@ -4,7 +4,10 @@
 mod error_text;
 mod no_future;
 #[cfg(feature = "idempotent")]
+mod parameter;
+#[cfg(feature = "idempotent")]
 mod scheduled;
+mod warnings;
 
 pub use std::boxed::Box;
 #[cfg(feature = "idempotent")]
@@ -26,9 +29,12 @@ pub use crate::{Backoff, FencingToken, Lease, LockError, LockManager};
 pub use self::error_text::{ByDebug, ByDisplay, ByNothing, Output};
 pub use self::no_future::{AnyValue, NoFuture, Probe, ReturnedFuture, no_future};
 #[cfg(feature = "idempotent")]
+pub use self::parameter::{InFingerprint, Parameter, Unserializable};
+#[cfg(feature = "idempotent")]
 pub use self::scheduled::{
     JobArgument, JobError, JobFunctions, JobOutput, Owned, every, job_functions, schedule,
 };
+pub use self::warnings::*;
 #[cfg(feature = "idempotent")]
 pub use crate::Schedule;
 use crate::call::{self, LeaseCell, Lifecycle, Prepared};
@@ -56,24 +62,6 @@ macro_rules! __site {
 }
 
 pub use __site as site;
-
-/// Triggers a compiler warning. The generated code refers to this deprecated function.
-#[deprecated(
-    note = "this idempotent function works in its caller's transaction, so after a rollback it \
-            would replay the result of work that was undone; begin and commit the transaction \
-            inside the function, or add `lease = lease` and save the result in the transaction \
-            with `distlock::postgres::save` or `sqlx_save!`; if this is no database transaction, \
-            add `#[allow(deprecated)]`"
-)]
-pub const fn result_survives_rollback() {}
-
-/// Triggers a compiler warning. The generated code refers to this deprecated function.
-#[deprecated(
-    note = "this whole argument has to move into the locked body, so the attribute below ours sees \
-            a generated name in place of its pattern, and may log all of it; move that attribute \
-            above ours, or give the parameter a plain name"
-)]
-pub const fn pattern_is_hidden() {}
 
 /// Returns the key for `key = expression`.
 ///
@@ -124,7 +112,7 @@ pub struct Call {
 
 impl Call {
     /// Collects the attribute's arguments. Errors are reported when the call runs. Without a
-    /// `manager`, the call uses the lock manager in scope.
+    /// `manager`, the call uses the lock manager in scope, the installed one, or its caller's.
     #[inline(never)]
     pub fn new(
         manager: Option<LockManager>,
@@ -184,7 +172,7 @@ impl Call {
     /// Finds the lock manager, and validates the keys and options. Logs an error, too.
     fn prepare(self, result_type: Option<ResultType>) -> Result<Prepared, LockError> {
         let prepare = || {
-            let engine = self.manager.map_or_else(scope::manager, Ok)?.engine;
+            let engine = scope::engine_for(self.manager)?;
             let request = engine.request(
                 self.keys?,
                 &self.options,

@@ -6,10 +6,12 @@ mod identity;
 #[cfg_attr(not(feature = "idempotent"), allow(dead_code))]
 mod mark;
 
+use std::any::Any;
 use std::fmt;
 use std::ops::{Deref, DerefMut};
-use std::sync::Arc;
+use std::panic::AssertUnwindSafe;
 use std::sync::atomic::AtomicBool;
+use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 #[cfg(feature = "idempotent")]
@@ -28,6 +30,8 @@ use crate::token::Token;
 pub(crate) struct Request {
     /// The number of the lock manager's engine. Only calls of the same engine are reentrant.
     pub(crate) engine: u64,
+    /// That engine itself, for nested calls. Its type belongs to a higher layer.
+    pub(crate) origin: AssertUnwindSafe<Weak<dyn Any + Send + Sync>>,
     /// The annotated function. `None` for a call without the attribute.
     pub(crate) site: Option<&'static Site>,
     pub(crate) keys: Keys,
@@ -47,6 +51,7 @@ impl Request {
     pub(crate) fn nothing() -> Request {
         Request {
             engine: u64::MAX,
+            origin: AssertUnwindSafe(Weak::<()>::new()),
             site: None,
             keys: Key::nothing().into(),
             settings: Settings::nothing(),
@@ -84,6 +89,7 @@ impl Request {
             .filter(|_| self.result_key() == Some(keys.given_first()));
         Request {
             engine: self.engine,
+            origin: AssertUnwindSafe(self.origin.0.clone()),
             site: self.site,
             keys,
             settings: Settings {

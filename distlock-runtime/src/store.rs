@@ -233,6 +233,12 @@ pub trait Store: fmt::Debug + Send + Sync + 'static {
         false
     }
 
+    /// Returns the store itself, if it is the one of `test_util`.
+    #[doc(hidden)]
+    fn as_test_store(&self) -> Option<&dyn std::any::Any> {
+        None
+    }
+
     /// Creates what the store needs, such as tables. It may be called again. By default, this does
     /// nothing.
     fn migrate(&self) -> Boxed<'_, Result<(), StoreError>> {

@@ -432,7 +432,7 @@ async fn constant_retries_do_not_outlast_keep_doubt() {
 
 #[tokio::test(start_paused = true)]
 async fn recover_learns_when_the_attempt_began() {
-    #[distributed_lock(key = "k", global, idempotent = "1h", lease = lease, recover = find(&lease), settle = "0s")]
+    #[distributed_lock(key = "k", global, idempotent = "1h", lease = lease, recover = find(&lease), settle = Duration::ZERO)]
     async fn pay() -> Result<(SystemTime, String), LockError> {
         assert_eq!(lease.doubt(), None);
         Err(LockError::NotInstalled)

@@ -35,6 +35,8 @@ mod lock_order;
 mod misuse;
 mod observing;
 mod on_drop;
+mod once;
+mod own_manager;
 mod process_exit;
 mod records;
 mod reentrancy;
@@ -42,6 +44,7 @@ mod runtimes;
 mod shapes;
 mod spawn_blocking;
 mod test_util;
+mod wrong_successes;
 
 #[cfg(feature = "mysql")]
 mod mysql;

@@ -10,7 +10,9 @@
 
 use std::cell::RefCell;
 
-use distlock::store::{Acquired, Answer, Boxed, Lock, Released, Renewed, Store, StoreError};
+use distlock::store::{
+    Acquired, Answer, Boxed, Lock, Released, Renewed, Store, StoreError, Unsupported,
+};
 use distlock::{LockError, LockManager, MemoryStore, distributed_lock};
 
 use crate::block_on;
@@ -45,20 +47,24 @@ impl Loud {
 
 /// A store that tells when a release is sent.
 #[derive(Debug, Default)]
-struct Told(MemoryStore);
+struct Told {
+    memory: MemoryStore,
+}
 
 impl Store for Told {
+    harness::forward_store!(memory: check, carries_marks);
+
     fn acquire<'a>(&'a self, locks: &'a [Lock<'a>]) -> Boxed<'a, Result<Acquired, StoreError>> {
-        self.0.acquire(locks)
+        self.memory.acquire(locks)
     }
 
     fn renew<'a>(&'a self, locks: &'a [Lock<'a>], answer: Answer<'a, Renewed>) -> Boxed<'a, ()> {
-        self.0.renew(locks, answer)
+        self.memory.renew(locks, answer)
     }
 
     fn release<'a>(&'a self, locks: &'a [Lock<'a>], answer: Answer<'a, Released>) -> Boxed<'a, ()> {
         happens("released");
-        self.0.release(locks, answer)
+        self.memory.release(locks, answer)
     }
 }
 
@@ -131,6 +137,21 @@ async fn moved(
     c.len()
 }
 
+#[distlock::once(key = "k:{a.0}", skip(a, b, c, pair))]
+async fn moved_once(
+    a: Loud,
+    b: Loud,
+    ref c: Loud,
+    pair @ (_, _): (Loud, Loud),
+) -> Result<usize, LockError> {
+    drop(b);
+    let moved = pair.1;
+    if a.0 == "a" {
+        return moved.len();
+    }
+    c.len()
+}
+
 async fn plain_failing(a: Loud, _: Loud) -> Result<usize, LockError> {
     let failed: Result<usize, LockError> = Err(LockError::NotInstalled);
     failed?;
@@ -176,6 +197,10 @@ fn arguments_are_dropped_in_order_and_before_the_release() {
         same(
             plain_moved(loud(a), loud("b"), loud("c"), pair()),
             moved(loud(a), loud("b"), loud("c"), pair()),
+        );
+        same(
+            plain_moved(loud(a), loud("b"), loud("c"), pair()),
+            moved_once(loud(a), loud("b"), loud("c"), pair()),
         );
     }
     same(

@@ -167,19 +167,30 @@ fn errors_are_at_the_tokens_of_the_plain_function() {
     let mut differences = String::new();
     for (name, code) in &files {
         let without = RUSTC.library(&plain(code)).findings();
-        let with = RUSTC.library(code).findings();
         assert!(
             without.len() >= SHAPES.len(),
             "the cases of `{name}` have {} errors alone",
             without.len()
         );
-        describe(&without, &with, "missing", code, &mut differences);
-        describe(&with, &without, "added", code, &mut differences);
+        for code in [code, &with_once(code)] {
+            let with = RUSTC.library(code).findings();
+            describe(&without, &with, "missing", code, &mut differences);
+            describe(&with, &without, "added", code, &mut differences);
+        }
     }
     assert!(
         differences.is_empty(),
         "with the attribute there are differences:\n{differences}"
     );
+}
+
+/// Replaces the attribute by `#[once]`. Some shapes borrow, and have parameters that can't be
+/// serialized.
+fn with_once(code: &str) -> String {
+    code.replace(
+        "#[distributed_lock(",
+        "#[distlock::once(on_drop = cancel, fingerprint = text, ",
+    )
 }
 
 fn code(mistakes: &[&str], called: bool) -> String {

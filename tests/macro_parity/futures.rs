@@ -31,6 +31,13 @@ async fn body_with_or_else<const N: usize>() -> Result<u8, LockError> {
     Ok(bytes.iter().copied().fold(0, u8::wrapping_add))
 }
 
+#[distlock::once(key = "sized")]
+async fn body_once<const N: usize>() -> Result<u8, LockError> {
+    let bytes = std::hint::black_box([1; N]);
+    std::future::ready(()).await;
+    Ok(bytes.iter().copied().fold(0, u8::wrapping_add))
+}
+
 /// A locked future has its body on the heap, so it may be smaller than the plain one.
 #[test]
 fn a_future_grows_by_no_more_than_its_lock_needs_whatever_its_body_holds() {
@@ -50,6 +57,10 @@ fn a_future_grows_by_no_more_than_its_lock_needs_whatever_its_body_holds() {
         (
             size_of_val(&plain_body::<10_000>()),
             size_of_val(&body_with_or_else::<10_000>()),
+        ),
+        (
+            size_of_val(&plain_body::<10_000>()),
+            size_of_val(&body_once::<10_000>()),
         ),
     ];
     for (plain, locked) in sizes {

@@ -73,6 +73,22 @@ fn old_programs_compile(#[case] commit: &str, #[case] shapes: &str) {
     assert!(errors.is_empty(), "{errors}");
 }
 
+/// The attribute's newer warnings must not stop a program that was free of warnings.
+#[test]
+fn a_warning_of_a_wrong_success_is_no_error_under_deny_warnings() {
+    let code = r#"
+        #![deny(warnings)]
+        #[distlock::distributed_lock(key = "order:<id>", idempotent = "24h")]
+        pub async fn pay(id: u64, cents: u64) -> Result<u64, distlock::LockError> { Ok(id + cents) }
+    "#;
+    let said = RUSTC.library(code).rendered();
+    assert!(
+        said.starts_with("warning: ") && said.contains("neither the key"),
+        "{said}"
+    );
+    assert!(!said.contains("\nerror"), "{said}");
+}
+
 fn features(manifest: &Path) -> BTreeSet<String> {
     let text = fs::read_to_string(manifest).unwrap();
     let table = text

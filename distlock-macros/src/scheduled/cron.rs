@@ -1,6 +1,9 @@
 //! Checks `cron` and `tz` if they are literals. Other values are checked when the schedule starts.
 
+use syn::Expr;
+
 use crate::args::Args;
+use crate::literal::Literal;
 
 #[cfg(not(feature = "cron"))]
 pub(super) fn check(args: &mut Args) {
@@ -17,10 +20,21 @@ pub(super) fn check(args: &mut Args) {
         ("tz", zone),
     ] {
         args.checked(name, |_, value| {
-            crate::literal::Literal::of(value)
-                .map_or(Ok(()), |text| parse(&text.text().unwrap_or_default()))
+            Literal::of(value).map_or(Ok(()), |text| parse(&text.text().unwrap_or_default()))
         });
     }
+}
+
+/// Returns whether a literal such as `"* 2 * * *"` has each minute of single hours. Its author
+/// has nearly always meant one run in each. A range of hours, such as `9-17`, doesn't count.
+pub(super) fn has_each_minute_of_an_hour(expression: &Expr) -> bool {
+    let text = Literal::of(expression).and_then(|literal| literal.text());
+    let text = text.unwrap_or_default();
+    let mut fields = text.split_whitespace();
+    fields.next() == Some("*")
+        && fields
+            .next()
+            .is_some_and(|hour| !["*", "*/1"].contains(&hour) && !hour.contains('-'))
 }
 
 /// Checks a cron expression.

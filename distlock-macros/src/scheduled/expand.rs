@@ -3,8 +3,9 @@
 use proc_macro2::{Ident, Span, TokenStream, TokenTree};
 use quote::{ToTokens, quote_spanned};
 use syn::Path;
+use syn::spanned::Spanned;
 
-use super::{Schedule, Times};
+use super::{Schedule, Times, cron};
 use crate::call::{self, operand, option_value, private};
 use crate::check::Spec;
 use crate::expand::{braces, output_span, return_type_hint, two_statements};
@@ -12,7 +13,7 @@ use crate::function::Function;
 use crate::hygiene::map_group;
 use crate::mentions::Mentions;
 use crate::params::{self, Param};
-use crate::{neighbours, returning};
+use crate::{neighbours, returning, warnings};
 
 // Input:
 //     #[scheduled(key = "report", every = "1h", due = due)]
@@ -41,6 +42,12 @@ pub(super) fn expand(mut function: Function, spec: &Spec, schedule: &Schedule) -
     let krate = &spec.krate;
     let mut used = spec.used(&function);
     let (params, warning) = neighbours::params(&mut function, krate, params::borrows_mutably);
+    let too_often = match &schedule.times {
+        Times::Cron { expression, .. } if cron::has_each_minute_of_an_hour(expression) => Some(
+            warnings::lenient_warning(krate, "job_runs_each_minute", expression.span(), &[]),
+        ),
+        _ => None,
+    };
     let call = call::bind(&function, &params, spec, false, false);
     let make_schedule = make_schedule(schedule, krate);
     let due = schedule.due.as_slice();
@@ -88,8 +95,7 @@ pub(super) fn expand(mut function: Function, spec: &Spec, schedule: &Schedule) -
     let run = quote_spanned! {place=>
         #private::schedule(__distlock_call, __distlock_schedule, #functions, #run).await
     };
-    function.body =
-        quote_mixed!(#warning #call let __distlock_schedule = #make_schedule; #before #run);
+    function.body = quote_mixed!(#warning #too_often #call let __distlock_schedule = #make_schedule; #before #run);
     function.into_token_stream()
 }
 

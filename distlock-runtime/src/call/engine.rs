@@ -11,11 +11,13 @@
 //! A call is counted before it checks the flags, and a shutdown sets a flag before it reads the
 //! count. So either the call is refused, or the shutdown waits for it.
 
+use std::any::Any;
 use std::fmt;
 use std::future::poll_fn;
+use std::panic::AssertUnwindSafe;
 use std::pin::pin;
 use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
-use std::sync::{Arc, OnceLock};
+use std::sync::{Arc, OnceLock, Weak};
 use std::task::Poll;
 use std::time::Duration;
 
@@ -63,6 +65,8 @@ pub(crate) struct Engine {
     /// The tasks that count as holders during a shutdown because they have a guard.
     pub(super) guards: Arc<Guards>,
     pub(crate) order: LockOrder,
+    #[cfg(feature = "idempotent")]
+    conflicts: super::conflicts::Conflicts,
     /// For the text of each mark in doubt, when this lock manager first read it.
     #[cfg(feature = "idempotent")]
     pub(super) seen_marks: crate::sync::Mutex<std::collections::HashMap<String, Time>>,
@@ -103,6 +107,8 @@ impl Engine {
             guards: Arc::default(),
             order: LockOrder::default(),
             #[cfg(feature = "idempotent")]
+            conflicts: super::conflicts::Conflicts::default(),
+            #[cfg(feature = "idempotent")]
             seen_marks: crate::sync::Mutex::default(),
             blocking_thread: OnceLock::new(),
             is_closing: AtomicBool::new(false),
@@ -135,7 +141,7 @@ impl Engine {
     /// Builds a request: applies the defaults, validates the options, and checks that the store
     /// supports them. Sends nothing.
     pub(crate) fn request(
-        &self,
+        self: &Arc<Self>,
         keys: Keys,
         options: &Options,
         site: Option<&'static Site>,
@@ -159,6 +165,7 @@ impl Engine {
 
         let request = Request {
             engine: self.number,
+            origin: AssertUnwindSafe(Arc::downgrade(self) as Weak<dyn Any + Send + Sync>),
             site,
             keys,
             settings,
@@ -177,7 +184,14 @@ impl Engine {
             option: why.option,
             reason: why.reason,
         })?;
+        #[cfg(feature = "idempotent")]
+        self.conflicts.record(&request);
         Ok(Arc::new(request))
+    }
+
+    /// Returns the engine that has built a request, unless it is gone.
+    pub(crate) fn of(request: &Request) -> Option<Arc<Engine>> {
+        request.origin.upgrade()?.downcast().ok()
     }
 
     /// Removes a saved result, and returns whether there was one.

@@ -5,6 +5,7 @@ mod record;
 mod function;
 mod fingerprint;
 mod round_trip;
+mod dropped;
 mod canonical;
 
 use std::marker::PhantomData;
@@ -14,6 +15,7 @@ use serde::Serialize;
 use serde::de::DeserializeOwned;
 
 pub(super) use self::fingerprint::hex;
+pub(super) use self::function::is_same_source;
 use self::record::read;
 pub(crate) use self::record::write;
 pub(super) use self::record::{Record, identity_members, member, to_json};

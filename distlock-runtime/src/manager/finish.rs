@@ -115,7 +115,7 @@ impl Caller {
             runtime: Handle::try_current().ok(),
             span: Span::current(),
             subscriber: Dispatch::default(),
-            manager: scope::manager().ok(),
+            manager: scope::manager(),
             locks: HeldLocks::of_this_task(),
         }
     }

@@ -1,9 +1,10 @@
 //! Finds the lock manager for an annotated function that names none: the one in the task's scope,
-//! or else the installed one.
+//! or else the installed one, or else that of the locked function that calls it.
 
-use std::sync::OnceLock;
+use std::sync::{Arc, OnceLock};
 
-use crate::{LockError, LockManager};
+use crate::call::Engine;
+use crate::{Lease, LockError, LockManager};
 
 /// The head of an append-only list: the installed lock manager, then the one that each forked child
 /// has installed. This isn't a mutex, because a fork could copy a mutex while it is locked.
@@ -24,6 +25,20 @@ fn latest() -> Option<&'static Installed> {
 
 tokio::task_local! {
     static SCOPED: LockManager;
+}
+
+/// Lets a test tool see the lock manager of each call, and replace it.
+#[cfg(all(feature = "test-util", feature = "idempotent"))]
+#[derive(Clone)]
+pub(crate) struct Interceptor {
+    /// The lock manager that the tool has put in scope.
+    pub(crate) own: LockManager,
+    pub(crate) replace: Arc<dyn Fn(Arc<Engine>) -> Arc<Engine> + Send + Sync>,
+}
+
+#[cfg(all(feature = "test-util", feature = "idempotent"))]
+tokio::task_local! {
+    pub(crate) static INTERCEPTOR: Interceptor;
 }
 
 /// Installs `manager`, unless this process has installed one. A lock manager that was inherited
@@ -58,10 +73,45 @@ pub(crate) fn sync_scope<T>(manager: Option<LockManager>, work: impl FnOnce() ->
 }
 
 /// Returns the lock manager in scope, or else the installed one.
-pub(crate) fn manager() -> Result<LockManager, LockError> {
-    SCOPED.try_with(Clone::clone).or_else(|_| {
-        latest()
-            .map(|installed| installed.manager.clone())
-            .ok_or(LockError::NotInstalled)
-    })
+pub(crate) fn manager() -> Option<LockManager> {
+    let scoped = SCOPED.try_with(Clone::clone).ok();
+    scoped.or_else(|| Some(latest()?.manager.clone()))
+}
+
+/// Returns the engine for an annotated function. `named` is its argument `manager`.
+pub(crate) fn engine_for(named: Option<LockManager>) -> Result<Arc<Engine>, LockError> {
+    let engine = match named {
+        Some(named) => named.engine,
+        None => match manager() {
+            // A real run has no such scope, and would use the caller's lock manager.
+            Some(scoped) if is_of_test_tool(&scoped) => of_caller().unwrap_or(scoped.engine),
+            Some(found) => found.engine,
+            None => of_caller().ok_or(LockError::NotInstalled)?,
+        },
+    };
+    Ok(intercepted(engine))
+}
+
+/// Returns the engine of the innermost locked function of this task.
+fn of_caller() -> Option<Arc<Engine>> {
+    Engine::of(Lease::current()?.request())
+}
+
+#[cfg(all(feature = "test-util", feature = "idempotent"))]
+fn is_of_test_tool(manager: &LockManager) -> bool {
+    INTERCEPTOR.try_with(|tool| Arc::ptr_eq(&tool.own.engine, &manager.engine)) == Ok(true)
+}
+
+#[cfg(not(all(feature = "test-util", feature = "idempotent")))]
+fn is_of_test_tool(_: &LockManager) -> bool {
+    false
+}
+
+/// Returns `engine`, unless a test tool puts another one in its place.
+pub(crate) fn intercepted(engine: Arc<Engine>) -> Arc<Engine> {
+    #[cfg(all(feature = "test-util", feature = "idempotent"))]
+    if let Ok(replace) = INTERCEPTOR.try_with(|tool| tool.replace.clone()) {
+        return replace(engine);
+    }
+    engine
 }

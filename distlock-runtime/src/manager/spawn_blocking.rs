@@ -68,7 +68,7 @@ impl Lease {
         let own = self.retain();
         let outer = locks.retain();
         locks.add(self);
-        let manager = scope::manager().ok();
+        let manager = scope::manager();
         let locked = move || {
             // The lock may have been lost while the closure waited for a thread.
             lease.ensure_held()?;

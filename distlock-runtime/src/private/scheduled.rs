@@ -143,7 +143,7 @@ pub async fn schedule<F: Future>(
     mut body: impl FnMut(JobRun) -> F,
 ) -> F::Output {
     let job = async {
-        let engine = manager.map_or_else(scope::manager, Ok)?.engine;
+        let engine = scope::engine_for(manager)?;
         let keys = vec![keys?.first().to_string()];
         let work = |run| {
             let body = body(run);

@@ -1,10 +1,14 @@
 //! `TestStore::crash`: simulates a crash between a function's return and the save of its result.
 //!
-//! The "process" is a separate lock manager on a clone of the store. The first request that would
-//! save a result sets `has_crashed`. From then on its requests hang, and the call is leaked.
+//! The "process" has its own lock managers, on a clone of the store: one for the scope, and one in
+//! place of each that the application brings. The first request that would save a result sets
+//! `has_crashed`. From then on their requests hang, and the call is leaked.
 
+use std::collections::HashMap;
 use std::mem::ManuallyDrop;
 use std::pin::pin;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use futures_util::future::{Either, select};
@@ -13,7 +17,10 @@ use tokio::sync::watch;
 
 use super::TestStore;
 use crate::LockManager;
+use crate::call::Engine;
+use crate::manager::scope::{INTERCEPTOR, Interceptor};
 use crate::store::{Lock, Store};
+use crate::sync::Mutex;
 
 impl TestStore {
     /// Runs an idempotent call in a process of its own, and kills that at the worst moment: the
@@ -21,13 +28,16 @@ impl TestStore {
     /// for example with `tokio::time::timeout`.
     ///
     /// `call` runs in the [scope](LockManager::scope) of the process's lock manager, and also gets
-    /// that as its argument. As in a real crash, nothing of the call is dropped, and
-    /// `on_drop = finish` doesn't help. Its locks are free at once, so the test needn't wait for
-    /// their `ttl`.
+    /// that as its argument. It may also use a lock manager of your own that was built on a clone
+    /// of this store. That one stays healthy, so the retry can use it.
+    ///
+    /// As in a real crash, nothing of the call is dropped, and `on_drop = finish` doesn't help. Its
+    /// locks are free at once, so the test needn't wait for their `ttl`.
     ///
     /// # Panics
     ///
-    /// If the call ends without trying to save a result.
+    /// If the call ends without trying to save a result in this store, or does so in a task that it
+    /// has spawned.
     ///
     /// # Examples
     ///
@@ -49,56 +59,90 @@ impl TestStore {
         let (has_crashed, mut crash) = watch::channel(false);
         let mut store = self.clone();
         store.has_crashed = Some(has_crashed);
-        let process = Process {
+        let process = Process(Arc::new(Managers {
             owner: format!("crashed/{}", fastrand::u32(..)),
             store,
+            replaced: Mutex::default(),
+            has_seen_other_store: AtomicBool::new(false),
+        }));
+        let managers = process.0.clone();
+        let locks = LockManager::on_store(managers.store.clone(), &managers.owner);
+        let interceptor = Interceptor {
+            own: locks.clone(),
+            replace: Arc::new(move |engine| managers.in_place_of(engine)),
         };
-        let locks = LockManager::on_store(process.store.clone(), &process.owner);
+        let call = INTERCEPTOR.sync_scope(interceptor.clone(), || call(locks.clone()));
         // A crash runs no destructors.
-        let mut call = ManuallyDrop::new(Box::pin(locks.scope(call(locks.clone()))));
+        let mut call =
+            ManuallyDrop::new(Box::pin(INTERCEPTOR.scope(interceptor, locks.scope(call))));
         let has_crashed = select(call.as_mut(), pin!(crash.wait_for(|has| *has).map(drop)))
             .map(|first| matches!(first, Either::Right(_)))
             .await;
+        let has_seen_other_store = process.0.has_seen_other_store.load(Ordering::Relaxed);
+        assert!(
+            has_crashed || !has_seen_other_store,
+            "the call has used a lock manager on another store, so it couldn't crash; build that \
+             with `LockManager::builder().store(store.clone())`"
+        );
         assert!(
             has_crashed,
-            "the call has ended without a result to save, so it couldn't crash before that"
+            "the call has ended without a result to save, so it couldn't crash before that; it \
+             has failed, was replayed, isn't idempotent, has done its work in a spawned task, or its \
+             request was built outside of the closure"
         );
     }
 }
 
-/// The simulated process. Dropping it crashes it, and frees the locks of its `owner`.
-struct Process {
+/// The lock managers of the simulated process.
+struct Managers {
     store: TestStore,
     owner: String,
+    /// The stand-in for each lock manager of the application, by that one's number.
+    replaced: Mutex<HashMap<u64, Arc<Engine>>>,
+    has_seen_other_store: AtomicBool,
 }
+
+impl Managers {
+    /// Returns the process's stand-in for a lock manager on the same store.
+    fn in_place_of(&self, engine: Arc<Engine>) -> Arc<Engine> {
+        if !self.store.is(&*engine.store) {
+            self.has_seen_other_store.store(true, Ordering::Relaxed);
+            return engine;
+        }
+        if *engine.owner == self.owner {
+            return engine;
+        }
+        let mut replaced = self.replaced.lock();
+        let stand_in = replaced.entry(engine.number).or_insert_with(|| {
+            let store = Arc::new(self.store.clone());
+            Arc::new(Engine::new(store, &self.owner, engine.defaults))
+        });
+        stand_in.clone()
+    }
+}
+
+/// The simulated process. Dropping it crashes it, and frees the locks of its `owner`.
+struct Process(Arc<Managers>);
 
 impl Drop for Process {
     fn drop(&mut self) {
-        if let Some(has_crashed) = &self.store.has_crashed {
+        let Managers { store, owner, .. } = &*self.0;
+        if let Some(has_crashed) = &store.has_crashed {
             has_crashed.send_replace(true);
         }
         // The memory store replies without waiting, in one page.
-        let Some(Some(Ok(locks))) = self
-            .store
-            .memory
-            .list("", Duration::ZERO)
-            .next()
-            .now_or_never()
+        let Some(Some(Ok(locks))) = store.memory.list("", Duration::ZERO).next().now_or_never()
         else {
             return;
         };
         for lock in locks {
-            for holder in lock
-                .holders
-                .iter()
-                .filter(|holder| holder.owner == self.owner)
-            {
+            for holder in lock.holders.iter().filter(|holder| holder.owner == *owner) {
                 let lock = [Lock::new(
                     &lock.key,
                     holder.token.as_deref().unwrap_or_default(),
                     Duration::ZERO,
                 )];
-                let _ = self.store.memory.release(&lock, &|_, _| ()).now_or_never();
+                let _ = store.memory.release(&lock, &|_, _| ()).now_or_never();
             }
         }
     }

@@ -1,11 +1,20 @@
 //! Runs a scheduled job once.
 
 use std::pin::pin;
+use std::sync::Arc;
+use std::time::Duration;
 
+use futures_util::FutureExt;
 use futures_util::future::{Either, select};
+use tokio::sync::Notify;
 
 use super::TestStore;
+use crate::manager::scope::{INTERCEPTOR, Interceptor};
 use crate::{JobStatus, LockManager, clock};
+
+/// How long to wait for a job's first write after it has used another store, which may wrap this
+/// one.
+const MAX_START_TIME: Duration = Duration::from_secs(60);
 
 impl TestStore {
     /// Runs the scheduled `job` with the key `key` until its next run has ended, and returns its
@@ -13,12 +22,12 @@ impl TestStore {
     /// does if it can't start.
     ///
     /// `job` runs in the [scope](LockManager::scope) of a lock manager on this store, and is
-    /// dropped afterwards.
+    /// dropped afterwards. It may also name a lock manager that was built on a clone of this store.
     ///
     /// # Panics
     ///
     /// Unless the test has called [`follow_tokio_clock`](super::follow_tokio_clock). It would wait
-    /// for the due time in real time. Also if the job has another key.
+    /// for the due time in real time. Also if the job has another key, or uses another store.
     ///
     /// # Examples
     ///
@@ -47,9 +56,23 @@ impl TestStore {
             .ok()
             .flatten()
             .and_then(|status| status.last_due);
+        let other_store = Arc::new(Notify::new());
+        let interceptor = self.noticing_other_stores(&locks, other_store.clone());
         let next_run = async {
+            // Another store may be a wrapper around this one. Then the job's first write arrives.
+            let is_elsewhere = async {
+                other_store.notified().await;
+                tokio::time::sleep(MAX_START_TIME).await;
+            };
+            let has_started = select(pin!(saves.changed()), pin!(is_elsewhere))
+                .map(|first| matches!(first, Either::Left(_)))
+                .await;
+            assert!(
+                has_started,
+                "the job's lock manager has another store; build it with \
+                 `LockManager::builder().store(store.clone())`"
+            );
             loop {
-                saves.changed().await.ok()?;
                 let status = locks.job_status(key).await;
                 // A job writes its status when it starts, so a job with this key has one by now.
                 assert!(!matches!(status, Ok(None)), "no job has the key `{key}`");
@@ -58,11 +81,27 @@ impl TestStore {
                 {
                     return Some(status);
                 }
+                saves.changed().await.ok()?;
             }
         };
-        match select(pin!(next_run), pin!(locks.scope(job))).await {
+        let job = INTERCEPTOR.scope(interceptor, locks.scope(job));
+        match select(pin!(next_run), pin!(job)).await {
             Either::Left((status, _)) => status,
             Either::Right(_) => None,
+        }
+    }
+
+    /// Returns an interceptor that reports each lock manager on another store.
+    fn noticing_other_stores(&self, own: &LockManager, noticed: Arc<Notify>) -> Interceptor {
+        let store = self.clone();
+        Interceptor {
+            own: own.clone(),
+            replace: Arc::new(move |engine| {
+                if !store.is(&*engine.store) {
+                    noticed.notify_one();
+                }
+                engine
+            }),
         }
     }
 }

@@ -1,5 +1,6 @@
 //! `TestStore`: a `MemoryStore` with fault injection.
 
+use std::any::Any;
 use std::future::pending;
 use std::sync::{Arc, Weak};
 use std::time::Duration;
@@ -100,6 +101,15 @@ impl TestStore {
             }
         }
         !tokens.is_empty()
+    }
+
+    /// Returns whether `store` is a clone of this one.
+    #[cfg(feature = "idempotent")]
+    pub(super) fn is(&self, store: &dyn Store) -> bool {
+        let other = store
+            .as_test_store()
+            .and_then(<dyn Any>::downcast_ref::<TestStore>);
+        other.is_some_and(|other| Arc::ptr_eq(&self.memory, &other.memory))
     }
 
     /// Applies the pending faults to a request. Returns whether the request gets a reply.
@@ -204,6 +214,10 @@ async fn unanswered(timeout: Duration) -> StoreError {
 impl Store for TestStore {
     fn check(&self, lock: &Lock<'_>) -> Result<(), Unsupported> {
         self.memory.check(lock)
+    }
+
+    fn as_test_store(&self) -> Option<&dyn Any> {
+        Some(self)
     }
 
     fn carries_marks(&self) -> bool {

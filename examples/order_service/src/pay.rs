@@ -5,8 +5,8 @@
 //! when it is certain that there is none.
 
 use std::sync::Arc;
+use std::time::Duration;
 
-use distlock::distributed_lock;
 use serde::{Deserialize, Serialize};
 
 use crate::app::App;
@@ -42,22 +42,37 @@ pub async fn pay(app: Arc<App>, order: String, amount: i64) -> Result<Receipt, E
     match stored.charge {
         // distlock keeps a receipt for a week. The database keeps it for good.
         Some(charge) => Ok(Receipt { order, charge }),
-        None => charge_once(app, order, amount).await,
+        None => charge_once(app, order, amount, Purpose::Charge).await,
     }
 }
 
-// Once a doubt has expired, the next call charges without asking the provider. So doubts are kept
-// for as long as possible.
-#[distributed_lock(
+/// Why an order's payment is called.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Purpose {
+    /// A customer wants to pay.
+    Charge,
+    /// The reconciliation wants to end a doubt, and must not charge a customer who has left.
+    Reconcile,
+}
+
+impl Purpose {
+    /// Only a customer waits for another call.
+    fn wait(self, app: &App) -> Duration {
+        match self {
+            Purpose::Charge => app.config.wait,
+            Purpose::Reconcile => Duration::ZERO,
+        }
+    }
+}
+
+#[distlock::once(
     key = "order:<order>",
-    name = "pay",
+    skip(app, purpose),
     idempotent = "7d",
-    keep_doubt = "365d",
-    on_drop = finish,
     recover = find_charge(&app, &order),
     settle = app.config.settle_after(),
     definite = Error::NotCharged(_),
-    wait = app.config.wait,
+    wait = purpose.wait(&app),
     max_hold = app.max_hold(),
     manager = app.locks
 )]
@@ -65,8 +80,15 @@ pub(crate) async fn charge_once(
     app: Arc<App>,
     order: String,
     amount: i64,
+    purpose: Purpose,
 ) -> Result<Receipt, Error> {
-    charge(&app, &order, amount).await
+    match purpose {
+        Purpose::Charge => charge(&app, &order, amount).await,
+        // It is certain now that there is no charge. This definite error clears the doubt.
+        Purpose::Reconcile => Err(Error::NotCharged(
+            "the interrupted payment is not in its list".to_owned(),
+        )),
+    }
 }
 
 /// Asks the provider for a charge, without any protection.
@@ -95,21 +117,8 @@ async fn save_receipt(app: &App, order: &str, charge: String) -> Result<Receipt,
     })
 }
 
-/// Ends the doubt about an order, and never charges. It has the key, the name and the `recover` of
-/// `charge_once`. So distlock decides when it is certain that there is no charge, and then the
-/// body's definite error clears the doubt.
-#[distributed_lock(
-    key = "order:<order>",
-    name = "pay",
-    idempotent = "7d",
-    recover = find_charge(app, order),
-    settle = app.config.settle_after(),
-    definite = Error::NotCharged(_),
-    max_hold = app.max_hold(),
-    manager = app.locks
-)]
-pub(crate) async fn settle(app: &App, order: &str) -> Result<Receipt, Error> {
-    Err(Error::NotCharged(
-        "the interrupted payment is not in its list".to_owned(),
-    ))
+/// Ends the doubt about an order, and never charges.
+pub(crate) async fn settle(app: &Arc<App>, order: &str) -> Result<Receipt, Error> {
+    let amount = app.store.order(order).await?.amount;
+    charge_once(app.clone(), order.to_owned(), amount, Purpose::Reconcile).await
 }

@@ -56,7 +56,7 @@ impl Report {
     or_else = Report::skipped_if_busy,
     manager = app.locks
 )]
-pub async fn reconcile(app: &App) -> Result<Report, Error> {
+pub async fn reconcile(app: &Arc<App>) -> Result<Report, Error> {
     let mut report = Report {
         ran: true,
         ..Report::default()

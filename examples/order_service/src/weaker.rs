@@ -8,7 +8,7 @@ use distlock::distributed_lock;
 use crate::app::App;
 use crate::config::Protection;
 use crate::error::Error;
-use crate::pay::{self, Receipt, charge};
+use crate::pay::{self, Purpose, Receipt, charge};
 
 /// Pays an order as protected as the configuration says.
 ///
@@ -20,8 +20,10 @@ pub async fn pay(app: &Arc<App>, order: &str, amount: i64) -> Result<Receipt, Er
         // For the device's key, the router has a layer.
         Protection::None | Protection::DeviceKey => charge_if_open(app, order, amount).await,
         Protection::Lock => one_at_a_time(app, order, amount).await,
-        Protection::Idempotent => once(app, order, amount).await,
-        Protection::Recover => pay::charge_once(app.clone(), order.to_owned(), amount).await,
+        Protection::Idempotent => with_saved_result(app, order, amount).await,
+        Protection::Recover => {
+            pay::charge_once(app.clone(), order.to_owned(), amount, Purpose::Charge).await
+        }
         Protection::All => pay::pay(app.clone(), order.to_owned(), amount).await,
     }
 }
@@ -39,7 +41,7 @@ async fn one_at_a_time(app: &App, order: &str, amount: i64) -> Result<Receipt, E
     max_hold = app.max_hold(),
     manager = app.locks
 )]
-async fn once(app: &App, order: &str, amount: i64) -> Result<Receipt, Error> {
+async fn with_saved_result(app: &App, order: &str, amount: i64) -> Result<Receipt, Error> {
     charge(app, order, amount).await
 }
 

@@ -522,7 +522,7 @@ async fn default_replacement_works(cx: &Context) {
 }
 
 async fn other_fingerprint_is_refused_in_doubt(_: &Context) {
-    #[distributed_lock(key = "order:<id>", idempotent = "1h", fingerprint = cents, recover = find(), settle = "0s")]
+    #[distributed_lock(key = "order:<id>", idempotent = "1h", fingerprint = cents, recover = find(), settle = Duration::ZERO)]
     async fn pay(id: u32, cents: u32) -> Outcome {
         Err(LockError::NotInstalled)
     }

@@ -118,7 +118,7 @@ async fn drop_and_panic_wait_for_the_release(cx: &Context) {
 }
 
 async fn result_is_shared_with_async_calls(cx: &Context) {
-    #[distributed_lock(key = "k", global, blocking, wait = LONG, idempotent = "1h", name = "pay", manager = locks)]
+    #[distributed_lock(key = "k", global, blocking, wait = LONG, idempotent = "1h", skip(value), name = "pay", manager = locks)]
     fn charge(locks: &LockManager, value: u32) -> Outcome {
         Ok(value)
     }

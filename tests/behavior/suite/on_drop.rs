@@ -137,7 +137,7 @@ async fn closure_takes_locks_during_a_shutdown(cx: &Context) {
 }
 
 async fn result_is_saved_while_closure_runs(cx: &Context) {
-    #[distributed_lock(key = "k", global, idempotent = "1h", lease = lease)]
+    #[distributed_lock(key = "k", global, idempotent = "1h", skip(receipt), lease = lease)]
     async fn begin(work: Work<'static>, receipt: u32) -> Outcome {
         drop(block(&lease, work));
         Ok(receipt)

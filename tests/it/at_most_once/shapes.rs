@@ -1,6 +1,7 @@
 //! The kinds of functions that can have `recover` and `definite`.
 
 use std::sync::Arc;
+use std::time::Duration;
 
 use async_trait::async_trait;
 use distlock::{Lease, LockError, LockManager, distributed_lock};
@@ -33,18 +34,18 @@ async fn assert_recovers(call: impl AsyncFn() -> Paid) {
 
 #[tokio::test]
 async fn recover_borrows_what_the_body_owns() {
-    #[distributed_lock(key = "<order.0>", idempotent = "1h", recover = find(&order), settle = "0s")]
+    #[distributed_lock(key = "<order.0>", idempotent = "1h", recover = find(&order), settle = Duration::ZERO)]
     async fn owned(order: Order) -> Paid {
         drop(order);
         Err(PayError::Timeout)
     }
 
-    #[distributed_lock(key = "order:<id>", idempotent = "1h", recover = find(&order), settle = "0s")]
+    #[distributed_lock(key = "order:<id>", idempotent = "1h", recover = find(&order), settle = Duration::ZERO)]
     async fn pattern((id, order): (u32, Order)) -> Paid {
         Err(PayError::Timeout)
     }
 
-    #[distributed_lock(key = "found", global, idempotent = "1h", recover = take(&mut order, &lease), settle = "0s", lease = lease)]
+    #[distributed_lock(key = "found", global, idempotent = "1h", recover = take(&mut order, &lease), settle = Duration::ZERO, lease = lease)]
     async fn mutable(mut order: Order) -> Paid {
         lease.ensure_held()?;
         order.0.clear();
@@ -73,19 +74,19 @@ async fn functions_that_return_a_future_recover() {
 
     #[async_trait]
     impl Shop for Order {
-        #[distributed_lock(key = "order:<id>", idempotent = "1h", recover = find(&self), settle = "0s", on_drop = finish)]
+        #[distributed_lock(key = "order:<id>", idempotent = "1h", recover = find(&self), settle = Duration::ZERO, on_drop = finish)]
         async fn shared(self: Arc<Self>, id: u32) -> Paid {
             Err(PayError::Timeout)
         }
 
-        #[distributed_lock(key = "order:<id>", idempotent = "1h", recover = find(self), settle = "0s")]
+        #[distributed_lock(key = "order:<id>", idempotent = "1h", recover = find(self), settle = Duration::ZERO)]
         async fn exclusive(&mut self, id: u32) -> Paid {
             self.0.clear();
             Err(PayError::Timeout)
         }
     }
 
-    #[distributed_lock(key = "<order.0>", idempotent = "1h", recover = find(&order), settle = "0s")]
+    #[distributed_lock(key = "<order.0>", idempotent = "1h", recover = find(&order), settle = Duration::ZERO)]
     fn opaque(order: Order) -> impl Future<Output = Paid> + Send {
         drop(order);
         std::future::ready(Err(PayError::Timeout))
@@ -100,7 +101,7 @@ async fn functions_that_return_a_future_recover() {
 fn a_blocking_function_recovers_without_a_runtime() {
     #[distributed_lock(
         key = "k", global, blocking, manager = locks, wait = "60s", idempotent = "1h",
-        recover = Ok::<_, PayError>(None), settle = "50ms",
+        recover = Ok::<_, PayError>(None), settle = Duration::from_millis(50),
     )]
     fn pay(locks: &LockManager, returned: Paid) -> Paid {
         returned
@@ -126,7 +127,7 @@ async fn definite_takes_alternatives_and_a_guard() {
         Err(error)
     }
 
-    #[distributed_lock(key = "k", global, idempotent = "1h", at_most_once, definite = code if *code < 500, or_else = |_| Err(0))]
+    #[distributed_lock(key = "k", global, idempotent = "1h", skip(status), at_most_once, definite = code if *code < 500, or_else = |_| Err(0))]
     async fn guard(status: u16) -> Result<(), u16> {
         Err(status)
     }

@@ -44,7 +44,7 @@ async fn the_loss_of_the_lower_lock_keeps_the_result() {
 /// The function has returned, and the lower lock's release is still on its way.
 #[tokio::test(start_paused = true)]
 async fn a_loss_or_a_drop_during_the_lower_release_keeps_the_result() {
-    #[distributed_lock(key = "order:<id>", idempotent = "1h", at_most_once)]
+    #[distributed_lock(key = "order:<id>", idempotent = "1h", skip(receipt), at_most_once)]
     #[distributed_lock(key = "account:<id>")]
     async fn pay(store: &TestStore, id: u32, receipt: u32) -> Result<u32, LockError> {
         store.delay(SECOND);
@@ -75,8 +75,8 @@ async fn a_loss_or_a_drop_during_the_lower_release_keeps_the_result() {
 
 #[tokio::test]
 async fn a_doubt_about_one_key_leaves_none_about_the_other() {
-    #[distributed_lock(key = "<upper>", idempotent = "1h", at_most_once)]
-    #[distributed_lock(key = "<lower>", idempotent = "1h", at_most_once)]
+    #[distributed_lock(key = "<upper>", idempotent = "1h", skip(lower), at_most_once)]
+    #[distributed_lock(key = "<lower>", idempotent = "1h", skip(upper), at_most_once)]
     async fn pay(upper: &str, lower: &str) -> Result<u32, LockError> {
         Err(LockError::NotInstalled)
     }

@@ -146,7 +146,7 @@ pub(super) async fn redeem(code: &str, runs: &Runs) -> Result<String, LockError>
 }
 
 #[cfg(feature = "postgres")]
-#[distributed_lock(key = "invoice:<order>", idempotent = "24h", fingerprint = cents, lease = lease)]
+#[distributed_lock(key = "invoice:<order>", idempotent = "24h", skip(url), fingerprint = cents, lease = lease)]
 pub(super) async fn bill(
     order: u32,
     cents: u32,

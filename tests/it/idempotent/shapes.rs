@@ -75,7 +75,7 @@ impl Shop {
 
     /// Two locks, of which the inner one has the result.
     #[distributed_lock(key = "account:<account>", manager = self.locks)]
-    #[distributed_lock(key = "invoice:<id>", idempotent = "24h", manager = self.locks)]
+    #[distributed_lock(key = "invoice:<id>", idempotent = "24h", skip(account), manager = self.locks)]
     async fn invoice(&self, account: u32, id: u32) -> Result<u32, LockError> {
         self.work.clone().once_more().await
     }

@@ -13,7 +13,7 @@ use super::{client, locks};
 use crate::calls::SHORT;
 
 /// Pays in a transaction, and ends that as told.
-#[distributed_lock(key = "order:<id>", wait = "30s", idempotent = "24h", lease = lease, manager = locks)]
+#[distributed_lock(key = "order:<id>", wait = "30s", idempotent = "24h", skip(receipt, end), lease = lease, manager = locks)]
 async fn pay(
     locks: &LockManager,
     client: &mut Client,

@@ -49,7 +49,10 @@ const LINTS: &[Step<'_>] = &[
         "formatting of the ORM examples",
         "cargo fmt --manifest-path examples/orms/Cargo.toml --check",
     ),
-    ("clippy", cargo!(clippy "--all-targets -- --deny warnings")),
+    (
+        "clippy",
+        cargo!(clippy "--all-targets -- --deny warnings --deny deprecated"),
+    ),
     (
         "links",
         "lychee --offline --include-fragments --no-progress *.md docs distlock-*/**/*.md examples/**/*.md tests/*/*.md",

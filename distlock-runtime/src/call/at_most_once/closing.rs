@@ -151,8 +151,8 @@ impl MarkedAttempt {
         drop(state);
         self.report(
             "left",
-            "the function has ended without a result, \
-             so the key is in doubt unless it is decided already",
+            "the function has ended without a result, so the key is in doubt, \
+             unless another call or an operator has ended that",
         );
     }
 

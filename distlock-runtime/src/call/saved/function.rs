@@ -12,8 +12,9 @@ pub(super) fn is_same_function(
     name: Option<&str>,
     function: Option<&str>,
 ) -> bool {
-    let is_same = |one: Option<&str>, other: Option<&str>| {
-        one == other || one.map(normalize) == other.map(normalize)
+    let is_same = |one: Option<&str>, other: Option<&str>| match (one, other) {
+        (Some(one), Some(other)) => is_same_path(one, other),
+        _ => one == other,
     };
     match (call.name.as_deref(), name) {
         (Some(ours), Some(theirs)) => ours == theirs,
@@ -22,6 +23,32 @@ pub(super) fn is_same_function(
         (None, Some(theirs)) => is_same(call.function, Some(theirs)),
         (None, None) => false,
     }
+}
+
+/// Compares two paths of functions, which different compilers may have written.
+pub(super) fn is_same_path(one: &str, other: &str) -> bool {
+    one == other || normalize(one) == normalize(other)
+}
+
+/// Returns whether two paths are the same function, perhaps with other generic arguments.
+pub(crate) fn is_same_source(one: &str, other: &str) -> bool {
+    one == other || without_arguments(&normalize(one)) == without_arguments(&normalize(other))
+}
+
+/// Removes the generic arguments from a path. The brackets of `<Shop as Pay>::pay` follow no name,
+/// and stay.
+fn without_arguments(path: &str) -> String {
+    let mut kept = String::new();
+    let mut depth = 0_usize;
+    for character in path.chars() {
+        match character {
+            '<' if depth > 0 || kept.ends_with(char::is_alphanumeric) => depth += 1,
+            '>' if depth > 0 => depth -= 1,
+            _ if depth > 0 => {}
+            _ => kept.push(character),
+        }
+    }
+    kept
 }
 
 /// Removes from a `type_name` what depends on the compiler's version: lifetimes, and the private
@@ -44,7 +71,7 @@ fn normalize(path: &str) -> String {
 
 #[cfg(test)]
 mod tests {
-    use super::normalize;
+    use super::{is_same_source, normalize};
 
     /// What Rust 1.88 and 1.95 print for the same source.
     #[test]
@@ -75,6 +102,13 @@ mod tests {
             normalize("f<std::net::ip::IpAddr>"),
             normalize("f<core::net::ip_addr::IpAddr>")
         );
+    }
+
+    #[test]
+    fn instances_of_a_generic_function_have_one_source() {
+        assert!(is_same_source("n::pay<n::A<u8>>", "n::pay<n::B>"));
+        assert!(!is_same_source("n::pay<n::A>", "n::refund<n::A>"));
+        assert!(!is_same_source("<n::A as n::T>::f", "<n::B as n::T>::f"));
     }
 
     #[test]

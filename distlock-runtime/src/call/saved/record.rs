@@ -9,13 +9,14 @@ use serde::Serialize;
 use serde::de::DeserializeOwned;
 use serde_json::value::{RawValue, to_raw_value};
 
-use super::function::is_same_function;
+use super::dropped;
+use super::function::{is_same_function, is_same_path, is_same_source};
 use super::round_trip::parse;
-use crate::LockError;
 use crate::key::Key;
 use crate::lease::{Lease, TOMBSTONE};
 use crate::request::Request;
 use crate::text::OneLine;
+use crate::{LockError, events};
 
 /// The format that this version writes, and the newest one that it reads.
 const FORMAT: u32 = 2;
@@ -105,7 +106,10 @@ fn keys(request: &Request) -> Vec<&str> {
 
 /// Returns the value that an earlier call has saved. Fails if the record belongs to a different
 /// request, or can't be read.
-pub(super) fn read<T: DeserializeOwned>(saved: &str, request: &Request) -> Result<T, LockError> {
+pub(super) fn read<T: Serialize + DeserializeOwned>(
+    saved: &str,
+    request: &Request,
+) -> Result<T, LockError> {
     let key = || request.keys.given_first().to_string();
     let unreadable = |reason: String| LockError::UnreadableResult { key: key(), reason };
     let record = Record::parse(saved).map_err(unreadable)?;
@@ -115,7 +119,17 @@ pub(super) fn read<T: DeserializeOwned>(saved: &str, request: &Request) -> Resul
     {
         return Err(LockError::DifferentRequest { key: key(), reason });
     }
-    record.result().map_err(unreadable)
+    let value = record.result().map_err(unreadable)?;
+    record.warn_of_other_function(request);
+    if let Some(replayed) = json_of(&value) {
+        record.warn_of_dropped_member(request, &replayed, |json| json_of(&parse::<T>(json).ok()?));
+    }
+    Ok(value)
+}
+
+fn json_of<T: Serialize>(value: &T) -> Option<String> {
+    let json: Box<str> = to_json(value, usize::MAX).ok()?.into();
+    Some(json.into())
 }
 
 /// The members of a record or a mark, each still as raw JSON.
@@ -164,8 +178,8 @@ impl Record<'_> {
                     (Some(name), _) => format!("its name is {name:?}"),
                     (_, Some(path)) => {
                         format!(
-                            "its function is {path:?}; \
-                             if that was renamed, give this path as `name`"
+                            "its function is {path:?}; give another function its own key; only if \
+                             this is the same one after a move, write `name = {path:?}`"
                         )
                     }
                     _ => "its function is unknown".into(),
@@ -174,11 +188,41 @@ impl Record<'_> {
                 Some("it has other further keys".into())
             } else if !self.has_fingerprint_of(request, format)? {
                 request.context.note_other_fingerprint();
-                Some("it has another fingerprint".into())
+                let advice = request.site.map_or("", |_| {
+                    "; if a parameter may differ between retries, leave it out of the fingerprint"
+                });
+                Some(format!("it has another fingerprint{advice}"))
             } else {
                 None
             },
         )
+    }
+
+    /// Warns if the record matches the call only by its `name`. A name that is the other function's
+    /// path says that it was moved.
+    fn warn_of_other_function(&self, request: &Request) {
+        let identity = &request.identity;
+        if let (Some(name), Some(ours)) = (identity.name.as_deref(), identity.function)
+            && let Ok(Some(theirs)) = self.get::<String>("function")
+            && !is_same_source(&theirs, ours)
+            && !is_same_path(&theirs, name)
+        {
+            events::shared_name(name, [ours, &theirs]);
+        }
+    }
+
+    /// See [`dropped::member`].
+    fn warn_of_dropped_member(
+        &self,
+        request: &Request,
+        replayed: &str,
+        replay: fn(&str) -> Option<String>,
+    ) {
+        let saved = self.0.get("result").map_or("", |json| json.get());
+        if let Some(member) = dropped::member(saved, replayed, replay) {
+            let result_type = request.identity.result_type.map(|result| (result.name)());
+            events::dropped_member(request.identity.function, result_type, &member);
+        }
     }
 
     fn has_fingerprint_of(&self, request: &Request, format: u32) -> Result<bool, String> {

@@ -68,7 +68,6 @@ pub(super) const BYTES: Scenario = Scenario {
 
 #[distributed_lock(
     key = "order:<id>",
-    name = "pay",
     manager = locks,
     ttl = "5s",
     wait = "60s",
@@ -82,7 +81,6 @@ async fn pay_without_mark(locks: LockManager, id: u64, work: Duration) -> Result
 
 #[distributed_lock(
     key = "order:<id>",
-    name = "pay",
     manager = locks,
     ttl = "5s",
     wait = "60s",

@@ -162,7 +162,7 @@ fn result_of<'a>(lock: &Lock<'a>) -> Option<Save<'a>> {
     reason = "a default would hide what the real store does"
 )]
 impl Store for ClientStore {
-    harness::forward_store!(store: check, connect, disconnect, shard, ping, may_overtake, longest_result, carries_marks, schema, migrate);
+    harness::forward_store!(store: check, connect, disconnect, shard, ping, may_overtake, longest_result, carries_marks, as_test_store, schema, migrate);
     harness::forward_store!(store: fencing_token, forget, status, list, list_results, list_marks, revoke, diagnose, run_in_background);
 
     fn acquire<'a>(&'a self, locks: &'a [Lock<'a>]) -> Boxed<'a, Result<Acquired, StoreError>> {

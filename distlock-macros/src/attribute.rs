@@ -1,0 +1,139 @@
+//! The steps of the expansion of `#[distributed_lock]` and `#[once]`.
+
+use proc_macro2::{Ident, Span, TokenStream, TokenTree};
+use quote::{ToTokens, quote};
+use syn::{Attribute, Meta, Path};
+
+use crate::args::Args;
+use crate::check::{self, Spec};
+use crate::errors::Errors;
+use crate::function::{self, Function, is_called};
+use crate::kind::Kind;
+use crate::{blocking, detach, expand, neighbours, once};
+
+/// A lock attribute below the one that is being expanded.
+pub(crate) struct Lower {
+    kind: Kind,
+    path: Path,
+    pub(crate) args: TokenStream,
+}
+
+/// Expands an attribute. After an error the item is emitted, too, so that its callers get no
+/// follow-up errors.
+pub(crate) fn attribute(kind: Kind, args: TokenStream, item: TokenStream) -> TokenStream {
+    let failed =
+        |error: syn::Error, item| error.into_compile_error().into_iter().chain(item).collect();
+    let mut function: Function = match syn::parse2(item.clone()) {
+        Ok(function) => function,
+        Err(error) => return failed(function::mocked(&item).unwrap_or(error), item),
+    };
+    let lower = take_locks(&mut function);
+    // The lower attributes are checked here. Left on the item, they would report their errors
+    // again.
+    let kept = if lower.is_empty() {
+        item.clone()
+    } else {
+        function.to_token_stream()
+    };
+    let imports = use_imports(&lower, kind);
+    match check_all(kind, args.clone(), lower, &function) {
+        Ok(spec) => {
+            let krate = &spec.krate;
+            let name = Ident::new(kind.name(), Span::call_site());
+            let needs_whole = neighbours::needs_whole_for(&spec);
+            let reordered = neighbours::reordered(item, quote!(#krate::#name), args, needs_whole);
+            reordered.unwrap_or_else(|| expand::expand(function, &spec, &imports))
+        }
+        Err(error) => failed(error, kept),
+    }
+}
+
+/// Removes the further lock attributes of a function, and returns them.
+///
+/// Left in place, each would be expanded after this one and wrap it, so the last one written would
+/// be the outermost lock.
+pub(crate) fn take_locks(function: &mut Function) -> Vec<Lower> {
+    let mut locks = Vec::new();
+    function.attrs.retain(|attr| {
+        let kind = kind_of(attr);
+        locks.extend(kind.map(|kind| Lower {
+            kind,
+            path: attr.path().clone(),
+            args: arguments(attr),
+        }));
+        kind.is_none()
+    });
+    locks
+}
+
+/// Returns which of our attributes `attr` is, if any.
+fn kind_of(attr: &Attribute) -> Option<Kind> {
+    if is_called(attr, Kind::Lock.name()) {
+        return Some(Kind::Lock);
+    }
+    // The crate `cached` has a `#[once]`, too. That one takes no key.
+    let is_key = |token| matches!(token, TokenTree::Ident(it) if it == "key" || it == "keys");
+    let has_key = arguments(attr).into_iter().any(is_key);
+    (is_called(attr, Kind::Once.name()) && has_key).then_some(Kind::Once)
+}
+
+/// Generates a use of each lower attribute of another kind than `top`. The compiler never sees
+/// those attributes, and would report their imports as unused.
+fn use_imports(lower: &[Lower], top: Kind) -> TokenStream {
+    let others = lower.iter().filter(|lower| lower.kind != top);
+    let names = others.filter_map(|lower| lower.path.get_ident());
+    quote_mixed!(#(#[allow(unused_imports)] use #names as _;)*)
+}
+
+fn arguments(attr: &Attribute) -> TokenStream {
+    match &attr.meta {
+        Meta::List(list) => list.tokens.clone(),
+        Meta::NameValue(pair) => pair.value.to_token_stream(),
+        Meta::Path(_) => TokenStream::new(),
+    }
+}
+
+/// Checks this attribute and the `lower` ones on the same function, and merges them into one
+/// `Spec`.
+fn check_all(
+    kind: Kind,
+    args: TokenStream,
+    lower: Vec<Lower>,
+    function: &Function,
+) -> syn::Result<Spec> {
+    let mut errors = Errors::default();
+    let mut specs = Vec::new();
+    for Lower { kind, args, .. } in lower {
+        match check_one(kind, args, function) {
+            Ok(spec) => specs.push(spec),
+            Err(error) => errors.push(error),
+        }
+    }
+    check::returned(function, &mut errors);
+    match check_one(kind, args, function) {
+        Ok(spec) => {
+            let spec = Spec {
+                lower: specs,
+                ..spec
+            };
+            check::bindings(spec.all(), None, &mut errors);
+            detach::check(function, &spec, &mut errors);
+            errors.or(spec)
+        }
+        Err(mut error) => {
+            if let Err(more) = errors.or(()) {
+                error.combine(more);
+            }
+            Err(error)
+        }
+    }
+}
+
+fn check_one(kind: Kind, args: TokenStream, function: &Function) -> syn::Result<Spec> {
+    let mut args = Args::read(args);
+    blocking::check(&mut args, function, kind);
+    match kind {
+        Kind::Lock => check::check(args, function, kind),
+        Kind::Once => once::check(args, function),
+    }
+}

@@ -1,0 +1,195 @@
+//! Warns of arguments that compile, and that nearly always cause a wrong success.
+//!
+//! A macro can warn only through a deprecation. So each warning is a call of an empty, deprecated
+//! function of the runtime, which has the text.
+
+use proc_macro2::{Delimiter, Ident, Spacing, Span, TokenStream, TokenTree};
+use quote::{ToTokens, quote_spanned};
+use syn::spanned::Spanned;
+use syn::{Attribute, Expr, Pat, Path};
+
+use crate::call::private;
+use crate::check::Spec;
+use crate::fingerprint::Fingerprint;
+use crate::function::Function;
+use crate::key::{Key, Keys};
+use crate::options::Value;
+use crate::template::placeholders;
+use crate::{params, returning, types};
+
+/// A `settle` below this is more likely a wrong unit than a provider's delay.
+const MIN_SETTLE_MILLIS: u64 = 1_000;
+
+/// Functions, macros and modules whose value differs in each call.
+const FRESH_VALUES: &[&str] = &[
+    "elapsed",
+    "fastrand",
+    "nanoid",
+    "new_v4",
+    "new_v7",
+    "now",
+    "now_local",
+    "now_utc",
+    "now_v7",
+    "random",
+];
+
+/// Methods that round a time, as for a key that is meant to change each day.
+const ROUNDINGS: &[&str] = &["date", "date_naive", "format"];
+
+/// The usual names of a value that each retry gets anew.
+const REQUEST_IDS: &[&str] = &["correlation_id", "request_id", "span_id", "trace_id"];
+
+/// Generates the warnings for the attribute `top` and those below it.
+pub(crate) fn of_function(function: &Function, top: &Spec) -> TokenStream {
+    let mut warnings = TokenStream::new();
+    for spec in top.all().filter(|spec| spec.is_idempotent()) {
+        let krate = &spec.krate;
+        warnings.extend(ignored_parameters(function, spec));
+        warnings.extend(rollback(function, spec));
+        for (name, place) in [
+            ("key_differs_in_each_call", fresh_value(&spec.keys)),
+            ("key_has_a_request_id", request_id(&spec.keys)),
+            ("every_error_is_definite", wildcard(spec)),
+            ("settle_is_tiny", tiny_settle(spec)),
+            ("failure_is_saved", returned_bool(function)),
+        ] {
+            warnings.extend(place.map(|place| lenient_warning(krate, name, place, &[])));
+        }
+    }
+    warnings
+}
+
+/// Generates the warning `name` at `place`. It obeys the `#[allow]` among `attrs`.
+pub(crate) fn warning(krate: &Path, name: &str, place: Span, attrs: &[Attribute]) -> TokenStream {
+    let private = private(krate, place);
+    let name = Ident::new(name, place);
+    let kept = attrs
+        .iter()
+        .filter(|attr| attr.path().is_ident("allow") || attr.path().is_ident("cfg"));
+    quote_spanned!(place=> #(#kept)* #private::#name();)
+}
+
+/// Generates a warning that stays one under `#![deny(warnings)]`. Programs that were written before
+/// it existed must still compile.
+pub(crate) fn lenient_warning(
+    krate: &Path,
+    name: &str,
+    place: Span,
+    attrs: &[Attribute],
+) -> TokenStream {
+    let warning = warning(krate, name, place, attrs);
+    quote_mixed!(#[warn(warnings)] #warning)
+}
+
+/// Warns of each number, text or id that neither the key nor the fingerprint has.
+fn ignored_parameters(function: &Function, spec: &Spec) -> TokenStream {
+    if matches!(&spec.fingerprint, Some(Fingerprint::Expression(Expr::Tuple(unit))) if unit.elems.is_empty())
+    {
+        return TokenStream::new();
+    }
+    let mentions = spec.mentions();
+    let mut warnings = TokenStream::new();
+    for parameter in function.parameters() {
+        let name = parameter.name.to_string();
+        let is_stated = mentions.contains(&name) || spec.skipped.contains(&parameter.name);
+        // A parameter that the body doesn't use can't change the result.
+        let is_used = !name.starts_with('_');
+        if is_used && !is_stated && parameter.ty.as_ref().is_some_and(types::is_plain_value) {
+            warnings.extend(lenient_warning(
+                &spec.krate,
+                "parameter_is_ignored",
+                parameter.name.span(),
+                &parameter.attrs,
+            ));
+        }
+    }
+    warnings
+}
+
+/// Warns if the function borrows a transaction and has no `lease`, because it then can't save its
+/// result in that transaction.
+fn rollback(function: &Function, spec: &Spec) -> Option<TokenStream> {
+    let (transaction, attrs) = params::typed(&function.sig)
+        .find_map(|typed| Some((types::transaction(&typed.ty)?, &typed.attrs)))
+        .filter(|_| spec.lease.is_none())?;
+    let name = "result_survives_rollback";
+    Some(warning(&spec.krate, name, transaction.span(), attrs))
+}
+
+/// Finds a call such as `now()` in the keys.
+fn fresh_value(keys: &Keys) -> Option<Span> {
+    if let Keys::Expression(expr) = keys {
+        return fresh_call(expr.to_token_stream());
+    }
+    keys.each().iter().find_map(|key| match key {
+        Key::Expression(expr) => fresh_call(expr.to_token_stream()),
+        // The tokens of a placeholder count as generated code, for which lints may be silent.
+        Key::Template(pieces) => placeholders(pieces)
+            .find_map(|placeholder| fresh_call(placeholder.expr.to_token_stream()))
+            .map(|place| Span::call_site().located_at(place)),
+    })
+}
+
+fn fresh_call(tokens: TokenStream) -> Option<Span> {
+    let tokens: Vec<_> = tokens.into_iter().collect();
+    let is_one_of = |name: &Ident, names: &[&str]| names.iter().any(|known| name == known);
+    (0..tokens.len()).find_map(|start| match tokens.get(start..)? {
+        [TokenTree::Group(group), ..] => fresh_call(group.stream()),
+        [_, TokenTree::Group(_), _, TokenTree::Ident(method), ..]
+            if is_one_of(method, ROUNDINGS) =>
+        {
+            None
+        }
+        [TokenTree::Ident(name), next, ..] if is_one_of(name, FRESH_VALUES) => {
+            // `now()`, `nanoid!()` and `fastrand::u64(..)`, but no variable or field of that name.
+            let is_called = match next {
+                TokenTree::Group(group) => group.delimiter() == Delimiter::Parenthesis,
+                TokenTree::Punct(punct) => {
+                    matches!(
+                        (punct.as_char(), punct.spacing()),
+                        (':', Spacing::Joint) | ('!', Spacing::Alone)
+                    )
+                }
+                _ => false,
+            };
+            is_called.then(|| name.span())
+        }
+        _ => None,
+    })
+}
+
+/// Finds a template such as `"order:<id>:<request_id>"`. Alone, a request id is probably the
+/// client's idempotency key.
+fn request_id(keys: &Keys) -> Option<Span> {
+    keys.each().iter().find_map(|key| {
+        let Key::Template(pieces) = key else {
+            return None;
+        };
+        let found = placeholders(pieces).skip(1).find(|placeholder| {
+            REQUEST_IDS
+                .iter()
+                .any(|name| placeholder.text.ends_with(name))
+        })?;
+        Some(Span::call_site().located_at(found.format.span()))
+    })
+}
+
+/// Finds `definite = _`.
+fn wildcard(spec: &Spec) -> Option<Span> {
+    let definite = spec.at_most_once.as_ref()?.definite.as_ref()?;
+    (matches!(definite.pattern, Pat::Wild(_)) && definite.guard.is_none())
+        .then(|| definite.pattern.span())
+}
+
+fn tiny_settle(spec: &Spec) -> Option<Span> {
+    spec.options.iter().find_map(|(name, value)| {
+        let is_tiny = matches!(value, Value::Millis(millis) if *millis < MIN_SETTLE_MILLIS);
+        (name == "settle" && is_tiny).then(|| name.span())
+    })
+}
+
+fn returned_bool(function: &Function) -> Option<Span> {
+    let returned = types::last_segment(types::bare(returning::output(&function.sig)?))?;
+    (returned.ident == "bool").then(|| returned.ident.span())
+}

@@ -1,0 +1,75 @@
+//! Finds idempotent functions that undermine each other's protection.
+//!
+//! - Functions with the same `name` replay each other's results. A refund that was copied from a
+//!   charge returns the charge's receipt, and doesn't run.
+//! - A function without marks doesn't see the doubts that another one leaves on the same keys.
+
+use std::borrow::Cow;
+use std::collections::BTreeMap;
+
+use super::saved::is_same_source;
+use crate::events;
+use crate::request::Request;
+use crate::sync::RwLock;
+
+/// The idempotent functions that have used one lock manager, by the address of their path and that
+/// of their site. They come from the source code, so their number is bounded.
+#[derive(Default)]
+pub(crate) struct Conflicts(RwLock<BTreeMap<(usize, usize), Function>>);
+
+/// One attribute of an idempotent function.
+#[derive(Clone)]
+struct Function {
+    path: &'static str,
+    name: Option<Cow<'static, str>>,
+    /// The template of the key that has the result.
+    class: &'static str,
+    has_marks: bool,
+}
+
+impl Conflicts {
+    /// Records the function of a call. On its first call, logs how it conflicts with the others.
+    pub(super) fn record(&self, request: &Request) {
+        let (Some(path), Some(site)) = (request.identity.function, request.site) else {
+            return;
+        };
+        let id = (path.as_ptr().addr(), std::ptr::from_ref(site).addr());
+        if self.0.read().contains_key(&id) {
+            return;
+        }
+        let new = Function {
+            path,
+            name: request.identity.name.clone(),
+            class: site.class(&request.keys, request.keys.given_first()),
+            has_marks: request.settings.at_most_once,
+        };
+        let mut functions = self.0.write();
+        functions.insert(id, new.clone());
+        let others: Vec<_> = functions.values().cloned().collect();
+        // The application's log must not run under the lock.
+        drop(functions);
+        for other in others
+            .iter()
+            .filter(|other| !is_same_source(other.path, path))
+        {
+            new.report_conflicts_with(other);
+        }
+    }
+}
+
+impl Function {
+    fn report_conflicts_with(&self, other: &Function) {
+        if let Some(name) = &self.name
+            && self.name == other.name
+        {
+            events::shared_name(name, [self.path, other.path]);
+        }
+        if self.class == other.class {
+            match (self.has_marks, other.has_marks) {
+                (true, false) => events::ignored_marks(self.class, self.path, other.path),
+                (false, true) => events::ignored_marks(self.class, other.path, self.path),
+                _ => {}
+            }
+        }
+    }
+}

@@ -1,0 +1,74 @@
+//! The texts of the attributes' compiler warnings. A macro can warn only through a deprecation, so
+//! the generated code calls one of these functions.
+
+/// Warns of an idempotent function in its caller's transaction.
+#[deprecated(
+    note = "this idempotent function works in its caller's transaction, so after a rollback it \
+            would replay the result of work that was undone; begin and commit the transaction \
+            inside the function, or add `lease = lease` and save the result in the transaction \
+            with `distlock::postgres::save` or `sqlx_save!`; if this is no database transaction, \
+            add `#[allow(deprecated)]`"
+)]
+pub const fn result_survives_rollback() {}
+
+/// Warns that another attribute sees a generated name.
+#[deprecated(
+    note = "this whole argument has to move into the locked body, so the attribute below ours sees \
+            a generated name in place of its pattern, and may log all of it; move that attribute \
+            above ours, or give the parameter a plain name"
+)]
+pub const fn pattern_is_hidden() {}
+
+/// Warns of a parameter that a replay doesn't compare.
+#[deprecated(
+    note = "this parameter is in neither the key nor the fingerprint, so a call with another value \
+            gets the first call's result; add it to `fingerprint = (..)`, or to `skip(..)` if it may \
+            differ between retries"
+)]
+pub const fn parameter_is_ignored() {}
+
+/// Warns of a key with the time or a random value.
+#[deprecated(
+    note = "this value differs in a retry, so the retry has another key, and the work runs again; \
+            make the key of what stays the same, such as the order's id; if this is meant, compute \
+            the value in the caller, and pass it as a parameter"
+)]
+pub const fn key_differs_in_each_call() {}
+
+/// Warns of a key with a request's id beside the id of the work.
+#[deprecated(
+    note = "if a retry has another request id, it has another key, and the work runs again; take the \
+            id out of the key, and add it to `skip(..)`; if clients repeat it in their retries, call \
+            it `idempotency_key`"
+)]
+pub const fn key_has_a_request_id() {}
+
+/// Warns of `definite = _`.
+#[deprecated(
+    note = "this says that no error leaves an effect, not even a timeout, so each retry runs the \
+            work again; name the errors that prove it, as in `definite = PayError::Declined`; if \
+            all of them do, write `definite = _ if true`"
+)]
+pub const fn every_error_is_definite() {}
+
+/// Warns of a `settle` below a second.
+#[deprecated(
+    note = "an interrupted request can take effect later than this, and then the work runs twice; \
+            give the provider's timeout plus the delay of its search, as in `settle = \"20s\"`; if \
+            less than a second is meant, write it as a `Duration`"
+)]
+pub const fn settle_is_tiny() {}
+
+/// Warns of an idempotent function that returns `bool`.
+#[deprecated(
+    note = "`false` is saved and replayed like any other result, so a failure is never tried again; \
+            return a `Result`, whose `Err` isn't saved, and whose `Ok` may be a `bool`"
+)]
+pub const fn failure_is_saved() {}
+
+/// Warns of a cron expression such as `* 2 * * *`.
+#[deprecated(
+    note = "`*` as the minute runs the job 60 times in each of these hours; write `0` for one run, or `0-59` \
+            if each minute is meant"
+)]
+pub const fn job_runs_each_minute() {}

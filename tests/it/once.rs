@@ -1,0 +1,159 @@
+//! The defaults of `#[once]`, on Tokio's paused clock.
+
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU32, Ordering};
+use std::time::{Duration, SystemTime};
+
+use distlock::test_util::{TestStore, follow_tokio_clock};
+use distlock::{LockError, LockManager, distributed_lock, once};
+use tokio::time::{sleep, timeout};
+
+const SECOND: Duration = Duration::from_secs(1);
+const DAY: Duration = Duration::from_secs(86_400);
+
+type Charges = Arc<AtomicU32>;
+
+async fn start() -> (TestStore, LockManager, Charges) {
+    follow_tokio_clock(SystemTime::now());
+    let store = TestStore::new();
+    let locks = LockManager::builder().store(store.clone()).build().await;
+    (store, locks.unwrap(), Charges::default())
+}
+
+/// Charges after a second, and returns the number of charges. An amount of zero times out.
+#[once(key = "order:<id>", skip(charges))]
+async fn pay(charges: Charges, id: u64, cents: u64) -> Result<u32, LockError> {
+    sleep(SECOND).await;
+    let count = charges.fetch_add(1, Ordering::Relaxed) + 1;
+    if cents == 0 {
+        return Err(LockError::NotInstalled);
+    }
+    Ok(count)
+}
+
+fn is_other_request<T>(result: &Result<T, LockError>) -> bool {
+    matches!(result, Err(LockError::DifferentRequest { .. }))
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_result_lasts_for_a_day_and_only_for_its_amount() {
+    let (_, locks, charges) = start().await;
+    let pay = |cents| locks.scope(pay(charges.clone(), 1, cents));
+    let (first, second) = tokio::join!(pay(100), pay(100));
+    assert_eq!((first.unwrap(), second.unwrap()), (1, 1));
+    assert!(is_other_request(&pay(5_000).await));
+    sleep(DAY.saturating_sub(SECOND)).await;
+    assert_eq!(pay(100).await.unwrap(), 1);
+    sleep(2 * SECOND).await;
+    assert_eq!(pay(100).await.unwrap(), 2);
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_doubt_lasts_for_a_year() {
+    let (_, locks, charges) = start().await;
+    let pay = || locks.scope(pay(charges.clone(), 1, 0));
+    assert!(matches!(pay().await, Err(LockError::NotInstalled)));
+    sleep(364 * DAY).await;
+    assert!(matches!(pay().await, Err(LockError::InDoubt { .. })));
+    assert_eq!(charges.load(Ordering::Relaxed), 1);
+}
+
+#[tokio::test(start_paused = true)]
+async fn the_work_goes_on_when_its_caller_leaves() {
+    let (_, locks, charges) = start().await;
+    let pay = || locks.scope(pay(charges.clone(), 1, 100));
+    timeout(SECOND / 2, pay()).await.unwrap_err();
+    assert_eq!(pay().await.unwrap(), 1);
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_copy_on_a_refund_is_refused_and_a_move_is_told_its_name() {
+    #[once(key = "order:<id>")]
+    async fn refund(id: u64, cents: u64) -> Result<u32, LockError> {
+        panic!("the refund has run under the key of the charge")
+    }
+    #[once(key = "order:<id>", name = "it::once::pay")]
+    async fn moved(id: u64, cents: u64) -> Result<u32, LockError> {
+        panic!("the moved function has run again")
+    }
+
+    let (_, locks, charges) = start().await;
+    locks.scope(pay(charges, 1, 100)).await.unwrap();
+    let refused = locks.scope(refund(1, 100)).await;
+    assert!(is_other_request(&refused));
+    let text = refused.unwrap_err().to_string();
+    assert!(text.contains(r#"`name = "it::once::pay"`"#), "{text}");
+    assert_eq!(locks.scope(moved(1, 100)).await.unwrap(), 1);
+}
+
+/// The holder's process is gone, but its lock stays for a whole `ttl`, which here is the manager's.
+#[tokio::test(start_paused = true)]
+async fn the_first_retry_after_a_crash_waits_long_enough() {
+    #[once(key = "order", global, recover = std::future::ready(Ok::<_, LockError>(None)), settle = "1m")]
+    async fn pay() -> Result<u32, LockError> {
+        Ok(7)
+    }
+
+    let (store, locks, _) = start().await;
+    store.crash(|_| pay()).await;
+    let ttl = 300 * SECOND;
+    let patient = LockManager::builder().store(store).ttl(ttl).build().await;
+    let holder = locks.lock("order").ttl(ttl).watchdog(false).acquire().await;
+    let retry = patient.unwrap().scope(pay()).await;
+    assert_eq!(retry.unwrap(), 7);
+    drop(holder);
+}
+
+#[tokio::test]
+async fn the_spelled_out_form_shares_results_and_marks() {
+    macro_rules! pair {
+        ($key:literal, ($($parameter:ident),*), $($fingerprint:tt)*) => {{
+            #[once(key = $key, name = $key)]
+            async fn short(id: u64, $($parameter: u64),*) -> Result<u64, LockError> {
+                (id > 0).then_some(1).ok_or(LockError::NotInstalled)
+            }
+            #[distributed_lock(key = $key, name = $key, idempotent = "24h", at_most_once, $($fingerprint)*)]
+            async fn long(id: u64, $($parameter: u64),*) -> Result<u64, LockError> {
+                Ok(2)
+            }
+            let locks = LockManager::in_memory();
+            $(let $parameter = stringify!($parameter).len() as u64;)*
+            assert_eq!(locks.scope(short(1, $($parameter),*)).await.unwrap(), 1);
+            assert_eq!(locks.scope(long(1, $($parameter),*)).await.unwrap(), 1);
+            assert_eq!(locks.scope(long(2, $($parameter),*)).await.unwrap(), 2);
+            assert_eq!(locks.scope(short(2, $($parameter),*)).await.unwrap(), 2);
+            locks.scope(short(0, $($parameter),*)).await.unwrap_err();
+            let refused = locks.scope(long(0, $($parameter),*)).await;
+            assert!(matches!(refused, Err(LockError::InDoubt { .. })), "{refused:?}");
+        }};
+    }
+
+    pair!("none:<id>", (),);
+    pair!("one:<id>", (cents), fingerprint = cents);
+    pair!(
+        "two:<id>",
+        (cents, currency),
+        fingerprint = (cents, currency)
+    );
+}
+
+#[test]
+fn only_what_the_key_has_in_full_and_what_is_skipped_may_differ() {
+    #[once(key = "<order.0>:{note:.1}", blocking, manager = locks, skip(request))]
+    fn pay(
+        locks: &LockManager,
+        order: (u8, u8),
+        note: &str,
+        _rest: u8,
+        request: u8,
+    ) -> Result<u8, LockError> {
+        Ok(request)
+    }
+
+    let locks = LockManager::in_memory();
+    assert_eq!(pay(&locks, (1, 2), "ab", 3, 4).unwrap(), 4);
+    assert_eq!(pay(&locks, (1, 2), "ab", 3, 9).unwrap(), 4);
+    assert!(is_other_request(&pay(&locks, (1, 9), "ab", 3, 4)));
+    assert!(is_other_request(&pay(&locks, (1, 2), "ax", 3, 4)));
+    assert!(is_other_request(&pay(&locks, (1, 2), "ab", 9, 4)));
+}

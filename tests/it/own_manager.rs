@@ -1,0 +1,137 @@
+//! An application that keeps its lock manager in its state, and installs none.
+
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU32, Ordering};
+use std::time::{Duration, SystemTime};
+
+use distlock::test_util::{TestStore, follow_tokio_clock};
+use distlock::{LockError, LockManager, distributed_lock, once, scheduled};
+
+struct App {
+    locks: LockManager,
+    charges: AtomicU32,
+}
+
+impl App {
+    fn new(locks: LockManager) -> Arc<App> {
+        let charges = AtomicU32::new(0);
+        Arc::new(App { locks, charges })
+    }
+
+    fn on(store: &TestStore) -> Arc<App> {
+        App::new(
+            LockManager::builder()
+                .store(store.clone())
+                .build_lazy()
+                .unwrap(),
+        )
+    }
+
+    #[once(key = "order:<id>", manager = self.locks, recover = self.find(), settle = "20s")]
+    async fn pay(self: Arc<Self>, id: u64) -> Result<u32, LockError> {
+        tokio::task::yield_now().await;
+        reenter(id).await?;
+        Ok(self.charges.fetch_add(1, Ordering::Relaxed) + 1)
+    }
+
+    async fn find(&self) -> Result<Option<u32>, LockError> {
+        is_held_in(&self.locks).await?;
+        Ok(Some(self.charges.load(Ordering::Relaxed)).filter(|charges| *charges > 0))
+    }
+
+    #[scheduled(key = "report", every = "1h", manager = self.locks)]
+    async fn report(self: Arc<Self>) -> Result<(), LockError> {
+        let is_held = is_held_in(&self.locks).await?;
+        self.charges.fetch_add(is_held.into(), Ordering::Relaxed);
+        Ok(())
+    }
+}
+
+/// Is busy unless it has the lock manager of the payment that calls it.
+#[distributed_lock(key = "order:<id>")]
+async fn reenter(id: u64) -> Result<(), LockError> {
+    Ok(())
+}
+
+/// Names no lock manager. Returns whether its lock is in the store of `locks`.
+#[distributed_lock(key = "nested", global)]
+async fn is_held_in(locks: &LockManager) -> Result<bool, LockError> {
+    Ok(locks.status("nested").await?.is_held())
+}
+
+#[tokio::test]
+async fn a_nested_call_uses_the_manager_of_its_innermost_caller() {
+    let (outer, inner) = (LockManager::in_memory(), LockManager::in_memory());
+    let nested = outer.lock("a").run(inner.lock("b").run(is_held_in(&inner)));
+    assert!(nested.await.unwrap());
+    let alone = is_held_in(&inner).await;
+    assert!(matches!(alone, Err(LockError::NotInstalled)), "{alone:?}");
+}
+
+#[tokio::test]
+async fn a_scope_comes_before_the_caller() {
+    let (scoped, own) = (LockManager::in_memory(), LockManager::in_memory());
+    let nested = scoped.scope(own.lock("a").run(is_held_in(&scoped)));
+    assert!(nested.await.unwrap());
+}
+
+#[tokio::test]
+async fn a_call_that_its_caller_has_left_still_passes_its_manager_on() {
+    let app = App::new(LockManager::in_memory());
+    let mut call = Box::pin(app.clone().pay(1));
+    assert!(futures_util::poll!(&mut call).is_pending());
+    drop(call);
+    assert_eq!(app.pay(1).await.unwrap(), 1);
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_crash_leaves_the_application_healthy_for_the_retry() {
+    follow_tokio_clock(SystemTime::now());
+    let store = TestStore::new();
+    let app = App::on(&store);
+    store.crash(|_| app.clone().pay(1)).await;
+    assert!(app.locks.doubt("order:1").await.unwrap().is_some());
+    assert_eq!(app.clone().pay(1).await.unwrap(), 1);
+
+    let request = || {
+        app.locks
+            .lock("k")
+            .idempotent(Duration::from_secs(60))
+            .at_most_once()
+    };
+    store
+        .crash(|_| request().run(async { Ok::<_, LockError>(1) }))
+        .await;
+    let retry = request().run(async { Ok(2) }).await;
+    assert!(matches!(retry, Err(LockError::InDoubt { .. })), "{retry:?}");
+}
+
+#[tokio::test]
+#[should_panic = "a lock manager on another store"]
+async fn a_crash_on_another_store_says_so() {
+    let app = App::on(&TestStore::new());
+    TestStore::new().crash(|_| app.pay(1)).await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_job_that_passes_fire_also_runs_for_real() {
+    follow_tokio_clock(SystemTime::now());
+    let store = TestStore::new();
+    let app = App::on(&store);
+    let status = store.fire("report", app.clone().report()).await.unwrap();
+    assert_eq!(status.last_error, None);
+    assert_eq!(app.charges.load(Ordering::Relaxed), 1);
+
+    let job = tokio::spawn(app.clone().report());
+    tokio::time::sleep(Duration::from_secs(3_660)).await;
+    job.abort();
+    assert_eq!(app.charges.load(Ordering::Relaxed), 2);
+}
+
+#[tokio::test(start_paused = true)]
+#[should_panic = "the job's lock manager has another store"]
+async fn a_job_on_another_store_says_so() {
+    follow_tokio_clock(SystemTime::now());
+    let app = App::new(LockManager::in_memory());
+    TestStore::new().fire("report", app.report()).await;
+}

@@ -1,0 +1,114 @@
+//! The warnings about idempotent calls that succeed, and probably with a wrong result.
+
+use distlock::{LockError, LockManager, distributed_lock, once};
+use serde::de::DeserializeOwned;
+use serde::{Deserialize, Serialize};
+use serde_json::json;
+use tracing::Level;
+
+use crate::events::{listen, seen_with};
+
+fn warnings(text: &str) -> Vec<String> {
+    seen_with(Level::WARN, text)
+}
+
+#[tokio::test]
+async fn a_shared_name_is_warned_of_once_in_one_process_or_two() {
+    #[once(key = "order:<id>", name = "copied")]
+    async fn charge(id: u64) -> Result<u8, LockError> {
+        Ok(1)
+    }
+    #[once(key = "order:<id>", name = "copied")]
+    async fn refund(id: u64) -> Result<u8, LockError> {
+        Ok(2)
+    }
+    #[once(key = "order:<id>", name = "copied")]
+    async fn elsewhere(id: u64) -> Result<u8, LockError> {
+        Ok(3)
+    }
+
+    listen();
+    let store = distlock::test_util::TestStore::new();
+    let connect = || {
+        LockManager::builder()
+            .store(store.clone())
+            .build_lazy()
+            .unwrap()
+    };
+    let locks = connect();
+    locks.scope(charge(1)).await.unwrap();
+    locks.scope(refund(2)).await.unwrap();
+    assert_eq!(warnings("::refund` have the same `name`").len(), 1);
+    for _ in 0..2 {
+        assert_eq!(locks.scope(refund(1)).await.unwrap(), 1);
+        assert_eq!(connect().scope(elsewhere(1)).await.unwrap(), 1);
+    }
+    assert_eq!(warnings("::refund` have the same `name`").len(), 1);
+    assert_eq!(warnings("::elsewhere` have the same `name`").len(), 1);
+}
+
+#[tokio::test]
+async fn a_function_that_ignores_the_marks_of_another_is_warned_of_once() {
+    #[once(key = "invoice:<id>")]
+    async fn marked(id: u64) -> Result<(), LockError> {
+        Ok(())
+    }
+    #[distributed_lock(key = "invoice:<number>", idempotent = "24h")]
+    async fn by_an_admin(number: u64) -> Result<(), LockError> {
+        Ok(())
+    }
+    #[distributed_lock(key = "mail:<id>", idempotent = "24h")]
+    async fn on_other_keys(id: u64) -> Result<(), LockError> {
+        Ok(())
+    }
+
+    listen();
+    let locks = LockManager::in_memory();
+    for id in [1, 3] {
+        locks.scope(by_an_admin(id)).await.unwrap();
+        locks.scope(marked(id + 1)).await.unwrap();
+        locks.scope(on_other_keys(id)).await.unwrap();
+    }
+    assert_eq!(warnings("::by_an_admin` doesn't see the doubts").len(), 1);
+    assert_eq!(warnings("::on_other_keys`"), [""; 0]);
+}
+
+#[tokio::test]
+async fn a_replay_that_drops_a_member_is_warned_of_once() {
+    #[derive(Default, Serialize, Deserialize)]
+    struct Renamed {
+        charge_id: Option<u8>,
+    }
+    #[derive(Default, Serialize, Deserialize)]
+    struct WithAlias {
+        #[serde(alias = "kept_charge")]
+        charge_id: Option<u8>,
+    }
+    async fn call<T: Serialize + DeserializeOwned>(locks: &LockManager, key: &str, value: T) -> T {
+        let request = locks
+            .lock(key)
+            .idempotent(std::time::Duration::from_secs(600));
+        request
+            .run(async { Ok::<_, LockError>(value) })
+            .await
+            .unwrap()
+    }
+
+    listen();
+    let locks = LockManager::in_memory();
+    call(&locks, "lost", json!([{ "lost_charge": 7 }])).await;
+    call(
+        &locks,
+        "kept",
+        json!({ "kept_charge": 7, "kept_null": null }),
+    )
+    .await;
+    for _ in 0..2 {
+        let lost = call(&locks, "lost", Vec::<Renamed>::new()).await;
+        assert_eq!(lost[0].charge_id, None);
+        let kept = call(&locks, "kept", WithAlias::default()).await;
+        assert_eq!(kept.charge_id, Some(7));
+    }
+    assert_eq!(warnings("the saved member `/0/lost_charge`").len(), 1);
+    assert_eq!(warnings("the saved member `/kept_"), [""; 0]);
+}
