@@ -53,8 +53,9 @@ async fn a_doubt_lasts_for_a_year() {
     let (_, locks, charges) = start().await;
     let pay = || locks.scope(pay(charges.clone(), 1, 0));
     assert!(matches!(pay().await, Err(LockError::NotInstalled)));
-    sleep(364 * DAY).await;
-    assert!(matches!(pay().await, Err(LockError::InDoubt { .. })));
+    sleep(360 * DAY + DAY / 2).await;
+    let refused = pay().await.unwrap_err().to_string();
+    assert!(refused.contains("the doubt expires in 4 days"), "{refused}");
     assert_eq!(charges.load(Ordering::Relaxed), 1);
 }
 

@@ -142,7 +142,7 @@ impl fmt::Display for LockError {
                 expires,
                 retry_after,
             } => {
-                let age = brief(wall_time().duration_since(*since).unwrap_or_default());
+                let age = coarse(wall_time().duration_since(*since).unwrap_or_default());
                 write!(
                     f,
                     "`{}` is in doubt: {} began its work {age} ago, and saved no result; ",
@@ -198,7 +198,7 @@ fn advise(
     let Some(expires) = expires else {
         return Ok(());
     };
-    let left = brief(expires.duration_since(wall_time()).unwrap_or_default());
+    let left = coarse(expires.duration_since(wall_time()).unwrap_or_default());
     write!(
         f,
         "; otherwise the doubt expires in {left}, and the work runs again"
@@ -252,6 +252,15 @@ fn brief(duration: Duration) -> String {
         format!("{millis}ms")
     } else {
         format!("{:.1}s", duration.as_secs_f64())
+    }
+}
+
+/// Formats a duration that may be long, rounded down: `364 days`, `23 hours`, `21.4s`.
+fn coarse(duration: Duration) -> String {
+    match duration.as_secs() / 3_600 {
+        0..2 => brief(duration),
+        hours @ 2..48 => format!("{hours} hours"),
+        hours => format!("{} days", hours / 24),
     }
 }
 
