@@ -12,14 +12,25 @@ use serde_json::value::RawValue;
 use crate::escape::printable;
 use crate::failure::BUSY;
 
-const EXIT_CODES: &str = "Exit codes:
+const EXIT_CODES: &str = "Examples:
+  distlock status                         what needs a person, in one screen
+  distlock show order:42                  who holds this lock, and who waits
+  distlock run backup -- ./backup.sh      runs a command under a lock
+  distlock trigger report --wait          runs a scheduled job now
+  distlock pause report --for 2h          skips its due times for two hours
+
+Exit codes:
   0    success
-  1    there was nothing to revoke, resolve or forget, or `doctor` has found an error
+  1    there was nothing to revoke, resolve or forget, or `status` or `doctor` has found a problem
   2    wrong arguments
   125  the store can't be reached, or refuses the request";
 
 const EXIT_CODES_OF_RUN: &str =
     "The command gets DISTLOCK_KEY and, with an exclusive lock, DISTLOCK_FENCING_TOKEN.
+
+Examples:
+  distlock run backup --wait 10m -- ./backup.sh
+  distlock run order:42 --idempotent 24h --at-most-once -- ./charge.sh 42
 
 Exit codes:
   the command's own. A signal that ends the command ends distlock, too
@@ -31,7 +42,39 @@ Exit codes:
   126  the command can't be executed
   127  the command doesn't exist";
 
-/// Runs commands under a distributed lock, and shows, revokes and checks locks.
+const HELP_OF_SCHEDULE: &str =
+    "The command gets DISTLOCK_KEY, DISTLOCK_FENCING_TOKEN, and the due time in DISTLOCK_DUE.
+
+Examples:
+  distlock schedule cleanup --every 15m -- ./cleanup.sh
+  distlock schedule report --cron '0 2 * * *' --tz Europe/Berlin -- ./report.sh";
+
+const HELP_OF_STATUS: &str = "Examples:
+  distlock status --watch
+  distlock status --json | jq .problems
+
+Exit codes:
+  0    nothing needs a person
+  1    a key is in doubt, or a job has failed, hangs or is overdue
+  125  the store can't be reached, or refuses the request";
+
+const HELP_OF_TRIGGER: &str =
+    "The run starts within a few seconds, or after a run in progress. It \
+                               moves no due time, and also runs while the job is paused.
+
+Examples:
+  distlock trigger report
+  distlock trigger report --wait && echo done
+
+Exit codes:
+  0    the run has started or is queued; with --wait, it has succeeded
+  1    with --wait: the run has failed, was interrupted or was skipped
+  2    no job has this key
+  69   no replica has taken the trigger, so it is withdrawn
+  125  the store can't be reached, or refuses the request";
+
+/// Runs commands under a distributed lock, operates scheduled jobs, and shows, revokes and checks
+/// locks.
 #[derive(Parser)]
 #[command(name = "distlock", version, after_help = EXIT_CODES)]
 pub(crate) struct Arguments {
@@ -53,12 +96,25 @@ pub(crate) enum Command {
     #[command(after_help = EXIT_CODES_OF_RUN)]
     Run(Run),
     /// Runs a command at each due time, on one of the machines that run this line
-    #[command(
-        after_help = "The command gets DISTLOCK_KEY, DISTLOCK_FENCING_TOKEN, and the due time in \
-                      DISTLOCK_DUE."
-    )]
+    #[command(after_help = HELP_OF_SCHEDULE)]
     Schedule(Schedule),
+    /// Shows the longest holds, the keys in doubt and the jobs, in one screen
+    #[command(after_help = HELP_OF_STATUS)]
+    Status {
+        /// With a key, this is the same as `show`
+        key: Option<String>,
+        /// Shows the screen again every two seconds
+        #[arg(long, short, conflicts_with = "key")]
+        watch: bool,
+        /// With a key: also prints the saved result
+        #[arg(long, requires = "key")]
+        result: bool,
+    },
     /// Lists the locks that are held, the keys in doubt, or the jobs
+    #[command(after_help = "Examples:
+  distlock list order:
+  distlock list --in-doubt
+  distlock list --jobs --json")]
     List {
         /// Only keys that begin with this text. It is no pattern
         #[arg(default_value = "", hide_default_value = true)]
@@ -73,16 +129,52 @@ pub(crate) enum Command {
         #[arg(long, conflicts_with_all = ["watch", "in_doubt"])]
         jobs: bool,
     },
-    /// Shows the holders, the waiters, the saved result and the doubt of a key, and the last and
-    /// next run of a job
-    #[command(alias = "status")]
+    /// Shows the holders, the waiters, the saved result and the doubt of a key, and the last 20 runs
+    /// of a job
+    #[command(after_help = "Examples:
+  distlock show order:42 --result
+  distlock show report")]
     Show {
         key: String,
         /// Also prints the saved result, which may contain personal data
         #[arg(long)]
         result: bool,
     },
+    /// Runs a scheduled job once now, on one of its replicas
+    #[command(after_help = HELP_OF_TRIGGER)]
+    Trigger {
+        #[arg(value_parser = name)]
+        key: String,
+        /// Returns only when the run has ended, and exits with 1 unless it has succeeded
+        #[arg(long, short)]
+        wait: bool,
+    },
+    /// Skips the due times of a scheduled job. A run in progress may finish
+    #[command(after_help = "Examples:
+  distlock pause report
+  distlock pause report --for 2h")]
+    Pause {
+        #[arg(value_parser = name)]
+        key: String,
+        /// Ends the pause after this time, up to 365d. Default: until `resume`
+        #[arg(long = "for", value_name = "TIME", value_parser = duration)]
+        time: Option<Duration>,
+    },
+    /// Ends the pause of a job. Skipped due times aren't made up for
+    #[command(after_help = "Example:
+  distlock resume report")]
+    Resume {
+        #[arg(value_parser = name)]
+        key: String,
+    },
     /// Stops the holders of a lock. The next caller gets it once they have stopped
+    #[command(
+        after_help = "A job's run is then repeated, unless its next due time has come. To \
+                            prevent that, pause the job first.
+
+Example:
+  distlock revoke order:42 --wait"
+    )]
     Revoke {
         key: String,
         /// Returns only when these holders have released the lock, or their leases have ended
@@ -90,6 +182,8 @@ pub(crate) enum Command {
         wait: bool,
     },
     /// Ends the doubt of a key whose work was done. Later calls get this result
+    #[command(after_help = "Example:
+  distlock resolve order:42 '{\"id\":7}'")]
     Resolve {
         key: String,
         /// What the function would have returned in its `Ok`, as JSON: '"receipt 7"' or '{"id":7}'.
@@ -99,6 +193,8 @@ pub(crate) enum Command {
     },
     /// Deletes a saved result or ends a doubt, so that the next call does the work again. Refuses
     /// while the work may still be running
+    #[command(after_help = "Example:
+  distlock forget order:42 --in-doubt")]
     Forget(Forget),
     /// Creates or repairs the tables in PostgreSQL or MySQL
     Migrate,

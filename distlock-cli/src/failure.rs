@@ -7,9 +7,11 @@ use distlock::LockError;
 
 use crate::escape::printable;
 
-/// The exit code if there was nothing to do, or `doctor` has found an error.
+/// The exit code if there was nothing to do, or a check has found a problem.
 pub(crate) const NEGATIVE: u8 = 1;
 pub(crate) const USAGE: u8 = 2;
+/// The exit code for a trigger that no replica has taken: `EX_UNAVAILABLE` of `sysexits.h`.
+const NO_REPLICA: u8 = 69;
 /// The exit code for a busy lock: `EX_TEMPFAIL` of `sysexits.h`.
 pub(crate) const BUSY: u8 = 75;
 pub(crate) const LOST: u8 = 76;
@@ -18,7 +20,7 @@ const IN_DOUBT: u8 = 77;
 pub(crate) const FAILED: u8 = 125;
 
 /// Phrases in the library's messages that name its API, each with its command-line equivalent.
-const CLI_TERMS: [(&str, &str); 15] = [
+const CLI_TERMS: [(&str, &str); 16] = [
     ("use `every`", "use `--every`"),
     ("with `tz`", "with `--tz`"),
     (
@@ -36,6 +38,7 @@ const CLI_TERMS: [(&str, &str); 15] = [
     ("option `command_timeout`", "option `timeout`"),
     ("option `start_within`", "option `start-within`"),
     ("option `keep_doubt`", "option `keep-doubt`"),
+    ("option `time`", "option `for`"),
     ("option `mode`", "option `read`"),
 ];
 
@@ -154,7 +157,10 @@ impl From<LockError> for Failure {
             {
                 IN_DOUBT
             }
-            LockError::InvalidKey { .. } | LockError::InvalidOption { .. } => USAGE,
+            LockError::InvalidKey { .. }
+            | LockError::InvalidOption { .. }
+            | LockError::UnknownJob { .. } => USAGE,
+            LockError::NoReplica { .. } => NO_REPLICA,
             _ => FAILED,
         };
         Failure::with(code, in_cli_terms(&error.to_string()))

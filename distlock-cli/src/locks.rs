@@ -1,110 +1,75 @@
 //! The subcommands `list`, `show`, `revoke`, `resolve`, `forget` and `migrate`.
 
 mod forget;
-mod json;
+pub(crate) mod json;
 mod text;
 
-use std::io::{self, IsTerminal};
-use std::time::{Duration, SystemTime};
+use std::time::Duration;
 
 use distlock::LockManager;
-use distlock::store::{Holder, Lock};
+use distlock::store::{Holder, Lock, LockStatus};
 use serde_json::value::RawValue;
 use serde_json::{Value, json};
 
 pub(crate) use self::forget::forget;
 use crate::escape::printable;
 use crate::failure::{Failure, NEGATIVE, Outcome, note};
-use crate::output::{Output, timestamp};
-
-const WATCH_INTERVAL: Duration = Duration::from_secs(2);
+use crate::jobs;
+use crate::target::Target;
 
 /// The interval at which `revoke --wait` polls the lock's status.
 const POLL_INTERVAL: Duration = Duration::from_millis(250);
 
-/// The escape sequence that clears the terminal.
-const CLEAR: &str = "\u{1b}[H\u{1b}[2J";
+const NO_LOCKS: &str = "locks are held";
 
-pub(crate) async fn list(locks: &LockManager, prefix: &str, output: Output) -> Outcome {
-    print_list(String::new, locks, prefix, output)
-        .await?
-        .map(|()| 0)
-}
-
-/// Lists the locks repeatedly. Continues through an outage of the store, and ends if printing
-/// fails.
-pub(crate) async fn watch(locks: &LockManager, prefix: &str, output: Output) -> Outcome {
-    let clear = if io::stdout().is_terminal() {
-        CLEAR
-    } else {
-        ""
-    };
-    let heading = || {
-        format!(
-            "{clear}{}\n",
-            timestamp(Some(SystemTime::now())).unwrap_or_default()
-        )
-    };
-    loop {
-        match print_list(heading, locks, prefix, output).await {
-            Ok(printed) => printed?,
-            Err(failure) => _ = failure.report(),
-        }
-        tokio::time::sleep(WATCH_INTERVAL).await;
+pub(crate) async fn list(target: &Target, prefix: &str) -> Outcome {
+    let locks = held_locks(target, prefix).await?;
+    if locks.is_empty() {
+        return target.print_empty_list(NO_LOCKS, prefix);
     }
+    let json = || locks.iter().map(json::status).collect();
+    target.output.print(json, || text::list(&locks)).map(|()| 0)
 }
 
-/// Prints the held locks, sorted by key. `heading` precedes the table, but not JSON. The outer
-/// error comes from the store, and the inner one from standard output.
-async fn print_list(
-    heading: impl FnOnce() -> String,
-    locks: &LockManager,
-    prefix: &str,
-    output: Output,
-) -> Result<Result<(), Failure>, Failure> {
-    let mut found = locks.list(prefix).into_vec().await?;
-    found.sort_unstable_by(|a, b| a.key.cmp(&b.key));
-    Ok(output.print(
-        || found.iter().map(json::status).collect(),
-        || heading() + &text::list(&found, prefix),
-    ))
+pub(crate) async fn watch(target: &Target, prefix: &str) -> Outcome {
+    let json = |locks: &Vec<LockStatus>| locks.iter().map(json::status).collect();
+    let text = |locks: &Vec<LockStatus>| match locks.as_slice() {
+        [] => target.empty_list(NO_LOCKS, prefix) + "\n",
+        locks => text::list(locks),
+    };
+    let read = async || held_locks(target, prefix).await;
+    target.output.watch(read, json, text).await
 }
 
-pub(crate) async fn doubts(locks: &LockManager, prefix: &str, output: Output) -> Outcome {
-    let doubts = locks.doubts(prefix).await?;
-    output
-        .print(
-            || doubts.iter().map(json::doubt).collect(),
-            || text::doubts(&doubts, prefix),
-        )
-        .map(|()| 0)
+/// Returns the held locks, sorted by key.
+async fn held_locks(target: &Target, prefix: &str) -> Result<Vec<LockStatus>, Failure> {
+    let mut locks = target.locks.list(prefix).into_vec().await?;
+    locks.sort_unstable_by(|a, b| a.key.cmp(&b.key));
+    Ok(locks)
 }
 
-pub(crate) async fn jobs(locks: &LockManager, prefix: &str, output: Output) -> Outcome {
-    let jobs = locks.jobs(prefix).await?;
-    output
-        .print(
-            || jobs.iter().map(json::job).collect(),
-            || text::jobs(&jobs, prefix),
-        )
+pub(crate) async fn doubts(target: &Target, prefix: &str) -> Outcome {
+    let doubts = target.locks.doubts(prefix).await?;
+    if doubts.is_empty() {
+        return target.print_empty_list("keys are in doubt", prefix);
+    }
+    let json = || doubts.iter().map(json::doubt).collect();
+    target
+        .output
+        .print(json, || text::doubts(&doubts))
         .map(|()| 0)
 }
 
 /// Prints the status of a key, with its doubt and its job. `with_result` adds the saved record.
-pub(crate) async fn show(
-    locks: &LockManager,
-    key: &str,
-    with_result: bool,
-    output: Output,
-) -> Outcome {
+pub(crate) async fn show(target: &Target, key: &str, with_result: bool) -> Outcome {
+    let locks = &target.locks;
     let status = locks.status(key).await?;
     // A job's status has a key of its own, which an ACL may hide from this user.
     let job = locks.job_status(key).await.unwrap_or_else(|_| {
         note("can't tell whether this is a job");
         None
     });
-    let saves_results = locks.store().check(&idempotent(key)).is_ok();
-    let doubt = if saves_results && status.result.is_none() {
+    let doubt = if saves_results(locks) && status.result.is_none() {
         locks.doubt(key).await.unwrap_or_else(|_| {
             note("can't tell whether this key is in doubt");
             None
@@ -129,43 +94,43 @@ pub(crate) async fn show(
             );
         }
         if let (Some(job), Value::Object(members)) = (&job, &mut json) {
-            members.insert("job".to_owned(), json::job(job));
+            members.insert("job".to_owned(), jobs::json::job(job));
         }
         if let (Some(doubt), Value::Object(members)) = (&doubt, &mut json) {
             members.insert("doubt".to_owned(), json::doubt(doubt));
         }
         json
     };
+    let is_unknown = status == LockStatus::new(key) && doubt.is_none() && job.is_none();
     let text = || {
-        let doubt = doubt.as_ref().map(text::doubt).unwrap_or_default();
-        text::status(&status, record.as_deref())
-            + &doubt
-            + &job.as_ref().map(text::job).unwrap_or_default()
+        let place = if is_unknown {
+            format!(" in {target}")
+        } else {
+            String::new()
+        };
+        text::status(&status, record.as_deref(), &place)
+            + &doubt.as_ref().map(text::doubt).unwrap_or_default()
+            + &job.as_ref().map(jobs::text::job).unwrap_or_default()
     };
-    output.print(json, text).map(|()| 0)
+    target.output.print(json, text).map(|()| 0)
 }
 
-/// Returns a request for an idempotent lock, to ask the store whether it saves results.
-fn idempotent(key: &str) -> Lock<'_> {
-    let mut lock = Lock::new(key, "", Duration::from_secs(1));
+/// Returns whether the store saves results, and so can have doubts and jobs.
+pub(crate) fn saves_results(locks: &LockManager) -> bool {
+    let mut lock = Lock::new("key", "", Duration::from_secs(1));
     lock.idempotent = true;
-    lock
+    locks.store().check(&lock).is_ok()
 }
 
 /// Saves `result` for a key that is in doubt.
-pub(crate) async fn resolve(
-    locks: &LockManager,
-    key: &str,
-    result: &RawValue,
-    output: Output,
-) -> Outcome {
-    let resolved = locks.resolve(key, &result).await?;
+pub(crate) async fn resolve(target: &Target, key: &str, result: &RawValue) -> Outcome {
+    let resolved = target.locks.resolve(key, &result).await?;
     let said = if resolved {
-        "has this result now; later calls get it"
+        "has this result now; later calls get it".to_owned()
     } else {
-        "isn't in doubt; nothing was saved"
+        format!("isn't in doubt in {target}; nothing was saved")
     };
-    output.print(
+    target.output.print(
         || json!({ "key": key, "resolved": resolved }),
         || format!("`{}` {said}\n", printable(key)),
     )?;
@@ -173,11 +138,16 @@ pub(crate) async fn resolve(
 }
 
 /// Revokes the lock's holders. With `wait`, returns only when none of them holds it any more.
-pub(crate) async fn revoke(locks: &LockManager, key: &str, wait: bool, output: Output) -> Outcome {
+pub(crate) async fn revoke(target: &Target, key: &str, wait: bool) -> Outcome {
+    let locks = &target.locks;
     let holders = locks.revoke(key).await?;
     let json =
         || json!({ "key": key, "revoked": holders.iter().map(json::holder).collect::<Value>() });
-    output.print(json, || text::revoked(key, &holders))?;
+    let text = || match holders.as_slice() {
+        [] => format!("nobody holds `{}` in {target}\n", printable(key)),
+        holders => text::revoked(key, holders),
+    };
+    target.output.print(json, text)?;
     // A revoked lease isn't renewed, so this takes at most one ttl.
     let is_revoked = |holder: &Holder| holders.iter().any(|revoked| revoked.token == holder.token);
     while wait && locks.status(key).await?.holders.iter().any(is_revoked) {
@@ -186,7 +156,7 @@ pub(crate) async fn revoke(locks: &LockManager, key: &str, wait: bool, output: O
     Ok(if holders.is_empty() { NEGATIVE } else { 0 })
 }
 
-pub(crate) async fn migrate(locks: &LockManager, output: Output) -> Outcome {
+pub(crate) async fn migrate(Target { locks, output, .. }: &Target) -> Outcome {
     locks.migrate().await?;
     let schema = locks.store().schema();
     let text = || match &schema {

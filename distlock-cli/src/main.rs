@@ -4,7 +4,10 @@ mod arguments;
 mod connect;
 #[cfg(unix)]
 mod run;
+mod target;
+mod status;
 mod locks;
+mod jobs;
 mod doctor;
 mod output;
 mod failure;
@@ -13,7 +16,6 @@ mod escape;
 use std::process::ExitCode;
 
 use clap::CommandFactory;
-use distlock::LockManager;
 use tracing::Level;
 use tracing_subscriber::filter::filter_fn;
 use tracing_subscriber::prelude::*;
@@ -21,6 +23,7 @@ use tracing_subscriber::prelude::*;
 use crate::arguments::{Arguments, Command};
 use crate::failure::{Failure, Log, Outcome};
 use crate::output::Output;
+use crate::target::Target;
 
 fn main() -> ExitCode {
     #[cfg(unix)]
@@ -80,40 +83,50 @@ async fn execute(
             output::print(&String::from_utf8_lossy(&script)).map(|()| 0)
         }
         command => {
-            let locks = store.connect().await?;
-            let outcome = operate(&locks, command, output).await;
-            locks.store().disconnect().await;
+            let target = store.connect(output).await?;
+            let outcome = operate(&target, command).await;
+            target.locks.store().disconnect().await;
             outcome
         }
     }
 }
 
 /// Runs a subcommand that needs a connected lock manager.
-async fn operate(locks: &LockManager, command: Command, output: Output) -> Outcome {
+async fn operate(target: &Target, command: Command) -> Outcome {
     match command {
+        Command::Status {
+            key: None,
+            watch: false,
+            ..
+        } => status::status(target).await,
+        Command::Status { key: None, .. } => status::watch(target).await,
         Command::List {
             prefix,
             in_doubt: true,
             ..
-        } => locks::doubts(locks, &prefix, output).await,
+        } => locks::doubts(target, &prefix).await,
         Command::List {
             prefix, jobs: true, ..
-        } => locks::jobs(locks, &prefix, output).await,
+        } => jobs::list(target, &prefix).await,
         Command::List {
             prefix,
             watch: false,
             ..
-        } => locks::list(locks, &prefix, output).await,
-        Command::List {
-            prefix,
-            watch: true,
+        } => locks::list(target, &prefix).await,
+        Command::List { prefix, .. } => locks::watch(target, &prefix).await,
+        Command::Show { key, result }
+        | Command::Status {
+            key: Some(key),
+            result,
             ..
-        } => locks::watch(locks, &prefix, output).await,
-        Command::Show { key, result } => locks::show(locks, &key, result, output).await,
-        Command::Revoke { key, wait } => locks::revoke(locks, &key, wait, output).await,
-        Command::Resolve { key, result } => locks::resolve(locks, &key, &result, output).await,
-        Command::Forget(what) => locks::forget(locks, &what, output).await,
-        Command::Migrate => locks::migrate(locks, output).await,
+        } => locks::show(target, &key, result).await,
+        Command::Trigger { key, wait } => jobs::trigger(target, &key, wait).await,
+        Command::Pause { key, time } => jobs::pause(target, &key, time).await,
+        Command::Resume { key } => jobs::resume(target, &key).await,
+        Command::Revoke { key, wait } => locks::revoke(target, &key, wait).await,
+        Command::Resolve { key, result } => locks::resolve(target, &key, &result).await,
+        Command::Forget(what) => locks::forget(target, &what).await,
+        Command::Migrate => locks::migrate(target).await,
         // `execute` handles these.
         Command::Run(_) | Command::Schedule(_) | Command::Doctor | Command::Completions { .. } => {
             Ok(0)

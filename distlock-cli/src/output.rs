@@ -2,14 +2,22 @@
 //! control the terminal.
 
 use std::fmt::Write as _;
-use std::io::{self, Write};
+use std::io::{self, IsTerminal, Write};
 use std::time::{Duration, SystemTime};
 
 use serde_json::Value;
 use tabwriter::TabWriter;
 
 use crate::escape::{escaped, printable};
-use crate::failure::Failure;
+use crate::failure::{Failure, Outcome};
+
+const WATCH_INTERVAL: Duration = Duration::from_secs(2);
+
+/// The escape sequence that clears the terminal.
+const CLEAR: &str = "\u{1b}[H\u{1b}[2J";
+
+/// The placeholder for a value that an older version or another client hasn't stored.
+const UNKNOWN: &str = "?";
 
 /// The output format that the user has chosen.
 #[derive(Clone, Copy)]
@@ -34,6 +42,34 @@ impl Output {
             }) + "\n"),
         )
     }
+
+    /// Reads a value and prints it, again and again. Continues through an outage of the store, and
+    /// ends only if printing fails.
+    pub(crate) async fn watch<T>(
+        self,
+        read: impl AsyncFn() -> Result<T, Failure>,
+        json: impl Fn(&T) -> Value,
+        text: impl Fn(&T) -> String,
+    ) -> Outcome {
+        let clear = if io::stdout().is_terminal() {
+            CLEAR
+        } else {
+            ""
+        };
+        loop {
+            match read().await {
+                Ok(value) => {
+                    let now = or_unknown(timestamp(Some(SystemTime::now())));
+                    self.print(
+                        || json(&value),
+                        || format!("{clear}{now}\n{}", text(&value)),
+                    )?;
+                }
+                Err(failure) => _ = failure.report(),
+            }
+            tokio::time::sleep(WATCH_INTERVAL).await;
+        }
+    }
 }
 
 /// Writes to standard output. Unlike `print!`, it doesn't panic on a closed pipe.
@@ -56,6 +92,31 @@ pub(crate) fn table<const N: usize>(rows: impl IntoIterator<Item = [String; N]>)
         .lines()
         .flat_map(|line| [line.trim_end(), "\n"])
         .collect()
+}
+
+pub(crate) fn with_heading<const N: usize>(
+    heading: [&str; N],
+    rows: impl IntoIterator<Item = [String; N]>,
+) -> String {
+    table([heading.map(str::to_owned)].into_iter().chain(rows))
+}
+
+/// Returns the key as it is, or in bash's `$'..'` quoting if it could be mistaken for another key.
+/// `table` escapes the control characters.
+pub(crate) fn quoted(key: &str) -> String {
+    if key == key.trim() && key == printable(key) && !key.starts_with("$'") {
+        return key.to_owned();
+    }
+    format!("$'{}'", key.replace('\\', "\\\\").replace('\'', "\\'"))
+}
+
+pub(crate) fn or_unknown(text: Option<String>) -> String {
+    text.unwrap_or_else(|| UNKNOWN.to_owned())
+}
+
+/// Formats the time since `time` as [`brief`] does.
+pub(crate) fn age(time: Option<SystemTime>) -> String {
+    or_unknown(time.map(|time| brief(SystemTime::now().duration_since(time).unwrap_or_default())))
 }
 
 /// Formats a time as RFC 3339 in UTC. Returns `None` for a time before 1970 or after 9999, which
@@ -89,6 +150,12 @@ mod tests {
             "日本                           2",
         );
         assert_eq!(table(rows), format!("{first}\n{second}\n"));
+    }
+
+    #[test]
+    fn keys_that_look_alike_are_told_apart() {
+        let shown = ["a b", "a ", "a\tb", r"a\tb", "it's\n"].map(|key| printable(&quoted(key)));
+        assert_eq!(shown, ["a b", "$'a '", r"$'a\tb'", r"a\tb", r"$'it\'s\n'"]);
     }
 
     #[test]

@@ -30,6 +30,8 @@ mod outcome;
 mod saved;
 #[cfg(feature = "idempotent")]
 pub(crate) mod at_most_once;
+#[cfg(feature = "idempotent")]
+mod values;
 mod replay;
 mod acquire;
 mod wait_all;
@@ -72,3 +74,5 @@ pub(crate) use self::run::run;
 pub(crate) use self::saved::write as saved_text;
 #[cfg(feature = "idempotent")]
 pub use self::saved::{Plain, Returned, Savable};
+#[cfg(feature = "idempotent")]
+pub(crate) use self::values::Purpose;

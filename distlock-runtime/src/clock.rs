@@ -109,6 +109,20 @@ pub(crate) fn unix_micros() -> u64 {
     u64::try_from(time.as_micros()).unwrap_or_default()
 }
 
+/// Returns whether the clocks of this thread show virtual time.
+#[cfg(feature = "idempotent")]
+pub(crate) fn is_virtual() -> bool {
+    #[cfg(test)]
+    if crate::sim::now().is_some() {
+        return true;
+    }
+    #[cfg(feature = "test-util")]
+    if paused::now().is_some() {
+        return true;
+    }
+    false
+}
+
 /// Returns the wall clock in milliseconds since 1970.
 pub(crate) fn unix_millis() -> u64 {
     unix_micros() / 1_000

@@ -174,6 +174,19 @@ pub enum LockError {
         /// The limit that was reached.
         max_waiters: usize,
     },
+    /// No process has scheduled a job with this key, in this store and under this prefix.
+    #[non_exhaustive]
+    UnknownJob {
+        /// The key that was given.
+        key: String,
+    },
+    /// No replica has started a triggered run in time. The trigger is withdrawn, so the run won't
+    /// start later.
+    #[non_exhaustive]
+    NoReplica {
+        /// The key of the job.
+        key: String,
+    },
 }
 
 /// Tells how a lock was lost.
@@ -255,17 +268,20 @@ impl LockError {
     /// | Status | Errors |
     /// |---|---|
     /// | 400 | [`InvalidKey`](Self::InvalidKey) |
+    /// | 404 | [`UnknownJob`](Self::UnknownJob) |
     /// | 409 | [`Busy`](Self::Busy). Add `Retry-After`, or an `IdempotencyLayer` around the handler saves the response |
     /// | 422 | [`DifferentRequest`](Self::DifferentRequest) |
-    /// | 503 | [`Store`](Self::Store), [`Overloaded`](Self::Overloaded), [`ShuttingDown`](Self::ShuttingDown), and [`InDoubt`](Self::InDoubt) with a `retry_after` |
+    /// | 503 | [`Store`](Self::Store), [`Overloaded`](Self::Overloaded), [`NoReplica`](Self::NoReplica), [`ShuttingDown`](Self::ShuttingDown), and [`InDoubt`](Self::InDoubt) with a `retry_after` |
     /// | 500 | [`Lost`](Self::Lost) and any other `InDoubt`, whose outcome is unknown, [`UnreadableResult`](Self::UnreadableResult), and mistakes in the program |
     pub fn http_status(&self) -> u16 {
         match self {
             LockError::InvalidKey { .. } => 400,
+            LockError::UnknownJob { .. } => 404,
             LockError::Busy { .. } => 409,
             LockError::DifferentRequest { .. } => 422,
             LockError::Store { .. }
             | LockError::Overloaded { .. }
+            | LockError::NoReplica { .. }
             | LockError::ShuttingDown
             | LockError::InDoubt {
                 retry_after: Some(_),

@@ -4,9 +4,10 @@
 //! names everywhere: `key`, `token`, `ttl`, `attempt`, `result`, and for a shared lock `kind` and
 //! `permits`.
 //!
-//! Levels: debug for normal operation, info for duplicate calls and recoveries, warn for refusals
-//! and delays, error for a lost lock or result.
+//! Levels: debug for normal operation, info for slow calls, duplicate calls and recoveries, warn for
+//! refusals and delays, error for a lost lock or result.
 
+mod budget;
 mod context;
 mod failures;
 #[cfg(feature = "idempotent")]
@@ -28,7 +29,7 @@ use tracing::{debug, error, field, info, warn};
 pub(crate) use self::context::{CallContext, ShownKeys};
 pub(crate) use self::failures::{FailureLog, OutageLog, not_connected};
 #[cfg(feature = "idempotent")]
-pub(crate) use self::jobs::{JobLog, Outcome};
+pub(crate) use self::jobs::{JobLog, LoggedRun, triggers_not_read};
 pub(crate) use self::listener::{Callback, Listener};
 pub use self::listener::{LockEvent, LockEventKind};
 pub(crate) use self::mistakes::{
@@ -75,6 +76,9 @@ macro_rules! event {
         }
     };
 }
+
+// Declared after the macro, which it uses.
+mod slow;
 
 impl Reporter<'_> {
     pub(crate) fn acquired(self, fencing_token: Option<FencingToken>) {
@@ -305,10 +309,9 @@ impl Reporter<'_> {
     }
 
     /// Reports that the call no longer holds the lock, whether it was released or lost.
-    pub(crate) fn ended(self, held_for: impl FnOnce() -> Duration) {
-        self.emit(|| LockEventKind::Ended {
-            held_for: held_for(),
-        });
+    pub(crate) fn ended(self, held_for: Duration) {
+        self.hold_ended(held_for);
+        self.emit(|| LockEventKind::Ended { held_for });
     }
 
     pub(crate) fn released(self, released: Released) {

@@ -63,7 +63,7 @@ pub use error::{LockError, LostReason};
 pub use events::{LockEvent, LockEventKind};
 pub use fence::FencingToken;
 #[cfg(feature = "idempotent")]
-pub use jobs::{JobRun, JobStatus, Schedule};
+pub use jobs::{JobOutcome, JobPause, JobRun, JobRunStatus, JobStatus, Schedule, TriggeredRun};
 pub use key::Key;
 pub use lease::Lease;
 #[cfg(feature = "idempotent")]

@@ -50,6 +50,8 @@ pub struct Options {
     is_stacked: bool,
     /// Whether the call is a campaign of `LockRequest::lead`.
     leads: bool,
+    /// Whether long waits and holds are normal for the call, and aren't logged.
+    is_quiet: bool,
 }
 
 /// Tells who may hold a lock at the same time. In the attribute, write `mode = read` or
@@ -129,6 +131,7 @@ impl Options {
             waits_out_a_crash: false,
             is_stacked: false,
             leads: false,
+            is_quiet: false,
         }
     }
 
@@ -248,6 +251,18 @@ impl Options {
         self
     }
 
+    /// Returns the options for a call whose long waits and holds aren't logged.
+    pub(crate) const fn quiet(self) -> Options {
+        Options {
+            is_quiet: true,
+            ..self
+        }
+    }
+
+    pub(crate) const fn is_quiet(&self) -> bool {
+        self.is_quiet
+    }
+
     /// Returns the options for a leader, which waits without a deadline. Rejects `wait` and
     /// `retry`.
     pub(crate) fn leading(self) -> Result<Options, LockError> {
@@ -257,7 +272,7 @@ impl Options {
             _ => {
                 return Ok(Options {
                     leads: true,
-                    ..self
+                    ..self.quiet()
                 });
             }
         };

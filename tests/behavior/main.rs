@@ -104,6 +104,8 @@ const SAMPLE: &[&str] = &[
     "at_most_once::success_leaves_no_mark",
     "at_most_once::success_takes_few_requests",
     "doubts::only_doubts_are_listed",
+    "jobs::a_failed_run_is_recorded",
+    "jobs::triggers_and_pauses_reach_the_replicas",
     "outages::acquire_fails_closed",
     "outages::restart_keeps_locks_and_tokens",
     "status::holders_and_waiters",

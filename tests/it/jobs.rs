@@ -1,11 +1,13 @@
-//! The forms of `#[scheduled]`.
+//! The forms of `#[scheduled]`, and what a job logs.
 
 use std::cell::Cell;
 use std::future::pending;
 use std::sync::Arc;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
+use distlock::test_util::{TestStore, follow_tokio_clock};
 use distlock::{LockError, LockManager, OnLost, Schedule, scheduled};
+use futures_util::future::try_join_all;
 use harness::eventually::eventually;
 use tokio::sync::mpsc::{UnboundedSender, unbounded_channel};
 use tracing::Level;
@@ -220,5 +222,67 @@ async fn a_job_takes_patterns_and_moves_its_clone_of_self() {
     ));
     for _ in 0..2 {
         assert_eq!(ran.recv().await.unwrap().0, "a");
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_start_is_logged_and_a_run_that_outlasts_its_period_warns_once() {
+    events::listen();
+    follow_tokio_clock(UNIX_EPOCH + Duration::from_secs(1_798_761_601));
+    let locks = LockManager::in_memory();
+    let hourly = Schedule::every(Duration::from_secs(3_600));
+    let job = locks.lock("job:hung").ttl(Duration::from_secs(600));
+    tokio::spawn(job.schedule(hourly, |_| pending::<Result<(), String>>()));
+    let count = |level, text| {
+        let lines = events::seen_with(level, "job:hung");
+        lines.iter().filter(|line| line.contains(text)).count()
+    };
+    for (minutes, warnings) in [(115, 0), (10, 1), (180, 1)] {
+        tokio::time::sleep(Duration::from_secs(60 * minutes)).await;
+        assert_eq!(count(Level::INFO, "job started"), 1);
+        assert_eq!(count(Level::WARN, "still running"), warnings);
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_burst_of_triggers_runs_each_job_once() {
+    const JOBS: usize = 1_000;
+    follow_tokio_clock(UNIX_EPOCH + Duration::from_secs(1_798_761_601));
+    let store = TestStore::new();
+    store.delay(Duration::from_millis(50));
+    let build = async || {
+        LockManager::builder()
+            .store(store.clone())
+            .build()
+            .await
+            .unwrap()
+    };
+    let (locks, operator) = (build().await, build().await);
+    let (runs, mut ran) = unbounded_channel();
+    for number in 0..JOBS {
+        let runs = runs.clone();
+        let daily = Schedule::every(Duration::from_secs(86_400));
+        let work = move |_| std::future::ready(runs.send(number));
+        tokio::spawn(locks.lock(number.to_string()).schedule(daily, work));
+    }
+    tokio::time::sleep(LONG).await;
+    let begin = tokio::time::Instant::now();
+    try_join_all((0..JOBS).map(|number| operator.trigger_job(number.to_string())))
+        .await
+        .unwrap();
+    assert!(begin.elapsed() < Duration::from_secs(5));
+    tokio::time::sleep(LONG).await;
+    let mut numbers = Vec::new();
+    ran.recv_many(&mut numbers, 2 * JOBS).await;
+    numbers.sort_unstable();
+    assert_eq!(numbers, (0..JOBS).collect::<Vec<_>>());
+}
+
+#[tokio::test]
+async fn a_pause_has_limits() {
+    let locks = LockManager::in_memory();
+    for time in [Duration::ZERO, Duration::from_secs(366 * 86_400)] {
+        let error = locks.pause_job("job", Some(time)).await.unwrap_err();
+        assert!(error.to_string().contains("at most 365 days"), "{error}");
     }
 }

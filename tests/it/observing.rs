@@ -6,6 +6,7 @@ mod exported;
 mod logs;
 #[cfg(feature = "metrics")]
 mod metered;
+mod slow;
 
 use std::sync::Mutex;
 use std::sync::mpsc::{Receiver, channel};

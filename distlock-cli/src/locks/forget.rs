@@ -6,10 +6,12 @@ use super::{json, text};
 use crate::arguments::Forget;
 use crate::escape::printable;
 use crate::failure::{BUSY, Failure, NEGATIVE, Outcome, note};
-use crate::output::{Output, brief};
+use crate::output::brief;
+use crate::target::Target;
 
 /// Deletes the saved result or the doubt of a key, and prints what it has deleted.
-pub(crate) async fn forget(locks: &LockManager, what: &Forget, output: Output) -> Outcome {
+pub(crate) async fn forget(target: &Target, what: &Forget) -> Outcome {
+    let Target { locks, output, .. } = target;
     let key = &what.key;
     let doubt = match locks.doubt(key).await {
         Ok(doubt) => doubt,
@@ -37,8 +39,10 @@ pub(crate) async fn forget(locks: &LockManager, what: &Forget, output: Output) -
         (true, None) => "has no saved result now; the next call does the work again",
         (false, _) if is_other => "is in doubt about another attempt; nothing was deleted:",
         (false, Some(_)) => "has changed meanwhile; nothing was deleted",
-        (false, None) if what.in_doubt => "isn't in doubt; nothing was deleted",
-        (false, None) => "had no saved result",
+        (false, None) if what.in_doubt => {
+            &format!("isn't in doubt in {target}; nothing was deleted")
+        }
+        (false, None) => &format!("had no saved result in {target}"),
     };
     let shown = doubt.as_ref().filter(|_| forgotten || is_other);
     output.print(

@@ -1,12 +1,12 @@
-//! Formats locks, doubts and jobs as JSON. Scripts rely on these names, so members may only be
+//! Formats locks and doubts as JSON. Scripts rely on these names, so members may only be
 //! added.
 
-use distlock::{Doubt, Holder, JobStatus, LockMode, LockStatus, Waiter};
+use distlock::{Doubt, Holder, LockMode, LockStatus, Waiter};
 use serde_json::{Value, json};
 
 use crate::output::timestamp;
 
-pub(super) fn status(status: &LockStatus) -> Value {
+pub(crate) fn status(status: &LockStatus) -> Value {
     json!({
         "key": status.key,
         "holders": status.holders.iter().map(holder).collect::<Value>(),
@@ -15,7 +15,7 @@ pub(super) fn status(status: &LockStatus) -> Value {
     })
 }
 
-pub(super) fn doubt(doubt: &Doubt) -> Value {
+pub(crate) fn doubt(doubt: &Doubt) -> Value {
     json!({
         "key": doubt.key,
         "owner": doubt.owner,
@@ -25,20 +25,6 @@ pub(super) fn doubt(doubt: &Doubt) -> Value {
         "token": doubt.token,
         "name": doubt.name,
         "expires": timestamp(doubt.expires),
-    })
-}
-
-pub(super) fn job(job: &JobStatus) -> Value {
-    json!({
-        "key": job.key,
-        "schedule": job.schedule,
-        "next_due": timestamp(job.next_due),
-        "next_due_date": job.next_due_date,
-        "overdue": job.is_overdue,
-        "last_due": timestamp(job.last_due),
-        "last_end": timestamp(job.last_end),
-        "last_error": job.last_error,
-        "last_success": timestamp(job.last_success),
     })
 }
 

@@ -12,6 +12,7 @@
 mod doctor;
 mod folders;
 mod input;
+mod operating;
 mod options;
 mod output;
 mod run;

@@ -13,6 +13,7 @@ use super::frames;
 use super::guard::LockGuard;
 use super::nested::NestedCall;
 use super::result_poll::look_for_result;
+use crate::clock::Time;
 use crate::events::Search;
 use crate::request::Acquisition;
 use crate::store::StoreError;
@@ -121,6 +122,10 @@ async fn find(engine: Arc<Engine>, acquisition: &Acquisition) -> Result<LockGuar
         }
     }
     let mut acquiring = Acquiring::new(call, acquisition, request.settings.wait);
+    let wait = Wait {
+        acquisition,
+        started: acquiring.started,
+    };
     let (lease, front) = if request.settings.wait.is_none() {
         (acquiring.with_retries().await?, None)
     } else if request.keys.len() == 1 {
@@ -128,6 +133,7 @@ async fn find(engine: Arc<Engine>, acquisition: &Acquisition) -> Result<LockGuar
     } else {
         (acquiring.wait_for_several().boxed().await?, None)
     };
+    drop(wait);
     #[cfg_attr(not(feature = "idempotent"), allow(unused_mut))]
     let mut guard = LockGuard::new(acquiring.call, lease, front);
     // From here on, the guard clears a mark that the acquisition has created.
@@ -136,4 +142,16 @@ async fn find(engine: Arc<Engine>, acquisition: &Acquisition) -> Result<LockGuar
         guard.attempt = MarkedAttempt::begin(guard.engine(), guard.lease(), Some(first));
     }
     Ok(guard.reported()?)
+}
+
+/// Logs a long wait when it is dropped, so also if the call fails or is cancelled.
+struct Wait<'a> {
+    acquisition: &'a Acquisition,
+    started: Time,
+}
+
+impl Drop for Wait<'_> {
+    fn drop(&mut self) {
+        self.acquisition.reporter().wait_ended(self.started.age());
+    }
 }

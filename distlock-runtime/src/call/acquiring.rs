@@ -230,6 +230,9 @@ impl<'a> Acquiring<'a> {
             if happened.is_some() || Time::now() >= until {
                 return Ok(happened);
             }
+            self.acquisition
+                .reporter()
+                .still_waiting(self.started.age());
         }
     }
 

@@ -157,6 +157,7 @@ impl Engine {
             self.listener.as_ref(),
             self.failures.clone(),
         );
+        context.is_quiet = options.is_quiet();
         if settings.at_most_once {
             // The gate of such a call may use the rest of `wait` after the lock is acquired, so it
             // needs the start time.
@@ -263,7 +264,7 @@ impl Engine {
 
     /// Records a holder's failed request in the circuit breaker, and pauses before the retry.
     /// During an outage, waits until the store is back or `until` has passed.
-    pub(super) async fn pause_after(
+    pub(crate) async fn pause_after(
         &self,
         error: &StoreError,
         request: &Request,

@@ -528,7 +528,7 @@ impl Drop for LockGuard {
             }
         }
         if self.is_reported {
-            self.lease.reporter().ended(|| self.lease.held_for());
+            self.lease.reporter().ended(self.lease.held_for());
         }
     }
 }

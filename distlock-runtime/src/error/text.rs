@@ -31,6 +31,8 @@ impl LockError {
             LockError::InDoubt { .. } => ("InDoubt", "in_doubt"),
             LockError::Store { .. } => ("Store", "store"),
             LockError::Overloaded { .. } => ("Overloaded", "overloaded"),
+            LockError::UnknownJob { .. } => ("UnknownJob", "unknown_job"),
+            LockError::NoReplica { .. } => ("NoReplica", "no_replica"),
             LockError::NotInstalled => ("NotInstalled", "not_installed"),
             LockError::AlreadyInstalled => ("AlreadyInstalled", "already_installed"),
             LockError::ShuttingDown => ("ShuttingDown", "shutting_down"),
@@ -167,6 +169,18 @@ impl fmt::Display for LockError {
                 f,
                 "can't wait for lock `{}`: {max_waiters} calls are waiting already; shed load, or \
                  raise `max_waiters`",
+                OneLine(key)
+            ),
+            LockError::UnknownJob { key } => write!(
+                f,
+                "no job has the key `{}`; check the key, the store and the prefix",
+                OneLine(key)
+            ),
+            LockError::NoReplica { key } => write!(
+                f,
+                "no replica has started the job `{}`, so its trigger is withdrawn; check that a \
+                 replica is up, that its version of distlock has triggers, and that nothing else \
+                 holds the job's lock",
                 OneLine(key)
             ),
             LockError::NotInstalled => f.write_str(

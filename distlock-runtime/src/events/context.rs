@@ -3,7 +3,7 @@
 use std::borrow::Cow;
 use std::hash::{DefaultHasher, Hash, Hasher};
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, AtomicU32, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU8, AtomicU32, Ordering};
 use std::time::Duration;
 
 use tracing::{Span, error_span, info_span};
@@ -24,6 +24,11 @@ pub(crate) struct CallContext {
     pub(super) failures: Arc<FailureLog>,
     /// The start of the call. The clock is read only if there are metrics or a listener.
     pub(crate) asked: Time,
+    /// Whether long waits and holds are normal for this call.
+    pub(crate) is_quiet: bool,
+    /// The number of milestones (`slow`) that the call's wait and its hold have passed.
+    pub(super) wait_milestones: AtomicU8,
+    pub(super) hold_milestones: AtomicU8,
     attempts: AtomicU32,
     /// Whether a request has failed since the last grant or renewal. Only the first failure in a
     /// row is a warning.
@@ -119,6 +124,9 @@ impl CallContext {
             shown,
             failures,
             asked,
+            is_quiet: false,
+            wait_milestones: AtomicU8::new(0),
+            hold_milestones: AtomicU8::new(0),
             attempts: AtomicU32::new(0),
             failing: AtomicBool::new(false),
             other_fingerprint: AtomicBool::new(false),

@@ -1,23 +1,21 @@
 //! Rate limiting for warnings about store failures.
 //!
-//! The calls of one lock manager share a budget of `MAX_WARNINGS` for each fixed window of
-//! `PERIOD`. During an outage, transient failures get no warnings at all: `OutageLog` reports the
+//! The calls of one lock manager share a budget of `MAX_WARNINGS` for each period of ten
+//! seconds. During an outage, transient failures get no warnings at all: `OutageLog` reports the
 //! outage instead. Suppressed warnings are logged at debug level, and a later message has their
 //! count. Metrics and listeners still get every event.
 
-use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use tracing::{info, warn};
 
+use super::budget::Budget;
 use crate::clock::Time;
 use crate::gauge::{Counted, Gauge};
 use crate::store::StoreError;
-use crate::sync::Mutex;
 
-/// The number of warnings allowed in each `PERIOD`.
+/// The number of warnings allowed in each period of the budget.
 const MAX_WARNINGS: u32 = 10;
-const PERIOD: Duration = Duration::from_secs(10);
 
 /// The delay before an outage is reported again. The interval then doubles, up to `MAX_SILENCE`.
 const FIRST_REPORT: Duration = Duration::from_secs(5);
@@ -26,10 +24,11 @@ const MAX_SILENCE: Duration = Duration::from_secs(60);
 /// The rate limiter of one lock manager.
 #[derive(Default)]
 pub(crate) struct FailureLog {
-    /// The end of the current window, and the number of warnings requested in it.
-    period: Mutex<(Time, u32)>,
-    /// The number of warnings suppressed since that number was last logged.
-    suppressed: AtomicU64,
+    warnings: Budget,
+    /// The budgets for the lines of slow calls. They are separate, so that a crowd of waiters
+    /// doesn't hide the holder that it waits for.
+    pub(super) long_waits: Budget,
+    pub(super) long_holds: Budget,
     /// The number of shards that are down.
     outages: Gauge,
 }
@@ -37,11 +36,11 @@ pub(crate) struct FailureLog {
 impl FailureLog {
     /// Returns whether a call may log a warning. If not, counts the warning as suppressed.
     pub(super) fn allows_warning(&self, is_transient: bool) -> bool {
-        if is_transient && self.outages.get() > 0 || !self.take_from_budget() {
-            self.suppressed.fetch_add(1, Ordering::Relaxed);
+        if is_transient && self.outages.get() > 0 || !self.warnings.take(MAX_WARNINGS) {
+            self.warnings.suppress();
             return false;
         }
-        let failures = self.take_count();
+        let failures = self.warnings.take_suppressed();
         if failures > 0 {
             warn!(
                 target: "distlock",
@@ -67,22 +66,6 @@ impl FailureLog {
             _counted: self.outages.count(),
         }
     }
-
-    fn take_from_budget(&self) -> bool {
-        let now = Time::now();
-        let (end, warnings) = &mut *self.period.lock();
-        if now >= *end {
-            *end = now.saturating_add(PERIOD);
-            *warnings = 0;
-        }
-        *warnings = warnings.saturating_add(1);
-        *warnings <= MAX_WARNINGS
-    }
-
-    /// Returns the number of suppressed warnings, and resets it.
-    fn take_count(&self) -> u64 {
-        self.suppressed.swap(0, Ordering::Relaxed)
-    }
 }
 
 /// Logs one outage, in place of a warning from each failed call.
@@ -101,7 +84,7 @@ impl OutageLog<'_> {
     pub(crate) fn still_down(&mut self, error: &StoreError) {
         if Time::now() >= self.next {
             let down_for = self.since.age();
-            let failures = self.log.take_count();
+            let failures = self.log.warnings.take_suppressed();
             self.next = Time::after(down_for.min(MAX_SILENCE));
             warn!(target: "distlock", %error, ?down_for, failures, "the store is still down");
         }
@@ -109,7 +92,7 @@ impl OutageLog<'_> {
 
     /// Logs that the outage has ended with a permanent error.
     pub(crate) fn back_but_refusing(self) {
-        let failures = self.log.take_count();
+        let failures = self.log.warnings.take_suppressed();
         warn!(
             target: "distlock",
             outage = self.cause,
@@ -121,7 +104,7 @@ impl OutageLog<'_> {
     /// Logs that the store has recovered.
     pub(crate) fn back(self) {
         let down_for = self.since.age();
-        let failures = self.log.take_count();
+        let failures = self.log.warnings.take_suppressed();
         info!(target: "distlock", outage = self.cause, ?down_for, failures, "the store is back");
     }
 }

@@ -1,16 +1,38 @@
 //! The log events and metrics of scheduled jobs. Times are seconds since 1970.
 
+use std::time::Duration;
+
 use tracing::{error, info, warn};
 
 use super::ShownKeys;
 use crate::LockError;
 use crate::text::OneLine;
 
-/// The outcome of one attempt of a job.
-pub(crate) enum Outcome {
-    Succeeded { ended: u64 },
-    Failed { ended: u64, error: String },
-    Skipped,
+/// The gauge of the time at which the run in progress counts as hanging.
+const OVERRUN: &str = "distlock_job_overrun_timestamp_seconds";
+
+/// The fields that name a run in the log.
+pub(crate) struct LoggedRun {
+    pub(crate) due: u64,
+    /// The due time in the schedule's time zone.
+    pub(crate) date: String,
+    pub(crate) attempt: u32,
+    pub(crate) is_triggered: bool,
+}
+
+/// Logs an event about a run, with the common fields.
+macro_rules! event {
+    ($level:ident, $log:expr, $run:expr, $($rest:tt)+) => {
+        $level!(
+            target: "distlock",
+            key = $log.key,
+            due = $run.due,
+            date = $run.date,
+            attempt = $run.attempt,
+            triggered = $run.is_triggered.then_some(true),
+            $($rest)+
+        )
+    };
 }
 
 /// Logs and counts the events of one job. Unlike the metrics of locks, these have the key as a
@@ -52,55 +74,56 @@ impl JobLog {
         );
     }
 
-    pub(crate) fn attempt_ended(&self, due: u64, date: &str, attempt: u32, outcome: &Outcome) {
-        let key = &self.key;
-        match outcome {
-            Outcome::Succeeded { .. } => {
-                info!(target: "distlock", key, due, date, attempt, "job succeeded");
-                self.count("succeeded", 1);
-            }
-            Outcome::Failed { error, .. } => {
-                error!(
-                    target: "distlock",
-                    key,
-                    due,
-                    date,
-                    attempt,
-                    error = %OneLine(error),
-                    "job failed"
-                );
-                self.count("failed", 1);
-            }
-            Outcome::Skipped => {
-                warn!(
-                    target: "distlock",
-                    key,
-                    due,
-                    date,
-                    attempt,
-                    skipped = 1,
-                    "job was skipped, because it couldn't start in time, or a later due time has \
-                     run"
-                );
-                self.count("skipped", 1);
-            }
-        }
+    /// Logs the start of a run. Until the returned value is dropped, a gauge has `overrun`.
+    pub(crate) fn started(&self, run: &LoggedRun, overrun: u64) -> RunningGauge<'_> {
+        event!(info, self, run, "job started");
+        self.set_gauge(OVERRUN, overrun);
+        RunningGauge(self)
     }
 
-    /// Reports that `skipped` due times before the due time `before` had no attempt.
-    pub(crate) fn missed(&self, before: u64, date: &str, skipped: usize) {
-        if skipped > 0 {
-            warn!(
-                target: "distlock",
-                key = self.key,
-                before,
-                date,
-                skipped,
-                "job was skipped, because a run took too long or crashed, or no replica could reach the \
-             store"
-            );
-            self.count("skipped", skipped as u64);
-        }
+    pub(crate) fn overrun(&self, run: &LoggedRun, running_for: Duration) {
+        event!(
+            warn,
+            self,
+            run,
+            ?running_for,
+            advice = "if it hangs, revoke the job's lock, and set `max_hold`",
+            "job is still running at its next due time, and holds up later runs"
+        );
+    }
+
+    pub(crate) fn succeeded(&self, run: &LoggedRun, took: Duration) {
+        event!(info, self, run, ?took, "job succeeded");
+        self.count("succeeded", 1);
+    }
+
+    pub(crate) fn failed(&self, run: &LoggedRun, took: Duration, error: &str) {
+        event!(error, self, run, ?took, error = %OneLine(error), "job failed");
+        self.count("failed", 1);
+    }
+
+    /// Reports that the run of the replica `owner` has ended without an outcome.
+    pub(crate) fn interrupted(&self, run: &LoggedRun, owner: Option<&str>) {
+        let owner = owner.map(|owner| OneLine(owner).to_string());
+        event!(warn, self, run, owner, "job was interrupted");
+    }
+
+    /// Reports `skipped` due times, of which `run` is the last.
+    pub(crate) fn skipped(&self, run: &LoggedRun, skipped: u64, reason: &str) {
+        let reason = OneLine(reason);
+        event!(
+            warn,
+            self,
+            run,
+            skipped,
+            "job was skipped, because {reason}"
+        );
+        self.count("skipped", skipped);
+    }
+
+    /// Logs a due time of a paused job. It isn't counted, so that it raises no alert.
+    pub(crate) fn paused(&self, run: &LoggedRun) {
+        event!(info, self, run, "job was skipped, because it is paused");
     }
 
     pub(crate) fn status_not_saved(&self, error: &LockError) {
@@ -114,17 +137,19 @@ impl JobLog {
 
     /// Sets the gauges for the end of the last successful run, and for when the job is overdue.
     pub(crate) fn last_success(&self, ended: Option<u64>, overdue: Option<u64>) {
-        #[cfg(feature = "metrics")]
-        for (name, time) in [
-            ("distlock_job_last_success_timestamp_seconds", ended),
-            ("distlock_job_overdue_timestamp_seconds", overdue),
-        ] {
-            if let Some(time) = time.map(std::time::Duration::from_secs) {
-                super::meters::record(|| {
-                    metrics::gauge!(name, "key" => self.key.clone()).set(time);
-                });
-            }
+        if let Some(ended) = ended {
+            self.set_gauge("distlock_job_last_success_timestamp_seconds", ended);
         }
+        if let Some(overdue) = overdue {
+            self.set_gauge("distlock_job_overdue_timestamp_seconds", overdue);
+        }
+    }
+
+    fn set_gauge(&self, name: &'static str, time: u64) {
+        #[cfg(feature = "metrics")]
+        super::meters::record(|| {
+            metrics::gauge!(name, "key" => self.key.clone()).set(Duration::from_secs(time));
+        });
     }
 
     fn count(&self, result: &'static str, runs: u64) {
@@ -135,4 +160,23 @@ impl JobLog {
                 .increment(runs);
         });
     }
+}
+
+/// Sets the gauge of the run in progress to zero when it is dropped.
+pub(crate) struct RunningGauge<'a>(&'a JobLog);
+
+impl Drop for RunningGauge<'_> {
+    fn drop(&mut self) {
+        self.0.set_gauge(OVERRUN, 0);
+    }
+}
+
+/// Warns that the store refuses the request by which a lock manager learns of triggers.
+pub(crate) fn triggers_not_read(error: &LockError) {
+    warn!(
+        target: "distlock",
+        %error,
+        advice = "let this user read the saved result of that key",
+        "jobs run at their due times, but can't be triggered"
+    );
 }

@@ -1,22 +1,15 @@
-//! One attempt at one due time. One replica runs it, and the others wait for its outcome.
+//! One replica's call for one run. One replica runs it, and the others wait for its outcome.
 //!
 //! All replicas make the same idempotent call, with the key `<job>@<due>`. The replica that gets
 //! this outer lock:
 //!
 //! 1. Takes the job's lock, which the previous run may still hold.
-//! 2. Checks that it isn't too late to start, and that no later due time has started (`order`). If
-//!    either check fails, the outcome is `Skipped`.
-//! 3. Runs the job's function. An `Err`, a panic and the end of `max_hold` are the outcome
-//!    `Failed`.
-//! 4. Saves the outcome as the result of the call, and then writes it to the status.
+//! 2. Reads the job's state, and decides whether the run starts. If it does, the state says so.
+//! 3. Runs the job's function. An `Err`, a panic and the end of `max_hold` are a failure.
+//! 4. Saves the outcome as the result of the call.
 //!
 //! After a crash, a lost lock or a shutdown there is no result. The outer lock then goes to a
 //! waiting replica, which takes over at step 1.
-//!
-//! A replica keeps trying until the next due time. A run may last longer than that, so the replica
-//! also keeps trying for `TAKEOVER_WINDOW` after it last saw the outer lock held. The window is
-//! shorter than the time for which an outcome is kept. So a replica that was paused doesn't repeat
-//! a run whose outcome has expired.
 
 use std::future::{pending, poll_fn};
 use std::pin::pin;
@@ -27,275 +20,290 @@ use std::time::{Duration, UNIX_EPOCH};
 
 use futures_util::future::{Either, select};
 
-use super::status::{decode, encode};
-use super::{Job, JobRun, RESULT_NAME, now, until};
-use crate::clock::Time;
-use crate::events::{Outcome, contained};
+use super::record::RESULT_NAME;
+use super::run::{JobOutcome, MAX_ERROR_CHARS, REVOKED, Run, RunId};
+use super::start::Decision;
+use super::{Job, JobRun, MAX_SLEEP, Work, now, until};
+use crate::call::Purpose;
+use crate::clock::{Time, unix_millis};
+use crate::events::contained;
 use crate::options::Options;
-use crate::sync::Mutex;
-use crate::{Lease, LockError, LostReason, Release};
-
-/// The time in which a replica may take over a run, from when it last saw that run. It must stay
-/// well below `Schedule::keep`.
-const TAKEOVER_WINDOW: Duration = Duration::from_secs(30 * 60);
-
-/// The longest single wait for a run that has outlasted its period.
-const MAX_WAIT: Duration = Duration::from_secs(10 * 60);
+use crate::{Lease, LockError, LostReason, OnLost, Release};
 
 /// The shortest wait for a lock. With zero, a call wouldn't wait at all.
 const MIN_WAIT: Duration = Duration::from_millis(100);
 
-/// The time allowed for the store requests before and after a run.
-const MARGIN: Duration = Duration::from_secs(5);
-
-/// One replica's state for one attempt at a due time.
-pub(super) struct JobAttempt<'a> {
-    job: &'a Job,
-    due: u64,
-    /// The number of the attempt, from 1.
-    number: u32,
-    /// The due time after `due`, or `u64::MAX` if there is none.
-    next_due: u64,
-    /// The end of the takeover window. It is in the past until this replica has seen a run.
-    takeover: Mutex<Time>,
-    /// Whether this replica has started the job's function.
-    has_run: AtomicBool,
+/// The reason why a call has ended without an outcome.
+pub(super) enum NoOutcome {
+    /// This other run has to end first.
+    After(Box<Run>),
+    /// The owner with this name held the outer lock until the end of the wait.
+    HeldBy(String),
+    /// The job's lock was held until the end of the wait, and the run may still start later.
+    JobIsBusy,
+    Error(LockError),
 }
 
-impl JobAttempt<'_> {
-    pub(super) fn new(job: &Job, due: u64, number: u32) -> JobAttempt<'_> {
-        JobAttempt {
+impl From<LockError> for NoOutcome {
+    fn from(error: LockError) -> NoOutcome {
+        match error {
+            LockError::Busy { holder, .. } => NoOutcome::HeldBy(holder),
+            error => NoOutcome::Error(error),
+        }
+    }
+}
+
+/// The state of one call.
+pub(super) struct Attempt<'a> {
+    job: &'a Job,
+    id: RunId,
+    /// When the waits for the locks end.
+    deadline: Time,
+    /// The run and its start, once this replica has started the job's function.
+    started: OnceLock<(Run, Time)>,
+}
+
+impl Attempt<'_> {
+    /// Prepares a call that waits for its locks for `wait`.
+    pub(super) fn new(job: &Job, id: RunId, wait: Duration) -> Attempt<'_> {
+        Attempt {
             job,
-            due,
-            number,
-            next_due: job.schedule.next(due).unwrap_or(u64::MAX),
-            takeover: Mutex::default(),
-            has_run: AtomicBool::new(false),
+            id,
+            deadline: Time::after(wait),
+            started: OnceLock::new(),
         }
     }
 
     pub(super) fn ran_here(&self) -> bool {
-        self.has_run.load(Ordering::Relaxed)
+        self.started.get().is_some()
     }
 
-    /// Returns the outcome of the attempt, whichever replica has run it. Retries after store
-    /// errors.
+    /// Runs the job here, or waits for the outcome of another replica.
     ///
-    /// Returns `None` if the outcome can't be read, or if there is none in time, as after an outage
-    /// until the next due time. The replica that runs next reports a due time without an outcome as
-    /// skipped.
-    pub(super) async fn outcome<F: Future<Output = Result<(), String>>>(
+    /// If this replica has decided the outcome, it records that in the job's state. With `records`,
+    /// it does so for another replica's outcome, too.
+    pub(super) async fn outcome<F: Work>(
         &self,
+        records: bool,
         work: &mut impl FnMut(JobRun) -> F,
-    ) -> Result<Option<Outcome>, LockError> {
-        loop {
-            let mut wait = until(self.next_due);
-            if wait.is_zero() {
-                wait = self.takeover_left().min(MAX_WAIT);
-            }
-            let wait = wait.clamp(MIN_WAIT, Options::MAX_WAIT);
-            let end_of_wait = Time::after(wait);
-            match self.run_or_wait(wait, work).await {
-                Ok(outcome) => return Ok(Some(outcome)),
-                // Another replica still held the attempt's lock when the wait ended.
-                Err(LockError::Busy { .. }) => self.extend_takeover(end_of_wait),
-                // The store has refused to save the outcome, and keeps a tombstone in its place.
-                Err(LockError::UnreadableResult { .. }) => return Ok(None),
-                Err(error) => self.job.back_off(error).await?,
-            }
-            if self.time_left().is_zero() {
-                return Ok(None);
-            }
-        }
-    }
-
-    /// Makes the idempotent call once: runs the attempt here, or waits up to `wait` for the outcome
-    /// of another replica.
-    async fn run_or_wait<F: Future<Output = Result<(), String>>>(
-        &self,
-        wait: Duration,
-        work: &mut impl FnMut(JobRun) -> F,
-    ) -> Result<Outcome, LockError> {
-        let JobAttempt {
-            job, due, number, ..
-        } = *self;
-        let mut request = match number {
-            1 => job.records.lock(format_args!("@{due}")),
-            _ => job.records.lock(format_args!("@{due}/{number}")),
-        };
-        // A run that blocks its task would keep the outer lock, and all replicas would wait for it.
-        // So with `max_hold`, the outer lock has a limit, too. The limit covers the wait for the
-        // job's lock, which the previous run may hold for `max_hold` beyond the next due time, and
-        // then this run.
-        let mut max_wait = Options::MAX_WAIT;
-        if let Some(max_hold) = job.max_hold {
-            max_wait = max_wait.min(until(self.next_due).saturating_add(max_hold));
-            request = request.max_hold(max_hold.saturating_add(max_wait + MARGIN));
-        }
-        // Set if this replica has decided the outcome. The value delays a shutdown until the status
+    ) -> Result<Run, NoOutcome> {
+        let Attempt { job, id, .. } = *self;
+        // Set if this replica has decided the outcome. The value delays a shutdown until the state
         // is written.
         let decided = OnceLock::new();
-        let asked = Time::now();
         let decide = async {
-            if asked.age() > MIN_WAIT && !self.time_left().is_zero() {
-                // This call has waited, so the previous holder may have crashed. That holder's lock
-                // on the job may take another ttl to expire, so allow time to wait for it.
-                self.extend_takeover(Time::now());
+            let outcome = self.run_locked(work).await?;
+            decided.get_or_init(|| job.locks.delay_shutdown());
+            if self.ran_here() && outcome.has_finished() {
+                job.report(&outcome);
             }
-            let outcome = self.run_locked(max_wait, work).await?;
-            decided.get_or_init(|| job.records.locks.delay_shutdown());
-            job.log
-                .attempt_ended(due, &job.schedule.date(due), number, &outcome);
-            Ok::<_, LockError>(encode(&outcome))
+            // The log has the whole error.
+            let error = outcome
+                .error
+                .map(|error| error.chars().take(MAX_ERROR_CHARS).collect());
+            Ok::<_, NoOutcome>(Run { error, ..outcome }.to_json())
         };
-        let outcome = match request
-            .wait(wait)
-            .idempotent(job.schedule.keep(due))
-            .name(RESULT_NAME)
-            .run(decide)
-            .await
-        {
-            // The outer lock has reached its limit, so this outcome reaches only the status. Count
-            // it as a failure. If this replica retried, too, the replicas would take a blocking run
-            // over from each other for ever.
-            Err(LockError::Lost {
-                reason: LostReason::HeldTooLong,
-                ..
-            }) => held_too_long(),
-            saved => decode(&saved?),
+        // `run_locked` stops the job if the outer lock is lost, so that it can tell why.
+        let request = job
+            .lock([id.key(&job.name)])
+            .with(Options::quiet)
+            .fencing_token(false)
+            .on_lost(OnLost::Finish)
+            .wait(self.deadline.remaining().clamp(MIN_WAIT, Options::MAX_WAIT))
+            .idempotent(job.schedule.keep(id.seconds()))
+            .name(RESULT_NAME);
+        let outcome = match request.run(decide).await {
+            Ok(saved) => Run::parse_outcome(id, &saved),
+            // The store has refused to save the outcome, and keeps a tombstone in its place.
+            Err(NoOutcome::Error(LockError::UnreadableResult { .. })) => {
+                Run::skipped(id, "the store has refused to save its outcome", now())
+            }
+            Err(other) => return Err(other),
         };
-        if decided.get().is_some() {
-            job.record_outcome(due, number, &outcome).await;
+        if records || decided.get().is_some() {
+            match job.record(&outcome).await {
+                // The state still names the run, so the caller would come back to it at once.
+                Err(error) if records => return Err(NoOutcome::Error(error)),
+                _ => {}
+            }
         }
         Ok(outcome)
     }
 
-    /// Takes the job's lock and runs the job, or returns `Skipped` if it is too late to start. An
-    /// `Err` saves no outcome, so another replica takes over.
-    async fn run_locked<F: Future<Output = Result<(), String>>>(
+    /// Takes the job's lock and runs the job, or skips it. An `Err` saves no outcome, so another
+    /// replica takes over.
+    async fn run_locked<F: Work>(
         &self,
-        max_wait: Duration,
         work: &mut impl FnMut(JobRun) -> F,
-    ) -> Result<Outcome, LockError> {
+    ) -> Result<Run, NoOutcome> {
         let outer = current_lease()?;
-        if self.time_to_start().is_zero() {
-            return Ok(Outcome::Skipped);
-        }
         let has_lock = AtomicBool::new(false);
         let run = async {
             has_lock.store(true, Ordering::Relaxed);
-            // Check again: the wait for the job's lock may have used up the time.
-            if self.time_to_start().is_zero() || !self.job.start_run(self.due).await? {
-                return Ok(Outcome::Skipped);
-            }
-            self.run(work).await
+            self.start(&current_lease()?, work).await
         };
+        let wait = self
+            .deadline
+            .remaining()
+            .min(self.job.time_to_start(self.id));
         // The outcome is saved without waiting for this release.
         let request = self.job.own_lock().release(Release::Background);
-        let call = pin!(
-            request
-                .wait(self.time_to_start().clamp(MIN_WAIT, max_wait))
-                .run(run)
-        );
-        // A shutdown lets a holder wait for further locks. So end the wait for the job's lock here
-        // when the outer lease is stopping. A run that has begun watches its own lease.
-        let ended = match select(pin!(outer.stopping()), call).await {
-            Either::Left(((), call)) if has_lock.load(Ordering::Relaxed) => call.await,
-            Either::Left(_) => Err(interruption(&outer)),
+        let call = request
+            .wait(wait.clamp(MIN_WAIT, Options::MAX_WAIT))
+            .run(run);
+        let stopped = async {
+            // A shutdown lets a holder wait for further locks, so end the wait for the job's lock
+            // here. A run that has begun may go on until the deadline of the shutdown.
+            outer.stopping().await;
+            if has_lock.load(Ordering::Relaxed) {
+                if self.job.on_lost == OnLost::Finish {
+                    pending::<()>().await;
+                }
+                outer.lost().await;
+            }
+        };
+        let ended = match select(pin!(stopped), pin!(call)).await {
+            Either::Left(_) => Err(interruption(&outer).into()),
             Either::Right((ended, _)) => ended,
         };
         match ended {
-            // Another holder kept the job's lock for the whole wait. With `has_lock`, the error is
-            // about a record instead.
-            Err(LockError::Busy { .. }) if !has_lock.load(Ordering::Relaxed) => {
-                Ok(Outcome::Skipped)
+            Err(NoOutcome::HeldBy(_)) => {
+                let state = self.job.state.read().await?;
+                let skip = self.job.skip_without_lock(&state, self.id);
+                skip.ok_or(NoOutcome::JobIsBusy)
             }
-            Err(LockError::Lost {
-                reason: LostReason::HeldTooLong,
-                ..
-            }) => Ok(held_too_long()),
+            Err(NoOutcome::Error(LockError::Lost { reason, .. }))
+                if self.ran_here() && reason == LostReason::HeldTooLong =>
+            {
+                Ok(self.ended(Err("it was stopped after `max_hold`".to_owned())))
+            }
+            Err(NoOutcome::Error(LockError::Lost { reason, .. }))
+                if reason == LostReason::Revoked && self.is_stale() =>
+            {
+                // If the outer lock was revoked, the outcome may not be saved. Then the replica
+                // that takes over finds the skip in the state.
+                let skip = Run::skipped(self.id, REVOKED, now());
+                let _ = self.job.record(&skip).await;
+                Ok(skip)
+            }
             ended => ended,
         }
     }
 
-    /// Calls the job's function, and converts its result or panic into an outcome.
-    async fn run<F: Future<Output = Result<(), String>>>(
+    /// Returns whether a revocation ends the run for good: it was triggered, or a later due time
+    /// has come.
+    fn is_stale(&self) -> bool {
+        self.id.is_trigger() || until(self.job.next_due(self.id.seconds())).is_zero()
+    }
+
+    /// Starts the run if the job's state allows it. `lease` is that of the job's lock.
+    async fn start<F: Work>(
         &self,
+        lease: &Lease,
         work: &mut impl FnMut(JobRun) -> F,
-    ) -> Result<Outcome, LockError> {
-        let lease = current_lease()?;
-        // The requests of `start_run` may have outlasted the lease, and `OnLost::Finish` doesn't
-        // cancel them.
+    ) -> Result<Run, NoOutcome> {
+        let job = self.job;
+        job.state.read().await?;
+        let run = Run {
+            owner: Some(job.locks.engine.owner.to_string()),
+            start: Some(unix_millis()),
+            overrun: Some(job.overrun_time(self.id)),
+            ..Run::new(self.id, JobOutcome::Running)
+        };
+        let decide = |state: &mut _| {
+            // `OnLost::Finish` doesn't cancel this, and another replica may have taken over.
+            lease.ensure_held()?;
+            Ok(job.decide(state, &run))
+        };
+        match job.change(Purpose::Start, decide).await? {
+            Decision::Start => {}
+            Decision::Ended(outcome) => return Ok(outcome),
+            Decision::After(earlier) => return Err(NoOutcome::After(Box::new(earlier))),
+        }
+        // The requests may have outlasted the lease.
         lease.ensure_held()?;
-        self.has_run.store(true, Ordering::Relaxed);
+        let overrun = run.overrun.unwrap_or(u64::MAX);
+        let _running = job.log.started(&job.describe(self.id), overrun);
+        self.started.get_or_init(|| (run, Time::now()));
+        let limits = async {
+            select(pin!(self.warn_at(overrun)), pin!(held_too_long(lease))).await;
+        };
+        match select(pin!(self.call(lease, work)), pin!(limits)).await {
+            Either::Left((Ok(()), _)) => Ok(self.ended(Ok(()))),
+            Either::Left((failure, _)) if !lease.is_stopping() => Ok(self.ended(failure)),
+            // An `Err` while the lease is stopping is an interruption, and not a failed attempt.
+            // `run_locked` turns the end of `max_hold` into a failure.
+            _ => Err(interruption(lease).into()),
+        }
+    }
+
+    /// Calls the job's function, and converts its panic into an error.
+    async fn call<F: Work>(
+        &self,
+        lease: &Lease,
+        work: &mut impl FnMut(JobRun) -> F,
+    ) -> Result<(), String> {
         let run = JobRun {
-            due: UNIX_EPOCH + Duration::from_secs(self.due),
-            attempt: self.number,
+            due: UNIX_EPOCH + Duration::from_millis(self.id.millis()),
+            attempt: self.id.attempt(),
+            is_triggered: self.id.is_trigger(),
             lease: lease.clone(),
         };
         // Call `work` inside the future, so that `contained` also catches a panic of that call.
         let mut work = pin!(async { work(run).await });
-        let running = poll_fn(|cx| {
-            self.extend_takeover(Time::now());
+        poll_fn(|cx| {
             contained(|| work.as_mut().poll(cx))
                 .unwrap_or_else(|panic| Poll::Ready(Err(format!("panicked: {panic}"))))
-        });
-        // `max_hold` also stops a job with `OnLost::Finish`.
-        let max_hold = async {
-            if lease.lost().await != LostReason::HeldTooLong {
+        })
+        .await
+    }
+
+    /// Warns once if the run is still in progress at `time`. Never returns.
+    async fn warn_at(&self, time: u64) {
+        let engine = &self.job.locks.engine;
+        while !until(time).is_zero() {
+            let wake = Time::after(until(time).min(MAX_SLEEP));
+            if engine.until(wake, pending::<()>()).await.is_err() {
                 pending::<()>().await;
             }
+        }
+        let running_for = self.started.get().map(|(_, start)| start.age());
+        let run = self.job.describe(self.id);
+        self.job.log.overrun(&run, running_for.unwrap_or_default());
+        pending::<()>().await;
+    }
+
+    /// Returns the outcome of the run that this replica has started.
+    fn ended(&self, result: Result<(), String>) -> Run {
+        let outcome = match result {
+            Ok(()) => JobOutcome::Succeeded,
+            Err(_) => JobOutcome::Failed,
         };
-        match select(pin!(running), pin!(max_hold)).await {
-            Either::Left((Ok(()), _)) => Ok(Outcome::Succeeded { ended: now() }),
-            Either::Left((Err(error), _)) if !lease.is_stopping() => Ok(Outcome::Failed {
-                ended: now(),
-                error,
-            }),
-            // An `Err` while the lease is stopping is an interruption, and not a failed attempt.
-            // `run_locked` turns the end of `max_hold` into a failure.
-            _ => Err(interruption(&lease)),
+        let started = self.started.get();
+        debug_assert!(started.is_some(), "only a run that has started can end");
+        Run {
+            outcome,
+            overrun: None,
+            ended: Some(now()),
+            took: started.and_then(|(_, start)| start.age().as_millis().try_into().ok()),
+            error: result.err(),
+            ..started.map_or(Run::new(self.id, outcome), |(run, _)| run.clone())
         }
     }
+}
 
-    /// Restarts the takeover window, because the run was seen at `time`.
-    fn extend_takeover(&self, time: Time) {
-        *self.takeover.lock() = time.saturating_add(TAKEOVER_WINDOW);
-    }
-
-    fn takeover_left(&self) -> Duration {
-        self.takeover.lock().remaining()
-    }
-
-    /// Returns how long this replica still tries: until the next due time or the end of the
-    /// takeover window, whichever is later.
-    fn time_left(&self) -> Duration {
-        until(self.next_due).max(self.takeover_left())
-    }
-
-    /// Returns the time in which a run may still start: `time_left`, capped by `start_within`.
-    fn time_to_start(&self) -> Duration {
-        let limit = self
-            .job
-            .schedule
-            .start_within
-            .map_or(Duration::MAX, |time| {
-                until(self.due.saturating_add(time.as_secs()))
-            });
-        self.time_left().min(limit)
+/// Waits for the end of `max_hold`, which also stops a job with `OnLost::Finish`.
+async fn held_too_long(lease: &Lease) {
+    if lease.lost().await != LostReason::HeldTooLong {
+        pending::<()>().await;
     }
 }
 
-fn held_too_long() -> Outcome {
-    Outcome::Failed {
-        ended: now(),
-        error: "it was stopped after `max_hold`".to_owned(),
-    }
-}
-
-/// Returns the lease of the innermost lock. All callers run under a lock, so this doesn't fail.
+/// Returns the lease of the innermost lock.
 fn current_lease() -> Result<Lease, LockError> {
-    Lease::current().ok_or(LockError::ShuttingDown)
+    let lease = Lease::current();
+    debug_assert!(lease.is_some(), "all callers run under a lock");
+    lease.ok_or(LockError::ShuttingDown)
 }
 
 /// Returns why `lease` is stopping: its loss, or else a shutdown.

@@ -1,124 +1,236 @@
-//! The API for operators: `LockManager::job_status` and `LockManager::jobs`.
+//! What operators do to a job: trigger, pause and resume it. Each is one change of the job's state.
 
-use std::time::{Duration, SystemTime};
+use std::time::Duration;
 
-use futures_util::TryStreamExt;
-
-use super::records::{LISTED, Records, number, text};
-use super::{Schedule, now};
-use crate::clock::from_unix_millis;
+use super::run::{JobOutcome, NOT_TAKEN, RunId};
+use super::state::{Pause, State, StateRecord};
+use super::status::PATIENCE;
+use super::triggers::Announcements;
+use super::{JobRunStatus, now};
+use crate::call::Purpose;
+use crate::clock::{Time, unix_millis};
+use crate::error::invalid;
 use crate::options::Options;
+use crate::store::StoreError;
 use crate::{LockError, LockManager};
 
-/// The timeout for each page of the list, and the `wait` for a status that is being replaced.
-const TIMEOUT: Duration = Duration::from_secs(5);
+/// How long the author of a trigger waits for a replica while no run is in progress.
+const REPLICA_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// Describes when a scheduled job last ran, and when it is due next. Its texts come from the store:
-/// escape them before you show them.
-#[derive(Clone, Debug, PartialEq, Eq)]
-#[non_exhaustive]
-pub struct JobStatus {
-    /// The job's key.
-    pub key: String,
-    /// The schedule of the replica that has last started or run the job, such as `every 3600s` or
-    /// `0 2 * * * in Europe/Berlin`.
-    pub schedule: String,
-    /// The next due time of that schedule, whether or not a replica is up. For a cron expression,
-    /// this needs the Cargo feature `cron`.
-    pub next_due: Option<SystemTime>,
-    /// The next due time as a date in the schedule's time zone, such as
-    /// `2027-01-04T02:00:00+01:00[Europe/Berlin]`.
-    pub next_due_date: Option<String>,
-    /// Whether two due times have passed since the last outcome. Then no replica is up, or a run is
-    /// taking long.
-    pub is_overdue: bool,
-    /// When the last run that has ended was due.
-    pub last_due: Option<SystemTime>,
-    /// When the last run ended.
-    pub last_end: Option<SystemTime>,
-    /// The first 500 characters of the last run's error, if that run failed.
-    pub last_error: Option<String>,
-    /// When the last successful run ended.
-    pub last_success: Option<SystemTime>,
+/// The interval at which the author of a trigger reads the job's state.
+const POLL_INTERVAL: Duration = Duration::from_millis(500);
+
+/// A run that [`LockManager::trigger_job`] has started or queued. Dropping this doesn't stop it.
+#[derive(Clone, Debug)]
+pub struct TriggeredRun {
+    locks: LockManager,
+    key: String,
+    id: RunId,
+    status: JobRunStatus,
 }
 
 impl LockManager {
-    /// Tells when the [scheduled job](crate::LockRequest::schedule) with this key last ran, and
-    /// when it is due next. Returns `None` if no process has scheduled it.
+    /// Runs the [scheduled job](crate::LockRequest::schedule) with this key once now, on one of its
+    /// replicas. Returns when the run has started, which takes about a second.
     ///
-    /// The status is written after a run's outcome, so it misses a run whose process crashes in
-    /// between.
+    /// If another run is in progress, this returns at once. The triggered run is then
+    /// [queued](JobOutcome::Queued), and starts after that run, unless that takes over an hour.
+    /// Triggers that come before the start share one run.
+    ///
+    /// A triggered run has one attempt, also runs while the job is paused, and moves no due time.
+    /// If it is interrupted, it is repeated within the hour after its trigger, unless it was
+    /// revoked.
     ///
     /// # Errors
     ///
-    /// Those of [`status`](Self::status).
+    /// - [`LockError::UnknownJob`] if no process has scheduled the job.
+    /// - [`LockError::NoReplica`] if no replica has started the run within 10 seconds.
+    /// - [`LockError::Store`] if the store can't be reached, or refuses the request. The run may
+    ///   start all the same, as if the future was dropped.
     ///
     /// # Cancel safety
     ///
-    /// You can drop the future at any time.
-    pub async fn job_status(&self, key: impl Into<String>) -> Result<Option<JobStatus>, LockError> {
-        let records = Records {
-            locks: self.clone(),
-            name: key.into(),
-            options: Options::new().wait(TIMEOUT),
-        };
-        // Reading a record that doesn't exist takes its lock, so check without a lock first.
-        if !records.has_status().await? {
-            return Ok(None);
+    /// If the future is dropped, the run may still start: within a minute, or after a run in
+    /// progress.
+    ///
+    /// # Examples
+    ///
+    /// ```
+    /// use distlock::{JobOutcome, LockError, LockManager, Schedule};
+    /// use std::time::Duration;
+    ///
+    /// # #[tokio::main(flavor = "current_thread")] async fn main() -> Result<(), LockError> {
+    /// let locks = LockManager::in_memory();
+    /// let yearly = Schedule::every(Duration::from_secs(365 * 86_400));
+    /// tokio::spawn(locks.lock("report").schedule(yearly, |_| async { Ok::<_, LockError>(()) }));
+    /// # while locks.job_status("report").await?.is_none() { tokio::task::yield_now().await }
+    ///
+    /// let run = locks.trigger_job("report").await?.wait().await?;
+    /// assert_eq!(run.outcome, JobOutcome::Succeeded);
+    /// # Ok(()) }
+    /// ```
+    pub async fn trigger_job(&self, key: impl Into<String>) -> Result<TriggeredRun, LockError> {
+        let key = key.into();
+        let add = |state: &mut State| state.add_trigger(&self.engine.owner, unix_millis());
+        let id = self.change_job(&key, add).await?;
+        if let Err(error) = Announcements::of(self).announce(&key, PATIENCE).await {
+            let withdraw = |state: &mut State| state.withdraw_trigger(id, now());
+            let _ = self.change_job(&key, withdraw).await;
+            return Err(error);
         }
-        let Some(status) = records.status().await? else {
-            return Ok(None);
-        };
-        let time = |seconds: Option<u64>| from_unix_millis(seconds?.saturating_mul(1_000));
-        let schedule = text(&status, "/schedule").unwrap_or_default();
-        let parsed = Schedule::parse(&schedule);
-        let next_due = parsed.as_ref().and_then(|schedule| schedule.next(now()));
-        let reached = number(&status, "/reached")
-            .max(number(&status, "/since"))
-            .unwrap_or(0);
-        let is_overdue = parsed
-            .as_ref()
-            .and_then(|schedule| schedule.after(reached).nth(1))
-            .is_some_and(|due| due <= now());
-        Ok(Some(JobStatus {
-            is_overdue,
-            key: records.name,
-            schedule,
-            next_due: time(next_due),
-            next_due_date: parsed
-                .zip(next_due)
-                .map(|(schedule, due)| schedule.date(due)),
-            last_due: time(number(&status, "/last/due")),
-            last_end: time(number(&status, "/last/ended")),
-            last_error: text(&status, "/last/error"),
-            last_success: time(number(&status, "/success/ended")),
-        }))
+        Ok(TriggeredRun {
+            status: self.follow(&key, id, false).await?,
+            locks: self.clone(),
+            key,
+            id,
+        })
     }
 
-    /// Returns the status of each job whose key begins with `prefix`, sorted by key. A job stays in
-    /// this list for up to a year after its last replica has ended.
+    /// Pauses the [scheduled job](crate::LockRequest::schedule) with this key, for `time` or until
+    /// [`resume_job`](Self::resume_job). Range: up to 365 days. A second pause replaces the end of
+    /// the first.
+    ///
+    /// A run in progress may finish. Due times, further attempts and repeats are skipped, and never
+    /// made up for. A [trigger](Self::trigger_job) still runs. The pause is kept in the store, so
+    /// it outlasts deployments. Replicas with an older version of distlock ignore it.
     ///
     /// # Errors
     ///
-    /// [`LockError::Store`] if the store can't be reached, or can't list its results.
+    /// - [`LockError::UnknownJob`] if no process has scheduled the job.
+    /// - [`LockError::InvalidOption`] if `time` is zero or too long.
+    /// - [`LockError::Store`] if the store can't be reached, or refuses the request.
+    ///
+    /// # Cancel safety
+    ///
+    /// If the future is dropped, the job may be paused or not.
+    pub async fn pause_job(
+        &self,
+        key: impl Into<String>,
+        time: Option<Duration>,
+    ) -> Result<(), LockError> {
+        if let Some(time) = time.filter(|time| time.is_zero() || *time > Options::MAX_KEEP) {
+            let reason = format!("{time:?}; a pause must be above zero, and at most 365 days");
+            return Err(invalid("time", reason));
+        }
+        let millis = time.and_then(|time| u64::try_from(time.as_millis()).ok());
+        let pause = |state: &mut State| {
+            let now = unix_millis();
+            state.pause = Some(Pause {
+                owner: self.engine.owner.to_string(),
+                since: state.pause_at(now).map_or(now, |pause| pause.since),
+                until: millis.map(|millis| now + millis),
+            });
+        };
+        self.change_job(&key.into(), pause).await
+    }
+
+    /// Ends the [pause](Self::pause_job) of a job, which then runs at its next due time. Returns
+    /// whether it was paused.
+    ///
+    /// # Errors
+    ///
+    /// - [`LockError::UnknownJob`] if no process has scheduled the job.
+    /// - [`LockError::Store`] if the store can't be reached, or refuses the request.
+    ///
+    /// # Cancel safety
+    ///
+    /// If the future is dropped, the job may be resumed or not.
+    pub async fn resume_job(&self, key: impl Into<String>) -> Result<bool, LockError> {
+        let resume = |state: &mut State| {
+            let now = unix_millis();
+            let was_paused = state.pause_at(now).is_some();
+            if let Some(pause) = state.pause.as_mut().filter(|_| was_paused) {
+                pause.until = Some(now);
+            }
+            was_paused
+        };
+        self.change_job(&key.into(), resume).await
+    }
+
+    /// Changes the state of a job that a process has scheduled.
+    async fn change_job<T>(
+        &self,
+        key: &str,
+        change: impl Fn(&mut State) -> T,
+    ) -> Result<T, LockError> {
+        self.engine.ensure_open()?;
+        let unknown = || LockError::UnknownJob {
+            key: key.to_owned(),
+        };
+        let record = StateRecord::new(self, key, PATIENCE).map_err(|_| unknown())?;
+        record.read().await?;
+        let change = |state: &mut State| {
+            if state.is_job() {
+                Ok(change(state))
+            } else {
+                Err(unknown())
+            }
+        };
+        let (output, _) = record.change(Purpose::Start, change).await?;
+        Ok(output)
+    }
+
+    /// Polls the triggered run `id` until it has started or waits for another run, or with
+    /// `until_end` until it is over. Withdraws the trigger if no replica starts it.
+    async fn follow(
+        &self,
+        key: &str,
+        id: RunId,
+        until_end: bool,
+    ) -> Result<JobRunStatus, LockError> {
+        let record = StateRecord::new(self, key, REPLICA_TIMEOUT)?;
+        let mut deadline = Time::after(REPLICA_TIMEOUT);
+        loop {
+            let is_timed_out = Time::now() >= deadline;
+            let mut state = record.read().await?;
+            self.check_running(key, &mut state).await?;
+            let Some(run) = state.find(id) else {
+                let source = StoreError::permanent("the job's history no longer has that run");
+                return Err(LockError::store(
+                    format!("follow the run of `{key}`"),
+                    source,
+                ));
+            };
+            let needs_replica = state.running.is_none();
+            match run.outcome {
+                JobOutcome::Queued if needs_replica && is_timed_out => {
+                    let withdraw = |state: &mut State| state.withdraw_trigger(id, now());
+                    self.change_job(key, withdraw).await?;
+                    continue;
+                }
+                JobOutcome::Queued | JobOutcome::Interrupted if needs_replica && !is_timed_out => {}
+                JobOutcome::Queued | JobOutcome::Running if until_end => {
+                    deadline = Time::after(REPLICA_TIMEOUT);
+                }
+                _ if run.is_skipped_because(NOT_TAKEN) => {
+                    let key = key.to_owned();
+                    return Err(LockError::NoReplica { key });
+                }
+                _ => return Ok(JobRunStatus::new(run)),
+            }
+            self.sleep(POLL_INTERVAL).await?;
+        }
+    }
+}
+
+impl TriggeredRun {
+    /// Returns the state that the run had when `trigger_job` returned.
+    pub fn status(&self) -> &JobRunStatus {
+        &self.status
+    }
+
+    /// Waits until the run is over, and returns its outcome. That is
+    /// [`Interrupted`](JobOutcome::Interrupted) if no replica has taken the run over within 10
+    /// seconds. A replica that starts later may still repeat it.
+    ///
+    /// # Errors
+    ///
+    /// Those of [`LockManager::trigger_job`].
     ///
     /// # Cancel safety
     ///
     /// You can drop the future at any time.
-    pub async fn jobs(&self, prefix: &str) -> Result<Vec<JobStatus>, LockError> {
-        let keys = self
-            .store()
-            .list_results(prefix, LISTED, TIMEOUT)
-            .try_concat()
-            .await
-            .map_err(|source| LockError::store("list the jobs", source))?;
-        let mut jobs = Vec::new();
-        for key in keys {
-            if let Some(job) = self.job_status(key.trim_end_matches(LISTED)).await? {
-                jobs.push(job);
-            }
-        }
-        jobs.sort_by(|a, b| a.key.cmp(&b.key));
-        Ok(jobs)
+    pub async fn wait(self) -> Result<JobRunStatus, LockError> {
+        self.locks.follow(&self.key, self.id, true).await
     }
 }

@@ -1,8 +1,8 @@
 //! Ordering of runs: a due time doesn't run after a later one, unless that one came from a wrong
 //! clock.
 //!
-//! Under the job's lock, each run reads `<job>@started`. If that has a later due time, the run is
-//! skipped. Otherwise the run saves its own due time there, and starts.
+//! Under the job's lock, each run reads the last due time that has started from the job's state. If
+//! that is later, the run is skipped. Otherwise the run saves its own due time there, and starts.
 //!
 //! # Due times in the future
 //!
@@ -19,10 +19,8 @@
 
 use std::time::Duration;
 
-use super::records::{STARTED, number};
 use super::schedule::MAX_SKEW;
 use super::{Job, now};
-use crate::LockError;
 use crate::clock::Time;
 
 /// The time by which the next run of the other replica may start late.
@@ -38,33 +36,8 @@ pub(super) struct FutureRun {
 }
 
 impl Job {
-    /// Records that the run for `due` starts. Returns `false`, and records nothing, if a later run
-    /// has started. The caller must hold the job's lock.
-    pub(super) async fn start_run(&self, due: u64) -> Result<bool, LockError> {
-        let started = self
-            .records
-            .read(STARTED)
-            .await?
-            .and_then(|started| started.as_u64());
-        // Older versions of distlock write only the status, so read that, too. Don't wait for its
-        // lock: a process that has crashed while writing it must not delay this run.
-        let ended = self
-            .records
-            .try_status()
-            .await
-            .and_then(|status| number(&status, "/last/due"));
-        if started
-            .max(ended)
-            .is_some_and(|latest| latest > due && self.run_counts(latest))
-        {
-            return Ok(false);
-        }
-        self.records.replace(STARTED, due.into()).await?;
-        Ok(true)
-    }
-
     /// Returns whether the run for `due` blocks earlier due times.
-    fn run_counts(&self, due: u64) -> bool {
+    pub(super) fn run_counts(&self, due: u64) -> bool {
         self.track_run(due);
         due <= now()
             || self

@@ -20,10 +20,7 @@ impl RunningGuard {
     /// Registers `job`. Warns if its key is in use, if it starts under a lock, or if its cron
     /// expression is ambiguous.
     pub(super) fn enter(job: &Job) -> RunningGuard {
-        let id = (
-            Arc::as_ptr(&job.records.locks.store()).addr(),
-            job.records.name.clone(),
-        );
+        let id = (Arc::as_ptr(&job.locks.store()).addr(), job.name.clone());
         let count = *RUNNING
             .lock()
             .entry(id.clone())

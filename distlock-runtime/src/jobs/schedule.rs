@@ -75,8 +75,10 @@ impl Schedule {
     }
 
     /// Skips a run that can't start within this time after it was due, from 1 s on. That also ends
-    /// further attempts, and the takeover after a crash. By default, a run may start until the next
-    /// one is due.
+    /// further attempts, and the repeats of an interrupted run.
+    ///
+    /// Whatever this time is, no attempt has its first start after the next due time. By default,
+    /// an interrupted run is repeated until 30 minutes after the next due time.
     pub fn start_within(self, start_within: Duration) -> Schedule {
         Schedule {
             start_within: Some(start_within),
@@ -191,11 +193,14 @@ impl Schedule {
         found.unwrap_or(first).max(first)
     }
 
-    /// Returns how long the outcome of a run is kept: three periods, plus `MAX_SKEW` for the
-    /// replica with the slowest clock.
+    /// Returns how long the outcome of a run is kept: three periods or `start_within`, plus
+    /// `MAX_SKEW` for the replica with the slowest clock.
     pub(super) fn keep(&self, due: u64) -> Duration {
         let periods = self.after(due).take(3).last().unwrap_or(due) - due;
-        (Duration::from_secs(periods) + MAX_SKEW).min(Options::MAX_KEEP)
+        Duration::from_secs(periods)
+            .max(self.start_within.unwrap_or_default())
+            .saturating_add(MAX_SKEW)
+            .min(Options::MAX_KEEP)
     }
 
     /// Returns the exponential backoff after a failed attempt. All pauses together take at most
@@ -217,7 +222,7 @@ impl Schedule {
     }
 }
 
-/// Describes the due times. The text is saved in the status, so that a replica can tell whether the
+/// Describes the due times. The text is saved in the state, so that a replica can tell whether the
 /// schedule has changed.
 impl fmt::Display for Schedule {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {

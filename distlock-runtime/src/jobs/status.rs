@@ -1,278 +1,232 @@
-//! The status record of a job, and the rule for catching up a missed run.
-//!
-//! The status is a JSON object. Writers keep the members that they don't know.
-//!
-//! | Member | Meaning |
-//! |---|---|
-//! | `schedule`, `since` | The last writer's schedule, and the time after which its due times count |
-//! | `schedules` | All active schedules, each with its `since` |
-//! | `reached` | The last due time with any outcome |
-//! | `done` | The last due time that gets no further attempt |
-//! | `last`, `success` | The last run and the last successful run, each with its `due` |
-//! | `era` | The era in which the status was written (see `records`) |
-//!
-//! A job has several schedules during a rolling deployment, or beside a canary. A schedule is added
-//! when a replica starts with it. It is removed when another schedule records an outcome, if one of
-//! its own due times has passed without an outcome.
-//!
-//! # Catching up
-//!
-//! A replica that starts runs its latest past due time, and only that one, if both hold:
-//!
-//! 1. The due time is after `done`.
-//! 2. An active schedule has the same due time, after its `since`.
-//!
-//! So a new schedule runs nothing from before it was deployed, and a new spelling of the same
-//! schedule (`@hourly` for `every 3600s`) misses nothing.
+//! What operators see of a job: `LockManager::job_status` and `LockManager::jobs`. Reading it takes
+//! no lock, and writes nothing.
 
-use std::collections::BTreeMap;
+use std::time::{Duration, SystemTime};
 
-use serde_json::{Value, json};
+use futures_util::{StreamExt, TryStreamExt, stream};
 
-use super::records::{STATUS, era, number, text};
-use super::schedule::MAX_SKEW;
-use super::{Job, Schedule, now};
-use crate::LockError;
-use crate::events::Outcome;
+use super::record::Record;
+use super::run::{JobOutcome, Run};
+use super::state::{LISTED, State, StateRecord};
+use super::{Schedule, now};
+use crate::clock::{from_unix_millis, unix_millis};
+use crate::{LockError, LockManager};
 
-/// The length to which a saved error is truncated.
-const MAX_ERROR_CHARS: usize = 500;
+/// How long an operator's request is repeated, and the timeout for each page of the list.
+pub(super) const PATIENCE: Duration = Duration::from_secs(5);
 
-/// The cap on the number of skipped due times that one report counts.
-const MAX_SKIPPED: usize = 10_000;
+/// The number of jobs that `jobs` reads at once.
+const CONCURRENT_READS: usize = 16;
 
-/// The cap on the number of schedules in a status, not counting the writer's.
-const MAX_SCHEDULES: usize = 15;
+/// Describes a scheduled job: its runs, and when it is due next. Its texts come from the store:
+/// escape them before you show them.
+#[derive(Clone, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct JobStatus {
+    /// The job's key.
+    pub key: String,
+    /// The schedule of the replica that has last started or run the job, such as `every 3600s` or
+    /// `0 2 * * * in Europe/Berlin`.
+    pub schedule: String,
+    /// The next due time of that schedule, whether or not a replica is up or the job is paused. For
+    /// a cron expression, this needs the Cargo feature `cron`.
+    pub next_due: Option<SystemTime>,
+    /// The next due time as a date in the schedule's time zone, such as
+    /// `2027-01-04T02:00:00+01:00[Europe/Berlin]`.
+    pub next_due_date: Option<String>,
+    /// Whether two due times have passed that no replica has come to, or a run is unfinished at its
+    /// next due time. A paused job isn't overdue.
+    pub is_overdue: bool,
+    /// Whether the run in progress has outlasted its next due time. A triggered run may take one
+    /// period.
+    pub is_hanging: bool,
+    /// The pause that is in force.
+    pub pause: Option<JobPause>,
+    /// The run in progress.
+    pub running: Option<JobRunStatus>,
+    /// The triggered run that hasn't started yet.
+    pub queued: Option<JobRunStatus>,
+    /// The last 20 runs and skips, the latest first.
+    pub history: Vec<JobRunStatus>,
+    /// When the last run that has ended was due.
+    pub last_due: Option<SystemTime>,
+    /// When the last run ended.
+    pub last_end: Option<SystemTime>,
+    /// The first 500 characters of the last run's error, if that run failed.
+    pub last_error: Option<String>,
+    /// When the last successful run ended.
+    pub last_success: Option<SystemTime>,
+}
 
-impl Job {
-    /// Adds this replica's schedule to the status, and retries after store errors. Returns the time
-    /// after which this replica runs due times: its start, or just before a missed due time.
-    pub(super) async fn register(&self) -> Result<u64, LockError> {
-        let start = now();
-        let mut has_failed = false;
-        let status = loop {
-            match self.register_once(start).await {
-                Ok(status) => break status,
-                Err(error) => {
-                    if !has_failed && !matches!(error, LockError::ShuttingDown) {
-                        self.log.status_not_saved(&error);
-                    }
-                    has_failed = true;
-                    self.back_off(error).await?;
-                }
-            }
-        };
-        // Seed the gauges from the status. A job that has never succeeded counts from `since`.
-        let since = number(&status, "/since").unwrap_or(start).min(start);
-        let success = number(&status, "/success/due")
-            .unwrap_or(0)
-            .max(since)
-            .min(start);
-        self.report_success(success, number(&status, "/success/ended"));
-        self.track_run(number(&status, "/last/due").unwrap_or(0));
-        Ok(self
-            .missed_due_time(&status, start)
-            .map_or(start, |missed| missed - 1))
-    }
+/// Describes one run of a job, or due times that were skipped.
+#[derive(Clone, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct JobRunStatus {
+    /// When the run was due, or was triggered.
+    pub due: SystemTime,
+    /// The number of the attempt, from 1.
+    pub attempt: u32,
+    /// Whether an operator has triggered the run.
+    pub is_triggered: bool,
+    /// How far the run has come.
+    pub outcome: JobOutcome,
+    /// The replica of the run: `host/pid`, or the name that its process has set. For a queued run,
+    /// this is the process that has triggered it.
+    pub owner: Option<String>,
+    /// When the run started, by the clock of its replica. An older version of distlock saves
+    /// neither this, nor `owner` and `duration`.
+    pub start: Option<SystemTime>,
+    /// How long the run took, or has taken so far. `None` if it was interrupted.
+    pub duration: Option<Duration>,
+    /// The first 160 characters of a failed run's error, or why the run was skipped.
+    pub reason: Option<String>,
+    /// The number of due times in a row that were skipped for this reason, up to `due`. It is 1 for
+    /// any other outcome.
+    pub count: u64,
+}
 
-    /// Returns the status. Writes it first, unless it already has this schedule and the current
-    /// era.
-    async fn register_once(&self, start: u64) -> Result<Value, LockError> {
-        let status = self.records.read(STATUS).await?.unwrap_or_default();
-        if text(&status, "/schedule") == Some(self.schedule.to_string())
-            && number(&status, "/era") == Some(era())
-        {
-            return Ok(status);
-        }
-        self.records
-            .change_status(|old| self.with_own_schedule(schedules(&old), old, start))
-            .await
-    }
+/// Describes the [pause](LockManager::pause_job) of a job.
+#[derive(Clone, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct JobPause {
+    /// The process that has paused the job.
+    pub owner: String,
+    /// When the pause began.
+    pub since: SystemTime,
+    /// When the pause ends. `None` if it lasts until somebody resumes the job.
+    pub until: Option<SystemTime>,
+}
 
-    /// Returns the latest due time up to `start`, if it has to be caught up.
+impl LockManager {
+    /// Describes the [scheduled job](crate::LockRequest::schedule) with this key. Returns `None` if
+    /// no process has scheduled it.
     ///
-    /// For example, a replica with `@hourly` starts at 8:03. The status has `every 3600s` since
-    /// yesterday, and `done` is 7:00. Then 8:00 was due under an active schedule, and is returned.
-    fn missed_due_time(&self, status: &Value, start: u64) -> Option<u64> {
-        let schedules = schedules(status);
-        let settled = number(status, "/done")
-            .unwrap_or(0)
-            .max(*schedules.values().min()?);
-        let first = self
-            .schedule
-            .next(settled.min(start))
-            .filter(|first| *first <= start)?;
-        let latest = self.schedule.latest(first, start);
-        let was_due = |(schedule, since): (&String, &u64)| {
-            next_due(schedule, (latest - 1).max(*since)) == Some(latest)
+    /// A run whose process has crashed counts as in progress until its lease has ended.
+    ///
+    /// # Errors
+    ///
+    /// Those of [`status`](Self::status).
+    ///
+    /// # Cancel safety
+    ///
+    /// You can drop the future at any time.
+    pub async fn job_status(&self, key: impl Into<String>) -> Result<Option<JobStatus>, LockError> {
+        let key = key.into();
+        // A key that is too long, or a store that saves no results, can't have a job.
+        let Ok(record) = StateRecord::new(self, &key, PATIENCE) else {
+            return Ok(None);
         };
-        schedules.iter().any(was_due).then_some(latest)
+        let mut state = record.read().await?;
+        if !state.is_job() {
+            return Ok(None);
+        }
+        let is_unfinished = self.check_running(&key, &mut state).await?;
+        Ok(Some(JobStatus::new(key, &state, is_unfinished)))
     }
 
-    /// Returns `status` with `schedules`, and with this replica's schedule as the current one. If
-    /// that schedule isn't in `schedules` yet, its `since` is `start`.
-    fn with_own_schedule(
+    /// Corrects `state` if its run in progress is over, and no replica has recorded that yet.
+    /// Returns whether that run has no outcome, although its next due time has come.
+    pub(super) async fn check_running(
         &self,
-        mut schedules: BTreeMap<String, u64>,
-        status: Value,
-        start: u64,
-    ) -> Value {
-        let own = self.schedule.to_string();
-        let since = schedules.remove(&own).unwrap_or(start).min(start);
-        let schedules = schedules
-            .into_iter()
-            .take(MAX_SCHEDULES)
-            .chain([(own.clone(), since)])
-            .collect::<Value>();
-        merged(
-            status,
-            json!({ "schedule": own, "since": since, "schedules": schedules, "era": era() }),
-        )
+        job: &str,
+        state: &mut State,
+    ) -> Result<bool, LockError> {
+        let Some(Run { id, overrun, .. }) = state.running else {
+            return Ok(false);
+        };
+        let call = self.status(id.key(job)).await?;
+        if call.result.is_some() {
+            let saved = Record::new(self, id.key(job), Duration::ZERO, PATIENCE)?;
+            state.end_run(&Run::parse_outcome(id, &saved.read().await?));
+            return Ok(false);
+        }
+        if !call.is_held() {
+            state.interrupt();
+        }
+        Ok(overrun.is_some_and(|overrun| overrun <= now()))
     }
 
-    /// Writes an outcome that this replica has decided to the status, and reports earlier due times
-    /// that no replica has reached. A failure is only logged.
-    pub(super) async fn record_outcome(&self, due: u64, attempt: u32, outcome: &Outcome) {
-        // If this schedule is new to the status, `reached` stays `due`, so nothing counts as
-        // skipped.
-        let mut reached = due;
-        let change = |old: Value| {
-            let mut schedules = schedules(&old);
-            let reached_by_any = number(&old, "/reached").unwrap_or(0);
-            let own = self.schedule.to_string();
-            if let Some(since) = schedules.get(&own) {
-                reached = reached_by_any.max(*since);
-            }
-            // Remove another schedule if it had a due time between the last outcome and this one.
-            // No replica ran that due time, so the schedule is no longer deployed.
-            schedules.retain(|schedule, since| {
-                *schedule == own
-                    || next_due(schedule, reached_by_any.max(*since))
-                        .is_some_and(|next| next >= due)
-            });
-            let changes = self.changed_fields(&old, due, attempt, outcome);
-            merged(self.with_own_schedule(schedules, old, due - 1), changes)
-        };
-        match self.records.change_status(change).await {
-            Ok(_) => self.log.missed(
-                due,
-                &self.schedule.date(due),
-                self.skipped_between(reached, due).await,
-            ),
-            Err(error) => self.log.status_not_saved(&error),
-        }
-    }
-
-    /// Returns the members of the status that an outcome changes.
-    fn changed_fields(&self, old: &Value, due: u64, attempt: u32, outcome: &Outcome) -> Value {
-        let run = merged(encode(outcome), json!({ "due": due }));
-        let has_run = !matches!(outcome, Outcome::Skipped);
-        let has_failed = matches!(outcome, Outcome::Failed { .. });
-
-        // A late outcome must not replace the outcome of a later due time. The exception is a due
-        // time beyond `horizon`, which may come from a clock that has since been corrected. If this
-        // attempt has run, `start_run` has already found that a due time in the future doesn't
-        // count. If it was skipped, only a due time beyond the allowed skew is replaced.
-        let horizon = if has_run {
-            now()
-        } else {
-            now() + MAX_SKEW.as_secs()
-        };
-        let mut fields = Vec::new();
-        let mut set = |name, due_path, value| {
-            if !number(old, due_path).is_some_and(|later| later > due && later <= horizon) {
-                fields.push((name, value));
-            }
-        };
-        set("reached", "/reached", json!(due));
-        if !has_failed || attempt == self.schedule.attempts {
-            set("done", "/done", json!(due));
-        }
-        if has_run {
-            set("last", "/last/due", run.clone());
-        }
-        if has_run && !has_failed {
-            set("success", "/success/due", run);
-        }
-        Value::from_iter(fields)
-    }
-
-    /// Counts the skipped due times between `reached` and `due`.
+    /// Returns the status of each job whose key begins with `prefix`, sorted by key. A job stays in
+    /// this list for up to a year after its last replica has ended.
     ///
-    /// The status lacks a run that is still in progress, and a run whose process crashed after
-    /// saving its outcome. Neither was skipped. So the count begins at the first due time whose key
-    /// has neither a holder nor a result.
-    async fn skipped_between(&self, reached: u64, due: u64) -> usize {
-        let mut missed = self
-            .schedule
-            .after(reached)
-            .take_while(|missed| *missed < due)
-            .take(MAX_SKIPPED);
-        while let Some(first) = missed.next() {
-            let exists = self.records.exists(format!("@{first}")).await;
-            if !exists.unwrap_or(false) {
-                return 1 + missed.count();
-            }
+    /// # Errors
+    ///
+    /// [`LockError::Store`] if the store can't be reached, or can't list its results.
+    ///
+    /// # Cancel safety
+    ///
+    /// You can drop the future at any time.
+    pub async fn jobs(&self, prefix: &str) -> Result<Vec<JobStatus>, LockError> {
+        let mut keys = self
+            .store()
+            .list_results(prefix, LISTED, PATIENCE)
+            .try_concat()
+            .await
+            .map_err(|source| LockError::store("list the jobs", source))?;
+        for key in &mut keys {
+            key.truncate(key.trim_end_matches(LISTED).len());
         }
-        0
+        keys.sort_unstable();
+        let jobs: Vec<_> = stream::iter(keys)
+            .map(|key| self.job_status(key))
+            .buffered(CONCURRENT_READS)
+            .try_collect()
+            .await?;
+        Ok(jobs.into_iter().flatten().collect())
     }
 }
 
-/// Returns the active schedules of a status, each with its `since`. Older versions of distlock
-/// write only `schedule` and `since`, so these are included.
-fn schedules(status: &Value) -> BTreeMap<String, u64> {
-    let known = status
-        .get("schedules")
-        .and_then(Value::as_object)
-        .into_iter()
-        .flatten()
-        .filter_map(|(schedule, since)| Some((schedule.clone(), since.as_u64()?)));
-    text(status, "/schedule")
-        .zip(number(status, "/since"))
-        .into_iter()
-        .chain(known)
-        .collect()
-}
-
-/// Returns the first due time of a saved schedule after `after`. Returns `None` also if this
-/// process can't parse the schedule.
-fn next_due(schedule: &str, after: u64) -> Option<u64> {
-    Schedule::parse(schedule)?.next(after)
-}
-
-/// Converts an outcome to its saved form.
-pub(super) fn encode(outcome: &Outcome) -> Value {
-    match outcome {
-        Outcome::Succeeded { ended } => json!({ "result": "succeeded", "ended": ended }),
-        Outcome::Failed { ended, error } => {
-            let error: String = error.chars().take(MAX_ERROR_CHARS).collect();
-            json!({ "result": "failed", "ended": ended, "error": error })
+impl JobStatus {
+    fn new(key: String, state: &State, is_unfinished: bool) -> JobStatus {
+        let time = |seconds: Option<u64>| from_unix_millis(seconds?.saturating_mul(1_000));
+        let schedule = Schedule::parse(&state.schedule);
+        let next_due = schedule.as_ref().and_then(|schedule| schedule.next(now()));
+        let is_unattended = schedule
+            .as_ref()
+            .is_some_and(|schedule| state.is_unattended(schedule, now()));
+        let pause = state.pause_at(unix_millis()).map(|pause| JobPause {
+            owner: pause.owner.clone(),
+            since: from_unix_millis(pause.since).unwrap_or(SystemTime::UNIX_EPOCH),
+            until: pause.until.and_then(from_unix_millis),
+        });
+        let last = state.last.as_ref();
+        JobStatus {
+            key,
+            schedule: state.schedule.clone(),
+            next_due: time(next_due),
+            next_due_date: schedule
+                .zip(next_due)
+                .map(|(schedule, due)| schedule.date(due)),
+            is_overdue: pause.is_none() && (is_unattended || is_unfinished),
+            is_hanging: is_unfinished && state.running.is_some(),
+            pause,
+            running: state.running.as_ref().map(JobRunStatus::new),
+            queued: state.trigger.as_ref().map(JobRunStatus::new),
+            history: state.history.iter().rev().map(JobRunStatus::new).collect(),
+            last_due: last.and_then(|run| from_unix_millis(run.id.millis())),
+            last_end: time(last.and_then(|run| run.ended)),
+            last_error: last.and_then(|run| run.error.clone()),
+            last_success: time(state.success.as_ref().and_then(|run| run.ended)),
         }
-        Outcome::Skipped => json!({ "result": "skipped" }),
     }
 }
 
-/// Reads a saved outcome. An unknown result counts as `Skipped`, so it starts no further attempt.
-pub(super) fn decode(saved: &Value) -> Outcome {
-    let ended = number(saved, "/ended").unwrap_or(0);
-    match text(saved, "/result").as_deref() {
-        Some("succeeded") => Outcome::Succeeded { ended },
-        Some("failed") => Outcome::Failed {
-            ended,
-            error: text(saved, "/error").unwrap_or_default(),
-        },
-        _ => Outcome::Skipped,
-    }
-}
-
-/// Merges two JSON objects. On a conflict, the member of `new` wins.
-fn merged(old: Value, new: Value) -> Value {
-    let members = |value| {
-        if let Value::Object(members) = value {
-            members
-        } else {
-            serde_json::Map::new()
+impl JobRunStatus {
+    pub(super) fn new(run: &Run) -> JobRunStatus {
+        let took = match (run.outcome, run.start) {
+            (JobOutcome::Running, Some(start)) => Some(unix_millis().saturating_sub(start)),
+            _ => run.took,
+        };
+        JobRunStatus {
+            due: from_unix_millis(run.id.millis()).unwrap_or(SystemTime::UNIX_EPOCH),
+            attempt: run.id.attempt(),
+            is_triggered: run.id.is_trigger(),
+            outcome: run.outcome,
+            owner: run.owner.clone(),
+            start: run.start.and_then(from_unix_millis),
+            duration: took.map(Duration::from_millis),
+            reason: run.error.clone(),
+            count: run.count,
         }
-    };
-    members(old).into_iter().chain(members(new)).collect()
+    }
 }

@@ -218,7 +218,10 @@ impl Renewals {
                 // The reply came after the deadline, so the lease wasn't extended and has left the
                 // schedule. This check announces the loss.
                 Duration::ZERO => _ = lease.check(),
-                remaining => reporter.renewed(now.saturating_since(renewal.due), remaining),
+                remaining => {
+                    reporter.renewed(now.saturating_since(renewal.due), remaining);
+                    reporter.still_held(lease.held_for());
+                }
             },
             Err(error) => reporter.renewal_failed(&error, lease.remaining()),
         }

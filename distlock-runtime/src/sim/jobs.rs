@@ -1,19 +1,24 @@
 //! Replicas of a scheduled job. The world begins at a midnight of UTC.
 
+mod crashes;
+mod older;
+mod operating;
 mod order;
 mod status;
+mod takeover;
 mod traps;
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex};
-use std::time::{Duration, UNIX_EPOCH};
+use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use tokio::time::sleep;
 
 use super::link::{Link, Server};
 use super::schedules::from_environment;
 use super::{Process, age, run};
-use crate::{JobRun, LockManager, Schedule};
+use crate::JobOutcome::{self, Failed, Interrupted, Skipped, Succeeded};
+use crate::{JobRun, JobRunStatus, JobStatus, LockError, LockManager, Schedule};
 
 const BEGINNING: Duration = Duration::from_secs(1_798_761_600);
 const SECOND: Duration = Duration::from_secs(1);
@@ -33,6 +38,7 @@ struct Run {
     replica: usize,
     start: Duration,
     last_step: Duration,
+    is_triggered: bool,
 }
 
 struct Replica {
@@ -58,19 +64,7 @@ impl World {
         ends: fn() -> Result<(), String>,
     ) -> Replica {
         let (schedule, time) = job;
-        let process = Process::new(name, 0.000_01);
-        set_clock(&process, ahead);
-        let link = Link {
-            server: self.server.clone(),
-            lost: 0.0,
-            late: 0.0,
-            flaw: None,
-            batches: None,
-        };
-        let locks = process
-            .spawn(async { LockManager::builder().store(link).build_lazy().unwrap() })
-            .await
-            .unwrap();
+        let Replica { process, locks } = self.process(name, ahead).await;
         let runs = self.runs.clone();
         let work = move |run| {
             let steps = take_steps(runs.clone(), run, name, time);
@@ -82,6 +76,49 @@ impl World {
         let request = locks.lock("job").max_hold(11 * MINUTE);
         process.spawn(async move { request.schedule(schedule, work).await.unwrap() });
         Replica { process, locks }
+    }
+
+    /// Starts a process with a lock manager, and without a job.
+    async fn process(&self, name: usize, ahead: i64) -> Replica {
+        let process = Process::new(name, 0.000_01);
+        set_clock(&process, ahead);
+        let link = Link {
+            server: self.server.clone(),
+            lost: 0.0,
+            late: 0.0,
+            flaw: None,
+            batches: None,
+        };
+        let builder = LockManager::builder().owner(format!("web-{name}"));
+        let build = async { builder.store(link).build_lazy().unwrap() };
+        let locks = process.spawn(build).await.unwrap();
+        Replica { process, locks }
+    }
+
+    /// Runs `command` in a new process, as an operator does.
+    async fn operate<F>(&self, command: impl FnOnce(LockManager) -> F) -> F::Output
+    where
+        F: Future<Output: Send> + Send + 'static,
+    {
+        let Replica { process, locks } = self.process(9, 0).await;
+        process.spawn(command(locks)).await.unwrap()
+    }
+
+    async fn status(&self) -> JobStatus {
+        let status = self.operate(async |locks| locks.job_status("job").await);
+        status.await.unwrap().expect("the job has a state")
+    }
+
+    /// The history, the oldest entry first: each due time in minutes, with its outcome.
+    async fn history(&self) -> Vec<(u64, JobOutcome)> {
+        let entry = |run: &JobRunStatus| (since_beginning(run.due).as_secs() / 60, run.outcome);
+        self.status()
+            .await
+            .history
+            .iter()
+            .rev()
+            .map(entry)
+            .collect()
     }
 
     fn runs(&self) -> Vec<Run> {
@@ -100,7 +137,7 @@ impl Replica {
 }
 
 async fn take_steps(runs: Arc<Mutex<Vec<Run>>>, run: JobRun, replica: usize, time: Duration) {
-    let due = run.due.duration_since(UNIX_EPOCH + BEGINNING).unwrap();
+    let due = since_beginning(run.due);
     let (start, index) = (age(), runs.lock().unwrap().len());
     runs.lock().unwrap().push(Run {
         due,
@@ -108,11 +145,16 @@ async fn take_steps(runs: Arc<Mutex<Vec<Run>>>, run: JobRun, replica: usize, tim
         replica,
         start,
         last_step: start,
+        is_triggered: run.is_triggered,
     });
     while age() < start + time {
         sleep(SECOND).await;
         runs.lock().unwrap()[index].last_step = age();
     }
+}
+
+fn since_beginning(time: SystemTime) -> Duration {
+    time.duration_since(UNIX_EPOCH + BEGINNING).unwrap()
 }
 
 fn set_clock(process: &Arc<Process>, ahead: i64) {

@@ -2,7 +2,7 @@ pub(super) mod batches;
 
 use std::collections::BTreeMap;
 use std::fmt;
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex};
 use std::task::Poll;
 use std::time::Duration;
@@ -14,8 +14,8 @@ use self::batches::{Batches, Kind};
 use super::Process;
 use crate::FencingToken;
 use crate::store::{
-    Acquired, Answer, Boxed, Lock, LockStatus, OnWaitEvent, OwnedLock, Released, Renewed, Shard,
-    Store, StoreError, Unsupported, WaitEvent,
+    Acquired, Answer, Boxed, Holder, Lock, LockStatus, OnWaitEvent, OwnedLock, Released, Renewed,
+    Shard, Store, StoreError, Unsupported, WaitEvent,
 };
 use crate::stores::MemoryStore;
 
@@ -52,6 +52,8 @@ pub(super) struct Server {
     pub(super) locks: MemoryStore,
     /// Whether acquisitions and releases also create and delete marks.
     pub(super) carries_marks: AtomicBool,
+    /// The number of requests that were sent to the server.
+    pub(super) requests: AtomicUsize,
     /// Until when nothing reaches the server.
     cut: Mutex<Option<Instant>>,
     /// How many requests for each token are on their way.
@@ -68,6 +70,7 @@ impl Server {
             process,
             locks: MemoryStore::new(),
             carries_marks: true.into(),
+            requests: AtomicUsize::new(0),
             cut: Mutex::default(),
             on_their_way: Mutex::default(),
         })
@@ -124,6 +127,7 @@ impl Link {
         timeout: Duration,
         request: impl FnOnce(&Server) -> T + Send + 'static,
     ) -> Result<T, StoreError> {
+        self.server.requests.fetch_add(1, Ordering::Relaxed);
         let (answer, answered) = oneshot::channel();
         let (there, back) = (self.delay(), self.delay());
         let (request_is_lost, answer_is_lost) =
@@ -296,6 +300,12 @@ impl Store for Link {
             })
             .await?
         })
+    }
+
+    fn revoke<'a>(&'a self, lock: Lock<'a>) -> Boxed<'a, Result<Vec<Holder>, StoreError>> {
+        let owned = OwnedLock::new(&lock);
+        let request = move |server: &Server| server.step(|store| now(store.revoke(owned.get())));
+        Box::pin(async move { self.ask(lock.timeout, request).await? })
     }
 
     fn renew<'a>(&'a self, locks: &'a [Lock<'a>], answer: Answer<'a, Renewed>) -> Boxed<'a, ()> {

@@ -74,7 +74,7 @@ impl TestStore {
             );
             loop {
                 let status = locks.job_status(key).await;
-                // A job writes its status when it starts, so a job with this key has one by now.
+                // A job's first write is its state, so a job with this key has one by now.
                 assert!(!matches!(status, Ok(None)), "no job has the key `{key}`");
                 if let Ok(Some(status)) = status
                     && status.last_due > before

@@ -286,8 +286,13 @@ impl Store for TestStore {
         new: &'a str,
         keep: Duration,
     ) -> Reply<'a, Option<String>> {
-        self.request(lock, move |memory, lock| {
+        let replacing = self.request(lock, move |memory, lock| {
             memory.replace_result(lock, old, new, keep)
+        });
+        Box::pin(async {
+            let found = replacing.await;
+            self.saves.send_replace(());
+            found
         })
     }
 

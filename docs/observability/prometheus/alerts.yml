@@ -51,7 +51,7 @@ groups:
           summary: "{{ $labels.function }} didn't run, because its key is in doubt"
           description: >-
             An earlier call has ended without a result, so its work may be done. The log has the key. Find out what happened, and then
-            `resolve` or `forget` the key. See docs/guides/troubleshooting.md#a-key-is-in-doubt.
+            `resolve` the key or `forget --in-doubt`. See docs/guides/troubleshooting.md#a-key-is-in-doubt.
 
       - alert: DistlockHeldTooLong
         expr: |
@@ -165,3 +165,12 @@ groups:
         annotations:
           summary: "{{ $labels.key }} has stopped running"
           description: A due time has passed without a success, and the next one has come.
+
+      - alert: DistlockJobHangs
+        expr: time() > max by (job, key, instance) (distlock_job_overrun_timestamp_seconds > 0)
+        for: 5m
+        labels:
+          severity: page
+        annotations:
+          summary: "A run of {{ $labels.key }} hangs on {{ $labels.instance }}"
+          description: It is still running after its next due time, and holds up later runs.

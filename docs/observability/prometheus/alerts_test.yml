@@ -227,7 +227,7 @@ tests:
               summary: pay didn't run, because its key is in doubt
               description: >-
                 An earlier call has ended without a result, so its work may be done. The log has the key. Find out what happened, and then
-                `resolve` or `forget` the key. See docs/guides/troubleshooting.md#a-key-is-in-doubt.
+                `resolve` the key or `forget --in-doubt`. See docs/guides/troubleshooting.md#a-key-is-in-doubt.
       - { eval_time: 27m, alertname: DistlockKeyInDoubt, exp_alerts: *in_doubt }
 
   - name: doubts that `recover` handles don't fire
@@ -271,3 +271,21 @@ tests:
             exp_annotations:
               summary: report has stopped running
               description: A due time has passed without a success, and the next one has come.
+
+  - name: a run outlasts its next due time, and then ends
+    interval: 1m
+    input_series:
+      - series: distlock_job_overrun_timestamp_seconds{job="shop", key="report", instance="a"}
+        values: 0x4 600x15 0x10
+      - series: distlock_job_overrun_timestamp_seconds{job="shop", key="report", instance="b"}
+        values: 0x30
+    alert_rule_test:
+      - { eval_time: 9m, alertname: DistlockJobHangs }
+      - eval_time: 18m
+        alertname: DistlockJobHangs
+        exp_alerts:
+          - exp_labels: { severity: page, job: shop, key: report, instance: a }
+            exp_annotations:
+              summary: A run of report hangs on a
+              description: It is still running after its next due time, and holds up later runs.
+      - { eval_time: 25m, alertname: DistlockJobHangs }

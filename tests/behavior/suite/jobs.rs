@@ -1,9 +1,11 @@
 //! Scheduled jobs between processes, and `min_hold`.
 
 use std::path::Path;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU32, Ordering};
 use std::time::UNIX_EPOCH;
 
-use distlock::{Schedule, scheduled};
+use distlock::{JobOutcome, Schedule, scheduled};
 use harness::process::{Child, emit};
 
 use super::*;
@@ -12,6 +14,8 @@ use crate::context::connect_to;
 tests![
     three_replicas_run_each_due_time_once(Url),
     a_failed_run_is_recorded,
+    idle_jobs_share_one_request_a_second,
+    triggers_and_pauses_reach_the_replicas,
     jobs_are_listed,
     min_hold_keeps_others_out
 ];
@@ -20,9 +24,6 @@ const SECOND: Duration = Duration::from_secs(1);
 
 /// The name of the file that makes one run hang. That run deletes the file.
 const HANG: &str = "hang";
-
-/// How often a fault is repeated until it leads to a takeover.
-const MAX_REPEATS: u32 = 5;
 
 fn has_jobs(cx: &Context) -> bool {
     cx.fixture
@@ -52,25 +53,22 @@ async fn three_replicas_run_each_due_time_once(cx: &Context) {
         prefix.as_deref().unwrap_or_default(),
         folder.path().to_str().unwrap(),
     ];
-    let mut replicas = join_all((0..3).map(|_| Child::spawn("replica", &arguments))).await;
+    let replicas = join_all((0..3).map(|_| Child::spawn("replica", &arguments))).await;
     for fault in [Child::kill, Child::end_input] {
-        // On a slow machine, a replica may lag by a period, and miss the interrupted due time. Its
-        // later run then rules out the takeover. The simulation tests the exact times.
-        let mut repeats = 0;
-        while !is_taken_over(&replicas, folder.path(), fault).await {
-            repeats += 1;
-            assert!(repeats <= MAX_REPEATS, "no run is taken over");
-            println!(
-                "NOTE jobs: REPEAT {repeats}, because a later due time ran before the takeover"
-            );
-            replicas.push(Child::spawn("replica", &arguments).await);
-        }
+        take_over(&replicas, folder.path(), fault).await;
     }
     let all = |event| all_events(&replicas, event);
     replicas.iter().for_each(Child::end_input);
     join_all(replicas.iter().map(Child::wait)).await;
-    let mut ends = all("@ends");
-    ends.sort_unstable();
+    let [starts, ends] = ["@starts", "@ends"].map(|event| {
+        let mut events = all(event);
+        events.sort_unstable_by_key(|(_, time)| *time);
+        events
+    });
+    assert!(
+        starts.is_sorted(),
+        "a due time ran after a later one: {starts:?}"
+    );
     assert!(
         ends.windows(2).all(|pair| pair[0].0 < pair[1].0),
         "a due time ran twice: {ends:?}"
@@ -90,9 +88,9 @@ async fn three_replicas_run_each_due_time_once(cx: &Context) {
     }
 }
 
-/// Lets two runs end, and applies `fault` to the replica of the next run. Returns whether another
+/// Lets two runs end, and applies `fault` to the replica of the next run. Requires that another
 /// replica finishes that due time before a later one.
-async fn is_taken_over(replicas: &[Child], folder: &Path, fault: fn(&Child)) -> bool {
+async fn take_over(replicas: &[Child], folder: &Path, fault: fn(&Child)) {
     let ends = || all_events(replicas, "@ends");
     let before = ends().len();
     until("two runs", async || ends().len() >= before + 2).await;
@@ -112,7 +110,10 @@ async fn is_taken_over(replicas: &[Child], folder: &Path, fault: fn(&Child)) -> 
         ends().iter().any(|run| run.0 >= due)
     })
     .await;
-    ends().iter().any(|run| run.0 == due)
+    assert!(
+        ends().iter().any(|run| run.0 == due),
+        "nobody has taken over {due}"
+    );
 }
 
 fn all_events(replicas: &[Child], event: &str) -> Vec<(u128, u128)> {
@@ -191,6 +192,75 @@ async fn a_failed_run_is_recorded(cx: &Context) {
         until("a failed run", has_failed).then(|()| cx.locks.shutdown(LONG))
     );
     ended.unwrap();
+}
+
+/// Starts a job that is due once a year. Returns the counter of its runs.
+fn yearly_job(locks: &LockManager, key: &str) -> Arc<AtomicU32> {
+    let runs = Arc::new(AtomicU32::new(0));
+    let counted = runs.clone();
+    let work = move |_| {
+        counted.fetch_add(1, Ordering::Relaxed);
+        async { Ok::<_, LockError>(()) }
+    };
+    let yearly = Schedule::every(365 * 86_400 * SECOND);
+    tokio::spawn(locks.lock(key).ttl(LONG).schedule(yearly, work));
+    runs
+}
+
+async fn idle_jobs_share_one_request_a_second(cx: &Context) {
+    if !has_jobs(cx) {
+        return;
+    }
+    let (locks, spy) = cx.spied().await;
+    for number in 0..10 {
+        yearly_job(&locks, &format!("job:{number}"));
+    }
+    until("all jobs", async || {
+        cx.other.jobs("").await.unwrap().len() == 10
+    })
+    .await;
+    let (begin, before) = (Instant::now(), spy.requests().len());
+    let requests = || spy.requests().split_off(before);
+    until("three polls", async || requests().len() >= 3).await;
+    let (requests, seconds) = (requests(), begin.elapsed().as_secs());
+    assert!(
+        requests.len() as u64 <= seconds + 2,
+        "{requests:?} in {seconds} s"
+    );
+    locks.shutdown(LONG).await;
+}
+
+async fn triggers_and_pauses_reach_the_replicas(cx: &Context) {
+    if !has_jobs(cx) {
+        let refused = cx.locks.trigger_job("job").await;
+        return assert!(matches!(refused, Err(LockError::UnknownJob { .. })));
+    }
+    let [runs, bystander] = ["job", "bystander"].map(|key| yearly_job(&cx.locks, key));
+    let status = async || cx.other.job_status("job").await.unwrap();
+    until("the job", async || status().await.is_some()).await;
+    cx.other.pause_job("job", None).await.unwrap();
+    // On a slow machine, a trigger is withdrawn before a replica has taken it.
+    let trigger = async || cx.other.trigger_job("job").await?.wait().await;
+    let mut run = trigger().await;
+    for _ in 0..3 {
+        if let Err(LockError::NoReplica { .. }) = run {
+            println!("NOTE jobs: REPEAT, because a trigger has timed out");
+            run = trigger().await;
+        }
+    }
+    let run = run.unwrap();
+    assert_eq!(run.outcome, JobOutcome::Succeeded);
+    let status = status().await.unwrap();
+    assert!(
+        status.history[0] == run && status.pause.is_some(),
+        "{status:?}"
+    );
+    assert_eq!(
+        [runs, bystander].map(|runs| runs.load(Ordering::Relaxed)),
+        [1, 0]
+    );
+    assert!(cx.other.resume_job("job").await.unwrap());
+    cx.locks.shutdown(LONG).await;
 }
 
 async fn jobs_are_listed(cx: &Context) {

@@ -6,7 +6,7 @@ use distlock::store::{
     Acquired, Answer, Boxed, Lock, Released, Renewed, Save, Store, StoreError, Unsupported,
 };
 use distlock::test_util::follow_tokio_clock;
-use distlock::{LockError, LockManager, MemoryStore, distributed_lock};
+use distlock::{LockError, LockManager, MemoryStore, Schedule, distributed_lock};
 use tokio::time::sleep;
 
 use super::{DAY, PayError, SECOND};
@@ -43,6 +43,27 @@ impl Store for Minimal {
 
     fn result<'a>(&'a self, lock: Lock<'a>) -> Boxed<'a, Result<Option<String>, StoreError>> {
         self.memory.result(lock)
+    }
+
+    fn forget<'a>(&'a self, lock: Lock<'a>) -> Boxed<'a, Result<bool, StoreError>> {
+        self.memory.forget(lock)
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_job_runs_on_a_store_that_cannot_compare_and_swap() {
+    follow_tokio_clock(UNIX_EPOCH + 20_000 * DAY + SECOND);
+    for keeps_first_result in [false, true] {
+        let store = Minimal {
+            keeps_first_result,
+            ..Minimal::default()
+        };
+        let locks = LockManager::builder().store(store).build().await.unwrap();
+        let job = locks.lock("job");
+        tokio::spawn(job.schedule(Schedule::every(DAY), |_| async { Err("no paper") }));
+        sleep(3 * DAY).await;
+        let status = locks.job_status("job").await.unwrap().unwrap();
+        assert_eq!(status.history.len(), 3, "{status:?}");
     }
 }
 

@@ -2,11 +2,15 @@
 
 use std::collections::HashMap;
 use std::sync::{LazyLock, Mutex};
-use std::time::Duration;
+use std::time::{Duration, UNIX_EPOCH};
 
+use distlock::test_util::follow_tokio_clock;
 use distlock::{LockError, LockManager, Schedule, distributed_lock};
+use futures_util::FutureExt;
 use harness::eventually::eventually;
+use metrics::{Key, Label};
 use metrics_util::debugging::{DebugValue, DebuggingRecorder, Snapshotter};
+use tokio::time::sleep;
 
 use crate::calls::{Body, SHORT};
 use crate::fixture::LONG;
@@ -216,7 +220,7 @@ async fn dropped_calls_and_unsaved_results_are_counted() {
     }
     Said::begin();
     let locks = LockManager::in_memory();
-    assert!(futures_util::FutureExt::now_or_never(locks.scope(unsavable())).is_none());
+    assert!(locks.scope(unsavable()).now_or_never().is_none());
     locks.scope(unsavable()).await.unwrap();
     let said = Said::about("unsavable");
     assert_eq!(
@@ -244,7 +248,7 @@ async fn each_due_time_of_a_job_is_counted_once() {
                     if !is_first {
                         return Ok(());
                     }
-                    tokio::time::sleep(Duration::from_millis(2_500)).await; // This is the work.
+                    sleep(Duration::from_millis(2_500)).await; // This is the work.
                     Err("no paper")
                 }
             })
@@ -270,4 +274,46 @@ async fn each_due_time_of_a_job_is_counted_once() {
         ["failed", "succeeded", "skipped"].map(count).to_vec(),
         [1.0, runs - 1.0, skipped]
     );
+}
+
+/// A snapshot resets the gauges, so each look needs a run of its own.
+#[test]
+fn a_gauge_tells_when_a_run_hangs_and_a_pause_raises_no_alert() {
+    const START: u32 = 1_798_761_600;
+    const MINUTE: Duration = Duration::from_secs(60);
+    let hour = |hours: u32| DebugValue::Gauge(f64::from(START + hours * 3_600).into());
+    // The run of the first hour takes five minutes, and the job is paused during that run.
+    let values_after = async |minutes: u32| {
+        follow_tokio_clock(UNIX_EPOCH + Duration::from_secs(START.into()));
+        let recorder = DebuggingRecorder::new();
+        let _local = metrics::set_default_local_recorder(&recorder);
+        let locks = LockManager::in_memory();
+        let work = |_| sleep(5 * MINUTE).map(Ok::<_, LockError>);
+        tokio::spawn(
+            locks
+                .lock("job")
+                .schedule(Schedule::every(60 * MINUTE), work),
+        );
+        sleep(61 * MINUTE).await;
+        locks.pause_job("job", None).await.unwrap();
+        sleep((minutes - 61) * MINUTE).await;
+        let values = recorder.snapshotter().snapshot().into_vec().into_iter();
+        let name = |key: &Key| {
+            let result = key.labels().find(|label| label.key() == "result");
+            result.map_or(key.name(), Label::value).to_owned()
+        };
+        values
+            .map(|(key, _, _, value)| (name(key.key()), value))
+            .collect::<HashMap<_, _>>()
+    };
+    let [running, paused] = [62, 241].map(|minutes| {
+        let mut builder = tokio::runtime::Builder::new_current_thread();
+        let runtime = builder.enable_time().start_paused(true).build().unwrap();
+        runtime.block_on(values_after(minutes))
+    });
+    let overrun = "distlock_job_overrun_timestamp_seconds";
+    assert_eq!(running[overrun], hour(2));
+    assert_eq!(paused[overrun], DebugValue::Gauge(0.0.into()));
+    assert_eq!(paused["skipped"], DebugValue::Counter(0));
+    assert_eq!(paused["distlock_job_overdue_timestamp_seconds"], hour(6));
 }

@@ -106,6 +106,8 @@ pub(crate) enum What {
     /// A run of the job has begun, or has finished. The key is that of its due time.
     Began(String),
     Finished(String),
+    /// A replica adds a skip of this due time to the job's history.
+    Skipped(String),
     /// A counter is read, to be set to one more without a token; and it was set to that.
     Count {
         counter: String,
@@ -207,6 +209,7 @@ fn what(text: &str) -> Option<What> {
         "replayed" => What::Replayed,
         "began" => What::Began(rest.to_owned()),
         "finished" => What::Finished(rest.to_owned()),
+        "skipped" => What::Skipped(rest.to_owned()),
         "count" => What::Count {
             counter: words.next()?.to_owned(),
         },

@@ -20,7 +20,8 @@ use tokio::sync::Notify;
 
 use super::first_write::{FirstWrite, first_horizon};
 use super::format::{OwnMark, StoredMark, Write, mark_key};
-use super::slot::{MAX_SWAPS, Purpose, Slot};
+use super::slot::{MAX_SWAPS, Slot};
+use crate::call::Purpose;
 use crate::call::engine::Engine;
 use crate::clock::Time;
 use crate::lease::{Lease, deadline};

@@ -11,8 +11,9 @@ use std::time::Duration;
 
 use super::attempt::{MarkedAttempt, Phase};
 use super::format::{Write, mark_key};
-use super::slot::{MAX_PAUSE, MAX_SWAPS, Purpose};
+use super::slot::{MAX_PAUSE, MAX_SWAPS};
 use crate::LostReason;
+use crate::call::Purpose;
 use crate::clock::Time;
 use crate::lease::Lease;
 use crate::request::{Mark, ResultMark};

@@ -25,8 +25,9 @@ use futures_util::future::{BoxFuture, ready, select};
 
 use super::attempt::{MarkedAttempt, Phase};
 use super::format::StoredMark;
-use super::slot::{DatedMark, Purpose};
+use super::slot::DatedMark;
 use crate::LockError;
+use crate::call::Purpose;
 use crate::call::saved::Record;
 use crate::clock::Time;
 use crate::error::{IN_DOUBT, invalid};

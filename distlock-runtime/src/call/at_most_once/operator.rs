@@ -8,7 +8,8 @@ use futures_util::{StreamExt, TryStreamExt, stream};
 use serde::Serialize;
 
 use super::format::{StoredMark, Write, cut, mark_key};
-use super::slot::{DatedMark, Purpose, Slot, is_running};
+use super::slot::{DatedMark, Slot, is_running};
+use crate::call::Purpose;
 use crate::call::engine::Engine;
 use crate::call::saved::{Record, to_json};
 use crate::clock::Time;

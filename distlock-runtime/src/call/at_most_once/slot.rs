@@ -5,13 +5,13 @@ use std::time::{Duration, SystemTime};
 
 use super::format::{OwnMark, StoredMark, Write, mark_key};
 use crate::LockError;
-use crate::admission::{Lane, Permit};
+use crate::call::Purpose;
 use crate::call::engine::Engine;
 use crate::clock::Time;
 use crate::key::Key;
 use crate::options::Settings;
-use crate::request::{Acquisition, Request, key_only};
-use crate::store::{Cause, Lock, LockStatus, StoreError, key_is_busy};
+use crate::request::{Request, key_only};
+use crate::store::{Cause, Lock, LockStatus, Replacement, StoreError, key_is_busy};
 
 /// The limit on the compare-and-swaps of one change. Only few requests can race for a mark.
 pub(super) const MAX_SWAPS: usize = 4;
@@ -30,19 +30,6 @@ pub(super) struct Slot {
     call: Arc<Request>,
     /// The request for the mark's own key. Most attempts never need it.
     request: OnceLock<Arc<Request>>,
-}
-
-/// The reason for a write, which decides how it waits.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Purpose {
-    /// A body waits for the write. Replicas confirm it, as they confirm a lock.
-    Start,
-    /// The attempt is running or has ended. Like a renewal, the write doesn't wait for replicas.
-    Progress,
-    /// The key has its result, so nobody waits for the write.
-    Deletion,
-    /// An operator's request, which bypasses admission control.
-    Operator,
 }
 
 /// A mark, with its times by the store's clock.
@@ -128,54 +115,14 @@ impl Slot {
         new: &Write,
         purpose: Purpose,
     ) -> Result<Option<String>, StoreError> {
-        let _permit = self.admit(purpose).await?;
-        let mut acquisition = Acquisition::new(self.request().clone());
-        acquisition.note_time();
-        let mut guard = ReleaseOnDrop {
-            engine: &self.engine,
-            acquisition: &acquisition,
-            is_needed: true,
+        let replacement = Replacement {
+            old,
+            new: &new.text,
+            keep: new.keep,
         };
-        let locks = acquisition.locks(self.timeout());
-        let lock = Lock {
-            is_of_holder: matches!(purpose, Purpose::Progress | Purpose::Deletion),
-            ..*locks.first().ok_or_else(key_is_busy)?
-        };
-        let found = self
-            .engine
-            .store
-            .replace_result(lock, old, &new.text, new.keep)
-            .await;
-        guard.is_needed = found.as_ref().is_err_and(StoreError::is_unsettled);
-        found
-    }
-
-    /// Waits for a permit, for at most one command timeout.
-    ///
-    /// Writes share the lanes of releases. Acquisitions yield to those, so calls can't start faster
-    /// than their marks are written and deleted.
-    async fn admit(&self, purpose: Purpose) -> Result<Permit, StoreError> {
-        let lane = match purpose {
-            Purpose::Start | Purpose::Progress => Lane::Save,
-            Purpose::Deletion => Lane::Cleanup,
-            Purpose::Operator => return Ok(Permit::default()),
-        };
-        let admission = self.engine.admission();
-        let keys = &self.request().keys;
-        if let Some(permit) = admission.try_admit(keys, lane) {
-            return Ok(permit);
-        }
-        let admitted = Box::pin(admission.admit(keys, lane));
-        match self
-            .engine
-            .until(Time::after(self.timeout()), admitted)
+        self.engine
+            .replace_value(self.request(), replacement, purpose)
             .await
-        {
-            Ok(Some(admitted)) => admitted.map_err(|outage| outage.error.nothing_done()),
-            _ => Err(StoreError::transient(
-                "the store is overloaded: earlier requests are still queued",
-            )),
-        }
     }
 
     /// Replaces an attempt's own mark by the write that `next` returns. `stored` is the text that
@@ -326,19 +273,4 @@ pub(super) fn is_running(mark: &StoredMark, status: &LockStatus) -> bool {
             .holders
             .iter()
             .any(|holder| holder.token.as_ref() == Some(&mark.token))
-}
-
-/// Has the watchdog release the lock that the default of `Store::replace_result` may have left.
-struct ReleaseOnDrop<'a> {
-    engine: &'a Engine,
-    acquisition: &'a Acquisition,
-    is_needed: bool,
-}
-
-impl Drop for ReleaseOnDrop<'_> {
-    fn drop(&mut self) {
-        if self.is_needed {
-            self.engine.watchdog.release(self.acquisition.clone());
-        }
-    }
 }

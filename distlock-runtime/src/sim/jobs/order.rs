@@ -8,22 +8,6 @@ fn each_minute() -> (Schedule, Duration) {
 }
 
 #[test]
-fn an_interrupted_run_is_skipped_after_a_later_one() {
-    script(async |world| {
-        let slow = world.join(0, Schedule::every(MINUTE), 5 * MINUTE).await;
-        until(70 * SECOND).await;
-        world.start(1, 0, each_minute(), || Ok(())).await;
-        until(190 * SECOND).await;
-        // This replica is the first in the queue of the job's lock.
-        world.start(2, 0, each_minute(), || Ok(())).await;
-        until(200 * SECOND).await;
-        slow.shut_down(SECOND).await;
-        until(250 * SECOND).await;
-        assert_eq!(world.dues_at(4).await, [1, 3, 4]);
-    });
-}
-
-#[test]
 fn a_slow_clock_runs_nothing_before_the_first_run() {
     script(async |world| {
         until(10 * MINUTE + 30 * SECOND).await;

@@ -1,31 +1,9 @@
-//! The status survives other schedules, crashes and long periods.
+//! The status tells what has run, and survives other schedules and long periods.
 
 use super::traps::{hourly, script};
 use super::*;
-use crate::JobStatus;
 
 impl World {
-    async fn status(&self) -> Option<JobStatus> {
-        let link = Link {
-            server: self.server.clone(),
-            lost: 0.0,
-            late: 0.0,
-            flaw: None,
-            batches: None,
-        };
-        let read = async {
-            LockManager::builder()
-                .store(link)
-                .build_lazy()
-                .unwrap()
-                .job_status("job")
-                .await
-        };
-        let process = Process::new(9, 0.0);
-        set_clock(&process, 0);
-        process.spawn(read).await.unwrap().unwrap()
-    }
-
     /// Runs the hourly job until minute 70.
     async fn run_once(&self) {
         let old = self.join(0, hourly(), SECOND).await;
@@ -53,7 +31,7 @@ fn a_job_without_a_replica_becomes_overdue() {
         world.run_once().await;
         for (minute, is_overdue) in [(175, false), (185, true)] {
             until(minute * MINUTE).await;
-            assert_eq!(world.status().await.unwrap().is_overdue, is_overdue);
+            assert_eq!(world.status().await.is_overdue, is_overdue);
         }
     });
 }
@@ -84,28 +62,45 @@ fn a_schedule_that_was_replaced_comes_back_as_a_new_one() {
 }
 
 #[test]
-fn a_crash_at_any_step_of_a_run_keeps_the_status() {
-    let is_complete = |steps| {
-        run(0, async || {
-            let world = World::new();
-            let replica = world.join(0, Schedule::every(MINUTE), Duration::ZERO).await;
-            until(119 * SECOND).await;
-            replica.process.crash_after(steps);
-            until(170 * SECOND).await;
-            let last_due = world.status().await.and_then(|status| status.last_due);
-            assert!(
-                last_due.is_some(),
-                "a crash after {steps} steps has erased the status"
-            );
-            let copy = crate::store::Lock::new("job@copy", "", SECOND);
-            let copy = world
-                .server
-                .step(|store| super::super::link::now(crate::store::Store::result(store, copy)));
-            last_due == Some(UNIX_EPOCH + BEGINNING + 2 * MINUTE) && copy.unwrap().is_none()
-        })
-    };
-    let steps = (0..2_000).position(is_complete).expect("the run ends");
-    assert!(steps > 10, "{steps}");
+fn a_hanging_run_is_seen() {
+    script(async |world| {
+        world.start_hanging(0, hourly()).await;
+        for (minute, is_hanging) in [(119, false), (121, true)] {
+            until(minute * MINUTE).await;
+            let status = world.status().await;
+            assert_eq!([status.is_hanging, status.is_overdue], [is_hanging; 2]);
+            let run = status.running.unwrap();
+            assert_eq!(run.owner.unwrap(), "web-0");
+            assert!(run.duration.unwrap().abs_diff((minute - 60) * MINUTE) < SECOND);
+        }
+    });
+}
+
+#[test]
+fn the_history_has_the_last_twenty_runs() {
+    script(async |world| {
+        world.join(3, Schedule::every(MINUTE), 2 * SECOND).await;
+        until(25 * MINUTE + 30 * SECOND).await;
+        let expected: Vec<_> = (6..=25).map(|minute| (minute, Succeeded)).collect();
+        assert_eq!(world.history().await, expected);
+        let last = world.status().await.history.remove(0);
+        assert_eq!(last.owner.unwrap(), "web-3");
+        assert_eq!(since_beginning(last.start.unwrap()).as_secs(), 25 * 60);
+        assert!(last.duration.unwrap().abs_diff(2 * SECOND) < SECOND / 10);
+    });
+}
+
+#[test]
+fn missed_due_times_share_an_entry() {
+    script(async |world| {
+        world.run_once().await;
+        until(310 * MINUTE).await;
+        world.join(1, hourly(), SECOND).await;
+        sleep(MINUTE).await;
+        let expected = [(60, Succeeded), (240, Skipped), (300, Succeeded)];
+        assert_eq!(world.history().await, expected);
+        assert_eq!(world.status().await.history[1].count, 3);
+    });
 }
 
 #[cfg(feature = "cron")]
@@ -121,6 +116,6 @@ fn the_status_outlasts_a_period_of_over_a_year() {
             replica.process.freeze(10 * PERIOD);
             sleep(10 * PERIOD).await;
         }
-        assert!(world.runs().is_empty() && world.status().await.is_some());
+        assert!(world.runs().is_empty() && world.status().await.next_due.is_some());
     });
 }

@@ -131,19 +131,6 @@ fn one_run_at_most_queues_behind_a_slow_one() {
 }
 
 #[test]
-fn a_crashed_run_is_taken_over_after_its_period() {
-    script(async |world| {
-        let first = world.join(0, Schedule::every(MINUTE), 200 * SECOND).await;
-        until(70 * SECOND).await;
-        world.join(1, Schedule::every(MINUTE), SECOND).await;
-        until(200 * SECOND).await;
-        first.process.crash();
-        until(250 * SECOND).await;
-        assert_eq!(world.dues_at(4).await, [1, 1, 3, 4]);
-    });
-}
-
-#[test]
 fn a_restart_repeats_the_first_run_ever() {
     script(async |world| {
         let old = world.join(0, hourly(), 10 * MINUTE).await;
@@ -251,8 +238,12 @@ fn max_hold_frees_the_locks_of_a_blocked_run() {
         until(10 * MINUTE + 10 * SECOND).await;
         blocked.process.block(HOUR);
         world.join(1, schedule(), SECOND).await;
-        // The due time's lock ends twice `max_hold` after the next due time.
-        assert_eq!(world.dues_at(45).await, [10, 10, 40]);
+        // The job's lock ends at minute 21. The blocked process keeps that of its due time.
+        assert_eq!(world.dues_at(45).await, [10, 20, 30, 40]);
+        assert_eq!(
+            world.history().await[..2],
+            [(10, Interrupted), (10, Skipped)]
+        );
     });
 }
 
@@ -279,5 +270,22 @@ fn a_run_that_blocks_every_replica_is_not_repeated_for_ever() {
             dues.iter().filter(|due| **due == 10).count() <= 2 && dues.last() > Some(&10),
             "{dues:?}"
         );
+    });
+}
+
+#[test]
+fn a_run_takes_eight_requests() {
+    script(async |world| {
+        world.join(0, Schedule::every(MINUTE), SECOND).await;
+        let requests_until = async |time| {
+            until(time).await;
+            world
+                .server
+                .requests
+                .swap(0, std::sync::atomic::Ordering::Relaxed)
+        };
+        requests_until(30 * SECOND).await;
+        assert_eq!(requests_until(210 * SECOND).await, 3 * 8);
+        assert_eq!(world.runs().len(), 3);
     });
 }

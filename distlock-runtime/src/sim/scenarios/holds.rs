@@ -1,9 +1,8 @@
-//! `min_hold`, and what scheduled jobs cost.
+//! `min_hold`.
 
 use futures_util::future::join_all;
-use tokio::time::{sleep, timeout};
+use tokio::time::timeout;
 
-use super::slow_store::SlowStore;
 use super::*;
 
 #[test]
@@ -101,35 +100,5 @@ fn min_hold_is_refused_where_it_could_not_hold() {
                 "{refused:?}"
             );
         }
-    });
-}
-
-#[test]
-fn daily_jobs_send_nothing_between_their_due_times() {
-    let script = async {
-        let store = SlowStore::default();
-        let locks = LockManager::builder()
-            .store(store.clone())
-            .build()
-            .await
-            .unwrap();
-        let daily = |key: u32| {
-            locks
-                .lock(key.to_string())
-                .schedule(crate::Schedule::every(ms(86_400_000)), |_| work(ms(0)))
-        };
-        // The day has just begun.
-        crate::sim::here().set_clock(ms(1_000));
-        for key in 0..1_000 {
-            let job = daily(key);
-            tokio::spawn(beside(async { job.await.unwrap() }));
-        }
-        sleep(ms(300_000)).await;
-        assert!(store.take_requests().len() >= 1_000);
-        sleep(ms(300_000)).await;
-        assert_eq!(store.take_requests(), []);
-    };
-    run(0, || {
-        Process::new(0, 0.0).enter(APPLICATION, || beside(script))
     });
 }

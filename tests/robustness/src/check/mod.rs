@@ -18,6 +18,8 @@
 //!   or its result, or `settle` was too short.
 //! - `jobs`: a due time doesn't run again once it has finished, unless a server has forgotten that,
 //!   or a fault kept it from the store.
+//! - `takeovers`: a run that has begun finishes or is recorded as skipped before another one begins,
+//!   and no due time begins after a later one, unless a server has forgotten something.
 //! - no body does anything after the deadline of its lease.
 //!
 //! Each check counts the exceptions that it makes in [`Excuses`].
@@ -34,6 +36,7 @@ mod ends;
 mod results;
 mod effects;
 mod jobs;
+mod takeovers;
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -167,6 +170,7 @@ pub(crate) fn check(journal: &str, holders: &str) -> Checked {
         effects.excused.values().map(BTreeSet::len).sum(),
     );
     violations.extend(jobs::check(&events, &failed, &mut excuses));
+    violations.extend(takeovers::check(&events, &failed, &mut excuses));
     violations.extend(events.iter().filter_map(after_deadline));
     excuses.add(
         "steps that a pause interrupted",

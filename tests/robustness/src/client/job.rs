@@ -2,13 +2,15 @@
 
 use std::time::{Duration, UNIX_EPOCH};
 
-use distlock::{JobRun, LockError, Schedule};
+use distlock::{JobRun, LockError, LockManager, Schedule};
 use fastrand::Rng;
 use harness::holders::{Kind, NotingPolls, now};
+use serde_json::Value;
 
 use super::bodies::{Work, Worker};
 
-/// The job's own lock. The lock of a due time is `<JOB>@<seconds>`.
+/// The job's own lock. The lock of a due time is `<JOB>@<seconds>`, and that of a trigger is
+/// `<JOB>@<milliseconds>`.
 pub(crate) const JOB: &str = "job:0";
 
 /// Runs the job each second, until the lock manager shuts down.
@@ -40,14 +42,44 @@ pub(super) async fn schedule(worker: Worker, mut random: Rng) {
     }
 }
 
+/// Now and then triggers the job or pauses it for a second, until the lock manager shuts down.
+pub(super) async fn operate(locks: LockManager, mut random: Rng) {
+    while locks
+        .sleep(Duration::from_millis(random.u64(2_000..20_000)))
+        .await
+        .is_ok()
+    {
+        // Under faults, both may fail. The checks hold whether or not they have had an effect.
+        let _ = if random.bool() {
+            locks.trigger_job(JOB).await.map(drop)
+        } else {
+            locks.pause_job(JOB, Some(Duration::from_secs(1))).await
+        };
+    }
+}
+
+/// Returns the keys of the runs that a write of the job's state adds to its history as skipped.
+pub(super) fn new_skips(old: Option<&str>, new: &str) -> Vec<String> {
+    let skips = |record: &str| -> Vec<String> {
+        let record: Value = serde_json::from_str(record).unwrap_or_default();
+        let history = record["result"]["history"].as_array().into_iter().flatten();
+        let skips = history.filter(|run| run["result"] == "skipped");
+        let key = |run: &Value| format!("{JOB}@{}", run.get("trigger").unwrap_or(&run["due"]));
+        skips.map(key).collect()
+    };
+    let known = skips(old.unwrap_or_default());
+    let mut added = skips(new);
+    added.retain(|key| !known.contains(key));
+    added
+}
+
 async fn run_once(worker: Worker, run: JobRun, steps: u32) -> Result<(), LockError> {
-    let key = format!(
-        "{JOB}@{}",
-        run.due
-            .duration_since(UNIX_EPOCH)
-            .unwrap_or_default()
-            .as_secs()
-    );
+    let due = run.due.duration_since(UNIX_EPOCH).unwrap_or_default();
+    let key = if run.is_triggered {
+        format!("{JOB}@{}", due.as_millis())
+    } else {
+        format!("{JOB}@{}", due.as_secs())
+    };
     // The clock is read first, so the stamp lies within the lease.
     let began = now();
     run.lease.ensure_held()?;

@@ -199,8 +199,11 @@ async fn call_all(orders: Orders) -> Vec<String> {
             stopping.clone(),
         )));
     }
-    let job = has_results
-        .then(|| tokio::spawn(job::schedule(worker("job"), Rng::with_seed(orders.seed))));
+    let job = has_results.then(|| {
+        let replica = job::schedule(worker("job"), Rng::with_seed(orders.seed));
+        let operator = job::operate(locks.clone(), Rng::with_seed(!orders.seed));
+        tokio::spawn(async { tokio::join!(replica, operator) })
+    });
     for task in tasks {
         task.await.expect("no task panics");
     }

@@ -7,13 +7,13 @@ use std::time::Duration;
 use distlock::FencingToken;
 use distlock::store::{
     Acquired, Answer, Boxed, Finding, Holder, Lock, LockStatus, Lost, OnWaitEvent, Pages, Released,
-    Renewed, Save, Shard, Store, StoreError, Unsupported,
+    Renewed, Shard, Store, StoreError, Unsupported,
 };
 use harness::holders::now;
 use harness::inspect;
 use redis::{Cmd, Value, cmd};
 
-use super::MARK;
+use super::{MARK, job};
 use crate::history::nanos;
 use crate::journal::Journal;
 use crate::scale::scaled;
@@ -58,10 +58,7 @@ impl Planted {
 
     /// Saves results, whoever holds the locks by now.
     async fn save(&self, locks: &[Lock<'_>]) {
-        for (Lock { key, .. }, save) in locks
-            .iter()
-            .filter_map(|lock| Some((lock, result_of(lock)?)))
-        {
+        for (Lock { key, .. }, save) in locks.iter().filter_map(|lock| Some((lock, lock.save?))) {
             let (result, seconds) = (save.result, save.keep.as_secs());
             let sql = format!(
                 "INSERT INTO distlock_results VALUES ('{key}', '{result}', now() + interval '{seconds} s')
@@ -140,21 +137,11 @@ impl ClientStore {
     }
 
     fn note(&self, lock: &Lock<'_>, is_held: bool) {
-        if is_held && result_of(lock).is_some() {
+        if is_held && lock.save.is_some() {
             self.journal
                 .note(&self.client, &format!("saved {} {}", lock.key, lock.token));
         }
     }
-}
-
-/// Returns the result of a call that a request saves. A job's status is saved in the same way, but
-/// changes.
-fn result_of<'a>(lock: &Lock<'a>) -> Option<Save<'a>> {
-    lock.save.filter(|_| {
-        !["@status", "@started", "@copy", "%distlock.job"]
-            .iter()
-            .any(|end| lock.key.ends_with(end))
-    })
 }
 
 #[deny(
@@ -246,6 +233,10 @@ impl Store for ClientStore {
         new: &'a str,
         keep: Duration,
     ) -> Boxed<'a, Result<Option<String>, StoreError>> {
+        // Journaled before the request, because the client may be killed before the reply.
+        for key in job::new_skips(old, new) {
+            self.journal.note(&self.client, &format!("skipped {key}"));
+        }
         let replacing = self.store.replace_result(lock, old, new, keep);
         if self.has(Plant::MarkNotRead).is_some() && lock.key.ends_with(MARK) {
             return Box::pin(async move { replacing.await.map(|_| old.map(str::to_owned)) });
@@ -257,6 +248,7 @@ impl Store for ClientStore {
 #[cfg(test)]
 mod tests {
     use distlock::MemoryStore;
+    use distlock::store::Save;
     use distlock::test_util::TestStore;
 
     use super::*;

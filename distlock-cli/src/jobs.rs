@@ -1,0 +1,107 @@
+//! The subcommands `list --jobs`, `trigger`, `pause` and `resume`.
+
+pub(crate) mod json;
+pub(crate) mod text;
+
+use std::time::Duration;
+
+use distlock::{JobOutcome, JobRunStatus, JobStatus, LockError};
+use serde_json::json;
+
+use crate::escape::printable;
+use crate::failure::{Failure, NEGATIVE, Outcome, USAGE, note};
+use crate::target::Target;
+
+pub(crate) async fn list(target: &Target, prefix: &str) -> Outcome {
+    let jobs = target.locks.jobs(prefix).await?;
+    if jobs.is_empty() {
+        return target.print_empty_list("jobs are scheduled", prefix);
+    }
+    let json = || jobs.iter().map(json::job).collect();
+    target.output.print(json, || text::list(&jobs)).map(|()| 0)
+}
+
+/// Triggers a run. With `wait`, the exit code is the run's outcome.
+pub(crate) async fn trigger(target: &Target, key: &str, wait: bool) -> Outcome {
+    let triggered = target.locks.trigger_job(key).await;
+    let triggered = triggered.map_err(|error| explain(target, error))?;
+    let mut run = triggered.status().clone();
+    if wait && matches!(run.outcome, JobOutcome::Queued | JobOutcome::Running) {
+        note(&describe_trigger(target, key, &run).await);
+        run = triggered.wait().await?;
+    }
+    let text = describe_trigger(target, key, &run).await;
+    let json = || json!({ "key": key, "run": json::run(&run) });
+    target.output.print(json, || printable(&text) + "\n")?;
+    let has_failed = wait && run.outcome != JobOutcome::Succeeded;
+    Ok(if has_failed { NEGATIVE } else { 0 })
+}
+
+async fn describe_trigger(target: &Target, key: &str, run: &JobRunStatus) -> String {
+    if run.outcome != JobOutcome::Queued {
+        return format!("the triggered run of `{key}` {}", text::predicate(run));
+    }
+    let job = target.locks.job_status(key).await.ok().flatten();
+    let other = job
+        .and_then(|job| job.running)
+        .map(|run| text::progress(&run));
+    format!(
+        "`{key}` is {}; the triggered run starts after that, unless it takes another hour",
+        other.as_deref().unwrap_or("running")
+    )
+}
+
+pub(crate) async fn pause(target: &Target, key: &str, time: Option<Duration>) -> Outcome {
+    let paused = target.locks.pause_job(key, time).await;
+    paused.map_err(|error| explain(target, error))?;
+    let job = status(target, key).await?;
+    let text = || {
+        let running = job
+            .running
+            .as_ref()
+            .map(|run| format!("; it is {}, and that run may finish", text::progress(run)));
+        let pause = job
+            .pause
+            .as_ref()
+            .map_or("not paused any more".to_owned(), text::pause);
+        printable(&format!(
+            "`{key}` is {pause}{}",
+            running.unwrap_or_default()
+        )) + "\n"
+    };
+    target.output.print(|| json::job(&job), text).map(|()| 0)
+}
+
+pub(crate) async fn resume(target: &Target, key: &str) -> Outcome {
+    let resumed = target.locks.resume_job(key).await;
+    let was_paused = resumed.map_err(|error| explain(target, error))?;
+    let job = status(target, key).await?;
+    let text = || {
+        let said = if was_paused {
+            "is resumed"
+        } else {
+            "wasn't paused"
+        };
+        let next = text::next_due(&job);
+        printable(&format!("`{key}` {said}, and is next due at {next}")) + "\n"
+    };
+    target.output.print(|| json::job(&job), text).map(|()| 0)
+}
+
+async fn status(target: &Target, key: &str) -> Result<JobStatus, Failure> {
+    let job = target.locks.job_status(key).await?;
+    job.ok_or_else(|| unknown_job(target, key))
+}
+
+fn explain(target: &Target, error: LockError) -> Failure {
+    match error {
+        LockError::UnknownJob { key, .. } => unknown_job(target, &key),
+        error => error.into(),
+    }
+}
+
+fn unknown_job(target: &Target, key: &str) -> Failure {
+    let text =
+        format!("no job has the key `{key}` in {target}; `distlock list --jobs` has the keys");
+    Failure::with(USAGE, text)
+}

@@ -1,0 +1,145 @@
+//! Formats jobs as text and tables. `table` escapes its cells, and the other texts aren't escaped.
+
+use std::time::SystemTime;
+
+use distlock::{JobOutcome, JobPause, JobRunStatus, JobStatus};
+
+use crate::output::{brief, or_unknown, quoted, table, timestamp, with_heading};
+
+/// Returns the table of `list --jobs`.
+pub(super) fn list(jobs: &[JobStatus]) -> String {
+    let row = |job: &JobStatus| {
+        [
+            quoted(&job.key),
+            job.schedule.clone(),
+            next_due(job),
+            state(job),
+            last_run(job),
+        ]
+    };
+    with_heading(
+        ["JOB", "SCHEDULE", "NEXT DUE", "STATE", "LAST RUN"],
+        jobs.iter().map(row),
+    )
+}
+
+/// Returns the section of `show` for a job.
+pub(crate) fn job(job: &JobStatus) -> String {
+    let rows = [
+        ("schedule", job.schedule.clone()),
+        ("state", state(job)),
+        ("next due", next_due(job)),
+        ("last run", last_run(job)),
+        ("last success", or_never(job.last_success)),
+    ];
+    let summary = table(rows.map(|(name, value)| [name.to_owned(), value]));
+    let open = job.queued.iter().chain(&job.running);
+    let runs: Vec<_> = open.chain(&job.history).map(history_row).collect();
+    if runs.is_empty() {
+        return format!("\n{summary}");
+    }
+    let heading = ["DUE", "STARTED", "TOOK", "REPLICA", "OUTCOME"];
+    format!("\n{summary}\n{}", with_heading(heading, runs))
+}
+
+fn history_row(run: &JobRunStatus) -> [String; 5] {
+    let has_started = !matches!(run.outcome, JobOutcome::Queued | JobOutcome::Skipped);
+    let if_started = |value| {
+        if has_started {
+            or_unknown(value)
+        } else {
+            "-".to_owned()
+        }
+    };
+    let remark = match run {
+        _ if run.is_triggered => " (triggered)".to_owned(),
+        JobRunStatus { count: 2.., .. } => format!(" ({} due times)", run.count),
+        JobRunStatus { attempt: 2.., .. } => format!(" (attempt {})", run.attempt),
+        _ => String::new(),
+    };
+    [
+        or_unknown(timestamp(Some(run.due))),
+        if_started(timestamp(run.start)),
+        if_started(run.duration.map(brief)),
+        if_started(run.owner.clone()),
+        format!("{}{remark}{}", run.outcome.as_str(), reason(run)),
+    ]
+}
+
+/// Returns what is wrong with a job, in the order of urgency.
+pub(crate) fn problem(job: &JobStatus) -> Option<&'static str> {
+    if job.is_hanging {
+        Some("hangs")
+    } else if job.is_overdue {
+        Some("overdue")
+    } else {
+        job.last_error.as_ref().map(|_| "failed")
+    }
+}
+
+/// Returns the job's problem, its pause and its open runs, or `idle`.
+pub(crate) fn state(job: &JobStatus) -> String {
+    let parts = [
+        problem(job).map(str::to_uppercase),
+        job.pause.as_ref().map(pause),
+        job.running.as_ref().map(progress),
+        job.queued.as_ref().map(|_| "triggered".to_owned()),
+    ];
+    let parts: Vec<_> = parts.into_iter().flatten().collect();
+    if parts.is_empty() {
+        "idle".to_owned()
+    } else {
+        parts.join(", ")
+    }
+}
+
+pub(super) fn pause(pause: &JobPause) -> String {
+    let until = timestamp(pause.until).unwrap_or_else(|| "resumed".to_owned());
+    format!("paused until {until}")
+}
+
+/// Describes a run in progress.
+pub(super) fn progress(run: &JobRunStatus) -> String {
+    let time = or_unknown(run.duration.map(brief));
+    format!("running for {time} on {}", or_unknown(run.owner.clone()))
+}
+
+/// Returns the end of a sentence whose subject is a run that has left the queue.
+pub(super) fn predicate(run: &JobRunStatus) -> String {
+    let owner = or_unknown(run.owner.clone());
+    let time = or_unknown(run.duration.map(brief));
+    match run.outcome {
+        JobOutcome::Running => format!("has started on {owner}"),
+        JobOutcome::Succeeded => format!("has succeeded on {owner} after {time}"),
+        JobOutcome::Failed => format!("has failed on {owner} after {time}{}", reason(run)),
+        JobOutcome::Interrupted => {
+            format!("was interrupted on {owner}; a replica that starts within the hour repeats it")
+        }
+        outcome => format!("was {}{}", outcome.as_str(), reason(run)),
+    }
+}
+
+fn reason(run: &JobRunStatus) -> String {
+    let reason = run.reason.as_ref().map(|reason| format!(": {reason}"));
+    reason.unwrap_or_default()
+}
+
+pub(super) fn next_due(job: &JobStatus) -> String {
+    or_unknown(job.next_due_date.clone())
+}
+
+fn last_run(job: &JobStatus) -> String {
+    if job.last_due.is_none() {
+        return or_never(None);
+    }
+    let outcome = job
+        .last_error
+        .as_ref()
+        .map_or("succeeded".to_owned(), |error| format!("failed: {error}"));
+    let (due, end) = (or_never(job.last_due), or_never(job.last_end));
+    format!("due {due}, ended {end}, {outcome}")
+}
+
+fn or_never(time: Option<SystemTime>) -> String {
+    timestamp(time).unwrap_or_else(|| "never".to_owned())
+}

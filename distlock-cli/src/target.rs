@@ -1,0 +1,65 @@
+//! The connected store that a subcommand looks at, and how the output names it.
+
+use std::fmt;
+
+use distlock::LockManager;
+use serde_json::{Value, json};
+
+use crate::escape::printable;
+use crate::failure::{Outcome, note};
+use crate::output::Output;
+
+/// A lock manager, with what its answers need to name the store.
+pub(crate) struct Target {
+    pub(crate) locks: LockManager,
+    /// The prefix of the store's keys, if it has one.
+    pub(crate) prefix: Option<String>,
+    pub(crate) output: Output,
+}
+
+impl Target {
+    /// Returns the store's own description, which has no secret.
+    fn store(&self) -> String {
+        format!("{:?}", self.locks.store())
+    }
+
+    pub(crate) fn to_json(&self) -> Value {
+        json!({
+            "name": self.store(),
+            "prefix": self.prefix,
+            "schema": self.locks.store().schema().as_deref(),
+        })
+    }
+
+    /// Prints that a list is empty. Beside JSON, the sentence goes to standard error.
+    pub(crate) fn print_empty_list(&self, what: &str, key_prefix: &str) -> Outcome {
+        let text = self.empty_list(what, key_prefix);
+        if self.output.json {
+            note(&text);
+        }
+        self.output.print(|| json!([]), || text + "\n").map(|()| 0)
+    }
+
+    /// Returns the sentence for an empty list. A wrong store or prefix gives the same list, so it
+    /// names both.
+    pub(crate) fn empty_list(&self, what: &str, key_prefix: &str) -> String {
+        let such = if key_prefix.is_empty() { "" } else { "such " };
+        let hint = if key_prefix.contains('*') {
+            "; a prefix is no pattern, so leave out the `*`"
+        } else {
+            ""
+        };
+        format!("no {such}{what} in {self}{hint}")
+    }
+}
+
+impl fmt::Display for Target {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let place = match (self.locks.store().schema(), &self.prefix) {
+            (Some(schema), _) => format!("schema `{schema}`"),
+            (None, Some(prefix)) => format!("prefix `{prefix}`"),
+            (None, None) => "no prefix".to_owned(),
+        };
+        f.write_str(&printable(&format!("{} ({place})", self.store())))
+    }
+}

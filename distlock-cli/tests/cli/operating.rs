@@ -1,0 +1,232 @@
+//! `status`, `trigger`, `pause` and `resume`, and the answers for an empty store.
+
+use std::future::pending;
+use std::time::Duration;
+
+use distlock::{LockError, LockManager, Schedule};
+use serde_json::{Value, json};
+
+use super::*;
+
+const YEAR: Duration = Duration::from_secs(365 * 86_400);
+
+async fn run(server: &Server, line: &str) -> Ended {
+    output(&mut distlock(&server.url(), line)).await
+}
+
+async fn json_of(server: &Server, line: &str) -> Value {
+    serde_json::from_str(&run(server, &format!("{line} --json")).await.stdout).unwrap()
+}
+
+/// Starts a yearly job whose runs return `result`, and waits until it is listed.
+async fn yearly_job(server: &Server, key: &str, result: Result<(), &'static str>) -> LockManager {
+    let builder = LockManager::builder().url(server.url()).owner("web-1");
+    let locks = builder.build().await.unwrap();
+    let work = move |_| async move { result };
+    tokio::spawn(locks.lock(key).schedule(Schedule::every(YEAR), work));
+    eventually("the job", async || {
+        !locks.jobs(key).await.unwrap().is_empty()
+    })
+    .await;
+    locks
+}
+
+#[tokio::test]
+async fn trigger_with_wait_exits_with_the_outcome() {
+    let server = Server::start().await;
+    yearly_job(&server, "good", Ok(())).await;
+    yearly_job(&server, "bad", Err("no\u{1b} paper")).await;
+    for (key, code, text) in [
+        ("good", 0, "has succeeded on web-1"),
+        ("bad", 1, ": no\\u{1b} paper"),
+    ] {
+        let ended = run(&server, &format!("trigger {key} --wait")).await;
+        assert_eq!(ended.code, Some(code), "{}", ended.stderr);
+        assert!(ended.stdout.contains(text), "{}", ended.stdout);
+    }
+    let shown = run(&server, "show good").await.stdout;
+    assert!(shown.contains("web-1    succeeded (triggered)"), "{shown}");
+    assert_eq!(shown, run(&server, "status good").await.stdout);
+    let last = &json_of(&server, "show bad").await["job"]["history"][0];
+    assert_eq!(
+        [&last["outcome"], &last["triggered"]],
+        [&json!("failed"), &json!(true)]
+    );
+}
+
+#[tokio::test]
+async fn a_trigger_without_a_replica_says_so() {
+    let server = Server::start().await;
+    yearly_job(&server, "job", Ok(()))
+        .await
+        .shutdown(YEAR)
+        .await;
+    let ended = run(&server, "trigger job").await;
+    assert_eq!(ended.code, Some(69));
+    assert!(ended.stderr.contains("is withdrawn"), "{}", ended.stderr);
+    assert_eq!(
+        json_of(&server, "show job").await["job"]["queued"],
+        Value::Null
+    );
+}
+
+#[tokio::test]
+async fn a_pause_is_seen_until_it_is_ended() {
+    let server = Server::start().await;
+    yearly_job(&server, "job", Ok(())).await;
+    for (line, text) in [
+        ("pause job", "paused until resumed"),
+        ("pause job --for 2h", "paused until 2"),
+    ] {
+        for line in [line, "status", "show job", "list --jobs"] {
+            let Ended { code, stdout, .. } = run(&server, line).await;
+            assert!(code == Some(0) && stdout.contains(text), "{line}: {stdout}");
+        }
+    }
+    assert!(
+        run(&server, "resume job")
+            .await
+            .stdout
+            .contains("is resumed")
+    );
+    assert!(
+        run(&server, "resume job")
+            .await
+            .stdout
+            .contains("wasn't paused")
+    );
+    let refused = run(&server, "pause job --for 0").await;
+    assert!(
+        refused.code == Some(2) && refused.stderr.contains("`for`"),
+        "{}",
+        refused.stderr
+    );
+}
+
+#[tokio::test]
+async fn each_empty_answer_names_the_store_and_the_prefix() {
+    let server = Server::start().await;
+    let address = server.url().replace("redis://", "").replace('/', "");
+    for line in [
+        "list",
+        "list --json",
+        "list --jobs",
+        "list --in-doubt",
+        "status",
+        "show k",
+        "revoke k",
+        "resolve k 7",
+        "forget k",
+        "forget k --in-doubt",
+        "trigger k",
+        "pause k",
+        "resume k",
+    ] {
+        for (option, prefix) in [("", "`lock:`"), (" --store-prefix shop:", "`shop:`")] {
+            let Ended { stdout, stderr, .. } = run(&server, &format!("{line}{option}")).await;
+            let text = stdout + &stderr;
+            assert!(
+                text.contains(&address) && text.contains(prefix),
+                "{line}: {text}"
+            );
+        }
+    }
+    let of_url = output(&mut distlock(
+        &format!("{}?prefix=a:", server.url()),
+        "list",
+    ))
+    .await;
+    assert!(of_url.stdout.contains("prefix `a:`"), "{}", of_url.stdout);
+    assert_eq!(run(&server, "pause k").await.code, Some(2));
+}
+
+#[tokio::test]
+async fn status_exits_with_1_for_each_problem() {
+    let server = Server::start().await;
+    let locks = yearly_job(&server, "fails", Err("no paper")).await;
+    let _held = locks.lock("tenant:acme").acquire().await.unwrap();
+    let well = run(&server, "status").await;
+    assert!(
+        well.code == Some(0) && well.stdout.contains("tenant:acme"),
+        "{}",
+        well.stdout
+    );
+
+    run(&server, "trigger fails --wait").await;
+    let charge = locks.lock("order:1").idempotent(YEAR).at_most_once();
+    let _ = charge
+        .run(async { Err::<(), _>(LockError::NotInstalled) })
+        .await;
+    let each_second = || Schedule::every(Duration::from_secs(1));
+    let never_ends = |_| pending::<Result<(), String>>();
+    tokio::spawn(locks.lock("hangs").schedule(each_second(), never_ends));
+    let gone = LockManager::connect(server.url()).await.unwrap();
+    let stopped = tokio::spawn(
+        gone.lock("stopped")
+            .schedule(each_second(), |_| async { Err("") }),
+    );
+    eventually("the job", async || {
+        locks.jobs("stopped").await.unwrap().len() == 1
+    })
+    .await;
+    stopped.abort();
+
+    let expected = json!([
+        { "key": "order:1", "problem": "in doubt" },
+        { "key": "fails", "problem": "failed" },
+        { "key": "hangs", "problem": "hangs" },
+        { "key": "stopped", "problem": "overdue" },
+    ]);
+    eventually("all problems", async || {
+        json_of(&server, "status").await["problems"] == expected
+    })
+    .await;
+    let Ended { code, stdout, .. } = run(&server, "status").await;
+    assert_eq!(code, Some(1));
+    assert!(
+        stdout.contains("HANGS, running for") && !stdout.contains("hangs@"),
+        "{stdout}"
+    );
+}
+
+#[tokio::test]
+async fn status_fits_a_screen_and_has_the_longest_hold_and_the_failed_job() {
+    let server = Server::start().await;
+    let locks = yearly_job(&server, "z-fails", Err("no paper")).await;
+    run(&server, "trigger z-fails --wait").await;
+    let long = "x".repeat(500);
+    let mut guards = vec![locks.lock("oldest").acquire().await.unwrap()];
+    for number in 0..100 {
+        let job = locks.lock(format!("job:{long}{number}"));
+        tokio::spawn(job.schedule(Schedule::every(YEAR), |_| async { Err("") }));
+        let charge = locks
+            .lock(format!("order:{long}{number}"))
+            .idempotent(YEAR)
+            .at_most_once();
+        let _ = charge
+            .run(async { Err::<(), _>(LockError::NotInstalled) })
+            .await;
+        guards.push(
+            locks
+                .lock(format!("{long}{number}"))
+                .acquire()
+                .await
+                .unwrap(),
+        );
+    }
+    eventually("all jobs", async || {
+        locks.jobs("").await.unwrap().len() == 101
+    })
+    .await;
+    let screen = run(&server, "status").await.stdout;
+    assert!(screen.lines().count() <= 30, "{screen}");
+    assert!(screen.lines().all(|line| line.len() <= 130), "{screen}");
+    for part in [
+        "101 locks are held",
+        "\noldest ",
+        "100 keys are in doubt",
+        "\nz-fails ",
+    ] {
+        assert!(screen.contains(part), "{part}: {screen}");
+    }
+}

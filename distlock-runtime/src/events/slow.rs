@@ -1,0 +1,92 @@
+//! The log lines of calls that wait long for a lock, or hold it long.
+//!
+//! A wait or a hold logs a line when it has passed one of `MILESTONES`, and one at its end if it
+//! has passed the first. So it logs at most seven lines for each key. A lock manager also has a
+//! budget for each of the two kinds, beyond which lines are logged at debug level.
+
+use std::sync::atomic::{AtomicU8, Ordering};
+use std::time::Duration;
+
+use tracing::{debug, field, info};
+
+use super::Reporter;
+
+const MILESTONES: [Duration; 6] = [
+    Duration::from_secs(5),
+    Duration::from_secs(60),
+    Duration::from_secs(10 * 60),
+    Duration::from_secs(3_600),
+    Duration::from_secs(6 * 3_600),
+    Duration::from_secs(24 * 3_600),
+];
+
+/// The number of lines of each kind that a lock manager logs in a period of its budget.
+const MAX_LINES: u32 = 20;
+
+/// The time that a line reports.
+#[derive(Clone, Copy)]
+enum Slow {
+    Wait(Duration),
+    Hold(Duration),
+}
+
+impl Reporter<'_> {
+    /// Logs that the call still waits, if it has passed a further milestone.
+    pub(crate) fn still_waiting(self, waited: Duration) {
+        if is_new_milestone(&self.context.wait_milestones, waited) {
+            self.log_slow(Slow::Wait(waited), "call is still waiting for its lock");
+        }
+    }
+
+    /// Logs a long wait when it is over, with or without the lock.
+    pub(crate) fn wait_ended(self, waited: Duration) {
+        if waited >= MILESTONES[0] {
+            self.log_slow(Slow::Wait(waited), "call has waited long for its lock");
+        }
+    }
+
+    /// Logs that the lock is still held, if the hold has passed a further milestone.
+    pub(crate) fn still_held(self, held_for: Duration) {
+        if is_new_milestone(&self.context.hold_milestones, held_for) {
+            self.log_slow(Slow::Hold(held_for), "lock is still held");
+        }
+    }
+
+    /// Logs a long hold when it is over.
+    pub(super) fn hold_ended(self, held_for: Duration) {
+        if held_for >= MILESTONES[0] {
+            self.log_slow(Slow::Hold(held_for), "lock was held for long");
+        }
+    }
+
+    #[cold]
+    fn log_slow(self, slow: Slow, text: &str) {
+        let context = self.context;
+        if context.is_quiet {
+            return;
+        }
+        let budgets = &context.failures;
+        let (budget, waited, held_for) = match slow {
+            Slow::Wait(time) => (&budgets.long_waits, Some(field::debug(time)), None),
+            Slow::Hold(time) => (&budgets.long_holds, None, Some(field::debug(time))),
+        };
+        let function = context.function;
+        // The caller may be unwinding, and a second panic would abort the process.
+        let _ = super::contained(|| {
+            if !budget.take(MAX_LINES) {
+                budget.suppress();
+                event!(debug, self, "slow", { function, waited, held_for, }, "{text}");
+                return;
+            }
+            let suppressed = Some(budget.take_suppressed()).filter(|lines| *lines > 0);
+            event!(info, self, "slow", { function, waited, held_for, suppressed, }, "{text}");
+        });
+    }
+}
+
+/// Records the milestones up to `time` in `passed`. Returns whether one of them is new.
+fn is_new_milestone(passed: &AtomicU8, time: Duration) -> bool {
+    let reached = MILESTONES.partition_point(|milestone| *milestone <= time);
+    let reached = u8::try_from(reached).unwrap_or(u8::MAX);
+    reached > 0 && passed.fetch_max(reached, Ordering::Relaxed) < reached
+}

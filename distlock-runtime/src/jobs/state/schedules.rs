@@ -1,0 +1,70 @@
+//! The schedules in a job's state, and the rule for catching up a missed run.
+//!
+//! A job has several schedules during a rolling deployment, or beside a canary. A schedule is added
+//! when a replica starts with it. It is removed when another schedule reaches a due time, if no
+//! replica has reached one of its own due times.
+//!
+//! A replica that starts runs its latest past due time, and only that one, if both hold:
+//!
+//! 1. The due time is after `done`.
+//! 2. An active schedule has the same due time, after its start.
+//!
+//! So a new schedule runs nothing from before it was deployed, and a new spelling of the same
+//! schedule (`@hourly` for `every 3600s`) misses nothing.
+
+use super::State;
+use crate::jobs::Schedule;
+
+/// The cap on the number of schedules in a state, not counting the writer's.
+const MAX_SCHEDULES: usize = 15;
+
+impl State {
+    /// Records that a replica with `schedule` has started at `start`, in the era `era`.
+    pub(in crate::jobs) fn register(&mut self, schedule: &Schedule, start: u64, era: u64) {
+        self.adopt(schedule, start);
+        self.era = era;
+    }
+
+    /// Makes `schedule` the current one. If it is new, its due times count after `start`.
+    fn adopt(&mut self, schedule: &Schedule, start: u64) {
+        self.schedule = schedule.to_string();
+        let since = self.schedules.remove(&self.schedule).unwrap_or(start);
+        while self.schedules.len() > MAX_SCHEDULES {
+            self.schedules.pop_last();
+        }
+        self.schedules
+            .insert(self.schedule.clone(), since.min(start));
+    }
+
+    /// Records that `schedule` has come to `due`. Removes each other schedule with a due time
+    /// between `reached` and `due`: no replica has come to it, so the schedule isn't deployed.
+    pub(super) fn retire_schedules(&mut self, schedule: &Schedule, due: u64) {
+        let (own, reached) = (schedule.to_string(), self.reached);
+        self.schedules.retain(|other, since| {
+            *other == own || next_due(other, reached.max(*since)).is_some_and(|next| next >= due)
+        });
+        self.adopt(schedule, due.saturating_sub(1));
+    }
+
+    /// Returns the latest due time of `schedule` up to `start`, if it has to be caught up.
+    ///
+    /// For example, a replica with `@hourly` starts at 8:03. The state has `every 3600s` since
+    /// yesterday, and `done` is 7:00. Then 8:00 was due under an active schedule, and is returned.
+    pub(in crate::jobs) fn missed_due_time(&self, schedule: &Schedule, start: u64) -> Option<u64> {
+        let settled = self.done.max(*self.schedules.values().min()?);
+        let first = schedule
+            .next(settled.min(start))
+            .filter(|first| *first <= start)?;
+        let latest = schedule.latest(first, start);
+        let was_due = |(schedule, since): (&String, &u64)| {
+            next_due(schedule, (latest - 1).max(*since)) == Some(latest)
+        };
+        self.schedules.iter().any(was_due).then_some(latest)
+    }
+}
+
+/// Returns the first due time of a saved schedule after `after`. Returns `None` also if this
+/// process can't parse the schedule.
+fn next_due(schedule: &str, after: u64) -> Option<u64> {
+    Schedule::parse(schedule)?.next(after)
+}

@@ -1,0 +1,89 @@
+//! The records of an older version of distlock, which changes them with idempotent calls.
+
+use serde_json::{Value, json};
+
+use super::traps::{hourly, script};
+use super::*;
+
+/// Returns the saved value of a key. If there is none, saves `value`.
+async fn get_or_save(locks: &LockManager, key: &str, value: Value) -> Value {
+    let request = locks.lock(key).wait(MINUTE).idempotent(365 * PERIOD);
+    let save = async { Ok::<_, LockError>(value) };
+    request.name("distlock job").run(save).await.unwrap()
+}
+
+fn seconds(minute: u32) -> u64 {
+    (BEGINNING + minute * MINUTE).as_secs()
+}
+
+/// The status after a failed run at `minute`.
+fn status_after(minute: u32) -> Value {
+    let (since, due) = (seconds(0), seconds(minute));
+    json!({
+        "schedule": "every 3600s", "since": since, "schedules": { "every 3600s": since },
+        "era": 208, "reached": due, "done": due,
+        "last": { "result": "failed", "ended": due + 3, "error": "no paper", "due": due },
+    })
+}
+
+#[test]
+fn an_older_status_or_its_copy_is_the_state() {
+    for key in ["job@status", "job@copy"] {
+        script(async |world| {
+            until(125 * MINUTE).await;
+            let save = async move |locks| get_or_save(&locks, key, status_after(60)).await;
+            world.operate(save).await;
+            assert_eq!(world.status().await.last_error.unwrap(), "no paper");
+            world.join(0, hourly(), SECOND).await;
+            assert_eq!(world.dues_at(130).await, [120]);
+            assert_eq!(world.history().await, [(60, Failed), (120, Succeeded)]);
+        });
+    }
+}
+
+#[test]
+fn each_version_finds_the_outcome_of_the_other() {
+    script(async |world| {
+        world.join(0, hourly(), SECOND).await;
+        let outcome = |minute| {
+            let (key, ended) = (format!("job@{}", seconds(minute)), seconds(minute));
+            let own = json!({ "result": "failed", "ended": ended, "error": "no paper" });
+            world.operate(async move |locks| get_or_save(&locks, &key, own).await)
+        };
+        until(59 * MINUTE).await;
+        outcome(60).await;
+        assert_eq!(world.dues_at(121).await, [120]);
+        assert_eq!(outcome(120).await["result"], "succeeded");
+    });
+}
+
+#[test]
+fn a_pause_and_an_older_write_do_not_undo_each_other() {
+    script(async |world| {
+        world.join(0, hourly(), SECOND).await;
+        until(MINUTE).await;
+        let older = world.operate(async |locks| {
+            let replace = async {
+                let mut status = get_or_save(&locks, "job@status", Value::Null).await;
+                status["last"] = status_after(0)["last"].take();
+                status["unknown"] = json!(7);
+                sleep(SECOND).await;
+                locks.forget("job@status").await?;
+                Ok::<_, LockError>(get_or_save(&locks, "job@status", status).await)
+            };
+            locks.lock("job@status").run(replace).await.unwrap();
+        });
+        let pause = async {
+            sleep(SECOND / 2).await;
+            world.pause(None).await;
+        };
+        tokio::join!(older, pause);
+        let status = world.status().await;
+        assert!(
+            status.pause.is_some() && status.last_error.is_some(),
+            "{status:?}"
+        );
+        let read = async |locks| get_or_save(&locks, "job@status", Value::Null).await;
+        assert_eq!(world.operate(read).await["unknown"], 7);
+    });
+}

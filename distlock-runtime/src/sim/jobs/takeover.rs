@@ -1,0 +1,160 @@
+//! An interrupted run is repeated before a later one starts, or is reported as skipped.
+
+use super::traps::{hourly, script};
+use super::*;
+
+impl World {
+    /// Starts a replica without `max_hold` whose runs never end.
+    pub(super) async fn start_hanging(&self, name: usize, schedule: Schedule) -> Replica {
+        let replica = self.process(name, 0).await;
+        let runs = self.runs.clone();
+        let work = move |run| {
+            let steps = take_steps(runs.clone(), run, name, Duration::ZERO);
+            async {
+                steps.await;
+                std::future::pending::<Result<(), String>>().await
+            }
+        };
+        let job = replica.locks.lock("job").schedule(schedule, work);
+        replica.process.spawn(async { job.await.unwrap() });
+        replica
+    }
+
+    /// Lets the run of minute 60 hang on one replica. Returns at `minute`, shortly after a healthy
+    /// replica has joined.
+    async fn hang_until(&self, schedule: Schedule, minute: u32) -> Replica {
+        let hanging = self.start_hanging(0, schedule.clone()).await;
+        until((minute - 1) * MINUTE).await;
+        self.join(1, schedule, SECOND).await;
+        until(minute * MINUTE).await;
+        hanging
+    }
+
+    pub(super) async fn revoke(&self, key: String) {
+        let holders = self.operate(async |locks| locks.revoke(key).await).await;
+        assert_eq!(holders.unwrap().len(), 1);
+    }
+}
+
+/// The key of the lock that the run of minute 60 holds beside the job's.
+fn outer_key() -> String {
+    format!("job@{}", (BEGINNING + HOUR).as_secs())
+}
+
+#[test]
+fn a_crashed_run_is_taken_over_after_its_period() {
+    script(async |world| {
+        let first = world.join(0, Schedule::every(MINUTE), 200 * SECOND).await;
+        until(70 * SECOND).await;
+        world.join(1, Schedule::every(MINUTE), SECOND).await;
+        until(200 * SECOND).await;
+        first.process.crash();
+        until(250 * SECOND).await;
+        assert_eq!(world.dues_at(4).await, [1, 1, 3, 4]);
+    });
+}
+
+#[test]
+fn a_process_that_comes_back_at_once_does_not_cancel_the_takeover() {
+    for survivors in [0, 2] {
+        script(async |world| {
+            let schedule = || Schedule::every(10 * SECOND);
+            let first = world.join(0, schedule(), 5 * SECOND).await;
+            until(11 * SECOND).await;
+            for name in 1..=survivors {
+                world.join(name, schedule(), SECOND).await;
+            }
+            first.process.crash();
+            sleep(12 * SECOND).await;
+            world.join(0, schedule(), SECOND).await;
+            until(55 * SECOND).await;
+            let dues: Vec<_> = world.runs().iter().map(|run| run.due.as_secs()).collect();
+            assert_eq!(dues, [10, 10, 40, 50]);
+        });
+    }
+}
+
+#[test]
+fn a_later_run_that_is_first_in_the_queue_lets_the_repeat_go_first() {
+    script(async |world| {
+        let slow = world.join(0, Schedule::every(MINUTE), 5 * MINUTE).await;
+        until(190 * SECOND).await;
+        world.join(1, Schedule::every(MINUTE), SECOND).await;
+        until(200 * SECOND).await;
+        slow.shut_down(SECOND).await;
+        until(250 * SECOND).await;
+        assert_eq!(world.dues_at(4).await, [1, 1, 3, 4]);
+    });
+}
+
+#[test]
+fn a_repeat_that_is_too_late_is_skipped_and_kept_in_the_history() {
+    for (schedule, crash, is_repeated) in [
+        (hourly().start_within(10 * MINUTE), 65, true),
+        (hourly().start_within(10 * MINUTE), 75, false),
+        (hourly(), 145, true),
+        (hourly(), 155, false),
+        (hourly().start_within(2 * HOUR), 155, true),
+    ] {
+        script(async |world| {
+            let hanging = world.hang_until(schedule.clone(), crash).await;
+            hanging.process.crash();
+            sleep(2 * MINUTE).await;
+            let second = if is_repeated { Succeeded } else { Skipped };
+            assert_eq!(
+                world.history().await[..2],
+                [(60, Interrupted), (60, second)]
+            );
+            assert_eq!(world.dues_at(0).await.starts_with(&[60, 60]), is_repeated);
+        });
+    }
+}
+
+#[test]
+fn revoke_starts_no_stale_run() {
+    for key in ["job".to_owned(), outer_key()] {
+        script(async |world| {
+            world.hang_until(hourly(), 125).await;
+            world.revoke(key.clone()).await;
+            assert_eq!(world.dues_at(127).await, [60, 120]);
+            assert_eq!(
+                world.history().await[..2],
+                [(60, Interrupted), (60, Skipped)]
+            );
+        });
+    }
+}
+
+#[test]
+fn revoke_starts_no_stale_run_that_blocks_its_thread() {
+    script(async |world| {
+        let hanging = world.hang_until(hourly(), 125).await;
+        hanging.process.block(PERIOD);
+        world.revoke("job".to_owned()).await;
+        assert_eq!(world.dues_at(128).await, [60, 120]);
+        // The end of that process frees the lock of its due time.
+        hanging.process.crash();
+        assert_eq!(world.dues_at(185).await, [60, 120, 180]);
+    });
+}
+
+#[test]
+fn a_run_that_is_revoked_in_its_period_is_repeated() {
+    script(async |world| {
+        world.hang_until(hourly(), 62).await;
+        world.revoke("job".to_owned()).await;
+        assert_eq!(world.dues_at(63).await, [60, 60]);
+    });
+}
+
+#[test]
+fn a_run_without_a_replica_is_shown_as_interrupted() {
+    script(async |world| {
+        let hanging = world.start_hanging(0, hourly()).await;
+        until(61 * MINUTE).await;
+        hanging.process.crash();
+        sleep(MINUTE).await;
+        assert_eq!(world.status().await.running, None);
+        assert_eq!(world.history().await, [(60, Interrupted)]);
+    });
+}

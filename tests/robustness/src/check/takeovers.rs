@@ -1,0 +1,112 @@
+//! A run of the job that has begun finishes, or is recorded as skipped, before another run begins.
+//! And no due time begins after a later one.
+//!
+//! Both rest on the job's state and on its lock. So the only excuse is a server that has forgotten
+//! one of them between the two runs.
+
+use std::collections::BTreeSet;
+
+use super::{Excuses, Promise, Violation};
+use crate::client::ttl;
+use crate::history::{Event, What, nanos};
+use crate::loss::Failed;
+
+/// The number of digits of a due time in seconds. The time of a trigger has more.
+const DUE_DIGITS: usize = 10;
+
+/// The key of a run, and when it began.
+type Begun<'a> = (&'a str, u64);
+
+pub(super) fn check(events: &[Event], failed: &Failed, excuses: &mut Excuses) -> Vec<Violation> {
+    // The run that has begun last, and the scheduled run that has begun last.
+    let mut last: Option<Begun<'_>> = None;
+    let mut last_scheduled: Option<Begun<'_>> = None;
+    let mut ended = BTreeSet::<&str>::new();
+    let mut violations = Vec::new();
+    for Event { at, who, what } in events {
+        let key = match what {
+            What::Began(key) => key.as_str(),
+            What::Finished(key) | What::Skipped(key) => {
+                ended.insert(key);
+                continue;
+            }
+            _ => continue,
+        };
+        let dropped = last
+            .replace((key, *at))
+            .filter(|(other, _)| *other != key && !ended.contains(other));
+        let overtaken = if is_scheduled(key) {
+            last_scheduled.replace((key, *at))
+        } else {
+            None
+        };
+        // Due times have the same number of digits, so their keys sort as they do.
+        let overtaken = overtaken.filter(|(other, _)| *other > key);
+        for (earlier, fault) in [
+            (dropped, "which has neither finished nor been skipped"),
+            (overtaken, "which is due later"),
+        ] {
+            let Some((other, began)) = earlier else {
+                continue;
+            };
+            // A holder may learn of a loss a ttl later.
+            let since = began.saturating_sub(nanos(ttl()));
+            if failed.forgetting(key, since, *at).next().is_some() {
+                excuses.add(
+                    "runs out of turn after the store forgot a lock or a job's state",
+                    1,
+                );
+                continue;
+            }
+            violations.push(Violation {
+                promise: Promise::Jobs,
+                what: format!("{who} began `{key}` after `{other}`, {fault}"),
+                key: key.to_owned(),
+                at: *at,
+            });
+        }
+    }
+    violations
+}
+
+fn is_scheduled(key: &str) -> bool {
+    key.rsplit_once('@')
+        .is_some_and(|(_, time)| time.len() <= DUE_DIGITS)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::history::read;
+
+    /// Client 1 begins the due time 7 at 10, and client 2 begins `next` at 50.
+    fn is_wrong(next: &str, more: &str) -> bool {
+        let events = read(&format!(
+            "10 1.j began job:0@7\n50 2.j began job:0@{next}\n{more}"
+        ));
+        !check(&events, &Failed::of(&events), &mut Excuses::default()).is_empty()
+    }
+
+    const FINISHED: &str = "20 1.j finished job:0@7\n";
+
+    #[test]
+    fn a_begun_run_ends_or_is_skipped_before_another_one() {
+        assert!(is_wrong("8", "") && is_wrong("1000000000000", ""));
+        assert!(is_wrong("8", "60 1 skipped job:0@7\n"));
+        assert!(!is_wrong("8", FINISHED) && !is_wrong("8", "40 2 skipped job:0@7\n"));
+        assert!(!is_wrong("7", ""));
+    }
+
+    #[test]
+    fn no_due_time_follows_a_later_one() {
+        assert!(is_wrong("6", FINISHED));
+        assert!(!is_wrong("1000000000000", FINISHED));
+    }
+
+    #[test]
+    fn only_a_loss_between_the_runs_is_an_excuse() {
+        assert!(!is_wrong("6", "30 - lost 30 30 30 * flush\n"));
+        assert!(is_wrong("6", "60 - lost 60 60 60 * flush\n"));
+        assert!(is_wrong("8", "30 - broken 1 30 31\n"));
+    }
+}
