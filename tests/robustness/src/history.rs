@@ -1,4 +1,19 @@
-//! What the journal says, read back.
+//! Parses the journal into events, and derives each holder's lease from them.
+//!
+//! A line is `<stamp> <who> <word> <fields>`. [`What`] lists the words. All stamps, and all times
+//! in the fields, are nanoseconds of `CLOCK_MONOTONIC`. All processes share that clock, and no
+//! injected fault changes it.
+//!
+//! # Terms
+//!
+//! - A *client* is a process that uses distlock. It has a number, such as `7`.
+//! - A *worker* is a task of a client that makes one call at a time, such as `7.1`.
+//! - A *body* is the function that runs under a lock. It works in *steps* of a few milliseconds.
+//! - A *holder* is one run of a body under one key. Its name is `<worker>/<stamp>/<key>`. A second
+//!   file, the log of holders, has its steps. A *hold* lasts from its start to its last step.
+//! - The *watcher* is a task of the test's main process that polls the store for its locks.
+//! - A *token* is the random ID of an acquisition. Calls that hand a lock over within their process
+//!   share it. A *fencing token* is the number that rises from holder to holder.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -9,121 +24,137 @@ use crate::loss::{Ahead, Broken, Loss};
 /// One line of the journal.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct Event {
-    /// By the clock of all processes, in nanoseconds.
+    /// The line's stamp.
     pub(crate) at: u64,
+    /// The writer: a worker (`7.1`), a client's store wrapper (`7`), or the main process (`-`).
     pub(crate) who: String,
     pub(crate) what: What,
 }
 
+/// What a journal line records. Each variant's comment begins with the line's format.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) enum What {
-    /// A call begins: the function and its keys.
+    /// `call <function> <number>`: a worker starts a call. The number is that of its first key.
     Call(String),
-    /// The store's grant of this key has reached a client.
+    /// `acquired <key>`: a client has received the store's grant of a lock. A hand-over within the
+    /// process has no such line.
     Acquired(String),
-    /// A body begins to run: its name in the log of holders, and the fencing token if there is one.
+    /// `grant <holder> <fence>`: a body starts, with one line for each of its keys. `fence` is its
+    /// fencing token, or `-`.
     Grant {
         holder: String,
         fence: Option<u64>,
     },
-    /// A body goes by a lease that lasts until then, by the acquisition's token.
+    /// `believes <token> <until>`: a body has read its lease, whose deadline is `until`. The body
+    /// writes this line when it starts, and whenever it sees that a renewal has moved the deadline.
     Believes {
         token: String,
         until: u64,
     },
-    /// All locks on the server were looked at, not before this. What stood there follows, with the
-    /// same stamp.
+    /// `looked <sent>`: the watcher has a snapshot of the store, taken between `sent` and the
+    /// stamp. The snapshot's `stands` lines follow, with the same stamp.
     Looked(u64),
-    /// The same by `LockManager::list`. That is no snapshot, and the times that it tells may come
-    /// from a client's wall clock.
+    /// `listed <sent>`: like `looked`, but from `LockManager::list`. A list is not a snapshot, and
+    /// its expiry times may come from a client's wall clock.
     Listed(u64),
-    /// What stood under a key, whose it was, and until when it stands at most.
+    /// `stands <key> <token> <owner> <until>`: the watcher has seen a lock, or one share of a
+    /// shared lock. After a `looked` line, `until` is an upper bound of the lock's expiry.
     Stands {
         key: String,
         token: String,
         owner: String,
         until: u64,
     },
-    /// A name on the server that has no expiry, or one that is too far off.
+    /// `endless <name> (<ttl> ms)`: a snapshot has an entry that never expires, or that expires
+    /// later than any entry of distlock should.
     Endless(String),
-    /// A body has done something so long after the deadline of its lease.
+    /// `late <key> <by>`: a body has made a step `by` nanoseconds after its lease's deadline.
     Late {
         key: String,
         by: Duration,
     },
-    /// A call has ended, and how.
+    /// `done <outcome>`: a worker's call has ended, for example as `ok`, `dropped` or `lost Gone`.
     Done(String),
-    /// A write to a register is sent, with a fencing token.
+    /// `write <register> <fence> <value>`: a body is about to send a write with its fencing token.
     Write {
         register: String,
         fence: u64,
         value: u64,
     },
-    /// And answered: whether it was taken.
+    /// `wrote <1 or 0>`: the register has accepted or refused the worker's write.
     Wrote(bool),
-    /// A read of a register is sent, and answered.
+    /// `read <register>`: a worker is about to send a read. `was <value>` records the reply.
     Read {
         register: String,
     },
     Was(u64),
-    /// The store has saved the result of a call. The token is that of the acquisition.
+    /// `saved <key> <token>`: the store has confirmed that it saved the result of this acquisition.
     Saved {
         key: String,
         token: String,
     },
-    /// A lock of an order is released without a result. If the call had one, that is saved or
-    /// rejected by now.
+    /// `settled <token>`: a client is about to release an order's lock without a result to save. If
+    /// the call had a result, the store has saved or rejected it by now.
     Settled {
         token: String,
     },
-    /// The store took long to answer a release, or the release timed out.
+    /// `slow <token> <began>`: a release, or a renewal that saves a result, has returned after more
+    /// than 100 ms. It may have failed.
     SlowRelease {
         token: String,
         began: u64,
     },
-    /// A caller has got the result of the acquisition with this token.
+    /// `got <key> <token>`: an idempotent call has returned the result that was computed under this
+    /// token.
     Got {
         key: String,
         token: String,
     },
-    /// The body of an at-most-once call has had its effect. The call began at `since`, and the body
-    /// at `marked`.
+    /// `effect <key> <since> <marked>`: the body of an at-most-once call has had its side effect.
+    /// The call began at `since`, and the body at `marked`.
     Effect {
         key: String,
         since: u64,
         marked: u64,
     },
-    /// The effect with that stamp was written only now. At `settled`, `settle` had passed after its
-    /// lease.
+    /// `paused <effect> <settled>`: a client was delayed while it wrote the `effect` line with this
+    /// stamp. The write returned after `settled`, which is the lease's deadline plus `settle`.
     Paused {
         effect: u64,
         settled: u64,
     },
-    /// `recover` has looked for an effect: whether it has found one.
+    /// `asked <1 or 0>`: `recover` has searched for an earlier effect, and has found one or not.
     Asked(bool),
-    /// The HTTP layer has replayed a saved response.
+    /// `replayed`: the HTTP layer has replayed a saved response.
     Replayed,
-    /// A run of the job has begun, or has finished. The key is that of its due time.
+    /// `began <key>`: a run of the job has begun. The key names its due time or its trigger.
     Began(String),
+    /// `finished <key>`: the body of that run has reached its end. Its outcome isn't saved yet.
     Finished(String),
-    /// A replica adds a skip of this due time to the job's history.
+    /// `skipped <key>`: a client is about to record this run as skipped in the job's history.
     Skipped(String),
-    /// A counter is read, to be set to one more without a token; and it was set to that.
+    /// `count <counter>`: a body is about to read a counter, to increment it without a fencing
+    /// token.
     Count {
         counter: String,
     },
+    /// `counted <value>`: the write of the worker's increment is confirmed.
     Counted(u64),
-    /// What was made to fail, or mended.
+    /// `fault <text>`: an injected fault starts or ends, or the last fault is over.
     Fault(String),
-    /// A server has forgotten what it had granted.
+    /// `lost ..`: a server may have lost locks or results.
     Lost(Loss),
-    /// Something was being broken, from when to when.
+    /// `broken ..`: the target and the interval of a fault.
     Broken(Broken),
-    /// The wall clock of a server was ahead.
+    /// `ahead ..`: a server's wall clock was ahead, and has been set back.
     Ahead(Ahead),
 }
 
-/// Reads a journal, in the order of its stamps.
+/// Parses a journal, and sorts its events by stamp. Events with equal stamps keep their order.
+///
+/// # Panics
+///
+/// Panics if a line is malformed.
 pub(crate) fn read(text: &str) -> Vec<Event> {
     let mut events: Vec<Event> = text.lines().map(event).collect();
     events.sort_by_key(|event| event.at);
@@ -222,24 +253,26 @@ fn what(text: &str) -> Option<What> {
     })
 }
 
-/// The lease of a holder, as its body saw it.
+/// A holder's lease, as its body saw it.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct Leased {
-    /// When its lock was asked for, as the lease tells, which counts from that: its grant may have
-    /// been on its way for a while when its body began. For one that was passed on within its
-    /// process, or passes under another, it is the request by which the lease was last made longer.
+    /// When the client sent the request from which the body's first deadline counts. The store may
+    /// have granted the lock at any time after that. For a lock that was handed over or re-entered,
+    /// the request may be a renewal.
     pub(crate) since: u64,
-    /// That of its acquisition.
+    /// The token of the acquisition.
     pub(crate) token: String,
-    /// Whether the library makes it longer.
+    /// Whether the watchdog renews the lease. It doesn't for `Unwatched` calls.
     pub(crate) is_renewed: bool,
-    /// Until when it believed to have it, and when it did so.
+    /// The body's `believes` lines, as pairs of stamp and deadline.
     pub(crate) beliefs: Vec<(u64, u64)>,
 }
 
-/// The leases of all holders, by their names in the log of holders. None for one that began when
-/// its lease had ended.
+/// Returns the lease of each holder, by the holder's name. A holder has no entry if it wrote no
+/// `believes` line, for example because its lease had already ended.
 pub(crate) fn leased(events: &[Event]) -> BTreeMap<&str, Leased> {
+    // For each worker: the holders of its current body, one per key, and whether that body has
+    // written a `believes` line. A `grant` line after that belongs to the worker's next body.
     let mut current: BTreeMap<&str, (Vec<&str>, bool)> = BTreeMap::new();
     let (mut leased, mut unwatched) = (BTreeMap::<&str, Leased>::new(), BTreeSet::new());
     for event in events {
@@ -277,13 +310,14 @@ pub(crate) fn leased(events: &[Event]) -> BTreeMap<&str, Leased> {
     leased
 }
 
-/// When a lease was asked for that lasts until then.
+/// Returns when the request was sent that gave a lease the deadline `until`.
 pub(crate) fn since(until: u64) -> u64 {
-    // The library takes 1 % and 2 ms off a lease, for the drift of clocks.
+    // The library subtracts 1 % of the ttl and 2 ms from each lease, for clock drift.
     let drift = ttl() / 100 + Duration::from_millis(2);
     until.saturating_sub(nanos(ttl().saturating_sub(drift)))
 }
 
+/// Converts a duration to nanoseconds, and saturates at `u64::MAX`.
 pub(crate) fn nanos(time: Duration) -> u64 {
     u64::try_from(time.as_nanos()).unwrap_or(u64::MAX)
 }
@@ -314,7 +348,7 @@ mod tests {
     }
 
     #[test]
-    fn a_lease_tells_when_its_lock_was_asked_for() {
+    fn the_request_time_is_derived_from_the_first_deadline() {
         let events = read(
             "900000000 0.1 grant a 1\n900000000 0.1 grant b 1\n900000001 0.1 believes t 1600000000\n900000002 0.1 believes t 1900000000\n",
         );
@@ -331,7 +365,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_nested_has_a_lease_of_its_own_from_then_on() {
+    fn a_nested_body_has_its_own_lease_record() {
         let events = read(
             "1 0.1 grant a 1\n2 0.1 believes t 900000000\n3 0.1 grant b 1\n4 0.1 believes t 900000000\n",
         );
@@ -347,7 +381,7 @@ mod tests {
 
     #[test]
     #[should_panic(expected = "not a line of a journal: `1 - nonsense`")]
-    fn what_is_no_line_is_no_history() {
+    fn a_malformed_line_panics() {
         read("1 - nonsense");
     }
 }

@@ -1,5 +1,17 @@
-//! What was made to fail, as the journal has it: when a server forgot, and who was being broken
-//! when.
+//! The injected faults, as the journal records them. The checks derive their excuses from these.
+//!
+//! - A [`Loss`] (`lost` line) says that a server may have lost locks or results, by a restart, a
+//!   failover, a flush or a clock step. Only a loss can excuse two holders of one lock.
+//! - A [`Broken`] (`broken` line) is the interval of any fault, with or without a loss. It excuses
+//!   delays, such as a late release.
+//! - An [`Ahead`] (`ahead` line) says that a server's clock was ahead. Together with a loss, it can
+//!   excuse a falling fencing token.
+//!
+//! The injector writes these lines from what it did, and doesn't know which entries a server really
+//! lost. So a loss covers each lock that it could have hit. The report limits the share of a run
+//! that losses cover ([`Failed::share_of_time`]).
+//!
+//! All durations here are those of time scale 1.
 
 use std::ops::RangeInclusive;
 use std::time::Duration;
@@ -9,50 +21,52 @@ use crate::client::{MARK, ttl};
 use crate::history::{Event, What, nanos};
 use crate::scale::scaled;
 
-/// Why a server forgets: its clock was set forward, so that leases ended early, and no data is
-/// gone.
+/// The [`Loss::why`] of a step of a server's clock. Locks may expire early, but no data is lost. A
+/// forward step always counts. A backward step counts on Redis, where it can drop a shared lock.
 pub(crate) const STEP: &str = "step of the clock";
-/// It is one of several independent servers whose clock was set forward: locks that it had granted
-/// have ended there alone.
+/// The [`Loss::why`] of a forward step of one Redlock server's clock. Locks expire early on that
+/// server only.
 pub(crate) const STEP_OF_ONE: &str = "step of one of several clocks";
-/// Another server takes its place, and each that could have confirmed all that was granted.
+/// The [`Loss::why`] of a failover in which `replica_acks` covers all replicas. The new primary has
+/// each confirmed grant and result, but may lack renewals.
 pub(crate) const CONFIRMED_FAILOVER: &str =
     "failover, after all replicas had confirmed what was granted";
-/// It came back with what it had saved at the beginning of this time. Until when a lock stands was
-/// saved with it.
+/// The [`Loss::why`] of a restart from a snapshot that was taken after [`Loss::from`]. Each lock in
+/// the snapshot comes back with the expiry that it had then.
 pub(crate) const SAVED: &str = "back with what was saved";
 
-/// How long nobody goes on after a server has forgotten and answers: until the next renewal, which
-/// is due after a third of a ttl and has its answer within the command timeout.
+/// The time in which a holder notices a lost lock, once the server answers again. Its next renewal
+/// is due within a third of the ttl (267 ms), and gets its reply within the command timeout
+/// (400 ms).
 const NOTICED: Duration = Duration::from_millis(267 + 400);
-/// What a crowded machine may take from the end of a lease to the stamp of a step that was begun
-/// before.
+/// The allowance for a busy machine: a step may get its stamp this long after the lease has ended,
+/// if it began before.
 const SLACK: Duration = Duration::from_millis(50);
-/// How long a client may still suffer from what was mended: what was on its way arrives late,
-/// requests that were lost are given up, the next ones have to be answered. A PostgreSQL also
-/// starts a process for each new connection.
+/// How long a fault may still delay a client after its end. Delayed requests arrive, lost requests
+/// time out, and their retries need replies. PostgreSQL also starts a process for each new
+/// connection.
 const AFTERMATH: Duration = Duration::from_secs(1);
-/// How long a client may still suffer from a fault of Redis. The server answers its backlog at
-/// once, so clients only have to reconnect.
+/// The same for a fault of a server other than PostgreSQL. Redis answers its backlog at once, so
+/// clients only have to reconnect.
 const AFTERMATH_OF_SERVER: Duration = Duration::from_millis(200);
 
-/// A server has forgotten what it had granted.
+/// A fault in which a server may have lost locks or results.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct Loss {
+    /// The cause. Any text other than the four constants above means that all data may be lost.
     pub(crate) why: String,
-    /// The moment of forgetting lies between these two. Nothing that was granted after `to` is
-    /// concerned.
+    /// The loss happened between `from` and `to`. It affects nothing that was granted after `to`.
     pub(crate) from: u64,
     pub(crate) to: u64,
     /// When the server, or its successor, answered again.
     pub(crate) back: u64,
-    /// The locks on that node of a cluster, and its hash slots as `<first>-<last>` or `<slot>`.
-    /// Empty for all keys.
+    /// What the affected cluster node serves: the keys of the test's fixed locks, and its hash
+    /// slots as `<first>-<last>` or `<slot>`. Empty if the loss affects all keys.
     pub(crate) keys: Vec<String>,
 }
 
 impl Loss {
-    /// As it stands in the journal.
+    /// Formats the loss as a journal line, without the stamp and the writer.
     pub(crate) fn line(&self) -> String {
         let keys = if self.keys.is_empty() {
             "*".to_owned()
@@ -65,6 +79,7 @@ impl Loss {
         )
     }
 
+    /// Parses the fields of a `lost` line.
     pub(crate) fn read(text: &str) -> Option<Loss> {
         let mut words = text.splitn(5, ' ');
         let mut number = || words.next()?.parse().ok();
@@ -84,32 +99,40 @@ impl Loss {
         })
     }
 
+    /// Returns whether the cause is a clock step.
     pub(crate) fn is_step(&self) -> bool {
         self.why == STEP || self.is_of_one()
     }
 
-    /// Whether one of several servers can give its vote twice.
+    /// Returns whether the cause is a clock step of one Redlock server. That server can then grant
+    /// a lock to a second client.
     pub(crate) fn is_of_one(&self) -> bool {
         self.why == STEP_OF_ONE
     }
 
-    /// Whether what was granted is kept, and only renewals may be forgotten: no replica has to
-    /// confirm these.
+    /// Returns whether confirmed grants survive the loss. Renewals may still be lost, because they
+    /// don't wait for replicas.
     pub(crate) fn keeps_grants(&self) -> bool {
         self.why == CONFIRMED_FAILOVER
     }
 
-    /// Whether it is known until when each lock stood that is kept.
+    /// Returns whether the server has restarted from a snapshot.
     pub(crate) fn is_saved(&self) -> bool {
         self.why == SAVED
     }
 
-    /// Whether results are gone that were saved by `at`. The clock doesn't jump so far that one
-    /// expires. The library has replicas confirm a result like a lock.
+    /// Returns whether the loss can destroy a result or a mark that was saved by `at`.
+    ///
+    /// Three causes can't. A clock step is seconds long, and results are kept for an hour. With
+    /// `replica_acks`, replicas confirm a result as they do a grant. And a snapshot has all that
+    /// was saved before [`Loss::from`].
     pub(crate) fn forgets_result(&self, at: u64) -> bool {
         !(self.is_step() || self.keeps_grants() || self.is_saved() && at <= self.from)
     }
 
+    /// Returns whether the loss may affect `key`. On a cluster, a charge is affected through the
+    /// hash slot of its key or of its mark. Orders and jobs count as affected by a loss on any
+    /// node.
     pub(crate) fn concerns(&self, key: &str) -> bool {
         if self.keys.is_empty() {
             return true;
@@ -119,7 +142,7 @@ impl Loss {
             let mark = format!("{key}{}", MARK.replace('%', "%25"));
             return self.has_slot_of(key) || self.has_slot_of(&mark);
         }
-        // There are too many orders and due times to ask each server which ones it has.
+        // There are too many orders and due times to ask each node for their keys.
         let is_numerous = key.starts_with("order:") || key.starts_with("job:");
         is_numerous || self.keys.iter().any(|other| other == key)
     }
@@ -130,18 +153,23 @@ impl Loss {
         ranges.any(|range| range.contains(&slot))
     }
 
-    /// Until when a client goes on at most by a lock that was forgotten: for its lease, and not
-    /// beyond the next renewal, unless there is none, or something else keeps it from that.
+    /// Returns the latest time at which `client` may still use a lock that this loss destroyed.
+    ///
+    /// The holder stops at its next renewal, [`NOTICED`] after the server is back. If the lock
+    /// isn't renewed, or another fault may delay that renewal, the holder stops when its lease
+    /// ends, one ttl after the loss. Both bounds include [`SLACK`].
     pub(crate) fn ends(&self, client: &str, is_renewed: bool, broken: &[Broken]) -> u64 {
+        // The last successful renewal was sent before `self.to`, so its lease ends within a ttl.
         let lease = self.to.saturating_add(nanos(ttl() + scaled(SLACK)));
         let noticed = self
             .back
             .max(self.to)
             .saturating_add(nanos(scaled(NOTICED + SLACK)));
+        // A fault can delay the renewal if it overlaps the time from the loss to `noticed`.
         let hinders = |other: &&Broken| {
             other.hits(client) && other.from < noticed && self.from <= other.mended()
         };
-        // The fault itself is over when the server is back.
+        // The server fault that caused this loss doesn't count, because `back` covers it.
         let is_other =
             |other: &&Broken| !other.is_server() || !(other.from..=other.to).contains(&self.from);
         if !is_renewed || broken.iter().filter(hinders).any(|other| is_other(&other)) {
@@ -170,25 +198,31 @@ fn hash_slot(tag: &str) -> u16 {
     crc % 16_384
 }
 
-/// The values of [`Broken::who`] for a fault that hits more than one client.
+/// The values of [`Broken::who`] for a fault that hits all clients. `SERVER` is a fault of any
+/// store but PostgreSQL. `CLIENTS` is a fault of links that the clients share, or a stall of the
+/// machine.
 pub(crate) const SERVER: &str = "server";
 pub(crate) const POSTGRES: &str = "postgres";
 pub(crate) const CLIENTS: &str = "clients";
 
-/// A client by its number, or all of them, or a server, and from when to when it or its way was
-/// broken.
+/// The interval of a fault, and the clients that it hits.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct Broken {
+    /// The number of the client whose process, clock or links failed, or one of the constants
+    /// above.
     pub(crate) who: String,
     pub(crate) from: u64,
+    /// The end of the fault. `u64::MAX` for a killed client, which never comes back.
     pub(crate) to: u64,
 }
 
 impl Broken {
+    /// Formats the fault as a journal line, without the stamp and the writer.
     pub(crate) fn line(&self) -> String {
         format!("broken {} {} {}", self.who, self.from, self.to)
     }
 
+    /// Parses the fields of a `broken` line.
     pub(crate) fn read(text: &str) -> Option<Broken> {
         let mut words = text.split(' ');
         let who = words.next()?.to_owned();
@@ -199,6 +233,7 @@ impl Broken {
         })
     }
 
+    /// Returns whether the fault may delay this client.
     pub(crate) fn hits(&self, client: &str) -> bool {
         self.is_server() || self.who == CLIENTS || self.who == client
     }
@@ -207,7 +242,7 @@ impl Broken {
         self.who == SERVER || self.who == POSTGRES
     }
 
-    /// When nothing of it is felt any more.
+    /// Returns when the fault can no longer delay a client: its end, plus the time to recover.
     pub(crate) fn mended(&self) -> u64 {
         self.to.saturating_add(nanos(scaled(if self.who == SERVER {
             AFTERMATH_OF_SERVER
@@ -217,7 +252,11 @@ impl Broken {
     }
 }
 
-/// The wall clock of a server was ahead, and then set back.
+/// An interval in which a server's wall clock was ahead by `by`, relative to its setting after
+/// `to`.
+///
+/// Fencing tokens are at least the clock's time in microseconds. So the tokens from this interval
+/// are higher than those that the server would derive from its clock right after it.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct Ahead {
     pub(crate) from: u64,
@@ -226,10 +265,12 @@ pub(crate) struct Ahead {
 }
 
 impl Ahead {
+    /// Formats the interval as a journal line, without the stamp and the writer.
     pub(crate) fn line(&self) -> String {
         format!("ahead {} {} {}", self.from, self.to, self.by.as_nanos())
     }
 
+    /// Parses the fields of an `ahead` line.
     pub(crate) fn read(text: &str) -> Option<Ahead> {
         let mut numbers = text.split(' ').map(|word| word.parse().ok());
         let mut number = || numbers.next()?;
@@ -240,13 +281,14 @@ impl Ahead {
         })
     }
 
-    /// Until when tokens may be ahead that were counted on from those of that clock.
+    /// Returns when the clock has passed the fencing tokens from this interval: `by` after it was
+    /// set back, plus [`AFTERMATH`].
     pub(crate) fn caught_up(&self) -> u64 {
         self.to.saturating_add(nanos(self.by + scaled(AFTERMATH)))
     }
 }
 
-/// All that was made to fail.
+/// All faults of a run.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Failed {
     pub(crate) losses: Vec<Loss>,
@@ -255,6 +297,7 @@ pub(crate) struct Failed {
 }
 
 impl Failed {
+    /// Collects the `lost`, `broken` and `ahead` lines.
     pub(crate) fn of(events: &[Event]) -> Failed {
         let mut failed = Failed::default();
         for event in events {
@@ -268,15 +311,20 @@ impl Failed {
         failed
     }
 
-    /// Whether a client, or a server, was hindered at some time between these two.
+    /// Returns whether a fault, including the recovery from it, may have delayed `client` at any
+    /// time from `from` to `to`.
     pub(crate) fn hindered(&self, client: &str, from: u64, to: u64) -> bool {
         self.broken
             .iter()
             .any(|broken| broken.hits(client) && broken.from <= to && from <= broken.mended())
     }
 
-    /// In what share of the time, over all keys, something may have been forgotten, or a lock go on
-    /// that was.
+    /// Returns the share of the time in which a loss could excuse two holders, averaged over the
+    /// fixed keys (`x:`, `rw:` and `p:`).
+    ///
+    /// A loss counts from [`Loss::from`] to [`Loss::ends`] for a renewed lock, and overlapping
+    /// losses count once. Faults of single clients don't extend it here. The whole time lasts from
+    /// the first event to the last `fault` line.
     pub(crate) fn share_of_time(&self, events: &[Event]) -> f64 {
         let (Some(begin), Some(end)) =
             (events.first(), events.iter().rfind(|event| is_fault(event)))
@@ -305,14 +353,16 @@ impl Failed {
         exempt.as_secs_f64() / whole.as_secs_f64().max(f64::MIN_POSITIVE)
     }
 
-    /// The losses that a lock of this key, asked for at `since`, may have been forgotten by when
-    /// others find it free at `next`.
+    /// Returns the losses that may have destroyed an entry of `key` that was requested at `since`,
+    /// so that it was missing at `next`.
     pub(crate) fn forgetting<'a>(
         &'a self,
         key: &'a str,
         since: u64,
         next: u64,
     ) -> impl Iterator<Item = &'a Loss> {
+        // A loss that was over before the request can't affect the entry. A loss that began after
+        // `next` can't explain what was seen then.
         let straddled =
             move |loss: &&Loss| loss.concerns(key) && since < loss.to && loss.from <= next;
         self.losses.iter().filter(straddled)
@@ -341,7 +391,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_written_is_read_back() {
+    fn fault_lines_round_trip() {
         let loss = Loss {
             keys: vec!["x:1".to_owned(), "p:2".to_owned()],
             ..loss()
@@ -369,7 +419,7 @@ mod tests {
     }
 
     #[test]
-    fn the_time_that_is_exempt_is_counted_once() {
+    fn overlapping_losses_count_once_in_the_exempt_share() {
         let failed = |losses| {
             Failed {
                 losses,
@@ -392,7 +442,7 @@ mod tests {
     }
 
     #[test]
-    fn it_concerns_what_was_granted_before_on_that_server() {
+    fn a_loss_affects_only_earlier_requests_for_its_keys() {
         let failed = |keys: &[&str]| {
             let keys = keys.iter().map(|key| (*key).to_owned()).collect();
             Failed {
@@ -420,7 +470,7 @@ mod tests {
     }
 
     #[test]
-    fn it_is_noticed_by_the_next_renewal_unless_something_else_is_in_the_way() {
+    fn the_next_renewal_notices_a_loss_unless_another_fault_delays_it() {
         let ends = |broken: &[Broken]| loss().ends("7", true, broken) / MILLI;
         let broken = |who: &str, from: u64, to: u64| {
             [Broken {
@@ -432,7 +482,7 @@ mod tests {
         assert_eq!(ends(&[]), 210 + 267 + 400 + 50);
         assert_eq!(ends(&broken("8", 300, 400)), 210 + 267 + 400 + 50);
         assert_eq!(ends(&broken("7", 300, 400)), 210 + 800 + 50);
-        // The one before, and the one that made the server forget.
+        // An earlier server fault delays the renewal. The fault that caused the loss doesn't.
         assert_eq!(ends(&broken("server", 10, 20)), 210 + 800 + 50);
         assert_eq!(ends(&broken("server", 200, 220)), 210 + 267 + 400 + 50);
         assert_eq!(loss().ends("7", false, &[]) / MILLI, 210 + 800 + 50);

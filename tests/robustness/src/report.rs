@@ -1,4 +1,9 @@
-//! What was done, in a few lines.
+//! The verdict on a run, and its printed summary.
+//!
+//! A run without a violation proves little if too little happened, or if the checks excused too
+//! much. So the verdict also requires minimum counts, and limits the share of three kinds of
+//! excuses: losses, repeated effects and slow releases. The other excuses are only counted and
+//! printed.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -10,41 +15,44 @@ use crate::coverage::Coverage;
 use crate::history::What;
 use crate::settings::{Plant, Topology};
 
-/// Of one topology.
+/// The outcome of one run on one topology.
 pub(crate) struct Report {
     pub(crate) topology: Topology,
     pub(crate) seed: u64,
-    /// How many replicas had to confirm a lock.
+    /// The clients' `replica_acks`: how many replicas had to confirm a lock.
     pub(crate) acks: u32,
     pub(crate) has_clock_faults: bool,
+    /// The number of injected faults.
     pub(crate) faults: usize,
-    /// For how long the machine was too slow for the time scale.
+    /// The total time in which the machine stalled, as the probe thread measured it.
     pub(crate) stalled: Duration,
-    /// Whether each violation and each timeout is a missed time limit during such a stall.
+    /// Whether those stalls explain all violations and all `timeouts`.
     pub(crate) stalls_explain_failures: bool,
     pub(crate) checked: Checked,
-    /// What was wrong in the end, however slow the machine is: complaints of clients, and entries
-    /// in the store.
+    /// The failures at the end of the run that no stall excuses: errors that clients have reported,
+    /// crashed clients, and entries that remain in the store.
     pub(crate) leftovers: Vec<String>,
-    /// What didn't happen in time in the end: a lock wasn't free, a charge didn't finish, or a
-    /// client kept tasks, threads or files.
+    /// The time limits that were missed at the end of the run: a lock wasn't free, a charge didn't
+    /// finish, or a client kept tasks, threads, files or memory.
     pub(crate) timeouts: Vec<String>,
 }
 
-/// What a run has shown. The worst of several is the last in this order.
+/// What a run has shown, ordered from best to worst.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum Verdict {
-    /// All promises were kept; or the fault that was planted was found.
+    /// All guarantees held. With a planted fault: the checks have found it.
     Good,
+    /// The run proves nothing, because too little happened or too much was excused.
     TooLittle,
-    /// Time limits were missed. The run fails unless it passes with a longer lease.
+    /// The run missed time limits during stalls, or had too many slow releases. It fails unless it
+    /// passes with a longer lease.
     TooSlow,
+    /// A guarantee was violated. With a planted fault: the checks have missed it.
     Broken,
 }
 
-/// At most one in so many locks may be excused by a slow release. A stall of the machine delays
-/// only the few releases in flight. A fault in the release hits the same share of the locks at any
-/// time scale.
+/// A slow release may excuse at most one in this many locks. A stall of the machine delays only the
+/// few releases in flight. A bug in the release hits the same share of the locks at any time scale.
 const LOCKS_PER_SLOW_RELEASE: usize = 100;
 
 /// The share of charges that may be repeated where no fault loses data. Only a pause of a client
@@ -52,8 +60,8 @@ const LOCKS_PER_SLOW_RELEASE: usize = 100;
 const MAX_REPEATED_WITHOUT_LOSS: f64 = 0.01;
 
 impl Report {
-    /// A planted fault has to be found by what it can break, and not by anything that was left by
-    /// chance.
+    /// Returns the verdict. A planted fault counts as found only if a guarantee that it can break
+    /// was violated, so an unrelated failure doesn't count.
     pub(crate) fn verdict(&self, plant: Option<Plant>) -> Verdict {
         let violations = &self.checked.violations;
         let is_found = |plant: Plant| {
@@ -63,6 +71,8 @@ impl Report {
         };
         let is_good = plant.map_or(self.has_no_failure(), is_found);
         let limit = self.max_exempt();
+        // No fault of this topology may lose a lock. So any exempt time fails the run, and a longer
+        // run wouldn't help.
         if limit == 0.0 && self.checked.exempt.is_above(limit) {
             return Verdict::Broken;
         }
@@ -88,11 +98,12 @@ impl Report {
         }
     }
 
+    /// Returns whether the run has no violation, no leftover and no timeout.
     pub(crate) fn has_no_failure(&self) -> bool {
         self.checked.violations.is_empty() && self.leftovers.is_empty() && self.timeouts.is_empty()
     }
 
-    /// Returns why the run doesn't show that all promises were kept.
+    /// Returns the reasons why the run doesn't pass, apart from `leftovers`.
     pub(crate) fn shortcomings(&self) -> Vec<String> {
         let checked = &self.checked;
         let mut reasons = Vec::new();
@@ -148,22 +159,22 @@ impl Report {
             .collect()
     }
 
-    /// The largest share of the time that may be exempt from the check for two holders, and of the
-    /// pairs of fencing tokens. It is 0 where no fault may lose a lock.
+    /// Returns the largest share of the time, and of the pairs of fencing tokens, that losses may
+    /// exempt from the checks. It is 0 where no fault may lose a lock.
     fn max_exempt(&self) -> f64 {
         match self.topology {
-            // A failover takes many seconds, and concerns all keys.
+            // A failover takes many seconds, and affects all keys.
             Topology::Sentinel => 0.6,
             Topology::Single => 0.5,
             // A fault hits the keys of one primary.
             Topology::Cluster => 0.4,
-            // Only a step of a clock ends a lock.
+            // Only a clock step ends a lock early.
             Topology::Redlock | Topology::Postgres if self.has_clock_faults => 0.25,
             _ => 0.0,
         }
     }
 
-    /// The largest share of the charges that may have an excused second effect.
+    /// Returns the largest share of the charges that may have an excused second effect.
     fn max_repeated(&self) -> f64 {
         self.max_exempt().max(MAX_REPEATED_WITHOUT_LOSS)
     }
@@ -212,6 +223,7 @@ impl Report {
             .collect()
     }
 
+    /// Counts the holds that began before the last `fault` line. Later holds met no fault.
     fn holds_during_faults(&self) -> usize {
         let last = self
             .checked
@@ -233,7 +245,7 @@ impl Report {
         Coverage::of(&self.checked.events, &self.checked.holds, self.topology)
     }
 
-    /// How calls ended, and how often.
+    /// Counts the calls by the first word of their outcome.
     fn ends(&self) -> BTreeMap<&str, usize> {
         let mut ends = BTreeMap::new();
         for event in &self.checked.events {
@@ -336,7 +348,7 @@ mod tests {
     }
 
     #[test]
-    fn too_little_is_no_broken_promise() {
+    fn too_little_activity_is_not_a_violation() {
         assert_eq!(verdict("", "", &[], None), Verdict::TooLittle);
         assert_eq!(
             verdict("5 0.1 late x:1 7000000\n", "", &[], None),
@@ -346,8 +358,8 @@ mod tests {
         assert!(Verdict::Broken > Verdict::TooLittle && Verdict::TooLittle > Verdict::Good);
     }
 
-    /// A run with enough of everything else. The watcher sees `needed` locks during their call, and
-    /// `slow` ones twice after it.
+    /// Returns a report that meets all other minimums. The watcher sees `needed` locks right after
+    /// their call, and `slow` locks twice, 600 ms after it.
     fn with_locks(needed: usize, slow: usize) -> Report {
         let mut journal = [
             "1 7.1 call Tried 1",
@@ -491,10 +503,10 @@ mod tests {
     }
 
     #[test]
-    fn a_planted_fault_is_found_by_what_it_breaks_alone() {
+    fn only_a_matching_violation_finds_a_planted_fault() {
         let two = "1 start 0.1/1 x k\n2 start 1.1/1 x k\n3 step 0.1/1 x k\n";
         let plant = Some(Plant::ShortLease);
-        // Found, but in a run that proves nothing.
+        // The fault is found, but too little has happened in the run.
         assert_eq!(verdict("", two, &[], plant), Verdict::TooLittle);
         assert_eq!(
             verdict("5 0.1 late x:1 7000000\n", "", &["a key"], plant),

@@ -1,5 +1,27 @@
-//! Two that read a counter, and set it to one more, do not do so at the same time: no value is set
-//! twice. No token is compared there, so that this is what a lock alone is good for.
+//! Checks that the lock alone prevents lost updates.
+//!
+//! An exclusive holder reads a counter, sleeps, and writes the value plus one, without a fencing
+//! token. The counters are on a Redis server that no fault touches.
+//!
+//! Reads the `count`, `counted` and `lost` lines.
+//!
+//! # Rule
+//!
+//! No two confirmed increments of a counter write the same value.
+//!
+//! # Excuses
+//!
+//! Both need a cause that began before the later increment was confirmed.
+//!
+//! - **A loss** may have let two holders overlap. It must have ended at most [`AFTER_LOSS`] before
+//!   the earlier increment began. Any loss counts, whatever its cause and its keys.
+//! - **An unconfirmed increment** of the same counter may have set the counter back: its body was
+//!   cancelled or killed, and its write arrived late. It must have begun at most [`UNDER_WAY`]
+//!   before the earlier increment. It counts even if it never sent its write.
+//!
+//! # Blind spots
+//!
+//! The check sees two holders only if their increments interleave, and both are confirmed.
 
 use std::collections::BTreeMap;
 
@@ -7,23 +29,24 @@ use super::{Excuses, Promise, Violation};
 use crate::history::{Event, What};
 use crate::scale::scaled_nanos;
 
-/// Nobody goes on for so long after a server has forgotten its lock: a lease, or that of another
-/// one which has it passed on.
+/// How long after a loss a stale holder may still increment. This is a generous bound for one
+/// lease, also if the lock is handed over within its process.
 const AFTER_LOSS: u64 = 2_000_000_000;
-/// What a body sent that was stopped then, is under way for no longer than its process stands
-/// still.
+/// How long after its start an unconfirmed increment may still reach the server. A pause of its
+/// process delays it, and lasts at most two ttls.
 const UNDER_WAY: u64 = 3_000_000_000;
 
+/// One read-modify-write of a counter.
 struct Increment<'a> {
     who: &'a str,
+    /// The stamp of its `count` line, which precedes the read.
     from: u64,
-    /// When it was confirmed, and the value.
+    /// When its write was confirmed, and the value. `None` without a `counted` line.
     set: Option<(u64, u64)>,
 }
 
-/// Looks at each value that was set twice. Between the two, no server may have forgotten, and
-/// nobody have been stopped in the middle: what that one has sent may arrive late, and set the
-/// counter back. `losses` are from when until when servers forgot.
+/// Compares each confirmed increment with the previous one that wrote the same value. `losses` has
+/// the `from` and `to` of each loss.
 pub(super) fn check(
     events: &[Event],
     losses: &[(u64, u64)],
@@ -72,10 +95,10 @@ pub(super) fn check(
     violations
 }
 
-/// Of each counter, in the order of their beginnings.
+/// Returns the increments of each counter, in the order in which they began.
 fn increments(events: &[Event]) -> BTreeMap<&str, Vec<Increment<'_>>> {
     let mut all: BTreeMap<&str, Vec<Increment<'_>>> = BTreeMap::new();
-    // By worker: what it is counting, and which of its increments that is.
+    // For each worker: the counter and the index of its increment in progress.
     let mut counting: BTreeMap<&str, (&str, usize)> = BTreeMap::new();
     for event in events {
         match &event.what {
@@ -117,7 +140,7 @@ mod tests {
     }
 
     #[test]
-    fn an_update_that_is_lost_is_wrong() {
+    fn a_lost_update_is_a_violation() {
         assert!(is_wrong(TWICE, &[]));
         assert!(!is_wrong(
             "10 a count n:k\n20 a counted 7\n30 b count n:k\n40 b counted 8\n",
@@ -130,7 +153,7 @@ mod tests {
     }
 
     #[test]
-    fn but_where_a_server_has_forgotten_a_lock() {
+    fn a_loss_excuses_a_lost_update() {
         assert!(!is_wrong(TWICE, &[(15, 16)]));
         assert!(is_wrong(TWICE, &[(50, 60)]));
         let mut excuses = Excuses::default();
@@ -139,7 +162,7 @@ mod tests {
     }
 
     #[test]
-    fn what_was_sent_and_not_confirmed_may_set_the_counter_back() {
+    fn an_unconfirmed_increment_may_set_the_counter_back() {
         assert!(!is_wrong(&format!("{TWICE}5 c count n:k\n"), &[]));
         assert!(is_wrong(&format!("{TWICE}5 c count n:j\n"), &[]));
         assert!(is_wrong(&format!("{TWICE}50 c count n:k\n"), &[]));

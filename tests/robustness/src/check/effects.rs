@@ -1,9 +1,30 @@
-//! An at-most-once call has no two effects for one key, unless a server has forgotten the mark or
-//! the result of one of them. A success leaves no mark, so nothing else remembers a lost result.
+//! Checks that at-most-once calls have at most one side effect for each key.
 //!
-//! `recover` also relies on time. With it, two more things excuse a repeat: a step of the clock made
-//! the mark of an attempt look too old before its effect could be found, or the client was paused
-//! right before its effect until `settle` had passed after its lease.
+//! Reads the `effect`, `paused` and `lost` lines. The calls are *charges*, and those with an even
+//! number have `recover`.
+//!
+//! # Rule
+//!
+//! No key has two `effect` lines. If a key has more than two, each pair needs an excuse.
+//!
+//! # Excuses
+//!
+//! Each explains why the first attempt's mark didn't stop the second attempt. A loss must overlap
+//! the time from the start of the first call to the start of the second body.
+//!
+//! - **The store may have lost the mark or the result** (`Loss::forgets_result`). A success deletes
+//!   its mark, so nothing else remembers a lost result.
+//! - With `recover`: **a clock step made the mark look older than `settle`**, so that `recover`
+//!   searched too early. The step must have begun before the first effect was visible.
+//! - With `recover`: **the first client was paused right before its effect**, until `settle` had
+//!   passed after its lease. The second body must have started after that time.
+//!
+//! The report limits the share of the keys with an excused repeat.
+//!
+//! # Blind spots
+//!
+//! The check doesn't see a body that runs twice with only one effect, or a call that reports a
+//! success without any effect.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -13,7 +34,7 @@ use crate::history::{Event, What, nanos};
 use crate::loss::{Failed, Loss};
 use crate::scale::scaled;
 
-/// What the check has found.
+/// The findings of the check, apart from its violations.
 #[derive(Default)]
 pub(crate) struct Effects {
     /// How many keys have had an effect.
@@ -37,19 +58,21 @@ impl Effects {
     }
 }
 
+/// The side effect of one attempt.
 struct Effect<'a> {
     who: &'a str,
-    /// The store has confirmed the attempt's mark between these two.
+    /// The starts of the call and of its body. The store confirmed the mark between the two.
     since: u64,
     marked: u64,
     at: u64,
-    /// From when on `recover` finds it.
+    /// From when on `recover` is sure to find the effect: [`LAG`] after it, or after its client's
+    /// pause.
     visible: u64,
-    /// When `settle` had passed after its lease, if its client was paused beyond that.
+    /// The lease's deadline plus `settle`, if the client was paused beyond that time.
     overdue: Option<u64>,
 }
 
-/// Each pair of effects needs an excuse of its own.
+/// Checks each pair of effects of a key. Returns the counts and the violations.
 pub(super) fn check(events: &[Event], failed: &Failed) -> (Effects, Vec<Violation>) {
     let (mut found, mut violations) = (Effects::default(), Vec::new());
     let begin = events.first().map_or(0, |event| event.at);
@@ -63,6 +86,8 @@ pub(super) fn check(events: &[Event], failed: &Failed) -> (Effects, Vec<Violatio
         found.repeated.1 += usize::from(of_clients > 0);
         for (index, later) in effects.iter().enumerate() {
             for earlier in &effects[..index] {
+                // The attempt with the later effect may have written its mark first, so try both
+                // orders.
                 let excuse = |one, other| excuse(key, one, other, failed, begin);
                 if let Some(excuse) = excuse(earlier, later).or_else(|| excuse(later, earlier)) {
                     found
@@ -88,6 +113,7 @@ pub(super) fn check(events: &[Event], failed: &Failed) -> (Effects, Vec<Violatio
     (found, violations)
 }
 
+/// Returns the effects of each key, in the order of time.
 fn effects(events: &[Event]) -> BTreeMap<&str, Vec<Effect<'_>>> {
     let pause = |event: &Event| match event.what {
         What::Paused { effect, settled } => {
@@ -116,8 +142,8 @@ fn effects(events: &[Event]) -> BTreeMap<&str, Vec<Effect<'_>>> {
     all
 }
 
-/// Returns why the mark of `one` may not have kept the body of `other` from starting. Times are
-/// told from `begin` on.
+/// Returns why the mark of `one` may not have stopped the body of `other`. The text gives times in
+/// milliseconds since `begin`.
 fn excuse(
     key: &str,
     one: &Effect<'_>,
@@ -159,7 +185,8 @@ mod tests {
 
     const MILLI: u64 = 1_000_000;
 
-    /// An effect at this time, 10 ms after its body began and 20 ms after its call.
+    /// Returns the line of an effect at `at` ms, 10 ms after its body began and 20 ms after its
+    /// call.
     fn effect(who: &str, number: u32, at: u64) -> String {
         format!(
             "{} {who} effect charge:{number} {} {}\n",
@@ -174,7 +201,7 @@ mod tests {
         format!("{at} - lost {at} {at} {at} * {why}\n")
     }
 
-    /// Whether effects at 100 ms and 2 s are wrong: without `recover`, and with it.
+    /// Returns whether effects at 100 ms and 2 s are a violation: without `recover`, and with it.
     fn is_wrong(more: &str) -> [bool; 2] {
         [1, 2].map(|number| {
             let events = read(

@@ -1,5 +1,24 @@
-//! Nobody is told that its lock is lost while it has it: an error in a renewal, say, is not yet a
-//! loss.
+//! Checks that no call loses its lock without cause. For example, one failed renewal must not end a
+//! lease that is still valid.
+//!
+//! Reads the `call`, `grant`, `believes`, `done` and `lost` lines.
+//!
+//! # Rule
+//!
+//! A call ends with `LockError::Lost` at most [`SLACK`] before the last deadline that its body saw.
+//! The rule doesn't apply to a `Bounded` call that ends as `HeldTooLong`, because `max_hold` is
+//! meant to stop it.
+//!
+//! # Excuse
+//!
+//! The store has lost the lock, and has said so. The reason must be `Gone`, and a loss must overlap
+//! the time from the call's start, or its lock's earlier request, to the call's end. Any such loss
+//! counts, whatever its cause and its keys.
+//!
+//! # Blind spots
+//!
+//! A call whose body wrote no `believes` line always passes. So does a lease that expires because
+//! its renewals were never sent. The check doesn't test that `max_hold` had passed.
 
 use std::collections::BTreeMap;
 
@@ -8,23 +27,25 @@ use crate::history::{Event, What, since};
 use crate::loss::Failed;
 use crate::scale::scaled_nanos;
 
-/// What may pass on a crowded machine between the two looks at clocks of which a belief is made.
+/// How long before its deadline a call may end as lost, and still count as expired. This is an
+/// allowance for a busy machine.
 const SLACK: u64 = 50_000_000;
 
-/// What is known of a call.
+/// A worker's latest call.
 struct Call<'a> {
+    /// The call, as `<function> <number>`.
     what: &'a str,
-    /// The lock that its body began under last.
+    /// The key of its latest `grant` line, for the violation's timeline.
     key: &'a str,
-    /// When its lock was asked for at the latest: it may have been passed on by an earlier call.
+    /// The call's start, or its lock's request if that was earlier. An earlier call may have
+    /// requested the lock and handed it over.
     since: u64,
-    /// Until when its body has last believed to have its lease.
+    /// The last deadline that its body saw, or 0 if it saw none.
     until: u64,
 }
 
-/// Looks at each call that ended as lost, before the end of the lease that its body believed in:
-/// something must have been forgotten since its lock was asked for, and then the server has said
-/// so. Returns how many losses there were, and what is wrong.
+/// Checks each call that ended with `LockError::Lost`. Returns the number of these calls, and the
+/// violations.
 pub(super) fn check(
     events: &[Event],
     failed: &Failed,
@@ -115,14 +136,14 @@ mod tests {
     }
 
     #[test]
-    fn but_where_it_was_forgotten_and_the_server_says_so() {
+    fn a_loss_excuses_only_the_reason_gone() {
         assert!(!is_wrong(
             "300 - lost 300 310 310 * flush\n400 0.1 done lost Gone"
         ));
         assert!(is_wrong(
             "300 - lost 300 310 310 * flush\n400 0.1 done lost Expired"
         ));
-        // Before the call, and before its lock was asked for.
+        // A loss before both the call and its lock's request is no excuse.
         let late = "900000000 0.1 call Tried 1\n900000010 0.1 believes t 1695000000\n900000020 0.1 done lost Gone\n";
         let events = read(&format!("5 - lost 5 6 6 * flush\n{late}"));
         assert!(
@@ -133,7 +154,7 @@ mod tests {
     }
 
     #[test]
-    fn what_has_a_bound_is_stopped_by_it() {
+    fn max_hold_may_end_a_bounded_call_early() {
         let events = read(
             "10 0.1 call Bounded 1\n20 0.1 believes t 500000000\n400 0.1 done lost HeldTooLong\n",
         );
@@ -145,7 +166,7 @@ mod tests {
     }
 
     #[test]
-    fn what_was_passed_on_may_have_been_forgotten_before_the_call() {
+    fn a_handed_over_lock_may_be_lost_before_the_call() {
         let events = read(
             "900000010 0.1 call Tried 1\n900000020 0.1 believes t 1500000000\n900000000 - lost 900000000 900000001 900000001 * flush\n900000040 0.1 done lost Gone\n",
         );

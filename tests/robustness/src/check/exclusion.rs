@@ -1,4 +1,32 @@
-//! Never two holders at once, but for what a server has forgotten.
+//! Checks mutual exclusion: a key has one exclusive holder, or only readers, or at most as many
+//! holders as it has permits.
+//!
+//! Reads the log of holders, and the `call`, `grant`, `believes`, `acquired`, `lost` and `broken`
+//! lines.
+//!
+//! # Rule
+//!
+//! When a hold starts, it must be compatible with all holds of its key that haven't made their last
+//! step yet.
+//!
+//! # Excuse
+//!
+//! The store has lost a lock, and its holder hasn't noticed yet. Such a *stale* holder doesn't
+//! count. A holder is stale if one loss of its key meets all these conditions:
+//!
+//! 1. The holder requested its lock before the loss was over, and the loss began before the other
+//!    holder arrived.
+//! 2. The lock can't be shown to have survived the loss ([`is_kept`]).
+//! 3. The holder made its last step by [`Loss::ends`]: by its next renewal, or within one ttl if it
+//!    has no renewals or another fault may delay them.
+//!
+//! The stale holder is usually the one that started first. It can also start second, if the grant's
+//! reply was delayed, or if its process handed over or re-entered the lost lock.
+//!
+//! # Blind spots
+//!
+//! The check sees only when bodies ran. It misses a lock that was granted twice if the two bodies
+//! didn't overlap, and it ignores interrupted steps. `leases` compares holders with the store.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -10,26 +38,30 @@ use crate::history::{Event, Leased, What};
 use crate::loss::{Failed, Loss};
 use crate::scale::scaled_nanos;
 
-/// A holder, and its lease.
+/// A hold with its lease.
 #[derive(Clone, Copy)]
 struct Holder<'a> {
     hold: &'a Hold,
-    /// Since when its process may have had the lock: from the request.
+    /// When the lock was requested, or the start of the hold if the lease is unknown.
     since: u64,
     leased: Option<&'a Leased>,
 }
 
-/// For how long after its begin a body has its lock by the grant, and not by renewals: at worst it
-/// was passed on within its process a quarter of a second after that, and it took a third of a ttl
-/// to hear of it.
+/// For how long after [`Holder::since`] a confirmed grant keeps the lock, even if a failover loses
+/// all renewals.
+///
+/// The grant lasts one ttl (800 ms), but `since` may be the time of a later renewal. This allows
+/// for a grant whose reply took a third of the ttl, and for a hand-over up to 250 ms after that.
+/// About 280 ms then remain.
 const GRANTED: u64 = 200_000_000;
 
-/// For how long a lock may stand on no more than a majority of several servers: it is set on the
-/// others with its first renewal, of which there is one in each ttl, and which may be slow.
+/// For how long after the start of a hold a Redlock lock may be on a bare majority of the servers.
+/// The first renewal also sets it on the others. This allows one ttl for that renewal to be sent,
+/// and the command timeout for its reply.
 const SPREAD: u64 = 1_200_000_000;
 
-/// Compares holders of a key as they come. Returns what is wrong, and how many overlaps are
-/// allowed.
+/// Checks each hold against the holds in progress at its start. `holds` must be sorted by start.
+/// Returns the violations, and the number of excused overlaps.
 pub(super) fn check(
     holds: &[Hold],
     events: &[Event],
@@ -53,6 +85,8 @@ pub(super) fn check(
                 .filter(|before| !is_forgotten(before, hold.from, failed))
                 .copied()
                 .collect();
+            // The new holder may be the stale one. Then the loss must have begun before any of the
+            // remaining holders received its grant.
             let first = left
                 .iter()
                 .map(|before| granted(before, events))
@@ -69,8 +103,9 @@ pub(super) fn check(
     (violations, excused)
 }
 
-/// When the store's grant reached the holder's process. A body that is nested, or got the lock from
-/// another call, begins much later.
+/// Returns when the holder's client last received a grant of the key before the hold began, or
+/// `since` without such a line. A body that re-enters a lock, or gets it by a hand-over, starts
+/// much later than that.
 fn granted(holder: &Holder<'_>, events: &[Event]) -> u64 {
     let hold = holder.hold;
     let earlier = &events[..events.partition_point(|event| event.at <= hold.from)];
@@ -83,6 +118,7 @@ fn granted(holder: &Holder<'_>, events: &[Event]) -> u64 {
         .map_or(holder.since, |event| event.at)
 }
 
+/// Returns whether `holder` and all of `before` may hold one key at the same time.
 fn go_together(before: &[Holder<'_>], holder: Holder<'_>) -> bool {
     let kinds: Vec<Kind> = before
         .iter()
@@ -92,9 +128,8 @@ fn go_together(before: &[Holder<'_>], holder: Holder<'_>) -> bool {
     Kind::go_together(&kinds)
 }
 
-/// Whether a holder may be there beside another one, who came at `next`: its lock was granted
-/// before a server forgot it, the other one came after that, and it goes on for no longer than its
-/// lease, or the next renewal.
+/// Returns whether `holder` is stale, and so may overlap with a holder that arrived at `next`. The
+/// module's comment lists the conditions.
 fn is_forgotten(holder: &Holder<'_>, next: u64, failed: &Failed) -> bool {
     let hold = holder.hold;
     let is_renewed = holder.leased.is_none_or(|leased| leased.is_renewed);
@@ -105,8 +140,14 @@ fn is_forgotten(holder: &Holder<'_>, next: u64, failed: &Failed) -> bool {
     })
 }
 
-/// Whether this lock still stood at `next` in spite of a loss: the successor had confirmed the
-/// grant, it was saved until later, or it stood on more servers than the one whose clock was set.
+/// Returns whether the holder's lock must still have been in force at `next`, in spite of `loss`.
+/// That is so in three cases:
+///
+/// - The new primary had confirmed the grant, and `next` is within [`GRANTED`] of the request.
+/// - The server restarted from a snapshot, and `next` is before a deadline that the body had seen
+///   before the snapshot. The snapshot has the lock with at least that expiry.
+/// - One Redlock server's clock stepped more than [`SPREAD`] after the hold began. The other
+///   servers then still form a majority.
 fn is_kept(holder: &Holder<'_>, next: u64, loss: &Loss) -> bool {
     let is_saved = || {
         let before = |(at, until): &(u64, u64)| (*at <= loss.from).then_some(*until);
@@ -164,7 +205,7 @@ mod tests {
     fn checked_after(why: &str, log: &[(u64, &str)], losses: &[(u64, u64)]) -> (usize, usize) {
         let (log, losses) = (in_nanos(log), losses_of(why, losses));
         let holds = holds(&log);
-        // On its way for 10 ms.
+        // Each lock was requested 10 ms before its body started.
         let leased = |hold: &Hold| {
             let since = hold.from - 10 * MILLI;
             Leased {
@@ -220,17 +261,17 @@ mod tests {
     ];
 
     #[test]
-    fn two_at_once_are_a_violation() {
+    fn overlapping_holders_are_a_violation() {
         assert_eq!(checked(&OVERLAP, &[]), (1, 0));
     }
 
     #[test]
-    fn what_was_forgotten_in_between_is_allowed() {
+    fn a_loss_between_two_grants_excuses_their_overlap() {
         assert_eq!(checked(&OVERLAP, &[(200, 210)]), (0, 1));
     }
 
     #[test]
-    fn a_grant_that_was_confirmed_is_not_forgotten_and_its_renewals_are() {
+    fn a_confirmed_failover_keeps_grants_but_may_lose_renewals() {
         let log = |next| {
             let begins = [(100, "start a x k"), (next, "start b x k")];
             [
@@ -251,13 +292,13 @@ mod tests {
     }
 
     #[test]
-    fn a_grant_that_was_on_its_way_may_be_forgotten_when_its_body_begins() {
+    fn a_lock_can_be_lost_between_its_request_and_its_body() {
         assert_eq!(checked(&OVERLAP, &[(89, 89)]), (1, 0));
         assert_eq!(checked(&OVERLAP, &[(95, 95)]), (0, 1));
     }
 
     #[test]
-    fn of_several_servers_one_gives_its_vote_twice_only_before_a_lock_stands_on_all() {
+    fn a_redlock_clock_step_excuses_only_a_new_lock() {
         let log = |begin| {
             [
                 (begin, "start a x k"),
@@ -277,13 +318,13 @@ mod tests {
     }
 
     #[test]
-    fn what_was_forgotten_before_or_after_excuses_nothing() {
+    fn a_loss_before_or_after_both_grants_excuses_nothing() {
         assert_eq!(checked(&OVERLAP, &[(50, 60)]), (1, 0));
         assert_eq!(checked(&OVERLAP, &[(350, 360)]), (1, 0));
     }
 
     #[test]
-    fn nobody_goes_on_for_longer_than_its_lease() {
+    fn a_stale_holder_must_stop_within_its_lease() {
         let log = [
             (100, "start a x k"),
             (300, "start b x k"),
@@ -294,7 +335,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_nested_in_what_was_forgotten_is_forgotten_too() {
+    fn a_body_nested_in_a_lost_lock_is_stale_too() {
         let log = in_nanos(&[
             (100, "start a.1/1 x k"),
             (220, "step a.1/1 x k"),
@@ -326,12 +367,12 @@ mod tests {
         };
         assert_eq!(found(90, losses_of("", &[(200, 210)])), (0, 1));
         assert_eq!(found(90, Vec::new()), (1, 0));
-        // It has not the other's lease, but was granted afresh.
+        // The nested body's lock was requested after the loss, so it isn't stale.
         assert_eq!(found(212, losses_of("", &[(200, 210)])), (1, 0));
     }
 
     #[test]
-    fn what_was_saved_stands_until_its_saved_lease_ends() {
+    fn a_lock_in_a_snapshot_lasts_until_its_saved_deadline() {
         let log = |next| {
             [
                 (100, "start a x k"),
@@ -346,7 +387,7 @@ mod tests {
     }
 
     #[test]
-    fn of_several_permits_only_as_many_are_forgotten_as_were_there() {
+    fn a_loss_frees_the_permits_that_were_granted_before_it() {
         let log = |late| {
             [
                 (100, "start a p2 k"),
@@ -359,12 +400,12 @@ mod tests {
         };
         assert_eq!(checked(&log(110), &[(200, 210)]), (0, 1));
         assert_eq!(checked(&log(110), &[]), (1, 0));
-        // The second came after the loss, and takes nothing from the third.
+        // `b` started after the loss, so it counts. But `b` and `c` fit into two permits.
         assert_eq!(checked(&log(250), &[(200, 210)]), (0, 1));
     }
 
-    /// Both ask before the loss, and only `b` lasts long after it. So `b` must have been granted
-    /// its lock after the loss.
+    /// Both request their locks before the loss. `b` runs for too long to be stale. So `a` must be
+    /// the stale one, and `b` must have received its grant after the loss.
     #[test]
     fn only_a_grant_after_the_loss_excuses_an_overlap() {
         let violations = |grants: &[(u64, &str)]| {
@@ -412,9 +453,9 @@ mod tests {
         );
     }
 
-    /// What is forgotten can't excuse who was granted the lock afresh, after that.
+    /// Client `a` acquires the lock again after the loss, so its second holder isn't stale.
     #[test]
-    fn who_comes_again_after_a_loss_is_excused_by_nothing() {
+    fn a_lock_acquired_after_a_loss_has_no_excuse() {
         let log = [
             (100, "start a.1/1 x k"),
             (190, "step a.1/1 x k"),
@@ -426,8 +467,8 @@ mod tests {
         assert_eq!(checked(&log, &[(200, 210)]), (1, 0));
     }
 
-    /// A renewal is due after a third of the ttl (267 ms) and has its answer within the command
-    /// timeout (400 ms): nobody goes on for longer than that while nothing happens to it.
+    /// A renewal is due after a third of the ttl (267 ms), and gets its reply within the command
+    /// timeout (400 ms). Without another fault, a stale holder must stop by then.
     #[test]
     fn a_loss_is_noticed_by_the_next_renewal() {
         let log = [

@@ -1,4 +1,30 @@
-//! The fencing tokens of a key rise from holder to holder.
+//! Checks that the fencing tokens of a key rise from holder to holder.
+//!
+//! Reads the log of holders, and the `grant`, `believes`, `lost` and `ahead` lines.
+//!
+//! # Rule
+//!
+//! An exclusive holder's fencing token is higher than that of each holder of the key that made its
+//! last step before this one started. Two holders of one worker may have equal tokens, because a
+//! nested call has the token of its outer call.
+//!
+//! # Excuses
+//!
+//! - **The later holder is stale.** It requested its lock before a loss was over, and the earlier
+//!   holder started after that loss began. For example, its process has handed over a lock that it
+//!   didn't know to be lost. The low token is then correct: it lets a database refuse the stale
+//!   holder. The stale holder must start within one ttl and 50 ms of the loss.
+//! - **The store lost a token that was ahead of its clock.** The server then derives the next token
+//!   from its clock, which is lower. This needs a clock that was ahead before the earlier holder
+//!   ended, and a loss other than a clock step between the earlier holder's request and the later
+//!   holder's start. The later holder must start before the clock has caught up
+//!   (`Ahead::caught_up`).
+//!
+//! # Blind spots
+//!
+//! The check doesn't compare overlapping holders, or holders without a fencing token. It takes any
+//! two holders of one worker as nested, so it misses a token that repeats in that worker's next
+//! call.
 
 use std::collections::BTreeMap;
 
@@ -8,24 +34,27 @@ use super::{Promise, Violation, client};
 use crate::history::{Event, What, leased};
 use crate::loss::Failed;
 
-/// One who had a key before.
+/// An exclusive hold with its fencing token.
 struct Before<'a> {
     hold: &'a Hold,
+    /// When the lock was requested, or the start of the hold if the lease is unknown.
     since: u64,
     token: u64,
 }
 
-/// What came of comparing tokens.
+/// The findings of the check.
 pub(super) struct Compared {
     pub(super) violations: Vec<Violation>,
-    /// How many had a token that is not above an earlier one, as it is allowed.
+    /// How many holders had a token that was too low, with an excuse.
     pub(super) late: usize,
-    /// How many neighbours were compared, and how many of these might have had any token.
+    /// How many holders had a predecessor that had ended.
     pub(super) pairs: usize,
+    /// For how many of those pairs an excuse applied, whether or not the token was too low.
     pub(super) exempt: usize,
 }
 
-/// Compares the token of each holder with those of all that had ended when its call began to hold.
+/// Compares the fencing token of each exclusive holder with those of all holders of its key that
+/// had ended before it started. Reports at most one violation for each holder.
 pub(super) fn check(holds: &[Hold], events: &[Event], failed: &Failed) -> Compared {
     let mut compared = Compared {
         violations: Vec::new(),
@@ -65,20 +94,19 @@ pub(super) fn check(holds: &[Hold], events: &[Event], failed: &Failed) -> Compar
     compared
 }
 
-/// Whether one that had ended has a token that the later one should be above. A call that passes
-/// under another has its token.
+/// Returns whether the pair breaks the rule: `before` had ended when `now` started, and its token
+/// is higher, or equal although it belongs to another worker.
 fn is_above(before: &Before<'_>, now: &Before<'_>) -> bool {
     let is_nested = worker(before.hold) == worker(now.hold);
     before.hold.to < now.hold.from
         && (before.token > now.token || before.token == now.token && !is_nested)
 }
 
-/// Whether a later holder may have a token that is not above that of one that had ended. Either its
-/// lock was forgotten before the other got it, and passed on within its process, which did not know
-/// it yet: that one is late, which is what its low token says. Or tokens were ahead, by a clock
-/// that had been set forward, when a server forgot how far they had come.
+/// Returns whether one of the module's two excuses allows `now` a token that isn't above that of
+/// `before`.
 fn is_allowed(before: &Before<'_>, now: &Before<'_>, failed: &Failed) -> bool {
     let key = &now.hold.key;
+    // A stale holder may start at any time within its lease, so `ends` gets `is_renewed = false`.
     let mut late = failed.forgetting(key, now.since, before.hold.from);
     if late.any(|loss| now.hold.from <= loss.ends(client(now.hold), false, &failed.broken)) {
         return true;
@@ -86,6 +114,7 @@ fn is_allowed(before: &Before<'_>, now: &Before<'_>, failed: &Failed) -> bool {
     let was_ahead = |ahead: &&crate::loss::Ahead| {
         ahead.from <= before.hold.to && now.hold.from <= ahead.caught_up()
     };
+    // A clock step alone doesn't lower tokens, because the store still has the last one.
     failed.ahead.iter().any(|ahead| was_ahead(&ahead))
         && failed
             .forgetting(key, before.since, now.hold.from)
@@ -106,7 +135,7 @@ fn violation(before: &Before<'_>, now: &Before<'_>) -> Violation {
     }
 }
 
-/// The token of each holder that has one.
+/// Returns the fencing token of each holder that has one, by the holder's name.
 fn tokens(events: &[Event]) -> BTreeMap<&str, u64> {
     let granted = events.iter().filter_map(|event| match &event.what {
         What::Grant {
@@ -163,10 +192,10 @@ mod tests {
         assert_eq!([8, 7, 6].map(of), [(0, 0), (1, 0), (1, 0)]);
     }
 
-    /// The second of one process, which was asked for with the first, comes behind one that has
-    /// taken the lock meanwhile.
+    /// Client 0 hands over a lock that the store has lost. Client 1 has acquired the lock
+    /// meanwhile, with a higher token.
     #[test]
-    fn who_holds_what_was_forgotten_a_moment_ago_may_be_late() {
+    fn a_stale_holder_may_have_a_lower_token() {
         let log = "900000010 start 1.1/1 x k\n900000020 step 1.1/1 x k\n900000030 start 0.2/2 x k\n900000040 step 0.2/2 x k\n";
         let of = |until: u64, at: u64| {
             let journal = format!(
@@ -175,13 +204,13 @@ mod tests {
             checked(&journal, log, &[loss("flush", at)])
         };
         assert_eq!(of(1_500_000_000, 900_000_005), (0, 1));
-        // Forgotten after the other one came, or asked for after it was forgotten.
+        // No excuse if the loss follows the other holder's start, or precedes the request.
         assert_eq!(of(1_500_000_000, 900_000_015), (1, 0));
         assert_eq!(of(1_700_000_000, 900_000_005), (1, 0));
     }
 
     #[test]
-    fn who_comes_when_tokens_that_were_ahead_are_forgotten_has_a_lower_one() {
+    fn tokens_may_fall_after_a_loss_if_the_clock_was_ahead() {
         let log =
             "100 start 0.1/1 x k\n200 step 0.1/1 x k\n300 start 1.2/2 x k\n400 step 1.2/2 x k\n";
         let journal = "100 0.1 grant 0.1/1 7\n300 1.2 grant 1.2/2 6\n";
@@ -192,7 +221,7 @@ mod tests {
         assert_eq!(checked(&ahead, log, &[loss("flush", 350)]), (1, 0));
     }
 
-    /// Both came long after the clock was set and after the data were gone.
+    /// Both holders start after the clock step and the flush, and the second one a minute later.
     #[test]
     fn an_old_loss_excuses_no_token() {
         const SECOND: u64 = 1_000_000_000;

@@ -1,6 +1,23 @@
-//! A due time of a job doesn't run again once a run has finished. It may if a server has forgotten
-//! the outcome or the lock of that due time, or if a fault kept the outcome from being saved.
-//! `exclusion` checks that runs don't overlap.
+//! Checks that a due time of the job doesn't run again once a run of it has finished.
+//!
+//! Reads the `began`, `finished`, `saved`, `lost` and `broken` lines. `exclusion` checks that runs
+//! don't overlap, and `takeovers` checks their order.
+//!
+//! # Rule
+//!
+//! No `began` line follows a `finished` line with the same key.
+//!
+//! # Excuses
+//!
+//! - **The store may have lost the due time's lock or its outcome.** The loss must overlap the time
+//!   from one ttl before the finished run began to the start of the repeat. A loss that began after
+//!   the save counts only if it can destroy a result (`Loss::forgets_result`).
+//! - **A fault kept the outcome from the store.** No `saved` line lies between the finish and the
+//!   repeat, and a fault hit the finished run's client between the starts of the two runs.
+//!
+//! # Blind spots
+//!
+//! The check doesn't see a due time that never runs. On a cluster, a loss on any node counts.
 
 use std::collections::BTreeMap;
 
@@ -13,7 +30,7 @@ use crate::loss::Failed;
 struct Finished<'a> {
     who: &'a str,
     began: u64,
-    /// When the store confirmed an outcome of its due time.
+    /// When the store first confirmed an outcome of its due time, after the run had finished.
     saved: Option<u64>,
 }
 
@@ -62,11 +79,12 @@ pub(super) fn check(events: &[Event], failed: &Failed, excuses: &mut Excuses) ->
     violations
 }
 
-/// Returns why a due time may run `again`.
+/// Returns why the due time of `earlier` may begin again at the time `again`.
 fn excuse(key: &str, earlier: &Finished<'_>, again: u64, failed: &Failed) -> Option<&'static str> {
+    // Without a confirmed save, any loss up to the repeat may have destroyed the lock.
     let saved = earlier.saved.unwrap_or(again);
-    // A holder may learn of a loss a ttl later. A loss before the save lets a second replica get
-    // the lock of the due time.
+    // A holder may learn of a loss a ttl later, so a run can begin under a lock that is already
+    // lost. A loss before the save lets a second replica get the lock of the due time.
     let mut losses = failed.forgetting(key, earlier.began.saturating_sub(nanos(ttl())), again);
     let client = earlier.who.split('.').next().unwrap_or_default();
     if losses.any(|loss| loss.from <= saved || loss.forgets_result(saved)) {

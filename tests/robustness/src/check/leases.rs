@@ -1,5 +1,31 @@
-//! As long as a body goes on, its lock stands on the server, and for no less long than the body
-//! believes.
+//! Checks that a running body's lock is in the store, and doesn't expire there before the lease's
+//! deadline. This finds an unsafe lease even if no second holder takes the lock.
+//!
+//! Reads the log of holders, and the `call`, `grant`, `believes`, `looked`, `stands`, `lost` and
+//! `broken` lines.
+//!
+//! # Rules
+//!
+//! For each snapshot that was requested after a hold began, and answered at least [`ONE_STEP`]
+//! before its last step:
+//!
+//! 1. The snapshot has the holder's lock: an entry of the key with the holder's token, or else any
+//!    entry of the key that the holder's client owns.
+//! 2. Each deadline that the body had seen before the snapshot was requested is less than
+//!    [`ROUNDING`] after that entry's expiry.
+//!
+//! # Excuse
+//!
+//! A loss of the key lies between the lock's request and the snapshot, and the holder needn't have
+//! noticed it yet. That holds until `Loss::ends`: the next renewal, or one ttl if the lock has no
+//! renewals or another fault may delay them. Unlike in `exclusion`, a loss of any cause counts.
+//!
+//! # Blind spots
+//!
+//! Only a single Redis server and PostgreSQL have snapshots, so the check does nothing on the other
+//! topologies. It sees nothing between two snapshots, or of a holder without a `believes` line. An
+//! expiry counts from the snapshot's reply, so a slow reply hides an expiry that is too early by
+//! less than its delay.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -11,27 +37,30 @@ use crate::client::owner;
 use crate::history::{Event, Leased, What};
 use crate::loss::Failed;
 
-/// What rounding to milliseconds may make of it, there and here.
+/// The tolerance for expiry times, which the store and the watcher round to milliseconds.
 const ROUNDING: u64 = 5_000_000;
 
-/// From the look of a body at its lease to its act pass less than this, or the act is not counted.
+/// An upper bound on the time from the check of a lease to the stamp of the step. A step that takes
+/// longer is interrupted, and doesn't extend its hold.
 const ONE_STEP: u64 = 10_000_000;
 
-/// What stood on the server at one moment, which is not before `sent` and not after `at`.
+/// A snapshot of the store's locks by key, taken between `sent` and `at`.
 struct Look<'a> {
     sent: u64,
     at: u64,
     stands: BTreeMap<&'a str, Vec<Stands<'a>>>,
 }
 
+/// A lock in a snapshot, or one share of a shared lock.
 struct Stands<'a> {
     token: &'a str,
     owner: &'a str,
+    /// An upper bound of its expiry.
     until: u64,
 }
 
-/// Compares each holder with each look at the server between two of its acts. Returns what is
-/// wrong, and how often that was looked at.
+/// Compares each hold with the snapshots taken during it. Returns the first violation of each hold,
+/// and the number of comparisons.
 pub(super) fn check(
     holds: &[Hold],
     events: &[Event],
@@ -45,6 +74,9 @@ pub(super) fn check(
         let Some(leased) = leased.get(&*hold.token) else {
             continue;
         };
+        // The lock must be in a snapshot only if it was granted before, and the lease was still
+        // valid afterwards. The hold's start proves the first, and a step `ONE_STEP` later the
+        // second.
         let first = looks.partition_point(|look| look.sent < hold.from);
         let during = looks[first..]
             .iter()
@@ -79,6 +111,7 @@ pub(super) fn check(
     (violations, compared)
 }
 
+/// Groups the `stands` lines under their `looked` lines.
 fn looks(events: &[Event]) -> Vec<Look<'_>> {
     let mut looks: Vec<Look<'_>> = Vec::new();
     for event in events {
@@ -108,8 +141,7 @@ fn looks(events: &[Event]) -> Vec<Look<'_>> {
     looks
 }
 
-/// What is wrong with a holder at that moment, if anything is. What stands there has its own token,
-/// or that of an earlier call of its process, which has passed the lock on.
+/// Describes the rule that a holder breaks in this snapshot, if any.
 fn wrong_at(look: &Look<'_>, hold: &Hold, leased: &Leased) -> Option<String> {
     let owner = owner(client(hold).parse().ok()?);
     let stands = || look.stands.get(&*hold.key).into_iter().flatten();
@@ -130,6 +162,7 @@ fn wrong_at(look: &Look<'_>, hold: &Hold, leased: &Leased) -> Option<String> {
             others.join(", ")
         ));
     };
+    // A deadline that the body saw later may come from a renewal after the snapshot.
     let believed = leased
         .beliefs
         .iter()
@@ -144,7 +177,8 @@ fn wrong_at(look: &Look<'_>, hold: &Hold, leased: &Leased) -> Option<String> {
     ))
 }
 
-/// Whether the server had forgotten it by then, and the holder need not know yet.
+/// Returns whether the store may have lost the holder's lock by `at`, and the holder needn't have
+/// noticed yet.
 fn is_forgotten(hold: &Hold, leased: &Leased, at: u64, failed: &Failed) -> bool {
     let mut losses = failed.forgetting(&hold.key, leased.since.min(hold.from), at);
     losses.any(|loss| at <= loss.ends(client(hold), leased.is_renewed, &failed.broken))
@@ -157,8 +191,8 @@ mod tests {
     use super::*;
     use crate::history::{leased, read};
 
-    /// A body of client 7 that acts from 10 to 100 ms, believes in a lease until 800 ms, and what
-    /// is seen in between.
+    /// A body of client 7 runs from 10 to 100 ms, with a deadline at 800 ms. `seen` has the entries
+    /// of a snapshot at 40 ms, and any losses.
     fn is_wrong(seen: &str) -> bool {
         let holders = "10000000 start 7.1/1 x k\n100000000 step 7.1/1 x k\n";
         let begin = "10000000 7.1 grant 7.1/1 1\n10000001 7.1 believes t 800000000\n40000000 - looked 30000000\n";
@@ -181,13 +215,13 @@ mod tests {
     }
 
     #[test]
-    fn a_lock_that_was_passed_on_has_the_token_of_an_earlier_call() {
+    fn another_token_of_the_same_client_counts_as_its_lock() {
         assert!(!is_wrong("40000000 - stands k u client-7 800000000\n"));
         assert!(is_wrong("40000000 - stands k u client-7 790000000\n"));
     }
 
     #[test]
-    fn of_several_shares_of_a_client_its_own_counts() {
+    fn the_share_with_the_holders_token_takes_precedence() {
         let other = "40000000 - stands k u client-7 900000000\n";
         assert!(is_wrong(&format!(
             "{other}40000000 - stands k t client-7 790000000\n"
@@ -198,13 +232,13 @@ mod tests {
     }
 
     #[test]
-    fn who_goes_on_without_its_lock_is_wrong_unless_it_was_forgotten() {
+    fn running_without_a_lock_is_a_violation_unless_the_store_lost_it() {
         assert!(is_wrong(""));
         assert!(is_wrong("40000000 - stands k u client-8 900000000\n"));
         assert!(!is_wrong(
             "20000000 - lost 20000000 21000000 21000000 * flush\n"
         ));
-        // Before it was asked for, and afterwards.
+        // A loss before the request, or after the snapshot, is no excuse.
         assert!(is_wrong("2000000 - lost 2000000 3000000 3000000 * flush\n"));
         assert!(is_wrong(
             "50000000 - lost 50000000 51000000 51000000 * flush\n"
@@ -212,7 +246,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_seen_before_or_after_it_acts_says_nothing() {
+    fn snapshots_outside_a_hold_are_ignored() {
         let holders = "10000000 start 7.1/1 x k\n100000000 step 7.1/1 x k\n";
         let events = read(
             "10 7.1 grant 7.1/1 1\n11 7.1 believes t 800000000\n40 - looked 9\n95000000 - looked 94000000\n",

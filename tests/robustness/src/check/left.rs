@@ -1,5 +1,34 @@
-//! Nothing stands on the server for longer than somebody needs it: not without an end, and not
-//! after the calls that it is for.
+//! Checks that nothing is left behind in the store: each entry expires, and a lock is released soon
+//! after its call, however that call ends.
+//!
+//! Reads the `call`, `done`, `looked`, `listed`, `stands`, `endless`, `slow`, `lost` and `broken`
+//! lines. Any line of a client also shows that the client is running.
+//!
+//! # Rules
+//!
+//! 1. No `endless` line exists.
+//! 2. Each lock that the watcher sees belongs to a client of this run.
+//! 3. That client has a call that may need the key, and that is in progress or ended at most
+//!    [`FREED`] before the watcher's request. The lock of a mark may also stay for `FREED` after
+//!    the watcher first saw it.
+//!
+//! # Excuses
+//!
+//! Only rule 3 has excuses.
+//!
+//! - **A fault** may have blocked the release, or a loss may have undone it. It must overlap the
+//!   time since the lock first appeared, or the last `FREED` if that is longer. If the lock has
+//!   more than a ttl left, the last [`STEP`] counts. Nothing limits how long the lock then stays.
+//! - **The client is silent**: it has written no line for [`SILENT`], so it may not be getting a
+//!   processor. This lasts as long as the silence.
+//! - **The release was slow, and so was the watcher**, both within the last `FREED`. The report
+//!   allows this for 1 lock in 100.
+//!
+//! # Blind spots
+//!
+//! The check matches locks to calls by client and key, and not by token. So a client's next call
+//! for the key hides a leftover lock. The job's locks always count as needed. Only snapshots yield
+//! `endless` lines, so rule 1 covers only a single Redis server and PostgreSQL.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::RangeInclusive;
@@ -15,22 +44,22 @@ use crate::loss::Failed;
 use crate::scale::scaled_nanos;
 use crate::watch::{LIST_PAUSE, PAUSE};
 
-/// How long a crowded machine may take from the end of a call to the end of its lock, which nobody
-/// waits for where the call was dropped.
+/// How long a lock may outlast its call on a busy machine. A dropped call doesn't wait for its
+/// release.
 const FREED: u64 = 350_000_000;
-/// A client that has not been heard of for so long may stand still, as all of a crowded machine
-/// may.
+/// A client that has written no line for this long counts as stalled.
 const SILENT: u64 = 250_000_000;
-/// A gap between two looks of more than so many of the watcher's pauses shows an overloaded
-/// machine.
+/// A gap between two of the watcher's replies shows an overloaded machine if it is longer than this
+/// many of the watcher's pauses.
 const OVERLOADED: u32 = 3;
-/// What stands for longer than a lease was set when the server's clock was ahead, by this at most.
+/// How far back a fault counts for a lock with more than a ttl left. Such a lock was set before the
+/// server's clock went back, by up to 10 s, and stays that much longer.
 const STEP: u64 = 12_000_000_000;
 
-/// The excuse of a slow machine. The report limits its number.
+/// The excuse for a slow release. The report limits its count.
 const SLOW_RELEASE: &str = "leftover locks with a slow release";
 
-/// What the check has found.
+/// The findings of the check.
 pub(super) struct Left {
     pub(super) violations: Vec<Violation>,
     /// How many locks the watcher saw.
@@ -42,14 +71,16 @@ pub(super) struct Left {
 /// The calls of one client.
 #[derive(Default)]
 struct Calls<'a> {
+    /// The call in progress of each worker, as `<function> <number>`.
     open: BTreeMap<&'a str, &'a str>,
-    /// Those that have ended, in that order.
+    /// The calls that have ended, with the stamps of their ends, in that order.
     done: Vec<(u64, &'a str)>,
-    /// When anything was heard of it last.
+    /// The stamp of the client's latest line.
     heard: u64,
 }
 
 impl Calls<'_> {
+    /// Returns whether a call that is in progress, or ended at `since` or later, may need `key`.
     fn needs(&self, key: &str, since: u64) -> bool {
         let done = self
             .done
@@ -64,13 +95,13 @@ impl Calls<'_> {
     }
 }
 
-/// Looks at each lock that is seen on the server: whose it is, and whether that client has had a
-/// call for it a moment ago. Tells of each but once.
+/// Checks each entry that the watcher has seen. Reports each token, and each `endless` text, at
+/// most once.
 pub(super) fn check(events: &[Event], failed: &Failed, excuses: &mut Excuses) -> Left {
     let mut clients: BTreeMap<String, Calls<'_>> = BTreeMap::new();
     let mut violations = BTreeMap::<&str, Violation>::new();
     let mut by_excuse = BTreeMap::<&str, BTreeSet<(&str, &str)>>::new();
-    // Since when each value may have stood under its key, and when it was first seen.
+    // For each key and token: the lock's `Leftover::first`, and the stamp of its first sighting.
     let mut first = BTreeMap::<(&str, &str), (u64, u64)>::new();
     let (mut looked, mut new_since) = (0, 0);
     for event in events {
@@ -100,8 +131,8 @@ pub(super) fn check(events: &[Event], failed: &Failed, excuses: &mut Excuses) ->
                     .extend(calls.open.remove(&*event.who).map(|what| (event.at, what)));
             }
             What::Looked(sent) => (new_since, looked) = (*sent, *sent),
-            // Lists may fail for some time after a fault. A lock that the fault left behind is
-            // first seen after that.
+            // Lists may fail for some time after a fault, so a lock that the fault left behind is
+            // first seen much later. So a new lock counts from the previous list.
             What::Listed(sent) => (new_since, looked) = (looked, *sent),
             What::Endless(name) => {
                 report(
@@ -168,22 +199,23 @@ pub(super) fn check(events: &[Event], failed: &Failed, excuses: &mut Excuses) ->
     }
 }
 
-/// A lock that the watcher has seen after its call.
+/// A sighting of a lock that no recent call of its client needs.
 struct Leftover<'a> {
     key: &'a str,
     token: &'a str,
     owner: &'a str,
-    /// Since when the lock may have been in the store.
+    /// When the watcher requested the first snapshot with this lock, or the last list without it.
     first: u64,
-    /// When the watcher sent this request, and when it had the answer.
+    /// When the watcher sent the request of this sighting.
     looked: u64,
+    /// When the watcher had the reply.
     at: u64,
     /// When the lock expires.
     until: u64,
 }
 
 impl Leftover<'_> {
-    /// Returns why the lock may still be there.
+    /// Returns the first of the module's excuses that applies.
     fn excuse(&self, calls: &Calls<'_>, events: &[Event], failed: &Failed) -> Option<&'static str> {
         let Leftover {
             key,
@@ -218,21 +250,21 @@ impl Leftover<'_> {
     }
 }
 
-/// Whether something was in the way when this was to be given back. What was given back since a
-/// server saved its data is there again.
+/// Returns whether a fault may have blocked the owner's release between `from` and `to`, or a loss
+/// may have undone it. A snapshot or a lagging replica can bring a released lock back.
 fn may_be_left(owner: &str, key: &str, from: u64, to: u64, failed: &Failed) -> bool {
     let client = owner.strip_prefix("client-").unwrap_or_default();
     failed.hindered(client, from, to) || failed.forgetting(key, from, to).next().is_some()
 }
 
-/// Whether a slow release of this lock was in flight during the interval.
+/// Returns whether a slow release of the lock with this token was in flight during `time`.
 fn is_released_slowly(events: &[Event], lock: &str, time: &RangeInclusive<u64>) -> bool {
     let mut later = events.iter().filter(|event| event.at >= *time.start());
     later.any(|event| matches!(&event.what, What::SlowRelease { token, began } if token == lock && began <= time.end()))
 }
 
-/// Whether the watcher was slow too. It is another process and releases nothing, so a release that
-/// hangs in the client can't excuse itself.
+/// Returns whether one of the watcher's replies came late during `time`. The watcher is another
+/// process and releases nothing, so a release that hangs in the client can't excuse itself.
 fn is_overloaded(events: &[Event], time: &RangeInclusive<u64>) -> bool {
     let look = |event: &Event| match event.what {
         What::Looked(_) => Some((event.at, PAUSE)),
@@ -246,8 +278,10 @@ fn is_overloaded(events: &[Event], time: &RangeInclusive<u64>) -> bool {
     })
 }
 
-/// Whether a call is for a key, or might be: `<function> <number>`, where several keys have any
-/// number.
+/// Returns whether a call, given as `<function> <number>`, may need `key`.
+///
+/// The journal has only the first key of a `Both..` call, so that call may need any key of its
+/// kind. A call or a key in an unknown format always matches.
 fn may_need(call: &str, key: &str) -> bool {
     let (Some((function, number)), Some((kind, of_key))) =
         (call.split_once(' '), key.split_once(':'))
@@ -271,7 +305,7 @@ fn may_need(call: &str, key: &str) -> bool {
     is_kind && (number == of_key.trim_end_matches(MARK) || function.starts_with("Both"))
 }
 
-/// Of the client that a worker belongs to.
+/// Returns the owner name under which a worker's client appears in the store.
 fn owner_of(worker: &str) -> String {
     worker
         .split('.')
@@ -280,6 +314,7 @@ fn owner_of(worker: &str) -> String {
         .map_or_else(String::new, owner)
 }
 
+/// Returns the key in a name such as `lock:{x:1}:fence`.
 fn key_of(name: &str) -> &str {
     name.split(['{', '}']).nth(1).unwrap_or_default()
 }
@@ -296,7 +331,8 @@ mod tests {
             .is_empty()
     }
 
-    /// A call from 10 to 50 ms, and what is seen at 600 ms.
+    /// A call lasts from 10 to 50 ms, and the watcher sees its lock at 600 ms. Returns whether that
+    /// is a violation.
     fn seen_late(more: &str) -> bool {
         let calls =
             "10000000 7.1 call Tried 1\n50000000 7.1 done dropped\n500000000 7.4 call Tried 3\n";
@@ -306,7 +342,7 @@ mod tests {
     }
 
     #[test]
-    fn what_stands_long_after_its_call_was_left_behind() {
+    fn a_lock_long_after_its_call_is_a_violation() {
         assert!(seen_late(""));
         assert!(!is_wrong(
             "10 7.1 call Tried 1\n600000000 - looked 590000000\n600000000 - stands x:1 t client-7 700000000\n"
@@ -323,7 +359,8 @@ mod tests {
         assert_eq!(["client-7", "client-8", ""].map(seen), [false, true, true]);
     }
 
-    /// A call ends at 50 ms, and its lock is in a list that takes until 1.9 s.
+    /// A call ends at 50 ms. Its lock is in a list that is requested at `sent` ms, and answered at
+    /// 1.9 s.
     fn is_listed_late(sent: u64, more: &str) -> bool {
         let calls = "10000000 7.1 call Tried 1\n50000000 7.1 done ok\n1800000000 7.1 call Tried 3\n1800000001 7.1 done ok\n";
         is_wrong(&format!(
@@ -351,14 +388,14 @@ mod tests {
     }
 
     #[test]
-    fn a_client_that_stands_still_is_not_late() {
+    fn a_silent_client_is_excused() {
         let calls = "10000000 7.1 call Tried 1\n50000000 7.1 done dropped\n";
         let seen = "600000000 - looked 590000000\n600000000 - stands x:1 t client-7 700000000\n";
         assert!(!is_wrong(&format!("{calls}{seen}")));
     }
 
     #[test]
-    fn another_call_of_its_client_may_need_it() {
+    fn another_call_of_the_client_may_need_the_lock() {
         assert!(!seen_late("300000000 7.2 call Waited 1\n"));
         assert!(!seen_late(
             "300000000 7.2 call BothTried 2\n400000000 7.2 done ok\n"
@@ -369,13 +406,13 @@ mod tests {
     }
 
     #[test]
-    fn who_is_broken_gives_nothing_back() {
+    fn only_a_fault_of_the_owner_or_the_server_excuses_a_leftover() {
         assert!(!seen_late("45000000 - broken 7 40000000 45000000\n"));
         assert!(!seen_late("45000000 - broken server 40000000 45000000\n"));
         assert!(seen_late("45000000 - broken 8 40000000 45000000\n"));
     }
 
-    /// The same, with a look at the server every `pause` ms.
+    /// Like `seen_late`, with a snapshot every `pause` ms.
     fn seen_late_with_looks(pause: usize, more: &str) -> bool {
         let looks: Vec<_> = (1..590)
             .step_by(pause)
@@ -432,7 +469,7 @@ mod tests {
     }
 
     #[test]
-    fn what_has_no_end_is_wrong() {
+    fn an_entry_without_an_expiry_is_a_violation() {
         assert!(is_wrong("5 - endless lock:{x:1}:fence (-1 ms)\n"));
     }
 }

@@ -1,30 +1,38 @@
-//! What is promised, held against what was done.
+//! Checks the journal and the log of holders against the guarantees in `docs/guarantees.md`.
 //!
-//! - `exclusion`: never two holders that exclude each other, but where the guarantees allow it: a
-//!   server has forgotten what it had granted to the first before the second came. Then for no
-//!   longer than to the next renewal, or than the lease where that is hindered.
-//! - `fences`: the fencing tokens of a key rise from holder to holder, whatever is forgotten.
-//! - `registers`: what is written with fencing tokens is linearizable.
-//! - `counters`: what is read, and then written without a token, is not lost, but where a server
-//!   has forgotten.
-//! - `leases`: nobody goes on without its lock, or believes in it for longer than the server keeps
-//!   it (looked at on one server).
-//! - `left`: nothing stands there without an end, or after the calls that it is for.
-//! - `ends`: nobody is told that its lock is lost before its lease ends, but where a server has
-//!   forgotten it.
-//! - `results`: once the result of a call is saved, the function doesn't run again, and all callers
-//!   get that result, until a server has forgotten it.
-//! - `effects`: an at-most-once call has no second effect, unless a server has forgotten its mark
-//!   or its result, or `settle` was too short.
-//! - `jobs`: a due time doesn't run again once it has finished, unless a server has forgotten that,
-//!   or a fault kept it from the store.
-//! - `takeovers`: a run that has begun finishes or is recorded as skipped before another one begins,
-//!   and no due time begins after a later one, unless a server has forgotten something.
-//! - no body does anything after the deadline of its lease.
+//! Read `history.rs` first, for the terms and the journal's lines, and then `loss.rs`, for the
+//! faults. Each module here states its rule, its excuses, and what it can't see.
 //!
-//! Each check counts the exceptions that it makes in [`Excuses`].
+//! - `exclusion`: conflicting holders of a key don't overlap.
+//! - `fences`: the fencing tokens of a key rise from holder to holder.
+//! - `registers`: reads and fenced writes are linearizable.
+//! - `counters`: increments that only the lock protects lose no update.
+//! - `leases`: the store has each running body's lock, at least until the lease's deadline.
+//! - `left`: each entry in the store expires, and no lock outlasts the calls that need it.
+//! - `ends`: no call reports a lost lock before its lease's deadline.
+//! - `results`: once a result is saved, the function doesn't run again, and all callers get it.
+//! - `effects`: an at-most-once call has no second effect.
+//! - `jobs`: a due time doesn't run again once it has finished.
+//! - `takeovers`: a run finishes or is recorded as skipped before another one begins, and no due
+//!   time begins after a later one.
 //!
-//! That all is free in the end, and nothing is left, is looked at in the end, by `run`.
+//! `run.rs` checks the final state: all locks are free, and nothing is left behind.
+//!
+//! # Deadlines
+//!
+//! This module itself checks that no body makes a step after its lease's deadline. A body writes a
+//! `late` line if it runs more than 5 ms after that deadline, and each such line is a violation.
+//!
+//! No lease can stop a process that is paused between the check of its lease and its next action.
+//! So a step that comes more than 5 ms after the start of its poll is *interrupted*. It writes no
+//! `late` line, and doesn't extend its hold.
+//!
+//! # Excuses
+//!
+//! An *excuse* is a case that breaks a rule, but that the guarantees allow, mostly because a server
+//! has lost data. [`Excuses`] counts them for the report.
+//!
+//! The durations in all comments are those of time scale 1, where the ttl is 800 ms.
 
 mod exclusion;
 mod fences;
@@ -47,7 +55,8 @@ use self::left::Left;
 use crate::history::{Event, What, leased, read};
 use crate::loss::{Broken, Failed};
 
-/// What is promised.
+/// A guarantee, named after the module that checks it. `takeovers` reports as `Jobs`, and this
+/// module as `Deadlines`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Promise {
     Exclusion,
@@ -63,17 +72,18 @@ pub(crate) enum Promise {
     Deadlines,
 }
 
-/// A promise that was not kept.
+/// A breach of a guarantee that nothing excuses.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct Violation {
     pub(crate) promise: Promise,
+    /// The description for the report.
     pub(crate) what: String,
     pub(crate) key: String,
-    /// When it was seen.
+    /// The time on which the report centers the violation's timeline.
     pub(crate) at: u64,
 }
 
-/// All that was written down, and what is wrong with it.
+/// The parsed history of a run, and the findings of all checks.
 pub(crate) struct Checked {
     pub(crate) events: Vec<Event>,
     pub(crate) holds: Vec<Hold>,
@@ -81,22 +91,22 @@ pub(crate) struct Checked {
     pub(crate) exempt: Exempt,
     /// How many writes and reads of registers were checked.
     pub(crate) operations: usize,
-    /// How often a holder was compared with what stood on the server.
+    /// How many pairs of a hold and a snapshot of the store were compared.
     pub(crate) compared: usize,
     /// How many locks the watcher saw in the store.
     pub(crate) seen: usize,
-    /// How many of these outlasted their calls, and were excused by a slow release.
+    /// How many of those locks outlasted their calls, and were excused by a slow release.
     pub(crate) slow: usize,
-    /// How many calls ended as lost, and were checked for that.
+    /// How many calls ended with `LockError::Lost`.
     pub(crate) lost: usize,
     /// For how many keys the result of a call was saved.
     pub(crate) saved: usize,
     pub(crate) effects: Effects,
+    /// All violations, in the order of time.
     pub(crate) violations: Vec<Violation>,
 }
 
-/// Counts what would have been a violation without an exception in its check, by a description of
-/// each exception.
+/// The number of excused cases, by the description of each excuse.
 #[derive(Debug, Default)]
 pub(crate) struct Excuses(pub(crate) BTreeMap<&'static str, usize>);
 
@@ -113,15 +123,17 @@ impl Excuses {
     }
 }
 
-/// How much could not be checked, since a server might have forgotten.
+/// The part of a run in which a loss would have excused a violation, whether or not one occurred.
 pub(crate) struct Exempt {
-    /// The share of the time in which that may have happened, or a lock go on that was forgotten.
+    /// The share of the time in which two holders could be excused. See [`Failed::share_of_time`].
     pub(crate) time: f64,
-    /// How many holders that came one after the other might have had any token, and of how many.
+    /// The pairs of consecutive holders whose fencing tokens were allowed to fall, and all such
+    /// pairs.
     pub(crate) pairs: (usize, usize),
 }
 
 impl Exempt {
+    /// Returns whether the exempt time or the exempt pairs exceed this share.
     pub(crate) fn is_above(&self, share: f64) -> bool {
         let (exempt, pairs) = self.pairs;
         #[allow(clippy::cast_precision_loss, reason = "some thousands")]
@@ -130,7 +142,7 @@ impl Exempt {
     }
 }
 
-/// Checks a journal and a log of holders.
+/// Runs all checks on a journal and a log of holders.
 pub(crate) fn check(journal: &str, holders: &str) -> Checked {
     let (events, holds) = (read(journal), holds(holders));
     let (failed, leased) = (Failed::of(&events), leased(&events));
@@ -197,9 +209,10 @@ pub(crate) fn check(journal: &str, holders: &str) -> Checked {
     }
 }
 
-/// Whether a run has no violation if the stalls of the machine count as faults. A fault only lifts
-/// time limits, such as those for a release, for saving an outcome or for noticing a loss. It never
-/// excuses two holders of a lock that the store has kept.
+/// Returns whether a run has no violation if the stalls of the machine count as faults.
+///
+/// A fault without a loss only relaxes time limits, such as those for a release, for saving an
+/// outcome or for noticing a loss. It never excuses two holders of a lock that the store has kept.
 pub(crate) fn passes_with_stalls(journal: &str, holders: &str, stalls: &[Broken]) -> bool {
     let lines: Vec<_> = stalls
         .iter()
@@ -210,16 +223,17 @@ pub(crate) fn passes_with_stalls(journal: &str, holders: &str, stalls: &[Broken]
         .is_empty()
 }
 
-/// The number of the client that holds.
+/// Returns the number of the client that a hold belongs to.
 fn client(hold: &Hold) -> &str {
     hold.token.split('.').next().unwrap_or_default()
 }
 
-/// The task that is a holder.
+/// Returns the worker in a holder's name.
 fn worker(holder: &str) -> &str {
     holder.split('/').next().unwrap_or_default()
 }
 
+/// Returns the violation for a `late` line, and `None` for any other event.
 fn after_deadline(event: &Event) -> Option<Violation> {
     let What::Late { key, by } = &event.what else {
         return None;
@@ -258,7 +272,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_done_after_a_deadline_is_a_violation() {
+    fn a_step_after_the_deadline_is_a_violation() {
         let checked = check("5 0.1 late x:1 7000000\n", "");
         assert_eq!(
             checked.violations,

@@ -1,35 +1,60 @@
-//! What is written with fencing tokens is linearizable: there is one order of all writes and reads,
-//! in which each comes between its request and its answer, and says what a register that looks at
-//! tokens would say. And no token that was taken falls. A key has a new register each second, so
-//! that histories are short, and all of them look at the same last token.
+//! Checks that fencing tokens protect data: reads and fenced writes are linearizable, and no write
+//! with a stale token is accepted.
+//!
+//! Bodies write with `FencingToken::REDIS_SET` to a Redis server that no fault touches. Workers
+//! also read without a lock. Each key gets a new register each second (`<key>@<second>`), which
+//! keeps the histories short enough to search. All registers of a key share one last token.
+//!
+//! Reads the `write`, `wrote`, `read` and `was` lines.
+//!
+//! # Rules
+//!
+//! 1. The operations on a register have a total order in which each takes effect between its
+//!    request and its reply, and gets the reply that the model [`Register`] gives. An operation
+//!    without a reply may take effect at any time after its request, or never.
+//! 2. An accepted write's token is at least that of each write to the key whose acceptance was
+//!    journaled before this write was sent. This rule spans all registers of the key.
+//!
+//! # Excuses
+//!
+//! No fault excuses a violation. But the model knows only its own register's tokens. So a refusal
+//! always counts as correct if a higher token was sent to another register of the key before the
+//! reply ([`Answered::Outdone`]). The report doesn't count these refusals.
+//!
+//! # Blind spots
+//!
+//! The script refuses a low token even if the lock has issued it wrongly. So this check says
+//! nothing about the order of the lock's tokens, which `fences` checks.
 
 use std::collections::BTreeMap;
 
 use super::{Promise, Violation};
 use crate::history::{Event, What};
 
-/// A register as it should be.
+/// The sequential model of a fenced register: its last accepted token and value, both 0 at first.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 struct Register {
     fence: u64,
     value: u64,
 }
 
+/// A request to a register.
 #[derive(Clone, Debug, PartialEq, Eq)]
 enum Asked {
     Write { fence: u64, value: u64 },
     Read,
 }
 
+/// A register's reply.
 #[derive(Clone, Debug, PartialEq, Eq)]
 enum Answered {
     Wrote(bool),
-    /// Not taken, for a higher token that was written to another register of the key.
+    /// A refusal that a higher token in a write to another register of the key may explain.
     Outdone,
     Was(u64),
 }
 
-/// A write or a read. Its times are positions in the journal.
+/// A write or a read. Its times are indexes into the sorted events.
 struct Operation {
     sent: usize,
     asked: Asked,
@@ -37,6 +62,7 @@ struct Operation {
 }
 
 impl Register {
+    /// Applies a request to the model, and returns the model's reply.
     fn invoke(&mut self, asked: &Asked) -> Answered {
         match *asked {
             Asked::Write { fence, .. } if fence < self.fence => Answered::Wrote(false),
@@ -48,7 +74,8 @@ impl Register {
         }
     }
 
-    /// Runs an operation, and returns whether its answer fits.
+    /// Applies an operation to the model, and returns whether the recorded reply matches. An
+    /// operation without a reply always matches.
     fn apply(&mut self, operation: &Operation) -> bool {
         match &operation.answer {
             Some((_, Answered::Outdone)) => true,
@@ -61,12 +88,11 @@ impl Register {
     }
 }
 
-/// Checks each register for itself, and the tokens of each key. Returns how many writes and reads
-/// there were, and what is wrong.
+/// Checks both rules. Returns the number of writes and reads, and the violations.
 pub(super) fn check(events: &[Event]) -> (usize, Vec<Violation>) {
-    // By register: its operations, and the stamp of the first.
+    // For each register: its operations, and the stamp of the first one.
     let mut histories: BTreeMap<&str, (Vec<Operation>, u64)> = BTreeMap::new();
-    // By worker: what it has asked, and as whom.
+    // For each worker: its last request, until the reply arrives.
     let mut asking: BTreeMap<&str, Asking<'_>> = BTreeMap::new();
     let mut tokens = Tokens::default();
     let (mut count, mut violations) = (0, Vec::new());
@@ -138,9 +164,11 @@ pub(super) fn check(events: &[Event]) -> (usize, Vec<Violation>) {
     (count, violations)
 }
 
-/// Searches for a valid order of operations, which are sorted by `sent` (Wing and Gong's
-/// algorithm). An operation may come first if no other was answered before it was sent. One without
-/// an answer may also be left out.
+/// Returns whether the operations have a valid order (Wing and Gong's algorithm). They must be
+/// sorted by `sent`.
+///
+/// An operation may come first if no other was answered before it was sent. One without a reply may
+/// also be left out.
 fn is_linearizable(register: &Register, operations: &[&Operation]) -> bool {
     let answers = operations
         .iter()
@@ -166,24 +194,28 @@ fn is_linearizable(register: &Register, operations: &[&Operation]) -> bool {
     false
 }
 
-/// A write or a read that has no answer yet.
+/// A write or a read that has no reply yet.
 struct Asking<'a> {
     register: &'a str,
+    /// The operation's index in its register's history.
     number: usize,
+    /// The fencing token of a write, or 0 for a read.
     fence: u64,
-    /// The highest token of the key that was known to be taken when this was sent.
+    /// The key's highest token that was known to be accepted when this request was sent.
     taken: u64,
 }
 
-/// The tokens of each key, over all of its registers.
+/// The fencing tokens of each key, across all its registers.
 #[derive(Default)]
 struct Tokens<'a> {
+    /// The highest accepted token, by key.
     taken: BTreeMap<&'a str, u64>,
-    /// The highest that may have been written, by register.
+    /// The highest token that was sent, and so may have been accepted, by key and register.
     sent: BTreeMap<&'a str, BTreeMap<&'a str, u64>>,
 }
 
 impl<'a> Tokens<'a> {
+    /// Records the token of a write that is sent.
     fn asked(&mut self, register: &'a str, fence: u64) {
         let sent = self
             .sent
@@ -194,7 +226,7 @@ impl<'a> Tokens<'a> {
         *sent = fence.max(*sent);
     }
 
-    /// A token that was taken has to be no lower than those that were taken before it was sent.
+    /// Records the token of an accepted write, and returns a violation if it breaks rule 2.
     fn answered(&mut self, event: &Event, asking: &Asking<'a>) -> Option<Violation> {
         if event.what != What::Wrote(true) {
             return None;
@@ -215,6 +247,7 @@ impl<'a> Tokens<'a> {
         (asking.fence < asking.taken).then_some(violation)
     }
 
+    /// Converts a `wrote` or `was` line to the reply that the model is compared with.
     fn answer(&self, event: &Event, asking: &Asking<'a>) -> Answered {
         match event.what {
             What::Was(value) => Answered::Was(value),
@@ -232,6 +265,7 @@ impl<'a> Tokens<'a> {
     }
 }
 
+/// Returns the key in a register's name.
 fn key_of(register: &str) -> &str {
     register.split('@').next().unwrap_or_default()
 }
@@ -248,21 +282,21 @@ mod tests {
     }
 
     #[test]
-    fn what_a_register_would_do_is_right() {
+    fn a_valid_sequential_history_passes() {
         assert!(!is_wrong(
             "1 a write k@1 5 10\n2 a wrote 1\n3 b read k@1\n4 b was 10\n5 b write k@1 4 11\n6 b wrote 0\n"
         ));
     }
 
     #[test]
-    fn a_late_writer_whose_write_is_taken_is_wrong() {
+    fn an_accepted_stale_write_is_a_violation() {
         assert!(is_wrong(
             "1 a write k@1 5 10\n2 a wrote 1\n5 b write k@1 4 11\n6 b wrote 1\n"
         ));
     }
 
     #[test]
-    fn a_read_of_what_was_overwritten_before_is_wrong() {
+    fn a_stale_read_is_a_violation() {
         assert!(is_wrong(
             "1 a write k@1 5 10\n2 a wrote 1\n3 a write k@1 6 12\n4 a wrote 1\n5 b read k@1\n6 b was 10\n"
         ));
@@ -281,9 +315,9 @@ mod tests {
         assert!(!is_wrong("1 a write k@1 5 10\n3 b read k@1\n4 b was 0\n"));
     }
 
-    /// Each second has a register of its own, and they have one last token.
+    /// Each second has its own register, but all registers of a key share the last token.
     #[test]
-    fn a_late_writer_is_late_in_the_next_second_too() {
+    fn a_stale_token_is_stale_for_all_registers_of_its_key() {
         assert!(is_wrong(
             "1 a write k@1 6 10\n2 a wrote 1\n5 b write k@2 5 11\n6 b wrote 1\n"
         ));

@@ -1,6 +1,31 @@
-//! Once the result of a call was saved, the function doesn't run again for that key, no other
-//! result is saved, and all callers get this one. That holds until a server forgets the result. A
-//! run that ended without one may be followed by another.
+//! Checks `idempotent`: once a key's result is saved, the function doesn't run again, no other
+//! result is saved, and all callers get the saved one.
+//!
+//! Reads the log of holders, and the `call`, `grant`, `believes`, `saved`, `settled`, `got` and
+//! `lost` lines. An order's result is the token under which it was computed, so each result names
+//! its run.
+//!
+//! # Rule
+//!
+//! A result is known to be saved after its `saved` line, or once a caller in another process has
+//! got it. From then on, no run with another token begins, is saved, or has its result returned.
+//! Before that, the function may run any number of times.
+//!
+//! # Excuses
+//!
+//! - **The other run was overtaken**: it had lost its lock before the result was saved. It may
+//!   still begin, or return its result within its own process, but must not save it. One cause is a
+//!   loss between its lock's request and the save. The other is that its lease expired before the
+//!   save. That excuses only further calls of its process that began before its `settled` line.
+//! - **The store may have lost the result** (`Loss::forgets_result`). The loss must overlap the
+//!   time from the earlier of the two runs' requests to the event in question. Once a run with a
+//!   later request has saved its result, the rule applies to that result.
+//!
+//! # Blind spots
+//!
+//! The check misses a save whose reply was lost, until another process gets that result. Runs that
+//! share a token through a hand-over count as one run. Charges and the job have no `got` lines, so
+//! the check doesn't see what they return.
 
 use std::collections::BTreeMap;
 
@@ -10,31 +35,32 @@ use super::{Excuses, Promise, Violation, worker};
 use crate::history::{Event, Leased, What};
 use crate::loss::Failed;
 
-/// What happened to a key, by the token of the run that it is about.
+/// An event of a key: a run began, or its result was saved or returned.
 struct Act<'a> {
     at: u64,
+    /// The token of the run.
     token: &'a str,
+    /// The words for this event in a violation's description.
     what: &'static str,
-    /// Whether the result of this run was saved by then.
+    /// Whether this event proves that the run's result was saved.
     is_saved: bool,
-    /// Whether another call than the run's own got the result, and began while that was still to be
-    /// saved.
+    /// Whether a call other than the run's own got the result, and began before the run's `settled`
+    /// line. The run's process may then still have been trying to save the result.
     is_pending: bool,
 }
 
-/// The run of a function.
+/// One run of the function.
 struct Run<'a> {
     worker: &'a str,
-    /// When its lock was asked for.
+    /// When its lock was requested.
     since: u64,
-    /// When its body first looked at its lease.
+    /// The stamp of its first `believes` line.
     began: u64,
-    /// The end of its lease.
+    /// The latest deadline that its body saw.
     until: u64,
 }
 
-/// Returns for how many keys a result was saved, and what is wrong. Of each key it tells the first
-/// thing.
+/// Returns the number of keys with a saved result, and the first violation of each key.
 pub(super) fn check(
     holds: &[Hold],
     events: &[Event],
@@ -70,7 +96,7 @@ pub(super) fn check(
     (saved, wrong.collect())
 }
 
-/// What happened to each key, in order.
+/// Returns the events of each key that has a `saved` or `got` line, in the order of time.
 fn acts<'a>(
     holds: &'a [Hold],
     events: &'a [Event],
@@ -86,6 +112,7 @@ fn acts<'a>(
                 called.insert(&event.who, event.at);
                 continue;
             }
+            // A release before the body began says nothing about the body's result.
             What::Settled { token }
                 if runs.get(&**token).is_some_and(|run| run.began < event.at) =>
             {
@@ -132,11 +159,12 @@ fn acts<'a>(
     all
 }
 
-/// The process of a worker.
+/// Returns the number of a worker's client.
 fn process(worker: &str) -> &str {
     worker.split('.').next().unwrap_or(worker)
 }
 
+/// Returns the first violation among a key's events, and counts the excuses before it.
 fn wrong(
     key: &str,
     acts: &[Act<'_>],
@@ -148,7 +176,8 @@ fn wrong(
     let mut saved: Option<&Act<'_>> = None;
     for act in acts {
         if let Some(saved) = saved.filter(|saved| saved.token != act.token) {
-            // One of the two may have been forgotten before the other.
+            // Either run may have saved first, and lost its result. So the search starts at the
+            // earlier request.
             let mut losses = failed.forgetting(key, since(saved).min(since(act)), act.at);
             if is_overtaken(key, act, saved, runs, failed) {
                 excuses.add("runs or results of an overtaken call", 1);
@@ -167,6 +196,7 @@ fn wrong(
                 });
             }
         }
+        // The line of an older run may come late, and must not replace a newer result.
         if act.is_saved && saved.is_none_or(|saved| since(saved) <= since(act)) {
             saved = Some(act);
         }
@@ -174,8 +204,8 @@ fn wrong(
     None
 }
 
-/// Whether the lock of a run was forgotten or had expired before another run saved its result. The
-/// first run couldn't save its own result then, and only its process has it.
+/// Returns whether the run of `act` had lost its lock before `saved`, by a loss or by expiry. That
+/// run can't have saved its result, so only its own process may have it.
 fn is_overtaken(
     key: &str,
     act: &Act<'_>,
@@ -198,8 +228,8 @@ mod tests {
     use super::*;
     use crate::history::{leased, read};
 
-    /// Worker 1.5 runs the function from 900 ms on, and its result is saved at 950 ms. What follows
-    /// is to be judged.
+    /// Worker 1.5 runs the function from 900 ms on, and its result is saved at 950 ms. Returns
+    /// whether the further lines cause a violation.
     fn is_wrong(journal: &str, holders: &str) -> bool {
         let run = "900000000 1.5 grant 1.5/a -\n900000001 1.5 believes a 1690000000\n950000000 1 saved k a\n";
         let events = read(&format!("{run}{journal}"));
@@ -240,7 +270,8 @@ mod tests {
         assert!(!is_wrong("1.5") && !is_wrong("1.6") && is_wrong("2.6"));
     }
 
-    /// Another run of the function, by worker 2.5 with a lock that was asked for at this time.
+    /// Returns the journal and the log of holders of another run, which worker 2.5 requests and
+    /// begins at `at`.
     fn again(at: u64) -> (String, String) {
         let until = at + 790_000_000;
         let journal = format!("{at} 2.5 grant 2.5/b -\n{at} 2.5 believes b {until}\n");
@@ -325,7 +356,7 @@ mod tests {
     }
 
     #[test]
-    fn a_result_that_a_server_has_forgotten_is_made_again() {
+    fn the_function_may_run_again_after_its_result_is_lost() {
         let (journal, holders) = again(1_000_000_000);
         let with = |loss: &str| is_wrong(&format!("{journal}980000000 - lost {loss}\n"), &holders);
         assert!(!with("980000000 981000000 981000000 * flush"));
