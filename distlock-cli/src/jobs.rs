@@ -10,7 +10,11 @@ use serde_json::json;
 
 use crate::escape::printable;
 use crate::failure::{Failure, NEGATIVE, Outcome, USAGE, note};
+use crate::output::{or_unknown, timestamp};
 use crate::target::Target;
+
+/// How long the library keeps a trigger that waits for another run.
+const TRIGGER_WINDOW: Duration = Duration::from_secs(3_600);
 
 pub(crate) async fn list(target: &Target, prefix: &str) -> Outcome {
     let jobs = target.locks.jobs(prefix).await?;
@@ -28,7 +32,13 @@ pub(crate) async fn trigger(target: &Target, key: &str, wait: bool) -> Outcome {
     let mut run = triggered.status().clone();
     if wait && matches!(run.outcome, JobOutcome::Queued | JobOutcome::Running) {
         note(&describe_trigger(target, key, &run).await);
-        run = triggered.wait().await?;
+        let ended = triggered.wait().await;
+        if let Err(LockError::Store { .. }) = ended {
+            note(&format!(
+                "the run may go on; `distlock show {key}` has its outcome later"
+            ));
+        }
+        run = ended?;
     }
     let text = describe_trigger(target, key, &run).await;
     let json = || json!({ "key": key, "run": json::run(&run) });
@@ -45,9 +55,10 @@ async fn describe_trigger(target: &Target, key: &str, run: &JobRunStatus) -> Str
     let other = job
         .and_then(|job| job.running)
         .map(|run| text::progress(&run));
+    let latest = or_unknown(timestamp(run.due.checked_add(TRIGGER_WINDOW)));
     format!(
-        "`{key}` is {}; the triggered run starts after that, unless it takes another hour",
-        other.as_deref().unwrap_or("running")
+        "`{key}` is {}; the triggered run starts afterwards, or is skipped at {latest}",
+        other.as_deref().unwrap_or("locked by another holder")
     )
 }
 
@@ -55,6 +66,12 @@ pub(crate) async fn pause(target: &Target, key: &str, time: Option<Duration>) ->
     let paused = target.locks.pause_job(key, time).await;
     paused.map_err(|error| explain(target, error))?;
     let job = status(target, key).await?;
+    if job.queued.is_some() {
+        note("a triggered run is queued, and starts despite the pause");
+    }
+    if job.history.iter().any(text::is_of_older_replica) {
+        note("warning: a replica with an older distlock has run this job, and ignores pauses");
+    }
     let text = || {
         let running = job
             .running

@@ -43,6 +43,7 @@ use std::fmt::Display;
 use std::time::{Duration, SystemTime};
 
 pub use self::operator::TriggeredRun;
+pub(crate) use self::operator::note_revocation;
 use self::order::FutureRun;
 pub use self::run::JobOutcome;
 use self::run::{PAUSED, Run, RunId};
@@ -66,7 +67,7 @@ const MAX_SLEEP: Duration = Duration::from_secs(60);
 
 /// How long a replica repeats a request for the job's state. When many jobs are due together, a
 /// request queues behind those of the other jobs.
-const PATIENCE: Duration = Duration::from_secs(30);
+const REPLICA_PATIENCE: Duration = Duration::from_secs(30);
 
 /// Describes one run of a scheduled job.
 #[derive(Clone, Debug)]
@@ -101,8 +102,9 @@ impl LockRequest {
     /// one key, only one runs at a due time of both, and a process that has both warns. Between due
     /// times, the jobs of a lock manager share one request a second, to learn of triggers.
     ///
-    /// `max_hold` also ends the lock of a run that blocks its thread. Such a run can't be stopped,
-    /// and isn't repeated. Another replica goes on twice the `ttl` after the next due time.
+    /// `max_hold` also ends the lock of a run that blocks its thread. Such a run can't be stopped.
+    /// While its process lives, another replica skips it, and goes on twice the `ttl` after the
+    /// next due time.
     ///
     /// After a change of schedule, a missed run is made up for only if it was due under the old
     /// schedule, too. While two schedules or sets of time zone rules run side by side, the due
@@ -214,8 +216,8 @@ impl Job {
         }
         let settings = options.resolve(&locks.engine.defaults)?;
         let job = Job {
-            state: StateRecord::new(&locks, &name, PATIENCE)?,
-            triggers: Announcements::of(&locks).subscribe(&name)?,
+            state: StateRecord::new(&locks, &name, REPLICA_PATIENCE)?,
+            triggers: Announcements::of(&locks).subscribe(&name),
             log: JobLog::new(&name, locks.engine.shown_keys),
             locks,
             name,

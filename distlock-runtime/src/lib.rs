@@ -18,6 +18,7 @@ mod compat;
 pub mod private;
 #[cfg(feature = "postgres")]
 pub mod postgres;
+mod revoke;
 #[cfg(feature = "idempotent")]
 mod jobs;
 mod manager;

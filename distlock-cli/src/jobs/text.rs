@@ -32,6 +32,11 @@ pub(crate) fn job(job: &JobStatus) -> String {
         ("last run", last_run(job)),
         ("last success", or_never(job.last_success)),
     ];
+    let pause = job.pause.as_ref().map(|pause| {
+        let since = or_unknown(timestamp(Some(pause.since)));
+        ("paused", format!("by {} at {since}", pause.owner))
+    });
+    let rows = rows.into_iter().chain(pause);
     let summary = table(rows.map(|(name, value)| [name.to_owned(), value]));
     let open = job.queued.iter().chain(&job.running);
     let runs: Vec<_> = open.chain(&job.history).map(history_row).collect();
@@ -82,7 +87,9 @@ pub(crate) fn state(job: &JobStatus) -> String {
     let parts = [
         problem(job).map(str::to_uppercase),
         job.pause.as_ref().map(pause),
+        is_pause_ignored(job).then(|| "but an older replica runs it".to_owned()),
         job.running.as_ref().map(progress),
+        is_interrupted(job).then(|| "interrupted".to_owned()),
         job.queued.as_ref().map(|_| "triggered".to_owned()),
     ];
     let parts: Vec<_> = parts.into_iter().flatten().collect();
@@ -91,6 +98,23 @@ pub(crate) fn state(job: &JobStatus) -> String {
     } else {
         parts.join(", ")
     }
+}
+
+/// Returns whether an older version of distlock has made a run. It saves no start.
+pub(super) fn is_of_older_replica(run: &JobRunStatus) -> bool {
+    run.outcome != JobOutcome::Skipped && run.start.is_none()
+}
+
+fn is_pause_ignored(job: &JobStatus) -> bool {
+    let since = job.pause.as_ref().map(|pause| pause.since);
+    let mut runs = job.history.iter().filter(|run| is_of_older_replica(run));
+    since.is_some_and(|since| runs.any(|run| run.due > since))
+}
+
+/// Returns whether the last run waits for a replica to repeat it.
+fn is_interrupted(job: &JobStatus) -> bool {
+    let last = job.history.first().map(|run| run.outcome);
+    job.running.is_none() && last == Some(JobOutcome::Interrupted)
 }
 
 pub(super) fn pause(pause: &JobPause) -> String {
@@ -115,7 +139,8 @@ pub(super) fn predicate(run: &JobRunStatus) -> String {
         JobOutcome::Interrupted => {
             format!("was interrupted on {owner}; a replica that starts within the hour repeats it")
         }
-        outcome => format!("was {}{}", outcome.as_str(), reason(run)),
+        JobOutcome::Skipped => format!("has no outcome{}", reason(run)),
+        outcome => format!("is {}", outcome.as_str()),
     }
 }
 

@@ -36,6 +36,9 @@ pub(crate) async fn forget(target: &Target, what: &Forget) -> Outcome {
     };
     let said = match (forgotten, &doubt) {
         (true, Some(_)) => "isn't in doubt any more; the next call does the work. Deleted:",
+        (true, None) if key.ends_with("%distlock.job") => {
+            "is deleted, so the job is off the list until a replica starts or runs it"
+        }
         (true, None) => "has no saved result now; the next call does the work again",
         (false, _) if is_other => "is in doubt about another attempt; nothing was deleted:",
         (false, Some(_)) => "has changed meanwhile; nothing was deleted",

@@ -126,7 +126,10 @@ impl Job<'_> {
             ("DISTLOCK_FENCING_TOKEN", token),
         ];
         if let Some(due) = self.due {
-            let due = humantime::format_rfc3339_seconds(due).to_string();
+            // The time of a trigger has milliseconds, so that it differs from every other run's.
+            let due = humantime::format_rfc3339_millis(due)
+                .to_string()
+                .replace(".000Z", "Z");
             variables.push(("DISTLOCK_DUE", Some(due)));
         }
         variables

@@ -46,7 +46,9 @@ fn verdict(overview: &Overview) -> String {
             count => parts.push(counted(count, one, many)),
         }
     }
-    if parts.is_empty() {
+    if overview.held == 0 && overview.doubts.is_empty() && overview.jobs.is_empty() {
+        "Nothing was found. If you expected something, check the store and the prefix.".to_owned()
+    } else if parts.is_empty() {
         "Nothing needs a person.".to_owned()
     } else {
         format!("NEEDS A PERSON: {}", parts.join(", "))

@@ -39,6 +39,7 @@ macro_rules! event {
 /// label: its cardinality is bounded by the number of jobs.
 pub(crate) struct JobLog {
     key: String,
+    shows_keys: bool,
 }
 
 #[cfg_attr(not(feature = "metrics"), allow(unused_variables, clippy::unused_self))]
@@ -46,6 +47,7 @@ impl JobLog {
     pub(crate) fn new(key: &str, shown: ShownKeys) -> JobLog {
         let log = JobLog {
             key: OneLine(&shown.in_event(key)).to_string(),
+            shows_keys: shown.in_events,
         };
         // Register the counters at zero. An alert sees an increase only if the series existed
         // before.
@@ -126,13 +128,37 @@ impl JobLog {
         event!(info, self, run, "job was skipped, because it is paused");
     }
 
-    pub(crate) fn status_not_saved(&self, error: &LockError) {
+    pub(crate) fn state_not_saved(&self, error: &LockError) {
         warn!(
             target: "distlock",
             key = self.key,
             kind = error.label(),
+            cause = self.cause(error),
             "the status of a job could not be saved"
         );
+    }
+
+    /// Warns of a permanent error of the store, which the job retries.
+    pub(crate) fn store_refuses(&self, error: &LockError) {
+        warn!(
+            target: "distlock",
+            key = self.key,
+            cause = self.cause(error),
+            advice = "run `distlock doctor`, and allow all of the job's keys",
+            "job can't run, because the store refuses a request; trying again"
+        );
+    }
+
+    pub(crate) fn state_was_lost(&self) {
+        self.advise(
+            "the store has lost the state of a job, with its history and any pause",
+            "check the store's persistence, and pause the job again if it was paused",
+        );
+    }
+
+    /// Returns the text of an error, unless the log must not show the keys in it.
+    fn cause(&self, error: &LockError) -> Option<String> {
+        self.shows_keys.then(|| error.to_string())
     }
 
     /// Sets the gauges for the end of the last successful run, and for when the job is overdue.
@@ -176,7 +202,7 @@ pub(crate) fn triggers_not_read(error: &LockError) {
     warn!(
         target: "distlock",
         %error,
-        advice = "let this user read the saved result of that key",
+        advice = "let this user read and write the saved result of that key",
         "jobs run at their due times, but can't be triggered"
     );
 }

@@ -37,8 +37,8 @@ const MIN_WAIT: Duration = Duration::from_millis(100);
 pub(super) enum NoOutcome {
     /// This other run has to end first.
     After(Box<Run>),
-    /// The owner with this name held the outer lock until the end of the wait.
-    HeldBy(String),
+    /// Another replica held the outer lock until the end of the wait.
+    Held,
     /// The job's lock was held until the end of the wait, and the run may still start later.
     JobIsBusy,
     Error(LockError),
@@ -47,7 +47,7 @@ pub(super) enum NoOutcome {
 impl From<LockError> for NoOutcome {
     fn from(error: LockError) -> NoOutcome {
         match error {
-            LockError::Busy { holder, .. } => NoOutcome::HeldBy(holder),
+            LockError::Busy { .. } => NoOutcome::Held,
             error => NoOutcome::Error(error),
         }
     }
@@ -78,13 +78,10 @@ impl Attempt<'_> {
         self.started.get().is_some()
     }
 
-    /// Runs the job here, or waits for the outcome of another replica.
-    ///
-    /// If this replica has decided the outcome, it records that in the job's state. With `records`,
-    /// it does so for another replica's outcome, too.
+    /// Runs the job here, or waits for the outcome of another replica. If this replica has decided
+    /// the outcome, it records that in the job's state.
     pub(super) async fn outcome<F: Work>(
         &self,
-        records: bool,
         work: &mut impl FnMut(JobRun) -> F,
     ) -> Result<Run, NoOutcome> {
         let Attempt { job, id, .. } = *self;
@@ -120,12 +117,11 @@ impl Attempt<'_> {
             }
             Err(other) => return Err(other),
         };
-        if records || decided.get().is_some() {
-            match job.record(&outcome).await {
-                // The state still names the run, so the caller would come back to it at once.
-                Err(error) if records => return Err(NoOutcome::Error(error)),
-                _ => {}
-            }
+        if decided.get().is_some()
+            && let Err(error) = job.record_outcome(&outcome).await
+        {
+            // The next run makes up for it.
+            job.log.state_not_saved(&error);
         }
         Ok(outcome)
     }
@@ -140,7 +136,7 @@ impl Attempt<'_> {
         let has_lock = AtomicBool::new(false);
         let run = async {
             has_lock.store(true, Ordering::Relaxed);
-            self.start(&current_lease()?, work).await
+            self.start(&outer, &current_lease()?, work).await
         };
         let wait = self
             .deadline
@@ -167,7 +163,7 @@ impl Attempt<'_> {
             Either::Right((ended, _)) => ended,
         };
         match ended {
-            Err(NoOutcome::HeldBy(_)) => {
+            Err(NoOutcome::Held) => {
                 let state = self.job.state.read().await?;
                 let skip = self.job.skip_without_lock(&state, self.id);
                 skip.ok_or(NoOutcome::JobIsBusy)
@@ -178,27 +174,22 @@ impl Attempt<'_> {
                 Ok(self.ended(Err("it was stopped after `max_hold`".to_owned())))
             }
             Err(NoOutcome::Error(LockError::Lost { reason, .. }))
-                if reason == LostReason::Revoked && self.is_stale() =>
+                if reason == LostReason::Revoked && self.job.is_stale(self.id) =>
             {
-                // If the outer lock was revoked, the outcome may not be saved. Then the replica
-                // that takes over finds the skip in the state.
+                // `revoke` also marks the run in the state, but an older version doesn't. If the
+                // outer lock was revoked, the outcome may not be saved, so record the skip first.
                 let skip = Run::skipped(self.id, REVOKED, now());
-                let _ = self.job.record(&skip).await;
+                let _ = self.job.record_outcome(&skip).await;
                 Ok(skip)
             }
             ended => ended,
         }
     }
 
-    /// Returns whether a revocation ends the run for good: it was triggered, or a later due time
-    /// has come.
-    fn is_stale(&self) -> bool {
-        self.id.is_trigger() || until(self.job.next_due(self.id.seconds())).is_zero()
-    }
-
     /// Starts the run if the job's state allows it. `lease` is that of the job's lock.
     async fn start<F: Work>(
         &self,
+        outer: &Lease,
         lease: &Lease,
         work: &mut impl FnMut(JobRun) -> F,
     ) -> Result<Run, NoOutcome> {
@@ -206,6 +197,7 @@ impl Attempt<'_> {
         job.state.read().await?;
         let run = Run {
             owner: Some(job.locks.engine.owner.to_string()),
+            token: Some(outer.token().to_owned()),
             start: Some(unix_millis()),
             overrun: Some(job.overrun_time(self.id)),
             ..Run::new(self.id, JobOutcome::Running)
@@ -282,12 +274,12 @@ impl Attempt<'_> {
         let started = self.started.get();
         debug_assert!(started.is_some(), "only a run that has started can end");
         Run {
-            outcome,
-            overrun: None,
             ended: Some(now()),
             took: started.and_then(|(_, start)| start.age().as_millis().try_into().ok()),
             error: result.err(),
-            ..started.map_or(Run::new(self.id, outcome), |(run, _)| run.clone())
+            ..started.map_or(Run::new(self.id, outcome), |(run, _)| {
+                run.clone().with_outcome(outcome)
+            })
         }
     }
 }

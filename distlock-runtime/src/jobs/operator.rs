@@ -2,8 +2,8 @@
 
 use std::time::Duration;
 
-use super::run::{JobOutcome, NOT_TAKEN, RunId};
-use super::state::{Pause, State, StateRecord};
+use super::run::{JobOutcome, NOT_TAKEN, Run, RunId};
+use super::state::{State, StateRecord};
 use super::status::PATIENCE;
 use super::triggers::Announcements;
 use super::{JobRunStatus, now};
@@ -11,7 +11,7 @@ use crate::call::Purpose;
 use crate::clock::{Time, unix_millis};
 use crate::error::invalid;
 use crate::options::Options;
-use crate::store::StoreError;
+use crate::store::{Holder, StoreError};
 use crate::{LockError, LockManager};
 
 /// How long the author of a trigger waits for a replica while no run is in progress.
@@ -34,12 +34,13 @@ impl LockManager {
     /// replicas. Returns when the run has started, which takes about a second.
     ///
     /// If another run is in progress, this returns at once. The triggered run is then
-    /// [queued](JobOutcome::Queued), and starts after that run, unless that takes over an hour.
-    /// Triggers that come before the start share one run.
+    /// [queued](JobOutcome::Queued), and starts after that run. So it does behind any other holder
+    /// of the job's lock. Triggers that come before the start share one run, which is skipped an
+    /// hour after the first of them.
     ///
     /// A triggered run has one attempt, also runs while the job is paused, and moves no due time.
     /// If it is interrupted, it is repeated within the hour after its trigger, unless it was
-    /// revoked.
+    /// revoked, or the job has been paused since.
     ///
     /// # Errors
     ///
@@ -71,10 +72,12 @@ impl LockManager {
     /// ```
     pub async fn trigger_job(&self, key: impl Into<String>) -> Result<TriggeredRun, LockError> {
         let key = key.into();
-        let add = |state: &mut State| state.add_trigger(&self.engine.owner, unix_millis());
+        let at = unix_millis();
+        let add = |state: &mut State| state.add_trigger(&self.engine.owner, at);
         let id = self.change_job(&key, add).await?;
         if let Err(error) = Announcements::of(self).announce(&key, PATIENCE).await {
-            let withdraw = |state: &mut State| state.withdraw_trigger(id, now());
+            // An earlier trigger that this one has joined stays.
+            let withdraw = |state: &mut State| state.withdraw_trigger(RunId::Trigger { at }, now());
             let _ = self.change_job(&key, withdraw).await;
             return Err(error);
         }
@@ -115,11 +118,7 @@ impl LockManager {
         let millis = time.and_then(|time| u64::try_from(time.as_millis()).ok());
         let pause = |state: &mut State| {
             let now = unix_millis();
-            state.pause = Some(Pause {
-                owner: self.engine.owner.to_string(),
-                since: state.pause_at(now).map_or(now, |pause| pause.since),
-                until: millis.map(|millis| now + millis),
-            });
+            state.begin_pause(&self.engine.owner, now, millis.map(|millis| now + millis));
         };
         self.change_job(&key.into(), pause).await
     }
@@ -166,6 +165,7 @@ impl LockManager {
                 Err(unknown())
             }
         };
+        // Replicas confirm the write, so that a failover doesn't undo a pause.
         let (output, _) = record.change(Purpose::Start, change).await?;
         Ok(output)
     }
@@ -191,7 +191,9 @@ impl LockManager {
                     source,
                 ));
             };
-            let needs_replica = state.running.is_none();
+            // A replica that holds the run's outer lock waits for the job's lock.
+            let is_waiting = is_timed_out && self.status(id.key(key)).await?.is_held();
+            let needs_replica = state.running.is_none() && !is_waiting;
             match run.outcome {
                 JobOutcome::Queued if needs_replica && is_timed_out => {
                     let withdraw = |state: &mut State| state.withdraw_trigger(id, now());
@@ -232,5 +234,34 @@ impl TriggeredRun {
     /// You can drop the future at any time.
     pub async fn wait(self) -> Result<JobRunStatus, LockError> {
         self.locks.follow(&self.key, self.id, true).await
+    }
+}
+
+/// Marks the run in progress as revoked, if `key` is one of its locks. Its replica may block or
+/// crash before it notices, and the one that takes over has to know.
+pub(crate) async fn note_revocation(locks: &LockManager, key: &str, holders: &[Holder]) {
+    let is_due = |due: &str| {
+        due.bytes()
+            .all(|byte| byte.is_ascii_digit() || byte == b'/')
+    };
+    let of_outer_lock = key.rsplit_once('@').filter(|(_, due)| is_due(due));
+    let mark = |state: &mut State| {
+        let is_holder = |run: &&mut Run| {
+            holders
+                .iter()
+                .any(|holder| run.owner.as_ref() == Some(&holder.owner))
+        };
+        if let Some(run) = state.running.as_mut().filter(is_holder) {
+            run.is_revoked = true;
+        }
+    };
+    for job in [Some(key), of_outer_lock.map(|(job, _)| job)]
+        .into_iter()
+        .flatten()
+    {
+        // Most keys aren't jobs. After another error, the replica's own check remains.
+        if locks.change_job(job, mark).await.is_ok() {
+            return;
+        }
     }
 }

@@ -68,15 +68,21 @@ impl Record {
 
     /// Reads the value. It is null if there is none, or if it is unreadable.
     pub(super) async fn read(&self) -> Result<Value, LockError> {
-        let engine = &self.locks.engine;
-        let stored = self
-            .retry(Time::after(self.patience), || {
-                engine.read_value(&self.request)
-            })
-            .await
-            .map_err(|source| self.failed("read", source))?;
-        self.seen.lock().clone_from(&stored);
-        self.value_of(stored.as_deref()).await
+        let mut stored = self.read_text(&self.request).await?;
+        let mut value = self.value_of(stored.as_deref()).await?;
+        // An older version may have saved the value, and deleted its backup, between the two reads.
+        if value.is_null() && self.backup.is_some() {
+            stored = self.read_text(&self.request).await?;
+            value = parse(self.key(), stored.as_deref())?;
+        }
+        *self.seen.lock() = stored;
+        Ok(value)
+    }
+
+    async fn read_text(&self, request: &Request) -> Result<Option<String>, LockError> {
+        let read = || self.locks.engine.read_value(request);
+        let text = self.retry(Time::after(self.patience), read).await;
+        text.map_err(|source| self.failed("read", source))
     }
 
     /// Applies `change` to the value that the last request has seen, and saves the result. After a
@@ -163,13 +169,7 @@ impl Record {
         let (None, Some(backup)) = (stored, &self.backup) else {
             return parse(self.key(), stored);
         };
-        let backup = self
-            .retry(Time::after(self.patience), || {
-                self.locks.engine.read_value(backup)
-            })
-            .await
-            .map_err(|source| self.failed("read", source))?;
-        parse(self.key(), backup.as_deref())
+        parse(self.key(), self.read_text(backup).await?.as_deref())
     }
 
     /// Repeats a request after transient errors, until `until` or a shutdown. During an outage, it

@@ -32,11 +32,11 @@ const MIN_CLOCK_STEP_SECS: u64 = 2;
 const PAUSE_AFTER_REFUSAL: Duration = Duration::from_secs(10);
 
 /// The time allowed for the store requests of a takeover.
-const MARGIN: Duration = Duration::from_secs(5);
+const TAKEOVER_MARGIN: Duration = Duration::from_secs(5);
 
 /// The outcome of a run, as this replica has learned it.
 struct Ended {
-    outcome: JobOutcome,
+    run: Run,
     ran_here: bool,
 }
 
@@ -48,6 +48,7 @@ impl Job {
     ) -> Result<(), LockError> {
         let _running = RunningGuard::enter(&self);
         let mut after = self.register().await?;
+        self.triggers.start_polling()?;
         let first = self
             .schedule
             .next(after)
@@ -64,22 +65,22 @@ impl Job {
     /// after which this replica runs due times: its start, or just before a missed due time.
     async fn register(&self) -> Result<u64, LockError> {
         let start = now();
-        let register = |state: &mut State| {
+        let add_schedule = |state: &mut State| {
             state.register(&self.schedule, start, era());
             Ok(state.clone())
         };
-        let register = async || {
+        let save = async || {
             self.state.read().await?;
-            let state = self.change(Purpose::Progress, register).await?;
+            let state = self.change(Purpose::Progress, add_schedule).await?;
             self.state.list().await.map(|()| state)
         };
         let mut has_failed = false;
         let state = loop {
-            match register().await {
+            match save().await {
                 Ok(state) => break state,
                 Err(error) => {
-                    if !has_failed && !self.locks.engine.is_closing() {
-                        self.log.status_not_saved(&error);
+                    if !has_failed && error.is_transient() && !self.locks.engine.is_closing() {
+                        self.log.state_not_saved(&error);
                     }
                     has_failed = true;
                     self.back_off(error).await?;
@@ -147,22 +148,38 @@ impl Job {
         if let Either::Left((slept, _)) = select(pin!(sleep), pin!(wake.notified())).await {
             return slept;
         }
-        let id = match self.state.read().await {
-            Ok(state) => state.next_in_line().map(|run| run.id),
-            Err(error) => {
-                wake.notify_one();
-                return self.back_off(error).await;
-            }
-        };
-        if let Some(id) = id {
-            let ended = self
-                .outcome(id, || deadline.remaining(), true, work)
-                .await?;
-            if ended.is_none() {
-                wake.notify_one();
-            }
+        if let Err(error) = self.serve_next_in_line(deadline, work).await {
+            wake.notify_one();
+            self.back_off(error).await?;
         }
         Ok(())
+    }
+
+    /// Runs the unfinished or triggered run, or waits for its outcome until `deadline`.
+    async fn serve_next_in_line<F: Work>(
+        &self,
+        deadline: Time,
+        work: &mut impl FnMut(JobRun) -> F,
+    ) -> Result<(), LockError> {
+        if !self.state.read().await?.is_job() {
+            self.log.state_was_lost();
+            return self.register().await.map(drop);
+        }
+        let take = |state: &mut State| {
+            if let (None, Some(trigger)) = (&state.running, &mut state.trigger) {
+                trigger.is_taken = true;
+            }
+            Ok(state.next_in_line().map(|run| run.id))
+        };
+        let Some(id) = self.change(Purpose::Progress, take).await? else {
+            return Ok(());
+        };
+        let Some(ended) = self.outcome(id, || deadline.remaining(), work).await? else {
+            self.triggers.wake.notify_one();
+            return Ok(());
+        };
+        // The replica that has decided the outcome may have crashed before it recorded it.
+        self.record_outcome(&ended.run).await
     }
 
     /// Makes attempts at one due time, until one doesn't fail or none is left.
@@ -174,13 +191,13 @@ impl Job {
         let time_left = || until(self.next_due(due));
         for attempt in 1..=self.schedule.attempts {
             let id = RunId::Due { due, attempt };
-            let Some(ended) = self.outcome(id, time_left, false, work).await? else {
+            let Some(ended) = self.outcome(id, time_left, work).await? else {
                 break;
             };
             if ended.ran_here {
                 self.keep_listed().await;
             }
-            if ended.outcome != JobOutcome::Failed || attempt == self.schedule.attempts {
+            if ended.run.outcome != JobOutcome::Failed || attempt == self.schedule.attempts {
                 break;
             }
             let pause = self.schedule.pause_after(due, attempt, ended.ran_here);
@@ -196,7 +213,7 @@ impl Job {
     }
 
     /// Returns the outcome of the run `id`, whichever replica has run it. Retries after store
-    /// errors. For `records`, see [`Attempt::outcome`].
+    /// errors.
     ///
     /// Returns `None` if there is no outcome once `time_left` is zero. The replica that runs next
     /// then repeats the run, or reports it as skipped.
@@ -204,65 +221,82 @@ impl Job {
         &self,
         id: RunId,
         time_left: impl Fn() -> Duration,
-        records: bool,
         work: &mut impl FnMut(JobRun) -> F,
     ) -> Result<Option<Ended>, LockError> {
-        let mut earlier: Option<Box<Run>> = None;
         loop {
-            // The process of an earlier run may have crashed, and so may one that took over.
-            let attempt = match &earlier {
-                Some(earlier) => Attempt::new(self, earlier.id, 2 * self.ttl + MARGIN),
-                None => Attempt::new(self, id, time_left()),
-            };
-            let called = attempt.outcome(records || earlier.is_some(), work).await;
-            match (called, earlier.take()) {
-                (Ok(run), earlier) => {
+            let attempt = Attempt::new(self, id, time_left());
+            match attempt.outcome(work).await {
+                Ok(run) => {
                     self.update_gauges(&run);
-                    if earlier.is_none() {
-                        let (outcome, ran_here) = (run.outcome, attempt.ran_here());
-                        return Ok(Some(Ended { outcome, ran_here }));
-                    }
+                    let ran_here = attempt.ran_here();
+                    return Ok(Some(Ended { run, ran_here }));
                 }
-                (Err(NoOutcome::After(first)), _) => earlier = Some(first),
-                (Err(NoOutcome::HeldBy(holder)), Some(earlier))
-                    if earlier.owner.as_ref() == Some(&holder) =>
-                {
-                    self.abandon(&earlier).await;
-                }
-                (Err(NoOutcome::HeldBy(_) | NoOutcome::JobIsBusy), _) => {}
-                (Err(NoOutcome::Error(error)), _) => self.back_off(error).await?,
+                Err(NoOutcome::After(earlier)) => self.finish_first(*earlier, work).await?,
+                Err(NoOutcome::Held | NoOutcome::JobIsBusy) => {}
+                Err(NoOutcome::Error(error)) => self.back_off(error).await?,
             }
-            if earlier.is_none() && time_left().is_zero() {
+            if time_left().is_zero() {
                 return Ok(None);
             }
         }
     }
 
+    /// Makes one call for a run that is next in line, and records its outcome. This replica has
+    /// just held the job's lock, so that run isn't in progress under it.
+    async fn finish_first<F: Work>(
+        &self,
+        mut earlier: Run,
+        work: &mut impl FnMut(JobRun) -> F,
+    ) -> Result<(), LockError> {
+        // The run's process may have crashed, and so may one that has taken over.
+        let wait = 2 * self.ttl + TAKEOVER_MARGIN;
+        let recorded = loop {
+            match Attempt::new(self, earlier.id, wait).outcome(work).await {
+                Ok(run) => {
+                    self.update_gauges(&run);
+                    break self.record_outcome(&run).await;
+                }
+                // A trigger has found an unfinished run.
+                Err(NoOutcome::After(first)) => earlier = *first,
+                Err(NoOutcome::Held) => break self.abandon_if_blocked(&earlier).await,
+                Err(NoOutcome::JobIsBusy) => break Ok(()),
+                Err(NoOutcome::Error(error)) => break Err(error),
+            }
+        };
+        match recorded {
+            Ok(()) => Ok(()),
+            Err(error) => self.back_off(error).await,
+        }
+    }
+
     /// Skips a run whose process has lost the job's lock, but goes on renewing the outer one. The
     /// run blocks its thread, so it can't be stopped, and no other replica can take it over.
-    async fn abandon(&self, run: &Run) {
+    async fn abandon_if_blocked(&self, run: &Run) -> Result<(), LockError> {
+        let holders = self.locks.status(run.id.key(&self.name)).await?.holders;
+        if run.token.is_none() || !holders.iter().any(|holder| holder.token == run.token) {
+            return Ok(());
+        }
         let skip = |state: &mut State| {
-            if state.running.as_ref() == Some(run) {
+            if state
+                .running
+                .as_ref()
+                .is_some_and(|running| running.token == run.token)
+            {
                 state.end(&self.schedule, &Run::skipped(run.id, BLOCKED, now()), now());
             }
             Ok(())
         };
-        if let Err(error) = self.change(Purpose::Progress, skip).await {
-            self.log.status_not_saved(&error);
-        }
+        self.change(Purpose::Progress, skip).await
     }
 
-    /// Records an outcome in the state. A failure is logged: the next run makes up for it.
-    pub(super) async fn record(&self, run: &Run) -> Result<(), LockError> {
+    /// Records an outcome in the state, unless that has it already.
+    pub(super) async fn record_outcome(&self, run: &Run) -> Result<(), LockError> {
         let end = |state: &mut State| {
             state.end(&self.schedule, run, now());
-            Ok(state.trigger.is_some())
+            Ok(state.next_in_line().is_some())
         };
-        let has_trigger = self
-            .change(Purpose::Progress, end)
-            .await
-            .inspect_err(|error| self.log.status_not_saved(error))?;
-        if has_trigger {
+        // A skip doesn't wait for the run that is next in line, so this replica looks after that.
+        if self.change(Purpose::Progress, end).await? {
             self.triggers.wake.notify_one();
         }
         Ok(())
@@ -273,7 +307,7 @@ impl Job {
         if !self.locks.engine.is_closing()
             && let Err(error) = self.state.list().await
         {
-            self.log.status_not_saved(&error);
+            self.log.state_not_saved(&error);
         }
     }
 
@@ -298,6 +332,7 @@ impl Job {
         let pause = if error.is_transient() || error.is_lost() {
             Duration::from_millis(fastrand::u64(500..1_000))
         } else if let LockError::Store { .. } = error {
+            self.log.store_refuses(&error);
             PAUSE_AFTER_REFUSAL
         } else {
             return Err(error);

@@ -18,7 +18,8 @@ pub(super) const MISSED: &str =
 pub(super) const LOCK_HELD: &str = "the job's lock was held until it was too late to start";
 pub(super) const TOO_LATE: &str = "it was too late to start";
 pub(super) const OVERTAKEN: &str = "a later due time has run";
-pub(super) const REVOKED: &str = "it was revoked";
+pub(super) const REVOKED: &str = "it was revoked while it ran";
+pub(super) const TRIGGER_LOST: &str = "the store has lost the trigger";
 pub(super) const BLOCKED: &str = "it has lost its lock, and still blocks its thread";
 
 /// Tells how far a run of a job has come.
@@ -113,6 +114,8 @@ pub(super) struct Run {
     pub(super) outcome: JobOutcome,
     /// The replica that has started the run. Until a trigger starts, this is its author.
     pub(super) owner: Option<String>,
+    /// The token of the outer lock of a run in progress.
+    pub(super) token: Option<String>,
     /// When the run started, in milliseconds.
     pub(super) start: Option<u64>,
     /// When a run in progress counts as hanging, in seconds.
@@ -125,6 +128,10 @@ pub(super) struct Run {
     pub(super) error: Option<String>,
     /// The number of due times that a skip stands for. `id` is the last of them.
     pub(super) count: u64,
+    /// Whether a replica has learned of a queued trigger, and waits for the job's lock.
+    pub(super) is_taken: bool,
+    /// Whether an operator has revoked a lock of the run in progress.
+    pub(super) is_revoked: bool,
 }
 
 impl Run {
@@ -133,12 +140,15 @@ impl Run {
             id,
             outcome,
             owner: None,
+            token: None,
             start: None,
             overrun: None,
             ended: None,
             took: None,
             error: None,
             count: 1,
+            is_taken: false,
+            is_revoked: false,
         }
     }
 
@@ -159,6 +169,15 @@ impl Run {
         self.outcome == JobOutcome::Skipped && self.error.as_deref() == Some(reason)
     }
 
+    /// Returns this start of a run with its outcome, and without what only a run in progress has.
+    pub(super) fn with_outcome(self, outcome: JobOutcome) -> Run {
+        Run {
+            owner: self.owner,
+            start: self.start,
+            ..Run::new(self.id, outcome)
+        }
+    }
+
     /// Reads a saved run. An unknown result counts as `Skipped`, so it starts no further attempt.
     pub(super) fn parse(saved: &Value) -> Run {
         let attempt = number(saved, "attempt").and_then(|attempt| attempt.try_into().ok());
@@ -177,21 +196,27 @@ impl Run {
             id,
             outcome: outcome.unwrap_or(JobOutcome::Skipped),
             owner: text(saved, "owner"),
+            token: text(saved, "token"),
             start: number(saved, "start"),
             overrun: number(saved, "overrun"),
             ended: number(saved, "ended"),
             took: number(saved, "took"),
             error: text(saved, "error"),
             count: number(saved, "count").unwrap_or(1),
+            is_taken: saved.get("taken") == Some(&Value::Bool(true)),
+            is_revoked: saved.get("revoked") == Some(&Value::Bool(true)),
         }
     }
 
     /// Reads the saved outcome of the run `id`. An older version's outcome doesn't name its run.
     pub(super) fn parse_outcome(id: RunId, saved: &Value) -> Run {
-        Run {
-            id,
-            ..Run::parse(saved)
-        }
+        let run = Run::parse(saved);
+        let outcome = if run.has_finished() {
+            run.outcome
+        } else {
+            JobOutcome::Skipped
+        };
+        Run { id, outcome, ..run }
     }
 
     pub(super) fn to_json(&self) -> Value {
@@ -201,12 +226,15 @@ impl Run {
             "trigger": self.id.is_trigger().then_some(self.id.millis()),
             "result": self.outcome.as_str(),
             "owner": self.owner,
+            "token": self.token,
             "start": self.start,
             "overrun": self.overrun,
             "ended": self.ended,
             "took": self.took,
             "error": self.error,
             "count": (self.count > 1).then_some(self.count),
+            "taken": self.is_taken.then_some(true),
+            "revoked": self.is_revoked.then_some(true),
         }))
     }
 }

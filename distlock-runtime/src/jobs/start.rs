@@ -1,8 +1,9 @@
 //! The rules that decide whether a run starts.
 //!
 //! 1. A run that has ended doesn't start again.
-//! 2. A run is skipped if it is too late, if the job is paused, or if a later due time has started
-//!    (`order`). The last two don't apply to a triggered run.
+//! 2. A run is skipped if it is too late, if it was revoked and is stale, if the job is paused, or
+//!    if a later due time has started (`order`). A pause stops only the repeat of a triggered run,
+//!    and only if it came after the trigger.
 //! 3. A run lets an unfinished one go first, and after that a queued trigger. So an interrupted run
 //!    is repeated, or is skipped by rule 2, before any other one starts.
 //!
@@ -11,7 +12,9 @@
 
 use std::time::Duration;
 
-use super::run::{JobOutcome, LOCK_HELD, OVERTAKEN, PAUSED, Run, RunId, TOO_LATE};
+use super::run::{
+    JobOutcome, LOCK_HELD, OVERTAKEN, PAUSED, REVOKED, Run, RunId, TOO_LATE, TRIGGER_LOST,
+};
 use super::state::{State, TRIGGER_WINDOW_SECS};
 use super::{Job, now, until};
 use crate::clock::unix_millis;
@@ -60,21 +63,34 @@ impl Job {
             return Some(outcome.clone());
         }
         let is_repeat = known.is_some_and(|run| run.start.is_some());
+        let pause = state.pause_at(unix_millis());
         let reason = match id {
-            RunId::Due { due, .. }
-                if state.pause_at(unix_millis()).is_some() || state.was_paused_at(due) =>
-            {
+            _ if known.is_some_and(|run| run.is_revoked && self.stays_revoked(state, run)) => {
+                REVOKED
+            }
+            RunId::Trigger { at } if is_repeat && pause.is_some_and(|pause| pause.since > at) => {
                 PAUSED
             }
+            RunId::Due { due, .. } if pause.is_some() || state.was_paused_at(due) => PAUSED,
             RunId::Due { due, .. } if state.started > due && self.run_counts(state.started) => {
                 OVERTAKEN
             }
-            // The store has lost the trigger.
-            RunId::Trigger { .. } if known.is_none() => too_late,
+            RunId::Trigger { .. } if known.is_none() => TRIGGER_LOST,
             _ if now() >= self.last_start(id, is_repeat) => too_late,
             _ => return None,
         };
         Some(Run::skipped(id, reason, now()))
+    }
+
+    /// Returns whether a revocation ends a run for good: it is stale, or the job was paused while
+    /// it ran. That pause may be over already.
+    fn stays_revoked(&self, state: &State, run: &Run) -> bool {
+        self.is_stale(run.id) || state.pause_at(run.start.unwrap_or(0)).is_some()
+    }
+
+    /// Returns whether a run was triggered, or a later due time has come.
+    pub(super) fn is_stale(&self, id: RunId) -> bool {
+        id.is_trigger() || now() >= self.next_due(id.seconds())
     }
 
     /// Returns the time at which it is too late to start a run.

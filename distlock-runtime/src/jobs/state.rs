@@ -9,12 +9,12 @@
 //! - Recording an outcome twice changes nothing, so any replica may do it.
 
 mod format;
-mod record;
+mod stored;
 mod schedules;
 
 use std::collections::BTreeMap;
 
-pub(super) use self::record::{LISTED, StateRecord, era};
+pub(super) use self::stored::{LISTED, StateRecord, era};
 use super::Schedule;
 use super::run::{JobOutcome, MISSED, NOT_TAKEN, PAUSED, Run, RunId};
 use super::schedule::MAX_SKEW;
@@ -23,7 +23,7 @@ use super::schedule::MAX_SKEW;
 const HISTORY: usize = 20;
 
 /// The length to which the history truncates an error. `last` has more of it.
-const MAX_ERROR_CHARS: usize = 160;
+const HISTORY_ERROR_CHARS: usize = 160;
 
 /// The cap on the number of missed due times that one entry counts.
 const MAX_MISSED: usize = 10_000;
@@ -118,12 +118,30 @@ impl State {
         due_times.nth(1).is_some_and(|due| due <= now)
     }
 
-    /// Queues a triggered run, unless one is queued already. `now` is in milliseconds.
-    pub(super) fn add_trigger(&mut self, owner: &str, now: u64) -> RunId {
-        // An id that has been used would find the outcome of its earlier run.
-        let mut at = now;
-        while self.find(RunId::Trigger { at }).is_some() {
-            at += 1;
+    /// Begins a pause, or replaces the end of the current one. Times are milliseconds.
+    pub(super) fn begin_pause(&mut self, owner: &str, now: u64, until: Option<u64>) {
+        // No replica may have come to the due times of an earlier pause yet. They stay paused.
+        let has_unreached = |pause: &&Pause| {
+            let schedule = Schedule::parse(&self.schedule);
+            let first =
+                schedule.and_then(|known| known.next(self.reached.max(pause.since / 1_000)));
+            first.is_some_and(|due| self.was_paused_at(due))
+        };
+        let earlier = self
+            .pause_at(now)
+            .or(self.pause.as_ref().filter(has_unreached));
+        self.pause = Some(Pause {
+            owner: owner.to_owned(),
+            since: earlier.map_or(now, |pause| pause.since),
+            until,
+        });
+    }
+
+    /// Queues a run that is triggered at `at`, in milliseconds, unless one is queued already.
+    pub(super) fn add_trigger(&mut self, owner: &str, at: u64) -> RunId {
+        // The reply to an earlier request for this trigger may have been lost.
+        if let Some(known) = self.find(RunId::Trigger { at }) {
+            return known.id;
         }
         let queued = self.trigger.get_or_insert_with(|| Run {
             owner: Some(owner.to_owned()),
@@ -134,14 +152,17 @@ impl State {
 
     /// Skips the queued trigger if it has waited too long: for a replica, or for another run.
     pub(super) fn expire_trigger(&mut self, now: u64) {
-        let Some(id) = self.trigger.as_ref().map(|trigger| trigger.id) else {
+        let Some(Run { id, is_taken, .. }) = self.trigger else {
             return;
         };
-        let free_since = match &self.running {
-            Some(_) => now,
-            None => self.history.last().and_then(|run| run.ended).unwrap_or(0),
+        let free_since = if is_taken || self.running.is_some() {
+            now
+        } else {
+            self.history.last().and_then(|run| run.ended).unwrap_or(0)
         };
-        let patience = free_since.max(id.seconds()) + TRIGGER_PATIENCE_SECS;
+        let patience = free_since
+            .max(id.seconds())
+            .saturating_add(TRIGGER_PATIENCE_SECS);
         if now > patience.min(id.seconds() + TRIGGER_WINDOW_SECS) {
             self.withdraw_trigger(id, now);
         }
@@ -181,8 +202,10 @@ impl State {
         } else {
             now + MAX_SKEW.as_secs()
         };
-        // The history has each due time up to `reached`, if only as a missed one.
-        let is_reported = attempt == 1 && (due..=horizon).contains(&self.reached);
+        // With one schedule, the history has each due time up to `reached`, if only as a missed
+        // one.
+        let is_reported =
+            attempt == 1 && self.schedules.len() == 1 && (due..=horizon).contains(&self.reached);
         let is_running = self.running.as_ref().is_some_and(|own| own.id == run.id);
         self.reach(schedule, due, now, horizon);
         if run.outcome != JobOutcome::Failed || attempt >= schedule.attempts {
@@ -226,11 +249,7 @@ impl State {
     /// Moves the run in progress to the history, as an interrupted one.
     pub(super) fn interrupt(&mut self) {
         if let Some(run) = self.running.take() {
-            self.add_to_history(Run {
-                outcome: JobOutcome::Interrupted,
-                overrun: None,
-                ..run
-            });
+            self.add_to_history(run.with_outcome(JobOutcome::Interrupted));
         }
     }
 
@@ -265,7 +284,7 @@ impl State {
                 });
             }
         }
-        self.retire_schedules(schedule, due);
+        self.retire_schedules(schedule, due, now);
         advance(&mut self.reached, due, horizon);
     }
 
@@ -273,13 +292,15 @@ impl State {
         self.added.push(run.clone());
         run.error = run
             .error
-            .map(|error| error.chars().take(MAX_ERROR_CHARS).collect());
+            .map(|error| error.chars().take(HISTORY_ERROR_CHARS).collect());
         // Skips for the same reason share an entry. Otherwise a pause would empty the history.
         let is_plain_skip = |run: &Run| run.outcome == JobOutcome::Skipped && !run.id.is_trigger();
         let earlier = self.history.pop_if(|earlier| {
             is_plain_skip(earlier) && is_plain_skip(&run) && earlier.error == run.error
         });
-        run.count += earlier.map_or(0, |earlier| earlier.count);
+        run.count = run
+            .count
+            .saturating_add(earlier.map_or(0, |earlier| earlier.count));
         self.history.push(run);
         self.history
             .drain(..self.history.len().saturating_sub(HISTORY));

@@ -7,6 +7,9 @@
 //! Each lock manager with a job reads the list once a second, and wakes the jobs of the entries
 //! that are new to it. If the list is full of new entries, some may have dropped out, so it wakes
 //! all jobs. A woken job reads its state. So a needless wake-up costs only one request.
+//!
+//! The record also has a random *epoch*, and a lock manager that finds no record creates one. If
+//! the epoch changes, the store has lost data. All jobs are then woken, and register again.
 
 use std::collections::BTreeMap;
 use std::pin::pin;
@@ -21,16 +24,14 @@ use tokio::sync::Notify;
 use super::record::Record;
 use crate::call::Purpose;
 use crate::clock::{self, Time};
+use crate::options::Options;
 use crate::sync::Mutex;
 use crate::{LockError, LockManager, events, task};
 
 /// The key of the list of announcements.
 const KEY: &str = "jobs%distlock.triggers";
 
-const MAX_ENTRIES: usize = 64;
-
-/// How long the store keeps the list after the last announcement.
-const KEEP: Duration = Duration::from_secs(5 * 60);
+const MAX_ENTRIES: usize = 32;
 
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
 
@@ -92,43 +93,37 @@ impl Announcements {
     pub(super) async fn announce(&self, job: &str, patience: Duration) -> Result<(), LockError> {
         let entry = json!([hash(job), fastrand::u32(..)]);
         self.unwritten.lock().push(entry.clone());
+        // If this call fails or is dropped, nobody else needs its entry.
+        let _entry = Unwritten(self, &entry);
         let _writer = self.writer.lock().await;
         let batch = self.unwritten.lock().clone();
         if !batch.contains(&entry) {
             return Ok(());
         }
+        let record = Record::new(&self.locks, KEY.to_owned(), Options::MAX_KEEP, patience)?;
         let append = |list: &mut Value| {
-            let all: Vec<_> = entries(list).iter().chain(&batch).cloned().collect();
-            let dropped = all.len().saturating_sub(MAX_ENTRIES);
-            *list = all.into_iter().skip(dropped).collect();
+            *list = appended(list, &batch);
             Ok(())
         };
-        let record = Record::new(&self.locks, KEY.to_owned(), KEEP, patience)?;
         record.change(Purpose::Progress, append).await?;
-        self.unwritten.lock().drain(..batch.len());
+        let mut unwritten = self.unwritten.lock();
+        // Entries keep their order, so the written ones that are left come first.
+        let written = unwritten.partition_point(|entry| batch.contains(entry));
+        unwritten.drain(..written);
         ANNOUNCED.with(|announced| announced.notify_waiters());
         Ok(())
     }
 
-    /// Subscribes to the triggers of `job`. The first subscription starts the polling.
-    pub(super) fn subscribe(self: Arc<Self>, job: &str) -> Result<Subscription, LockError> {
-        let runtime = self.locks.engine.watchdog.ensure_running()?.clone();
-        let record = Record::new(&self.locks, KEY.to_owned(), KEEP, Duration::ZERO)?;
+    /// Subscribes to the triggers of `job`.
+    pub(super) fn subscribe(self: Arc<Self>, job: &str) -> Subscription {
         let id = (hash(job), task::uuid().as_u64_pair().1);
         let wake = Arc::<Notify>::default();
         self.jobs.lock().insert(id, wake.clone());
-        // On the watchdog's runtime, the task doesn't depend on the runtime of any one job.
-        self.watcher.get_or_init(|| {
-            task::spawn_on(
-                &runtime,
-                watch(Arc::downgrade(&self), self.locks.clone(), record),
-            );
-        });
-        Ok(Subscription {
+        Subscription {
             announcements: self,
             id,
             wake,
-        })
+        }
     }
 
     /// Wakes the jobs whose entries are in `list`, and not in the `earlier` one.
@@ -139,14 +134,40 @@ impl Announcements {
             .filter(is_new)
             .map(|entry| entry.get(0).and_then(Value::as_u64))
             .collect();
-        if hashes.is_empty() {
+        let is_new_epoch = !earlier.is_null() && earlier.get("epoch") != list.get("epoch");
+        let wakes_all = is_new_epoch || hashes.len() >= MAX_ENTRIES;
+        if hashes.is_empty() && !wakes_all {
             return;
         }
         for ((hash, _), wake) in &*self.jobs.lock() {
-            if hashes.len() >= MAX_ENTRIES || hashes.contains(&Some((*hash).into())) {
+            if wakes_all || hashes.contains(&Some((*hash).into())) {
                 wake.notify_one();
             }
         }
+    }
+}
+
+impl Subscription {
+    /// Starts the lock manager's polling, unless another job has.
+    pub(super) fn start_polling(&self) -> Result<(), LockError> {
+        let locks = &self.announcements.locks;
+        let runtime = locks.engine.watchdog.ensure_running()?;
+        let record = Record::new(locks, KEY.to_owned(), Options::MAX_KEEP, Duration::ZERO)?;
+        // On the watchdog's runtime, the task doesn't depend on the runtime of any one job.
+        self.announcements.watcher.get_or_init(|| {
+            let announcements = Arc::downgrade(&self.announcements);
+            task::spawn_on(runtime, watch(announcements, locks.clone(), record));
+        });
+        Ok(())
+    }
+}
+
+/// Removes an entry from those that have yet to be written, when it is dropped.
+struct Unwritten<'a>(&'a Announcements, &'a Value);
+
+impl Drop for Unwritten<'_> {
+    fn drop(&mut self) {
+        self.0.unwritten.lock().retain(|entry| entry != self.1);
     }
 }
 
@@ -164,7 +185,7 @@ async fn watch(announcements: Weak<Announcements>, locks: LockManager, record: R
         let mut is_refused = false;
         while announcements.strong_count() > 0 {
             let (sent, is_announced) = (Time::now(), announced.notified());
-            match (record.read().await, announcements.upgrade()) {
+            match (read_or_create(&record).await, announcements.upgrade()) {
                 (Ok(list), Some(announcements)) => {
                     announcements.wake(&earlier, &list);
                     (earlier, is_refused) = (list, false);
@@ -189,8 +210,32 @@ async fn watch(announcements: Weak<Announcements>, locks: LockManager, record: R
     select(pin!(locks.engine.closing()), pin!(polling)).await;
 }
 
+async fn read_or_create(record: &Record) -> Result<Value, LockError> {
+    record.read().await?;
+    let create = |list: &mut Value| {
+        if list.get("epoch").is_none() {
+            *list = appended(list, &[]);
+        }
+        Ok(list.clone())
+    };
+    record.change(Purpose::Progress, create).await
+}
+
+/// Returns the list with further entries, and with an epoch.
+fn appended(list: &Value, more: &[Value]) -> Value {
+    let all = [entries(list), more].concat();
+    let epoch = list.get("epoch").cloned();
+    json!({ "epoch": epoch.unwrap_or_else(|| fastrand::u32(..).into()), "entries": latest(&all) })
+}
+
 fn entries(list: &Value) -> &[Value] {
-    list.as_array().map_or(&[], Vec::as_slice)
+    let entries = list.get("entries").and_then(Value::as_array);
+    latest(entries.map_or(&[], Vec::as_slice))
+}
+
+fn latest(entries: &[Value]) -> &[Value] {
+    let (_, latest) = entries.split_at(entries.len().saturating_sub(MAX_ENTRIES));
+    latest
 }
 
 /// Returns the first four bytes of the SHA-256 of a key.

@@ -92,43 +92,9 @@ impl LockManager {
         )
     }
 
-    /// Revokes the lock on `key` from all its holders, without breaking mutual exclusion. Returns
-    /// these holders, or none if the lock is free.
-    ///
-    /// A holder's next renewal fails, so within a third of its `ttl` its function stops with
-    /// [`LostReason::Revoked`](crate::LostReason::Revoked). The next caller gets the lock when the
-    /// holder has released it, or when its lease has run out. This method doesn't wait for that.
-    ///
-    /// A function that finishes before that renewal succeeds, and its result is saved. If it has
-    /// handed the lock to the next call of its process, that call is stopped. A holder with an
-    /// older version of distlock stops with [`LostReason::Gone`](crate::LostReason::Gone), saves no
-    /// result, and leaves its lease to run out.
-    ///
-    /// # Errors
-    ///
-    /// Those of [`status`](Self::status). [`LockError::Store`] also if another client than distlock
-    /// holds the lock, or a PostgreSQL transaction keeps it.
-    ///
-    /// # Cancel safety
-    ///
-    /// If the future is dropped, or the store doesn't answer, any of the holders may be revoked.
-    ///
-    /// # Examples
-    ///
-    /// ```
-    /// use distlock::{LockManager, LostReason};
-    /// use std::time::Duration;
-    ///
-    /// # #[tokio::main(flavor = "current_thread")]
-    /// # async fn main() -> Result<(), distlock::LockError> {
-    /// let locks = LockManager::in_memory();
-    /// let guard = locks.lock("order:42").ttl(Duration::from_secs(3)).acquire().await?;
-    /// assert_eq!(locks.revoke("order:42").await?.len(), 1);
-    /// assert_eq!(guard.lease().lost().await, LostReason::Revoked);
-    /// # Ok(()) }
-    /// ```
-    pub async fn revoke(&self, key: impl Into<String>) -> Result<Vec<Holder>, LockError> {
-        let key = Key::new(key.into())?;
+    /// Implements the part of `LockManager::revoke` that is the same for every key.
+    pub(crate) async fn revoke_holders(&self, key: String) -> Result<Vec<Holder>, LockError> {
+        let key = Key::new(key)?;
         let holders = self
             .engine
             .store

@@ -9,6 +9,7 @@ use super::files::{File, files, none_of};
 const LAYERS: &[&str] = &[
     "private",
     "postgres",
+    "revoke",
     "jobs",
     "manager",
     "call",

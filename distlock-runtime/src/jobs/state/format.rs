@@ -6,12 +6,13 @@
 use serde_json::{Value, json};
 
 use super::{Pause, State};
+use crate::clock::from_unix_millis;
 use crate::jobs::record::{number, object, text};
 use crate::jobs::run::Run;
 
 impl State {
     pub(super) fn parse(saved: &Value) -> State {
-        let run = |member| saved.get(member).map(Run::parse);
+        let run = |member| parse_run(saved.get(member)?);
         let time = |member| number(saved, member).unwrap_or(0);
         let schedule = text(saved, "schedule");
         let known = saved.get("schedules").and_then(Value::as_object);
@@ -31,14 +32,21 @@ impl State {
             done: time("done"),
             running: run("running"),
             trigger: run("trigger"),
-            pause: saved.get("pause").map(|pause| Pause {
-                owner: text(pause, "owner").unwrap_or_default(),
-                since: number(pause, "since").unwrap_or(0),
-                until: number(pause, "until"),
-            }),
+            pause: saved
+                .get("pause")
+                .filter(|pause| pause.is_object())
+                .map(|pause| Pause {
+                    owner: text(pause, "owner").unwrap_or_default(),
+                    since: number(pause, "since").unwrap_or(0),
+                    until: number(pause, "until"),
+                }),
             last: run("last"),
             success: run("success"),
-            history: history.into_iter().flatten().map(Run::parse).collect(),
+            history: history
+                .into_iter()
+                .flatten()
+                .filter_map(parse_run)
+                .collect(),
             added: Vec::new(),
         };
         state.adopt_older_run();
@@ -101,4 +109,9 @@ impl State {
             });
         *saved = object(members.flatten().collect());
     }
+}
+
+/// Reads a run, unless its time can't be a date. Other programs may have written anything.
+fn parse_run(saved: &Value) -> Option<Run> {
+    Some(Run::parse(saved)).filter(|run| from_unix_millis(run.id.millis()).is_some())
 }

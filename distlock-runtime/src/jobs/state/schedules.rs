@@ -21,29 +21,29 @@ const MAX_SCHEDULES: usize = 15;
 impl State {
     /// Records that a replica with `schedule` has started at `start`, in the era `era`.
     pub(in crate::jobs) fn register(&mut self, schedule: &Schedule, start: u64, era: u64) {
-        self.adopt(schedule, start);
+        self.adopt(schedule, start, start);
         self.era = era;
     }
 
-    /// Makes `schedule` the current one. If it is new, its due times count after `start`.
-    fn adopt(&mut self, schedule: &Schedule, start: u64) {
+    /// Makes `schedule` the current one. If it is new, its due times count after `start`. A start
+    /// after `now` comes from a clock that was wrong.
+    fn adopt(&mut self, schedule: &Schedule, start: u64, now: u64) {
         self.schedule = schedule.to_string();
         let since = self.schedules.remove(&self.schedule).unwrap_or(start);
         while self.schedules.len() > MAX_SCHEDULES {
             self.schedules.pop_last();
         }
-        self.schedules
-            .insert(self.schedule.clone(), since.min(start));
+        self.schedules.insert(self.schedule.clone(), since.min(now));
     }
 
     /// Records that `schedule` has come to `due`. Removes each other schedule with a due time
     /// between `reached` and `due`: no replica has come to it, so the schedule isn't deployed.
-    pub(super) fn retire_schedules(&mut self, schedule: &Schedule, due: u64) {
+    pub(super) fn retire_schedules(&mut self, schedule: &Schedule, due: u64, now: u64) {
         let (own, reached) = (schedule.to_string(), self.reached);
         self.schedules.retain(|other, since| {
             *other == own || next_due(other, reached.max(*since)).is_some_and(|next| next >= due)
         });
-        self.adopt(schedule, due.saturating_sub(1));
+        self.adopt(schedule, due.saturating_sub(1), now);
     }
 
     /// Returns the latest due time of `schedule` up to `start`, if it has to be caught up.

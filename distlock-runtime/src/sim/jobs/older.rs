@@ -87,3 +87,30 @@ fn a_pause_and_an_older_write_do_not_undo_each_other() {
         assert_eq!(world.operate(read).await["unknown"], 7);
     });
 }
+
+#[test]
+fn garbage_in_the_state_stops_no_job() {
+    let far = u64::MAX;
+    let skip = json!({ "due": seconds(0), "result": "skipped", "count": far, "ended": far });
+    for (member, garbage) in [
+        (
+            "running",
+            json!({ "due": seconds(0) * 1_000, "result": "running" }),
+        ),
+        ("trigger", json!({ "trigger": far, "result": "queued" })),
+        ("pause", Value::Null),
+        ("history", json!([7, skip])),
+        ("reached", json!(far)),
+        ("last", json!("text")),
+    ] {
+        script(async |world| {
+            let mut status = status_after(0);
+            status[member] = garbage.clone();
+            world
+                .operate(async move |locks| get_or_save(&locks, "job@status", status).await)
+                .await;
+            world.join(0, hourly(), SECOND).await;
+            assert_eq!(world.dues_at(125).await, [60, 120], "{member}");
+        });
+    }
+}

@@ -239,3 +239,79 @@ fn a_paused_job_does_not_repeat_a_revoked_run() {
         assert_eq!(world.history().await, [(60, Interrupted), (60, Skipped)]);
     });
 }
+
+#[test]
+fn a_revoked_run_stays_stopped_after_a_short_pause() {
+    script(async |world| {
+        world.start_hanging(0, hourly()).await;
+        until(61 * MINUTE).await;
+        world.pause(None).await;
+        world.revoke("job".to_owned()).await;
+        world.resume().await;
+        assert_eq!(world.dues_at(70).await, [60]);
+    });
+}
+
+#[test]
+fn a_run_that_crashes_in_a_pause_is_not_made_up_for() {
+    script(async |world| {
+        let schedule = || Schedule::every(10 * MINUTE);
+        let hanging = world.start_hanging(0, schedule()).await;
+        until(21 * MINUTE).await;
+        world.join(1, schedule(), SECOND).await;
+        until(31 * MINUTE).await;
+        world.pause(Some(5 * MINUTE)).await;
+        hanging.process.crash();
+        assert_eq!(world.dues_at(45).await, [10, 40]);
+    });
+}
+
+#[test]
+fn a_later_pause_stops_the_repeat_of_a_trigger() {
+    script(async |world| {
+        let hanging = world.start_hanging(0, hourly()).await;
+        sleep(MINUTE).await;
+        world.trigger().await.unwrap();
+        hanging.process.crash();
+        world.pause(None).await;
+        world.join(1, hourly(), SECOND).await;
+        assert_eq!(world.dues_at(10).await, [1]);
+    });
+}
+
+#[test]
+fn a_trigger_waits_for_another_holder_of_the_lock() {
+    script(async |world| {
+        world.three_replicas(SECOND).await;
+        let hold = world.operate(async |locks| {
+            let work = async {
+                sleep(3 * MINUTE).await;
+                Ok::<_, LockError>(())
+            };
+            locks.lock("job").run(work).await
+        });
+        let trigger = async {
+            sleep(SECOND).await;
+            world.trigger_and_wait().await.unwrap()
+        };
+        let (_, run) = tokio::join!(hold, trigger);
+        assert_eq!(run.outcome, Succeeded);
+    });
+}
+
+#[test]
+fn a_job_registers_again_after_the_store_has_lost_its_data() {
+    script(async |world| {
+        world.join(0, Schedule::every(PERIOD), SECOND).await;
+        sleep(MINUTE).await;
+        let flush = world.operate(async |locks| {
+            for key in ["job@status", "job%distlock.job", "jobs%distlock.triggers"] {
+                assert!(locks.forget(key).await.unwrap(), "{key}");
+            }
+        });
+        flush.await;
+        // That is the poll interval on virtual time.
+        sleep(HOUR).await;
+        world.pause(None).await;
+    });
+}

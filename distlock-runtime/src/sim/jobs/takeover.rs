@@ -139,6 +139,33 @@ fn revoke_starts_no_stale_run_that_blocks_its_thread() {
 }
 
 #[test]
+fn revoke_starts_no_stale_run_after_a_restart_of_its_process() {
+    script(async |world| {
+        let hanging = world.start_hanging(0, hourly()).await;
+        until(125 * MINUTE).await;
+        hanging.process.block(PERIOD);
+        world.revoke("job".to_owned()).await;
+        hanging.process.crash();
+        world.join(0, hourly(), SECOND).await;
+        assert_eq!(world.dues_at(128).await, [60, 120]);
+    });
+}
+
+#[test]
+fn a_repeat_under_a_new_schedule_starts_nothing_early() {
+    script(async |world| {
+        let old = world.start_hanging(0, hourly()).await;
+        until(100 * MINUTE).await;
+        old.shut_down(SECOND).await;
+        for name in 1..3 {
+            world.join(name, Schedule::every(45 * MINUTE), SECOND).await;
+            sleep(MINUTE).await;
+        }
+        assert_eq!(world.dues_at(140).await, [60, 60, 135]);
+    });
+}
+
+#[test]
 fn a_run_that_is_revoked_in_its_period_is_repeated() {
     script(async |world| {
         world.hang_until(hourly(), 62).await;

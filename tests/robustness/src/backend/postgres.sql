@@ -16,5 +16,5 @@ CREATE VIEW stands AS
         SELECT format('lock:{%s}:result', key), expires, ''
             FROM distlock_results
             -- The records of a job, apart from those of its attempts, are kept for a year.
-            WHERE expires > now() + CASE WHEN key ~ '(@status|%distlock\.job)$' THEN interval '366 days' ELSE interval '61 min' END
+            WHERE expires > now() + CASE WHEN key ~ '(@status|%distlock\.(job|triggers))$' THEN interval '366 days' ELSE interval '61 min' END
     ) everything;
