@@ -22,7 +22,8 @@ jobs:
     # The tests use Debian's packages.
     container:
       image: rust:1-bookworm
-      options: --init
+      # Their servers keep their data in /dev/shm, and some tests create namespaces.
+      options: --init --shm-size=4g --cap-add=SYS_ADMIN --security-opt=apparmor=unconfined
     timeout-minutes: 90
     strategy:
       fail-fast: false
@@ -33,14 +34,14 @@ jobs:
           && '["new-seeds"]'
           || '["test", "test all stores", "test all lints", "test all promises"]') }}
     steps:
-      - uses: actions/checkout@v4
+      - uses: actions/checkout@v6
         with:
           # The checks of compatibility read the released commits.
           fetch-depth: 0
       - name: Let git read a checkout of another user
         run: git config --global --add safe.directory "$GITHUB_WORKSPACE"
       - run: rustup toolchain install && rustup component add clippy rustfmt
-      - uses: mamba-org/setup-micromamba@v2
+      - uses: mamba-org/setup-micromamba@v3
       - uses: Swatinem/rust-cache@v2
         with:
           key: ${{ matrix.command }}

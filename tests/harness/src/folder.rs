@@ -7,17 +7,27 @@ use std::time::UNIX_EPOCH;
 use percent_encoding::percent_decode_str;
 use tempfile::TempDir;
 
+/// The room that shared memory must have. A server takes 61 MB, and many start at the same time.
+const MIN_FREE_BYTES: u64 = 1 << 30;
+
+/// Creates a folder in shared memory. Uses the disk if that has too little room, as in a container
+/// with Docker's default of 64 MB.
+pub(crate) fn in_memory() -> TempDir {
+    let has_room = rustix::fs::statvfs("/dev/shm")
+        .is_ok_and(|memory| memory.f_bavail * memory.f_frsize >= MIN_FREE_BYTES);
+    let folder = has_room.then(|| tempfile::tempdir_in("/dev/shm").ok());
+    folder
+        .flatten()
+        .unwrap_or_else(|| tempfile::tempdir().unwrap())
+}
+
 pub struct Folder(TempDir);
 
 impl Folder {
     /// It is in memory where that is possible, so that no test waits for the disk.
     #[allow(clippy::new_without_default, reason = "it creates a folder")]
     pub fn new() -> Folder {
-        Folder(
-            tempfile::tempdir_in("/dev/shm")
-                .or_else(|_| tempfile::tempdir())
-                .unwrap(),
-        )
+        Folder(in_memory())
     }
 
     pub fn on_disk() -> Folder {

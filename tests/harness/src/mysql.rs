@@ -9,7 +9,7 @@ use tempfile::TempDir;
 
 use crate::daemon::{Daemon, words};
 use crate::eventually::soon;
-use crate::folder::kinds;
+use crate::folder::{in_memory, kinds};
 use crate::server::free_port;
 
 /// It has the database `shop`, and the user `app` with all rights there.
@@ -22,13 +22,7 @@ pub struct Mysql {
 impl Mysql {
     /// Its data are in memory where that is possible, so that no test waits for the disk.
     pub async fn start(flags: &str) -> Mysql {
-        Mysql::start_in(
-            tempfile::tempdir_in("/dev/shm")
-                .or_else(|_| tempfile::tempdir())
-                .unwrap(),
-            flags,
-        )
-        .await
+        Mysql::start_in(in_memory(), flags).await
     }
 
     pub async fn on_disk() -> Mysql {

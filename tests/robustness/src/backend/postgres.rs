@@ -118,13 +118,26 @@ impl Backend for Postgres {
     }
 
     async fn watch(&self, world: &World) {
-        let crashes = || self.log().matches("was terminated by signal").count();
-        let before = crashes();
+        let crashes = || -> Vec<_> {
+            let is_crash = |line: &&str| line.contains("was terminated by signal");
+            self.log()
+                .lines()
+                .filter(is_crash)
+                .map(str::to_owned)
+                .collect()
+        };
+        let before = crashes().len();
         let _ = look_into_postgres(world, &self.url()).await;
         // libfaketime allocates memory to read the clock, which PostgreSQL also does in its signal
-        // handlers. That can corrupt the heap of a server process. PostgreSQL then restarts, which
-        // is a fault like the planned ones.
-        if crashes() > before {
+        // handlers. That can corrupt the heap of a server process, which then aborts. PostgreSQL
+        // restarts, and that is a fault like the planned ones. Nothing else excuses a crash.
+        let crashes = crashes();
+        if let Some(crash) = crashes.get(before) {
+            let aborts = crashes.iter().filter(|line| line.contains("signal 6:"));
+            assert!(
+                world.has_clock_faults && crash.contains("signal 6:") && aborts.count() == 1,
+                "PostgreSQL has crashed by itself: {crashes:#?}"
+            );
             let from = now() - nanos(ttl());
             eventually("PostgreSQL to recover", async || self.answers().await).await;
             world.note(
@@ -135,9 +148,7 @@ impl Backend for Postgres {
                 }
                 .line(),
             );
-            println!(
-                "NOTE postgres: a server process crashed by itself, and the restart counts as a fault"
-            );
+            println!("NOTE postgres: the restart after this crash counts as a fault: {crash}");
         }
     }
 

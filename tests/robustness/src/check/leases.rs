@@ -169,7 +169,7 @@ fn wrong_at(look: &Look<'_>, hold: &Hold, leased: &Leased) -> Option<String> {
         .filter(|(at, _)| *at <= look.sent)
         .map(|(_, until)| *until)
         .max()?;
-    let over = believed.checked_sub(until + ROUNDING)?;
+    let over = believed.checked_sub(until.saturating_add(ROUNDING))?;
     let over = Duration::from_nanos(over);
     Some(format!(
         "believes in its lease of `{}` for {over:?} longer than the server keeps it",
