@@ -34,7 +34,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use http::header::RETRY_AFTER;
-use http::{Method, request::Parts, response};
+use http::{Method, Uri, request::Parts, response};
 use sha2::{Digest, Sha256};
 
 pub use self::saved::SavedResponse;
@@ -68,6 +68,7 @@ pub struct IdempotencyLayer {
     max_response: usize,
     save_if: Arc<dyn Fn(&response::Parts) -> bool + Send + Sync>,
     fingerprint: Arc<Fingerprint>,
+    documentation: Option<Uri>,
 }
 
 /// Returns the client to which a request belongs.
@@ -103,6 +104,7 @@ impl IdempotencyLayer {
             max_response: saved::MAX_RESPONSE_BYTES,
             save_if: Arc::new(is_final),
             fingerprint: Arc::new(request::content),
+            documentation: None,
         }
     }
 
@@ -195,6 +197,15 @@ impl IdempotencyLayer {
     pub fn max_request(self, bytes: usize) -> Self {
         Self {
             max_request: bytes,
+            ..self
+        }
+    }
+
+    /// Links the layer's error responses to your API's documentation of `Idempotency-Key`, with the
+    /// header `Link`, as the IETF draft recommends. Default: no link.
+    pub fn documentation(self, url: Uri) -> Self {
+        Self {
+            documentation: Some(url),
             ..self
         }
     }

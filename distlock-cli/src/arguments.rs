@@ -7,6 +7,7 @@ use std::time::Duration;
 use clap::error::ErrorKind;
 use clap::{Args, CommandFactory, Parser, Subcommand};
 use clap_complete::Shell;
+use distlock::Config;
 use serde_json::value::RawValue;
 
 use crate::escape::printable;
@@ -53,7 +54,7 @@ const HELP_OF_STATUS: &str = "Examples:
   distlock status --watch
   distlock status --json | jq .problems
 
-Exit codes:
+Exit codes, without a key:
   0    nothing needs a person
   1    a key is in doubt, or a job has failed, hangs or is overdue
   125  the store can't be reached, or refuses the request";
@@ -161,15 +162,18 @@ pub(crate) enum Command {
         time: Option<Duration>,
     },
     /// Ends the pause of a job. Skipped due times aren't made up for
-    #[command(after_help = "Example:
-  distlock resume report")]
+    #[command(
+        alias = "unpause",
+        after_help = "Example:
+  distlock resume report"
+    )]
     Resume {
         #[arg(value_parser = name)]
         key: String,
     },
     /// Stops the holders of a lock. The next caller gets it once they have stopped
     #[command(
-        after_help = "A job's run is then repeated, unless its next due time has come. To \
+        after_help = "A job's run is then repeated, unless it was triggered or its next due time has come. To \
                             prevent that, pause the job first.
 
 Example:
@@ -445,17 +449,19 @@ pub(crate) fn unquoted(text: &str) -> &str {
 
 /// Parses `--store-prefix`. A service may use the empty prefix, so that is accepted, and
 /// `connect.rs` warns of it.
-fn prefix(text: &str) -> Result<String, &'static str> {
-    if text.contains(" #") {
-        return Err(
-            "it has a comment, which would be part of the lock's name; move that to a line of its \
-             own",
-        );
-    }
+fn prefix(text: &str) -> Result<String, String> {
     if text.is_empty() {
-        Ok(String::new())
-    } else {
-        name(text)
+        return Ok(String::new());
+    }
+    let prefix = name(text).map_err(|why| {
+        format!(
+            "{why}. If your data is under this prefix, percent-encode it in `?prefix=` of the URL"
+        )
+    })?;
+    // The library checks the prefix of a configuration file for further traces of a paste.
+    match serde_json::from_value::<Config>(serde_json::json!({ "prefix": prefix })) {
+        Ok(_) => Ok(prefix),
+        Err(error) => Err(error.to_string().replace("invalid value of `prefix`: ", "")),
     }
 }
 

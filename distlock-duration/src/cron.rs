@@ -35,7 +35,7 @@ pub struct Expression {
 /// Returns a message that says what is wrong with the text. It quotes at most one field, because a
 /// whole line of a crontab may have a password.
 pub fn parse(text: &str) -> Result<Expression, String> {
-    let text = text
+    let text = crate::trimmed(text)
         .split_whitespace()
         .collect::<Vec<_>>()
         .join(" ")
@@ -143,8 +143,19 @@ fn read(text: &str, needs_day_and_weekday: bool) -> Option<Cron> {
         .seconds(Seconds::Disallowed)
         .year(Year::Disallowed)
         .sloppy_ranges(true);
+    // As in cronie, only a minute or an hour that begins with `*` follows real time when the
+    // clocks change. croner's own rule would also count `2-10/4`.
+    let has_wildcard = text
+        .split(' ')
+        .take(2)
+        .any(|field| field.starts_with(['*', '@']));
+    let rule = if has_wildcard {
+        FixedTimeRule::NoWildcard
+    } else {
+        FixedTimeRule::All
+    };
     parser
-        .fixed_time_rule(FixedTimeRule::NoWildcard)
+        .fixed_time_rule(rule)
         .dom_and_dow(needs_day_and_weekday)
         .build()
         .parse(text)

@@ -21,7 +21,7 @@ const NOT_ISO: &str =
 ///
 /// Returns a message that says what is wrong with the text.
 pub fn parse(text: &str) -> Result<Duration, String> {
-    let text = text.trim();
+    let text = trimmed(text);
     if text.starts_with('-') {
         return Err("can't be negative; write it as in `\"30s\"`".to_owned());
     }
@@ -29,8 +29,31 @@ pub fn parse(text: &str) -> Result<Duration, String> {
         Some(rest) if rest.starts_with(|c: char| c.is_ascii_digit() || c == 'T' || c == 't') => {
             iso(rest)
         }
-        _ => sum(terms(text).into_iter().map(term)),
+        _ => sum(terms(text).into_iter().map(term)).map_err(|problem| {
+            with_last_unit(text).map_or(problem, |whole| {
+                format!("lacks a unit at its end; write `\"{whole}\"`")
+            })
+        }),
     }
+}
+
+/// Strips white space, and the byte order mark that the first line of a file may have.
+pub(crate) fn trimmed(text: &str) -> &str {
+    text.trim_matches(|c: char| c.is_whitespace() || c == '\u{feff}')
+}
+
+/// Completes `1h30` to `1h30m`, with the next smaller unit.
+fn with_last_unit(text: &str) -> Option<String> {
+    let before = text.trim_end_matches(|c: char| c.is_ascii_digit());
+    let unit = match before.trim_end().chars().next_back()? {
+        'd' => 'h',
+        'h' => 'm',
+        'm' => 's',
+        _ => return None,
+    };
+    let whole = format!("{text}{unit}");
+    let is_valid = before.len() < text.len() && sum(terms(&whole).into_iter().map(term)).is_ok();
+    is_valid.then_some(whole)
 }
 
 /// Like [`parse`], but a number without a unit means seconds, as for `flock` and `timeout`.
@@ -39,8 +62,7 @@ pub fn parse(text: &str) -> Result<Duration, String> {
 ///
 /// Returns a message that says what is wrong with the text.
 pub fn parse_or_seconds(text: &str) -> Result<Duration, String> {
-    let seconds = text
-        .trim()
+    let seconds = trimmed(text)
         .parse()
         .ok()
         .and_then(|seconds| Duration::try_from_secs_f64(seconds).ok());

@@ -6,7 +6,15 @@ fn each_notation_is_read() {
         (500, &["500ms", "500MS", "0.5s", "PT0.5S", "PT0,5S"][..]),
         (
             30_000,
-            &["30s", "30S", " 30 s\r", "30sec", "PT30S", "pt30s"],
+            &[
+                "30s",
+                "30S",
+                " 30 s\r",
+                "\u{feff}30s",
+                "30sec",
+                "PT30S",
+                "pt30s",
+            ],
         ),
         (600_000, &["10m", "10 m", "10min", "10Min", "PT10M"]),
         (
@@ -28,6 +36,7 @@ fn each_notation_is_read() {
 fn a_mistake_is_named() {
     for (part, texts) in [
         ("lacks a unit", &["30", "1m 30"][..]),
+        ("write `\"1h30m\"`", &["1h30"]),
         ("unknown unit `Parsecs`", &["30 Parsecs"]),
         (
             "`m` for minutes",

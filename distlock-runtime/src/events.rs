@@ -18,7 +18,7 @@ mod mistakes;
 mod replays;
 mod revocation;
 #[cfg(feature = "metrics")]
-mod meters;
+pub(crate) mod meters;
 
 use std::any::Any;
 use std::panic::{AssertUnwindSafe, catch_unwind};
@@ -33,7 +33,7 @@ pub(crate) use self::jobs::{JobLog, LoggedRun, triggers_not_read};
 pub(crate) use self::listener::{Callback, Listener};
 pub use self::listener::{LockEvent, LockEventKind};
 pub(crate) use self::mistakes::{
-    lock_order, not_run, polled_after_its_end, prefix_cleaned, prefix_ignored,
+    lock_order, not_run, polled_after_its_end, prefix_cleaned, prefix_ignored, unknown_variable,
 };
 #[cfg(feature = "idempotent")]
 pub(crate) use self::replays::{dropped_member, ignored_marks, shared_name};

@@ -119,6 +119,7 @@ impl LockManager {
     ///
     /// If the future is dropped, everything that it has started ends by itself.
     pub async fn from_env() -> Result<LockManager, LockError> {
+        config::warn_of_misspellings();
         let url = std::env::var("DISTLOCK_URL")
             .ok()
             .filter(|url| !url.trim().is_empty());
@@ -166,11 +167,11 @@ impl LockManager {
         LockManager::on_store(MemoryStore::new(), &default_owner())
     }
 
-    /// Creates a lock manager with the default options, without connecting.
+    /// Creates a lock manager with the default options, on a store that needs no connection.
     pub(crate) fn on_store(store: impl Store, owner: &str) -> LockManager {
-        LockManager {
-            engine: Arc::new(Engine::new(Arc::new(store), owner, Defaults::default())),
-        }
+        let engine = Arc::new(Engine::new(Arc::new(store), owner, Defaults::default()));
+        engine.watchdog.preflight.pass();
+        LockManager { engine }
     }
 
     /// Returns a builder, to set options before you connect.

@@ -178,6 +178,11 @@ pub trait Store: fmt::Debug + Send + Sync + 'static {
     /// runtime and on its own. It must end within the [connect
     /// timeout](crate::StoreConfig::connect_timeout) of a silent server, because distlock sets no
     /// limit of its own.
+    ///
+    /// **No work may start that can't be renewed, saved and released.** So fail here if the store
+    /// would grant a lock, and then refuse one of those steps. No lock is acquired until this has
+    /// succeeded on the lock manager's runtime. A step that only some calls need may be checked in
+    /// their [`acquire`](Self::acquire) instead.
     fn connect(&self) -> Boxed<'_, Result<(), StoreError>> {
         Box::pin(ready(Ok(())))
     }

@@ -19,6 +19,7 @@ pub(crate) mod kubernetes;
 pub(crate) mod coordination;
 pub(crate) mod registry;
 mod config;
+pub(crate) mod paste;
 pub(crate) mod wait;
 mod net;
 mod downloads;

@@ -13,7 +13,7 @@ impl fmt::Display for OneLine<'_> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let mut rest = self.0.chars();
         for character in rest.by_ref().take(MAX_CHARS) {
-            if character.is_control() || is_break_or_bidi(character) {
+            if character.is_control() || is_invisible(character) {
                 write!(f, "{}", character.escape_default())?;
             } else {
                 f.write_char(character)?;
@@ -27,8 +27,8 @@ impl fmt::Display for OneLine<'_> {
     }
 }
 
-/// Returns whether `character` is a Unicode line separator or bidirectional override, which
-/// `char::is_control` doesn't cover.
-fn is_break_or_bidi(character: char) -> bool {
-    matches!(character, '\u{2028}'..='\u{202e}' | '\u{2066}'..='\u{2069}')
+/// Returns whether `character` is a Unicode line separator, bidirectional override or byte order
+/// mark, which `char::is_control` doesn't cover.
+fn is_invisible(character: char) -> bool {
+    matches!(character, '\u{2028}'..='\u{202e}' | '\u{2066}'..='\u{2069}' | '\u{feff}')
 }

@@ -2,8 +2,8 @@
 //! no host, key or customer.
 
 use bytes::Bytes;
-use http::header::{CONTENT_TYPE, RETRY_AFTER};
-use http::{HeaderValue, Response, StatusCode};
+use http::header::{CONTENT_TYPE, LINK, RETRY_AFTER};
+use http::{HeaderValue, Response, StatusCode, Uri};
 
 use crate::LockError;
 
@@ -42,7 +42,7 @@ impl Problem {
         }
     }
 
-    pub(super) fn response<B: From<Bytes>>(self) -> Response<B> {
+    pub(super) fn response<B: From<Bytes>>(self, documentation: Option<&Uri>) -> Response<B> {
         let (status, kind, title) = self.describe();
         let body =
             format!(r#"{{"type":"urn:distlock:{kind}","title":"{title}","status":{status}}}"#);
@@ -53,6 +53,11 @@ impl Problem {
             CONTENT_TYPE,
             HeaderValue::from_static("application/problem+json"),
         );
+        let link = documentation.map(|url| format!(r#"<{url}>; rel="describedby""#));
+        // A URI has no control characters, so it is valid in a header.
+        if let Some(Ok(link)) = link.map(HeaderValue::try_from) {
+            response.headers_mut().insert(LINK, link);
+        }
         // Most handlers end within a second, so the rest of the holder's lease would be too long.
         if matches!(self, Problem::InProgress | Problem::Unavailable) {
             response

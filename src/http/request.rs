@@ -43,10 +43,24 @@ fn parse(value: &[u8]) -> Option<Vec<u8>> {
             .as_str()
             .into(),
         // Spaces are rejected, because a proxy joins two headers with a comma and a space.
-        bare if bare.iter().all(u8::is_ascii_graphic) => bare.to_vec(),
+        bare if bare.iter().all(u8::is_ascii_graphic) && !is_repeated(bare) => bare.to_vec(),
         _ => return None,
     };
     Some(key).filter(|key| key.len() <= MAX_KEY_BYTES && !key.trim_ascii().is_empty())
+}
+
+/// Returns whether a value is the same header several times, joined by commas without a space. It
+/// would count as a new key, and the handler would run again.
+fn is_repeated(value: &[u8]) -> bool {
+    // The key itself may have commas, so compare groups of parts.
+    let parts: Vec<_> = value
+        .split(|byte| *byte == b',')
+        .take(MAX_KEY_BYTES)
+        .collect();
+    (1..=parts.len() / 2).any(|length| {
+        let mut groups = parts.chunks(length);
+        groups.all(|group| Some(group) == parts.get(..length))
+    })
 }
 
 /// Returns the lock's key: the layer's name, and a hash of the scope and the idempotency key.

@@ -99,7 +99,7 @@ impl SavedResponse {
                 return (head.with_body(&body), trailers);
             }
         }
-        *response = Problem::ResponseNotSaved.response();
+        *response = Problem::ResponseNotSaved.response(None);
         (head.without_body(limit), None)
     }
 

@@ -84,10 +84,12 @@ where
         let clone = self.inner.clone();
         let ready = std::mem::replace(&mut self.inner, clone);
         let config = self.config.clone();
-        let future = Box::pin(async {
-            match call_once(ready, config, request).await {
+        let future = Box::pin(async move {
+            match call_once(ready, config.clone(), request).await {
                 Ok(response) | Err(NotSaved::Definite(response)) => Ok(response),
-                Err(NotSaved::Problem(problem)) => Ok(problem.response()),
+                Err(NotSaved::Problem(problem)) => {
+                    Ok(problem.response(config.documentation.as_ref()))
+                }
                 Err(NotSaved::Returned(returned)) => returned,
             }
         });

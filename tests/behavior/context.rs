@@ -8,7 +8,7 @@ use distlock::{Backoff, LockManager, LockManagerBuilder};
 use futures_util::future::join_all;
 
 use crate::call::Mode;
-use crate::fixture::{Capability, Entry, Fixture, Servers};
+use crate::fixture::{Capability, Entry, Fixture, Route, Servers, Start};
 use crate::spy::Spy;
 
 /// The default ttl. It outlasts every test, so a lock that is free was released.
@@ -29,14 +29,37 @@ pub(crate) struct Context {
     capabilities: &'static [Capability],
     managers: RefCell<Vec<LockManager>>,
     pub(crate) fixture: Arc<dyn Fixture>,
+    start: Arc<Start>,
 }
 
 impl Context {
     pub(crate) async fn new(
         fixture: Arc<dyn Fixture>,
         capabilities: &'static [Capability],
+        start: Arc<Start>,
     ) -> Context {
         let namespace = format!("test_{}", uuid::Uuid::new_v4().simple());
+        Context::of(namespace, fixture, capabilities, start).await
+    }
+
+    /// Starts other servers of this store, and returns the same namespace there.
+    pub(crate) async fn on_other_servers(&self) -> Context {
+        let fixture = (self.start)(Route::Direct).await;
+        Context::of(
+            self.namespace.clone(),
+            fixture,
+            self.capabilities,
+            self.start.clone(),
+        )
+        .await
+    }
+
+    async fn of(
+        namespace: String,
+        fixture: Arc<dyn Fixture>,
+        capabilities: &'static [Capability],
+        start: Arc<Start>,
+    ) -> Context {
         fixture.create(&namespace).await;
         let connect = async |owner| {
             with_defaults(fixture.builder(&namespace))
@@ -55,6 +78,7 @@ impl Context {
             capabilities,
             managers,
             fixture,
+            start,
         }
     }
 
@@ -72,6 +96,16 @@ impl Context {
 
     pub(crate) fn builder(&self) -> LockManagerBuilder {
         with_defaults(self.fixture.builder(&self.namespace))
+    }
+
+    /// Returns a builder for the namespace that uses another URL.
+    pub(crate) fn builder_at(&self, url: &str) -> LockManagerBuilder {
+        let (_, prefix) = self.fixture.address(&self.namespace).unwrap();
+        with_defaults(connect_to(url, prefix.as_deref()))
+    }
+
+    pub(crate) fn url(&self) -> String {
+        self.fixture.address(&self.namespace).unwrap().0
     }
 
     /// Connects one more lock manager.

@@ -14,9 +14,11 @@ pub(crate) mod zookeeper;
 #[cfg(feature = "kubernetes")]
 pub(crate) mod kubernetes;
 
+use std::sync::Arc;
+
 use async_trait::async_trait;
 use distlock::LockManagerBuilder;
-use futures_util::future::join_all;
+use futures_util::future::{LocalBoxFuture, join_all};
 use harness::proxy::{Proxy, Way};
 use harness::server::free_port;
 
@@ -64,6 +66,9 @@ impl Route {
         (proxies, addresses.join(","))
     }
 }
+
+/// Starts a store's servers.
+pub(crate) type Start = dyn Fn(Route) -> LocalBoxFuture<'static, Arc<dyn Fixture>> + Send + Sync;
 
 /// A running store. Each test has a namespace in it.
 #[async_trait]
@@ -151,6 +156,13 @@ pub(crate) trait Servers: Sync {
     async fn restart(&self);
 
     async fn set_last_fencing_token(&self, namespace: &str, key: &str, token: u64);
+
+    /// Returns each right that the store may need, with a URL that has all rights but this one. The
+    /// first has all rights. Keys begin with `k`.
+    async fn restrict(&self, namespace: &str) -> Vec<(String, String)>;
+
+    /// Undoes what [`restrict`](Self::restrict) has done to the other users.
+    async fn unrestrict(&self) {}
 }
 
 #[derive(Clone, Copy, Debug)]

@@ -18,13 +18,13 @@ mod suite;
 mod context;
 mod call;
 mod fixture;
+mod resolver;
 mod spy;
 
 use std::process::ExitCode;
 use std::sync::Arc;
 
 use futures_util::FutureExt;
-use futures_util::future::LocalBoxFuture;
 use harness::admission;
 use harness::folder::Folder;
 use harness::server::Options;
@@ -33,7 +33,7 @@ use tokio::sync::OnceCell;
 
 use crate::context::{Context, LONG};
 use crate::fixture::Capability::{self, Fencing, Queue, Results, Servers, Shared, Url};
-use crate::fixture::{Files, Fixture, Memory, Redis, Route};
+use crate::fixture::{Files, Fixture, Memory, Redis, Route, Start};
 use crate::suite::Test;
 
 const ALL: &[Capability] = &[Queue, Shared, Fencing, Results, Servers, Url];
@@ -106,6 +106,8 @@ const SAMPLE: &[&str] = &[
     "doubts::only_doubts_are_listed",
     "jobs::a_failed_run_is_recorded",
     "jobs::triggers_and_pauses_reach_the_replicas",
+    "names::a_process_follows_its_name",
+    "needs::no_work_starts_that_cannot_end",
     "outages::acquire_fails_closed",
     "outages::restart_keeps_locks_and_tokens",
     "status::holders_and_waiters",
@@ -217,15 +219,13 @@ fn schedule(stores: Vec<Store>) -> Vec<Trial> {
     all.into_iter().map(|(_, trial)| trial).collect()
 }
 
-type Start = dyn Fn(Route) -> LocalBoxFuture<'static, Arc<dyn Fixture>> + Send + Sync;
-
 struct Store {
     name: &'static str,
     capabilities: &'static [Capability],
     is_missing: bool,
     /// The store of which this is another topology or server, or else its own name.
     family: &'static str,
-    start: Box<Start>,
+    start: Arc<Start>,
     /// These servers start with the store's first test, and end with its last.
     shared: OnceCell<Arc<dyn Fixture>>,
 }
@@ -236,7 +236,7 @@ impl Store {
         capabilities: &'static [Capability],
         start: impl Fn(Route) -> F + Send + Sync + 'static,
     ) -> Store {
-        let start = Box::new(move |route| {
+        let start = Arc::new(move |route| {
             start(route)
                 .map(|fixture| Arc::new(fixture) as Arc<dyn Fixture>)
                 .boxed_local()
@@ -328,7 +328,7 @@ impl Store {
                 .await
                 .clone()
         };
-        let cx = Context::new(fixture, self.capabilities).await;
+        let cx = Context::new(fixture, self.capabilities, self.start.clone()).await;
         tokio::time::timeout(2 * LONG, cx.locks.scope((test.run)(&cx)))
             .await
             .expect("the test hangs");

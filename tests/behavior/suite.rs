@@ -66,6 +66,8 @@ mod on_drop;
 mod runtimes;
 mod blocking;
 mod outages;
+mod names;
+mod needs;
 mod bystanders;
 mod status;
 mod revoke;
@@ -98,6 +100,8 @@ pub(crate) fn all() -> impl Iterator<Item = &'static Test> {
         runtimes::TESTS,
         blocking::TESTS,
         outages::TESTS,
+        names::TESTS,
+        needs::TESTS,
         bystanders::TESTS,
         status::TESTS,
         revoke::TESTS,

@@ -304,12 +304,19 @@ async fn only_what_has_expired_is_swept() {
             .set_modified(UNIX_EPOCH)
             .unwrap();
     }
+    // A power failure leaves a file that wasn't synced empty. Such a file has the sticky bit.
+    let truncated = kept.with_file_name("0".repeat(64));
+    let sticky = Permissions::from_mode(0o1600);
+    File::create(&truncated)
+        .unwrap()
+        .set_permissions(sticky)
+        .unwrap();
     // Each lock manager begins with a random subfolder.
     let url = folder.url();
     eventually("the sweep", async || {
         let _sweeping = join_all((0..40).map(|_| connect(&url))).await;
         tokio::time::sleep(Duration::from_millis(20)).await; // The sweep runs in the background.
-        folder.files("").len() < 200 && !abandoned.exists()
+        folder.files("").len() < 200 && !abandoned.exists() && !truncated.exists()
     })
     .await;
     assert!(kept.exists() && foreign.exists());

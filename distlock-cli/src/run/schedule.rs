@@ -3,16 +3,18 @@
 //! The library decides which machine runs a due time. Each run is a [`Job`], as under `run`.
 
 use std::cell::Cell;
-use std::env;
 use std::ffi::OsStr;
 use std::path::Path;
 use std::pin::pin;
 use std::time::Duration;
+use std::{env, fs};
 
 use distlock::{JobRun, LockError, OnLost, Schedule};
 use rustix::fs::{Access, access};
-use rustix::process::kill_process;
+use rustix::process::{getpid, kill_process};
+use tokio::signal::unix::{self, SignalKind};
 
+use super::descendants::reap;
 use super::job::{Job, Phase};
 use super::signals::{ENDING, Signals, code_of};
 use crate::arguments::{self, Store, unquoted};
@@ -42,6 +44,7 @@ pub(crate) async fn schedule(store: &Store, arguments: arguments::Schedule) -> O
         connected => connected?,
     };
     let mut signals = Signals::listen()?;
+    let mut children = unix::signal(SignalKind::child())?;
     let phase = Cell::new(Phase::Waiting);
     // `Job` stops the command after a loss. Cancelling its future would skip the wait for that.
     let request = locks
@@ -61,6 +64,13 @@ pub(crate) async fn schedule(store: &Store, arguments: arguments::Schedule) -> O
             () = &mut shutdown, if is_ending => return Ok(0),
             signal = signals.next() => signal,
             ended = &mut schedule => break ended?,
+            // A run's daemons become children of this process. During a run, `Job` reaps them.
+            _ = children.recv() => {
+                if !matches!(phase.get(), Phase::Running(_)) {
+                    reap(getpid());
+                }
+                continue;
+            }
         };
         is_ending |= ENDING.contains(&signal);
         if let Phase::Running(supervisor) = phase.get() {
@@ -89,21 +99,34 @@ fn times(arguments: &arguments::Schedule) -> Result<Schedule, LockError> {
     })
 }
 
-/// Returns `"UTC"`. Warns if `CRON_TZ` or `TZ` names another zone, because a crontab would use
-/// that.
+/// Returns `"UTC"`. Warns if `CRON_TZ`, `TZ` or the machine has another zone, because a crontab
+/// would use that.
 fn default_zone<'a>() -> &'a str {
-    let is_other = |zone: String| {
-        !["", "UTC", "UTC0", "Etc/UTC", "GMT"].contains(&unquoted(&zone).trim_start_matches(':'))
+    let variable = |name: &'static str| Some((name, env::var(name).ok()?));
+    let machine = machine_zone().map(|zone| ("this machine's time zone", zone));
+    let is_other = |zone: &str| {
+        let zone = unquoted(zone).trim_start_matches(':');
+        !["", "UTC", "UTC0", "UCT", "Universal", "Zulu", "GMT"]
+            .contains(&zone.trim_start_matches("Etc/"))
     };
-    if let Some(name) = ["CRON_TZ", "TZ"]
+    // `TZ` overrides the machine's zone.
+    let mut zones = [variable("CRON_TZ"), variable("TZ").or(machine)]
         .into_iter()
-        .find(|name| env::var(name).is_ok_and(is_other))
-    {
+        .flatten();
+    if let Some((name, _)) = zones.find(|(_, zone)| is_other(zone)) {
         note(&format!(
             "warning: {name} is ignored, and `--cron` means UTC; set the time zone with `--tz`"
         ));
     }
     "UTC"
+}
+
+/// Returns the name of the machine's time zone, if it tells one.
+fn machine_zone() -> Option<String> {
+    match fs::read_link("/etc/localtime") {
+        Ok(link) => Some(link.to_str()?.rsplit_once("zoneinfo/")?.1.to_owned()),
+        Err(_) => fs::read_to_string("/etc/timezone").ok(),
+    }
 }
 
 /// Returns whether the program exists and is executable. Searches `PATH` as `execvp` does.
@@ -136,7 +159,9 @@ async fn run(
             Err(failure) if failure.is_lost() => failure.into_text(),
             Err(failure) => return Err(failure.into_text()),
         };
-        note(&format!("{failure}; it will run again"));
+        note(&format!(
+            "{failure}; it will run again, unless it is skipped"
+        ));
         // The lease is about to end, and then any machine repeats the run. But a late renewal may
         // still succeed.
         if tokio::time::timeout(arguments.program.ttl / 3, run.lease.stopping())

@@ -17,7 +17,7 @@ struct Machine(Folder);
 impl Machine {
     fn new(name: &str) -> Option<Machine> {
         if !rustix::process::geteuid().is_root() {
-            println!("not run, because it needs the superuser");
+            skip("it needs the superuser");
             return None;
         }
         let folder =

@@ -70,7 +70,7 @@ async fn an_invalid_variable_is_named_unless_its_option_is_given() {
         ),
         (
             "DISTLOCK_STORE_PREFIX",
-            "\"shop:\" # ours",
+            "shop: # ours",
             "--store-prefix a",
             "comment",
         ),
@@ -146,20 +146,90 @@ async fn a_capital_m_is_no_unit() {
 }
 
 #[tokio::test]
-async fn a_line_break_in_a_refused_password_is_named() {
-    let server = harness::postgres::Postgres::options()
-        .password("zq1zq")
-        .start()
-        .await;
-    let url = format!("postgres://postgres@{}/postgres", server.address());
-    for (password, is_named) in [("zq1zq\r", true), ("zq2zq", false)] {
+async fn a_trace_of_a_paste_is_refused_and_can_be_written_on_purpose() {
+    let folder = Folder::new();
+    let path = format!("file://{}/locks", folder.0.display());
+    for (url, variable, encoded) in [
+        (format!("{path}\r?prefix=a:"), "", "%0D"),
+        (format!("{path}&prefix=a:"), "", "%26"),
+        (format!("{path}/${{APP}}"), "", "%24"),
+        (format!("{path}?prefix=$APP:"), "", "%24"),
+        (path.clone(), "$(APP):", "%24"),
+        (path.clone(), "“shop:”", "%E2%80%9C"),
+        ("zookeeper://127.0.0.1:1/$APP".to_owned(), "", "%24"),
+        (
+            "postgres://127.0.0.1:1/shop?schema=$APP".to_owned(),
+            "",
+            "%24",
+        ),
+    ] {
+        let mut command = distlock(&url, "run k echo ran");
         let Ended { code, stderr, .. } =
-            output(distlock(&url, "migrate").env("PGPASSWORD", password)).await;
+            output(command.env("DISTLOCK_STORE_PREFIX", variable)).await;
         assert!(
-            code == Some(125)
-                && stderr.contains("line break") == is_named
-                && !stderr.contains("zq"),
-            "{stderr}"
+            code == Some(2) && stderr.contains(encoded),
+            "{url:?} {variable}: {stderr}"
         );
+    }
+    assert_eq!(std::fs::read_dir(&folder.0).unwrap().count(), 0);
+    let on_purpose = format!("{path}%22?prefix=%24APP:");
+    assert_eq!(
+        output(&mut distlock(&on_purpose, "run k true")).await.code,
+        Some(0)
+    );
+    assert!(folder.0.join("locks\"").is_dir());
+}
+
+#[tokio::test]
+async fn a_misspelt_variable_is_a_warning() {
+    let mut command = distlock(MEMORY, "run k true");
+    let stderr = output(command.env("DISTLOCK_PREFIX", "shop:")).await.stderr;
+    assert_eq!(
+        stderr.matches("DISTLOCK_STORE_PREFIX").count(),
+        1,
+        "{stderr}"
+    );
+}
+
+#[tokio::test]
+async fn a_damaged_pem_file_is_explained() {
+    let files = harness::certificates::Certificates::new();
+    let pem = String::from_utf8(files.pem("ca.pem")).unwrap();
+    for (text, cause) in [
+        (format!("  {}", pem.replace('\n', "\n  ")), "indented"),
+        (
+            format!("{}{pem}", pem.trim_end()),
+            "a line break is missing",
+        ),
+    ] {
+        std::fs::write(files.path("damaged.pem"), text).unwrap();
+        let mut command = distlock("rediss://127.0.0.1:1", "list");
+        let stderr = output(command.env("DISTLOCK_CACERT", files.path("damaged.pem")))
+            .await
+            .stderr;
+        assert!(stderr.contains(cause), "{stderr}");
+    }
+}
+
+#[tokio::test]
+async fn a_line_break_in_a_refused_password_is_named() {
+    let postgres = harness::postgres::Postgres::options().password("zq1zq");
+    let (postgres, mysql) = tokio::join!(postgres.start(), harness::mysql::Mysql::start(""));
+    for (password, is_named) in [("zq1zq%0D", true), ("zq2zq", false)] {
+        for url in [
+            format!(
+                "postgres://postgres:{password}@{}/postgres",
+                postgres.address()
+            ),
+            format!("mysql://app:{password}@{}/shop", mysql.address()),
+        ] {
+            let Ended { code, stderr, .. } = output(&mut distlock(&url, "migrate")).await;
+            assert!(
+                code == Some(125)
+                    && stderr.contains("line break") == is_named
+                    && !stderr.contains("zq"),
+                "{stderr}"
+            );
+        }
     }
 }

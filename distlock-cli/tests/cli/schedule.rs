@@ -177,3 +177,24 @@ async fn the_start_names_the_next_due_time_and_what_would_go_wrong() {
         );
     }
 }
+
+#[tokio::test]
+async fn a_daemon_that_ends_between_runs_is_reaped() {
+    let server = Server::start().await;
+    let mut child = distlock(&server.url(), "schedule report --cron @yearly sh -c")
+        .arg("setsid sleep 600 >/dev/null 2>&1 & echo $!")
+        .spawn()
+        .unwrap();
+    eventually("a triggered run", async || {
+        let trigger = output(&mut distlock(&server.url(), "trigger report --wait")).await;
+        trigger.code == Some(0)
+    })
+    .await;
+    let daemon = next_line(&mut child).await;
+    kill_process(
+        Pid::from_raw(daemon.parse().unwrap()).unwrap(),
+        Signal::KILL,
+    )
+    .unwrap();
+    eventually("the end of the zombie", async || stat(&daemon).is_empty()).await;
+}

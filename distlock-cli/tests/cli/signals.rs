@@ -99,7 +99,7 @@ async fn a_signal_ends_the_wait() {
         output(&mut distlock(&server.url(), "show k"))
             .await
             .stdout
-            .contains("WAITER")
+            .contains("WAITING PROCESS")
     };
     eventually("the waiter", waits).await;
     signal(&waiter, Signal::TERM);

@@ -31,7 +31,7 @@ async fn the_command_runs_under_the_loader_and_without_procfs() {
             command
         };
         if output(wrapped().arg("/bin/true")).await.code != Some(0) {
-            println!("not run, because this machine doesn't allow it: {wrapper:?}");
+            skip(&format!("this machine doesn't allow {wrapper:?}"));
             continue;
         }
         let Ended {
@@ -50,8 +50,17 @@ async fn the_command_runs_under_the_loader_and_without_procfs() {
 #[tokio::test]
 async fn the_command_warns_and_runs_without_a_subreaper() {
     let mut command = distlock(MEMORY, "run k echo ran");
+    // QEMU's user mode answers so.
     // SAFETY: between fork and exec, this only makes system calls.
-    unsafe { command.pre_exec(refuse_subreapers) };
+    unsafe {
+        command.pre_exec(|| {
+            answer(
+                libc::SYS_prctl,
+                Some(libc::PR_SET_CHILD_SUBREAPER),
+                libc::EINVAL,
+            )
+        })
+    };
     let Ended {
         code,
         stdout,
@@ -64,9 +73,68 @@ async fn the_command_warns_and_runs_without_a_subreaper() {
     );
 }
 
-/// Installs a seccomp filter that answers `PR_SET_CHILD_SUBREAPER` with `EINVAL`, as QEMU's user
-/// mode does.
-fn refuse_subreapers() -> std::io::Result<()> {
+/// A filter stands in for each file system.
+#[tokio::test]
+async fn no_work_starts_in_a_folder_that_lacks_a_system_call() {
+    for (call, error) in [
+        // Docker Desktop's bind mounts can grant each `flock`.
+        (libc::SYS_flock, 0),
+        (libc::SYS_flock, libc::ENOLCK),
+        (libc::SYS_linkat, libc::EPERM),
+        (libc::SYS_unlinkat, libc::EPERM),
+        (libc::SYS_renameat, libc::EPERM),
+    ] {
+        for options in ["", " --wait 1", " --idempotent 1h"] {
+            let folder = Folder::new();
+            let url = format!("file://{}/locks", folder.0.display());
+            let mut command = distlock(&url, &format!("run k{options} echo ran"));
+            // SAFETY: between fork and exec, this only makes system calls.
+            unsafe { command.pre_exec(move || answer(call, None, error)) };
+            let Ended {
+                code,
+                stdout,
+                stderr,
+                ..
+            } = output(&mut command).await;
+            assert!(
+                code == Some(125) && stdout.is_empty(),
+                "system call {call},{options}: {stderr}"
+            );
+        }
+    }
+}
+
+#[tokio::test]
+async fn the_zone_of_the_machine_and_a_user_without_a_name_are_reported() {
+    if !has_namespaces().await {
+        return;
+    }
+    let server = harness::postgres::Postgres::start().await;
+    let script = r#"mount -t tmpfs none /etc &&
+        ln -s /usr/share/zoneinfo/Europe/Berlin /etc/localtime && exec "$@""#;
+    let mut command = Command::new("unshare");
+    // Without `/etc/passwd`, no user has a name.
+    command
+        .args(["-rm", "sh", "-c", script, "sh", BINARY])
+        .args(["schedule", "report", "--cron", "@daily", "true"])
+        .env_clear()
+        .env("PATH", "/usr/bin:/bin")
+        .env(
+            "DISTLOCK_URL",
+            format!("postgres://{}/postgres", server.address()),
+        )
+        .stderr(Stdio::piped())
+        .kill_on_drop(true);
+    let stderr = output(&mut command).await.stderr;
+    assert!(
+        stderr.contains("this machine's time zone is ignored") && stderr.contains("names no user"),
+        "{stderr}"
+    );
+}
+
+/// Installs a seccomp filter that answers a system call with an error, or with success if that is
+/// 0. With `first`, it does so only for calls with this first argument.
+fn answer(call: libc::c_long, first: Option<i32>, error: i32) -> std::io::Result<()> {
     const LOAD: u32 = libc::BPF_LD | libc::BPF_W | libc::BPF_ABS;
     const IF_EQUAL: u32 = libc::BPF_JMP | libc::BPF_JEQ;
     // Offsets in `seccomp_data`.
@@ -79,12 +147,16 @@ fn refuse_subreapers() -> std::io::Result<()> {
     // Each instruction has an operand, and the number of instructions that a failed test skips.
     let mut filter = [
         (LOAD, NUMBER, 0),
-        (IF_EQUAL, libc::SYS_prctl.try_into().unwrap(), 3),
+        (IF_EQUAL, call.try_into().unwrap(), 3),
         (LOAD, FIRST_ARGUMENT, 0),
-        (IF_EQUAL, libc::PR_SET_CHILD_SUBREAPER.cast_unsigned(), 1),
+        (
+            IF_EQUAL,
+            first.unwrap_or_default().cast_unsigned(),
+            first.is_some().into(),
+        ),
         (
             libc::BPF_RET,
-            libc::SECCOMP_RET_ERRNO | libc::EINVAL.cast_unsigned(),
+            libc::SECCOMP_RET_ERRNO | error.cast_unsigned(),
             0,
         ),
         (libc::BPF_RET, libc::SECCOMP_RET_ALLOW, 0),

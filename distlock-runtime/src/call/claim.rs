@@ -82,6 +82,9 @@ impl Claim {
         // An async function would store its arguments twice.
         async move {
             let _permit = admitted.map_err(|error| Refused::Failed(*error))?;
+            if !self.engine.watchdog.preflight.has_passed() {
+                self.pass_preflight(timeout, next_try).boxed().await?;
+            }
             // Checked before the request is sent: the release may end between the store's refusal
             // and the arrival of that reply.
             let mut pending = self
@@ -112,6 +115,36 @@ impl Claim {
                 (answer, _) => answer,
             }
         }
+    }
+
+    /// Waits until a lazy lock manager has connected. A failure counts as that of the attempt.
+    async fn pass_preflight(
+        &self,
+        timeout: Duration,
+        next_try: Option<Duration>,
+    ) -> Result<(), Refused> {
+        let engine = &self.engine;
+        // As a store does, keep a call that has a deadline from waiting for a slow connection.
+        let until = match next_try {
+            WILL_QUEUE => Time::after(timeout),
+            _ => Time::FAR_FUTURE,
+        };
+        let connect = async { engine.until(until, engine.watchdog.connect()?).await };
+        let error = match connect.await {
+            Ok(Some(Ok(()))) => return Ok(()),
+            Ok(Some(Err(error))) => error.nothing_done(),
+            Ok(None) => {
+                let text = format!(
+                    "{:?} could not be connected to within {timeout:?}",
+                    engine.store
+                );
+                return Err(Refused::Failed(StoreError::transient(text)));
+            }
+            Err(error) => StoreError::permanent(error.to_string()),
+        };
+        let keys = &self.acquisition.request.keys;
+        engine.admission().breaker.record(keys, Some(&error));
+        Err(Refused::Failed(error))
     }
 
     /// Sends one request, and updates `is_unsettled` from its reply.

@@ -131,7 +131,8 @@ impl Engine {
     pub(crate) async fn connect(&self) -> Result<(), LockError> {
         let connected = self.store.connect().await;
         connected.map_err(|source| LockError::store("connect", source))?;
-        self.watchdog.connect().await
+        let connected = self.watchdog.connect()?.await;
+        connected.map_err(|source| LockError::store("connect the watchdog", source))
     }
 
     pub(crate) fn admission(&self) -> &Arc<Admission> {

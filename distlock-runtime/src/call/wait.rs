@@ -113,8 +113,10 @@ impl Acquiring<'_> {
             None => {}
         }
         self.deadline = self.deadline.max(self.started.saturating_add(MIN_WAIT));
-        // In a new queue, nothing is known about the lock, and it is usually free.
-        if at_front.waiting.is_none() && queue.is_new() {
+        // In a new queue, nothing is known about the lock, and it is usually free. The plain
+        // attempt is also the one that waits for the preflight.
+        let is_connected = self.call.engine.watchdog.preflight.has_passed();
+        if at_front.waiting.is_none() && (queue.is_new() || !is_connected) {
             if let Some(lease) = self.try_first().await? {
                 return Ok((lease, HandOvers::new(false, queue.waiting())));
             }

@@ -4,11 +4,85 @@
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
-use metrics::{Label, counter, gauge, histogram};
+use metrics::{
+    Label, counter, describe_counter, describe_gauge, describe_histogram, gauge, histogram,
+};
 use tracing::warn;
 
 use super::{LockEventKind, Reporter, contained};
 use crate::LostReason;
+
+/// The name of each metric, and the text that an exporter shows as its `HELP`.
+const DESCRIPTIONS: [(&str, &str); 17] = [
+    ("distlock_acquires_total", "Calls that tried to get a lock"),
+    (
+        "distlock_wait_seconds",
+        "Time until a call got its lock, or gave up",
+    ),
+    (
+        "distlock_attempts_failed_total",
+        "Single attempts to get a lock that failed",
+    ),
+    ("distlock_held", "Locks that this process holds"),
+    ("distlock_held_seconds", "How long locks were held"),
+    ("distlock_renewals_total", "Renewals of leases"),
+    (
+        "distlock_renewal_lateness_seconds",
+        "How late renewals were confirmed",
+    ),
+    ("distlock_losses_total", "Lost locks"),
+    (
+        "distlock_releases_failed_total",
+        "Releases that the store didn't answer",
+    ),
+    (
+        "distlock_reclaims_total",
+        "Locks that had to be freed later",
+    ),
+    (
+        "distlock_calls_dropped_total",
+        "Idempotent calls that were cancelled while they ran",
+    ),
+    (
+        "distlock_doubts_total",
+        "Calls that left their key in doubt, or found it so",
+    ),
+    (
+        "distlock_results_unsaved_total",
+        "Results that later calls won't get",
+    ),
+    (
+        "distlock_job_runs_total",
+        "Attempts of scheduled jobs, and skipped due times",
+    ),
+    (
+        "distlock_job_last_success_timestamp_seconds",
+        "When a job's last successful run ended",
+    ),
+    (
+        "distlock_job_overdue_timestamp_seconds",
+        "When a job becomes overdue",
+    ),
+    (
+        "distlock_job_overrun_timestamp_seconds",
+        "When the run in progress counts as hanging, or 0",
+    ),
+];
+
+/// Describes all metrics to the recorder that is installed now.
+pub(crate) fn describe() {
+    record(|| {
+        for (name, text) in DESCRIPTIONS {
+            if name.ends_with("_total") {
+                describe_counter!(name, text);
+            } else if name.ends_with("_seconds") && !name.ends_with("_timestamp_seconds") {
+                describe_histogram!(name, text);
+            } else {
+                describe_gauge!(name, text);
+            }
+        }
+    });
+}
 
 /// Updates the metrics for one event.
 pub(super) fn count(reporter: Reporter<'_>, event: &LockEventKind) {

@@ -76,3 +76,9 @@ pub(crate) fn prefix_cleaned() {
 pub(crate) fn lock_order(text: &str) {
     warn!(target: "distlock", "{text}");
 }
+
+/// Warns of an environment variable that resembles the variable `meant`, which isn't set.
+pub(crate) fn unknown_variable(given: &str, meant: &str) {
+    let advice = format!("if you mean {meant}, rename it");
+    warn!(target: "distlock", advice, "the environment variable {given:?} is unknown, and is ignored");
+}

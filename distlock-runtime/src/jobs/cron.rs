@@ -29,7 +29,7 @@ impl Cron {
         // Use the bundled time zone database. The machines' own may differ, and then the replicas
         // would disagree on due times.
         let zone = TimeZoneDatabase::bundled()
-            .get(tz.trim())
+            .get(tz.trim_start_matches('\u{feff}').trim())
             .ok()
             .filter(|zone| !zone.is_unknown())
             .ok_or_else(|| {
@@ -126,6 +126,11 @@ mod tests {
     #[test]
     fn summer_time_neither_skips_nor_repeats_a_run() {
         let table = [
+            (
+                "\u{feff}30 2-10/8 * * *",
+                "\u{feff}Europe/Berlin",
+                ["03-27T09:30", "03-28T01:00", "03-28T08:30"],
+            ),
             (
                 "30 2 * * *",
                 "Europe/Berlin",

@@ -8,6 +8,7 @@ use std::time::{Duration, SystemTime, UNIX_EPOCH};
 #[cfg(feature = "cron")]
 use super::cron::Cron;
 use crate::LockError;
+use crate::clock::from_unix_millis;
 use crate::error::invalid;
 use crate::options::Options;
 
@@ -57,7 +58,7 @@ impl Schedule {
     /// Sunday.
     ///
     /// A fixed time that daylight saving time skips is due when the gap ends. A fixed time that
-    /// occurs twice is due the first time. An expression with `*` or a step in its hour or minute
+    /// occurs twice is due the first time. An expression whose hour or minute begins with `*`
     /// follows real time. An expression that versions of cron read differently gets a warning when
     /// its job starts.
     ///
@@ -120,8 +121,11 @@ impl Schedule {
     pub(super) fn date(&self, time: u64) -> String {
         match &self.times {
             Times::Every(_) => {
-                humantime::format_rfc3339_seconds(UNIX_EPOCH + Duration::from_secs(time))
-                    .to_string()
+                // humantime panics for a date after the year 9999.
+                from_unix_millis(time.saturating_mul(1_000)).map_or_else(
+                    || time.to_string(),
+                    |time| humantime::format_rfc3339_seconds(time).to_string(),
+                )
             }
             #[cfg(feature = "cron")]
             Times::Cron(cron) => cron.date(time),
@@ -145,7 +149,11 @@ impl Schedule {
             (Times::Every(period), _) if !is_period(period) || period.subsec_nanos() > 0 => {
                 Err(invalid(
                     "every",
-                    format!("{period:?}; it must be whole seconds, from 1 s to 365 days"),
+                    format!(
+                        "{}; it must be whole seconds, from 1 s to 365 days; for calendar months \
+                         and years, use a cron expression such as `@yearly`",
+                        humantime::format_duration(*period)
+                    ),
                 ))
             }
             (_, Some(time)) if time.as_secs() == 0 => Err(invalid(

@@ -18,6 +18,7 @@ use tokio::time::Timeout;
 
 use super::cleanup::{Cleanup, FIRST_PAUSE};
 use super::pending::PendingReleases;
+use super::preflight::Preflight;
 use super::schedule::Due;
 use super::shared::Shared;
 use super::unsaved::UnsavedResults;
@@ -36,6 +37,7 @@ const MAX_PARKED_TIME: Duration = Duration::from_secs(1);
 /// The handle of a lock manager's watchdog. After it is dropped, the thread ends once all cleanups
 /// are done.
 pub(crate) struct Watchdog {
+    pub(crate) preflight: Arc<Preflight>,
     shared: Arc<Shared>,
     /// The id of the process that started the thread. A forked child has no such thread.
     process: u32,
@@ -55,6 +57,7 @@ impl Watchdog {
             shared.admission.run_on(runtime);
         }
         Watchdog {
+            preflight: Arc::default(),
             shared,
             process: std::process::id(),
             runtime,
@@ -98,19 +101,13 @@ impl Watchdog {
             .map_err(|error| LockError::no_thread("the watchdog", error))
     }
 
-    /// Connects the store on the watchdog's runtime.
-    pub(crate) async fn connect(&self) -> Result<(), LockError> {
-        let store = self.shared.store.clone();
-        let (connected, answer) = oneshot::channel();
-        task::spawn_on(self.ensure_running()?, async move {
-            let _ = connected.send(store.connect().await);
-        });
-        let answer = answer.await.unwrap_or_else(|_| {
-            Err(StoreError::permanent(
-                "the store panicked while it connected",
-            ))
-        });
-        answer.map_err(|source| LockError::store("connect the watchdog", source))
+    /// Connects the store on the watchdog's runtime, and returns the future of the outcome. See
+    /// [`Preflight`].
+    pub(crate) fn connect(
+        &self,
+    ) -> Result<impl Future<Output = Result<(), StoreError>> + use<>, LockError> {
+        let runtime = self.ensure_running()?;
+        Ok(self.preflight.run(&self.shared.store, runtime))
     }
 
     /// Creates and schedules the lease of locks that were granted to a request sent at `sent`.

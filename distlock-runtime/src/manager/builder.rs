@@ -376,6 +376,8 @@ impl LockManagerBuilder {
         let owner = config.owner.clone().unwrap_or_else(default_owner);
         let store = source.open(config.store(self.store)?)?;
         check_owner(&owner)?;
+        #[cfg(feature = "metrics")]
+        crate::events::meters::describe();
         let listener = self
             .listener
             .map(Listener::start)

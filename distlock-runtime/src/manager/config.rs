@@ -1,12 +1,14 @@
 //! `Config`: settings that are parsed from text, in a configuration file or in the environment.
 
+mod misspelling;
+
 use std::ffi::OsString;
 use std::fmt;
 use std::time::Duration;
 
 use crate::LockError;
 use crate::error::invalid;
-use crate::stores::{Pem, unquoted};
+use crate::stores::{Pem, paste, unquoted};
 
 /// The environment variables of the command `distlock`, each with the setting that it fills.
 const VARIABLES: [(&str, &str); 9] = [
@@ -71,8 +73,8 @@ config! {
     /// | `retry`, `replica_acks`, `pool_size`, `max_waiters` | numbers |
     /// | `cacert`, `cert`, `cert_key` | the paths of PEM files, which may be rotated |
     url: String = Value::text,
-    prefix: String = Value::prefix,
-    schema: String = Value::text,
+    prefix: String = |value: Value<'_>| value.place("prefix"),
+    schema: String = |value: Value<'_>| value.place("schema"),
     owner: String = Value::text,
     ttl: Duration = Value::duration,
     wait: Duration = Value::duration,
@@ -91,6 +93,7 @@ impl Config {
     /// Fills the settings that aren't set from the environment. A variable isn't validated if its
     /// setting is already set.
     pub(super) fn or_env(mut self) -> Result<Config, LockError> {
+        warn_of_misspellings();
         for (variable, name) in VARIABLES {
             let given = std::env::var_os(variable);
             let value = given.clone().and_then(cleaned);
@@ -104,6 +107,17 @@ impl Config {
             }
         }
         Ok(self)
+    }
+}
+
+/// Warns of each environment variable that resembles one of ours that isn't set.
+pub(super) fn warn_of_misspellings() {
+    for (given, _) in std::env::vars_os() {
+        let given = given.to_string_lossy();
+        let meant = misspelling::closest(&given, VARIABLES.map(|(variable, _)| variable));
+        if let Some(meant) = meant.filter(|meant| std::env::var_os(meant).is_none()) {
+            crate::events::unknown_variable(&given, meant);
+        }
     }
 }
 
@@ -132,22 +146,11 @@ impl Value<'_> {
             .ok_or_else(|| "it isn't UTF-8".to_owned())
     }
 
-    /// Parses a key prefix, and rejects stray characters. With those, this process would use other
-    /// keys than its peers, and exclude none of them.
-    fn prefix(self) -> Result<String, String> {
+    /// Parses a prefix or a schema, whose parameter in a URL is `name`.
+    fn place(self, name: &str) -> Result<String, String> {
         let text = self.text()?;
-        let why = if text.contains(" #") {
-            "it has a comment, which would be part of the lock's name; move that to a line of its \
-             own"
-        } else if text.contains('\r') {
-            "it has a carriage return; convert the file that it comes from to Unix line endings"
-        } else if text.contains('\u{feff}') || unquoted(&text) != text {
-            "it has a byte order mark, white space or quotes, which would be part of the lock's \
-             name; remove them"
-        } else {
-            return Ok(text);
-        };
-        Err(why.to_owned())
+        paste::check_name(name, &text).map_err(|why| format!("it {why}"))?;
+        Ok(text)
     }
 
     fn number<T: std::str::FromStr>(self) -> Result<T, String> {

@@ -39,13 +39,21 @@ impl LockManager {
     pub async fn diagnose(&self) -> Vec<Finding> {
         let store = &*self.engine.store;
         let timeout = self.operator_timeout();
-        // Go on if permissions are missing, because the probes below name them.
-        if let Err(error) = store.connect().await
+        // These are the checks by which `build` would refuse the store.
+        let checked = match self.engine.watchdog.connect() {
+            Ok(checked) => store.connect().await.and(checked.await),
+            Err(error) => Err(StoreError::permanent(error.to_string())),
+        };
+        if let Err(error) = &checked
             && !error.is(Cause::IncompleteRights)
         {
-            return Finding::of_connection(&error);
+            return Finding::of_connection(error);
         }
         let mut findings = store.diagnose(timeout).await;
+        if let Err(error) = &checked {
+            findings.push(refused(Severity::Error, "locks", error));
+            return findings;
+        }
         let key = format!("distlock-doctor:{}", task::uuid());
         let token = Token::new(false);
         let lock = Lock {

@@ -70,16 +70,22 @@ impl LockManager {
         let store = self.store();
         let breaker = self.engine.admission().breaker.clone();
         let key = sample(0)?;
-        task::spawn_on(self.engine.watchdog.ensure_running()?, async move {
-            let Err(error) = store.connect().await else {
+        let watchdog = &self.engine.watchdog;
+        let (preflight, runtime) = (
+            watchdog.preflight.clone(),
+            watchdog.ensure_running()?.clone(),
+        );
+        let connected = watchdog.connect()?;
+        task::spawn_on(&runtime.clone(), async move {
+            let Err(error) = connected.await else {
                 return;
             };
             breaker.record_key(&key, Some(&error));
             events::not_connected(&error);
             // Connect explicitly, because `connect` is where a store checks its server and starts
             // its maintenance.
-            if breaker.recovery(&key.into()).await {
-                let _ = store.connect().await;
+            if breaker.recovery(&key.into()).await && !preflight.has_passed() {
+                let _ = preflight.run(&store, &runtime).await;
             }
         });
         Ok(())

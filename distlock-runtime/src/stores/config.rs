@@ -8,6 +8,7 @@ use tracing::warn;
 use super::net::certificates::{Certificates, Pem};
 use super::net::credentials::{Credentials, CredentialsProvider};
 use super::net::url::take_parameters;
+use super::paste;
 use crate::error::{LockError, invalid};
 use crate::store::StoreError;
 
@@ -111,6 +112,7 @@ impl StoreConfig {
 
     /// Sets the URL, and moves the parameters that all stores share into their fields.
     pub(super) fn with_url(mut self, url: &str) -> Result<StoreConfig, LockError> {
+        paste::check_parameters(url)?;
         let (url, [prefix, roots, certificate, key]) =
             take_parameters(url, ["prefix", "cacert", "cert", "key"])?;
         if prefix.is_some()

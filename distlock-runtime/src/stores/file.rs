@@ -13,16 +13,18 @@ mod diagnose;
 pub(super) mod fuzz;
 
 use std::path::{Path, PathBuf};
-use std::sync::Arc;
+use std::sync::{Arc, Once};
 use std::{fmt, io};
 
 use rustix::io::Errno;
+use tracing::warn;
 
 use self::folder::Folder;
 use self::tree::Tree;
 use super::config::Setting::{ConnectTimeout, Credentials, PoolSize, Prefix, SkipCheck};
 use super::config::StoreConfig;
 use super::net::url::decoded;
+use super::paste;
 use super::record::backend::{Backend, Change, Found, Page, Search, damaged};
 use super::record::store::RecordStore;
 use crate::LockError;
@@ -40,7 +42,10 @@ pub(super) fn open(config: &StoreConfig) -> Result<Arc<dyn Store>, LockError> {
     let root = path(config.url())?;
     let folder = Folder::new(Tree::new(root, config.short_prefix()?));
     Ok(Arc::new(RecordStore::new(
-        Files(Arc::new(folder)),
+        Files {
+            folder: Arc::new(folder),
+            warning: Once::new(),
+        },
         config.connect_timeout(),
     )?))
 }
@@ -63,18 +68,23 @@ fn path(url: &str) -> Result<PathBuf, LockError> {
              `file:///var/lib/shop/locks`",
         ));
     }
+    paste::check_path(location)?;
     decoded(location).map(PathBuf::from)
 }
 
 /// The [`Backend`]. It calls [`Folder`], and converts its I/O errors.
-struct Files(Arc<Folder>);
+struct Files {
+    folder: Arc<Folder>,
+    /// Limits the warning about the file system to one.
+    warning: Once,
+}
 
 impl Files {
     /// Ends a request: reopens the spare file descriptors that the request has used up, and adds
     /// `path` to its error.
     fn finish<T>(&self, result: io::Result<T>, path: impl FnOnce(&Folder) -> PathBuf) -> Result<T> {
-        self.0.tree.refill_spares();
-        result.map_err(|error| explain(&path(&self.0), &error))
+        self.folder.tree.refill_spares();
+        result.map_err(|error| explain(&path(&self.folder), &error))
     }
 }
 
@@ -90,21 +100,30 @@ impl Backend for Files {
     const MAY_BLOCK: bool = true;
 
     async fn connect(&self) -> Result<()> {
-        self.finish(self.0.connect(), |folder| folder.tree.root.clone())
+        let root = |folder: &Folder| folder.tree.root.clone();
+        self.finish(self.folder.tree.root().map(drop), root)?;
+        let risk = diagnose::risk(&self.folder.tree.root);
+        // A local disk can sync, and trying it would make each start wait for the disk.
+        self.finish(self.folder.connect(risk.is_some()), root)?;
+        if let Some(Finding { found, fix, .. }) = risk {
+            self.warning
+                .call_once(|| warn!(target: "distlock", advice = fix, "{found}"));
+        }
+        Ok(())
     }
 
     async fn ping(&self) -> Result<()> {
-        self.finish(self.0.ping().await, |folder| folder.tree.records())
+        self.finish(self.folder.ping().await, |folder| folder.tree.records())
     }
 
     async fn get(&self, key: &str) -> Result<Found<Vec<u8>>> {
-        self.finish(self.0.get(key).await, |folder| folder.path(key))?
+        self.finish(self.folder.get(key).await, |folder| folder.path(key))?
             .ok_or_else(|| damaged(&self.locate(key)))
     }
 
     async fn put_if(&self, key: &str, old: Option<Vec<u8>>, change: Change) -> Result<bool> {
         let path = |folder: &Folder| folder.path(key);
-        let swapped = self.0.put_if(key, old.as_deref(), &change).await;
+        let swapped = self.folder.put_if(key, old.as_deref(), &change).await;
         let Some(synced) = self.finish(swapped, path)? else {
             return Ok(false);
         };
@@ -127,7 +146,7 @@ impl Backend for Files {
             Search::Held => number.checked_add(1),
         };
         let keys = self
-            .0
+            .folder
             .off_thread(move |folder| folder.keys(number, search))
             .await;
         let keys = self.finish(keys, |folder| folder.tree.subfolder_path(number))?;
@@ -135,20 +154,20 @@ impl Backend for Files {
     }
 
     async fn diagnose(&self) -> Vec<Finding> {
-        self.0
+        self.folder
             .off_thread(|folder| Ok(diagnose::diagnose(&folder.tree)))
             .await
             .unwrap_or_default()
     }
 
     fn locate(&self, key: &str) -> String {
-        format!("the file `{}`", self.0.path(key).display())
+        format!("the file `{}`", self.folder.path(key).display())
     }
 }
 
 impl fmt::Debug for Files {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "the folder `{}`", self.0.tree.records().display())
+        write!(f, "the folder `{}`", self.folder.tree.records().display())
     }
 }
 

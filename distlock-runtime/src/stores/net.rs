@@ -17,6 +17,7 @@ pub(super) mod link;
 pub(super) mod reconnect;
 pub(super) mod target;
 pub(super) mod dial;
+pub(super) mod names;
 pub(super) mod tls;
 pub(super) mod certificates;
 pub(super) mod credentials;

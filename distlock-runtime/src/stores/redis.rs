@@ -32,6 +32,7 @@ use super::net::tls::{Tls, Trust};
 use crate::LockError;
 use crate::error::invalid;
 use crate::store::Store;
+use crate::stores::net::names::Names;
 use crate::sync::Mutex;
 
 /// Creates a store for a URL. Nothing is sent before the store is used.
@@ -150,6 +151,7 @@ fn setup(config: &StoreConfig) -> Result<(Setup, Certificates), LockError> {
         has_batches: true,
         in_cluster: false,
         identity: Identity::new(prefix),
+        names: Names::default(),
         logged: Mutex::default(),
     };
     Ok((setup, certificates))

@@ -142,6 +142,11 @@ pub(crate) fn register(
 }
 
 fn open_url(url: &str, config: StoreConfig) -> Opened {
+    if url.contains(" #") || url.contains("\t#") {
+        let reason = "it has a comment; move that to a line of its own, or write a `#` that you \
+                      mean as `%23`";
+        return Err(invalid("url", reason));
+    }
     let scheme = url
         .split_once("://")
         .map(|(scheme, _)| scheme)
@@ -158,6 +163,12 @@ fn open_url(url: &str, config: StoreConfig) -> Opened {
         .collect();
     let fix = match url.split_once(':') {
         Some(("jdbc", _)) => "remove `jdbc:`: ",
+        Some((scheme, _)) if scheme.starts_with("mysql") || scheme.starts_with("mariadb") => {
+            "write `mysql://` without the name of a driver: "
+        }
+        Some((scheme, _)) if scheme.starts_with("postgres") => {
+            "write `postgres://` without the name of a driver: "
+        }
         _ if url.starts_with('/') => "write `file://` before a folder: ",
         _ => "",
     };

@@ -70,6 +70,7 @@ fn read(config: &StoreConfig) -> Result<Ensemble, LockError> {
             "write the path once, behind the last server: `h1,h2,h3/path`",
         ));
     }
+    super::paste::check_path(root)?;
     let layout = match config.url_prefix.as_deref() {
         None => Layout::new(&decoded(root)?)?,
         Some(prefix) if root.is_empty() => Layout::new(prefix.trim_start_matches('/'))?,

@@ -289,6 +289,6 @@ async fn run_at_most_once(cx: &Context) {
     assert!(
         output(cx, "list --in-doubt", 0)
             .await
-            .starts_with("no keys are in doubt\n")
+            .starts_with("no keys are in doubt in ")
     );
 }

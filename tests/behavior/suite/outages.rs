@@ -1,5 +1,7 @@
 //! The store fails for a while. No function runs unlocked, no lock stays, and no result is lost.
 
+use harness::proxy::Trip;
+
 use super::fencing::token_of;
 use super::idempotent::replay;
 use super::*;
@@ -8,6 +10,7 @@ tests![
     acquire_fails_closed(Servers),
     body_stops_before_its_successor_starts(Servers),
     silent_connections_are_replaced_together(Servers),
+    a_dead_idle_connection_fails_no_call(Servers),
     calls_fail_fast_while_down(Servers),
     lazy_start_during_an_outage(Servers),
     restart_keeps_locks_and_tokens(Servers, Fencing),
@@ -70,6 +73,25 @@ async fn silent_connections_are_replaced_together(cx: &Context) {
         },
     )
     .await;
+}
+
+/// A frozen process learns of a reset only when it uses the connection.
+async fn a_dead_idle_connection_fails_no_call(cx: &Context) {
+    cx.other.shutdown(LONG).await;
+    let kill_connection = async || {
+        under(cx.locks.lock("before").wait(LONG), yield_now()).await;
+        let proxies = cx.servers().proxies();
+        let in_use = proxies.iter().find(|proxy| proxy.open_connections() > 0);
+        in_use.unwrap().arm("", 0, Trip::Reset);
+    };
+    kill_connection().await;
+    under(cx.locks.lock("k"), yield_now()).await;
+    kill_connection().await;
+    cx.locks.status("k").await.unwrap();
+    if cx.has(Capability::Results) {
+        kill_connection().await;
+        assert_eq!(pay(cx.locks.lock("k"), returns(1)).await.unwrap(), 1);
+    }
 }
 
 /// Returns when a call fails at its first poll.

@@ -19,7 +19,7 @@ impl Certificates {
         files.openssl(&format!(
             "req -x509 {key} -subj /CN=authority -keyout ca.key -out ca.pem"
         ));
-        let signed = "-CA ca.pem -CAkey ca.key -addext basicConstraints=critical,CA:FALSE -addext subjectAltName=DNS:localhost,IP:127.0.0.1";
+        let signed = "-CA ca.pem -CAkey ca.key -addext basicConstraints=critical,CA:FALSE -addext subjectAltName=DNS:localhost,DNS:*.locks.test,IP:127.0.0.1";
         files.openssl(&format!(
             "req -x509 {key} {signed} -subj /CN=localhost -keyout key.pem -out cert.pem"
         ));

@@ -17,7 +17,7 @@ pub const APP_TOKEN: &str = "app-token";
 pub const ADMIN_TOKEN: &str = "admin-token";
 
 /// Those that the guide names.
-const VERBS: [&str; 6] = ["get", "list", "watch", "create", "patch", "delete"];
+pub const VERBS: [&str; 6] = ["get", "list", "watch", "create", "patch", "delete"];
 
 pub struct Kubernetes {
     pub server: Daemon,
@@ -118,6 +118,11 @@ impl Kubernetes {
     /// Creates a namespace in which `app`, the service account `app` and the certificate `client`
     /// may lock.
     pub async fn create_namespace(&self, name: &str) {
+        self.create_namespace_with(name, &VERBS).await;
+    }
+
+    /// The same with only these verbs.
+    pub async fn create_namespace_with(&self, name: &str, verbs: &[&str]) {
         let (named, rbac) = (
             json!({ "name": "distlock" }),
             format!("/apis/rbac.authorization.k8s.io/v1/namespaces/{name}"),
@@ -127,7 +132,7 @@ impl Kubernetes {
             json!({ "metadata": { "name": name } }),
         )
         .await;
-        let rule = json!({ "apiGroups": ["coordination.k8s.io"], "resources": ["leases"], "verbs": VERBS });
+        let rule = json!({ "apiGroups": ["coordination.k8s.io"], "resources": ["leases"], "verbs": verbs });
         self.create(
             &format!("{rbac}/roles"),
             json!({ "metadata": named, "rules": [rule] }),
@@ -137,7 +142,7 @@ impl Kubernetes {
         let subjects = json!([{ "kind": "User", "name": "app" }, { "kind": "User", "name": "client" }, account]);
         let binding = json!({ "metadata": named, "roleRef": { "kind": "Role", "name": "distlock" }, "subjects": subjects });
         self.create(&format!("{rbac}/rolebindings"), binding).await;
-        let asked = json!({ "namespace": name, "verb": "get", "group": "coordination.k8s.io", "resource": "leases" });
+        let asked = json!({ "namespace": name, "verb": verbs[0], "group": "coordination.k8s.io", "resource": "leases" });
         let review = json!({ "spec": { "user": "app", "resourceAttributes": asked } });
         let reviewed = || {
             self.create(

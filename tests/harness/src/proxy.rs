@@ -81,8 +81,13 @@ impl Proxy {
 
     /// The same before any other address.
     pub async fn start_before(server: String, port: u16) -> Self {
+        Self::start_at(([127, 0, 0, 1], port).into(), server).await
+    }
+
+    /// The same at any loopback address.
+    pub async fn start_at(address: SocketAddr, server: String) -> Self {
         let link = Arc::new(Link::new(server));
-        let (address, acceptor) = listen(([127, 0, 0, 1], port).into(), link.clone()).await;
+        let (address, acceptor) = listen(address, link.clone()).await;
         Self {
             address,
             url: format!("redis://{address}"),

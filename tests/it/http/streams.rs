@@ -228,3 +228,13 @@ fn a_bad_option_is_found_without_a_request() {
     wrong().layer(());
     assert_eq!(events::seen_with(Level::ERROR, "777777").len(), 1);
 }
+
+#[tokio::test]
+async fn a_problem_links_to_the_documentation() {
+    let layer = IdempotencyLayer::new(LockManager::in_memory(), "api", |_| None)
+        .documentation("https://shop.example/retries".parse().unwrap());
+    assert_eq!(
+        send(&layer, Method::POST, None).await.headers()["link"],
+        r#"<https://shop.example/retries>; rel="describedby""#
+    );
+}

@@ -103,6 +103,8 @@ async fn bad_requests_run_nothing(pair: &Pair) {
         "",
         "\"\"",
         "a, b",
+        "b,b",
+        "a,b,a,b",
         "\"open",
         "café",
         &"k".repeat(256),

@@ -12,6 +12,7 @@ use tokio::net::{TcpListener, TcpStream};
 use tracing::Level;
 
 use super::*;
+use crate::calls::release;
 use crate::events;
 use crate::fixture::LONG;
 
@@ -123,6 +124,59 @@ async fn a_process_on_the_second_host_stops_while_the_first_takes_writes() {
     }
 }
 
+/// A primary that waits for a missing replica stands in for a group's primary in the minority.
+#[tokio::test]
+async fn a_host_is_no_rival_of_a_mariadb_that_cannot_commit() {
+    let (old, new) = tokio::join!(Mysql::start("--log-bin=log"), Mysql::start(""));
+    drop((connect(&old.url()).await, connect(&new.url()).await));
+    new.run("SET GLOBAL read_only = 1").await;
+    let url = old.url_at(&format!("{},{}", old.address(), new.address()));
+    let locks = builder(url)
+        .connect_timeout(3 * TIMEOUT)
+        .command_timeout(3 * TIMEOUT)
+        .build_lazy()
+        .unwrap();
+    release(hold(locks.lock("before").wait(LONG)).await).await;
+    old.run("SET GLOBAL rpl_semi_sync_master_timeout = 600000, rpl_semi_sync_master_enabled = 1")
+        .await;
+    new.run("SET GLOBAL read_only = 0").await;
+    // This asks the hosts at once.
+    locks.diagnose().await;
+    old.kill();
+    let _held = hold(locks.lock("after").wait(LONG)).await;
+    assert_eq!(new.entries("").await, [("after".to_owned(), "holds")]);
+}
+
+/// The node is a real one. A plain server stands in for the rest of its cluster.
+#[tokio::test]
+async fn a_galera_node_without_a_quorum_is_left_for_the_next_host() {
+    let port = free_port();
+    let flags = format!(
+        "--wsrep-on=1 --wsrep-provider=/usr/lib/galera/libgalera_smm.so --binlog-format=ROW \
+         --wsrep-cluster-address=gcomm:// --wsrep-node-address=127.0.0.1:{port} \
+         --wsrep-provider-options=gmcast.listen_addr=tcp://127.0.0.1:{port};gcache.size=8M"
+    );
+    let (node, healthy) = tokio::join!(Mysql::start(&flags), Mysql::start(""));
+    drop((connect(&node.url()).await, connect(&healthy.url()).await));
+    let url = node.url_at(&format!("{},{}", node.address(), healthy.address()));
+    healthy.run("SET GLOBAL read_only = 1").await;
+    let old = connect(&url).await;
+    cycle(&old, "before").await;
+
+    // The node looks for a cluster that doesn't exist.
+    let nowhere = format!("gcomm://127.0.0.1:{}?pc.wait_prim=no", free_port());
+    node.run(&format!("SET GLOBAL wsrep_cluster_address = '{nowhere}'"))
+        .await;
+    healthy.run("SET GLOBAL read_only = 0").await;
+    // This asks the hosts at once.
+    old.diagnose().await;
+    let _held = [
+        hold(old.lock("old").wait(LONG)).await,
+        hold(builder(url).build().await.unwrap().lock("new")).await,
+    ];
+    assert_eq!(healthy.entries("").await.len(), 2);
+}
+
 #[tokio::test]
 async fn doctor_names_a_host_that_could_not_take_over() {
     let (primary, replica) = tokio::join!(Mysql::start(""), Mysql::start(""));
@@ -186,10 +240,11 @@ async fn a_proxy_or_an_old_server_gives_no_lock_two_holders() {
         _ = replace(query, "SKIP LOCKED", "SKIP_LOCKED");
     })
     .await;
+    // The server's version isn't old, so the error blames a proxy.
+    let error = refusal(old.clone()).await;
     assert!(
-        refusal(old.clone())
-            .await
-            .contains("needs MySQL 8.0.22 or MariaDB 10.6")
+        error.contains("SKIP_LOCKED") && error.contains("a proxy must"),
+        "{error}"
     );
     builder(old)
         .build_lazy()

@@ -276,6 +276,32 @@ async fn each_due_time_of_a_job_is_counted_once() {
     );
 }
 
+#[tokio::test]
+async fn each_metric_of_a_call_and_a_job_has_a_description() {
+    let recorder = DebuggingRecorder::new();
+    let _local = metrics::set_default_local_recorder(&recorder);
+    let locks = LockManager::builder()
+        .url("memory://")
+        .build()
+        .await
+        .unwrap();
+    let held = locks.lock("described").acquire().await.unwrap();
+    assert!(locks.lock("described").acquire().await.is_err());
+    held.release().await.unwrap();
+    let every_second = Schedule::every(Duration::from_secs(1));
+    let work = |_| async { Ok::<_, LockError>(()) };
+    tokio::spawn(locks.lock("job").schedule(every_second, work));
+    eventually("a run", async || {
+        let metrics = recorder.snapshotter().snapshot().into_vec();
+        for (key, _, description, _) in &metrics {
+            assert!(description.is_some(), "{key:?}");
+        }
+        let mut names = metrics.iter().map(|(key, ..)| key.key().name());
+        names.any(|name| name == "distlock_job_runs_total")
+    })
+    .await;
+}
+
 /// A snapshot resets the gauges, so each look needs a run of its own.
 #[test]
 fn a_gauge_tells_when_a_run_hangs_and_a_pause_raises_no_alert() {

@@ -156,14 +156,14 @@ const FOR_CALLS: [&str; 3] = ["+publish", "+subscribe", "&lock:*"];
 async fn needing(right: &str, server: &Server, manager: &LockManager) -> LockError {
     let lock = || manager.lock("k");
     let held = async || server.set_for(&redis_key("k"), ANOTHER, FOR_EVER).await;
-    let release = async || lock().acquire().await.unwrap().release().await.unwrap_err();
     match right {
-        "+set" | "+wait" | "~lock:*" => lock().acquire().await.unwrap_err(),
+        "+set" | "+wait" | "~lock:*" | "+get" | "+del" | "+pexpire" | "+eval" | "+evalsha" => {
+            lock().acquire().await.unwrap_err()
+        }
         "+getrange" | "+pttl" => {
             held().await;
             lock().acquire().await.unwrap_err()
         }
-        "+get" | "+del" | "+eval" | "+evalsha" => release().await,
         "+time" => lock().fencing_token(true).acquire().await.unwrap_err(),
         "+scan" => manager.list("").into_vec().await.unwrap_err(),
         // Those of locks that several may hold.
@@ -183,7 +183,7 @@ async fn needing(right: &str, server: &Server, manager: &LockManager) -> LockErr
             server.del(&redis_key("k")).await;
             waiter.await.unwrap().unwrap_err()
         }
-        "+pexpire" | "+zadd" | "+zscore" | "+zrange" | "+zrangebyscore" => {
+        "+zadd" | "+zscore" | "+zrange" | "+zrangebyscore" => {
             held().await;
             lock().wait(LONG).acquire().await.unwrap_err()
         }
@@ -223,14 +223,11 @@ async fn each_missing_rule_is_named() {
         assert!(!error.is_transient(), "{right}: it does not pass: {text}");
         let named = text.contains(&format!("'{command}'")) || text.contains(&format!("`{right}`"));
         assert!(named && text.contains(&server.address()), "{right}: {text}");
-        // What can't be released without the right is another matter.
-        if !["+get", "+del", "+eval", "+evalsha"].contains(&right) {
-            let left = server.get(&redis_key("k")).await;
-            assert!(
-                left.is_none_or(|value| value == ANOTHER),
-                "{right}: something was left behind"
-            );
-        }
+        let left = server.get(&redis_key("k")).await;
+        assert!(
+            left.is_none_or(|value| value == ANOTHER),
+            "{right}: something was left behind"
+        );
     }
 }
 
@@ -280,6 +277,12 @@ async fn waiters_poll_without_pub_sub() {
             .await
             .unwrap();
     }
+}
+
+#[tokio::test]
+async fn a_user_for_some_keys_needs_scripts_too() {
+    let rights = Options::default().user("locks on >password ~lock:{order* +@all -evalsha");
+    assert_named(&url(&rights.start().await), "'evalsha'").await;
 }
 
 #[tokio::test]

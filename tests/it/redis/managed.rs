@@ -45,3 +45,44 @@ async fn a_command_that_scripts_lack_is_named() {
         "{error}"
     );
 }
+
+#[tokio::test]
+async fn no_work_starts_without_scripts() {
+    let server = Server::options()
+        .directive("rename-command EVAL", "HIDDEN")
+        .directive("rename-command EVALSHA", "HIDDEN_SHA")
+        .start()
+        .await;
+    let lazy = builder(server.url()).build_lazy().unwrap();
+    for error in [
+        builder(server.url()).build().await.unwrap_err(),
+        lazy.lock("k").acquire().await.unwrap_err(),
+        lazy.lock("k").wait(LONG).acquire().await.unwrap_err(),
+    ] {
+        assert!(
+            !error.is_transient() && error.to_string().contains("EVAL"),
+            "{error}"
+        );
+    }
+    assert_eq!(server.keys().await, [""; 0]);
+}
+
+#[tokio::test]
+async fn the_scheme_of_one_server_is_refused_at_a_cluster_and_a_sentinel() {
+    let cluster = Cluster::start(3, 0).await;
+    let guarded = Guarded::start_with(0, Server::options(), Passwords::default()).await;
+    let nodes = cluster
+        .nodes
+        .iter()
+        .map(|node| (node.url(), "redis-cluster://"));
+    let sentinel = format!("redis://{}", guarded.sentinels[0].address());
+    for (url, scheme) in nodes.chain([(sentinel, "redis-sentinel://")]) {
+        let error = builder(&url).build().await.unwrap_err().to_string();
+        assert!(error.contains(scheme), "{error}");
+        let findings = builder(&url).build_lazy().unwrap().diagnose().await;
+        let names_it = |finding: &distlock::Finding| {
+            finding.severity == distlock::Severity::Error && format!("{finding:?}").contains(scheme)
+        };
+        assert!(findings.iter().any(names_it), "{findings:?}");
+    }
+}

@@ -81,6 +81,21 @@ const NEEDS: &[Need] = &[
         Debian(|| runs("pgbouncer", "-V") || exists("/usr/sbin/pgbouncer")),
     ),
     (
+        "nutcracker",
+        &["redis"],
+        Debian(|| exists("/usr/sbin/nutcracker")),
+    ),
+    (
+        "pgpool2",
+        &["postgres"],
+        Debian(|| exists("/usr/sbin/pgpool")),
+    ),
+    (
+        "galera-4",
+        &["mysql"],
+        Debian(|| exists("/usr/lib/galera/libgalera_smm.so")),
+    ),
+    (
         "mariadb-server-core",
         &["mysql"],
         Debian(|| runs("mariadbd", "-V") || exists("/usr/sbin/mariadbd")),

@@ -413,7 +413,8 @@ pub(crate) fn full() -> Result<(), String> {
         "MySQL",
         &format!(
             "{mysqld} {}",
-            cargo!(test "--quiet --test behavior --test it -- mysql")
+            // The skipped tests use settings that only MariaDB has.
+            cargo!(test "--quiet --test behavior --test it -- mysql --skip galera --skip mariadb")
         ),
     )])?;
     timed("the oldest redis", promises::oldest_redis)?;

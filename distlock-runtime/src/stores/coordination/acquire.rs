@@ -21,7 +21,17 @@ impl<S: Service> CoordinatedStore<S> {
     /// Implements `Store::acquire`. A refusal or error also tells whether a node may be left, which
     /// the caller then has to release.
     pub(super) async fn acquire_all(&self, locks: &[Lock<'_>]) -> Result<Acquired> {
-        let acquired = self.acquire_or_undo(locks).await;
+        let mut acquired = self.acquire_or_undo(locks).await;
+        // The connection may have died while it was idle. A node that the first request has left
+        // has our token, so the second one recognizes it.
+        if acquired.as_ref().is_err_and(StoreError::is_interrupted) {
+            let again = |&lock| Lock {
+                asked_before: true,
+                ..lock
+            };
+            let again: Vec<_> = locks.iter().map(again).collect();
+            acquired = Box::pin(self.acquire_or_undo(&again)).await;
+        }
         // A reservation needs no release: the background task removes it when it expires.
         let needs_release = |record: Record| {
             record.unanswered_since.is_some()

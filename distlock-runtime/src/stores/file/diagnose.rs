@@ -14,7 +14,8 @@ const MAX_SAMPLES: usize = 100;
 
 const CHECK: &str = "file system";
 
-const FIX: &str = "use a local disk; processes on several machines need another store";
+const FIX: &str =
+    "use a local disk or a named volume; processes on several machines need another store";
 
 pub(super) fn diagnose(tree: &Tree) -> Vec<Finding> {
     [
@@ -25,6 +26,14 @@ pub(super) fn diagnose(tree: &Tree) -> Vec<Finding> {
     .into_iter()
     .flatten()
     .collect()
+}
+
+/// Returns the finding for a file system that isn't known to be local, for the log. Only Linux
+/// tells the type, and a warning at each start wouldn't help elsewhere.
+pub(super) fn risk(folder: &Path) -> Option<Finding> {
+    let is_risk =
+        |finding: &Finding| matches!(finding.severity, Severity::Error | Severity::Unknown);
+    Some(file_system(folder)).filter(|finding| cfg!(target_os = "linux") && is_risk(finding))
 }
 
 /// Warns if the root is in a temporary directory.
@@ -121,6 +130,8 @@ fn judge(magic: i128) -> Finding {
         0x5346_414F | 0x6B41_4653 => "AFS",
         0x0BD0_0BD0 | 0x0116_1970 | 0x7461_636F | 0x4750_4653 => "a cluster file system",
         0x6573_5546 => "FUSE",
+        0x6A65_6A63 => "a bind mount of Docker Desktop",
+        0x786F_4256 | 0x7C7C_6673 | 0xBACB_ACBC => "a virtual machine's shared folder",
         // tmpfs and ramfs.
         0x0102_1994 | 0x8584_58F6 => {
             return Finding::warning(
@@ -137,7 +148,18 @@ fn judge(magic: i128) -> Finding {
                 keep,
             );
         }
-        _ => return Finding::ok(CHECK, "the folder is on a local disk"),
+        // ext2 to ext4, XFS, Btrfs, ZFS, F2FS, bcachefs, JFS, ReiserFS, NILFS and UBIFS.
+        0xEF53 | 0x5846_5342 | 0x9123_683E | 0x2FC1_2FC1 | 0xF2F5_2010 | 0xCA45_1A4E
+        | 0x3153_464A | 0x5265_4973 | 0x3434 | 0x2405_1905 => {
+            return Finding::ok(CHECK, "the folder is on a local disk");
+        }
+        _ => {
+            let found = format!(
+                "the folder is on a file system of the unknown type {magic:#x}; if that is shared, \
+                 a lock can have two holders"
+            );
+            return Finding::unknown(CHECK, found, FIX);
+        }
     };
     Finding::error(
         CHECK,
@@ -151,11 +173,16 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_network_file_system_is_an_error() {
-        let (nfs, cifs, ext4) = (0x6969, 0xFF53_4D42, 0xEF53);
+    fn only_a_known_local_file_system_is_ok() {
+        let (nfs, docker_desktop, beegfs, ext4) = (0x6969, 0x6A65_6A63, 0x1983_0326, 0xEF53);
         assert_eq!(
-            [nfs, cifs, ext4].map(|magic| judge(magic).severity),
-            [Severity::Error, Severity::Error, Severity::Ok]
+            [nfs, docker_desktop, beegfs, ext4].map(|magic| judge(magic).severity),
+            [
+                Severity::Error,
+                Severity::Error,
+                Severity::Unknown,
+                Severity::Ok
+            ]
         );
         assert_eq!(
             file_system(Path::new("/dev/shm")).severity,

@@ -75,19 +75,43 @@ impl Folder {
         self.tree.subfolder_path(number).join(name)
     }
 
-    /// Checks that the file system supports `flock` and hard links.
-    pub(super) fn connect(&self) -> io::Result<()> {
+    /// Takes a test file through the steps of a record: create, lock, replace and delete. A key's
+    /// first write needs only the first of them. With `syncs`, also tries to sync.
+    pub(super) fn connect(&self, syncs: bool) -> io::Result<()> {
         let root = self.tree.root()?;
-        // A user who can't create files may still inspect locks, and can't acquire any.
-        let Ok((probe, file)) = self.temporary(&root, "", true) else {
-            return Ok(());
+        let (first, file) = match self.temporary(&root, "", true) {
+            // A user who can't create files may still inspect locks, and can't acquire any.
+            Err(error)
+                if [ErrorKind::PermissionDenied, ErrorKind::ReadOnlyFilesystem]
+                    .contains(&error.kind()) =>
+            {
+                return Ok(());
+            }
+            created => created?,
         };
-        flock(&file, FlockOperation::NonBlockingLockExclusive)?;
-        let second_name = Temporary {
+        if syncs {
+            file.sync_all()?;
+            root.sync_all()?;
+        }
+        drop(file);
+        let probe = Temporary {
             folder: &root,
             name: temporary_name(),
         };
-        probe.link(&second_name.name).map(drop)
+        first.link(&probe.name)?;
+        let lock = || self.lock_if(&root, &probe.name, b"");
+        let locked = lock()?;
+        if locked.is_none() || lock()?.is_some() {
+            return Err(io::Error::new(
+                ErrorKind::Unsupported,
+                "`flock` doesn't exclude others on its file system, so a lock could have two \
+                 holders; use a local disk, and with Docker Desktop a named volume",
+            ));
+        }
+        let (second, _) = self.temporary(&root, "", true)?;
+        self.swap(&root, &probe.name, Some(b""), locked, Some(second))?;
+        self.swap(&root, &probe.name, Some(b""), None, None)
+            .map(drop)
     }
 
     /// Checks that a file can be written and synced.
@@ -193,7 +217,8 @@ impl Folder {
     /// Returns the keys of one subfolder that match `search`, and deletes abandoned temporary
     /// files. Blocks the thread.
     ///
-    /// Skips a file whose first line is damaged. The calls for its key report the error.
+    /// Skips a file whose first line is damaged. The calls for its key report the error. A sweep
+    /// deletes such a file if it is expendable.
     pub(super) fn keys(&self, number: u8, search: Search) -> io::Result<Vec<String>> {
         let mut keys = Vec::new();
         let now = unix_micros();
@@ -211,7 +236,12 @@ impl Folder {
                     Search::Held => file?,
                     Search::Expired => file.ok().flatten(),
                 };
-                let Some(head) = file.and_then(|(bytes, _)| envelope::head(&bytes)) else {
+                let Some((bytes, file)) = file else { continue };
+                let Some(head) = envelope::head(&bytes) else {
+                    // A power failure has truncated this file, so it counts as an empty record.
+                    if matches!(search, Search::Expired) && is_expendable(&file) {
+                        let _ = self.swap(&folder, name, Some(&bytes), None, None);
+                    }
                     continue;
                 };
                 let is_match = match search {
@@ -315,10 +345,15 @@ impl Folder {
     /// returned file is closed. Returns `None` if the record has changed, or another writer has the
     /// lock.
     fn lock_if(&self, folder: &File, name: &str, old: &[u8]) -> io::Result<Option<File>> {
-        let Some((_, file)) = self
-            .read(folder, name, MAX_FILE_BYTES)?
-            .filter(|(bytes, _)| bytes == old)
-        else {
+        // NFS 4 turns an exclusive `flock` into a write lock, which needs a writable descriptor.
+        // Other systems also lock a file that this user may only read.
+        let found = match self.read_with(folder, name, OFlags::RDWR, MAX_FILE_BYTES) {
+            Err(error) if error.kind() == ErrorKind::PermissionDenied => {
+                self.read(folder, name, MAX_FILE_BYTES)?
+            }
+            found => found?,
+        };
+        let Some((_, file)) = found.filter(|(bytes, _)| bytes == old) else {
             return Ok(None);
         };
         match flock(&file, FlockOperation::NonBlockingLockExclusive) {
@@ -336,7 +371,17 @@ impl Folder {
 
     /// Opens a file, and reads up to `limit` bytes. Returns `None` if the file is missing.
     fn read(&self, folder: &File, name: &str, limit: u64) -> io::Result<Option<(Vec<u8>, File)>> {
-        let Some(file) = existing(self.tree.open(folder, name, OFlags::RDONLY))? else {
+        self.read_with(folder, name, OFlags::RDONLY, limit)
+    }
+
+    fn read_with(
+        &self,
+        folder: &File,
+        name: &str,
+        flags: OFlags,
+        limit: u64,
+    ) -> io::Result<Option<(Vec<u8>, File)>> {
+        let Some(file) = existing(self.tree.open(folder, name, flags))? else {
             return Ok(None);
         };
         let mut bytes = Vec::with_capacity(1_024);
@@ -389,5 +434,24 @@ impl Temporary<'_> {
 impl Drop for Temporary<'_> {
     fn drop(&mut self) {
         let _ = unlinkat(self.folder, &self.name, AtFlags::empty());
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use rustix::fs::fcntl_getfl;
+
+    use super::*;
+
+    /// NFS 4 refuses an exclusive `flock` on any other descriptor.
+    #[test]
+    fn a_record_is_locked_through_a_writable_descriptor() {
+        let path = std::env::temp_dir().join(temporary_name());
+        let folder = Folder::new(Tree::new(path.clone(), ""));
+        let root = folder.tree.root().unwrap();
+        std::fs::write(path.join("record"), "old").unwrap();
+        let locked = folder.lock_if(&root, "record", b"old").unwrap().unwrap();
+        std::fs::remove_dir_all(path).unwrap();
+        assert!(fcntl_getfl(locked).unwrap().contains(OFlags::RDWR));
     }
 }

@@ -12,9 +12,9 @@ use rustls::RootCertStore;
 use rustls::pki_types::CertificateDer;
 use tokio::task::unconstrained;
 
-use super::errors::{explain, explain_login};
+use super::errors::{NOT_READY, explain, explain_login, explain_syntax_error};
 use super::relay;
-use super::sql::IS_READ_ONLY;
+use super::sql::{IS_READ_ONLY, literal};
 use super::url::Address;
 use crate::gauge::{Counted, Gauge};
 use crate::store::StoreError;
@@ -133,7 +133,7 @@ impl Dialer {
         handshake(time, steps)
             .await
             .unwrap_or_else(silent)
-            .map_err(StoreError::nothing_done)
+            .map_err(|error| target.explain_refusal(error.nothing_done()))
     }
 
     /// Logs in over TCP. Also returns whether the connection goes through the [`relay`], which is
@@ -194,7 +194,7 @@ impl Connection {
         is_relayed: bool,
         open: Counted,
     ) -> Result<Connection> {
-        let (major, minor, patch) = client.server_version();
+        let version = client.server_version();
         let mut connection = Connection {
             client: Some(client),
             server,
@@ -208,11 +208,9 @@ impl Connection {
             format!("SELECT {IS_READ_ONLY}, @@server_id, @@hostname, @@port, @@datadir; {SESSION}");
         let sets = connection.query(sql).await.map_err(|error| match error {
             // A syntax error.
-            Error::Server(reply) if reply.code == 1064 => StoreError::permanent(format!(
-                "{} has version {major}.{minor}.{patch}, which lacks `SKIP LOCKED`; distlock needs \
-                 MySQL 8.0.22 or MariaDB 10.6",
-                connection.server
-            )),
+            Error::Server(reply) if reply.code == 1064 => {
+                explain_syntax_error(&connection.server, version, &reply.message)
+            }
             error => explain(error, &connection.server),
         })?;
         if let Some([is_read_only, identity @ ..]) = sets
@@ -224,6 +222,43 @@ impl Connection {
             connection.identity = identity.join(&0);
         }
         Ok(connection)
+    }
+
+    /// Fails if the server is a Galera node without a quorum. Such a node isn't read-only, and
+    /// refuses only the statements that name a table.
+    pub(super) async fn check_quorum(&mut self) -> Result<()> {
+        match self
+            .query("SELECT 1 FROM distlock_records LIMIT 0".to_owned())
+            .await
+        {
+            Err(Error::Server(reply)) if reply.code != NOT_READY => Ok(()),
+            answer => answer
+                .map(drop)
+                .map_err(|error| explain(error, &self.server).nothing_done()),
+        }
+    }
+
+    /// Returns the id of the server's Galera cluster, if it has one.
+    pub(super) async fn cluster(&mut self) -> Option<Vec<u8>> {
+        let sql = "SHOW GLOBAL STATUS LIKE 'wsrep_cluster_state_uuid'";
+        let sets = self.query(sql.to_owned()).await.ok()?;
+        let id = sets.first()?.rows.first()?.last()?;
+        // A node that has never joined a cluster has the nil UUID.
+        id.iter()
+            .any(|byte| !b"0-".contains(byte))
+            .then(|| id.clone())
+    }
+
+    /// Commits a write that leaves no row. This hangs on a replication group's primary that has
+    /// lost the majority. Returns whether the server has answered, if only that a right is missing.
+    pub(super) async fn try_commit(&mut self) -> bool {
+        // No prefix is this byte, which isn't UTF-8.
+        let name = literal(crate::task::uuid());
+        let sql = format!(
+            "START TRANSACTION; INSERT INTO distlock_records VALUES (x'ff', {name}, 0, 0, 0, ''); \
+             DELETE FROM distlock_records WHERE prefix = x'ff' AND name = {name}; COMMIT"
+        );
+        matches!(self.query(sql).await, Ok(_) | Err(Error::Server(_)))
     }
 
     /// Sends one or more statements as one request, and returns a result set for each.

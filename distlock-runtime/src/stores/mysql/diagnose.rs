@@ -18,7 +18,9 @@ pub(super) const ENGINE: &str = "SELECT engine FROM information_schema.tables \
 
 const VARIABLES: &str = "SHOW GLOBAL VARIABLES WHERE variable_name IN ('version', \
     'innodb_flush_log_at_trx_commit', 'log_bin', 'sync_binlog', 'binlog_format', \
-    'max_allowed_packet', 'wsrep_on', 'group_replication_single_primary_mode')";
+    'max_allowed_packet', 'wsrep_on', 'group_replication_single_primary_mode', \
+    'group_replication_group_name', 'group_replication_unreachable_majority_timeout', \
+    'rpl_semi_sync_master_wait_for_slave_count', 'rpl_semi_sync_source_wait_for_replica_count')";
 
 /// Returns the status of semi-synchronous replication. The settings prove nothing, since a server
 /// falls back to asynchronous replication by itself.
@@ -173,10 +175,15 @@ fn settings(variables: &Variables) -> Vec<Finding> {
 /// user may not list them. `hosts` is the number of hosts in the URL.
 fn replicas(variables: &Variables, count: Option<usize>, hosts: usize) -> Finding {
     let is = |name: &str, value: &str| variables.get(name).is_some_and(|found| found == value);
-    let is_semi_sync = |role: &&str| {
-        is(&format!("Rpl_semi_sync_{role}_status"), "ON")
-            && !is(&format!("Rpl_semi_sync_{role}_clients"), "0")
-    };
+    let number = |name: &str| variables.get(name)?.parse::<usize>().ok();
+    let semi_sync_replicas = ["master", "source"]
+        .iter()
+        .filter(|role| is(&format!("Rpl_semi_sync_{role}_status"), "ON"))
+        .map(|role| number(&format!("Rpl_semi_sync_{role}_clients")).unwrap_or(1))
+        .find(|replicas| *replicas > 0);
+    let is_group = variables
+        .get("group_replication_group_name")
+        .is_some_and(|name| !name.is_empty());
     let fix = "turn on semi-synchronous replication, or use fencing tokens";
     match count {
         _ if is("wsrep_on", "ON") || is("group_replication_single_primary_mode", "OFF") => {
@@ -187,10 +194,25 @@ fn replicas(variables: &Variables, count: Option<usize>, hosts: usize) -> Findin
                 "send all processes to one node, and use fencing tokens",
             )
         }
-        _ if ["master", "source"].iter().any(is_semi_sync) => Finding::ok(
+        _ if is_group && is("group_replication_unreachable_majority_timeout", "0") => {
+            Finding::warning(
+                "replicas",
+                "Group Replication, whose primary blocks all writes for ever if it loses the majority",
+                "set `group_replication_unreachable_majority_timeout`",
+            )
+        }
+        _ if is_group => Finding::unknown(
             "replicas",
-            "semi-synchronous, until a replica is later than the timeout of the server",
+            "Group Replication, which keeps locks in a failover only if the new primary applies \
+             its backlog first",
+            "check that `group_replication_consistency` is `BEFORE_ON_PRIMARY_FAILOVER` or stronger",
         ),
+        _ if semi_sync_replicas.is_some() => {
+            // MariaDB has no such setting, and waits for one replica.
+            let awaited = number("rpl_semi_sync_source_wait_for_replica_count")
+                .or(number("rpl_semi_sync_master_wait_for_slave_count"));
+            semi_sync(awaited.unwrap_or(1), count, semi_sync_replicas)
+        }
         _ if is("log_bin", "OFF") || count == Some(0) => match hosts {
             0 | 1 => Finding::ok("replicas", "none, so no failover loses a lock"),
             _ => Finding::warning(
@@ -212,6 +234,30 @@ fn replicas(variables: &Variables, count: Option<usize>, hosts: usize) -> Findin
     }
 }
 
+/// Checks whether each replica that may be promoted has confirmed each write. The server waits for
+/// `awaited` replicas, of the `all` that it lists and the `semi_sync` ones among them.
+fn semi_sync(awaited: usize, all: Option<usize>, semi_sync: Option<usize>) -> Finding {
+    match all.max(semi_sync) {
+        Some(replicas) if replicas > awaited => Finding::warning(
+            "replicas",
+            format!(
+                "{replicas}, of which {awaited} confirm each write, so a failover to another one \
+                 can lose a lock or a result"
+            ),
+            "promote only the replica that has received the most, or use fencing tokens",
+        ),
+        _ if all.is_none() => Finding::unknown(
+            "replicas",
+            "semi-synchronous, but our user may not list the asynchronous ones",
+            "check that no asynchronous replica can be promoted",
+        ),
+        _ => Finding::ok(
+            "replicas",
+            "semi-synchronous, until a replica is later than the timeout of the server",
+        ),
+    }
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -223,6 +269,19 @@ mod tests {
             ("log_bin", "ON", Some(1), Severity::Warning),
             ("log_bin", "OFF", None, Severity::Ok),
             ("Rpl_semi_sync_source_status", "ON", Some(1), Severity::Ok),
+            (
+                "Rpl_semi_sync_source_status",
+                "ON",
+                Some(2),
+                Severity::Warning,
+            ),
+            ("Rpl_semi_sync_source_status", "ON", None, Severity::Unknown),
+            (
+                "group_replication_group_name",
+                "aaaa",
+                Some(0),
+                Severity::Unknown,
+            ),
             (
                 "Rpl_semi_sync_source_status",
                 "OFF",

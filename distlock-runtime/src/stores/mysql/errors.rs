@@ -6,6 +6,9 @@ use crate::store::{Cause, StoreError};
 use crate::stores::net::certificates::hint;
 use crate::stores::net::tls::is_about_certificates;
 
+/// The error code of a Galera node that has no quorum, or is still joining.
+pub(super) const NOT_READY: u16 = 1047;
+
 /// Converts an error of the driver into a store error.
 pub(super) fn explain(error: Error, server: &str) -> StoreError {
     let text = format!(
@@ -42,6 +45,28 @@ pub(super) fn explain_login(error: Error, server: &str) -> StoreError {
         .with_source(error),
         error => explain(error, server),
     }
+}
+
+/// Returns the error for a server that can't parse the statements that set up a session.
+pub(super) fn explain_syntax_error(
+    server: &str,
+    version: (u16, u16, u16),
+    message: &str,
+) -> StoreError {
+    // MySQL has no version 10 or 11, so these are MariaDB.
+    let is_old = version < (8, 0, 22) || ((10, 0, 0)..(10, 6, 0)).contains(&version);
+    let (major, minor, patch) = version;
+    StoreError::permanent(if is_old {
+        format!(
+            "{server} has version {major}.{minor}.{patch}, which lacks `SKIP LOCKED`; distlock \
+             needs MySQL 8.0.22 or MariaDB 10.6"
+        )
+    } else {
+        format!(
+            "{server} answered: {message} (1064); a proxy must pass on requests with several \
+             statements, and MySQL Router does so only without connection sharing"
+        )
+    })
 }
 
 /// Returns whether a connection has failed although the server is up: permanently, or at the
@@ -99,8 +124,9 @@ fn classify(
         1153 => StoreError::permanent(format!("{text}; set it to 4 MiB or more")),
         // A limit on connections or resources, of the server or the user.
         1040 | 1203 | 1226 => StoreError::transient(text).because(Cause::ConnectionLimit),
-        // A Galera node that isn't ready, and a full disk.
-        1047 | 1114 => StoreError::transient(text),
+        &NOT_READY => StoreError::transient(format!("{text}; this node may have lost its quorum")),
+        // A full disk.
+        1114 => StoreError::transient(text),
         // A host, an account or a password that is refused, a server that needs TLS, and
         // `binlog_format = STATEMENT`.
         1129 | 1130 | 1820 | 1862 | 3118 | 3955 | 4151 | 3159 | 1665 => StoreError::permanent(text),
@@ -113,5 +139,23 @@ fn classify(
         }
         // The server ends our connection, or the commit has failed halfway.
         _ => StoreError::interrupted(text),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_an_old_server_is_blamed_for_its_version() {
+        for (version, cause) in [
+            ((5, 7, 44), "lacks `SKIP LOCKED`"),
+            ((10, 5, 9), "lacks `SKIP LOCKED`"),
+            ((9, 6, 0), "near ';' (1064); a proxy"),
+            ((10, 11, 0), "near ';' (1064); a proxy"),
+        ] {
+            let error = explain_syntax_error("MySQL", version, "near ';'").to_string();
+            assert!(error.contains(cause), "{error}");
+        }
     }
 }

@@ -4,19 +4,25 @@
 //! lock. So a connect tries one host at a time:
 //!
 //! 1. A new connection tries the chosen server first, and then the others in the order of the URL.
-//! 2. It moves on only if a server is down, silent or read-only. A refused login ends the search,
-//!    since that server may be the primary.
+//! 2. It moves on only if a server is down, silent, read-only or without a quorum. A refused login
+//!    ends the search, since that server may be the primary.
 //! 3. The first writable server becomes the chosen one, unless it is a known rival.
 //!
-//! A *rival* is a server that was writable while the chosen server was, too. A periodic probe of
-//! the other hosts finds rivals. A rival is never chosen until a probe has seen it read-only. If a
-//! rival comes earlier in the URL, new processes would choose it, so this process fails all
-//! requests until a probe finds the rival down or read-only.
+//! A *rival* is a server that was writable while the chosen server committed a write. A periodic
+//! probe of the other hosts finds rivals. A rival is never chosen until a probe has seen it
+//! read-only. If a rival comes earlier in the URL, new processes would choose it, so this process
+//! fails all requests until a probe finds the rival down or read-only.
+//!
+//! In two cases this process follows the new processes instead:
+//!
+//! - The chosen address has left the answer for its host name. The name's new addresses are then no
+//!   rivals, and the old address stays in use only while there is no other server.
+//! - Both servers are members of one Galera cluster, and so have the same data.
 
 use std::collections::HashMap;
 use std::time::Duration;
 
-use futures_util::future::join_all;
+use futures_util::future::{join, join_all};
 use tokio::time::{Instant, timeout};
 use tracing::warn;
 
@@ -26,6 +32,7 @@ use super::url::Address;
 use crate::store::StoreError;
 use crate::stores::Result;
 use crate::stores::net::dial::resolve;
+use crate::stores::net::names;
 use crate::stores::net::url::Host;
 use crate::sync::Mutex;
 
@@ -45,8 +52,23 @@ pub(super) struct Servers {
     conflict: Mutex<Option<String>>,
     /// Whether each endpoint has accepted our login when it was last probed or chosen.
     pub(super) reachable: Mutex<HashMap<Endpoint, bool>>,
-    /// The time at which the last probe ended. Locked during a probe, so that only one runs.
-    probed: tokio::sync::Mutex<Option<Instant>>,
+    /// Locked during a probe, so that only one runs.
+    probed: tokio::sync::Mutex<Probed>,
+}
+
+/// When a probe last resolved the hosts, and last looked for rivals.
+#[derive(Default)]
+struct Probed {
+    names: Option<Instant>,
+    rivals: Option<Instant>,
+}
+
+/// Another server that is writable while the chosen one is.
+enum Writable {
+    /// A member of the chosen server's cluster.
+    Member(Endpoint, Box<Connection>),
+    /// A rival, with the message about it.
+    Rival(String),
 }
 
 impl Servers {
@@ -57,7 +79,7 @@ impl Servers {
             rivals: Mutex::default(),
             conflict: Mutex::default(),
             reachable: Mutex::default(),
-            probed: None.into(),
+            probed: tokio::sync::Mutex::default(),
         }
     }
 
@@ -80,28 +102,50 @@ impl Servers {
         }
         let (first, before) = self.chosen.lock().clone().unzip();
         let (mut endpoints, mut errors) = self.endpoints().await;
-        // A failed DNS lookup is no reason to leave the chosen server.
-        if !errors.is_empty()
-            && let Some(first) = &first
-        {
-            endpoints.push(first.clone());
-        }
         // The chosen endpoint moves to the front. The sort is stable, so the others keep their
         // order.
         endpoints.sort_by_key(|endpoint| Some(endpoint) != first.as_ref());
+        let mut moved = None;
+        if let Some(first) = first.filter(|first| !endpoints.contains(first)) {
+            if self.has_left(&first, &endpoints).await {
+                moved = Some(first.clone());
+                endpoints.push(first);
+            } else {
+                // A failed DNS lookup is no reason to leave the chosen server.
+                endpoints.insert(0, first);
+            }
+        }
+        let has_choice = endpoints.len() > 1;
         for endpoint in endpoints {
-            match self
-                .dialer
-                .connect(&endpoint)
-                .await
-                .and_then(|found| self.choose(endpoint, found, before.as_ref()))
+            let found = self.open(&endpoint, has_choice).await;
+            if let (Ok(found), Some(old)) = (&found, &moved)
+                && is_same_host(old, &endpoint)
             {
+                self.rivals.lock().remove(&found.identity);
+            }
+            match found.and_then(|found| self.choose(endpoint, found, before.as_ref())) {
                 // A server that refuses us is up, and may be the primary.
                 Err(error) if !is_refusal(&error) => errors.push(error),
                 result => return result,
             }
         }
         Err(StoreError::of_all(errors))
+    }
+
+    /// Connects to an endpoint. With `checks_quorum`, this fails for a server without a quorum.
+    async fn open(&self, endpoint: &Endpoint, checks_quorum: bool) -> Result<Connection> {
+        let mut connection = self.dialer.connect(endpoint).await?;
+        if checks_quorum {
+            let time = self.dialer.address.target.connect_timeout;
+            let silent = StoreError::transient(format!(
+                "{} did not answer within {time:?}",
+                connection.server
+            ));
+            timeout(time, connection.check_quorum())
+                .await
+                .map_err(|_| silent)??;
+        }
+        Ok(connection)
     }
 
     /// Makes a connection's server the chosen one, unless it is read-only or a rival. `before` is
@@ -144,61 +188,92 @@ impl Servers {
         Ok(connection)
     }
 
-    /// Checks all other endpoints for rivals, unless that was done within `period`.
+    /// Checks the other endpoints for rivals, unless that was done within `period`. Looks for a
+    /// name that has moved more often.
     pub(super) async fn probe(&self, period: Duration) {
         let mut probed = self.probed.lock().await;
-        if probed.is_some_and(|time| time.elapsed() < period) {
+        let is_recent =
+            |time: Option<Instant>, period| time.is_some_and(|time| time.elapsed() < period);
+        // The sweep calls this every two seconds, so this looks up names every four.
+        if is_recent(probed.names, period.min(names::PERIOD / 2)) {
             return;
         }
         let Some((chosen, identity)) = self.chosen.lock().clone() else {
             return;
         };
+        probed.names = Some(Instant::now());
         let (endpoints, _) = self.endpoints().await;
+        if self.has_left(&chosen, &endpoints).await {
+            *self.conflict.lock() = None;
+            // The connection only makes the choice. The pool then drops those to the old server.
+            let _ = self.connect().await;
+            return;
+        }
+        if is_recent(probed.rivals, period) {
+            return;
+        }
         // Forget the addresses that a host no longer has.
         self.reachable
             .lock()
             .retain(|known, _| *known == chosen || endpoints.contains(known));
-        let rivals = join_all(
+        let others = join_all(
             endpoints
                 .iter()
-                .map(|endpoint| self.rival_at(endpoint, &chosen, &identity)),
+                .map(|endpoint| self.writable_at(endpoint, &chosen, &identity)),
         )
         .await;
         let earlier = endpoints
             .iter()
             .position(|endpoint| *endpoint == chosen)
             .unwrap_or_default();
-        *self.conflict.lock() = rivals.into_iter().take(earlier).flatten().next();
-        *probed = Some(Instant::now());
+        let first = others.into_iter().take(earlier).flatten().next();
+        *self.conflict.lock() = match first {
+            Some(Writable::Rival(text)) => Some(text),
+            Some(Writable::Member(endpoint, connection)) => {
+                let _ = self.choose(endpoint, *connection, Some(&identity));
+                None
+            }
+            None => None,
+        };
+        probed.rivals = Some(Instant::now());
     }
 
-    /// Checks whether the server at `endpoint` is a rival, and updates `rivals` and `reachable`.
-    /// Returns the message about it if so.
-    async fn rival_at(
+    /// Checks whether the server at `endpoint` is writable beside the chosen one, and updates
+    /// `rivals` and `reachable`.
+    async fn writable_at(
         &self,
         endpoint: &Endpoint,
         chosen: &Endpoint,
         identity: &[u8],
-    ) -> Option<String> {
+    ) -> Option<Writable> {
         if endpoint == chosen {
             return None;
         }
-        let other = self.dialer.connect(endpoint).await;
+        let other = self.open(endpoint, true).await;
         self.reachable
             .lock()
             .insert(endpoint.clone(), other.is_ok());
-        let other = other.ok().filter(|other| other.identity != identity)?;
+        let mut other = other.ok().filter(|other| other.identity != identity)?;
         if other.is_read_only {
             self.rivals.lock().remove(&other.identity);
             return None;
         }
         // Check the chosen server last. If it is no longer writable, the other server was promoted
         // in a failover, and is no rival.
-        self.dialer
-            .connect(chosen)
+        let mut ours = self
+            .open(chosen, true)
             .await
             .ok()
             .filter(|ours| !ours.is_read_only && ours.identity == identity)?;
+        let time = self.dialer.address.target.connect_timeout;
+        let clusters = timeout(time, join(ours.cluster(), other.cluster())).await;
+        if clusters.is_ok_and(|(ours, theirs)| ours.is_some() && ours == theirs) {
+            self.rivals.lock().remove(&other.identity);
+            return Some(Writable::Member(endpoint.clone(), Box::new(other)));
+        }
+        if timeout(time, ours.try_commit()).await != Ok(true) {
+            return None;
+        }
         let text = format!(
             "{} took writes while the server in use did, so distlock won't fail over to it",
             other.server
@@ -211,7 +286,20 @@ impl Servers {
         {
             warn!(target: "distlock", advice = FIX, "{text}");
         }
-        Some(text)
+        Some(Writable::Rival(text))
+    }
+
+    /// Returns whether the host of `chosen` has only other addresses, in `endpoints` and in further
+    /// lookups. A single answer proves nothing, because answers may rotate.
+    async fn has_left(&self, chosen: &Endpoint, endpoints: &[Endpoint]) -> bool {
+        let lacks_it = |endpoints: &[Endpoint]| {
+            !endpoints.contains(chosen) && endpoints.iter().any(|other| is_same_host(chosen, other))
+        };
+        let mut has_left = lacks_it(endpoints);
+        for _ in 1..names::LOOKUPS {
+            has_left = has_left && lacks_it(&self.endpoints().await.0);
+        }
+        has_left
     }
 
     /// Resolves the hosts. Returns the endpoints in the order of the URL, and an error for each
@@ -248,4 +336,8 @@ impl Servers {
         }
         (endpoints, errors)
     }
+}
+
+fn is_same_host(one: &Endpoint, other: &Endpoint) -> bool {
+    matches!((one, other), (Endpoint::Tcp(one, _), Endpoint::Tcp(other, _)) if one == other)
 }

@@ -3,10 +3,11 @@
 use std::fmt::Display;
 use std::io;
 use std::net::SocketAddr;
-use std::pin::Pin;
+use std::pin::{Pin, pin};
 use std::sync::atomic::Ordering;
 
 use bytes::Bytes;
+use futures_util::future::select;
 use h2::client::{ResponseFuture, SendRequest};
 use h2::{RecvStream, SendStream};
 use http::request::Builder;
@@ -111,10 +112,14 @@ impl Target {
                 (host.name.as_str(), host.port),
                 time,
                 failed,
-                |tcp| async move { greet(self.secure(host, tcp).await?).await },
+                |tcp| async move {
+                    let stream = self.secure(host, tcp).await?;
+                    let peer = self.names.watch(&host.name, stream.peer.address);
+                    Ok((greet(stream).await?, peer))
+                },
             );
             // A silent server fails with `None`. `unreachable` adds one message for all of those.
-            let (client, driver) = handshake(time, dialed)
+            let ((client, driver), peer) = handshake(time, dialed)
                 .await
                 .ok_or(None)?
                 .map_err(StoreError::of_all)?;
@@ -122,12 +127,16 @@ impl Target {
             Ok::<_, Option<StoreError>>((
                 Connection::new(client, format!("{} at {host}", self.store)),
                 driver,
+                peer,
             ))
         };
         match first_of(hosts, time, |_| false, open).await {
-            Ok((connection, driver)) => {
+            Ok((connection, driver, peer)) => {
                 let _task = Task::of(&driver);
-                attempt.serve(connection, driver).await;
+                let following = pin!(connection.retire_when_moved(&peer));
+                attempt
+                    .serve(connection.clone(), select(driver, following))
+                    .await;
             }
             Err(errors) => attempt.fail(self.unreachable(errors.into_iter().flatten().collect())),
         }

@@ -11,8 +11,8 @@
 //!    There is no backoff here: after a failure, the next `get` starts another attempt.
 //! 2. *Open.* Callers await their requests through [`Connection::within`], which applies a timeout
 //!    and tracks whether the server replies at all.
-//! 3. *Retired.* A request has timed out on a silent connection, or the store has seen an error
-//!    that suggests another server. New requests get a new connection. Requests in flight go on,
+//! 3. *Retired.* A request has timed out on a silent connection, the store has seen an error
+//!    that suggests another server, or the host name has moved. New requests get a new connection. Requests in flight go on,
 //!    because they may have longer timeouts.
 //! 4. *Closed.* The connection has drained or broken, or the store has closed it. Requests that are
 //!    still in flight fail at once.
@@ -24,6 +24,7 @@
 //! - A timeout alone doesn't retire a connection. While other requests get replies, the server is
 //!   only busy.
 
+use std::future::pending;
 use std::ops::Deref;
 use std::pin::pin;
 use std::sync::Arc;
@@ -36,6 +37,7 @@ use tokio::sync::watch;
 use tokio::task::{AbortHandle, JoinHandle};
 use tokio::time::{sleep, timeout};
 
+use super::names::NameWatch;
 use super::reconnect::{Progress, Reconnect, Usable};
 use crate::clock::Time;
 use crate::gauge::Gauge;
@@ -232,6 +234,13 @@ impl<C> Connection<C> {
             .send_modify(|phase| *phase = Phase::Retired.max(*phase));
     }
 
+    /// Retires the connection once its host name has moved. Never returns.
+    pub(crate) async fn retire_when_moved(&self, peer: &NameWatch) {
+        peer.moved().await;
+        self.retire();
+        pending::<()>().await;
+    }
+
     /// Ends the connection, and fails the requests in flight.
     pub(crate) fn close(&self) {
         self.phase.send_replace(Phase::Closed);
@@ -285,8 +294,6 @@ impl Drop for Task {
 
 #[cfg(test)]
 mod tests {
-    use std::future::pending;
-
     use super::*;
 
     #[tokio::test(start_paused = true)]

@@ -3,10 +3,11 @@
 
 use std::collections::HashMap;
 use std::fmt;
-use std::sync::atomic::AtomicUsize;
+use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::time::Duration;
 
 use super::credentials::CredentialsProvider;
+use super::names::Names;
 use super::tls::{Tls, Trust};
 use super::url::{ENCODE, Host, Url, decoded};
 use crate::error::{LockError, invalid};
@@ -37,6 +38,9 @@ pub(crate) struct Target {
     pub(crate) credentials: CredentialsProvider,
     /// Whether a server may check our rights, by a login or a client certificate.
     pub(crate) has_identity: bool,
+    pub(crate) names: Names,
+    /// Whether the password of the last login ends in a line break.
+    has_line_break: AtomicBool,
     /// The user and the password from the URL.
     login: Option<(String, String)>,
 }
@@ -113,6 +117,8 @@ impl Target {
             has_identity: url.login.is_some()
                 || config.credentials.0.is_some()
                 || config.certificates.client.is_some(),
+            names: Names::default(),
+            has_line_break: false.into(),
             login: url.login.clone(),
         }
     }
@@ -134,7 +140,7 @@ impl Target {
     /// what to fix.
     pub(crate) fn unreachable(&self, mut errors: Vec<StoreError>) -> StoreError {
         if let Some(permanent) = errors.iter().position(|error| !error.is_transient()) {
-            return errors.swap_remove(permanent);
+            return self.explain_refusal(errors.swap_remove(permanent));
         }
         let mut reasons: Vec<_> = errors.iter().take(3).map(StoreError::to_string).collect();
         // A silent server has left no error.
@@ -148,8 +154,27 @@ impl Target {
         StoreError::transient(reasons.join("; "))
     }
 
+    /// Adds a likely cause to the error of a connect that a server has refused.
+    pub(crate) fn explain_refusal(&self, error: StoreError) -> StoreError {
+        if error.is_transient() || !self.has_line_break.load(Ordering::Relaxed) {
+            return error;
+        }
+        StoreError::permanent(format!(
+            "{error}; the password ends in a line break, so remove that where it is set"
+        ))
+    }
+
     /// Returns the user and the password, from the `credentials` callback or else from the URL.
     pub(crate) async fn login(&self) -> Result<Option<(String, String)>> {
+        let login = self.fetch_login().await?;
+        let has_line_break = login
+            .as_ref()
+            .is_some_and(|(_, password)| password.ends_with(['\r', '\n']));
+        self.has_line_break.store(has_line_break, Ordering::Relaxed);
+        Ok(login)
+    }
+
+    async fn fetch_login(&self) -> Result<Option<(String, String)>> {
         let Some(credentials) = self.credentials.fetch(self.connect_timeout).await? else {
             return Ok(self.login.clone());
         };

@@ -9,7 +9,7 @@ use tracing::{debug, warn};
 use super::pools::{Pools, Purpose};
 use super::queries::{Query, TEXT};
 use super::rows::MaybeRow;
-use crate::store::StoreError;
+use crate::store::{Cause, StoreError};
 
 /// The warnings that may still be logged. Each is logged at most once.
 pub(super) struct Checks {
@@ -28,7 +28,7 @@ impl Checks {
     }
 
     /// Logs the warnings that apply. Fails if our user may acquire a lock, but lacks a privilege
-    /// that the call needs later. A failed query is no error.
+    /// that the call needs later. A query that the server refuses is no error.
     pub(super) async fn run(&self, pools: &Pools, schema: &str) -> Result<(), StoreError> {
         let query = Query::new(include_str!("sql/exposure.sql"), schema, &[TEXT]);
         let rows = pools
@@ -41,6 +41,7 @@ impl Checks {
             .await;
         let rows = match rows {
             Ok(rows) => rows,
+            Err(error) if error.is_transient() => return Err(error.nothing_done()),
             Err(error) => {
                 debug!(target: "distlock", %error, "the schema was not inspected");
                 return Ok(());
@@ -50,7 +51,8 @@ impl Checks {
         if let Some(missing) = row.get::<String>("missing")? {
             return Err(StoreError::permanent(format!(
                 "our user lacks {missing}; grant that in the schema `{schema}`"
-            )));
+            ))
+            .because(Cause::IncompleteRights));
         }
         if let Some(search_path) = row.get::<String>("search_path")?
             && search_path != schema

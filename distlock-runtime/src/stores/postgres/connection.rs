@@ -32,6 +32,7 @@ use crate::clock::Time;
 use crate::options::COMMAND_TIMEOUT;
 use crate::store::StoreError;
 use crate::stores::Result;
+use crate::stores::net::names::NameWatch;
 use crate::sync::Mutex;
 
 /// The lower bound of [`Health::grace`].
@@ -65,6 +66,9 @@ pub(super) struct Connection {
     client: Arc<Client>,
     /// The host and port, for messages and for [`Health::abandoned`].
     address: String,
+    peer: NameWatch,
+    /// Whether a ping hasn't been answered.
+    is_suspect: AtomicBool,
     /// The task that drives the socket. Aborting it closes the connection.
     driver: AbortHandle,
     /// `None` behind a pooler, which may give each transaction to another backend process.
@@ -100,15 +104,19 @@ impl Connection {
         client: Client,
         driver: AbortHandle,
         address: &str,
+        peer: NameWatch,
         health: Arc<Health>,
     ) -> Result<Connection> {
         let mut connection = Connection {
             client: Arc::new(client),
             address: address.to_owned(),
+            peer,
+            is_suspect: AtomicBool::new(false),
             driver,
             session: None,
             statement_timeout: None,
-            is_busy: AtomicBool::new(false),
+            // Until the set-up has ended, a request may be in flight.
+            is_busy: AtomicBool::new(true),
             is_saving: AtomicBool::new(false),
             survived: health.timeouts.load(Ordering::Relaxed).into(),
             health,
@@ -149,6 +157,7 @@ impl Connection {
                 limits: Mutex::default(),
             });
         }
+        *connection.is_busy.get_mut() = false;
         Ok(connection)
     }
 
@@ -179,8 +188,9 @@ impl Connection {
         self.session.is_some()
     }
 
+    /// Returns whether the connection has ended, or has to, because its host name has moved.
     pub(super) fn is_closed(&self) -> bool {
-        self.client.is_closed()
+        self.client.is_closed() || self.peer.has_moved()
     }
 
     /// Starts a ping if any request has timed out since this connection's last reply.
@@ -191,6 +201,7 @@ impl Connection {
             let time = self.health.grace();
             let ping =
                 async move { matches!(timeout(time, client.batch_execute("")).await, Ok(Ok(()))) };
+            self.is_suspect.store(true, Ordering::Relaxed);
             *self.ping.lock() = Some(tokio::spawn(ping));
         }
     }
@@ -199,16 +210,17 @@ impl Connection {
     /// for the reply to a cancelled request.
     pub(super) async fn is_reusable(&self) -> bool {
         let ping = self.ping.lock().take();
-        if let Some(ping) = ping
-            && !ping.await.unwrap_or(false)
-        {
-            return false;
+        if let Some(ping) = ping {
+            if !ping.await.unwrap_or(false) {
+                return false;
+            }
+            self.is_suspect.store(false, Ordering::Relaxed);
         }
         // The server handles a connection's requests in order, so the reply to an empty query
         // proves that the earlier request is over.
         let has_answered = !self.is_busy.load(Ordering::Relaxed)
             || self.run("", self.health.grace()).await.is_ok();
-        has_answered && !self.client.is_closed()
+        has_answered && !self.is_closed()
     }
 
     /// Sends a query as a transaction of its own, and waits for the reply. The commands that set
@@ -323,7 +335,11 @@ impl Connection {
 
 impl Drop for Connection {
     fn drop(&mut self) {
-        self.driver.abort();
+        // Without a client, an idle driver sends `Terminate` and ends. Otherwise the server would
+        // log an error. A busy driver would first wait for its reply.
+        if *self.is_busy.get_mut() || *self.is_suspect.get_mut() {
+            self.driver.abort();
+        }
         let is_abandoned = *self.is_busy.get_mut() && !*self.is_saving.get_mut();
         if is_abandoned
             && let Some(session) = &mut self.session

@@ -40,6 +40,19 @@ pub(super) fn explain_connect(
         return StoreError::permanent(text).with_source(error);
     }
     let cause = error.source().map(ToString::to_string);
+    // Without a user, the driver asks the system for this process's, and passes on its error.
+    let is_unknown_user = |cause: &String| {
+        ["Null record", "No such file"]
+            .iter()
+            .any(|text| cause.contains(text))
+    };
+    if config.get_user().is_none() && cause.as_ref().is_some_and(is_unknown_user) {
+        let text = format!(
+            "the URL names no user for {address}, and the system has no name for this process's; \
+             write `postgres://user@host/database`"
+        );
+        return StoreError::permanent(text).with_source(error);
+    }
     match cause {
         Some(cause) if error.as_db_error().is_none() => {
             let text = format!(

@@ -152,6 +152,10 @@ impl Pool {
         self.connections.get() == 0 || Time::now() >= *self.backoff.lock()
     }
 
+    pub(super) fn close_idle(&self) {
+        self.idle.lock().clear();
+    }
+
     /// Closes an idle connection, or else the next one that returns.
     pub(super) fn close_one(&self) {
         self.must_close

@@ -41,6 +41,9 @@ const MAX_RENEWAL_WAIT: Duration = Duration::from_millis(100);
 /// How long the server may take to notice that a connection was closed.
 const CLOSE_DELAY: Duration = Duration::from_millis(20);
 
+/// How long `close` waits for the connections to end.
+const CLOSE_TIMEOUT: Duration = Duration::from_millis(500);
+
 /// The pools of one store.
 pub(super) struct Pools {
     pub(super) target: Arc<Target>,
@@ -229,6 +232,31 @@ impl Pools {
             }
         }
         Err(failure.unwrap_or_else(|| self.busy()))
+    }
+
+    /// Closes each connection as it becomes idle, and waits until its socket is closed. Gives up
+    /// after [`CLOSE_TIMEOUT`], because another lock manager may go on using the store.
+    pub(super) async fn close(&self) {
+        if self.target.wakeups.pause() {
+            self.evict_listener.send_replace(());
+        }
+        let deadline = Instant::now() + CLOSE_TIMEOUT;
+        while self.target.open.get() > 0 && Instant::now() < deadline {
+            let pools: Vec<_> = self
+                .by_runtime
+                .read()
+                .iter()
+                .map(|known| known.pool.clone())
+                .collect();
+            for pool in pools.iter().filter_map(Weak::upgrade) {
+                pool.close_idle();
+            }
+            // The caller may have no runtime, and so no timer.
+            if reconnect::runtime().is_err() {
+                return;
+            }
+            sleep(Duration::from_millis(1)).await;
+        }
     }
 
     /// Acquires a permit, or fails at `deadline`.

@@ -409,6 +409,10 @@ impl Store for PostgresStore {
         })
     }
 
+    fn disconnect(&self) -> Boxed<'_, ()> {
+        Box::pin(self.pools.close())
+    }
+
     fn shard(&self, _: &str) -> Option<Shard> {
         // Admit enough requests for one batch in flight, and a full one that is waiting.
         Some(Shard::new(0, 2 * self.pools.size.max(MAX_BATCH_LEN)))

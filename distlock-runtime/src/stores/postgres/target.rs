@@ -8,6 +8,7 @@ use std::task::{Poll, ready};
 use std::time::Duration;
 
 use tokio::io::{AsyncRead, AsyncWrite};
+use tokio::net::TcpStream;
 use tokio_postgres::config::{ChannelBinding, SslMode, SslNegotiation};
 use tokio_postgres::tls::MakeTlsConnect;
 use tokio_postgres::{AsyncMessage, Config};
@@ -18,10 +19,12 @@ use super::errors::explain_connect;
 use super::sslmode;
 use super::url::{Parameters, bad};
 use crate::LockError;
+use crate::gauge::Gauge;
 use crate::store::StoreError;
 use crate::stores::Result;
 use crate::stores::config::{CONNECT_TIMEOUT, StoreConfig};
 use crate::stores::net::dial::{dial, first_of, handshake};
+use crate::stores::net::names::{NameWatch, Names};
 use crate::stores::net::tls::Tls;
 use crate::stores::net::url::ENCODE;
 use crate::stores::wait::wakeups::Wakeups;
@@ -36,6 +39,9 @@ pub(super) struct Target {
     pub(super) tls: Tls,
     pub(super) connect_timeout: Duration,
     health: Arc<Health>,
+    names: Names,
+    /// Counts the connections whose sockets are open.
+    pub(super) open: Gauge,
     /// The waiters that notifications wake.
     pub(super) wakeups: Arc<Wakeups>,
 }
@@ -77,6 +83,8 @@ impl Target {
             tls,
             connect_timeout,
             health: Arc::default(),
+            names: Names::default(),
+            open: Gauge::default(),
             wakeups,
         })
     }
@@ -138,9 +146,16 @@ impl Target {
             config
                 .ssl_mode(SslMode::Disable)
                 .ssl_negotiation(SslNegotiation::Postgres);
-            return self.log_in(stream, &config, host).await;
+            return self
+                .log_in(stream, NameWatch::default(), &config, host)
+                .await;
         }
-        let greet = |stream| self.log_in(stream, config, host);
+        let greet = async |stream: TcpStream| {
+            let peer = self
+                .names
+                .watch(&host.address, stream.peer_addr().map_err(failed)?);
+            self.log_in(stream, peer, config, host).await
+        };
         dial(
             (host.address.as_str(), host.port),
             self.connect_timeout,
@@ -156,6 +171,7 @@ impl Target {
     async fn log_in<S: AsyncRead + AsyncWrite + Unpin + Send + 'static>(
         &self,
         stream: S,
+        peer: NameWatch,
         config: &Config,
         host: &Host,
     ) -> Result<Connection> {
@@ -172,16 +188,27 @@ impl Target {
             .await
             .map_err(|error| explain_connect(error, config, address))?;
         let notified = self.wakeups.clone();
-        let driver = tokio::spawn(poll_fn(move |cx| {
+        let open = self.open.count();
+        let messages = poll_fn(move |cx| {
             while let Some(Ok(message)) = ready!(connection.poll_message(cx)) {
                 if let AsyncMessage::Notification(notification) = message {
                     notified.wake(notification.payload());
                 }
             }
             Poll::Ready(())
-        }));
-        let connection =
-            Connection::open(client, driver.abort_handle(), address, self.health.clone()).await?;
+        });
+        let driver = tokio::spawn(async move {
+            messages.await;
+            drop(open);
+        });
+        let connection = Connection::open(
+            client,
+            driver.abort_handle(),
+            address,
+            peer,
+            self.health.clone(),
+        )
+        .await?;
         if !connection.is_direct() {
             self.wakeups.never_come();
         }

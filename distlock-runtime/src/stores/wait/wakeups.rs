@@ -57,16 +57,30 @@ impl Wakeups {
         }
     }
 
+    /// Lets the subscription end without a warning, and begin again for the next waiter. Returns
+    /// `false` if there still are waiters.
+    #[cfg(feature = "postgres")]
+    pub(crate) fn pause(&self) -> bool {
+        let waiters = self.by_token.lock();
+        if waiters.is_empty() {
+            self.needed.store(false, Ordering::Relaxed);
+        }
+        waiters.is_empty()
+    }
+
     /// Keeps the store subscribed, from the first call of [`need`](Self::need) on. `subscribe` runs
     /// one subscription until it fails. Never returns.
     pub(crate) async fn keep<F: Future<Output = StoreError>>(&self, subscribe: impl Fn() -> F) {
-        if !self.needed.load(Ordering::Relaxed) {
-            self.begin.notified().await;
-            // Another lock manager that shares the store may wait here, too, and may outlive ours.
-            self.begin.notify_one();
-        }
         loop {
+            while !self.needed.load(Ordering::Relaxed) {
+                self.begin.notified().await;
+            }
+            // Another lock manager that shares the store may wait there, too, and may outlive ours.
+            self.begin.notify_one();
             let error = subscribe().await;
+            if !self.needed.load(Ordering::Relaxed) {
+                continue;
+            }
             if self.failed.swap(true, Ordering::Relaxed) {
                 debug!(target: "distlock", %error, "still can't subscribe to notifications");
             } else {

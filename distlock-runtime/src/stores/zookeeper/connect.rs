@@ -5,6 +5,7 @@
 //! runtime. They end with the connection, which also drops the crate's task. [`Ensemble`] keeps the
 //! session's id and password for the next connection.
 
+use std::net::IpAddr;
 use std::pin::pin;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -24,6 +25,7 @@ use crate::store::StoreError;
 use crate::stores::Result;
 use crate::stores::net::dial::{handshake, resolve};
 use crate::stores::net::link::{ConnectAttempt, Connection};
+use crate::stores::net::names::NameWatch;
 use crate::stores::net::target::Target;
 use crate::stores::net::url::Host;
 use crate::sync::Mutex;
@@ -66,9 +68,9 @@ impl Ensemble {
     /// Connects, and serves the connection until it ends. This is all that a connection's thread
     /// does.
     pub(super) async fn serve(self: Arc<Self>, attempt: ConnectAttempt<Session>) {
-        let connection = match self.connect().await {
-            Ok(connection) => connection,
-            Err(error) => return attempt.fail(error),
+        let (connection, peer) = match self.connect().await {
+            Ok(connected) => connected,
+            Err(error) => return attempt.fail(self.target.explain_refusal(error)),
         };
         let mut state = connection.client.state_watcher();
         let disconnected = pin!(async {
@@ -83,10 +85,11 @@ impl Ensemble {
             &connection,
             self.target.connect_timeout
         ));
+        let following = pin!(connection.retire_when_moved(&peer));
         attempt
             .serve(
                 connection.clone(),
-                select(select(disconnected, retired), heartbeats),
+                select(select(disconnected, retired), select(heartbeats, following)),
             )
             .await;
         if let Some((_, connected)) = &mut *self.session.lock() {
@@ -96,7 +99,7 @@ impl Ensemble {
 
     /// Tries the servers one after the other. Two concurrent connections would take the session
     /// from each other.
-    async fn connect(&self) -> Result<Arc<Connection<Session>>> {
+    async fn connect(&self) -> Result<(Arc<Connection<Session>>, NameWatch)> {
         self.forget_old_session();
         let login = self.target.login().await?;
         let time = self.target.connect_timeout;
@@ -129,7 +132,8 @@ impl Ensemble {
                         let session = opened
                             .ok_or_else(late)?
                             .map_err(|error| explain(error, &name))?;
-                        return Ok(Connection::new(session, name));
+                        let peer = self.watch(host, &address).await;
+                        return Ok((Connection::new(session, name), peer));
                     }
                     Ok(Err(error)) if !error.is_transient() => return Err(error),
                     Ok(Err(error)) | Err(error) => errors.push(error),
@@ -137,6 +141,16 @@ impl Ensemble {
             }
         }
         Err(self.target.unreachable(errors))
+    }
+
+    /// Watches the name of a connection to `address`, which is one of
+    /// [`addresses`](Self::addresses).
+    async fn watch(&self, host: &Host, address: &Host) -> NameWatch {
+        let names = &self.target.names;
+        match address.name.parse::<IpAddr>() {
+            Ok(ip) => names.watch(&host.name, (ip, host.port).into()),
+            Err(_) => names.watch_all(&host.name, host.port).await,
+        }
     }
 
     /// Resolves a host. Each `round` begins with another address. With TLS, this returns the host

@@ -107,24 +107,48 @@ fn roots(pem: &Pem) -> Result<RootCertStore, LockError> {
     Ok(store)
 }
 
-/// Parses all certificates of a PEM text. Fails if there is none.
+/// Parses all certificates of a PEM text. Fails if there is none, or if the parser has dropped one.
 fn chain(pem: &Pem) -> Result<Vec<CertificateDer<'static>>, LockError> {
+    let text = String::from_utf8_lossy(&pem.text);
+    let begun = text
+        .lines()
+        .filter(|line| !line.trim_start().starts_with('#'))
+        .flat_map(|line| line.matches("-----BEGIN CERTIFICATE-----"))
+        .count();
     match CertificateDer::pem_slice_iter(&pem.text).collect::<Result<Vec<_>, _>>() {
-        Ok(found) if found.is_empty() => Err(pem.wrong(
-            "there is no certificate in PEM form in it; decode it if it is in base64, DER or \
-                 UTF-16",
-        )),
-        Ok(found) => Ok(found),
-        Err(_) => Err(pem.wrong("it is damaged: not all of it is in PEM form")),
+        Ok(found) if found.len() >= begun.max(1) => Ok(found),
+        Ok(_) if begun == 0 => Err(pem.wrong(&format!(
+            "there is no certificate in PEM form in it; {}",
+            form_of(&text)
+        ))),
+        _ => Err(pem.wrong(&format!("it is damaged; {}", form_of(&text)))),
     }
 }
 
 fn private_key(pem: &Pem) -> Result<PrivateKeyDer<'static>, LockError> {
-    if String::from_utf8_lossy(&pem.text).contains("ENCRYPTED") {
+    let text = String::from_utf8_lossy(&pem.text);
+    if text.contains("ENCRYPTED") {
         return Err(pem.wrong("the key is encrypted; remove its password with `openssl pkey`"));
     }
-    PrivateKeyDer::from_pem_slice(&pem.text)
-        .map_err(|_| pem.wrong("the key is no private key in PEM form"))
+    PrivateKeyDer::from_pem_slice(&pem.text).map_err(|_| {
+        pem.wrong(&format!(
+            "the key is no private key in PEM form; {}",
+            form_of(&text)
+        ))
+    })
+}
+
+/// Returns advice for a text that isn't valid PEM.
+fn form_of(text: &str) -> &'static str {
+    if text.contains(" -----BEGIN") || text.contains("\t-----BEGIN") {
+        "its lines are indented, as in YAML, so remove the white space before them"
+    } else if text.contains("----------BEGIN") {
+        "a line break is missing between an `END` line and the next `BEGIN` line"
+    } else if text.contains("-----BEGIN") {
+        "check that it is complete, and of the right kind"
+    } else {
+        "decode it if it is in base64, DER or UTF-16"
+    }
 }
 
 /// Verifies a server's certificate as far as [`Trust`] asks. The signatures of the handshake are

@@ -1,3 +1,6 @@
+/*NO LOAD BALANCE*/
+-- The first line keeps Pgpool-II from sending this to a standby.
+--
 -- Scans the 1,000 keys after $1. They are in the order of the database's collation, in which the
 -- keys with one prefix needn't be adjacent.
 --

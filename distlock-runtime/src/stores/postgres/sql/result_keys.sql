@@ -1,3 +1,6 @@
+/*NO LOAD BALANCE*/
+-- The first line keeps Pgpool-II from sending this to a standby.
+--
 -- Scans the 1,000 results after the key $1.
 --
 -- Returns the `keys` that begin with $2 and end with $3, and the `cursor` of the next page if there

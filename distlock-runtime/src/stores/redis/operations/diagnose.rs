@@ -74,6 +74,11 @@ fn judge(info: &Info<'_>, replication: Replication) -> Vec<Finding> {
     } else {
         Severity::Warning
     };
+    // Replicas that confirm each lock keep it if the server fails, unless all fail together.
+    let persistence = match replication {
+        Replication::Acks(1..) => Severity::Warning,
+        _ => Severity::Error,
+    };
     let role = judged(ServerCheck::Role, "replicas", Severity::Error, "");
     let mut findings = vec![
         judged(ServerCheck::Version, "version", age, &version),
@@ -86,7 +91,7 @@ fn judge(info: &Info<'_>, replication: Replication) -> Vec<Finding> {
         judged(
             ServerCheck::Persistence,
             "persistence",
-            Severity::Error,
+            persistence,
             "`appendonly yes`",
         ),
         if role.severity == Severity::Ok {
@@ -140,6 +145,14 @@ fn replicas(info: &Info<'_>, replication: Replication) -> Finding {
             format!("{connected}, and `replica_acks` is {acks}, so no lock is granted"),
             "connect more replicas, or lower `replica_acks`",
         ),
+        (_, Replication::Acks(acks)) if acks < connected => Finding::warning(
+            "replicas",
+            format!(
+                "{connected}, of which {acks} confirm each lock, so a failover to another one can \
+                 lose a lock or a result"
+            ),
+            "set `replica_acks` to the number of replicas, or use fencing tokens",
+        ),
         (_, Replication::Acks(acks)) => Finding::ok(
             "replicas",
             format!("{connected}, of which {acks} confirm each lock"),
@@ -188,6 +201,16 @@ mod tests {
                 "connected_slaves:1",
                 Replication::Acks(2),
                 ("replicas", Severity::Error),
+            ),
+            (
+                "connected_slaves:2",
+                Replication::Acks(1),
+                ("replicas", Severity::Warning),
+            ),
+            (
+                "connected_slaves:1\naof_enabled:0",
+                Replication::Acks(1),
+                ("persistence", Severity::Warning),
             ),
             (
                 "connected_slaves:1",

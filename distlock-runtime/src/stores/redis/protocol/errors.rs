@@ -60,6 +60,10 @@ pub(crate) fn explain(error: RedisError, address: &str) -> StoreError {
 /// include the password.
 const QUOTED: &str = ", with args beginning with";
 
+/// The end of the message about a connection that was closed in place of a reply.
+pub(crate) const CLOSING_PROXY: &str =
+    "as a proxy does that lacks a command; docs/stores/redis.md says what a proxy must pass on";
+
 /// Returns the server's message without the quoted arguments.
 fn unquoted(error: &RedisError) -> Option<&str> {
     let detail = error.detail()?;
@@ -265,7 +269,8 @@ pub(crate) fn with_hint_at_start(error: RedisError, address: &ConnectionAddr) ->
         "as it does where the server misses or does not trust our certificate, see \
          `client_certificate`"
     } else {
-        "as it does where the server has as many clients as its `maxclients` allows, or wants TLS"
+        "as it does where the server has as many clients as its `maxclients` allows, wants TLS, or \
+         is twemproxy, which distlock doesn't support"
     };
     RedisError::from((ErrorKind::Io, hint, error.to_string()))
 }

@@ -26,7 +26,7 @@ use self::topology::gather;
 use super::part::{Part, slot};
 use super::server::{Server, Servers};
 use crate::FencingToken;
-use crate::store::{Answer, Boxed, Finding, Lock, Released, Renewed, StoreError};
+use crate::store::{Answer, Boxed, Cause, Finding, Lock, Released, Renewed, StoreError};
 use crate::stores::Result;
 use crate::stores::redis::operations::acquire::AcquireKind;
 use crate::stores::redis::transport::connection::{Connection, time_to_connect};
@@ -132,8 +132,10 @@ impl Servers for Cluster {
         let (connected, mut failures) = gather(&mut tries).await;
         // Let slow nodes finish connecting in the background.
         tries.detach_all();
+        // A node that is down grants no lock. One that lacks a right would.
+        failures.sort_by_key(|error| error.is(Cause::IncompleteRights));
         match failures.pop() {
-            Some(error) if connected.is_empty() => Err(error),
+            Some(error) if connected.is_empty() || error.is(Cause::IncompleteRights) => Err(error),
             _ => Ok(()),
         }
     }

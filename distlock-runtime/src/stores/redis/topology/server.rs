@@ -62,9 +62,11 @@ impl Server {
     /// Connects. The first call also checks the server's settings, and our user's rights to `key`.
     pub(super) async fn connect_and_check(&self, key: &str) -> Result<()> {
         let connection = self.connected().await?;
-        if !self.is_checked.swap(true, Ordering::Relaxed) {
+        if !self.is_checked.load(Ordering::Relaxed) {
             connection.check().await;
+            connection.check_topology().await?;
             connection.check_rights(key).await?;
+            self.is_checked.store(true, Ordering::Relaxed);
         }
         Ok(())
     }

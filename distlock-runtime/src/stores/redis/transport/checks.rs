@@ -1,9 +1,10 @@
 //! Checks a server's settings and our user's rights after connecting. A dangerous setting is logged
-//! as a warning. Only a missing right is an error.
+//! as a warning. It is an error if a command is missing or forbidden, or if the URL has the wrong
+//! scheme for the server.
 
 use std::time::Duration;
 
-use redis::Value;
+use redis::{RedisError, Value};
 use tracing::{debug, warn};
 
 use super::connection::Connection;
@@ -11,12 +12,16 @@ use crate::store::{Cause, Lock, StoreError};
 use crate::stores::ServerCheck;
 use crate::stores::redis::protocol::capabilities::older_than;
 use crate::stores::redis::protocol::command::Command;
+use crate::stores::redis::protocol::errors::{CLOSING_PROXY, is_unsupported};
 
 /// The oldest version on which locks work.
 const MIN_VERSION: (u32, u32) = (6, 0);
 
 /// The oldest version that distlock is tested with.
 const TESTED: (u32, u32) = (7, 0);
+
+/// The number of keys that show whether a server has all slots.
+const SAMPLE_KEYS: u32 = 16;
 
 /// The checks that need `INFO`.
 const BY_INFO: [ServerCheck; 4] = [
@@ -64,41 +69,82 @@ impl Connection {
         }
     }
 
-    /// Fails if our user may set a lock, but lacks a right to renew or release it. The probing
-    /// commands change nothing.
-    pub(crate) async fn check_rights(&self, key: &str) -> Result<(), StoreError> {
-        if !self.link.capabilities.has_scripts {
+    /// Fails if the URL names one server, and that is a node of a cluster. Only some keys would
+    /// work there. A proxy may also say that it is a cluster, so this asks for keys.
+    pub(crate) async fn check_topology(&self) -> Result<(), StoreError> {
+        if self.endpoint.setup.in_cluster || self.link.capabilities.is_standalone {
             return Ok(());
         }
+        let get = |number: u32| {
+            let key = format!("ping:{number}");
+            let name = self
+                .identity()
+                .name_of(&Lock::new(&key, "", Duration::ZERO));
+            Command::new("GET").name(&name, ":ping")
+        };
+        let commands: Vec<_> = (0..SAMPLE_KEYS).map(get).collect();
+        let mut errors = self.probe(&commands).await?.into_iter().flatten();
+        match errors.find(|error| error.code() == Some("MOVED")) {
+            Some(moved) => Err(self.explain(moved)),
+            None => Ok(()),
+        }
+    }
+
+    /// Fails if our user may set a lock, but can't renew or release it: a right is missing, or a
+    /// command is disabled. The probing commands change nothing.
+    pub(crate) async fn check_rights(&self, key: &str) -> Result<(), StoreError> {
         let name = self.identity().name_of(&Lock::new(key, "", Duration::ZERO));
         let on_key = |command| Command::new(command).name(&name, ":ping");
-        let commands = [
-            on_key("SET").arg("").arg("XX"),
-            on_key("GET"),
-            on_key("DEL"),
-            on_key("PEXPIRE").number(1),
-            Command::new("EVAL").arg("").number(0),
-            // This is the SHA-1 of the empty script.
-            Command::new("EVALSHA")
-                .arg("da39a3ee5e6b4b0d3255bfef95601890afd80709")
-                .number(0),
-        ];
-        let replies = self
-            .send_all(&commands, self.endpoint.setup.config.connect_timeout())
-            .await
-            .unwrap_or_default();
-        for (index, reply) in replies.into_iter().enumerate() {
-            if let Err(error) = reply
-                && error.code() == Some("NOPERM")
-            {
-                // A user who may not even `SET` is read-only, and can still inspect locks.
-                if index == 0 {
-                    break;
-                }
-                return Err(self.explain(error).because(Cause::IncompleteRights));
-            }
+        let mut commands = vec![on_key("SET").arg("").arg("XX")];
+        if self.link.capabilities.has_scripts {
+            commands.extend([
+                on_key("GET"),
+                on_key("DEL"),
+                on_key("PEXPIRE").number(1),
+                Command::new("EVAL").arg("").number(0),
+                // This is the SHA-1 of the empty script.
+                Command::new("EVALSHA")
+                    .arg("da39a3ee5e6b4b0d3255bfef95601890afd80709")
+                    .number(0),
+            ]);
+        } else {
+            commands.push(on_key("DELIFEQ").arg(""));
         }
-        Ok(())
+        let errors = self.probe(&commands).await?.into_iter();
+        // A user may be limited to other keys than ours. Redis checks the command before the key.
+        let is_refused = |error: &RedisError| {
+            is_unsupported(error) && !error.to_string().contains("permissions to access")
+        };
+        let mut refusals = errors.map(|error| error.filter(is_refused));
+        match (refusals.next().flatten(), refusals.flatten().next()) {
+            // A user who may not even `SET` is read-only, and can still inspect locks.
+            (Some(error), _) if error.code() == Some("NOPERM") => Ok(()),
+            (Some(_), _) => Err(StoreError::permanent(format!(
+                "{} doesn't know the command SET; if it is a sentinel, write \
+                 `redis-sentinel://host#service`",
+                self.address()
+            ))),
+            (None, Some(error)) => Err(StoreError::permanent(format!(
+                "a lock couldn't be renewed or released: {}",
+                self.explain(error)
+            ))
+            .because(Cause::IncompleteRights)),
+            (None, None) => Ok(()),
+        }
+    }
+
+    /// Sends commands as a pipeline, and returns the error reply of each, if it has one. Fails if
+    /// there are no replies, because nothing is proved then.
+    async fn probe(&self, commands: &[Command]) -> Result<Vec<Option<RedisError>>, StoreError> {
+        let time = self.endpoint.setup.config.connect_timeout();
+        match self.send_all(commands, time).await {
+            Ok(replies) => Ok(replies.into_iter().map(Result::err).collect()),
+            Err(error) if error.is_connection_dropped() => Err(StoreError::transient(format!(
+                "{} closed the connection after the login, {CLOSING_PROXY}",
+                self.address()
+            ))),
+            Err(error) => Err(self.explain(error).nothing_done()),
+        }
     }
 
     /// Logs a finding once per store, unless its check is skipped.
@@ -156,7 +202,8 @@ impl Info<'_> {
         {
             let text = format!(
                 "Redis has `maxmemory-policy {policy}`: when memory is short, it deletes locks \
-                 that are held; set `noeviction`"
+                 that are held; set `noeviction`, or leave a service without that setting such as \
+                 ElastiCache Serverless"
             );
             findings.push((ServerCheck::Eviction, text));
         }
@@ -167,7 +214,9 @@ impl Info<'_> {
         }
         if self.field("aof_enabled") == Some("0") && !self.is_loading() {
             let text = "Redis has `appendonly no`: after a restart, two callers can hold the same \
-                        lock, and saved results are gone; set `appendonly yes`";
+                        lock, and saved results are gone; set `appendonly yes`, or, on a service \
+                        without that setting such as ElastiCache, have replicas confirm locks with \
+                        `replica_acks`";
             findings.push((ServerCheck::Persistence, text.to_owned()));
         }
         findings

@@ -6,6 +6,7 @@ use redis::{ConnectionAddr, ConnectionInfo};
 
 use crate::LockError;
 use crate::stores::net::dial::keepalive;
+use crate::stores::net::names::Names;
 use crate::stores::net::tls::Tls;
 use crate::stores::redis::protocol::identity::Identity;
 use crate::stores::{Certificates, Credentials, StoreConfig};
@@ -21,6 +22,7 @@ pub(crate) struct Setup {
     /// Whether the servers are the nodes of a cluster.
     pub(crate) in_cluster: bool,
     pub(crate) identity: Identity,
+    pub(crate) names: Names,
     /// The warnings that checks have logged already, about any server.
     pub(crate) logged: Mutex<HashSet<String>>,
 }

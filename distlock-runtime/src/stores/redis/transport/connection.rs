@@ -1,7 +1,8 @@
 //! A connection to a server, and its health.
 //!
 //! The outcome of each command updates the health. The pool replaces a connection that is broken,
-//! has been silent for too long, or leads to a former primary. Commands in flight on the old
+//! has been silent for too long, leads to a former primary, or has an address that the host name
+//! has left. Commands in flight on the old
 //! connection can still get their replies.
 
 use std::iter::from_fn;
@@ -241,6 +242,7 @@ impl Connection {
 impl Usable for Connection {
     fn is_usable(&self) -> bool {
         !self.link.broken.load(Ordering::Acquire)
+            && !self.link.peer.has_moved()
             && self
                 .endpoint
                 .primary

@@ -5,7 +5,8 @@ use std::pin::pin;
 use std::sync::Arc;
 use std::time::Duration;
 
-use futures_util::StreamExt;
+use futures_util::future::select;
+use futures_util::{StreamExt, TryFutureExt};
 use redis::aio::PubSub;
 use redis::{Client, ConnectionAddr, ConnectionInfo, RedisError};
 use tokio::task::JoinSet;
@@ -19,6 +20,7 @@ use super::sentinel::{Primary, Service};
 use super::stream::{Stream, connect};
 use crate::store::{Finding, StoreError};
 use crate::stores::net::dial::handshake;
+use crate::stores::net::names::NameWatch;
 use crate::stores::redis::protocol::errors::{explain_connect, not_connected_within};
 use crate::stores::redis::protocol::value;
 use crate::stores::wait::wakeups::Wakeups;
@@ -141,12 +143,17 @@ impl Connector {
     /// The subscription has its own connection. A server may disconnect a subscriber that reads too
     /// slowly, and that must not affect renewals.
     pub(crate) async fn subscribe(&self, wakeups: &Wakeups) -> StoreError {
-        let (mut subscription, endpoint) = match self.subscription().await {
+        let (mut subscription, peer, endpoint) = match self.subscription().await {
             Ok(opened) => opened,
             Err(error) => return error,
         };
         wakeups.subscribed();
-        let mut messages = pin!(subscription.on_message().take_until(moved(&endpoint)));
+        let (failed_over, renamed) = (pin!(moved(&endpoint)), pin!(peer.moved()));
+        let mut messages = pin!(
+            subscription
+                .on_message()
+                .take_until(select(failed_over, renamed))
+        );
         while let Some(message) = messages.next().await {
             wakeups.wake(value::token(&String::from_utf8_lossy(
                 message.get_payload_bytes(),
@@ -156,7 +163,7 @@ impl Connector {
     }
 
     /// Opens a connection, and subscribes to this store's channel.
-    async fn subscription(&self) -> Result<(PubSub, Arc<Endpoint>)> {
+    async fn subscription(&self) -> Result<(PubSub, NameWatch, Arc<Endpoint>)> {
         let time = self.connect_timeout();
         let login = self.endpoint.setup.config.credentials().await?;
         let (info, endpoint) = match &self.target {
@@ -167,11 +174,11 @@ impl Connector {
             }
         };
         let info = with_login(&info, login.as_ref());
-        let opened = connect(&info, &endpoint.setup, |stream| {
-            subscribe(stream, &info, &endpoint)
+        let opened = connect(&info, &endpoint.setup, |stream, peer| {
+            subscribe(stream, &info, &endpoint).map_ok(|subscription| (subscription, peer))
         });
         match handshake(time, opened).await {
-            Some(Ok(subscription)) => Ok((subscription, endpoint)),
+            Some(Ok((subscription, peer))) => Ok((subscription, peer, endpoint)),
             Some(Err(error)) => Err(endpoint.explain(error, None).nothing_done()),
             None => Err(not_connected_within(time, &endpoint.address)),
         }

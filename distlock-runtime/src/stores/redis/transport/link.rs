@@ -13,6 +13,7 @@ use super::login::log_in;
 use super::socket::Socket;
 use super::stream::{Stream, connect};
 use crate::stores::Credentials;
+use crate::stores::net::names::NameWatch;
 use crate::stores::redis::protocol::capabilities::Capabilities;
 use crate::stores::redis::protocol::command::Command;
 
@@ -22,6 +23,7 @@ pub(crate) struct Link {
     transport: Transport,
     /// Whether new commands have to go over another connection.
     pub(crate) broken: Arc<AtomicBool>,
+    pub(crate) peer: NameWatch,
     pub(crate) capabilities: Capabilities,
 }
 
@@ -41,13 +43,14 @@ pub(crate) async fn open(
     login: Option<&Credentials>,
 ) -> Result<Link, RedisError> {
     let info = &with_login(info, login);
-    connect(info, setup, |stream| establish(stream, info)).await
+    connect(info, setup, |stream, peer| establish(stream, peer, info)).await
 }
 
 /// Logs in over `stream`, and detects the server's capabilities. Without a stream, the `redis`
 /// crate connects by itself.
 pub(super) async fn establish(
     stream: Option<Stream>,
+    peer: NameWatch,
     info: &ConnectionInfo,
 ) -> Result<Link, RedisError> {
     let settings = info.redis_settings();
@@ -78,6 +81,7 @@ pub(super) async fn establish(
     let mut link = Link {
         transport,
         broken,
+        peer,
         capabilities: Capabilities::BASELINE,
     };
     // `HELLO` needs no ACL right. But only RESP3 guarantees that the server knows the command: a

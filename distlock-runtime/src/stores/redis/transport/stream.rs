@@ -7,6 +7,7 @@ use tokio::net::TcpStream;
 
 use super::client::Setup;
 use crate::stores::net::dial::dial;
+use crate::stores::net::names::NameWatch;
 use crate::stores::net::tls::Tls;
 use crate::stores::redis::protocol::errors::with_hint_at_start;
 
@@ -38,7 +39,7 @@ impl Stream {
 pub(super) async fn connect<T, F: Future<Output = Result<T, RedisError>>>(
     info: &ConnectionInfo,
     setup: &Setup,
-    greet: impl Fn(Option<Stream>) -> F,
+    greet: impl Fn(Option<Stream>, NameWatch) -> F,
 ) -> Result<T, RedisError> {
     let with_hint = |error| with_hint_at_start(error, info.addr());
     let greet = &greet;
@@ -56,9 +57,15 @@ pub(super) async fn connect<T, F: Future<Output = Result<T, RedisError>>>(
         #[cfg(unix)]
         (ConnectionAddr::Unix(path), _) => {
             let stream = Stream::new(tokio::net::UnixStream::connect(path).await?.into_split());
-            return greet(Some(stream)).await.map_err(with_hint);
+            return greet(Some(stream), NameWatch::default())
+                .await
+                .map_err(with_hint);
         }
-        _ => return greet(None).await.map_err(with_hint),
+        (ConnectionAddr::TcpTls { host, port, .. }, _) => {
+            let peer = setup.names.watch_all(host, *port).await;
+            return greet(None, peer).await.map_err(with_hint);
+        }
+        _ => return greet(None, NameWatch::default()).await.map_err(with_hint),
     };
     let greet_address = |tcp: TcpStream| async move {
         if let Some(keepalive) = info.tcp_settings().keepalive() {
@@ -66,12 +73,12 @@ pub(super) async fn connect<T, F: Future<Output = Result<T, RedisError>>>(
         }
         #[cfg(target_os = "linux")]
         SockRef::from(&tcp).set_tcp_user_timeout(info.tcp_settings().user_timeout())?;
-        greet(if let Some(tls) = tls {
-            secure(tls, host, tcp).await?
-        } else {
-            Some(Stream::new(tcp.into_split()))
-        })
-        .await
+        let peer = setup.names.watch(host, tcp.peer_addr()?);
+        let stream = match tls {
+            Some(tls) => secure(tls, host, tcp).await?,
+            None => Some(Stream::new(tcp.into_split())),
+        };
+        greet(stream, peer).await
     };
     dial(
         (host.as_str(), port),

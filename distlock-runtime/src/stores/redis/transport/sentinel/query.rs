@@ -21,8 +21,8 @@ pub(super) async fn sentinel(
     service: &Service,
     sentinel: &ConnectionInfo,
 ) -> Result<(Vote, Link), RedisError> {
-    let greet = |stream| async move {
-        let link = establish(stream, sentinel).await?;
+    let greet = |stream, peer| async move {
+        let link = establish(stream, peer, sentinel).await?;
         Ok((vote(&link, &service.name).await?, link))
     };
     connect(sentinel, &service.setup, greet).await

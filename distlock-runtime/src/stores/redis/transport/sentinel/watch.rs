@@ -111,7 +111,7 @@ impl Service {
         let mut queries = Vec::new();
         for (index, (sentinel, connection)) in self.sentinels.iter().zip(connections).enumerate() {
             queries.push(async move {
-                let (vote, link) = match connection.take() {
+                let (vote, link) = match connection.take().filter(|link| !link.peer.has_moved()) {
                     Some(link) => (
                         timeout(PERIOD, query::vote(&link, &self.name))
                             .await

@@ -11,12 +11,15 @@
 //! 3. If no remaining view has slots, query the seeds. If all that reply describe another cluster,
 //!    adopt that cluster.
 //! 4. Merge the views into the topology.
+//!
+//! The nodes know each other by address, so a seed's host name may move to another cluster
+//! unnoticed. The background task therefore also queries the seeds that are names.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
-use futures_util::future::select_ok;
+use futures_util::future::{join, select_ok};
 use redis::Value;
 use tokio::task::JoinSet;
 use tokio::time::timeout;
@@ -25,12 +28,16 @@ use super::{Cluster, Server, gather};
 use crate::clock::Time;
 use crate::store::StoreError;
 use crate::stores::Result;
+use crate::stores::net::names;
 use crate::stores::net::url::Host;
 use crate::stores::redis::protocol::command::Command;
 use crate::stores::redis::topology::cluster::view::{View, of_one_cluster};
 
 /// The interval between background refreshes.
 const PERIOD: Duration = Duration::from_secs(1);
+
+/// The interval between two queries of the seeds that are names.
+const SEED_PERIOD: Duration = Duration::from_secs(2);
 
 /// The shortest time between two refreshes that failures trigger.
 const MIN_INTERVAL: Duration = Duration::from_millis(200);
@@ -91,6 +98,27 @@ impl Cluster {
 
     /// Refreshes in the background, and never returns.
     pub(crate) async fn watch(&self) {
+        join(self.refresh_periodically(), self.follow_seeds()).await;
+    }
+
+    /// Adopts another cluster if all seeds that reply belong to it, as new processes do.
+    async fn follow_seeds(&self) {
+        while self.seeds.iter().any(|seed| names::may_move(&seed.name)) {
+            tokio::time::sleep(SEED_PERIOD).await;
+            let begin = Time::now();
+            let (all, _) = query(self.seed_nodes(), self.connect_timeout()).await;
+            let _turn = self.refreshing.lock().await;
+            let ids = self.state.read().ids.clone();
+            if of_one_cluster(all.clone(), &ids).is_empty() {
+                let views = of_one_cluster(all, &BTreeSet::new());
+                if has_claims(&views) {
+                    self.merge(&views, true, begin);
+                }
+            }
+        }
+    }
+
+    async fn refresh_periodically(&self) {
         loop {
             let is_urgent = timeout(PERIOD, self.wakeup.notified()).await.is_ok();
             if is_urgent {
@@ -143,7 +171,6 @@ impl Cluster {
             return Ok(());
         }
         let begin = Time::now();
-        let has_claims = |views: &[View]| views.iter().any(|view| !view.claims.is_empty());
         let (views, _) = query(self.sample(max_nodes), within).await;
         let ids = self.state.read().ids.clone();
         let mut views = of_one_cluster(views, &ids);
@@ -151,12 +178,7 @@ impl Cluster {
         if !has_claims(&views) {
             // No known node has a usable view. Fall back to the seeds, which define the cluster
             // even if it has been replaced.
-            let seeds = self
-                .seeds
-                .iter()
-                .map(|seed| (seed.clone(), self.node_at(seed)))
-                .collect();
-            let (all, failures) = query(seeds, within).await;
+            let (all, failures) = query(self.seed_nodes(), within).await;
             views = of_one_cluster(all.clone(), &ids);
             is_new = views.is_empty();
             if is_new {
@@ -168,6 +190,11 @@ impl Cluster {
         }
         self.merge(&views, is_new, begin);
         Ok(())
+    }
+
+    fn seed_nodes(&self) -> Vec<(Host, Arc<Server>)> {
+        let node = |seed: &Host| (seed.clone(), self.node_at(seed));
+        self.seeds.iter().map(node).collect()
     }
 
     /// Returns up to `max_nodes` random nodes.
@@ -205,6 +232,10 @@ impl Cluster {
             StoreError::transient(text)
         }
     }
+}
+
+fn has_claims(views: &[View]) -> bool {
+    views.iter().any(|view| !view.claims.is_empty())
 }
 
 /// Queries nodes concurrently for their views.

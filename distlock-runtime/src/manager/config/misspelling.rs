@@ -1,0 +1,79 @@
+//! Finds the environment variable that somebody has probably meant.
+
+/// The variables that the command sets for its program.
+const OUTPUTS: [&str; 3] = ["DISTLOCK_KEY", "DISTLOCK_FENCING_TOKEN", "DISTLOCK_DUE"];
+
+/// Returns the `known` variable that `given` resembles, unless `given` is known itself.
+pub(super) fn closest<const N: usize>(
+    given: &str,
+    known: [&'static str; N],
+) -> Option<&'static str> {
+    if known.contains(&given) || OUTPUTS.contains(&given) {
+        return None;
+    }
+    let given = stem(given)?;
+    let distance = |known: &str| {
+        let known = stem(known)?;
+        // As in `PREFIX` for `STORE_PREFIX`, and `CERT_FILE` for `CERT`.
+        let is_part = given.len() > 2 && (known.ends_with(&given) || given.contains(&known));
+        let edits = edit_distance(given.as_bytes(), known.as_bytes());
+        let limit = if known.len() > 4 { 2 } else { 1 };
+        (edits <= limit || is_part).then_some(edits)
+    };
+    let found = known
+        .into_iter()
+        .filter_map(|known| Some((distance(known)?, known)));
+    found.min().map(|(_, known)| known)
+}
+
+/// Returns the letters and digits of a name after `DISTLOCK`, in upper case.
+fn stem(name: &str) -> Option<String> {
+    let name: String = name.chars().filter(char::is_ascii_alphanumeric).collect();
+    let name = name.to_ascii_uppercase();
+    name.strip_prefix("DISTLOCK").map(str::to_owned)
+}
+
+/// Returns the Levenshtein distance.
+fn edit_distance(one: &[u8], other: &[u8]) -> usize {
+    let mut row: Vec<usize> = (1..=other.len()).collect();
+    for (index, letter) in one.iter().enumerate() {
+        let (mut diagonal, mut left) = (index, index + 1);
+        for (above, other_letter) in row.iter_mut().zip(other) {
+            left = (left.min(*above) + 1).min(diagonal + usize::from(letter != other_letter));
+            diagonal = std::mem::replace(above, left);
+        }
+    }
+    row.last().copied().unwrap_or(one.len())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_a_close_name_has_a_match() {
+        let known = [
+            "DISTLOCK_URL",
+            "DISTLOCK_STORE_PREFIX",
+            "DISTLOCK_CERT",
+            "DISTLOCK_CERT_KEY",
+        ];
+        for (given, meant) in [
+            ("DISTLOCK_PREFIX", Some("DISTLOCK_STORE_PREFIX")),
+            (
+                "\u{feff}DISTLOCK_STORE_PREFIX",
+                Some("DISTLOCK_STORE_PREFIX"),
+            ),
+            ("distlock_store_perfix", Some("DISTLOCK_STORE_PREFIX")),
+            ("DISTLOCK_URI", Some("DISTLOCK_URL")),
+            ("DISTLOCK_REDIS_URL", Some("DISTLOCK_URL")),
+            ("DISTLOCK_URL", None),
+            ("DISTLOCK_KEY", None),
+            ("DISTLOCK_PORT", None),
+            ("DISTLOCK_SERVICE_HOST", None),
+            ("DATABASE_URL", None),
+        ] {
+            assert_eq!(closest(given, known), meant, "{given}");
+        }
+    }
+}

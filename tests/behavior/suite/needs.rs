@@ -1,0 +1,82 @@
+//! No work starts that can't be renewed, saved and released, whichever right is missing.
+
+use futures_util::{StreamExt, stream};
+
+use super::*;
+
+tests![no_work_starts_that_cannot_end(Servers)];
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Kind {
+    Plain,
+    Waiting,
+    Idempotent,
+    AtMostOnce,
+}
+
+async fn no_work_starts_that_cannot_end(cx: &Context) {
+    let mut kinds = vec![Kind::Plain, Kind::Waiting];
+    if cx.has(Capability::Results) {
+        kinds.extend([Kind::Idempotent, Kind::AtMostOnce]);
+    }
+    let (kinds, urls) = (&kinds, cx.servers().restrict(&cx.namespace).await);
+    let count_calls = async |(number, (right, url)): (usize, &(String, String))| {
+        // A manager that has connected has passed the same checks as this one.
+        let locks = cx.builder_at(url).build_lazy().unwrap();
+        let calls = kinds.iter().map(|kind| {
+            let (locks, key) = (&locks, format!("k{number}-{kind:?}"));
+            let request = move || locks.lock(&key).ttl(SHORT_TTL);
+            works_or_never_starts(request, *kind, right)
+        });
+        let outcomes = join_all(calls).await;
+        locks.shutdown(SHORT_TTL).await;
+        outcomes.into_iter().filter(|works| *works).count()
+    };
+    let counts = stream::iter(urls.iter().enumerate()).map(count_calls);
+    let counts: Vec<_> = counts.buffered(10).collect().await;
+    cx.servers().unrestrict().await;
+    assert!(
+        counts[0] == kinds.len() && counts.contains(&0),
+        "{counts:?}"
+    );
+}
+
+/// Makes a call, and returns whether its body has started. If so, checks that the call was renewed,
+/// saved and released.
+async fn works_or_never_starts(request: impl Fn() -> LockRequest, kind: Kind, right: &str) -> bool {
+    let body = Body::default();
+    let call = |work: Work<'static>| match kind {
+        Kind::Plain => request().run(work).boxed(),
+        Kind::Waiting => request().wait(SHORT_TTL).run(work).boxed(),
+        Kind::Idempotent => pay(request(), work),
+        Kind::AtMostOnce => request().idempotent(TTL).at_most_once().run(work).boxed(),
+    };
+    let mut first = call(body.returns(1));
+    tokio::select! {
+        biased;
+        () = body.started() => {}
+        outcome = &mut first => {
+            let error = outcome.unwrap_err();
+            assert!(!error.is_transient(), "{kind:?} without {right}: {error}");
+            return false;
+        }
+    }
+    let outlast_the_ttl = async {
+        sleep(SHORT_TTL).await;
+        body.finish();
+    };
+    let (outcome, ()) = tokio::join!(first, outlast_the_ttl);
+    assert!(
+        matches!(outcome, Ok(1)),
+        "{kind:?} without {right}: {outcome:?}"
+    );
+    // A lock that wasn't released would refuse this call.
+    let is_saved = matches!(kind, Kind::Idempotent | Kind::AtMostOnce);
+    let second = call(returns(2)).await;
+    assert_eq!(
+        second.map_err(|error| error.to_string()),
+        Ok(if is_saved { 1 } else { 2 }),
+        "{kind:?} without {right}"
+    );
+    true
+}
