@@ -73,6 +73,11 @@ async fn redis() {
             "warning permissions",
         ),
         (
+            "ACL SETUSER default -subscribe",
+            "ACL SETUSER default +subscribe",
+            "warning permissions",
+        ),
+        (
             "ACL SETUSER default -info",
             "ACL SETUSER default +info",
             "unknown settings",
@@ -218,4 +223,20 @@ async fn etcd() {
         .post("kv/compaction", &json!({ "revision": 100 }))
         .await;
     finds(&server.url(), "", &["warning replicas"]).await;
+}
+
+#[tokio::test]
+async fn independent_servers_in_one_url() {
+    let (one, other) = tokio::join!(Postgres::start(), Postgres::start());
+    let (first, second) = tokio::join!(
+        etcd::Options::single("").start(),
+        etcd::Options::single("").start()
+    );
+    for url in [
+        one.url_at(&format!("{},{}", one.address(), other.address())),
+        format!("{},{}", first.url(), second.addresses[0]),
+    ] {
+        let stdout = output(&mut distlock(&url, "doctor")).await.stdout;
+        assert!(stdout.contains("a lock can have two holders"), "{stdout}");
+    }
 }

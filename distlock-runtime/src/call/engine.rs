@@ -132,7 +132,7 @@ impl Engine {
         let connected = self.store.connect().await;
         connected.map_err(|source| LockError::store("connect", source))?;
         let connected = self.watchdog.connect()?.await;
-        connected.map_err(|source| LockError::store("connect the watchdog", source))
+        connected.map_err(|source| LockError::store("connect", source))
     }
 
     pub(crate) fn admission(&self) -> &Arc<Admission> {

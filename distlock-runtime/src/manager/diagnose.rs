@@ -97,7 +97,7 @@ async fn features(store: &dyn Store, lock: Lock<'_>) -> Vec<Finding> {
     match fencing(store, fenced).await {
         Ok(Some(finding)) => findings.push(finding),
         Ok(None) => {}
-        Err(error) => results.push(("fencing tokens", Err(error))),
+        Err(error) => results.push(("fencing tokens and `distlock run`", Err(error))),
     }
     let shared = Lock {
         mode: LockMode::Permits(2),

@@ -122,10 +122,19 @@ impl Finding {
         }
     }
 
-    /// Checks whether a cluster with this many voting members keeps its quorum after a failure.
+    /// Checks whether a cluster with this many voting `members` keeps its quorum after a failure,
+    /// and whether the URL's `hosts` can all be among `all_members`.
     #[cfg(any(feature = "etcd", feature = "zookeeper"))]
-    pub(crate) fn of_quorum(members: usize) -> Finding {
+    pub(crate) fn of_quorum(members: usize, all_members: usize, hosts: usize) -> Finding {
         match members {
+            _ if hosts > all_members => Finding::unknown(
+                "replicas",
+                format!(
+                    "the URL has {hosts} hosts, but this cluster only {all_members}; if a host \
+                     belongs to another cluster, a lock can have two holders"
+                ),
+                "list only the members of one cluster, each once",
+            ),
             ..3 => Finding::warning(
                 "replicas",
                 format!("{members} voting, so none may fail"),

@@ -24,6 +24,7 @@ pub(crate) fn check_name(name: &str, text: &str) -> Result<(), String> {
         text.chars().find_map(|character| match character {
             '\'' | '’' => Some((character, "a quote")),
             ' ' => Some((character, "white space")),
+            ',' if name == "schema" => Some((character, "a list, as `search_path` has")),
             _ => None,
         })
     });
@@ -45,7 +46,11 @@ pub(super) fn check_path(path: &str) -> Result<(), LockError> {
             _ => None,
         })
     };
-    match trace_in(path).or_else(at_edges) {
+    let home = || {
+        let has_tilde = path.split('/').any(|part| part == "~");
+        has_tilde.then_some(('~', "a `~` that wasn't expanded"))
+    };
+    match trace_in(path).or_else(at_edges).or_else(home) {
         Some(trace) => Err(invalid(
             "url",
             format!("its path {}", advice(trace, "there")),
@@ -166,6 +171,7 @@ mod tests {
             "; comment",
             "/${APP}",
             "/$APP/x",
+            "/~/x",
             "\nA=1",
             "'",
         ] {

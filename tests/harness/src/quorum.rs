@@ -94,7 +94,7 @@ impl Quorum {
 }
 
 /// Sends a text, and reads until the server closes the connection.
-pub(crate) async fn exchange(address: &str, request: &str) -> Option<String> {
+pub async fn exchange(address: &str, request: &str) -> Option<String> {
     let (mut stream, mut answer) = (TcpStream::connect(address).await.ok()?, String::new());
     stream.write_all(request.as_bytes()).await.ok()?;
     stream.read_to_string(&mut answer).await.ok()?;

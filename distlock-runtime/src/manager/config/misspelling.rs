@@ -11,7 +11,11 @@ pub(super) fn closest<const N: usize>(
     if known.contains(&given) || OUTPUTS.contains(&given) {
         return None;
     }
-    let given = stem(given)?;
+    let given = match stem(given)? {
+        // The prefix names PostgreSQL's schema, too.
+        other if ["SCHEMA", "NAMESPACE"].contains(&other.as_str()) => "PREFIX".to_owned(),
+        given => given,
+    };
     let distance = |known: &str| {
         let known = stem(known)?;
         // As in `PREFIX` for `STORE_PREFIX`, and `CERT_FILE` for `CERT`.
@@ -65,6 +69,7 @@ mod tests {
                 Some("DISTLOCK_STORE_PREFIX"),
             ),
             ("distlock_store_perfix", Some("DISTLOCK_STORE_PREFIX")),
+            ("DISTLOCK_SCHEMA", Some("DISTLOCK_STORE_PREFIX")),
             ("DISTLOCK_URI", Some("DISTLOCK_URL")),
             ("DISTLOCK_REDIS_URL", Some("DISTLOCK_URL")),
             ("DISTLOCK_URL", None),

@@ -38,6 +38,11 @@ pub(crate) trait Service: Send + Sync + 'static {
 
     fn connect(&self) -> impl Future<Output = Result<()>> + Send;
 
+    /// Ends the service's session, if it has one and `is_idle` says that the store has no node.
+    fn disconnect(&self, _is_idle: impl Fn() -> bool + Send) -> impl Future<Output = ()> + Send {
+        async {}
+    }
+
     /// Checks that the service accepts writes, without changing anything.
     fn ping(&self, lock: &Lock<'_>) -> impl Future<Output = Result<()>> + Send;
 

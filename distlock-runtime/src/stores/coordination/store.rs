@@ -145,8 +145,8 @@ impl<S: Service> Store for CoordinatedStore<S> {
         Box::pin(self.service.connect())
     }
 
-    /// Removes this store's reservations. A reservation outlives its call, but must not outlive its
-    /// process.
+    /// Removes this store's reservations, and ends its session. A reservation outlives its call, but
+    /// must not outlive its process.
     fn disconnect(&self) -> Boxed<'_, ()> {
         let reserves = |record: &Record| {
             record
@@ -155,7 +155,11 @@ impl<S: Service> Store for CoordinatedStore<S> {
                 .is_some_and(|node| node.entry.reserves())
         };
         let remove = async |lock: OwnedLock| self.release_one(&lock.get()).await;
-        Box::pin(try_join_all(self.registry.select(reserves).into_iter().map(remove)).map(drop))
+        Box::pin(async move {
+            let _ = try_join_all(self.registry.select(reserves).into_iter().map(remove)).await;
+            let is_idle = || self.registry.select(|_| true).is_empty();
+            self.service.disconnect(is_idle).await;
+        })
     }
 
     fn shard(&self, _: &str) -> Option<Shard> {

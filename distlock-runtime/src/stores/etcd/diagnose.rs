@@ -19,7 +19,8 @@ pub(super) async fn diagnose(client: &Client, time: Duration) -> Vec<Finding> {
         .call("/etcdserverpb.Cluster/MemberList", &(), time)
         .await;
     let members = members.map(|Members { members }| {
-        Finding::of_quorum(members.iter().filter(|one| !one.is_learner).count())
+        let voters = members.iter().filter(|one| !one.is_learner).count();
+        Finding::of_quorum(voters, members.len(), client.target.hosts.len())
     });
     let checked = [
         ("version", version),

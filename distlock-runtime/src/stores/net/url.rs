@@ -85,6 +85,9 @@ impl<'a> Url<'a> {
 impl Parameter<'_> {
     /// Returns the error for a parameter that the store doesn't know.
     pub(crate) fn unsupported(&self) -> LockError {
+        if self.name.starts_with("amp;") {
+            return invalid("url", "it has `&amp;`, as in XML; write `&`");
+        }
         if self.may_be_secret {
             return invalid(
                 "url",

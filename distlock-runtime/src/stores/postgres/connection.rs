@@ -357,7 +357,8 @@ impl Drop for Connection {
 fn check(row: &Row, address: &str, is_direct: bool) -> Result<()> {
     if row.get(1) {
         return Err(StoreError::transient(format!(
-            "{address} is a standby or read-only, so it takes no writes"
+            "{address} is a standby or read-only, so it takes no writes; on a primary, check \
+             `default_transaction_read_only`"
         )));
     }
     if row.get::<_, &str>(3) != "UTF8" {

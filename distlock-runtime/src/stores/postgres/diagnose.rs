@@ -1,5 +1,6 @@
 //! The checks of `doctor` for PostgreSQL.
 
+use std::collections::HashSet;
 use std::time::Duration;
 
 use tokio_postgres::config::SslMode;
@@ -26,8 +27,33 @@ pub(super) async fn diagnose(pools: &Pools, schema: &str, time: Duration) -> Vec
         )]
     };
     let mut findings = of_server(pools, schema, time).await.unwrap_or_else(unknown);
+    if pools.target.hosts.len() > 1 {
+        let primaries = primaries(&pools.target, schema, time).await;
+        findings.extend(primaries.map_or_else(unknown, Vec::from_iter));
+    }
     findings.push(transport(&pools.target));
     findings
+}
+
+/// Returns an error if the URL's hosts lead to several servers that take writes.
+async fn primaries(target: &Target, schema: &str, time: Duration) -> Result<Option<Finding>> {
+    let query = Query::new(
+        "SELECT pg_postmaster_start_time()::text AS start",
+        schema,
+        &[],
+    );
+    let mut starts = HashSet::new();
+    for connection in target.connect_to_all().await? {
+        let rows = connection.ask(&query, &[], Limits::within(time)).await?;
+        starts.insert(MaybeRow(rows.first()).get::<String>("start")?);
+    }
+    Ok((starts.len() > 1).then(|| {
+        Finding::error(
+            "replicas",
+            "several of the URL's hosts take writes, so a lock can have two holders",
+            "list only one primary and its standbys",
+        )
+    }))
 }
 
 /// Runs the checks that query the server.

@@ -7,6 +7,7 @@ use std::sync::Arc;
 use std::task::{Poll, ready};
 use std::time::Duration;
 
+use futures_util::future::join_all;
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::net::TcpStream;
 use tokio_postgres::config::{ChannelBinding, SslMode, SslNegotiation};
@@ -102,13 +103,7 @@ impl Target {
     /// one.
     pub(super) async fn connect(&self) -> Result<Connection> {
         let time = self.connect_timeout;
-        let mut config = self.config.clone();
-        if let Some(Credentials { user, password }) = self.credentials.fetch(time).await? {
-            if let Some(user) = user {
-                config.user(user);
-            }
-            config.password(password);
-        }
+        let config = self.with_credentials().await?;
         let attempts = first_of(
             self.hosts.iter().collect(),
             time,
@@ -125,6 +120,26 @@ impl Target {
             .await
             .ok_or_else(late)?
             .map_err(StoreError::of_all)
+    }
+
+    /// Returns a connection to each host that takes writes.
+    pub(super) async fn connect_to_all(&self) -> Result<Vec<Connection>> {
+        let config = self.with_credentials().await?;
+        let connect = |host| handshake(self.connect_timeout, self.connect_to(&config, host));
+        let attempts = join_all(self.hosts.iter().map(connect)).await;
+        Ok(attempts.into_iter().flatten().flatten().collect())
+    }
+
+    async fn with_credentials(&self) -> Result<Config> {
+        let mut config = self.config.clone();
+        let credentials = self.credentials.fetch(self.connect_timeout).await?;
+        if let Some(Credentials { user, password }) = credentials {
+            if let Some(user) = user {
+                config.user(user);
+            }
+            config.password(password);
+        }
+        Ok(config)
     }
 
     /// Connects to one host, over TCP or a Unix socket.

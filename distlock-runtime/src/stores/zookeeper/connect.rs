@@ -65,6 +65,39 @@ impl Ensemble {
             .map_or(0, |(session, _)| session.id().0)
     }
 
+    /// Takes the session out of use, unless `is_idle` says no.
+    ///
+    /// That is asked afterwards. So a concurrent acquisition either counts there, or finds that its
+    /// session is no longer the current one.
+    pub(super) fn give_up_session(&self, is_idle: impl Fn() -> bool) -> Option<SessionInfo> {
+        let taken = self.session.lock().take()?;
+        if is_idle() {
+            return Some(taken.0);
+        }
+        self.session.lock().get_or_insert(taken);
+        None
+    }
+
+    /// Sends `closeSession`, without which the server would log a warning. The client crate sends
+    /// that only when it drops a client that isn't detached, so this resumes the session with one.
+    pub(super) async fn end_session(&self, session: SessionInfo) -> Option<()> {
+        let login = self.target.login().await.ok()?;
+        // The last connection went to this host. Another one would leave that connection open.
+        let hosts = &self.target.hosts;
+        let last = self
+            .target
+            .next_host
+            .load(Ordering::Relaxed)
+            .wrapping_sub(1);
+        let address = self.url_of(hosts.get(last % hosts.len())?);
+        let connector = self.connector(login.as_ref()).ok()?.with_session(session);
+        let mut state = connector.connect(&address).await.ok()?.state_watcher();
+        while !state.state().is_terminated() {
+            state.changed().await;
+        }
+        Some(())
+    }
+
     /// Connects, and serves the connection until it ends. This is all that a connection's thread
     /// does.
     pub(super) async fn serve(self: Arc<Self>, attempt: ConnectAttempt<Session>) {
@@ -103,7 +136,8 @@ impl Ensemble {
         self.forget_old_session();
         let login = self.target.login().await?;
         let time = self.target.connect_timeout;
-        let connector = self.connector(login.as_ref())?;
+        // A detached client keeps its session open when it is dropped.
+        let connector = self.connector(login.as_ref())?.with_detached();
         let hosts = &self.target.hosts;
         let mut errors = Vec::new();
         for _ in hosts {
@@ -178,14 +212,7 @@ impl Ensemble {
 
     /// Connects to one address. Resumes the session, or starts a new one if it has expired.
     async fn connect_to(&self, host: &Host, name: &str, connector: Connector) -> Result<Client> {
-        let address = format!(
-            "{}://{host}",
-            if self.target.tls.is_some() {
-                "tcp+tls"
-            } else {
-                "tcp"
-            }
-        );
+        let address = self.url_of(host);
         let mut resuming = connector.clone();
         if let Some((session, _)) = &*self.session.lock() {
             resuming = resuming.with_session(session.clone());
@@ -205,13 +232,19 @@ impl Ensemble {
         }
     }
 
-    /// Returns the client's settings. `with_detached` keeps the session open when a client is
-    /// dropped.
+    /// Returns a host's address as the client crate writes it.
+    fn url_of(&self, host: &Host) -> String {
+        match self.target.tls {
+            Some(_) => format!("tcp+tls://{host}"),
+            None => format!("tcp://{host}"),
+        }
+    }
+
+    /// Returns the client's settings.
     #[cfg_attr(not(feature = "zookeeper-tls"), allow(clippy::unnecessary_wraps))]
     fn connector(&self, login: Option<&(String, String)>) -> Result<Connector> {
         let connector = Client::connector()
             .with_fail_eagerly()
-            .with_detached()
             .with_session_timeout(self.session_timeout);
         let connector = match login {
             Some((user, password)) if self.uses_sasl => {

@@ -61,12 +61,19 @@ pub(super) async fn diagnose(
     let config = timeout(time, session.client.get_data("/zookeeper/config")).await;
     let replicas = match config {
         // A standalone server has an empty configuration.
-        Ok(Ok((config, _))) => Finding::of_quorum(
-            String::from_utf8_lossy(&config)
-                .matches(":participant")
-                .count()
-                .max(1),
-        ),
+        Ok(Ok((config, _))) => {
+            let count = |text| {
+                String::from_utf8_lossy(&config)
+                    .matches(text)
+                    .count()
+                    .max(1)
+            };
+            Finding::of_quorum(
+                count(":participant"),
+                count("server."),
+                ensemble.target.hosts.len(),
+            )
+        }
         _ => Finding::unknown(
             "replicas",
             "`/zookeeper/config` can't be read",

@@ -8,8 +8,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures_util::future::join;
-use tokio::sync::Notify;
-use tokio::time::sleep;
+use tokio::sync::{Notify, oneshot};
+use tokio::time::{sleep, timeout};
 use tracing::debug;
 use zookeeper_client::{AddWatchMode, Client, CreateMode, Error, EventType};
 
@@ -38,6 +38,9 @@ const MAX_RECORD_BYTES: usize = 1_000_000;
 /// The pause between the sweeps of two folders of results.
 const SWEEP_PAUSE: Duration = Duration::from_secs(5);
 
+/// How long a shutdown waits for the end of the session.
+const CLOSE_TIMEOUT: Duration = Duration::from_millis(500);
+
 /// The client of one ensemble, with one session at a time.
 pub(super) struct ZooKeeper {
     ensemble: Arc<Ensemble>,
@@ -65,6 +68,7 @@ impl ZooKeeper {
         Ok(Call {
             connection: self.link.get_within(time).await?,
             time,
+            ensemble: &self.ensemble,
             downloads: &self.downloads,
         })
     }
@@ -127,6 +131,20 @@ impl Service for ZooKeeper {
     const HAS_QUEUE: bool = true;
     const MAX_IN_FLIGHT: usize = 256;
     const MAX_RESULT_BYTES: usize = 512 << 10;
+
+    async fn disconnect(&self, is_idle: impl Fn() -> bool + Send) {
+        let Some(session) = self.ensemble.give_up_session(is_idle) else {
+            return;
+        };
+        // The caller may have no runtime.
+        let (ended, has_ended) = oneshot::channel::<()>();
+        let ensemble = self.ensemble.clone();
+        let _ = task::start("distlock-zookeeper", async move {
+            let _ = timeout(CLOSE_TIMEOUT, ensemble.end_session(session)).await;
+            drop(ended);
+        });
+        let _ = has_ended.await;
+    }
 
     fn check(&self, lock: &Lock<'_>) -> Result<(), Unsupported> {
         let session = self.ensemble.session_timeout;
@@ -379,6 +397,7 @@ impl Service for ZooKeeper {
 struct Call<'a> {
     connection: Arc<Connection<Session>>,
     time: Duration,
+    ensemble: &'a Ensemble,
     downloads: &'a Downloads,
 }
 
@@ -423,7 +442,9 @@ impl Call<'_> {
             session.check(ttl)?;
         }
         let written = self.send(request).await?;
-        if ttl.is_none_or(|ttl| session.outlasts(sent, ttl)) {
+        // Another lock manager on this store may be ending the session.
+        let is_current = || self.ensemble.session_id() == session.client.session_id().0;
+        if ttl.is_none_or(|ttl| session.outlasts(sent, ttl) && is_current()) {
             return Ok(written);
         }
         // Force a reconnect, which renews the session directly at the leader.

@@ -24,6 +24,15 @@ SELECT coalesce(current_schema()::text, current_setting('search_path')) AS searc
             JOIN pg_namespace n ON n.oid = c.relnamespace
         WHERE n.nspname = $1 AND c.relname IN ('distlock_locks', 'distlock_callers', 'distlock_results')
         UNION ALL
+        SELECT 'a row-level security policy for ' || command || ' on ' || c.relname, EXISTS (
+            SELECT FROM pg_policy p, unnest(p.polroles) role
+            WHERE p.polrelid = c.oid AND p.polpermissive AND p.polcmd::text IN ('*', code)
+                AND CASE WHEN role = 0 THEN true ELSE pg_has_role(role, 'USAGE') END)
+        FROM (VALUES ('SELECT', 'r'), ('INSERT', 'a'), ('UPDATE', 'w'), ('DELETE', 'd')) commands (command, code),
+            pg_class c JOIN pg_namespace n ON n.oid = c.relnamespace
+        WHERE n.nspname = $1 AND c.relname IN ('distlock_locks', 'distlock_callers', 'distlock_results')
+            AND c.relrowsecurity AND row_security_active(c.oid)
+        UNION ALL
         SELECT 'EXECUTE on ' || p.proname, has_function_privilege(p.oid, 'EXECUTE')
         FROM pg_proc p JOIN pg_namespace n ON n.oid = p.pronamespace
         WHERE n.nspname = $1 AND p.proname IN ('distlock_renew', 'distlock_is_held', 'distlock_lock_rows',

@@ -7,6 +7,7 @@ use crate::stores::ServerCheck;
 use crate::stores::redis::protocol::command::Command;
 use crate::stores::redis::transport::checks::Info;
 use crate::stores::redis::transport::connection::Connection;
+use crate::stores::redis::transport::connector::waiters_poll;
 
 /// How a lock survives the failure of its server.
 #[derive(Clone, Copy)]
@@ -33,12 +34,7 @@ impl Connection {
             }
         };
         if let Err(error) = self.try_to_publish(timeout).await {
-            let found = format!("waiting calls poll, which is slower: {error}");
-            findings.push(Finding::warning(
-                "permissions",
-                found,
-                "grant `+publish +subscribe` and the channels",
-            ));
+            findings.push(waiters_poll(&error));
         }
         findings
     }

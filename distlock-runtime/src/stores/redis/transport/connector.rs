@@ -19,7 +19,7 @@ use super::login::SharedStream;
 use super::sentinel::{Primary, Service};
 use super::stream::{Stream, connect};
 use crate::store::{Finding, StoreError};
-use crate::stores::net::dial::handshake;
+use crate::stores::net::dial::{handshake, resolve};
 use crate::stores::net::names::NameWatch;
 use crate::stores::redis::protocol::errors::{explain_connect, not_connected_within};
 use crate::stores::redis::protocol::value;
@@ -162,6 +162,29 @@ impl Connector {
         StoreError::transient(format!("the subscription at {} ended", endpoint.address))
     }
 
+    /// Returns the findings that need a further connection or a lookup. `subscribes` says whether
+    /// the store uses notifications.
+    pub(crate) async fn diagnose(&self, subscribes: bool) -> Vec<Finding> {
+        let mut findings = Vec::new();
+        if subscribes && let Err(error) = self.subscription().await {
+            findings.push(waiters_poll(&error));
+        }
+        if let Target::Server(info) = &self.target
+            && let ConnectionAddr::Tcp(host, port) | ConnectionAddr::TcpTls { host, port, .. } = info.addr()
+            && let Ok(Ok(addresses)) = timeout(self.connect_timeout(), resolve((host.as_str(), *port))).await
+            // One server often has an address for IPv4, and one for IPv6.
+            && [true, false].iter().any(|is_v4| addresses.iter().filter(|one| one.is_ipv4() == *is_v4).count() > 1)
+        {
+            findings.push(Finding::unknown(
+                "replicas",
+                "its name has several addresses; if they lead to different servers, a lock can have \
+                 two holders",
+                "use a name that leads to the primary alone",
+            ));
+        }
+        findings
+    }
+
     /// Opens a connection, and subscribes to this store's channel.
     async fn subscription(&self) -> Result<(PubSub, NameWatch, Arc<Endpoint>)> {
         let time = self.connect_timeout();
@@ -247,4 +270,13 @@ async fn moved(endpoint: &Endpoint) {
         Some(primary) => primary.moved().await,
         None => pending().await,
     }
+}
+
+/// Returns the finding for a user who may not publish or subscribe.
+pub(crate) fn waiters_poll(error: &StoreError) -> Finding {
+    Finding::warning(
+        "permissions",
+        format!("waiting calls poll, which is slower: {error}"),
+        "grant `+publish +subscribe` and the channels",
+    )
 }

@@ -20,7 +20,11 @@ impl Server {
         };
         let fix = "start the server, or check the network";
         let mut findings = match self.connected().await {
-            Ok(connection) => connection.diagnose(replication, timeout).await,
+            Ok(connection) => {
+                let mut findings = connection.diagnose(replication, timeout).await;
+                findings.extend(self.pool.connector.diagnose(!in_redlock).await);
+                findings
+            }
             Err(error) if in_redlock => {
                 vec![Finding::warning("connection", error.to_string(), fix)]
             }
