@@ -69,15 +69,8 @@ fn main() -> Result<(), AnyError> {
     }
     let folder = tempfile::tempdir()?;
     File::create(folder.path().join(CHARGES))?;
-    let url = match std::env::var("DISTLOCK_URL") {
-        Ok(url) => url,
-        Err(_) if cfg!(unix) => format!("file://{}/locks", folder.path().display()),
-        Err(_) => {
-            return Err(
-                "locks in a folder need Unix; set DISTLOCK_URL to another store, such as redis://127.0.0.1".into()
-            );
-        }
-    };
+    let url = std::env::var("DISTLOCK_URL")
+        .unwrap_or_else(|_| format!("file://{}/locks", folder.path().display()));
     // Each run has new orders, because the store may still have the receipts of an earlier run.
     let first_order = (UNIX_EPOCH.elapsed()?.as_millis() % 100_000_000).to_string();
     let (output, input) = std::io::pipe()?;

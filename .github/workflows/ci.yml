@@ -1,4 +1,5 @@
-# Each job is one command of `cargo xtask`, which installs what it needs. Together they check what `.ci/run` checks.
+# Each job on Linux is one command of `cargo xtask`, which installs what it needs. Together they check what `.ci/run` checks.
+# The other systems run the tests that need no server.
 name: CI
 
 on:
@@ -46,3 +47,18 @@ jobs:
         with:
           key: ${{ matrix.command }}
       - run: cargo xtask ${{ matrix.command }}
+
+  portable:
+    name: ${{ matrix.system }}
+    runs-on: ${{ matrix.system }}
+    timeout-minutes: 30
+    strategy:
+      fail-fast: false
+      matrix:
+        system: [windows-latest, macos-latest]
+    steps:
+      - uses: actions/checkout@v6
+      - run: rustup toolchain install
+      - uses: Swatinem/rust-cache@v2
+      - run: cargo run --example quickstart
+      - run: cargo test --package distlock-portable -- --test-threads=1

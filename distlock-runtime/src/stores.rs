@@ -1,7 +1,7 @@
 //! The built-in implementations of [`Store`](crate::store::Store).
 
 pub(crate) mod memory;
-#[cfg(all(unix, feature = "file"))]
+#[cfg(all(any(unix, windows), feature = "file"))]
 mod file;
 #[cfg(feature = "mysql")]
 mod mysql;

@@ -1,4 +1,4 @@
-//! What only the file store has: its files, and processes that are killed while they write them.
+//! What only the file store has: its files. `tests/portable` kills processes that write them.
 
 pub(crate) mod limits;
 
@@ -11,7 +11,7 @@ use distlock::{LockError, LockManager, LockMode};
 use futures_util::future::join_all;
 use harness::eventually::eventually;
 use harness::folder::Folder;
-use harness::process::{Child, emit};
+use harness::process::Child;
 use rustix::fs::{FlockOperation, flock};
 
 use crate::calls::{FOR_EVER, cycle, hold};
@@ -24,103 +24,6 @@ pub(crate) async fn pay(locks: &LockManager, key: &str, value: u64) -> Result<u6
         .name("pay")
         .run(async { Ok(value) })
         .await
-}
-
-/// A role: takes a lock that others want, too, and saves results, until it is killed.
-#[tokio::main(flavor = "current_thread")]
-pub(crate) async fn work(arguments: &[&str]) {
-    let [url, name] = arguments[..] else {
-        panic!("{arguments:?}")
-    };
-    let locks = connect(url).await;
-    let micros = || UNIX_EPOCH.elapsed().unwrap().as_micros();
-    for number in 0.. {
-        match locks
-            .lock("shared")
-            .ttl(Duration::from_millis(100))
-            .fencing_token(true)
-            .acquire()
-            .await
-        {
-            Ok(guard) => {
-                // The clock is read before the lease, so that a pause in between only shortens the
-                // term.
-                let (from, until, remaining) = (micros(), micros(), guard.lease().remaining());
-                let until = micros().min(until + remaining.as_micros());
-                if !remaining.is_zero() {
-                    emit(
-                        "term",
-                        format!(
-                            "{} {from} {until} .",
-                            guard.lease().fencing_token().unwrap()
-                        ),
-                    );
-                }
-                drop(guard.release().await);
-            }
-            Err(error) => assert!(error.is_busy() || error.is_transient(), "{error}"),
-        }
-        pay(&locks, &format!("{name}:{number}"), number)
-            .await
-            .unwrap();
-        emit("paid", format!("{number} ."));
-    }
-}
-
-/// `FILE_KILLS` sets the number of processes.
-#[tokio::test]
-async fn a_kill_at_any_moment_loses_nothing() {
-    let kills = std::env::var("FILE_KILLS").map_or(30, |kills| kills.parse().unwrap());
-    let folder = Folder::new();
-    let (url, locks) = (folder.url(), connect(&folder.url()).await);
-    let lane = async |lane: u64| {
-        let mut random = fastrand::Rng::with_seed(lane);
-        let mut terms = Vec::new();
-        for name in (lane..kills).step_by(3).map(|number| number.to_string()) {
-            let child = Child::spawn("file: work", &[&url, &name]).await;
-            child.event("paid").await;
-            tokio::time::sleep(Duration::from_micros(random.u64(..30_000))).await; // The moment of the kill.
-            child.kill();
-            let output = child.wait().await.output;
-            assert!(!output.contains("panicked"), "{output}");
-            let numbers = |event| {
-                output
-                    .lines()
-                    .filter_map(move |line| line.strip_prefix(event)?.strip_suffix(" ."))
-            };
-            let paid = u64::try_from(numbers("@paid ").count()).unwrap();
-            for number in 0..paid {
-                assert_eq!(
-                    pay(&locks, &format!("{name}:{number}"), u64::MAX)
-                        .await
-                        .unwrap(),
-                    number,
-                    "a lost result"
-                );
-            }
-            locks.status(format!("{name}:{paid}")).await.unwrap();
-            terms.extend(numbers("@term ").map(|term| {
-                term.split(' ')
-                    .map(|n| n.parse().unwrap())
-                    .collect::<Vec<u128>>()
-            }));
-        }
-        terms
-    };
-    let mut terms = join_all((0..3).map(lane)).await.concat();
-    terms.sort();
-    assert!(terms.len() > 1, "nobody got the lock");
-    for pair in terms.windows(2) {
-        assert!(
-            pair[0][0] < pair[1][0] && pair[0][2] <= pair[1][1],
-            "an overlap, or a falling token: {pair:?}"
-        );
-    }
-    println!(
-        "{kills} kills, {} terms, {} files",
-        terms.len(),
-        folder.files("").len()
-    );
 }
 
 #[tokio::test]

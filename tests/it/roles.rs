@@ -12,7 +12,6 @@ const ROLES: &[(&str, Role)] = &[
     ("blocking: tool", blocking::tool),
     #[cfg(feature = "redis")]
     ("clocks: hold", redis::clocks::hold_all_modes),
-    ("file: work", file::work),
     ("file: work within limits", file::limits::work_within_limits),
     ("http: serve", http::service::serve),
     #[cfg(feature = "postgres")]

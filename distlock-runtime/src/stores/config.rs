@@ -97,7 +97,7 @@ impl StoreConfig {
 
     /// Returns the prefix for a store that keeps it apart from its keys. It is empty if none is
     /// set, and has at most 64 bytes.
-    #[cfg(any(feature = "mysql", all(unix, feature = "file")))]
+    #[cfg(any(feature = "mysql", feature = "file"))]
     pub(super) fn short_prefix(&self) -> Result<&str, LockError> {
         let prefix = self
             .prefix()

@@ -34,7 +34,7 @@ pub(crate) fn check_name(name: &str, text: &str) -> Result<(), String> {
 }
 
 /// Checks the path of a URL, which may have spaces and apostrophes inside its parts.
-#[cfg(any(all(unix, feature = "file"), feature = "zookeeper", test))]
+#[cfg(any(feature = "file", feature = "zookeeper", test))]
 pub(super) fn check_path(path: &str) -> Result<(), LockError> {
     let at_edges = || {
         let edges = path

@@ -58,15 +58,15 @@ static SCHEMES: LazyLock<Mutex<BTreeMap<String, Open>>> = LazyLock::new(|| {
             with_feature!("zookeeper", zookeeper),
         ),
         (&["kubernetes"], with_feature!("kubernetes", kubernetes)),
-        #[cfg(unix)]
+        #[cfg(any(unix, windows))]
         (&["file"], with_feature!("file", file)),
-        #[cfg(not(unix))]
+        #[cfg(not(any(unix, windows)))]
         (
             &["file"],
             Arc::new(|_| {
                 Err(invalid(
                     "url",
-                    "`file://` is only for Unix; use a server, or `memory://` in tests",
+                    "`file://` is only for Unix and Windows; use a server, or `memory://` in tests",
                 ))
             }),
         ),

@@ -7,6 +7,7 @@ mod plant;
 mod promises;
 mod run;
 mod steps;
+mod windows;
 
 use std::process::ExitCode;
 
@@ -21,6 +22,8 @@ Usage: cargo xtask <command>
             one part of that: stores, lints or promises
   test <store>
             the tests and random faults of memory, file, redis, postgres, mysql (on MariaDB), etcd, zookeeper or kubernetes
+  test windows
+            builds for Windows, and runs the quickstart and the portable tests under Wine, on files and Redis
   new-seeds the simulation and the random faults on every store, with new seeds
   full      all of these, the whole behaviour suite on every topology, and all slow checks. CONTRIBUTING.md lists them
   plant [<text>]
@@ -48,6 +51,7 @@ fn main() -> ExitCode {
         ["test", "all", part] | ["test", part @ ("stores" | "lints" | "promises")] => {
             run::timed(part, || steps::part(part))
         }
+        ["test", "windows"] => run::timed("test windows", windows::test),
         ["test", store] => run::timed(&format!("test {store}"), || steps::store(store)),
         ["full"] => run::timed("full", steps::full),
         ["new-seeds"] => run::timed("new seeds", steps::new_seeds),

@@ -22,6 +22,9 @@ pub(crate) const OLDEST_RUST: &str = env!("CARGO_PKG_RUST_VERSION");
 /// conda-forge has no standard library for macOS in the oldest version.
 pub(crate) const MACOS_RUST: &str = "1.94";
 
+/// The compiler that builds the standard library for the tests under Wine.
+pub(crate) const WINDOWS_RUST: &str = "1.95";
+
 const WITH_FILE: &[&str] = &[
     "file",
     "redis",
@@ -54,7 +57,7 @@ const NEEDS: &[Need] = &[
     ),
     (
         "redis-server",
-        &["quick"],
+        &["quick", "windows"],
         Debian(|| runs("redis-server", "--version")),
     ),
     (
@@ -169,6 +172,18 @@ const NEEDS: &[Need] = &[
         &["promises"],
         Conda(MACOS_RUST, "rustc"),
     ),
+    ("wine", &["windows"], Debian(|| runs("wine", "--version"))),
+    (
+        "wine64",
+        &["windows"],
+        Debian(|| exists("/usr/lib/wine/wine64")),
+    ),
+    (
+        "gcc-mingw-w64-x86-64-win32",
+        &["windows"],
+        Debian(|| runs("x86_64-w64-mingw32-gcc", "--version")),
+    ),
+    ("rust rust-src", &["windows"], Conda(WINDOWS_RUST, "rustc")),
     // This version reads the JSON of the oldest rustdoc.
     ("cargo-semver-checks", &["promises"], Cargo("0.44.0")),
 ];

@@ -7,7 +7,7 @@ use crate::run::{
     Step, TARGET, at_once, captured, cargo, command, in_background, in_order, side_by_side,
     succeed, timed,
 };
-use crate::{needs, plant, promises};
+use crate::{needs, plant, promises, windows};
 
 /// The same packages and features, so that nothing is built twice. A step with other features
 /// belongs in `FULL`.
@@ -19,7 +19,7 @@ macro_rules! cargo {
 
 /// The tests of the quick tier. The skipped ones compare the messages of the pinned compiler, or
 /// need the repository's history.
-const QUICK: &str = "cargo test --quiet --no-fail-fast --tests --test macro_parity -- \
+const QUICK: &str = "cargo test --features api --quiet --no-fail-fast --tests --test macro_parity -- \
                      --skip messages::every_mistake --skip errors::errors_are_at --skip suggestions::no_template \
                      --skip lints::the_lints_are --skip released::old_programs";
 
@@ -75,7 +75,7 @@ const FULL: &[Step<'_>] = &[
     ),
     (
         "clippy with default features",
-        "cargo clippy --all-targets -- --deny warnings",
+        "cargo clippy --features api --all-targets -- --deny warnings",
     ),
     (
         "advisories",
@@ -112,7 +112,7 @@ const FULL: &[Step<'_>] = &[
     ),
     (
         "kills on files",
-        cargo!("FILE_KILLS=500"; test "--test it -- file::a_kill"),
+        cargo!("PORTABLE_KILLS=500"; test "--test portable -- kills::"),
     ),
     ("load", cargo!(test "--test load -- --test-threads 1")),
     (
@@ -175,11 +175,14 @@ const TOPOLOGIES: &[&str] = &[
 
 const FIXED_SEED: &str = "--minutes 0.25 --seed 1";
 
-/// Runs the default members with their default features.
+/// Runs the default members, without the features that need further servers.
 pub(crate) fn quick() -> Result<(), String> {
     needs::install(&["quick"])?;
     in_order(&[
-        ("build", "cargo build --bins --tests --test macro_parity"),
+        (
+            "build",
+            "cargo build --features api --bins --tests --test macro_parity",
+        ),
         ("tests", QUICK),
     ])?;
     at_once(&[(
@@ -291,12 +294,12 @@ fn remaining(all: Tests, done: &Tests) -> Vec<String> {
 /// name no other store.
 pub(crate) fn store(store: &str) -> Result<(), String> {
     let (features, it, topologies): (&str, &str, &[&str]) = match store {
-        // Without features, `it` has only the tests that need no server. The simulation takes the
+        // Without further features, `it` has only the tests that need no server. The simulation takes the
         // place of random faults.
         "memory" => {
             return in_order(&[(
                 "tests",
-                "cargo test --quiet --no-fail-fast --tests -- --skip redis::",
+                "cargo test --features api --quiet --no-fail-fast --tests -- --skip redis::",
             )]);
         }
         "file" => ("", "file::", &[store]),
@@ -321,6 +324,7 @@ pub(crate) fn store(store: &str) -> Result<(), String> {
             "the API server of Kubernetes comes from conda-forge; install micromamba".to_owned(),
         );
     }
+    let features = format!("api,{features}");
     let test = format!("cargo test --quiet --features={features}");
     in_order(&[
         (
@@ -418,6 +422,7 @@ pub(crate) fn full() -> Result<(), String> {
         ),
     )])?;
     timed("the oldest redis", promises::oldest_redis)?;
+    timed("Windows", windows::test)?;
     timed("planted faults", || plant::all(""))?;
     for feature in FEATURES {
         let line = format!(

@@ -1,8 +1,8 @@
 //! The checks of `doctor` for the file store: the folder's file system, location and permissions.
 
+use std::fs;
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
-use std::{env, fs};
 
 use rustix::fs::{Access, access};
 
@@ -20,7 +20,7 @@ const FIX: &str =
 pub(super) fn diagnose(tree: &Tree) -> Vec<Finding> {
     [
         Some(file_system(&tree.root)),
-        location(&tree.root),
+        super::diagnose_location(&tree.root),
         rights(tree),
     ]
     .into_iter()
@@ -34,23 +34,6 @@ pub(super) fn risk(folder: &Path) -> Option<Finding> {
     let is_risk =
         |finding: &Finding| matches!(finding.severity, Severity::Error | Severity::Unknown);
     Some(file_system(folder)).filter(|finding| cfg!(target_os = "linux") && is_risk(finding))
-}
-
-/// Warns if the root is in a temporary directory.
-fn location(root: &Path) -> Option<Finding> {
-    let root = root.canonicalize().ok()?;
-    let temporary = ["/tmp".into(), "/var/tmp".into(), env::temp_dir()];
-    temporary
-        .iter()
-        .flat_map(|folder| folder.canonicalize())
-        .find(|folder| root.starts_with(folder))?;
-    let found =
-        "the folder is a temporary one, which the system may empty, or keep apart for each service";
-    Some(Finding::warning(
-        "persistence",
-        found,
-        "use a folder below `/var/lib` or `~/.local/state`",
-    ))
 }
 
 /// Finds a subfolder or a file that this user can't use, or else one that the root's group can't.

@@ -1,7 +1,6 @@
 //! Runs `fsync` and other slow file operations on threads of their own, so that the store's thread
 //! can go on with other keys.
 
-use std::fs::File;
 use std::sync::Arc;
 use std::{io, thread};
 
@@ -34,7 +33,8 @@ impl Disk {
 
 impl Permit {
     /// Syncs a file or a folder. The kernel lets concurrent syncs share their commits and flushes.
-    pub(super) async fn sync(&self, file: File) -> io::Result<()> {
+    #[cfg(unix)]
+    pub(super) async fn sync(&self, file: std::fs::File) -> io::Result<()> {
         self.run(move || file.sync_all()).await
     }
 

@@ -13,6 +13,10 @@ const VERSION: &str = "distlock file 1 ";
 /// An upper bound for the first line. A key has up to 1,024 bytes, and each may be percent-encoded.
 pub(super) const MAX_HEAD_BYTES: u64 = 4_096;
 
+/// The limit on reading a file. A record with the longest result and 10,000 holders has less than a
+/// quarter of this.
+pub(super) const MAX_FILE_BYTES: u64 = 64 << 20;
+
 static CHECKSUM: Crc<u32> = Crc::<u32>::new(&CRC_32_ISCSI);
 
 /// The fields of the first line that a search needs.

@@ -33,18 +33,15 @@ use rustix::fs::{
     AtFlags, Dir, FlockOperation, Mode, OFlags, flock, fstat, linkat, renameat, statat, unlinkat,
 };
 use rustix::io::Errno;
-use sha2::{Digest, Sha256};
 
 use super::disk::Disk;
-use super::envelope::{self, MAX_HEAD_BYTES};
-use super::tree::{Tree, existing, temporary_name};
+use super::envelope::{self, MAX_FILE_BYTES, MAX_HEAD_BYTES};
+use super::existing;
+use super::layout::{self, hash};
+use super::tree::{Tree, temporary_name};
 use crate::clock::unix_micros;
 use crate::stores::record::backend::{Change, Found, Search};
 use crate::sync::Mutex;
-
-/// The limit on reading a file. A record with the longest result and 10,000 holders has less than a
-/// quarter of this.
-const MAX_FILE_BYTES: u64 = 64 << 20;
 
 /// The age at which a temporary file counts as left behind by a killed process.
 const ABANDONED_SECS: u64 = 3_600;
@@ -228,7 +225,7 @@ impl Folder {
         for entry in Dir::read_from(&folder)? {
             let entry = entry?;
             let name = entry.file_name().to_str().unwrap_or_default();
-            if name.len() == 64 && name.bytes().all(|digit| digit.is_ascii_hexdigit()) {
+            if layout::is_record(name) {
                 let file = self.read(&folder, name, MAX_HEAD_BYTES);
                 // A listing must not silently omit a lock, but one unreadable file must not stop a
                 // sweep.
@@ -244,12 +241,7 @@ impl Folder {
                     }
                     continue;
                 };
-                let is_match = match search {
-                    Search::Held => head.held_until > now,
-                    Search::Expired => head.expires <= now,
-                };
-                // The checksum isn't verified here, so check the key against the file's name.
-                if is_match && hash(&head.key) == (number, name.to_owned()) {
+                if layout::is_found(search, &head, now, number, name) {
                     keys.push(head.key);
                 }
             } else if name
@@ -388,16 +380,6 @@ impl Folder {
         (&file).take(limit).read_to_end(&mut bytes)?;
         Ok(Some((bytes, file)))
     }
-}
-
-/// Returns the number of a key's subfolder, and the name of its file.
-fn hash(key: &str) -> (u8, String) {
-    let hash = Sha256::digest(key);
-    let digits = hash.iter().flat_map(|byte| [byte >> 4, byte & 15]);
-    let name = digits
-        .filter_map(|digit| char::from_digit(digit.into(), 16))
-        .collect();
-    (hash.first().copied().unwrap_or_default(), name)
 }
 
 /// Returns whether a file has the sticky bit.

@@ -1,10 +1,8 @@
 //! The directories of the file store, and the owners and permissions of what it creates.
 //!
-//! The layout is `<root>[/prefix=<prefix>]/<00..ff>/<file>`. The superuser may work in a root that
-//! another user can change. So everything below the root is opened relative to its parent, and no
+//! The superuser may work in a root that another user can change. So everything below the root is opened relative to its parent, and no
 //! symbolic link is followed.
 
-use std::fmt::Write;
 use std::fs::{self, DirBuilder, File, Permissions};
 use std::io::{self, ErrorKind};
 use std::os::unix::fs::{DirBuilderExt, MetadataExt, PermissionsExt, fchown};
@@ -16,6 +14,7 @@ use rustix::fs::{
 };
 use rustix::io::Errno;
 
+use super::{existing, layout, root_is_gone};
 use crate::sync::Mutex;
 use crate::task;
 
@@ -39,18 +38,9 @@ pub(super) struct Tree {
 impl Tree {
     /// Makes the tree of a prefix. Doesn't touch the disk.
     pub(super) fn new(root: PathBuf, prefix: &str) -> Tree {
-        let mut name = "prefix=".to_owned();
-        for byte in prefix.bytes() {
-            // Capitals are escaped, too, since some file systems ignore case.
-            if byte.is_ascii_lowercase() || byte.is_ascii_digit() {
-                name.push(byte.into());
-            } else {
-                let _ = write!(name, "%{byte:02X}");
-            }
-        }
         Tree {
             root,
-            prefix: (!prefix.is_empty()).then_some(name),
+            prefix: layout::prefix_folder(prefix),
             has_seen_root: false.into(),
             spares: Mutex::default(),
         }
@@ -65,11 +55,11 @@ impl Tree {
     }
 
     pub(super) fn subfolder_path(&self, number: u8) -> PathBuf {
-        self.records().join(format!("{number:02x}"))
+        self.records().join(layout::subfolder(number))
     }
 
     /// Opens the root. The first call creates it, and refuses a world-writable root. If the root
-    /// vanishes later, this fails: saved results are gone, and that must not pass unnoticed.
+    /// vanishes later, this fails.
     pub(super) fn root(&self) -> io::Result<File> {
         if !self.has_seen_root.load(Ordering::Relaxed) {
             create_all(&self.root, 0o700)?;
@@ -81,15 +71,13 @@ impl Tree {
             }
             self.has_seen_root.store(true, Ordering::Relaxed);
         }
-        let gone = "the store's folder was deleted or unmounted, with all locks and results; \
-            restore it, or create it again";
-        existing(self.with_spares(|| File::open(&self.root)))?.ok_or_else(|| io::Error::other(gone))
+        existing(self.with_spares(|| File::open(&self.root)))?.ok_or_else(root_is_gone)
     }
 
     /// Opens one of the 256 subfolders. Returns `None` if it is missing and `create` is false.
     pub(super) fn subfolder(&self, number: u8, create: bool) -> io::Result<Option<File>> {
         let mut folder = self.root()?;
-        for name in self.prefix.iter().chain([&format!("{number:02x}")]) {
+        for name in self.prefix.iter().chain([&layout::subfolder(number)]) {
             folder = match existing(self.open(&folder, name, OFlags::DIRECTORY))? {
                 Some(found) => found,
                 None if create => self.create_in(&folder, name)?,
@@ -208,14 +196,6 @@ fn has_acl(_: &File) -> bool {
 
 pub(super) fn temporary_name() -> String {
     format!("{}.new", task::uuid())
-}
-
-/// Turns the error `NotFound` into `None`.
-pub(super) fn existing<T>(found: io::Result<T>) -> io::Result<Option<T>> {
-    match found {
-        Err(error) if error.kind() == ErrorKind::NotFound => Ok(None),
-        found => found.map(Some),
-    }
 }
 
 /// Creates a folder with `mode`, whatever the umask. Missing parents get the mode 755, so that the

@@ -1,0 +1,111 @@
+//! The file store's [`Backend`] on Unix.
+
+use std::path::PathBuf;
+use std::sync::{Arc, Once};
+use std::{fmt, io};
+
+use tracing::warn;
+
+use super::folder::Folder;
+use super::tree::Tree;
+use super::{diagnose, explain, layout};
+use crate::store::{Finding, StoreError};
+use crate::stores::Result;
+use crate::stores::record::backend::{Backend, Change, Found, Page, Search, damaged};
+
+/// The [`Backend`]. It calls [`Folder`], and converts its I/O errors.
+pub(super) struct Files {
+    folder: Arc<Folder>,
+    /// Limits the warning about the file system to one.
+    warning: Once,
+}
+
+impl Files {
+    pub(super) fn new(root: PathBuf, prefix: &str) -> Files {
+        Files {
+            folder: Arc::new(Folder::new(Tree::new(root, prefix))),
+            warning: Once::new(),
+        }
+    }
+
+    /// Ends a request: reopens the spare file descriptors that the request has used up, and adds
+    /// `path` to its error.
+    fn finish<T>(&self, result: io::Result<T>, path: impl FnOnce(&Folder) -> PathBuf) -> Result<T> {
+        self.folder.tree.refill_spares();
+        result.map_err(|error| explain(&path(&self.folder), &error))
+    }
+}
+
+impl Backend for Files {
+    /// The bytes of the file. Files with the same bytes are the same state, so a step needs no open
+    /// descriptor between its read and its write.
+    type Version = Vec<u8>;
+    /// The number of a subfolder.
+    type Cursor = u8;
+
+    /// File operations that usually hit the page cache run on the store's thread, since a switch of
+    /// threads would take longer.
+    const MAY_BLOCK: bool = true;
+
+    async fn connect(&self) -> Result<()> {
+        let root = |folder: &Folder| folder.tree.root.clone();
+        self.finish(self.folder.tree.root().map(drop), root)?;
+        let risk = diagnose::risk(&self.folder.tree.root);
+        // A local disk can sync, and trying it would make each start wait for the disk.
+        self.finish(self.folder.connect(risk.is_some()), root)?;
+        if let Some(Finding { found, fix, .. }) = risk {
+            self.warning
+                .call_once(|| warn!(target: "distlock", advice = fix, "{found}"));
+        }
+        Ok(())
+    }
+
+    async fn ping(&self) -> Result<()> {
+        self.finish(self.folder.ping().await, |folder| folder.tree.records())
+    }
+
+    async fn get(&self, key: &str) -> Result<Found<Vec<u8>>> {
+        self.finish(self.folder.get(key).await, |folder| folder.path(key))?
+            .ok_or_else(|| damaged(&self.locate(key)))
+    }
+
+    async fn put_if(&self, key: &str, old: Option<Vec<u8>>, change: Change) -> Result<bool> {
+        let path = |folder: &Folder| folder.path(key);
+        let swapped = self.folder.put_if(key, old.as_deref(), &change).await;
+        let Some(synced) = self.finish(swapped, path)? else {
+            return Ok(false);
+        };
+        // The record is in place even if the sync has failed, so the error must say that the write
+        // may have happened.
+        self.finish(synced, path)
+            .map_err(StoreError::after_unanswered)?;
+        Ok(true)
+    }
+
+    async fn keys(&self, search: Search, from: Option<u8>) -> Result<Page<u8>> {
+        let (number, next) = layout::page(search, from);
+        let keys = self
+            .folder
+            .off_thread(move |folder| folder.keys(number, search))
+            .await;
+        let keys = self.finish(keys, |folder| folder.tree.subfolder_path(number))?;
+        Ok((keys, next))
+    }
+
+    async fn diagnose(&self) -> Vec<Finding> {
+        self.folder
+            .off_thread(|folder| Ok(diagnose::diagnose(&folder.tree)))
+            .await
+            .unwrap_or_default()
+    }
+
+    fn locate(&self, key: &str) -> String {
+        format!("the file `{}`", self.folder.path(key).display())
+    }
+}
+
+impl fmt::Debug for Files {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "the folder `{}`", self.folder.tree.records().display())
+    }
+}

@@ -1,0 +1,131 @@
+//! `cargo xtask test windows`: builds for Windows, and runs the programs under Wine.
+//!
+//! conda-forge has no standard library for MinGW, so cargo builds that from its source.
+
+use std::fs;
+use std::net::{TcpListener, TcpStream};
+use std::path::{Path, PathBuf};
+use std::process::{Child, Command, Stdio};
+use std::time::Duration;
+
+use crate::needs::{self, WINDOWS_RUST};
+use crate::run::{ROOT, TARGET, succeed, timed};
+
+const TRIPLE: &str = "x86_64-pc-windows-gnu";
+
+/// Both packages are always selected, so that they share one build.
+const PACKAGES: &str = "--package distlock-examples --package distlock-portable";
+
+/// The standard library imports this function from `bcryptprimitives.dll`, which Wine 8 lacks.
+const PROCESS_PRNG: &str = "#include <windows.h>
+BOOLEAN NTAPI SystemFunction036(PVOID buffer, ULONG length);
+__declspec(dllexport) BOOL WINAPI ProcessPrng(PBYTE data, SIZE_T length) {
+    return SystemFunction036(data, length);
+}
+";
+
+pub(crate) fn test() -> Result<(), String> {
+    needs::install(&["windows"])?;
+    build_library()?;
+    let redis = Redis::start()?;
+    timed("portable tests", || {
+        let mut test = cargo(&format!("test {PACKAGES} --test portable"));
+        // All file operations go through Wine's one server process. Beside other tests, short
+        // leases would run out.
+        test.args([
+            "--",
+            "--include-ignored",
+            "--show-output",
+            "--test-threads=1",
+        ]);
+        succeed(test.env("PORTABLE_REDIS_URL", &redis.url))
+    })?;
+    let quickstart = || cargo("run --package distlock-examples --example quickstart");
+    timed("quickstart on files", || {
+        succeed(quickstart().env_remove("DISTLOCK_URL"))
+    })?;
+    timed("quickstart on Redis", || {
+        succeed(quickstart().env("DISTLOCK_URL", &redis.url))
+    })
+}
+
+/// Returns the folder of the build, of Wine's drives, and of the missing library.
+fn folder() -> PathBuf {
+    Path::new(TARGET).join("windows")
+}
+
+fn build_library() -> Result<(), String> {
+    let source = folder().join("bcryptprimitives.c");
+    fs::create_dir_all(folder())
+        .and_then(|()| fs::write(&source, PROCESS_PRNG))
+        .map_err(|why| format!("{}: {why}", source.display()))?;
+    succeed(
+        Command::new("x86_64-w64-mingw32-gcc")
+            .arg(&source)
+            .args(["-shared", "-ladvapi32", "-o"])
+            .arg(source.with_extension("dll")),
+    )
+}
+
+/// Returns a command of cargo that builds for Windows, and runs its programs under Wine.
+fn cargo(arguments: &str) -> Command {
+    let programs = needs::prefix("rust", WINDOWS_RUST).join("bin");
+    let host = std::env::consts::ARCH.to_uppercase();
+    let mut cargo = Command::new(programs.join("cargo"));
+    cargo
+        .args(arguments.split(' '))
+        .args(["--locked", "-Zbuild-std", "--target", TRIPLE])
+        .current_dir(ROOT)
+        .env("RUSTC", programs.join("rustc"))
+        .env("RUSTC_BOOTSTRAP", "1")
+        .env("CARGO_TARGET_DIR", folder())
+        .env("CARGO_INCREMENTAL", "0")
+        // This build of Rust would otherwise look for conda's own linker.
+        .env(
+            format!("CARGO_TARGET_{host}_UNKNOWN_LINUX_GNU_LINKER"),
+            "cc",
+        )
+        .env("CARGO_TARGET_X86_64_PC_WINDOWS_GNU_RUNNER", "wine")
+        .env("WINEPREFIX", folder().join("wine"))
+        .env("WINEPATH", folder())
+        .env("WINEDEBUG", "-all");
+    cargo
+}
+
+/// A Redis on a free port, which ends when this is dropped.
+struct Redis {
+    url: String,
+    process: Child,
+}
+
+impl Redis {
+    fn start() -> Result<Redis, String> {
+        let failed = |why| format!("redis-server can't be started: {why}");
+        let free = TcpListener::bind("127.0.0.1:0").and_then(|listener| listener.local_addr());
+        let address = free.map_err(failed)?;
+        let process = Command::new("redis-server")
+            .args(["--bind", "127.0.0.1", "--save", ""])
+            .args(["--port", &address.port().to_string()])
+            .stdout(Stdio::null())
+            .spawn()
+            .map_err(failed)?;
+        let redis = Redis {
+            url: format!("redis://{address}"),
+            process,
+        };
+        for _ in 0..600 {
+            if TcpStream::connect(address).is_ok() {
+                return Ok(redis);
+            }
+            std::thread::sleep(Duration::from_millis(100));
+        }
+        Err("redis-server accepts no connection".to_owned())
+    }
+}
+
+impl Drop for Redis {
+    fn drop(&mut self) {
+        let _ = self.process.kill();
+        let _ = self.process.wait();
+    }
+}
