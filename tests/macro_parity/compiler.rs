@@ -175,11 +175,17 @@ pub(crate) fn check_each<T: Send>(
     })
 }
 
-/// Asks cargo for the libraries of this test with the default features.
+/// Asks cargo for the libraries of this test as the quick tier builds them.
 fn externs() -> Vec<String> {
     let mut cargo = Command::new(env!("CARGO"));
     cargo
-        .args(["build", "--test", "macro_parity", "--message-format=json"])
+        .args([
+            "build",
+            "--features=api",
+            "--test",
+            "macro_parity",
+            "--message-format=json",
+        ])
         .current_dir(root());
     let output = cargo.output().unwrap();
     assert!(

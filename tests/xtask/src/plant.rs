@@ -84,7 +84,7 @@ fn expect(copy: &Path, selection: &str, outcome: &str) -> Result<(), String> {
         .rsplit_once(' ')
         .ok_or_else(|| format!("`{selection}` names no test program"))?;
     let line = format!(
-        "CARGO_INCREMENTAL=1 BEHAVIOR_SAMPLE=false cargo test --target-dir target {target} -- --exact {test}"
+        "CARGO_INCREMENTAL=1 BEHAVIOR_SAMPLE=false cargo test --features api --target-dir target {target} -- --exact {test}"
     );
     let (_, output) = captured(command(&line).current_dir(copy))?;
     if output.contains(&format!("test {test} ... {outcome}")) {
