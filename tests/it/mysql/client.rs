@@ -364,6 +364,28 @@ async fn no_connection_is_aborted_and_a_refused_login_is_followed_by_a_pause() {
 }
 
 #[tokio::test]
+async fn lone_writes_are_prepared_where_the_server_allows_that() {
+    let server = Mysql::start("").await;
+    for limit in [100, 0] {
+        server
+            .run(&format!("SET GLOBAL max_prepared_stmt_count = {limit}"))
+            .await;
+        let before = status(&server, "Com_stmt_execute").await;
+        let (locks, other) = (connect(&server.url()).await, connect(&server.url()).await);
+        for number in 0..100 {
+            let key = format!("'ä\\{limit}:{number}");
+            let guard = hold(locks.lock(&key)).await;
+            assert!(other.lock(&key).acquire().await.unwrap_err().is_busy());
+            release(guard).await;
+            assert_eq!(pay(&locks, &key, number).await.unwrap(), number);
+            assert_eq!(pay(&other, &key, u64::MAX).await.unwrap(), number);
+        }
+        let executed = status(&server, "Com_stmt_execute").await - before;
+        assert_eq!(executed > 0, limit > 0, "{executed}");
+    }
+}
+
+#[tokio::test]
 async fn calls_queue_at_the_connection_limit() {
     let server = Mysql::start("").await;
     server

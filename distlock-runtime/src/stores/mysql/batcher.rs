@@ -184,6 +184,8 @@ impl Worker {
             }
             let requests: Vec<_> = batch.iter().map(|queued| &queued.request).collect();
             let sql = (self.compose)(&self.prefix, &requests, is_busy);
+            let lone = batch.first_mut().filter(|_| !is_busy);
+            let prepared = lone.and_then(|lone| lone.request.prepared.take());
             let sent = Time::now();
             let all_gone = async {
                 for request in &mut *batch {
@@ -194,7 +196,7 @@ impl Worker {
             // `connect_timeout` has passed.
             let given_up = join(all_gone, sleep(self.pool.address().target.connect_timeout));
             let server = connection.server.clone();
-            let result = match select(pin!(connection.query(sql)), pin!(given_up)).await {
+            let result = match select(pin!(connection.send(sql, prepared)), pin!(given_up)).await {
                 Either::Left((Ok(sets), _)) => Ok(BatchReply { sets, sent }),
                 Either::Left((Err(error), _)) => Err(explain(error, &server)),
                 Either::Right(_) => Err(StoreError::unanswered(format!("{server} did not answer"))),

@@ -14,7 +14,7 @@ use tokio::task::unconstrained;
 
 use super::errors::{NOT_READY, explain, explain_login, explain_syntax_error};
 use super::relay;
-use super::sql::{IS_READ_ONLY, literal};
+use super::sql::{IS_READ_ONLY, Prepared, literal};
 use super::url::Address;
 use crate::gauge::{Counted, Gauge};
 use crate::store::StoreError;
@@ -35,6 +35,13 @@ const SESSION: &str = "SET SESSION TRANSACTION ISOLATION LEVEL READ COMMITTED; \
     sql_safe_updates = 0, sql_select_limit = 1000000, group_concat_max_len = 65536, \
     innodb_lock_wait_timeout = 1, lock_wait_timeout = 1, wait_timeout = 30; \
     SELECT 1 INTO @stamps FROM DUAL FOR UPDATE SKIP LOCKED";
+
+/// The number of lone writes that a connection sends as text. Preparing a statement takes a round
+/// trip, which would only delay a short-lived process.
+const TEXT_WRITES: u32 = 16;
+
+/// The error codes for a prepared statement that is unknown, unsupported or outdated.
+const NOT_PREPARED: [u16; 3] = [1243, 1295, 1615];
 
 /// An address at which a server is reached: one IP address of a host, or a Unix socket.
 #[derive(Clone, PartialEq, Eq, Hash)]
@@ -67,6 +74,9 @@ pub(super) struct Connection {
     /// Whether a batch was sent over it. If so, the server may since have closed it while it was
     /// idle.
     pub(super) was_used: bool,
+    /// How many more writes are sent as text before statements are prepared. `None` if the server
+    /// or a proxy has refused that.
+    writes_until_prepared: Option<u32>,
     _open: Counted,
 }
 
@@ -202,6 +212,7 @@ impl Connection {
             is_read_only: true,
             is_relayed,
             was_used: false,
+            writes_until_prepared: Some(TEXT_WRITES),
             _open: open,
         };
         let sql =
@@ -259,6 +270,43 @@ impl Connection {
              DELETE FROM distlock_records WHERE prefix = x'ff' AND name = {name}; COMMIT"
         );
         matches!(self.query(sql).await, Ok(_) | Err(Error::Server(_)))
+    }
+
+    /// Sends `sql`, or else the `prepared` form of the same write.
+    pub(super) async fn send(
+        &mut self,
+        sql: String,
+        prepared: Option<Prepared>,
+    ) -> mysql_async::Result<Arc<[ResultSet]>> {
+        match (prepared, &mut self.writes_until_prepared) {
+            (Some(prepared), Some(0)) => match self.execute(prepared).await? {
+                Some(written) => return Ok([written].into()),
+                None => self.writes_until_prepared = None,
+            },
+            (Some(_), Some(writes)) => *writes -= 1,
+            _ => {}
+        }
+        self.query(sql).await
+    }
+
+    /// Executes a write as a prepared statement, which the driver caches. Returns `None` if the
+    /// server has refused that form, as at `max_prepared_stmt_count`.
+    async fn execute(&mut self, write: Prepared) -> mysql_async::Result<Option<ResultSet>> {
+        let client = self.client.as_mut().ok_or(DriverError::ConnectionClosed)?;
+        let statement = match client.prep(write.statement).await {
+            Err(Error::Server(_)) => return Ok(None),
+            statement => statement?,
+        };
+        match client.exec_drop(statement, write.parameters).await {
+            Err(Error::Server(reply)) if NOT_PREPARED.contains(&reply.code) => Ok(None),
+            executed => executed.map(|()| {
+                Some(ResultSet {
+                    rows: Vec::new(),
+                    affected: client.affected_rows(),
+                    has_insert_id: client.last_insert_id().is_some(),
+                })
+            }),
+        }
     }
 
     /// Sends one or more statements as one request, and returns a result set for each.

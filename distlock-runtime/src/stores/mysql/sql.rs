@@ -5,8 +5,13 @@
 //! partitioned holds no row lock. A transaction returns a list of stamps, from which each caller
 //! learns whether its write was made. A lone write runs in autocommit mode, and its count of
 //! affected rows tells the same.
+//!
+//! A lone write also has a [`Prepared`] form, which spares the server from parsing it.
 
 use std::fmt::{Display, Write};
+use std::sync::LazyLock;
+
+use mysql_async::Value;
 
 /// An expression for whether the server is read-only, as a replica is. Without this check, a user
 /// with all privileges could write there.
@@ -35,6 +40,71 @@ pub(super) struct Request {
     pub(super) stamp: u64,
     /// The time that the write assumes, if it is based on a guess.
     pub(super) guessed_now: Option<u64>,
+    pub(super) prepared: Option<Prepared>,
+}
+
+/// A write as one statement with parameters. It waits if another session has locked its row, so it
+/// is only for a batcher that isn't busy.
+pub(super) struct Prepared {
+    pub(super) statement: &'static str,
+    pub(super) parameters: Vec<Value>,
+}
+
+/// The columns that a write sets.
+pub(super) struct Columns<'a> {
+    pub(super) stamp: u64,
+    pub(super) held_until: u64,
+    pub(super) expires: u64,
+    /// An SQL literal.
+    pub(super) record: &'a str,
+}
+
+/// Builds the prepared form of a write. `prefix` and `name` are SQL literals. Without an `old`
+/// stamp, this is an insert, and without `new` columns a deletion.
+pub(super) fn prepared(
+    [prefix, name]: [&str; 2],
+    old: Option<u64>,
+    new: Option<&Columns<'_>>,
+    guessed_now: Option<u64>,
+) -> Prepared {
+    static STATEMENTS: LazyLock<[String; 3]> = LazyLock::new(|| {
+        let guard = format!("NOT ({IS_READ_ONLY}) AND {NOW} BETWEEN ? AND ?");
+        let row = format!("prefix = UNHEX(?) AND name = UNHEX(?) AND stamp = ? AND {guard}");
+        [
+            format!(
+                "INSERT INTO distlock_records (stamp, held_until, expires, record, prefix, name) \
+                 SELECT ?, ?, ?, UNHEX(?), UNHEX(?), UNHEX(?) FROM DUAL WHERE {guard} \
+                 ON DUPLICATE KEY UPDATE stamp = LAST_INSERT_ID(stamp)"
+            ),
+            format!(
+                "UPDATE distlock_records \
+                 SET stamp = ?, held_until = ?, expires = ?, record = UNHEX(?) WHERE {row}"
+            ),
+            format!("DELETE FROM distlock_records WHERE {row}"),
+        ]
+    });
+    let [insert, update, delete] = &*STATEMENTS;
+    let digits = |literal: &str| Value::from(literal.trim_matches(['x', '\'']));
+    let mut parameters = Vec::new();
+    if let Some(new) = new {
+        parameters.extend([new.stamp, new.held_until, new.expires].map(Value::from));
+        parameters.push(digits(new.record));
+    }
+    parameters.extend([digits(prefix), digits(name)]);
+    parameters.extend(old.map(Value::from));
+    let times = guessed_now.map_or([0, i64::MAX.cast_unsigned()], |guess| {
+        [guess, guess.saturating_add(MAX_GUESS_LAG_MICROS)]
+    });
+    parameters.extend(times.map(Value::from));
+    let statement = match (old, new) {
+        (None, _) => insert,
+        (Some(_), Some(_)) => update,
+        (Some(_), None) => delete,
+    };
+    Prepared {
+        statement,
+        parameters,
+    }
 }
 
 /// Builds the SQL of a batch from the prefix (as a literal) and the members. The flag tells whether

@@ -18,7 +18,9 @@ use super::connection::Rows;
 use super::diagnose;
 use super::errors::read_only;
 use super::pool::Pool;
-use super::sql::{self, Compose, MAX_SHORT_BYTES, NOW, Request, literal, select, verbatim};
+use super::sql::{
+    self, Columns, Compose, MAX_SHORT_BYTES, NOW, Request, literal, select, verbatim,
+};
 use crate::store::{Cause, Finding, StoreError};
 use crate::stores::Result;
 use crate::stores::record::backend::{Backend, Change, Found, Page, Search, damaged};
@@ -47,7 +49,7 @@ pub(super) struct Table {
     /// The key prefix, as an SQL literal.
     prefix: String,
     reads: Batcher,
-    /// Only inserts can wait for another session's row lock, so they share no batch with renewals.
+    /// Inserts can wait for another session's row lock, so they share no batch with renewals.
     inserts: Batcher,
     /// Renewals, which must not queue behind a burst of releases.
     renewals: Batcher,
@@ -189,7 +191,8 @@ impl Backend for Table {
         // A UUID is the source, because `fastrand` may have the same seed in two processes.
         let (high, low) = crate::task::uuid().as_u64_pair();
         let new = (high ^ low).max(1);
-        let sql = match (old, record.as_ref().map(literal)) {
+        let (name, text) = (literal(key), record.as_ref().map(literal));
+        let sql = match (old, &text) {
             (None, None) => return Ok(true),
             (None, Some(record)) => format!("{new} s, {held_until} h, {expires} e, {record} r"),
             (Some(_), Some(record)) => {
@@ -200,9 +203,18 @@ impl Backend for Table {
             }
             (Some(_), None) => String::new(),
         };
+        let columns = text.as_deref().map(|record| Columns {
+            stamp: new,
+            held_until,
+            expires,
+            record,
+        });
+        let prepared = || sql::prepared([&self.prefix, &name], old, columns.as_ref(), guessed_now);
         let stamp = old.unwrap_or(new);
         let request = Request {
-            name: literal(key),
+            // A renewal must never wait for a row lock, since other renewals may follow it.
+            prepared: (!is_renewal).then(prepared),
+            name,
             sql,
             stamp,
             guessed_now,
