@@ -130,8 +130,8 @@ pub(crate) enum Command {
         #[arg(long, conflicts_with_all = ["watch", "in_doubt"])]
         jobs: bool,
     },
-    /// Shows the holders, the waiters, the saved result and the doubt of a key, and the last 20 runs
-    /// of a job
+    /// Shows the holders, the waiters, the saved result and the doubt of a key, and the last 20
+    /// runs of a job
     #[command(after_help = "Examples:
   distlock show order:42 --result
   distlock show report")]

@@ -4,8 +4,8 @@
 //! names everywhere: `key`, `token`, `ttl`, `attempt`, `result`, and for a shared lock `kind` and
 //! `permits`.
 //!
-//! Levels: debug for normal operation, info for slow calls, duplicate calls and recoveries, warn for
-//! refusals and delays, error for a lost lock or result.
+//! Levels: debug for normal operation, info for slow calls, duplicate calls and recoveries, warn
+//! for refusals and delays, error for a lost lock or result.
 
 mod budget;
 mod context;

@@ -77,8 +77,8 @@ pub(super) fn attempt(doubt: &Doubt) -> String {
     )
 }
 
-/// Returns the main section of `show`. `record` is the saved result, if it is to be printed. `place`
-/// ends the first sentence.
+/// Returns the main section of `show`. `record` is the saved result, if it is to be printed.
+/// `place` ends the first sentence.
 pub(super) fn status(status: &LockStatus, record: Option<&str>, place: &str) -> String {
     let state = if status.is_held() { "held" } else { "free" };
     let mut parts = vec![format!(

@@ -3,6 +3,7 @@
 
 mod builds;
 mod cleaning;
+mod floor;
 mod marks;
 mod operations;
 mod outage;

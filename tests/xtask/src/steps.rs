@@ -294,8 +294,8 @@ fn remaining(all: Tests, done: &Tests) -> Vec<String> {
 /// name no other store.
 pub(crate) fn store(store: &str) -> Result<(), String> {
     let (features, it, topologies): (&str, &str, &[&str]) = match store {
-        // Without further features, `it` has only the tests that need no server. The simulation takes the
-        // place of random faults.
+        // Without further features, `it` has only the tests that need no server. The simulation
+        // takes the place of random faults.
         "memory" => {
             return in_order(&[(
                 "tests",

@@ -145,8 +145,8 @@ impl<S: Service> Store for CoordinatedStore<S> {
         Box::pin(self.service.connect())
     }
 
-    /// Removes this store's reservations, and ends its session. A reservation outlives its call, but
-    /// must not outlive its process.
+    /// Removes this store's reservations, and ends its session. A reservation outlives its call,
+    /// but must not outlive its process.
     fn disconnect(&self) -> Boxed<'_, ()> {
         let reserves = |record: &Record| {
             record

@@ -28,6 +28,7 @@ use std::io::{self, ErrorKind, Read, Write};
 use std::os::unix::fs::MetadataExt;
 use std::path::PathBuf;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 
 use rustix::fs::{
     AtFlags, Dir, FlockOperation, Mode, OFlags, flock, fstat, linkat, renameat, statat, unlinkat,
@@ -55,6 +56,24 @@ pub(super) struct Folder {
     disk: Disk,
     /// For each subfolder, the name of the file whose last swap has failed, or an empty string.
     contended: [Mutex<String>; 256],
+    /// Whether this system drops a file's sticky bit. No file is recognized as expendable then, so
+    /// each needs a sync.
+    drops_sticky_bit: AtomicBool,
+}
+
+/// A compare-and-swap of one file.
+struct Swap {
+    /// The number of the subfolder.
+    number: u8,
+    name: String,
+    /// The expected and the new content. `None` means no file.
+    old: Option<Vec<u8>>,
+    new: Option<String>,
+    is_expendable: bool,
+    /// Whether the subfolder has to be synced afterwards.
+    is_durable: bool,
+    /// Whether `old` is a guess, which no read has confirmed.
+    is_guess: bool,
 }
 
 impl Folder {
@@ -63,6 +82,7 @@ impl Folder {
             tree,
             disk: Disk::new(),
             contended: std::array::from_fn(|_| Mutex::default()),
+            drops_sticky_bit: AtomicBool::new(false),
         }
     }
 
@@ -113,9 +133,11 @@ impl Folder {
 
     /// Checks that a file can be written and synced.
     pub(super) async fn ping(self: &Arc<Self>) -> io::Result<()> {
-        let folder = self.ensure_dir(0).await?;
-        let (_probe, file) = self.temporary(&folder, "ping", false)?;
-        self.disk.permit().await?.sync(file).await
+        self.off_thread(|this| {
+            let folder = this.tree.subfolder(0, true)?.ok_or(ErrorKind::NotFound)?;
+            this.temporary(&folder, "ping", false)?.1.sync_all()
+        })
+        .await
     }
 
     /// Reads a key's record. Returns `None` if the file is damaged.
@@ -161,54 +183,92 @@ impl Folder {
     pub(super) async fn put_if(
         self: &Arc<Self>,
         key: &str,
-        old: Option<&[u8]>,
+        old: Option<Vec<u8>>,
+        new: Option<String>,
         change: &Change,
     ) -> io::Result<Option<io::Result<()>>> {
         let (number, name) = hash(key);
-        let mut folder = self.ensure_dir(number).await?;
-        let mut permit = None;
-        if !change.is_expendable {
-            // Keep no descriptor open while waiting for a permit.
-            drop(folder);
-            permit = Some(self.disk.permit().await?);
-            folder = self
+        let swap = Swap {
+            number,
+            name,
+            old,
+            new,
+            is_expendable: change.is_expendable && !self.drops_sticky_bit.load(Ordering::Relaxed),
+            is_durable: change.is_durable,
+            is_guess: change.guessed_now.is_some(),
+        };
+        if swap.is_expendable
+            && let Some(folder) = self.tree.subfolder(number, false)?
+        {
+            return self.write(&folder, swap, || false);
+        }
+        // A sync follows, if only that of a new subfolder. `waiting` ends with this future.
+        let waiting = Arc::new(());
+        let caller = Arc::downgrade(&waiting);
+        self.off_thread(move |this| {
+            let folder = this
                 .tree
-                .subfolder(number, false)?
+                .subfolder(number, true)?
                 .ok_or(ErrorKind::NotFound)?;
+            this.write(&folder, swap, || caller.strong_count() == 0)
+        })
+        .await
+    }
+
+    /// Takes the steps of a write, and returns what [`put_if`](Self::put_if) does. Blocks the
+    /// thread unless the file is expendable. Leaves the record alone if the request
+    /// `has_timed_out`.
+    fn write(
+        &self,
+        folder: &File,
+        swap: Swap,
+        has_timed_out: impl Fn() -> bool,
+    ) -> io::Result<Option<io::Result<()>>> {
+        let (name, old) = (&swap.name, swap.old.as_deref());
+        // A wrong guess should cost no new file.
+        if swap.is_guess && swap.new.is_some() {
+            let found = self.read(folder, name, MAX_HEAD_BYTES)?;
+            if found.as_ref().map(|(bytes, _)| &bytes[..]) != old {
+                return Ok(None);
+            }
         }
         // After losing a race for this file, lock it before the slow write. Otherwise, a busy
         // process could change the record during each of our tries.
-        let contended = self.contended.get(usize::from(number));
-        let has_lost = contended.is_some_and(|last| *last.lock() == name);
+        let contended = self.contended.get(usize::from(swap.number));
+        let has_lost = contended.is_some_and(|last| *last.lock() == *name);
         let mut locked = None;
         if has_lost && let Some(old) = old {
-            locked = self.lock_if(&folder, &name, old)?;
+            locked = self.lock_if(folder, name, old)?;
             if locked.is_none() {
                 return Ok(None);
             }
         }
         let mut new = None;
-        if let Some(text) = envelope::wrap(key, change) {
-            let (temporary, file) = self.temporary(&folder, &text, change.is_expendable)?;
-            match &permit {
-                Some(permit) => permit.sync(file).await?,
-                // Some systems drop a file's sticky bit. The file then isn't recognized as
-                // expendable, and needs the sync.
-                None if !is_expendable(&file) => self.disk.permit().await?.sync(file).await?,
-                None => {}
+        if let Some(text) = &swap.new {
+            let (temporary, file) = self.temporary(folder, text, swap.is_expendable)?;
+            if !swap.is_expendable {
+                file.sync_all()?;
+            } else if !is_expendable(&file) {
+                // The step tries again, and that write is synced.
+                self.drops_sticky_bit.store(true, Ordering::Relaxed);
+                return Ok(None);
             }
             new = Some(temporary);
         }
-        let is_swapped = self.swap(&folder, &name, old, locked, new)?;
+        let is_swapped = !has_timed_out() && self.swap(folder, name, old, locked, new)?;
         if let Some(last) = contended
             && (has_lost || !is_swapped)
         {
-            *last.lock() = if is_swapped { String::new() } else { name };
+            *last.lock() = if is_swapped { String::new() } else { swap.name };
         }
-        Ok(match permit {
-            Some(permit) if is_swapped && change.is_durable => Some(permit.sync(folder).await),
-            _ => is_swapped.then_some(Ok(())),
-        })
+        let sync = || {
+            if swap.is_durable {
+                folder.sync_all()
+            } else {
+                Ok(())
+            }
+        };
+        Ok(is_swapped.then(sync))
     }
 
     /// Returns the keys of one subfolder that match `search`, and deletes abandoned temporary
@@ -258,27 +318,13 @@ impl Folder {
         Ok(keys)
     }
 
-    /// Runs blocking `work` on a thread of its own, so that the store's thread isn't blocked.
+    /// Runs blocking `work` on another thread, so that the store's thread isn't blocked.
     pub(super) async fn off_thread<T: Send + 'static>(
         self: &Arc<Self>,
         work: impl FnOnce(&Folder) -> io::Result<T> + Send + 'static,
     ) -> io::Result<T> {
         let folder = self.clone();
-        self.disk.permit().await?.run(move || work(&folder)).await
-    }
-
-    /// Opens a subfolder. Creates it if it is missing, on another thread, since that needs a sync.
-    async fn ensure_dir(self: &Arc<Self>, number: u8) -> io::Result<File> {
-        if let Some(folder) = self.tree.subfolder(number, false)? {
-            return Ok(folder);
-        }
-        self.off_thread(move |folder| {
-            Ok(folder
-                .tree
-                .subfolder(number, true)?
-                .ok_or(ErrorKind::NotFound)?)
-        })
-        .await
+        self.disk.run(move || work(&folder)).await
     }
 
     /// Writes `text` to a new temporary file, without a sync. An expendable file gets the sticky
@@ -327,7 +373,7 @@ impl Folder {
         }
         match new {
             _ if locked.is_none() => return Ok(false),
-            Some(new) => renameat(folder, &new.name, folder, name)?,
+            Some(new) => new.rename(name)?,
             None => unlinkat(folder, name, AtFlags::empty())?,
         }
         Ok(true)
@@ -396,10 +442,18 @@ fn is_older(file: &File, seconds: u64) -> bool {
 /// The temporary name of a new file. Dropping this unlinks the name.
 struct Temporary<'a> {
     folder: &'a File,
+    /// Empty after a rename.
     name: String,
 }
 
 impl Temporary<'_> {
+    /// Renames the file over `name`.
+    fn rename(mut self, name: &str) -> io::Result<()> {
+        renameat(self.folder, &self.name, self.folder, name)?;
+        self.name.clear();
+        Ok(())
+    }
+
     /// Hard-links the file to `name`. Returns `false` if that name exists.
     fn link(&self, name: &str) -> io::Result<bool> {
         match linkat(self.folder, &self.name, self.folder, name, AtFlags::empty()) {
@@ -415,7 +469,9 @@ impl Temporary<'_> {
 
 impl Drop for Temporary<'_> {
     fn drop(&mut self) {
-        let _ = unlinkat(self.folder, &self.name, AtFlags::empty());
+        if !self.name.is_empty() {
+            let _ = unlinkat(self.folder, &self.name, AtFlags::empty());
+        }
     }
 }
 

@@ -1,7 +1,7 @@
 //! The directories of the file store, and the owners and permissions of what it creates.
 //!
-//! The superuser may work in a root that another user can change. So everything below the root is opened relative to its parent, and no
-//! symbolic link is followed.
+//! The superuser may work in a root that another user can change. So everything below the root is
+//! opened relative to its parent, and no symbolic link is followed.
 
 use std::fs::{self, DirBuilder, File, Permissions};
 use std::io::{self, ErrorKind};

@@ -1,5 +1,6 @@
 //! The file store's [`Backend`] on Unix.
 
+use std::collections::HashMap;
 use std::path::PathBuf;
 use std::sync::{Arc, Once};
 use std::{fmt, io};
@@ -8,16 +9,27 @@ use tracing::warn;
 
 use super::folder::Folder;
 use super::tree::Tree;
-use super::{diagnose, explain, layout};
+use super::{diagnose, envelope, explain, layout};
+use crate::clock::unix_micros;
 use crate::store::{Finding, StoreError};
 use crate::stores::Result;
 use crate::stores::record::backend::{Backend, Change, Found, Page, Search, damaged};
+use crate::sync::Mutex;
+
+/// The number of cached files at which the cache is emptied.
+const MAX_CACHED_FILES: usize = 4_096;
+
+/// The size above which a file isn't cached.
+const MAX_CACHED_BYTES: usize = 1_024;
 
 /// The [`Backend`]. It calls [`Folder`], and converts its I/O errors.
 pub(super) struct Files {
     folder: Arc<Folder>,
     /// Limits the warning about the file system to one.
     warning: Once,
+    /// The files that this process has last read or written, so that a write needs no read before
+    /// it. A stale entry is harmless, because the write compares the bytes.
+    cache: Mutex<HashMap<String, Vec<u8>>>,
 }
 
 impl Files {
@@ -25,7 +37,20 @@ impl Files {
         Files {
             folder: Arc::new(Folder::new(Tree::new(root, prefix))),
             warning: Once::new(),
+            cache: Mutex::default(),
         }
+    }
+
+    /// Caches a key's file. `None` means that the key has none.
+    fn remember(&self, key: &str, file: Option<&[u8]>) {
+        let mut cache = self.cache.lock();
+        if cache.len() == MAX_CACHED_FILES {
+            cache.clear();
+        }
+        match file.filter(|file| file.len() <= MAX_CACHED_BYTES) {
+            Some(file) => cache.insert(key.to_owned(), file.to_vec()),
+            None => cache.remove(key),
+        };
     }
 
     /// Ends a request: reopens the spare file descriptors that the request has used up, and adds
@@ -64,14 +89,29 @@ impl Backend for Files {
         self.finish(self.folder.ping().await, |folder| folder.tree.records())
     }
 
+    /// A key that isn't in the cache is assumed to have no file.
+    fn guess(&self, key: &str) -> Option<Found<Vec<u8>>> {
+        let record = match self.cache.lock().get(key) {
+            Some(file) => Some((envelope::unwrap(key, file)?.to_owned(), file.clone())),
+            None => None,
+        };
+        let now = unix_micros();
+        Some(Found { record, now })
+    }
+
     async fn get(&self, key: &str) -> Result<Found<Vec<u8>>> {
-        self.finish(self.folder.get(key).await, |folder| folder.path(key))?
-            .ok_or_else(|| damaged(&self.locate(key)))
+        let found = self.finish(self.folder.get(key).await, |folder| folder.path(key))?;
+        let found = found.ok_or_else(|| damaged(&self.locate(key)))?;
+        self.remember(key, found.record.as_ref().map(|(_, file)| &file[..]));
+        Ok(found)
     }
 
     async fn put_if(&self, key: &str, old: Option<Vec<u8>>, change: Change) -> Result<bool> {
         let path = |folder: &Folder| folder.path(key);
-        let swapped = self.folder.put_if(key, old.as_deref(), &change).await;
+        let new = envelope::wrap(key, &change);
+        // After a conflict, the step reads the file, which corrects this.
+        self.remember(key, new.as_deref().map(str::as_bytes));
+        let swapped = self.folder.put_if(key, old, new, &change).await;
         let Some(synced) = self.finish(swapped, path)? else {
             return Ok(false);
         };

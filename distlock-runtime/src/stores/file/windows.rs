@@ -88,8 +88,8 @@ impl Files {
     ) -> Result<T> {
         let (folder, given) = (self.folder.clone(), path.clone());
         let work = move || folder.check_root().and_then(|()| work(&given));
-        let done = async { self.disk.permit().await?.run(work).await };
-        done.await.map_err(|error| explain(&path, &error))
+        let done = self.disk.run(work).await;
+        done.map_err(|error| explain(&path, &error))
     }
 
     fn path(&self, key: &str) -> PathBuf {

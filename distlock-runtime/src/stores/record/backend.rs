@@ -30,7 +30,8 @@ pub trait Backend: fmt::Debug + Send + Sync + 'static {
     /// built-in backends.
     ///
     /// A step uses a guess only for a write, whose compare-and-swap verifies the guessed record.
-    /// That write must also fail if the guessed time is in the future, or long past.
+    /// If the time is only an estimate, that write must also fail if it is in the future, or long
+    /// past.
     #[doc(hidden)]
     fn guess(&self, _key: &str) -> Option<Found<Self::Version>> {
         None
@@ -131,7 +132,10 @@ pub struct Change {
     #[cfg_attr(not(feature = "mysql"), allow(dead_code))]
     pub(crate) is_renewal: bool,
     /// The time that the rule assumed, if the change is based on [`Backend::guess`].
-    #[cfg_attr(not(feature = "mysql"), allow(dead_code))]
+    #[cfg_attr(
+        not(any(feature = "mysql", all(unix, feature = "file"))),
+        allow(dead_code)
+    )]
     pub(crate) guessed_now: Option<u64>,
 }
 

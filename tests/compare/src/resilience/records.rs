@@ -1,34 +1,30 @@
 //! The two stores that keep one record for each key.
 
-use std::fs::{self, File};
 use std::process::{Command, Stdio};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use distlock::{LockError, LockManager};
 use futures_util::future::join_all;
-use harness::folder::Folder;
-use harness::server::Server;
 use mysql_async::prelude::Queryable;
 use mysql_async::{Opts, OptsBuilder, Pool, PoolConstraints, PoolOpts};
 use tokio::task::JoinSet;
 
-use super::service::{Store, connect, seconds};
+use super::floor::Floor;
+use super::service::{Store, seconds};
 use super::{ROLE, Scenario};
 use crate::statistics::Spread;
 
 pub(super) const FREE: Scenario = Scenario {
     name: "records",
     title: "A free lock",
-    about: "Each call has a new key. The baseline of files is distlock on a Redis without persistence, and for idempotent calls on one with \
-            `appendfsync always`, on the same disk. `flock` opens, locks and deletes a file. The baseline of MariaDB \
-            is a hand-written `INSERT` and `DELETE`, as prepared statements on a pool of 16 connections. The figures are medians of nine \
-            rounds of half a second.",
+    about: "Each call has a new key. The baseline of files is their floor: the system calls that the format needs, on up to 2 threads for \
+            locks and 32 for results. The baseline of MariaDB is a hand-written `INSERT` and `DELETE`, as prepared statements on a pool of \
+            16 connections. The figures are medians of nine rounds of half a second.",
     columns: &["baseline, calls/s", "distlock, calls/s", "of the baseline"],
     cases: &[
         "files, 1 task",
         "files, 64 tasks",
-        "files beside `flock`, 1 task",
         "files, `idempotent`, 1 task",
         "files, `idempotent`, 64 tasks",
         "MariaDB, 1 task",
@@ -61,7 +57,7 @@ enum Contender {
     Plain(LockManager),
     Idempotent(LockManager),
     ByHand(Pool),
-    Flock(Folder),
+    Floor(Floor),
 }
 
 impl Contender {
@@ -93,12 +89,7 @@ impl Contender {
             Contender::Idempotent(locks) => {
                 locks.lock(key).idempotent(LONG).run(work).await.unwrap();
             }
-            Contender::Flock(folder) => {
-                let path = folder.root().with_file_name(key);
-                let file = File::create(&path).unwrap();
-                file.lock().unwrap();
-                fs::remove_file(path).unwrap();
-            }
+            Contender::Floor(_) => unreachable!("it has threads of its own"),
             Contender::ByHand(pool) => {
                 let token = fastrand::u64(..);
                 for statement in [
@@ -120,6 +111,10 @@ impl Contender {
 /// Returns the number of calls, and their rate.
 async fn load(contender: &Arc<Contender>, tasks: usize, time: Duration) -> (f64, f64) {
     let begin = Instant::now();
+    if let Contender::Floor(floor) = &**contender {
+        let calls = floor.load(tasks, time);
+        return (calls, calls / begin.elapsed().as_secs_f64());
+    }
     let calls = |_| {
         let contender = contender.clone();
         async move {
@@ -147,12 +142,6 @@ async fn free(case: &str) -> String {
         if case.ends_with("1 task") { 1 } else { 64 },
     );
     let is_durable = case.contains("idempotent");
-    let appends = if is_durable { "yes" } else { "no" };
-    let redis = Server::options()
-        .directive("appendonly", appends)
-        .directive("appendfsync", "always")
-        .start()
-        .await;
     let on = if is_durable {
         Contender::Idempotent
     } else {
@@ -160,8 +149,7 @@ async fn free(case: &str) -> String {
     };
     let baseline = match &store {
         Store::Mysql(server) => Contender::by_hand(&server.url()).await,
-        _ if case.contains("flock") => Contender::Flock(Folder::on_disk()),
-        _ => on(connect(redis.url()).await),
+        _ => Contender::Floor(Floor::new(is_durable)),
     };
     let contenders = [baseline, on(store.connect().await)].map(Arc::new);
     let mut rates = [Vec::new(), Vec::new()];

@@ -1,0 +1,85 @@
+//! The floor of the file store: the system calls that its format needs, and nothing else.
+
+use std::fs::{self, File};
+use std::io::{Read, Write};
+use std::path::{Path, PathBuf};
+use std::time::{Duration, Instant};
+
+use harness::folder::Folder;
+
+/// About as long as a record with one holder.
+const RECORD: [u8; 220] = [b'x'; 220];
+
+pub(super) struct Floor {
+    folder: Folder,
+    saves_results: bool,
+}
+
+impl Floor {
+    pub(super) fn new(saves_results: bool) -> Floor {
+        let folder = Folder::on_disk();
+        for number in 0..=u8::MAX {
+            fs::create_dir_all(folder.root().join(format!("{number:02x}"))).unwrap();
+        }
+        Floor {
+            folder,
+            saves_results,
+        }
+    }
+
+    /// Makes calls on plain threads for `time`, and returns their number. Locks get a thread for
+    /// each of two cores, and results get as many as may wait for the disk in distlock.
+    pub(super) fn load(&self, tasks: usize, time: Duration) -> f64 {
+        let (begin, threads) = (Instant::now(), if self.saves_results { 32 } else { 2 });
+        let calls = || {
+            let mut calls = 0.0;
+            while begin.elapsed() < time {
+                self.call();
+                calls += 1.0;
+            }
+            calls
+        };
+        std::thread::scope(|scope| {
+            let threads: Vec<_> = (0..tasks.min(threads))
+                .map(|_| scope.spawn(calls))
+                .collect();
+            threads
+                .into_iter()
+                .map(|thread| thread.join().unwrap())
+                .sum()
+        })
+    }
+
+    fn call(&self) {
+        let subfolder = self.folder.root().join(format!("{:02x}", fastrand::u8(..)));
+        let record = subfolder.join(format!("{:064x}", fastrand::u128(..)));
+        let (first, _) = write(&subfolder);
+        fs::hard_link(&first, &record).unwrap();
+        fs::remove_file(first).unwrap();
+
+        let result = self.saves_results.then(|| {
+            let (path, file) = write(&subfolder);
+            file.sync_all().unwrap();
+            path
+        });
+        let mut locked = File::open(&record).unwrap();
+        locked.read_exact(&mut [0; RECORD.len()]).unwrap();
+        locked.lock().unwrap();
+        locked.metadata().unwrap();
+        record.symlink_metadata().unwrap();
+        if let Some(result) = result {
+            fs::rename(result, record).unwrap();
+            drop(locked);
+            File::open(subfolder).unwrap().sync_all().unwrap();
+        } else {
+            fs::remove_file(record).unwrap();
+        }
+    }
+}
+
+fn write(subfolder: &Path) -> (PathBuf, File) {
+    let path = subfolder.join(format!("{:032x}.new", fastrand::u128(..)));
+    let mut file = File::create_new(&path).unwrap();
+    file.write_all(&RECORD).unwrap();
+    (path, file)
+}
