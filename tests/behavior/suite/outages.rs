@@ -78,19 +78,21 @@ async fn silent_connections_are_replaced_together(cx: &Context) {
 /// A frozen process learns of a reset only when it uses the connection.
 async fn a_dead_idle_connection_fails_no_call(cx: &Context) {
     cx.other.shutdown(LONG).await;
-    let kill_connection = async || {
-        under(cx.locks.lock("before").wait(LONG), yield_now()).await;
-        let proxies = cx.servers().proxies();
-        let in_use = proxies.iter().find(|proxy| proxy.open_connections() > 0);
-        in_use.unwrap().arm("", 0, Trip::Reset);
-    };
-    kill_connection().await;
-    under(cx.locks.lock("k"), yield_now()).await;
-    kill_connection().await;
-    cx.locks.status("k").await.unwrap();
-    if cx.has(Capability::Results) {
-        kill_connection().await;
-        assert_eq!(pay(cx.locks.lock("k"), returns(1)).await.unwrap(), 1);
+    let calls = if cx.has(Capability::Results) { 3 } else { 2 };
+    for call in 0..calls {
+        // One of the servers has the connection.
+        for (server, proxy) in cx.servers().proxies().into_iter().enumerate() {
+            under(cx.locks.lock("before").wait(LONG), yield_now()).await;
+            proxy.arm("", 0, Trip::Reset);
+            let key = format!("{call}:{server}");
+            match call {
+                0 => under(cx.locks.lock(key), yield_now()).await,
+                1 => drop(cx.locks.status(key).await.unwrap()),
+                _ => assert_eq!(pay(cx.locks.lock(key), returns(1)).await.unwrap(), 1),
+            }
+            // Two faults in a row may fail a call.
+            proxy.arm("", u32::MAX, Trip::Reset);
+        }
     }
 }
 

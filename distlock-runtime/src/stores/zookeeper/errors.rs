@@ -45,6 +45,8 @@ pub(super) fn explain(error: Error, name: &str) -> StoreError {
         | Error::NodeExists
         | Error::NotEmpty
         | Error::BadVersion => StoreError::transient(text),
+        // The client crate reports an I/O error as `Custom`.
+        Error::ConnectionLoss | Error::Custom(_) => StoreError::interrupted(text),
         _ => StoreError::unanswered(text),
     }
     .with_source(error)

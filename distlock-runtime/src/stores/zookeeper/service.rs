@@ -188,8 +188,8 @@ impl Service for ZooKeeper {
     }
 
     async fn create_first(&self, lock: &Lock<'_>, entry: &Entry) -> Result<First> {
-        let call = self.call(lock.timeout).await?;
-        let result_length = async || {
+        let mut call = self.call(lock.timeout).await?;
+        let result_length = async |call: &Call<'_>| {
             if lock.idempotent {
                 call.send(call.connection.result_length(lock.key)).await
             } else {
@@ -199,7 +199,13 @@ impl Service for ZooKeeper {
         // A multi can't test that the result is missing, so look it up before and after the
         // creation. The first lookup spares a repeated call the writes. The second finds a result
         // that a holder has saved in between.
-        let bytes = result_length().await.map_err(StoreError::nothing_done)?;
+        let mut bytes = result_length(&call).await;
+        if bytes.as_ref().is_err_and(StoreError::is_interrupted) {
+            // The connection may have died while it was idle.
+            call = self.call(lock.timeout).await?;
+            bytes = result_length(&call).await;
+        }
+        let bytes = bytes.map_err(StoreError::nothing_done)?;
         if let Some((result, _)) = call.download(lock.key, bytes).await? {
             return Ok(First::Found(View {
                 result: Some(result),
@@ -211,7 +217,7 @@ impl Service for ZooKeeper {
             .await?
         {
             Some(node)
-                if result_length()
+                if result_length(&call)
                     .await
                     .map_err(StoreError::after_unanswered)?
                     .is_none() =>
@@ -461,11 +467,15 @@ impl Call<'_> {
             .within(self.time, request)
             .await?
             .map_err(|error| {
-                if error == Error::NoNode {
-                    // Somebody has deleted the root. A new connection creates it.
+                // Somebody has deleted the root. A new connection creates it.
+                let lacks_root = error == Error::NoNode;
+                let error = explain(error, &self.connection.name);
+                // The connection's thread may not have noticed its end yet, and a retry needs a new
+                // one.
+                if lacks_root || error.is_interrupted() {
                     self.connection.close();
                 }
-                explain(error, &self.connection.name)
+                error
             })
     }
 }
