@@ -1,6 +1,6 @@
 //! What a test gets: an empty namespace of a store, and lock managers for it.
 
-use std::cell::RefCell;
+use std::cell::{Cell, RefCell};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
@@ -20,6 +20,8 @@ pub(crate) const SHORT_TTL: Duration = Duration::from_secs(8);
 /// A timeout that only turns a hang into a failure.
 pub(crate) const LONG: Duration = Duration::from_secs(60);
 
+const MAX_TEST_TIME: Duration = LONG.saturating_mul(2);
+
 pub(crate) struct Context {
     /// Annotated functions use this lock manager. Its owner is `ours`.
     pub(crate) locks: LockManager,
@@ -30,6 +32,8 @@ pub(crate) struct Context {
     managers: RefCell<Vec<LockManager>>,
     pub(crate) fixture: Arc<dyn Fixture>,
     start: Arc<Start>,
+    /// When the test counts as hanging. `None` while it starts servers, which has its own limit.
+    deadline: Cell<Option<Instant>>,
 }
 
 impl Context {
@@ -44,7 +48,9 @@ impl Context {
 
     /// Starts other servers of this store, and returns the same namespace there.
     pub(crate) async fn on_other_servers(&self) -> Context {
+        self.deadline.set(None);
         let fixture = (self.start)(Route::Direct).await;
+        self.deadline.set(Some(Instant::now() + MAX_TEST_TIME));
         Context::of(
             self.namespace.clone(),
             fixture,
@@ -79,6 +85,14 @@ impl Context {
             managers,
             fixture,
             start,
+            deadline: Cell::new(Some(Instant::now() + MAX_TEST_TIME)),
+        }
+    }
+
+    /// Returns when the test has taken too long.
+    pub(crate) async fn hangs(&self) {
+        while self.deadline.get().is_none_or(|end| Instant::now() < end) {
+            tokio::time::sleep(Duration::from_secs(1)).await;
         }
     }
 

@@ -31,7 +31,7 @@ use harness::server::Options;
 use libtest_mimic::{Arguments, Trial};
 use tokio::sync::OnceCell;
 
-use crate::context::{Context, LONG};
+use crate::context::Context;
 use crate::fixture::Capability::{self, Fencing, Queue, Results, Servers, Shared, Url};
 use crate::fixture::{Files, Fixture, Memory, Redis, Route, Start};
 use crate::suite::Test;
@@ -329,9 +329,11 @@ impl Store {
                 .clone()
         };
         let cx = Context::new(fixture, self.capabilities, self.start.clone()).await;
-        tokio::time::timeout(2 * LONG, cx.locks.scope((test.run)(&cx)))
-            .await
-            .expect("the test hangs");
+        tokio::select! {
+            biased;
+            () = cx.locks.scope((test.run)(&cx)) => {}
+            () = cx.hangs() => panic!("the test hangs"),
+        }
         cx.assert_nothing_is_left().await;
     }
 }

@@ -257,7 +257,8 @@ async fn a_proxy_or_an_old_server_gives_no_lock_two_holders() {
 
 #[tokio::test]
 async fn a_free_key_takes_two_round_trips_unless_the_clock_has_jumped() {
-    let server = Mysql::start("").await;
+    // The proxy can change the clock only in a statement's text.
+    let server = Mysql::start("--max-prepared-stmt-count=0").await;
     let state = Arc::new((AtomicUsize::new(0), AtomicBool::new(false)));
     let (requests, has_jumped) = &*state;
     let shared = state.clone();
@@ -306,6 +307,31 @@ async fn a_free_key_takes_two_round_trips_unless_the_clock_has_jumped() {
     let _held = locks.lock("key").acquire().await.unwrap();
     other.status("key").await.unwrap();
     assert!(other.lock("key").acquire().await.unwrap_err().is_busy());
+}
+
+#[tokio::test]
+async fn a_prepared_write_takes_one_round_trip_unless_the_clock_has_jumped() {
+    const COM_STMT_PREPARE: u8 = 0x16;
+    for epoch in ["1970-01-01", "1969-01-01"] {
+        let server = Mysql::start("").await;
+        let url = editing(&server, move |_, packet| {
+            if packet.first() == Some(&COM_STMT_PREPARE) {
+                replace(packet, "1970-01-01", epoch);
+            }
+        })
+        .await;
+        let locks = connect(&url).await;
+        // A write that finds its guessed time wrong is sent again.
+        let expected = if epoch == "1970-01-01" { 2 } else { 4 };
+        eventually(epoch, async || {
+            let before = status(&server, "Com_stmt_execute").await;
+            for _ in 0..10 {
+                cycle(&locks, "key").await;
+            }
+            status(&server, "Com_stmt_execute").await - before == 10 * expected
+        })
+        .await;
+    }
 }
 
 #[tokio::test]
