@@ -1,8 +1,18 @@
-//! A run of the job that has begun finishes, or is recorded as skipped, before another run begins.
-//! And no due time begins after a later one.
+//! Checks the takeovers and the order of the job's runs.
 //!
-//! Both rest on the job's state and on its lock. So the only excuse is a server that has forgotten
-//! one of them between the two runs.
+//! Reads the `began`, `finished`, `skipped` and `lost` lines.
+//!
+//! # Rules
+//!
+//! 1. A run that has begun finishes, or is recorded as skipped, before another run begins.
+//! 2. No due time begins after a later one.
+//!
+//! # Excuses
+//!
+//! - **The store may have lost the job's state or its lock** between the two runs.
+//! - For rule 2: **one of the runs came from a wrong clock.** The job must not stay stuck after such
+//!   a run. The faults step a client's clock by an hour, and the job is due every few seconds. So
+//!   this applies only if the two due times are more than [`WRONG_CLOCK_SECS`] apart.
 
 use std::collections::BTreeSet;
 
@@ -13,6 +23,9 @@ use crate::loss::Failed;
 
 /// The number of digits of a due time in seconds. The time of a trigger has more.
 const DUE_DIGITS: usize = 10;
+
+/// The distance between two consecutive due times that only a wrong clock explains.
+const WRONG_CLOCK_SECS: u64 = 3_000;
 
 /// The key of a run, and when it began.
 type Begun<'a> = (&'a str, u64);
@@ -41,7 +54,12 @@ pub(super) fn check(events: &[Event], failed: &Failed, excuses: &mut Excuses) ->
             None
         };
         // Due times have the same number of digits, so their keys sort as they do.
-        let overtaken = overtaken.filter(|(other, _)| *other > key);
+        let mut overtaken = overtaken.filter(|(other, _)| *other > key);
+        let is_of_wrong_clock =
+            |(other, _): &mut Begun<'_>| due(other) > due(key) + WRONG_CLOCK_SECS;
+        if overtaken.take_if(is_of_wrong_clock).is_some() {
+            excuses.add("runs out of turn after a step of a client's clock", 1);
+        }
         for (earlier, fault) in [
             (dropped, "which has neither finished nor been skipped"),
             (overtaken, "which is due later"),
@@ -67,6 +85,11 @@ pub(super) fn check(events: &[Event], failed: &Failed, excuses: &mut Excuses) ->
         }
     }
     violations
+}
+
+fn due(key: &str) -> u64 {
+    let time = key.rsplit_once('@').and_then(|(_, time)| time.parse().ok());
+    time.unwrap_or_default()
 }
 
 fn is_scheduled(key: &str) -> bool {
@@ -101,6 +124,17 @@ mod tests {
     fn no_due_time_follows_a_later_one() {
         assert!(is_wrong("6", FINISHED));
         assert!(!is_wrong("1000000000000", FINISHED));
+    }
+
+    #[test]
+    fn only_a_large_gap_counts_as_a_wrong_clock() {
+        for (later, violations) in [(4_600, 0), (1_060, 1)] {
+            let events = read(&format!(
+                "10 1.j began job:0@{later}\n20 1.j finished job:0@{later}\n50 2.j began job:0@1000\n"
+            ));
+            let found = check(&events, &Failed::of(&events), &mut Excuses::default());
+            assert_eq!(found.len(), violations);
+        }
     }
 
     #[test]
