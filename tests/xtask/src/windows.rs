@@ -78,6 +78,8 @@ fn cargo(arguments: &str) -> Command {
         .current_dir(ROOT)
         .env("RUSTC", programs.join("rustc"))
         .env("RUSTC_BOOTSTRAP", "1")
+        // This would make the compiler load rustup's libraries, and look for the source there.
+        .env_remove("LD_LIBRARY_PATH")
         .env("CARGO_TARGET_DIR", folder())
         .env("CARGO_INCREMENTAL", "0")
         // This build of Rust would otherwise look for conda's own linker.
