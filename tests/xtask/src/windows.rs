@@ -40,7 +40,15 @@ pub(crate) fn test() -> Result<(), String> {
         ]);
         succeed(test.env("PORTABLE_REDIS_URL", &redis.url))
     })?;
-    let quickstart = || cargo("run --package distlock-examples --example quickstart");
+    succeed(&mut cargo(&format!(
+        "build {PACKAGES} --example quickstart"
+    )))?;
+    let quickstart = || {
+        let mut wine = Command::new("wine");
+        wine.arg(folder().join(TRIPLE).join("debug/examples/quickstart.exe"));
+        wine.envs(wine_variables());
+        wine
+    };
     timed("quickstart on files", || {
         succeed(quickstart().env_remove("DISTLOCK_URL"))
     })?;
@@ -88,10 +96,16 @@ fn cargo(arguments: &str) -> Command {
             "cc",
         )
         .env("CARGO_TARGET_X86_64_PC_WINDOWS_GNU_RUNNER", "wine")
-        .env("WINEPREFIX", folder().join("wine"))
-        .env("WINEPATH", folder())
-        .env("WINEDEBUG", "-all");
+        .envs(wine_variables());
     cargo
+}
+
+fn wine_variables() -> [(&'static str, PathBuf); 3] {
+    [
+        ("WINEPREFIX", folder().join("wine")),
+        ("WINEPATH", folder()),
+        ("WINEDEBUG", "-all".into()),
+    ]
 }
 
 /// A Redis on a free port, which ends when this is dropped.
