@@ -157,15 +157,16 @@ async fn a_lost_answer_leaves_no_second_node() {
     let guard = hold(locks.lock("retried").retry(100)).await;
     assert_eq!(nodes(&server, "retried").await, 1);
     release(guard).await;
-    proxy.arm("-lock-", 0, Trip::LoseReply(TIMEOUT));
-    assert!(
-        locks
-            .lock("given-up")
-            .acquire()
-            .await
-            .unwrap_err()
-            .is_transient()
-    );
+    // The store repeats the request once, so the link stays down until the call has failed.
+    proxy.arm("-lock-", 0, Trip::LoseReply(LONG));
+    let cut_off = async {
+        proxy.tripped(2).await;
+        proxy.refuse().await;
+    };
+    let (outcome, ()) = tokio::join!(locks.lock("given-up").acquire(), cut_off);
+    assert!(outcome.unwrap_err().is_transient());
+    assert_eq!(nodes(&server, "given-up").await, 1);
+    proxy.accept().await;
     locks.shutdown(LONG).await;
     eventually("the release", async || {
         nodes(&server, "given-up").await == 0
