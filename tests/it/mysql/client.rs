@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering::SeqCst};
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
 use futures_util::future::{join_all, try_join_all};
 use harness::proxy::{Proxy, Way};
@@ -307,6 +307,32 @@ async fn a_free_key_takes_two_round_trips_unless_the_clock_has_jumped() {
     let _held = locks.lock("key").acquire().await.unwrap();
     other.status("key").await.unwrap();
     assert!(other.lock("key").acquire().await.unwrap_err().is_busy());
+}
+
+#[tokio::test]
+async fn a_write_that_waits_for_a_connection_still_takes_one_round_trip() {
+    let server = Mysql::start("--max-prepared-stmt-count=0").await;
+    let requests = Arc::new(AtomicUsize::new(0));
+    let count = requests.clone();
+    let url = editing(&server, move |_, query| {
+        // These are the keys `key` and `slow`.
+        count.fetch_add(replace(query, "x'6b6579'", "x'6b6579'").into(), SeqCst);
+        if replace(query, "x'736c6f77'", "x'736c6f77'") {
+            // This stops the proxy for all connections, and so for the next login.
+            std::thread::sleep(Duration::from_millis(300));
+        }
+    })
+    .await;
+    // On a slow machine, the estimate of the server's clock may miss.
+    eventually("one round trip", async || {
+        let locks = connect(&url).await;
+        let guard = locks.lock("key").acquire().await.unwrap();
+        requests.store(0, SeqCst);
+        let (_, released) = tokio::join!(cycle(&locks, "slow"), guard.release());
+        released.unwrap();
+        requests.load(SeqCst) == 1
+    })
+    .await;
 }
 
 #[tokio::test]

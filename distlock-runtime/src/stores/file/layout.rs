@@ -7,6 +7,7 @@ use sha2::{Digest, Sha256};
 
 use super::envelope::Head;
 use crate::stores::record::backend::Search;
+use crate::stores::record::format::push_hex;
 
 /// Returns the name of a prefix's folder. The empty prefix has none.
 pub(super) fn prefix_folder(prefix: &str) -> Option<String> {
@@ -29,10 +30,8 @@ pub(super) fn subfolder(number: u8) -> String {
 /// Returns the number of a key's subfolder, and the name of its file.
 pub(super) fn hash(key: &str) -> (u8, String) {
     let hash = Sha256::digest(key);
-    let digits = hash.iter().flat_map(|byte| [byte >> 4, byte & 15]);
-    let name = digits
-        .filter_map(|digit| char::from_digit(digit.into(), 16))
-        .collect();
+    let mut name = String::with_capacity(2 * hash.len());
+    push_hex(&mut name, &hash);
     (hash.first().copied().unwrap_or_default(), name)
 }
 

@@ -36,7 +36,7 @@ use tokio::time::{sleep, timeout};
 use super::connection::{Connection, ResultSet};
 use super::errors::explain;
 use super::pool::Pool;
-use super::sql::{Compose, Request};
+use super::sql::{self, Compose, Request};
 use crate::clock::Time;
 use crate::store::StoreError;
 use crate::stores::Result;
@@ -64,6 +64,17 @@ pub(super) struct BatchReply {
     pub(super) sent: Time,
 }
 
+/// How the requests of a batcher may be sent.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum Kind {
+    /// A batch may be sent twice.
+    Repeatable,
+    /// A batch is sent at most once.
+    Write,
+    /// Like `Write`, and a lone request may go as a prepared statement.
+    PreparedWrite,
+}
+
 /// The queue for one kind of request.
 pub(super) struct Batcher {
     worker: Arc<Worker>,
@@ -78,8 +89,7 @@ struct Worker {
     prefix: String,
     /// The maximum number of requests in a batch.
     max_len: usize,
-    /// Whether a batch may be sent twice.
-    is_repeatable: bool,
+    kind: Kind,
     compose: Compose,
     /// The round-trip time of the last successful batch.
     round_trip: Mutex<Duration>,
@@ -90,7 +100,7 @@ impl Batcher {
         pool: &Arc<Pool>,
         prefix: &str,
         max_len: usize,
-        is_repeatable: bool,
+        kind: Kind,
         compose: Compose,
     ) -> Batcher {
         Batcher {
@@ -98,7 +108,7 @@ impl Batcher {
                 pool: pool.clone(),
                 prefix: prefix.to_owned(),
                 max_len,
-                is_repeatable,
+                kind,
                 compose,
                 round_trip: Mutex::default(),
             }),
@@ -176,30 +186,35 @@ impl Worker {
             // The server may have closed a reused connection while it was idle. A new connection
             // gets no retry, which ends this loop.
             let may_repeat =
-                std::mem::replace(&mut connection.was_used, true) && self.is_repeatable;
+                std::mem::replace(&mut connection.was_used, true) && self.kind == Kind::Repeatable;
             batch.retain(|request| !request.reply.is_closed());
             if batch.is_empty() {
                 self.pool.put(connection);
                 return Err(StoreError::transient("the callers are gone"));
             }
-            let requests: Vec<_> = batch.iter().map(|queued| &queued.request).collect();
-            let sql = (self.compose)(&self.prefix, &requests, is_busy);
-            let lone = batch.first_mut().filter(|_| !is_busy);
-            let prepared = lone.and_then(|lone| lone.request.prepared.take());
             let sent = Time::now();
+            let (requests, callers): (Vec<_>, Vec<_>) = batch
+                .iter_mut()
+                .map(|queued| (&queued.request, &mut queued.reply))
+                .unzip();
             let all_gone = async {
-                for request in &mut *batch {
-                    request.reply.closed().await;
+                for caller in callers {
+                    caller.closed().await;
                 }
             };
             // A batch has no timeout of its own. It is abandoned once all its callers are gone and
             // `connect_timeout` has passed.
             let given_up = join(all_gone, sleep(self.pool.address().target.connect_timeout));
-            let server = connection.server.clone();
-            let result = match select(pin!(connection.send(sql, prepared)), pin!(given_up)).await {
-                Either::Left((Ok(sets), _)) => Ok(BatchReply { sets, sent }),
-                Either::Left((Err(error), _)) => Err(explain(error, &server)),
-                Either::Right(_) => Err(StoreError::unanswered(format!("{server} did not answer"))),
+            let asked = self.ask(&mut connection, &requests, is_busy);
+            let reply = match select(pin!(asked), pin!(given_up)).await {
+                Either::Left((reply, _)) => Some(reply),
+                Either::Right(_) => None,
+            };
+            let server = &connection.server;
+            let result = match reply {
+                Some(Ok(sets)) => Ok(BatchReply { sets, sent }),
+                Some(Err(error)) => Err(explain(error, server)),
+                None => Err(StoreError::unanswered(format!("{server} did not answer"))),
             };
             // After an error, the connection is dropped, which rolls the batch back.
             let Err(error) = &result else {
@@ -216,6 +231,26 @@ impl Worker {
             next = self.pool.get().await;
         }
     }
+
+    /// Sends the requests as a prepared statement if possible, and otherwise as text.
+    async fn ask(
+        &self,
+        connection: &mut Connection,
+        requests: &[&Request],
+        is_busy: bool,
+    ) -> mysql_async::Result<Arc<[ResultSet]>> {
+        if let [write] = requests
+            && self.kind == Kind::PreparedWrite
+            && !is_busy
+            && connection.should_prepare()
+            && let prepared = sql::prepared(&self.prefix, write)
+            && let Some(written) = connection.execute(prepared).await?
+        {
+            return Ok([written].into());
+        }
+        let sql = (self.compose)(&self.prefix, requests, is_busy);
+        connection.query(sql).await
+    }
 }
 
 #[cfg(test)]
@@ -225,14 +260,15 @@ mod tests {
 
     use super::*;
     use crate::stores::StoreConfig;
-    use crate::stores::mysql::{sql, url};
+    use crate::stores::mysql::url;
 
     #[tokio::test]
     async fn a_cancelled_request_opens_no_connection() {
         let server = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let url = format!("mysql://app@{}/shop", server.local_addr().unwrap());
         let address = url::read(&StoreConfig::of(&url).unwrap()).unwrap();
-        let batcher = Batcher::new(&Arc::new(Pool::new(address)), "''", 1, true, sql::verbatim);
+        let pool = Arc::new(Pool::new(address));
+        let batcher = Batcher::new(&pool, "''", 1, Kind::Repeatable, sql::verbatim);
         assert!(batcher.submit(Request::default()).now_or_never().is_none());
         // No event shows that nothing happens. A slow machine can only hide a connection.
         let accepted = timeout(Duration::from_millis(500), server.accept()).await;

@@ -49,8 +49,8 @@ impl Cache {
         })
     }
 
-    /// Saves a reading of the server's clock. A slow reply turns guessing off instead: a write
-    /// would wait so long for its batch that the guess would be stale, and cost a third round trip.
+    /// Saves a reading of the server's clock. A slow reply turns guessing off instead: the
+    /// estimate would be so rough that guesses often fail, which costs a third round trip.
     pub(super) fn set_clock(&mut self, reading: Option<u64>, sent: Time) {
         self.clock = reading
             .zip(Some(sent))

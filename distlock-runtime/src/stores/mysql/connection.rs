@@ -272,41 +272,35 @@ impl Connection {
         matches!(self.query(sql).await, Ok(_) | Err(Error::Server(_)))
     }
 
-    /// Sends `sql`, or else the `prepared` form of the same write.
-    pub(super) async fn send(
-        &mut self,
-        sql: String,
-        prepared: Option<Prepared>,
-    ) -> mysql_async::Result<Arc<[ResultSet]>> {
-        match (prepared, &mut self.writes_until_prepared) {
-            (Some(prepared), Some(0)) => match self.execute(prepared).await? {
-                Some(written) => return Ok([written].into()),
-                None => self.writes_until_prepared = None,
-            },
-            (Some(_), Some(writes)) => *writes -= 1,
-            _ => {}
-        }
-        self.query(sql).await
+    /// Counts a lone write, and returns whether it should go as a prepared statement.
+    pub(super) fn should_prepare(&mut self) -> bool {
+        let before = self.writes_until_prepared;
+        self.writes_until_prepared = before.map(|writes| writes.saturating_sub(1));
+        before == Some(0)
     }
 
     /// Executes a write as a prepared statement, which the driver caches. Returns `None` if the
-    /// server has refused that form, as at `max_prepared_stmt_count`.
-    async fn execute(&mut self, write: Prepared) -> mysql_async::Result<Option<ResultSet>> {
+    /// server has refused that form, as at `max_prepared_stmt_count`. Later writes are then text.
+    pub(super) async fn execute(
+        &mut self,
+        write: Prepared,
+    ) -> mysql_async::Result<Option<ResultSet>> {
         let client = self.client.as_mut().ok_or(DriverError::ConnectionClosed)?;
-        let statement = match client.prep(write.statement).await {
-            Err(Error::Server(_)) => return Ok(None),
-            statement => statement?,
+        let is_executed = match client.prep(write.statement).await {
+            Err(Error::Server(_)) => false,
+            statement => match client.exec_drop(statement?, write.parameters).await {
+                Err(Error::Server(reply)) if NOT_PREPARED.contains(&reply.code) => false,
+                executed => executed.map(|()| true)?,
+            },
         };
-        match client.exec_drop(statement, write.parameters).await {
-            Err(Error::Server(reply)) if NOT_PREPARED.contains(&reply.code) => Ok(None),
-            executed => executed.map(|()| {
-                Some(ResultSet {
-                    rows: Vec::new(),
-                    affected: client.affected_rows(),
-                    has_insert_id: client.last_insert_id().is_some(),
-                })
-            }),
+        if !is_executed {
+            self.writes_until_prepared = None;
         }
+        Ok(is_executed.then(|| ResultSet {
+            rows: Vec::new(),
+            affected: client.affected_rows(),
+            has_insert_id: client.last_insert_id().is_some(),
+        }))
     }
 
     /// Sends one or more statements as one request, and returns a result set for each.

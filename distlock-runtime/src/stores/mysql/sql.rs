@@ -8,10 +8,13 @@
 //!
 //! A lone write also has a [`Prepared`] form, which spares the server from parsing it.
 
-use std::fmt::{Display, Write};
+use std::fmt::{self, Display, Write};
 use std::sync::LazyLock;
 
 use mysql_async::Value;
+
+use crate::clock::Time;
+use crate::stores::record::format::push_hex;
 
 /// An expression for whether the server is read-only, as a replica is. Without this check, a user
 /// with all privileges could write there.
@@ -25,22 +28,52 @@ pub(super) const NOW: &str = "TIMESTAMPDIFF(MICROSECOND, '1970-01-01', UTC_TIMES
 /// renewals.
 pub(super) const MAX_SHORT_BYTES: usize = 16 << 10;
 
-/// How far the server's clock may be ahead of a guessed time. Beyond this, the write fails.
+/// How far the server's clock may be ahead of our estimate. Beyond this, a guessed write fails.
 pub(super) const MAX_GUESS_LAG_MICROS: u64 = 100_000;
 
-/// One member of a batch.
+/// One member of a batch: a read, a write, or complete SQL.
 #[derive(Default)]
 pub(super) struct Request {
     /// The key, as an SQL literal. A batch is sorted by it, so two batches can't deadlock.
     pub(super) name: String,
-    /// The values of an insert, the assignments of an update, or the complete SQL for [`verbatim`].
-    /// Empty for a read or a deletion.
+    /// The complete SQL for [`verbatim`].
     pub(super) sql: String,
-    /// The stamp that an update or a deletion expects, or that an insert writes.
+    /// The stamp that an update or a deletion expects. An insert has none.
+    pub(super) old: Option<u64>,
+    /// The columns that an insert or an update sets.
+    pub(super) new: Option<Columns>,
+    /// The time that the write assumes, if no read came before it.
+    pub(super) guess: Option<Guess>,
+}
+
+/// The columns that a write sets.
+pub(super) struct Columns {
     pub(super) stamp: u64,
-    /// The time that the write assumes, if it is based on a guess.
-    pub(super) guessed_now: Option<u64>,
-    pub(super) prepared: Option<Prepared>,
+    pub(super) held_until: u64,
+    pub(super) expires: u64,
+    /// An SQL literal.
+    pub(super) record: String,
+}
+
+/// An estimate of the server's clock, which the server has to confirm.
+#[derive(Clone, Copy)]
+pub(super) struct Guess {
+    /// The estimate, in microseconds since 1970.
+    pub(super) now: u64,
+    /// A local time that is no earlier than the estimate was made.
+    pub(super) made: Time,
+}
+
+impl Guess {
+    /// Returns the first and last time that the server's clock may show if the write is sent now.
+    ///
+    /// The last time moves on while the write waits for a connection. That wait doesn't make the
+    /// estimate wrong, and failing for it would cost a slow link two more round trips.
+    fn window(self) -> (u64, u64) {
+        let waited = u64::try_from(self.made.age().as_micros()).unwrap_or_default();
+        let last = self.now.saturating_add(waited + MAX_GUESS_LAG_MICROS);
+        (self.now, last)
+    }
 }
 
 /// A write as one statement with parameters. It waits if another session has locked its row, so it
@@ -50,23 +83,8 @@ pub(super) struct Prepared {
     pub(super) parameters: Vec<Value>,
 }
 
-/// The columns that a write sets.
-pub(super) struct Columns<'a> {
-    pub(super) stamp: u64,
-    pub(super) held_until: u64,
-    pub(super) expires: u64,
-    /// An SQL literal.
-    pub(super) record: &'a str,
-}
-
-/// Builds the prepared form of a write. `prefix` and `name` are SQL literals. Without an `old`
-/// stamp, this is an insert, and without `new` columns a deletion.
-pub(super) fn prepared(
-    [prefix, name]: [&str; 2],
-    old: Option<u64>,
-    new: Option<&Columns<'_>>,
-    guessed_now: Option<u64>,
-) -> Prepared {
+/// Builds the prepared form of a write. `prefix` is an SQL literal.
+pub(super) fn prepared(prefix: &str, write: &Request) -> Prepared {
     static STATEMENTS: LazyLock<[String; 3]> = LazyLock::new(|| {
         let guard = format!("NOT ({IS_READ_ONLY}) AND {NOW} BETWEEN ? AND ?");
         let row = format!("prefix = UNHEX(?) AND name = UNHEX(?) AND stamp = ? AND {guard}");
@@ -85,18 +103,17 @@ pub(super) fn prepared(
     });
     let [insert, update, delete] = &*STATEMENTS;
     let digits = |literal: &str| Value::from(literal.trim_matches(['x', '\'']));
-    let mut parameters = Vec::new();
-    if let Some(new) = new {
+    let mut parameters = Vec::with_capacity(9);
+    if let Some(new) = &write.new {
         parameters.extend([new.stamp, new.held_until, new.expires].map(Value::from));
-        parameters.push(digits(new.record));
+        parameters.push(digits(&new.record));
     }
-    parameters.extend([digits(prefix), digits(name)]);
-    parameters.extend(old.map(Value::from));
-    let times = guessed_now.map_or([0, i64::MAX.cast_unsigned()], |guess| {
-        [guess, guess.saturating_add(MAX_GUESS_LAG_MICROS)]
-    });
-    parameters.extend(times.map(Value::from));
-    let statement = match (old, new) {
+    parameters.extend([digits(prefix), digits(&write.name)]);
+    parameters.extend(write.old.map(Value::from));
+    let any_time = (0, i64::MAX.cast_unsigned());
+    let (first, last) = write.guess.map_or(any_time, Guess::window);
+    parameters.extend([first, last].map(Value::from));
+    let statement = match (write.old, &write.new) {
         (None, _) => insert,
         (Some(_), Some(_)) => update,
         (Some(_), None) => delete,
@@ -113,16 +130,12 @@ pub(super) type Compose = fn(&str, &[&Request], bool) -> String;
 
 /// Returns the members' SQL as it is.
 pub(super) fn verbatim(_: &str, batch: &[&Request], _: bool) -> String {
-    joined(batch, ";", |request| &request.sql)
+    joined(batch, ";", |sql, request| sql.write_str(&request.sql))
 }
 
 /// Builds the `SELECT` for a batch of reads.
 pub(super) fn read(prefix: &str, batch: &[&Request], _: bool) -> String {
-    select(
-        prefix,
-        &joined(batch, ",", |request| &request.name),
-        MAX_SHORT_BYTES,
-    )
+    select(prefix, &names(batch), MAX_SHORT_BYTES)
 }
 
 /// Builds a `SELECT` of the rows `names`. Its columns are the time, the read-only flag, the name,
@@ -144,15 +157,21 @@ pub(super) fn select(prefix: &str, names: &str, max_len: impl Display) -> String
 /// inserted.
 pub(super) fn insert(prefix: &str, batch: &[&Request], is_busy: bool) -> String {
     let into = "INSERT INTO distlock_records (prefix, name, stamp, held_until, expires, record)";
-    let values = joined(batch, " UNION ALL ", |Request { name, sql, .. }| {
-        format!("SELECT {prefix} p, {name} n, {sql}")
+    let values = joined(batch, " UNION ALL ", |sql, Request { name, new, .. }| {
+        new.iter().try_for_each(|new| {
+            write!(
+                sql,
+                "SELECT {prefix} p, {name} n, {} s, {} h, {} e, {} r",
+                new.stamp, new.held_until, new.expires, new.record
+            )
+        })
     });
     // A plain duplicate-key error would take a shared lock, and two of those deadlock. If a proxy
     // sets `CLIENT_FOUND_ROWS`, a duplicate counts as an affected row, so `LAST_INSERT_ID` marks it
     // with an insert id.
     let end = format!(
         "{} ON DUPLICATE KEY UPDATE stamp = LAST_INSERT_ID(stamp)",
-        guard(batch)
+        guard(batch, "n")
     );
     if !is_busy {
         return format!("{into} {values} FROM DUAL WHERE {end}");
@@ -183,25 +202,32 @@ pub(super) fn change(prefix: &str, batch: &[&Request], _: bool) -> String {
     let mut sql = format!(
         "SELECT {stamps} INTO @stamps {} AND {} FOR UPDATE SKIP LOCKED",
         rows(prefix, batch),
-        guard(batch)
+        guard(batch, "name")
     );
     let claimed = |batch: &[&Request]| {
-        let names = joined(batch, ",", |Request { name, stamp, .. }| {
-            format!("IF(FIND_IN_SET('{stamp}', @stamps), {name}, NULL)")
+        let stamp = |request: &Request| request.old.unwrap_or_default();
+        let names = joined(batch, ",", |sql, request| {
+            let (name, stamp) = (&request.name, stamp(request));
+            write!(sql, "IF(FIND_IN_SET('{stamp}', @stamps), {name}, NULL)")
         });
-        format!(
-            "WHERE prefix = {prefix} AND name IN ({names}) AND stamp IN ({})",
-            joined(batch, ",", |request| request.stamp)
-        )
+        let stamps = joined(batch, ",", |sql, request| write!(sql, "{}", stamp(request)));
+        format!("WHERE prefix = {prefix} AND name IN ({names}) AND stamp IN ({stamps})")
     };
-    let (deletions, updates): (Vec<&Request>, Vec<_>) =
-        batch.iter().partition(|request| request.sql.is_empty());
-    for update in updates {
+    let mut deletions = Vec::new();
+    for request in batch {
+        let Some(new) = &request.new else {
+            deletions.push(*request);
+            continue;
+        };
         let _ = write!(
             sql,
-            "; UPDATE distlock_records SET {} {}",
-            update.sql,
-            claimed(&[update])
+            "; UPDATE distlock_records \
+             SET stamp = {}, held_until = {}, expires = {}, record = {} {}",
+            new.stamp,
+            new.held_until,
+            new.expires,
+            new.record,
+            claimed(&[request])
         );
     }
     if !deletions.is_empty() {
@@ -219,46 +245,63 @@ pub(super) fn change(prefix: &str, batch: &[&Request], _: bool) -> String {
     }
 }
 
-/// Builds the condition for writes that are based on a guess, and so had no read to check the
-/// server. The server must be writable, and all guessed times must have just passed. Returns `1` if
-/// there are no guesses.
-fn guard(batch: &[&Request]) -> String {
-    let guesses = || batch.iter().filter_map(|request| request.guessed_now);
-    let Some((first, last)) = guesses().min().zip(guesses().max()) else {
+/// Builds the condition for the writes that are based on a guess, and so had no read to check the
+/// server: the server must be writable, and its clock must confirm all guesses. The other writes
+/// always pass, by their key in `column`.
+fn guard(batch: &[&Request], column: &str) -> String {
+    let windows = batch.iter().filter_map(|request| request.guess);
+    let common = windows
+        .map(Guess::window)
+        .reduce(|one, other| (one.0.max(other.0), one.1.min(other.1)));
+    let Some((first, last)) = common else {
         return "1".to_owned();
     };
-    format!(
-        "NOT ({IS_READ_ONLY}) AND {NOW} BETWEEN {last} AND {}",
-        first.saturating_add(MAX_GUESS_LAG_MICROS)
-    )
+    let guard = format!("NOT ({IS_READ_ONLY}) AND {NOW} BETWEEN {first} AND {last}");
+    let mut others = batch.to_vec();
+    others.retain(|request| request.guess.is_none());
+    if others.is_empty() {
+        guard
+    } else {
+        format!("({guard} OR {column} IN ({}))", names(&others))
+    }
 }
 
 /// Builds the `FROM` and `WHERE` clauses for the rows of a batch.
 fn rows(prefix: &str, batch: &[&Request]) -> String {
-    let names = joined(batch, ",", |request| &request.name);
+    let names = names(batch);
     format!(
         "FROM distlock_records FORCE INDEX (PRIMARY) WHERE prefix = {prefix} AND name IN ({names})"
     )
 }
 
-/// Formats each member with `part`, and joins the texts.
-fn joined<'a, T: Display>(
-    batch: &[&'a Request],
+/// Lists the keys of a batch.
+fn names(batch: &[&Request]) -> String {
+    joined(batch, ",", |sql, request| sql.write_str(&request.name))
+}
+
+/// Writes each member with `part`, and `separator` between them.
+fn joined(
+    batch: &[&Request],
     separator: &str,
-    part: impl Fn(&'a Request) -> T,
+    part: impl Fn(&mut String, &Request) -> fmt::Result,
 ) -> String {
-    batch
-        .iter()
-        .map(|request| part(request).to_string())
-        .collect::<Vec<_>>()
-        .join(separator)
+    let mut sql = String::with_capacity(64 * batch.len());
+    for (index, request) in batch.iter().enumerate() {
+        if index > 0 {
+            sql.push_str(separator);
+        }
+        // Writing to a `String` can't fail.
+        let _ = part(&mut sql, request);
+    }
+    sql
 }
 
 /// Returns a hexadecimal SQL literal.
 pub(super) fn literal(text: impl AsRef<[u8]>) -> String {
-    let digits = text.as_ref().iter().flat_map(|byte| [byte >> 4, byte & 15]);
-    let digits: String = digits
-        .filter_map(|digit| char::from_digit(digit.into(), 16))
-        .collect();
-    format!("x'{digits}'")
+    let bytes = text.as_ref();
+    let mut literal = String::with_capacity(2 * bytes.len() + 3);
+    literal.push_str("x'");
+    push_hex(&mut literal, bytes);
+    literal.push('\'');
+    literal
 }

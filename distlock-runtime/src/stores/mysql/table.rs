@@ -12,15 +12,16 @@ use std::time::Duration;
 
 use tokio::time::timeout;
 
-use super::batcher::{BatchReply, Batcher};
+use super::batcher::{BatchReply, Batcher, Kind};
 use super::cache::Cache;
 use super::connection::Rows;
 use super::diagnose;
 use super::errors::read_only;
 use super::pool::Pool;
 use super::sql::{
-    self, Columns, Compose, MAX_SHORT_BYTES, NOW, Request, literal, select, verbatim,
+    self, Columns, Compose, Guess, MAX_SHORT_BYTES, NOW, Request, literal, select, verbatim,
 };
+use crate::clock::Time;
 use crate::store::{Cause, Finding, StoreError};
 use crate::stores::Result;
 use crate::stores::record::backend::{Backend, Change, Found, Page, Search, damaged};
@@ -65,13 +66,15 @@ impl Table {
     pub(super) fn new(pool: Pool, prefix: &str) -> Table {
         let pool = Arc::new(pool);
         let prefix = literal(prefix);
+        let batcher = |max_len, kind, compose| Batcher::new(&pool, &prefix, max_len, kind, compose);
         Table {
-            reads: Batcher::new(&pool, &prefix, 256, true, sql::read),
-            inserts: Batcher::new(&pool, &prefix, 32, false, sql::insert),
-            renewals: Batcher::new(&pool, &prefix, 32, false, sql::change),
-            changes: Batcher::new(&pool, &prefix, 32, false, sql::change),
-            long: Batcher::new(&pool, &prefix, 1, false, verbatim),
-            other: Batcher::new(&pool, &prefix, 1, true, verbatim),
+            reads: batcher(256, Kind::Repeatable, sql::read),
+            inserts: batcher(32, Kind::PreparedWrite, sql::insert),
+            // A renewal must never wait for a row lock, since other renewals may follow it.
+            renewals: batcher(32, Kind::Write, sql::change),
+            changes: batcher(32, Kind::PreparedWrite, sql::change),
+            long: batcher(1, Kind::Write, verbatim),
+            other: batcher(1, Kind::Repeatable, verbatim),
             pool,
             cache: Mutex::default(),
             has_rights: false.into(),
@@ -191,33 +194,24 @@ impl Backend for Table {
         // A UUID is the source, because `fastrand` may have the same seed in two processes.
         let (high, low) = crate::task::uuid().as_u64_pair();
         let new = (high ^ low).max(1);
-        let (name, text) = (literal(key), record.as_ref().map(literal));
-        let sql = match (old, &text) {
-            (None, None) => return Ok(true),
-            (None, Some(record)) => format!("{new} s, {held_until} h, {expires} e, {record} r"),
-            (Some(_), Some(record)) => {
-                format!(
-                    "stamp = {new}, held_until = {held_until}, expires = {expires}, \
-                     record = {record}"
-                )
-            }
-            (Some(_), None) => String::new(),
-        };
-        let columns = text.as_deref().map(|record| Columns {
-            stamp: new,
-            held_until,
-            expires,
-            record,
-        });
-        let prepared = || sql::prepared([&self.prefix, &name], old, columns.as_ref(), guessed_now);
+        if old.is_none() && record.is_none() {
+            return Ok(true);
+        }
         let stamp = old.unwrap_or(new);
         let request = Request {
-            // A renewal must never wait for a row lock, since other renewals may follow it.
-            prepared: (!is_renewal).then(prepared),
-            name,
-            sql,
-            stamp,
-            guessed_now,
+            name: literal(key),
+            sql: String::new(),
+            old,
+            new: record.as_ref().map(|record| Columns {
+                stamp: new,
+                held_until,
+                expires,
+                record: literal(record),
+            }),
+            guess: guessed_now.map(|now| Guess {
+                now,
+                made: Time::now(),
+            }),
         };
         let (batcher, compose): (_, Compose) = match old {
             None => (&self.inserts, sql::insert),

@@ -26,7 +26,9 @@ const ROLES: [(Role, &str); 4] = [
 
 /// Serializes a record.
 pub(super) fn write(record: &Record) -> String {
-    let mut text = format!("{VERSION}\ntoken {}\n", record.last_token);
+    // This has room for one holder. Writing to a `String` can't fail.
+    let mut text = String::with_capacity(256);
+    let _ = writeln!(text, "{VERSION}\ntoken {}", record.last_token);
     for Caller {
         role,
         mode,
@@ -45,7 +47,6 @@ pub(super) fn write(record: &Record) -> String {
             LockMode::Read => "read".into(),
             LockMode::Permits(permits) => permits.to_string().into(),
         };
-        // Writing to a `String` can't fail.
         let _ = writeln!(
             text,
             "{role} {mode} {} {since} {} {}",
@@ -114,6 +115,16 @@ pub(crate) fn unescape(text: &str) -> Option<String> {
         .decode_utf8()
         .ok()
         .map(String::from)
+}
+
+/// Appends two hexadecimal digits for each byte.
+#[cfg(any(feature = "file", feature = "mysql"))]
+pub(crate) fn push_hex(text: &mut String, bytes: &[u8]) {
+    for byte in bytes {
+        for digit in [byte >> 4, byte & 15] {
+            text.push(char::from_digit(digit.into(), 16).unwrap_or_default());
+        }
+    }
 }
 
 /// Converts a time to microseconds. Rounds up, so that no lease ends early.
