@@ -50,6 +50,9 @@ const ABANDONED_SECS: u64 = 3_600;
 /// The time within which the kernel writes a directory to disk without a sync.
 const WRITEBACK_SECS: u64 = 60;
 
+/// The bit of a file's mode that marks it as expendable.
+const STICKY_BIT: u32 = 0o1000;
+
 /// The record files of one store.
 pub(super) struct Folder {
     pub(super) tree: Tree,
@@ -111,10 +114,7 @@ impl Folder {
             root.sync_all()?;
         }
         drop(file);
-        let probe = Temporary {
-            folder: &root,
-            name: temporary_name(),
-        };
+        let probe = Temporary::new(&root);
         first.link(&probe.name)?;
         let lock = || self.lock_if(&root, &probe.name, b"");
         let locked = lock()?;
@@ -248,7 +248,7 @@ impl Folder {
             let (temporary, file) = self.temporary(folder, text, swap.is_expendable)?;
             if !swap.is_expendable {
                 file.sync_all()?;
-            } else if !is_expendable(&file) {
+            } else if !temporary.is_expendable {
                 // The step tries again, and that write is synced.
                 self.drops_sticky_bit.store(true, Ordering::Relaxed);
                 return Ok(None);
@@ -335,10 +335,7 @@ impl Folder {
         text: &str,
         is_expendable: bool,
     ) -> io::Result<(Temporary<'a>, File)> {
-        let temporary = Temporary {
-            folder,
-            name: temporary_name(),
-        };
+        let mut temporary = Temporary::new(folder);
         let flags = OFlags::WRONLY | OFlags::CREATE | OFlags::EXCL;
         let sticky = if is_expendable {
             Mode::SVTX
@@ -348,7 +345,7 @@ impl Folder {
         let mut file = self
             .tree
             .open_with(folder, &temporary.name, flags, sticky)?;
-        self.tree.set_access(&file, 0o660)?;
+        temporary.is_expendable = self.tree.set_access(&file, 0o660)? & STICKY_BIT != 0;
         file.write_all(text.as_bytes())?;
         Ok((temporary, file))
     }
@@ -430,7 +427,8 @@ impl Folder {
 
 /// Returns whether a file has the sticky bit.
 fn is_expendable(file: &File) -> bool {
-    file.metadata().is_ok_and(|file| file.mode() & 0o1000 != 0)
+    file.metadata()
+        .is_ok_and(|file| file.mode() & STICKY_BIT != 0)
 }
 
 /// Returns whether a file was last modified more than `seconds` ago.
@@ -444,9 +442,19 @@ struct Temporary<'a> {
     folder: &'a File,
     /// Empty after a rename.
     name: String,
+    /// Whether the file has the sticky bit.
+    is_expendable: bool,
 }
 
 impl Temporary<'_> {
+    fn new(folder: &File) -> Temporary<'_> {
+        Temporary {
+            folder,
+            name: temporary_name(),
+            is_expendable: false,
+        }
+    }
+
     /// Renames the file over `name`.
     fn rename(mut self, name: &str) -> io::Result<()> {
         renameat(self.folder, &self.name, self.folder, name)?;

@@ -10,7 +10,7 @@ use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicBool, Ordering};
 
 use rustix::fs::{
-    Access, AtFlags, Mode, OFlags, accessat, chmodat, mkdirat, openat, renameat, unlinkat,
+    Access, AtFlags, Mode, OFlags, accessat, chmodat, mkdirat, open, openat, renameat, unlinkat,
 };
 use rustix::io::Errno;
 
@@ -20,6 +20,11 @@ use crate::task;
 
 /// The number of file descriptors that are kept in reserve.
 const SPARE_DESCRIPTORS: usize = 8;
+
+/// The flags for everything below the root.
+const OPEN_FLAGS: OFlags = OFlags::NOFOLLOW
+    .union(OFlags::NONBLOCK)
+    .union(OFlags::CLOEXEC);
 
 /// Opens and creates the directories and files below a root.
 pub(super) struct Tree {
@@ -76,6 +81,11 @@ impl Tree {
 
     /// Opens one of the 256 subfolders. Returns `None` if it is missing and `create` is false.
     pub(super) fn subfolder(&self, number: u8, create: bool) -> io::Result<Option<File>> {
+        if self.has_seen_root.load(Ordering::Relaxed)
+            && let Ok(folder) = self.existing_subfolder(number)
+        {
+            return Ok(Some(folder));
+        }
         let mut folder = self.root()?;
         for name in self.prefix.iter().chain([&layout::subfolder(number)]) {
             folder = match existing(self.open(&folder, name, OFlags::DIRECTORY))? {
@@ -85,6 +95,19 @@ impl Tree {
             };
         }
         Ok(Some(folder))
+    }
+
+    /// Opens a subfolder without opening the root, which saves two system calls. Only the last name
+    /// of the first path is below the root, so this follows no symbolic link there, either.
+    fn existing_subfolder(&self, number: u8) -> io::Result<File> {
+        let name = layout::subfolder(number);
+        let path = self.root.join(self.prefix.as_ref().unwrap_or(&name));
+        let flags = OFlags::DIRECTORY | OPEN_FLAGS;
+        let first = open(path, flags, Mode::empty())?.into();
+        match self.prefix {
+            Some(_) => self.open(&first, &name, OFlags::DIRECTORY),
+            None => Ok(first),
+        }
     }
 
     /// Creates and opens a folder. The folder gets its name only after its owner and mode, so a
@@ -126,20 +149,27 @@ impl Tree {
     /// be locked out.
     ///
     /// This is best effort. If other users are left without access, `doctor` reports that.
-    pub(super) fn set_access(&self, file: &File, shared_mode: u32) -> io::Result<()> {
+    ///
+    /// Returns the mode that the file has afterwards.
+    pub(super) fn set_access(&self, file: &File, shared_mode: u32) -> io::Result<u32> {
         let root = self.root.metadata()?;
         let own = file.metadata()?;
         let has_group = || own.gid() == root.gid() || fchown(file, None, Some(root.gid())).is_ok();
         let is_shared = root.mode() & 0o020 != 0 && (has_group() || has_acl(file));
         // A subfolder keeps its setgid bit, so that files inherit the group.
         let mode = own.mode() & 0o7000 | shared_mode & if is_shared { 0o770 } else { 0o700 };
-        if own.mode() & 0o7777 != mode {
+        let sets_mode = own.mode() & 0o7777 != mode;
+        if sets_mode {
             let _ = file.set_permissions(Permissions::from_mode(mode));
         }
-        if own.uid() == 0 && root.uid() != 0 {
+        let sets_owner = own.uid() == 0 && root.uid() != 0;
+        if sets_owner {
             let _ = fchown(file, Some(root.uid()), Some(root.gid()));
         }
-        Ok(())
+        if sets_mode || sets_owner || is_shared {
+            return Ok(file.metadata()?.mode());
+        }
+        Ok(own.mode())
     }
 
     /// Opens `name` in `folder`, as [`open_with`](Self::open_with) does.
@@ -156,7 +186,7 @@ impl Tree {
         flags: OFlags,
         mode: Mode,
     ) -> io::Result<File> {
-        let flags = flags | OFlags::NOFOLLOW | OFlags::NONBLOCK | OFlags::CLOEXEC;
+        let flags = flags | OPEN_FLAGS;
         self.with_spares(|| Ok(openat(folder, name, flags, mode | Mode::RUSR | Mode::WUSR)?.into()))
     }
 

@@ -11,8 +11,9 @@
 //! # Invariants
 //!
 //! - The CAS alone provides mutual exclusion between processes. The mutexes are FIFO, and only
-//!   order the steps of this process: a release follows the acquisition that it undoes.
-//! - Steps run on the store's own thread, so a caller that isn't polled blocks no other caller.
+//!   order the steps of this process. A release follows the acquisition that it undoes, or else
+//!   that acquisition finds its caller gone, and writes nothing.
+//! - Steps run on the store's own threads, so a caller that isn't polled blocks no other caller.
 //! - A step over several keys isn't atomic. A rule may run again on records that an earlier try has
 //!   already changed, so it must be idempotent.
 //! - The output of a rule that ran on a guess is returned only if its CAS has succeeded.
@@ -93,7 +94,10 @@ impl<B: Backend> Steps<B> {
     fn key_mutex<'a>(&'a self, key: &'a str) -> KeyMutex<'a> {
         let all = &self.mutexes;
         let mutex = all.lock().entry(key.to_owned()).or_default().clone();
-        KeyMutex { all, key, mutex }
+        KeyMutex {
+            mutex,
+            _cleanup: RemoveUnused { all, key },
+        }
     }
 
     /// Runs one step, and returns the output of `rule`. `rule` gets the records in the order of
@@ -357,10 +361,13 @@ fn change(lock: &Lock<'_>, before: &Record, after: &Record, now: Now) -> Change 
         let mut holders = record.holders.iter();
         holders.any(|holder| &*holder.token == lock.token)
     };
-    let mut written = after.clone();
-    written.stamp_write(now);
+    let text = || {
+        let mut written = after.clone();
+        written.stamp_write(now);
+        format::write(&written)
+    };
     Change {
-        record: (expires > now.unix_micros).then(|| format::write(&written)),
+        record: (expires > now.unix_micros).then(text),
         held_until,
         expires,
         is_durable,
@@ -394,17 +401,24 @@ impl Drop for UnansweredGuard<'_> {
 
 /// A handle to the FIFO mutex of a key. Dropping the last handle removes the mutex from the map.
 struct KeyMutex<'a> {
-    all: &'a KeyMutexes,
-    key: &'a str,
     mutex: Arc<tokio::sync::Mutex<()>>,
+    /// Dropped after `mutex`.
+    _cleanup: RemoveUnused<'a>,
 }
 
-impl Drop for KeyMutex<'_> {
+/// Removes the mutex of a key when dropped, unless a step has a handle to it.
+struct RemoveUnused<'a> {
+    all: &'a KeyMutexes,
+    key: &'a str,
+}
+
+impl Drop for RemoveUnused<'_> {
     fn drop(&mut self) {
-        // The two references are the map's and this one. All steps run on one thread, so no other
-        // step can clone the mutex between the check and the removal.
-        if Arc::strong_count(&self.mutex) == 2 {
-            self.all.lock().remove(self.key);
+        // A step clones a mutex only while it has locked the map.
+        let mut all = self.all.lock();
+        let is_unused = |mutex| Arc::strong_count(mutex) == 1;
+        if all.get(self.key).is_some_and(is_unused) {
+            all.remove(self.key);
         }
     }
 }

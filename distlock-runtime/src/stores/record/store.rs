@@ -18,6 +18,7 @@ use tracing::{debug, warn};
 use super::backend::{Backend, Page, Search};
 use super::rules::{self, Now, Record};
 use super::step::{REVOKER, SWEEPER, Steps};
+use crate::gauge::Gauge;
 use crate::store::{
     Acquired, Answer, Boxed, Finding, Holder, Lock, LockStatus, Lost, MarkChange, OnWaitEvent,
     OwnedLock, Pages, Released, Renewed, Replacement, Reply, Shard, Store, StoreError, Unsupported,
@@ -37,6 +38,9 @@ const MAX_IN_FLIGHT: usize = 64;
 /// The limit on concurrent steps of a sweep or a listing.
 const MAX_BACKGROUND: usize = MAX_IN_FLIGHT / 4;
 
+/// The number of threads for a backend that may block. Its system calls can keep one busy.
+const BLOCKING_THREADS: usize = 2;
+
 /// The pause between two pages of a sweep. It is skipped after a page with many expired records.
 const SWEEP_PAUSE: Duration = Duration::from_secs(2);
 
@@ -51,9 +55,10 @@ const CLOSE_TIMEOUT: Duration = Duration::from_millis(500);
 pub struct RecordStore<B> {
     steps: Arc<Steps<B>>,
     connect_timeout: Duration,
-    /// Runs all calls of the backend.
-    thread: IoThread,
-    /// A second thread for the timeouts, if the backend may block `thread`.
+    /// The threads that run the calls of the backend, each with its number of calls. Only a backend
+    /// that may block has more than one.
+    threads: Vec<(IoThread, Gauge)>,
+    /// A further thread for the timeouts, if the backend may block `threads`.
     timers: Option<IoThread>,
     /// Set from a shutdown until the next acquisition. Pauses the sweep, which would reconnect.
     is_disconnected: AtomicBool,
@@ -68,10 +73,13 @@ impl<B: Backend> RecordStore<B> {
     pub fn new(backend: B, connect_timeout: Duration) -> Result<RecordStore<B>, LockError> {
         let start =
             |name| IoThread::start(name).map_err(|error| LockError::no_thread("the store", &error));
+        let threads = (0..if B::MAY_BLOCK { BLOCKING_THREADS } else { 1 })
+            .map(|_| Ok((start("distlock-records")?, Gauge::default())))
+            .collect::<Result<_, LockError>>()?;
         Ok(RecordStore {
             steps: Arc::new(Steps::new(backend)),
             connect_timeout,
-            thread: start("distlock-records")?,
+            threads,
             timers: B::MAY_BLOCK.then(|| start("distlock-timers")).transpose()?,
             is_disconnected: AtomicBool::new(false),
         })
@@ -85,10 +93,15 @@ impl<B: Backend> RecordStore<B> {
         work: impl FnOnce(Arc<Steps<B>>) -> F,
     ) -> Result<T> {
         let work = work(self.steps.clone());
-        let task = self
-            .thread
-            .runtime
-            .spawn(async move { timeout(time, work).await });
+        // Of equally busy threads, this chooses the first, whose processor caches are warm.
+        let least_busy = self.threads.iter().min_by_key(|(_, calls)| calls.get());
+        let (thread, calls) =
+            least_busy.ok_or_else(|| StoreError::permanent("the store has no thread"))?;
+        let counted = calls.count();
+        let task = thread.runtime.spawn(async move {
+            let _counted = counted;
+            timeout(time, work).await
+        });
         let answer = match &self.timers {
             Some(timers) => timers.timeout(time, task).await.ok(),
             None => Some(task.await),
@@ -204,6 +217,10 @@ impl<B: Backend> Store for RecordStore<B> {
 
     fn carries_marks(&self) -> bool {
         B::MAY_BLOCK
+    }
+
+    fn may_overtake(&self) -> bool {
+        self.threads.len() > 1
     }
 
     fn connect(&self) -> Reply<'_, ()> {
