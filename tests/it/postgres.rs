@@ -8,6 +8,7 @@ mod migrations;
 pub(crate) mod payments;
 mod pool;
 mod results;
+mod shares;
 mod transactions;
 mod upkeep;
 

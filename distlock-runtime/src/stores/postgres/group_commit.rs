@@ -19,8 +19,7 @@
 //! - A task sends the batch, so a member that is cancelled or isn't polled delays no other member.
 //! - A batched query returns exactly one row for each member.
 //!
-//! A batch of renewals that is blocked for 250 ms is repeated without the locked rows. After a
-//! batch has released readers or permits, the next writer needs a second request.
+//! A batch of renewals that is blocked for 250 ms is repeated without the locked rows.
 
 use std::pin::pin;
 use std::sync::Arc;

@@ -29,7 +29,7 @@ const ACQUIRE_COLUMNS: &str = "key text, token text, owner text, ttl bigint, ide
 const RELEASE_COLUMNS: &str = "key text, token text, result text, keep bigint, unanswered boolean";
 
 /// The number of queries that a connection may prepare.
-pub(super) const PREPARED: usize = 24;
+pub(super) const PREPARED: usize = 25;
 
 /// The values for the parameters of a query.
 pub(super) type Values<'a> = &'a [&'a (dyn ToSql + Sync)];
@@ -121,6 +121,8 @@ pub(super) struct Queries {
     pub(super) acquire_marking: Query,
     /// The general acquisition, which can also queue the caller.
     pub(super) ask: Query,
+    /// Like `ask`, with a fast path for one reader or permit. The two share their batches.
+    pub(super) ask_share: Query,
     pub(super) renew: Query,
     /// Renews one lock, and saves its result.
     pub(super) renew_saving: Query,
@@ -182,16 +184,22 @@ impl Queries {
                 ..query(sql, types)
             }
         };
-        let single = format!("SELECT {}", release("$1", "$2", "$3, $4", "$5"));
+        let alone = release("$1", "$2", "$3, $4", "$5");
         let member = release("key", "token", "result, keep", "unanswered");
         let [release, release_saving, release_share] = [
-            include_str!("sql/batch_release.sql"),
-            "SELECT <release>, ordinality FROM (<members>) m",
-            include_str!("sql/batch_release_shares.sql"),
+            ("SELECT <release>", include_str!("sql/batch_release.sql")),
+            (
+                "SELECT <release>",
+                "SELECT <release>, ordinality FROM (<members>) m",
+            ),
+            (
+                include_str!("sql/release_share.sql"),
+                include_str!("sql/batch_release_shares.sql"),
+            ),
         ]
-        .map(|batch| {
+        .map(|(single, batch)| {
             batched(
-                &single,
+                &single.replace("<release>", &alone),
                 &[TEXT, TEXT, TEXT, NUMBER, FLAG],
                 &batch.replace("<release>", &member),
                 RELEASE_COLUMNS,
@@ -199,6 +207,13 @@ impl Queries {
         });
         let unmarking = include_str!("sql/release_unmarking.sql").replace("<release>", &member);
         let replace = include_str!("sql/batch_replace.sql");
+        let ask = batched(
+            "SELECT <answer> FROM public.distlock_acquire_or_queue($1, $2, $3, $4, $5, $6, $7, $8)",
+            ASK,
+            include_str!("sql/batch_ask.sql"),
+            "keys text[], tokens text[], owner text, mode integer, ttl bigint, \
+             idempotent text[], waits boolean, patience bigint, is_plain_share boolean",
+        );
         Queries {
             acquire: batched(
                 "SELECT fence, <result> FROM public.distlock_acquire_free($1, $2, $3, $4, $5)",
@@ -211,14 +226,6 @@ impl Queries {
                 &[TEXT, TEXT, TEXT, NUMBER, FLAG, TEXT, TEXT, NUMBER],
                 &batch_acquire(include_str!("sql/batch_acquire_marking.sql")),
                 &format!("{ACQUIRE_COLUMNS}, mark_key text, mark text, keep bigint"),
-            ),
-            ask: batched(
-                "SELECT <answer> \
-                 FROM public.distlock_acquire_or_queue($1, $2, $3, $4, $5, $6, $7, $8)",
-                ASK,
-                include_str!("sql/batch_ask.sql"),
-                "keys text[], tokens text[], owner text, mode integer, ttl bigint, \
-                 idempotent text[], waits boolean, patience bigint, is_plain_share boolean",
             ),
             release,
             release_saving: release_saving.saving(),
@@ -249,6 +256,11 @@ impl Queries {
                 "SELECT public.distlock_result(key) AS result, ordinality FROM (<members>) m",
                 "key text",
             ),
+            ask_share: Query {
+                batched: ask.batched.clone(),
+                ..query(include_str!("sql/ask_share.sql"), ASK)
+            },
+            ask,
             renew: query(
                 include_str!("sql/renew.sql"),
                 &[TEXTS, TEXTS, NUMBERS, FLAG],

@@ -193,8 +193,8 @@ impl PostgresStore {
             &waits,
             &patience,
         ];
-        // `batch_ask.sql` grants plain shares together, but issues no fencing token for them, and
-        // looks for no result.
+        // `ask_share.sql` and `batch_ask.sql` have a fast path for plain shares. It issues no
+        // fencing token, and looks for no result.
         let is_plain_share =
             locks.len() == 1 && lock.mode.is_shared() && !lock.fenced && !lock.idempotent;
         let member = || {
@@ -209,6 +209,8 @@ impl PostgresStore {
         let polls = waits && !self.waiters.wakeups.may_come();
         let query = if polls {
             &self.queries.poll
+        } else if is_plain_share {
+            &self.queries.ask_share
         } else {
             &self.queries.ask
         };

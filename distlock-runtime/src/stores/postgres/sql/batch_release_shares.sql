@@ -3,7 +3,7 @@
 -- expired, renewed just now, or kept by a transaction.
 --
 -- This can't see a waiter that has arrived since the statement began. So `has_callers` stays set,
--- and `distlock_notify` finds the waiters to wake.
+-- and `distlock_notify` finds the waiters to wake. The next writer then needs a second request.
 WITH members AS (<members>), locked AS (
     SELECT m.* FROM members m,
         LATERAL (SELECT l.key FROM public.distlock_locks l WHERE l.key = m.key FOR NO KEY UPDATE) l,

@@ -1,0 +1,25 @@
+-- `distlock_acquire_or_queue` for one reader or permit that needs no fencing token and no result.
+--
+-- It is granted here if there is room, and the key has only holders of the same mode. That costs
+-- less than the function, which handles all other cases. `batch_ask.sql` explains why no holder is
+-- missed.
+WITH claimed AS (
+    INSERT INTO public.distlock_locks AS l (key, has_callers, fence)
+        VALUES ($1[1], true, public.distlock_fence(0))
+        ON CONFLICT (key) DO UPDATE SET has_callers = true, fence = public.distlock_fence(l.fence)
+        WHERE l.token = ''
+            AND l.ctid = (SELECT seen.ctid FROM public.distlock_locks seen WHERE seen.key = l.key)
+            AND (SELECT ($4 = -1 OR count(*) < $4)
+                    AND bool_or(c.state <> 'holds' OR c.mode <> $4 OR c.token = $2[1]) IS NOT TRUE
+                FROM public.distlock_callers c WHERE c.key = l.key)
+        RETURNING key
+), granted AS (
+    INSERT INTO public.distlock_callers
+        SELECT key, $2[1], $3, $4, 'holds', 0, clock_timestamp() + $5 * interval '1 ms' FROM claimed
+        ON CONFLICT DO NOTHING RETURNING key
+)
+SELECT <answer> FROM public.distlock_acquire_or_queue($1, $2, $3, $4, $5, $6, $7, $8)
+WHERE NOT EXISTS (SELECT FROM granted)
+UNION ALL
+-- Any fence means a grant.
+SELECT 0, NULL, NULL, NULL, NULL, NULL, NULL, NULL FROM granted

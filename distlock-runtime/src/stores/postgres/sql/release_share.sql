@@ -1,0 +1,13 @@
+-- `batch_release_shares.sql` for one reader or permit, whose plan costs less to start.
+WITH ended AS (
+    DELETE FROM public.distlock_callers WHERE NOT $5 AND ctid = (
+        SELECT c.ctid FROM public.distlock_callers c
+        WHERE c.key = (SELECT l.key FROM public.distlock_locks l WHERE l.key = $1 FOR NO KEY UPDATE)
+            AND c.token = $2 AND c.state = 'holds' AND c.expires > clock_timestamp()
+        FOR UPDATE SKIP LOCKED)
+    RETURNING key
+)
+SELECT CASE WHEN EXISTS (SELECT FROM ended) THEN public.distlock_notify($1, false) IS NOT NULL
+    ELSE <release> END
+WHERE (set_config('synchronous_commit', 'off', true)
+    || set_config('plan_cache_mode', 'force_generic_plan', true)) IS NOT NULL

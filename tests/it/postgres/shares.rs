@@ -1,0 +1,57 @@
+//! The fast path of a reader or a permit that is sent alone.
+
+use std::time::Duration;
+
+use distlock::Mode;
+use harness::postgres::Database;
+
+use super::{client, locks};
+use crate::calls::hold;
+use crate::fixture::LONG;
+
+/// The statement reads the holders, and then waits for the row.
+#[tokio::test]
+async fn a_permit_counts_one_that_is_granted_while_it_waits() {
+    let database = Database::create().await;
+    let (locks, operator) = (locks(&database.url()).await, client(&database.url()).await);
+    let permit = || locks.lock("k").permits(2).ttl(10 * LONG);
+    let _first = hold(permit()).await;
+    let grant =
+        "BEGIN; SELECT distlock_acquire_or_queue('{k}', '{t}', 'other', 2, 600000, '{}', false, 0)";
+    operator.batch_execute(grant).await.unwrap();
+    let commit = async {
+        // On a slow machine, the request may come after the commit. The test then proves less.
+        tokio::time::sleep(Duration::from_millis(50)).await;
+        operator.batch_execute("COMMIT").await.unwrap();
+    };
+    let (third, ()) = tokio::join!(permit().acquire(), commit);
+    third.unwrap_err();
+}
+
+#[tokio::test]
+async fn a_grant_waits_for_the_disk_and_a_release_does_not() {
+    let database = Database::create().await;
+    let locks = locks(&database.url()).await;
+    database
+        .run(
+            "CREATE TABLE commits (change text); \
+             CREATE FUNCTION note() RETURNS trigger LANGUAGE plpgsql AS $$ BEGIN \
+                 INSERT INTO commits VALUES (TG_OP || ' ' || current_setting('synchronous_commit')); \
+                 RETURN NULL; END $$; \
+             CREATE CONSTRAINT TRIGGER at_commit AFTER INSERT OR DELETE ON distlock_callers \
+                 DEFERRABLE INITIALLY DEFERRED FOR EACH ROW EXECUTE FUNCTION note()",
+        )
+        .await;
+    // The second reader finds the key's row.
+    for _ in 0..2 {
+        let reader = hold(locks.lock("k").mode(Mode::Read).ttl(10 * LONG)).await;
+        reader.release().await.unwrap();
+    }
+    let commits = database
+        .query("SELECT DISTINCT change FROM commits ORDER BY change")
+        .await;
+    assert_eq!(
+        commits,
+        ["DELETE off", "INSERT on"].map(|change| [Some(change.to_owned())])
+    );
+}
