@@ -4,6 +4,8 @@
 mod builds;
 mod cleaning;
 mod floor;
+mod jobs;
+mod lease_by_hand;
 mod marks;
 mod operations;
 mod outage;
@@ -21,7 +23,6 @@ use std::process::{Command, Stdio};
 
 use futures_util::future::LocalBoxFuture;
 
-pub(crate) use self::service::Store;
 use crate::options::Options;
 use crate::report::table;
 use crate::{Failure, machine, write_report};
@@ -62,7 +63,7 @@ const PAGES: [(&str, &str, &[Scenario]); 7] = [
     (
         "operations.md",
         operations::ABOUT,
-        &[operations::LISTS, operations::LEADERS],
+        &[operations::LISTS, operations::LEADERS, jobs::SCENARIO],
     ),
     (
         "records.md",

@@ -5,7 +5,7 @@ use crate::peers::distlock::MODES;
 use crate::report::{Case, Section};
 use crate::workloads::Workload::{
     self, Apart, Contended, Frozen, Held, Idempotent, Network, Postgres, PostgresHeld, Redlock,
-    Shared, Stores,
+    Shared,
 };
 
 const HEAD: &str = "\
@@ -14,7 +14,7 @@ frees the lock. For PostgreSQL, it inserts a row, and then deletes it. A speed o
 renewals, the processor time is compared: 0.25 is four times as much. \
 The hand-written code renews in batches on Redis, and one lock at a time on PostgreSQL.
 
-Each row is compared with hand-written code on its own store, so the rows don't compare stores: [Each store](#each-store) does. \
+Each row is compared with hand-written code on its own store, so the rows don't compare stores. \
 The average is the geometric mean. The first three rows cover the same cases, which are those without TLS.
 
 | mode | choose it if | speed on average | slowest case |
@@ -82,8 +82,10 @@ pub(crate) fn summary(sections: &[Section]) -> String {
 /// Each mode that is clearly slower than hand-written code somewhere, with its worst case.
 fn losses(sections: &[Section]) -> String {
     let loss = |mode: &Contender| {
-        let compared = sections.iter().filter(|section| section.workload != Stores);
-        let mut speeds: Vec<_> = compared.flat_map(|section| speeds(section, mode)).collect();
+        let mut speeds: Vec<_> = sections
+            .iter()
+            .flat_map(|section| speeds(section, mode))
+            .collect();
         speeds.retain(|(speed, _)| *speed < 0.9);
         let count = speeds.len();
         let (_, slowest, place) = standing(speeds)?;

@@ -9,10 +9,9 @@ use futures_util::future::BoxFuture;
 use super::{Calls, Peer, Stay};
 use crate::contender::Contender;
 use crate::party::serve;
-use crate::resilience::Store;
 use crate::workloads::Workload::{
     Apart, AtMostOnce, Contended, Frozen, Held, Idempotent, Network, Postgres, PostgresHeld,
-    Redlock, Shared, Stores, Tls,
+    Redlock, Shared, Tls,
 };
 
 /// One more mode is one more entry here and one more function below.
@@ -97,11 +96,14 @@ pub(crate) const MODES: &[Contender] = &[
     Contender::new("distlock, `wait`, `permits`", &[Shared], |urls| {
         run(urls, look_up);
     }),
-    Contender::new("Redis", &[Stores], |_| on_its_own("Redis")),
-    Contender::new("PostgreSQL", &[Stores], |_| on_its_own("PostgreSQL")),
-    Contender::new("etcd", &[Stores], |_| on_its_own("etcd")),
-    Contender::new("ZooKeeper", &[Stores], |_| on_its_own("ZooKeeper")),
-    Contender::new("Kubernetes", &[Stores], |_| on_its_own("Kubernetes")),
+    Contender::new("distlock, `#[once]`", &[Held, PostgresHeld], |urls| {
+        serve(async {
+            Distlock {
+                has_marks: true,
+                ..Distlock::connect(urls, calls(|_, id| charge(id))).await
+            }
+        });
+    }),
 ];
 
 #[distributed_lock(key = "order:<id>", ttl = "3s")]
@@ -161,21 +163,18 @@ async fn held(id: usize, stay: Stay) -> Result<(), LockError> {
     Ok(())
 }
 
+#[distlock::once(key = "held:<id>", ttl = "3s", skip(stay))]
+async fn held_with_mark(id: u64, stay: Stay) -> Result<(), LockError> {
+    stay.until_the_end().await;
+    Ok(())
+}
+
 /// Answers with this function.
 fn run<F: Future<Output = Result<u64, LockError>> + Send>(
     urls: &[String],
     call: impl Fn(u64) -> F + Copy + Send + Sync + 'static,
 ) {
     serve(Distlock::connect(urls, calls(move |_, id| call(id))));
-}
-
-/// Starts a store, which ends with this process.
-fn on_its_own(store: &str) {
-    let store = harness::runtime::runtime().block_on(Store::start(store));
-    serve(Distlock::connect(
-        &[store.url_at(&store.address())],
-        calls(|_, id| wait(id)),
-    ));
 }
 
 /// Calls a function for each order. It is boxed, so that what serves it is compiled once for all
@@ -200,6 +199,8 @@ fn calls<F: Future<Output = Result<u64, LockError>> + Send>(
 struct Distlock {
     locks: LockManager,
     calls: Function,
+    /// Whether the calls that hold a lock also have a mark.
+    has_marks: bool,
 }
 
 impl Distlock {
@@ -219,7 +220,11 @@ impl Distlock {
     async fn with(locks: LockManager, calls: Function) -> Distlock {
         locks.migrate().await.unwrap();
         locks.install().unwrap();
-        Distlock { locks, calls }
+        Distlock {
+            locks,
+            calls,
+            has_marks: false,
+        }
     }
 }
 
@@ -247,6 +252,11 @@ impl Peer for Distlock {
 
     async fn hold(&self, id: usize, stay: Stay) {
         // One that is lost is missing on the server, where it is counted.
-        let _ = held(id, stay).await;
+        let _ = if self.has_marks {
+            // An old key would replay its result.
+            held_with_mark(fastrand::u64(..), stay).await
+        } else {
+            held(id, stay).await
+        };
     }
 }

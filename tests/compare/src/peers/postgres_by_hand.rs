@@ -19,7 +19,9 @@ const ACQUIRE: &str = "INSERT INTO locks (key, token, expires) VALUES ($1, $2, c
 const RENEW: &str = "UPDATE locks SET expires = clock_timestamp() + interval '3 s' \
                      WHERE key = $1 AND token = $2 AND expires > clock_timestamp()";
 
-const RELEASE: &str = "DELETE FROM locks WHERE key = $1 AND token = $2";
+/// Like distlock's release, this doesn't wait for the disk.
+const RELEASE: &str = "DELETE FROM locks WHERE key = $1 AND token = $2 \
+                       RETURNING set_config('synchronous_commit', 'off', true)";
 
 #[derive(Clone)]
 pub(crate) struct PostgresByHand(Pool<Connector>);

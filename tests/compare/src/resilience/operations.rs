@@ -13,7 +13,7 @@ use super::service::{Store, connect, hold, lost, seconds};
 use super::{ROLE, Scenario};
 
 pub(super) const ABOUT: &str = "\
-# Lists and leaders
+# Lists, leaders and jobs
 
 Client and servers share the machine. etcd and ZooKeeper have three members. Each row is one run of a release build.";
 

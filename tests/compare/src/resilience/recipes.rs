@@ -1,4 +1,5 @@
-//! distlock beside the locks that the clients of etcd and ZooKeeper bring.
+//! distlock beside the locks that the clients of etcd and ZooKeeper bring, and beside a Lease on
+//! Kubernetes.
 
 use std::sync::Arc;
 use std::time::Instant;
@@ -9,19 +10,22 @@ use harness::zookeeper::client::{Acls, Client, CreateMode, LockOptions, LockPref
 use tokio::task::JoinSet;
 
 use super::Scenario;
+use super::lease_by_hand::LeaseByHand;
 use super::service::{Store, lost, seconds};
 use crate::statistics::Spread;
 
 pub(super) const ABOUT: &str = "\
-# Speed on etcd and ZooKeeper
+# Speed on etcd, ZooKeeper and Kubernetes
 
-Three servers with their defaults share the machine with a release build of the client, which connects to the leader.";
+Three servers with their defaults share the machine with a release build of the client, which connects to the leader. Kubernetes is one API \
+server with one etcd.";
 
 pub(super) const FREE: Scenario = Scenario {
     name: "recipes",
     title: "A free lock",
     about: "Each task acquires and releases locks in a loop: a new key for each call, or always its own. The other lock is that of \
             `etcd-client` 0.21, with one lease for all calls, or the Curator recipe of `zookeeper-client` 0.11. distlock has `wait`, as they do. \
+            On Kubernetes, hand-written code creates a Lease, and deletes it. \
             The figures are medians of nine rounds, in which each has half a second. The quartiles are in parentheses.",
     columns: &[
         "the other lock, calls/s",
@@ -37,6 +41,10 @@ pub(super) const FREE: Scenario = Scenario {
         "ZooKeeper, new keys, 64 tasks",
         "ZooKeeper, own key, 1 task",
         "ZooKeeper, own key, 64 tasks",
+        "Kubernetes, new keys, 1 task",
+        "Kubernetes, new keys, 64 tasks",
+        "Kubernetes, own key, 1 task",
+        "Kubernetes, own key, 64 tasks",
     ],
     run: |case| Box::pin(free(case)),
 };
@@ -66,10 +74,14 @@ enum Contender {
     Trying(LockManager, f64),
     Etcd(Box<etcd_client::LockClient>, i64),
     ZooKeeper(Client),
+    Kubernetes(LeaseByHand),
 }
 
 impl Contender {
     async fn other(store: &Store, address: &str) -> Contender {
+        if let Store::Kubernetes(cluster) = store {
+            return Contender::Kubernetes(LeaseByHand::new(cluster, "locks"));
+        }
         if let Store::ZooKeeper(_) = store {
             return Contender::ZooKeeper(
                 Client::connector()
@@ -120,6 +132,7 @@ impl Contender {
                     .unwrap();
                 client.unlock(held.key()).await.unwrap();
             }
+            Contender::Kubernetes(leases) => leases.cycle(key).await,
             Contender::ZooKeeper(client) => {
                 let (parent, containers) = (
                     format!("/{key}"),
@@ -146,11 +159,11 @@ impl Contender {
 
 async fn free(case: &str) -> String {
     let store = Store::start(case).await;
-    let (quorum, tasks) = (
-        store.quorum().unwrap(),
-        if case.ends_with("1 task") { 1 } else { 64 },
-    );
-    let leader = &quorum.addresses[quorum.leader().await];
+    let tasks = if case.ends_with("1 task") { 1 } else { 64 };
+    let leader = &match store.quorum() {
+        Some(quorum) => quorum.addresses[quorum.leader().await].clone(),
+        None => store.address(),
+    };
     let contenders = [
         Contender::other(&store, leader).await,
         Contender::Distlock(store.connect_at(leader).await),
@@ -189,7 +202,7 @@ async fn ratio(case: &str, contenders: &[Arc<Contender>; 2], tasks: u64) -> Stri
     // A JVM takes its time to compile.
     let (mut rates, warm_up) = (
         [Vec::new(), Vec::new()],
-        if case.starts_with("etcd") { 1 } else { 12 },
+        if case.starts_with("ZooKeeper") { 12 } else { 1 },
     );
     for round in 0..warm_up + 9 {
         for side in [round % 2, 1 - round % 2] {

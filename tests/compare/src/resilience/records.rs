@@ -152,6 +152,10 @@ async fn free(case: &str) -> String {
         _ => Contender::Floor(Floor::new(is_durable)),
     };
     let contenders = [baseline, on(store.connect().await)].map(Arc::new);
+    // The floor has its 256 subfolders from the start. These calls create distlock's.
+    for _ in 0..2_500 {
+        contenders[1].cycle().await;
+    }
     let mut rates = [Vec::new(), Vec::new()];
     for round in 0..10 {
         for side in [round % 2, 1 - round % 2] {

@@ -13,7 +13,7 @@ use harness::server::Server;
 use harness::zookeeper::{self, ZooKeeper};
 use tokio::time::sleep;
 
-pub(crate) enum Store {
+pub(super) enum Store {
     Redis(Server),
     Postgres(Postgres),
     Etcd(Etcd),
@@ -25,7 +25,7 @@ pub(crate) enum Store {
 
 impl Store {
     /// Starts the store that a case names first.
-    pub(crate) async fn start(case: &str) -> Store {
+    pub(super) async fn start(case: &str) -> Store {
         match case.split(',').next() {
             Some("Redis") => Store::Redis(
                 Server::options()
@@ -78,7 +78,7 @@ impl Store {
         }
     }
 
-    pub(crate) fn address(&self) -> String {
+    pub(super) fn address(&self) -> String {
         match self {
             Store::Redis(server) => server.address(),
             Store::Postgres(server) => server.address(),
@@ -98,7 +98,7 @@ impl Store {
         connect(self.url_at(address)).await
     }
 
-    pub(crate) fn url_at(&self, address: &str) -> String {
+    pub(super) fn url_at(&self, address: &str) -> String {
         match self {
             Store::Redis(server) => server.url_at(address),
             Store::Postgres(server) => server.url_at(address),

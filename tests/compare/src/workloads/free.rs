@@ -3,7 +3,7 @@
 use std::time::{Duration, Instant};
 
 use super::Workload::{
-    self, Apart, AtMostOnce, Frozen, Idempotent, Network, Postgres, Redlock, Shared, Stores, Tls,
+    self, Apart, AtMostOnce, Frozen, Idempotent, Network, Postgres, Redlock, Shared, Tls,
 };
 use crate::Failure;
 use crate::child::{Child, Setting};
@@ -46,7 +46,6 @@ pub(super) fn run(workload: Workload, quick: bool) -> Section {
             11,
             200,
         ),
-        Stores => (Setting::default(), &[1, 64], 9, 300),
         _ => (one, &[1, 64, 640], 21, 100),
     };
     let (rounds, round) = if quick {
@@ -75,7 +74,6 @@ pub(super) fn run(workload: Workload, quick: bool) -> Section {
     };
     let (title, about) = words(workload);
     let figures: &[_] = match workload {
-        Stores => &[CALL, P99, MEMORY],
         Postgres => &[CALL, P99, MEMORY, ("µs of PostgreSQL", MEDIAN)],
         _ => &[CALL, P99, MEMORY, ("µs of Redis", MEDIAN)],
     };
@@ -109,11 +107,6 @@ fn words(workload: Workload) -> (&'static str, &'static str) {
             "A free lock, over TLS",
             "The same as the first, with `rediss://`. A client that you pass to `redis_client` keeps the connection of the crate `redis`.",
         ),
-        Stores => (
-            "Each store",
-            "distlock with `wait`, compared with itself on Redis, here with `appendonly`. etcd and ZooKeeper have three members. \
-             [Another page](recipes.md) compares them with the locks of their own clients.",
-        ),
         Apart => (
             "A free lock, with a processor each",
             "The same as the first, but the client has one processor, and Redis another one.",
@@ -130,7 +123,7 @@ fn words(workload: Workload) -> (&'static str, &'static str) {
         Postgres => (
             "A free lock in PostgreSQL",
             "The same as the first, with PostgreSQL. `fsync` is on, as in production, so a commit waits for the disk. The hand-written code inserts a row with an expiry, \
-             and then deletes it. It saves no result. sqlx uses advisory locks, which belong to a connection and write nothing. Both have \
+             and then deletes it. Like distlock, it doesn't wait for the commit of that release. It saves no result. sqlx uses advisory locks, which belong to a connection and write nothing. Both have \
              10 connections, and distlock's calls have 2.",
         ),
         _ => (

@@ -118,9 +118,11 @@ fn count(child: &Child) -> Result<u32, Failure> {
     if let Some(database) = &child.database {
         return database.locks();
     }
-    // `DBSIZE` would count those that have expired, too, until they are cleared away.
+    // Marks and results last much longer than a lock. `DBSIZE` would also count expired keys.
+    let script = "local locks = 0 for _, key in ipairs(redis.call('KEYS', '*')) do \
+                  if redis.call('PTTL', key) < 60000 then locks = locks + 1 end end return locks";
     let count = cmd("EVAL")
-        .arg("return #redis.call('KEYS', '*')")
+        .arg(script)
         .arg(0)
         .query(&mut child.servers[0].connection()?)?;
     Ok(count)

@@ -23,13 +23,11 @@ pub(crate) enum Workload {
     /// Free locks in Postgres.
     Postgres,
     PostgresHeld,
-    /// Free locks in each store.
-    Stores,
 }
 
 use Workload::{
     Apart, AtMostOnce, Contended, Frozen, Held, Idempotent, Network, Postgres, PostgresHeld,
-    Redlock, Shared, Stores, Tls,
+    Redlock, Shared, Tls,
 };
 
 impl Workload {
@@ -46,7 +44,6 @@ impl Workload {
         Frozen,
         Postgres,
         PostgresHeld,
-        Stores,
     ];
 
     pub(crate) fn name(self) -> String {
@@ -55,8 +52,8 @@ impl Workload {
 
     pub(crate) fn run(self, quick: bool) -> Section {
         match self {
-            Shared | Idempotent | AtMostOnce | Tls | Stores | Apart | Network | Redlock
-            | Frozen | Postgres => free::run(self, quick),
+            Shared | Idempotent | AtMostOnce | Tls | Apart | Network | Redlock | Frozen
+            | Postgres => free::run(self, quick),
             Contended => contended::run(quick),
             Held | PostgresHeld => held::run(self, quick),
         }
