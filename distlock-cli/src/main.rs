@@ -66,9 +66,10 @@ async fn execute(
         #[cfg(unix)]
         Command::Schedule(job) => run::schedule(&store, job).await,
         #[cfg(not(unix))]
-        Command::Run(_) | Command::Schedule(_) => {
-            Err(Failure::new("`run` and `schedule` need Unix"))
-        }
+        Command::Run(_) | Command::Schedule(_) => Err(Failure::new(
+            "`run` and `schedule` need Unix, whose signals stop a program that has lost its \
+                 lock; the other commands and the library work on Windows",
+        )),
         Command::Doctor => {
             // Connect lazily, so that an unreachable store is a finding, and not a failure.
             let locks = store.builder()?.build_lazy()?;

@@ -303,7 +303,10 @@ fn ask() -> Result<(), String> {
     eprint!("Install them? [y/N] ");
     match stdin().lines().next() {
         Some(Ok(answer)) if ["y", "yes"].contains(&answer.trim().to_lowercase().as_str()) => Ok(()),
-        _ => Err("nothing was installed; `cargo test` needs none of these packages".to_owned()),
+        _ => Err(
+            "nothing was installed; `cargo test --features api` needs none of these packages"
+                .to_owned(),
+        ),
     }
 }
 
