@@ -124,9 +124,12 @@ async fn work(worker: &str) {
         let request = locks.lock("shared").ttl(Duration::from_millis(100));
         match request.fencing_token(true).acquire().await {
             Ok(guard) => {
+                let from = micros();
+                // Terms need some length, or those of two holders would rarely overlap.
+                tokio::time::sleep(Duration::from_millis(5)).await;
                 // The clock is read before the lease, so that a pause in between only shortens the
                 // term.
-                let (from, until, remaining) = (micros(), micros(), guard.lease().remaining());
+                let (until, remaining) = (micros(), guard.lease().remaining());
                 let until = micros().min(until + remaining.as_micros());
                 if !remaining.is_zero() {
                     let token = guard.lease().fencing_token().unwrap();

@@ -328,7 +328,7 @@ async fn a_write_that_waits_for_a_connection_still_takes_one_round_trip() {
         let locks = connect(&url).await;
         let guard = locks.lock("key").acquire().await.unwrap();
         requests.store(0, SeqCst);
-        let (_, released) = tokio::join!(cycle(&locks, "slow"), guard.release());
+        let ((), released) = tokio::join!(cycle(&locks, "slow"), guard.release());
         released.unwrap();
         requests.load(SeqCst) == 1
     })

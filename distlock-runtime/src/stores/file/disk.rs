@@ -1,4 +1,4 @@
-//! A pool of threads for `fsync` and other slow file operations, so that the store's thread can go
+//! A pool of threads for `fsync` and other slow file operations, so that the store's threads can go
 //! on with other keys.
 //!
 //! Tokio's `spawn_blocking` isn't used, because it panics if no thread can be started.

@@ -38,14 +38,11 @@ use rustix::io::Errno;
 use super::disk::Disk;
 use super::envelope::{self, MAX_FILE_BYTES, MAX_HEAD_BYTES};
 use super::existing;
-use super::layout::{self, hash};
+use super::layout::{self, ABANDONED_SECS, hash};
 use super::tree::{Tree, temporary_name};
 use crate::clock::unix_micros;
 use crate::stores::record::backend::{Change, Found, Search};
 use crate::sync::Mutex;
-
-/// The age at which a temporary file counts as left behind by a killed process.
-const ABANDONED_SECS: u64 = 3_600;
 
 /// The time within which the kernel writes a directory to disk without a sync.
 const WRITEBACK_SECS: u64 = 60;

@@ -9,6 +9,9 @@ use super::envelope::Head;
 use crate::stores::record::backend::Search;
 use crate::stores::record::format::push_hex;
 
+/// The age at which a temporary file counts as left behind by a killed process.
+pub(super) const ABANDONED_SECS: u64 = 3_600;
+
 /// Returns the name of a prefix's folder. The empty prefix has none.
 pub(super) fn prefix_folder(prefix: &str) -> Option<String> {
     let mut name = "prefix=".to_owned();

@@ -68,7 +68,7 @@ impl Backend for Files {
     /// The number of a subfolder.
     type Cursor = u8;
 
-    /// File operations that usually hit the page cache run on the store's thread, since a switch of
+    /// File operations that usually hit the page cache run on the store's threads, since a switch of
     /// threads would take longer.
     const MAY_BLOCK: bool = true;
 

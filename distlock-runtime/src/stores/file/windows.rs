@@ -29,6 +29,7 @@ use std::{fmt, thread};
 
 use super::disk::Disk;
 use super::envelope::{self, MAX_FILE_BYTES, MAX_HEAD_BYTES};
+use super::layout::ABANDONED_SECS;
 use super::url::ON_NETWORK;
 use super::{diagnose_location, existing, explain, layout, root_is_gone};
 use crate::clock::unix_micros;
@@ -306,9 +307,19 @@ fn keys(subfolder: &Path, number: u8, search: Search) -> io::Result<Vec<String>>
             && let Ok(Some(_lock)) = lock(&path)
         {
             let _ = fs::remove_file(path);
+        } else if search == Search::Expired && is_abandoned_test_file(&path) {
+            let _ = fs::remove_file(path);
         }
     }
     Ok(keys)
+}
+
+/// Returns whether a process that was killed in [`try_all_steps`] has left this file.
+fn is_abandoned_test_file(path: &Path) -> bool {
+    let stem = path.file_stem().and_then(|stem| stem.to_str());
+    let age = || path.metadata().ok()?.modified().ok()?.elapsed().ok();
+    stem.is_some_and(|stem| uuid::Uuid::try_parse(stem).is_ok())
+        && age().is_some_and(|age| age.as_secs() > ABANDONED_SECS)
 }
 
 /// Reads up to `limit` bytes of a file. Returns `None` if the file is missing.

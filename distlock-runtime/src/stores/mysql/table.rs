@@ -222,6 +222,8 @@ impl Backend for Table {
             .as_ref()
             .is_some_and(|record| record.len() > MAX_SHORT_BYTES)
         {
+            // This fixes the times that confirm a guess before the wait for a connection. A long
+            // wait then costs a retry.
             self.long
                 .submit(raw(compose(&self.prefix, &[&request], false)))
                 .await

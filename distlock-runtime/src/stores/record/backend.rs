@@ -21,8 +21,8 @@ pub trait Backend: fmt::Debug + Send + Sync + 'static {
     /// The position at which a page of keys begins.
     type Cursor: Send + 'static;
 
-    /// Whether the methods may block the store's thread. Another thread then counts the timeouts.
-    /// Only for the built-in backends.
+    /// Whether the methods may block their thread. The store then has two for them, and a third
+    /// that counts the timeouts. Only for the built-in backends.
     #[doc(hidden)]
     const MAY_BLOCK: bool = false;
 

@@ -11,8 +11,9 @@
 //! # Invariants
 //!
 //! - The CAS alone provides mutual exclusion between processes. The mutexes are FIFO, and only
-//!   order the steps of this process. A release follows the acquisition that it undoes, or else
-//!   that acquisition finds its caller gone, and writes nothing.
+//!   order the steps of this process: a release follows the acquisition that it undoes. Only a
+//!   cancelled acquisition of several keys can begin later, on another thread. It then finds its
+//!   caller gone, and writes nothing.
 //! - Steps run on the store's own threads, so a caller that isn't polled blocks no other caller.
 //! - A step over several keys isn't atomic. A rule may run again on records that an earlier try has
 //!   already changed, so it must be idempotent.

@@ -1,10 +1,11 @@
 //! Implements [`Store`] for any [`Backend`].
 //!
-//! Each request is spawned as a task on the store's own thread, where it runs one step (see
+//! Each request is spawned as a task on a thread of the store, where it runs one step (see
 //! `step`). The task has its own timeout, and outlives a cancelled caller. In the background, a
 //! sweep deletes expired records, and heartbeats keep the waiters in their queues.
 
 use std::fmt;
+use std::hash::{DefaultHasher, Hasher};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
@@ -18,7 +19,6 @@ use tracing::{debug, warn};
 use super::backend::{Backend, Page, Search};
 use super::rules::{self, Now, Record};
 use super::step::{REVOKER, SWEEPER, Steps};
-use crate::gauge::Gauge;
 use crate::store::{
     Acquired, Answer, Boxed, Finding, Holder, Lock, LockStatus, Lost, MarkChange, OnWaitEvent,
     OwnedLock, Pages, Released, Renewed, Replacement, Reply, Shard, Store, StoreError, Unsupported,
@@ -38,7 +38,7 @@ const MAX_IN_FLIGHT: usize = 64;
 /// The limit on concurrent steps of a sweep or a listing.
 const MAX_BACKGROUND: usize = MAX_IN_FLIGHT / 4;
 
-/// The number of threads for a backend that may block. Its system calls can keep one busy.
+/// The number of threads for a backend that may block. One thread would limit the rate of calls.
 const BLOCKING_THREADS: usize = 2;
 
 /// The pause between two pages of a sweep. It is skipped after a page with many expired records.
@@ -50,14 +50,14 @@ const LONG_TIMEOUT: Duration = Duration::from_secs(30);
 /// How long a shutdown waits for requests in flight, so that it can close their connections.
 const CLOSE_TIMEOUT: Duration = Duration::from_millis(500);
 
-/// A [`Store`] on a [`Backend`]. It has a thread of its own, and deletes expired records in the
-/// background.
+/// A [`Store`] on a [`Backend`]. It runs the backend on a thread of its own, and deletes expired
+/// records in the background.
 pub struct RecordStore<B> {
     steps: Arc<Steps<B>>,
     connect_timeout: Duration,
-    /// The threads that run the calls of the backend, each with its number of calls. Only a backend
-    /// that may block has more than one.
-    threads: Vec<(IoThread, Gauge)>,
+    /// The threads that run the calls of the backend. Only a backend that may block has more than
+    /// one.
+    threads: Vec<IoThread>,
     /// A further thread for the timeouts, if the backend may block `threads`.
     timers: Option<IoThread>,
     /// Set from a shutdown until the next acquisition. Pauses the sweep, which would reconnect.
@@ -74,7 +74,7 @@ impl<B: Backend> RecordStore<B> {
         let start =
             |name| IoThread::start(name).map_err(|error| LockError::no_thread("the store", &error));
         let threads = (0..if B::MAY_BLOCK { BLOCKING_THREADS } else { 1 })
-            .map(|_| Ok((start("distlock-records")?, Gauge::default())))
+            .map(|_| start("distlock-records"))
             .collect::<Result<_, LockError>>()?;
         Ok(RecordStore {
             steps: Arc::new(Steps::new(backend)),
@@ -85,23 +85,34 @@ impl<B: Backend> RecordStore<B> {
         })
     }
 
-    /// Spawns `work` on the store's thread, and waits at most `time` for it. Dropping this future
-    /// doesn't cancel the work.
+    /// Runs `work` that concerns no key, as [`on_thread_of`](Self::on_thread_of) does.
     async fn on_thread<T: Send + 'static, F: Future<Output = Result<T>> + Send + 'static>(
         &self,
         time: Duration,
         work: impl FnOnce(Arc<Steps<B>>) -> F,
     ) -> Result<T> {
+        self.on_thread_of("", time, work).await
+    }
+
+    /// Spawns `work` on the thread of `key`, and waits at most `time` for it. Dropping this future
+    /// doesn't cancel the work. A key always has the same thread, so its steps begin in order.
+    async fn on_thread_of<T: Send + 'static, F: Future<Output = Result<T>> + Send + 'static>(
+        &self,
+        key: &str,
+        time: Duration,
+        work: impl FnOnce(Arc<Steps<B>>) -> F,
+    ) -> Result<T> {
         let work = work(self.steps.clone());
-        // Of equally busy threads, this chooses the first, whose processor caches are warm.
-        let least_busy = self.threads.iter().min_by_key(|(_, calls)| calls.get());
-        let (thread, calls) =
-            least_busy.ok_or_else(|| StoreError::permanent("the store has no thread"))?;
-        let counted = calls.count();
-        let task = thread.runtime.spawn(async move {
-            let _counted = counted;
-            timeout(time, work).await
-        });
+        let mut hasher = DefaultHasher::new();
+        hasher.write(key.as_bytes());
+        let [hash, ..] = hasher.finish().to_le_bytes();
+        let thread = self
+            .threads
+            .get(usize::from(hash) % self.threads.len())
+            .ok_or_else(|| StoreError::permanent("the store has no thread"))?;
+        let task = thread
+            .runtime
+            .spawn(async move { timeout(time, work).await });
         let answer = match &self.timers {
             Some(timers) => timers.timeout(time, task).await.ok(),
             None => Some(task.await),
@@ -115,18 +126,21 @@ impl<B: Backend> RecordStore<B> {
         }
     }
 
-    /// Applies `rule` to the records of `locks`, with the timeout of the first lock.
+    /// Applies `rule` to the records of `locks`, with the timeout and on the thread of the first
+    /// lock.
     async fn step<T: Send + 'static>(
         &self,
         locks: &[Lock<'_>],
         rule: impl Fn(&mut [Record], &[Lock<'_>], Now) -> T + Send + Sync + 'static,
     ) -> Result<T> {
-        let time = locks.first().map_or(LONG_TIMEOUT, |lock| lock.timeout);
+        let (key, time) = locks
+            .first()
+            .map_or(("", LONG_TIMEOUT), |lock| (lock.key, lock.timeout));
         let locks: Vec<_> = locks.iter().map(OwnedLock::new).collect();
         // Nothing is sent. The channel closes when this future is dropped, which tells the step
         // that its caller is gone.
         let (caller, _alive) = oneshot::channel::<()>();
-        self.on_thread(time, |steps| async move {
+        self.on_thread_of(key, time, |steps| async move {
             let locks: Vec<_> = locks.iter().map(OwnedLock::get).collect();
             let deadline = Instant::now() + time.min(LONG_TIMEOUT);
             steps
@@ -217,10 +231,6 @@ impl<B: Backend> Store for RecordStore<B> {
 
     fn carries_marks(&self) -> bool {
         B::MAY_BLOCK
-    }
-
-    fn may_overtake(&self) -> bool {
-        self.threads.len() > 1
     }
 
     fn connect(&self) -> Reply<'_, ()> {

@@ -27,7 +27,7 @@ pub(super) const SCENARIO: Scenario = Scenario {
 
 const PERIOD: Duration = seconds(6);
 
-const ROUNDS: usize = 5;
+const ROUNDS: u32 = 5;
 
 /// The delays of the runs in milliseconds, by their due time.
 #[derive(Clone, Default)]
@@ -39,15 +39,16 @@ impl Starts {
         self.0.lock().unwrap().entry(due).or_default().push(delay);
     }
 
-    /// Returns the longest delay of each of the last rounds, in which each job must have run once.
-    fn longest(&self, jobs: usize) -> Vec<f64> {
+    /// Returns the longest delay of each round up to the due time `last`. Each job must have run
+    /// once in each of them.
+    fn longest(&self, jobs: usize, last: SystemTime) -> Vec<f64> {
         let starts = self.0.lock().unwrap();
-        assert!(starts.len() >= ROUNDS);
-        let longest = |delays: &Vec<f64>| {
+        let longest = |round| {
+            let delays = &starts[&(last - PERIOD * round)];
             assert_eq!(delays.len(), jobs);
             delays.iter().copied().fold(0.0, f64::max)
         };
-        starts.values().rev().take(ROUNDS).map(longest).collect()
+        (0..ROUNDS).map(longest).collect()
     }
 }
 
@@ -73,12 +74,12 @@ async fn run(case: &str) -> String {
             tasks.spawn(async { schedule.await.unwrap() });
         }
     }
-    // The first round warms up. The last one of the hand-written code has a second to end.
-    for _ in 0..=ROUNDS {
-        sleep_until(next_due(PERIOD / 2)).await;
-    }
-    sleep(seconds(1)).await;
-    let (theirs, ours) = (theirs.longest(jobs), ours.longest(jobs));
+    // The first round warms up. The hand-written code comes last, and has a second to end.
+    let last = next_due(Duration::ZERO) + PERIOD * ROUNDS;
+    sleep_until(last + PERIOD / 2 + seconds(1)).await;
+    assert!(tasks.try_join_next().is_none(), "a job has ended");
+    let theirs = theirs.longest(jobs, last + PERIOD / 2);
+    let ours = ours.longest(jobs, last);
     let Spread { median, low, high } = Spread::of_ratios(&theirs, &ours).unwrap();
     let [theirs, ours] = [theirs, ours].map(|delays| Spread::of(delays).unwrap().median);
     format!("{theirs:.1} | {ours:.1} | **{median:.2}** ({low:.2} to {high:.2})")

@@ -152,9 +152,11 @@ async fn free(case: &str) -> String {
         _ => Contender::Floor(Floor::new(is_durable)),
     };
     let contenders = [baseline, on(store.connect().await)].map(Arc::new);
-    // The floor has its 256 subfolders from the start. These calls create distlock's.
-    for _ in 0..2_500 {
-        contenders[1].cycle().await;
+    if let Store::Files(_) = store {
+        // The floor has its 256 subfolders from the start. These calls create distlock's.
+        for _ in 0..2_500 {
+            contenders[1].cycle().await;
+        }
     }
     let mut rates = [Vec::new(), Vec::new()];
     for round in 0..10 {

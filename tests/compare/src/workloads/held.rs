@@ -120,10 +120,13 @@ fn count(child: &Child) -> Result<u32, Failure> {
     }
     // Marks and results last much longer than a lock. `DBSIZE` would also count expired keys.
     let script = "local locks = 0 for _, key in ipairs(redis.call('KEYS', '*')) do \
-                  if redis.call('PTTL', key) < 60000 then locks = locks + 1 end end return locks";
+                  local left = redis.call('PTTL', key) \
+                  if left >= 0 and left <= tonumber(ARGV[1]) then locks = locks + 1 end end \
+                  return locks";
     let count = cmd("EVAL")
         .arg(script)
         .arg(0)
+        .arg(2 * TTL.as_millis())
         .query(&mut child.servers[0].connection()?)?;
     Ok(count)
 }

@@ -1,4 +1,5 @@
--- `batch_release_shares.sql` for one reader or permit, whose plan costs less to start.
+-- `batch_release_shares.sql` for one reader or permit, whose plan costs less to start. It also
+-- leaves `has_callers` set, so the next writer needs a second request.
 WITH ended AS (
     DELETE FROM public.distlock_callers WHERE NOT $5 AND ctid = (
         SELECT c.ctid FROM public.distlock_callers c
