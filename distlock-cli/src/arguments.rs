@@ -93,10 +93,10 @@ pub(crate) struct Arguments {
 
 #[derive(Subcommand)]
 pub(crate) enum Command {
-    /// Runs a command while it holds a lock, like flock for many machines
+    /// Runs a command while it holds a lock, like flock for many machines (Unix only)
     #[command(after_help = EXIT_CODES_OF_RUN)]
     Run(Run),
-    /// Runs a command at each due time, on one of the machines that run this line
+    /// Runs a command at each due time, on one of the machines that run this line (Unix only)
     #[command(after_help = HELP_OF_SCHEDULE)]
     Schedule(Schedule),
     /// Shows the longest holds, the keys in doubt and the jobs, in one screen

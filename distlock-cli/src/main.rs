@@ -10,6 +10,7 @@ mod locks;
 mod jobs;
 mod doctor;
 mod output;
+#[cfg_attr(not(unix), allow(dead_code, reason = "parts are only for `run`"))]
 mod failure;
 mod escape;
 

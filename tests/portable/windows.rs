@@ -68,6 +68,28 @@ async fn each_spelling_of_a_folder_has_the_same_locks() {
 }
 
 #[tokio::test]
+async fn a_read_only_record_and_a_missing_drive_are_named() {
+    let (folder, url) = folder();
+    let locks = connect(&url).await;
+    pay(&locks, "order", 1).await.unwrap();
+    let record = &files(&folder)[0];
+    let mut permissions = record.metadata().unwrap().permissions();
+    permissions.set_readonly(true);
+    fs::set_permissions(record, permissions).unwrap();
+    let error = locks.forget("order").await.unwrap_err();
+    assert!(error.to_string().contains("is read-only"), "{error}");
+
+    let is_free = |drive: &char| !Path::new(&format!(r"{drive}:\")).exists();
+    let path = format!(r"{}:\locks", ('Q'..='Y').find(is_free).unwrap());
+    let connected = LockManager::connect(format!("file://{path}")).await;
+    let error = connected.unwrap_err().to_string();
+    assert!(
+        error.contains(&format!("`{path}` can't be used")),
+        "{error}"
+    );
+}
+
+#[tokio::test]
 async fn a_damaged_record_and_a_deleted_folder_are_named() {
     let (folder, url) = folder();
     let locks = connect(&url).await;

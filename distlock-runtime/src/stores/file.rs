@@ -59,7 +59,7 @@ fn diagnose_location(root: &Path) -> Option<Finding> {
     let found =
         "the folder is a temporary one, which the system may empty, or keep apart for each service";
     let fix = if cfg!(windows) {
-        r"use a folder below `C:\ProgramData`, or below the user's `AppData\Local`"
+        r"use a folder below `AppData\Local`, or one below `C:\ProgramData` that its users may modify"
     } else {
         "use a folder below `/var/lib` or `~/.local/state`"
     };

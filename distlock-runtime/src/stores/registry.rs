@@ -169,6 +169,7 @@ fn open_url(url: &str, config: StoreConfig) -> Opened {
         Some((scheme, _)) if scheme.starts_with("postgres") => {
             "write `postgres://` without the name of a driver: "
         }
+        Some((drive, _)) if drive.len() == 1 => "write `file://` before a folder: ",
         _ if url.starts_with('/') => "write `file://` before a folder: ",
         _ => "",
     };

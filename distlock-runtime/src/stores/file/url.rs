@@ -33,11 +33,20 @@ pub(super) fn path(url: &str, is_windows: bool) -> Result<String, LockError> {
     }
     paste::check_path(&location)?;
     let path = decoded(&location)?;
-    Ok(if is_windows {
-        path.replace('/', "\\")
-    } else {
-        path
-    })
+    if !is_windows {
+        return Ok(path);
+    }
+    let after_drive = path.get(2..).unwrap_or_default();
+    match after_drive
+        .matches(['"', '*', ':', '<', '>', '?', '|'])
+        .next()
+    {
+        Some(character) => Err(invalid(
+            "url",
+            format!("Windows allows no `{character}` in the name of a folder"),
+        )),
+        None => Ok(path.replace('/', "\\")),
+    }
 }
 
 /// Returns a path that begins with a drive, and has only forward slashes.
@@ -54,10 +63,11 @@ fn windows_path(location: &str) -> Result<String, LockError> {
     match path.as_bytes() {
         [drive, b':', b'/', ..] if drive.is_ascii_alphabetic() => Ok(path),
         _ if location.starts_with("//") => Err(invalid("url", ON_NETWORK)),
-        _ => Err(invalid(
+        // A quote or a variable may stand before the drive, or in its place.
+        _ => paste::check_path(&path).and(Err(invalid(
             "url",
             r"`file://` needs an absolute path on a local drive, as in `file://C:\shop\locks`",
-        )),
+        ))),
     }
 }
 
@@ -100,6 +110,11 @@ mod tests {
             ("/locks", "absolute path"),
             ("C:locks", "absolute path"),
             (r"C:\%APP%\locks", "a variable"),
+            (r"%LOCALAPPDATA%\locks", "a variable"),
+            (r"$env:LOCALAPPDATA\locks", "a variable"),
+            (r#""C:\locks""#, "a quote"),
+            (r"C:\locks%22", "allows no `\"`"),
+            (r"C:\locks:stream", "allows no `:`"),
         ] {
             let error = path(&format!("file://{location}"), true).unwrap_err();
             assert!(error.to_string().contains(cause), "{location}: {error}");

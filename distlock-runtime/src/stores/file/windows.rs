@@ -88,9 +88,11 @@ impl Files {
         work: impl FnOnce(&Path) -> io::Result<T> + Send + 'static,
     ) -> Result<T> {
         let (folder, given) = (self.folder.clone(), path.clone());
-        let work = move || folder.check_root().and_then(|()| work(&given));
+        // The outer error is about the root, and the inner one about `path`.
+        let work = move || folder.check_root().map(|()| work(&given));
         let done = self.disk.run(work).await;
-        done.map_err(|error| explain(&path, &error))
+        done.map_err(|error| explain(&self.folder.root, &error))?
+            .map_err(|error| explain(&path, &error))
     }
 
     fn path(&self, key: &str) -> PathBuf {
@@ -223,6 +225,11 @@ fn swap(
     if read(path, MAX_FILE_BYTES)?.as_deref() != old {
         return Ok(None);
     }
+    // Windows would refuse the change with the same error as for a file that is in use.
+    if old.is_some() && path.metadata()?.permissions().readonly() {
+        let reason = "it is read-only";
+        return Err(io::Error::new(ErrorKind::PermissionDenied, reason));
+    }
     let Some(new) = new else {
         let deleted = patiently(MAX_WRITE_WAIT, || existing(fs::remove_file(path)));
         return Ok(unless_in_use(deleted)?.map(|_| Ok(())));
@@ -296,7 +303,9 @@ fn keys(subfolder: &Path, number: u8, search: Search) -> io::Result<Vec<String>>
             // A listing must not silently omit a lock, but one unreadable file must not stop a
             // sweep.
             let bytes = match (read(&path, MAX_HEAD_BYTES), search) {
-                (bytes, Search::Held) => bytes?,
+                (bytes, Search::Held) => bytes.map_err(|error| {
+                    io::Error::new(error.kind(), format!("its file `{name}`: {error}"))
+                })?,
                 (bytes, Search::Expired) => bytes.unwrap_or_default(),
             };
             let head = bytes.and_then(|bytes| envelope::head(&bytes));
