@@ -1,8 +1,9 @@
-//! A wall clock that jumps, for one child process: libfaketime.
+//! A wall clock that jumps, for one child process: libfaketime, or `clock.c`.
 
 use std::fs::Permissions;
 use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
+use std::process::Command;
 
 /// The wall clock of a child. Monotonic clocks are left alone.
 pub struct FakeClock {
@@ -13,15 +14,35 @@ pub struct FakeClock {
 impl FakeClock {
     pub fn new() -> Self {
         let library = find().expect("libfaketime is missing; `cargo xtask needs` installs it");
+        Self::with_library(|_| library)
+    }
+
+    /// Makes a clock for a program that reads it in signal handlers, as PostgreSQL does. There,
+    /// libfaketime's allocations would corrupt the heap.
+    pub fn signal_safe() -> Self {
+        Self::with_library(|folder| {
+            let (source, library) = (folder.join("clock.c"), folder.join("clock.so"));
+            std::fs::write(&source, include_str!("clock.c")).unwrap();
+            let mut cc = Command::new("cc");
+            cc.args(["-shared", "-fPIC", "-o"])
+                .args([&library, &source]);
+            assert!(cc.status().unwrap().success(), "`cc` has failed");
+            library
+        })
+    }
+
+    /// `library` gets the clock's folder, and returns the library to preload.
+    fn with_library(library: impl FnOnce(&Path) -> PathBuf) -> Self {
         // The child may be of another user.
         let everybody = Permissions::from_mode(0o755);
+        let folder = tempfile::Builder::new()
+            .prefix("distlock-it-clock-")
+            .permissions(everybody)
+            .tempdir()
+            .unwrap();
         let clock = Self {
-            library: library.to_str().unwrap().to_owned(),
-            folder: tempfile::Builder::new()
-                .prefix("distlock-it-clock-")
-                .permissions(everybody)
-                .tempdir()
-                .unwrap(),
+            library: library(folder.path()).to_str().unwrap().to_owned(),
+            folder,
         };
         clock.jump_to(0);
         clock

@@ -77,9 +77,7 @@ impl Options {
     /// Lets the test set the server's clock: [`Postgres::clock`].
     pub fn own_clock(mut self) -> Self {
         self.has_own_clock = true;
-        // The server looks at its clock in a signal handler when it looks for a deadlock. With this
-        // clock, that may crash it.
-        self.setting("deadlock_timeout", "10s")
+        self
     }
 
     /// Starts a server with these options.
@@ -105,7 +103,7 @@ impl Options {
         {
             folder.write(&format!("data/{name}"), text);
         }
-        let clock = self.has_own_clock.then(FakeClock::new);
+        let clock = self.has_own_clock.then(FakeClock::signal_safe);
         let mut server = Postgres {
             port: 0,
             options: self,
@@ -191,8 +189,7 @@ impl Postgres {
     /// instead.
     async fn launch(&self) -> bool {
         let folder = self.folder.path();
-        // The clock is for the server alone. For root, `setpriv` would create its files in shared
-        // memory, and keep the server out.
+        // The clock is for the server alone, and not for `setpriv`.
         let mut command = tied::tied_as_postgres("/usr/bin/env");
         let clock = self.clock.iter().flat_map(FakeClock::environment);
         command.args(clock.map(|(name, value)| format!("{name}={value}")));

@@ -9,10 +9,7 @@ use tokio::time::sleep;
 use tokio_postgres::{NoTls, Row};
 
 use super::Backend;
-use crate::client::ttl;
-use crate::history::nanos;
 use crate::inject::step;
-use crate::loss::{Broken, POSTGRES};
 use crate::plan::{Fault, FaultKind};
 use crate::rights::USER;
 use crate::scale::scaled;
@@ -128,28 +125,12 @@ impl Backend for Postgres {
         };
         let before = crashes().len();
         let _ = look_into_postgres(world, &self.url()).await;
-        // libfaketime allocates memory to read the clock, which PostgreSQL also does in its signal
-        // handlers. That can corrupt the heap of a server process, which then aborts. PostgreSQL
-        // restarts, and that is a fault like the planned ones. Nothing else excuses a crash.
         let crashes = crashes();
-        if let Some(crash) = crashes.get(before) {
-            let aborts = crashes.iter().filter(|line| line.contains("signal 6:"));
-            assert!(
-                world.has_clock_faults && crash.contains("signal 6:") && aborts.count() == 1,
-                "PostgreSQL has crashed by itself: {crashes:#?}"
-            );
-            let from = now() - nanos(ttl());
-            eventually("PostgreSQL to recover", async || self.answers().await).await;
-            world.note(
-                &Broken {
-                    who: POSTGRES.to_owned(),
-                    from,
-                    to: now(),
-                }
-                .line(),
-            );
-            println!("NOTE postgres: the restart after this crash counts as a fault: {crash}");
-        }
+        assert_eq!(
+            crashes.len(),
+            before,
+            "PostgreSQL has crashed by itself: {crashes:#?}"
+        );
     }
 
     async fn entries(&self) -> Vec<String> {
