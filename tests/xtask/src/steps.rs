@@ -17,11 +17,17 @@ macro_rules! cargo {
     };
 }
 
-/// The tests of the quick tier. The skipped ones compare the messages of the pinned compiler, or
-/// need the repository's history.
+/// The tests of the quick tier. It leaves three kinds to `test all`: those that compare the
+/// messages of the pinned compiler, that need the repository's history, and the longest simulations.
 const QUICK: &str = "cargo test --features api --quiet --no-fail-fast --tests --test macro_parity -- \
                      --skip messages::every_mistake --skip errors::errors_are_at --skip suggestions::no_template \
-                     --skip lints::the_lints_are --skip released::old_programs";
+                     --skip lints::the_lints_are --skip released::old_programs \
+                     --skip sim::schedules::each_planted_flaw --skip sim::scenarios::outages::overload_costs \
+                     --skip sim::at_most_once::a_crash_at_each_step_charges_once_if \
+                     --skip sim::scenarios::marks::a_burst --skip sim::scenarios::marks::an_hour \
+                     --skip sim::scenarios::marks::many_long_calls --skip sim::jobs::five_replicas \
+                     --skip sim::jobs::operating --skip sim::jobs::traps::attempts_count \
+                     --skip sim::jobs::takeover::a_repeat_that_is_too_late";
 
 /// These tests have further cases with all features, so both tiers run them.
 const DEPEND_ON_FEATURES: &[&str] = &[
@@ -33,7 +39,8 @@ const LEFT_OUT: &str = "\
 This was the quick tier. It left out:
   PostgreSQL, MySQL, etcd, ZooKeeper, Kubernetes, TLS, Sentinel, Cluster and Redlock    cargo xtask test <store>
   all of those, the command, the example service, clock faults, doc tests,
-  compiler messages, lints, older Rust, other systems and released programs             cargo xtask test all";
+  long simulations, compiler messages, lints, older Rust, other systems
+  and released programs                                                                 cargo xtask test all";
 
 const LINTS: &[Step<'_>] = &[
     ("formatting", "cargo fmt --all --check"),
