@@ -1,5 +1,5 @@
-//! Prints requests a second for `docs/benchmarks.md`. The server and the client have a thread each,
-//! beside Redis 8.
+//! Prints requests a second for `docs/reference/http.md`. The server and the client have a thread
+//! each, beside Redis 8.
 
 mod servers;
 
