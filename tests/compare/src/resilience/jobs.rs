@@ -1,4 +1,4 @@
-//! The start of scheduled jobs, beside hand-written code that works like ShedLock.
+//! The start of scheduled jobs, beside hand-written code that only takes a lock.
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex};
