@@ -31,7 +31,7 @@ pub(super) const MAX_SHORT_BYTES: usize = 16 << 10;
 /// How far the server's clock may be ahead of our estimate. Beyond this, a guessed write fails.
 pub(super) const MAX_GUESS_LAG_MICROS: u64 = 100_000;
 
-/// One member of a batch: a read, a write, or complete SQL.
+/// A request in a batch: a read, a write, or complete SQL.
 #[derive(Default)]
 pub(super) struct Request {
     /// The key, as an SQL literal. A batch is sorted by it, so two batches can't deadlock.
