@@ -184,6 +184,12 @@ pub(crate) trait Servers: Sync {
 
     fn thaw(&self);
 
+    /// Makes the servers refuse writes, as a former primary does. Servers without replicas of that
+    /// kind only accept connections from now on.
+    async fn demote(&self) {
+        self.freeze();
+    }
+
     /// Kills the servers, and starts them with their data.
     async fn restart(&self);
 

@@ -58,6 +58,10 @@ pub(crate) enum Cause {
     NotImplemented,
     /// The store's user may acquire a lock, but lacks a permission to renew or release it.
     IncompleteRights,
+    /// The server doesn't allow our user this request.
+    Forbidden,
+    /// The server has reached a quota, and creates nothing further.
+    Full,
 }
 
 impl StoreError {

@@ -90,7 +90,7 @@ pub(super) fn open(config: &StoreConfig) -> Result<Arc<dyn Store>, LockError> {
     let thread = IoThread::start("distlock-etcd")
         .map_err(|error| LockError::no_thread("the store", &error))?;
     let runtime = thread.runtime.clone();
-    let link = link(target.clone(), layout.base(), runtime.clone());
+    let link = link(target.clone(), layout.clone(), runtime.clone());
 
     let client = Arc::new(Client {
         target,

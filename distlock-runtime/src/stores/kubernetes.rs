@@ -9,6 +9,7 @@ mod lease;
 mod rights;
 mod api;
 mod client;
+mod connect;
 mod throttle;
 
 use std::net::IpAddr;

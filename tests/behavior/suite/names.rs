@@ -1,8 +1,9 @@
-//! The store's host name moves, rotates, or can't be resolved. DNS is a stand-in.
+//! The store's host name moves, swings, rotates, or can't be resolved. DNS is a stand-in, whose
+//! answer stays the same until a test changes it, as that of a cache does.
 
 use std::net::Ipv4Addr;
 
-use harness::proxy::Proxy;
+use harness::proxy::{Proxy, Way};
 use harness::server::free_port;
 
 use super::*;
@@ -10,6 +11,9 @@ use crate::resolver::Name;
 
 tests![
     a_process_follows_its_name(Servers),
+    a_process_stays_while_its_name_swings_to_a_replica(Servers),
+    a_process_finds_the_new_primary_while_its_name_swings(Servers),
+    a_move_to_the_same_server_fails_no_call(Servers, Results),
     rotating_answers_and_a_failing_resolver_cost_no_lock(Servers)
 ];
 
@@ -19,6 +23,9 @@ const ADDRESSES: [Ipv4Addr; 4] = [
     Ipv4Addr::new(127, 0, 0, 4),
     Ipv4Addr::new(127, 0, 0, 5),
 ];
+
+/// A process looks up its names at this interval.
+const LOOKUP_PERIOD: Duration = Duration::from_secs(5);
 
 /// Returns the servers' addresses in a URL.
 fn hosts(url: &str) -> Vec<&str> {
@@ -76,6 +83,104 @@ async fn a_process_follows_its_name(cx: &Context) {
         assert_eq!(refused(new.other.lock("k")).await, "old");
     })
     .await;
+}
+
+/// Gives `name` each of `addresses` in turn for 30 s, with lookups of the process in each phase.
+async fn swing(name: &Name, addresses: [Ipv4Addr; 2]) {
+    for address in addresses.into_iter().cycle().take(4) {
+        name.answer(&[address]);
+        // The length of a phase is part of the scenario.
+        sleep(LOOKUP_PERIOD * 3 / 2).await;
+    }
+}
+
+/// Makes calls until `event` has ended. Each has a new runtime, and so needs a new connection on
+/// some stores.
+async fn call_during(locks: &LockManager, event: impl Future<Output = ()>) {
+    let call = async || {
+        let request = locks.lock("other").wait(LONG).ttl(SHORT_TTL);
+        let on_new_runtime = || {
+            let runtime = tokio::runtime::Runtime::new().unwrap();
+            runtime.block_on(under(request, yield_now()));
+        };
+        tokio::task::spawn_blocking(on_new_runtime).await.unwrap();
+    };
+    let mut event = std::pin::pin!(event);
+    while tokio::time::timeout(LOOKUP_PERIOD / 5, &mut event)
+        .await
+        .is_err()
+    {
+        call().await;
+    }
+}
+
+async fn a_process_stays_while_its_name_swings_to_a_replica(cx: &Context) {
+    let replica = cx.on_other_servers().await;
+    let (name, urls) = (Name::new(ADDRESSES[0]), [cx.url(), replica.url()]);
+    share_trust(&urls);
+    let (url, _proxies) = by_name(&name, &urls).await;
+    let locks = cx.builder_at(&url).build().await.unwrap();
+    let call = Call::start(locks.lock("k").ttl(SHORT_TTL)).await;
+    replica.servers().demote().await;
+    // A process connects to its sentinels with its first poll of them, which takes a second.
+    name.answer(&ADDRESSES[..1]);
+    until("a lookup", async || name.lookups() > 0).await;
+    sleep(LOOKUP_PERIOD / 2).await;
+
+    // A lease that isn't renewed ends within this phase.
+    name.answer(&ADDRESSES[1..2]);
+    call_during(&locks, sleep(LOOKUP_PERIOD + SHORT_TTL)).await;
+    call_during(&locks, swing(&name, [ADDRESSES[0], ADDRESSES[1]])).await;
+    assert_eq!(call.finish().await.unwrap(), 7);
+}
+
+async fn a_process_finds_the_new_primary_while_its_name_swings(cx: &Context) {
+    let old = cx.on_other_servers().await;
+    let (name, urls) = (Name::new(ADDRESSES[0]), [old.url(), cx.url()]);
+    share_trust(&urls);
+    let (url, _proxies) = by_name(&name, &urls).await;
+    let builder = cx.builder_at(&url).owner("moved");
+    let locks = builder
+        .command_timeout(SHORT_TTL / 2)
+        .build()
+        .await
+        .unwrap();
+    under(locks.lock("before").wait(LONG), yield_now()).await;
+    old.servers().demote().await;
+
+    name.answer(&ADDRESSES[1..2]);
+    let call = Call::start(locks.lock("k").ttl(SHORT_TTL).wait(LONG)).await;
+    call_during(&locks, swing(&name, [ADDRESSES[0], ADDRESSES[1]])).await;
+    assert_eq!(refused(cx.other.lock("k")).await, "moved");
+    assert_eq!(call.finish().await.unwrap(), 7);
+}
+
+/// The calls have no retries, and some are in flight at each move.
+async fn a_move_to_the_same_server_fails_no_call(cx: &Context) {
+    let name = Name::new(ADDRESSES[0]);
+    let (url, proxies) = by_name(&name, &ADDRESSES.map(|_| cx.url())).await;
+    for proxy in &proxies {
+        proxy.delay(Way::Replies, Duration::from_millis(20));
+    }
+    let locks = cx.builder_at(&url).build().await.unwrap();
+    let moves = async {
+        for address in &ADDRESSES[1..] {
+            name.answer(&[*address]);
+            sleep(LOOKUP_PERIOD * 5 / 4).await;
+        }
+    };
+    let moves = moves.shared();
+    let pay_again_and_again = async |task: u32| {
+        for order in 0.. {
+            let request = || locks.lock(format!("{task}:{order}"));
+            assert_eq!(pay(request(), returns(1)).await.unwrap(), 1);
+            assert_eq!(pay(request(), returns(2)).await.unwrap(), 1);
+            if moves.peek().is_some() {
+                return;
+            }
+        }
+    };
+    tokio::join!(moves.clone(), join_all((0..2).map(pay_again_and_again)));
 }
 
 async fn rotating_answers_and_a_failing_resolver_cost_no_lock(cx: &Context) {

@@ -146,7 +146,7 @@ async fn a_reconnect_logs_only_new_risks() {
 }
 
 #[tokio::test]
-async fn a_forbidden_info_is_no_error() {
+async fn a_forbidden_info_is_only_a_warning() {
     events::listen();
     let server = all_at_once().user(&acl::documented_acl()).start().await;
     let builder = builder(format!("redis://locks:password@{}", server.address()));
@@ -159,8 +159,9 @@ async fn a_forbidden_info_is_no_error() {
         .release()
         .await
         .unwrap();
-    assert_eq!(warnings(&server), Vec::<String>::new());
-    let told = events::seen_with(Level::DEBUG, &server.address());
-    let says = |text: &&String| text.contains("not inspected") && text.contains("'info'");
-    assert_eq!(told.iter().filter(says).count(), 1, "{told:?}");
+    let told = warnings(&server);
+    assert!(
+        matches!(&told[..], [only] if only.contains("can't be checked")),
+        "{told:?}"
+    );
 }

@@ -15,14 +15,17 @@ use tokio::runtime::Handle;
 use tokio::sync::Notify;
 
 use super::Client;
+use super::layout::Layout;
 use super::messages::{
     Authenticate, Authenticated, KeyValue, Range, Txn, TxnAnswer, WatchRequest, Watched,
 };
 use crate::store::{Cause, StoreError};
 use crate::stores::Result;
-use crate::stores::net::http2::{Broken, Http2, Stream, broken, read_into};
+use crate::stores::net::http2::{Broken, Driver, Http2, Stream, broken, read_into};
 use crate::stores::net::link::{ConnectAttempt, Link};
+use crate::stores::net::names::Trial;
 use crate::stores::net::target::Target;
+use crate::stores::net::url::Host;
 use crate::sync::Mutex;
 
 const TXN: &str = "/etcdserverpb.KV/Txn";
@@ -123,18 +126,37 @@ impl Client {
     }
 }
 
-/// Creates the link to the cluster. `probe` is a key that the user may read.
-pub(super) fn link(target: Arc<Target>, probe: Range, runtime: Handle) -> Link<Member> {
+/// Creates the link to the cluster.
+pub(super) fn link(target: Arc<Target>, layout: Layout, runtime: Handle) -> Link<Member> {
     Link::new(target.to_string(), move |attempt| {
-        runtime.spawn(connect(attempt, target.clone(), probe.clone()));
+        runtime.spawn(connect(attempt, target.clone(), layout.clone()));
     })
 }
 
 /// Connects to the first member that accepts the login and has a quorum, and serves that connection
 /// until it ends.
-async fn connect(attempt: ConnectAttempt<Member>, target: Arc<Target>, probe: Range) {
-    let read = frame(&Txn::of(vec![probe.get()]));
-    let greet = async |stream: Stream| {
+async fn connect(attempt: ConnectAttempt<Member>, target: Arc<Target>, layout: Layout) {
+    // Only a member with a quorum answers a linearizable read.
+    let read = Txn::of(vec![layout.base().get()]);
+    let greet = |stream| Member::open(stream, &target, &read);
+    let trial = |host: &Host| trial(target.clone(), host.clone(), layout.ping());
+    target.serve(attempt, greet, trial).await;
+}
+
+/// Returns the trial that logs in at an address of `host`, and sends `write`.
+fn trial(target: Arc<Target>, host: Host, write: Txn) -> Trial {
+    Arc::new(move |address| {
+        let (target, host, write) = (target.clone(), host.clone(), write.clone());
+        Box::pin(async move {
+            let stream = target.open(&host, address).await?;
+            Member::open(stream, &target, &write).await.map(drop)
+        })
+    })
+}
+
+impl Member {
+    /// Logs in over `stream`, and sends a `first` transaction.
+    async fn open(stream: Stream, target: &Target, first: &Txn) -> Result<(Member, Driver)> {
         let name = stream.peer.name.clone();
         let (http, driver) = Http2::open(stream).await?;
         let member = Member {
@@ -142,18 +164,14 @@ async fn connect(attempt: ConnectAttempt<Member>, target: Arc<Target>, probe: Ra
             name,
             token: Mutex::default(),
         };
-        member.log_in(&target).await?;
-        // Only a member with a quorum answers a linearizable read.
+        member.log_in(target).await?;
         member
-            .call::<TxnAnswer>(TXN, read.clone())
+            .call::<TxnAnswer>(TXN, frame(first))
             .await
             .map_err(|failure| failure.explain_greeting(&member.name))?;
         Ok((member, driver))
-    };
-    target.serve(attempt, greet).await;
-}
+    }
 
-impl Member {
     /// Gets a new auth token, if there is a login and the cluster has authentication enabled.
     async fn log_in(&self, target: &Target) -> Result<()> {
         let Some((user, password)) = target.login().await? else {
@@ -296,6 +314,7 @@ impl Failure {
         let causes = [
             (NO_LEASE, Cause::LeaseNotFound),
             ("has been compacted", Cause::Compacted),
+            ("permission denied", Cause::Forbidden),
         ];
         let error = match (code, fixes.iter().find(|(sign, _)| message.contains(sign))) {
             (_, Some((_, fix))) => StoreError::permanent(format!("{text}; {fix}")),

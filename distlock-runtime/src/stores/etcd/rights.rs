@@ -7,6 +7,7 @@ use std::sync::atomic::Ordering::Relaxed;
 use std::time::Duration;
 
 use super::Etcd;
+use super::layout::Layout;
 use super::messages::{Op, Txn};
 use crate::store::Lock;
 use crate::stores::Result;
@@ -41,11 +42,22 @@ impl Etcd {
         }
     }
 
-    /// Sends operations under a condition that never holds. etcd still needs its quorum, and checks
-    /// the rights and the space to write. It skips those checks for a nested put, so this isn't
-    /// batched.
-    pub(super) async fn probe(&self, operations: Vec<Op>, time: Duration) -> Result<()> {
-        let never = Txn::when(self.layout.base().has_revision(-1), operations);
-        self.client.txn(&never, time).await.map(drop)
+    async fn probe(&self, operations: Vec<Op>, time: Duration) -> Result<()> {
+        let probe = self.layout.dry_run(operations);
+        self.client.txn(&probe, time).await.map(drop)
+    }
+}
+
+impl Layout {
+    /// Returns a write that changes nothing.
+    pub(super) fn ping(&self) -> Txn {
+        self.dry_run(vec![Op::put(self.base().key, String::new(), 0)])
+    }
+
+    /// Puts operations under a condition that never holds. etcd still needs its quorum, and checks
+    /// the rights and the space to write. It skips those checks for a nested put, so this mustn't
+    /// be batched.
+    fn dry_run(&self, operations: Vec<Op>) -> Txn {
+        Txn::when(self.base().has_revision(-1), operations)
     }
 }

@@ -135,8 +135,8 @@ impl Service for Etcd {
     }
 
     async fn ping(&self, lock: &Lock<'_>) -> Result<()> {
-        let write = Op::put(self.layout.base().key, String::new(), 0);
-        self.probe(vec![write], lock.timeout).await
+        let ping = self.layout.ping();
+        self.client.txn(&ping, lock.timeout).await.map(drop)
     }
 
     async fn read(&self, lock: &Lock<'_>) -> Result<View> {

@@ -1,9 +1,9 @@
 //! Sends requests to the API server, with the bearer token, retries and throttling.
 
+use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
 use bytes::Bytes;
-use http::request::Builder;
 use http::{Method, StatusCode};
 use serde_json::Value;
 use tokio::sync::Notify;
@@ -11,10 +11,11 @@ use tokio::time::{sleep, timeout};
 
 use super::Cluster;
 use super::client::Client;
+use super::rights::Rights;
 use super::throttle::Throttle;
 use crate::LockError;
 use crate::clock::Time;
-use crate::store::StoreError;
+use crate::store::{Cause, StoreError};
 use crate::stores::Result;
 use crate::stores::net::http2::Response;
 use crate::stores::net::link::Link;
@@ -38,9 +39,8 @@ const THROTTLED: &str = "API Priority and Fairness, or a proxy, limits our reque
 
 /// The client for the Leases of one namespace.
 pub(super) struct Kubernetes {
-    pub(super) cluster: Cluster,
-    /// The RBAC rules of our user, or `None` if they are unknown.
-    pub(super) rules: Mutex<Option<Vec<Value>>>,
+    pub(super) cluster: Arc<Cluster>,
+    pub(super) rights: Mutex<Rights>,
     /// The bearer token, and when its last refresh has begun.
     token: Mutex<Option<(String, Time)>>,
     pub(super) link: Link<Client>,
@@ -109,20 +109,14 @@ impl Kubernetes {
     pub(super) fn new(cluster: Cluster) -> Result<Kubernetes, LockError> {
         let thread = IoThread::start("distlock-kubernetes")
             .map_err(|error| LockError::no_thread("the store", &error))?;
-        let target = cluster.target.clone();
-        let runtime = thread.runtime.clone();
-        let link = Link::new(target.to_string(), move |attempt| {
-            let target = target.clone();
-            // Send no first request: the TLS handshake already shows that the server is alive.
-            runtime.spawn(async move {
-                target
-                    .serve(attempt, |stream| Client::open(stream, &target))
-                    .await;
-            });
+        let cluster = Arc::new(cluster);
+        let (runtime, shared) = (thread.runtime.clone(), cluster.clone());
+        let link = Link::new(cluster.target.to_string(), move |attempt| {
+            runtime.spawn(shared.clone().serve(attempt));
         });
         Ok(Kubernetes {
             cluster,
-            rules: Mutex::default(),
+            rights: Mutex::default(),
             token: Mutex::default(),
             link,
             throttle: Throttle::default(),
@@ -134,7 +128,7 @@ impl Kubernetes {
     /// Sends a request to the path of the Leases, followed by `rest`. Returns `None` if the Lease
     /// is missing, exists already or has changed.
     pub(super) async fn call(&self, rest: &str, call: Call) -> Result<Option<Found>> {
-        self.call_path(&self.path(rest), call).await
+        self.call_path(&self.cluster.path(rest), call).await
     }
 
     pub(super) async fn server_version(&self, time: Duration) -> Result<String> {
@@ -157,23 +151,16 @@ impl Kubernetes {
         let connection = self.link.get().await.ok()?;
         // With version 0, the server's cache starts the watch before it replies. So no change after
         // the reply is missed.
-        let path = self.path(&format!(
+        let path = self.cluster.path(&format!(
             "?watch=1&resourceVersion=0&fieldSelector=metadata.name%3D{name}"
         ));
+        let token = self.token(time).await.ok()?;
         let request = self
-            .request(&connection, &Method::GET, &path, time)
-            .await
-            .ok()?;
+            .cluster
+            .request(&connection, &Method::GET, &path, token);
         let (status, headers) = connection.watch(request, || wakeup.notify_one()).await?;
         self.throttle.record(status, &headers);
         Some(status)
-    }
-
-    fn path(&self, rest: &str) -> String {
-        format!(
-            "/apis/coordination.k8s.io/v1/namespaces/{}/leases{rest}",
-            self.cluster.namespace
-        )
     }
 
     /// Like [`call`](Self::call), for any path of the API.
@@ -184,26 +171,7 @@ impl Kubernetes {
             *self.token.lock() = None;
             response = self.send(path, &call).await?;
         }
-        let date = response
-            .headers()
-            .get("date")
-            .and_then(|date| httpdate::parse_http_date(date.to_str().ok()?).ok());
-        let found = serde_json::from_slice(response.body())
-            .ok()
-            .map(|object| Found { object, date });
-        let detail = |path| found.as_ref()?.text(path);
-        match response.status().as_u16() {
-            // A missing namespace is an error, and so is a reply that names no kind of object.
-            404 | 409 if detail("/details/kind").is_some_and(|kind| kind != "namespaces") => {
-                Ok(None)
-            }
-            200..300 if found.is_some() => Ok(found),
-            _ => Err(explain(
-                &self.cluster.target,
-                response.status(),
-                detail("/message").unwrap_or("no reason"),
-            )),
-        }
+        parse(&self.cluster.target, &response)
     }
 
     /// Sends a request. Retries while time is left, if the server hasn't processed the request or
@@ -214,7 +182,8 @@ impl Kubernetes {
         loop {
             time -= self.await_retry_after(call.is_of_holder, time).await?;
             let connection = self.link.get_within(time).await?;
-            let request = self.request(&connection, &call.method, path, time).await?;
+            let token = self.token(time).await?;
+            let request = self.cluster.request(&connection, &call.method, path, token);
             let response = connection
                 .within(time, connection.call(request, call.body.clone()))
                 .await?;
@@ -264,28 +233,6 @@ impl Kubernetes {
         Ok(pause)
     }
 
-    /// Starts a request, with the content type and the bearer token.
-    async fn request(
-        &self,
-        http: &Client,
-        method: &Method,
-        path: &str,
-        time: Duration,
-    ) -> Result<Builder> {
-        let kind = if method == Method::PATCH {
-            "application/merge-patch+json"
-        } else {
-            "application/json"
-        };
-        let request = http
-            .request(method.clone(), &format!("{}{path}", self.cluster.base_path))
-            .header("content-type", kind);
-        Ok(match self.token(time).await? {
-            Some(token) => request.header("authorization", format!("Bearer {token}")),
-            None => request,
-        })
-    }
-
     /// Returns the bearer token, and refreshes it if it is old. If the refresh fails or is slow,
     /// the old token is used: only a 401 proves that it has expired.
     async fn token(&self, time: Duration) -> Result<Option<String>> {
@@ -298,40 +245,37 @@ impl Kubernetes {
             Some((token, _)) => {
                 // Reset the age first, so that concurrent requests don't refresh the token, too.
                 *self.token.lock() = Some((token.clone(), now));
-                match timeout(time / 2, self.read_token()).await {
+                match timeout(time / 2, self.cluster.read_token()).await {
                     Ok(Ok(Some(new))) => Some(new),
                     _ => Some(token),
                 }
             }
-            None => self.read_token().await?,
+            None => self.cluster.read_token().await?,
         };
         *self.token.lock() = new.clone().map(|token| (token, now));
         Ok(new)
     }
+}
 
-    /// Reads the token from the `credentials` callback, or else from the token file.
-    async fn read_token(&self) -> Result<Option<String>> {
-        let unreadable = |error| {
-            StoreError::permanent(format!(
-                "the file of `token_file`, or the pod's token, can't be read: {error}"
-            ))
-        };
-        let target = &self.cluster.target;
-        let token = match (
-            target.credentials.fetch(target.connect_timeout).await?,
-            &self.cluster.token_file,
-        ) {
-            (Some(credentials), _) => credentials.password,
-            (None, Some(file)) => std::fs::read_to_string(file).map_err(unreadable)?,
-            (None, None) => return Ok(None),
-        };
-        Ok(Some(
-            token
-                .trim_start_matches('\u{feff}')
-                .trim()
-                .trim_start_matches("Bearer ")
-                .to_owned(),
-        ))
+/// Returns the object in a reply, or `None` if the Lease is missing, exists already or has changed.
+pub(super) fn parse(server: &Target, response: &Response) -> Result<Option<Found>> {
+    let date = response
+        .headers()
+        .get("date")
+        .and_then(|date| httpdate::parse_http_date(date.to_str().ok()?).ok());
+    let found = serde_json::from_slice(response.body())
+        .ok()
+        .map(|object| Found { object, date });
+    let detail = |path| found.as_ref()?.text(path);
+    match response.status().as_u16() {
+        // A missing namespace is an error, and so is a reply that names no kind of object.
+        404 | 409 if detail("/details/kind").is_some_and(|kind| kind != "namespaces") => Ok(None),
+        200..300 if found.is_some() => Ok(found),
+        _ => Err(explain(
+            server,
+            response.status(),
+            detail("/message").unwrap_or("no reason"),
+        )),
     }
 }
 
@@ -348,7 +292,10 @@ fn explain(name: &Target, status: StatusCode, message: &str) -> StoreError {
         403 if message.contains("cannot list") => {
             with_fix("a Role must grant `list` on `leases` for this")
         }
-        403 if message.contains("cannot") => with_fix(ROLE),
+        403 if message.contains("cannot") => with_fix(ROLE).because(Cause::Forbidden),
+        403 if message.contains("exceeded quota") => {
+            with_fix("raise the ResourceQuota, or `forget` saved results").because(Cause::Full)
+        }
         429 => StoreError::transient(format!("{name} answered {status}: {THROTTLED}")),
         400..500 => StoreError::permanent(text),
         _ => StoreError::unanswered(text),

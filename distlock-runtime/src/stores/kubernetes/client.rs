@@ -15,7 +15,6 @@ use tokio::runtime::Handle;
 use crate::gauge::Gauge;
 use crate::store::StoreError;
 use crate::stores::Result;
-use crate::stores::net::dial;
 use crate::stores::net::http2::{
     BAD_TOKEN, Broken, Driver, Http2, MAX_BODY_BYTES, Peer, Response, Stream, USER_AGENT, broken,
     read_into, unprocessed,
@@ -175,8 +174,8 @@ impl Http1 {
         let target = self.target.clone();
         let peer = self.peer.clone();
         let connecting = self.runtime.spawn(async move {
-            let tcp = dial::connect(peer.address).await.map_err(unprocessed)?;
-            sender(target.secure(&peer.host, tcp).await.map_err(unprocessed)?)
+            let stream = target.open(&peer.host, peer.address).await;
+            sender(stream.map_err(unprocessed)?)
                 .await
                 .map_err(unprocessed)
         });

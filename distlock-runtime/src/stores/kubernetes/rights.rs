@@ -1,39 +1,81 @@
 //! Checks our RBAC rights before a lock is acquired. A missing right would otherwise show only at
 //! the first renewal or release.
 
+use std::time::Duration;
+
+use futures_util::future::join3;
 use http::Method;
 use serde_json::{Value, json};
+use tracing::warn;
 
-use super::api::{Call, Kubernetes, ROLE};
-use crate::store::StoreError;
+use super::api::{Call, Found, Kubernetes, ROLE};
+use super::connect::{PING, ping, unless_full};
+use crate::store::{Cause, Finding, StoreError};
 use crate::stores::Result;
 
 const REVIEWS: &str = "/apis/authorization.k8s.io/v1/selfsubjectrulesreviews";
 
-/// The verbs that a holder needs on its Lease. `ping` checks `create`.
+/// The verbs that a holder needs on its Lease. A ping checks `create`.
 const VERBS: [&str; 3] = ["get", "patch", "delete"];
 
+/// What is known of our user's rights to renew and release a Lease.
+#[derive(Default)]
+pub(super) enum Rights {
+    /// The store hasn't connected yet.
+    #[default]
+    Unread,
+    /// The server has listed all RBAC rules of our user.
+    Rules(Vec<Value>),
+    /// The server lists no complete rules, but has allowed dry runs on a Lease that no Role names.
+    All,
+    Unknown,
+}
+
 impl Kubernetes {
-    /// Fetches our rules from the server, and fails if they lack a verb for the Lease `name`.
-    /// Without a name, a right to any Lease counts, because a Role may be limited to the Leases of
-    /// its keys.
-    pub(super) async fn read_rights(&self, name: Option<&str>) -> Result<()> {
-        let review = json!({ "spec": { "namespace": self.cluster.namespace } });
-        let found = self
-            .call_path(
-                REVIEWS,
-                Call::with_body(Method::POST, &review, self.cluster.target.connect_timeout),
-            )
-            .await;
-        // A cluster may forbid the review, or have an authorizer that lists no rules. Then the
-        // rules are unknown, and nothing is refused.
-        *self.rules.lock() = found.ok().flatten().and_then(|found| {
-            let status = found.object.get("status")?;
-            if status.get("incomplete")? != false {
-                return None;
+    /// Fails unless our user may either work with locks, or only inspect and delete them.
+    pub(super) async fn check_user(&self) -> Result<()> {
+        let time = self.cluster.target.connect_timeout;
+        match unless_full(self.try_to_create(time).await) {
+            Ok(()) => self.read_rights(None).await,
+            Err(error) if error.is(Cause::Forbidden) => {
+                // A user who may renew a Lease is meant to hold locks, and its Role is incomplete.
+                let rules = self.fetch_rules().await;
+                let may_renew = rules.iter().flatten().any(|rule| grants(rule, "patch"));
+                if may_renew
+                    || self
+                        .call(&format!("/{PING}"), Call::get(time))
+                        .await
+                        .is_err()
+                {
+                    return Err(error);
+                }
+                *self.rights.lock() = rules.map_or(Rights::Unknown, Rights::Rules);
+                Ok(())
             }
-            status.get("resourceRules")?.as_array().cloned()
-        });
+            Err(error) => Err(error),
+        }
+    }
+
+    /// Creates a Lease as a dry run.
+    pub(super) async fn try_to_create(&self, time: Duration) -> Result<Option<Found>> {
+        let create = Call::with_body(Method::POST, &ping(), time);
+        self.call("?dryRun=All", create).await
+    }
+
+    /// Finds out our rights, and fails if they lack a verb for the Lease `name`. Without a name, a
+    /// right to any Lease counts, because a Role may be limited to the Leases of its keys.
+    async fn read_rights(&self, name: Option<&str>) -> Result<()> {
+        let rights = match self.fetch_rules().await {
+            Some(rules) => Rights::Rules(rules),
+            None if self.may_use_any_lease().await => Rights::All,
+            None => Rights::Unknown,
+        };
+        let before = std::mem::replace(&mut *self.rights.lock(), rights);
+        if let Some(Finding { found, fix, .. }) = self.unchecked_rights()
+            && !matches!(before, Rights::Unknown)
+        {
+            warn!(target: "distlock", advice = fix, "{found}");
+        }
         let Some(verb) = self.missing_right(name) else {
             return Ok(());
         };
@@ -42,6 +84,40 @@ impl Kubernetes {
             "our user cannot {verb} {what} in `{}`; {ROLE}",
             self.cluster.namespace
         )))
+    }
+
+    /// Returns all RBAC rules of our user. A cluster may forbid that review, or have an authorizer
+    /// that lists no rules, such as that of a cloud provider.
+    async fn fetch_rules(&self) -> Option<Vec<Value>> {
+        let review = json!({ "spec": { "namespace": self.cluster.namespace } });
+        let review = Call::with_body(Method::POST, &review, self.cluster.target.connect_timeout);
+        let found = self.call_path(REVIEWS, review).await.ok()??;
+        let status = found.object.get("status")?;
+        if status.get("incomplete")? != false {
+            return None;
+        }
+        status.get("resourceRules")?.as_array().cloned()
+    }
+
+    /// Tries each of [`VERBS`] on a missing Lease. The server checks the right before it looks for
+    /// the Lease.
+    async fn may_use_any_lease(&self) -> bool {
+        let time = self.cluster.target.connect_timeout;
+        let (read, write) = (format!("/{PING}"), format!("/{PING}?dryRun=All"));
+        let dry_run = |method, body| self.call(&write, Call::with_body(method, &body, time));
+        let answers = join3(
+            self.call(&read, Call::get(time)),
+            dry_run(Method::PATCH, json!({})),
+            dry_run(Method::DELETE, json!({ "dryRun": ["All"] })),
+        );
+        matches!(answers.await, (Ok(_), Ok(_), Ok(_)))
+    }
+
+    /// Returns a finding if our rights couldn't be checked.
+    pub(super) fn unchecked_rights(&self) -> Option<Finding> {
+        let found = "our user's rights can't be checked, so a lock may fail at its first renewal";
+        matches!(*self.rights.lock(), Rights::Unknown)
+            .then(|| Finding::unknown("permissions", found, ROLE))
     }
 
     /// Fails if we couldn't renew or release the Lease `name`. No Role can limit `create` by name,
@@ -56,7 +132,7 @@ impl Kubernetes {
         }
     }
 
-    /// Returns the first verb that the cached rules don't grant. `None` also if they are unknown.
+    /// Returns the first verb that the cached rules don't grant. `None` also without rules.
     fn missing_right(&self, name: Option<&str>) -> Option<&'static str> {
         let covers = |rule: &Value| {
             let names = rule
@@ -67,8 +143,9 @@ impl Kubernetes {
                 .zip(name)
                 .is_none_or(|(names, name)| names.iter().any(|known| known == name))
         };
-        let rules = self.rules.lock();
-        let rules = rules.as_ref()?;
+        let Rights::Rules(rules) = &*self.rights.lock() else {
+            return None;
+        };
         VERBS
             .into_iter()
             .find(|verb| !rules.iter().any(|rule| grants(rule, verb) && covers(rule)))

@@ -181,9 +181,7 @@ impl Service for Kubernetes {
 
     async fn connect(&self) -> Result<()> {
         self.link.get().await?;
-        self.ping(&bare_lock("", "", self.cluster.target.connect_timeout))
-            .await?;
-        self.read_rights(None).await
+        self.check_user().await
     }
 
     async fn disconnect(&self, _: impl Fn() -> bool + Send) {
@@ -193,13 +191,7 @@ impl Service for Kubernetes {
     /// Creates a Lease as a dry run. That checks the namespace, the right to create, and the API
     /// server's own store.
     async fn ping(&self, lock: &Lock<'_>) -> Result<()> {
-        let lease = json!({ "metadata": { "name": "distlock-ping" } });
-        self.call(
-            "?dryRun=All",
-            Call::with_body(Method::POST, &lease, lock.timeout),
-        )
-        .await
-        .map(drop)
+        self.try_to_create(lock.timeout).await.map(drop)
     }
 
     async fn read(&self, lock: &Lock<'_>) -> Result<View> {
@@ -404,7 +396,9 @@ impl Service for Kubernetes {
                 "look it up with `kubectl version`",
             ),
         };
-        vec![version, self.cluster.target.transport()]
+        let mut findings = vec![version, self.cluster.target.transport()];
+        findings.extend(self.unchecked_rights());
+        findings
     }
 
     /// Watches the Lease. If the Role forbids that, this wakes the waiter at each [`POLL`] instead.

@@ -38,7 +38,7 @@ impl DialError for StoreError {
     }
 }
 
-/// Connects to the first address of `host` for which `greet` succeeds. `greet` must wait for a
+/// Connects to the first of a host's `addresses` for which `greet` succeeds. `greet` must wait for a
 /// reply, since a frozen server still accepts connections. `failed` converts I/O errors.
 ///
 /// `time` is the caller's timeout. It only shortens the head start: the caller has to enforce it.
@@ -47,12 +47,11 @@ impl DialError for StoreError {
 ///
 /// Returns the errors of the failed attempts, at least one.
 pub(crate) async fn dial<C, E: DialError, F: Future<Output = Result<C, E>>>(
-    host: impl ToSocketAddrs,
+    addresses: Vec<SocketAddr>,
     time: Duration,
     failed: impl Fn(io::Error) -> E,
     greet: impl Fn(TcpStream) -> F,
 ) -> Result<C, Vec<E>> {
-    let addresses = resolve(host).await.map_err(|error| vec![failed(error)])?;
     let failed = &failed;
     let greet = &greet;
     let attempt = |address| async move { greet(connect(address).await.map_err(failed)?).await };
@@ -188,7 +187,7 @@ mod tests {
             }
         };
         dial(
-            &addresses[..],
+            addresses.to_vec(),
             HEAD_START,
             |error| StoreError::transient(error.to_string()),
             greet,

@@ -19,8 +19,9 @@ use tokio::task::JoinHandle;
 use tokio_rustls::TlsConnector;
 
 use super::certificates::hint;
-use super::dial::{dial, first_of, handshake};
+use super::dial::{connect, dial, first_of, handshake};
 use super::link::{ConnectAttempt, Connection, Task};
+use super::names::Trial;
 use super::target::Target;
 use super::tls::is_about_certificates;
 use super::url::Host;
@@ -95,34 +96,35 @@ pub(crate) struct Peer {
 
 impl Target {
     /// Connects to the first server for which `greet` succeeds, and serves that connection until it
-    /// ends. The next attempt begins with the server after this one.
+    /// ends. The next attempt begins with the server after this one. `trial` makes the [`Trial`] for
+    /// a host.
     pub(crate) async fn serve<C, F: Future<Output = Result<(C, Driver)>>>(
         &self,
         attempt: ConnectAttempt<C>,
         greet: impl Fn(Stream) -> F,
+        trial: impl Fn(&Host) -> Trial,
     ) {
-        let greet = &greet;
+        let (greet, trial) = (&greet, &trial);
         let time = self.connect_timeout;
         let mut hosts: Vec<_> = self.hosts.iter().cloned().enumerate().collect();
         hosts.rotate_left(self.next_host.fetch_add(1, Ordering::Relaxed) % self.hosts.len());
         let open = |(index, host): (usize, Host)| async move {
             let host = &host;
             let failed = |error| self.not_connected(host, &error);
-            let dialed = dial(
-                (host.name.as_str(), host.port),
-                time,
-                failed,
-                |tcp| async move {
-                    let stream = self.secure(host, tcp).await?;
-                    let peer = self.names.watch(&host.name, stream.peer.address);
-                    Ok((greet(stream).await?, peer))
-                },
-            );
+            let greet_address = |tcp| async move {
+                let stream = self.secure(host, tcp).await?;
+                let address = stream.peer.address;
+                let peer = self.names.watch(&host.name, address, trial(host));
+                Ok((greet(stream).await?, peer))
+            };
+            let dialed = async {
+                let addresses = self.names.addresses(&host.name, host.port, time).await;
+                dial(addresses.map_err(failed)?, time, failed, greet_address)
+                    .await
+                    .map_err(StoreError::of_all)
+            };
             // A silent server fails with `None`. `unreachable` adds one message for all of those.
-            let ((client, driver), peer) = handshake(time, dialed)
-                .await
-                .ok_or(None)?
-                .map_err(StoreError::of_all)?;
+            let ((client, driver), peer) = handshake(time, dialed).await.ok_or(None)??;
             self.next_host.store(index + 1, Ordering::Relaxed);
             Ok::<_, Option<StoreError>>((
                 Connection::new(client, format!("{} at {host}", self.store)),
@@ -142,8 +144,15 @@ impl Target {
         }
     }
 
+    /// Opens a stream to one address of `host`.
+    pub(crate) async fn open(&self, host: &Host, address: SocketAddr) -> Result<Stream> {
+        let tcp = connect(address).await;
+        let tcp = tcp.map_err(|error| self.not_connected(host, &error))?;
+        self.secure(host, tcp).await
+    }
+
     /// Does the TLS handshake on `tcp`, if the target uses TLS.
-    pub(crate) async fn secure(&self, host: &Host, tcp: TcpStream) -> Result<Stream> {
+    async fn secure(&self, host: &Host, tcp: TcpStream) -> Result<Stream> {
         let failed = |error| self.not_connected(host, &error);
         let address = tcp.peer_addr().map_err(failed)?;
         let scheme = if self.tls.is_some() { "https" } else { "http" };

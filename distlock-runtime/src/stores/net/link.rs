@@ -152,7 +152,7 @@ impl<C> ConnectAttempt<C> {
         // The channel closes when the link is dropped, or has moved on to another attempt.
         let unused = async {
             select(pin!(self.0.closed()), pin!(connection.retired())).await;
-            let _ = timeout(MAX_DRAIN, connection.drained()).await;
+            let _ = timeout(MAX_DRAIN, connection.drained(DRAIN_CHECK)).await;
         };
         select(
             select(pin!(driver), pin!(connection.closed())),
@@ -264,12 +264,12 @@ impl<C> Connection<C> {
             .await;
     }
 
-    /// Waits until no request is in flight.
-    async fn drained(&self) {
+    /// Waits until no request is in flight, and checks that at each `interval`.
+    pub(crate) async fn drained(&self, interval: Duration) {
         loop {
             // Sleep first: a caller may have just got the connection, and not yet have sent its
             // request.
-            sleep(DRAIN_CHECK).await;
+            sleep(interval).await;
             if self.requests.get() == 0 {
                 return;
             }

@@ -1,19 +1,24 @@
-//! Notices when a host name has moved away from the address of an open connection.
+//! Follows a host name that has moved away from the address of an open connection.
 //!
 //! New processes follow a changed DNS record at once. If an old process kept its connection, the
-//! two would grant locks on different servers. So a thread of the store looks up each name every
-//! [`PERIOD`]. A name has *moved* from an address if both hold:
+//! two would grant locks on different servers. But a name also lies: for some time after a
+//! failover, it swings between the new primary and the demoted one. So a process leaves a server
+//! that it is connected to only if both hold:
 //!
-//! 1. Several lookups in a row succeed, and none has the address. So a resolver that is down moves
-//!    nothing, and answers that rotate seldom do.
-//! 2. One of the name's new addresses accepts a connection.
+//! 1. The name's answer lacks that server's address. A resolver that is down moves nothing.
+//! 2. One of the name's new addresses passes the store's [`Trial`]: it accepts our login, and takes
+//!    writes. A server that fails this grants no locks, so staying is safe.
 //!
-//! The store then opens new connections, and lets the requests on the old ones finish. If the new
-//! address leads to the same server, that costs no lock.
+//! A thread of the store applies that rule to each name every [`PERIOD`]. The store then opens new
+//! connections, and lets the requests on the old ones finish. If the new address leads to the same
+//! server, that costs no lock. [`Names::addresses`] applies the rule to each further connection.
+//!
+//! MySQL has the same rule in its `servers`, which also guards against two writable servers.
 
 use std::collections::HashMap;
 use std::future::pending;
-use std::net::{IpAddr, SocketAddr, TcpStream, ToSocketAddrs};
+use std::io;
+use std::net::{IpAddr, SocketAddr, ToSocketAddrs};
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::mpsc::{RecvTimeoutError, Sender, channel};
 use std::sync::{Arc, Weak};
@@ -21,22 +26,29 @@ use std::thread;
 use std::time::Duration;
 
 use tokio::sync::Notify;
-use tokio::time::timeout;
-use tracing::{debug, info};
+use tokio::time::{sleep, timeout};
+use tracing::{debug, info, warn};
 
-use super::dial::resolve;
+use super::dial::{first_of, handshake, resolve};
+use crate::store::{Boxed, Cause, StoreError};
+use crate::stores::Result;
 use crate::sync::{Mutex, when};
 
 /// The interval between two lookups of a name.
 pub(crate) const PERIOD: Duration = Duration::from_secs(5);
 
-/// The number of answers in a row that must lack an address.
+/// The number of answers in a row that must lack an address, since answers may rotate.
 pub(crate) const LOOKUPS: usize = 3;
 
-const CONNECT_TIMEOUT: Duration = Duration::from_secs(1);
+/// The time that the connections of a trial get to close in order.
+const CLOSE_DELAY: Duration = Duration::from_millis(50);
 
-/// The connections that may use each address of a host name.
-type Peers = Mutex<HashMap<(String, SocketAddr), Vec<Weak<Moved>>>>;
+/// Connects to an address of a name, and succeeds if that server accepts our login and takes
+/// writes. An error has the cause `Forbidden` if only our user's rights keep it from writing.
+pub(crate) type Trial = Arc<dyn Fn(SocketAddr) -> Boxed<'static, Result<()>> + Send + Sync>;
+
+/// The addresses that are in use, each with its host name.
+type Peers = Mutex<HashMap<(String, SocketAddr), Peer>>;
 
 /// The host names that one store is connected to.
 #[derive(Default)]
@@ -50,40 +62,96 @@ pub(crate) struct Names {
 #[derive(Clone, Default)]
 pub(crate) struct NameWatch(Option<Arc<Moved>>);
 
+/// One address of a host name.
 #[derive(Default)]
+struct Peer {
+    /// The connections that may use the address.
+    connections: Vec<Weak<Moved>>,
+    /// Whether the name has moved here since the thread's last round. The address then counts as in
+    /// use, so that the new connections come here even if the name swings back.
+    is_destination: bool,
+    /// Whether the log has a warning that the name has left this address for a worse one.
+    has_warned: bool,
+}
+
 struct Moved {
     is_set: AtomicBool,
     notify: Notify,
+    /// The connection owns the trial, because the trial owns the store's [`Names`].
+    trial: Trial,
 }
 
 impl Names {
+    /// Resolves a host, and returns the addresses in the order in which a new connection should try
+    /// them. `time` is the timeout of that connection.
+    pub(crate) async fn addresses(
+        &self,
+        host: &str,
+        port: u16,
+        time: Duration,
+    ) -> io::Result<Vec<SocketAddr>> {
+        let answer = resolve((host, port)).await;
+        let (in_use, trial) = self.in_use(host, port);
+        let Some(&old) = in_use.first() else {
+            return answer;
+        };
+        let answer = answer.unwrap_or_default();
+        if answer.iter().any(|address| in_use.contains(address)) {
+            return Ok(answer);
+        }
+        // The server in use may have just died, so a silent address must leave time for the others.
+        if let Some(trial) = trial
+            && let Ok(Ok(new)) = timeout(time / 3, better_address(&trial, old, &answer)).await
+        {
+            return Ok(vec![new]);
+        }
+        Ok([in_use, answer].concat())
+    }
+
+    /// Returns the addresses of a host that are in use, and the trial of one of their connections.
+    fn in_use(&self, host: &str, port: u16) -> (Vec<SocketAddr>, Option<Trial>) {
+        let mut addresses = Vec::new();
+        let mut trial = None;
+        for ((name, address), peer) in &*self.peers.lock() {
+            if name == host && address.port() == port && peer.is_in_use() {
+                addresses.push(*address);
+                trial = trial.or_else(|| peer.trial());
+            }
+        }
+        (addresses, trial)
+    }
+
     /// Watches a connection to `address`, which `host` has resolved to.
-    pub(crate) fn watch(&self, host: &str, address: SocketAddr) -> NameWatch {
-        self.watch_any(host, &[address])
+    pub(crate) fn watch(&self, host: &str, address: SocketAddr, trial: Trial) -> NameWatch {
+        self.watch_any(host, &[address], trial)
     }
 
     /// Watches a connection whose library doesn't tell which of the host's addresses it uses.
-    pub(crate) async fn watch_all(&self, host: &str, port: u16) -> NameWatch {
+    pub(crate) async fn watch_all(&self, host: &str, port: u16, trial: Trial) -> NameWatch {
         if !may_move(host) {
             return NameWatch::default();
         }
         match timeout(PERIOD, resolve((host, port))).await {
-            Ok(Ok(addresses)) => self.watch_any(host, &addresses),
+            Ok(Ok(addresses)) => self.watch_any(host, &addresses, trial),
             _ => NameWatch::default(),
         }
     }
 
     /// The name counts as moved when it has left any of `addresses`.
-    fn watch_any(&self, host: &str, addresses: &[SocketAddr]) -> NameWatch {
+    fn watch_any(&self, host: &str, addresses: &[SocketAddr], trial: Trial) -> NameWatch {
         if !may_move(host) {
             return NameWatch::default();
         }
         self.start_thread();
-        let moved = Arc::default();
+        let moved = Arc::new(Moved {
+            is_set: AtomicBool::new(false),
+            notify: Notify::new(),
+            trial,
+        });
         let mut peers = self.peers.lock();
         for address in addresses {
-            let connections = peers.entry((host.to_owned(), *address)).or_default();
-            connections.push(Arc::downgrade(&moved));
+            let peer = peers.entry((host.to_owned(), *address)).or_default();
+            peer.connections.push(Arc::downgrade(&moved));
         }
         NameWatch(Some(moved))
     }
@@ -99,7 +167,7 @@ impl Names {
         let peers = self.peers.clone();
         let watch = move || {
             while dropped.recv_timeout(PERIOD) == Err(RecvTimeoutError::Timeout) {
-                check(&peers);
+                check_all(&peers);
             }
         };
         let builder = thread::Builder::new().name("distlock-names".to_owned());
@@ -108,6 +176,17 @@ impl Names {
             // The next connection tries again.
             Err(error) => debug!(target: "distlock", %error, "host names aren't watched"),
         }
+    }
+}
+
+impl Peer {
+    fn is_in_use(&self) -> bool {
+        self.is_destination || self.connections.iter().any(|it| it.strong_count() > 0)
+    }
+
+    fn trial(&self) -> Option<Trial> {
+        let connection = self.connections.iter().find_map(Weak::upgrade)?;
+        Some(connection.trial.clone())
     }
 }
 
@@ -132,29 +211,58 @@ pub(crate) fn may_move(host: &str) -> bool {
     host != "localhost" && host.parse::<IpAddr>().is_err()
 }
 
-/// Tells the connections to each address that their name has left.
-fn check(peers: &Peers) {
-    peers.lock().retain(|_, connections| {
-        connections.retain(|moved| moved.strong_count() > 0);
-        !connections.is_empty()
+/// Makes one round over all addresses that are in use.
+fn check_all(peers: &Peers) {
+    let mut watched = Vec::new();
+    peers.lock().retain(|key, peer| {
+        peer.is_destination = false;
+        peer.connections.retain(|moved| moved.strong_count() > 0);
+        watched.extend(peer.trial().map(|trial| (key.clone(), trial)));
+        peer.is_in_use()
     });
-    let watched: Vec<_> = peers.lock().keys().cloned().collect();
-    for peer in watched {
-        let (host, from) = &peer;
-        let Some(to) = new_address(host, *from) else {
-            continue;
-        };
-        info!(target: "distlock", host, %from, %to, "the store's name has moved; following it");
-        let connections = peers.lock().remove(&peer).unwrap_or_default();
-        for moved in connections.iter().filter_map(Weak::upgrade) {
-            moved.is_set.store(true, Ordering::Relaxed);
-            moved.notify.notify_waiters();
-        }
+    for (key, trial) in watched {
+        check(peers, &key, &trial);
     }
 }
 
-/// Returns the address to which `host` has moved from `old`, if it has.
-fn new_address(host: &str, old: SocketAddr) -> Option<SocketAddr> {
+/// Tells the connections to an address if their name has left it for a better one.
+fn check(peers: &Peers, key: &(String, SocketAddr), trial: &Trial) {
+    let (host, from) = (&key.0, key.1);
+    let Some(answer) = answer_without(host, from) else {
+        if let Some(peer) = peers.lock().get_mut(key) {
+            peer.has_warned = false;
+        }
+        return;
+    };
+    let to = match run_trial(trial, from, &answer) {
+        Ok(to) => to,
+        Err(error) => {
+            let had_warned = peers
+                .lock()
+                .get_mut(key)
+                .is_none_or(|peer| std::mem::replace(&mut peer.has_warned, true));
+            if !had_warned {
+                let text = "the store's name has moved to a server that grants no locks; staying \
+                    with the old one";
+                warn!(target: "distlock", host, %from, %error, "{text}");
+            }
+            return;
+        }
+    };
+    info!(target: "distlock", host, %from, %to, "the store's name has moved; following it");
+    let left = {
+        let mut peers = peers.lock();
+        peers.entry((host.clone(), to)).or_default().is_destination = true;
+        peers.remove(key).unwrap_or_default()
+    };
+    for moved in left.connections.iter().filter_map(Weak::upgrade) {
+        moved.is_set.store(true, Ordering::Relaxed);
+        moved.notify.notify_waiters();
+    }
+}
+
+/// Returns the addresses of `host`, if [`LOOKUPS`] answers in a row lack `old`.
+fn answer_without(host: &str, old: SocketAddr) -> Option<Vec<SocketAddr>> {
     let mut addresses = Vec::new();
     for _ in 0..LOOKUPS {
         addresses = (host, old.port()).to_socket_addrs().ok()?.collect();
@@ -162,7 +270,37 @@ fn new_address(host: &str, old: SocketAddr) -> Option<SocketAddr> {
             return None;
         }
     }
-    let accepts =
-        |address: &SocketAddr| TcpStream::connect_timeout(address, CONNECT_TIMEOUT).is_ok();
-    addresses.into_iter().find(accepts)
+    Some(addresses)
+}
+
+/// Runs [`better_address`] on this thread. Names seldom move, so the runtime isn't kept.
+fn run_trial(trial: &Trial, old: SocketAddr, answer: &[SocketAddr]) -> Result<SocketAddr> {
+    let runtime = tokio::runtime::Builder::new_current_thread()
+        .enable_all()
+        .build()
+        .map_err(|error| StoreError::transient(error.to_string()))?;
+    runtime.block_on(async {
+        let found = handshake(PERIOD, better_address(trial, old, answer)).await;
+        sleep(CLOSE_DELAY).await;
+        found.unwrap_or_else(|| Err(StoreError::transient("it doesn't answer")))
+    })
+}
+
+/// Returns the first address of `answer` for which the server at `old` may be left.
+async fn better_address(
+    trial: &Trial,
+    old: SocketAddr,
+    answer: &[SocketAddr],
+) -> Result<SocketAddr> {
+    let is_forbidden = |error: &StoreError| error.is(Cause::Forbidden);
+    let attempt = async |new| match trial(new).await {
+        // A user who may write only its own keys can't pass the trial anywhere. Its login decides.
+        Err(error) if is_forbidden(&error) => {
+            let is_same_at_old = trial(old).await.as_ref().is_err_and(is_forbidden);
+            is_same_at_old.then_some(new).ok_or(error)
+        }
+        tried => tried.map(|()| new),
+    };
+    let found = first_of(answer.to_vec(), PERIOD, |_| false, attempt).await;
+    found.map_err(StoreError::of_all)
 }

@@ -2,7 +2,8 @@
 //! hosts, the first that turns out to be writable is used.
 
 use std::future::poll_fn;
-use std::net::IpAddr;
+use std::io;
+use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
 use std::task::{Poll, ready};
 use std::time::Duration;
@@ -23,8 +24,8 @@ use crate::gauge::Gauge;
 use crate::store::StoreError;
 use crate::stores::Result;
 use crate::stores::config::{CONNECT_TIMEOUT, StoreConfig};
-use crate::stores::net::dial::{dial, first_of, handshake};
-use crate::stores::net::names::{NameWatch, Names};
+use crate::stores::net::dial::{connect, dial, first_of, handshake};
+use crate::stores::net::names::{NameWatch, Names, Trial};
 use crate::stores::net::tls::Tls;
 use crate::stores::net::url::ENCODE;
 use crate::stores::wait::wakeups::Wakeups;
@@ -47,6 +48,7 @@ pub(super) struct Target {
 }
 
 /// One host of the URL.
+#[derive(Clone)]
 pub(super) struct Host {
     /// The name that the server's certificate must have.
     name: String,
@@ -100,7 +102,7 @@ impl Target {
 
     /// Opens a connection. The hosts are tried in order, and a slow host is raced against the next
     /// one.
-    pub(super) async fn connect(&self) -> Result<Connection> {
+    pub(super) async fn connect(self: &Arc<Self>) -> Result<Connection> {
         let time = self.connect_timeout;
         let config = self.with_credentials().await?;
         let attempts = first_of(
@@ -115,14 +117,18 @@ impl Target {
                 "{address} could not be connected to within {time:?}"
             ))
         };
-        handshake(time, attempts)
+        let connection = handshake(time, attempts)
             .await
             .ok_or_else(late)?
-            .map_err(StoreError::of_all)
+            .map_err(StoreError::of_all)?;
+        if !connection.is_direct() {
+            self.wakeups.never_come();
+        }
+        Ok(connection)
     }
 
     /// Returns a connection to each host that takes writes.
-    pub(super) async fn connect_to_all(&self) -> Result<Vec<Connection>> {
+    pub(super) async fn connect_to_all(self: &Arc<Self>) -> Result<Vec<Connection>> {
         let config = self.with_credentials().await?;
         let connect = |host| handshake(self.connect_timeout, self.connect_to(&config, host));
         let attempts = join_all(self.hosts.iter().map(connect)).await;
@@ -142,13 +148,8 @@ impl Target {
     }
 
     /// Connects to one host, over TCP or a Unix socket.
-    async fn connect_to(&self, config: &Config, host: &Host) -> Result<Connection> {
-        let failed = |error| {
-            StoreError::transient(format!(
-                "{} could not be connected to ({error})",
-                host.label
-            ))
-        };
+    async fn connect_to(self: &Arc<Self>, config: &Config, host: &Host) -> Result<Connection> {
+        let failed = |error| host.not_connected(&error);
         #[cfg(unix)]
         if host.address.starts_with('/') {
             let stream =
@@ -161,23 +162,36 @@ impl Target {
                 .ssl_mode(SslMode::Disable)
                 .ssl_negotiation(SslNegotiation::Postgres);
             return self
-                .log_in(stream, NameWatch::default(), &config, host)
+                .log_in(stream, NameWatch::default(), &config, host, &self.health)
                 .await;
         }
         let greet = async |stream: TcpStream| {
-            let peer = self
-                .names
-                .watch(&host.address, stream.peer_addr().map_err(failed)?);
-            self.log_in(stream, peer, config, host).await
+            let address = stream.peer_addr().map_err(failed)?;
+            let peer = self.names.watch(&host.address, address, self.trial(host));
+            self.log_in(stream, peer, config, host, &self.health).await
         };
-        dial(
-            (host.address.as_str(), host.port),
-            self.connect_timeout,
-            failed,
-            greet,
-        )
-        .await
-        .map_err(StoreError::of_all)
+        let time = self.connect_timeout;
+        let addresses = self.names.addresses(&host.address, host.port, time).await;
+        dial(addresses.map_err(failed)?, time, failed, greet)
+            .await
+            .map_err(StoreError::of_all)
+    }
+
+    fn trial(self: &Arc<Self>, host: &Host) -> Trial {
+        let (target, host) = (self.clone(), host.clone());
+        Arc::new(move |address| Box::pin(target.clone().try_address(host.clone(), address)))
+    }
+
+    /// Logs in at one address of a host. That fails on a server that takes no writes.
+    async fn try_address(self: Arc<Self>, host: Host, address: SocketAddr) -> Result<()> {
+        let config = self.with_credentials().await?;
+        let stream = connect(address).await;
+        let stream = stream.map_err(|error| host.not_connected(&error))?;
+        // The latency and the abandoned backends of the server in use don't apply to this one.
+        let health = Arc::default();
+        self.log_in(stream, NameWatch::default(), &config, &host, &health)
+            .await
+            .map(drop)
     }
 
     /// Logs in over `stream`, and spawns the connection's driver task. That task also wakes the
@@ -188,6 +202,7 @@ impl Target {
         peer: NameWatch,
         config: &Config,
         host: &Host,
+        health: &Arc<Health>,
     ) -> Result<Connection> {
         let address = host.label.as_str();
         let tls = Handshake {
@@ -212,18 +227,16 @@ impl Target {
             messages.await;
             drop(open);
         });
-        let connection = Connection::open(
-            client,
-            driver.abort_handle(),
-            address,
-            peer,
-            self.health.clone(),
-        )
-        .await?;
-        if !connection.is_direct() {
-            self.wakeups.never_come();
-        }
-        Ok(connection)
+        Connection::open(client, driver.abort_handle(), address, peer, health.clone()).await
+    }
+}
+
+impl Host {
+    fn not_connected(&self, error: &io::Error) -> StoreError {
+        StoreError::transient(format!(
+            "{} could not be connected to ({error})",
+            self.label
+        ))
     }
 }
 

@@ -11,3 +11,4 @@ pub(super) mod link;
 pub(super) mod login;
 pub(super) mod socket;
 pub(super) mod stream;
+mod trial;

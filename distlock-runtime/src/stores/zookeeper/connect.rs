@@ -5,13 +5,13 @@
 //! runtime. They end with the connection, which also drops the crate's task. [`Ensemble`] keeps the
 //! session's id and password for the next connection.
 
-use std::net::IpAddr;
+use std::net::{IpAddr, SocketAddr};
 use std::pin::pin;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
-use futures_util::future::select;
+use futures_util::future::{Either, select};
 use tokio::net::TcpStream;
 use tokio::time::timeout;
 use tracing::warn;
@@ -23,12 +23,16 @@ use super::session::Session;
 use crate::clock::Time;
 use crate::store::StoreError;
 use crate::stores::Result;
-use crate::stores::net::dial::{handshake, resolve};
+use crate::stores::net::dial::handshake;
 use crate::stores::net::link::{ConnectAttempt, Connection};
-use crate::stores::net::names::NameWatch;
+use crate::stores::net::names::{NameWatch, Trial};
 use crate::stores::net::target::Target;
 use crate::stores::net::url::Host;
 use crate::sync::Mutex;
+
+/// The interval at which a connection whose name has moved checks for requests in flight. New
+/// requests wait meanwhile.
+const DRAIN_CHECK: Duration = Duration::from_millis(20);
 
 /// The servers, the settings and the session: the state that outlives a connection.
 pub(super) struct Ensemble {
@@ -39,6 +43,8 @@ pub(super) struct Ensemble {
     uses_sasl: bool,
     /// The session to resume, and when it last had a connection.
     session: Mutex<Option<(SessionInfo, Time)>>,
+    /// Locked while a connection finishes its requests, before the next one takes the session.
+    handover: tokio::sync::Mutex<()>,
 }
 
 impl Ensemble {
@@ -54,6 +60,7 @@ impl Ensemble {
             session_timeout,
             uses_sasl,
             session: Mutex::default(),
+            handover: tokio::sync::Mutex::default(),
         }
     }
 
@@ -111,18 +118,15 @@ impl Ensemble {
                 state.changed().await;
             }
         });
-        // End a retired connection without draining it. The next connection takes the session over,
-        // so requests on this one can't finish.
-        let retired = pin!(connection.retired());
         let heartbeats = pin!(Session::send_heartbeats(
             &connection,
             self.target.connect_timeout
         ));
-        let following = pin!(connection.retire_when_moved(&peer));
+        let replaced = pin!(self.until_replaced(&connection, &peer));
         attempt
             .serve(
                 connection.clone(),
-                select(select(disconnected, retired), select(heartbeats, following)),
+                select(disconnected, select(heartbeats, replaced)),
             )
             .await;
         if let Some((_, connected)) = &mut *self.session.lock() {
@@ -130,9 +134,22 @@ impl Ensemble {
         }
     }
 
+    /// Returns when a connection has to make way for the next one. That takes the session over, so
+    /// requests on this one can't finish afterwards.
+    async fn until_replaced(&self, connection: &Connection<Session>, peer: &NameWatch) {
+        // A connection that was retired has failed, so its requests aren't waited for.
+        if let Either::Right(_) = select(pin!(connection.retired()), pin!(peer.moved())).await {
+            let _handover = self.handover.lock().await;
+            connection.retire();
+            let drained = connection.drained(DRAIN_CHECK);
+            let _ = timeout(self.target.connect_timeout / 3, drained).await;
+        }
+    }
+
     /// Tries the servers one after the other. Two concurrent connections would take the session
     /// from each other.
-    async fn connect(&self) -> Result<(Arc<Connection<Session>>, NameWatch)> {
+    async fn connect(self: &Arc<Self>) -> Result<(Arc<Connection<Session>>, NameWatch)> {
+        drop(self.handover.lock().await);
         self.forget_old_session();
         let login = self.target.login().await?;
         let time = self.target.connect_timeout;
@@ -179,23 +196,45 @@ impl Ensemble {
 
     /// Watches the name of a connection to `address`, which is one of
     /// [`addresses`](Self::addresses).
-    async fn watch(&self, host: &Host, address: &Host) -> NameWatch {
+    async fn watch(self: &Arc<Self>, host: &Host, address: &Host) -> NameWatch {
         let names = &self.target.names;
+        let (ensemble, named) = (self.clone(), host.clone());
+        let trial: Trial =
+            Arc::new(move |address| Box::pin(ensemble.clone().try_address(named.clone(), address)));
         match address.name.parse::<IpAddr>() {
-            Ok(ip) => names.watch(&host.name, (ip, host.port).into()),
-            Err(_) => names.watch_all(&host.name, host.port).await,
+            Ok(ip) => names.watch(&host.name, (ip, host.port).into(), trial),
+            Err(_) => names.watch_all(&host.name, host.port, trial).await,
         }
+    }
+
+    /// Opens a further session at one address of a host, and writes with it. The session ends when
+    /// its client is dropped.
+    async fn try_address(self: Arc<Self>, mut host: Host, address: SocketAddr) -> Result<()> {
+        let name = format!("ZooKeeper at {host}");
+        // With TLS, the client crate needs the name, and chooses an address.
+        if self.target.tls.is_none() {
+            host.name = address.ip().to_string();
+        }
+        let login = self.target.login().await?;
+        let connector = self.connector(login.as_ref())?;
+        let opened = async {
+            let sent = Time::now();
+            let client = connector.connect(&self.url_of(&host)).await?;
+            Session::open(client, sent, login.is_some(), self.layout.clone()).await
+        };
+        opened
+            .await
+            .map(drop)
+            .map_err(|error| explain(error, &name))
     }
 
     /// Resolves a host. Each `round` begins with another address. With TLS, this returns the host
     /// itself, because the client crate needs the name, and chooses an address.
     async fn addresses(&self, host: &Host, round: usize) -> Vec<Host> {
+        let (names, time) = (&self.target.names, self.target.connect_timeout);
         if self.target.tls.is_none()
-            && let Ok(Ok(mut found)) = timeout(
-                self.target.connect_timeout,
-                resolve((&*host.name, host.port)),
-            )
-            .await
+            && let Ok(Ok(mut found)) =
+                timeout(time, names.addresses(&host.name, host.port, time)).await
         {
             let first = round % found.len();
             found.rotate_left(first);

@@ -15,6 +15,8 @@ pub(crate) struct Capabilities {
     /// Whether the server reports the mode `standalone`, and so has all keys. A proxy may send a
     /// whole script to the shard of its first key.
     pub(crate) is_standalone: bool,
+    /// Whether the server was a replica at the login.
+    pub(crate) is_replica: bool,
 }
 
 /// The server's command for compare-and-delete.
@@ -33,6 +35,7 @@ impl Capabilities {
         deletes: Deletes::ByScript,
         has_scripts: true,
         is_standalone: false,
+        is_replica: false,
     };
 
     /// Parses the reply to `HELLO`.
@@ -56,6 +59,7 @@ impl Capabilities {
             deletes,
             has_scripts: !is_valkey || !is_at_least((9, 1)) || has_lua(),
             is_standalone: text(hello, "mode").as_deref() == Some("standalone"),
+            is_replica: text(hello, "role").as_deref() == Some("replica"),
         }
     }
 

@@ -54,15 +54,14 @@ impl Connection {
         {
             Ok(Value::BulkString(text)) => String::from_utf8_lossy(&text).into_owned(),
             Ok(Value::VerbatimString { text, .. }) => text,
-            Ok(_) => {
-                return debug!(
-                    target: "distlock",
-                    address,
-                    "the server was not inspected: INFO has an unknown form"
-                );
-            }
-            Err(error) => {
+            // The next connection tries again.
+            Err(error) if error.is_io_error() => {
                 return debug!(target: "distlock", address, %error, "the server was not inspected");
+            }
+            _ => {
+                let text = "the server's eviction and persistence can't be checked, because it \
+                    doesn't answer INFO; grant `+info`, or check them yourself and call `skip_check`";
+                return self.warn(ServerCheck::Eviction, text);
             }
         };
         for (check, finding) in Info(&info).problems() {
@@ -106,11 +105,13 @@ impl Connection {
                 on_key("GET"),
                 on_key("DEL"),
                 on_key("PEXPIRE").number(1),
-                Command::new("EVAL").arg("").number(0),
+                // A proxy needs a key to choose the shard of a script.
+                Command::new("EVAL").arg("").number(1).name(&name, ":ping"),
                 // This is the SHA-1 of the empty script.
                 Command::new("EVALSHA")
                     .arg("da39a3ee5e6b4b0d3255bfef95601890afd80709")
-                    .number(0),
+                    .number(1)
+                    .name(&name, ":ping"),
             ]);
         } else {
             commands.push(on_key("DELIFEQ").arg(""));

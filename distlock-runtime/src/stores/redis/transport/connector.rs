@@ -18,6 +18,7 @@ use super::link::open;
 use super::login::SharedStream;
 use super::sentinel::{Primary, Service};
 use super::stream::{Stream, connect};
+use super::trial;
 use crate::store::{Finding, StoreError};
 use crate::stores::net::dial::{handshake, resolve};
 use crate::stores::net::names::NameWatch;
@@ -196,8 +197,9 @@ impl Connector {
                 (primary.info(), self.endpoint_of(primary))
             }
         };
+        let trial = trial::of_server(&info, &endpoint.setup);
         let info = with_login(&info, login.as_ref());
-        let opened = connect(&info, &endpoint.setup, |stream, peer| {
+        let opened = connect(&info, &endpoint.setup, trial, |stream, peer| {
             subscribe(stream, &info, &endpoint).map_ok(|subscription| (subscription, peer))
         });
         match handshake(time, opened).await {

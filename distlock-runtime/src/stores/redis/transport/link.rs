@@ -12,6 +12,7 @@ use super::client::{Setup, with_login};
 use super::login::log_in;
 use super::socket::Socket;
 use super::stream::{Stream, connect};
+use super::trial;
 use crate::stores::Credentials;
 use crate::stores::net::names::NameWatch;
 use crate::stores::redis::protocol::capabilities::Capabilities;
@@ -39,11 +40,15 @@ enum Transport {
 /// Connects and logs in. The caller applies the timeout.
 pub(crate) async fn open(
     info: &ConnectionInfo,
-    setup: &Setup,
+    setup: &Arc<Setup>,
     login: Option<&Credentials>,
 ) -> Result<Link, RedisError> {
+    let trial = trial::of_server(info, setup);
     let info = &with_login(info, login);
-    connect(info, setup, |stream, peer| establish(stream, peer, info)).await
+    connect(info, setup, trial, |stream, peer| {
+        establish(stream, peer, info)
+    })
+    .await
 }
 
 /// Logs in over `stream`, and detects the server's capabilities. Without a stream, the `redis`

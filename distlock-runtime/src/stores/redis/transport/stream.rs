@@ -7,7 +7,7 @@ use tokio::net::TcpStream;
 
 use super::client::Setup;
 use crate::stores::net::dial::dial;
-use crate::stores::net::names::NameWatch;
+use crate::stores::net::names::{NameWatch, Trial};
 use crate::stores::net::tls::Tls;
 use crate::stores::redis::protocol::errors::with_hint_at_start;
 
@@ -39,55 +39,37 @@ impl Stream {
 pub(super) async fn connect<T, F: Future<Output = Result<T, RedisError>>>(
     info: &ConnectionInfo,
     setup: &Setup,
+    trial: Trial,
     greet: impl Fn(Option<Stream>, NameWatch) -> F,
 ) -> Result<T, RedisError> {
     let with_hint = |error| with_hint_at_start(error, info.addr());
-    let greet = &greet;
-    let (host, port, tls) = match (info.addr(), &setup.tls) {
-        (ConnectionAddr::Tcp(host, port), _) => (host, *port, None),
-        (
-            ConnectionAddr::TcpTls {
-                host,
-                port,
-                insecure: false,
-                ..
-            },
-            Some(tls),
-        ) => (host, *port, Some(tls)),
+    let (greet, trial) = (&greet, &trial);
+    let (host, port) = match info.addr() {
+        ConnectionAddr::TcpTls { host, port, .. } if own_tls(info, setup).is_none() => {
+            let peer = setup.names.watch_all(host, *port, trial.clone()).await;
+            return greet(None, peer).await.map_err(with_hint);
+        }
+        ConnectionAddr::Tcp(host, port) | ConnectionAddr::TcpTls { host, port, .. } => {
+            (host, *port)
+        }
         #[cfg(unix)]
-        (ConnectionAddr::Unix(path), _) => {
+        ConnectionAddr::Unix(path) => {
             let stream = Stream::new(tokio::net::UnixStream::connect(path).await?.into_split());
             return greet(Some(stream), NameWatch::default())
                 .await
                 .map_err(with_hint);
         }
-        (ConnectionAddr::TcpTls { host, port, .. }, _) => {
-            let peer = setup.names.watch_all(host, *port).await;
-            return greet(None, peer).await.map_err(with_hint);
-        }
         _ => return greet(None, NameWatch::default()).await.map_err(with_hint),
     };
     let greet_address = |tcp: TcpStream| async move {
-        if let Some(keepalive) = info.tcp_settings().keepalive() {
-            SockRef::from(&tcp).set_tcp_keepalive(keepalive)?;
-        }
-        #[cfg(target_os = "linux")]
-        SockRef::from(&tcp).set_tcp_user_timeout(info.tcp_settings().user_timeout())?;
-        let peer = setup.names.watch(host, tcp.peer_addr()?);
-        let stream = match tls {
-            Some(tls) => secure(tls, host, tcp).await?,
-            None => Some(Stream::new(tcp.into_split())),
-        };
-        greet(stream, peer).await
+        let peer = setup.names.watch(host, tcp.peer_addr()?, trial.clone());
+        greet(over_tcp(tcp, info, setup).await?, peer).await
     };
-    dial(
-        (host.as_str(), port),
-        setup.config.connect_timeout(),
-        RedisError::from,
-        greet_address,
-    )
-    .await
-    .map_err(|errors| {
+    let time = setup.config.connect_timeout();
+    let addresses = setup.names.addresses(host, port, time).await;
+    let addresses = addresses.map_err(|error| with_hint(error.into()))?;
+    let dialed = dial(addresses, time, RedisError::from, greet_address).await;
+    dialed.map_err(|errors| {
         // Report the most telling error. A server's reply says more than a refused connection, such
         // as that to the `::1` of `localhost`.
         let error = errors
@@ -95,6 +77,31 @@ pub(super) async fn connect<T, F: Future<Output = Result<T, RedisError>>>(
             .min_by_key(|error| (error.is_connection_refusal(), error.is_io_error()));
         with_hint(error.unwrap_or_else(|| std::io::Error::other("the host has no address").into()))
     })
+}
+
+/// Applies the settings of `info` to a connection, and runs the TLS handshake if it has one.
+/// Returns `None` if the `redis` crate has to connect.
+pub(super) async fn over_tcp(
+    tcp: TcpStream,
+    info: &ConnectionInfo,
+    setup: &Setup,
+) -> std::io::Result<Option<Stream>> {
+    if let Some(keepalive) = info.tcp_settings().keepalive() {
+        SockRef::from(&tcp).set_tcp_keepalive(keepalive)?;
+    }
+    #[cfg(target_os = "linux")]
+    SockRef::from(&tcp).set_tcp_user_timeout(info.tcp_settings().user_timeout())?;
+    match (info.addr(), own_tls(info, setup)) {
+        (ConnectionAddr::TcpTls { host, .. }, Some(tls)) => secure(tls, host, tcp).await,
+        (ConnectionAddr::TcpTls { .. }, None) => Ok(None),
+        _ => Ok(Some(Stream::new(tcp.into_split()))),
+    }
+}
+
+/// Returns our own TLS settings, unless only the `redis` crate can connect to `info`.
+fn own_tls<'a>(info: &ConnectionInfo, setup: &'a Setup) -> Option<&'a Tls> {
+    let is_insecure = matches!(info.addr(), ConnectionAddr::TcpTls { insecure: true, .. });
+    setup.tls.as_ref().filter(|_| !is_insecure)
 }
 
 /// Runs the TLS handshake. Returns `None` if the `redis` crate should try with its own roots: no

@@ -14,6 +14,7 @@ use crate::stores::redis::protocol::command::Command;
 use crate::stores::redis::protocol::errors::explain_connect;
 use crate::stores::redis::transport::link::{Link, establish, open};
 use crate::stores::redis::transport::stream::connect;
+use crate::stores::redis::transport::trial;
 use crate::stores::{Credentials, Result};
 
 /// Connects to a sentinel, and returns its vote and the connection. The caller applies the timeout.
@@ -25,7 +26,8 @@ pub(super) async fn sentinel(
         let link = establish(stream, peer, sentinel).await?;
         Ok((vote(&link, &service.name).await?, link))
     };
-    connect(sentinel, &service.setup, greet).await
+    let trial = trial::of_sentinel(sentinel, &service.setup, &service.name);
+    connect(sentinel, &service.setup, trial, greet).await
 }
 
 /// Queries the primary's address and epoch in one pipeline, so that both belong to the same

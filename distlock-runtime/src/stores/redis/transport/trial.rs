@@ -1,0 +1,71 @@
+//! The trials that a new address of a host name has to pass, before connections move there.
+
+use std::net::SocketAddr;
+use std::sync::Arc;
+use std::time::Duration;
+
+use redis::{ConnectionInfo, RedisError};
+
+use super::client::{Setup, with_login};
+use super::link::{Link, establish};
+use super::stream::over_tcp;
+use crate::store::{Cause, Lock};
+use crate::stores::Result;
+use crate::stores::net::dial::connect;
+use crate::stores::net::names::{NameWatch, Trial};
+use crate::stores::redis::protocol::command::Command;
+use crate::stores::redis::protocol::errors::{explain_connect, is_unsupported};
+
+/// Returns the trial for a server with locks.
+pub(super) fn of_server(info: &ConnectionInfo, setup: &Arc<Setup>) -> Trial {
+    let (info, setup) = (info.clone(), setup.clone());
+    Arc::new(move |address| Box::pin(try_to_write(info.clone(), setup.clone(), address)))
+}
+
+/// Returns the trial for a sentinel, which has to know the service.
+pub(super) fn of_sentinel(info: &ConnectionInfo, setup: &Arc<Setup>, service: &str) -> Trial {
+    let (info, setup) = (info.clone(), setup.clone());
+    let query = Command::new("SENTINEL").arg("MASTER").arg(service);
+    Arc::new(move |address| {
+        let (info, setup, query) = (info.clone(), setup.clone(), query.clone());
+        Box::pin(async move {
+            let failed = |error| explain_connect(error, &address.to_string());
+            let link = open(&info, &setup, address).await.map_err(failed)?;
+            match link.send(&query, Duration::MAX).await {
+                // A proxy that imitates a sentinel may lack this command.
+                Err(error) if !is_unsupported(&error) => Err(failed(error)),
+                _ => Ok(()),
+            }
+        })
+    })
+}
+
+/// Logs in at `address`, and sends a write that changes nothing.
+async fn try_to_write(info: ConnectionInfo, setup: Arc<Setup>, address: SocketAddr) -> Result<()> {
+    let failed = |error| explain_connect(error, &address.to_string());
+    let info = with_login(&info, setup.config.credentials().await?.as_ref());
+    let link = open(&info, &setup, address).await.map_err(failed)?;
+    let lock = Lock::new("ping", "", Duration::ZERO);
+    let name = setup.identity.name_of(&lock);
+    let write = Command::new("SET").name(&name, ":ping").arg("").arg("XX");
+    match link.send(&write, Duration::MAX).await {
+        Ok(_) => Ok(()),
+        // Any node of a working cluster leads to the others.
+        Err(error) if setup.in_cluster && error.redirect_node().is_some() => Ok(()),
+        // Redis checks our rights before its own role.
+        Err(error) if is_unsupported(&error) => {
+            let may_take_writes = setup.in_cluster || !link.capabilities.is_replica;
+            Err(failed(error).because(may_take_writes.then_some(Cause::Forbidden)))
+        }
+        Err(error) => Err(failed(error)),
+    }
+}
+
+async fn open(
+    info: &ConnectionInfo,
+    setup: &Setup,
+    address: SocketAddr,
+) -> Result<Link, RedisError> {
+    let stream = over_tcp(connect(address).await?, info, setup).await?;
+    establish(stream, NameWatch::default(), info).await
+}
