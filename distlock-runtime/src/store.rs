@@ -109,7 +109,7 @@ pub use self::error::StoreError;
 pub use self::finding::{Finding, Severity};
 pub(crate) use self::lock::WILL_QUEUE;
 pub use self::lock::{Lock, LockMode, Save};
-pub(crate) use self::marks::{MARK_SUFFIX, MarkChange, is_listed};
+pub(crate) use self::marks::{CLEARED_MARK, MARK_SUFFIX, MarkChange, is_listed};
 pub(crate) use self::owned::OwnedLock;
 pub(crate) use self::replace::{Replacement, key_is_busy, last_answer, replace_under_lock};
 pub(crate) use self::simple::concurrently;

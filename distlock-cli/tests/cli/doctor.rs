@@ -193,6 +193,45 @@ async fn postgres() {
     finds(&url, "", &["warning replicas"]).await;
 }
 
+#[tokio::test]
+async fn postgres_with_hidden_catalogs_and_policies() {
+    const REFUSES: &str = "ALTER TABLE distlock_results ENABLE ROW LEVEL SECURITY;
+        CREATE POLICY everything ON distlock_results USING (true);
+        CREATE POLICY nothing ON distlock_results AS RESTRICTIVE FOR INSERT WITH CHECK (false)";
+    let server = Postgres::options()
+        .setting("fsync", "on")
+        .setting("autovacuum", "on")
+        .start()
+        .await;
+    let migrated = output(&mut distlock(&server.url(), "migrate")).await;
+    assert_eq!(migrated.code, Some(0));
+    let setup = "CREATE ROLE app LOGIN; GRANT ALL ON ALL TABLES IN SCHEMA public TO app;
+        REVOKE SELECT ON pg_proc FROM PUBLIC";
+    server.run(setup).await;
+    let url = format!("postgres://app@{}/postgres", server.address());
+    let pay = async || output(&mut distlock(&url, "run k --idempotent 1h echo paid")).await;
+
+    server
+        .run("REVOKE INSERT ON distlock_results FROM app")
+        .await;
+    let refused = pay().await;
+    assert_eq!((refused.code, &*refused.stdout), (Some(125), ""));
+    finds(&url, "", &["unknown tables", "error permissions"]).await;
+    server.run("GRANT INSERT ON distlock_results TO app").await;
+    let paid = pay().await;
+    assert_eq!((&*paid.stdout, &*paid.stderr), ("paid\n", ""));
+    finds(&url, "", &["unknown tables"]).await;
+
+    server.run(REFUSES).await;
+    finds(&url, "", &["unknown tables", "error permissions"]).await;
+    let hide = "DROP POLICY nothing ON distlock_results; REVOKE SELECT ON pg_policy FROM PUBLIC";
+    server.run(hide).await;
+    assert!(pay().await.stderr.contains("policies can't be checked"));
+    finds(&url, "", &["unknown tables", "unknown permissions"]).await;
+    let left = "SELECT FROM distlock_results WHERE key LIKE 'distlock-doctor%'";
+    assert_eq!(server.query(left).await.len(), 0);
+}
+
 /// The server reports version 10, and fails on `starts_with`, which that version lacks.
 #[tokio::test]
 async fn old_postgres() {

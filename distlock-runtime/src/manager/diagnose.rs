@@ -2,7 +2,10 @@
 //!
 //! 1. The store checks its own settings (`Store::diagnose`).
 //! 2. A plain lock is acquired, renewed and released, to test the basic permissions.
-//! 3. If that works, each optional feature is probed in the same way, and the latency is measured.
+//! 3. If that works, each optional feature is proved by doing it, and the latency is measured. What
+//!    a probe saves is read back, because a store may drop a write without an error.
+
+mod saved;
 
 use std::sync::OnceLock;
 use std::time::Duration;
@@ -11,7 +14,7 @@ use futures_util::TryStreamExt;
 use futures_util::future::ok;
 
 use crate::clock::{Time, unix_millis};
-use crate::store::{Acquired, Cause, Finding, Lock, LockMode, Save, Severity, Store, StoreError};
+use crate::store::{Acquired, Cause, Finding, Lock, LockMode, Severity, Store, StoreError};
 use crate::token::Token;
 use crate::{FencingToken, LockManager, task};
 
@@ -24,18 +27,21 @@ const PROBE_TTL: Duration = Duration::from_secs(20);
 /// The checks whose errors already explain why no lock can be acquired.
 const ROOT_CAUSES: [&str; 3] = ["version", "tables", "replicas"];
 
+/// The name of a feature, and the outcome of its probe.
+type Probed = (&'static str, Result<(), StoreError>);
+
 impl LockManager {
     /// Checks whether the store is set up for locks, and says what to change: version, permissions,
     /// fencing tokens, eviction, persistence, replicas, pooler, compaction, TLS and latency, as far
     /// as the store has them. Locks aren't safe if a finding has [`Severity::Error`]. Locks in
     /// memory always get one.
     ///
-    /// To test the permissions and compare two fencing tokens, this takes and frees locks whose
-    /// keys begin with `distlock-doctor:`. It changes nothing else.
+    /// To prove each feature, this writes locks, a result, a mark and a job's state, under keys that
+    /// begin with `distlock-doctor:`. It removes them, and changes nothing else.
     ///
     /// # Cancel safety
     ///
-    /// If the future is dropped, such a lock may stay for 20 seconds.
+    /// If the future is dropped, these may stay for 20 seconds.
     pub async fn diagnose(&self) -> Vec<Finding> {
         let store = &*self.engine.store;
         let timeout = self.operator_timeout();
@@ -81,41 +87,50 @@ impl LockManager {
 
 /// Probes each feature that the store has, each on a key of its own.
 async fn features(store: &dyn Store, lock: Lock<'_>) -> Vec<Finding> {
-    let keys = ["fenced", "shared", "result", "revoked", "queue"]
-        .map(|feature| format!("{}:{feature}", lock.key));
-    let [fenced, shared, result, revoked, queue] = keys.each_ref().map(|key| Lock { key, ..lock });
-    let save = Some(Save {
-        result: "{}",
-        keep: PROBE_TTL,
-        late: false,
-    });
     let mut findings = Vec::new();
     let mut results = Vec::new();
+    let key = format!("{}:fenced", lock.key);
     let fenced = Lock {
+        key: &key,
         fenced: true,
-        ..fenced
+        ..lock
     };
     match fencing(store, fenced).await {
-        Ok(Some(finding)) => findings.push(finding),
-        Ok(None) => {}
+        Ok(finding) => findings.extend(finding),
         Err(error) => results.push(("fencing tokens and `distlock run`", Err(error))),
     }
+    results.extend(lock_features(store, lock).await);
+    let saved = saved::features(store, lock).await;
+    let mut problems = Vec::from_iter(saved.unsafe_finding);
+    for (feature, result) in results.into_iter().chain(saved.results) {
+        if let Err(error) = result
+            && !error.is(Cause::NotImplemented)
+        {
+            problems.push(refused(Severity::Warning, feature, &error));
+        }
+    }
+    if problems.is_empty() {
+        findings.push(Finding::ok(
+            "permissions",
+            "locks and all their features work",
+        ));
+    }
+    findings.extend(problems);
+    findings
+}
+
+/// Probes shared locks, the operator's requests and the queue.
+async fn lock_features(store: &dyn Store, lock: Lock<'_>) -> Vec<Probed> {
+    let keys = ["shared", "revoked", "queue"].map(|feature| format!("{}:{feature}", lock.key));
+    let [shared, revoked, queue] = keys.each_ref().map(|key| Lock { key, ..lock });
+    let mut results = Vec::new();
     let shared = Lock {
         mode: LockMode::Permits(2),
         ..shared
     };
-    let result = Lock {
-        idempotent: true,
-        save,
-        ..result
-    };
-    for (feature, lock) in [
-        ("readers and permits", shared),
-        ("idempotent calls", result),
-    ] {
-        if store.check(&lock).is_ok() {
-            results.push((feature, probe(store, lock, ok(())).await.map(drop)));
-        }
+    if store.check(&shared).is_ok() {
+        let probed = probe(store, shared, ok(())).await;
+        results.push(("readers and permits", probed.map(drop)));
     }
     let inspect = async {
         store
@@ -133,23 +148,7 @@ async fn features(store: &dyn Store, lock: Lock<'_>) -> Vec<Finding> {
         ..queue
     };
     results.push(("queues", wait(store, queue).await));
-
-    let mut all_work = true;
-    for (feature, result) in results {
-        if let Err(error) = result
-            && !error.is(Cause::NotImplemented)
-        {
-            all_work = false;
-            findings.push(refused(Severity::Warning, feature, &error));
-        }
-    }
-    if all_work {
-        findings.push(Finding::ok(
-            "permissions",
-            "locks and all their features work",
-        ));
-    }
-    findings
+    results
 }
 
 /// Compares the fencing tokens of two acquisitions of one key. Returns `None` if the store has no
@@ -186,7 +185,7 @@ async fn fencing(store: &dyn Store, lock: Lock<'_>) -> Result<Option<Finding>, S
 }
 
 /// Acquires and renews a lock, runs `while_held`, and releases the lock. If the lock has a result,
-/// that is saved and then deleted. Returns the fencing token.
+/// that is saved. Returns the fencing token.
 async fn probe(
     store: &dyn Store,
     lock: Lock<'_>,
@@ -207,13 +206,8 @@ async fn probe(
     .await;
     // Clean up after a failure, too: a request without a reply may have set the lock.
     let released = release(store, lock).await;
-    let forgotten = if lock.save.is_some() {
-        store.forget(lock).await.map(drop)
-    } else {
-        Ok(())
-    };
     let fencing_token = worked?;
-    released.and(forgotten).map(|()| fencing_token)
+    released.map(|()| fencing_token)
 }
 
 /// Acquires a free lock through the store's queue, if there is one, and releases it.

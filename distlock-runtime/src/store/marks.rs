@@ -9,6 +9,9 @@ use std::time::Duration;
 /// The suffix of the key under which a call with `at_most_once` saves its mark.
 pub(crate) const MARK_SUFFIX: &str = "%distlock.mark";
 
+/// The text of a mark whose attempt has had no effect. It counts as no mark.
+pub(crate) const CLEARED_MARK: &str = r#"{"mark":1,"state":"cleared"}"#;
+
 /// Returns whether [`Store::list_results`](super::Store::list_results) has to find this key.
 pub(crate) fn is_listed(key: &str) -> bool {
     key.rsplit_once('%')

@@ -11,10 +11,7 @@ use crate::call::saved::{Record, hex, identity_members, member};
 use crate::clock::{from_unix_millis, unix_millis, wall_time};
 use crate::options::Options;
 use crate::request::Request;
-use crate::store::MARK_SUFFIX;
-
-/// The text of a mark whose attempt has had no effect. It counts as no mark.
-pub(super) const CLEARED: &str = r#"{"mark":1,"state":"cleared"}"#;
+use crate::store::{CLEARED_MARK, MARK_SUFFIX};
 
 /// How long a cleared mark is kept. Meanwhile, the store refuses a first write that was still in
 /// flight. One that arrives even later causes a false doubt, but no repeat.
@@ -65,7 +62,7 @@ pub(super) struct Write {
 impl Write {
     pub(super) fn cleared() -> Write {
         Write {
-            text: CLEARED.to_owned(),
+            text: CLEARED_MARK.to_owned(),
             keep: CLEARED_KEEP,
         }
     }
@@ -250,7 +247,7 @@ pub(super) struct StoredMark {
 impl StoredMark {
     /// Parses a mark. Returns `None` for a cleared one.
     pub(super) fn parse(text: String) -> Option<StoredMark> {
-        if text == CLEARED {
+        if text == CLEARED_MARK {
             return None;
         }
         let record = Record::parse(&text).ok();

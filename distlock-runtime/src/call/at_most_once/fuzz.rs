@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use serde_json::{Value, json};
 
-use super::format::{CLEARED, OwnMark, StoredMark};
+use super::format::{OwnMark, StoredMark};
 use crate::LockError;
 use crate::call::saved::{Plain, Record, to_json};
 use crate::request::{Identity, Request};
@@ -41,7 +41,7 @@ pub fn result(text: &str) {
 pub fn mark(text: &str) {
     assert_eq!(
         StoredMark::parse(text.to_owned()).is_none(),
-        text == CLEARED,
+        text == crate::store::CLEARED_MARK,
         "a damaged mark must count as a doubt"
     );
 

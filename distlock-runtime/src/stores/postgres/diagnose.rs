@@ -1,14 +1,17 @@
 //! The checks of `doctor` for PostgreSQL.
 
 use std::collections::HashSet;
+use std::sync::Arc;
 use std::time::Duration;
 
 use tokio_postgres::config::SslMode;
 
 use super::catalog::{Catalog, Functions};
+use super::checks;
 use super::limits::Limits;
+use super::pool::Pooled;
 use super::pools::{Pools, Purpose};
-use super::queries::{Query, TEXT};
+use super::queries::Query;
 use super::rows::MaybeRow;
 use super::target::Target;
 use crate::store::{Finding, Severity, StoreError};
@@ -18,7 +21,7 @@ use crate::stores::net::tls::Trust;
 /// The oldest supported version, in the format of `server_version_num`.
 const MIN_VERSION: i32 = 120_000;
 
-pub(super) async fn diagnose(pools: &Pools, schema: &str, time: Duration) -> Vec<Finding> {
+pub(super) async fn diagnose(pools: &Arc<Pools>, schema: &str, time: Duration) -> Vec<Finding> {
     let unknown = |error: StoreError| {
         vec![Finding::unknown(
             "settings",
@@ -36,7 +39,7 @@ pub(super) async fn diagnose(pools: &Pools, schema: &str, time: Duration) -> Vec
 }
 
 /// Returns an error if the URL's hosts lead to several servers that take writes.
-async fn primaries(target: &Target, schema: &str, time: Duration) -> Result<Option<Finding>> {
+async fn primaries(target: &Arc<Target>, schema: &str, time: Duration) -> Result<Option<Finding>> {
     let query = Query::new(
         "SELECT pg_postmaster_start_time()::text AS start",
         schema,
@@ -57,7 +60,7 @@ async fn primaries(target: &Target, schema: &str, time: Duration) -> Result<Opti
 }
 
 /// Runs the checks that query the server.
-async fn of_server(pools: &Pools, schema: &str, time: Duration) -> Result<Vec<Finding>> {
+async fn of_server(pools: &Arc<Pools>, schema: &str, time: Duration) -> Result<Vec<Finding>> {
     let connection = pools.get(Purpose::Other).await?;
     let limits = Limits::within(time);
     let settings = connection
@@ -73,13 +76,32 @@ async fn of_server(pools: &Pools, schema: &str, time: Duration) -> Result<Vec<Fi
     if version.severity == Severity::Error {
         return Ok(vec![version]);
     }
-    let exposure = Query::new(include_str!("sql/exposure.sql"), schema, &[TEXT]);
-    let exposure = connection.ask(&exposure, &[&schema], limits).await?;
-    let exposure = MaybeRow(exposure.first());
-    let tables = match Catalog::read(&connection, schema, time)
-        .await?
-        .repairs(Functions::Replace)
-    {
+    let mut findings = vec![version, tables(&connection, schema, time).await];
+    let pooler = pooler(connection.is_direct());
+    // The pool may have only one connection.
+    drop(connection);
+    let (exposure, unchecked) = checks::inspect(pools, schema).await?;
+    let exposure = MaybeRow(exposure.as_ref());
+    findings.extend(persistence(&settings, &exposure)?);
+    findings.extend(unchecked);
+    findings.extend([replicas(&settings)?, pooler, vacuum(&settings)?]);
+    if let Some(roles) = exposure.get::<String>("roles")? {
+        findings.push(Finding::warning(
+            "permissions",
+            format!("these roles can read or change saved results: {roles}"),
+            "revoke their privileges on the tables of distlock, or choose a private schema",
+        ));
+    }
+    Ok(findings)
+}
+
+/// Compares the tables and functions with those that `migrate` creates.
+async fn tables(connection: &Pooled, schema: &str, time: Duration) -> Finding {
+    let catalog = match Catalog::read(connection, schema, time).await {
+        Ok(catalog) => catalog,
+        Err(error) => return checks::unchecked("tables", "the tables and functions", &error),
+    };
+    match catalog.repairs(Functions::Replace) {
         Ok(repairs) if repairs.is_empty() => {
             Finding::ok("tables", format!("complete in the schema `{schema}`"))
         }
@@ -93,22 +115,7 @@ async fn of_server(pools: &Pools, schema: &str, time: Duration) -> Result<Vec<Fi
             error.to_string(),
             "correct the table, and run `migrate`",
         ),
-    };
-    let mut findings = vec![version, tables];
-    findings.extend(persistence(&settings, &exposure)?);
-    findings.extend([
-        replicas(&settings)?,
-        pooler(connection.is_direct()),
-        vacuum(&settings)?,
-    ]);
-    if let Some(roles) = exposure.get::<String>("roles")? {
-        findings.push(Finding::warning(
-            "permissions",
-            format!("these roles can read or change saved results: {roles}"),
-            "revoke their privileges on the tables of distlock, or choose a private schema",
-        ));
     }
-    Ok(findings)
 }
 
 fn version(settings: &MaybeRow<'_>) -> Result<Finding> {
@@ -149,7 +156,7 @@ fn persistence(settings: &MaybeRow<'_>, exposure: &MaybeRow<'_>) -> Result<Vec<F
             "run `ALTER TABLE .. SET LOGGED`",
         ));
     }
-    if findings.is_empty() {
+    if findings.is_empty() && exposure.0.is_some() {
         findings.push(Finding::ok(
             "persistence",
             "each lock is on the disk before it's granted",

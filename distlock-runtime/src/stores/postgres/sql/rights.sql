@@ -1,0 +1,26 @@
+-- Returns the privileges that our user lacks in the schema $1 although it may acquire a lock.
+-- Without them, a call could run and then fail to save its result. `has_policies` tells whether
+-- row-level security applies to our user.
+--
+-- Administrators may hide the system catalogs, so this reads none of them.
+WITH schema AS (
+    -- The lookup of a name fails without this privilege.
+    SELECT quote_ident($1) || '.' AS qualifier
+    WHERE has_schema_privilege(to_regnamespace(quote_ident($1)), 'USAGE')
+    OFFSET 0
+), tables AS (
+    SELECT name, to_regclass(qualifier || name)::oid AS oid
+    FROM schema, unnest('{distlock_locks,distlock_callers,distlock_results}'::text[]) name
+), needs (privilege, is_granted) AS (
+    SELECT privilege || ' on ' || name, has_table_privilege(oid, privilege)
+    FROM tables, unnest('{SELECT,INSERT,UPDATE,DELETE}'::text[]) privilege
+    UNION ALL
+    SELECT 'EXECUTE on ' || name, has_function_privilege(to_regproc(qualifier || name), 'EXECUTE')
+    FROM schema, unnest(ARRAY['distlock_renew', 'distlock_is_held', 'distlock_lock_rows',
+        'distlock_release', 'distlock_grant', 'distlock_remove_ended', 'distlock_notify',
+        'distlock_save_result', 'distlock_renew_saving']) name
+)
+SELECT string_agg(privilege, ', ') FILTER (WHERE NOT is_granted) AS missing,
+    (SELECT bool_or(row_security_active(oid)) FROM tables) AS has_policies
+FROM needs
+HAVING bool_or(privilege = 'INSERT on distlock_locks' AND is_granted)
