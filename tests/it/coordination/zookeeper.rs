@@ -3,7 +3,7 @@ mod sweeps;
 
 use std::future::pending;
 
-use distlock::LostReason;
+use distlock::{Finding, LostReason};
 use harness::certificates::Certificates;
 use harness::daemon::words;
 use harness::proxy::Trip;
@@ -471,6 +471,20 @@ async fn try_a_payment(url: String) -> &'static str {
     }
     let status = locks.status("k").await.unwrap();
     assert!(status.result.is_some() && !status.is_held(), "{status:?}");
+    // `diagnose` also writes a mark and a job's state.
+    let findings = locks.diagnose().await;
+    let all_work = |finding: &Finding| finding.found.contains("all their features work");
+    if !findings.iter().any(all_work) {
+        let problem = findings
+            .iter()
+            .find(|finding| finding.check == "permissions");
+        assert!(problem.unwrap().found.starts_with("lists"), "{findings:#?}");
+    }
+    for value in [1, 2] {
+        let charge = locks.lock("order").idempotent(LONG).at_most_once();
+        let charged = charge.run(async { Ok::<_, LockError>(value) }).await;
+        assert_eq!(charged.unwrap(), 1);
+    }
     "works"
 }
 

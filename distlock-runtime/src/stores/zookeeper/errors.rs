@@ -21,9 +21,10 @@ pub(super) fn explain(error: Error, name: &str) -> StoreError {
         {
             return StoreError::interrupted(format!("the connection to {name} was closed"));
         }
-        Error::NoAuth => {
-            with_fix("check the login: a znode below the root belongs to another identity")
-        }
+        Error::NoAuth => with_fix(
+            "check the login: a znode below the root belongs to another identity, or the root's \
+             ACL lacks `crw`",
+        ),
         Error::AuthFailed => with_fix(
             "check the user, the password and `auth`; from 3.9.6 on, `auth=sasl` needs \
              `zookeeper.fips-mode=false`",

@@ -7,6 +7,7 @@
 //! A sweep claims a folder by writing [`UNFINISHED`] to it, and empties that data when it is done.
 //! So a process that exits during its sweep keeps the others away only for [`CLAIM`].
 
+use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use futures_util::future::join_all;
@@ -100,6 +101,9 @@ impl Session {
         replacement: Replacement<'_>,
         deadline: Time,
     ) -> Result<Replaced, Error> {
+        if self.lacks_delete_on_root.load(Ordering::Relaxed) {
+            return Ok(Replaced::Contended);
+        }
         if replacement.old.is_none() && self.write_result(key, replacement, None).await? {
             return Ok(Replaced::Done);
         }
@@ -123,7 +127,7 @@ impl Session {
     }
 
     /// Writes a result whose znode has this `version`, or doesn't exist. Returns `false` if that
-    /// isn't so, or if the key has a parent znode.
+    /// isn't so, or if the key may have a parent znode.
     async fn write_result(
         &self,
         key: &str,
@@ -172,6 +176,14 @@ impl Session {
                 source: Error::NodeExists | Error::NoNode | Error::BadVersion,
                 ..
             }) => Ok(false),
+            // Locks don't need this right, because the server deletes their parents.
+            Err(OperationFailed {
+                index: 1,
+                source: Error::NoAuth,
+            }) => {
+                self.lacks_delete_on_root.store(true, Ordering::Relaxed);
+                Ok(false)
+            }
             Err(error) => Err(error.into()),
         }
     }

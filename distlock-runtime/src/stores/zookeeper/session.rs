@@ -2,6 +2,7 @@
 //! clock.
 
 use std::sync::Arc;
+use std::sync::atomic::AtomicBool;
 use std::time::Duration;
 
 use futures_util::future::join;
@@ -31,6 +32,9 @@ pub(super) struct Session {
     pub(super) batches: Arc<Batches>,
     pub(super) layout: Layout,
     has_login: bool,
+    /// Whether the root's ACL has turned out to lack `DELETE`. Results are then replaced under their
+    /// key's lock.
+    pub(super) lacks_delete_on_root: AtomicBool,
     liveness: Mutex<Liveness>,
     /// A sample of the leader's clock: the `mtime` of our last write in milliseconds, and when its
     /// reply arrived.
@@ -56,6 +60,7 @@ impl Session {
             batches,
             layout,
             has_login,
+            lacks_delete_on_root: false.into(),
             liveness,
             clock: Mutex::default(),
         };
