@@ -58,4 +58,4 @@ pub(super) use self::fencing::{Base, StoredBase};
 pub(super) use self::service::{
     Container, First, Listed, Node, Page, Replaced, Service, View, bare_lock,
 };
-pub(super) use self::store::CoordinatedStore;
+pub(super) use self::store::{CoordinatedStore, repeat_if_interrupted};

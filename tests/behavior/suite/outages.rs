@@ -2,6 +2,7 @@
 
 use harness::proxy::Trip;
 
+use super::at_most_once::charge;
 use super::fencing::token_of;
 use super::idempotent::replay;
 use super::*;
@@ -78,17 +79,24 @@ async fn silent_connections_are_replaced_together(cx: &Context) {
 /// A frozen process learns of a reset only when it uses the connection.
 async fn a_dead_idle_connection_fails_no_call(cx: &Context) {
     cx.other.shutdown(LONG).await;
-    let calls = if cx.has(Capability::Results) { 3 } else { 2 };
+    let calls = if cx.has(Capability::Results) { 8 } else { 5 };
     for call in 0..calls {
         // One of the servers has the connection.
         for (server, proxy) in cx.servers().proxies().into_iter().enumerate() {
             under(cx.locks.lock("before").wait(LONG), yield_now()).await;
             proxy.arm("", 0, Trip::Reset);
             let key = format!("{call}:{server}");
+            // On etcd, a ttl that the process hasn't used yet begins with the request for a lease.
+            let new_ttl = SHORT_TTL * (1 + u32::try_from(server).unwrap());
             match call {
                 0 => under(cx.locks.lock(key), yield_now()).await,
-                1 => drop(cx.locks.status(key).await.unwrap()),
-                _ => assert_eq!(pay(cx.locks.lock(key), returns(1)).await.unwrap(), 1),
+                1 => under(cx.locks.lock(key).ttl(new_ttl), yield_now()).await,
+                2 => under(cx.locks.lock(key).fencing_token(true), yield_now()).await,
+                3 => drop(cx.locks.status(key).await.unwrap()),
+                4 => drop(cx.locks.list(&key).into_vec().await.unwrap()),
+                5 => assert_eq!(pay(cx.locks.lock(key), returns(1)).await.unwrap(), 1),
+                6 => assert_eq!(charge(cx.locks.lock(key), returns(1)).await.unwrap(), 1),
+                _ => assert!(!cx.locks.forget(key).await.unwrap()),
             }
             // Two faults in a row may fail a call.
             proxy.arm("", u32::MAX, Trip::Reset);

@@ -291,7 +291,7 @@ impl<S: Service> Store for CoordinatedStore<S> {
 
 /// Sends a request that is safe to repeat. Repeats it up to `repeats` times if its connection was
 /// closed, which may have happened while that was idle.
-async fn repeat_if_interrupted<T, F: Future<Output = Result<T>>>(
+pub(crate) async fn repeat_if_interrupted<T, F: Future<Output = Result<T>>>(
     repeats: usize,
     send: impl Fn() -> F,
 ) -> Result<T> {

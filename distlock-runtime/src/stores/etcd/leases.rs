@@ -38,6 +38,7 @@ use super::messages::{Granted, Op, Txn};
 use crate::clock::Time;
 use crate::store::StoreError;
 use crate::stores::Result;
+use crate::stores::coordination::repeat_if_interrupted;
 
 /// One hour in seconds.
 const HOUR: i64 = 3_600;
@@ -174,8 +175,11 @@ impl Client {
         let (sender, receiver) = watch::channel(None);
         let client = self.clone();
         self.runtime.spawn(async move {
-            let hour = OptionFuture::from(class.is_listed.then(|| client.read_hour(time)));
-            let (id, hour) = match join(client.grant(class.seconds, time), hour).await {
+            // These are a call's first requests, so their connection may have died while it was idle.
+            let grant = repeat_if_interrupted(1, || client.grant(class.seconds, time));
+            let read_hour = || repeat_if_interrupted(1, || client.read_hour(time));
+            let hour = OptionFuture::from(class.is_listed.then(read_hour));
+            let (id, hour) = match join(grant, hour).await {
                 (Ok(Granted { id }), hour) => (id, hour),
                 (Err(error), _) => return drop(sender.send_replace(Some(Err(error)))),
             };
