@@ -502,3 +502,54 @@ async fn an_uncommitted_row_fails_no_call_for_another_key() {
         "{waits} waits for {alone} lone inserts and {in_batch} batches"
     );
 }
+
+#[tokio::test]
+async fn a_connection_that_begins_in_a_transaction_still_commits() {
+    let server = Mysql::start("").await;
+    connect(&server.url()).await;
+    // The server skips `init_connect` for administrators.
+    let setup = "CREATE USER plain; GRANT SELECT, INSERT, UPDATE, DELETE ON shop.* TO plain; \
+        SET GLOBAL init_connect = 'START TRANSACTION', GLOBAL completion_type = 'CHAIN'";
+    server.run(setup).await;
+    let url = format!("mysql://plain@/shop?socket={}", server.socket());
+    for value in [1, 2] {
+        let locks = builder(&url).build().await.unwrap();
+        assert_eq!(pay(&locks, "order", value).await.unwrap(), 1);
+        locks.shutdown(LONG).await;
+    }
+}
+
+#[tokio::test]
+async fn a_wrong_guess_spares_the_other_writes_of_its_batch() {
+    const KEYS: usize = 40;
+    let server = Mysql::start("--max-prepared-stmt-count=0").await;
+    let state = Arc::new((std::sync::Mutex::new([0; KEYS]), AtomicBool::new(false)));
+    let (requests, was_mixed) = &*state;
+    let shared = state.clone();
+    let url = editing(&server, move |_, query| {
+        // No guess of the server's clock is right any more.
+        if replace(query, " BETWEEN 1", " BETWEEN 9") && replace(query, " OR n", " OR n") {
+            shared.1.store(true, SeqCst);
+        }
+        for (key, count) in shared.0.lock().unwrap().iter_mut().enumerate() {
+            let literal = format!("x'6b3{}3{}'", key / 10, key % 10);
+            *count += usize::from(replace(query, &literal, &literal));
+        }
+    })
+    .await;
+    let locks = connect(&url).await;
+    let cycles = async |key: usize| {
+        // The calls begin at different times, so that guessed writes meet others.
+        tokio::time::sleep(Duration::from_micros(200) * u32::try_from(key).unwrap()).await;
+        cycle(&locks, &format!("k{key:02}")).await;
+    };
+    eventually("a batch with both kinds of writes", async || {
+        *requests.lock().unwrap() = [0; KEYS];
+        join_all((0..KEYS).map(cycles)).await;
+        was_mixed.load(SeqCst)
+    })
+    .await;
+    // An acquisition and a release each take a guess, a read and a write. A sweep may name a key.
+    let requests = *requests.lock().unwrap();
+    assert!(requests.iter().all(|count| *count <= 7), "{requests:?}");
+}

@@ -28,11 +28,14 @@ use crate::sync::Mutex;
 /// The settings of each session. `READ COMMITTED` takes no gap locks. `wait_timeout` limits how
 /// long a client that has vanished can hold row locks.
 ///
+/// A pooler or `init_connect` may hand us a connection inside a transaction, in which no write would
+/// be committed. `completion_type` is set first, because it could make `ROLLBACK` begin another.
+///
 /// The last statement fails on a server without `SKIP LOCKED`, which couldn't renew or release a
 /// lock.
-const SESSION: &str = "SET SESSION TRANSACTION ISOLATION LEVEL READ COMMITTED; \
-    SET autocommit = 1, completion_type = 0, \
-    sql_mode = 'STRICT_ALL_TABLES,NO_ENGINE_SUBSTITUTION', \
+const SESSION: &str = "SET completion_type = 0; ROLLBACK; \
+    SET SESSION TRANSACTION ISOLATION LEVEL READ COMMITTED; \
+    SET autocommit = 1, sql_mode = 'STRICT_ALL_TABLES,NO_ENGINE_SUBSTITUTION', \
     sql_safe_updates = 0, sql_select_limit = 1000000, group_concat_max_len = 65536, \
     innodb_lock_wait_timeout = 1, lock_wait_timeout = 1, wait_timeout = 30; \
     SELECT 1 INTO @stamps FROM DUAL FOR UPDATE SKIP LOCKED";
