@@ -3,6 +3,7 @@
 use std::fs::{self, File};
 use std::os::windows::fs::OpenOptionsExt;
 use std::path::{Path, PathBuf};
+use std::time::SystemTime;
 
 use super::*;
 
@@ -61,6 +62,11 @@ async fn each_spelling_of_a_folder_has_the_same_locks() {
         let locks = connect(&format!("file://{spelling}")).await;
         assert_eq!(pay(&locks, "order", 2).await.unwrap(), 1, "{spelling}");
     }
+    let prefixed = |path: &Path| format!("file://{}?prefix=a:", path.display());
+    for (value, path) in [(3, path.canonicalize().unwrap()), (4, path)] {
+        let locks = connect(&prefixed(&path)).await;
+        assert_eq!(pay(&locks, "order", value).await.unwrap(), 3);
+    }
     let error = LockManager::connect(r"file://\\server\share\locks")
         .await
         .unwrap_err();
@@ -100,4 +106,86 @@ async fn a_damaged_record_and_a_deleted_folder_are_named() {
     fs::remove_dir_all(folder.path().join("my locks")).unwrap();
     let error = locks.lock("other").acquire().await.unwrap_err();
     assert!(error.to_string().contains("was deleted"), "{error}");
+}
+
+/// Windows may report a file as missing while it is being replaced.
+#[tokio::test(flavor = "multi_thread")]
+async fn a_record_is_never_missing_during_renames() {
+    let (_folder, url) = folder();
+    let (writer, reader) = (connect(&url).await, connect(&url).await);
+    pay(&writer, "order", 1).await.unwrap();
+    let renames = tokio::spawn(async move {
+        for _ in 0..300 {
+            let guard = writer.lock("order").wait(LONG).acquire().await.unwrap();
+            guard.release().await.unwrap();
+        }
+    });
+    while !renames.is_finished() {
+        assert!(reader.status("order").await.unwrap().result.is_some());
+    }
+    renames.await.unwrap();
+}
+
+/// The test stands in for a rename, and holds its gap open.
+#[tokio::test]
+async fn a_record_that_is_missing_under_a_writer_is_waited_for() {
+    let (folder, url) = folder();
+    let locks = connect(&url).await;
+    pay(&locks, "order", 1).await.unwrap();
+    let record = files(&folder).remove(0);
+    let (lock_path, aside) = (
+        record.with_extension("lock"),
+        record.with_extension("aside"),
+    );
+    let mut options = File::options();
+    let options = options.write(true).create(true).share_mode(0);
+    let lock = options.open(lock_path).unwrap();
+    fs::rename(&record, &aside).unwrap();
+    let finish = async {
+        // The read meets the gap meanwhile.
+        tokio::time::sleep(Duration::from_millis(100)).await;
+        fs::rename(&aside, &record).unwrap();
+        drop(lock);
+    };
+    match tokio::join!(locks.status("order"), finish).0 {
+        Ok(status) => assert!(status.result.is_some()),
+        // On a slow machine, the read gives up.
+        Err(error) => assert!(error.is_transient(), "{error}"),
+    }
+}
+
+#[tokio::test]
+async fn a_sweep_deletes_only_abandoned_test_files() {
+    let (folder, url) = folder();
+    let test_file = |subfolder: u8, age: Duration, last: char| {
+        let subfolder = folder.path().join(format!("my locks/{subfolder:02x}"));
+        fs::create_dir_all(&subfolder).unwrap();
+        let path = subfolder.join(format!("6f1c2b1e-0000-4000-8000-00000000000{last}"));
+        let file = File::create(&path).unwrap();
+        file.set_modified(SystemTime::now() - age).unwrap();
+        path
+    };
+    // A sweep begins at any subfolder.
+    let old = (0..=255).map(|subfolder| test_file(subfolder, 24 * 60 * LONG, 'a'));
+    let new = (0..=255).map(|subfolder| test_file(subfolder, Duration::ZERO, 'b'));
+    let (old, new): (Vec<_>, Vec<_>) = (old.collect(), new.collect());
+    let locks = connect(&url).await;
+    pay(&locks, "order", 1).await.unwrap();
+    let swept = async {
+        while old.iter().all(|path| path.exists()) {
+            tokio::time::sleep(Duration::from_millis(100)).await;
+        }
+    };
+    tokio::time::timeout(LONG, swept).await.unwrap();
+    assert!(new.iter().all(|path| path.exists()));
+}
+
+#[tokio::test]
+async fn diagnose_checks_the_drive_and_leaves_nothing() {
+    let (folder, url) = folder();
+    let findings = connect(&url).await.diagnose().await;
+    let drive = findings.iter().find(|found| found.check == "file system");
+    assert_eq!(drive.unwrap().severity, distlock::Severity::Ok);
+    let is_record = |path: &PathBuf| path.file_name().unwrap().len() == 64;
+    assert!(files(&folder).iter().all(is_record));
 }

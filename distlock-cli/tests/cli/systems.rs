@@ -225,3 +225,38 @@ async fn mysql_skips_a_malformed_system_certificate() {
     let Ended { code, stderr, .. } = output(command.env("SSL_CERT_FILE", system)).await;
     assert_eq!(code, Some(0), "{stderr}");
 }
+
+#[tokio::test]
+async fn a_disk_without_inodes_is_read_and_cleaned_but_starts_no_work() {
+    const SCRIPT: &str = r#"
+        mount -t tmpfs -o nr_inodes=64,mode=755 none "$1" && cd "$1" || exit
+        for key in a b; do "$0" run $key --idempotent 1h true; done
+        "$0" run doubt --idempotent 1h --at-most-once false
+        while touch "file$((n += 1))"; do :; done
+        for line in "run a --idempotent 1h echo ran" "run c echo ran" list "show a" status \
+            "forget a" "forget b" "forget doubt --in-doubt" "run b --idempotent 1h true"; do
+            "$0" $line > /dev/null; echo "$line: $?"
+        done"#;
+    if !has_namespaces().await {
+        return;
+    }
+    let folder = Folder::new();
+    let mut command = Command::new("unshare");
+    command
+        .args(["-rm", "sh", "-c", SCRIPT, BINARY])
+        .arg(&folder.0)
+        .env(
+            "DISTLOCK_URL",
+            format!("file://{}/locks", folder.0.display()),
+        )
+        .env("DISTLOCK_TIMEOUT", "60s")
+        .stdout(Stdio::piped())
+        .stderr(Stdio::piped());
+    let Ended { stdout, stderr, .. } = output(&mut command).await;
+    let codes: Vec<_> = stdout
+        .lines()
+        .filter_map(|line| line.rsplit(' ').next())
+        .collect();
+    let expected = ["0", "125", "0", "0", "1", "0", "0", "0", "0"];
+    assert_eq!(codes, expected, "{stdout}{stderr}");
+}

@@ -19,6 +19,8 @@ mod tree;
 mod diagnose;
 #[cfg(windows)]
 mod windows;
+#[cfg(windows)]
+mod drive;
 #[cfg(fuzzing)]
 pub(super) mod fuzz;
 
@@ -83,16 +85,27 @@ fn existing<T>(found: io::Result<T>) -> io::Result<Option<T>> {
     }
 }
 
+/// Returns whether the disk has no free block or inode for our user.
+///
+/// A record that only keeps a fencing token is then deleted, and not rewritten, so that `forget`
+/// and releases free space. Tokens are times, so they keep rising unless the clock is set back.
+fn is_full(error: &io::Error) -> bool {
+    matches!(
+        error.kind(),
+        io::ErrorKind::StorageFull | io::ErrorKind::QuotaExceeded
+    )
+}
+
 /// Converts an I/O error into a transient or permanent store error, with advice.
 fn explain(path: &Path, error: &io::Error) -> StoreError {
     use io::ErrorKind::{
         InvalidFilename, InvalidInput, IsADirectory, NotADirectory, PermissionDenied,
-        QuotaExceeded, ReadOnlyFilesystem, StorageFull, Unsupported,
+        ReadOnlyFilesystem, Unsupported,
     };
 
     let text = format!("`{}` can't be used: {error}", path.display());
     match error.kind() {
-        StorageFull | QuotaExceeded => {
+        _ if is_full(error) => {
             StoreError::transient(format!("{text}; free some space on this disk"))
         }
         PermissionDenied | ReadOnlyFilesystem => StoreError::permanent(format!(

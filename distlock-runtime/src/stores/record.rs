@@ -15,6 +15,8 @@ pub(super) mod rules;
 pub(super) mod format;
 pub(super) mod backend;
 mod step;
+#[cfg(test)]
+mod tests;
 pub(super) mod store;
 #[cfg(fuzzing)]
 pub(super) mod fuzz;

@@ -37,9 +37,9 @@ use rustix::io::Errno;
 
 use super::disk::Disk;
 use super::envelope::{self, MAX_FILE_BYTES, MAX_HEAD_BYTES};
-use super::existing;
 use super::layout::{self, ABANDONED_SECS, Scan, hash};
 use super::tree::{Tree, temporary_name};
+use super::{existing, is_full};
 use crate::clock::unix_micros;
 use crate::stores::record::backend::{Change, Found, Search};
 use crate::sync::Mutex;
@@ -59,6 +59,8 @@ pub(super) struct Folder {
     /// Whether this system drops a file's sticky bit. No file is recognized as expendable then, so
     /// each needs a sync.
     drops_sticky_bit: AtomicBool,
+    /// Whether the disk had no room for the test file of [`connect`](Self::connect).
+    owes_test: AtomicBool,
 }
 
 /// A compare-and-swap of one file.
@@ -83,6 +85,7 @@ impl Folder {
             disk: Disk::new(),
             contended: std::array::from_fn(|_| Mutex::default()),
             drops_sticky_bit: AtomicBool::new(false),
+            owes_test: AtomicBool::new(false),
         }
     }
 
@@ -92,9 +95,18 @@ impl Folder {
         self.tree.subfolder_path(number).join(name)
     }
 
+    /// Tests the folder with a file. A full disk can still be read and cleaned, so there the test
+    /// waits until the first write of a record.
+    pub(super) fn connect(&self, syncs: bool) -> io::Result<()> {
+        let tested = self.try_all_steps(syncs);
+        let is_full = tested.as_ref().is_err_and(is_full);
+        self.owes_test.store(is_full, Ordering::Relaxed);
+        if is_full { Ok(()) } else { tested }
+    }
+
     /// Takes a test file through the steps of a record: create, lock, replace and delete. A key's
     /// first write needs only the first of them. With `syncs`, also tries to sync.
-    pub(super) fn connect(&self, syncs: bool) -> io::Result<()> {
+    fn try_all_steps(&self, syncs: bool) -> io::Result<()> {
         let root = self.tree.root()?;
         let (first, file) = match self.temporary(&root, "", true) {
             // A user who can't create files may still inspect locks, and can't acquire any.
@@ -228,6 +240,10 @@ impl Folder {
             if found.as_ref().map(|(bytes, _)| &bytes[..]) != old {
                 return Ok(None);
             }
+        }
+        if swap.new.is_some() && self.owes_test.load(Ordering::Relaxed) {
+            self.try_all_steps(true)?;
+            self.owes_test.store(false, Ordering::Relaxed);
         }
         // After losing a race for this file, lock it before the slow write. Otherwise, a busy
         // process could change the record during each of our tries.

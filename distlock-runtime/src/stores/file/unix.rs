@@ -9,7 +9,7 @@ use tracing::warn;
 
 use super::folder::Folder;
 use super::tree::Tree;
-use super::{diagnose, envelope, explain, layout};
+use super::{diagnose, envelope, explain, is_full, layout};
 use crate::clock::unix_micros;
 use crate::store::{Finding, StoreError};
 use crate::stores::Result;
@@ -111,7 +111,14 @@ impl Backend for Files {
         let new = envelope::wrap(key, &change);
         // After a conflict, the step reads the file, which corrects this.
         self.remember(key, new.as_deref().map(str::as_bytes));
-        let swapped = self.folder.put_if(key, old, new, &change).await;
+        let to_delete = change.is_only_token.then(|| old.clone());
+        let mut swapped = self.folder.put_if(key, old, new, &change).await;
+        if let Some(old) = to_delete
+            && swapped.as_ref().is_err_and(is_full)
+        {
+            self.remember(key, None);
+            swapped = self.folder.put_if(key, old, None, &change).await;
+        }
         let Some(synced) = self.finish(swapped, path)? else {
             return Ok(false);
         };

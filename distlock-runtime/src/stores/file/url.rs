@@ -103,6 +103,9 @@ mod tests {
             let found = path(&format!("file://{location}"), true);
             assert_eq!(found.unwrap(), r"C:\my shop\locks", "{location}");
         }
+        let config = crate::stores::StoreConfig::of(r"file://\\?\C:\locks?prefix=a:").unwrap();
+        assert_eq!(path(config.url(), true).unwrap(), r"C:\locks");
+        assert_eq!(config.prefix(), Some("a:"));
         for (location, cause) in [
             (r"\\server\share\locks", "network drive"),
             (r"\\?\UNC\server\share", "network drive"),

@@ -13,6 +13,8 @@
 //!
 //! - A file is complete and flushed before it gets a record's name, and is never modified. So a
 //!   reader needs no lock, and a killed process leaves either the old record or the new one.
+//! - Windows may report a file as missing while it is being replaced. So a record counts as missing
+//!   only if it is so under its lock file.
 //! - Only the writer that has the lock file open changes a record or its `.new` file. So of two
 //!   writers that have read the same version, at most one succeeds.
 //! - A file that another program has open, such as a virus scanner, makes a write count as a
@@ -21,17 +23,18 @@
 use std::fs::{self, File};
 use std::io::{self, ErrorKind, Read, Write};
 use std::os::windows::fs::OpenOptionsExt;
-use std::path::{Component, Path, PathBuf, Prefix};
-use std::sync::Arc;
+use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, Once};
 use std::time::{Duration, Instant};
 use std::{fmt, thread};
+
+use tracing::warn;
 
 use super::disk::Disk;
 use super::envelope::{self, MAX_FILE_BYTES, MAX_HEAD_BYTES};
 use super::layout::ABANDONED_SECS;
-use super::url::ON_NETWORK;
-use super::{diagnose_location, existing, explain, layout, root_is_gone};
+use super::{diagnose_location, drive, existing, explain, is_full, layout, root_is_gone};
 use crate::clock::unix_micros;
 use crate::store::{Finding, StoreError};
 use crate::stores::Result;
@@ -56,6 +59,8 @@ const MAX_WRITE_WAIT: Duration = Duration::from_millis(20);
 pub(super) struct Files {
     folder: Arc<Folder>,
     disk: Disk,
+    /// Limits the warning about the drive to one.
+    warning: Once,
 }
 
 struct Folder {
@@ -65,6 +70,8 @@ struct Folder {
     records: PathBuf,
     /// Whether the root was checked and created. From then on, a missing root is an error.
     has_seen_root: AtomicBool,
+    /// Whether the disk had no room for the test file of `connect`.
+    owes_test: AtomicBool,
 }
 
 impl Files {
@@ -76,8 +83,10 @@ impl Files {
                 root,
                 records,
                 has_seen_root: AtomicBool::new(false),
+                owes_test: AtomicBool::new(false),
             }),
             disk: Disk::new(),
+            warning: Once::new(),
         }
     }
 
@@ -118,17 +127,7 @@ impl Folder {
                 .map(drop)
                 .ok_or_else(root_is_gone);
         }
-        // This resolves a mapped drive or a link to the share behind it.
-        let real = self
-            .root
-            .ancestors()
-            .find_map(|path| path.canonicalize().ok());
-        if let Some(Component::Prefix(prefix)) =
-            real.as_ref().and_then(|real| real.components().next())
-            && matches!(prefix.kind(), Prefix::UNC(..) | Prefix::VerbatimUNC(..))
-        {
-            return Err(io::Error::new(ErrorKind::Unsupported, ON_NETWORK));
-        }
+        drive::refuse_network(&self.root)?;
         fs::create_dir_all(&self.root)?;
         self.has_seen_root.store(true, Ordering::Relaxed);
         Ok(())
@@ -145,12 +144,22 @@ impl Backend for Files {
     const MAY_BLOCK: bool = true;
 
     async fn connect(&self) -> Result<()> {
-        self.run(self.test_path(), |path| match try_all_steps(path) {
-            // A user who can't create files may still inspect locks, and can't acquire any.
-            Err(error) if error.kind() == ErrorKind::PermissionDenied => Ok(()),
-            tried => tried,
-        })
-        .await
+        let folder = self.folder.clone();
+        let test = move |path: &Path| {
+            match try_all_steps(path) {
+                // A user who can't create files may still inspect locks, and can't acquire any.
+                Err(error) if error.kind() == ErrorKind::PermissionDenied => {}
+                // A full disk can still be read and cleaned, so the test waits for the first write.
+                Err(error) if is_full(&error) => folder.owes_test.store(true, Ordering::Relaxed),
+                tried => tried?,
+            }
+            Ok(drive::risk(&folder.root))
+        };
+        if let Some(Finding { found, fix, .. }) = self.run(self.test_path(), test).await? {
+            self.warning
+                .call_once(|| warn!(target: "distlock", advice = fix, "{found}"));
+        }
+        Ok(())
     }
 
     async fn ping(&self) -> Result<()> {
@@ -159,7 +168,7 @@ impl Backend for Files {
 
     async fn get(&self, key: &str) -> Result<Found<Vec<u8>>> {
         let now = unix_micros();
-        let read = self.run(self.path(key), |path| read(path, MAX_FILE_BYTES));
+        let read = self.run(self.path(key), |path| read_record(path, MAX_FILE_BYTES));
         let Some(bytes) = read.await? else {
             return Ok(Found { record: None, now });
         };
@@ -172,8 +181,17 @@ impl Backend for Files {
 
     async fn put_if(&self, key: &str, old: Option<Vec<u8>>, change: Change) -> Result<bool> {
         let new = envelope::wrap(key, &change);
-        let write =
-            move |path: &Path| swap(path, old.as_deref(), new.as_deref(), change.is_durable);
+        if !change.is_only_token && self.folder.owes_test.load(Ordering::Relaxed) {
+            self.ping().await?;
+            self.folder.owes_test.store(false, Ordering::Relaxed);
+        }
+        let write = move |path: &Path| {
+            let write = |new| swap(path, old.as_deref(), new, change.is_durable);
+            match write(new.as_deref()) {
+                Err(error) if is_full(&error) && change.is_only_token => write(None),
+                written => written,
+            }
+        };
         let Some(flushed) = self.run(self.path(key), write).await? else {
             return Ok(false);
         };
@@ -189,13 +207,16 @@ impl Backend for Files {
     }
 
     async fn diagnose(&self) -> Vec<Finding> {
-        let location = self.run(self.folder.root.clone(), |root| Ok(diagnose_location(root)));
-        let mut findings = vec![Finding::ok(
-            "file system",
-            "the folder is on no network drive",
-        )];
-        findings.extend(location.await.unwrap_or_default());
-        findings
+        let root = self.folder.root.clone();
+        let check = move |test_file: &Path| {
+            let drive = drive::diagnose(&root, test_file);
+            Ok([drive]
+                .into_iter()
+                .chain(diagnose_location(&root))
+                .collect())
+        };
+        let findings = self.run(self.test_path(), check).await;
+        findings.unwrap_or_else(|error| vec![drive::unchecked(&error)])
     }
 
     fn locate(&self, key: &str) -> String {
@@ -306,7 +327,7 @@ fn keys(subfolder: &Path, scan: layout::Scan) -> io::Result<Vec<String>> {
         if layout::is_record(name) {
             // A listing must not silently omit a lock, but one unreadable file must not stop a
             // sweep.
-            let bytes = match (read(&path, MAX_HEAD_BYTES), search) {
+            let bytes = match (read_record(&path, MAX_HEAD_BYTES), search) {
                 (bytes, Search::Held) => bytes.map_err(|error| {
                     io::Error::new(error.kind(), format!("its file `{name}`: {error}"))
                 })?,
@@ -333,6 +354,29 @@ fn is_abandoned_test_file(path: &Path) -> bool {
     let age = || path.metadata().ok()?.modified().ok()?.elapsed().ok();
     stem.is_some_and(|stem| uuid::Uuid::try_parse(stem).is_ok())
         && age().is_some_and(|age| age.as_secs() > ABANDONED_SECS)
+}
+
+/// Like [`read`], for a caller that doesn't have the record's lock file.
+fn read_record(path: &Path, limit: u64) -> io::Result<Option<Vec<u8>>> {
+    let begin = Instant::now();
+    loop {
+        let found = read(path, limit)?;
+        // No subfolder is ever renamed, so a missing one is believed.
+        if found.is_some() || !path.parent().unwrap_or(path).try_exists()? {
+            return Ok(found);
+        }
+        match lock(path) {
+            Ok(Some(_lock)) => return read(path, limit),
+            Ok(None) if begin.elapsed() < MAX_WAIT => thread::sleep(Duration::from_millis(1)),
+            Ok(None) => return Err(io::Error::from_raw_os_error(ERROR_SHARING_VIOLATION)),
+            // Without the right or the space to create the lock file, wait out a rename instead.
+            Err(error) if error.kind() == ErrorKind::PermissionDenied || is_full(&error) => {
+                thread::sleep(MAX_WRITE_WAIT);
+                return read(path, limit);
+            }
+            Err(error) => return Err(error),
+        }
+    }
 }
 
 /// Reads up to `limit` bytes of a file. Returns `None` if the file is missing.

@@ -128,6 +128,9 @@ pub struct Change {
     /// may be lost entirely in a power failure.
     #[cfg_attr(not(all(unix, feature = "file")), allow(dead_code))]
     pub(crate) is_expendable: bool,
+    /// Whether the record has nothing left but its last fencing token.
+    #[cfg_attr(not(feature = "file"), allow(dead_code))]
+    pub(crate) is_only_token: bool,
     /// Whether the change extends a lease, so that a delay can cost a held lock.
     #[cfg_attr(not(feature = "mysql"), allow(dead_code))]
     pub(crate) is_renewal: bool,

@@ -373,6 +373,7 @@ fn change(lock: &Lock<'_>, before: &Record, after: &Record, now: Now) -> Change 
         expires,
         is_durable,
         is_expendable: !is_durable && after.result.is_none() && after.last_token == 0,
+        is_only_token: format::micros(after.end()) <= now.unix_micros && after.result.is_none(),
         is_renewal: is_holder(before) && is_holder(after) && before.result == after.result,
         guessed_now: None,
     }
