@@ -5,7 +5,7 @@ use std::path::PathBuf;
 
 use distlock::{LockManager, LockManagerBuilder};
 
-use crate::arguments::{Store, unquoted};
+use crate::arguments::{Store, prefix_setting, unquoted};
 use crate::failure::{Failure, USAGE, note};
 use crate::output::Output;
 use crate::target::Target;
@@ -62,7 +62,10 @@ impl Store {
                      `lock:` aren't excluded",
                 );
             }
-            builder = builder.prefix(prefix);
+            // As a setting from a file, the library warns of a doubtful prefix. As one from the
+            // code, it overrides the variable.
+            let as_text = prefix_setting(prefix).map_err(|why| Failure::with(USAGE, why))?;
+            builder = builder.config(as_text).prefix(prefix);
         }
         if let Some(acks) = self.replica_acks {
             builder = builder.replica_acks(acks);

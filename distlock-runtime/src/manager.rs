@@ -120,10 +120,14 @@ impl LockManager {
     ///
     /// If the future is dropped, everything that it has started ends by itself.
     pub async fn from_env() -> Result<LockManager, LockError> {
-        config::warn_of_misspellings();
         let url = std::env::var("DISTLOCK_URL")
             .ok()
             .filter(|url| !url.trim().is_empty());
+        let given = Config {
+            url: url.clone(),
+            ..Config::default()
+        };
+        given.warn_of_misspellings(false);
         let config_of = |url: &String| {
             let mut config = StoreConfig::default();
             let url = config.take_keys(unquoted(url)).ok()?;

@@ -151,14 +151,13 @@ async fn a_trace_of_a_paste_is_refused_and_can_be_written_on_purpose() {
     let path = format!("file://{}/locks", folder.0.display());
     for (url, variable, encoded) in [
         (format!("{path}\r?prefix=a:"), "", "%0D"),
-        (format!("{path}&prefix=a:"), "", "%26"),
         (format!("{path}/${{APP}}"), "", "%24"),
-        (format!("{path}?prefix=$APP:"), "", "%24"),
+        (format!("{path}?prefix=${{APP}}:"), "", "%24"),
         (path.clone(), "$(APP):", "%24"),
         (path.clone(), "“shop:”", "%E2%80%9C"),
-        ("zookeeper://127.0.0.1:1/$APP".to_owned(), "", "%24"),
+        ("zookeeper://127.0.0.1:1/${APP}".to_owned(), "", "%24"),
         (
-            "postgres://127.0.0.1:1/shop?schema=$APP".to_owned(),
+            "postgres://127.0.0.1:1/shop?schema=${APP}".to_owned(),
             "",
             "%24",
         ),
@@ -178,6 +177,67 @@ async fn a_trace_of_a_paste_is_refused_and_can_be_written_on_purpose() {
         Some(0)
     );
     assert!(folder.0.join("locks\"").is_dir());
+}
+
+#[tokio::test]
+async fn a_doubtful_name_is_a_warning_and_its_encoding_has_the_same_results() {
+    let folder = Folder::new();
+    let path = format!("file://{}", folder.0.display());
+    let pay = async |url: &str, variable: &str, flag: &[&str]| {
+        let mut command = distlock(url, "run k --quiet --idempotent 1h");
+        let command = command.args(flag).args(["echo", "paid"]);
+        output(command.env("DISTLOCK_STORE_PREFIX", variable)).await
+    };
+    for (url, variable, flag, encoded, is_doubtful) in [
+        ("/a&prefix=a:", "", &[][..], "/a%26prefix=a:", true),
+        ("/MSSQL$PROD", "", &[], "/MSSQL%24PROD", true),
+        ("/b?prefix=$APP:", "", &[], "/b?prefix=%24APP:", true),
+        ("/c", "$APP:", &[], "/c?prefix=%24APP:", true),
+        (
+            "/d",
+            "",
+            &["--store-prefix", "$APP:"],
+            "/d?prefix=%24APP:",
+            true,
+        ),
+        ("/e", "Acme%20Corp:", &[], "/e?prefix=Acme%2520Corp:", true),
+        ("/f", "Acme Corp:", &[], "/f?prefix=Acme%20Corp:", false),
+        (
+            "/g?prefix=bob's shop:",
+            "",
+            &[],
+            "/g?prefix=bob%27s%20shop:",
+            false,
+        ),
+        ("/the Smiths'", "", &[], "/the%20Smiths%27", false),
+    ] {
+        let first = pay(&format!("{path}{url}"), variable, flag).await;
+        let warnings = first.stderr.lines().count();
+        assert!(
+            first.stdout == "paid\n" && warnings == usize::from(is_doubtful),
+            "{url} {variable}: {}",
+            first.stderr
+        );
+        let second = pay(&format!("{path}{encoded}"), "", &[]).await;
+        let said = second.stdout + &second.stderr;
+        assert_eq!((second.code, &*said), (Some(0), ""), "{encoded}");
+    }
+}
+
+#[tokio::test]
+async fn a_similar_variable_is_no_warning_if_its_setting_is_given() {
+    let folder = Folder::new();
+    let url = format!("file://{}/locks", folder.0.display());
+    for (variable, options) in [
+        ("DISTLOCK_REDIS_URL", format!("--url {url}")),
+        ("DISTLOCK_URL_FILE", format!("--url {url}")),
+        ("DISTLOCK_PREFIX", format!("--url {url} --store-prefix a:")),
+        ("DISTLOCK_PREFIX", format!("--url {url}?prefix=a:")),
+    ] {
+        let mut command = distlock("", &format!("{options} run k --quiet true"));
+        let ended = output(command.env_remove("DISTLOCK_URL").env(variable, "x")).await;
+        assert_eq!((ended.code, &*ended.stderr), (Some(0), ""), "{options}");
+    }
 }
 
 #[tokio::test]

@@ -360,11 +360,15 @@ impl LockManagerBuilder {
     /// Creates the lock manager without connecting.
     fn open(self) -> Result<LockManager, LockError> {
         let given = if self.reads_env {
-            self.given.or_env()?
+            self.given.clone().or_env()?
         } else {
-            *self.given
+            *self.given.clone()
         };
-        let config = given.or(*self.file);
+        let config = given.or(*self.file.clone());
+        config.warn_of_doubtful_names(&self.given, &self.file);
+        if self.reads_env {
+            config.warn_of_misspellings(self.source.is_some());
+        }
         let defaults = config.defaults(self.defaults)?;
 
         let source = self

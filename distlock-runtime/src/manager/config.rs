@@ -52,6 +52,10 @@ macro_rules! config {
                 Ok(())
             }
 
+            fn has(&self, name: &str) -> bool {
+                $((name == stringify!($name) && self.$name.is_some()))||*
+            }
+
             /// Takes the settings that aren't set from `other`.
             pub(super) fn or(self, other: Config) -> Config {
                 Config {
@@ -100,7 +104,6 @@ impl Config {
     /// Fills the settings that aren't set from the environment. A variable isn't validated if its
     /// setting is already set.
     pub(super) fn or_env(mut self) -> Result<Config, LockError> {
-        warn_of_misspellings();
         for (variable, name) in VARIABLES {
             let given = std::env::var_os(variable);
             let value = given.clone().and_then(cleaned);
@@ -116,15 +119,41 @@ impl Config {
         }
         Ok(self)
     }
-}
 
-/// Warns of each environment variable that resembles one of ours that isn't set.
-pub(super) fn warn_of_misspellings() {
-    for (given, _) in std::env::vars_os() {
-        let given = given.to_string_lossy();
-        let meant = misspelling::closest(&given, VARIABLES.map(|(variable, _)| variable));
-        if let Some(meant) = meant.filter(|meant| std::env::var_os(meant).is_none()) {
-            crate::events::unknown_variable(&given, meant);
+    /// Warns of a doubtful prefix or schema, unless it comes only from the application's `code`.
+    pub(super) fn warn_of_doubtful_names(&self, code: &Config, file: &Config) {
+        for (name, value, in_code, in_file) in [
+            ("prefix", &self.prefix, &code.prefix, &file.prefix),
+            ("schema", &self.schema, &code.schema, &file.schema),
+        ] {
+            if let Some(value) = value
+                && (in_code.is_none() || in_code == in_file)
+            {
+                paste::warn_of_setting(name, value);
+            }
+        }
+    }
+
+    /// Warns of each environment variable that resembles one of ours whose setting is missing.
+    /// `has_store` tells whether the store is given otherwise than by a URL.
+    pub(super) fn warn_of_misspellings(&self, has_store: bool) {
+        let url = self.url.as_deref().unwrap_or_default();
+        let is_in_url = |name: &str| {
+            let name = name.trim_start_matches("cert_");
+            url.split(['?', '&'])
+                .any(|part| part.starts_with(&format!("{name}=")))
+        };
+        let is_given = |name| self.has(name) || is_in_url(name) || name == "url" && has_store;
+        let is_missing = |meant: &&str| {
+            let mut settings = VARIABLES.iter().filter(|(variable, _)| variable == meant);
+            std::env::var_os(meant).is_none() && !settings.any(|(_, name)| is_given(name))
+        };
+        for (given, _) in std::env::vars_os() {
+            let given = given.to_string_lossy();
+            let meant = misspelling::closest(&given, VARIABLES.map(|(variable, _)| variable));
+            if let Some(meant) = meant.filter(is_missing) {
+                crate::events::unknown_variable(&given, meant);
+            }
         }
     }
 }

@@ -43,7 +43,15 @@ impl<'a> Url<'a> {
     pub(crate) fn split(url: &'a str) -> Url<'a> {
         let (scheme, rest) = url.split_once("://").unwrap_or(("", url));
         let (credentials, rest) = rest.split_at(length_of_credentials(rest));
-        let (location, query) = rest.split_once('?').unwrap_or((rest, ""));
+        // A path of Windows may begin with `\\?\`, which is no query.
+        let is_verbatim = [r"\\?\", "//?/"]
+            .iter()
+            .any(|start| rest.starts_with(start));
+        let (location, query) = match rest.match_indices('?').nth(usize::from(is_verbatim)) {
+            Some((index, _)) => rest.split_at(index),
+            None => (rest, ""),
+        };
+        let query = query.strip_prefix('?').unwrap_or(query);
         Url {
             scheme,
             credentials: credentials.strip_suffix('@'),
@@ -136,17 +144,14 @@ pub(crate) fn take_parameters<const N: usize>(
             others.push(text);
             continue;
         };
-        // Refuse a wrong separator or a stray character. It would become part of the value, and a
-        // wrong prefix puts the locks elsewhere.
-        let is_odd = |c: char| {
-            "?@#".contains(c) || *name == "prefix" && (c.is_whitespace() || "\"'".contains(c))
-        };
+        // Refuse a wrong separator. It would become part of the value, and a wrong prefix puts the
+        // locks elsewhere.
         let has_parameter = value
-            .split_once([';', ','])
+            .split_once([';', ',', ' '])
             .is_some_and(|(_, rest)| rest.contains('='));
-        if value.contains(is_odd) || has_parameter || slot.replace(decoded(value)?).is_some() {
-            let fix = "give it once, write `&` between parameters, and percent-encode spaces, \
-                quotes and `?@#;,` in it";
+        let is_odd = value.contains(['?', '@', '#']) || has_parameter;
+        if is_odd || slot.replace(decoded(value)?).is_some() {
+            let fix = "give it once, write `&` between parameters, and percent-encode `?@#=` in it";
             return Err(invalid("url", format!("its `{name}` is ambiguous; {fix}")));
         }
     }
