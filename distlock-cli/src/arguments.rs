@@ -105,7 +105,7 @@ pub(crate) enum Command {
         /// With a key, this is the same as `show`
         key: Option<String>,
         /// Shows the screen again every two seconds
-        #[arg(long, short, conflicts_with = "key")]
+        #[arg(long, short)]
         watch: bool,
         /// With a key: also prints the saved result
         #[arg(long, requires = "key")]
@@ -124,10 +124,10 @@ pub(crate) enum Command {
         #[arg(long, short)]
         watch: bool,
         /// Lists the keys in doubt instead: their work has begun, and has ended without a result
-        #[arg(long, conflicts_with = "watch")]
+        #[arg(long)]
         in_doubt: bool,
         /// Lists the scheduled jobs instead, each with its next due time and its last run
-        #[arg(long, conflicts_with_all = ["watch", "in_doubt"])]
+        #[arg(long, conflicts_with = "in_doubt")]
         jobs: bool,
     },
     /// Shows the holders, the waiters, the saved result and the doubt of a key, and the last 20
@@ -140,6 +140,9 @@ pub(crate) enum Command {
         /// Also prints the saved result, which may contain personal data
         #[arg(long)]
         result: bool,
+        /// Shows the key again every two seconds
+        #[arg(long, short)]
+        watch: bool,
     },
     /// Runs a scheduled job once now, on one of its replicas
     #[command(after_help = HELP_OF_TRIGGER)]
@@ -363,6 +366,18 @@ pub(crate) struct Store {
     pub(crate) cert_key: Option<PathBuf>,
 }
 
+impl Command {
+    /// Returns whether the subcommand is repeated until the user ends it.
+    pub(crate) fn is_watch(&self) -> bool {
+        matches!(
+            self,
+            Command::Status { watch: true, .. }
+                | Command::List { watch: true, .. }
+                | Command::Show { watch: true, .. }
+        )
+    }
+}
+
 impl Arguments {
     /// Parses the command line, or exits with a usage error.
     ///
@@ -458,11 +473,14 @@ fn prefix(text: &str) -> Result<String, String> {
             "{why}. If your data is under this prefix, percent-encode it in `?prefix=` of the URL"
         )
     })?;
-    // The library checks the prefix of a configuration file for further traces of a paste.
-    match serde_json::from_value::<Config>(serde_json::json!({ "prefix": prefix })) {
-        Ok(_) => Ok(prefix),
-        Err(error) => Err(error.to_string().replace("invalid value of `prefix`: ", "")),
-    }
+    prefix_setting(&prefix).map(|_| prefix)
+}
+
+/// Has the library read a prefix as from a configuration file, where it looks for traces of a paste.
+pub(crate) fn prefix_setting(prefix: &str) -> Result<Config, String> {
+    let prefix = Some(prefix).filter(|prefix| !prefix.is_empty());
+    serde_json::from_value(serde_json::json!({ "prefix": prefix }))
+        .map_err(|error| error.to_string().replace("invalid value of `prefix`: ", ""))
 }
 
 /// Validates JSON and keeps its text, so that no digit of a large number is lost.

@@ -52,6 +52,8 @@ pub(crate) struct Failure {
     text: Option<String>,
     /// Whether it is certain that the command has had no effect.
     pub(crate) is_definite: bool,
+    /// Whether the store has failed, so that the same subcommand may work later.
+    pub(crate) is_of_store: bool,
 }
 
 impl Failure {
@@ -65,6 +67,7 @@ impl Failure {
             code,
             text: Some(text.into()),
             is_definite: false,
+            is_of_store: false,
         }
     }
 
@@ -73,6 +76,7 @@ impl Failure {
             code,
             text: None,
             is_definite: false,
+            is_of_store: false,
         }
     }
 
@@ -163,7 +167,10 @@ impl From<LockError> for Failure {
             LockError::NoReplica { .. } => NO_REPLICA,
             _ => FAILED,
         };
-        Failure::with(code, in_cli_terms(&error.to_string()))
+        Failure {
+            is_of_store: code == FAILED,
+            ..Failure::with(code, in_cli_terms(&error.to_string()))
+        }
     }
 }
 

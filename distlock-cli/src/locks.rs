@@ -20,32 +20,14 @@ use crate::target::Target;
 /// The interval at which `revoke --wait` polls the lock's status.
 const POLL_INTERVAL: Duration = Duration::from_millis(250);
 
-const NO_LOCKS: &str = "locks are held";
-
 pub(crate) async fn list(target: &Target, prefix: &str) -> Outcome {
-    let locks = held_locks(target, prefix).await?;
+    let mut locks = target.locks.list(prefix).into_vec().await?;
+    locks.sort_unstable_by(|a, b| a.key.cmp(&b.key));
     if locks.is_empty() {
-        return target.print_empty_list(NO_LOCKS, prefix);
+        return target.print_empty_list("locks are held", prefix);
     }
     let json = || locks.iter().map(json::status).collect();
     target.output.print(json, || text::list(&locks)).map(|()| 0)
-}
-
-pub(crate) async fn watch(target: &Target, prefix: &str) -> Outcome {
-    let json = |locks: &Vec<LockStatus>| locks.iter().map(json::status).collect();
-    let text = |locks: &Vec<LockStatus>| match locks.as_slice() {
-        [] => target.empty_list(NO_LOCKS, prefix) + "\n",
-        locks => text::list(locks),
-    };
-    let read = async || held_locks(target, prefix).await;
-    target.output.watch(read, json, text).await
-}
-
-/// Returns the held locks, sorted by key.
-async fn held_locks(target: &Target, prefix: &str) -> Result<Vec<LockStatus>, Failure> {
-    let mut locks = target.locks.list(prefix).into_vec().await?;
-    locks.sort_unstable_by(|a, b| a.key.cmp(&b.key));
-    Ok(locks)
 }
 
 pub(crate) async fn doubts(target: &Target, prefix: &str) -> Outcome {
@@ -82,7 +64,11 @@ pub(crate) async fn show(target: &Target, key: &str, with_result: bool) -> Outco
             .store()
             .result(Lock::new(key, "", Duration::ZERO))
             .await
-            .map_err(|error| Failure::new(error.to_string()))?,
+            .map_err(|error| {
+                let mut failure = Failure::new(error.to_string());
+                failure.is_of_store = true;
+                failure
+            })?,
         None => None,
     };
     let json = || {

@@ -60,7 +60,8 @@ async fn execute(
         ..
     }: Arguments,
 ) -> Outcome {
-    let output = Output { json };
+    let is_watch = command.is_watch();
+    let output = Output { json, is_watch };
     match command {
         #[cfg(unix)]
         Command::Run(run) => run::run(&store, run).await,
@@ -86,7 +87,11 @@ async fn execute(
         }
         command => {
             let target = store.connect(output).await?;
-            let outcome = operate(&target, command).await;
+            let outcome = if is_watch {
+                output::watch(async || operate(&target, &command).await).await
+            } else {
+                operate(&target, &command).await
+            };
             target.locks.store().disconnect().await;
             outcome
         }
@@ -94,40 +99,30 @@ async fn execute(
 }
 
 /// Runs a subcommand that needs a connected lock manager.
-async fn operate(target: &Target, command: Command) -> Outcome {
+async fn operate(target: &Target, command: &Command) -> Outcome {
     match command {
-        Command::Status {
-            key: None,
-            watch: false,
-            ..
-        } => status::status(target).await,
-        Command::Status { key: None, .. } => status::watch(target).await,
+        Command::Status { key: None, .. } => status::status(target).await,
         Command::List {
             prefix,
             in_doubt: true,
             ..
-        } => locks::doubts(target, &prefix).await,
+        } => locks::doubts(target, prefix).await,
         Command::List {
             prefix, jobs: true, ..
-        } => jobs::list(target, &prefix).await,
-        Command::List {
-            prefix,
-            watch: false,
-            ..
-        } => locks::list(target, &prefix).await,
-        Command::List { prefix, .. } => locks::watch(target, &prefix).await,
-        Command::Show { key, result }
+        } => jobs::list(target, prefix).await,
+        Command::List { prefix, .. } => locks::list(target, prefix).await,
+        Command::Show { key, result, .. }
         | Command::Status {
             key: Some(key),
             result,
             ..
-        } => locks::show(target, &key, result).await,
-        Command::Trigger { key, wait } => jobs::trigger(target, &key, wait).await,
-        Command::Pause { key, time } => jobs::pause(target, &key, time).await,
-        Command::Resume { key } => jobs::resume(target, &key).await,
-        Command::Revoke { key, wait } => locks::revoke(target, &key, wait).await,
-        Command::Resolve { key, result } => locks::resolve(target, &key, &result).await,
-        Command::Forget(what) => locks::forget(target, &what).await,
+        } => locks::show(target, key, *result).await,
+        Command::Trigger { key, wait } => jobs::trigger(target, key, *wait).await,
+        Command::Pause { key, time } => jobs::pause(target, key, *time).await,
+        Command::Resume { key } => jobs::resume(target, key).await,
+        Command::Revoke { key, wait } => locks::revoke(target, key, *wait).await,
+        Command::Resolve { key, result } => locks::resolve(target, key, result).await,
+        Command::Forget(what) => locks::forget(target, what).await,
         Command::Migrate => locks::migrate(target).await,
         // `execute` handles these.
         Command::Run(_) | Command::Schedule(_) | Command::Doctor | Command::Completions { .. } => {

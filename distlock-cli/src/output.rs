@@ -23,6 +23,8 @@ const UNKNOWN: &str = "?";
 #[derive(Clone, Copy)]
 pub(crate) struct Output {
     pub(crate) json: bool,
+    /// Whether each text replaces the one before it, and begins with the time.
+    pub(crate) is_watch: bool,
 }
 
 impl Output {
@@ -33,7 +35,7 @@ impl Output {
         text: impl FnOnce() -> String,
     ) -> Result<(), Failure> {
         if !self.json {
-            return print(&text());
+            return print(&(self.heading() + &text()));
         }
         // `serde_json` escapes only some of the unsafe characters.
         print(
@@ -43,32 +45,30 @@ impl Output {
         )
     }
 
-    /// Reads a value and prints it, again and again. Continues through an outage of the store, and
-    /// ends only if printing fails.
-    pub(crate) async fn watch<T>(
-        self,
-        read: impl AsyncFn() -> Result<T, Failure>,
-        json: impl Fn(&T) -> Value,
-        text: impl Fn(&T) -> String,
-    ) -> Outcome {
+    fn heading(self) -> String {
+        if !self.is_watch {
+            return String::new();
+        }
         let clear = if io::stdout().is_terminal() {
             CLEAR
         } else {
             ""
         };
-        loop {
-            match read().await {
-                Ok(value) => {
-                    let now = or_unknown(timestamp(Some(SystemTime::now())));
-                    self.print(
-                        || json(&value),
-                        || format!("{clear}{now}\n{}", text(&value)),
-                    )?;
-                }
-                Err(failure) => _ = failure.report(),
-            }
-            tokio::time::sleep(WATCH_INTERVAL).await;
+        let now = or_unknown(timestamp(Some(SystemTime::now())));
+        format!("{clear}{now}\n")
+    }
+}
+
+/// Runs a subcommand again and again. Continues through an outage of the store, and ends only if
+/// printing fails or the arguments are wrong.
+pub(crate) async fn watch(subcommand: impl AsyncFn() -> Outcome) -> Outcome {
+    loop {
+        match subcommand().await {
+            Err(failure) if failure.is_of_store => _ = failure.report(),
+            Err(failure) => return Err(failure),
+            Ok(_) => {}
         }
+        tokio::time::sleep(WATCH_INTERVAL).await;
     }
 }
 

@@ -39,13 +39,6 @@ pub(crate) async fn status(target: &Target) -> Outcome {
     })
 }
 
-pub(crate) async fn watch(target: &Target) -> Outcome {
-    let read = async || Overview::read(&target.locks).await;
-    let json = |overview: &Overview| overview.to_json(target);
-    let text = |overview: &Overview| text::overview(target, overview);
-    target.output.watch(read, json, text).await
-}
-
 impl Overview {
     async fn read(locks: &LockManager) -> Result<Overview, Failure> {
         let (doubts, jobs) = if locks::saves_results(locks) {

@@ -34,7 +34,7 @@ impl Target {
     /// Prints that a list is empty. Beside JSON, the sentence goes to standard error.
     pub(crate) fn print_empty_list(&self, what: &str, key_prefix: &str) -> Outcome {
         let text = self.empty_list(what, key_prefix);
-        if self.output.json {
+        if self.output.json && !self.output.is_watch {
             note(&text);
         }
         self.output.print(|| json!([]), || text + "\n").map(|()| 0)
@@ -42,14 +42,20 @@ impl Target {
 
     /// Returns the sentence for an empty list. A wrong store or prefix gives the same list, so it
     /// names both.
-    pub(crate) fn empty_list(&self, what: &str, key_prefix: &str) -> String {
-        let such = if key_prefix.is_empty() { "" } else { "such " };
+    fn empty_list(&self, what: &str, key_prefix: &str) -> String {
+        if key_prefix.is_empty() {
+            return format!("no {what} in {self}");
+        }
+        let is_interval = distlock_duration::parse_or_seconds(key_prefix).is_ok();
         let hint = if key_prefix.contains('*') {
             "; a prefix is no pattern, so leave out the `*`"
+        } else if self.output.is_watch && is_interval {
+            "; `--watch` takes no interval"
         } else {
             ""
         };
-        format!("no {such}{what} in {self}{hint}")
+        let key_prefix = printable(key_prefix);
+        format!("no such {what} in {self}; only keys that begin with `{key_prefix}` count{hint}")
     }
 }
 

@@ -11,6 +11,8 @@ use std::time::Duration;
 
 use humantime::DurationError;
 
+const YEAR: Duration = Duration::from_secs(365 * 86_400);
+
 const OUT_OF_RANGE: &str = "is out of range";
 const NOT_ISO: &str =
     "is not a duration of ISO 8601; write it as in `\"PT30S\"`, `\"PT1H30M\"` or `\"P1D\"`";
@@ -120,7 +122,16 @@ fn term(text: &str) -> Result<Duration, String> {
     if unit == "M" {
         return Err("has the unknown unit `M`; write `m` for minutes, or `month`".to_owned());
     }
-    humantime::parse_duration(&text.to_ascii_lowercase()).map_err(|error| match error {
+    let parsed = humantime::parse_duration(&text.to_ascii_lowercase());
+    // humantime's year and its 12 months are some hours above the limit of most options.
+    let is_calendar = ["y", "mo"]
+        .iter()
+        .any(|start| unit.to_ascii_lowercase().starts_with(start));
+    let parsed = parsed.map(|time| match time.as_secs() {
+        31_557_600 | 31_560_192 if is_calendar => YEAR,
+        _ => time,
+    });
+    parsed.map_err(|error| match error {
         DurationError::UnknownUnit { value, .. } if unit.is_empty() => {
             format!("lacks a unit; write `\"{value}s\"` or `\"{value}ms\"`")
         }

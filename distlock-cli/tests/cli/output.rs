@@ -103,3 +103,23 @@ async fn completions_need_no_store() {
         );
     }
 }
+
+#[tokio::test]
+async fn each_view_can_be_watched() {
+    for (line, expected) in [
+        ("list --jobs --watch", "no jobs"),
+        ("list --in-doubt --watch", "no keys"),
+        (
+            "list --watch 5",
+            "begin with `5` count; `--watch` takes no interval",
+        ),
+        ("show order:42 --watch", "order:42"),
+        ("status order:42 --watch", "order:42"),
+    ] {
+        let mut watch = distlock(MEMORY, line).spawn().unwrap();
+        let mut seen = 0;
+        while seen < 2 {
+            seen += usize::from(next_line(&mut watch).await.contains(expected));
+        }
+    }
+}
