@@ -223,7 +223,8 @@ async fn postgres_with_hidden_catalogs_and_policies() {
     finds(&url, "", &["unknown tables"]).await;
 
     server.run(REFUSES).await;
-    finds(&url, "", &["unknown tables", "error permissions"]).await;
+    let problems = ["unknown tables", "error permissions", "warning permissions"];
+    finds(&url, "", &problems).await;
     let hide = "DROP POLICY nothing ON distlock_results; REVOKE SELECT ON pg_policy FROM PUBLIC";
     server.run(hide).await;
     assert!(pay().await.stderr.contains("policies can't be checked"));

@@ -70,9 +70,9 @@ async fn an_invalid_variable_is_named_unless_its_option_is_given() {
         ),
         (
             "DISTLOCK_STORE_PREFIX",
-            "shop: # ours",
+            "${APP}:",
             "--store-prefix a",
-            "comment",
+            "a variable",
         ),
         (
             "DISTLOCK_STORE_PREFIX",
@@ -186,7 +186,8 @@ async fn a_doubtful_name_is_a_warning_and_its_encoding_has_the_same_results() {
     let pay = async |url: &str, variable: &str, flag: &[&str]| {
         let mut command = distlock(url, "run k --quiet --idempotent 1h");
         let command = command.args(flag).args(["echo", "paid"]);
-        output(command.env("DISTLOCK_STORE_PREFIX", variable)).await
+        let variable = Some(("DISTLOCK_STORE_PREFIX", variable)).filter(|it| !it.1.is_empty());
+        output(command.envs(variable)).await
     };
     for (url, variable, flag, encoded, is_doubtful) in [
         ("/a&prefix=a:", "", &[][..], "/a%26prefix=a:", true),

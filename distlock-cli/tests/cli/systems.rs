@@ -234,7 +234,7 @@ async fn a_disk_without_inodes_is_read_and_cleaned_but_starts_no_work() {
         "$0" run doubt --idempotent 1h --at-most-once false
         while touch "file$((n += 1))"; do :; done
         for line in "run a --idempotent 1h echo ran" "run c echo ran" list "show a" status \
-            "forget a" "forget b" "forget doubt --in-doubt" "run b --idempotent 1h true"; do
+            "forget doubt --in-doubt" "forget a" "forget b" "run b --idempotent 1h true"; do
             "$0" $line > /dev/null; echo "$line: $?"
         done"#;
     if !has_namespaces().await {

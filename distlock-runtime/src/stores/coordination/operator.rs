@@ -6,6 +6,7 @@ use futures_util::future::try_join_all;
 use futures_util::{StreamExt, TryStreamExt, stream};
 
 use super::attempt::{MAX_ROUNDS, lost_races};
+use super::store::repeat_if_interrupted;
 use super::{CoordinatedStore, Entry, Listed, Node, Service, View, bare_lock, rules};
 use crate::clock::{from_unix_millis, unix_millis};
 use crate::store::{Holder, Lock, LockStatus, Pages, Waiter, paged};
@@ -59,7 +60,8 @@ impl<S: Service> CoordinatedStore<S> {
                 if keys.is_empty()
                     && let Some(from) = &cursor
                 {
-                    (keys, cursor) = self.service.keys(prefix, from, timeout).await?;
+                    let list = || self.service.keys(prefix, from, timeout);
+(keys, cursor) = repeat_if_interrupted(S::MAX_REPEATS, list).await?;
                     keys.retain(|listed| listed.key.starts_with(prefix));
                 }
                 let page = keys.split_off(keys.len().saturating_sub(MAX_PAGE_LEN));
@@ -78,7 +80,7 @@ impl<S: Service> CoordinatedStore<S> {
 
     /// Revokes all current holders of a key, and returns them.
     pub(super) async fn revoke_holders(&self, lock: &Lock<'_>) -> Result<Vec<Holder>> {
-        let view = self.service.read(lock).await?;
+        let view = repeat_if_interrupted(S::MAX_REPEATS, || self.service.read(lock)).await?;
         let nodes: Vec<_> = holding(&view)
             .filter(|(_, holds)| *holds)
             .map(|(node, _)| node.clone())

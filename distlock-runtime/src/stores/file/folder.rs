@@ -125,6 +125,7 @@ impl Folder {
         drop(file);
         let probe = Temporary::new(&root);
         first.link(&probe.name)?;
+        drop(first);
         let lock = || self.lock_if(&root, &probe.name, b"");
         let locked = lock()?;
         if locked.is_none() || lock()?.is_some() {

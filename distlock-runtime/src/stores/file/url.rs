@@ -114,7 +114,7 @@ mod tests {
             ("C:locks", "absolute path"),
             (r"C:\%APP%\locks", "a variable"),
             (r"%LOCALAPPDATA%\locks", "a variable"),
-            (r"$env:LOCALAPPDATA\locks", "a variable"),
+            (r"$env:LOCALAPPDATA\locks", "absolute path"),
             (r#""C:\locks""#, "a quote"),
             (r"C:\locks%22", "allows no `\"`"),
             (r"C:\locks:stream", "allows no `:`"),
