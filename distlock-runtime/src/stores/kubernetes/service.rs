@@ -18,7 +18,7 @@ use tracing::debug;
 use super::api::{Call, Found, Kubernetes};
 use super::lease;
 use crate::clock::Time;
-use crate::store::{
+use crate::store::{Cause, 
     Finding, Lock, LockMode, Replacement, SHORT_RESULT, SavedResult, StoreError, Unsupported,
 };
 use crate::stores::Result;
@@ -45,8 +45,19 @@ const POLLS_WITHOUT_RIGHT: u32 = 300;
 impl Kubernetes {
     /// Creates a Lease. Returns `None` if it exists already.
     async fn create(&self, lease: &Value, time: Duration) -> Result<Option<View>> {
-        self.view("", Call::with_body(Method::POST, lease, time))
-            .await
+        let create = Call::with_body(Method::POST, lease, time);
+        match self.view("", create).await {
+            // The server checks its quota first, and a replay must work in a full namespace.
+            Err(error) if error.is(Cause::Full) => {
+                let name = lease.pointer("/metadata/name").and_then(Value::as_str);
+                let path = format!("/{}", name.unwrap_or("-"));
+                match self.call(&path, Call::get(time)).await {
+                    Ok(Some(_)) => Ok(None),
+                    _ => Err(error),
+                }
+            }
+            created => created,
+        }
     }
 
     /// Patches a Lease. Returns `None` if it has changed or is gone. A PUT won't do, because it
