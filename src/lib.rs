@@ -106,8 +106,8 @@ pub use distlock_runtime::{
 pub use distlock_runtime::conformance;
 #[cfg(feature = "idempotent")]
 pub use distlock_runtime::{
-    AtMostOnceRequest, Doubt, IdempotentRequest, JobOutcome, JobPause, JobRun, JobRunStatus,
-    JobStatus, Schedule, TriggeredRun, track_replay,
+    AtMostOnceRequest, Doubt, IdempotentRequest, JobOutcome, JobPause, JobProblem, JobRun,
+    JobRunStatus, JobStatus, Schedule, TriggeredRun, track_replay,
 };
 #[cfg(feature = "test-util")]
 pub use distlock_runtime::{assert_locked, test_util};

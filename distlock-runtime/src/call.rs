@@ -72,6 +72,8 @@ pub use self::outcome::{
 #[cfg(feature = "idempotent")]
 pub use self::replay::track_replay;
 pub(crate) use self::run::run;
+#[cfg(feature = "idempotent")]
+pub(crate) use self::saved::member;
 #[cfg(all(feature = "postgres", feature = "idempotent"))]
 pub(crate) use self::saved::write as saved_text;
 #[cfg(feature = "idempotent")]

@@ -189,6 +189,8 @@ pub enum LockError {
     NoReplica {
         /// The key of the job.
         key: String,
+        /// Whether the job's replicas [poll for triggers](crate::LockManagerBuilder::trigger_poll).
+        polls: bool,
     },
 }
 

@@ -30,7 +30,7 @@ pub(crate) use self::context::{CallContext, ShownKeys};
 use self::failures::MAX_WARNINGS;
 pub(crate) use self::failures::{FailureLog, OutageLog, not_connected};
 #[cfg(feature = "idempotent")]
-pub(crate) use self::jobs::{JobLog, LoggedRun, triggers_not_read};
+pub(crate) use self::jobs::{JobLog, LoggedRun, jobs_overloaded, triggers_not_read};
 pub(crate) use self::listener::{Callback, Listener};
 pub use self::listener::{LockEvent, LockEventKind};
 pub(crate) use self::mistakes::{
@@ -181,6 +181,10 @@ impl Reporter<'_> {
     }
 
     fn gave_up(self, error: &LockError, waited: Duration) {
+        // All replicas of a job but one find its run held. That must raise no alert.
+        if self.context.is_quiet && error.is_busy() {
+            return;
+        }
         self.emit(|| LockEventKind::GaveUp {
             error: error.to_string(),
             reason: error.label(),

@@ -9,10 +9,11 @@
 //! | `<job>` | The job's lock, held around each run |
 //! | `<job>@status` | The job's state (`state`): its schedules, the run in progress, a trigger, a pause and the history |
 //! | `<job>%distlock.job` | The entry in the list of jobs |
-//! | `jobs%distlock.triggers` | The jobs that were triggered lately (`triggers`) |
+//! | `jobs%distlock.triggers` | The jobs that an operator has changed lately (`triggers`) |
 //!
-//! A run takes eight requests. It acquires and releases two locks, reads the state, writes it at
-//! its start and at its end, and checks its entry in the list.
+//! A run takes six requests. It acquires and releases two locks, and writes the state at its start
+//! and at its end. Each further replica adds two (`outcome`). The jobs of a lock manager take turns
+//! for these requests (`gate`).
 //!
 //! # Invariants
 //!
@@ -27,32 +28,40 @@
 mod schedule;
 #[cfg(feature = "cron")]
 mod cron;
+mod time;
 mod replica;
+mod outcome;
+mod gate;
 mod attempt;
 mod start;
 mod order;
 mod state;
 mod run;
-mod record;
+mod value;
 mod triggers;
 mod status;
 mod operator;
 mod running;
 
+use std::collections::BTreeMap;
 use std::fmt::Display;
+use std::sync::{Arc, Weak};
 use std::time::{Duration, SystemTime};
 
+use self::gate::Gate;
 pub use self::operator::TriggeredRun;
 pub(crate) use self::operator::note_revocation;
 use self::order::FutureRun;
 pub use self::run::JobOutcome;
 use self::run::{PAUSED, Run, RunId};
 pub use self::schedule::Schedule;
+pub use self::state::JobProblem;
 use self::state::{State, StateRecord};
 pub use self::status::{JobPause, JobRunStatus, JobStatus};
+use self::time::{Millis, Seconds};
 use self::triggers::{Announcements, Subscription};
 use crate::call::Purpose;
-use crate::clock::unix_millis;
+use crate::clock::Time;
 use crate::error::invalid;
 use crate::events::{JobLog, LoggedRun};
 use crate::manager::scope;
@@ -65,8 +74,7 @@ use crate::{Lease, LockError, LockManager, LockRequest, OnLost};
 /// set, or that the machine was suspended.
 const MAX_SLEEP: Duration = Duration::from_secs(60);
 
-/// How long a replica repeats a request for the job's state. When many jobs are due together, a
-/// request queues behind those of the other jobs.
+/// How long a replica repeats a request for the job's state.
 const REPLICA_PATIENCE: Duration = Duration::from_secs(30);
 
 /// Describes one run of a scheduled job.
@@ -74,7 +82,8 @@ const REPLICA_PATIENCE: Duration = Duration::from_secs(30);
 #[non_exhaustive]
 pub struct JobRun {
     /// When the run was due. It is the same on every replica and in every attempt, so take the
-    /// period of the work from it. A triggered run is due at the time of its trigger.
+    /// period of the work from it. A triggered run is due at the time of its trigger, unless it
+    /// [redoes a period](LockManager::trigger_job_for).
     pub due: SystemTime,
     /// The number of the attempt, from 1. A run that is repeated after a crash keeps its number.
     pub attempt: u32,
@@ -100,7 +109,9 @@ impl LockRequest {
     ///
     /// With `lock_all`, the first key names the job, and its runs hold all keys. If two jobs have
     /// one key, only one runs at a due time of both, and a process that has both warns. Between due
-    /// times, the jobs of a lock manager share one request a second, to learn of triggers.
+    /// times, the jobs of a lock manager share one request a second, to learn of triggers. The builder's
+    /// [`trigger_poll`](crate::LockManagerBuilder::trigger_poll) changes that. If more jobs are due
+    /// than a replica can start, they take turns, and the rest is skipped.
     ///
     /// `max_hold` also ends the lock of a run that blocks its thread. Such a run can't be stopped.
     /// While its process lives, another replica skips it, and goes on twice the `ttl` after the
@@ -175,7 +186,7 @@ trait Work: Future<Output = Result<(), String>> {}
 
 impl<F: Future<Output = Result<(), String>>> Work for F {}
 
-/// One replica's view of a job. Times are seconds since 1970.
+/// One replica's view of a job.
 struct Job {
     locks: LockManager,
     /// The job's key.
@@ -192,6 +203,11 @@ struct Job {
     schedule: Schedule,
     state: StateRecord,
     triggers: Subscription,
+    gate: Arc<Gate>,
+    /// The last due time for which this replica has got a permit in time.
+    last_turn: Mutex<Seconds>,
+    /// When this replica last checked the job's entry in the list of jobs.
+    listed: Mutex<Time>,
     future_run: Mutex<FutureRun>,
     log: JobLog,
 }
@@ -218,6 +234,9 @@ impl Job {
         let job = Job {
             state: StateRecord::new(&locks, &name, REPLICA_PATIENCE)?,
             triggers: Announcements::of(&locks).subscribe(&name),
+            gate: Gate::of(&locks, &name),
+            last_turn: Mutex::default(),
+            listed: Mutex::default(),
             log: JobLog::new(&name, locks.engine.shown_keys),
             locks,
             name,
@@ -246,9 +265,9 @@ impl Job {
         }
     }
 
-    /// Returns the first due time after `time`, or `u64::MAX` if there is none.
-    fn next_due(&self, time: u64) -> u64 {
-        self.schedule.next(time).unwrap_or(u64::MAX)
+    /// Returns the first due time after `time`, which may be never.
+    fn next_due(&self, time: Seconds) -> Seconds {
+        self.schedule.next(time).unwrap_or(Seconds::NEVER)
     }
 
     /// Changes the job's state, and reports the skips and interruptions that the change records.
@@ -257,19 +276,49 @@ impl Job {
         purpose: Purpose,
         change: impl FnMut(&mut State) -> Result<T, LockError>,
     ) -> Result<T, LockError> {
-        let (output, added) = self.state.change(purpose, change).await?;
+        let begin = Time::now();
+        let changed = self.state.change(purpose, change).await?;
+        if purpose == Purpose::Start {
+            self.gate.observe(begin.age());
+        }
         // The replica that has finished a run reports it, also if it can't record it.
-        for run in added.iter().filter(|run| !run.has_finished()) {
+        for run in changed.added.iter().filter(|run| !run.has_finished()) {
             self.report(run);
         }
-        Ok(output)
+        if cfg!(feature = "metrics") {
+            self.state.with_latest(|state| self.set_gauges(state));
+        }
+        if changed.was_restored {
+            self.log.state_was_restored();
+            if let Err(error) = Box::pin(self.list()).await {
+                self.log.state_not_saved(&error);
+            }
+        }
+        Ok(changed.output)
+    }
+
+    /// Reads the job's state, and repairs it if the store has lost writes.
+    async fn look<T>(&self, look: impl Fn(&State) -> T) -> Result<T, LockError> {
+        self.change(Purpose::Progress, |state| Ok(look(state)))
+            .await
+    }
+
+    /// Sets the gauges by which the alerts tell whether the job needs a person.
+    fn set_gauges(&self, state: &State) {
+        let health = state.health(Some(&self.schedule), Millis::now());
+        let end = |run: Option<&Run>| Some(run?.ended?.0);
+        self.log.health(
+            end(state.success.as_ref()),
+            end(health.failure()),
+            health.overdue_time().map(|time| time.0),
+        );
     }
 
     /// Logs and counts an outcome.
     fn report(&self, run: &Run) {
         let logged = self.describe(run.id);
         let error = run.error.as_deref().unwrap_or_default();
-        let took = Duration::from_millis(run.took.unwrap_or(0));
+        let took = run.took.unwrap_or_default();
         match run.outcome {
             JobOutcome::Succeeded => self.log.succeeded(&logged, took),
             JobOutcome::Failed => self.log.failed(&logged, took, error),
@@ -284,8 +333,8 @@ impl Job {
 
     fn describe(&self, id: RunId) -> LoggedRun {
         LoggedRun {
-            due: id.seconds(),
-            date: self.schedule.date(id.seconds()),
+            due: id.due().seconds().0,
+            date: self.schedule.date(id.due().seconds()),
             attempt: id.attempt(),
             is_triggered: id.is_trigger(),
         }
@@ -307,12 +356,19 @@ fn blame_schedule(error: LockError) -> LockError {
     }
 }
 
-/// Returns the wall clock in seconds since 1970.
-fn now() -> u64 {
-    unix_millis() / 1_000
-}
-
-/// Returns the time until the wall clock reaches `time`, or zero if it has.
-fn until(time: u64) -> Duration {
-    Duration::from_secs(time).saturating_sub(Duration::from_millis(unix_millis()))
+/// Returns the value that the jobs of a lock manager share, and makes it if there is none. `all` has
+/// the values by the number of their engine.
+fn per_manager<T>(
+    all: &Mutex<BTreeMap<u64, Weak<T>>>,
+    locks: &LockManager,
+    make: impl FnOnce() -> T,
+) -> Arc<T> {
+    let mut all = all.lock();
+    all.retain(|_, value| value.strong_count() > 0);
+    let known = all.entry(locks.engine.number).or_default();
+    known.upgrade().unwrap_or_else(|| {
+        let new = Arc::new(make());
+        *known = Arc::downgrade(&new);
+        new
+    })
 }

@@ -64,7 +64,9 @@ pub use error::{LockError, LostReason};
 pub use events::{LockEvent, LockEventKind};
 pub use fence::FencingToken;
 #[cfg(feature = "idempotent")]
-pub use jobs::{JobOutcome, JobPause, JobRun, JobRunStatus, JobStatus, Schedule, TriggeredRun};
+pub use jobs::{
+    JobOutcome, JobPause, JobProblem, JobRun, JobRunStatus, JobStatus, Schedule, TriggeredRun,
+};
 pub use key::Key;
 pub use lease::Lease;
 #[cfg(feature = "idempotent")]

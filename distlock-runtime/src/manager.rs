@@ -123,11 +123,7 @@ impl LockManager {
         let url = std::env::var("DISTLOCK_URL")
             .ok()
             .filter(|url| !url.trim().is_empty());
-        let given = Config {
-            url: url.clone(),
-            ..Config::default()
-        };
-        given.warn_of_misspellings(false);
+        Config::default().warn_of_misspellings(url.as_deref());
         let config_of = |url: &String| {
             let mut config = StoreConfig::default();
             let url = config.take_keys(unquoted(url)).ok()?;

@@ -17,6 +17,9 @@ use crate::error::invalid;
 use crate::store::LockMode;
 use crate::{Backoff, LockError};
 
+/// The default interval at which a lock manager with jobs polls for triggers.
+pub(crate) const TRIGGER_POLL: Duration = Duration::from_secs(1);
+
 /// The `wait` of a leader: a century.
 const NO_DEADLINE: Duration = Duration::from_secs(100 * 365 * 24 * 60 * 60);
 
@@ -53,7 +56,7 @@ pub struct Options {
     transaction: Option<NonZeroUsize>,
     /// Whether the call is a campaign of `LockRequest::lead`.
     leads: bool,
-    /// Whether long waits and holds are normal for the call, and aren't logged.
+    /// Whether refusals, long waits and long holds are normal for the call, and aren't reported.
     is_quiet: bool,
 }
 
@@ -261,7 +264,7 @@ impl Options {
         self
     }
 
-    /// Returns the options for a call whose long waits and holds aren't logged.
+    /// Returns the options for a call whose refusals, long waits and long holds aren't reported.
     pub(crate) const fn quiet(self) -> Options {
         Options {
             is_quiet: true,

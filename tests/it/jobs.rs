@@ -6,7 +6,7 @@ use std::sync::Arc;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use distlock::test_util::{TestStore, follow_tokio_clock};
-use distlock::{LockError, LockManager, OnLost, Schedule, scheduled};
+use distlock::{LockError, LockManager, LockManagerBuilder, OnLost, Schedule, scheduled};
 use futures_util::future::try_join_all;
 use harness::eventually::eventually;
 use tokio::sync::mpsc::{UnboundedSender, unbounded_channel};
@@ -285,4 +285,75 @@ async fn a_pause_has_limits() {
         let error = locks.pause_job("job", Some(time)).await.unwrap_err();
         assert!(error.to_string().contains("at most 365 days"), "{error}");
     }
+}
+
+/// Returns a lock manager with `jobs` daily jobs, whose keys are numbers.
+async fn daily_jobs(builder: LockManagerBuilder, jobs: usize) -> LockManager {
+    let locks = builder.build().await.unwrap();
+    for number in 0..jobs {
+        let daily = Schedule::every(Duration::from_secs(86_400));
+        let work = |_| async { Ok::<_, LockError>(()) };
+        tokio::spawn(locks.lock(number.to_string()).schedule(daily, work));
+    }
+    locks
+}
+
+/// On virtual time, a lock manager doesn't poll, so this takes real time.
+#[tokio::test]
+async fn the_poll_for_triggers_can_be_slowed_or_turned_off() {
+    let store = TestStore::new();
+    let builder = || LockManager::builder().store(store.clone());
+    for wrong in [
+        Duration::ZERO,
+        Duration::from_millis(1_500),
+        Duration::from_secs(1_801),
+    ] {
+        let error = builder()
+            .trigger_poll(Some(wrong))
+            .build()
+            .await
+            .unwrap_err();
+        assert!(
+            error.to_string().contains("from 1 s to 30 minutes"),
+            "{error}"
+        );
+    }
+    // That is longer than a trigger waits by default.
+    let interval = Duration::from_secs(13);
+    let locks = daily_jobs(builder().trigger_poll(Some(interval)), 1).await;
+    let status = async || locks.job_status("0").await.unwrap();
+    eventually("the job", async || status().await.is_some()).await;
+    assert_eq!(status().await.unwrap().trigger_poll, Some(interval));
+    // The first poll comes at the start, and the trigger has to miss it.
+    tokio::time::sleep(Duration::from_millis(500)).await;
+    let run = locks.trigger_job("0").await.unwrap().wait().await.unwrap();
+    assert_eq!(run.outcome, distlock::JobOutcome::Succeeded);
+    locks.shutdown(LONG).await;
+
+    let config = serde_json::from_str(r#"{ "trigger_poll": "off" }"#).unwrap();
+    let locks = daily_jobs(builder().config(config), 1).await;
+    let status = async || locks.job_status("0").await.unwrap().unwrap();
+    eventually("the new setting", async || {
+        status().await.trigger_poll.is_none()
+    })
+    .await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn forty_distant_operators_trigger_at_once() {
+    follow_tokio_clock(UNIX_EPOCH + Duration::from_secs(1_798_761_601));
+    let store = TestStore::new();
+    let builder = || LockManager::builder().store(store.clone());
+    let _replica = daily_jobs(builder(), 40).await;
+    tokio::time::sleep(LONG).await;
+    store.delay(Duration::from_millis(200));
+    let trigger = async |job: u8| {
+        let operator = builder().build().await?;
+        operator.trigger_job(job.to_string()).await?.wait().await
+    };
+    let runs = try_join_all((0..40).map(trigger)).await.unwrap();
+    assert!(
+        runs.iter()
+            .all(|run| run.outcome == distlock::JobOutcome::Succeeded)
+    );
 }

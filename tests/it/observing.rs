@@ -6,6 +6,8 @@ mod exported;
 mod logs;
 #[cfg(feature = "metrics")]
 mod metered;
+#[cfg(feature = "metrics")]
+mod job_alerts;
 mod slow;
 
 use std::sync::Mutex;

@@ -18,11 +18,11 @@ use serde::de::DeserializeOwned;
 pub(super) use self::fingerprint::hex;
 pub(super) use self::function::is_same_source;
 pub use self::parameters::Argument;
+#[cfg(feature = "idempotent")]
+pub(crate) use self::record::member;
 use self::record::read;
 pub(crate) use self::record::write;
-pub(super) use self::record::{
-    Record, identity_members, member, to_json, tombstone, why_unreadable,
-};
+pub(super) use self::record::{Record, identity_members, to_json, tombstone, why_unreadable};
 use super::outcome::Saving;
 use crate::request::ResultType;
 

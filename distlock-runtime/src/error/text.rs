@@ -177,11 +177,16 @@ impl fmt::Display for LockError {
                 "no job has the key `{}`; check the key, the store and the prefix",
                 OneLine(key)
             ),
-            LockError::NoReplica { key } => write!(
+            LockError::NoReplica { key, polls: false } => write!(
+                f,
+                "the job `{}` can't be triggered, because its replicas have turned `trigger_poll` \
+                 off; give them an interval",
+                OneLine(key)
+            ),
+            LockError::NoReplica { key, .. } => write!(
                 f,
                 "no replica has started the job `{}`, so its trigger is withdrawn; check that a \
-                 replica is up, that its version of distlock has triggers, and that nothing else \
-                 holds the job's lock",
+                 replica is up, and that its version of distlock has triggers",
                 OneLine(key)
             ),
             LockError::NotInstalled => f.write_str(

@@ -149,11 +149,20 @@ impl JobLog {
         );
     }
 
-    pub(crate) fn state_was_lost(&self) {
+    pub(crate) fn state_was_restored(&self) {
         self.advise(
-            "the store has lost the state of a job, with its history and any pause",
-            "check the store's persistence, and pause the job again if it was paused",
+            "the store has lost the state of a job, or its latest changes; this replica has \
+             restored what it has seen of them",
+            "check the store's persistence, and whether the job is paused or resumed as it should be",
         );
+    }
+
+    pub(crate) fn starts_paused(&self, owner: &str) {
+        let problem = format!(
+            "job is paused by {}, and skips its due times",
+            OneLine(owner)
+        );
+        self.advise(&problem, "if it should run, resume it");
     }
 
     /// Returns the text of an error, unless the log must not show the keys in it.
@@ -161,11 +170,16 @@ impl JobLog {
         self.shows_keys.then(|| error.to_string())
     }
 
-    /// Sets the gauges for the end of the last successful run, and for when the job is overdue.
-    pub(crate) fn last_success(&self, ended: Option<u64>, overdue: Option<u64>) {
-        if let Some(ended) = ended {
-            self.set_gauge("distlock_job_last_success_timestamp_seconds", ended);
+    /// Sets the gauges for the end of the last success, for the end of a run that has failed for
+    /// good since, and for when the job is overdue.
+    pub(crate) fn health(&self, success: Option<u64>, failure: Option<u64>, overdue: Option<u64>) {
+        if let Some(success) = success {
+            self.set_gauge("distlock_job_last_success_timestamp_seconds", success);
         }
+        self.set_gauge(
+            "distlock_job_failure_timestamp_seconds",
+            failure.unwrap_or(0),
+        );
         if let Some(overdue) = overdue {
             self.set_gauge("distlock_job_overdue_timestamp_seconds", overdue);
         }
@@ -204,5 +218,15 @@ pub(crate) fn triggers_not_read(error: &LockError) {
         %error,
         advice = "let this user read and write the saved result of that key",
         "jobs run at their due times, but can't be triggered"
+    );
+}
+
+/// Warns that a job's due time has passed while it waited for its turn.
+pub(crate) fn jobs_overloaded() {
+    warn!(
+        target: "distlock",
+        advice = "add replicas, spread the due times, or use a faster store",
+        "more jobs are due than this replica can start in time; they take turns, and the due \
+         times that no replica starts are skipped"
     );
 }

@@ -13,7 +13,7 @@ use super::{LockEventKind, Reporter, contained};
 use crate::LostReason;
 
 /// The name of each metric, and the text that an exporter shows as its `HELP`.
-const DESCRIPTIONS: [(&str, &str); 17] = [
+const DESCRIPTIONS: [(&str, &str); 18] = [
     ("distlock_acquires_total", "Calls that tried to get a lock"),
     (
         "distlock_wait_seconds",
@@ -58,6 +58,10 @@ const DESCRIPTIONS: [(&str, &str); 17] = [
     (
         "distlock_job_last_success_timestamp_seconds",
         "When a job's last successful run ended",
+    ),
+    (
+        "distlock_job_failure_timestamp_seconds",
+        "When a job's last run failed for good, or 0",
     ),
     (
         "distlock_job_overdue_timestamp_seconds",

@@ -1,43 +1,70 @@
-//! One replica's call for one run. One replica runs it, and the others wait for its outcome.
+//! One replica's call for one run.
 //!
 //! All replicas make the same idempotent call, with the key `<job>@<due>`. The replica that gets
 //! this outer lock:
 //!
 //! 1. Takes the job's lock, which the previous run may still hold.
-//! 2. Reads the job's state, and decides whether the run starts. If it does, the state says so.
+//! 2. Decides by the job's state whether the run starts. If it does, the state says so.
 //! 3. Runs the job's function. An `Err`, a panic and the end of `max_hold` are a failure.
-//! 4. Saves the outcome as the result of the call.
+//! 4. Saves the outcome as the result of the call, and records it in the state.
 //!
 //! After a crash, a lost lock or a shutdown there is no result. The outer lock then goes to a
 //! waiting replica, which takes over at step 1.
 
 use std::future::{pending, poll_fn};
 use std::pin::pin;
-use std::sync::OnceLock;
-use std::sync::atomic::{AtomicBool, Ordering};
 use std::task::Poll;
 use std::time::{Duration, UNIX_EPOCH};
 
 use futures_util::future::{Either, select};
+use serde_json::Value;
 
-use super::record::RESULT_NAME;
-use super::run::{JobOutcome, MAX_ERROR_CHARS, REVOKED, Run, RunId};
+use super::gate::{Permit, Priority};
+use super::run::{JobOutcome, LOCK_HELD, MAX_ERROR_CHARS, REVOKED, Run, RunId, TOO_LATE};
 use super::start::Decision;
-use super::{Job, JobRun, MAX_SLEEP, Work, now, until};
+use super::state::State;
+use super::time::{Millis, Seconds};
+use super::value::RESULT_NAME;
+use super::{Job, JobRun, MAX_SLEEP, Work};
 use crate::call::Purpose;
-use crate::clock::{Time, unix_millis};
+use crate::clock::Time;
 use crate::events::contained;
 use crate::options::Options;
-use crate::{Lease, LockError, LostReason, OnLost, Release};
+use crate::sync::Mutex;
+use crate::{Lease, LockError, LockRequest, LostReason, OnLost, Release};
 
 /// The shortest wait for a lock. With zero, a call wouldn't wait at all.
 const MIN_WAIT: Duration = Duration::from_millis(100);
+
+/// How long the end of a run lets the starts of other jobs go first. A crash in that time repeats
+/// the run.
+pub(super) const MAX_END_DELAY: Duration = Duration::from_secs(1);
+
+/// How long a call waits for the job's lock before it looks after triggers.
+const LONG_WAIT: Duration = Duration::from_secs(1);
+
+/// The outcome of a run, as this replica has learned it.
+pub(super) struct Ended {
+    pub(super) run: Run,
+    pub(super) source: Source,
+}
+
+/// Tells how a replica has learned of an outcome.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum Source {
+    /// It has run the job's function, and has recorded the outcome in the state.
+    OwnRun,
+    /// The state has the outcome: this replica has decided or read it there.
+    State,
+    /// It has found the result of another replica's call, and hasn't seen the state since.
+    Result,
+}
 
 /// The reason why a call has ended without an outcome.
 pub(super) enum NoOutcome {
     /// This other run has to end first.
     After(Box<Run>),
-    /// Another replica held the outer lock until the end of the wait.
+    /// Another replica holds the outer lock.
     Held,
     /// The job's lock was held until the end of the wait, and the run may still start later.
     JobIsBusy,
@@ -46,11 +73,18 @@ pub(super) enum NoOutcome {
 
 impl From<LockError> for NoOutcome {
     fn from(error: LockError) -> NoOutcome {
-        match error {
-            LockError::Busy { .. } => NoOutcome::Held,
-            error => NoOutcome::Error(error),
-        }
+        NoOutcome::Error(error)
     }
+}
+
+/// How far the holder of the outer lock has come.
+enum Stage {
+    /// It waits for the job's lock.
+    Waiting,
+    /// It has the job's lock, and asks the state.
+    Locked,
+    /// It has started the job's function as this run, at this time.
+    Started(Box<Run>, Time),
 }
 
 /// The state of one call.
@@ -59,71 +93,92 @@ pub(super) struct Attempt<'a> {
     id: RunId,
     /// When the waits for the locks end.
     deadline: Time,
-    /// The run and its start, once this replica has started the job's function.
-    started: OnceLock<(Run, Time)>,
+    /// Whether the call waits for the outer lock. Otherwise it leaves if another replica has that.
+    waits: bool,
+    stage: Mutex<Stage>,
+    /// The permit of the step in progress: first of the start, and then of the end.
+    permit: Mutex<Permit>,
 }
 
 impl Attempt<'_> {
-    /// Prepares a call that waits for its locks for `wait`.
-    pub(super) fn new(job: &Job, id: RunId, wait: Duration) -> Attempt<'_> {
+    /// Prepares a call that leaves if another replica has the run. It waits for the job's lock for
+    /// `wait`.
+    pub(super) fn first(job: &Job, id: RunId, wait: Duration, permit: Permit) -> Attempt<'_> {
+        Attempt {
+            waits: false,
+            permit: Mutex::new(permit),
+            ..Attempt::waiting(job, id, wait)
+        }
+    }
+
+    /// Prepares a call that waits for both locks for `wait`, and so can take the run over.
+    pub(super) fn waiting(job: &Job, id: RunId, wait: Duration) -> Attempt<'_> {
         Attempt {
             job,
             id,
             deadline: Time::after(wait),
-            started: OnceLock::new(),
+            waits: true,
+            stage: Mutex::new(Stage::Waiting),
+            permit: Mutex::default(),
         }
     }
 
-    pub(super) fn ran_here(&self) -> bool {
-        self.started.get().is_some()
-    }
-
-    /// Runs the job here, or waits for the outcome of another replica. If this replica has decided
-    /// the outcome, it records that in the job's state.
+    /// Runs the job here, or returns the outcome of another replica.
     pub(super) async fn outcome<F: Work>(
-        &self,
+        self,
         work: &mut impl FnMut(JobRun) -> F,
-    ) -> Result<Run, NoOutcome> {
-        let Attempt { job, id, .. } = *self;
+    ) -> Result<Ended, NoOutcome> {
+        let Attempt { job, id, .. } = self;
         // Set if this replica has decided the outcome. The value delays a shutdown until the state
         // is written.
-        let decided = OnceLock::new();
+        let mut decided = None;
         let decide = async {
-            let outcome = self.run_locked(work).await?;
-            decided.get_or_init(|| job.locks.delay_shutdown());
-            if self.ran_here() && outcome.has_finished() {
-                job.report(&outcome);
-            }
-            // The log has the whole error.
-            let error = outcome
-                .error
-                .map(|error| error.chars().take(MAX_ERROR_CHARS).collect());
-            Ok::<_, NoOutcome>(Run { error, ..outcome }.to_json())
+            // Boxed, so that a job that only sleeps, or leaves at once, has a small future.
+            let outcome = Box::pin(self.run_locked(work)).await?;
+            decided = Some(job.locks.delay_shutdown());
+            Ok::<_, NoOutcome>(self.prepare_to_save(outcome).await)
         };
+        let keep = job.schedule.keep(id.time().seconds());
+        let request = self.outer_lock().idempotent(keep).name(RESULT_NAME);
+        let run = match request.run(decide).await {
+            Ok(saved) => Run::parse_outcome(id, &saved),
+            Err(NoOutcome::Error(LockError::Busy { .. })) => return Err(NoOutcome::Held),
+            // The store has refused to save the outcome, and keeps a tombstone in its place.
+            Err(NoOutcome::Error(LockError::UnreadableResult { .. })) => {
+                let reason = "the store has refused to save its outcome";
+                Run::skipped(id, reason, Seconds::now())
+            }
+            Err(other) => return Err(other),
+        };
+        if decided.is_none() {
+            let source = Source::Result;
+            return Ok(Ended { run, source });
+        }
+        if let Err(error) = job.record_outcome(&run).await {
+            // The next run makes up for it.
+            job.log.state_not_saved(&error);
+        }
+        let source = if self.has_started() {
+            Source::OwnRun
+        } else {
+            Source::State
+        };
+        Ok(Ended { run, source })
+    }
+
+    fn outer_lock(&self) -> LockRequest {
+        let Attempt { job, id, .. } = *self;
         // `run_locked` stops the job if the outer lock is lost, so that it can tell why.
         let request = job
             .lock([id.key(&job.name)])
             .with(Options::quiet)
             .fencing_token(false)
-            .on_lost(OnLost::Finish)
-            .wait(self.deadline.remaining().clamp(MIN_WAIT, Options::MAX_WAIT))
-            .idempotent(job.schedule.keep(id.seconds()))
-            .name(RESULT_NAME);
-        let outcome = match request.run(decide).await {
-            Ok(saved) => Run::parse_outcome(id, &saved),
-            // The store has refused to save the outcome, and keeps a tombstone in its place.
-            Err(NoOutcome::Error(LockError::UnreadableResult { .. })) => {
-                Run::skipped(id, "the store has refused to save its outcome", now())
-            }
-            Err(other) => return Err(other),
-        };
-        if decided.get().is_some()
-            && let Err(error) = job.record_outcome(&outcome).await
-        {
-            // The next run makes up for it.
-            job.log.state_not_saved(&error);
+            .on_lost(OnLost::Finish);
+        if self.waits {
+            request.wait(self.deadline.remaining().clamp(MIN_WAIT, Options::MAX_WAIT))
+        } else {
+            request.wait(Duration::ZERO).retry(0)
         }
-        Ok(outcome)
     }
 
     /// Takes the job's lock and runs the job, or skips it. An `Err` saves no outcome, so another
@@ -132,58 +187,86 @@ impl Attempt<'_> {
         &self,
         work: &mut impl FnMut(JobRun) -> F,
     ) -> Result<Run, NoOutcome> {
+        let (job, id) = (self.job, self.id);
+        let time_to_start = job.last_start(id, true).remaining();
+        // A run that is too late even for a repeat needs no lock to be skipped.
+        if time_to_start.is_zero() {
+            return self.skip_without_lock(TOO_LATE).await;
+        }
         let outer = current_lease()?;
-        let has_lock = AtomicBool::new(false);
         let run = async {
-            has_lock.store(true, Ordering::Relaxed);
+            *self.stage.lock() = Stage::Locked;
             self.start(&outer, &current_lease()?, work).await
         };
-        let wait = self
-            .deadline
-            .remaining()
-            .min(self.job.time_to_start(self.id));
+        let wait = self.deadline.remaining().min(time_to_start);
         // The outcome is saved without waiting for this release.
-        let request = self.job.own_lock().release(Release::Background);
+        let request = job.own_lock().release(Release::Background);
         let call = request
             .wait(wait.clamp(MIN_WAIT, Options::MAX_WAIT))
             .run(run);
-        let stopped = async {
-            // A shutdown lets a holder wait for further locks, so end the wait for the job's lock
-            // here. A run that has begun may go on until the deadline of the shutdown.
-            outer.stopping().await;
-            if has_lock.load(Ordering::Relaxed) {
-                if self.job.on_lost == OnLost::Finish {
-                    pending::<()>().await;
-                }
-                outer.lost().await;
-            }
-        };
-        let ended = match select(pin!(stopped), pin!(call)).await {
+        let ended = match select(pin!(self.stopped(&outer)), pin!(call)).await {
             Either::Left(_) => Err(interruption(&outer).into()),
             Either::Right((ended, _)) => ended,
         };
-        match ended {
-            Err(NoOutcome::Held) => {
-                let state = self.job.state.read().await?;
-                let skip = self.job.skip_without_lock(&state, self.id);
-                skip.ok_or(NoOutcome::JobIsBusy)
+        let Err(NoOutcome::Error(error)) = &ended else {
+            return ended;
+        };
+        match error {
+            LockError::Busy { .. } => self.skip_without_lock(LOCK_HELD).await,
+            LockError::Lost { reason, .. } if *reason == LostReason::HeldTooLong => {
+                let failure = Err("it was stopped after `max_hold`".to_owned());
+                self.ended(failure).map_or(ended, Ok)
             }
-            Err(NoOutcome::Error(LockError::Lost { reason, .. }))
-                if self.ran_here() && reason == LostReason::HeldTooLong =>
-            {
-                Ok(self.ended(Err("it was stopped after `max_hold`".to_owned())))
-            }
-            Err(NoOutcome::Error(LockError::Lost { reason, .. }))
-                if reason == LostReason::Revoked && self.job.is_stale(self.id) =>
+            LockError::Lost { reason, .. }
+                if *reason == LostReason::Revoked && job.is_stale(id, Seconds::now()) =>
             {
                 // `revoke` also marks the run in the state, but an older version doesn't. If the
                 // outer lock was revoked, the outcome may not be saved, so record the skip first.
-                let skip = Run::skipped(self.id, REVOKED, now());
-                let _ = self.job.record_outcome(&skip).await;
+                let skip = Run::skipped(id, REVOKED, Seconds::now());
+                let _ = job.record_outcome(&skip).await;
                 Ok(skip)
             }
-            ended => ended,
+            _ => ended,
         }
+    }
+
+    /// Returns the outcome of a run that can't get the job's lock in time, unless it may still start.
+    async fn skip_without_lock(&self, reason: &str) -> Result<Run, NoOutcome> {
+        let job = self.job;
+        let skip = |state: &State| job.outcome_without_start(state, self.id, reason, Millis::now());
+        Box::pin(job.look(skip)).await?.ok_or(NoOutcome::JobIsBusy)
+    }
+
+    /// Returns when the call under the job's lock has to stop because of the `outer` lock.
+    async fn stopped(&self, outer: &Lease) {
+        // A shutdown lets a holder wait for further locks, so end the wait for the job's lock here.
+        select(pin!(outer.stopping()), pin!(self.take_triggers())).await;
+        if self.is_waiting() {
+            return;
+        }
+        // A run that has begun may go on until the deadline of the shutdown.
+        if self.job.on_lost == OnLost::Finish {
+            pending::<()>().await;
+        }
+        outer.lost().await;
+    }
+
+    /// Marks each trigger as taken while the call waits for the job's lock, so that its author
+    /// knows of this replica. Never returns.
+    async fn take_triggers(&self) {
+        let job = self.job;
+        let take = |state: &mut State| {
+            state.trigger.iter_mut().for_each(|run| run.is_taken = true);
+            Ok(())
+        };
+        if job.locks.sleep(LONG_WAIT).await.is_ok() {
+            while self.is_waiting() {
+                let _ = Box::pin(job.change(Purpose::Progress, take)).await;
+                // The end of the run looks for a trigger, so this wake-up isn't lost.
+                job.triggers.wake.notified().await;
+            }
+        }
+        pending::<()>().await;
     }
 
     /// Starts the run if the job's state allows it. `lease` is that of the job's lock.
@@ -193,19 +276,19 @@ impl Attempt<'_> {
         lease: &Lease,
         work: &mut impl FnMut(JobRun) -> F,
     ) -> Result<Run, NoOutcome> {
-        let job = self.job;
-        job.state.read().await?;
+        let (job, start) = (self.job, Millis::now());
+        let overrun = job.overrun_time(self.id, start.seconds());
         let run = Run {
-            owner: Some(job.locks.engine.owner.to_string()),
+            owner: Some(job.locks.engine.owner.clone()),
             token: Some(outer.token().to_owned()),
-            start: Some(unix_millis()),
-            overrun: Some(job.overrun_time(self.id)),
+            start: Some(start),
+            overrun: Some(overrun),
             ..Run::new(self.id, JobOutcome::Running)
         };
         let decide = |state: &mut _| {
             // `OnLost::Finish` doesn't cancel this, and another replica may have taken over.
             lease.ensure_held()?;
-            Ok(job.decide(state, &run))
+            Ok(job.decide(state, &run, Millis::now()))
         };
         match job.change(Purpose::Start, decide).await? {
             Decision::Start => {}
@@ -214,19 +297,23 @@ impl Attempt<'_> {
         }
         // The requests may have outlasted the lease.
         lease.ensure_held()?;
-        let overrun = run.overrun.unwrap_or(u64::MAX);
-        let _running = job.log.started(&job.describe(self.id), overrun);
-        self.started.get_or_init(|| (run, Time::now()));
+        self.replace_permit(Permit::default());
+        let _running = job.log.started(&job.describe(self.id), overrun.0);
+        let started = Time::now();
+        *self.stage.lock() = Stage::Started(Box::new(run), started);
         let limits = async {
-            select(pin!(self.warn_at(overrun)), pin!(held_too_long(lease))).await;
+            let warning = self.warn_at(overrun, started);
+            select(pin!(warning), pin!(held_too_long(lease))).await;
         };
-        match select(pin!(self.call(lease, work)), pin!(limits)).await {
-            Either::Left((Ok(()), _)) => Ok(self.ended(Ok(()))),
-            Either::Left((failure, _)) if !lease.is_stopping() => Ok(self.ended(failure)),
+        let ended = match select(pin!(self.call(lease, work)), pin!(limits)).await {
             // An `Err` while the lease is stopping is an interruption, and not a failed attempt.
+            Either::Left((result, _)) if result.is_ok() || !lease.is_stopping() => {
+                self.ended(result)
+            }
             // `run_locked` turns the end of `max_hold` into a failure.
-            _ => Err(interruption(lease).into()),
-        }
+            _ => None,
+        };
+        ended.ok_or_else(|| interruption(lease).into())
     }
 
     /// Calls the job's function, and converts its panic into an error.
@@ -236,7 +323,7 @@ impl Attempt<'_> {
         work: &mut impl FnMut(JobRun) -> F,
     ) -> Result<(), String> {
         let run = JobRun {
-            due: UNIX_EPOCH + Duration::from_millis(self.id.millis()),
+            due: UNIX_EPOCH + Duration::from_millis(self.id.due().0),
             attempt: self.id.attempt(),
             is_triggered: self.id.is_trigger(),
             lease: lease.clone(),
@@ -251,36 +338,61 @@ impl Attempt<'_> {
     }
 
     /// Warns once if the run is still in progress at `time`. Never returns.
-    async fn warn_at(&self, time: u64) {
+    async fn warn_at(&self, time: Seconds, started: Time) {
         let engine = &self.job.locks.engine;
-        while !until(time).is_zero() {
-            let wake = Time::after(until(time).min(MAX_SLEEP));
+        while !time.remaining().is_zero() {
+            let wake = Time::after(time.remaining().min(MAX_SLEEP));
             if engine.until(wake, pending::<()>()).await.is_err() {
                 pending::<()>().await;
             }
         }
-        let running_for = self.started.get().map(|(_, start)| start.age());
         let run = self.job.describe(self.id);
-        self.job.log.overrun(&run, running_for.unwrap_or_default());
+        self.job.log.overrun(&run, started.age());
         pending::<()>().await;
     }
 
-    /// Returns the outcome of the run that this replica has started.
-    fn ended(&self, result: Result<(), String>) -> Run {
+    /// Returns the outcome of the job's function, or `None` if this replica hasn't started it.
+    fn ended(&self, result: Result<(), String>) -> Option<Run> {
+        let Stage::Started(run, start) = &*self.stage.lock() else {
+            return None;
+        };
         let outcome = match result {
             Ok(()) => JobOutcome::Succeeded,
             Err(_) => JobOutcome::Failed,
         };
-        let started = self.started.get();
-        debug_assert!(started.is_some(), "only a run that has started can end");
-        Run {
-            ended: Some(now()),
-            took: started.and_then(|(_, start)| start.age().as_millis().try_into().ok()),
+        Some(Run {
+            ended: Some(Seconds::now()),
+            took: Some(start.age()),
             error: result.err(),
-            ..started.map_or(Run::new(self.id, outcome), |(run, _)| {
-                run.clone().with_outcome(outcome)
-            })
+            ..run.with_outcome(outcome)
+        })
+    }
+
+    /// Reports a finished run, waits for the turn to save its outcome, and returns that as JSON.
+    async fn prepare_to_save(&self, outcome: Run) -> Value {
+        let job = self.job;
+        if self.has_started() && outcome.has_finished() {
+            job.report(&outcome);
+            let delay = MAX_END_DELAY.min(self.deadline.remaining() / 4);
+            self.replace_permit(job.gate.enter_soon(Priority::End, delay).await);
         }
+        // The log has the whole error.
+        let error = outcome.error.as_ref();
+        let error = error.map(|error| error.chars().take(MAX_ERROR_CHARS).collect());
+        serde_json::to_value(Run { error, ..outcome }).unwrap_or_default()
+    }
+
+    fn replace_permit(&self, new: Permit) {
+        // Dropping a permit wakes another job, which mustn't happen under this mutex.
+        let _old = std::mem::replace(&mut *self.permit.lock(), new);
+    }
+
+    fn is_waiting(&self) -> bool {
+        matches!(*self.stage.lock(), Stage::Waiting)
+    }
+
+    fn has_started(&self) -> bool {
+        matches!(*self.stage.lock(), Stage::Started(..))
     }
 }
 

@@ -112,13 +112,11 @@ mod tests {
     use jiff::Timestamp;
 
     use crate::Schedule;
+    use crate::jobs::time::Seconds;
 
-    fn time(text: &str) -> u64 {
-        format!("2027-{text}:00Z")
-            .parse::<Timestamp>()
-            .unwrap()
-            .as_second()
-            .unsigned_abs()
+    fn time(text: &str) -> Seconds {
+        let time: Timestamp = format!("2027-{text}:00Z").parse().unwrap();
+        Seconds(time.as_second().unsigned_abs())
     }
 
     /// A replica may start at any time, also within a repeated hour, and has to find the same due
@@ -190,7 +188,7 @@ mod tests {
         for (expression, tz, dues) in table {
             let schedule = Schedule::cron(expression, tz).unwrap();
             let [first, second, third] = dues.map(time);
-            for now in (first..third).step_by(15 * 60) {
+            for now in (first.0..third.0).step_by(15 * 60).map(Seconds) {
                 let expected = if now < second {
                     (first, second)
                 } else {
@@ -201,7 +199,7 @@ mod tests {
                     found,
                     expected,
                     "`{expression}` in {tz}, {} s after {}",
-                    now - first,
+                    now.0 - first.0,
                     dues[0]
                 );
             }
@@ -216,8 +214,8 @@ mod tests {
             text("0 2 * * MON", "Europe/Berlin")
         );
         assert_eq!(
-            Schedule::cron("@daily", "UTC").unwrap().next(1),
-            Some(86_400)
+            Schedule::cron("@daily", "UTC").unwrap().next(Seconds(1)),
+            Some(Seconds(86_400))
         );
     }
 

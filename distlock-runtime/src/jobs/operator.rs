@@ -1,23 +1,25 @@
 //! What operators do to a job: trigger, pause and resume it. Each is one change of the job's state.
 
-use std::time::Duration;
+use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
-use super::run::{JobOutcome, NOT_TAKEN, Run, RunId};
+use super::JobRunStatus;
+use super::run::{JobOutcome, NOT_ANNOUNCED, NOT_TAKEN, Run, RunId};
 use super::state::{State, StateRecord};
 use super::status::PATIENCE;
+use super::time::{Millis, Seconds};
 use super::triggers::Announcements;
-use super::{JobRunStatus, now};
 use crate::call::Purpose;
-use crate::clock::{Time, unix_millis};
+use crate::clock::Time;
 use crate::error::invalid;
-use crate::options::Options;
+use crate::options::{Options, TRIGGER_POLL};
 use crate::store::{Holder, StoreError};
 use crate::{LockError, LockManager};
 
-/// How long the author of a trigger waits for a replica while no run is in progress.
+/// How long the author of a trigger waits for a replica while no run is in progress, if the
+/// replicas poll at the default interval.
 const REPLICA_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// The interval at which the author of a trigger reads the job's state.
+/// The shortest interval at which the author of a trigger reads the job's state.
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
 
 /// A run that [`LockManager::trigger_job`] has started or queued. Dropping this doesn't stop it.
@@ -35,7 +37,7 @@ impl LockManager {
     ///
     /// If another run is in progress, this returns at once. The triggered run is then
     /// [queued](JobOutcome::Queued), and starts after that run. So it does behind any other holder
-    /// of the job's lock. Triggers that come before the start share one run, which is skipped an
+    /// of the job's lock, and behind a due time that came before it. Triggers that come before the start share one run, which is skipped an
     /// hour after the first of them.
     ///
     /// A triggered run has one attempt, also runs while the job is paused, and moves no due time.
@@ -45,7 +47,9 @@ impl LockManager {
     /// # Errors
     ///
     /// - [`LockError::UnknownJob`] if no process has scheduled the job.
-    /// - [`LockError::NoReplica`] if no replica has started the run within 10 seconds.
+    /// - [`LockError::NoReplica`] if no replica has started the run within 10 seconds, or
+    ///   longer if they [poll](crate::LockManagerBuilder::trigger_poll) more slowly.
+    /// - [`LockError::Busy`] if a run that [redoes a period](Self::trigger_job_for) is queued.
     /// - [`LockError::Store`] if the store can't be reached, or refuses the request. The run may
     ///   start all the same, as if the future was dropped.
     ///
@@ -58,7 +62,7 @@ impl LockManager {
     ///
     /// ```
     /// use distlock::{JobOutcome, LockError, LockManager, Schedule};
-    /// use std::time::Duration;
+    /// use std::time::{Duration, SystemTime, UNIX_EPOCH};
     ///
     /// # #[tokio::main(flavor = "current_thread")] async fn main() -> Result<(), LockError> {
     /// let locks = LockManager::in_memory();
@@ -71,13 +75,65 @@ impl LockManager {
     /// # Ok(()) }
     /// ```
     pub async fn trigger_job(&self, key: impl Into<String>) -> Result<TriggeredRun, LockError> {
+        let (at, asked) = (Millis::now(), None);
+        self.trigger(key.into(), RunId::Trigger { at, asked }).await
+    }
+
+    /// Redoes a period of a job that has failed or was skipped. This is like
+    /// [`trigger_job`](Self::trigger_job), but the run gets `due` as its due time. It also runs if
+    /// that period has succeeded.
+    ///
+    /// # Errors
+    ///
+    /// Those of `trigger_job`, and:
+    ///
+    /// - [`LockError::InvalidOption`] if `due` isn't a past due time of the job.
+    /// - [`LockError::Busy`] if another triggered run is queued. A job has room for one.
+    ///
+    /// # Cancel safety
+    ///
+    /// As for `trigger_job`.
+    pub async fn trigger_job_for(
+        &self,
+        key: impl Into<String>,
+        due: SystemTime,
+    ) -> Result<TriggeredRun, LockError> {
         let key = key.into();
-        let at = unix_millis();
-        let add = |state: &mut State| state.add_trigger(&self.engine.owner, at);
-        let id = self.change_job(&key, add).await?;
+        let due = due.duration_since(UNIX_EPOCH).unwrap_or_default();
+        let check = |state: &mut State| check_due_time(state, due);
+        let due = self.change_job(&key, check).await??;
+        // Each redo of a period needs a key of its own, or it would replay the outcome of the last.
+        let id = loop {
+            let at = Millis(due.millis().0 + fastrand::u64(1..1_000));
+            let asked = Some(Millis::now());
+            let id = RunId::Trigger { at, asked };
+            let is_known = self.change_job(&key, |state| state.find(id).is_some());
+            if !is_known.await? && self.status(id.key(&key)).await?.result.is_none() {
+                break id;
+            }
+        };
+        self.trigger(key, id).await
+    }
+
+    async fn trigger(&self, key: String, own: RunId) -> Result<TriggeredRun, LockError> {
+        let add = |state: &mut State| state.add_trigger(&self.engine.owner, own);
+        let Run { id, owner, .. } = self.change_job(&key, add).await?;
+        // Triggers share a run only if they ask for the same period.
+        if id.redone() != own.redone() {
+            let owner = owner.unwrap_or_default();
+            return Err(LockError::Busy {
+                key,
+                holder: format!("a triggered run of {owner}, which waits for it"),
+                remaining: Duration::ZERO,
+                attempts: 1,
+                waited: Duration::ZERO,
+                held: Box::default(),
+            });
+        }
         if let Err(error) = Announcements::of(self).announce(&key, PATIENCE).await {
             // An earlier trigger that this one has joined stays.
-            let withdraw = |state: &mut State| state.withdraw_trigger(RunId::Trigger { at }, now());
+            let withdraw =
+                |state: &mut State| state.withdraw_trigger(own, NOT_ANNOUNCED, Seconds::now());
             let _ = self.change_job(&key, withdraw).await;
             return Err(error);
         }
@@ -115,12 +171,11 @@ impl LockManager {
             let reason = format!("{time:?}; a pause must be above zero, and at most 365 days");
             return Err(invalid("time", reason));
         }
-        let millis = time.and_then(|time| u64::try_from(time.as_millis()).ok());
         let pause = |state: &mut State| {
-            let now = unix_millis();
-            state.begin_pause(&self.engine.owner, now, millis.map(|millis| now + millis));
+            let now = Millis::now();
+            state.begin_pause(&self.engine.owner, now, time.map(|time| now + time));
         };
-        self.change_job(&key.into(), pause).await
+        self.change_and_announce(&key.into(), pause).await
     }
 
     /// Ends the [pause](Self::pause_job) of a job, which then runs at its next due time. Returns
@@ -136,14 +191,27 @@ impl LockManager {
     /// If the future is dropped, the job may be resumed or not.
     pub async fn resume_job(&self, key: impl Into<String>) -> Result<bool, LockError> {
         let resume = |state: &mut State| {
-            let now = unix_millis();
+            let now = Millis::now();
             let was_paused = state.pause_at(now).is_some();
             if let Some(pause) = state.pause.as_mut().filter(|_| was_paused) {
                 pause.until = Some(now);
             }
             was_paused
         };
-        self.change_job(&key.into(), resume).await
+        self.change_and_announce(&key.into(), resume).await
+    }
+
+    /// Changes the state of a job, and has its replicas read it. They then raise no alert during a
+    /// pause, and can restore it if the store loses it.
+    async fn change_and_announce<T>(
+        &self,
+        key: &str,
+        change: impl Fn(&mut State) -> T,
+    ) -> Result<T, LockError> {
+        let output = self.change_job(key, change).await?;
+        // Without the announcement, the replicas see the change at the next due time.
+        let _ = Announcements::of(self).announce(key, PATIENCE).await;
+        Ok(output)
     }
 
     /// Changes the state of a job that a process has scheduled.
@@ -157,7 +225,6 @@ impl LockManager {
             key: key.to_owned(),
         };
         let record = StateRecord::new(self, key, PATIENCE).map_err(|_| unknown())?;
-        record.read().await?;
         let change = |state: &mut State| {
             if state.is_job() {
                 Ok(change(state))
@@ -166,8 +233,7 @@ impl LockManager {
             }
         };
         // Replicas confirm the write, so that a failover doesn't undo a pause.
-        let (output, _) = record.change(Purpose::Start, change).await?;
-        Ok(output)
+        Ok(record.change(Purpose::Start, change).await?.output)
     }
 
     /// Polls the triggered run `id` until it has started or waits for another run, or with
@@ -179,40 +245,73 @@ impl LockManager {
         until_end: bool,
     ) -> Result<JobRunStatus, LockError> {
         let record = StateRecord::new(self, key, REPLICA_TIMEOUT)?;
-        let mut deadline = Time::after(REPLICA_TIMEOUT);
+        let mut last_sign_of_life = Time::now();
         loop {
-            let is_timed_out = Time::now() >= deadline;
+            let silence = last_sign_of_life.age();
             let mut state = record.read().await?;
             self.check_running(key, &mut state).await?;
+            let poll = state.trigger_poll.unwrap_or(TRIGGER_POLL);
+            let is_timed_out = silence >= REPLICA_TIMEOUT + poll.saturating_sub(TRIGGER_POLL);
             let Some(run) = state.find(id) else {
                 let source = StoreError::permanent("the job's history no longer has that run");
-                return Err(LockError::store(
-                    format!("follow the run of `{key}`"),
-                    source,
-                ));
+                let action = format!("follow the run of `{key}`");
+                return Err(LockError::store(action, source));
             };
-            // A replica that holds the run's outer lock waits for the job's lock.
-            let is_waiting = is_timed_out && self.status(id.key(key)).await?.is_held();
+            let is_waiting = is_timed_out && self.replica_waits(key, run).await?;
             let needs_replica = state.running.is_none() && !is_waiting;
             match run.outcome {
                 JobOutcome::Queued if needs_replica && is_timed_out => {
-                    let withdraw = |state: &mut State| state.withdraw_trigger(id, now());
+                    let withdraw =
+                        |state: &mut State| state.withdraw_trigger(id, NOT_TAKEN, Seconds::now());
                     self.change_job(key, withdraw).await?;
                     continue;
                 }
                 JobOutcome::Queued | JobOutcome::Interrupted if needs_replica && !is_timed_out => {}
                 JobOutcome::Queued | JobOutcome::Running if until_end => {
-                    deadline = Time::after(REPLICA_TIMEOUT);
+                    last_sign_of_life = Time::now();
                 }
                 _ if run.is_skipped_because(NOT_TAKEN) => {
-                    let key = key.to_owned();
-                    return Err(LockError::NoReplica { key });
+                    return Err(LockError::NoReplica {
+                        key: key.to_owned(),
+                        polls: state.trigger_poll.is_some(),
+                    });
                 }
                 _ => return Ok(JobRunStatus::new(run)),
             }
-            self.sleep(POLL_INTERVAL).await?;
+            let pause = (poll / 20).clamp(POLL_INTERVAL, REPLICA_TIMEOUT / 2);
+            self.sleep(pause).await?;
         }
     }
+
+    /// Returns whether a replica knows of the triggered `run`, and waits for the job's lock: for
+    /// that run, whose outer lock it then holds, or for a due time before it.
+    async fn replica_waits(&self, job: &str, run: &Run) -> Result<bool, LockError> {
+        Ok(self.status(run.id.key(job)).await?.is_held()
+            || run.is_taken && self.status(job).await?.is_held())
+    }
+}
+
+/// Returns `time` if it is a past due time of the job. `time` counts from 1970.
+fn check_due_time(state: &State, time: Duration) -> Result<Seconds, LockError> {
+    let (due, now) = (Seconds(time.as_secs()), Millis::now());
+    if due > now.seconds() {
+        return Err(invalid("due", "it is in the future"));
+    }
+    // The history may have a due time of an earlier schedule.
+    let is_in_history = state
+        .history
+        .iter()
+        .any(|run| run.id.due_time() == Some(due));
+    if time.subsec_nanos() == 0 && (is_in_history || state.may_be_due_at(due)) {
+        return Ok(due);
+    }
+    let health = state.health(None, now);
+    let next = health
+        .schedule()
+        .and_then(|(_, it)| Some(it.date(it.next(due)?)));
+    let hint = next.map(|next| format!("; the next one after it is {next}"));
+    let reason = format!("it is no due time of the job{}", hint.unwrap_or_default());
+    Err(invalid("due", reason))
 }
 
 impl TriggeredRun {
@@ -249,7 +348,7 @@ pub(crate) async fn note_revocation(locks: &LockManager, key: &str, holders: &[H
         let is_holder = |run: &&mut Run| {
             holders
                 .iter()
-                .any(|holder| run.owner.as_ref() == Some(&holder.owner))
+                .any(|holder| run.owner.as_deref() == Some(&holder.owner))
         };
         if let Some(run) = state.running.as_mut().filter(is_holder) {
             run.is_revoked = true;

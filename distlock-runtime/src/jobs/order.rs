@@ -19,8 +19,9 @@
 
 use std::time::Duration;
 
+use super::Job;
 use super::schedule::MAX_SKEW;
-use super::{Job, now};
+use super::time::Seconds;
 use crate::clock::Time;
 
 /// The time by which the next run of the other replica may start late.
@@ -30,16 +31,16 @@ const MARGIN: Duration = Duration::from_secs(5);
 #[derive(Default)]
 pub(super) struct FutureRun {
     /// The run's due time, or 0 if there has been no such run.
-    due: u64,
+    due: Seconds,
     /// The time until which the run blocks earlier due times. `None` if it doesn't block them.
     counts_until: Option<Time>,
 }
 
 impl Job {
     /// Returns whether the run for `due` blocks earlier due times.
-    pub(super) fn run_counts(&self, due: u64) -> bool {
+    pub(super) fn run_counts(&self, due: Seconds) -> bool {
         self.track_run(due);
-        due <= now()
+        due <= Seconds::now()
             || self
                 .future_run
                 .lock()
@@ -49,12 +50,12 @@ impl Job {
 
     /// Starts the period in which the run for `due` blocks earlier due times, if `due` is in the
     /// future and new to this process.
-    pub(super) fn track_run(&self, due: u64) {
+    pub(super) fn track_run(&self, due: Seconds) {
         let mut run = self.future_run.lock();
-        if due > now() && run.due != due {
+        if due > Seconds::now() && run.due != due {
             // If `run.due` is set, this process has seen the saved time change.
-            let is_credible = run.due != 0 || due <= now() + MAX_SKEW.as_secs();
-            let period = Duration::from_secs(self.schedule.next(due).unwrap_or(due) - due);
+            let is_credible = run.due != Seconds(0) || due <= Seconds::now() + MAX_SKEW;
+            let period = self.schedule.next(due).unwrap_or(due).since(due);
             *run = FutureRun {
                 due,
                 counts_until: is_credible.then(|| Time::after(period + MARGIN)),
@@ -64,7 +65,7 @@ impl Job {
 
     /// Keeps the run for `due` from blocking earlier due times. This replica's own clock had
     /// reached `due`, and has since been set back.
-    pub(super) fn forget_future_run(&self, due: u64) {
+    pub(super) fn forget_future_run(&self, due: Seconds) {
         *self.future_run.lock() = FutureRun {
             due,
             counts_until: None,

@@ -2,9 +2,7 @@
 //!
 //! 1. Register the schedule in the job's state, and look for a missed due time to catch up.
 //! 2. Sleep until the next due time. If several have passed, only the latest one runs.
-//! 3. Make the call for its first attempt (`attempt`), until there is an outcome or the next due
-//!    time has come. If the call finds another run that has to end first, make the call for that
-//!    run, and then come back.
+//! 3. Get the outcome of its first attempt (`outcome`), unless the next due time comes first.
 //! 4. After a failure with attempts left, back off and repeat step 3. Otherwise go to step 2.
 //!
 //! A trigger wakes the replica from both sleeps (`triggers`). It then does step 3 for the run that
@@ -15,30 +13,26 @@ use std::time::Duration;
 
 use futures_util::future::{Either, select};
 
-use super::attempt::{Attempt, NoOutcome};
-use super::run::{BLOCKED, JobOutcome, PAUSED, Run, RunId};
+use super::attempt::{Ended, Source};
+use super::gate::Priority;
+use super::run::{JobOutcome, RunId};
 use super::running::RunningGuard;
 use super::state::{State, era};
-use super::{Job, JobRun, MAX_SLEEP, Work, now, until};
+use super::time::{Millis, Seconds};
+use super::{Job, JobRun, MAX_SLEEP, Work};
 use crate::LockError;
 use crate::call::Purpose;
-use crate::clock::{Time, unix_millis};
+use crate::clock::Time;
 
 /// The threshold above which the wall clock counts as set back. A smaller step only delays the next
 /// run.
-const MIN_CLOCK_STEP_SECS: u64 = 2;
+const MIN_CLOCK_STEP: Duration = Duration::from_secs(2);
 
 /// The backoff after a permanent store error. It is long, because each retry is logged.
 const PAUSE_AFTER_REFUSAL: Duration = Duration::from_secs(10);
 
-/// The time allowed for the store requests of a takeover.
-const TAKEOVER_MARGIN: Duration = Duration::from_secs(5);
-
-/// The outcome of a run, as this replica has learned it.
-struct Ended {
-    run: Run,
-    ran_here: bool,
-}
+/// How often a replica that runs a job checks that the job is still on the list of jobs.
+const LISTING_INTERVAL: Duration = Duration::from_secs(3_600);
 
 impl Job {
     /// Runs the loop. It ends only with an error, which is `ShuttingDown` in the normal case.
@@ -47,14 +41,9 @@ impl Job {
         mut work: impl FnMut(JobRun) -> F,
     ) -> Result<(), LockError> {
         let _running = RunningGuard::enter(&self);
-        let mut after = self.register().await?;
+        let mut after = Box::pin(self.register()).await?;
         self.triggers.start_polling()?;
-        let first = self
-            .schedule
-            .next(after)
-            .map(|next| self.schedule.date(self.schedule.latest(next, now())));
-        self.log
-            .scheduled(&self.schedule.to_string(), first.as_deref());
+        self.log_start(after);
         loop {
             after = self.wait_for_due_time(after, &mut work).await?;
             self.run_due(after, &mut work).await?;
@@ -63,16 +52,17 @@ impl Job {
 
     /// Adds this replica's schedule to the state, and retries after store errors. Returns the time
     /// after which this replica runs due times: its start, or just before a missed due time.
-    async fn register(&self) -> Result<u64, LockError> {
-        let start = now();
+    async fn register(&self) -> Result<Seconds, LockError> {
+        let start = Seconds::now();
+        let trigger_poll = self.locks.engine.defaults.trigger_poll;
         let add_schedule = |state: &mut State| {
-            state.register(&self.schedule, start, era());
+            state.register(&self.schedule, start, era(), trigger_poll);
             Ok(state.clone())
         };
         let save = async || {
-            self.state.read().await?;
+            let _permit = self.gate.enter(Priority::Woken, Duration::MAX).await?;
             let state = self.change(Purpose::Progress, add_schedule).await?;
-            self.state.list().await.map(|()| state)
+            self.list().await.map(|()| state)
         };
         let mut has_failed = false;
         let state = loop {
@@ -87,56 +77,62 @@ impl Job {
                 }
             }
         };
-        // Seed the gauges. A job that has never succeeded counts from the start of its schedule.
-        let success = state.success.as_ref();
-        let expected_after = match state.pause_at(unix_millis()) {
-            Some(_) => start,
-            None => success.map_or(0, |run| run.id.seconds()),
-        };
-        self.expect_success_after(
-            expected_after.max(state.active_since()).min(start),
-            success.and_then(|run| run.ended),
-        );
         self.track_run(state.started);
         if state.next_in_line().is_some() {
             self.triggers.wake.notify_one();
         }
         let missed = state.missed_due_time(&self.schedule, start);
-        Ok(missed.map_or(start, |missed| missed - 1))
+        Ok(missed.map_or(start, Seconds::before))
+    }
+
+    /// Logs the schedule with its first due time after `after`, or that the job is paused.
+    fn log_start(&self, after: Seconds) {
+        let schedule = &self.schedule;
+        let pause = |state: &State| state.pause_at(Millis::now()).cloned();
+        let pause = self.state.with_latest(pause).flatten();
+        let first = match &pause {
+            Some(pause) => pause.until.and_then(|until| schedule.next(until.seconds())),
+            None => schedule.next(after),
+        };
+        let first = first.map(|next| schedule.date(schedule.latest(next, Seconds::now())));
+        self.log.scheduled(&schedule.to_string(), first.as_deref());
+        if let Some(pause) = pause {
+            self.log.starts_paused(&pause.owner);
+        }
     }
 
     /// Sleeps until a due time later than `after` has come. If several have, returns the latest.
     async fn wait_for_due_time<F: Work>(
         &self,
-        mut after: u64,
+        mut after: Seconds,
         work: &mut impl FnMut(JobRun) -> F,
-    ) -> Result<u64, LockError> {
+    ) -> Result<Seconds, LockError> {
         let mut next = self.next_due(after);
         let mut registered = era();
         loop {
-            if now() + MIN_CLOCK_STEP_SECS < after {
+            let now = Seconds::now();
+            if now + MIN_CLOCK_STEP < after {
                 // Without this reset, the job would sleep until the clock has reached `after`
                 // again.
-                self.log.clock_was_set_back(after - now());
+                self.log.clock_was_set_back(after.since(now).as_secs());
                 self.forget_future_run(after);
-                after = now();
+                after = now;
                 next = self.next_due(after);
-                self.expect_success_after(after, None);
             }
-            if until(next).is_zero() {
-                return Ok(self.schedule.latest(next, now()));
+            if now >= next {
+                return Ok(self.schedule.latest(next, now));
             }
-            self.idle(until(next), work).await?;
+            self.idle(next.remaining(), work).await?;
             // Rewrite the records once in each era, so that they don't expire between rare runs.
             if registered != era() {
                 registered = era();
-                self.register().await?;
+                Box::pin(self.register()).await?;
             }
         }
     }
 
-    /// Sleeps for up to `time`. If a trigger ends the sleep, this serves the run that is next in
-    /// line, and waits for another replica's outcome no longer than `time`.
+    /// Sleeps for up to `time`. If an announcement ends the sleep, this serves the run that is next
+    /// in line, and waits for another replica's outcome no longer than `time`.
     async fn idle<F: Work>(
         &self,
         time: Duration,
@@ -148,7 +144,7 @@ impl Job {
         if let Either::Left((slept, _)) = select(pin!(sleep), pin!(wake.notified())).await {
             return slept;
         }
-        if let Err(error) = self.serve_next_in_line(deadline, work).await {
+        if let Err(error) = Box::pin(self.serve_next_in_line(deadline, work)).await {
             wake.notify_one();
             self.back_off(error).await?;
         }
@@ -161,47 +157,58 @@ impl Job {
         deadline: Time,
         work: &mut impl FnMut(JobRun) -> F,
     ) -> Result<(), LockError> {
-        if !self.state.read().await?.is_job() {
-            self.log.state_was_lost();
-            return self.register().await.map(drop);
-        }
-        let take = |state: &mut State| {
-            if let (None, Some(trigger)) = (&state.running, &mut state.trigger) {
-                trigger.is_taken = true;
+        let next_in_line = |state: &State| state.next_in_line().map(|run| run.id);
+        let permit = self.gate.enter(Priority::Woken, Duration::MAX).await?;
+        let next = self.look(next_in_line).await?;
+        drop(permit);
+        let Some(id) = next else {
+            return Ok(());
+        };
+        match self.outcome(id, || deadline.remaining(), work).await? {
+            // The replica that has decided the outcome may have crashed before it recorded it.
+            Some(Ended { run, source }) if source == Source::Result => {
+                self.record_outcome(&run).await
             }
-            Ok(state.next_in_line().map(|run| run.id))
-        };
-        let Some(id) = self.change(Purpose::Progress, take).await? else {
-            return Ok(());
-        };
-        let Some(ended) = self.outcome(id, || deadline.remaining(), work).await? else {
-            self.triggers.wake.notify_one();
-            return Ok(());
-        };
-        // The replica that has decided the outcome may have crashed before it recorded it.
-        self.record_outcome(&ended.run).await
+            // A further trigger may wait, or this one still does.
+            _ => {
+                if self.state.with_latest(next_in_line).flatten().is_some() {
+                    self.triggers.wake.notify_one();
+                }
+                Ok(())
+            }
+        }
     }
 
     /// Makes attempts at one due time, until one doesn't fail or none is left.
     async fn run_due<F: Work>(
         &self,
-        due: u64,
+        due: Seconds,
         work: &mut impl FnMut(JobRun) -> F,
     ) -> Result<(), LockError> {
-        let time_left = || until(self.next_due(due));
+        let next_due = self.next_due(due);
+        let time_left = || next_due.remaining();
         for attempt in 1..=self.schedule.attempts {
             let id = RunId::Due { due, attempt };
-            let Some(ended) = self.outcome(id, time_left, work).await? else {
+            let Some(Ended { run, source }) = self.outcome(id, time_left, work).await? else {
                 break;
             };
-            if ended.ran_here {
+            if source == Source::OwnRun {
                 self.keep_listed().await;
             }
-            if ended.run.outcome != JobOutcome::Failed || attempt == self.schedule.attempts {
+            if run.outcome != JobOutcome::Failed || attempt == self.schedule.attempts {
+                if source == Source::Result {
+                    // That sets the gauges, and lets the next start take one write.
+                    self.look_later(id, time_left()).await?;
+                }
                 break;
             }
-            let pause = self.schedule.pause_after(due, attempt, ended.ran_here);
-            let end = Time::after(pause.min(time_left()));
+            let pause = self
+                .schedule
+                .pause_after(due, attempt, source == Source::OwnRun);
+            // A replica that has read the failure in the state has waited already.
+            let waited = run.end().filter(|_| source == Source::State);
+            let waited = waited.map_or(Duration::ZERO, |end| Millis::now().since(end));
+            let end = Time::after(pause.saturating_sub(waited).min(time_left()));
             while Time::now() < end {
                 self.idle(end.remaining(), work).await?;
             }
@@ -212,123 +219,30 @@ impl Job {
         Ok(())
     }
 
-    /// Returns the outcome of the run `id`, whichever replica has run it. Retries after store
-    /// errors.
-    ///
-    /// Returns `None` if there is no outcome once `time_left` is zero. The replica that runs next
-    /// then repeats the run, or reports it as skipped.
-    async fn outcome<F: Work>(
-        &self,
-        id: RunId,
-        time_left: impl Fn() -> Duration,
-        work: &mut impl FnMut(JobRun) -> F,
-    ) -> Result<Option<Ended>, LockError> {
-        loop {
-            let attempt = Attempt::new(self, id, time_left());
-            match attempt.outcome(work).await {
-                Ok(run) => {
-                    self.update_gauges(&run);
-                    let ran_here = attempt.ran_here();
-                    return Ok(Some(Ended { run, ran_here }));
-                }
-                Err(NoOutcome::After(earlier)) => self.finish_first(*earlier, work).await?,
-                Err(NoOutcome::Held | NoOutcome::JobIsBusy) => {}
-                Err(NoOutcome::Error(error)) => self.back_off(error).await?,
-            }
-            if time_left().is_zero() {
-                return Ok(None);
-            }
-        }
-    }
-
-    /// Makes one call for a run that is next in line, and records its outcome. This replica has
-    /// just held the job's lock, so that run isn't in progress under it.
-    async fn finish_first<F: Work>(
-        &self,
-        mut earlier: Run,
-        work: &mut impl FnMut(JobRun) -> F,
-    ) -> Result<(), LockError> {
-        // The run's process may have crashed, and so may one that has taken over.
-        let wait = 2 * self.ttl + TAKEOVER_MARGIN;
-        let recorded = loop {
-            match Attempt::new(self, earlier.id, wait).outcome(work).await {
-                Ok(run) => {
-                    self.update_gauges(&run);
-                    break self.record_outcome(&run).await;
-                }
-                // A trigger has found an unfinished run.
-                Err(NoOutcome::After(first)) => earlier = *first,
-                Err(NoOutcome::Held) => break self.abandon_if_blocked(&earlier).await,
-                Err(NoOutcome::JobIsBusy) => break Ok(()),
-                Err(NoOutcome::Error(error)) => break Err(error),
-            }
-        };
-        match recorded {
-            Ok(()) => Ok(()),
-            Err(error) => self.back_off(error).await,
-        }
-    }
-
-    /// Skips a run whose process has lost the job's lock, but goes on renewing the outer one. The
-    /// run blocks its thread, so it can't be stopped, and no other replica can take it over.
-    async fn abandon_if_blocked(&self, run: &Run) -> Result<(), LockError> {
-        let holders = self.locks.status(run.id.key(&self.name)).await?.holders;
-        if run.token.is_none() || !holders.iter().any(|holder| holder.token == run.token) {
-            return Ok(());
-        }
-        let skip = |state: &mut State| {
-            if state
-                .running
-                .as_ref()
-                .is_some_and(|running| running.token == run.token)
-            {
-                state.end(&self.schedule, &Run::skipped(run.id, BLOCKED, now()), now());
-            }
-            Ok(())
-        };
-        self.change(Purpose::Progress, skip).await
-    }
-
-    /// Records an outcome in the state, unless that has it already.
-    pub(super) async fn record_outcome(&self, run: &Run) -> Result<(), LockError> {
-        let end = |state: &mut State| {
-            state.end(&self.schedule, run, now());
-            Ok(state.next_in_line().is_some())
-        };
-        // A skip doesn't wait for the run that is next in line, so this replica looks after that.
-        if self.change(Purpose::Progress, end).await? {
-            self.triggers.wake.notify_one();
-        }
+    /// Puts the job on the list of jobs.
+    pub(super) async fn list(&self) -> Result<(), LockError> {
+        self.state.list().await?;
+        *self.listed.lock() = Time::now();
         Ok(())
     }
 
-    /// Puts the job back on the list of jobs, which a store that has lost data may lack.
+    /// Now and then, puts the job back on the list, from which an operator may have removed it.
     async fn keep_listed(&self) {
-        if !self.locks.engine.is_closing()
-            && let Err(error) = self.state.list().await
-        {
-            self.log.state_not_saved(&error);
+        let is_due = self.listed.lock().age() >= LISTING_INTERVAL;
+        if is_due && !self.locks.engine.is_closing() {
+            let _permit = self
+                .gate
+                .enter_soon(Priority::Idle, self.look_patience())
+                .await;
+            if let Err(error) = Box::pin(self.list()).await {
+                self.log.state_not_saved(&error);
+            }
         }
-    }
-
-    fn update_gauges(&self, run: &Run) {
-        if run.outcome == JobOutcome::Succeeded {
-            self.expect_success_after(run.id.seconds(), run.ended);
-        } else if run.is_skipped_because(PAUSED) {
-            self.expect_success_after(run.id.seconds(), None);
-        }
-    }
-
-    /// Updates the gauges for the last success and for when the job is overdue. That is the second
-    /// due time after `time`: the first has then passed without a success.
-    fn expect_success_after(&self, time: u64, last_success: Option<u64>) {
-        self.log
-            .last_success(last_success, self.schedule.after(time).nth(1));
     }
 
     /// Sleeps before a retry if `error` is transient, or can be fixed in the store. Returns any
     /// other error.
-    async fn back_off(&self, error: LockError) -> Result<(), LockError> {
+    pub(super) async fn back_off(&self, error: LockError) -> Result<(), LockError> {
         let pause = if error.is_transient() || error.is_lost() {
             Duration::from_millis(fastrand::u64(500..1_000))
         } else if let LockError::Store { .. } = error {

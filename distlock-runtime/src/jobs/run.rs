@@ -2,9 +2,14 @@
 //!
 //! `docs/reference/formats.md` has the members.
 
-use serde_json::{Value, json};
+use std::sync::Arc;
+use std::time::Duration;
 
-use super::record::{number, object, text};
+use serde::ser::{Serialize, SerializeMap, Serializer};
+use serde_json::Value;
+
+use super::time::{Millis, Seconds};
+use super::value::{number, text};
 
 /// The length to which a saved error is truncated.
 pub(super) const MAX_ERROR_CHARS: usize = 500;
@@ -14,7 +19,8 @@ pub(super) const MAX_ERROR_CHARS: usize = 500;
 pub(super) const PAUSED: &str = "the job was paused";
 pub(super) const NOT_TAKEN: &str = "no replica took the trigger in time";
 pub(super) const MISSED: &str =
-    "a run took too long, or no replica was up or could reach the store";
+    "a run took too long, or no replica was up, could reach the store or had time for it";
+pub(super) const NOT_ANNOUNCED: &str = "the trigger's author couldn't tell the replicas";
 pub(super) const LOCK_HELD: &str = "the job's lock was held until it was too late to start";
 pub(super) const TOO_LATE: &str = "it was too late to start";
 pub(super) const OVERTAKEN: &str = "a later due time has run";
@@ -65,25 +71,56 @@ impl JobOutcome {
 }
 
 /// Identifies a run on all replicas. A run that is repeated after an interruption keeps its id.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, Eq)]
 pub(super) enum RunId {
-    /// An attempt at a due time, which is in seconds. Attempts count from 1.
-    Due { due: u64, attempt: u32 },
-    /// The run that an operator has triggered at this time, in milliseconds.
-    Trigger { at: u64 },
+    /// An attempt at a due time. Attempts count from 1.
+    Due { due: Seconds, attempt: u32 },
+    /// The run that an operator has triggered.
+    ///
+    /// `at` is the time of the trigger, unless the run redoes a period. It is then a millisecond
+    /// within the second of that due time, and `asked` has the time of the trigger. So an older
+    /// version, which ignores `asked`, never runs another period.
+    Trigger { at: Millis, asked: Option<Millis> },
+}
+
+/// An older version drops `asked` when it writes the state, so that doesn't count.
+impl PartialEq for RunId {
+    fn eq(&self, other: &RunId) -> bool {
+        match (*self, *other) {
+            (RunId::Trigger { at, .. }, RunId::Trigger { at: other, .. }) => at == other,
+            _ => (self.due_time(), self.attempt()) == (other.due_time(), other.attempt()),
+        }
+    }
 }
 
 impl RunId {
-    /// Returns the due time, or the time of the trigger, in milliseconds.
-    pub(super) fn millis(self) -> u64 {
+    /// Returns the time from which the run may start: its due time, or the time of its trigger.
+    pub(super) fn time(self) -> Millis {
         match self {
-            RunId::Due { due, .. } => due.saturating_mul(1_000),
-            RunId::Trigger { at } => at,
+            RunId::Due { due, .. } => due.millis(),
+            RunId::Trigger { at, asked } => asked.unwrap_or(at),
         }
     }
 
-    pub(super) fn seconds(self) -> u64 {
-        self.millis() / 1_000
+    /// Returns the `due` that the job's function gets.
+    pub(super) fn due(self) -> Millis {
+        self.redone().map_or(self.time(), Seconds::millis)
+    }
+
+    /// Returns the due time of a run that wasn't triggered.
+    pub(super) fn due_time(self) -> Option<Seconds> {
+        match self {
+            RunId::Due { due, .. } => Some(due),
+            RunId::Trigger { .. } => None,
+        }
+    }
+
+    /// Returns the due time that a triggered run redoes.
+    pub(super) fn redone(self) -> Option<Seconds> {
+        match self {
+            RunId::Trigger { at, asked: Some(_) } => Some(at.seconds()),
+            _ => None,
+        }
     }
 
     pub(super) fn attempt(self) -> u32 {
@@ -100,9 +137,9 @@ impl RunId {
     /// Returns the key of the idempotent call that saves this run's outcome.
     pub(super) fn key(self, job: &str) -> String {
         match self {
-            RunId::Due { due, attempt: 1 } => format!("{job}@{due}"),
-            RunId::Due { due, attempt } => format!("{job}@{due}/{attempt}"),
-            RunId::Trigger { at } => format!("{job}@{at}"),
+            RunId::Due { due, attempt: 1 } => format!("{job}@{}", due.0),
+            RunId::Due { due, attempt } => format!("{job}@{}/{attempt}", due.0),
+            RunId::Trigger { at, .. } => format!("{job}@{}", at.0),
         }
     }
 }
@@ -113,17 +150,15 @@ pub(super) struct Run {
     pub(super) id: RunId,
     pub(super) outcome: JobOutcome,
     /// The replica that has started the run. Until a trigger starts, this is its author.
-    pub(super) owner: Option<String>,
+    pub(super) owner: Option<Arc<str>>,
     /// The token of the outer lock of a run in progress.
     pub(super) token: Option<String>,
-    /// When the run started, in milliseconds.
-    pub(super) start: Option<u64>,
-    /// When a run in progress counts as hanging, in seconds.
-    pub(super) overrun: Option<u64>,
-    /// When the run ended or was skipped, in seconds.
-    pub(super) ended: Option<u64>,
-    /// How long the run took, in milliseconds.
-    pub(super) took: Option<u64>,
+    pub(super) start: Option<Millis>,
+    /// When a run in progress counts as hanging.
+    pub(super) overrun: Option<Seconds>,
+    /// When the run ended or was skipped.
+    pub(super) ended: Option<Seconds>,
+    pub(super) took: Option<Duration>,
     /// The error of a failed run, or the reason for a skip.
     pub(super) error: Option<String>,
     /// The number of due times that a skip stands for. `id` is the last of them.
@@ -152,7 +187,7 @@ impl Run {
         }
     }
 
-    pub(super) fn skipped(id: RunId, reason: &str, now: u64) -> Run {
+    pub(super) fn skipped(id: RunId, reason: &str, now: Seconds) -> Run {
         Run {
             ended: Some(now),
             error: Some(reason.to_owned()),
@@ -165,14 +200,24 @@ impl Run {
         matches!(self.outcome, JobOutcome::Succeeded | JobOutcome::Failed)
     }
 
+    /// Returns whether the run has an outcome, and so doesn't start again.
+    pub(super) fn is_over(&self) -> bool {
+        self.has_finished() || self.outcome == JobOutcome::Skipped
+    }
+
+    /// Returns when the job's function has ended, by the clock of its replica.
+    pub(super) fn end(&self) -> Option<Millis> {
+        Some(self.start? + self.took?)
+    }
+
     pub(super) fn is_skipped_because(&self, reason: &str) -> bool {
         self.outcome == JobOutcome::Skipped && self.error.as_deref() == Some(reason)
     }
 
     /// Returns this start of a run with its outcome, and without what only a run in progress has.
-    pub(super) fn with_outcome(self, outcome: JobOutcome) -> Run {
+    pub(super) fn with_outcome(&self, outcome: JobOutcome) -> Run {
         Run {
-            owner: self.owner,
+            owner: self.owner.clone(),
             start: self.start,
             ..Run::new(self.id, outcome)
         }
@@ -182,25 +227,28 @@ impl Run {
     pub(super) fn parse(saved: &Value) -> Run {
         let attempt = number(saved, "attempt").and_then(|attempt| attempt.try_into().ok());
         let id = match number(saved, "trigger") {
-            Some(at) => RunId::Trigger { at },
+            Some(at) => RunId::Trigger {
+                at: Millis(at),
+                asked: number(saved, "asked").map(Millis),
+            },
             None => RunId::Due {
-                due: number(saved, "due").unwrap_or(0),
+                due: Seconds(number(saved, "due").unwrap_or(0)),
                 attempt: attempt.unwrap_or(1),
             },
         };
-        let result = text(saved, "result");
+        let result = saved.get("result").and_then(Value::as_str);
         let outcome = JobOutcome::ALL
             .into_iter()
-            .find(|outcome| Some(outcome.as_str()) == result.as_deref());
+            .find(|outcome| Some(outcome.as_str()) == result);
         Run {
             id,
             outcome: outcome.unwrap_or(JobOutcome::Skipped),
-            owner: text(saved, "owner"),
+            owner: saved.get("owner").and_then(Value::as_str).map(Arc::from),
             token: text(saved, "token"),
-            start: number(saved, "start"),
-            overrun: number(saved, "overrun"),
-            ended: number(saved, "ended"),
-            took: number(saved, "took"),
+            start: number(saved, "start").map(Millis),
+            overrun: number(saved, "overrun").map(Seconds),
+            ended: number(saved, "ended").map(Seconds),
+            took: number(saved, "took").map(Duration::from_millis),
             error: text(saved, "error"),
             count: number(saved, "count").unwrap_or(1),
             is_taken: saved.get("taken") == Some(&Value::Bool(true)),
@@ -219,22 +267,58 @@ impl Run {
         Run { id, outcome, ..run }
     }
 
-    pub(super) fn to_json(&self) -> Value {
-        object(json!({
-            "due": self.id.seconds(),
-            "attempt": (self.id.attempt() > 1).then_some(self.id.attempt()),
-            "trigger": self.id.is_trigger().then_some(self.id.millis()),
-            "result": self.outcome.as_str(),
-            "owner": self.owner,
-            "token": self.token,
-            "start": self.start,
-            "overrun": self.overrun,
-            "ended": self.ended,
-            "took": self.took,
-            "error": self.error,
-            "count": (self.count > 1).then_some(self.count),
-            "taken": self.is_taken.then_some(true),
-            "revoked": self.is_revoked.then_some(true),
-        }))
+    /// Returns the run for saving. If it was triggered, its member `due` is `due`.
+    pub(super) fn with_due_if_triggered(&self, due: Seconds) -> impl Serialize {
+        Saved(self, self.id.due_time().unwrap_or(due))
+    }
+}
+
+/// A run with the value of its member `due`.
+struct Saved<'a>(&'a Run, Seconds);
+
+impl Serialize for Run {
+    fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
+        Saved(self, self.id.due().seconds()).serialize(serializer)
+    }
+}
+
+impl Serialize for Saved<'_> {
+    fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
+        let Saved(run, due) = *self;
+        let (trigger, asked) = match run.id {
+            RunId::Trigger { at, asked } => (Some(at), asked),
+            RunId::Due { .. } => (None, None),
+        };
+        let mut object = serializer.serialize_map(None)?;
+        object.serialize_entry("due", &due.0)?;
+        object.serialize_entry("result", run.outcome.as_str())?;
+        for (name, text) in [
+            ("owner", run.owner.as_deref()),
+            ("token", run.token.as_deref()),
+            ("error", run.error.as_deref()),
+        ] {
+            text.map_or(Ok(()), |text| object.serialize_entry(name, text))?;
+        }
+        for (name, number) in [
+            (
+                "attempt",
+                Some(run.id.attempt().into()).filter(|it| *it > 1),
+            ),
+            ("trigger", trigger.map(|time| time.0)),
+            ("asked", asked.map(|time| time.0)),
+            ("start", run.start.map(|time| time.0)),
+            ("overrun", run.overrun.map(|time| time.0)),
+            ("ended", run.ended.map(|time| time.0)),
+            ("took", run.took.map(|took| (Millis(0) + took).0)),
+            ("count", Some(run.count).filter(|it| *it > 1)),
+        ] {
+            number.map_or(Ok(()), |number| object.serialize_entry(name, &number))?;
+        }
+        for (name, is_set) in [("taken", run.is_taken), ("revoked", run.is_revoked)] {
+            if is_set {
+                object.serialize_entry(name, &true)?;
+            }
+        }
+        object.end()
     }
 }

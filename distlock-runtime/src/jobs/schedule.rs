@@ -1,5 +1,5 @@
 //! The arithmetic of schedules: due times, the retention of outcomes, and the backoff between
-//! attempts. This module reads no clock. Times are seconds since 1970.
+//! attempts. This module reads no clock.
 
 use std::fmt;
 use std::iter::successors;
@@ -7,12 +7,15 @@ use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 #[cfg(feature = "cron")]
 use super::cron::Cron;
+use super::time::Seconds;
 use crate::LockError;
-use crate::clock::from_unix_millis;
 use crate::error::invalid;
 use crate::options::Options;
 
 const MAX_ATTEMPTS: u32 = 100;
+
+/// The number of due times up to which [`Schedule::count`] steps through all.
+const MAX_COUNTED: usize = 10_000;
 
 /// The supported clock skew between replicas, however short the period is.
 pub(super) const MAX_SKEW: Duration = Duration::from_secs(3_600);
@@ -98,8 +101,8 @@ impl Schedule {
     /// Returns the first due time after `time`, or `None` if there is none.
     pub fn next_due(&self, time: SystemTime) -> Option<SystemTime> {
         self.check().ok()?;
-        let next = self.next(time.duration_since(UNIX_EPOCH).ok()?.as_secs())?;
-        UNIX_EPOCH.checked_add(Duration::from_secs(next))
+        let next = self.next(Seconds(time.duration_since(UNIX_EPOCH).ok()?.as_secs()))?;
+        UNIX_EPOCH.checked_add(Duration::from_secs(next.0))
     }
 
     /// Parses the output of `Display`.
@@ -118,17 +121,17 @@ impl Schedule {
     }
 
     /// Formats `time` as a date in the schedule's time zone.
-    pub(super) fn date(&self, time: u64) -> String {
+    pub(super) fn date(&self, time: Seconds) -> String {
         match &self.times {
             Times::Every(_) => {
                 // humantime panics for a date after the year 9999.
-                from_unix_millis(time.saturating_mul(1_000)).map_or_else(
-                    || time.to_string(),
+                time.millis().to_system_time().map_or_else(
+                    || time.0.to_string(),
                     |time| humantime::format_rfc3339_seconds(time).to_string(),
                 )
             }
             #[cfg(feature = "cron")]
-            Times::Cron(cron) => cron.date(time),
+            Times::Cron(cron) => cron.date(time.0),
         }
     }
 
@@ -169,18 +172,19 @@ impl Schedule {
     }
 
     /// Returns the first due time after `time`. The schedule must have passed `check`.
-    pub(super) fn next(&self, time: u64) -> Option<u64> {
-        match &self.times {
+    pub(super) fn next(&self, Seconds(time): Seconds) -> Option<Seconds> {
+        let next = match &self.times {
             Times::Every(period) => (time / period.as_secs())
                 .checked_add(1)?
                 .checked_mul(period.as_secs()),
             #[cfg(feature = "cron")]
             Times::Cron(cron) => cron.next(time),
-        }
+        };
+        next.map(Seconds)
     }
 
     /// Returns all due times after `time`, in order.
-    pub(super) fn after(&self, time: u64) -> impl Iterator<Item = u64> {
+    pub(super) fn after(&self, time: Seconds) -> impl Iterator<Item = Seconds> {
         successors(self.next(time), |due| self.next(*due))
     }
 
@@ -188,24 +192,48 @@ impl Schedule {
     ///
     /// `first` may be long ago, so this doesn't step through all due times. It searches a window
     /// before `now`, and doubles the window until that has a due time.
-    pub(super) fn latest(&self, first: u64, now: u64) -> u64 {
+    pub(super) fn latest(&self, first: Seconds, now: Seconds) -> Seconds {
+        // The usual case needs no search.
+        if self.next(first).is_none_or(|next| next > now) {
+            return first;
+        }
         let mut spans = successors(Some(64_u64), |span| {
             span.checked_mul(2)
-                .filter(|span| span / 2 < now.saturating_sub(first))
+                .filter(|span| span / 2 < now.since(first).as_secs())
         });
         let found = spans.find_map(|span| {
-            self.after(now.saturating_sub(span))
+            self.after(Seconds(now.0.saturating_sub(span)))
                 .take_while(|due| *due <= now)
                 .last()
         });
         found.unwrap_or(first).max(first)
     }
 
+    /// Returns the number of due times after `after` and up to `until`, with the last of them.
+    ///
+    /// The due times of a cron expression can only be counted one by one. So beyond
+    /// [`MAX_COUNTED`] the number is an estimate.
+    pub(super) fn count(&self, after: Seconds, until: Seconds) -> Option<(u64, Seconds)> {
+        let first = self.next(after).filter(|first| *first <= until)?;
+        let last = self.latest(first, until);
+        let (mut count, mut reached) = (0, first);
+        for due in self
+            .after(first)
+            .take_while(|due| *due <= last)
+            .take(MAX_COUNTED)
+        {
+            (count, reached) = (count + 1, due);
+        }
+        // For a fixed period, this is exact.
+        let all = u128::from(last.0 - first.0) * count / u128::from(reached.0 - first.0).max(1);
+        Some((u64::try_from(all + 1).unwrap_or(u64::MAX), last))
+    }
+
     /// Returns how long the outcome of a run is kept: three periods or `start_within`, plus
     /// `MAX_SKEW` for the replica with the slowest clock.
-    pub(super) fn keep(&self, due: u64) -> Duration {
-        let periods = self.after(due).take(3).last().unwrap_or(due) - due;
-        Duration::from_secs(periods)
+    pub(super) fn keep(&self, due: Seconds) -> Duration {
+        let periods = self.after(due).take(3).last().unwrap_or(due).since(due);
+        periods
             .max(self.start_within.unwrap_or_default())
             .saturating_add(MAX_SKEW)
             .min(Options::MAX_KEEP)
@@ -216,8 +244,8 @@ impl Schedule {
     ///
     /// `has_failed` says whether the attempt ran on this replica. The fault may be local to that
     /// replica. So the others pause less and go first, even if its clock is a little ahead.
-    pub(super) fn pause_after(&self, due: u64, attempt: u32, has_failed: bool) -> Duration {
-        let period = Duration::from_secs(self.next(due).unwrap_or(u64::MAX) - due);
+    pub(super) fn pause_after(&self, due: Seconds, attempt: u32, has_failed: bool) -> Duration {
+        let period = self.next(due).unwrap_or(Seconds::NEVER).since(due);
         let max_pause = period.min(self.start_within.unwrap_or(period)) / (2 * self.attempts);
         let pause = FIRST_PAUSE
             .saturating_mul(2_u32.saturating_pow(attempt - 1))
@@ -253,8 +281,8 @@ mod tests {
     #[test]
     fn periods_count_from_1970() {
         assert_eq!(
-            [0, 59, 60, 61].map(|time| every(60).next(time)),
-            [60, 60, 120, 120].map(Some)
+            [0, 59, 60, 61].map(|time| every(60).next(Seconds(time))),
+            [60, 60, 120, 120].map(Seconds).map(Some)
         );
     }
 
@@ -268,14 +296,23 @@ mod tests {
             (179, 120),
             (1_800_000_059, 1_800_000_000),
         ] {
-            assert_eq!(every(60).latest(60, now), expected, "at {now}");
+            let latest = every(60).latest(Seconds(60), Seconds(now));
+            assert_eq!(latest, Seconds(expected), "at {now}");
         }
+    }
+
+    #[test]
+    fn skipped_due_times_are_counted() {
+        let count = |until| every(5).count(Seconds(0), Seconds(until));
+        assert_eq!(count(4), None);
+        assert_eq!(count(9), Some((1, Seconds(5))));
+        assert_eq!(count(3 * 86_400 + 4), Some((51_840, Seconds(3 * 86_400))));
     }
 
     #[test]
     fn the_pauses_double_and_fit_into_the_period() {
         let pauses = |schedule: Schedule| {
-            [1, 2, 3].map(|attempt| schedule.pause_after(0, attempt, true).as_millis())
+            [1, 2, 3].map(|attempt| schedule.pause_after(Seconds(0), attempt, true).as_millis())
         };
         assert_eq!(pauses(every(86_400).attempts(4)), [10_000, 20_000, 40_000]);
         assert_eq!(pauses(every(2).attempts(4)), [250; 3]);

@@ -1,5 +1,5 @@
 //! The state of a job, and the rules by which it changes. This module reads no clock and sends no
-//! request. Times are seconds since 1970, unless they are said to be milliseconds.
+//! request.
 //!
 //! # Invariants
 //!
@@ -11,13 +11,19 @@
 mod format;
 mod stored;
 mod schedules;
+mod restore;
+mod health;
 
 use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::time::Duration;
 
+pub use self::health::JobProblem;
 pub(super) use self::stored::{LISTED, StateRecord, era};
 use super::Schedule;
 use super::run::{JobOutcome, MISSED, NOT_TAKEN, PAUSED, Run, RunId};
 use super::schedule::MAX_SKEW;
+use super::time::{Millis, Seconds};
 
 /// The number of runs in the history.
 const HISTORY: usize = 20;
@@ -25,30 +31,35 @@ const HISTORY: usize = 20;
 /// The length to which the history truncates an error. `last` has more of it.
 const HISTORY_ERROR_CHARS: usize = 160;
 
-/// The cap on the number of missed due times that one entry counts.
-const MAX_MISSED: usize = 10_000;
-
-/// How long a trigger waits for a replica while no run is in progress. It is the margin for the
-/// clock of its author, who withdraws the trigger much earlier.
-const TRIGGER_PATIENCE_SECS: u64 = 60;
+/// How long a trigger waits for a replica while no run is in progress, beyond the replicas' poll
+/// interval. It is the margin for the clock of its author, who withdraws the trigger much earlier.
+const TRIGGER_PATIENCE: Duration = Duration::from_secs(60);
 
 /// The time after a trigger in which its run may start, or be repeated.
-pub(super) const TRIGGER_WINDOW_SECS: u64 = 3_600;
+pub(super) const TRIGGER_WINDOW: Duration = Duration::from_secs(3_600);
 
-#[derive(Clone, Debug, Default, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct State {
     /// The schedule of the replica that has last started or run the job. Empty if there is no job.
     pub(super) schedule: String,
     /// All active schedules, each with the time after which its due times count.
-    schedules: BTreeMap<String, u64>,
+    schedules: BTreeMap<String, Seconds>,
+    /// The schedule of the replica that has last started.
+    deployed: String,
+    /// The `start_within` of `schedule`.
+    start_within: Option<Duration>,
+    /// How often the replica that has last started polls for triggers. `None` if it doesn't.
+    pub(super) trigger_poll: Option<Duration>,
+    /// Counts the writes of the state, so that a replica notices if the store loses some.
+    writes: u64,
     /// The [`era`] in which a replica has last registered.
     era: u64,
     /// The last due time that has started or was skipped.
-    reached: u64,
+    reached: Seconds,
     /// The last due time that has started.
-    pub(super) started: u64,
+    pub(super) started: Seconds,
     /// The last due time that gets no further attempt.
-    done: u64,
+    done: Seconds,
     /// The run that has started, and whose outcome isn't recorded.
     pub(super) running: Option<Run>,
     /// The triggered run that hasn't started.
@@ -62,15 +73,17 @@ pub(super) struct State {
     pub(super) history: Vec<Run>,
     /// The entries that the current change has added to the history. They aren't saved.
     added: Vec<Run>,
+    /// The members that a later version has written.
+    unknown: serde_json::Map<String, serde_json::Value>,
 }
 
-/// A pause of a job. Its times are milliseconds.
+/// A pause of a job.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct Pause {
     pub(super) owner: String,
-    pub(super) since: u64,
+    pub(super) since: Millis,
     /// `None` until somebody resumes the job.
-    pub(super) until: Option<u64>,
+    pub(super) until: Option<Millis>,
 }
 
 impl State {
@@ -79,7 +92,7 @@ impl State {
         !self.schedule.is_empty()
     }
 
-    /// Returns the run that has to end before any other one starts.
+    /// Returns the unfinished run, or else the queued trigger.
     pub(super) fn next_in_line(&self) -> Option<&Run> {
         self.running.as_ref().or(self.trigger.as_ref())
     }
@@ -91,40 +104,26 @@ impl State {
             .find(|run| run.id == id)
     }
 
-    /// Returns the pause that is in force at `now`, which is in milliseconds.
-    pub(super) fn pause_at(&self, now: u64) -> Option<&Pause> {
+    /// Returns the pause that is in force at `now`.
+    pub(super) fn pause_at(&self, now: Millis) -> Option<&Pause> {
         self.pause
             .as_ref()
             .filter(|pause| pause.until.is_none_or(|until| now < until))
     }
 
     /// Returns whether a due time has fallen into the latest pause.
-    pub(super) fn was_paused_at(&self, due: u64) -> bool {
-        let due = due.saturating_mul(1_000);
+    pub(super) fn was_paused_at(&self, due: Seconds) -> bool {
+        let due = due.millis();
         self.pause_at(due).is_some_and(|pause| pause.since <= due)
     }
 
-    /// Returns the time after which due times are expected to run: the start of the schedule, or
-    /// the end of the latest pause.
-    pub(super) fn active_since(&self) -> u64 {
-        let since = self.schedules.get(&self.schedule).copied().unwrap_or(0);
-        let resumed = self.pause.as_ref().and_then(|pause| pause.until);
-        since.max(resumed.unwrap_or(0) / 1_000)
-    }
-
-    /// Returns whether two due times have passed that no replica has reached.
-    pub(super) fn is_unattended(&self, schedule: &Schedule, now: u64) -> bool {
-        let mut due_times = schedule.after(self.reached.max(self.active_since()));
-        due_times.nth(1).is_some_and(|due| due <= now)
-    }
-
-    /// Begins a pause, or replaces the end of the current one. Times are milliseconds.
-    pub(super) fn begin_pause(&mut self, owner: &str, now: u64, until: Option<u64>) {
+    /// Begins a pause, or replaces the end of the current one.
+    pub(super) fn begin_pause(&mut self, owner: &str, now: Millis, until: Option<Millis>) {
         // No replica may have come to the due times of an earlier pause yet. They stay paused.
         let has_unreached = |pause: &&Pause| {
             let schedule = Schedule::parse(&self.schedule);
             let first =
-                schedule.and_then(|known| known.next(self.reached.max(pause.since / 1_000)));
+                schedule.and_then(|known| known.next(self.reached.max(pause.since.seconds())));
             first.is_some_and(|due| self.was_paused_at(due))
         };
         let earlier = self
@@ -137,53 +136,53 @@ impl State {
         });
     }
 
-    /// Queues a run that is triggered at `at`, in milliseconds, unless one is queued already.
-    pub(super) fn add_trigger(&mut self, owner: &str, at: u64) -> RunId {
+    /// Queues the triggered run `id`, unless one is queued already. Returns the one that is.
+    pub(super) fn add_trigger(&mut self, owner: &Arc<str>, id: RunId) -> Run {
         // The reply to an earlier request for this trigger may have been lost.
-        if let Some(known) = self.find(RunId::Trigger { at }) {
-            return known.id;
+        if let Some(known) = self.find(id) {
+            return known.clone();
         }
         let queued = self.trigger.get_or_insert_with(|| Run {
-            owner: Some(owner.to_owned()),
-            ..Run::new(RunId::Trigger { at }, JobOutcome::Queued)
+            owner: Some(owner.clone()),
+            ..Run::new(id, JobOutcome::Queued)
         });
-        queued.id
+        queued.clone()
     }
 
     /// Skips the queued trigger if it has waited too long: for a replica, or for another run.
-    pub(super) fn expire_trigger(&mut self, now: u64) {
+    pub(super) fn expire_trigger(&mut self, now: Seconds) {
         let Some(Run { id, is_taken, .. }) = self.trigger else {
             return;
         };
         let free_since = if is_taken || self.running.is_some() {
-            now
+            Some(now)
         } else {
-            self.history.last().and_then(|run| run.ended).unwrap_or(0)
+            self.history.last().and_then(|run| run.ended)
         };
-        let patience = free_since
-            .max(id.seconds())
-            .saturating_add(TRIGGER_PATIENCE_SECS);
-        if now > patience.min(id.seconds() + TRIGGER_WINDOW_SECS) {
-            self.withdraw_trigger(id, now);
+        let asked = id.time().seconds();
+        let patience = TRIGGER_PATIENCE.saturating_add(self.trigger_poll.unwrap_or_default());
+        let patience = free_since.unwrap_or_default().max(asked) + patience;
+        if now > patience.min(asked + TRIGGER_WINDOW) {
+            self.withdraw_trigger(id, NOT_TAKEN, now);
         }
     }
 
-    /// Skips the trigger `id`, unless it has started.
-    pub(super) fn withdraw_trigger(&mut self, id: RunId, now: u64) {
+    /// Skips the trigger `id` for `reason`, unless it has started.
+    pub(super) fn withdraw_trigger(&mut self, id: RunId, reason: &str, now: Seconds) {
         if self.trigger.take_if(|trigger| trigger.id == id).is_some() {
-            self.add_to_history(Run::skipped(id, NOT_TAKEN, now));
+            self.add_to_history(Run::skipped(id, reason, now));
         }
     }
 
     /// Records that `run` starts. The caller holds the job's lock.
-    pub(super) fn start(&mut self, schedule: &Schedule, run: Run, now: u64) {
+    pub(super) fn start(&mut self, schedule: &Schedule, run: Run, now: Seconds) {
         debug_assert!(
-            self.next_in_line().is_none_or(|next| next.id == run.id),
-            "no run starts before the one that is next in line"
+            self.running.as_ref().is_none_or(|own| own.id == run.id),
+            "no run starts before an unfinished one"
         );
         self.interrupt();
         self.trigger.take_if(|trigger| trigger.id == run.id);
-        if let RunId::Due { due, .. } = run.id {
+        if let Some(due) = run.id.due_time() {
             self.reach(schedule, due, now, now);
             self.started = due;
         }
@@ -191,33 +190,51 @@ impl State {
     }
 
     /// Records the outcome of a run, and that `schedule` has come to its due time.
-    pub(super) fn end(&mut self, schedule: &Schedule, run: &Run, now: u64) {
-        let RunId::Due { due, attempt } = run.id else {
-            return self.end_run(run);
-        };
-        // A later time may come from a clock that has since been corrected. If this run has
-        // started, the module `order` has found that a time in the future doesn't count.
-        let horizon = if run.has_finished() {
+    pub(super) fn end(&mut self, schedule: &Schedule, run: &Run, now: Seconds) {
+        // The cursors may come from a clock that has since been corrected, so they count only up to
+        // this time. If this run has started, `order` has found that a future time doesn't count.
+        let credible_until = if run.has_finished() {
             now
         } else {
-            now + MAX_SKEW.as_secs()
+            now + MAX_SKEW
         };
-        // With one schedule, the history has each due time up to `reached`, if only as a missed
-        // one.
-        let is_reported =
-            attempt == 1 && self.schedules.len() == 1 && (due..=horizon).contains(&self.reached);
-        let is_running = self.running.as_ref().is_some_and(|own| own.id == run.id);
-        self.reach(schedule, due, now, horizon);
-        if run.outcome != JobOutcome::Failed || attempt >= schedule.attempts {
-            advance(&mut self.done, due, horizon);
+        let is_in_history = self.has_counted_as_missed(run, credible_until);
+        self.advance_cursors(schedule, run, now, credible_until);
+        if !is_in_history {
+            self.record(run);
         }
-        if is_running || run.has_finished() || !is_reported {
-            self.end_run(run);
+    }
+
+    /// Returns whether `run` is a skip of a due time that the history has as a missed one. With one
+    /// schedule, it has each due time up to `reached`.
+    fn has_counted_as_missed(&self, run: &Run, credible_until: Seconds) -> bool {
+        let RunId::Due { due, attempt: 1 } = run.id else {
+            return false;
+        };
+        let is_running = self.running.as_ref().is_some_and(|own| own.id == run.id);
+        let is_reached = (due..=credible_until).contains(&self.reached);
+        !run.has_finished() && !is_running && self.schedules.len() == 1 && is_reached
+    }
+
+    /// Moves `reached`, and `done` unless the run gets a further attempt.
+    fn advance_cursors(
+        &mut self,
+        schedule: &Schedule,
+        run: &Run,
+        now: Seconds,
+        credible_until: Seconds,
+    ) {
+        let RunId::Due { due, attempt } = run.id else {
+            return;
+        };
+        self.reach(schedule, due, now, credible_until);
+        if run.outcome != JobOutcome::Failed || attempt >= schedule.attempts {
+            advance(&mut self.done, due, credible_until);
         }
     }
 
     /// Moves a run to the history, with its outcome.
-    pub(super) fn end_run(&mut self, run: &Run) {
+    pub(super) fn record(&mut self, run: &Run) {
         let own_start = self
             .running
             .take_if(|running| running.id == run.id && running.start == run.start);
@@ -236,7 +253,7 @@ impl State {
             own_start.is_some()
                 || known
                     .as_ref()
-                    .is_none_or(|known| known.id.millis() <= run.id.millis())
+                    .is_none_or(|known| known.id.time() <= run.id.time())
         };
         if run.has_finished() && is_latest(&self.last) {
             self.last = Some(run.clone());
@@ -255,37 +272,36 @@ impl State {
 
     /// Records that a replica has come to `due`, and that none has come to the due times since
     /// `reached`.
-    fn reach(&mut self, schedule: &Schedule, due: u64, now: u64, horizon: u64) {
-        // A schedule that is new to the state has missed nothing.
-        let from = self
-            .schedules
-            .get(&schedule.to_string())
-            .map_or(due, |since| self.reached.max(*since));
-        let missed: Vec<_> = schedule
-            .after(from)
-            .take_while(|missed| *missed < due)
-            .take(MAX_MISSED)
-            .map(|due| {
-                (
-                    due,
-                    if self.was_paused_at(due) {
-                        PAUSED
-                    } else {
-                        MISSED
-                    },
-                )
-            })
-            .collect();
-        for alike in missed.chunk_by(|one, next| one.1 == next.1) {
-            if let Some(&(due, reason)) = alike.last() {
-                self.add_to_history(Run {
-                    count: alike.len() as u64,
-                    ..Run::skipped(RunId::Due { due, attempt: 1 }, reason, now)
-                });
-            }
+    fn reach(&mut self, schedule: &Schedule, due: Seconds, now: Seconds, credible_until: Seconds) {
+        if let Some(after) = self.unreached_after(schedule) {
+            self.skip_missed(schedule, after, due.before(), now);
         }
         self.retire_schedules(schedule, due, now);
-        advance(&mut self.reached, due, horizon);
+        advance(&mut self.reached, due, credible_until);
+    }
+
+    /// Adds the due times after `after` and up to `until` to the history, as skipped ones.
+    fn skip_missed(
+        &mut self,
+        schedule: &Schedule,
+        mut after: Seconds,
+        until: Seconds,
+        now: Seconds,
+    ) {
+        // The latest pause splits them into those before it, within it and after it.
+        let last_second_before = |time: Millis| Millis(time.0.saturating_sub(1)).seconds();
+        let pause = self.pause.as_ref();
+        let before_pause = pause.map_or(until, |pause| last_second_before(pause.since));
+        let in_pause = pause
+            .and_then(|pause| pause.until)
+            .map_or(until, last_second_before);
+        for (end, reason) in [(before_pause, MISSED), (in_pause, PAUSED), (until, MISSED)] {
+            if let Some((count, due)) = schedule.count(after, end.min(until)) {
+                let skip = Run::skipped(RunId::Due { due, attempt: 1 }, reason, now);
+                self.add_to_history(Run { count, ..skip });
+            }
+            after = after.max(end);
+        }
     }
 
     fn add_to_history(&mut self, mut run: Run) {
@@ -307,9 +323,9 @@ impl State {
     }
 }
 
-/// Sets `time` to `due`, unless it is later than that and not beyond `horizon`.
-fn advance(time: &mut u64, due: u64, horizon: u64) {
-    if *time < due || *time > horizon {
-        *time = due;
+/// Sets `cursor` to `due`, unless it is later than that and still credible.
+fn advance(cursor: &mut Seconds, due: Seconds, credible_until: Seconds) {
+    if *cursor < due || *cursor > credible_until {
+        *cursor = due;
     }
 }

@@ -5,11 +5,10 @@ use std::time::{Duration, SystemTime};
 
 use futures_util::{StreamExt, TryStreamExt, stream};
 
-use super::record::Record;
 use super::run::{JobOutcome, Run};
-use super::state::{LISTED, State, StateRecord};
-use super::{Schedule, now};
-use crate::clock::{from_unix_millis, unix_millis};
+use super::state::{JobProblem, LISTED, State, StateRecord};
+use super::time::{Millis, Seconds};
+use super::value::SharedValue;
 use crate::{LockError, LockManager};
 
 /// How long an operator's request is repeated, and the timeout for each page of the list.
@@ -25,8 +24,10 @@ const CONCURRENT_READS: usize = 16;
 pub struct JobStatus {
     /// The job's key.
     pub key: String,
-    /// The schedule of the replica that has last started or run the job, such as `every 3600s` or
-    /// `0 2 * * * in Europe/Berlin`.
+    /// Why the job needs a person, if it does: a due time has passed without a success, or a run
+    /// hangs. A pause, an attempt that will be retried and a late catch-up are no problem.
+    pub problem: Option<JobProblem>,
+    /// The schedule that is in use, such as `every 3600s` or `0 2 * * * in Europe/Berlin`.
     pub schedule: String,
     /// The next due time of that schedule, whether or not a replica is up or the job is paused. For
     /// a cron expression, this needs the Cargo feature `cron`.
@@ -34,14 +35,16 @@ pub struct JobStatus {
     /// The next due time as a date in the schedule's time zone, such as
     /// `2027-01-04T02:00:00+01:00[Europe/Berlin]`.
     pub next_due_date: Option<String>,
-    /// Whether two due times have passed that no replica has come to, or a run is unfinished at its
-    /// next due time. A paused job isn't overdue.
+    /// Whether the [`problem`](Self::problem) is that the job is overdue, or that it hangs and isn't
+    /// paused.
     pub is_overdue: bool,
-    /// Whether the run in progress has outlasted its next due time. A triggered run may take one
-    /// period.
+    /// Whether the run in progress has taken longer than a period.
     pub is_hanging: bool,
     /// The pause that is in force.
     pub pause: Option<JobPause>,
+    /// How often the replicas [poll for triggers](crate::LockManagerBuilder::trigger_poll). `None`
+    /// if they don't.
+    pub trigger_poll: Option<Duration>,
     /// The run in progress.
     pub running: Option<JobRunStatus>,
     /// The triggered run that hasn't started yet.
@@ -62,7 +65,7 @@ pub struct JobStatus {
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct JobRunStatus {
-    /// When the run was due, or was triggered.
+    /// When the run was due or was triggered, or the due time that it redoes.
     pub due: SystemTime,
     /// The number of the attempt, from 1.
     pub attempt: u32,
@@ -120,30 +123,31 @@ impl LockManager {
         if !state.is_job() {
             return Ok(None);
         }
-        let is_unfinished = self.check_running(&key, &mut state).await?;
-        Ok(Some(JobStatus::new(key, &state, is_unfinished)))
+        let abandoned = self.check_running(&key, &mut state).await?;
+        Ok(Some(JobStatus::new(key, &state, abandoned.as_ref())))
     }
 
     /// Corrects `state` if its run in progress is over, and no replica has recorded that yet.
-    /// Returns whether that run has no outcome, although its next due time has come.
+    /// Returns that run if it was interrupted, and no replica has taken it over.
     pub(super) async fn check_running(
         &self,
         job: &str,
         state: &mut State,
-    ) -> Result<bool, LockError> {
-        let Some(Run { id, overrun, .. }) = state.running else {
-            return Ok(false);
+    ) -> Result<Option<Run>, LockError> {
+        let Some(run) = state.running.clone() else {
+            return Ok(None);
         };
-        let call = self.status(id.key(job)).await?;
+        let call = self.status(run.id.key(job)).await?;
         if call.result.is_some() {
-            let saved = Record::new(self, id.key(job), Duration::ZERO, PATIENCE)?;
-            state.end_run(&Run::parse_outcome(id, &saved.read().await?));
-            return Ok(false);
+            let saved = SharedValue::new(self, run.id.key(job), PATIENCE)?;
+            state.record(&Run::parse_outcome(run.id, &saved.read().await?.value));
+            return Ok(None);
         }
-        if !call.is_held() {
-            state.interrupt();
+        if call.is_held() {
+            return Ok(None);
         }
-        Ok(overrun.is_some_and(|overrun| overrun <= now()))
+        state.interrupt();
+        Ok(Some(run))
     }
 
     /// Returns the status of each job whose key begins with `prefix`, sorted by key. A job stays in
@@ -177,33 +181,39 @@ impl LockManager {
 }
 
 impl JobStatus {
-    fn new(key: String, state: &State, is_unfinished: bool) -> JobStatus {
-        let time = |seconds: Option<u64>| from_unix_millis(seconds?.saturating_mul(1_000));
-        let schedule = Schedule::parse(&state.schedule);
-        let next_due = schedule.as_ref().and_then(|schedule| schedule.next(now()));
-        let is_unattended = schedule
-            .as_ref()
-            .is_some_and(|schedule| state.is_unattended(schedule, now()));
-        let pause = state.pause_at(unix_millis()).map(|pause| JobPause {
+    fn new(key: String, state: &State, abandoned: Option<&Run>) -> JobStatus {
+        let now = Millis::now();
+        let time = |seconds: Option<Seconds>| seconds?.millis().to_system_time();
+        let health = state.health(None, now);
+        let problem = health.problem(abandoned);
+        let (text, schedule) = health.schedule().unzip();
+        let next_due = schedule.and_then(|schedule| schedule.next(now.seconds()));
+        let pause = state.pause_at(now).map(|pause| JobPause {
             owner: pause.owner.clone(),
-            since: from_unix_millis(pause.since).unwrap_or(SystemTime::UNIX_EPOCH),
-            until: pause.until.and_then(from_unix_millis),
+            since: pause
+                .since
+                .to_system_time()
+                .unwrap_or(SystemTime::UNIX_EPOCH),
+            until: pause.until.and_then(Millis::to_system_time),
         });
+        let is_hanging = problem == Some(JobProblem::Hanging);
         let last = state.last.as_ref();
         JobStatus {
             key,
-            schedule: state.schedule.clone(),
+            problem,
+            schedule: text.unwrap_or(&state.schedule).to_owned(),
             next_due: time(next_due),
             next_due_date: schedule
                 .zip(next_due)
                 .map(|(schedule, due)| schedule.date(due)),
-            is_overdue: pause.is_none() && (is_unattended || is_unfinished),
-            is_hanging: is_unfinished && state.running.is_some(),
+            is_overdue: problem == Some(JobProblem::Overdue) || is_hanging && pause.is_none(),
+            is_hanging,
             pause,
+            trigger_poll: state.trigger_poll,
             running: state.running.as_ref().map(JobRunStatus::new),
             queued: state.trigger.as_ref().map(JobRunStatus::new),
             history: state.history.iter().rev().map(JobRunStatus::new).collect(),
-            last_due: last.and_then(|run| from_unix_millis(run.id.millis())),
+            last_due: last.and_then(|run| run.id.due().to_system_time()),
             last_end: time(last.and_then(|run| run.ended)),
             last_error: last.and_then(|run| run.error.clone()),
             last_success: time(state.success.as_ref().and_then(|run| run.ended)),
@@ -213,18 +223,22 @@ impl JobStatus {
 
 impl JobRunStatus {
     pub(super) fn new(run: &Run) -> JobRunStatus {
-        let took = match (run.outcome, run.start) {
-            (JobOutcome::Running, Some(start)) => Some(unix_millis().saturating_sub(start)),
+        let duration = match (run.outcome, run.start) {
+            (JobOutcome::Running, Some(start)) => Some(Millis::now().since(start)),
             _ => run.took,
         };
         JobRunStatus {
-            due: from_unix_millis(run.id.millis()).unwrap_or(SystemTime::UNIX_EPOCH),
+            due: run
+                .id
+                .due()
+                .to_system_time()
+                .unwrap_or(SystemTime::UNIX_EPOCH),
             attempt: run.id.attempt(),
             is_triggered: run.id.is_trigger(),
             outcome: run.outcome,
-            owner: run.owner.clone(),
-            start: run.start.and_then(from_unix_millis),
-            duration: took.map(Duration::from_millis),
+            owner: run.owner.as_deref().map(str::to_owned),
+            start: run.start.and_then(Millis::to_system_time),
+            duration,
             reason: run.error.clone(),
             count: run.count,
         }

@@ -9,7 +9,7 @@ use std::fmt;
 use std::sync::Arc;
 use std::time::Duration;
 
-use super::config::Config;
+use super::config::{Config, NEVER};
 use super::default_owner;
 use crate::call::Engine;
 use crate::error::invalid;
@@ -258,6 +258,19 @@ impl LockManagerBuilder {
         self
     }
 
+    /// Sets how often [scheduled jobs](crate::LockRequest::schedule) ask the store for
+    /// [triggers](LockManager::trigger_job). All jobs share that one request. Default: 1 s. Range:
+    /// whole seconds, from 1 s to 30 minutes.
+    ///
+    /// A longer interval saves requests on a store that bills them, and a trigger then takes up to
+    /// that long. With `None`, the jobs send nothing between their due times, and can't be
+    /// triggered. Pauses work either way. Give all replicas of a job the same interval.
+    #[cfg(feature = "idempotent")]
+    pub fn trigger_poll(mut self, interval: Option<Duration>) -> Self {
+        self.given.trigger_poll = Some(interval.unwrap_or(NEVER));
+        self
+    }
+
     /// Calls `listener` for everything that happens to locks. Use it to react to events in your own
     /// code.
     ///
@@ -367,7 +380,11 @@ impl LockManagerBuilder {
         let config = given.or(*self.file.clone());
         config.warn_of_doubtful_names(&self.given, &self.file);
         if self.reads_env {
-            config.warn_of_misspellings(self.source.is_some());
+            config.warn_of_misspellings(match &self.source {
+                Some(Source::Url(url)) => Some(url),
+                Some(_) => Some(""),
+                None => config.url.as_deref(),
+            });
         }
         let defaults = config.defaults(self.defaults)?;
 
@@ -425,7 +442,11 @@ impl Config {
         check_ttl(self.ttl)?;
         check_wait("wait", self.wait)?;
         check_timeout("command_timeout", self.command_timeout)?;
+        let trigger_poll = self.trigger_poll.or(others.trigger_poll);
+        let trigger_poll = trigger_poll.filter(|interval| *interval != NEVER);
+        check_trigger_poll(trigger_poll)?;
         Ok(Defaults {
+            trigger_poll,
             ttl: self.ttl.unwrap_or(others.ttl),
             wait: self.wait.filter(|wait| !wait.is_zero()),
             retry: self.retry.unwrap_or(others.retry),
@@ -456,6 +477,20 @@ impl Config {
         store.pool_size = self.pool_size;
         store.replica_acks = self.replica_acks.unwrap_or(0);
         Ok(store)
+    }
+}
+
+/// The longest interval is half of the time in which a triggered run may start.
+fn check_trigger_poll(interval: Option<Duration>) -> Result<(), LockError> {
+    match interval {
+        Some(interval)
+            if !(1..=1_800).contains(&interval.as_secs()) || interval.subsec_nanos() > 0 =>
+        {
+            let reason =
+                format!("{interval:?}; it must be whole seconds, from 1 s to 30 minutes, or off");
+            Err(invalid("trigger_poll", reason))
+        }
+        _ => Ok(()),
     }
 }
 

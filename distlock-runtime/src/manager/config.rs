@@ -23,6 +23,9 @@ const VARIABLES: [(&str, &str); 9] = [
     ("DISTLOCK_CERT_KEY", "cert_key"),
 ];
 
+/// The interval of something that is turned off.
+pub(super) const NEVER: Duration = Duration::MAX;
+
 /// Generates `Config` and its methods from a list of `name: type = parser`.
 macro_rules! config {
     ($(#[$attribute:meta])* $($name:ident: $ty:ty = $parse:expr,)*) => {
@@ -80,6 +83,7 @@ config! {
     /// | `url`, `prefix`, `schema`, `owner` | texts |
     /// | `keys` | `"tagged"` or `"bare"`. Only with `"bare"` does an empty `prefix` mean none, and not the default |
     /// | `ttl`, `wait`, `connect_timeout`, `command_timeout` | durations as in the attribute, such as `"1m 30s"` |
+    /// | `trigger_poll` | a duration, or `"off"` |
     /// | `retry`, `replica_acks`, `pool_size`, `max_waiters` | numbers |
     /// | `cacert`, `cert`, `cert_key` | the paths of PEM files, which may be rotated |
     url: String = Value::text,
@@ -95,6 +99,7 @@ config! {
     replica_acks: u32 = Value::number,
     pool_size: usize = Value::number,
     max_waiters: usize = Value::number,
+    trigger_poll: Duration = Value::duration_or_off,
     cacert: Pem = |value: Value<'_>| value.file("root_certificates"),
     cert: Pem = |value: Value<'_>| value.file("client_certificate"),
     cert_key: Pem = |value: Value<'_>| value.file("client_key"),
@@ -135,9 +140,9 @@ impl Config {
     }
 
     /// Warns of each environment variable that resembles one of ours whose setting is missing.
-    /// `has_store` tells whether the store is given otherwise than by a URL.
-    pub(super) fn warn_of_misspellings(&self, has_store: bool) {
-        let url = self.url.as_deref().unwrap_or_default();
+    /// `url` is empty if the store is given in another way.
+    pub(super) fn warn_of_misspellings(&self, url: Option<&str>) {
+        let (has_store, url) = (url.is_some(), url.unwrap_or_default());
         let is_in_url = |name: &str| {
             let name = name.trim_start_matches("cert_");
             url.split(['?', '&'])
@@ -206,6 +211,13 @@ impl Value<'_> {
             distlock_duration::parse
         };
         parse(&self.text()?).map_err(|problem| format!("it {problem}"))
+    }
+
+    fn duration_or_off(self) -> Result<Duration, String> {
+        if self.value.eq_ignore_ascii_case("off") {
+            return Ok(NEVER);
+        }
+        self.duration()
     }
 
     #[allow(

@@ -21,6 +21,8 @@ pub(crate) struct Defaults {
     pub(crate) release: Release,
     pub(crate) command_timeout: Duration,
     pub(crate) max_waiters: usize,
+    /// `None` if jobs don't poll for triggers.
+    pub(crate) trigger_poll: Option<Duration>,
 }
 
 impl Default for Defaults {
@@ -33,6 +35,7 @@ impl Default for Defaults {
             release: Release::default(),
             command_timeout: COMMAND_TIMEOUT,
             max_waiters: 250_000,
+            trigger_poll: Some(super::TRIGGER_POLL),
         }
     }
 }

@@ -1,12 +1,15 @@
 //! Replicas of a scheduled job. The world begins at a midnight of UTC.
 
 mod crashes;
+mod load;
+mod losses;
 mod older;
 mod operating;
 mod order;
 mod status;
 mod takeover;
 mod traps;
+mod turns;
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex};

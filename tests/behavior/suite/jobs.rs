@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU32, Ordering};
 use std::time::UNIX_EPOCH;
 
-use distlock::{JobOutcome, Schedule, scheduled};
+use distlock::{JobOutcome, JobRun, JobRunStatus, Schedule, scheduled};
 use harness::process::{Child, emit};
 
 use super::*;
@@ -235,32 +235,72 @@ async fn triggers_and_pauses_reach_the_replicas(cx: &Context) {
         let refused = cx.locks.trigger_job("job").await;
         return assert!(matches!(refused, Err(LockError::UnknownJob { .. })));
     }
-    let [runs, bystander] = ["job", "bystander"].map(|key| yearly_job(&cx.locks, key));
-    let status = async || cx.other.job_status("job").await.unwrap();
-    until("the job", async || status().await.is_some()).await;
-    cx.other.pause_job("job", None).await.unwrap();
-    // On a slow machine, a trigger is withdrawn before a replica has taken it.
-    let trigger = async || cx.other.trigger_job("job").await?.wait().await;
-    let mut run = trigger().await;
-    for _ in 0..3 {
-        if let Err(LockError::NoReplica { .. }) = run {
-            println!("NOTE jobs: REPEAT, because a trigger has timed out");
-            run = trigger().await;
-        }
-    }
-    let run = run.unwrap();
+    let (locks, runs) = (cx.manager().await, Arc::new(AtomicU32::new(0)));
+    let counted = runs.clone();
+    let work = move |run: JobRun| {
+        counted.fetch_add(u32::from(!run.is_triggered), Ordering::Relaxed);
+        async { Ok::<_, LockError>(()) }
+    };
+    let frequent = locks.lock("frequent").ttl(LONG);
+    tokio::spawn(frequent.schedule(Schedule::every(2 * SECOND), work));
+    let [rare, bystander] = ["rare", "bystander"].map(|key| yearly_job(&locks, key));
+    let status = async |key| cx.other.job_status(key).await.unwrap();
+    let runs = || runs.load(Ordering::Relaxed);
+    until("the jobs", async || {
+        runs() > 0 && status("rare").await.is_some()
+    })
+    .await;
+
+    cx.other.pause_job("frequent", None).await.unwrap();
+    let skipped = async || {
+        let last = status("frequent").await.unwrap().history.into_iter().next();
+        let last = last.filter(|run| run.reason.as_deref() == Some("the job was paused"));
+        last.map_or(0, |run| run.count)
+    };
+    until("a due time in the pause", async || skipped().await > 0).await;
+    let before = runs();
+    until("a further one", async || skipped().await > 1).await;
+    assert_eq!(runs(), before);
+    assert!(cx.other.resume_job("frequent").await.unwrap());
+    until("a run after the pause", async || runs() > before).await;
+
+    cx.other.pause_job("rare", None).await.unwrap();
+    let run = trigger_unless_stalled(&cx.other, "rare").await;
     assert_eq!(run.outcome, JobOutcome::Succeeded);
-    let status = status().await.unwrap();
+    let status = status("rare").await.unwrap();
     assert!(
         status.history[0] == run && status.pause.is_some(),
         "{status:?}"
     );
-    assert_eq!(
-        [runs, bystander].map(|runs| runs.load(Ordering::Relaxed)),
-        [1, 0]
-    );
-    assert!(cx.other.resume_job("job").await.unwrap());
-    cx.locks.shutdown(LONG).await;
+    let counts = [rare, bystander].map(|runs| runs.load(Ordering::Relaxed));
+    assert_eq!(counts, [1, 0]);
+    locks.shutdown(LONG).await;
+}
+
+/// Triggers a job, and returns the outcome. A trigger is withdrawn after 10 s. It is repeated only
+/// if a read of the store has been slow enough in that time to explain that.
+async fn trigger_unless_stalled(locks: &LockManager, key: &str) -> JobRunStatus {
+    loop {
+        let mut longest = Duration::ZERO;
+        let probe = async {
+            loop {
+                let begin = Instant::now();
+                sleep(SECOND / 10).await;
+                let _ = locks.status("probe").await;
+                longest = longest.max(begin.elapsed());
+            }
+        };
+        let outcome = tokio::select! {
+            outcome = async { locks.trigger_job(key).await?.wait().await } => outcome,
+            never = probe => never,
+        };
+        match outcome {
+            Err(LockError::NoReplica { .. }) if longest >= SECOND => {
+                println!("NOTE jobs: REPEAT, because a request has taken {longest:?}");
+            }
+            outcome => return outcome.unwrap(),
+        }
+    }
 }
 
 async fn jobs_are_listed(cx: &Context) {

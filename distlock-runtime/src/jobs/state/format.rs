@@ -1,117 +1,165 @@
 //! The state of a job as JSON. `docs/reference/formats.md` has the members.
 //!
-//! Older versions of distlock write only the schedules, `reached`, `done`, `last` and `success`.
-//! Every version keeps the members that it doesn't know.
+//! The oldest versions of distlock write only the schedules, `reached`, `done`, `last` and
+//! `success`. Every version keeps the members that it doesn't know.
 
-use serde_json::{Value, json};
+use std::time::Duration;
+
+use serde::ser::{Serialize, SerializeMap, Serializer};
+use serde_json::Value;
 
 use super::{Pause, State};
-use crate::clock::from_unix_millis;
-use crate::jobs::record::{number, object, text};
+use crate::call::member;
 use crate::jobs::run::Run;
+use crate::jobs::time::{Millis, Seconds};
+use crate::jobs::value::{Format, number, text};
+use crate::options::TRIGGER_POLL;
 
-impl State {
-    pub(super) fn parse(saved: &Value) -> State {
-        let run = |member| parse_run(saved.get(member)?);
-        let time = |member| number(saved, member).unwrap_or(0);
-        let schedule = text(saved, "schedule");
-        let known = saved.get("schedules").and_then(Value::as_object);
-        let known = known
-            .into_iter()
-            .flatten()
-            .filter_map(|(schedule, since)| Some((schedule.clone(), since.as_u64()?)));
+impl Format for State {
+    fn parse(saved: Value) -> State {
+        let mut members = match saved {
+            Value::Object(members) => members,
+            _ => serde_json::Map::new(),
+        };
+        // What is left in `members` afterwards is unknown to this version.
+        let mut take = |name: &str| members.remove(name).unwrap_or_default();
+        let time = |saved: Value| Seconds(saved.as_u64().unwrap_or(0));
+        let schedule = take("schedule").as_str().unwrap_or_default().to_owned();
         // The oldest versions write only the current schedule.
-        let current = schedule.clone().zip(number(saved, "since"));
-        let history = saved.get("history").and_then(Value::as_array);
+        let since = take("since").as_u64().filter(|_| !schedule.is_empty());
+        let current = since.map(|since| (schedule.clone(), Seconds(since)));
+        let (known, history) = (take("schedules"), take("history"));
+        let known = known.as_object().into_iter().flatten();
+        let known =
+            known.filter_map(|(text, since)| Some((text.clone(), Seconds(since.as_u64()?))));
+        let history = history.as_array().into_iter().flatten();
+        let trigger_poll = take("trigger_poll").as_u64().map(Duration::from_secs);
         let mut state = State {
-            schedule: schedule.unwrap_or_default(),
             schedules: current.into_iter().chain(known).collect(),
-            era: time("era"),
-            reached: time("reached"),
-            started: time("started"),
-            done: time("done"),
-            running: run("running"),
-            trigger: run("trigger"),
-            pause: saved
-                .get("pause")
-                .filter(|pause| pause.is_object())
-                .map(|pause| Pause {
-                    owner: text(pause, "owner").unwrap_or_default(),
-                    since: number(pause, "since").unwrap_or(0),
-                    until: number(pause, "until"),
-                }),
-            last: run("last"),
-            success: run("success"),
-            history: history
-                .into_iter()
-                .flatten()
-                .filter_map(parse_run)
-                .collect(),
+            deployed: take("deployed").as_str().unwrap_or(&schedule).to_owned(),
+            schedule,
+            start_within: take("start_within").as_u64().map(Duration::from_secs),
+            trigger_poll: Some(trigger_poll.unwrap_or(TRIGGER_POLL)).filter(|it| !it.is_zero()),
+            era: take("era").as_u64().unwrap_or(0),
+            writes: take("writes").as_u64().unwrap_or(0),
+            reached: time(take("reached")),
+            started: time(take("started")),
+            done: time(take("done")),
+            running: parse_run(&take("running")),
+            trigger: parse_run(&take("trigger")),
+            pause: parse_pause(&take("pause")),
+            last: parse_run(&take("last")),
+            success: parse_run(&take("success")),
+            history: history.filter_map(parse_run).collect(),
             added: Vec::new(),
+            unknown: members,
         };
         state.adopt_older_run();
         state.added.clear();
         state
     }
 
+    fn write(&self, json: &mut Vec<u8>) {
+        let object = &mut Vec::with_capacity(json.capacity());
+        let since = self.schedules.get(&self.schedule);
+        member(object, "schedule", Some(&self.schedule));
+        member(object, "since", since.map(|since| since.0));
+        member(object, "schedules", Some(Schedules(self)));
+        let is_other = |deployed: &&String| **deployed != self.schedule;
+        member(object, "deployed", Some(&self.deployed).filter(is_other));
+        member(
+            object,
+            "start_within",
+            self.start_within.map(|time| time.as_secs()),
+        );
+        let trigger_poll = self.trigger_poll.unwrap_or_default();
+        let trigger_poll = (trigger_poll != TRIGGER_POLL).then_some(trigger_poll.as_secs());
+        member(object, "trigger_poll", trigger_poll);
+        member(object, "era", Some(self.era));
+        member(object, "writes", Some(self.writes));
+        member(object, "reached", Some(self.reached.0));
+        member(object, "started", Some(self.started.0));
+        member(object, "done", Some(self.done.0));
+        member(object, "running", self.running.as_ref());
+        member(object, "trigger", self.trigger.as_ref());
+        member(object, "pause", self.pause.as_ref());
+        // An older version skips each due time before `last.due`, and a trigger moves no due time.
+        let last = self.last.as_ref();
+        member(
+            object,
+            "last",
+            last.map(|run| run.with_due_if_triggered(self.started)),
+        );
+        member(object, "success", self.success.as_ref());
+        member(object, "history", Some(&self.history));
+        for (name, value) in &self.unknown {
+            // The name may need escapes, which `member` doesn't write.
+            object.push(b',');
+            Value::from(name.as_str()).write(object);
+            object.push(b':');
+            value.write(object);
+        }
+        object.push(b'}');
+        json.append(object);
+    }
+
+    fn count_write(&mut self) {
+        self.writes = self.writes.wrapping_add(1);
+    }
+}
+
+impl State {
     /// Adds `last` to the history, if an older version has written it since the last entry.
     fn adopt_older_run(&mut self) {
-        let Some(last) = self.last.clone().filter(|last| last.start.is_none()) else {
+        let Some(last) = self.last.as_ref().filter(|last| last.start.is_none()) else {
             return;
         };
-        let due = last.id.seconds();
+        let (last, due) = (last.clone(), last.id.time().seconds());
         self.started = self.started.max(due);
         let is_recorded =
             |run: &Run| run.ended > last.ended || run.id == last.id && run.has_finished();
         if self.history.iter().any(is_recorded) {
             return;
         }
-        let is_overtaken = |run: &Run| !run.id.is_trigger() && run.id.seconds() <= due;
+        let is_overtaken = |run: &Run| run.id.due_time().is_some_and(|own| own <= due);
         if self.running.as_ref().is_some_and(is_overtaken) {
             self.interrupt();
         }
         self.add_to_history(last);
     }
+}
 
-    /// Writes the state into `saved`.
-    pub(super) fn write(&self, saved: &mut Value) {
-        let run = |run: &Option<Run>| run.as_ref().map(Run::to_json);
-        let mut last = run(&self.last);
-        // An older version skips each due time before `last.due`, and a trigger moves no due time.
-        if let Some(Value::Object(last)) = &mut last
-            && last.contains_key("trigger")
-        {
-            last.insert("due".to_owned(), self.started.into());
-        }
-        let pause = self.pause.as_ref().map(|pause| {
-            object(json!({ "owner": pause.owner, "since": pause.since, "until": pause.until }))
-        });
-        let known = json!({
-            "schedule": self.schedule,
-            "since": self.schedules.get(&self.schedule),
-            "schedules": self.schedules,
-            "era": self.era,
-            "reached": self.reached,
-            "started": self.started,
-            "done": self.done,
-            "running": run(&self.running),
-            "trigger": run(&self.trigger),
-            "pause": pause,
-            "last": last,
-            "success": run(&self.success),
-            "history": self.history.iter().map(Run::to_json).collect::<Value>(),
-        });
-        let members = [saved.take(), known]
-            .into_iter()
-            .filter_map(|object| match object {
-                Value::Object(members) => Some(members),
-                _ => None,
-            });
-        *saved = object(members.flatten().collect());
+/// The active schedules of a state, as a JSON object.
+struct Schedules<'a>(&'a State);
+
+impl Serialize for Schedules<'_> {
+    fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
+        serializer.collect_map(self.0.schedules.iter().map(|(text, since)| (text, since.0)))
     }
+}
+
+impl Serialize for Pause {
+    fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
+        let mut object = serializer.serialize_map(None)?;
+        object.serialize_entry("owner", &self.owner)?;
+        object.serialize_entry("since", &self.since.0)?;
+        if let Some(until) = self.until {
+            object.serialize_entry("until", &until.0)?;
+        }
+        object.end()
+    }
+}
+
+fn parse_pause(saved: &Value) -> Option<Pause> {
+    saved.is_object().then(|| Pause {
+        owner: text(saved, "owner").unwrap_or_default(),
+        since: Millis(number(saved, "since").unwrap_or(0)),
+        until: number(saved, "until").map(Millis),
+    })
 }
 
 /// Reads a run, unless its time can't be a date. Other programs may have written anything.
 fn parse_run(saved: &Value) -> Option<Run> {
-    Some(Run::parse(saved)).filter(|run| from_unix_millis(run.id.millis()).is_some())
+    let run = Some(saved).filter(|saved| !saved.is_null()).map(Run::parse);
+    run.filter(|run| run.id.time().to_system_time().is_some())
 }

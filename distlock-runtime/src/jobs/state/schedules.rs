@@ -12,23 +12,35 @@
 //! So a new schedule runs nothing from before it was deployed, and a new spelling of the same
 //! schedule (`@hourly` for `every 3600s`) misses nothing.
 
+use std::time::Duration;
+
 use super::State;
 use crate::jobs::Schedule;
+use crate::jobs::time::Seconds;
 
 /// The cap on the number of schedules in a state, not counting the writer's.
 const MAX_SCHEDULES: usize = 15;
 
 impl State {
     /// Records that a replica with `schedule` has started at `start`, in the era `era`.
-    pub(in crate::jobs) fn register(&mut self, schedule: &Schedule, start: u64, era: u64) {
+    pub(in crate::jobs) fn register(
+        &mut self,
+        schedule: &Schedule,
+        start: Seconds,
+        era: u64,
+        trigger_poll: Option<Duration>,
+    ) {
         self.adopt(schedule, start, start);
+        self.deployed = self.schedule.clone();
         self.era = era;
+        self.trigger_poll = trigger_poll;
     }
 
     /// Makes `schedule` the current one. If it is new, its due times count after `start`. A start
     /// after `now` comes from a clock that was wrong.
-    fn adopt(&mut self, schedule: &Schedule, start: u64, now: u64) {
+    fn adopt(&mut self, schedule: &Schedule, start: Seconds, now: Seconds) {
         self.schedule = schedule.to_string();
+        self.start_within = schedule.start_within;
         let since = self.schedules.remove(&self.schedule).unwrap_or(start);
         while self.schedules.len() > MAX_SCHEDULES {
             self.schedules.pop_last();
@@ -38,26 +50,54 @@ impl State {
 
     /// Records that `schedule` has come to `due`. Removes each other schedule with a due time
     /// between `reached` and `due`: no replica has come to it, so the schedule isn't deployed.
-    pub(super) fn retire_schedules(&mut self, schedule: &Schedule, due: u64, now: u64) {
+    pub(super) fn retire_schedules(&mut self, schedule: &Schedule, due: Seconds, now: Seconds) {
         let (own, reached) = (schedule.to_string(), self.reached);
         self.schedules.retain(|other, since| {
             *other == own || next_due(other, reached.max(*since)).is_some_and(|next| next >= due)
         });
-        self.adopt(schedule, due.saturating_sub(1), now);
+        self.adopt(schedule, due.before(), now);
+    }
+
+    /// Returns the latest due time of `schedule` up to `time`, unless a replica has come to it.
+    pub(in crate::jobs) fn unreached_due_time(
+        &self,
+        schedule: &Schedule,
+        time: Seconds,
+    ) -> Option<Seconds> {
+        let first = schedule.next(self.unreached_after(schedule)?)?;
+        (first <= time).then(|| schedule.latest(first, time))
+    }
+
+    /// Returns the time after which no replica has come to a due time of `schedule`. Returns `None`
+    /// if the schedule is new to the state, and so has missed nothing.
+    pub(super) fn unreached_after(&self, schedule: &Schedule) -> Option<Seconds> {
+        let since = self.schedules.get(&schedule.to_string())?;
+        Some(self.reached.max(*since))
+    }
+
+    /// Returns whether one of the active schedules is due at `time`. One that this process can't
+    /// parse may be.
+    pub(in crate::jobs) fn may_be_due_at(&self, time: Seconds) -> bool {
+        let mut schedules = self.schedules.keys().map(|text| Schedule::parse(text));
+        schedules.any(|schedule| schedule.is_none_or(|it| it.next(time.before()) == Some(time)))
     }
 
     /// Returns the latest due time of `schedule` up to `start`, if it has to be caught up.
     ///
     /// For example, a replica with `@hourly` starts at 8:03. The state has `every 3600s` since
     /// yesterday, and `done` is 7:00. Then 8:00 was due under an active schedule, and is returned.
-    pub(in crate::jobs) fn missed_due_time(&self, schedule: &Schedule, start: u64) -> Option<u64> {
+    pub(in crate::jobs) fn missed_due_time(
+        &self,
+        schedule: &Schedule,
+        start: Seconds,
+    ) -> Option<Seconds> {
         let settled = self.done.max(*self.schedules.values().min()?);
         let first = schedule
             .next(settled.min(start))
             .filter(|first| *first <= start)?;
         let latest = schedule.latest(first, start);
-        let was_due = |(schedule, since): (&String, &u64)| {
-            next_due(schedule, (latest - 1).max(*since)) == Some(latest)
+        let was_due = |(schedule, since): (&String, &Seconds)| {
+            next_due(schedule, latest.before().max(*since)) == Some(latest)
         };
         self.schedules.iter().any(was_due).then_some(latest)
     }
@@ -65,6 +105,6 @@ impl State {
 
 /// Returns the first due time of a saved schedule after `after`. Returns `None` also if this
 /// process can't parse the schedule.
-fn next_due(schedule: &str, after: u64) -> Option<u64> {
+fn next_due(schedule: &str, after: Seconds) -> Option<Seconds> {
     Schedule::parse(schedule)?.next(after)
 }

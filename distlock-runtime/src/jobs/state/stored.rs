@@ -1,13 +1,16 @@
 //! The place of a job's state in the store, and the job's entry in the list of jobs.
 
+use std::sync::Arc;
 use std::time::Duration;
+
+use serde_json::Value;
 
 use super::State;
 use crate::call::Purpose;
-use crate::jobs::now;
-use crate::jobs::record::Record;
 use crate::jobs::run::Run;
-use crate::options::Options;
+use crate::jobs::time::Seconds;
+use crate::jobs::value::{Seen, SharedValue};
+use crate::sync::Mutex;
 use crate::{LockError, LockManager};
 
 /// The suffix of the key that lists a job.
@@ -18,8 +21,19 @@ const ERA_SECS: u64 = 100 * 24 * 60 * 60;
 
 /// Access to the state of one job.
 pub(in crate::jobs) struct StateRecord {
-    state: Record,
-    listed: Record,
+    state: SharedValue<State>,
+    listed: SharedValue<Value>,
+    /// The state after the last change that has succeeded. It shows if the store goes back in time.
+    latest: Mutex<Option<Arc<Seen<State>>>>,
+}
+
+/// What a change of the state has done.
+pub(in crate::jobs) struct Changed<T> {
+    pub(in crate::jobs) output: T,
+    /// The new entries of the history. No other process gets these, so each is reported once.
+    pub(in crate::jobs) added: Vec<Run>,
+    /// Whether the store had lost writes, which the change has [restored](State::restore).
+    pub(in crate::jobs) was_restored: bool,
 }
 
 impl StateRecord {
@@ -29,45 +43,56 @@ impl StateRecord {
         job: &str,
         patience: Duration,
     ) -> Result<StateRecord, LockError> {
-        let record =
-            |suffix| Record::new(locks, format!("{job}{suffix}"), Options::MAX_KEEP, patience);
+        let state = SharedValue::new(locks, format!("{job}@status"), patience)?;
         Ok(StateRecord {
             // An older version deletes the state to replace it, and keeps a copy meanwhile.
-            state: record("@status")?.with_backup(format!("{job}@copy"))?,
-            listed: record(LISTED)?,
+            state: state.with_backup(format!("{job}@copy"))?,
+            listed: SharedValue::new(locks, format!("{job}{LISTED}"), patience)?,
+            latest: Mutex::default(),
         })
     }
 
+    /// Reads the state, and writes nothing.
     pub(in crate::jobs) async fn read(&self) -> Result<State, LockError> {
-        let mut state = State::parse(&self.state.read().await?);
-        state.expire_trigger(now());
+        let mut state = self.state.read().await?.value.clone();
+        state.expire_trigger(Seconds::now());
         Ok(state)
     }
 
-    /// Changes the state, as [`Record::change`] does. Also returns the entries that this has added
-    /// to the history. No other process gets these, so each is reported once.
+    /// Calls `look` with the state after the last change, without a request.
+    pub(in crate::jobs) fn with_latest<T>(&self, look: impl FnOnce(&State) -> T) -> Option<T> {
+        let latest = self.latest.lock().clone()?;
+        Some(look(&latest.value))
+    }
+
+    /// Changes the state, as [`SharedValue::change`] does.
     pub(in crate::jobs) async fn change<T>(
         &self,
         purpose: Purpose,
         mut change: impl FnMut(&mut State) -> Result<T, LockError>,
-    ) -> Result<(T, Vec<Run>), LockError> {
-        let change = |saved: &mut _| {
-            let old = State::parse(saved);
-            let mut state = old.clone();
-            state.expire_trigger(now());
-            let output = change(&mut state)?;
-            if state != old {
-                state.write(saved);
+    ) -> Result<Changed<T>, LockError> {
+        // Taken before the first request, so no reply can be older unless the store has lost writes.
+        let latest = self.latest.lock().clone();
+        let change = |state: &mut State| {
+            let later = latest.as_ref().filter(|it| state.is_older_than(&it.value));
+            if let Some(later) = later {
+                state.restore(&later.value);
             }
-            Ok((output, state.added))
+            state.expire_trigger(Seconds::now());
+            Ok(Changed {
+                output: change(state)?,
+                added: std::mem::take(&mut state.added),
+                was_restored: later.is_some(),
+            })
         };
-        self.state.change(purpose, change).await
+        let changed = self.state.change(purpose, change).await?;
+        *self.latest.lock() = self.state.seen();
+        Ok(changed)
     }
 
     /// Puts the job on the list of jobs, unless it was put there in this era.
     pub(in crate::jobs) async fn list(&self) -> Result<(), LockError> {
-        self.listed.read().await?;
-        let write_era = |saved: &mut serde_json::Value| {
+        let write_era = |saved: &mut Value| {
             *saved = era().into();
             Ok(())
         };
@@ -78,5 +103,5 @@ impl StateRecord {
 /// Returns the number of the current period of 100 days. A job saves its records again in each era,
 /// so that they never expire while it is scheduled.
 pub(in crate::jobs) fn era() -> u64 {
-    now() / ERA_SECS
+    Seconds::now().0 / ERA_SECS
 }

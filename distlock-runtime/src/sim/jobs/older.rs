@@ -6,7 +6,7 @@ use super::traps::{hourly, script};
 use super::*;
 
 /// Returns the saved value of a key. If there is none, saves `value`.
-async fn get_or_save(locks: &LockManager, key: &str, value: Value) -> Value {
+pub(super) async fn get_or_save(locks: &LockManager, key: &str, value: Value) -> Value {
     let request = locks.lock(key).wait(MINUTE).idempotent(365 * PERIOD);
     let save = async { Ok::<_, LockError>(value) };
     request.name("distlock job").run(save).await.unwrap()

@@ -5,13 +5,13 @@ use super::*;
 use crate::TriggeredRun;
 
 impl World {
-    async fn trigger(&self) -> Result<JobRunStatus, LockError> {
+    pub(super) async fn trigger(&self) -> Result<JobRunStatus, LockError> {
         let trigger = async |locks: LockManager| locks.trigger_job("job").await;
         let triggered: TriggeredRun = self.operate(trigger).await?;
         Ok(triggered.status().clone())
     }
 
-    async fn trigger_and_wait(&self) -> Result<JobRunStatus, LockError> {
+    pub(super) async fn trigger_and_wait(&self) -> Result<JobRunStatus, LockError> {
         self.operate(async |locks| locks.trigger_job("job").await?.wait().await)
             .await
     }

@@ -272,20 +272,3 @@ fn a_run_that_blocks_every_replica_is_not_repeated_for_ever() {
         );
     });
 }
-
-#[test]
-fn a_run_takes_eight_requests() {
-    script(async |world| {
-        world.join(0, Schedule::every(MINUTE), SECOND).await;
-        let requests_until = async |time| {
-            until(time).await;
-            world
-                .server
-                .requests
-                .swap(0, std::sync::atomic::Ordering::Relaxed)
-        };
-        requests_until(30 * SECOND).await;
-        assert_eq!(requests_until(210 * SECOND).await, 3 * 8);
-        assert_eq!(world.runs().len(), 3);
-    });
-}

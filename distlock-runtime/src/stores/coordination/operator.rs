@@ -61,7 +61,7 @@ impl<S: Service> CoordinatedStore<S> {
                     && let Some(from) = &cursor
                 {
                     let list = || self.service.keys(prefix, from, timeout);
-(keys, cursor) = repeat_if_interrupted(S::MAX_REPEATS, list).await?;
+                    (keys, cursor) = repeat_if_interrupted(S::MAX_REPEATS, list).await?;
                     keys.retain(|listed| listed.key.starts_with(prefix));
                 }
                 let page = keys.split_off(keys.len().saturating_sub(MAX_PAGE_LEN));

@@ -18,8 +18,8 @@ use tracing::debug;
 use super::api::{Call, Found, Kubernetes};
 use super::lease;
 use crate::clock::Time;
-use crate::store::{Cause, 
-    Finding, Lock, LockMode, Replacement, SHORT_RESULT, SavedResult, StoreError, Unsupported,
+use crate::store::{
+    Cause, Finding, Lock, LockMode, Replacement, SHORT_RESULT, SavedResult, StoreError, Unsupported,
 };
 use crate::stores::Result;
 use crate::stores::coordination::{

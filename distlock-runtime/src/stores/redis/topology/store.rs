@@ -322,7 +322,10 @@ impl<S: Servers> Store for RedisStore<S> {
 
     fn result<'a>(&'a self, lock: Lock<'a>) -> Boxed<'a, Result<Option<String>>> {
         Box::pin(async move {
-            let read = || self.servers.on_owner(&lock, |server, lock| Box::pin(server.result(lock)));
+            let read = || {
+                self.servers
+                    .on_owner(&lock, |server, lock| Box::pin(server.result(lock)))
+            };
             match read().await {
                 // The server may have closed an idle connection.
                 Err(error) if error.is_interrupted() => read().await,

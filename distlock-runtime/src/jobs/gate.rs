@@ -1,0 +1,324 @@
+//! Bounds the steps that the jobs of one lock manager have in progress, and decides their order.
+//!
+//! Thousands of jobs may be due in the same second. If all began at once, each request would queue
+//! behind that request of all other jobs, and under overload every run would be too late. So a step
+//! first waits here, where waiting costs nothing, and gives up here if it becomes too late.
+//!
+//! A *step* is the start of a run, its end, or a read of the job's state. The job's function runs
+//! without a [`Permit`].
+//!
+//! # The limit
+//!
+//! The limit stays below what admission control lets through, so other locks of the lock manager
+//! never queue behind jobs. On a narrow link, even that many states would delay every request. So
+//! the limit shrinks while writes of a state take much longer than the fastest one has, and grows
+//! again otherwise.
+//!
+//! # Invariants
+//!
+//! - While a step waits, all permits are in use, and the task `expire_permits` runs.
+//! - A permit counts only for a limited time. So a step that waits for a held lock, or that nobody
+//!   polls, can't keep the other jobs from starting.
+
+use std::collections::BTreeMap;
+use std::pin::pin;
+use std::sync::{Arc, Weak};
+use std::time::Duration;
+
+use futures_util::future::{Either, select};
+use tokio::sync::oneshot;
+
+use super::per_manager;
+use super::time::Seconds;
+use crate::clock::Time;
+use crate::sync::Mutex;
+use crate::{LockError, LockManager, events, task};
+
+/// The upper limit for a store without admission control.
+const DEFAULT_MAX_STEPS: usize = 128;
+
+/// The limit before the first write has been timed.
+const INITIAL_STEPS: usize = 16;
+
+const MIN_STEPS: usize = 4;
+
+/// The limit is kept in these fractions of a step, so that it can change slowly.
+const FRACTIONS: usize = 4;
+
+/// How much longer than twice the fastest write a write may take, before it counts as slow.
+const TOLERANCE: Duration = Duration::from_millis(100);
+
+/// The interval between two warnings of overload.
+const WARNING_INTERVAL: Duration = Duration::from_secs(60);
+
+/// The order in which waiting steps get a permit. Equal ones get it in the order of their arrival.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) enum Priority {
+    /// The start of a triggered run, and any step that has waited long enough.
+    Urgent,
+    /// A registration, or a read of the state after an announcement.
+    Woken,
+    /// The start of a due time.
+    Due {
+        /// The last due time for which this replica has got a permit. The job that has waited
+        /// longest goes first, so none starves.
+        last_turn: Seconds,
+        /// Whether another replica had the job's last run. Each replica begins with its own jobs,
+        /// whose states it has, so replicas seldom compete until all jobs have started.
+        is_foreign: bool,
+        /// A random number, so that replicas with equal jobs take them in different orders.
+        draw: u32,
+    },
+    /// The end of a run, which saves its outcome.
+    End,
+    /// A look at what another replica has done, or a skip.
+    Idle,
+}
+
+/// The gate of one lock manager.
+pub(super) struct Gate {
+    locks: LockManager,
+    steps: Mutex<Steps>,
+}
+
+struct Steps {
+    /// The number of the next waiter or permit.
+    next: u64,
+    waiting: BTreeMap<(Priority, u64), oneshot::Sender<Permit>>,
+    /// When each permit that still counts was given, by its number.
+    in_progress: BTreeMap<u64, Time>,
+    limit: Limit,
+    has_expiry_task: bool,
+    last_warning: Option<Time>,
+}
+
+/// The adaptive limit on the steps in progress.
+struct Limit {
+    /// In [`FRACTIONS`] of a step.
+    current: usize,
+    max_steps: usize,
+    /// The shortest time that a write of a state has taken.
+    fastest: Option<Duration>,
+    has_been_slow: bool,
+}
+
+/// The permission for one step. The default is none, for a step that doesn't wait for its turn.
+#[derive(Default)]
+pub(super) struct Permit(Option<(Arc<Gate>, u64)>);
+
+/// Takes a step out of the queue when it is dropped.
+struct Waiter<'a>(&'a Gate, (Priority, u64));
+
+impl Gate {
+    /// Returns the gate of a lock manager. `key` is that of one of its jobs.
+    pub(super) fn of(locks: &LockManager, key: &str) -> Arc<Gate> {
+        static ALL: Mutex<BTreeMap<u64, Weak<Gate>>> = Mutex::new(BTreeMap::new());
+        per_manager(&ALL, locks, || {
+            let shard = locks.engine.store.shard(key);
+            let max_steps = shard.map_or(DEFAULT_MAX_STEPS, |shard| shard.max_in_flight / 4 * 3);
+            let steps = Steps {
+                next: 0,
+                waiting: BTreeMap::new(),
+                in_progress: BTreeMap::new(),
+                limit: Limit::new(max_steps),
+                has_expiry_task: false,
+                last_warning: None,
+            };
+            Gate {
+                locks: locks.clone(),
+                steps: Mutex::new(steps),
+            }
+        })
+    }
+
+    /// Waits for a permit. Returns `None` if there is none within `time`.
+    ///
+    /// # Errors
+    ///
+    /// [`LockError::ShuttingDown`] as soon as a shutdown begins.
+    pub(super) async fn enter(
+        self: &Arc<Self>,
+        priority: Priority,
+        time: Duration,
+    ) -> Result<Option<Permit>, LockError> {
+        let (sender, permit) = oneshot::channel();
+        let _waiter = {
+            let mut steps = self.steps.lock();
+            if steps.waiting.is_empty() && steps.has_room() {
+                return Ok(Some(self.permit(&mut steps)));
+            }
+            let place = (priority, steps.number());
+            steps.waiting.insert(place, sender);
+            Waiter(self, place)
+        };
+        self.start_expiry_task()?;
+        match select(permit, pin!(self.locks.sleep(time))).await {
+            Either::Left((permit, _)) => Ok(permit.ok()),
+            Either::Right((slept, _)) => slept.map(|()| None),
+        }
+    }
+
+    /// Waits for a permit, and becomes urgent after `patience`. A shutdown ends the wait.
+    pub(super) async fn enter_soon(
+        self: &Arc<Self>,
+        priority: Priority,
+        patience: Duration,
+    ) -> Permit {
+        let permit = match self.enter(priority, patience).await {
+            Ok(None) => self.enter(Priority::Urgent, Duration::MAX).await,
+            entered => entered,
+        };
+        permit.ok().flatten().unwrap_or_default()
+    }
+
+    /// Adjusts the limit to the time that a write of a state has taken.
+    pub(super) fn observe(self: &Arc<Self>, write_time: Duration) {
+        self.change(|steps| steps.limit.observe(write_time));
+    }
+
+    /// Warns, once in a while, that a due time has passed in the queue.
+    pub(super) fn warn_of_overload(&self) {
+        let mut steps = self.steps.lock();
+        if steps
+            .last_warning
+            .is_none_or(|time| time.age() >= WARNING_INTERVAL)
+        {
+            steps.last_warning = Some(Time::now());
+            drop(steps);
+            events::jobs_overloaded();
+        }
+    }
+
+    fn permit(self: &Arc<Self>, steps: &mut Steps) -> Permit {
+        let number = steps.number();
+        steps.in_progress.insert(number, Time::now());
+        Permit(Some((self.clone(), number)))
+    }
+
+    /// Applies `change`, and then gives the free permits to the first waiters.
+    fn change(self: &Arc<Self>, change: impl FnOnce(&mut Steps)) {
+        let mut granted = Vec::new();
+        let mut steps = self.steps.lock();
+        change(&mut steps);
+        while steps.has_room()
+            && let Some((_, waiter)) = steps.waiting.pop_first()
+        {
+            granted.push((waiter, self.permit(&mut steps)));
+        }
+        // A permit whose waiter has just left is dropped, which takes the mutex again.
+        drop(steps);
+        for (waiter, permit) in granted {
+            let _ = waiter.send(permit);
+        }
+    }
+
+    fn start_expiry_task(self: &Arc<Self>) -> Result<(), LockError> {
+        let runtime = self.locks.engine.watchdog.ensure_running()?;
+        if !std::mem::replace(&mut self.steps.lock().has_expiry_task, true) {
+            // On the watchdog's runtime, the task doesn't depend on the runtime of any one job.
+            task::spawn_on(runtime, self.clone().expire_permits());
+        }
+        Ok(())
+    }
+
+    /// Stops counting the permits that are too old, for as long as steps wait.
+    async fn expire_permits(self: Arc<Self>) {
+        let mut is_needed = true;
+        while is_needed {
+            let max_age = self.steps.lock().limit.max_step_time();
+            tokio::time::sleep(max_age / 2).await;
+            self.change(|steps| {
+                steps.in_progress.retain(|_, since| since.age() < max_age);
+                is_needed = !steps.waiting.is_empty();
+                steps.has_expiry_task = is_needed;
+            });
+        }
+    }
+}
+
+impl Steps {
+    fn number(&mut self) -> u64 {
+        self.next += 1;
+        self.next
+    }
+
+    fn has_room(&self) -> bool {
+        self.in_progress.len() < self.limit.steps()
+    }
+}
+
+impl Limit {
+    fn new(max_steps: usize) -> Limit {
+        let max_steps = max_steps.clamp(1, usize::MAX / (2 * FRACTIONS));
+        Limit {
+            current: INITIAL_STEPS.min(max_steps) * FRACTIONS,
+            max_steps,
+            fastest: None,
+            has_been_slow: false,
+        }
+    }
+
+    fn steps(&self) -> usize {
+        self.current / FRACTIONS
+    }
+
+    /// Halves the limit in a round of slow writes, and adds a quarter in a round of fast ones. Until
+    /// the first slow write, a round doubles it.
+    fn observe(&mut self, write_time: Duration) {
+        let min = MIN_STEPS.min(self.max_steps) * FRACTIONS;
+        let fastest = self.fastest.map_or(write_time, |time| time.min(write_time));
+        self.fastest = Some(fastest);
+        if write_time <= 2 * fastest + TOLERANCE {
+            let growth = if self.has_been_slow { 1 } else { FRACTIONS };
+            self.current = (self.current + growth).min(self.max_steps * FRACTIONS);
+        } else if self.current > min {
+            self.has_been_slow = true;
+            self.current = (self.current - FRACTIONS / 2).max(min);
+        } else {
+            // So few steps cause no queue. The store itself has become slower.
+            self.fastest = Some(write_time);
+        }
+    }
+
+    /// Returns how long a permit counts: the three requests of a start, if each is slow, and a
+    /// fourth for a conflict.
+    fn max_step_time(&self) -> Duration {
+        4 * (2 * self.fastest.unwrap_or(TOLERANCE) + TOLERANCE)
+    }
+}
+
+impl Drop for Permit {
+    fn drop(&mut self) {
+        if let Some((gate, number)) = &self.0 {
+            gate.change(|steps| _ = steps.in_progress.remove(number));
+        }
+    }
+}
+
+impl Drop for Waiter<'_> {
+    fn drop(&mut self) {
+        self.0.steps.lock().waiting.remove(&self.1);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_limit_follows_the_time_of_writes() {
+        let mut limit = Limit::new(192);
+        let mut steps_after = |writes, millis| {
+            (0..writes).for_each(|_| limit.observe(Duration::from_millis(millis)));
+            limit.steps()
+        };
+        // A distant store isn't a slow one.
+        assert_eq!(steps_after(16, 200), 32);
+        assert_eq!(steps_after(500, 300), 192);
+        assert_eq!(steps_after(192, 900), 96);
+        assert_eq!(steps_after(96, 300), 120);
+        // If the smallest limit doesn't help, the store has moved further away.
+        assert_eq!(steps_after(232, 900), MIN_STEPS);
+        assert_eq!(steps_after(1_000, 900), 192);
+    }
+}

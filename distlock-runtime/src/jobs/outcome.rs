@@ -1,0 +1,246 @@
+//! How a replica gets the outcome of one run, whichever replica runs it.
+//!
+//! 1. Wait for a permit (`gate`). A run that becomes too late meanwhile costs no request. The next
+//!    run that starts reports it as skipped.
+//! 2. Make the call for the run (`attempt`). If another run has to end first, make the call for
+//!    that one, and then come back.
+//! 3. If another replica has the run, leave, and read the state a little later. Most runs have
+//!    ended by then, so a further replica costs two requests.
+//! 4. If the run hasn't ended, make the call again, and wait for its lock. After a crash, that takes
+//!    the run over.
+
+use std::pin::pin;
+use std::time::Duration;
+
+use futures_util::future::{Either, select};
+
+use super::attempt::{Attempt, Ended, MAX_END_DELAY, NoOutcome, Source};
+use super::gate::{Permit, Priority};
+use super::run::{BLOCKED, Run, RunId};
+use super::state::State;
+use super::time::Seconds;
+use super::{Job, JobRun, Work};
+use crate::LockError;
+use crate::call::Purpose;
+use crate::clock::Time;
+
+/// The longest time until a replica first looks at the run of another. A run that a shutdown
+/// interrupts within that time waits for this look.
+const MAX_LOOK_DELAY: Duration = Duration::from_secs(5);
+
+/// The time allowed for the store requests of a takeover.
+const TAKEOVER_MARGIN: Duration = Duration::from_secs(5);
+
+impl Job {
+    /// Returns the outcome of the run `id`. Retries after store errors.
+    ///
+    /// Returns `None` if there is no outcome once `time_left` is zero. The replica that runs next
+    /// then repeats the run, or reports it as skipped.
+    pub(super) async fn outcome<F: Work>(
+        &self,
+        id: RunId,
+        time_left: impl Fn() -> Duration,
+        work: &mut impl FnMut(JobRun) -> F,
+    ) -> Result<Option<Ended>, LockError> {
+        let mut is_elsewhere = false;
+        loop {
+            let attempt = if is_elsewhere {
+                Attempt::waiting(self, id, time_left())
+            } else if let Some(permit) = self.turn_to_start(id, time_left()).await? {
+                Attempt::first(self, id, time_left(), permit)
+            } else {
+                return Ok(None);
+            };
+            match Box::pin(attempt.outcome(work)).await {
+                Ok(ended) => return Ok(Some(ended)),
+                Err(NoOutcome::After(earlier)) => {
+                    Box::pin(self.finish_first(*earlier, work)).await?
+                }
+                Err(NoOutcome::Held) if !is_elsewhere => {
+                    if let Some(run) = self.look_later(id, time_left()).await? {
+                        let source = Source::State;
+                        return Ok(Some(Ended { run, source }));
+                    }
+                    is_elsewhere = true;
+                }
+                Err(NoOutcome::Held | NoOutcome::JobIsBusy) => {}
+                Err(NoOutcome::Error(error)) => {
+                    // After an outage, all jobs come back at once, so they need the gate again.
+                    is_elsewhere = false;
+                    self.back_off(error).await?;
+                }
+            }
+            if time_left().is_zero() {
+                return Ok(None);
+            }
+        }
+    }
+
+    /// Waits for the permit to start a run. Returns `None` if there is none within `time`.
+    async fn turn_to_start(&self, id: RunId, time: Duration) -> Result<Option<Permit>, LockError> {
+        let Some(due) = id.due_time() else {
+            return self.gate.enter(Priority::Urgent, time).await;
+        };
+        let deadline = Time::after(time);
+        let is_own = |state: &State| {
+            let owner = state.last.as_ref().and_then(|run| run.owner.as_ref());
+            owner == Some(&self.locks.engine.owner)
+        };
+        let priority = Priority::Due {
+            last_turn: *self.last_turn.lock(),
+            is_foreign: self.state.with_latest(is_own) != Some(true),
+            draw: fastrand::u32(..),
+        };
+        let in_time = self.last_start(id, false).remaining().min(time);
+        let mut permit = None;
+        if !in_time.is_zero() {
+            permit = self.enter_unless_woken(priority, in_time).await?;
+            if permit.is_none() {
+                self.gate.warn_of_overload();
+            }
+        }
+        if permit.is_some() {
+            *self.last_turn.lock() = due;
+            return Ok(permit);
+        }
+        // Only a skip is left. If it can't be recorded before the next due time, that one does it.
+        self.enter_when_idle(deadline).await
+    }
+
+    /// Waits at the gate. An announcement makes the wait urgent, because a trigger may wait behind
+    /// this step.
+    async fn enter_unless_woken(
+        &self,
+        priority: Priority,
+        time: Duration,
+    ) -> Result<Option<Permit>, LockError> {
+        let (deadline, wake) = (Time::after(time), &self.triggers.wake);
+        match select(pin!(self.gate.enter(priority, time)), pin!(wake.notified())).await {
+            Either::Left((entered, _)) => return entered,
+            Either::Right(_) => wake.notify_one(),
+        }
+        self.gate.enter(Priority::Woken, deadline.remaining()).await
+    }
+
+    /// Waits until no start and no end needs a permit. Returns `None` if `deadline` comes first.
+    /// Under a lasting overload, a job with a long period still gets its turn.
+    async fn enter_when_idle(&self, deadline: Time) -> Result<Option<Permit>, LockError> {
+        let mut permit = None;
+        for priority in [Priority::Idle, Priority::Urgent] {
+            let time = deadline.remaining().min(self.look_patience());
+            if permit.is_none() && !time.is_zero() {
+                permit = self.enter_unless_woken(priority, time).await?;
+            }
+        }
+        Ok(permit)
+    }
+
+    /// Returns how long a step that isn't urgent lets others go first. After a crash, a takeover
+    /// takes that long anyway.
+    pub(super) fn look_patience(&self) -> Duration {
+        self.ttl.max(MAX_LOOK_DELAY)
+    }
+
+    /// Reads the state once another replica's run has probably ended, and returns its outcome if it
+    /// has one. Gives up after `time`.
+    pub(super) async fn look_later(
+        &self,
+        id: RunId,
+        time: Duration,
+    ) -> Result<Option<Run>, LockError> {
+        let (deadline, wake) = (Time::after(time), &self.triggers.wake);
+        let sleep = self.locks.sleep(self.look_delay(id).min(time / 2));
+        match select(pin!(sleep), pin!(wake.notified())).await {
+            Either::Left((slept, _)) => slept?,
+            Either::Right(_) => wake.notify_one(),
+        }
+        let Some(_permit) = self.enter_when_idle(deadline).await? else {
+            return Ok(None);
+        };
+        let outcome = |state: &State| {
+            // This replica may have used the wake-up for a trigger while it waited for a lock.
+            if state.trigger.is_some() {
+                wake.notify_one();
+            }
+            state.find(id).filter(|run| run.is_over()).cloned()
+        };
+        // After an error, the call that waits for the run's lock finds the outcome.
+        Ok(Box::pin(self.look(outcome)).await.ok().flatten())
+    }
+
+    /// Returns how long the run of another replica probably takes, until its end is recorded.
+    fn look_delay(&self, id: RunId) -> Duration {
+        let took = |state: &State| state.last.as_ref()?.took;
+        let took = self.state.with_latest(took).flatten().unwrap_or_default();
+        let mut delay = took.min(MAX_LOOK_DELAY) * 5 / 4 + MAX_END_DELAY * 3 / 2;
+        // After a failure, this replica has to try before the one that has failed.
+        if let Some(due) = id
+            .due_time()
+            .filter(|_| id.attempt() < self.schedule.attempts)
+        {
+            delay = delay.min(self.schedule.pause_after(due, id.attempt(), false));
+        }
+        // A takeover must neither come later than after a crash, nor too late.
+        let time_to_start = self.last_start(id, true).remaining();
+        delay
+            .min(MAX_LOOK_DELAY)
+            .min(self.ttl)
+            .min(time_to_start / 2)
+    }
+
+    /// Makes one call for a run that goes first, and records its outcome. This replica has just held
+    /// the job's lock, so that run isn't in progress under it.
+    async fn finish_first<F: Work>(
+        &self,
+        mut earlier: Run,
+        work: &mut impl FnMut(JobRun) -> F,
+    ) -> Result<(), LockError> {
+        // The run's process may have crashed, and so may one that has taken over.
+        let wait = 2 * self.ttl + TAKEOVER_MARGIN;
+        let recorded = loop {
+            match Attempt::waiting(self, earlier.id, wait).outcome(work).await {
+                Ok(ended) => break self.record_outcome(&ended.run).await,
+                // That run has found a still earlier one.
+                Err(NoOutcome::After(first)) => earlier = *first,
+                Err(NoOutcome::Held) => break self.abandon_if_blocked(&earlier).await,
+                Err(NoOutcome::JobIsBusy) => break Ok(()),
+                Err(NoOutcome::Error(error)) => break Err(error),
+            }
+        };
+        match recorded {
+            Ok(()) => Ok(()),
+            Err(error) => self.back_off(error).await,
+        }
+    }
+
+    /// Skips a run whose process has lost the job's lock, but goes on renewing the outer one. The
+    /// run blocks its thread, so it can't be stopped, and no other replica can take it over.
+    async fn abandon_if_blocked(&self, run: &Run) -> Result<(), LockError> {
+        let holders = self.locks.status(run.id.key(&self.name)).await?.holders;
+        if run.token.is_none() || !holders.iter().any(|holder| holder.token == run.token) {
+            return Ok(());
+        }
+        let skip = |state: &mut State| {
+            let running = state.running.as_ref();
+            if running.is_some_and(|running| running.token == run.token) {
+                let now = Seconds::now();
+                state.end(&self.schedule, &Run::skipped(run.id, BLOCKED, now), now);
+            }
+            Ok(())
+        };
+        self.change(Purpose::Progress, skip).await
+    }
+
+    /// Records an outcome in the state, unless that has it already.
+    pub(super) async fn record_outcome(&self, run: &Run) -> Result<(), LockError> {
+        let end = |state: &mut State| {
+            state.end(&self.schedule, run, Seconds::now());
+            Ok(state.next_in_line().is_some())
+        };
+        // A skip doesn't wait for the run that is next in line, so this replica looks after that.
+        if self.change(Purpose::Progress, end).await? {
+            self.triggers.wake.notify_one();
+        }
+        Ok(())
+    }
+}

@@ -1,0 +1,79 @@
+//! Times of the wall clock. Due times are whole seconds, and the times of operators and starts are
+//! milliseconds. Each has its own type, so that they can't be compared by mistake.
+
+use std::ops::Add;
+use std::time::{Duration, SystemTime};
+
+use crate::clock::{from_unix_millis, unix_millis};
+
+/// A time in seconds since 1970.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) struct Seconds(pub(super) u64);
+
+/// A time in milliseconds since 1970.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) struct Millis(pub(super) u64);
+
+impl Seconds {
+    pub(super) const NEVER: Seconds = Seconds(u64::MAX);
+
+    pub(super) fn now() -> Seconds {
+        Millis::now().seconds()
+    }
+
+    pub(super) fn millis(self) -> Millis {
+        Millis(self.0.saturating_mul(1_000))
+    }
+
+    /// Returns the second before this one.
+    pub(super) fn before(self) -> Seconds {
+        Seconds(self.0.saturating_sub(1))
+    }
+
+    /// Returns the time from `earlier` to this one, or zero if that is later.
+    pub(super) fn since(self, earlier: Seconds) -> Duration {
+        Duration::from_secs(self.0.saturating_sub(earlier.0))
+    }
+
+    /// Returns the time until the wall clock reaches this one, or zero if it has.
+    pub(super) fn remaining(self) -> Duration {
+        self.millis().since(Millis::now())
+    }
+}
+
+impl Millis {
+    pub(super) fn now() -> Millis {
+        Millis(unix_millis())
+    }
+
+    pub(super) fn seconds(self) -> Seconds {
+        Seconds(self.0 / 1_000)
+    }
+
+    /// Returns the time from `earlier` to this one, or zero if that is later.
+    pub(super) fn since(self, earlier: Millis) -> Duration {
+        Duration::from_millis(self.0.saturating_sub(earlier.0))
+    }
+
+    /// Returns `None` for a time that can't be a date.
+    pub(super) fn to_system_time(self) -> Option<SystemTime> {
+        from_unix_millis(self.0)
+    }
+}
+
+impl Add<Duration> for Seconds {
+    type Output = Seconds;
+
+    fn add(self, time: Duration) -> Seconds {
+        Seconds(self.0.saturating_add(time.as_secs()))
+    }
+}
+
+impl Add<Duration> for Millis {
+    type Output = Millis;
+
+    fn add(self, time: Duration) -> Millis {
+        let millis = u64::try_from(time.as_millis()).unwrap_or(u64::MAX);
+        Millis(self.0.saturating_add(millis))
+    }
+}

@@ -1,0 +1,190 @@
+//! The list of announcements. This module reads no clock.
+//!
+//! Writers append to the list, and drop entries from its front. A reader remembers the last entry
+//! that it has seen. If that is gone, the reader may have missed others. So the list keeps all recent
+//! entries, and the one before them.
+//!
+//! The list also has a random *epoch*. If that changes, the store has lost the list, and probably
+//! the states of the jobs.
+
+use std::time::Duration;
+
+use serde_json::{Value, json};
+use sha2::{Digest, Sha256};
+
+use crate::jobs::time::Seconds;
+use crate::jobs::value::{Format, number};
+
+/// The number of entries that stay however old they are. Older versions of distlock keep no more.
+const MIN_ENTRIES: usize = 32;
+
+const MAX_ENTRIES: usize = 4_096;
+
+/// An upper bound on the bytes of one entry as JSON, with its share of the rest of the record.
+const ENTRY_BYTES: usize = 40;
+
+/// How long an entry counts as recent.
+const RECENT: Duration = Duration::from_secs(60);
+
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(super) struct List {
+    /// `None` if the store has no list.
+    epoch: Option<u64>,
+    entries: Vec<Entry>,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) struct Entry {
+    /// The [`hash`] of the job's key.
+    pub(super) job: u32,
+    /// A random number that tells the entries of one job apart.
+    number: u64,
+    /// When the entry was made. Older versions of distlock don't write that.
+    time: Option<Seconds>,
+}
+
+impl Entry {
+    pub(super) fn new(job: &str, now: Seconds) -> Entry {
+        Entry {
+            job: hash(job),
+            number: fastrand::u32(..).into(),
+            time: Some(now),
+        }
+    }
+
+    fn parse(saved: &Value) -> Option<Entry> {
+        Some(Entry {
+            job: saved.get(0)?.as_u64()?.try_into().ok()?,
+            number: saved.get(1)?.as_u64()?,
+            time: saved.get(2).and_then(Value::as_u64).map(Seconds),
+        })
+    }
+}
+
+impl List {
+    pub(super) fn exists(&self) -> bool {
+        self.epoch.is_some()
+    }
+
+    /// Appends entries. The record stays below `max_bytes`.
+    pub(super) fn append(
+        &mut self,
+        new: impl Iterator<Item = Entry>,
+        max_bytes: usize,
+        now: Seconds,
+    ) {
+        self.tidy(now);
+        self.entries.extend(new);
+        let max = (max_bytes / ENTRY_BYTES).clamp(MIN_ENTRIES, MAX_ENTRIES);
+        self.entries.drain(..self.entries.len().saturating_sub(max));
+    }
+
+    pub(super) fn needs_tidying(&self, now: Seconds) -> bool {
+        !self.exists() || self.expired(now) > 0
+    }
+
+    /// Creates a missing list, and drops the entries that are no longer needed.
+    pub(super) fn tidy(&mut self, now: Seconds) {
+        if !self.exists() {
+            self.epoch = Some(fastrand::u32(..).into());
+            // No job has the empty key. With this entry, each reader has a last one.
+            self.entries.insert(0, Entry::new("", now));
+        }
+        self.entries.drain(..self.expired(now));
+    }
+
+    /// Returns how many entries at the front are no longer needed.
+    fn expired(&self, now: Seconds) -> usize {
+        let is_old = |entry: &&Entry| entry.time.is_none_or(|time| time + RECENT < now);
+        let old = self.entries.iter().take_while(is_old).count();
+        let spare = self.entries.len().saturating_sub(MIN_ENTRIES);
+        old.saturating_sub(1).min(spare)
+    }
+
+    /// Returns the entries that are new since the `earlier` list, and whether others may be missing.
+    pub(super) fn since(&self, earlier: Option<&List>) -> (&[Entry], bool) {
+        // Each job reads its state when it starts, so the first poll has missed nothing.
+        let Some(earlier) = earlier else {
+            return (&self.entries, false);
+        };
+        let is_new_epoch = earlier.epoch != self.epoch;
+        let Some(last) = earlier.entries.last() else {
+            return (
+                &self.entries,
+                is_new_epoch || self.entries.len() >= MIN_ENTRIES,
+            );
+        };
+        match self.entries.iter().rposition(|entry| entry == last) {
+            Some(index) => (self.entries.split_at(index + 1).1, is_new_epoch),
+            None => (&self.entries, true),
+        }
+    }
+}
+
+impl Format for List {
+    fn parse(saved: Value) -> List {
+        let entries = saved.get("entries").and_then(Value::as_array);
+        List {
+            epoch: number(&saved, "epoch"),
+            entries: entries
+                .into_iter()
+                .flatten()
+                .filter_map(Entry::parse)
+                .collect(),
+        }
+    }
+
+    fn write(&self, json: &mut Vec<u8>) {
+        // Older versions compare whole entries, so theirs get no third number.
+        let entry = |entry: &Entry| -> Value {
+            let numbers = [entry.job.into(), entry.number].into_iter();
+            numbers.chain(entry.time.map(|time| time.0)).collect()
+        };
+        let entries: Value = self.entries.iter().map(entry).collect();
+        json!({ "epoch": self.epoch, "entries": entries }).write(json);
+    }
+}
+
+/// Returns the first four bytes of the SHA-256 of a key.
+pub(super) fn hash(job: &str) -> u32 {
+    let digest = Sha256::digest(job);
+    u32::from_be_bytes(digest.first_chunk().copied().unwrap_or_default())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn with_entries(mut list: List, count: usize, max_bytes: usize, now: u64) -> List {
+        let entries = (0..count).map(|job| Entry::new(&job.to_string(), Seconds(now)));
+        list.append(entries, max_bytes, Seconds(now));
+        list
+    }
+
+    #[test]
+    fn a_burst_leaves_no_gap_and_is_dropped_later() {
+        let quiet = with_entries(List::parse(Value::Null), 100, usize::MAX, 0);
+        let mut burst = with_entries(quiet.clone(), 1_000, usize::MAX, 1_000);
+        burst.tidy(Seconds(1_060));
+        let (new, has_gap) = burst.since(Some(&quiet));
+        assert_eq!((new.len(), has_gap), (1_000, false));
+
+        let seen = burst.clone();
+        burst.tidy(Seconds(1_061));
+        assert_eq!(burst.entries.len(), MIN_ENTRIES);
+        assert_eq!(burst.since(Some(&seen)), (&[][..], false));
+        assert!(
+            burst.since(Some(&quiet)).1,
+            "a slow reader has missed entries"
+        );
+    }
+
+    #[test]
+    fn the_list_fits_a_store_with_short_results() {
+        let list = with_entries(List::parse(Value::Null), 1_000, 8_192, 1_798_761_600);
+        let mut json = Vec::new();
+        list.write(&mut json);
+        assert!(json.len() + 200 < 8_192, "{}", json.len());
+        assert_eq!(List::parse(serde_json::from_slice(&json).unwrap()), list);
+    }
+}

@@ -1,0 +1,313 @@
+//! A JSON value in the store that all replicas change by compare-and-swap.
+//!
+//! The value is saved in the form of an idempotent call's result, because older versions of
+//! distlock read and write it with such calls. They hold the lock of its key while they replace
+//! it, and a compare-and-swap fails while that lock is held. So neither loses the other's change.
+//!
+//! A process keeps the last text that it has seen, with its parsed value. A change begins with that,
+//! so it takes one request and no parsing, unless another process has written since.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use serde_json::Value;
+
+use crate::call::Purpose;
+use crate::call::member;
+use crate::clock::Time;
+use crate::options::Options;
+use crate::request::{Identity, Request};
+use crate::store::{Cause, Replacement, StoreError, key_is_busy};
+use crate::sync::Mutex;
+use crate::{LockError, LockManager, Release, task};
+
+/// The name under which all jobs save their results. With one name, an annotated function and the
+/// command `distlock` can share a job.
+pub(super) const RESULT_NAME: &str = "distlock job";
+
+/// The maximum pause before a request is repeated.
+const MAX_PAUSE: Duration = Duration::from_secs(1);
+
+/// How long a change is repeated after conflicts. Each conflict is another writer's success, so the
+/// store works, and the writers finish one after the other.
+const CONFLICT_PATIENCE: Duration = Duration::from_secs(45);
+
+/// A type that a [`SharedValue`] can have.
+pub(super) trait Format: Clone + PartialEq {
+    /// Reads the value, leniently. `saved` is null if there is none, or if it is unreadable.
+    fn parse(saved: Value) -> Self;
+
+    /// Appends the value as JSON.
+    fn write(&self, json: &mut Vec<u8>);
+
+    /// Is called on a changed value before it is written.
+    fn count_write(&mut self) {}
+}
+
+impl Format for Value {
+    fn parse(saved: Value) -> Value {
+        saved
+    }
+
+    fn write(&self, json: &mut Vec<u8>) {
+        // JSON can always be written to memory.
+        let _ = serde_json::to_writer(json, self);
+    }
+}
+
+/// What the store had at one request.
+pub(super) struct Seen<T> {
+    text: Option<String>,
+    pub(super) value: T,
+}
+
+/// Access to one value.
+pub(super) struct SharedValue<T> {
+    locks: LockManager,
+    request: Arc<Request>,
+    /// The key that is read if this one has no value.
+    backup: Option<Arc<Request>>,
+    /// How long a request is repeated after transient errors. Zero also means one try at a change.
+    patience: Duration,
+    seen: Mutex<Option<Arc<Seen<T>>>>,
+}
+
+impl<T: Format> SharedValue<T> {
+    /// Validates the key, and that the store saves results. Sends nothing.
+    pub(super) fn new(
+        locks: &LockManager,
+        key: String,
+        patience: Duration,
+    ) -> Result<SharedValue<T>, LockError> {
+        Ok(SharedValue {
+            locks: locks.clone(),
+            request: request(locks, key)?,
+            backup: None,
+            patience,
+            seen: Mutex::default(),
+        })
+    }
+
+    pub(super) fn with_backup(self, key: String) -> Result<SharedValue<T>, LockError> {
+        Ok(SharedValue {
+            backup: Some(request(&self.locks, key)?),
+            ..self
+        })
+    }
+
+    fn key(&self) -> &str {
+        self.request.keys.first().as_str()
+    }
+
+    /// Returns what the last request has seen, without a request.
+    pub(super) fn seen(&self) -> Option<Arc<Seen<T>>> {
+        self.seen.lock().clone()
+    }
+
+    pub(super) async fn read(&self) -> Result<Arc<Seen<T>>, LockError> {
+        self.adopt(self.read_text(&self.request).await?).await
+    }
+
+    async fn read_text(&self, request: &Request) -> Result<Option<String>, LockError> {
+        let text = self.retry(|| self.locks.engine.read_value(request)).await;
+        text.map_err(|source| self.failed("read", source))
+    }
+
+    /// Parses and keeps the text that the store has returned. If there is none, the backup counts.
+    async fn adopt(&self, mut text: Option<String>) -> Result<Arc<Seen<T>>, LockError> {
+        if let Some(seen) = self
+            .seen()
+            .filter(|seen| text.is_some() && seen.text == text)
+        {
+            return Ok(seen);
+        }
+        let mut value = parse(self.key(), text.as_deref())?;
+        if let (None, Some(backup)) = (&text, &self.backup) {
+            value = parse(
+                self.key(),
+                Box::pin(self.read_text(backup)).await?.as_deref(),
+            )?;
+            // An older version may have saved the value, and deleted its backup, between the reads.
+            if value.is_null() {
+                text = Box::pin(self.read_text(&self.request)).await?;
+                value = parse(self.key(), text.as_deref())?;
+            }
+        }
+        Ok(self.keep(text, T::parse(value)))
+    }
+
+    fn keep(&self, text: Option<String>, value: T) -> Arc<Seen<T>> {
+        let seen = Arc::new(Seen { text, value });
+        *self.seen.lock() = Some(seen.clone());
+        seen
+    }
+
+    /// Applies `change` to the value, and saves the result. `change` may first get an outdated
+    /// value, and is then called again. The output of its last call is returned.
+    pub(super) async fn change<O>(
+        &self,
+        purpose: Purpose,
+        mut change: impl FnMut(&mut T) -> Result<O, LockError>,
+    ) -> Result<O, LockError> {
+        let begin = Time::now();
+        let mut pause = Duration::ZERO;
+        // Whether the store has returned `old` during this call.
+        let (mut old, mut is_confirmed) = match self.seen() {
+            Some(seen) => (seen, false),
+            None => (self.read().await?, true),
+        };
+        loop {
+            let mut new = old.value.clone();
+            let output = change(&mut new);
+            if output.is_err() || new == old.value {
+                // No compare-and-swap verifies this decision, so a read has to.
+                let latest = if is_confirmed {
+                    old.clone()
+                } else {
+                    self.read().await?
+                };
+                if Arc::ptr_eq(&latest, &old) {
+                    return output;
+                }
+                (old, is_confirmed) = (latest, true);
+                continue;
+            }
+            let Some(found) = self.replace(&old, new, purpose).await? else {
+                return output;
+            };
+            (old, is_confirmed) = (found, true);
+            if self.patience.is_zero() || begin.age() >= CONFLICT_PATIENCE {
+                return Err(self.failed("save", key_is_busy()));
+            }
+            // The first conflict is common: another replica has written since the last request.
+            if !pause.is_zero() {
+                let jittered = pause.mul_f64(fastrand::f64());
+                self.locks.engine.pause(jittered).await?;
+            }
+            pause = (2 * pause).clamp(MAX_PAUSE / 100, MAX_PAUSE);
+        }
+    }
+
+    /// Saves `value` if the store still has `old`. Otherwise returns what it has.
+    async fn replace(
+        &self,
+        old: &Seen<T>,
+        mut value: T,
+        purpose: Purpose,
+    ) -> Result<Option<Arc<Seen<T>>>, LockError> {
+        value.count_write();
+        let new = record_of(&value, old.text.as_ref().map_or(0, String::len));
+        let replacement = Replacement {
+            old: old.text.as_deref(),
+            new: &new,
+            keep: Options::MAX_KEEP,
+        };
+        let engine = &self.locks.engine;
+        let replace = || engine.replace_value(&self.request, replacement, purpose);
+        let found = match self.retry(replace).await {
+            Err(error) if error.is(Cause::NotImplemented) => {
+                return Box::pin(self.delete_and_save(old, &new)).await;
+            }
+            found => found.map_err(|source| self.failed("save", source))?,
+        };
+        if found == old.text || found.as_ref() == Some(&new) {
+            self.keep(Some(new), value);
+            return Ok(None);
+        }
+        self.adopt(found).await.map(Some)
+    }
+
+    /// Like [`replace`](Self::replace), for a custom store that never overwrites a result. The
+    /// key's lock excludes other writers, but a crash between the two steps loses the value.
+    async fn delete_and_save(
+        &self,
+        old: &Seen<T>,
+        new: &str,
+    ) -> Result<Option<Arc<Seen<T>>>, LockError> {
+        let lock = || self.locks.lock(self.key()).release(Release::Confirmed);
+        let replace = async {
+            let found = self.read().await?;
+            if found.text != old.text {
+                return Ok(Some(found));
+            }
+            self.locks.engine.forget(self.request.keys.first()).await?;
+            let save = lock().idempotent(Options::MAX_KEEP).name(RESULT_NAME);
+            save.run(async { parse(self.key(), Some(new)) }).await?;
+            self.read().await.map(|_| None)
+        };
+        lock().wait(self.patience).run(replace).await
+    }
+
+    /// Repeats a request after transient errors, until the patience ends or a shutdown begins.
+    /// During an outage, it sends nothing.
+    async fn retry<O, F: Future<Output = Result<O, StoreError>>>(
+        &self,
+        send: impl Fn() -> F,
+    ) -> Result<O, StoreError> {
+        let engine = &self.locks.engine;
+        let until = Time::after(self.patience);
+        let mut pause = Duration::ZERO;
+        loop {
+            let error = match send().await {
+                Err(error) if error.is_transient() && Time::now() < until => error,
+                answer => return answer,
+            };
+            let paused = async {
+                engine.pause_after(&error, &self.request, until).await?;
+                engine.pause(pause).await
+            };
+            if Box::pin(paused).await.is_err() {
+                return Err(error);
+            }
+            pause = (2 * pause).clamp(MAX_PAUSE / 100, MAX_PAUSE);
+        }
+    }
+
+    fn failed(&self, verb: &str, source: StoreError) -> LockError {
+        LockError::store(format!("{verb} `{}`", self.key()), source)
+    }
+}
+
+fn request(locks: &LockManager, key: String) -> Result<Arc<Request>, LockError> {
+    locks.lock(&key).idempotent(Options::MIN_KEEP).check()?;
+    // The default of `Store::replace_result` needs the lock although there is a result.
+    let prepared = locks.lock(key).prepare(Identity::default())?;
+    Ok(prepared.acquisition.request)
+}
+
+/// Returns the text of a result record with `value`. `old_length` is that of the one before.
+fn record_of(value: &impl Format, old_length: usize) -> String {
+    let mut json = Vec::with_capacity(old_length + 512);
+    member(&mut json, "format", Some(2));
+    member(&mut json, "name", Some(RESULT_NAME));
+    json.extend_from_slice(b",\"result\":");
+    value.write(&mut json);
+    // The token makes the text unique, so a repeated request recognizes its own write.
+    member(&mut json, "token", Some(task::uuid().to_string()));
+    json.push(b'}');
+    String::from_utf8(json).unwrap_or_default()
+}
+
+/// Returns the value in the text of a result record.
+fn parse(key: &str, stored: Option<&str>) -> Result<Value, LockError> {
+    let mut record: Value = stored
+        .and_then(|text| serde_json::from_str(text).ok())
+        .unwrap_or_default();
+    let is_ours = record.get("name").is_some_and(|name| name == RESULT_NAME);
+    match record.get_mut("result") {
+        Some(value) if is_ours => Ok(value.take()),
+        Some(_) => Err(LockError::DifferentRequest {
+            key: key.to_owned(),
+            reason: "a job needs this key; give the job or the other call another one".to_owned(),
+        }),
+        None => Ok(Value::Null),
+    }
+}
+
+pub(super) fn number(object: &Value, member: &str) -> Option<u64> {
+    object.get(member)?.as_u64()
+}
+
+pub(super) fn text(object: &Value, member: &str) -> Option<String> {
+    object.get(member)?.as_str().map(str::to_owned)
+}

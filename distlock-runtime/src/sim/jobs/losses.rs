@@ -1,0 +1,75 @@
+//! A store that goes back in time, as Redis does when it restarts from a snapshot.
+
+use serde_json::Value;
+
+use super::older::get_or_save;
+use super::traps::{hourly, script};
+use super::*;
+
+impl World {
+    async fn snapshot(&self) -> Value {
+        let read = async |locks| get_or_save(&locks, "job@status", Value::Null).await;
+        self.operate(read).await
+    }
+
+    /// Puts the state back, and loses the outcome of the run of minute 60.
+    async fn go_back_to(&self, snapshot: Value) {
+        let restore = async |locks: LockManager| {
+            let outcome = format!("job@{}", (BEGINNING + HOUR).as_secs());
+            for key in ["job@status", &outcome] {
+                locks.forget(key).await.unwrap();
+            }
+            get_or_save(&locks, "job@status", snapshot).await;
+        };
+        self.operate(restore).await;
+    }
+}
+
+#[test]
+fn an_old_run_is_not_repeated_after_later_ones() {
+    for replicas in [1, 3] {
+        script(async |world| {
+            for name in 0..replicas {
+                world.join(name, hourly(), 2 * MINUTE).await;
+            }
+            until(61 * MINUTE).await;
+            let snapshot = world.snapshot().await;
+            until(250 * MINUTE).await;
+            world.go_back_to(snapshot).await;
+            assert_eq!(world.dues_at(305).await, [60, 120, 180, 240, 300]);
+            let expected = [60, 120, 180, 240, 300].map(|minute| (minute, Succeeded));
+            assert_eq!(world.history().await, expected);
+        });
+    }
+}
+
+#[test]
+fn a_lost_pause_is_restored() {
+    script(async |world| {
+        world.join(0, hourly(), SECOND).await;
+        until(70 * MINUTE).await;
+        let snapshot = world.snapshot().await;
+        world.pause(None).await;
+        sleep(MINUTE).await;
+        world.go_back_to(snapshot).await;
+        assert_eq!(world.dues_at(185).await, [60]);
+        assert!(world.status().await.pause.is_some());
+    });
+}
+
+#[test]
+fn a_pause_after_the_loss_is_kept() {
+    script(async |world| {
+        world.join(0, hourly(), SECOND).await;
+        sleep(MINUTE).await;
+        let snapshot = world.snapshot().await;
+        until(130 * MINUTE).await;
+        world.go_back_to(snapshot).await;
+        world.pause(None).await;
+        assert_eq!(world.dues_at(185).await, [60, 120]);
+        assert_eq!(
+            world.history().await[..2],
+            [(60, Succeeded), (120, Succeeded)]
+        );
+    });
+}

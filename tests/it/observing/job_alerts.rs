@@ -1,0 +1,215 @@
+//! One table of cases for the rule that says whether a job needs a person.
+//!
+//! Each case runs an hourly job on virtual time, and checks `JobStatus::problem`, which the command
+//! shows. The job's gauges at that moment go into `tests/fixtures/job-alerts.json`, with the alert
+//! that has to fire. `cargo xtask full` has Prometheus check the real alert rules against that file.
+
+use std::collections::BTreeMap;
+use std::time::{Duration, UNIX_EPOCH};
+
+use distlock::JobProblem::{self, Failed, Hanging, Overdue};
+use distlock::test_util::{TestStore, follow_tokio_clock};
+use distlock::{LockManager, Schedule};
+use metrics_util::debugging::{DebugValue, DebuggingRecorder};
+use serde_json::{Value, json};
+use tokio::task::JoinHandle;
+use tokio::time::{Instant, sleep, sleep_until};
+
+const FILE: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/fixtures/job-alerts.json");
+
+const START: u32 = 1_798_761_600;
+const SECOND: Duration = Duration::from_secs(1);
+const MINUTE: Duration = Duration::from_secs(60);
+const HOUR: Duration = Duration::from_secs(3_600);
+
+/// Each case with the second at which it is judged, and its problem.
+const CASES: [(&str, u32, Option<JobProblem>); 13] = [
+    ("each run succeeds", 130 * 60, None),
+    ("the run has failed for good", 70 * 60, Some(Failed)),
+    ("a further attempt is seconds away", 60 * 60 + 5, None),
+    ("a trigger has succeeded after a failure", 80 * 60, None),
+    ("the job is paused after a failure", 300 * 60, None),
+    (
+        "a replica is back after `start_within`",
+        100 * 60,
+        Some(Overdue),
+    ),
+    ("another holder keeps the lock", 500 * 60, Some(Overdue)),
+    ("a catch-up runs past the next due time", 130 * 60, None),
+    ("a run hangs", 130 * 60, Some(Hanging)),
+    ("each repeat is interrupted", 130 * 60, Some(Overdue)),
+    ("an old schedule has had the last run", 40 * 60, None),
+    ("no replica: a run was interrupted", 90 * 60, Some(Overdue)),
+    ("no replica: a trigger was interrupted", 30 * 60, None),
+];
+
+struct World {
+    locks: LockManager,
+    begin: Instant,
+}
+
+impl World {
+    fn replica(
+        &self,
+        schedule: Schedule,
+        time: Duration,
+        result: Result<(), &'static str>,
+    ) -> JoinHandle<()> {
+        let work = move |_| async move {
+            sleep(time).await;
+            result
+        };
+        let job = self.locks.lock("job").schedule(schedule, work);
+        tokio::spawn(async { job.await.unwrap() })
+    }
+
+    async fn until(&self, minute: u32) {
+        sleep_until(self.begin + minute * MINUTE).await;
+    }
+
+    /// Has a replica run until `minute`, and then stops it.
+    async fn stop_at(&self, minute: u32, replica: JoinHandle<()>) {
+        self.until(minute).await;
+        replica.abort();
+    }
+
+    /// Plays a case up to its last event.
+    async fn play(&self, case: &str) {
+        let hourly = || Schedule::every(HOUR);
+        let works = |time| self.replica(hourly(), time, Ok(()));
+        let fails = |schedule| self.replica(schedule, Duration::ZERO, Err("no paper"));
+        match case {
+            "each run succeeds" => drop(works(SECOND)),
+            "the run has failed for good" => drop(fails(hourly().attempts(2))),
+            "a further attempt is seconds away" => drop(fails(hourly().attempts(3))),
+            "a trigger has succeeded after a failure" => {
+                self.stop_at(65, fails(hourly())).await;
+                works(SECOND);
+                self.locks.trigger_job("job").await.unwrap();
+            }
+            "the job is paused after a failure" => {
+                fails(hourly());
+                self.until(65).await;
+                self.locks.pause_job("job", None).await.unwrap();
+            }
+            "a replica is back after `start_within`" => {
+                let punctual = || self.replica(hourly().start_within(MINUTE), SECOND, Ok(()));
+                self.stop_at(1, punctual()).await;
+                self.until(90).await;
+                punctual();
+            }
+            "another holder keeps the lock" => {
+                works(SECOND);
+                std::mem::forget(self.locks.lock("job").acquire().await.unwrap());
+            }
+            _ => self.play_long_runs(case).await,
+        }
+    }
+
+    async fn play_long_runs(&self, case: &str) {
+        let works = |time| self.replica(Schedule::every(HOUR), time, Ok(()));
+        match case {
+            "a catch-up runs past the next due time" => {
+                self.stop_at(1, works(SECOND)).await;
+                self.until(119).await;
+                works(20 * MINUTE);
+            }
+            "a run hangs" => drop(works(24 * HOUR)),
+            "each repeat is interrupted" => {
+                for minute in [70, 90, 110] {
+                    self.stop_at(minute, works(HOUR)).await;
+                }
+                works(HOUR);
+            }
+            "an old schedule has had the last run" => {
+                let old = self.replica(Schedule::every(MINUTE), SECOND, Ok(()));
+                self.until(5).await;
+                works(SECOND);
+                self.stop_at(10, old).await;
+            }
+            "no replica: a run was interrupted" => self.stop_at(61, works(HOUR)).await,
+            "no replica: a trigger was interrupted" => {
+                let replica = works(HOUR);
+                self.until(1).await;
+                self.locks.trigger_job("job").await.unwrap();
+                self.stop_at(2, replica).await;
+            }
+            _ => panic!("`{case}` has no script"),
+        }
+    }
+}
+
+/// Returns the problem of a case at `second`, and the gauges in seconds since the start.
+async fn judge(case: &str, second: u32) -> (Option<JobProblem>, BTreeMap<String, f64>) {
+    follow_tokio_clock(UNIX_EPOCH + START * SECOND);
+    let recorder = DebuggingRecorder::new();
+    let _local = metrics::set_default_local_recorder(&recorder);
+    let locks = LockManager::builder().store(TestStore::new()).build().await;
+    let (locks, begin) = (locks.unwrap(), Instant::now());
+    let world = World { locks, begin };
+    world.play(case).await;
+    sleep_until(begin + second * SECOND).await;
+    let status = world.locks.job_status("job").await.unwrap().unwrap();
+    assert_eq!(status.schedule, "every 3600s", "{case}");
+    let values = recorder.snapshotter().snapshot().into_vec().into_iter();
+    let gauges = values.filter_map(|(key, _, _, value)| match value {
+        DebugValue::Gauge(time) if key.key().name().starts_with("distlock_job_") => {
+            let since_start = (time.0 - f64::from(START)).max(0.0);
+            Some((key.key().name().to_owned(), since_start))
+        }
+        _ => None,
+    });
+    (status.problem, gauges.collect())
+}
+
+/// Returns a test for `promtool`: with these gauges, the alert of `problem` fires, or else none.
+fn alert_test(
+    case: &str,
+    second: u32,
+    problem: Option<JobProblem>,
+    gauges: &BTreeMap<String, f64>,
+) -> Value {
+    let series = gauges.iter().map(|(name, value)| {
+        let values = format!("{value}x{}", second / 60 + 1);
+        json!({ "series": format!("{name}{{job=\"shop\",key=\"job\"}}"), "values": values })
+    });
+    let alert = problem.map_or("DistlockJob.*", |problem| match problem {
+        Failed => "DistlockJobFailed",
+        Hanging => "DistlockJobHangs",
+        _ => "DistlockJobOverdue",
+    });
+    let firing = format!("count(ALERTS{{alertname=~\"{alert}\",alertstate=\"firing\"}})");
+    let expected = Vec::from_iter(problem.map(|_| json!({ "labels": "{}", "value": 1 })));
+    json!({
+        "name": case,
+        "interval": "1m",
+        "input_series": series.collect::<Value>(),
+        "promql_expr_test": [{ "expr": firing, "eval_time": format!("{second}s"), "exp_samples": expected }],
+    })
+}
+
+#[test]
+fn the_status_and_the_alerts_judge_alike() {
+    let mut tests = Vec::new();
+    for (case, second, expected) in CASES {
+        let mut builder = tokio::runtime::Builder::new_current_thread();
+        let runtime = builder.enable_time().start_paused(true).build().unwrap();
+        let (problem, gauges) = runtime.block_on(judge(case, second));
+        assert_eq!(problem, expected, "{case}");
+        // Without a replica, Prometheus has no gauges.
+        if !case.starts_with("no replica") {
+            tests.push(format!("  {}", alert_test(case, second, expected, &gauges)));
+        }
+    }
+    let rules = "../../docs/observability/prometheus/alerts.yml";
+    let tests = tests.join(",\n");
+    let file = format!("{{\"rule_files\": [\"{rules}\"], \"tests\": [\n{tests}\n]}}\n");
+    if std::env::var_os("OVERWRITE").is_some() {
+        std::fs::write(FILE, &file).unwrap();
+    }
+    let recorded = std::fs::read_to_string(FILE).unwrap();
+    assert_eq!(
+        file, recorded,
+        "the gauges have changed; accept them with OVERWRITE=true"
+    );
+}
