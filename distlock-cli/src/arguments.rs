@@ -2,7 +2,7 @@
 
 use std::ffi::OsString;
 use std::path::PathBuf;
-use std::time::Duration;
+use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use clap::error::ErrorKind;
 use clap::{Args, CommandFactory, Parser, Subcommand};
@@ -60,18 +60,20 @@ Exit codes, without a key:
   125  the store can't be reached, or refuses the request";
 
 const HELP_OF_TRIGGER: &str =
-    "The run starts within a few seconds, or after a run in progress. It \
-                               moves no due time, and also runs while the job is paused.
+    "The run starts within a few seconds, or after a run in progress or a due time that \
+     waits. It moves no due time, and also runs while the job is paused.
 
 Examples:
   distlock trigger report
   distlock trigger report --wait && echo done
+  distlock trigger report --due 2027-01-04T01:00:00Z --wait
 
 Exit codes:
   0    the run has started or is queued; with --wait, it has succeeded
   1    with --wait: the run has failed, was interrupted or was skipped
-  2    no job has this key
+  2    no job has this key, or --due is no past due time of the job
   69   no replica has taken the trigger, so it is withdrawn
+  75   a triggered run for another period is queued
   125  the store can't be reached, or refuses the request";
 
 /// Runs commands under a distributed lock, operates scheduled jobs, and shows, revokes and checks
@@ -149,6 +151,9 @@ pub(crate) enum Command {
     Trigger {
         #[arg(value_parser = name)]
         key: String,
+        /// Redoes the period with this due time, as `show` prints it
+        #[arg(long, value_name = "TIME", value_parser = date)]
+        due: Option<SystemTime>,
         /// Returns only when the run has ended, and exits with 1 unless it has succeeded
         #[arg(long, short)]
         wait: bool,
@@ -305,6 +310,9 @@ pub(crate) struct Schedule {
     /// How often a failing run is tried, over all machines
     #[arg(long, value_name = "NUMBER", default_value_t = 1)]
     pub(crate) attempts: u32,
+    /// How often to ask the store for triggers, up to 30m, or `off`. Default: 1s
+    #[arg(long, value_name = "TIME", value_parser = interval)]
+    pub(crate) trigger_poll: Option<Interval>,
     #[command(flatten)]
     pub(crate) program: Program,
 }
@@ -493,6 +501,37 @@ fn json(text: &str) -> Result<Box<RawValue>, String> {
 
 fn duration(text: &str) -> Result<Duration, String> {
     distlock_duration::parse_or_seconds(text).map_err(|problem| format!("it {problem}"))
+}
+
+/// An interval, or `None` for `off`.
+#[derive(Clone, Copy)]
+pub(crate) struct Interval(pub(crate) Option<Duration>);
+
+fn interval(text: &str) -> Result<Interval, String> {
+    if text.trim().eq_ignore_ascii_case("off") {
+        return Ok(Interval(None));
+    }
+    duration(text).map(|time| Interval(Some(time)))
+}
+
+/// Parses a time as the command and the log show it: a date with its offset, or seconds since 1970.
+fn date(text: &str) -> Result<SystemTime, String> {
+    let text = unquoted(text);
+    let of_date = || {
+        let nanos = text.parse::<jiff::Timestamp>().ok()?.as_nanosecond();
+        let seconds = u64::try_from(nanos / 1_000_000_000).ok()?;
+        Some(Duration::new(
+            seconds,
+            (nanos % 1_000_000_000).try_into().ok()?,
+        ))
+    };
+    let time = text.parse().ok().map(Duration::from_secs).or_else(of_date);
+    time.and_then(|time| UNIX_EPOCH.checked_add(time))
+        .ok_or_else(|| {
+            "write a date and a time with its offset, as in 2027-01-04T02:00:00Z or \
+         2027-01-04T02:00+01:00"
+                .to_owned()
+        })
 }
 
 /// Parses `--max-hold`, and rejects 0. To `timeout` that means no limit, but here it would stop

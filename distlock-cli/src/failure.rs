@@ -20,7 +20,7 @@ const IN_DOUBT: u8 = 77;
 pub(crate) const FAILED: u8 = 125;
 
 /// Phrases in the library's messages that name its API, each with its command-line equivalent.
-const CLI_TERMS: [(&str, &str); 16] = [
+const CLI_TERMS: [(&str, &str); 19] = [
     ("use `every`", "use `--every`"),
     ("with `tz`", "with `--tz`"),
     (
@@ -38,6 +38,12 @@ const CLI_TERMS: [(&str, &str); 16] = [
     ("option `command_timeout`", "option `timeout`"),
     ("option `start_within`", "option `start-within`"),
     ("option `keep_doubt`", "option `keep-doubt`"),
+    ("option `trigger_poll`", "option `trigger-poll`"),
+    (
+        "turned `trigger_poll`",
+        "turned `trigger_poll` or `--trigger-poll`",
+    ),
+    ("resume it", "run `distlock resume`"),
     ("option `time`", "option `for`"),
     ("option `mode`", "option `read`"),
 ];

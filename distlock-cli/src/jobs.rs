@@ -3,18 +3,18 @@
 pub(crate) mod json;
 pub(crate) mod text;
 
-use std::time::Duration;
+use std::time::{Duration, SystemTime};
 
 use distlock::{JobOutcome, JobRunStatus, JobStatus, LockError};
 use serde_json::json;
 
 use crate::escape::printable;
 use crate::failure::{Failure, NEGATIVE, Outcome, USAGE, note};
-use crate::output::{or_unknown, timestamp};
+use crate::output::brief;
 use crate::target::Target;
 
-/// How long the library keeps a trigger that waits for another run.
-const TRIGGER_WINDOW: Duration = Duration::from_secs(3_600);
+/// The poll interval of the replicas from which `trigger` explains its wait.
+const SLOW_POLL: Duration = Duration::from_secs(2);
 
 pub(crate) async fn list(target: &Target, prefix: &str) -> Outcome {
     let jobs = target.locks.jobs(prefix).await?;
@@ -25,9 +25,27 @@ pub(crate) async fn list(target: &Target, prefix: &str) -> Outcome {
     target.output.print(json, || text::list(&jobs)).map(|()| 0)
 }
 
-/// Triggers a run. With `wait`, the exit code is the run's outcome.
-pub(crate) async fn trigger(target: &Target, key: &str, wait: bool) -> Outcome {
-    let triggered = target.locks.trigger_job(key).await;
+/// Triggers a run, which with `due` redoes that period. With `wait`, the exit code is the run's
+/// outcome.
+pub(crate) async fn trigger(
+    target: &Target,
+    key: &str,
+    due: Option<SystemTime>,
+    wait: bool,
+) -> Outcome {
+    let job = target.locks.job_status(key).await.ok().flatten();
+    if let Some(interval) = job.and_then(|job| job.trigger_poll)
+        && interval > SLOW_POLL
+    {
+        let interval = brief(interval);
+        note(&format!(
+            "the replicas look for triggers every {interval}, so the start may take that long"
+        ));
+    }
+    let triggered = match due {
+        Some(due) => target.locks.trigger_job_for(key, due).await,
+        None => target.locks.trigger_job(key).await,
+    };
     let triggered = triggered.map_err(|error| explain(target, error))?;
     let mut run = triggered.status().clone();
     if wait && matches!(run.outcome, JobOutcome::Queued | JobOutcome::Running) {
@@ -55,9 +73,8 @@ async fn describe_trigger(target: &Target, key: &str, run: &JobRunStatus) -> Str
     let other = job
         .and_then(|job| job.running)
         .map(|run| text::progress(&run));
-    let latest = or_unknown(timestamp(run.due.checked_add(TRIGGER_WINDOW)));
     format!(
-        "`{key}` is {}; the triggered run starts afterwards, or is skipped at {latest}",
+        "`{key}` is {}; the triggered run starts afterwards, or is skipped an hour after its trigger",
         other.as_deref().unwrap_or("locked by another holder")
     )
 }

@@ -117,7 +117,7 @@ async fn operate(target: &Target, command: &Command) -> Outcome {
             result,
             ..
         } => locks::show(target, key, *result).await,
-        Command::Trigger { key, wait } => jobs::trigger(target, key, *wait).await,
+        Command::Trigger { key, due, wait } => jobs::trigger(target, key, *due, *wait).await,
         Command::Pause { key, time } => jobs::pause(target, key, *time).await,
         Command::Resume { key } => jobs::resume(target, key).await,
         Command::Revoke { key, wait } => locks::revoke(target, key, *wait).await,

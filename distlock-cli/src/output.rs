@@ -80,6 +80,19 @@ pub(crate) fn print(text: &str) -> Result<(), Failure> {
         .and_then(|()| stdout.flush())?)
 }
 
+/// Returns the number of columns of the terminal, or else of `COLUMNS`, or else a usual one.
+pub(crate) fn screen_width() -> usize {
+    #[cfg(unix)]
+    let of_terminal = rustix::termios::tcgetwinsize(io::stdout())
+        .ok()
+        .map(|size| size.ws_col.into());
+    #[cfg(not(unix))]
+    let of_terminal = None;
+    let of_variable = || std::env::var("COLUMNS").ok()?.trim().parse().ok();
+    let width = of_terminal.filter(|width| *width > 0).or_else(of_variable);
+    width.unwrap_or(120).clamp(60, 10_000)
+}
+
 /// Formats rows as aligned columns, and escapes each cell.
 pub(crate) fn table<const N: usize>(rows: impl IntoIterator<Item = [String; N]>) -> String {
     let mut table = TabWriter::new(Vec::new());

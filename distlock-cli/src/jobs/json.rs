@@ -8,6 +8,7 @@ use crate::output::timestamp;
 pub(crate) fn job(job: &JobStatus) -> Value {
     json!({
         "key": job.key,
+        "problem": super::text::problem(job),
         "schedule": job.schedule,
         "next_due": timestamp(job.next_due),
         "next_due_date": job.next_due_date,

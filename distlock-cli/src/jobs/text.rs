@@ -2,7 +2,7 @@
 
 use std::time::SystemTime;
 
-use distlock::{JobOutcome, JobPause, JobRunStatus, JobStatus};
+use distlock::{JobOutcome, JobPause, JobProblem, JobRunStatus, JobStatus};
 
 use crate::output::{brief, or_unknown, quoted, table, timestamp, with_heading};
 
@@ -71,15 +71,13 @@ fn history_row(run: &JobRunStatus) -> [String; 5] {
     ]
 }
 
-/// Returns what is wrong with a job, in the order of urgency.
+/// Returns the word for what is wrong with a job. Scripts find it in the JSON.
 pub(crate) fn problem(job: &JobStatus) -> Option<&'static str> {
-    if job.is_hanging {
-        Some("hangs")
-    } else if job.is_overdue {
-        Some("overdue")
-    } else {
-        job.last_error.as_ref().map(|_| "failed")
-    }
+    job.problem.map(|problem| match problem {
+        JobProblem::Hanging => "hangs",
+        JobProblem::Failed => "failed",
+        _ => "overdue",
+    })
 }
 
 /// Returns the job's problem, its pause and its open runs, or `idle`.
@@ -89,6 +87,7 @@ pub(crate) fn state(job: &JobStatus) -> String {
         job.pause.as_ref().map(pause),
         is_pause_ignored(job).then(|| "but an older replica runs it".to_owned()),
         job.running.as_ref().map(progress),
+        will_be_retried(job).then(|| "to be retried".to_owned()),
         is_interrupted(job).then(|| "interrupted".to_owned()),
         job.queued.as_ref().map(|_| "triggered".to_owned()),
     ];
@@ -109,6 +108,11 @@ fn is_pause_ignored(job: &JobStatus) -> bool {
     let since = job.pause.as_ref().map(|pause| pause.since);
     let mut runs = job.history.iter().filter(|run| is_of_older_replica(run));
     since.is_some_and(|since| runs.any(|run| run.due > since))
+}
+
+fn will_be_retried(job: &JobStatus) -> bool {
+    let is_idle = job.problem.is_none() && job.pause.is_none() && job.running.is_none();
+    is_idle && job.last_error.is_some()
 }
 
 /// Returns whether the last run waits for a replica to repeat it.

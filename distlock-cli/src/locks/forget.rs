@@ -37,7 +37,7 @@ pub(crate) async fn forget(target: &Target, what: &Forget) -> Outcome {
     let said = match (forgotten, &doubt) {
         (true, Some(_)) => "isn't in doubt any more; the next call does the work. Deleted:",
         (true, None) if key.ends_with("%distlock.job") => {
-            "is deleted, so the job is off the list until a replica starts or runs it"
+            "is deleted, so the job is off the list until a replica starts it, or has run it for up to an hour"
         }
         (true, None) => "has no saved result now; the next call does the work again",
         (false, _) if is_other => "is in doubt about another attempt; nothing was deleted:",

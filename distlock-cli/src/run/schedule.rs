@@ -9,7 +9,7 @@ use std::pin::pin;
 use std::time::Duration;
 use std::{env, fs};
 
-use distlock::{JobRun, LockError, OnLost, Schedule};
+use distlock::{JobRun, LockError, LockManagerBuilder, OnLost, Schedule};
 use rustix::fs::{Access, access};
 use rustix::process::{getpid, kill_process};
 use tokio::signal::unix::{self, SignalKind};
@@ -17,7 +17,7 @@ use tokio::signal::unix::{self, SignalKind};
 use super::descendants::reap;
 use super::job::{Job, Phase};
 use super::signals::{ENDING, Signals, code_of};
-use crate::arguments::{self, Store, unquoted};
+use crate::arguments::{self, Interval, Store, unquoted};
 use crate::failure::{Outcome, note};
 
 /// The deadline of the shutdown, in effect none. A running command has received the signal, and
@@ -36,10 +36,14 @@ pub(crate) async fn schedule(store: &Store, arguments: arguments::Schedule) -> O
             program.display()
         ));
     }
-    let locks = match super::builder(store)?.build().await {
+    let polling = |builder: LockManagerBuilder| match arguments.trigger_poll {
+        Some(Interval(interval)) => builder.trigger_poll(interval),
+        None => builder,
+    };
+    let locks = match polling(super::builder(store)?).build().await {
         Err(error) if error.is_transient() => {
             note(&format!("{error}; waiting for the store"));
-            store.builder()?.build_lazy()?
+            polling(store.builder()?).build_lazy()?
         }
         connected => connected?,
     };

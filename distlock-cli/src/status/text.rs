@@ -6,7 +6,7 @@ use distlock::{Doubt, JobOutcome, JobRunStatus, JobStatus, LockStatus};
 use super::{Overview, held_since};
 use crate::escape::printable;
 use crate::jobs::text::{problem, state};
-use crate::output::{age, quoted, with_heading};
+use crate::output::{age, quoted, screen_width, with_heading};
 use crate::target::Target;
 
 const MAX_DOUBTS: usize = 3;
@@ -14,9 +14,7 @@ const MAX_DOUBTS: usize = 3;
 /// The number of rows for jobs. They also get the rows that locks and doubts leave.
 const MAX_ROWS: usize = 18;
 
-const MAX_KEY_CHARS: usize = 36;
 const MAX_NAME_CHARS: usize = 28;
-const MAX_STATE_CHARS: usize = 56;
 
 const LEGEND: &str =
     "+ succeeded   T succeeded after a trigger   F failed   ! interrupted   . skipped";
@@ -60,18 +58,19 @@ fn locks(overview: &Overview) -> String {
     if overview.held == 0 {
         return count + "\n";
     }
+    let keys = Keys::new(overview.longest.iter().map(|lock| &lock.key));
     let row = |lock: &LockStatus| {
         let holders = lock.holders.iter().map(|holder| &holder.owner);
         let waiters = lock.waiters.iter().map(|waiter| &waiter.owner);
         [
-            key(&lock.key),
+            keys.cell(&lock.key),
             age(held_since(lock)),
             names(holders),
             names(waiters),
         ]
     };
     let heading = ["LONGEST HOLDS", "HELD FOR", "HOLDER", "WAITING PROCESSES"];
-    let table = with_heading(heading, overview.longest.iter().map(row));
+    let table = fitted(heading, overview.longest.iter().map(row));
     format!("{count}, {} with waiters\n{table}", overview.contended)
 }
 
@@ -89,16 +88,17 @@ fn doubts(doubts: &[Doubt]) -> String {
     if doubts.is_empty() {
         return count + "\n";
     }
+    let keys = Keys::new(doubts.iter().take(MAX_DOUBTS).map(|doubt| &doubt.key));
     let row = |doubt: &Doubt| {
         [
-            key(&doubt.key),
+            keys.cell(&doubt.key),
             format!("{} ago", age(Some(doubt.since))),
             cut(&doubt.owner, MAX_NAME_CHARS),
-            cut(doubt.error.as_deref().unwrap_or("-"), MAX_KEY_CHARS),
+            doubt.error.as_deref().unwrap_or("-").to_owned(),
         ]
     };
     let heading = ["IN DOUBT", "BEGUN", "BY", "ERROR"];
-    let table = with_heading(heading, doubts.iter().take(MAX_DOUBTS).map(row));
+    let table = fitted(heading, doubts.iter().take(MAX_DOUBTS).map(row));
     let rest = rest(doubts.len(), MAX_DOUBTS, "--in-doubt");
     format!("{count}{rest}\n{table}")
 }
@@ -119,19 +119,20 @@ fn jobs(jobs: &[JobStatus], rows: usize) -> String {
             job.running.is_none(),
         )
     });
+    let keys = Keys::new(sorted.iter().take(rows).map(|job| &job.key));
     let row = |job: &JobStatus| {
         let error = job.last_error.as_ref().filter(|_| job.running.is_none());
         let error = error.map(|error| format!(": {error}")).unwrap_or_default();
         let last_end = job.last_end.map(|end| format!("{} ago", age(Some(end))));
         [
-            key(&job.key),
+            keys.cell(&job.key),
             job.history.iter().rev().map(symbol).collect(),
             last_end.unwrap_or_else(|| "never".to_owned()),
-            cut(&(state(job) + &error), MAX_STATE_CHARS),
+            state(job) + &error,
         ]
     };
     let heading = ["JOB", "RUNS, NEWEST LAST", "LAST END", "STATE"];
-    let table = with_heading(heading, sorted.into_iter().take(rows).map(row));
+    let table = fitted(heading, sorted.into_iter().take(rows).map(row));
     let paused = jobs.iter().filter(|job| job.pause.is_some()).count();
     let rest = rest(jobs.len(), rows, "--jobs");
     format!("{count}, {paused} paused{rest}\n{table}{LEGEND}\n")
@@ -164,15 +165,54 @@ fn rest(all: usize, shown: usize, option: &str) -> String {
     }
 }
 
-fn key(key: &str) -> String {
-    cut(&quoted(key), MAX_KEY_CHARS)
+/// Formats a table, and truncates its rows at the edge of the screen. The last column of each table
+/// is the one that can be long.
+fn fitted<const N: usize>(heading: [&str; N], rows: impl Iterator<Item = [String; N]>) -> String {
+    let (table, width) = (with_heading(heading, rows), screen_width());
+    table
+        .lines()
+        .map(|line| truncated(line, width) + "\n")
+        .collect()
+}
+
+/// The keys of one table, as their characters.
+struct Keys(Vec<Vec<char>>);
+
+impl Keys {
+    fn new<'a>(keys: impl Iterator<Item = &'a String>) -> Keys {
+        Keys(keys.map(|key| shown(key)).collect())
+    }
+
+    /// Shortens a key to its share of the screen. It keeps the part in which it first differs from
+    /// the most similar key, so that two tenants don't look alike.
+    fn cell(&self, key: &str) -> String {
+        let (key, limit) = (shown(key), screen_width() * 3 / 10);
+        let others = self.0.iter().filter(|other| **other != key);
+        let common = |other: &Vec<char>| other.iter().zip(&key).take_while(|(a, b)| a == b).count();
+        let differs_at = others.map(common).max().unwrap_or(0);
+        if key.len() <= limit || differs_at + 2 < limit {
+            return truncated(&String::from_iter(key), limit);
+        }
+        let head = limit / 3;
+        let room = limit - head - 2;
+        let from = (differs_at - room / 3).min(key.len() - room);
+        let tail: String = key.iter().skip(from).collect();
+        String::from_iter(key.iter().take(head)) + ".." + &truncated(&tail, room)
+    }
+}
+
+fn shown(key: &str) -> Vec<char> {
+    printable(&quoted(key)).chars().collect()
 }
 
 /// Escapes a text, and truncates it to `limit` characters.
 fn cut(text: &str, limit: usize) -> String {
-    let text = printable(text);
+    truncated(&printable(text), limit)
+}
+
+fn truncated(text: &str, limit: usize) -> String {
     if text.chars().count() <= limit {
-        return text;
+        return text.to_owned();
     }
     text.chars().take(limit - 2).chain("..".chars()).collect()
 }

@@ -220,7 +220,7 @@ async fn status_fits_a_screen_and_has_the_longest_hold_and_the_failed_job() {
     .await;
     let screen = run(&server, "status").await.stdout;
     assert!(screen.lines().count() <= 30, "{screen}");
-    assert!(screen.lines().all(|line| line.len() <= 130), "{screen}");
+    assert!(screen.lines().all(|line| line.len() <= 120), "{screen}");
     for part in [
         "101 locks are held",
         "\noldest ",
@@ -229,4 +229,66 @@ async fn status_fits_a_screen_and_has_the_longest_hold_and_the_failed_job() {
     ] {
         assert!(screen.contains(part), "{part}: {screen}");
     }
+}
+
+#[tokio::test]
+async fn status_tells_similar_keys_apart_on_a_narrow_screen() {
+    let server = Server::start().await;
+    let key =
+        |tenant| format!("invoices:monthly-statement:region-eu-central:{tenant}:with-attachments");
+    let _jobs = [
+        yearly_job(&server, &key("acme"), Ok(())).await,
+        yearly_job(&server, &key("zenith"), Ok(())).await,
+    ];
+    let mut status = distlock(&server.url(), "status");
+    let screen = output(status.env("COLUMNS", "90")).await.stdout;
+    assert!(
+        screen.contains("acme") && screen.contains("zenith"),
+        "{screen}"
+    );
+    assert!(screen.lines().all(|line| line.len() <= 90), "{screen}");
+}
+
+#[tokio::test]
+async fn trigger_redoes_a_past_due_time() {
+    let server = Server::start().await;
+    let _job = yearly_job(&server, "report", Ok(())).await;
+    // The job is due every 365 days since 1970.
+    for due in [
+        "1971-01-01T00:00:00Z",
+        "1971-01-01T01:00:00+01:00[Europe/Berlin]",
+        "31536000",
+    ] {
+        let run = json_of(&server, &format!("trigger report --wait --due {due}")).await;
+        assert_eq!(run["run"]["due"], "1971-01-01T00:00:00Z", "{due}");
+    }
+    let job = json_of(&server, "show report").await;
+    assert_eq!(job["job"]["history"].as_array().unwrap().len(), 3);
+    for (due, cause) in [
+        (
+            "1971-01-02T00:00:00Z",
+            "the next one after it is 1972-01-01",
+        ),
+        ("9000-01-01T00:00:00Z", "in the future"),
+        ("1971-01-01", "with its offset"),
+    ] {
+        let Ended { code, stderr, .. } = run(&server, &format!("trigger report --due {due}")).await;
+        assert!(code == Some(2) && stderr.contains(cause), "{due}: {stderr}");
+    }
+}
+
+#[tokio::test]
+async fn trigger_says_that_the_replicas_do_not_poll() {
+    let server = Server::start().await;
+    let line = "schedule report --every 365d --trigger-poll off true";
+    let _replica = distlock(&server.url(), line).spawn().unwrap();
+    eventually("the job", async || {
+        json_of(&server, "list --jobs").await != json!([])
+    })
+    .await;
+    let Ended { code, stderr, .. } = run(&server, "trigger report").await;
+    assert!(
+        code == Some(69) && stderr.contains("`--trigger-poll` off"),
+        "{stderr}"
+    );
 }
