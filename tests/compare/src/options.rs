@@ -10,7 +10,7 @@ Usage: cargo xtask compare [--quick] [--only <workload>].. [--write]
   --only <workload>  only this one; may be repeated: shared, idempotent, atmostonce, tls, apart, network, contended,
                      held, redlock, frozen, postgres, postgresheld;
                      for resilience.md: outage, overload, waiters, poolers, cleaning;
-                     for recipes.md: recipes, someheld, etcdheld; for operations.md: lists, leaders, jobs;
+                     for recipes.md: recipes, someheld, etcdheld; for operations.md: lists, leaders, jobs, jobload;
                      for records.md: records, hot, growth; for options.md: roundtrip, ratelimit;
                      for marks.md: marks, trips, bytes; for builds.md: builds
   --write            write the reports to target/benchmarks also after a quick or partial run, with what that has measured";
