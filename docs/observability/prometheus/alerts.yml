@@ -150,12 +150,15 @@ groups:
             long, or the process was ended before it did.
 
       - alert: DistlockJobFailed
-        expr: sum by (job, key, result) (increase(distlock_job_runs_total{result!="succeeded"}[10m])) > 0
+        expr: |
+          max by (job, key) (distlock_job_failure_timestamp_seconds > 0)
+            unless max by (job, key) (distlock_job_failure_timestamp_seconds)
+              <= max by (job, key) (distlock_job_last_success_timestamp_seconds)
         labels:
           severity: ticket
         annotations:
-          summary: "A run of {{ $labels.key }} has the result {{ $labels.result }}"
-          description: The log has the due time and the error.
+          summary: "The last run of {{ $labels.key }} has failed"
+          description: It gets no further attempt. The log has the due time and the error.
 
       - alert: DistlockJobOverdue
         expr: time() > max by (job, key) (distlock_job_overdue_timestamp_seconds)
@@ -164,7 +167,7 @@ groups:
           severity: page
         annotations:
           summary: "{{ $labels.key }} has stopped running"
-          description: A due time has passed without a success, and the next one has come.
+          description: A due time has passed without a success.
 
       - alert: DistlockJobHangs
         expr: time() > max by (job, key, instance) (distlock_job_overrun_timestamp_seconds > 0)
@@ -173,4 +176,4 @@ groups:
           severity: page
         annotations:
           summary: "A run of {{ $labels.key }} hangs on {{ $labels.instance }}"
-          description: It is still running after its next due time, and holds up later runs.
+          description: It has been running for longer than a period, and holds up later runs.

@@ -248,8 +248,10 @@ tests:
   - name: a job fails, and is overdue once no replica knows of a success
     interval: 1m
     input_series:
-      - series: distlock_job_runs_total{job="shop", key="report", result="failed"}
-        values: 0x4 1x30
+      - series: distlock_job_failure_timestamp_seconds{job="shop", key="report", instance="a"}
+        values: 0x4 300x30
+      - series: distlock_job_last_success_timestamp_seconds{job="shop", key="report", instance="b"}
+        values: 60x14 900x15
       - series: distlock_job_overdue_timestamp_seconds{job="shop", key="report", instance="a"}
         values: 60x30
       - series: distlock_job_overdue_timestamp_seconds{job="shop", key="report", instance="b"}
@@ -259,10 +261,10 @@ tests:
       - eval_time: 6m
         alertname: DistlockJobFailed
         exp_alerts:
-          - exp_labels: { severity: ticket, job: shop, key: report, result: failed }
+          - exp_labels: { severity: ticket, job: shop, key: report }
             exp_annotations:
-              summary: A run of report has the result failed
-              description: The log has the due time and the error.
+              summary: The last run of report has failed
+              description: It gets no further attempt. The log has the due time and the error.
       - { eval_time: 14m, alertname: DistlockJobOverdue }
       - eval_time: 25m
         alertname: DistlockJobOverdue
@@ -270,7 +272,7 @@ tests:
           - exp_labels: { severity: page, job: shop, key: report }
             exp_annotations:
               summary: report has stopped running
-              description: A due time has passed without a success, and the next one has come.
+              description: A due time has passed without a success.
 
   - name: a run outlasts its next due time, and then ends
     interval: 1m
@@ -287,5 +289,5 @@ tests:
           - exp_labels: { severity: page, job: shop, key: report, instance: a }
             exp_annotations:
               summary: A run of report hangs on a
-              description: It is still running after its next due time, and holds up later runs.
+              description: It has been running for longer than a period, and holds up later runs.
       - { eval_time: 25m, alertname: DistlockJobHangs }

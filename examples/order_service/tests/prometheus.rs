@@ -317,6 +317,7 @@ fn the_alert_rules_pass_their_tests() {
     for arguments in [
         ["check", "rules", "alerts.yml"],
         ["test", "rules", "alerts_test.yml"],
+        ["test", "rules", "../../../tests/fixtures/job-alerts.json"],
         ["check", "config", "prometheus.yml"],
     ] {
         let mut promtool = Command::new("promtool");
