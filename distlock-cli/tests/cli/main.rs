@@ -22,12 +22,12 @@ mod signals;
 mod systems;
 mod terminal;
 
-use std::io::Write;
 use std::os::unix::process::ExitStatusExt;
 use std::path::PathBuf;
 use std::process::Stdio;
 
 use harness::eventually::{eventually, soon};
+use harness::machine::{has_namespaces, skip};
 use harness::server::Server;
 use rustix::process::{Pid, Signal, kill_process, kill_process_group};
 use tokio::io::{AsyncBufReadExt, BufReader};
@@ -56,25 +56,6 @@ fn distlock(url: &str, line: &str) -> Command {
         .stdout(Stdio::piped())
         .stderr(Stdio::piped());
     command
-}
-
-/// Reports a test that can't run on this machine. In CI, that is a failure.
-fn skip(reason: &str) {
-    let text = format!("not run, because {reason}");
-    assert!(!std::env::var("CI").is_ok_and(|ci| ci == "true"), "{text}");
-    // The test runner would swallow the output of `eprintln`.
-    let _ = writeln!(std::io::stderr(), "NOTE {text}");
-}
-
-/// Returns whether this machine lets a test create namespaces, and skips the test otherwise.
-async fn has_namespaces() -> bool {
-    let mut unshare = Command::new("unshare");
-    let status = unshare.args(["-rmipf", "true"]).status().await;
-    let has_them = status.is_ok_and(|status| status.success());
-    if !has_them {
-        skip("this machine doesn't allow `unshare`");
-    }
-    has_them
 }
 
 struct Ended {

@@ -3,7 +3,8 @@
 use std::fs::Permissions;
 use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
-use std::process::Command;
+
+use crate::preload;
 
 /// The wall clock of a child. Monotonic clocks are left alone.
 pub struct FakeClock {
@@ -20,15 +21,7 @@ impl FakeClock {
     /// Makes a clock for a program that reads it in signal handlers, as PostgreSQL does. There,
     /// libfaketime's allocations would corrupt the heap.
     pub fn signal_safe() -> Self {
-        Self::with_library(|folder| {
-            let (source, library) = (folder.join("clock.c"), folder.join("clock.so"));
-            std::fs::write(&source, include_str!("clock.c")).unwrap();
-            let mut cc = Command::new("cc");
-            cc.args(["-shared", "-fPIC", "-o"])
-                .args([&library, &source]);
-            assert!(cc.status().unwrap().success(), "`cc` has failed");
-            library
-        })
+        Self::with_library(|folder| preload::compile(folder, include_str!("clock.c")))
     }
 
     /// `library` gets the clock's folder, and returns the library to preload.

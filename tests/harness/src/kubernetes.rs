@@ -142,7 +142,15 @@ impl Kubernetes {
         let subjects = json!([{ "kind": "User", "name": "app" }, { "kind": "User", "name": "client" }, account]);
         let binding = json!({ "metadata": named, "roleRef": { "kind": "Role", "name": "distlock" }, "subjects": subjects });
         self.create(&format!("{rbac}/rolebindings"), binding).await;
-        let asked = json!({ "namespace": name, "verb": verbs[0], "group": "coordination.k8s.io", "resource": "leases" });
+        self.until_allowed(json!({ "namespace": name, "verb": verbs[0] }))
+            .await;
+    }
+
+    /// Waits until a new Role lets `app` send a request for Leases. `asked` has its `namespace`,
+    /// its `verb`, and perhaps a `name`.
+    pub async fn until_allowed(&self, mut asked: Value) {
+        asked["group"] = json!("coordination.k8s.io");
+        asked["resource"] = json!("leases");
         let review = json!({ "spec": { "user": "app", "resourceAttributes": asked } });
         let reviewed = || {
             self.create(

@@ -9,6 +9,7 @@ pub mod admission;
 pub mod certificates;
 pub mod cluster;
 pub mod daemon;
+pub mod dns;
 pub mod etcd;
 pub mod eventually;
 pub mod faketime;
@@ -18,16 +19,19 @@ pub mod faults;
 pub mod holders;
 pub mod inspect;
 pub mod kubernetes;
+pub mod machine;
 pub mod monitor;
 #[cfg(feature = "mysql")]
 pub mod mysql;
 #[cfg(feature = "postgres")]
 pub mod postgres;
+mod preload;
 pub mod process;
 pub mod proxy;
 pub mod quorum;
 pub mod sentinel;
 pub mod server;
 pub mod tied;
+pub mod tmpfs;
 #[cfg(feature = "zookeeper")]
 pub mod zookeeper;

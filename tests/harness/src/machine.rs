@@ -1,0 +1,23 @@
+//! Tests that need more than every machine allows.
+
+use std::io::Write;
+use std::process::Command;
+
+/// Reports a test that can't run on this machine. In CI, that is a failure.
+pub fn skip(reason: &str) {
+    let text = format!("not run, because {reason}");
+    assert!(!std::env::var("CI").is_ok_and(|ci| ci == "true"), "{text}");
+    // The test runner would swallow the output of `eprintln`.
+    let _ = writeln!(std::io::stderr(), "NOTE {text}");
+}
+
+/// Returns whether this machine lets a test create namespaces, and skips the test otherwise.
+pub async fn has_namespaces() -> bool {
+    let unshare = || Command::new("unshare").args(["-rmipf", "true"]).status();
+    let status = tokio::task::spawn_blocking(unshare).await.unwrap();
+    let has_them = status.is_ok_and(|status| status.success());
+    if !has_them {
+        skip("this machine doesn't allow `unshare`");
+    }
+    has_them
+}

@@ -1,0 +1,15 @@
+//! Libraries for `LD_PRELOAD`, which replace functions of the C library in a child process.
+
+use std::path::{Path, PathBuf};
+use std::process::Command;
+
+/// Compiles C into a library in `folder`, and returns its path.
+pub(crate) fn compile(folder: &Path, text: &str) -> PathBuf {
+    let (source, library) = (folder.join("preload.c"), folder.join("preload.so"));
+    std::fs::write(&source, text).unwrap();
+    let mut cc = Command::new("cc");
+    cc.args(["-shared", "-fPIC", "-o"])
+        .args([&library, &source]);
+    assert!(cc.status().unwrap().success(), "`cc` has failed");
+    library
+}
