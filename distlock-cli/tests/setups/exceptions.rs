@@ -1,0 +1,70 @@
+//! The differences from a release that are meant.
+//!
+//! A step belongs here only if the release's outcome was unsafe, or if an input silently had no
+//! effect. An entry in the changelog is no reason.
+
+use crate::compare::Difference;
+
+pub(crate) const EXCEPTIONS: &[Exception] = &[];
+
+pub(crate) struct Exception {
+    pub(crate) row: &'static str,
+    steps: &'static [&'static str],
+    /// Why the release's outcome was unsafe.
+    pub(crate) reason: &'static str,
+}
+
+/// Removes the differences that have an exception. Returns a line for each step of an exception
+/// that no longer differs. Nothing excuses repeated work, or a missing recording.
+pub(crate) fn apply<'a>(
+    exceptions: impl IntoIterator<Item = &'a Exception>,
+    differences: &mut Vec<Difference>,
+) -> Vec<String> {
+    let mut stale = Vec::new();
+    for Exception { row, steps, .. } in exceptions {
+        for step in *steps {
+            let count = differences.len();
+            differences.retain(|it| {
+                let is_named = it.row == *row && it.step == *step;
+                !is_named || !it.is_recorded() || it.repeats_work()
+            });
+            if differences.len() == count {
+                stale.push(format!("{row}\n  {step}\n    has a stale exception\n"));
+            }
+        }
+    }
+    stale
+}
+
+mod tests {
+    use super::*;
+    use crate::compare::differences;
+    use crate::recordings::Step;
+
+    #[test]
+    fn an_exception_excuses_only_its_steps_and_no_repeated_work() {
+        let steps = |lines: [&str; 4]| lines.map(|line| Step::parse(&format!("row | {line}")));
+        let old = steps([
+            "a | works | 0",
+            "b | works | 0",
+            "c | works | 0",
+            "d | works | 0",
+        ]);
+        let new = steps([
+            "a | fails | 2",
+            "b | fails | 2",
+            "c | repeats | 0",
+            "d | works | 0",
+        ]);
+        let exception = Exception {
+            row: "row",
+            steps: &["a", "c", "d"],
+            reason: "it was unsafe",
+        };
+        let mut found = differences("old", &old, &new);
+        let stale = apply([&exception], &mut found);
+        let left: Vec<_> = found.iter().map(|it| &it.step).collect();
+        assert_eq!(left, ["b", "c"]);
+        assert_eq!(stale.len(), 2, "{stale:?}");
+    }
+}

@@ -1,0 +1,167 @@
+//! The recorded outcomes: a file for each release, with a line for each step.
+//!
+//! ```text
+//! redis: a TCP relay | run held JOB | works | exit 75, runs 0
+//! ```
+
+use std::fmt::{self, Display, Write};
+use std::fs;
+use std::sync::Mutex;
+
+const FOLDER: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/setups/recorded");
+
+const HEADER: &str = "# Written by `cargo xtask setups`: row | step | verdict | outcome\n";
+
+#[derive(Clone)]
+pub(crate) struct Step {
+    /// The table's name, a colon and the row's name.
+    pub(crate) row: String,
+    pub(crate) name: String,
+    pub(crate) verdict: Verdict,
+    pub(crate) outcome: String,
+    /// What the command said. It is only shown, and neither recorded nor compared.
+    pub(crate) message: String,
+}
+
+/// The later variants are the worse ones.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) enum Verdict {
+    /// The command did its work, or gave a regular answer, such as that the lock is busy.
+    Works,
+    /// It refused, lost its lock, or did nothing.
+    Fails,
+    /// It ran a program twice that must run once.
+    Repeats,
+}
+
+impl Verdict {
+    pub(crate) fn of(has_worked: bool) -> Verdict {
+        if has_worked {
+            Verdict::Works
+        } else {
+            Verdict::Fails
+        }
+    }
+
+    pub(crate) fn word(self) -> &'static str {
+        match self {
+            Verdict::Works => "works",
+            Verdict::Fails => "fails",
+            Verdict::Repeats => "repeats",
+        }
+    }
+}
+
+impl Step {
+    pub(crate) fn parse(line: &str) -> Step {
+        let [row, name, word, outcome] = line.split(" | ").collect::<Vec<_>>()[..] else {
+            panic!("this is no recorded step: {line}");
+        };
+        let mut verdicts = [Verdict::Works, Verdict::Fails, Verdict::Repeats].into_iter();
+        Step {
+            row: row.to_owned(),
+            name: name.to_owned(),
+            verdict: verdicts.find(|it| it.word() == word).expect(line),
+            outcome: outcome.to_owned(),
+            message: String::new(),
+        }
+    }
+
+    pub(crate) fn is_same(&self, other: &Step) -> bool {
+        self.row == other.row && self.name == other.name
+    }
+
+    pub(crate) fn table(&self) -> &str {
+        table_of(&self.row)
+    }
+}
+
+impl Display for Step {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let verdict = self.verdict.word();
+        let Step { row, name, .. } = self;
+        write!(f, "{row} | {name} | {verdict} | {}", self.outcome)
+    }
+}
+
+pub(crate) fn table_of(row: &str) -> &str {
+    row.split_once(": ").map_or(row, |(table, _)| table)
+}
+
+/// Returns the commits that have a recording.
+pub(crate) fn releases() -> Vec<String> {
+    let mut releases = Vec::new();
+    for file in fs::read_dir(FOLDER).unwrap() {
+        let name = file.unwrap().file_name().into_string().unwrap();
+        releases.extend(name.strip_suffix(".txt").map(str::to_owned));
+    }
+    releases.sort();
+    releases
+}
+
+pub(crate) fn read(release: &str) -> Vec<Step> {
+    let text = fs::read_to_string(path(release)).unwrap_or_default();
+    let lines = text.lines().filter(|line| !line.starts_with('#'));
+    lines.map(Step::parse).collect()
+}
+
+/// Replaces the steps of one table in a recording.
+pub(crate) fn replace(release: &str, table: &str, new: Vec<Step>) {
+    static WRITER: Mutex<()> = Mutex::new(());
+    let _writer = WRITER.lock().unwrap();
+    let mut steps = read(release);
+    steps.retain(|step| step.table() != table);
+    steps.extend(new);
+    steps.sort_by(|one, other| one.row.cmp(&other.row));
+    let mut text = HEADER.to_owned();
+    for step in steps {
+        writeln!(text, "{step}").unwrap();
+    }
+    fs::write(path(release), text).unwrap();
+}
+
+fn path(release: &str) -> String {
+    format!("{FOLDER}/{release}.txt")
+}
+
+mod tests {
+    use super::*;
+    use crate::compare::{differences, report};
+    use crate::exceptions::EXCEPTIONS;
+
+    /// Rows that work with 33a606b, and that 2e3d392 has broken.
+    const REGRESSIONS: &[&str] = &[
+        "file: a folder named MSSQL$PROD",
+        "flags: --quiet beside variables of the application",
+        "names: the prefix Acme Corp: in the variable",
+        "postgres: a name that moves to a standby",
+        "postgres: hidden pg_proc, and no INSERT on results",
+        "postgres: the schema app$prod",
+        "redis: a name that moves to a replica",
+        "redis: a sharding proxy that refuses a script without a key",
+        "tmpfs: no free inodes",
+        "zookeeper: a root with the rights crw",
+    ];
+
+    /// This shows that the table can fail. `--nocapture` prints the differences.
+    #[test]
+    fn the_regressions_of_2e3d392_are_found() {
+        let found = differences("33a606b", &read("33a606b"), &read("2e3d392"));
+        println!("{}", report(&found, "2e3d392"));
+        for row in REGRESSIONS {
+            let is_found = found.iter().any(|it| it.row == *row && it.is_recorded());
+            assert!(is_found, "nothing is found in `{row}`");
+        }
+    }
+
+    /// No table would notice an exception that names no table.
+    #[test]
+    fn each_exception_names_a_recorded_row_and_a_reason() {
+        let steps: Vec<_> = releases().iter().flat_map(|it| read(it)).collect();
+        for exception in EXCEPTIONS {
+            let is_recorded = steps.iter().any(|step| step.row == exception.row);
+            let has_reason = !exception.reason.is_empty();
+            assert!(is_recorded && has_reason, "{}", exception.row);
+        }
+    }
+}

@@ -1,0 +1,174 @@
+//! Runs the steps of one row.
+//!
+//! A step is a command line as a shell would have it, without the word `distlock`. It may begin
+//! with variables. These words stand for what differs from run to run, or is too long to read:
+//!
+//! - `$URL` is the row's URL.
+//! - `JOB [CODE]` is a program that says that it ran, and exits with 0 or that code.
+//! - `HOLD` is the same, but ends only when the row lets it.
+
+use tokio::process::Command;
+use tokio::sync::Semaphore;
+
+use crate::process::{Ended, HOLD, JOB, Running};
+use crate::recordings::{Step, Verdict};
+use crate::table::Table;
+
+/// All rows run at once. This keeps their commands from starving the servers and the holders.
+static TURNS: Semaphore = Semaphore::const_new(6);
+
+pub(crate) struct Row<'a> {
+    table: &'a Table,
+    name: String,
+    url: String,
+    variables: Vec<(String, String)>,
+    wrapper: Vec<String>,
+}
+
+impl<'a> Row<'a> {
+    pub(crate) fn new(table: &'a Table, name: String, url: String) -> Row<'a> {
+        Row {
+            table,
+            name,
+            url,
+            variables: Vec::new(),
+            wrapper: Vec::new(),
+        }
+    }
+
+    /// Sets a variable for all steps.
+    pub(crate) fn env(mut self, name: &str, value: &str) -> Self {
+        self.variables.push((name.to_owned(), value.to_owned()));
+        self
+    }
+
+    /// Starts all steps through another program, such as `setpriv`.
+    pub(crate) fn under(mut self, wrapper: Vec<String>) -> Self {
+        self.wrapper = wrapper;
+        self
+    }
+
+    /// Runs a command. Its outcome is the exit code, and how often its program ran.
+    pub(crate) async fn run(&self, line: &str) {
+        let ended = self.output(line).await;
+        self.push_run(line, &ended);
+    }
+
+    /// Runs a command twice, whose program must not run twice.
+    pub(crate) async fn run_twice(&self, line: &str) {
+        let first = self.output(line).await;
+        let second = self.output(line).await;
+        let runs = first.runs() + second.runs();
+        let verdict = match runs {
+            0 | 1 => first.verdict().max(second.verdict()),
+            _ => Verdict::Repeats,
+        };
+        let outcome = format!("{}, {}, runs {runs}", first.exit(), second.exit());
+        self.push(&format!("twice: {line}"), verdict, outcome, &second.stderr);
+    }
+
+    /// Runs a command that must write nothing to stderr, because cron would send that as a mail.
+    pub(crate) async fn run_silently(&self, line: &str) {
+        let ended = self.output(line).await;
+        let (verdict, stderr) = match &*ended.stderr {
+            "" => (ended.verdict(), "silent"),
+            _ => (Verdict::Fails, "not silent"),
+        };
+        let outcome = format!("{}, runs {}, {stderr}", ended.exit(), ended.runs());
+        self.push(line, verdict, outcome, &ended.stderr);
+    }
+
+    /// Runs a command that prints a report. Its outcome says whether the report has this text.
+    pub(crate) async fn look_for(&self, line: &str, text: &str) {
+        let ended = self.output(line).await;
+        let has_text = ended.stdout.contains(text);
+        let verb = if has_text { "shows" } else { "lacks" };
+        let outcome = format!("{}, {verb} {text}", ended.exit());
+        self.push(line, ended.verdict(), outcome, &ended.stderr);
+    }
+
+    /// Runs `doctor`, which refuses a set-up with the exit code 1.
+    pub(crate) async fn doctor(&self) {
+        let ended = self.output("doctor").await;
+        let verdict = Verdict::of(ended.code == Some(0));
+        self.push("doctor", verdict, ended.exit(), &ended.stdout);
+    }
+
+    /// Runs `schedule` until its program has run, and then stops it as a service manager would.
+    pub(crate) async fn schedule(&self, line: &str) {
+        let running = self.start(line).await;
+        running.terminate();
+        let ended = running.end().await;
+        let (verdict, runs) = match ended.runs() {
+            0 => (Verdict::Fails, "never runs"),
+            _ => (ended.verdict(), "runs"),
+        };
+        let outcome = format!("{}, {runs}", ended.exit());
+        self.push(line, verdict, outcome, &ended.stderr);
+    }
+
+    /// Starts a command, and returns when its program runs, or the command has ended.
+    pub(crate) async fn start(&self, line: &str) -> Running {
+        let mut running = self.spawn(line);
+        running.until_program_runs().await;
+        running
+    }
+
+    /// Lets `HOLD` end, and takes the outcome as [`Self::run`] does.
+    pub(crate) async fn end(&self, running: Running) {
+        let line = running.line.clone();
+        let ended = running.end().await;
+        self.push_run(&line, &ended);
+    }
+
+    /// Adds a fact that the row has read in the store, such as the names of its records.
+    pub(crate) fn observe(&self, name: &str, fact: &[String]) {
+        self.push(name, Verdict::Works, format!("{fact:?}"), "");
+    }
+
+    /// Starts a command, and returns at once.
+    pub(crate) fn spawn(&self, line: &str) -> Running {
+        let expanded = line.replace("JOB", JOB).replace("HOLD", HOLD);
+        let words = shlex::split(&expanded).unwrap().into_iter();
+        let mut words = words.map(|word| word.replace("$URL", &self.url)).peekable();
+        let binary = std::env::var("SETUPS_BINARY");
+        let mut command = Command::new("env");
+        command
+            .args(&self.wrapper)
+            .arg(binary.as_deref().unwrap_or(env!("CARGO_BIN_EXE_distlock")))
+            .env_clear()
+            .env("PATH", std::env::var_os("PATH").unwrap())
+            .env("DISTLOCK_URL", &self.url)
+            .env("DISTLOCK_TIMEOUT", "60s")
+            .envs(self.variables.clone());
+        while let Some(word) = words.next_if(|word| word.starts_with(char::is_uppercase)) {
+            let (name, value) = word.split_once('=').unwrap();
+            command.env(name, value);
+        }
+        Running::spawn(line, command.args(words))
+    }
+
+    async fn output(&self, line: &str) -> Ended {
+        let _turn = TURNS.acquire().await.unwrap();
+        self.spawn(line).end().await
+    }
+
+    fn push_run(&self, line: &str, ended: &Ended) {
+        let outcome = if line.contains("JOB") || line.contains("HOLD") {
+            format!("{}, runs {}", ended.exit(), ended.runs())
+        } else {
+            ended.exit()
+        };
+        self.push(line, ended.verdict(), outcome, &ended.stderr);
+    }
+
+    fn push(&self, name: &str, verdict: Verdict, outcome: String, message: &str) {
+        self.table.push(Step {
+            row: self.name.clone(),
+            name: name.to_owned(),
+            verdict,
+            outcome,
+            message: message.split_whitespace().collect::<Vec<_>>().join(" "),
+        });
+    }
+}

@@ -1,0 +1,83 @@
+//! The series of steps that the rows of all stores share.
+
+use std::time::Duration;
+
+use harness::dns::MovingName;
+
+use crate::row::Row;
+
+/// The interval between two lookups of a name, the `ttl` of the holder, and some room.
+const AFTER_A_MOVE: Duration = Duration::from_secs(5 + 9 + 3);
+
+const PAY: &str = "run paid --idempotent 1h JOB";
+
+impl Row<'_> {
+    /// Uses each feature. This is for a set-up that may break only one of them.
+    pub(crate) async fn use_everything(&self) {
+        self.lock().await;
+        self.run("run shared --read JOB").await;
+        self.run("run limited --permits 2 JOB").await;
+        self.save_and_forget().await;
+        self.mark_and_resolve().await;
+        self.doctor().await;
+        // Soon after `schedule` has ended, its job is overdue, and `status` says so.
+        self.run("status").await;
+        self.schedule("schedule report --every 1s JOB").await;
+        self.look_for("list --jobs", "report").await;
+    }
+
+    /// Acquires a lock, saves a result and replays it. This is for a name or a URL.
+    pub(crate) async fn use_briefly(&self) {
+        self.run_twice(PAY).await;
+    }
+
+    /// Holds a lock, while other commands find it busy, wait for it and look at it.
+    pub(crate) async fn lock(&self) {
+        let holder = self.start("run held HOLD").await;
+        self.run("run held JOB").await;
+        let waiter = self.spawn("run held --wait 60 JOB");
+        self.look_for("list", "held").await;
+        self.end(holder).await;
+        self.end(waiter).await;
+    }
+
+    pub(crate) async fn save_and_forget(&self) {
+        self.run_twice(PAY).await;
+        self.look_for("show paid --result --json", "record").await;
+        self.run("forget paid").await;
+        self.run(PAY).await;
+    }
+
+    pub(crate) async fn mark_and_resolve(&self) {
+        let decline = "run declined --idempotent 1h --at-most-once JOB 3";
+        self.run_twice("run charged --idempotent 1h --at-most-once JOB")
+            .await;
+        self.run_twice(decline).await;
+        self.look_for("list --in-doubt", "declined").await;
+        self.run("resolve declined null").await;
+        self.run(decline).await;
+    }
+
+    /// Reads what [`Self::use_briefly`] has saved. This is for a full store, or a user who may only
+    /// read.
+    pub(crate) async fn inspect(&self) {
+        self.run("list").await;
+        self.run("list --in-doubt").await;
+        self.look_for("show paid --result --json", "record").await;
+        self.run(PAY).await;
+        self.run("status").await;
+    }
+
+    /// Holds a lock while the name in the URL moves to a read-only replica. The old primary stays
+    /// healthy, and a replica grants no lock.
+    pub(crate) async fn hold_during_move(mut self, name: &MovingName) {
+        for (variable, value) in name.environment() {
+            self = self.env(variable, &value);
+        }
+        let holder = self.start("run moved --ttl 9s HOLD").await;
+        name.move_to_second();
+        // No event shows that a holder keeps its lock.
+        tokio::time::sleep(AFTER_A_MOVE).await;
+        self.end(holder).await;
+    }
+}
