@@ -6,6 +6,7 @@ mod needs;
 mod plant;
 mod promises;
 mod run;
+mod setups;
 mod steps;
 mod windows;
 
@@ -26,6 +27,9 @@ Usage: cargo xtask <command>
             builds for Windows, and runs the quickstart and the portable tests under Wine, on files and Redis
   new-seeds the simulation and the random faults on every store, with new seeds
   full      all of these, the whole behaviour suite on every topology, and all slow checks. CONTRIBUTING.md lists them
+  setups [<commit>..]
+            builds the command of the last release, or of these commits, and records what it does in the table of safe set-ups;
+            then compares today's command with all recordings
   plant [<text>]
             plants faults in a copy of the code, and requires a named test to fail for each; with a text, only faults that contain it
   robustness
@@ -42,7 +46,9 @@ fn main() -> ExitCode {
     let arguments: Vec<String> = std::env::args().skip(1).collect();
     let arguments: Vec<&str> = arguments.iter().map(String::as_str).collect();
     let outcome = match arguments.as_slice() {
-        [] | ["help" | "--help" | "-h", ..] | ["test" | "plant", .., "--help" | "-h"] => {
+        []
+        | ["help" | "--help" | "-h", ..]
+        | ["test" | "plant" | "setups", .., "--help" | "-h"] => {
             println!("{HELP}");
             Ok(())
         }
@@ -55,6 +61,8 @@ fn main() -> ExitCode {
         ["test", store] => run::timed(&format!("test {store}"), || steps::store(store)),
         ["full"] => run::timed("full", steps::full),
         ["new-seeds"] => run::timed("new seeds", steps::new_seeds),
+        ["setups"] => setups::record_and_compare(&[promises::RELEASED]),
+        ["setups", commits @ ..] => setups::record_and_compare(commits),
         ["plant"] => plant::all(""),
         ["plant", text] => plant::all(text),
         ["needs"] => needs::install(STORES),

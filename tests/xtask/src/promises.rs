@@ -8,7 +8,7 @@ use crate::needs::{self, MACOS_RUST, OLDEST_RUST};
 use crate::run::{ROOT, TARGET, cargo, quietly, succeed, timed};
 
 /// The last commit that counts as released.
-const RELEASED: &str = "2e3d392";
+pub(crate) const RELEASED: &str = "2e3d392";
 
 const CHECK: &str = "check --package distlock --package distlock-cli --all-features";
 
@@ -48,21 +48,7 @@ pub(crate) fn all() -> Result<(), String> {
 fn semver() -> Result<(), String> {
     let folder = Path::new(TARGET).join("semver");
     let released = folder.join(RELEASED);
-    let archive = folder.join("released.tar");
-    fs::create_dir_all(&released).map_err(|why| format!("{}: {why}", released.display()))?;
-    succeed(
-        Command::new("git")
-            .args(["archive", RELEASED, "--output"])
-            .arg(&archive)
-            .current_dir(ROOT),
-    )?;
-    // With today's times, cargo doesn't take the other version's output for this one's.
-    succeed(
-        Command::new("tar")
-            .args(["--touch", "-xf"])
-            .arg(&archive)
-            .current_dir(&released),
-    )?;
+    extract(RELEASED, &released)?;
     describe(Path::new(ROOT), &folder.join("new"))?;
     describe(&released, &folder.join("old"))?;
     for name in ["distlock.json", "distlock_runtime.json"] {
@@ -78,6 +64,25 @@ fn semver() -> Result<(), String> {
         )?;
     }
     Ok(())
+}
+
+/// Writes the files of a commit into the folder `to`.
+pub(crate) fn extract(commit: &str, to: &Path) -> Result<(), String> {
+    let archive = to.with_extension("tar");
+    fs::create_dir_all(to).map_err(|why| format!("{}: {why}", to.display()))?;
+    succeed(
+        Command::new("git")
+            .args(["archive", commit, "--output"])
+            .arg(&archive)
+            .current_dir(ROOT),
+    )?;
+    // With today's times, cargo doesn't take the other version's output for this one's.
+    succeed(
+        Command::new("tar")
+            .args(["--touch", "-xf"])
+            .arg(&archive)
+            .current_dir(to),
+    )
 }
 
 /// Writes rustdoc's JSON for the libraries of a workspace into the folder `to`.

@@ -7,7 +7,7 @@ use crate::run::{
     Step, TARGET, at_once, captured, cargo, command, in_background, in_order, side_by_side,
     succeed, timed,
 };
-use crate::{needs, plant, promises, windows};
+use crate::{needs, plant, promises, setups, windows};
 
 /// The same packages and features, so that nothing is built twice. A step with other features
 /// belongs in `FULL`.
@@ -427,6 +427,7 @@ pub(crate) fn full() -> Result<(), String> {
     test_stores(&build_stores(false)?)?;
     in_order(LINTS)?;
     promises::all()?;
+    setups::record_and_compare(&[promises::RELEASED])?;
     new_seeds()?;
     let mysqld = format!("DISTLOCK_MYSQLD={}", needs::program("mysqld").display());
     in_order(&[(

@@ -1,0 +1,60 @@
+//! Records what a released command does in the table of safe set-ups, which is in
+//! `distlock-cli/tests/setups`.
+
+use std::path::{Path, PathBuf};
+use std::process::Command;
+
+use crate::needs::{self, STORES};
+use crate::promises::extract;
+use crate::run::{ROOT, TARGET, captured, cargo, command, in_order, succeed, timed};
+
+const TABLE: &str = "cargo test --workspace --all-features --test setups";
+
+/// Records these commits, and then compares today's command with all recordings.
+pub(crate) fn record_and_compare(commits: &[&str]) -> Result<(), String> {
+    needs::install(STORES)?;
+    for commit in commits {
+        let commit = abbreviated(commit)?;
+        timed(&format!("set-ups of {commit}"), || record(&commit))?;
+    }
+    in_order(&[("set-ups of today", TABLE)])
+}
+
+/// Returns the name of a commit's recording. A tag or a branch would be no lasting name.
+fn abbreviated(commit: &str) -> Result<String, String> {
+    let mut git = Command::new("git");
+    git.args(["log", "-1", "--format=%H", commit, "--"]);
+    match captured(git.current_dir(ROOT))? {
+        (true, hash) => Ok(hash.chars().take(7).collect()),
+        (false, error) => Err(format!("`{commit}` is no commit: {error}")),
+    }
+}
+
+fn record(commit: &str) -> Result<(), String> {
+    let binary = build(commit)?;
+    succeed(
+        command(&format!("{TABLE} -- --skip recordings::"))
+            .env("SETUPS_BINARY", binary)
+            .env("SETUPS_RECORD", commit),
+    )
+}
+
+/// Builds a commit's command with the features of `cargo install`, and returns its path.
+fn build(commit: &str) -> Result<PathBuf, String> {
+    let folder = Path::new(TARGET).join("setups").join(commit);
+    let source = folder.join("source");
+    // In a shared build folder, cargo could take another commit's binary for this one's.
+    let target = folder.join("target");
+    let binary = target.join("debug/distlock");
+    if !binary.exists() {
+        extract(commit, &source)?;
+        succeed(
+            cargo()
+                .args(["build", "--locked", "--package", "distlock-cli"])
+                .arg("--target-dir")
+                .arg(&target)
+                .current_dir(&source),
+        )?;
+    }
+    Ok(binary)
+}
