@@ -35,7 +35,7 @@ impl Row<'_> {
     pub(crate) async fn lock(&self) {
         let holder = self.start("run held HOLD").await;
         self.run("run held JOB").await;
-        let waiter = self.spawn("run held --wait 60 JOB");
+        let waiter = self.spawn("run held --wait 10m JOB");
         self.look_for("list", "held").await;
         self.end(holder).await;
         self.end(waiter).await;

@@ -55,10 +55,10 @@ async fn named_leases(table: &Table, cluster: &Kubernetes) {
         .await;
     let path = "/apis/rbac.authorization.k8s.io/v1/namespaces/named/roles/distlock";
     let mut role = cluster.request("GET", path, None).await.unwrap();
-    let mut rule = role["rules"][0].clone();
-    rule["verbs"] = json!(["get", "watch", "patch", "delete"]);
-    rule["resourceNames"] = json!(["held", "paid", "distlock-tokens"]);
-    role["rules"].as_array_mut().unwrap().push(rule);
+    let mut named = role["rules"][0].clone();
+    named["verbs"] = json!(["get", "watch", "patch", "delete"]);
+    named["resourceNames"] = json!(["held", "paid", "distlock-tokens"]);
+    role["rules"].as_array_mut().unwrap().push(named);
     cluster.request("PUT", path, Some(role)).await.unwrap();
     let asked = json!({ "namespace": "named", "verb": "get", "name": "held" });
     cluster.until_allowed(asked).await;
