@@ -286,12 +286,13 @@ async fn a_result_is_revoked_after_its_hours(#[values((600, 2), (7_200, 4))] cas
 }
 
 #[tokio::test]
-async fn a_full_quota_names_compaction_and_allows_releases() {
+async fn a_full_quota_names_compaction_and_allows_releases_and_replays() {
     let etcd = Options::single("--quota-backend-bytes 300000")
         .start()
         .await;
     let locks = connect(etcd.url()).await;
     let guard = hold(locks.lock("held").ttl(FOR_EVER)).await;
+    pay(&locks, "paid", "receipt".to_owned()).await.unwrap();
     etcd.etcdctl("put filler")
         .arg("x".repeat(100_000))
         .output()
@@ -311,6 +312,10 @@ async fn a_full_quota_names_compaction_and_allows_releases() {
         "{error}"
     );
     released.unwrap();
+    let restarted = connect(etcd.url()).await;
+    let replayed = pay(&restarted, "paid", String::new()).await;
+    assert_eq!(replayed.unwrap(), "receipt");
+    assert!(restarted.forget("paid").await.unwrap());
 }
 
 #[tokio::test]

@@ -315,6 +315,7 @@ impl Failure {
             (NO_LEASE, Cause::LeaseNotFound),
             ("has been compacted", Cause::Compacted),
             ("permission denied", Cause::Forbidden),
+            ("space exceeded", Cause::Full),
         ];
         let error = match (code, fixes.iter().find(|(sign, _)| message.contains(sign))) {
             (_, Some((_, fix))) => StoreError::permanent(format!("{text}; {fix}")),

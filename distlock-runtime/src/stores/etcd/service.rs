@@ -19,7 +19,7 @@ use super::messages::{KeyValue, Op, Range, TimeToLive, TxnAnswer};
 use super::sender::put;
 use crate::clock::Time;
 use crate::store::{
-    Finding, Lock, Replacement, SHORT_RESULT, Save, SavedResult, StoreError, Unsupported,
+    Cause, Finding, Lock, Replacement, SHORT_RESULT, Save, SavedResult, StoreError, Unsupported,
 };
 use crate::stores::Result;
 use crate::stores::coordination::{
@@ -166,9 +166,16 @@ impl Service for Etcd {
             vec![put(name.clone(), entry.encode(), entry.ttl)],
             self.reads(lock),
         );
-        let mut answer = self
-            .send(Scope::new_node(lock.key), vec![txn], lock.timeout)
-            .await?;
+        let sent = self.send(Scope::new_node(lock.key), vec![txn], lock.timeout);
+        let mut answer = match sent.await {
+            // A full etcd grants no lease, and a replay needs none.
+            Err(error) if error.is(Cause::Full) && lock.idempotent => {
+                let view = Box::pin(self.read(lock)).await.ok();
+                let done = view.filter(|view| view.result.is_some());
+                return done.map(First::Found).ok_or(error);
+            }
+            answer => answer?,
+        };
         let found = answer.take_nested(0);
         let revision = answer.revision();
         Ok(if found.succeeded {
