@@ -26,7 +26,8 @@ const QUICK: &str = "cargo test --features api --quiet --no-fail-fast --tests --
                      --skip sim::at_most_once::a_crash_at_each_step_charges_once_if \
                      --skip sim::scenarios::marks::a_burst --skip sim::scenarios::marks::an_hour \
                      --skip sim::scenarios::marks::many_long_calls --skip sim::jobs::five_replicas \
-                     --skip sim::jobs::operating --skip sim::jobs::traps::attempts_count \
+                     --skip sim::jobs::operating --skip sim::jobs::load --skip sim::jobs::losses \
+                     --skip sim::jobs::turns --skip sim::jobs::traps::attempts_count \
                      --skip sim::jobs::takeover::a_repeat_that_is_too_late --skip memory_and_tasks_do_not_grow";
 
 /// These tests have further cases with all features, so both tiers run them.
