@@ -19,7 +19,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use crate::client::ttl;
-use crate::loss::{Ahead, Broken, Loss};
+use crate::loss::{Ahead, Broken, Loss, Stall};
 
 /// One line of the journal.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -148,6 +148,8 @@ pub(crate) enum What {
     Broken(Broken),
     /// `ahead ..`: a server's wall clock was ahead, and has been set back.
     Ahead(Ahead),
+    /// `stall <from> <to>`: the machine has stalled. These lines are added after the run.
+    Stall(Stall),
 }
 
 /// Parses a journal, and sorts its events by stamp. Events with equal stamps keep their order.
@@ -249,6 +251,7 @@ fn what(text: &str) -> Option<What> {
         "lost" => What::Lost(Loss::read(rest)?),
         "broken" => What::Broken(Broken::read(rest)?),
         "ahead" => What::Ahead(Ahead::read(rest)?),
+        "stall" => What::Stall(Stall::read(rest)?),
         _ => return None,
     })
 }

@@ -6,6 +6,8 @@
 //!   delays, such as a late release.
 //! - An [`Ahead`] (`ahead` line) says that a server's clock was ahead. Together with a loss, it can
 //!   excuse a falling fencing token.
+//! - A [`Stall`] (`stall` line) is no injected fault, but a time that the machine has lost. It
+//!   extends a time limit by its own length, and excuses nothing else.
 //!
 //! The injector writes these lines from what it did, and doesn't know which entries a server really
 //! lost. So a loss covers each lock that it could have hit. The report limits the share of a run
@@ -157,14 +159,12 @@ impl Loss {
     ///
     /// The holder stops at its next renewal, [`NOTICED`] after the server is back. If the lock
     /// isn't renewed, or another fault may delay that renewal, the holder stops when its lease
-    /// ends, one ttl after the loss. Both bounds include [`SLACK`].
-    pub(crate) fn ends(&self, client: &str, is_renewed: bool, broken: &[Broken]) -> u64 {
+    /// ends, one ttl after the loss. Both bounds include [`SLACK`]. A stall delays the renewal by
+    /// its own length.
+    pub(crate) fn ends(&self, client: &str, is_renewed: bool, failed: &Failed) -> u64 {
         // The last successful renewal was sent before `self.to`, so its lease ends within a ttl.
         let lease = self.to.saturating_add(nanos(ttl() + scaled(SLACK)));
-        let noticed = self
-            .back
-            .max(self.to)
-            .saturating_add(nanos(scaled(NOTICED + SLACK)));
+        let noticed = failed.deadline(self.back.max(self.to), nanos(scaled(NOTICED + SLACK)));
         // A fault can delay the renewal if it overlaps the time from the loss to `noticed`.
         let hinders = |other: &&Broken| {
             other.hits(client) && other.from < noticed && self.from <= other.mended()
@@ -172,7 +172,8 @@ impl Loss {
         // The server fault that caused this loss doesn't count, because `back` covers it.
         let is_other =
             |other: &&Broken| !other.is_server() || !(other.from..=other.to).contains(&self.from);
-        if !is_renewed || broken.iter().filter(hinders).any(|other| is_other(&other)) {
+        let mut hindering = failed.broken.iter().filter(hinders);
+        if !is_renewed || hindering.any(|other| is_other(&other)) {
             lease
         } else {
             lease.min(noticed)
@@ -199,8 +200,7 @@ fn hash_slot(tag: &str) -> u16 {
 }
 
 /// The values of [`Broken::who`] for a fault that hits all clients. `SERVER` is a fault of any
-/// store but PostgreSQL. `CLIENTS` is a fault of links that the clients share, or a stall of the
-/// machine.
+/// store but PostgreSQL. `CLIENTS` is a fault of links that the clients share.
 pub(crate) const SERVER: &str = "server";
 pub(crate) const POSTGRES: &str = "postgres";
 pub(crate) const CLIENTS: &str = "clients";
@@ -288,16 +288,46 @@ impl Ahead {
     }
 }
 
+/// An interval in which the machine gave no processor to a thread that needed one.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) struct Stall {
+    pub(crate) from: u64,
+    pub(crate) to: u64,
+}
+
+impl Stall {
+    /// Formats the stall as a journal line, without the stamp and the writer.
+    pub(crate) fn line(self) -> String {
+        format!("stall {} {}", self.from, self.to)
+    }
+
+    /// Parses the fields of a `stall` line.
+    pub(crate) fn read(text: &str) -> Option<Stall> {
+        let (from, to) = text.split_once(' ')?;
+        Some(Stall {
+            from: from.parse().ok()?,
+            to: to.parse().ok()?,
+        })
+    }
+
+    /// Returns how much of the stall lies between `from` and `to`.
+    pub(crate) fn within(self, from: u64, to: u64) -> u64 {
+        self.to.min(to).saturating_sub(self.from.max(from))
+    }
+}
+
 /// All faults of a run.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Failed {
     pub(crate) losses: Vec<Loss>,
     pub(crate) broken: Vec<Broken>,
     pub(crate) ahead: Vec<Ahead>,
+    /// The stalls in the order of time. They don't overlap.
+    pub(crate) stalls: Vec<Stall>,
 }
 
 impl Failed {
-    /// Collects the `lost`, `broken` and `ahead` lines.
+    /// Collects the `lost`, `broken`, `ahead` and `stall` lines.
     pub(crate) fn of(events: &[Event]) -> Failed {
         let mut failed = Failed::default();
         for event in events {
@@ -305,6 +335,7 @@ impl Failed {
                 What::Lost(loss) => failed.losses.push(loss.clone()),
                 What::Broken(broken) => failed.broken.push(broken.clone()),
                 What::Ahead(ahead) => failed.ahead.push(ahead.clone()),
+                What::Stall(stall) => failed.stalls.push(*stall),
                 _ => {}
             }
         }
@@ -317,6 +348,33 @@ impl Failed {
         self.broken
             .iter()
             .any(|broken| broken.hits(client) && broken.from <= to && from <= broken.mended())
+    }
+
+    /// Returns for how long the machine has stalled between `from` and `to`.
+    pub(crate) fn stalled(&self, from: u64, to: u64) -> u64 {
+        self.stalls.iter().map(|stall| stall.within(from, to)).sum()
+    }
+
+    /// Returns the end of a time limit that begins at `from`, and stands still during stalls.
+    pub(crate) fn deadline(&self, from: u64, limit: u64) -> u64 {
+        let mut deadline = from.saturating_add(limit);
+        for stall in &self.stalls {
+            if stall.from < deadline {
+                deadline = deadline.saturating_add(stall.within(from, u64::MAX));
+            }
+        }
+        deadline
+    }
+
+    /// Returns the start of a time limit that ends at `to`, and stands still during stalls.
+    pub(crate) fn before(&self, to: u64, limit: u64) -> u64 {
+        let mut start = to.saturating_sub(limit);
+        for stall in self.stalls.iter().rev() {
+            if stall.to > start {
+                start = start.saturating_sub(stall.within(0, to));
+            }
+        }
+        start
     }
 
     /// Returns the share of the time in which a loss could excuse two holders, averaged over the
@@ -344,7 +402,7 @@ impl Failed {
                 .collect();
             losses.sort_by_key(|loss| loss.from);
             for loss in losses {
-                let to = loss.ends("", true, &self.broken).min(end.at);
+                let to = loss.ends("", true, self).min(end.at);
                 exempt += Duration::from_nanos(to.saturating_sub(loss.from.max(last)));
                 last = last.max(to);
             }
@@ -471,7 +529,13 @@ mod tests {
 
     #[test]
     fn the_next_renewal_notices_a_loss_unless_another_fault_delays_it() {
-        let ends = |broken: &[Broken]| loss().ends("7", true, broken) / MILLI;
+        let ends = |broken: &[Broken]| {
+            let failed = Failed {
+                broken: broken.to_vec(),
+                ..Failed::default()
+            };
+            loss().ends("7", true, &failed) / MILLI
+        };
         let broken = |who: &str, from: u64, to: u64| {
             [Broken {
                 who: who.to_owned(),
@@ -485,6 +549,33 @@ mod tests {
         // An earlier server fault delays the renewal. The fault that caused the loss doesn't.
         assert_eq!(ends(&broken("server", 10, 20)), 210 + 800 + 50);
         assert_eq!(ends(&broken("server", 200, 220)), 210 + 267 + 400 + 50);
-        assert_eq!(loss().ends("7", false, &[]) / MILLI, 210 + 800 + 50);
+        let unrenewed = loss().ends("7", false, &Failed::default());
+        assert_eq!(unrenewed / MILLI, 210 + 800 + 50);
+    }
+
+    #[test]
+    fn a_time_limit_stands_still_during_stalls() {
+        let failed = Failed::of(&read("20 - stall 10 20\n70 - stall 40 70\n"));
+        let deadlines = [(0, 10), (0, 11), (15, 10), (0, 31), (70, 5)];
+        assert_eq!(
+            deadlines.map(|(from, limit)| failed.deadline(from, limit)),
+            [10, 21, 30, 71, 75]
+        );
+        let starts = [(80, 10), (80, 11), (50, 10), (80, 31), (10, 5)];
+        assert_eq!(
+            starts.map(|(to, limit)| failed.before(to, limit)),
+            [70, 39, 30, 9, 5]
+        );
+        assert_eq!(failed.stalled(15, 50), 15);
+    }
+
+    #[test]
+    fn a_stall_delays_the_notice_of_a_loss_by_its_length_up_to_the_lease() {
+        let ends = |millis: u64| {
+            let line = format!("1 - stall {} {}\n", 300 * MILLI, (300 + millis) * MILLI);
+            loss().ends("7", true, &Failed::of(&read(&line))) / MILLI
+        };
+        assert_eq!(ends(60), 210 + 267 + 400 + 50 + 60);
+        assert_eq!(ends(5_000), 210 + 800 + 50);
     }
 }

@@ -18,6 +18,7 @@ use crate::client::job::JOB;
 use crate::client::ttl;
 use crate::clients::Clients;
 use crate::history::{What, read};
+use crate::loss::Stall;
 use crate::plan::Plan;
 use crate::report::{Report, Verdict};
 use crate::scale::{self, MAX_SCALE, StallProbe, scaled, scaled_millis};
@@ -90,7 +91,7 @@ async fn repeat_until_conclusive(
     let mut length = 1;
     let mut repeats = 0;
     loop {
-        let report = one(settings, topology, seed, time * length).await;
+        let report = one(settings, topology, seed, time * length, repeats).await;
         let verdict = report.verdict(settings.plant);
         // A few stalls don't keep calls from happening.
         let is_starved = report.stalled > scaled(time * length) / 10;
@@ -127,7 +128,13 @@ fn tell(report: &Report) {
     }
 }
 
-async fn one(settings: &Settings, topology: Topology, seed: u64, time: Duration) -> Report {
+async fn one(
+    settings: &Settings,
+    topology: Topology,
+    seed: u64,
+    time: Duration,
+    repeat: u32,
+) -> Report {
     let folder = tempfile::Builder::new()
         .prefix("distlock-robustness-")
         .tempdir()
@@ -174,13 +181,14 @@ async fn one(settings: &Settings, topology: Topology, seed: u64, time: Duration)
     let read = |name: &str| std::fs::read_to_string(folder.path().join(name)).unwrap_or_default();
     let (journal, holders) = (read("journal"), read("holders"));
     let checked = check(&journal, &holders);
+    let stall_lines = lines_of(&stalls);
     let explain_violations =
-        checked.violations.is_empty() || passes_with_stalls(&journal, &holders, &stalls);
+        checked.violations.is_empty() || passes_with_stalls(&journal, &holders, &stall_lines);
     // These limits are many seconds long, so only a machine that stalls for a tenth of that time
     // explains a miss.
     let stalled_in_the_end: u64 = stalls
         .iter()
-        .map(|stall| stall.to.saturating_sub(stall.from.max(end_of_faults)))
+        .map(|stall| stall.within(end_of_faults, end_of_waits))
         .sum();
     let explain_timeouts =
         timeouts.is_empty() || stalled_in_the_end > (end_of_waits - end_of_faults) / 10;
@@ -207,10 +215,16 @@ async fn one(settings: &Settings, topology: Topology, seed: u64, time: Duration)
             .map(|violation| violation.what.as_str())
             .collect();
         let _ = std::fs::write(folder.path().join("violations"), violations.join("\n"));
-        copy(folder.path(), &keep, &world);
+        let _ = std::fs::write(folder.path().join("stalls"), stall_lines);
+        copy(folder.path(), &keep, &world, repeat);
         println!("what was written down is kept in {}", keep.display());
     }
     report
+}
+
+fn lines_of(stalls: &[Stall]) -> String {
+    let line = |stall: &Stall| format!("{} - {}\n", stall.to, stall.line());
+    stalls.iter().map(line).collect()
 }
 
 /// Has all clients end. Returns their complaints and crashes, and what they have not given back in
@@ -327,10 +341,12 @@ fn journal_effects(folder: &Path) -> std::io::Result<()> {
     Ok(())
 }
 
-fn copy(from: &Path, to: &Path, world: &World) {
+/// Copies the journal and the logs. Those of a repeat get their own names, so that the reason for
+/// the repeat stays.
+fn copy(from: &Path, to: &Path, world: &World, repeat: u32) {
     let _ = std::fs::create_dir_all(to);
-    let to = |name: &str| to.join(format!("{}-{name}", world.topology.name()));
-    for name in ["journal", "holders", "violations"] {
+    let to = |name: &str| to.join(format!("{}-{repeat}-{name}", world.topology.name()));
+    for name in ["journal", "holders", "stalls", "violations"] {
         let _ = std::fs::copy(from.join(name), to(name));
     }
     for server in world.servers() {

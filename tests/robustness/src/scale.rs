@@ -14,7 +14,7 @@ use harness::holders::now;
 use rustix::time::{ClockId, clock_gettime};
 
 use crate::history::nanos;
-use crate::loss::{Broken, CLIENTS};
+use crate::loss::Stall;
 
 /// With a larger scale, a call could outlast the minute for which the harness waits for a client to
 /// end.
@@ -46,7 +46,7 @@ pub(crate) fn scaled_nanos(nanos: u64) -> u64 {
 /// a store, so these can't blame the machine for a delay of their own.
 pub(crate) struct StallProbe {
     stop: Arc<AtomicBool>,
-    thread: JoinHandle<Vec<Broken>>,
+    thread: JoinHandle<Vec<Stall>>,
 }
 
 /// A longer delay of the probe is a stall. It is the smallest slack that a check gives to the
@@ -68,31 +68,28 @@ impl StallProbe {
         }
     }
 
-    /// Returns each stall, as a fault of all clients.
-    pub(crate) fn finish(self) -> Vec<Broken> {
+    /// Returns the stalls in the order of time.
+    pub(crate) fn finish(self) -> Vec<Stall> {
         self.stop.store(true, Ordering::Relaxed);
         self.thread.join().expect("the probe doesn't panic")
     }
 }
 
-fn measure(stop: &AtomicBool) -> Vec<Broken> {
+fn measure(stop: &AtomicBool) -> Vec<Stall> {
     let mut stalls = Vec::new();
     for round in (0..PAUSES_PER_WORK)
         .cycle()
         .take_while(|_| !stop.load(Ordering::Relaxed))
     {
         let work = if round == 0 { WORK } else { Duration::ZERO };
-        let from = now();
+        // Only the time beyond the pause and the work is lost.
+        let from = now() + nanos(PAUSE + work);
         thread::sleep(PAUSE);
         let end = processor_time() + work;
         while processor_time() < end {}
         let to = now();
-        if to - from > nanos(PAUSE + work + scaled(MAX_DELAY)) {
-            stalls.push(Broken {
-                who: CLIENTS.to_owned(),
-                from,
-                to,
-            });
+        if to > from + nanos(scaled(MAX_DELAY)) {
+            stalls.push(Stall { from, to });
         }
     }
     stalls

@@ -135,8 +135,7 @@ fn is_forgotten(holder: &Holder<'_>, next: u64, failed: &Failed) -> bool {
     let is_renewed = holder.leased.is_none_or(|leased| leased.is_renewed);
     let mut losses = failed.forgetting(&hold.key, holder.since, next);
     losses.any(|loss| {
-        !is_kept(holder, next, loss)
-            && hold.to <= loss.ends(client(hold), is_renewed, &failed.broken)
+        !is_kept(holder, next, loss) && hold.to <= loss.ends(client(hold), is_renewed, failed)
     })
 }
 

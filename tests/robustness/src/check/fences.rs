@@ -108,7 +108,7 @@ fn is_allowed(before: &Before<'_>, now: &Before<'_>, failed: &Failed) -> bool {
     let key = &now.hold.key;
     // A stale holder may start at any time within its lease, so `ends` gets `is_renewed = false`.
     let mut late = failed.forgetting(key, now.since, before.hold.from);
-    if late.any(|loss| now.hold.from <= loss.ends(client(now.hold), false, &failed.broken)) {
+    if late.any(|loss| now.hold.from <= loss.ends(client(now.hold), false, failed)) {
         return true;
     }
     let was_ahead = |ahead: &&crate::loss::Ahead| {

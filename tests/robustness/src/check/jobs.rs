@@ -1,7 +1,7 @@
 //! Checks that a due time of the job doesn't run again once a run of it has finished.
 //!
-//! Reads the `began`, `finished`, `saved`, `lost` and `broken` lines. `exclusion` checks that runs
-//! don't overlap, and `takeovers` checks their order.
+//! Reads the `began`, `finished`, `saved`, `lost`, `broken` and `stall` lines. `exclusion` checks
+//! that runs don't overlap, and `takeovers` checks their order.
 //!
 //! # Rule
 //!
@@ -14,6 +14,8 @@
 //!   the save counts only if it can destroy a result (`Loss::forgets_result`).
 //! - **A fault kept the outcome from the store.** No `saved` line lies between the finish and the
 //!   repeat, and a fault hit the finished run's client between the starts of the two runs.
+//! - **The machine stalled for longer than the lease could spare** ([`SPARE`]), from one ttl before
+//!   the finish to the repeat. No `saved` line lies between these two.
 //!
 //! # Blind spots
 //!
@@ -25,11 +27,17 @@ use super::{Excuses, Promise, Violation};
 use crate::client::ttl;
 use crate::history::{Event, What, nanos};
 use crate::loss::Failed;
+use crate::scale::scaled_nanos;
+
+/// How long a stall may delay the save of an outcome before the lease ends. A renewed lease has at
+/// least 533 ms left, and the save may take 350 ms, as a release may.
+const SPARE: u64 = 183_000_000;
 
 /// A run that has finished.
 struct Finished<'a> {
     who: &'a str,
     began: u64,
+    at: u64,
     /// When the store first confirmed an outcome of its due time, after the run had finished.
     saved: Option<u64>,
 }
@@ -64,6 +72,7 @@ pub(super) fn check(events: &[Event], failed: &Failed, excuses: &mut Excuses) ->
                     Finished {
                         who,
                         began: began[&**who],
+                        at: *at,
                         saved: None,
                     },
                 );
@@ -87,10 +96,13 @@ fn excuse(key: &str, earlier: &Finished<'_>, again: u64, failed: &Failed) -> Opt
     // lost. A loss before the save lets a second replica get the lock of the due time.
     let mut losses = failed.forgetting(key, earlier.began.saturating_sub(nanos(ttl())), again);
     let client = earlier.who.split('.').next().unwrap_or_default();
+    let stalled = failed.stalled(earlier.at.saturating_sub(nanos(ttl())), again);
     if losses.any(|loss| loss.from <= saved || loss.forgets_result(saved)) {
         Some("repeated due times after the store forgot a lock or an outcome")
     } else if earlier.saved.is_none() && failed.hindered(client, earlier.began, again) {
         Some("repeated due times whose outcome a fault kept from the store")
+    } else if earlier.saved.is_none() && stalled > scaled_nanos(SPARE) {
+        Some("repeated due times whose outcome a stall kept from the store")
     } else {
         None
     }
@@ -137,6 +149,18 @@ mod tests {
         assert!(!is_wrong("25 - broken 1 25 26\n"));
         assert!(is_wrong("25 - broken 2 25 26\n"));
         assert!(is_wrong(&format!("{SAVED}25 - broken 1 25 26\n")));
+    }
+
+    #[test]
+    fn a_stall_excuses_an_unsaved_outcome_only_if_it_uses_up_the_lease() {
+        let is_wrong = |millis: u64| {
+            let events = read(&format!(
+                "10 1.j began job:0@7\n20 1.j finished job:0@7\n900000000 2.j began job:0@7\n\
+                 30 - stall 30 {millis}000000\n"
+            ));
+            !check(&events, &Failed::of(&events), &mut Excuses::default()).is_empty()
+        };
+        assert!(is_wrong(60) && !is_wrong(600));
     }
 
     #[test]

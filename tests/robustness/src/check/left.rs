@@ -1,8 +1,8 @@
 //! Checks that nothing is left behind in the store: each entry expires, and a lock is released soon
 //! after its call, however that call ends.
 //!
-//! Reads the `call`, `done`, `looked`, `listed`, `stands`, `endless`, `slow`, `lost` and `broken`
-//! lines. Any line of a client also shows that the client is running.
+//! Reads the `call`, `done`, `looked`, `listed`, `stands`, `endless`, `slow`, `lost`, `broken` and
+//! `stall` lines. Any line of a client also shows that the client is running.
 //!
 //! # Rules
 //!
@@ -10,7 +10,7 @@
 //! 2. Each lock that the watcher sees belongs to a client of this run.
 //! 3. That client has a call that may need the key, and that is in progress or ended at most
 //!    [`FREED`] before the watcher's request. The lock of a mark may also stay for `FREED` after
-//!    the watcher first saw it.
+//!    the watcher first saw it. The time in which the machine has stalled doesn't count.
 //!
 //! # Excuses
 //!
@@ -160,8 +160,8 @@ pub(super) fn check(events: &[Event], failed: &Failed, excuses: &mut Excuses) ->
                 };
                 // Under contention, the coordination stores lock a mark to change it. The watchdog
                 // may do that long after the call, so the age of such a lock counts.
-                let is_new_mark = key.ends_with(MARK) && looked <= seen + scaled_nanos(FREED);
-                if is_new_mark || calls.needs(key, looked.saturating_sub(scaled_nanos(FREED))) {
+                let recently = failed.before(looked, scaled_nanos(FREED));
+                if key.ends_with(MARK) && recently <= seen || calls.needs(key, recently) {
                     continue;
                 }
                 let lock = Leftover {
@@ -410,6 +410,16 @@ mod tests {
         assert!(!seen_late("45000000 - broken 7 40000000 45000000\n"));
         assert!(!seen_late("45000000 - broken server 40000000 45000000\n"));
         assert!(seen_late("45000000 - broken 8 40000000 45000000\n"));
+    }
+
+    /// The lock is 540 ms old, which is 190 ms too much.
+    #[test]
+    fn a_stall_excuses_only_its_own_length() {
+        let stall = |from: u64, to: u64| format!("{to}000000 - stall {from}000000 {to}000000\n");
+        assert!(seen_late(&stall(300, 360)) && seen_late(&stall(300, 480)));
+        assert!(!seen_late(&stall(300, 500)));
+        assert!(!seen_late(&(stall(100, 200) + &stall(400, 500))));
+        assert!(seen_late(&stall(500, 5_000)), "most of it came later");
     }
 
     /// Like `seen_late`, with a snapshot every `pause` ms.

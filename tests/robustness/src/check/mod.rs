@@ -53,7 +53,7 @@ use harness::holders::{Hold, holds};
 use self::effects::Effects;
 use self::left::Left;
 use crate::history::{Event, What, leased, read};
-use crate::loss::{Broken, Failed};
+use crate::loss::Failed;
 
 /// A guarantee, named after the module that checks it. `takeovers` reports as `Jobs`, and this
 /// module as `Deadlines`.
@@ -209,16 +209,12 @@ pub(crate) fn check(journal: &str, holders: &str) -> Checked {
     }
 }
 
-/// Returns whether a run has no violation if the stalls of the machine count as faults.
+/// Returns whether a run has no violation once its `stall` lines are added.
 ///
-/// A fault without a loss only relaxes time limits, such as those for a release, for saving an
-/// outcome or for noticing a loss. It never excuses two holders of a lock that the store has kept.
-pub(crate) fn passes_with_stalls(journal: &str, holders: &str, stalls: &[Broken]) -> bool {
-    let lines: Vec<_> = stalls
-        .iter()
-        .map(|stall| format!("{} - {}\n", stall.to, stall.line()))
-        .collect();
-    check(&(lines.concat() + journal), holders)
+/// A stall extends time limits by its own length: those for a release, for saving an outcome and
+/// for noticing a loss. It never excuses two holders of a lock that the store has kept.
+pub(crate) fn passes_with_stalls(journal: &str, holders: &str, stalls: &str) -> bool {
+    check(&[journal, stalls].concat(), holders)
         .violations
         .is_empty()
 }
@@ -256,16 +252,10 @@ mod tests {
 
     #[test]
     fn a_stall_explains_only_a_delay_at_its_time() {
-        let stall = |from| {
-            [Broken {
-                who: crate::loss::CLIENTS.to_owned(),
-                from,
-                to: from + 100,
-            }]
-        };
+        let stall = |from: u64| format!("{from} - stall {from} {}\n", from + 250_000_000);
         let late = "1 7.1 call Tried 1\n2 7.1 done ok\n600000000 7.1 call Tried 3\n600000000 - looked 590000000\n\
             600000000 - stands x:1 t client-7 0\n";
-        assert!(passes_with_stalls(late, "", &stall(400_000_000)));
+        assert!(passes_with_stalls(late, "", &stall(300_000_000)));
         assert!(!passes_with_stalls(late, "", &stall(700_000_000)));
         let two = "1 start 0.1/1 x k\n2 start 1.1/1 x k\n3 step 0.1/1 x k\n";
         assert!(!passes_with_stalls("", two, &stall(0)));
