@@ -173,7 +173,7 @@ async fn of_server(world: &World, fault: &Fault) {
     world.settles().await;
     // What only pauses a primary may take so long that it counts as dead.
     if !fault.kind.may_replace() && world.has_replicas() && !server.is_primary().await {
-        lost(world, world.failover(), keys, [from, now(), now()]);
+        replaced(world, server, keys, [from, now(), now()]).await;
     }
 }
 
@@ -247,6 +247,13 @@ fn lost(world: &World, why: &str, keys: Vec<String>, [from, to, back]: [u64; 3])
     );
 }
 
+/// Journals the loss of a failover, in a fault that began at the first time. The others are those
+/// of [`lost`].
+async fn replaced(world: &World, old: &Server, keys: Vec<String>, [began, to, back]: [u64; 3]) {
+    let (why, from) = world.failover(old, began).await;
+    lost(world, why, keys, [from.min(to), to, back]);
+}
+
 /// What may make another server the primary. What the old one has granted and not passed on is lost
 /// then.
 async fn replace(world: &World, server: &Server, fault: &Fault) {
@@ -270,7 +277,7 @@ async fn replace(world: &World, server: &Server, fault: &Fault) {
             // back to the one that has forgotten.
             let to = now();
             world.is_replaced(server).await;
-            lost(world, world.failover(), keys, [from, to, now()]);
+            replaced(world, server, keys, [from, to, now()]).await;
             return server.restart().await;
         }
         FaultKind::Isolate => {
@@ -296,7 +303,7 @@ async fn replace(world: &World, server: &Server, fault: &Fault) {
     // Where it is still the primary, nothing was lost. That is known only when all agree.
     world.settles().await;
     if !server.is_primary().await {
-        lost(world, world.failover(), keys, [from, to, to]);
+        replaced(world, server, keys, [from, to, to]).await;
     }
 }
 

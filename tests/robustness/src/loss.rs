@@ -9,9 +9,9 @@
 //! - A [`Stall`] (`stall` line) is no injected fault, but a time that the machine has lost. It
 //!   extends a time limit by its own length, and excuses nothing else.
 //!
-//! The injector writes these lines from what it did, and doesn't know which entries a server really
-//! lost. So a loss covers each lock that it could have hit. The report limits the share of a run
-//! that losses cover ([`Failed::share_of_time`]).
+//! The injector writes these lines from what it did, and from the replica's measured lag. It
+//! doesn't know which entries a server really lost. So a loss covers each lock that it could have
+//! hit. The report limits the share of a run that losses cover ([`Failed::share_of_time`]).
 //!
 //! All durations here are those of time scale 1.
 
@@ -33,6 +33,8 @@ pub(crate) const STEP_OF_ONE: &str = "step of one of several clocks";
 /// each confirmed grant and result, but may lack renewals.
 pub(crate) const CONFIRMED_FAILOVER: &str =
     "failover, after all replicas had confirmed what was granted";
+/// The [`Loss::why`] of a failover to a replica that had all writes up to [`Loss::from`].
+pub(crate) const FAILOVER: &str = "failover";
 /// The [`Loss::why`] of a restart from a snapshot that was taken after [`Loss::from`]. Each lock in
 /// the snapshot comes back with the expiry that it had then.
 pub(crate) const SAVED: &str = "back with what was saved";
@@ -55,7 +57,7 @@ const AFTERMATH_OF_SERVER: Duration = Duration::from_millis(200);
 /// A fault in which a server may have lost locks or results.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct Loss {
-    /// The cause. Any text other than the four constants above means that all data may be lost.
+    /// The cause. Any text other than the five constants above means that all data may be lost.
     pub(crate) why: String,
     /// The loss happened between `from` and `to`. It affects nothing that was granted after `to`.
     pub(crate) from: u64,
@@ -118,18 +120,18 @@ impl Loss {
         self.why == CONFIRMED_FAILOVER
     }
 
-    /// Returns whether the server has restarted from a snapshot.
-    pub(crate) fn is_saved(&self) -> bool {
-        self.why == SAVED
+    /// Returns whether all writes up to [`Loss::from`] survive, in a snapshot or on a replica.
+    pub(crate) fn keeps_earlier_writes(&self) -> bool {
+        self.why == SAVED || self.why == FAILOVER
     }
 
     /// Returns whether the loss can destroy a result or a mark that was saved by `at`.
     ///
     /// Three causes can't. A clock step is seconds long, and results are kept for an hour. With
-    /// `replica_acks`, replicas confirm a result as they do a grant. And a snapshot has all that
-    /// was saved before [`Loss::from`].
+    /// `replica_acks`, replicas confirm a result as they do a grant. And a snapshot or a promoted
+    /// replica has all that was saved before [`Loss::from`].
     pub(crate) fn forgets_result(&self, at: u64) -> bool {
-        !(self.is_step() || self.keeps_grants() || self.is_saved() && at <= self.from)
+        !(self.is_step() || self.keeps_grants() || self.keeps_earlier_writes() && at <= self.from)
     }
 
     /// Returns whether the loss may affect `key`. On a cluster, a charge is affected through the
@@ -171,7 +173,7 @@ impl Loss {
         };
         // The server fault that caused this loss doesn't count, because `back` covers it.
         let is_other =
-            |other: &&Broken| !other.is_server() || !(other.from..=other.to).contains(&self.from);
+            |other: &&Broken| !other.is_server() || !(other.from..=other.to).contains(&self.to);
         let mut hindering = failed.broken.iter().filter(hinders);
         if !is_renewed || hindering.any(|other| is_other(&other)) {
             lease

@@ -12,6 +12,7 @@ mod run;
 mod scale;
 mod world;
 mod rights;
+mod replication;
 mod backend;
 mod plan;
 mod inject;

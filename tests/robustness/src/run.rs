@@ -166,6 +166,7 @@ async fn one(
     };
     let (of_clients, of_servers) = tokio::select! {
         made = broken => made,
+        () = world.record_offsets() => unreachable!("nobody tells it to end"),
         () = watch::watch(&world) => unreachable!("nobody tells it to end"),
     };
     let end_of_faults = now();

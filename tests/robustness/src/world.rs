@@ -14,7 +14,8 @@ use tokio::time::sleep;
 use crate::backend::{self, Backend};
 use crate::client::calls::{KEYS, current_order};
 use crate::journal::Journal;
-use crate::loss::{CONFIRMED_FAILOVER, slot_range};
+use crate::loss::{CONFIRMED_FAILOVER, FAILOVER, slot_range};
+use crate::replication::Offsets;
 use crate::rights;
 use crate::scale::scaled;
 use crate::settings::Topology;
@@ -46,6 +47,7 @@ pub(crate) struct World {
     /// Whether servers and clients have clocks that can be set.
     pub(crate) has_clock_faults: bool,
     servers: Servers,
+    offsets: Offsets,
 }
 
 enum Servers {
@@ -106,24 +108,37 @@ impl World {
             acks,
             has_clock_faults,
             servers,
+            offsets: Offsets::default(),
         };
         let links = world.servers().iter().filter_map(Server::link);
         world.shared = links.map(|link| link.split(rights::USER)).collect();
         world
     }
 
-    /// Why something may be forgotten when a primary is replaced.
-    pub(crate) fn failover(&self) -> &'static str {
+    /// Returns the cause and the start of the loss by which `old` was replaced, in a fault that
+    /// began at `began`. If the replica's lag is known, the loss starts with that lag.
+    pub(crate) async fn failover(&self, old: &Server, began: u64) -> (&'static str, u64) {
         let replicas = match &self.servers {
             Servers::Plain(_) | Servers::Other(_) => 0,
             Servers::Guarded(guarded) => guarded.servers.len() - 1,
             Servers::Cluster(_) => 1,
         };
-        if replicas > 0 && self.acks as usize == replicas {
-            CONFIRMED_FAILOVER
-        } else {
-            "failover"
+        let primaries = self.primaries().await;
+        let replicated = self.offsets.replicated_until(old, began, &primaries).await;
+        let why = match replicated {
+            _ if replicas > 0 && self.acks as usize == replicas => CONFIRMED_FAILOVER,
+            Some(_) => FAILOVER,
+            None => "failover with an unknown lag",
+        };
+        (why, replicated.unwrap_or(began))
+    }
+
+    /// Samples the replication offsets, where there are replicas. Never ends.
+    pub(crate) async fn record_offsets(&self) {
+        if self.has_replicas() {
+            self.offsets.record(self.servers()).await;
         }
+        std::future::pending().await
     }
 
     pub(crate) fn has_replicas(&self) -> bool {

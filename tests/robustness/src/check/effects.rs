@@ -13,7 +13,11 @@
 //! the time from the start of the first call to the start of the second body.
 //!
 //! - **The store may have lost the mark or the result** (`Loss::forgets_result`). A success deletes
-//!   its mark, so nothing else remembers a lost result.
+//!   its mark, so nothing else remembers a lost result. A failover or a restart from a snapshot
+//!   counts only if the mark was written within the lag. If it has lost only the result, it has
+//!   also lost the mark's deletion, and must leave a doubt.
+//! - With `recover`: **the first effect came within a failover's lag.** The first body may then have
+//!   kept its lock on the old primary, while `settle` passed on the new one.
 //! - With `recover`: **a clock step made the mark look older than `settle`**, so that `recover`
 //!   searched too early. The step must have begun before the first effect was visible.
 //! - With `recover`: **the first client was paused right before its effect**, until `settle` had
@@ -31,7 +35,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use super::{Promise, Violation};
 use crate::client::charging::{FINISHER, LAG, has_recover};
 use crate::history::{Event, What, nanos};
-use crate::loss::{Failed, Loss};
+use crate::loss::{FAILOVER, Failed, Loss};
 use crate::scale::scaled;
 
 /// The findings of the check, apart from its violations.
@@ -164,7 +168,10 @@ fn excuse(
     {
         return None;
     }
-    if let Some(loss) = losses().find(|loss| loss.is_step() && loss.from <= one.visible) {
+    let is_early = |loss: &&Loss| {
+        loss.why == FAILOVER && loss.from < one.at || loss.is_step() && loss.from <= one.visible
+    };
+    if let Some(loss) = losses().find(is_early) {
         return Some(told(loss));
     }
     let is_paused = one.overdue.is_some_and(|settled| settled <= other.marked);
@@ -249,6 +256,20 @@ mod tests {
     #[test]
     fn a_restart_that_keeps_the_mark_excuses_nothing() {
         assert_eq!(is_wrong(&loss(SAVED, 200)), [true, true]);
+    }
+
+    /// The first mark is confirmed at 90 ms, and the failover is over at 1.5 s.
+    #[test]
+    fn a_failover_excuses_only_what_came_within_the_lag() {
+        let after = |replicated: u64, why: &str| {
+            let (from, to) = (replicated * MILLI, 1_500 * MILLI);
+            is_wrong(&format!("{from} - lost {from} {to} {to} * {why}\n"))
+        };
+        assert_eq!(after(85, FAILOVER), [false, false]);
+        assert_eq!(after(95, FAILOVER), [true, false]);
+        assert_eq!(after(105, FAILOVER), [true, true]);
+        assert_eq!(after(95, SAVED), [true, true]);
+        assert_eq!(after(105, "failover with an unknown lag"), [false, false]);
     }
 
     #[test]

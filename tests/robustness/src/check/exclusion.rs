@@ -143,8 +143,8 @@ fn is_forgotten(holder: &Holder<'_>, next: u64, failed: &Failed) -> bool {
 /// That is so in three cases:
 ///
 /// - The new primary had confirmed the grant, and `next` is within [`GRANTED`] of the request.
-/// - The server restarted from a snapshot, and `next` is before a deadline that the body had seen
-///   before the snapshot. The snapshot has the lock with at least that expiry.
+/// - A snapshot or a replica has all writes from before the loss, and `next` is before a deadline
+///   that the body had seen by then. The server has the lock with at least that expiry.
 /// - One Redlock server's clock stepped more than [`SPREAD`] after the hold began. The other
 ///   servers then still form a majority.
 fn is_kept(holder: &Holder<'_>, next: u64, loss: &Loss) -> bool {
@@ -156,7 +156,7 @@ fn is_kept(holder: &Holder<'_>, next: u64, loss: &Loss) -> bool {
         until.is_some_and(|until| next < until)
     };
     loss.keeps_grants() && next < holder.since + scaled_nanos(GRANTED)
-        || loss.is_saved() && is_saved()
+        || loss.keeps_earlier_writes() && is_saved()
         || loss.is_of_one() && loss.from > holder.hold.from + scaled_nanos(SPREAD)
 }
 

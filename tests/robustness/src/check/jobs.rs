@@ -169,5 +169,6 @@ mod tests {
             |at: u64, why: &str| is_wrong(&format!("{SAVED}{at} - lost {at} {at} {at} * {why}\n"));
         assert!(!after(40, "flush") && !after(15, STEP));
         assert!(after(40, STEP) && after(60, "flush"));
+        assert!(!after(25, "failover") && after(40, "failover"));
     }
 }

@@ -19,7 +19,8 @@
 //!   save. That excuses only further calls of its process that began before its `settled` line.
 //! - **The store may have lost the result** (`Loss::forgets_result`). The loss must overlap the
 //!   time from the earlier of the two runs' requests to the event in question. Once a run with a
-//!   later request has saved its result, the rule applies to that result.
+//!   later request has saved its result, the rule applies to that result. A failover counts only if
+//!   the result was saved within the replica's lag.
 //!
 //! # Blind spots
 //!
@@ -367,5 +368,7 @@ mod tests {
         assert!(!with(
             "940000000 981000000 981000000 * back with what was saved"
         ));
+        assert!(with("960000000 981000000 981000000 * failover"));
+        assert!(!with("940000000 981000000 981000000 * failover"));
     }
 }

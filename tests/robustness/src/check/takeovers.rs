@@ -9,7 +9,8 @@
 //!
 //! # Excuses
 //!
-//! - **The store may have lost the job's state or its lock** between the two runs.
+//! - **The store may have lost the job's state or its lock** between the two runs. A failover or a
+//!   restart from a snapshot counts only if the earlier run began within the lag.
 //! - For rule 2: **one of the runs came from a wrong clock.** The job must not stay stuck after such
 //!   a run. The faults step a client's clock by an hour, and the job is due every few seconds. So
 //!   this applies only if the two due times are more than [`WRONG_CLOCK_SECS`] apart.
@@ -69,7 +70,8 @@ pub(super) fn check(events: &[Event], failed: &Failed, excuses: &mut Excuses) ->
             };
             // A holder may learn of a loss a ttl later.
             let since = began.saturating_sub(nanos(ttl()));
-            if failed.forgetting(key, since, *at).next().is_some() {
+            let mut losses = failed.forgetting(key, since, *at);
+            if losses.any(|loss| !loss.keeps_earlier_writes() || loss.from < began) {
                 excuses.add(
                     "runs out of turn after the store forgot a lock or a job's state",
                     1,
@@ -142,5 +144,7 @@ mod tests {
         assert!(!is_wrong("6", "30 - lost 30 30 30 * flush\n"));
         assert!(is_wrong("6", "60 - lost 60 60 60 * flush\n"));
         assert!(is_wrong("8", "30 - broken 1 30 31\n"));
+        assert!(!is_wrong("8", "5 - lost 5 30 30 * failover\n"));
+        assert!(is_wrong("8", "20 - lost 20 30 30 * failover\n"));
     }
 }

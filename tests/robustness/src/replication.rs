@@ -1,0 +1,161 @@
+//! Measures what a failover has lost, from Redis's replication offsets.
+//!
+//! A task samples the replication ID and offset of each server. A promoted replica tells whose
+//! stream it has followed (`master_replid2`), and up to which offset (`second_repl_offset`). The
+//! stream is ordered. So if a sample of the old primary lies within that part, both servers have
+//! each write that was confirmed before the sample was requested.
+
+use std::sync::Mutex;
+use std::time::Duration;
+
+use futures_util::future::join_all;
+use harness::holders::now;
+use harness::server::Server;
+use redis::{AsyncConnectionConfig, RedisResult, cmd};
+use tokio::time::sleep;
+
+use crate::scale::scaled;
+
+/// The pause between two samples of a server. The measured lag is too long by up to this much.
+const PAUSE: Duration = Duration::from_millis(50);
+
+/// The samples of all servers. Those of one server are in the order of time.
+#[derive(Default)]
+pub(crate) struct Offsets(Mutex<Vec<Sample>>);
+
+struct Sample {
+    server: String,
+    /// When the sample was requested.
+    sent: u64,
+    /// The reply to `INFO replication`.
+    info: String,
+}
+
+impl Offsets {
+    /// Samples the servers. Ends only if there is none.
+    pub(crate) async fn record(&self, servers: &[Server]) {
+        let record = async |server| {
+            loop {
+                // The connection ends with the server.
+                let _ = self.record_one(server).await;
+                sleep(scaled(PAUSE)).await;
+            }
+        };
+        join_all(servers.iter().map(record)).await;
+    }
+
+    async fn record_one(&self, server: &Server) -> RedisResult<()> {
+        let patient = AsyncConnectionConfig::new().set_response_timeout(None);
+        let mut connection = redis::Client::open(server.url())?
+            .get_multiplexed_async_connection_with_config(&patient)
+            .await?;
+        let request = cmd("INFO").arg("replication").clone();
+        loop {
+            let (server, sent) = (server.address(), now());
+            let info = request.query_async(&mut connection).await?;
+            let sample = Sample { server, sent, info };
+            self.0.lock().expect("no sampler panics").push(sample);
+            sleep(scaled(PAUSE)).await;
+        }
+    }
+
+    /// Returns a time up to which the successor of `old` has all its writes. `old` was a primary at
+    /// `before`. Returns `None` if none of `primaries` has followed it, as after two failovers.
+    pub(crate) async fn replicated_until(
+        &self,
+        old: &Server,
+        before: u64,
+        primaries: &[&Server],
+    ) -> Option<u64> {
+        for server in primaries {
+            let successor = Sample {
+                server: server.address(),
+                sent: now(),
+                info: server.info("replication").await.unwrap_or_default(),
+            };
+            let samples = self.0.lock().expect("no sampler panics");
+            if let Some(until) = replicated_until(&samples, &old.address(), before, &successor) {
+                return Some(until);
+            }
+        }
+        None
+    }
+}
+
+fn replicated_until(samples: &[Sample], old: &str, before: u64, successor: &Sample) -> Option<u64> {
+    let stream = successor.field("master_replid2")?;
+    let first_missing = successor.number("second_repl_offset")?;
+    let latest = |server: &str, role: &str, until: u64| {
+        let (server, role) = (server.to_owned(), role.to_owned());
+        samples.iter().rev().filter(move |sample| {
+            sample.server == server && sample.sent <= until && sample.field("role") == Some(&role)
+        })
+    };
+    let is_of_stream = |sample: &&Sample| sample.field("master_replid") == Some(stream);
+    latest(old, "master", before).next().filter(is_of_stream)?;
+    // After the promotion, the offset of an idle old primary proves nothing: that server lacks what
+    // clients write to its successor.
+    let followed = latest(&successor.server, "slave", u64::MAX).find(is_of_stream)?;
+    let is_replicated = |sample: &&Sample| {
+        let offset = sample.number("master_repl_offset");
+        offset.is_some_and(|offset| offset < first_missing)
+    };
+    let mut of_old = latest(old, "master", followed.sent).filter(is_of_stream);
+    of_old.find(is_replicated).map(|sample| sample.sent)
+}
+
+impl Sample {
+    fn field(&self, name: &str) -> Option<&str> {
+        let mut lines = self.info.lines();
+        lines.find_map(|line| line.strip_prefix(name)?.strip_prefix(':'))
+    }
+
+    fn number(&self, name: &str) -> Option<u64> {
+        self.field(name)?.parse().ok()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn sample(server: &str, sent: u64, info: &str) -> Sample {
+        Sample {
+            server: server.to_owned(),
+            sent,
+            info: info.replace(' ', "\r\n"),
+        }
+    }
+
+    /// The old primary has the offset 100 at the time 10, and so on up to 500 at 50. Its replica is
+    /// last seen as one at 45, and has followed `stream` up to `offset`.
+    fn until(stream: &str, offset: u64) -> Option<u64> {
+        let of_old = |sent| {
+            let info = format!("role:master master_replid:a master_repl_offset:{sent}0");
+            sample("old", sent, &info)
+        };
+        let mut samples = Vec::from([10, 20, 30, 40, 50].map(of_old));
+        samples.push(sample("new", 45, "role:slave master_replid:a"));
+        let info = format!("master_replid2:{stream} second_repl_offset:{}", offset + 1);
+        replicated_until(&samples, "old", 25, &sample("new", 60, &info))
+    }
+
+    #[test]
+    fn the_lag_begins_at_the_last_sample_that_the_successor_has() {
+        let offsets = [99, 100, 299, 300];
+        assert_eq!(
+            offsets.map(|offset| until("a", offset)),
+            [None, Some(10), Some(20), Some(30)]
+        );
+    }
+
+    #[test]
+    fn samples_after_the_promotion_do_not_count() {
+        assert_eq!(until("a", 500), Some(40));
+    }
+
+    #[test]
+    fn the_successor_of_another_primary_proves_nothing() {
+        assert_eq!(until("b", 500), None);
+    }
+}
