@@ -251,7 +251,9 @@ fn lost(world: &World, why: &str, keys: Vec<String>, [from, to, back]: [u64; 3])
 /// of [`lost`].
 async fn replaced(world: &World, old: &Server, keys: Vec<String>, [began, to, back]: [u64; 3]) {
     let (why, from) = world.failover(old, began).await;
-    lost(world, why, keys, [from.min(to), to, back]);
+    let from = from.min(to);
+    let to = world.offsets.idle_since(old, to).max(from);
+    lost(world, why, keys, [from, to, back]);
 }
 
 /// What may make another server the primary. What the old one has granted and not passed on is lost

@@ -4,6 +4,9 @@
 //! stream it has followed (`master_replid2`), and up to which offset (`second_repl_offset`). The
 //! stream is ordered. So if a sample of the old primary lies within that part, both servers have
 //! each write that was confirmed before the sample was requested.
+//!
+//! The samples also count each server's writes. The loss ends with the last write that the old
+//! primary has accepted, because all later ones went to its successor.
 
 use std::sync::Mutex;
 use std::time::Duration;
@@ -11,7 +14,7 @@ use std::time::Duration;
 use futures_util::future::join_all;
 use harness::holders::now;
 use harness::server::Server;
-use redis::{AsyncConnectionConfig, RedisResult, cmd};
+use redis::{AsyncConnectionConfig, RedisResult};
 use tokio::time::sleep;
 
 use crate::scale::scaled;
@@ -25,9 +28,10 @@ pub(crate) struct Offsets(Mutex<Vec<Sample>>);
 
 struct Sample {
     server: String,
-    /// When the sample was requested.
+    /// When the sample was requested, and when it was answered.
     sent: u64,
-    /// The reply to `INFO replication`.
+    answered: u64,
+    /// The sections `replication` and `persistence` of `INFO`.
     info: String,
 }
 
@@ -49,11 +53,18 @@ impl Offsets {
         let mut connection = redis::Client::open(server.url())?
             .get_multiplexed_async_connection_with_config(&patient)
             .await?;
-        let request = cmd("INFO").arg("replication").clone();
+        let mut request = redis::pipe();
+        request.cmd("INFO").arg("replication");
+        request.cmd("INFO").arg("persistence");
         loop {
             let (server, sent) = (server.address(), now());
-            let info = request.query_async(&mut connection).await?;
-            let sample = Sample { server, sent, info };
+            let sections: Vec<String> = request.query_async(&mut connection).await?;
+            let sample = Sample {
+                server,
+                sent,
+                answered: now(),
+                info: sections.concat(),
+            };
             self.0.lock().expect("no sampler panics").push(sample);
             sleep(scaled(PAUSE)).await;
         }
@@ -71,6 +82,7 @@ impl Offsets {
             let successor = Sample {
                 server: server.address(),
                 sent: now(),
+                answered: now(),
                 info: server.info("replication").await.unwrap_or_default(),
             };
             let samples = self.0.lock().expect("no sampler panics");
@@ -80,6 +92,34 @@ impl Offsets {
         }
         None
     }
+
+    /// Returns the earliest time from which `old` is known to have accepted no write until `until`.
+    pub(crate) fn idle_since(&self, old: &Server, until: u64) -> u64 {
+        idle_since(
+            &self.0.lock().expect("no sampler panics"),
+            &old.address(),
+            until,
+        )
+    }
+}
+
+fn idle_since(samples: &[Sample], old: &str, until: u64) -> u64 {
+    let mut samples = samples.iter().rev().filter(|sample| sample.server == old);
+    // A primary may have accepted writes since its last sample.
+    let is_conclusive = |sample: &&Sample| sample.sent >= until || sample.is_replica();
+    let Some(mut later) = samples.next().filter(is_conclusive) else {
+        return until;
+    };
+    for earlier in samples {
+        let is_same = |name| earlier.field(name) == later.field(name);
+        let is_idle =
+            is_same("role") && (earlier.is_replica() || is_same("rdb_changes_since_last_save"));
+        if earlier.sent < until && !is_idle {
+            break;
+        }
+        later = earlier;
+    }
+    later.answered.min(until)
 }
 
 fn replicated_until(samples: &[Sample], old: &str, before: u64, successor: &Sample) -> Option<u64> {
@@ -105,6 +145,10 @@ fn replicated_until(samples: &[Sample], old: &str, before: u64, successor: &Samp
 }
 
 impl Sample {
+    fn is_replica(&self) -> bool {
+        self.field("role") == Some("slave")
+    }
+
     fn field(&self, name: &str) -> Option<&str> {
         let mut lines = self.info.lines();
         lines.find_map(|line| line.strip_prefix(name)?.strip_prefix(':'))
@@ -123,6 +167,7 @@ mod tests {
         Sample {
             server: server.to_owned(),
             sent,
+            answered: sent + 1,
             info: info.replace(' ', "\r\n"),
         }
     }
@@ -152,6 +197,25 @@ mod tests {
     #[test]
     fn samples_after_the_promotion_do_not_count() {
         assert_eq!(until("a", 500), Some(40));
+    }
+
+    #[test]
+    fn the_loss_ends_with_the_last_write_of_the_old_primary() {
+        // The samples are requested at 10, 20 and so on. The count of a replica is `None`.
+        let since = |counts: &[Option<u64>]| {
+            let of_old = |(sent, count): (u64, &Option<u64>)| {
+                let role = count.map_or("slave", |_| "master");
+                let count = count.unwrap_or(sent);
+                let info = format!("role:{role} rdb_changes_since_last_save:{count}");
+                sample("old", 10 * sent, &info)
+            };
+            let samples: Vec<_> = (1..).zip(counts).map(of_old).collect();
+            idle_since(&samples, "old", 35)
+        };
+        assert_eq!(since(&[Some(1), Some(2), Some(2), Some(2), None]), 21);
+        assert_eq!(since(&[Some(1), None, None]), 21);
+        assert_eq!(since(&[Some(1), Some(1), Some(1), Some(2)]), 35);
+        assert_eq!(since(&[Some(1), Some(1), Some(1)]), 35);
     }
 
     #[test]

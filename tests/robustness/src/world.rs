@@ -47,7 +47,7 @@ pub(crate) struct World {
     /// Whether servers and clients have clocks that can be set.
     pub(crate) has_clock_faults: bool,
     servers: Servers,
-    offsets: Offsets,
+    pub(crate) offsets: Offsets,
 }
 
 enum Servers {
