@@ -32,6 +32,7 @@ async fn on_one_server() {
         Box::pin(limited::a_full_namespace_is_read_and_cleaned(&cluster)),
         limited::a_reader_lists_locks_and_gets_none(&cluster),
         polite::a_standby_sends_few_requests(&cluster),
+        Box::pin(polite::a_list_takes_one_request(&cluster)),
         polite::retry_after_is_kept(&cluster),
     );
 }

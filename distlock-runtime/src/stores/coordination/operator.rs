@@ -9,7 +9,7 @@ use super::attempt::{MAX_ROUNDS, lost_races};
 use super::store::repeat_if_interrupted;
 use super::{CoordinatedStore, Entry, Listed, Node, Service, View, bare_lock, rules};
 use crate::clock::{from_unix_millis, unix_millis};
-use crate::store::{Holder, Lock, LockStatus, Pages, Waiter, paged};
+use crate::store::{Holder, Lock, LockStatus, Pages, SavedResult, Waiter, paged};
 use crate::stores::Result;
 
 /// The limit on the locks in one page.
@@ -20,37 +20,19 @@ const MAX_PAGE_LEN: usize = 1_000;
 const MAX_CONCURRENT: usize = 64;
 
 impl<S: Service> CoordinatedStore<S> {
-    /// Returns the holders, waiters and result of a key. Reads the key unless `view` is given.
-    pub(super) async fn status_of(
-        &self,
-        lock: &Lock<'_>,
-        view: Option<View>,
-    ) -> Result<LockStatus> {
-        let view = match view {
-            Some(view) => view,
-            None => self.service.read(lock).await?,
-        };
-        let mut status = LockStatus {
-            result: self.service.saved(lock).await?,
-            ..LockStatus::new(lock.key)
-        };
-        for (node, holds) in holding(&view) {
-            let entry = &node.entry;
-            // Hide a holder whose ttl has passed. Kubernetes keeps the Lease of a crashed holder
-            // until a caller or the cleanup removes it.
-            if holds && (entry.token.is_empty() || node.age < entry.ttl) {
-                status.holders.push(holder(entry));
-            } else if !holds && !entry.reserves() {
-                status.waiters.push(Waiter::new(&entry.owner, entry.mode));
-            }
-        }
-        Ok(status)
+    /// Reads the holders, waiters and result of a key.
+    pub(super) async fn status_of(&self, lock: &Lock<'_>) -> Result<LockStatus> {
+        let view = self.service.read(lock).await?;
+        Ok(status(lock.key, &view, self.service.saved(lock).await?))
     }
 
     /// Lists the status of each key with `prefix`.
     pub(super) fn pages<'a>(&'a self, prefix: &'a str, timeout: Duration) -> Pages<'a> {
-        let status = move |Listed { key, view }| async move {
-            self.status_of(&bare_lock(&key, "", timeout), view).await
+        let describe = move |Listed { key, view }| async move {
+            match view {
+                Some((view, result)) => Ok(status(&key, &view, result)),
+                None => self.status_of(&bare_lock(&key, "", timeout)).await,
+            }
         };
         // The state is the listed keys that are still unread, and the service's next cursor. A page
         // of the service can be much longer than one of ours.
@@ -66,7 +48,7 @@ impl<S: Service> CoordinatedStore<S> {
                 }
                 let page = keys.split_off(keys.len().saturating_sub(MAX_PAGE_LEN));
                 let locks = stream::iter(page)
-                    .map(status)
+                    .map(describe)
                     .buffer_unordered(MAX_CONCURRENT)
                     .try_collect()
                     .await?;
@@ -128,6 +110,25 @@ impl<S: Service> CoordinatedStore<S> {
         }
         Err(lost_races())
     }
+}
+
+/// Describes the holders, waiters and result of a key.
+fn status(key: &str, view: &View, result: Option<SavedResult>) -> LockStatus {
+    let mut status = LockStatus {
+        result,
+        ..LockStatus::new(key)
+    };
+    for (node, holds) in holding(view) {
+        let entry = &node.entry;
+        // Hide a holder whose ttl has passed. Kubernetes keeps the Lease of a crashed holder until
+        // a caller or the cleanup removes it.
+        if holds && (entry.token.is_empty() || node.age < entry.ttl) {
+            status.holders.push(holder(entry));
+        } else if !holds && !entry.reserves() {
+            status.waiters.push(Waiter::new(&entry.owner, entry.mode));
+        }
+    }
+    status
 }
 
 /// Returns each node of a view, with whether it holds the lock.

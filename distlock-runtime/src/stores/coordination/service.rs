@@ -199,8 +199,8 @@ pub(crate) enum Replaced {
 /// A key in a page of [`Service::keys`].
 pub(crate) struct Listed {
     pub(crate) key: String,
-    /// The key's nodes, if the list request has returned them. This saves a read.
-    pub(crate) view: Option<View>,
+    /// The key's nodes and its result, if the list request has returned them. This saves two reads.
+    pub(crate) view: Option<(View, Option<SavedResult>)>,
 }
 
 /// The state of a key, as one read has found it.

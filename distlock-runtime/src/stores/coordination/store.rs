@@ -244,9 +244,9 @@ impl<S: Service> Store for CoordinatedStore<S> {
     }
 
     fn status<'a>(&'a self, lock: Lock<'a>) -> Reply<'a, LockStatus> {
-        Box::pin(async move {
-            repeat_if_interrupted(S::MAX_REPEATS, || self.status_of(&lock, None)).await
-        })
+        Box::pin(
+            async move { repeat_if_interrupted(S::MAX_REPEATS, || self.status_of(&lock)).await },
+        )
     }
 
     fn list<'a>(&'a self, prefix: &'a str, timeout: Duration) -> Pages<'a> {

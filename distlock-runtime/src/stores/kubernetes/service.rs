@@ -343,14 +343,7 @@ impl Service for Kubernetes {
     }
 
     async fn saved(&self, lock: &Lock<'_>) -> Result<Option<SavedResult>> {
-        let found = self
-            .get(lock)
-            .await?
-            .filter(|found| found.result().is_some());
-        Ok(found.map(|found| SavedResult {
-            expires: found.expires(),
-            remaining: None,
-        }))
+        Ok(self.get(lock).await?.as_ref().and_then(saved_result))
     }
 
     async fn base(&self, time: Duration) -> Result<Option<StoredBase>> {
@@ -385,7 +378,7 @@ impl Service for Kubernetes {
             let key = found.key()?.strip_prefix(&self.cluster.prefix)?.to_owned();
             Some(found.view().map(|view| Listed {
                 key,
-                view: Some(view),
+                view: Some((view, saved_result(found))),
             }))
         });
         Ok((listed.collect::<Result<_>>()?, next))
@@ -442,6 +435,14 @@ impl Service for Kubernetes {
             sleep(MAINTENANCE).await;
         }
     }
+}
+
+/// Describes the result that a Lease keeps.
+fn saved_result(found: &Found) -> Option<SavedResult> {
+    found.result().map(|_| SavedResult {
+        expires: found.expires(),
+        remaining: None,
+    })
 }
 
 /// Returns a request that changes `node`. It has a holder's priority unless the node belongs to

@@ -68,6 +68,36 @@ pub(super) async fn a_standby_sends_few_requests(cluster: &Kubernetes) {
     );
 }
 
+/// A request for each Lease would overload the server, because each saved result keeps a Lease.
+pub(super) async fn a_list_takes_one_request(cluster: &Kubernetes) {
+    const LEASES: u64 = 8;
+    cluster.create_namespace("listed").await;
+    add_flow_schema(cluster, "listed", "global-default").await;
+    let locks = connect(cluster.url("listed")).await;
+    let sent = async || requests(cluster, "listed", "dispatched").await;
+    eventually("the FlowSchema to apply", async || {
+        locks.ping().await.unwrap();
+        sent().await > 0
+    })
+    .await;
+    let mut guards = Vec::new();
+    for number in 0..LEASES {
+        let key = format!("paid-{number}");
+        pay(&locks, &key, "receipt".to_owned()).await.unwrap();
+        if number % 2 == 0 {
+            guards.push(hold(locks.lock(key).ttl(FOR_EVER)).await);
+        }
+    }
+
+    let before = sent().await;
+    let listed = locks.list("").into_vec().await.unwrap();
+    let sent = sent().await - before;
+    // The lock manager's first sweep may still come in between.
+    assert!(sent <= 2, "{sent} requests");
+    assert_eq!(listed.len(), guards.len());
+    assert!(listed.iter().all(|lock| lock.result.is_some()));
+}
+
 /// A priority level without seats serves one request at a time. It rejects the others, and asks for
 /// a pause of at least a second.
 pub(super) async fn retry_after_is_kept(cluster: &Kubernetes) {
