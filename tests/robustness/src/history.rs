@@ -104,6 +104,19 @@ pub(crate) enum What {
         token: String,
         began: u64,
     },
+    /// `unsettled <key> <token> <began>`: a release has found that a delayed request may still set
+    /// the lock. Only timelines read this line, and the next one.
+    Unsettled {
+        key: String,
+        token: String,
+        began: u64,
+    },
+    /// `unreleased <key> <token> <began>`: a release has failed.
+    Unreleased {
+        key: String,
+        token: String,
+        began: u64,
+    },
     /// `got <key> <token>`: an idempotent call has returned the result that was computed under this
     /// token.
     Got {
@@ -133,6 +146,19 @@ pub(crate) enum What {
     Finished(String),
     /// `skipped <key>`: a client is about to record this run as skipped in the job's history.
     Skipped(String),
+    /// `history <sent> <time>`: the watcher has read the job's history. It sent the request at
+    /// `sent`, in the second `time` of the true wall clock.
+    History {
+        sent: u64,
+        time: u64,
+    },
+    /// `entry <outcome> <due> <count>`: that history has a new entry for a due time. A skip stands
+    /// for `count` due times, up to `due`.
+    Entry {
+        is_skip: bool,
+        due: u64,
+        count: u64,
+    },
     /// `count <counter>`: a body is about to read a counter, to increment it without a fencing
     /// token.
     Count {
@@ -178,10 +204,16 @@ fn event(line: &str) -> Event {
 
 fn what(text: &str) -> Option<What> {
     let (word, rest) = text.split_once(' ').unwrap_or((text, ""));
+    of_call(word, rest)
+        .or_else(|| of_store(word, rest))
+        .or_else(|| of_main_process(word, rest))
+}
+
+/// Parses the lines of calls and their bodies.
+fn of_call(word: &str, rest: &str) -> Option<What> {
     let mut words = rest.split(' ');
     Some(match word {
         "call" => What::Call(rest.to_owned()),
-        "acquired" => What::Acquired(rest.to_owned()),
         "grant" => What::Grant {
             holder: words.next()?.to_owned(),
             fence: words.next().and_then(|fence| fence.parse().ok()),
@@ -190,15 +222,6 @@ fn what(text: &str) -> Option<What> {
             token: words.next()?.to_owned(),
             until: words.next()?.parse().ok()?,
         },
-        "looked" => What::Looked(rest.parse().ok()?),
-        "listed" => What::Listed(rest.parse().ok()?),
-        "stands" => What::Stands {
-            key: words.next()?.to_owned(),
-            token: words.next()?.to_owned(),
-            owner: words.next()?.to_owned(),
-            until: words.next()?.parse().ok()?,
-        },
-        "endless" => What::Endless(rest.to_owned()),
         "late" => What::Late {
             key: words.next()?.to_owned(),
             by: Duration::from_nanos(words.next()?.parse().ok()?),
@@ -214,17 +237,6 @@ fn what(text: &str) -> Option<What> {
             register: words.next()?.to_owned(),
         },
         "was" => What::Was(rest.parse().ok()?),
-        "saved" => What::Saved {
-            key: words.next()?.to_owned(),
-            token: words.next()?.to_owned(),
-        },
-        "settled" => What::Settled {
-            token: rest.to_owned(),
-        },
-        "slow" => What::SlowRelease {
-            token: words.next()?.to_owned(),
-            began: words.next()?.parse().ok()?,
-        },
         "got" => What::Got {
             key: words.next()?.to_owned(),
             token: words.next()?.to_owned(),
@@ -242,11 +254,67 @@ fn what(text: &str) -> Option<What> {
         "replayed" => What::Replayed,
         "began" => What::Began(rest.to_owned()),
         "finished" => What::Finished(rest.to_owned()),
-        "skipped" => What::Skipped(rest.to_owned()),
         "count" => What::Count {
             counter: words.next()?.to_owned(),
         },
         "counted" => What::Counted(rest.parse().ok()?),
+        _ => return None,
+    })
+}
+
+/// Parses the lines of a client's store wrapper.
+fn of_store(word: &str, rest: &str) -> Option<What> {
+    let mut words = rest.split(' ');
+    Some(match word {
+        "acquired" => What::Acquired(rest.to_owned()),
+        "saved" => What::Saved {
+            key: words.next()?.to_owned(),
+            token: words.next()?.to_owned(),
+        },
+        "settled" => What::Settled {
+            token: rest.to_owned(),
+        },
+        "slow" => What::SlowRelease {
+            token: words.next()?.to_owned(),
+            began: words.next()?.parse().ok()?,
+        },
+        "skipped" => What::Skipped(rest.to_owned()),
+        "unsettled" => What::Unsettled {
+            key: words.next()?.to_owned(),
+            token: words.next()?.to_owned(),
+            began: words.next()?.parse().ok()?,
+        },
+        "unreleased" => What::Unreleased {
+            key: words.next()?.to_owned(),
+            token: words.next()?.to_owned(),
+            began: words.next()?.parse().ok()?,
+        },
+        _ => return None,
+    })
+}
+
+/// Parses the lines of the watchers and the faults.
+fn of_main_process(word: &str, rest: &str) -> Option<What> {
+    let mut words = rest.split(' ');
+    Some(match word {
+        "looked" => What::Looked(rest.parse().ok()?),
+        "listed" => What::Listed(rest.parse().ok()?),
+        "stands" => What::Stands {
+            key: words.next()?.to_owned(),
+            token: words.next()?.to_owned(),
+            owner: words.next()?.to_owned(),
+            until: words.next()?.parse().ok()?,
+        },
+        "endless" => What::Endless(rest.to_owned()),
+        "history" => What::History {
+            sent: words.next()?.parse().ok()?,
+            time: words.next()?.parse().ok()?,
+        },
+        "entry" => What::Entry {
+            is_skip: words.next()? == "skipped",
+            due: words.next()?.parse().ok()?,
+            count: words.next()?.parse().ok()?,
+        },
         "fault" => What::Fault(rest.to_owned()),
         "lost" => What::Lost(Loss::read(rest)?),
         "broken" => What::Broken(Broken::read(rest)?),

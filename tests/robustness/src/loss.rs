@@ -312,6 +312,10 @@ impl Stall {
         })
     }
 
+    pub(crate) fn length(self) -> u64 {
+        self.to - self.from
+    }
+
     /// Returns how much of the stall lies between `from` and `to`.
     pub(crate) fn within(self, from: u64, to: u64) -> u64 {
         self.to.min(to).saturating_sub(self.from.max(from))

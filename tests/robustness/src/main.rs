@@ -17,6 +17,7 @@ mod backend;
 mod plan;
 mod inject;
 mod watch;
+mod job_watch;
 mod clients;
 mod client;
 mod journal;

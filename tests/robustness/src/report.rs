@@ -33,7 +33,7 @@ pub(crate) struct Report {
     /// crashed clients, and entries that remain in the store.
     pub(crate) leftovers: Vec<String>,
     /// The time limits that were missed at the end of the run: a lock wasn't free, a charge didn't
-    /// finish, or a client kept tasks, threads, files or memory.
+    /// finish, the job stood still, or a client kept tasks, threads, files or memory.
     pub(crate) timeouts: Vec<String>,
 }
 
@@ -139,6 +139,10 @@ impl Report {
             ("holds during faults", self.holds_during_faults() >= 20),
             ("operations on registers", self.checked.operations >= 20),
             ("faults", self.faults >= 3),
+            (
+                "due times",
+                self.checked.due_times > 0 || !self.topology.has_results(),
+            ),
             ("locks seen in the store", self.checked.seen >= 20),
             (
                 "time without a loss",
@@ -298,8 +302,8 @@ impl fmt::Display for Report {
         )?;
         write!(
             f,
-            "\n  {} keys with an effect of an at-most-once call",
-            checked.effects.keys
+            "\n  {} due times, {} keys with an effect of an at-most-once call",
+            checked.due_times, checked.effects.keys
         )?;
         for (excuse, keys) in &checked.effects.excused {
             let keys: Vec<_> = keys.iter().map(String::as_str).collect();

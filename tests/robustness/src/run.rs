@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 use std::io::Write;
 use std::path::Path;
 use std::process::ExitCode;
-use std::time::{Duration, Instant};
+use std::time::{Duration, Instant, SystemTime};
 
 use distlock::LockManager;
 use harness::holders::now;
@@ -18,6 +18,7 @@ use crate::client::job::JOB;
 use crate::client::ttl;
 use crate::clients::Clients;
 use crate::history::{What, read};
+use crate::job_watch::JobWatcher;
 use crate::loss::Stall;
 use crate::plan::Plan;
 use crate::report::{Report, Verdict};
@@ -153,24 +154,19 @@ async fn one(
         settings.plant,
     )
     .await;
-    let until = Instant::now() + scaled(time);
     let probe = StallProbe::start();
-    let broken = async {
-        let made = tokio::join!(
-            inject::break_clients(&world, &mut clients, &plan.of_clients, until),
-            inject::break_servers(&world, &plan.of_servers, until),
-        );
-        world.note("fault no more");
-        tokio::time::sleep(scaled(FAULT_FREE)).await;
-        made
-    };
-    let (of_clients, of_servers) = tokio::select! {
-        made = broken => made,
+    let mut job = JobWatcher::new(&world);
+    let (faults, calm_since) = tokio::select! {
+        made = make_faults(&world, &mut clients, &plan, time) => made,
         () = world.record_offsets() => unreachable!("nobody tells it to end"),
         () = watch::watch(&world) => unreachable!("nobody tells it to end"),
+        () = job.watch() => unreachable!("nobody tells it to end"),
     };
     let end_of_faults = now();
+    let standstill = job.stands_still(calm_since).await;
     let (mut leftovers, mut timeouts) = stopped(clients).await;
+    job.finish().await;
+    timeouts.extend(standstill);
     timeouts.extend(not_free(&world).await);
     timeouts.extend(unfinished(&world, folder.path()).await);
     let stalls = probe.finish();
@@ -198,10 +194,10 @@ async fn one(
         seed,
         acks: world.acks,
         has_clock_faults: world.has_clock_faults,
-        faults: of_clients + of_servers,
+        faults,
         stalled: stalls
             .iter()
-            .map(|stall| Duration::from_nanos(stall.to - stall.from))
+            .map(|stall| Duration::from_nanos(stall.length()))
             .sum(),
         stalls_explain_failures: explain_violations && explain_timeouts,
         checked,
@@ -221,6 +217,25 @@ async fn one(
         println!("what was written down is kept in {}", keep.display());
     }
     report
+}
+
+/// Makes the faults of the plan for `time`, and lets the clients go on for [`FAULT_FREE`]. Returns
+/// the number of faults, and when the last one ended.
+async fn make_faults(
+    world: &World,
+    clients: &mut Clients,
+    plan: &Plan,
+    time: Duration,
+) -> (usize, SystemTime) {
+    let until = Instant::now() + scaled(time);
+    let (of_clients, of_servers) = tokio::join!(
+        inject::break_clients(world, clients, &plan.of_clients, until),
+        inject::break_servers(world, &plan.of_servers, until),
+    );
+    world.note("fault no more");
+    let end = SystemTime::now();
+    tokio::time::sleep(scaled(FAULT_FREE)).await;
+    (of_clients + of_servers, end)
 }
 
 fn lines_of(stalls: &[Stall]) -> String {

@@ -55,7 +55,7 @@ const MAX_DELAY: Duration = Duration::from_millis(50);
 const PAUSE: Duration = Duration::from_millis(20);
 /// The scheduler prefers a thread that only sleeps. So after every so many pauses, the probe also
 /// needs a processor for a while.
-const PAUSES_PER_WORK: u32 = 40;
+const PAUSES_PER_WORK: u32 = 15;
 const WORK: Duration = Duration::from_millis(20);
 
 impl StallProbe {
@@ -77,26 +77,67 @@ impl StallProbe {
 
 fn measure(stop: &AtomicBool) -> Vec<Stall> {
     let mut stalls = Vec::new();
-    for round in (0..PAUSES_PER_WORK)
-        .cycle()
-        .take_while(|_| !stop.load(Ordering::Relaxed))
-    {
-        let work = if round == 0 { WORK } else { Duration::ZERO };
-        // Only the time beyond the pause and the work is lost.
-        let from = now() + nanos(PAUSE + work);
-        thread::sleep(PAUSE);
-        let end = processor_time() + work;
-        while processor_time() < end {}
-        let to = now();
-        if to > from + nanos(scaled(MAX_DELAY)) {
-            stalls.push(Stall { from, to });
+    let mut last_work = None;
+    while !stop.load(Ordering::Relaxed) {
+        let pauses = (0..PAUSES_PER_WORK).filter_map(|_| delay_of(PAUSE, thread::sleep));
+        let pauses: Vec<_> = pauses.collect();
+        let next_work = delay_of(WORK, work);
+        let overload = last_work
+            .zip(next_work)
+            .map(|(last, next)| between(last, next));
+        let paused: u64 = pauses.iter().map(|pause| pause.length()).sum();
+        match overload.filter(|overload| overload.length() > paused) {
+            Some(overload) => stalls.push(overload),
+            None => stalls.extend(pauses),
         }
+        stalls.extend(next_work);
+        last_work = next_work;
     }
     stalls
+}
+
+/// Returns the time that an overloaded machine has lost between two late rounds of work: the same
+/// share as in the faster round. Measuring it would take the processor from the run.
+fn between(last: Stall, next: Stall) -> Stall {
+    let delay = last.length().min(next.length());
+    let time = u128::from(next.from - last.to);
+    let lost = time * u128::from(delay) / u128::from(delay + nanos(WORK));
+    Stall {
+        from: last.to,
+        to: last.to + u64::try_from(lost).expect("it is less than the time"),
+    }
+}
+
+/// Runs an action that should take `time`. Returns the time beyond that, if it is a stall.
+fn delay_of(time: Duration, action: fn(Duration)) -> Option<Stall> {
+    let from = now() + nanos(time);
+    action(time);
+    let to = now();
+    (to > from + nanos(scaled(MAX_DELAY))).then_some(Stall { from, to })
+}
+
+fn work(time: Duration) {
+    let end = processor_time() + time;
+    while processor_time() < end {}
 }
 
 fn processor_time() -> Duration {
     clock_gettime(ClockId::ThreadCPUTime)
         .try_into()
         .expect("a time isn't negative")
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// The faster round took 80 ms for 20 ms of work.
+    #[test]
+    fn an_overload_loses_the_share_of_its_faster_round() {
+        let stall = |from: u64, to: u64| Stall {
+            from: from * 1_000_000,
+            to: to * 1_000_000,
+        };
+        assert_eq!(between(stall(40, 100), stall(500, 900)), stall(100, 400));
+    }
 }

@@ -38,6 +38,8 @@ impl<'a> Scene<'a> {
             | What::Saved { key, .. }
             | What::Got { key, .. }
             | What::Effect { key, .. }
+            | What::Unsettled { key, .. }
+            | What::Unreleased { key, .. }
             | What::Began(key)
             | What::Finished(key) => *key == violation.key,
             What::Grant { holder, .. } => holds.iter().any(|hold| hold.token == *holder),
@@ -106,6 +108,16 @@ fn line(event: &Event) -> Option<String> {
         What::SlowRelease { token, .. } => {
             format!("client {} has ended a slow release of {token}", event.who)
         }
+        What::Unsettled { token, began, .. } => format!(
+            "client {} has released {token} in {:?}, but a delayed request may set it",
+            event.who,
+            Duration::from_nanos(event.at - began)
+        ),
+        What::Unreleased { token, began, .. } => format!(
+            "client {} has failed to release {token} after {:?}",
+            event.who,
+            Duration::from_nanos(event.at - began)
+        ),
         What::Settled { token } => {
             format!("client {} has no result of {token} left to save", event.who)
         }

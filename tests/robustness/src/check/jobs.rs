@@ -1,7 +1,7 @@
 //! Checks that a due time of the job doesn't run again once a run of it has finished.
 //!
 //! Reads the `began`, `finished`, `saved`, `lost`, `broken` and `stall` lines. `exclusion` checks
-//! that runs don't overlap, and `takeovers` checks their order.
+//! that runs don't overlap, `takeovers` checks their order, and `due_times` that none is missing.
 //!
 //! # Rule
 //!
@@ -19,7 +19,7 @@
 //!
 //! # Blind spots
 //!
-//! The check doesn't see a due time that never runs. On a cluster, a loss on any node counts.
+//! On a cluster, a loss on any node counts.
 
 use std::collections::BTreeMap;
 

@@ -15,6 +15,7 @@
 //! - `jobs`: a due time doesn't run again once it has finished.
 //! - `takeovers`: a run finishes or is recorded as skipped before another one begins, and no due
 //!   time begins after a later one.
+//! - `due_times`: each due time runs, or is reported as skipped.
 //!
 //! `run.rs` checks the final state: all locks are free, and nothing is left behind.
 //!
@@ -45,6 +46,7 @@ mod results;
 mod effects;
 mod jobs;
 mod takeovers;
+mod due_times;
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -55,8 +57,8 @@ use self::left::Left;
 use crate::history::{Event, What, leased, read};
 use crate::loss::Failed;
 
-/// A guarantee, named after the module that checks it. `takeovers` reports as `Jobs`, and this
-/// module as `Deadlines`.
+/// A guarantee, named after the module that checks it. `takeovers` and `due_times` report as
+/// `Jobs`, and this module as `Deadlines`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Promise {
     Exclusion,
@@ -102,6 +104,8 @@ pub(crate) struct Checked {
     /// For how many keys the result of a call was saved.
     pub(crate) saved: usize,
     pub(crate) effects: Effects,
+    /// How many due times of the job were checked.
+    pub(crate) due_times: usize,
     /// All violations, in the order of time.
     pub(crate) violations: Vec<Violation>,
 }
@@ -183,6 +187,8 @@ pub(crate) fn check(journal: &str, holders: &str) -> Checked {
     );
     violations.extend(jobs::check(&events, &failed, &mut excuses));
     violations.extend(takeovers::check(&events, &failed, &mut excuses));
+    let (due_times, silent) = due_times::check(&events, &failed, &mut excuses);
+    violations.extend(silent);
     violations.extend(events.iter().filter_map(after_deadline));
     excuses.add(
         "steps that a pause interrupted",
@@ -205,6 +211,7 @@ pub(crate) fn check(journal: &str, holders: &str) -> Checked {
         lost,
         saved,
         effects,
+        due_times,
         violations,
     }
 }

@@ -26,7 +26,7 @@ use crate::loss::Failed;
 const DUE_DIGITS: usize = 10;
 
 /// The distance between two consecutive due times that only a wrong clock explains.
-const WRONG_CLOCK_SECS: u64 = 3_000;
+pub(super) const WRONG_CLOCK_SECS: u64 = 3_000;
 
 /// The key of a run, and when it began.
 type Begun<'a> = (&'a str, u64);
@@ -89,12 +89,12 @@ pub(super) fn check(events: &[Event], failed: &Failed, excuses: &mut Excuses) ->
     violations
 }
 
-fn due(key: &str) -> u64 {
+pub(super) fn due(key: &str) -> u64 {
     let time = key.rsplit_once('@').and_then(|(_, time)| time.parse().ok());
     time.unwrap_or_default()
 }
 
-fn is_scheduled(key: &str) -> bool {
+pub(super) fn is_scheduled(key: &str) -> bool {
     key.rsplit_once('@')
         .is_some_and(|(_, time)| time.len() <= DUE_DIGITS)
 }

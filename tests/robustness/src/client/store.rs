@@ -136,6 +136,17 @@ impl ClientStore {
         }
     }
 
+    /// Journals a release after which the lock may still be in the store, or may yet get there.
+    fn note_if_open(&self, lock: &Lock<'_>, released: &Result<Released, StoreError>, began: u64) {
+        let word = match released {
+            Ok(Released { settled: true, .. }) => return,
+            Ok(_) => "unsettled",
+            Err(_) => "unreleased",
+        };
+        let line = format!("{word} {} {} {began}", lock.key, lock.token);
+        self.journal.note(&self.client, &line);
+    }
+
     fn note(&self, lock: &Lock<'_>, is_held: bool) {
         if is_held && lock.save.is_some() {
             self.journal
@@ -216,6 +227,7 @@ impl Store for ClientStore {
                     matches!(released, Ok(Released { held: true, .. })),
                 );
                 self.note_if_slow(&locks[index], began);
+                self.note_if_open(&locks[index], &released, began);
                 answer(index, released);
             };
             self.store.release(locks, &answer).await;

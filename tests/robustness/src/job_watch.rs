@@ -1,0 +1,111 @@
+//! Follows the job as an operator does, with `LockManager::job_status`.
+
+use std::collections::BTreeSet;
+use std::time::{Duration, SystemTime, UNIX_EPOCH};
+
+use distlock::{JobOutcome, JobRunStatus, LockManager};
+use harness::holders::now;
+use tokio::time::{sleep, timeout};
+
+use crate::client::job::JOB;
+use crate::client::ttl;
+use crate::scale::scaled;
+use crate::world::World;
+
+/// The pause between two reads. The history has room for at least ten seconds.
+const PAUSE: Duration = Duration::from_millis(500);
+
+/// How long the job may stand still after the last fault. A replica backs off for 10 s after the
+/// store has refused a request, and waits 6 s after a run that came from a wrong clock.
+const RECOVERY: Duration = Duration::from_secs(30);
+
+/// Journals the job's history.
+pub(crate) struct JobWatcher<'a> {
+    world: &'a World,
+    locks: Option<LockManager>,
+    /// The lines for the entries of the last history.
+    known: BTreeSet<String>,
+}
+
+impl JobWatcher<'_> {
+    pub(crate) fn new(world: &World) -> JobWatcher<'_> {
+        JobWatcher {
+            world,
+            locks: None,
+            known: BTreeSet::new(),
+        }
+    }
+
+    /// Never ends.
+    pub(crate) async fn watch(&mut self) {
+        loop {
+            self.read().await;
+            sleep(PAUSE).await;
+        }
+    }
+
+    /// Waits until a due time after `since` has succeeded or was skipped. Returns a description
+    /// if none has. The period isn't scaled, so a slow store may be too late for each due time.
+    pub(crate) async fn stands_still(&mut self, since: SystemTime) -> Option<String> {
+        if !self.world.topology.has_results() {
+            return None;
+        }
+        let is_recent = |run: &JobRunStatus| {
+            matches!(run.outcome, JobOutcome::Succeeded | JobOutcome::Skipped)
+                && (since..SystemTime::now()).contains(&run.due)
+        };
+        let end = async {
+            while !self.read().await.iter().any(is_recent) {
+                // A client whose clock was ahead may have paused the job for an hour.
+                if let Some(locks) = &self.locks {
+                    let _ = locks.resume_job(JOB).await;
+                }
+                sleep(PAUSE).await;
+            }
+        };
+        let patience = RECOVERY + scaled(5 * PAUSE);
+        let is_late = timeout(patience, end).await.is_err();
+        is_late.then(|| format!("no due time of the job has ended within {patience:?}"))
+    }
+
+    /// Reads the history once more, after the clients have stopped.
+    pub(crate) async fn finish(mut self) {
+        self.read().await;
+    }
+
+    /// Reads the history without the triggered runs, and journals its new entries. It is empty if
+    /// the store can't be reached, or has no job.
+    async fn read(&mut self) -> Vec<JobRunStatus> {
+        let (sent, time) = (now(), seconds(SystemTime::now()));
+        let Some(mut history) = self.history().await else {
+            return Vec::new();
+        };
+        history.retain(|run| !run.is_triggered);
+        let line = |run: &JobRunStatus| {
+            let outcome = run.outcome.as_str();
+            format!("entry {outcome} {} {}", seconds(run.due), run.count)
+        };
+        let lines: BTreeSet<_> = history.iter().map(line).collect();
+        let (journal, at) = (&self.world.journal, now());
+        journal.note_at(at, "-", &format!("history {sent} {time}"));
+        for line in lines.difference(&self.known) {
+            journal.note_at(at, "-", line);
+        }
+        self.known = lines;
+        history
+    }
+
+    async fn history(&mut self) -> Option<Vec<JobRunStatus>> {
+        if self.locks.is_none() && self.world.topology.has_results() {
+            let builder = LockManager::builder().url(self.world.url(&[]));
+            self.locks = builder.ttl(ttl()).build().await.ok();
+        }
+        Some(self.locks.as_ref()?.job_status(JOB).await.ok()??.history)
+    }
+}
+
+fn seconds(time: SystemTime) -> u64 {
+    time.duration_since(UNIX_EPOCH)
+        .unwrap_or_default()
+        .as_secs()
+}
