@@ -180,7 +180,15 @@ impl Report {
 
     /// Returns the largest share of the charges that may have an excused second effect.
     fn max_repeated(&self) -> f64 {
-        self.max_exempt().max(MAX_REPEATED_WITHOUT_LOSS)
+        match self.topology {
+            // A flush or a restart loses all charges, and clients retry those of two seconds.
+            Topology::Single => 0.2,
+            // Most losses are failovers, which lose only the replica's lag.
+            Topology::Sentinel | Topology::Cluster => 0.15,
+            // A clock step excuses only a call with `recover` whose effect is still hidden.
+            Topology::Postgres if self.has_clock_faults => 0.05,
+            _ => MAX_REPEATED_WITHOUT_LOSS,
+        }
     }
 
     /// Returns what the run has left out or excused, as lines that begin with `NOTE `.
@@ -199,6 +207,12 @@ impl Report {
             notes.push(format!(
                 "the clients repeated {repeated} of {charged} charges (limit {:.0} %)",
                 self.max_repeated() * 100.0
+            ));
+        }
+        let within_lag = self.checked.effects.within_lag;
+        if within_lag > 0 {
+            notes.push(format!(
+                "a failover could excuse a repeat of {within_lag} of {charged} charges"
             ));
         }
         let excuses: Vec<_> = self
@@ -478,17 +492,29 @@ mod tests {
 
     #[test]
     fn each_setup_limits_the_share_of_repeated_charges() {
-        let verdict = |repeated, has_clock_faults| {
-            let mut report = Report {
-                has_clock_faults,
-                ..with_locks(100, 0)
+        for (topology, limit) in [
+            (Topology::Single, 20),
+            (Topology::Sentinel, 15),
+            (Topology::Cluster, 15),
+            (Topology::Postgres, 5),
+            (Topology::Etcd, 1),
+        ] {
+            let is_too_many = |repeated| {
+                let mut report = Report {
+                    topology,
+                    ..with_locks(100, 0)
+                };
+                report.checked.effects.repeated = (repeated, 100);
+                let missing = report.missing();
+                missing
+                    .iter()
+                    .any(|what| what == "charges without a repeat")
             };
-            report.checked.effects.repeated = (repeated, 100);
-            report.verdict(None)
-        };
-        let expected = [Verdict::Good, Verdict::TooLittle];
-        assert_eq!([verdict(25, true), verdict(26, true)], expected);
-        assert_eq!([verdict(1, false), verdict(2, false)], expected);
+            assert!(
+                !is_too_many(limit) && is_too_many(limit + 1),
+                "{topology:?}"
+            );
+        }
     }
 
     #[test]

@@ -181,14 +181,14 @@ async fn one(
     let stall_lines = lines_of(&stalls);
     let explain_violations =
         checked.violations.is_empty() || passes_with_stalls(&journal, &holders, &stall_lines);
-    // These limits are many seconds long, so only a machine that stalls for a tenth of that time
+    // These limits are many seconds long, so only a machine that stalls for a third of that time
     // explains a miss.
     let stalled_in_the_end: u64 = stalls
         .iter()
         .map(|stall| stall.within(end_of_faults, end_of_waits))
         .sum();
     let explain_timeouts =
-        timeouts.is_empty() || stalled_in_the_end > (end_of_waits - end_of_faults) / 10;
+        timeouts.is_empty() || stalled_in_the_end > (end_of_waits - end_of_faults) / 3;
     let report = Report {
         topology,
         seed,

@@ -50,6 +50,8 @@ pub(crate) struct Effects {
     /// The calls at the end of a run don't count. They repeat every charge with `recover` that the
     /// store has ever forgotten, which is half of all keys after one late `FLUSHALL`.
     pub(crate) repeated: (usize, usize),
+    /// For how many of the clients' keys a failover would excuse a repeat, whether or not one came.
+    pub(crate) within_lag: usize,
 }
 
 impl Effects {
@@ -82,12 +84,14 @@ pub(super) fn check(events: &[Event], failed: &Failed) -> (Effects, Vec<Violatio
     let begin = events.first().map_or(0, |event| event.at);
     for (key, effects) in effects(events) {
         found.keys += 1;
-        let of_clients = effects
-            .iter()
-            .filter(|effect| effect.who != FINISHER)
-            .count();
-        found.repeated.0 += usize::from(of_clients > 1);
-        found.repeated.1 += usize::from(of_clients > 0);
+        let of_clients = || effects.iter().filter(|effect| effect.who != FINISHER);
+        found.repeated.0 += usize::from(of_clients().count() > 1);
+        found.repeated.1 += usize::from(of_clients().count() > 0);
+        let is_within_lag = |effect: &Effect<'_>| {
+            let mut losses = failed.forgetting(key, effect.since, u64::MAX);
+            losses.any(|loss| loss.why.starts_with(FAILOVER) && undoes(loss, key, effect))
+        };
+        found.within_lag += usize::from(of_clients().any(is_within_lag));
         for (index, later) in effects.iter().enumerate() {
             for earlier in &effects[..index] {
                 // The attempt with the later effect may have written its mark first, so try both
@@ -157,24 +161,11 @@ fn excuse(
 ) -> Option<String> {
     let millis = |at: u64| at.saturating_sub(begin) / 1_000_000;
     let told = |loss: &Loss| format!("{} at {} ms", loss.why, millis(loss.from));
-    let losses = || failed.forgetting(key, one.since, other.marked);
-    if let Some(loss) = losses().find(|loss| loss.forgets_result(one.marked)) {
+    let mut losses = failed.forgetting(key, one.since, other.marked);
+    if let Some(loss) = losses.find(|loss| undoes(loss, key, one)) {
         return Some(told(loss));
     }
-    if !key
-        .strip_prefix("charge:")
-        .and_then(|number| number.parse().ok())
-        .is_some_and(has_recover)
-    {
-        return None;
-    }
-    let is_early = |loss: &&Loss| {
-        loss.why == FAILOVER && loss.from < one.at || loss.is_step() && loss.from <= one.visible
-    };
-    if let Some(loss) = losses().find(is_early) {
-        return Some(told(loss));
-    }
-    let is_paused = one.overdue.is_some_and(|settled| settled <= other.marked);
+    let is_paused = recovers(key) && one.overdue.is_some_and(|settled| settled <= other.marked);
     is_paused.then(|| {
         format!(
             "pause of {} beyond `settle` at {} ms",
@@ -182,6 +173,18 @@ fn excuse(
             millis(one.at)
         )
     })
+}
+
+/// Returns whether `loss` may let another attempt repeat `effect`.
+fn undoes(loss: &Loss, key: &str, effect: &Effect<'_>) -> bool {
+    let is_split = loss.why == FAILOVER && loss.from < effect.at;
+    let is_aged = loss.is_step() && loss.from <= effect.visible;
+    loss.forgets_result(effect.marked) || recovers(key) && (is_split || is_aged)
+}
+
+fn recovers(key: &str) -> bool {
+    let number = key.strip_prefix("charge:");
+    number.is_some_and(|number| number.parse().is_ok_and(has_recover))
 }
 
 #[cfg(test)]
