@@ -290,7 +290,8 @@ impl Ahead {
     }
 }
 
-/// An interval in which the machine gave no processor to a thread that needed one.
+/// An interval in which the machine gave no processor to a thread that needed one, or in which
+/// Kubernetes was too slow with a plain write.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Stall {
     pub(crate) from: u64,
@@ -310,6 +311,19 @@ impl Stall {
             from: from.parse().ok()?,
             to: to.parse().ok()?,
         })
+    }
+
+    /// Sorts stalls, and joins those that overlap, so that no time counts twice.
+    pub(crate) fn merge(mut stalls: Vec<Stall>) -> Vec<Stall> {
+        stalls.sort_by_key(|stall| stall.from);
+        stalls.dedup_by(|next, merged| {
+            let overlaps = next.from <= merged.to;
+            if overlaps {
+                merged.to = merged.to.max(next.to);
+            }
+            overlaps
+        });
+        stalls
     }
 
     pub(crate) fn length(self) -> u64 {
@@ -573,6 +587,13 @@ mod tests {
             [70, 39, 30, 9, 5]
         );
         assert_eq!(failed.stalled(15, 50), 15);
+    }
+
+    #[test]
+    fn overlapping_stalls_count_once() {
+        let stall = |(from, to)| Stall { from, to };
+        let stalls = [(40, 50), (10, 30), (15, 20), (25, 35)].map(stall);
+        assert_eq!(Stall::merge(stalls.into()), [(10, 35), (40, 50)].map(stall));
     }
 
     #[test]

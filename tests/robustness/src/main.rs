@@ -10,6 +10,7 @@
 mod settings;
 mod run;
 mod scale;
+mod write_probe;
 mod world;
 mod rights;
 mod replication;

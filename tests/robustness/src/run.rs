@@ -2,6 +2,7 @@
 
 use std::collections::BTreeSet;
 use std::io::Write;
+use std::ops::Range;
 use std::path::Path;
 use std::process::ExitCode;
 use std::time::{Duration, Instant, SystemTime};
@@ -25,7 +26,7 @@ use crate::report::{Report, Verdict};
 use crate::scale::{self, MAX_SCALE, StallProbe, scaled, scaled_millis};
 use crate::settings::{Settings, Topology};
 use crate::world::World;
-use crate::{inject, timeline, watch};
+use crate::{inject, timeline, watch, write_probe};
 
 /// What two slow cores may take for a few commands.
 const SLACK: Duration = Duration::from_secs(5);
@@ -129,6 +130,7 @@ fn tell(report: &Report) {
     }
 }
 
+/// Runs one topology once. `repeat` counts the runs before this one.
 async fn one(
     settings: &Settings,
     topology: Topology,
@@ -140,83 +142,110 @@ async fn one(
         .prefix("distlock-robustness-")
         .tempdir()
         .expect("a folder");
-    std::fs::create_dir(folder.path().join("effects")).expect("a folder");
-    let world = World::start(topology, folder.path(), seed, !settings.no_clock_faults).await;
-    let mut plan = Plan::of(seed, topology, settings.clients, time);
-    if settings.no_clock_faults {
-        plan.remove_clock_faults();
-    }
-    let mut clients = Clients::start(
-        &world,
-        settings.clients,
-        seed,
-        folder.path().to_owned(),
-        settings.plant,
-    )
-    .await;
+    let folder = folder.path();
+    std::fs::create_dir(folder.join("effects")).expect("a folder");
+    let world = World::start(topology, folder, seed, !settings.no_clock_faults).await;
     let probe = StallProbe::start();
-    let mut job = JobWatcher::new(&world);
-    let (faults, calm_since) = tokio::select! {
-        made = make_faults(&world, &mut clients, &plan, time) => made,
-        () = world.record_offsets() => unreachable!("nobody tells it to end"),
-        () = watch::watch(&world) => unreachable!("nobody tells it to end"),
-        () = job.watch() => unreachable!("nobody tells it to end"),
+    let mut slow_writes = Vec::new();
+    let mut ended = tokio::select! {
+        // Boxed, because the future is large.
+        ended = Box::pin(exercise(settings, &world, folder, seed, time)) => ended,
+        () = write_probe::measure(&world, &mut slow_writes) => unreachable!("nobody tells it to end"),
     };
-    let end_of_faults = now();
-    let standstill = job.stands_still(calm_since).await;
-    let (mut leftovers, mut timeouts) = stopped(clients).await;
-    job.finish().await;
-    timeouts.extend(standstill);
-    timeouts.extend(not_free(&world).await);
-    timeouts.extend(unfinished(&world, folder.path()).await);
-    let stalls = probe.finish();
-    let end_of_waits = now();
-    journal_effects(folder.path()).expect("the effects can be read");
+    let machine = probe.finish();
+    let stalled = machine.iter().map(|stall| stall.length()).sum();
+    let stalls = Stall::merge([machine, slow_writes].concat());
+    journal_effects(folder).expect("the effects can be read");
     let left = world.leftovers(FORGET + ttl() + scaled(SLACK)).await;
-    leftovers
-        .extend((!left.is_empty()).then(|| format!("left on the servers: {}", left.join(", "))));
-    let read = |name: &str| std::fs::read_to_string(folder.path().join(name)).unwrap_or_default();
-    let (journal, holders) = (read("journal"), read("holders"));
+    let left = (!left.is_empty()).then(|| format!("left on the servers: {}", left.join(", ")));
+    ended.leftovers.extend(left);
+    let read = |name: &str| std::fs::read_to_string(folder.join(name)).unwrap_or_default();
+    let (journal, holders, stall_lines) = (read("journal"), read("holders"), lines_of(&stalls));
     let checked = check(&journal, &holders);
-    let stall_lines = lines_of(&stalls);
     let explain_violations =
         checked.violations.is_empty() || passes_with_stalls(&journal, &holders, &stall_lines);
-    // These limits are many seconds long, so only a machine that stalls for a third of that time
-    // explains a miss.
-    let stalled_in_the_end: u64 = stalls
-        .iter()
-        .map(|stall| stall.within(end_of_faults, end_of_waits))
-        .sum();
-    let explain_timeouts =
-        timeouts.is_empty() || stalled_in_the_end > (end_of_waits - end_of_faults) / 3;
     let report = Report {
         topology,
         seed,
         acks: world.acks,
         has_clock_faults: world.has_clock_faults,
-        faults,
-        stalled: stalls
-            .iter()
-            .map(|stall| Duration::from_nanos(stall.length()))
-            .sum(),
-        stalls_explain_failures: explain_violations && explain_timeouts,
+        faults: ended.faults,
+        stalled: Duration::from_nanos(stalled),
+        stalls_explain_failures: explain_violations && ended.is_in_time(&stalls),
         checked,
-        leftovers,
-        timeouts,
+        leftovers: ended.leftovers,
+        timeouts: ended.timeouts,
     };
     if let Some(keep) = settings.keeps(report.has_no_failure()) {
-        let violations: Vec<_> = report
-            .checked
-            .violations
-            .iter()
-            .map(|violation| violation.what.as_str())
-            .collect();
-        let _ = std::fs::write(folder.path().join("violations"), violations.join("\n"));
-        let _ = std::fs::write(folder.path().join("stalls"), stall_lines);
-        copy(folder.path(), &keep, &world, repeat);
+        let violations = report.checked.violations.iter();
+        let violations: Vec<_> = violations.map(|violation| &*violation.what).collect();
+        let _ = std::fs::write(folder.join("violations"), violations.join("\n"));
+        let _ = std::fs::write(folder.join("stalls"), stall_lines);
+        copy(folder, &keep, &world, repeat);
         println!("what was written down is kept in {}", keep.display());
     }
     report
+}
+
+/// How the clients' part of a run has ended. [`Report`] describes the first three fields.
+struct Ended {
+    faults: usize,
+    leftovers: Vec<String>,
+    timeouts: Vec<String>,
+    /// When the waits at the end began and ended.
+    waits: Range<u64>,
+}
+
+impl Ended {
+    /// Returns whether no wait has timed out, or stalls explain it. These limits are many seconds
+    /// long, so only stalls for a third of the time do.
+    fn is_in_time(&self, stalls: &[Stall]) -> bool {
+        let Range { start, end } = self.waits;
+        let stalled: u64 = stalls.iter().map(|stall| stall.within(start, end)).sum();
+        self.timeouts.is_empty() || stalled > (end - start) / 3
+    }
+}
+
+/// Runs the clients under faults, stops them, and waits for what must follow.
+async fn exercise(
+    settings: &Settings,
+    world: &World,
+    folder: &Path,
+    seed: u64,
+    time: Duration,
+) -> Ended {
+    let mut plan = Plan::of(seed, world.topology, settings.clients, time);
+    if settings.no_clock_faults {
+        plan.remove_clock_faults();
+    }
+    let mut clients = Clients::start(
+        world,
+        settings.clients,
+        seed,
+        folder.to_owned(),
+        settings.plant,
+    )
+    .await;
+    let mut job = JobWatcher::new(world);
+    let (faults, calm_since) = tokio::select! {
+        made = make_faults(world, &mut clients, &plan, time) => made,
+        () = world.record_offsets() => unreachable!("nobody tells it to end"),
+        () = watch::watch(world) => unreachable!("nobody tells it to end"),
+        () = job.watch() => unreachable!("nobody tells it to end"),
+    };
+    let start = now();
+    let standstill = job.stands_still(calm_since).await;
+    let (leftovers, mut timeouts) = stopped(clients).await;
+    job.finish().await;
+    timeouts.extend(standstill);
+    timeouts.extend(not_free(world).await);
+    timeouts.extend(unfinished(world, folder).await);
+    Ended {
+        faults,
+        leftovers,
+        timeouts,
+        waits: start..now(),
+    }
 }
 
 /// Makes the faults of the plan for `time`, and lets the clients go on for [`FAULT_FREE`]. Returns
