@@ -85,8 +85,8 @@ fn measure(stop: &AtomicBool) -> Vec<Stall> {
         let overload = last_work
             .zip(next_work)
             .map(|(last, next)| between(last, next));
-        let paused: u64 = pauses.iter().map(|pause| pause.length()).sum();
-        match overload.filter(|overload| overload.length() > paused) {
+        let measured: u64 = pauses.iter().map(|pause| pause.length()).sum();
+        match overload.filter(|overload| overload.length() > measured) {
             Some(overload) => stalls.push(overload),
             None => stalls.extend(pauses),
         }
@@ -101,10 +101,10 @@ fn measure(stop: &AtomicBool) -> Vec<Stall> {
 fn between(last: Stall, next: Stall) -> Stall {
     let delay = last.length().min(next.length());
     let time = u128::from(next.from - last.to);
-    let lost = time * u128::from(delay) / u128::from(delay + nanos(WORK));
+    let length = time * u128::from(delay) / u128::from(delay + nanos(WORK));
     Stall {
         from: last.to,
-        to: last.to + u64::try_from(lost).expect("it is less than the time"),
+        to: last.to + u64::try_from(length).expect("it is less than the time"),
     }
 }
 

@@ -138,7 +138,7 @@ impl World {
         if self.has_replicas() {
             self.offsets.record(self.servers()).await;
         }
-        std::future::pending().await
+        std::future::pending::<()>().await;
     }
 
     pub(crate) fn has_replicas(&self) -> bool {
