@@ -13,7 +13,19 @@ static NAMES: Mutex<BTreeMap<String, Answers>> = Mutex::new(BTreeMap::new());
 #[derive(Default)]
 struct Answers {
     addresses: Vec<Ipv4Addr>,
+    /// Whether each lookup gets all addresses.
+    are_together: bool,
     lookups: usize,
+}
+
+impl Answers {
+    fn look_up(&mut self) -> Vec<Ipv4Addr> {
+        self.lookups += 1;
+        match self.lookups.checked_rem(self.addresses.len()) {
+            Some(turn) if !self.are_together => vec![self.addresses[turn]],
+            _ => self.addresses.clone(),
+        }
+    }
 }
 
 /// A host name whose answers a test controls.
@@ -30,6 +42,16 @@ impl Name {
     pub(crate) fn answer(&self, addresses: &[Ipv4Addr]) {
         let answers = Answers {
             addresses: addresses.to_vec(),
+            ..Answers::default()
+        };
+        NAMES.lock().unwrap().insert(self.0.clone(), answers);
+    }
+
+    /// Each lookup gets all these addresses, in this order.
+    pub(crate) fn answer_with_all(&self, addresses: &[Ipv4Addr]) {
+        let answers = Answers {
+            addresses: addresses.to_vec(),
+            are_together: true,
             lookups: 0,
         };
         NAMES.lock().unwrap().insert(self.0.clone(), answers);
@@ -65,15 +87,23 @@ unsafe extern "C" fn getaddrinfo(
     };
     // SAFETY: `node` is null or a C string.
     let name = (!node.is_null()).then(|| unsafe { CStr::from_ptr(node) }.to_string_lossy());
-    let mut address = None;
-    if let Some(answers) = NAMES.lock().unwrap().get_mut(&*name.unwrap_or_default()) {
-        answers.lookups += 1;
-        let Some(turn) = answers.lookups.checked_rem(answers.addresses.len()) else {
-            return libc::EAI_AGAIN;
-        };
-        address = CString::new(answers.addresses[turn].to_string()).ok();
+    let name = name.unwrap_or_default();
+    let addresses = NAMES.lock().unwrap().get_mut(&*name).map(Answers::look_up);
+    let Some(addresses) = addresses else {
+        // SAFETY: these are the caller's arguments.
+        return unsafe { system(node, service, hints, found) };
+    };
+    let (mut end, mut status) = (found, libc::EAI_AGAIN);
+    for address in addresses {
+        let node = CString::new(address.to_string()).unwrap();
+        // SAFETY: `end` is the caller's pointer, or the last link of the system's list. The system
+        // frees a list entry by entry, so lists can be joined.
+        unsafe {
+            status = system(node.as_ptr(), service, hints, end);
+            while status == 0 && !(*end).is_null() {
+                end = &raw mut (**end).ai_next;
+            }
+        }
     }
-    let node = address.as_deref().map_or(node, CStr::as_ptr);
-    // SAFETY: these are the caller's arguments, or a C string that outlives the call.
-    unsafe { system(node, service, hints, found) }
+    status
 }

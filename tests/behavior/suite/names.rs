@@ -131,6 +131,8 @@ async fn a_process_stays_while_its_name_swings_to_a_replica(cx: &Context) {
     name.answer(&ADDRESSES[1..2]);
     call_during(&locks, sleep(LOOKUP_PERIOD + SHORT_TTL)).await;
     call_during(&locks, swing(&name, [ADDRESSES[0], ADDRESSES[1]])).await;
+    name.answer_with_all(&[ADDRESSES[1], ADDRESSES[0]]);
+    call_during(&locks, sleep(LOOKUP_PERIOD / 2)).await;
     assert_eq!(call.finish().await.unwrap(), 7);
 }
 

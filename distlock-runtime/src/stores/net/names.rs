@@ -7,7 +7,8 @@
 //!
 //! 1. The name's answer lacks that server's address. A resolver that is down moves nothing.
 //! 2. One of the name's new addresses passes the store's [`Trial`]: it accepts our login, and takes
-//!    writes. A server that fails this grants no locks, so staying is safe.
+//!    writes. A replica grants no locks, so staying is safe. A server that only refuses our login
+//!    may grant locks to others, so the log has a warning.
 //!
 //! A thread of the store applies that rule to each name every [`PERIOD`]. The store then opens new
 //! connections, and lets the requests on the old ones finish. If the new address leads to the same
@@ -20,13 +21,13 @@ use std::future::pending;
 use std::io;
 use std::net::{IpAddr, SocketAddr, ToSocketAddrs};
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::mpsc::{RecvTimeoutError, Sender, channel};
 use std::sync::{Arc, Weak};
 use std::thread;
 use std::time::Duration;
 
-use tokio::sync::Notify;
-use tokio::time::{sleep, timeout};
+use tokio::runtime;
+use tokio::sync::{Notify, oneshot};
+use tokio::time::timeout;
 use tracing::{debug, info, warn};
 
 use super::dial::{first_of, handshake, resolve};
@@ -40,9 +41,6 @@ pub(crate) const PERIOD: Duration = Duration::from_secs(5);
 /// The number of answers in a row that must lack an address, since answers may rotate.
 pub(crate) const LOOKUPS: usize = 3;
 
-/// The time that the connections of a trial get to close in order.
-const CLOSE_DELAY: Duration = Duration::from_millis(50);
-
 /// Connects to an address of a name, and succeeds if that server accepts our login and takes
 /// writes. An error has the cause `Forbidden` if only our user's rights keep it from writing.
 pub(crate) type Trial = Arc<dyn Fn(SocketAddr) -> Boxed<'static, Result<()>> + Send + Sync>;
@@ -55,7 +53,7 @@ type Peers = Mutex<HashMap<(String, SocketAddr), Peer>>;
 pub(crate) struct Names {
     peers: Arc<Peers>,
     /// Set once the thread runs. Dropping this ends the thread.
-    thread: Mutex<Option<Sender<()>>>,
+    thread: Mutex<Option<oneshot::Sender<()>>>,
 }
 
 /// Tells a connection whether its host name has moved. The default never moves.
@@ -95,8 +93,10 @@ impl Names {
         let Some(&old) = in_use.first() else {
             return answer;
         };
-        let answer = answer.unwrap_or_default();
+        let mut answer = answer.unwrap_or_default();
         if answer.iter().any(|address| in_use.contains(address)) {
+            // The other addresses have passed no trial, and may be those of replicas.
+            answer.sort_by_key(|address| !in_use.contains(address));
             return Ok(answer);
         }
         // The server in use may have just died, so a silent address must leave time for the others.
@@ -157,18 +157,23 @@ impl Names {
     }
 
     /// A lookup may block for long. On a runtime's blocking pool, it would delay the end of that
-    /// runtime.
+    /// runtime. The thread's own runtime also runs between the rounds, because a trial may leave
+    /// tasks there, such as those of a provider of credentials.
     fn start_thread(&self) {
         let mut running = self.thread.lock();
-        if running.is_some() {
+        if running.as_ref().is_some_and(|alive| !alive.is_closed()) {
             return;
         }
-        let (alive, dropped) = channel();
+        let (alive, mut dropped) = oneshot::channel();
         let peers = self.peers.clone();
-        let watch = move || {
-            while dropped.recv_timeout(PERIOD) == Err(RecvTimeoutError::Timeout) {
-                check_all(&peers);
+        let rounds = async move {
+            while timeout(PERIOD, &mut dropped).await.is_err() {
+                check_all(&peers).await;
             }
+        };
+        let watch = move || match runtime::Builder::new_current_thread().enable_all().build() {
+            Ok(runtime) => runtime.block_on(rounds),
+            Err(error) => debug!(target: "distlock", %error, "host names aren't watched"),
         };
         let builder = thread::Builder::new().name("distlock-names".to_owned());
         match builder.spawn(watch) {
@@ -212,7 +217,7 @@ pub(crate) fn may_move(host: &str) -> bool {
 }
 
 /// Makes one round over all addresses that are in use.
-fn check_all(peers: &Peers) {
+async fn check_all(peers: &Peers) {
     let mut watched = Vec::new();
     peers.lock().retain(|key, peer| {
         peer.is_destination = false;
@@ -221,12 +226,12 @@ fn check_all(peers: &Peers) {
         peer.is_in_use()
     });
     for (key, trial) in watched {
-        check(peers, &key, &trial);
+        check(peers, &key, &trial).await;
     }
 }
 
 /// Tells the connections to an address if their name has left it for a better one.
-fn check(peers: &Peers, key: &(String, SocketAddr), trial: &Trial) {
+async fn check(peers: &Peers, key: &(String, SocketAddr), trial: &Trial) {
     let (host, from) = (&key.0, key.1);
     let Some(answer) = answer_without(host, from) else {
         if let Some(peer) = peers.lock().get_mut(key) {
@@ -234,7 +239,8 @@ fn check(peers: &Peers, key: &(String, SocketAddr), trial: &Trial) {
         }
         return;
     };
-    let to = match run_trial(trial, from, &answer) {
+    let found = handshake(PERIOD, better_address(trial, from, &answer)).await;
+    let to = match found.unwrap_or_else(|| Err(StoreError::transient("it doesn't answer"))) {
         Ok(to) => to,
         Err(error) => {
             let had_warned = peers
@@ -242,9 +248,11 @@ fn check(peers: &Peers, key: &(String, SocketAddr), trial: &Trial) {
                 .get_mut(key)
                 .is_none_or(|peer| std::mem::replace(&mut peer.has_warned, true));
             if !had_warned {
-                let text = "the store's name has moved to a server that grants no locks; staying \
-                    with the old one";
-                warn!(target: "distlock", host, %from, %error, "{text}");
+                let text = "the store's name has moved to a server that this process can't use; \
+                    staying with the old one";
+                let advice = "if other processes get locks from the new server, a lock can have \
+                    two holders: stop writes on the old one, and fix this process's login";
+                warn!(target: "distlock", host, %from, %error, advice, "{text}");
             }
             return;
         }
@@ -273,32 +281,18 @@ fn answer_without(host: &str, old: SocketAddr) -> Option<Vec<SocketAddr>> {
     Some(addresses)
 }
 
-/// Runs [`better_address`] on this thread. Names seldom move, so the runtime isn't kept.
-fn run_trial(trial: &Trial, old: SocketAddr, answer: &[SocketAddr]) -> Result<SocketAddr> {
-    let runtime = tokio::runtime::Builder::new_current_thread()
-        .enable_all()
-        .build()
-        .map_err(|error| StoreError::transient(error.to_string()))?;
-    runtime.block_on(async {
-        let found = handshake(PERIOD, better_address(trial, old, answer)).await;
-        sleep(CLOSE_DELAY).await;
-        found.unwrap_or_else(|| Err(StoreError::transient("it doesn't answer")))
-    })
-}
-
 /// Returns the first address of `answer` for which the server at `old` may be left.
 async fn better_address(
     trial: &Trial,
     old: SocketAddr,
     answer: &[SocketAddr],
 ) -> Result<SocketAddr> {
-    let is_forbidden = |error: &StoreError| error.is(Cause::Forbidden);
     let attempt = async |new| match trial(new).await {
         // A user who may write only its own keys can't pass the trial anywhere. Its login decides.
-        Err(error) if is_forbidden(&error) => {
-            let is_same_at_old = trial(old).await.as_ref().is_err_and(is_forbidden);
-            is_same_at_old.then_some(new).ok_or(error)
-        }
+        Err(error) if error.is(Cause::Forbidden) => match timeout(PERIOD / 2, trial(old)).await {
+            Ok(Ok(())) => Err(error),
+            _ => Ok(new),
+        },
         tried => tried.map(|()| new),
     };
     let found = first_of(answer.to_vec(), PERIOD, |_| false, attempt).await;

@@ -60,7 +60,8 @@ impl Connection {
             }
             _ => {
                 let text = "the server's eviction and persistence can't be checked, because it \
-                    doesn't answer INFO; grant `+info`, or check them yourself and call `skip_check`";
+                    doesn't answer INFO; grant `+info`, or check them yourself and \
+                    call `skip_check(ServerCheck::Eviction)`";
                 return self.warn(ServerCheck::Eviction, text);
             }
         };

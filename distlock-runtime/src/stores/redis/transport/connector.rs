@@ -14,11 +14,11 @@ use tokio::time::{Instant, timeout};
 
 use super::client::{Setup, is_tls, with_login};
 use super::connection::{Connection, Endpoint};
-use super::link::open;
 use super::login::SharedStream;
 use super::sentinel::{Primary, Service};
 use super::stream::{Stream, connect};
 use super::trial;
+use super::trial::open;
 use crate::store::{Finding, StoreError};
 use crate::stores::net::dial::{handshake, resolve};
 use crate::stores::net::names::NameWatch;

@@ -8,12 +8,9 @@ use std::time::Duration;
 use redis::aio::{MultiplexedConnection, SendError};
 use redis::{AsyncConnectionConfig, Client, ConnectionInfo, PushInfo, PushKind, RedisError, Value};
 
-use super::client::{Setup, with_login};
 use super::login::log_in;
 use super::socket::Socket;
-use super::stream::{Stream, connect};
-use super::trial;
-use crate::stores::Credentials;
+use super::stream::Stream;
 use crate::stores::net::names::NameWatch;
 use crate::stores::redis::protocol::capabilities::Capabilities;
 use crate::stores::redis::protocol::command::Command;
@@ -35,20 +32,6 @@ enum Transport {
     /// For TLS whose certificates only the `redis` crate knows: those of the application's client,
     /// or the roots that are compiled in.
     Tls(MultiplexedConnection),
-}
-
-/// Connects and logs in. The caller applies the timeout.
-pub(crate) async fn open(
-    info: &ConnectionInfo,
-    setup: &Arc<Setup>,
-    login: Option<&Credentials>,
-) -> Result<Link, RedisError> {
-    let trial = trial::of_server(info, setup);
-    let info = &with_login(info, login);
-    connect(info, setup, trial, |stream, peer| {
-        establish(stream, peer, info)
-    })
-    .await
 }
 
 /// Logs in over `stream`, and detects the server's capabilities. Without a stream, the `redis`

@@ -1,4 +1,5 @@
-//! The trials that a new address of a host name has to pass, before connections move there.
+//! Opens links that follow their host name, and has the trials that a new address of the name has
+//! to pass first.
 
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -8,13 +9,27 @@ use redis::{ConnectionInfo, RedisError};
 
 use super::client::{Setup, with_login};
 use super::link::{Link, establish};
-use super::stream::over_tcp;
+use super::stream::{connect, over_tcp};
 use crate::store::{Cause, Lock};
-use crate::stores::Result;
-use crate::stores::net::dial::connect;
+use crate::stores::net::dial;
 use crate::stores::net::names::{NameWatch, Trial};
 use crate::stores::redis::protocol::command::Command;
 use crate::stores::redis::protocol::errors::{explain_connect, is_unsupported};
+use crate::stores::{Credentials, Result};
+
+/// Connects and logs in. The caller applies the timeout.
+pub(crate) async fn open(
+    info: &ConnectionInfo,
+    setup: &Arc<Setup>,
+    login: Option<&Credentials>,
+) -> Result<Link, RedisError> {
+    let trial = of_server(info, setup);
+    let info = &with_login(info, login);
+    connect(info, setup, trial, |stream, peer| {
+        establish(stream, peer, info)
+    })
+    .await
+}
 
 /// Returns the trial for a server with locks.
 pub(super) fn of_server(info: &ConnectionInfo, setup: &Arc<Setup>) -> Trial {
@@ -30,7 +45,7 @@ pub(super) fn of_sentinel(info: &ConnectionInfo, setup: &Arc<Setup>, service: &s
         let (info, setup, query) = (info.clone(), setup.clone(), query.clone());
         Box::pin(async move {
             let failed = |error| explain_connect(error, &address.to_string());
-            let link = open(&info, &setup, address).await.map_err(failed)?;
+            let link = open_at(&info, &setup, address).await.map_err(failed)?;
             match link.send(&query, Duration::MAX).await {
                 // A proxy that imitates a sentinel may lack this command.
                 Err(error) if !is_unsupported(&error) => Err(failed(error)),
@@ -44,7 +59,7 @@ pub(super) fn of_sentinel(info: &ConnectionInfo, setup: &Arc<Setup>, service: &s
 async fn try_to_write(info: ConnectionInfo, setup: Arc<Setup>, address: SocketAddr) -> Result<()> {
     let failed = |error| explain_connect(error, &address.to_string());
     let info = with_login(&info, setup.config.credentials().await?.as_ref());
-    let link = open(&info, &setup, address).await.map_err(failed)?;
+    let link = open_at(&info, &setup, address).await.map_err(failed)?;
     let lock = Lock::new("ping", "", Duration::ZERO);
     let name = setup.identity.name_of(&lock);
     let write = Command::new("SET").name(&name, ":ping").arg("").arg("XX");
@@ -61,11 +76,11 @@ async fn try_to_write(info: ConnectionInfo, setup: Arc<Setup>, address: SocketAd
     }
 }
 
-async fn open(
+async fn open_at(
     info: &ConnectionInfo,
     setup: &Setup,
     address: SocketAddr,
 ) -> Result<Link, RedisError> {
-    let stream = over_tcp(connect(address).await?, info, setup).await?;
+    let stream = over_tcp(dial::connect(address).await?, info, setup).await?;
     establish(stream, NameWatch::default(), info).await
 }

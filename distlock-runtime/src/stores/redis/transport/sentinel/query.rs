@@ -12,9 +12,9 @@ use crate::stores::net::url::Host;
 use crate::stores::redis::protocol::address::{elements, text};
 use crate::stores::redis::protocol::command::Command;
 use crate::stores::redis::protocol::errors::explain_connect;
-use crate::stores::redis::transport::link::{Link, establish, open};
+use crate::stores::redis::transport::link::{Link, establish};
 use crate::stores::redis::transport::stream::connect;
-use crate::stores::redis::transport::trial;
+use crate::stores::redis::transport::trial::{self, open};
 use crate::stores::{Credentials, Result};
 
 /// Connects to a sentinel, and returns its vote and the connection. The caller applies the timeout.
