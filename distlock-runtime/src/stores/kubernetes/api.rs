@@ -1,5 +1,6 @@
 //! Sends requests to the API server, with the bearer token, retries and throttling.
 
+use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
@@ -11,7 +12,6 @@ use tokio::time::{sleep, timeout};
 
 use super::Cluster;
 use super::client::Client;
-use super::rights::Rights;
 use super::throttle::Throttle;
 use crate::LockError;
 use crate::clock::Time;
@@ -48,6 +48,21 @@ pub(super) struct Kubernetes {
     pub(super) sweeping: Sweeping,
     /// The thread that drives the connections.
     _thread: IoThread,
+}
+
+/// What is known of our user's rights to renew and release a Lease.
+#[derive(Default)]
+pub(super) enum Rights {
+    /// The store hasn't connected yet.
+    #[default]
+    Unread,
+    /// The server has listed all RBAC rules of our user.
+    Rules(Vec<Value>),
+    /// The server lists no complete rules, but has allowed dry runs on a Lease that no Role names.
+    All,
+    /// The server has refused those, too. The Role may name single Leases, so each is tried before
+    /// its first use. These have passed.
+    Tried(BTreeSet<String>),
 }
 
 /// An object that the API server has returned, usually a Lease.

@@ -1,14 +1,14 @@
 //! Checks our RBAC rights before a lock is acquired. A missing right would otherwise show only at
 //! the first renewal or release.
 
+use std::collections::BTreeSet;
 use std::time::Duration;
 
-use futures_util::future::join3;
+use futures_util::future::try_join3;
 use http::Method;
 use serde_json::{Value, json};
-use tracing::warn;
 
-use super::api::{Call, Found, Kubernetes, ROLE};
+use super::api::{Call, Found, Kubernetes, ROLE, Rights};
 use super::connect::{PING, ping, unless_full};
 use crate::store::{Cause, Finding, StoreError};
 use crate::stores::Result;
@@ -18,18 +18,8 @@ const REVIEWS: &str = "/apis/authorization.k8s.io/v1/selfsubjectrulesreviews";
 /// The verbs that a holder needs on its Lease. A ping checks `create`.
 const VERBS: [&str; 3] = ["get", "patch", "delete"];
 
-/// What is known of our user's rights to renew and release a Lease.
-#[derive(Default)]
-pub(super) enum Rights {
-    /// The store hasn't connected yet.
-    #[default]
-    Unread,
-    /// The server has listed all RBAC rules of our user.
-    Rules(Vec<Value>),
-    /// The server lists no complete rules, but has allowed dry runs on a Lease that no Role names.
-    All,
-    Unknown,
-}
+/// The cap on the names in [`Rights::Tried`]. It is reached only if the Role has been widened.
+const MAX_TRIED: usize = 1_000;
 
 impl Kubernetes {
     /// Fails unless our user may either work with locks, or only inspect and delete them.
@@ -40,7 +30,10 @@ impl Kubernetes {
             Err(error) if error.is(Cause::Forbidden) => {
                 // A user who may renew a Lease is meant to hold locks, and its Role is incomplete.
                 let rules = self.fetch_rules().await;
-                let may_renew = rules.iter().flatten().any(|rule| grants(rule, "patch"));
+                let may_renew = match &rules {
+                    Some(rules) => rules.iter().any(|rule| grants(rule, "patch")),
+                    None => self.dry_run(Method::PATCH, PING, json!({})).await.is_ok(),
+                };
                 if may_renew
                     || self
                         .call(&format!("/{PING}"), Call::get(time))
@@ -49,7 +42,7 @@ impl Kubernetes {
                 {
                     return Err(error);
                 }
-                *self.rights.lock() = rules.map_or(Rights::Unknown, Rights::Rules);
+                *self.rights.lock() = rules.map_or(Rights::Tried(BTreeSet::new()), Rights::Rules);
                 Ok(())
             }
             Err(error) => Err(error),
@@ -67,15 +60,10 @@ impl Kubernetes {
     async fn read_rights(&self, name: Option<&str>) -> Result<()> {
         let rights = match self.fetch_rules().await {
             Some(rules) => Rights::Rules(rules),
-            None if self.may_use_any_lease().await => Rights::All,
-            None => Rights::Unknown,
+            None if self.try_verbs(PING).await.is_ok() => Rights::All,
+            None => Rights::Tried(BTreeSet::new()),
         };
-        let before = std::mem::replace(&mut *self.rights.lock(), rights);
-        if let Some(Finding { found, fix, .. }) = self.unchecked_rights()
-            && !matches!(before, Rights::Unknown)
-        {
-            warn!(target: "distlock", advice = fix, "{found}");
-        }
+        *self.rights.lock() = rights;
         let Some(verb) = self.missing_right(name) else {
             return Ok(());
         };
@@ -99,24 +87,28 @@ impl Kubernetes {
         status.get("resourceRules")?.as_array().cloned()
     }
 
-    /// Tries each of [`VERBS`] on a missing Lease. The server checks the right before it looks for
-    /// the Lease.
-    async fn may_use_any_lease(&self) -> bool {
-        let time = self.cluster.target.connect_timeout;
-        let (read, write) = (format!("/{PING}"), format!("/{PING}?dryRun=All"));
-        let dry_run = |method, body| self.call(&write, Call::with_body(method, &body, time));
-        let answers = join3(
-            self.call(&read, Call::get(time)),
-            dry_run(Method::PATCH, json!({})),
-            dry_run(Method::DELETE, json!({ "dryRun": ["All"] })),
+    /// Tries each of [`VERBS`] on the Lease `name`, and changes nothing. The server checks the right
+    /// before it looks for the Lease.
+    async fn try_verbs(&self, name: &str) -> Result<()> {
+        let (path, time) = (format!("/{name}"), self.cluster.target.connect_timeout);
+        let answers = try_join3(
+            self.call(&path, Call::get(time)),
+            self.dry_run(Method::PATCH, name, json!({})),
+            self.dry_run(Method::DELETE, name, json!({ "dryRun": ["All"] })),
         );
-        matches!(answers.await, (Ok(_), Ok(_), Ok(_)))
+        answers.await.map(drop)
     }
 
-    /// Returns a finding if our rights couldn't be checked.
+    async fn dry_run(&self, method: Method, name: &str, body: Value) -> Result<Option<Found>> {
+        let call = Call::with_body(method, &body, self.cluster.target.connect_timeout);
+        self.call(&format!("/{name}?dryRun=All"), call).await
+    }
+
+    /// Returns a finding if our rights can't be checked without a key.
     pub(super) fn unchecked_rights(&self) -> Option<Finding> {
-        let found = "our user's rights can't be checked, so a lock may fail at its first renewal";
-        matches!(*self.rights.lock(), Rights::Unknown)
+        let found =
+            "our user's rights can't be listed, so they are tried at the first use of each key";
+        matches!(*self.rights.lock(), Rights::Tried(_))
             .then(|| Finding::unknown("permissions", found, ROLE))
     }
 
@@ -126,10 +118,18 @@ impl Kubernetes {
     /// Before it fails, this fetches the rules again, because the Role may have changed.
     pub(super) async fn check_rights(&self, name: &str) -> Result<()> {
         if self.missing_right(Some(name)).is_some() {
-            Box::pin(self.read_rights(Some(name))).await
-        } else {
-            Ok(())
+            Box::pin(self.read_rights(Some(name))).await?;
         }
+        if matches!(&*self.rights.lock(), Rights::Tried(names) if !names.contains(name)) {
+            Box::pin(self.try_verbs(name)).await?;
+            if let Rights::Tried(names) = &mut *self.rights.lock() {
+                if names.len() >= MAX_TRIED {
+                    names.clear();
+                }
+                names.insert(name.to_owned());
+            }
+        }
+        Ok(())
     }
 
     /// Returns the first verb that the cached rules don't grant. `None` also without rules.

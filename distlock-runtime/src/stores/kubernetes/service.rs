@@ -293,9 +293,19 @@ impl Service for Kubernetes {
         else {
             return Ok(false);
         };
-        let patch = lease::without_result(&found.version()?);
+        let version = found.version()?;
+        // An empty Lease would still count against the namespace's quota.
+        let call = if found.may_be_deleted() && found.view()?.nodes.is_empty() {
+            Call::with_body(Method::DELETE, &lease::unchanged(&version), lock.timeout)
+        } else {
+            Call::with_body(
+                Method::PATCH,
+                &lease::without_result(&version),
+                lock.timeout,
+            )
+        };
         let changed = || StoreError::transient("the Lease has changed meanwhile");
-        self.patch(&lease::name(&self.key(lock)), &patch, lock.timeout)
+        self.call(&format!("/{}", lease::name(&self.key(lock))), call)
             .await?
             .map(|_| true)
             .ok_or_else(changed)

@@ -47,7 +47,7 @@ pub(super) async fn a_reader_lists_locks_and_gets_none(cluster: &Kubernetes) {
 
 /// Other tests need the review of rights, so this one has a server of its own.
 #[tokio::test]
-async fn rights_that_cannot_be_listed_are_tried_or_unknown() {
+async fn rights_that_cannot_be_listed_are_tried() {
     let cluster = Kubernetes::start().await;
     cluster.create_namespace("all").await;
     cluster
@@ -67,4 +67,9 @@ async fn rights_that_cannot_be_listed_are_tried_or_unknown() {
     };
     eventually("an unknown finding", async || is_unknown("few").await).await;
     assert!(!is_unknown("all").await);
+    // The user could create the Lease, but not renew it.
+    let locks = connect(cluster.url("few")).await;
+    let error = locks.lock("k").acquire().await.unwrap_err();
+    assert!(error.to_string().contains("a Role must grant"), "{error}");
+    assert!(lease(&cluster, "few", "k").await.is_none());
 }
