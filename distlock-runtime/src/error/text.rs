@@ -186,7 +186,7 @@ impl fmt::Display for LockError {
             LockError::NoReplica { key, .. } => write!(
                 f,
                 "no replica has started the job `{}`, so its trigger is withdrawn; check that a \
-                 replica is up, and that its version of distlock has triggers",
+                 replica is up, and that its version of distlock has this kind of trigger",
                 OneLine(key)
             ),
             LockError::NotInstalled => f.write_str(

@@ -40,7 +40,7 @@ const MIN_WAIT: Duration = Duration::from_millis(100);
 /// the run.
 pub(super) const MAX_END_DELAY: Duration = Duration::from_secs(1);
 
-/// How long a call waits for the job's lock before it looks after triggers.
+/// How long a call waits for the job's lock before it begins to mark triggers as taken.
 const LONG_WAIT: Duration = Duration::from_secs(1);
 
 /// The outcome of a run, as this replica has learned it.

@@ -48,6 +48,9 @@ const FRACTIONS: usize = 4;
 /// How much longer than twice the fastest write a write may take, before it counts as slow.
 const TOLERANCE: Duration = Duration::from_millis(100);
 
+/// A write that takes longer was delayed by an outage, and tells nothing of the store's speed.
+const MAX_NORMAL_WRITE: Duration = Duration::from_secs(2);
+
 /// The interval between two warnings of overload.
 const WARNING_INTERVAL: Duration = Duration::from_secs(60);
 
@@ -262,8 +265,8 @@ impl Limit {
         self.current / FRACTIONS
     }
 
-    /// Halves the limit in a round of slow writes, and adds a quarter in a round of fast ones. Until
-    /// the first slow write, a round doubles it.
+    /// Adjusts the limit after one write. As many slow writes as the limit has steps halve it, and
+    /// as many fast ones add a quarter. Until the first slow write, they double it.
     fn observe(&mut self, write_time: Duration) {
         let min = MIN_STEPS.min(self.max_steps) * FRACTIONS;
         let fastest = self.fastest.map_or(write_time, |time| time.min(write_time));
@@ -276,7 +279,7 @@ impl Limit {
             self.current = (self.current - FRACTIONS / 2).max(min);
         } else {
             // So few steps cause no queue. The store itself has become slower.
-            self.fastest = Some(write_time);
+            self.fastest = Some(write_time.min(MAX_NORMAL_WRITE));
         }
     }
 

@@ -190,14 +190,7 @@ impl LockManager {
     ///
     /// If the future is dropped, the job may be resumed or not.
     pub async fn resume_job(&self, key: impl Into<String>) -> Result<bool, LockError> {
-        let resume = |state: &mut State| {
-            let now = Millis::now();
-            let was_paused = state.pause_at(now).is_some();
-            if let Some(pause) = state.pause.as_mut().filter(|_| was_paused) {
-                pause.until = Some(now);
-            }
-            was_paused
-        };
+        let resume = |state: &mut State| state.end_pause(Millis::now());
         self.change_and_announce(&key.into(), resume).await
     }
 

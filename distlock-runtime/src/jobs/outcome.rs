@@ -5,7 +5,7 @@
 //! 2. Make the call for the run (`attempt`). If another run has to end first, make the call for
 //!    that one, and then come back.
 //! 3. If another replica has the run, leave, and read the state a little later. Most runs have
-//!    ended by then, so a further replica costs two requests.
+//!    ended by then, so a further replica costs two requests. A job with long runs skips this.
 //! 4. If the run hasn't ended, make the call again, and wait for its lock. After a crash, that takes
 //!    the run over.
 
@@ -57,7 +57,9 @@ impl Job {
                     Box::pin(self.finish_first(*earlier, work)).await?
                 }
                 Err(NoOutcome::Held) if !is_elsewhere => {
-                    if let Some(run) = self.look_later(id, time_left()).await? {
+                    if self.last_run_time() < MAX_LOOK_DELAY
+                        && let Some(run) = self.look_later(id, time_left()).await?
+                    {
                         let source = Source::State;
                         return Ok(Some(Ended { run, source }));
                     }
@@ -104,7 +106,7 @@ impl Job {
             return Ok(permit);
         }
         // Only a skip is left. If it can't be recorded before the next due time, that one does it.
-        self.enter_when_idle(deadline).await
+        self.enter_when_idle(self.look_patience(), deadline).await
     }
 
     /// Waits at the gate. An announcement makes the wait urgent, because a trigger may wait behind
@@ -122,12 +124,16 @@ impl Job {
         self.gate.enter(Priority::Woken, deadline.remaining()).await
     }
 
-    /// Waits until no start and no end needs a permit. Returns `None` if `deadline` comes first.
-    /// Under a lasting overload, a job with a long period still gets its turn.
-    async fn enter_when_idle(&self, deadline: Time) -> Result<Option<Permit>, LockError> {
+    /// Waits until no start and no end needs a permit, and becomes urgent after `patience`. Returns
+    /// `None` if `deadline` comes first.
+    async fn enter_when_idle(
+        &self,
+        patience: Duration,
+        deadline: Time,
+    ) -> Result<Option<Permit>, LockError> {
         let mut permit = None;
         for priority in [Priority::Idle, Priority::Urgent] {
-            let time = deadline.remaining().min(self.look_patience());
+            let time = deadline.remaining().min(patience);
             if permit.is_none() && !time.is_zero() {
                 permit = self.enter_unless_woken(priority, time).await?;
             }
@@ -154,11 +160,14 @@ impl Job {
             Either::Left((slept, _)) => slept?,
             Either::Right(_) => wake.notify_one(),
         }
-        let Some(_permit) = self.enter_when_idle(deadline).await? else {
+        // A takeover needs time to start.
+        let patience =
+            (self.last_start(id, true).remaining() / 2).clamp(MAX_LOOK_DELAY, self.look_patience());
+        let Some(_permit) = self.enter_when_idle(patience, deadline).await? else {
             return Ok(None);
         };
         let outcome = |state: &State| {
-            // This replica may have used the wake-up for a trigger while it waited for a lock.
+            // `take_triggers` may have consumed the wake-up of a trigger that still waits.
             if state.trigger.is_some() {
                 wake.notify_one();
             }
@@ -168,11 +177,15 @@ impl Job {
         Ok(Box::pin(self.look(outcome)).await.ok().flatten())
     }
 
+    /// Returns how long the job's last run has taken, as far as this replica knows.
+    fn last_run_time(&self) -> Duration {
+        let took = |state: &State| state.last.as_ref()?.took;
+        self.state.with_latest(took).flatten().unwrap_or_default()
+    }
+
     /// Returns how long the run of another replica probably takes, until its end is recorded.
     fn look_delay(&self, id: RunId) -> Duration {
-        let took = |state: &State| state.last.as_ref()?.took;
-        let took = self.state.with_latest(took).flatten().unwrap_or_default();
-        let mut delay = took.min(MAX_LOOK_DELAY) * 5 / 4 + MAX_END_DELAY * 3 / 2;
+        let mut delay = self.last_run_time().min(MAX_LOOK_DELAY) * 5 / 4 + MAX_END_DELAY * 3 / 2;
         // After a failure, this replica has to try before the one that has failed.
         if let Some(due) = id
             .due_time()
@@ -188,8 +201,8 @@ impl Job {
             .min(time_to_start / 2)
     }
 
-    /// Makes one call for a run that goes first, and records its outcome. This replica has just held
-    /// the job's lock, so that run isn't in progress under it.
+    /// Finishes the run `earlier`, which has to end before this replica's own run can start, and
+    /// records its outcome. This replica has just held the job's lock, so nobody runs it now.
     async fn finish_first<F: Work>(
         &self,
         mut earlier: Run,

@@ -197,7 +197,7 @@ impl Job {
             }
             if run.outcome != JobOutcome::Failed || attempt == self.schedule.attempts {
                 if source == Source::Result {
-                    // That sets the gauges, and lets the next start take one write.
+                    // Read the state: it sets the gauges, and saves the next start a conflict.
                     self.look_later(id, time_left()).await?;
                 }
                 break;

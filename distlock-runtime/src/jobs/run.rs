@@ -233,7 +233,7 @@ impl Run {
             },
             None => RunId::Due {
                 due: Seconds(number(saved, "due").unwrap_or(0)),
-                attempt: attempt.unwrap_or(1),
+                attempt: attempt.unwrap_or(1).max(1),
             },
         };
         let result = saved.get("result").and_then(Value::as_str);

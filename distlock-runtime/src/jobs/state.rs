@@ -44,7 +44,7 @@ pub(super) struct State {
     pub(super) schedule: String,
     /// All active schedules, each with the time after which its due times count.
     schedules: BTreeMap<String, Seconds>,
-    /// The schedule of the replica that has last started.
+    /// The schedule of the replica that has last started. Older versions don't write it.
     deployed: String,
     /// The `start_within` of `schedule`.
     start_within: Option<Duration>,
@@ -84,6 +84,8 @@ pub(super) struct Pause {
     pub(super) since: Millis,
     /// `None` until somebody resumes the job.
     pub(super) until: Option<Millis>,
+    /// When an operator has last set `until`.
+    changed: Millis,
 }
 
 impl State {
@@ -133,7 +135,17 @@ impl State {
             owner: owner.to_owned(),
             since: earlier.map_or(now, |pause| pause.since),
             until,
+            changed: now,
         });
+    }
+
+    /// Ends the pause that is in force. Returns whether there was one.
+    pub(super) fn end_pause(&mut self, now: Millis) -> bool {
+        let was_paused = self.pause_at(now).is_some();
+        if let Some(pause) = self.pause.as_mut().filter(|_| was_paused) {
+            (pause.until, pause.changed) = (Some(now), now);
+        }
+        was_paused
     }
 
     /// Queues the triggered run `id`, unless one is queued already. Returns the one that is.
@@ -248,6 +260,9 @@ impl State {
             return;
         }
         self.add_to_history(run.clone());
+        if run.outcome == JobOutcome::Succeeded && self.is_backfill(run) {
+            return;
+        }
         // The outcome of a blocked run may come after those of later runs.
         let is_latest = |known: &Option<Run>| {
             own_start.is_some()
@@ -263,6 +278,16 @@ impl State {
         }
     }
 
+    /// Returns whether `run` redoes a period that says nothing about the job's health: one before
+    /// the last run's, or that one if it has succeeded.
+    fn is_backfill(&self, run: &Run) -> bool {
+        let (Some(due), Some(last)) = (run.id.redone(), &self.last) else {
+            return false;
+        };
+        let last_due = last.id.due().seconds();
+        due < last_due || due == last_due && last.outcome == JobOutcome::Succeeded
+    }
+
     /// Moves the run in progress to the history, as an interrupted one.
     pub(super) fn interrupt(&mut self) {
         if let Some(run) = self.running.take() {
@@ -273,6 +298,7 @@ impl State {
     /// Records that a replica has come to `due`, and that none has come to the due times since
     /// `reached`.
     fn reach(&mut self, schedule: &Schedule, due: Seconds, now: Seconds, credible_until: Seconds) {
+        self.skip_replaced(schedule, due, now);
         if let Some(after) = self.unreached_after(schedule) {
             self.skip_missed(schedule, after, due.before(), now);
         }

@@ -8,7 +8,7 @@ use std::time::Duration;
 use serde::ser::{Serialize, SerializeMap, Serializer};
 use serde_json::Value;
 
-use super::{Pause, State};
+use super::{Pause, State, TRIGGER_WINDOW};
 use crate::call::member;
 use crate::jobs::run::Run;
 use crate::jobs::time::{Millis, Seconds};
@@ -34,9 +34,10 @@ impl Format for State {
             known.filter_map(|(text, since)| Some((text.clone(), Seconds(since.as_u64()?))));
         let history = history.as_array().into_iter().flatten();
         let trigger_poll = take("trigger_poll").as_u64().map(Duration::from_secs);
+        let trigger_poll = trigger_poll.map(|time| time.min(TRIGGER_WINDOW));
         let mut state = State {
             schedules: current.into_iter().chain(known).collect(),
-            deployed: take("deployed").as_str().unwrap_or(&schedule).to_owned(),
+            deployed: take("deployed").as_str().unwrap_or_default().to_owned(),
             schedule,
             start_within: take("start_within").as_u64().map(Duration::from_secs),
             trigger_poll: Some(trigger_poll.unwrap_or(TRIGGER_POLL)).filter(|it| !it.is_zero()),
@@ -65,8 +66,8 @@ impl Format for State {
         member(object, "schedule", Some(&self.schedule));
         member(object, "since", since.map(|since| since.0));
         member(object, "schedules", Some(Schedules(self)));
-        let is_other = |deployed: &&String| **deployed != self.schedule;
-        member(object, "deployed", Some(&self.deployed).filter(is_other));
+        let deployed = Some(&self.deployed).filter(|text| !text.is_empty());
+        member(object, "deployed", deployed);
         member(
             object,
             "start_within",
@@ -146,15 +147,20 @@ impl Serialize for Pause {
         if let Some(until) = self.until {
             object.serialize_entry("until", &until.0)?;
         }
+        if self.changed != self.since {
+            object.serialize_entry("changed", &self.changed.0)?;
+        }
         object.end()
     }
 }
 
 fn parse_pause(saved: &Value) -> Option<Pause> {
+    let since = Millis(number(saved, "since").unwrap_or(0));
     saved.is_object().then(|| Pause {
         owner: text(saved, "owner").unwrap_or_default(),
-        since: Millis(number(saved, "since").unwrap_or(0)),
+        since,
         until: number(saved, "until").map(Millis),
+        changed: number(saved, "changed").map_or(since, Millis),
     })
 }
 

@@ -5,7 +5,7 @@
 //!
 //! | That due time | Problem |
 //! |---|---|
-//! | falls into a pause | none. The due times after the pause count |
+//! | falls into a pause, or could still start when that began | none. The due times after the pause count |
 //! | hasn't come, or may still start | none |
 //! | is running, for less than a period since its first start | none, however late that start was |
 //! | has failed, and gets a further attempt | none |
@@ -21,7 +21,7 @@ use std::time::Duration;
 
 use super::State;
 use crate::jobs::Schedule;
-use crate::jobs::run::{JobOutcome, Run};
+use crate::jobs::run::{JobOutcome, PAUSED, Run};
 use crate::jobs::time::{Millis, Seconds};
 
 /// How long after its due time or its start a run may go without a replica, before that shows. The
@@ -52,10 +52,11 @@ impl State {
     /// Prepares the rule for the time `now`. `own` is a schedule that needn't be parsed again.
     pub(in crate::jobs) fn health(&self, own: Option<&Schedule>, now: Millis) -> Health<'_> {
         // A replica of the old deployment may have had the last run. So beside the schedule of that
-        // run, those count that were deployed later.
+        // run, the deployed one counts. If the state doesn't name it, any newer one may be it.
         let current_since = self.schedules.get(&self.schedule);
         let may_be_in_use = |(text, since): &(&String, &Seconds)| {
-            **text == self.schedule || **text == self.deployed || Some(*since) > current_since
+            let may_be_deployed = self.deployed.is_empty() && Some(*since) > current_since;
+            **text == self.schedule || **text == self.deployed || may_be_deployed
         };
         let schedules = self.schedules.iter().filter(may_be_in_use);
         let schedules = schedules.filter_map(|(text, since)| {
@@ -87,7 +88,7 @@ impl Health<'_> {
         }
         // While replicas come to each due time, a failure says more than its consequence.
         let failure = self.failure();
-        let after = failure.map_or(Seconds(0), end_of).max(self.counts_from());
+        let after = self.after_pauses(failure.map_or(Seconds(0), end_of).max(self.last_success()));
         let is_abandoned = abandoned.is_some_and(|run| {
             let start = run.start.unwrap_or_default().seconds();
             !run.id.is_trigger() && start + GRACE <= now && self.last_success() < start
@@ -98,23 +99,25 @@ impl Health<'_> {
         failure.map(|_| JobProblem::Failed)
     }
 
-    /// Returns the last run if it has failed for good, and the job isn't paused.
+    /// Returns the last run that gets no further attempt, if it has failed and the job isn't paused.
     pub(in crate::jobs) fn failure(&self) -> Option<&Run> {
         let state = self.state;
-        let last = state.last.as_ref()?;
-        let may_be_retried = last.id.due_time().is_some_and(|due| {
+        let may_be_retried = |due: Seconds| {
             let is_running = self.running(due).is_some();
             let may_start = |schedule| self.now.seconds() < self.last_start(schedule, due);
             let mut schedules = self.schedules.iter().map(|(_, schedule, _)| schedule);
             state.done < due && (is_running || schedules.any(may_start))
-        });
+        };
+        let finished = state.history.iter().rev().filter(|run| run.has_finished());
+        let mut runs = state.last.iter().chain(finished);
+        let last = runs.find(|run| !run.id.due_time().is_some_and(may_be_retried))?;
         let is_paused = state.pause_at(self.now).is_some();
-        (last.outcome == JobOutcome::Failed && !may_be_retried && !is_paused).then_some(last)
+        (last.outcome == JobOutcome::Failed && !is_paused).then_some(last)
     }
 
     /// Returns the time from which the job is overdue, unless a run succeeds before.
     pub(in crate::jobs) fn overdue_time(&self) -> Option<Seconds> {
-        self.overdue_after(self.counts_from())
+        self.overdue_after(self.after_pauses(self.last_success()))
     }
 
     /// Returns the schedule that is in use. That is the one of the last run, unless its next due
@@ -130,11 +133,27 @@ impl Health<'_> {
         Some((text, schedule))
     }
 
-    /// Returns the time after which due times are expected to succeed.
-    fn counts_from(&self) -> Seconds {
-        let pause = self.state.pause.as_ref();
-        let resumed = pause.map(|pause| pause.until.unwrap_or(self.now).seconds());
-        self.last_success().max(resumed.unwrap_or_default())
+    /// Moves `after` past the due times that pauses excuse. A job that was overdue before a pause
+    /// is still overdue after it.
+    fn after_pauses(&self, after: Seconds) -> Seconds {
+        // The state keeps only the latest pause, but the history has the due times of earlier ones.
+        let history = self.state.history.iter();
+        let later = history.filter(|run| run.id.due_time() > Some(after));
+        let paused = later.take_while(|run| run.error.as_deref() == Some(PAUSED));
+        let after = paused
+            .filter_map(|run| run.id.due_time())
+            .last()
+            .unwrap_or(after);
+        let Some(pause) = &self.state.pause else {
+            return after;
+        };
+        let overdue = self.overdue_after(after);
+        let was_overdue = overdue.is_some_and(|time| time.millis() < pause.since);
+        if was_overdue && self.state.pause_at(self.now).is_none() {
+            after
+        } else {
+            after.max(pause.until.unwrap_or(self.now).seconds())
+        }
     }
 
     fn last_success(&self) -> Seconds {
@@ -147,13 +166,18 @@ impl Health<'_> {
             let due = schedule.next(after.max(*since))?;
             let next = schedule.next(due)?;
             let has_failed = |run: &Run| run.id.due_time() >= Some(due) && run.has_finished();
-            Some(if let Some(run) = self.running(due) {
+            let has_failed = self.state.last.as_ref().is_some_and(has_failed);
+            // After a failure, the next due time gets its chance.
+            let running = self
+                .running(due)
+                .or(self.running(next).filter(|_| has_failed));
+            Some(if let Some(run) = running {
                 // A repeat doesn't get a new period, or a run that kills its process would never show.
                 let starts = self.state.history.iter().chain([run]);
                 let starts = starts.filter(|earlier| earlier.id == run.id);
                 let first_start = starts.filter_map(|run| run.start).min()?.seconds();
                 first_start.max(due) + next.since(due)
-            } else if self.state.last.as_ref().is_some_and(has_failed) {
+            } else if has_failed {
                 next
             } else if self.state.done >= due {
                 due

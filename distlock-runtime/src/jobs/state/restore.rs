@@ -5,7 +5,7 @@
 //! later runs. But a replica still has the last state that it has seen, and each write counts up
 //! `writes`. So it notices the loss, and writes back what it knows.
 
-use super::State;
+use super::{HISTORY, State};
 use crate::jobs::run::Run;
 
 impl State {
@@ -19,22 +19,22 @@ impl State {
     /// Adds what `later` has, and keeps what others have written since the loss.
     pub(super) fn restore(&mut self, later: &State) {
         let stored = std::mem::replace(self, later.clone());
-        // A run that `later` has in progress may have ended unseen, so only the store's count.
-        let is_open = |run: &Run| {
-            let is_overtaken = run.id.due_time().is_some_and(|due| due < later.started);
-            !is_overtaken && !later.find(run.id).is_some_and(Run::is_over)
-        };
-        self.running = stored.running.filter(is_open);
-        self.trigger = stored.trigger.filter(is_open);
+        let is_open = |run: &Run| !later.is_past(run) && !stored.is_past(run);
+        let mut running = stored.running.iter().chain(&later.running);
+        let running = running.find(|run| is_open(run)).cloned();
+        let is_queued =
+            |run: &Run| is_open(run) && running.as_ref().is_none_or(|it| it.id != run.id);
+        self.trigger = stored.trigger.clone().filter(is_queued);
+        self.running = running;
         let known_until = later.history.iter().filter_map(|run| run.ended).max();
         for run in stored.history.iter().filter(|run| run.ended > known_until) {
             self.record(run);
         }
         // Those who have written these runs have reported them.
         self.added.clear();
-        // Of two copies of one pause, the one with an end has been resumed.
+        // An older version resumes a job without setting `changed`.
         let pauses = stored.pause.into_iter().chain(self.pause.take());
-        self.pause = pauses.max_by_key(|pause| (pause.since, pause.until.is_some()));
+        self.pause = pauses.max_by_key(|pause| (pause.changed, pause.until.is_some()));
         for (schedule, since) in stored.schedules {
             self.schedules.entry(schedule).or_insert(since);
         }
@@ -42,5 +42,20 @@ impl State {
         self.started = self.started.max(stored.started);
         self.done = self.done.max(stored.done);
         self.writes = self.writes.max(stored.writes);
+    }
+
+    /// Returns whether this state shows that `run` has ended, or that a later due time has started.
+    fn is_past(&self, run: &Run) -> bool {
+        let known = self.find(run.id);
+        let is_overtaken = match run.id.due_time() {
+            Some(due) => due < self.started,
+            // A triggered run may be so old that it has left the history.
+            None => {
+                let oldest = self.history.iter().find_map(|run| run.ended);
+                let is_older = oldest.is_some_and(|end| run.id.time().seconds() <= end);
+                known.is_none() && self.history.len() >= HISTORY && is_older
+            }
+        };
+        is_overtaken || known.is_some_and(Run::is_over)
     }
 }

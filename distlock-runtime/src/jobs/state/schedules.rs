@@ -48,6 +48,25 @@ impl State {
         self.schedules.insert(self.schedule.clone(), since.min(now));
     }
 
+    /// Adds to the history the due times that the previous schedule has missed before `schedule` was
+    /// deployed. Only now is it certain that no replica of the old deployment comes to them.
+    pub(super) fn skip_replaced(&mut self, schedule: &Schedule, due: Seconds, now: Seconds) {
+        let deployed = self.schedules.get(&schedule.to_string());
+        let Some(&deployed) = deployed.filter(|since| **since > self.reached) else {
+            return;
+        };
+        let earlier = self
+            .schedules
+            .iter()
+            .filter(|(_, since)| **since < deployed);
+        if let Some((previous, &since)) = earlier.max_by_key(|(_, since)| **since)
+            && let Some(previous) = Schedule::parse(previous)
+        {
+            let until = deployed.min(due.before());
+            self.skip_missed(&previous, self.reached.max(since), until, now);
+        }
+    }
+
     /// Records that `schedule` has come to `due`. Removes each other schedule with a due time
     /// between `reached` and `due`: no replica has come to it, so the schedule isn't deployed.
     pub(super) fn retire_schedules(&mut self, schedule: &Schedule, due: Seconds, now: Seconds) {

@@ -73,3 +73,18 @@ fn a_pause_after_the_loss_is_kept() {
         );
     });
 }
+
+#[test]
+fn a_pause_whose_end_was_removed_is_restored_without_it() {
+    script(async |world| {
+        world.join(0, hourly(), SECOND).await;
+        until(70 * MINUTE).await;
+        world.pause(Some(10 * MINUTE)).await;
+        sleep(MINUTE).await;
+        let snapshot = world.snapshot().await;
+        world.pause(None).await;
+        sleep(MINUTE).await;
+        world.go_back_to(snapshot).await;
+        assert_eq!(world.dues_at(185).await, [60]);
+    });
+}

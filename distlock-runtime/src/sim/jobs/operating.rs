@@ -21,7 +21,7 @@ impl World {
         self.operate(pause).await.unwrap();
     }
 
-    async fn resume(&self) -> bool {
+    pub(super) async fn resume(&self) -> bool {
         let resume = async |locks: LockManager| locks.resume_job("job").await;
         self.operate(resume).await.unwrap()
     }

@@ -36,6 +36,40 @@ fn a_job_without_a_replica_becomes_overdue() {
     });
 }
 
+#[test]
+fn a_pause_excuses_only_its_own_due_times() {
+    for (pauses, is_overdue) in [
+        (&[(185, 186)][..], true),
+        (&[(110, 186)], false),
+        (&[(110, 181), (185, 186)], false),
+    ] {
+        script(async |world| {
+            world.run_once().await;
+            for (begin, end) in pauses {
+                until(*begin * MINUTE).await;
+                world.pause(None).await;
+                until(*end * MINUTE).await;
+                world.resume().await;
+            }
+            assert_eq!(world.status().await.is_overdue, is_overdue, "{pauses:?}");
+        });
+    }
+}
+
+#[test]
+fn a_schedule_that_was_rolled_back_hides_no_outage() {
+    script(async |world| {
+        world.run_once().await;
+        for (name, schedule) in [(1, Schedule::every(24 * HOUR)), (2, hourly())] {
+            let replica = world.join(name, schedule, SECOND).await;
+            sleep(MINUTE).await;
+            replica.shut_down(MINUTE).await;
+        }
+        until(185 * MINUTE).await;
+        assert!(world.status().await.is_overdue);
+    });
+}
+
 #[cfg(feature = "cron")]
 #[test]
 fn a_new_spelling_costs_no_missed_run() {
@@ -58,6 +92,18 @@ fn a_schedule_that_was_replaced_comes_back_as_a_new_one() {
         new.shut_down(MINUTE).await;
         world.join(2, hourly(), SECOND).await;
         assert_eq!(world.dues_at(305).await, [60, 180, 300]);
+    });
+}
+
+#[test]
+fn a_due_time_that_was_missed_before_a_new_schedule_is_reported() {
+    script(async |world| {
+        world.run_once().await;
+        until(125 * MINUTE).await;
+        world.join(1, Schedule::every(3 * HOUR), SECOND).await;
+        until(185 * MINUTE).await;
+        let expected = [(60, Succeeded), (120, Skipped), (180, Succeeded)];
+        assert_eq!(world.history().await, expected);
     });
 }
 

@@ -113,3 +113,19 @@ fn a_redo_keeps_its_period_after_a_crash() {
         assert_eq!(world.dues_at(185).await, [0, 0]);
     });
 }
+
+#[test]
+fn only_the_redo_of_the_failed_period_ends_the_failure() {
+    script(async |world| {
+        let fail = || Err("no paper".to_owned());
+        let failing = world.start(0, 0, (hourly(), SECOND), fail).await;
+        until(130 * MINUTE).await;
+        failing.shut_down(MINUTE).await;
+        world.join(1, hourly(), SECOND).await;
+        for (due, has_problem) in [(HOUR, true), (2 * HOUR, false)] {
+            world.redo(due).await.unwrap();
+            sleep(MINUTE).await;
+            assert_eq!(world.status().await.problem.is_some(), has_problem);
+        }
+    });
+}
