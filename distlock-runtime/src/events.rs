@@ -34,8 +34,8 @@ pub(crate) use self::jobs::{JobLog, LoggedRun, jobs_overloaded, triggers_not_rea
 pub(crate) use self::listener::{Callback, Listener};
 pub use self::listener::{LockEvent, LockEventKind};
 pub(crate) use self::mistakes::{
-    doubtful_name, lock_order, not_run, polled_after_its_end, prefix_cleaned, prefix_ignored,
-    runtime_ended, unknown_variable,
+    lock_order, not_run, polled_after_its_end, prefix_cleaned, prefix_ignored, runtime_ended,
+    unknown_variable,
 };
 #[cfg(feature = "idempotent")]
 pub(crate) use self::replays::{dropped_member, ignored_marks, shared_name};

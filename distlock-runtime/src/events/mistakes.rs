@@ -93,17 +93,3 @@ pub(crate) fn unknown_variable(given: &str, meant: &str) {
     let advice = format!("if you mean {meant}, rename it");
     warn!(target: "distlock", advice, "the environment variable {given:?} is unknown, and is ignored");
 }
-
-/// Warns once that the store's prefix, schema or path has `what` a paste may have left.
-pub(crate) fn doubtful_name(name: &str, what: &'static str, advice: &str) {
-    static LOGGED: Mutex<BTreeSet<(String, &'static str)>> = Mutex::new(BTreeSet::new());
-
-    if LOGGED.lock().insert((name.to_owned(), what)) {
-        warn!(
-            target: "distlock",
-            advice,
-            "the store's {name} may have {what}; if other processes write it differently, this one \
-             doesn't exclude them"
-        );
-    }
-}

@@ -86,9 +86,6 @@ fn existing<T>(found: io::Result<T>) -> io::Result<Option<T>> {
 }
 
 /// Returns whether the disk has no free block or inode for our user.
-///
-/// A record that only keeps a fencing token is then deleted, and not rewritten, so that `forget`
-/// and releases free space. Tokens are times, so they keep rising unless the clock is set back.
 fn is_full(error: &io::Error) -> bool {
     matches!(
         error.kind(),

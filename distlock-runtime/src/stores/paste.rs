@@ -5,11 +5,14 @@
 //! may have, too, is a warning. The checks see a URL before it is decoded: whoever means such a
 //! character writes it percent-encoded, which also ends the warning.
 
+use std::collections::BTreeSet;
+
 use percent_encoding::{NON_ALPHANUMERIC, utf8_percent_encode};
+use tracing::warn;
 
 use crate::LockError;
 use crate::error::invalid;
-use crate::events::doubtful_name;
+use crate::sync::Mutex;
 
 /// A stray character, and a description of what it probably is.
 type Trace = (char, &'static str);
@@ -177,12 +180,23 @@ fn refusal((character, what): Trace, place: &str) -> String {
     )
 }
 
+/// Warns once for each name and kind of trace.
 fn warn_of(name: &str, (character, what): Trace, place: &str) {
+    static LOGGED: Mutex<BTreeSet<(String, &str)>> = Mutex::new(BTreeSet::new());
+
+    if !LOGGED.lock().insert((name.to_owned(), what)) {
+        return;
+    }
     let advice = format!(
         "if all processes use this name, {}, which ends this warning",
         encode(character, place)
     );
-    doubtful_name(name, what, &advice);
+    warn!(
+        target: "distlock",
+        advice,
+        "the store's {name} may have {what}; if other processes write it differently, this one \
+         doesn't exclude them"
+    );
 }
 
 fn encode(character: char, place: &str) -> String {

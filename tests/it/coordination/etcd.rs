@@ -292,7 +292,9 @@ async fn a_full_quota_names_compaction_and_allows_releases_and_replays() {
         .await;
     let locks = connect(etcd.url()).await;
     let guard = hold(locks.lock("held").ttl(FOR_EVER)).await;
-    pay(&locks, "paid", "receipt".to_owned()).await.unwrap();
+    // With `locks`, this call would leave a lease that a later lock can use in a full etcd.
+    let payer = connect(etcd.url()).await;
+    pay(&payer, "paid", "receipt".to_owned()).await.unwrap();
     etcd.etcdctl("put filler")
         .arg("x".repeat(100_000))
         .output()

@@ -29,7 +29,12 @@ pub(super) fn risk(folder: &Path) -> Option<Finding> {
 
 /// Checks the folder's drive. `test_file` is an unused path on it.
 pub(super) fn diagnose(folder: &Path, test_file: &Path) -> Finding {
-    risk(folder).unwrap_or_else(|| match try_to_link(test_file) {
+    let unwritable = || {
+        fs::write(test_file, "")
+            .err()
+            .map(|error| unchecked(&error))
+    };
+    risk(folder).or_else(unwritable).unwrap_or_else(|| match try_to_link(test_file) {
         Ok(()) => Finding::ok(CHECK, "the folder is on a local drive"),
         Err(error) => Finding::unknown(
             CHECK,
@@ -51,21 +56,31 @@ pub(super) fn unchecked(cause: &impl Display) -> Finding {
 }
 
 fn is_on_network(folder: &Path) -> io::Result<bool> {
-    let existing = folder.ancestors().find(|path| path.exists());
-    // This resolves a mapped drive or a link to the share behind it.
-    let real = existing.unwrap_or(folder).canonicalize()?;
-    Ok(match real.components().next() {
-        Some(Component::Prefix(prefix)) => {
-            matches!(prefix.kind(), Prefix::UNC(..) | Prefix::VerbatimUNC(..))
+    let mut unchecked = None;
+    // Our user may lack the right to open the folder, and yet have it for a parent on that drive.
+    for path in folder.ancestors().filter(|path| path.exists()) {
+        // This resolves a mapped drive or a link to the share behind it.
+        match path.canonicalize() {
+            Ok(real) if is_share(&real) => return Ok(true),
+            Ok(_) => break,
+            Err(error) => unchecked = unchecked.or(Some(error)),
         }
-        _ => false,
-    })
+    }
+    unchecked.map_or(Ok(false), Err)
 }
 
-/// Makes a hard link, which NTFS has and FAT lacks. The standard library can't name a file system.
+fn is_share(path: &Path) -> bool {
+    let Some(Component::Prefix(prefix)) = path.components().next() else {
+        return false;
+    };
+    matches!(prefix.kind(), Prefix::UNC(..) | Prefix::VerbatimUNC(..))
+}
+
+/// Makes a hard link to a file, and deletes both. NTFS has hard links, and FAT lacks them. The
+/// standard library can't name a file system.
 fn try_to_link(path: &Path) -> io::Result<()> {
     let link = path.with_extension("link");
-    let linked = fs::write(path, "").and_then(|()| fs::hard_link(path, &link));
+    let linked = fs::hard_link(path, &link);
     // A sweep deletes what stays.
     let _ = (fs::remove_file(path), fs::remove_file(link));
     linked

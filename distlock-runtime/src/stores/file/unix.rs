@@ -111,6 +111,8 @@ impl Backend for Files {
         let new = envelope::wrap(key, &change);
         // After a conflict, the step reads the file, which corrects this.
         self.remember(key, new.as_deref().map(str::as_bytes));
+        // On a full disk, a record that only keeps a fencing token is deleted, so that `forget` and
+        // releases free space. Tokens are times, so they keep rising unless the clock is set back.
         let to_delete = change.is_only_token.then(|| old.clone());
         let mut swapped = self.folder.put_if(key, old, new, &change).await;
         if let Some(old) = to_delete

@@ -12,9 +12,11 @@
 //! # Invariants
 //!
 //! - A file is complete and flushed before it gets a record's name, and is never modified. So a
-//!   reader needs no lock, and a killed process leaves either the old record or the new one.
+//!   reader that finds the file needs no lock, and a killed process leaves either the old record or
+//!   the new one.
 //! - Windows may report a file as missing while it is being replaced. So a record counts as missing
-//!   only if it is so under its lock file.
+//!   only if it is so under its lock file. A reader that can't create that file reads twice, with a
+//!   pause that outlasts a rename.
 //! - Only the writer that has the lock file open changes a record or its `.new` file. So of two
 //!   writers that have read the same version, at most one succeeds.
 //! - A file that another program has open, such as a virus scanner, makes a write count as a
@@ -188,6 +190,7 @@ impl Backend for Files {
         let write = move |path: &Path| {
             let write = |new| swap(path, old.as_deref(), new, change.is_durable);
             match write(new.as_deref()) {
+                // Free space. Fencing tokens are times, so they keep rising without the record.
                 Err(error) if is_full(&error) && change.is_only_token => write(None),
                 written => written,
             }

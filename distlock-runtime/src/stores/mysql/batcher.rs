@@ -198,8 +198,7 @@ impl Worker {
             let mut connection = next?;
             // The server may have closed a reused connection while it was idle. A new connection
             // gets no retry, which ends this loop.
-            let may_repeat =
-                std::mem::replace(&mut connection.was_used, true) && self.kind == Kind::Repeatable;
+            let may_repeat = connection.was_idle && self.kind == Kind::Repeatable;
             batch.retain(|request| !request.reply.is_closed());
             if batch.is_empty() {
                 self.pool.put(connection);

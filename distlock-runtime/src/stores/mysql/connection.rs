@@ -75,9 +75,8 @@ pub(super) struct Connection {
     pub(super) is_read_only: bool,
     /// Whether it goes through the [`relay`], which is a little slower.
     pub(super) is_relayed: bool,
-    /// Whether a batch was sent over it. If so, the server may since have closed it while it was
-    /// idle.
-    pub(super) was_used: bool,
+    /// Whether it has waited in the pool. If so, the server may have closed it meanwhile.
+    pub(super) was_idle: bool,
     /// How many more writes are sent as text before statements are prepared. `None` if the server
     /// or a proxy has refused that.
     writes_until_prepared: Option<u32>,
@@ -220,7 +219,7 @@ impl Connection {
             identity: Vec::new(),
             is_read_only: true,
             is_relayed,
-            was_used: false,
+            was_idle: false,
             writes_until_prepared: Some(TEXT_WRITES),
             permit: None,
             _open: open,

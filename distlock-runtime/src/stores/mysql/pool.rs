@@ -139,7 +139,8 @@ impl Pool {
     }
 
     /// Adds an idle connection, and wakes the callers that wait for one.
-    pub(super) fn put(&self, connection: Connection) {
+    pub(super) fn put(&self, mut connection: Connection) {
+        connection.was_idle = true;
         let mut idle = self.idle.lock();
         // A relayed connection is slower, so it goes to the bottom of the stack.
         let position = if connection.is_relayed { 0 } else { idle.len() };
