@@ -30,6 +30,9 @@ const MAX_TOKEN_AGE: Duration = Duration::from_secs(60);
 /// The part of its timeout that a request must have left to be retried.
 const MIN_RETRY_TIME: Duration = Duration::from_millis(100);
 
+/// The time since 1970 beyond which the `Date` of a reply is ignored: a thousand years.
+const MAX_DATE: Duration = Duration::from_secs(1_000 * 365 * 24 * 60 * 60);
+
 /// The fix in an error about a missing right.
 pub(super) const ROLE: &str = "a Role must grant `create` on `leases`, and `get`, `patch` and \
     `delete` on the Lease of each key; fencing tokens need the Lease \
@@ -45,6 +48,8 @@ pub(super) struct Kubernetes {
     token: Mutex<Option<(String, Time)>>,
     pub(super) link: Link<Client>,
     throttle: Throttle,
+    /// The `Date` of the last successful reply, and when that has arrived.
+    date: Mutex<Option<(SystemTime, Time)>>,
     pub(super) sweeping: Sweeping,
     /// The thread that drives the connections.
     _thread: IoThread,
@@ -135,6 +140,7 @@ impl Kubernetes {
             token: Mutex::default(),
             link,
             throttle: Throttle::default(),
+            date: Mutex::default(),
             sweeping: Sweeping::default(),
             _thread: thread,
         })
@@ -144,6 +150,15 @@ impl Kubernetes {
     /// is missing, exists already or has changed.
     pub(super) async fn call(&self, rest: &str, call: Call) -> Result<Option<Found>> {
         self.call_path(&self.cluster.path(rest), call).await
+    }
+
+    /// Returns the later of our time and the server's. A result's expiry counts from it, so that no
+    /// single clock that is behind ends the result early.
+    pub(super) fn latest_time(&self) -> SystemTime {
+        let date = *self.date.lock();
+        let of_server = date.and_then(|(date, arrived)| date.checked_add(arrived.age()));
+        let now = SystemTime::now();
+        of_server.map_or(now, |time| time.max(now))
     }
 
     pub(super) async fn server_version(&self, time: Duration) -> Result<String> {
@@ -186,7 +201,13 @@ impl Kubernetes {
             *self.token.lock() = None;
             response = self.send(path, &call).await?;
         }
-        parse(&self.cluster.target, &response)
+        let found = parse(&self.cluster.target, &response)?;
+        // A date near the year 9999 would give an expiry that RFC 3339 can't express.
+        let date = found.as_ref().and_then(|found| found.date);
+        if let Some(date) = date.filter(|date| *date < SystemTime::UNIX_EPOCH + MAX_DATE) {
+            *self.date.lock() = Some((date, Time::now()));
+        }
+        Ok(found)
     }
 
     /// Sends a request. Retries while time is left, if the server hasn't processed the request or

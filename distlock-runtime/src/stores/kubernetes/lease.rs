@@ -81,12 +81,12 @@ pub(super) fn freed(version: &str) -> Value {
     json!({ "metadata": metadata, "spec": { "holderIdentity": "", "leaseDurationSeconds": 1 } })
 }
 
-/// Adds a result to a patch. The Lease then stays until the result has expired.
-pub(super) fn saving(mut patch: Value, save: Option<Save<'_>>) -> Value {
+/// Adds a result to a patch. The Lease then stays until the result has expired, counted from `now`.
+pub(super) fn saving(mut patch: Value, save: Option<Save<'_>>, now: SystemTime) -> Value {
     if let Some(save) = save
         && let Some(Value::Object(annotations)) = patch.pointer_mut("/metadata/annotations")
     {
-        let expires = humantime::format_rfc3339_millis(SystemTime::now() + save.keep);
+        let expires = humantime::format_rfc3339_millis(now + save.keep);
         annotations.insert("distlock/result".to_owned(), save.result.into());
         annotations.insert("distlock/expires".to_owned(), expires.to_string().into());
     }

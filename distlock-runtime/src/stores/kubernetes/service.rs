@@ -263,6 +263,7 @@ impl Service for Kubernetes {
         let patch = lease::saving(
             lease::held(&self.key(lock), entry, &node.version, None),
             lock.save,
+            self.latest_time(),
         );
         let call = change(Method::PATCH, &patch, lock, node);
         Ok(self
@@ -277,7 +278,7 @@ impl Service for Kubernetes {
         } else {
             change(
                 Method::PATCH,
-                &lease::saving(lease::freed(&node.version), lock.save),
+                &lease::saving(lease::freed(&node.version), lock.save, self.latest_time()),
                 lock,
                 node,
             )
@@ -321,7 +322,7 @@ impl Service for Kubernetes {
         let key = self.key(lock);
         let save = replacement.save();
         if replacement.old.is_none() && save.is_some() {
-            let lease = lease::saving(lease::created_free(&key), save);
+            let lease = lease::saving(lease::created_free(&key), save, self.latest_time());
             if self.create(&lease, lock.timeout).await?.is_some() {
                 return Ok(Replaced::Done);
             }
@@ -339,7 +340,10 @@ impl Service for Kubernetes {
         }
         let version = stored.version()?;
         let (method, body) = match save {
-            Some(_) => (Method::PATCH, lease::saving(lease::freed(&version), save)),
+            Some(_) => (
+                Method::PATCH,
+                lease::saving(lease::freed(&version), save, self.latest_time()),
+            ),
             None if stored.may_be_deleted() => (Method::DELETE, lease::unchanged(&version)),
             None => (Method::PATCH, lease::without_result(&version)),
         };
