@@ -29,8 +29,8 @@ async fn a_clock_that_is_behind_does_not_shorten_a_result() {
         .await
         .unwrap();
 
-    let expires = expiries.try_recv().unwrap();
-    assert!(expires.starts_with("2100-01-02T"), "{expires}");
+    let date = expiries.try_recv().unwrap();
+    assert!(date.starts_with("2100-01-02T"), "{date}");
 }
 
 /// Accepts each request of a connection, and passes on the expiry of each result.
