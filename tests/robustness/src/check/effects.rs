@@ -45,7 +45,7 @@ pub(crate) struct Effects {
     pub(crate) keys: usize,
     /// Each excuse, with the keys whose repeat it has excused.
     pub(crate) excused: BTreeMap<String, BTreeSet<String>>,
-    /// For how many keys the clients have had more than one effect, and for how many at least one.
+    /// For how many keys the clients have had an excused repeat, and for how many any effect.
     ///
     /// The calls at the end of a run don't count. They repeat every charge with `recover` that the
     /// store has ever forgotten, which is half of all keys after one late `FLUSHALL`.
@@ -85,7 +85,6 @@ pub(super) fn check(events: &[Event], failed: &Failed) -> (Effects, Vec<Violatio
     for (key, effects) in effects(events) {
         found.keys += 1;
         let of_clients = || effects.iter().filter(|effect| effect.who != FINISHER);
-        found.repeated.0 += usize::from(of_clients().count() > 1);
         found.repeated.1 += usize::from(of_clients().count() > 0);
         let is_within_lag = |effect: &Effect<'_>| {
             let mut losses = failed.forgetting(key, effect.since, u64::MAX);
@@ -117,6 +116,8 @@ pub(super) fn check(events: &[Event], failed: &Failed) -> (Effects, Vec<Violatio
                 }
             }
         }
+        let is_excused = violations.last().is_none_or(|last| last.key != key);
+        found.repeated.0 += usize::from(is_excused && of_clients().count() > 1);
     }
     (found, violations)
 }
