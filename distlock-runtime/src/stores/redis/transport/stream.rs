@@ -62,7 +62,10 @@ pub(super) async fn connect<T, F: Future<Output = Result<T, RedisError>>>(
         _ => return greet(None, NameWatch::default()).await.map_err(with_hint),
     };
     let greet_address = |tcp: TcpStream| async move {
-        let peer = setup.names.watch(host, tcp.peer_addr()?, trial.clone());
+        let address = tcp.peer_addr()?;
+        let admitted = Box::pin(setup.names.admit(host, address)).await;
+        admitted.map_err(|error| std::io::Error::other(error.to_string()))?;
+        let peer = setup.names.watch(host, address, trial.clone());
         greet(over_tcp(tcp, info, setup).await?, peer).await
     };
     let time = setup.config.connect_timeout();
