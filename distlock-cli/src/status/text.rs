@@ -197,7 +197,7 @@ impl Keys {
         let room = limit - head - 2;
         let from = (differs_at - room / 3).min(key.len() - room);
         let tail: String = key.iter().skip(from).collect();
-        String::from_iter(key.iter().take(head)) + ".." + &truncated(&tail, room)
+        key.iter().take(head).collect::<String>() + ".." + &truncated(&tail, room)
     }
 }
 

@@ -54,7 +54,7 @@ impl Job {
             match Box::pin(attempt.outcome(work)).await {
                 Ok(ended) => return Ok(Some(ended)),
                 Err(NoOutcome::After(earlier)) => {
-                    Box::pin(self.finish_first(*earlier, work)).await?
+                    Box::pin(self.finish_first(*earlier, work)).await?;
                 }
                 Err(NoOutcome::Held) if !is_elsewhere => {
                     if self.last_run_time() < MAX_LOOK_DELAY

@@ -166,9 +166,10 @@ impl Job {
         };
         match self.outcome(id, || deadline.remaining(), work).await? {
             // The replica that has decided the outcome may have crashed before it recorded it.
-            Some(Ended { run, source }) if source == Source::Result => {
-                self.record_outcome(&run).await
-            }
+            Some(Ended {
+                run,
+                source: Source::Result,
+            }) => self.record_outcome(&run).await,
             // A further trigger may wait, or this one still does.
             _ => {
                 if self.state.with_latest(next_in_line).flatten().is_some() {

@@ -47,14 +47,13 @@ impl State {
     /// Returns whether this state shows that `run` has ended, or that a later due time has started.
     fn is_past(&self, run: &Run) -> bool {
         let known = self.find(run.id);
-        let is_overtaken = match run.id.due_time() {
-            Some(due) => due < self.started,
+        let is_overtaken = if let Some(due) = run.id.due_time() {
+            due < self.started
+        } else {
             // A triggered run may be so old that it has left the history.
-            None => {
-                let oldest = self.history.iter().find_map(|run| run.ended);
-                let is_older = oldest.is_some_and(|end| run.id.time().seconds() <= end);
-                known.is_none() && self.history.len() >= HISTORY && is_older
-            }
+            let oldest = self.history.iter().find_map(|run| run.ended);
+            let is_older = oldest.is_some_and(|end| run.id.time().seconds() <= end);
+            known.is_none() && self.history.len() >= HISTORY && is_older
         };
         is_overtaken || known.is_some_and(Run::is_over)
     }

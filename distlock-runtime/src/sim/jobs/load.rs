@@ -43,7 +43,9 @@ async fn under_load(world: &World, jobs: usize) -> (Vec<u32>, Duration) {
         process.spawn(job.schedule(Schedule::every(SECOND), work));
     }
     until(10 * SECOND).await;
-    runs.iter().for_each(|runs| runs.store(0, Relaxed));
+    for count in runs.iter() {
+        count.store(0, Relaxed);
+    }
     let ordinary = process.spawn(async move {
         let mut longest = Duration::ZERO;
         while age() < 20 * SECOND {

@@ -24,6 +24,7 @@ pub fn envelope(data: &[u8]) {
         held_until,
         expires,
         is_durable: false,
+        is_only_token: false,
         is_expendable: false,
         guessed_now: None,
     };

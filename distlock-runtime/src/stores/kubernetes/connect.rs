@@ -102,7 +102,7 @@ pub(super) fn ping() -> serde_json::Value {
     serde_json::json!({ "metadata": { "name": PING } })
 }
 
-/// Takes a creation that only a ResourceQuota has refused for a success. The server has then checked
+/// Takes a creation that only a quota has refused for a success. The server has then checked
 /// the login and the rights, and the existing Leases can still be written.
 pub(super) fn unless_full(created: Result<Option<Found>>) -> Result<()> {
     match created {

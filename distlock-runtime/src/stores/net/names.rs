@@ -111,7 +111,6 @@ impl Names {
     /// Fails if a connection to `address` would leave a server in use for one that fails the trial.
     /// When the server in use is slow, a later one of the [`addresses`](Self::addresses) may reply
     /// first. A store whose handshake doesn't reject a replica has to call this.
-    #[cfg(feature = "redis")]
     pub(crate) async fn admit(&self, host: &str, address: SocketAddr) -> Result<()> {
         let (in_use, trial) = self.in_use(host, address.port());
         if let Some((old, trial)) = in_use.first().zip(trial)

@@ -113,6 +113,7 @@ pub struct Found<V> {
 /// The write that [`Backend::put_if`] has to make.
 #[derive(Debug)]
 #[non_exhaustive]
+#[expect(clippy::struct_excessive_bools, reason = "they are independent")]
 pub struct Change {
     /// The new text, which may have a saved result of 1 MiB. `None` deletes the record.
     pub record: Option<String>,

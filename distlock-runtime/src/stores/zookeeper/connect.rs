@@ -198,9 +198,10 @@ impl Ensemble {
     /// [`addresses`](Self::addresses).
     async fn watch(self: &Arc<Self>, host: &Host, address: &Host) -> NameWatch {
         let names = &self.target.names;
-        let (ensemble, named) = (self.clone(), host.clone());
-        let trial: Trial =
-            Arc::new(move |address| Box::pin(ensemble.clone().try_address(named.clone(), address)));
+        let (ensemble, own_host) = (self.clone(), host.clone());
+        let trial: Trial = Arc::new(move |address| {
+            Box::pin(ensemble.clone().try_address(own_host.clone(), address))
+        });
         match address.name.parse::<IpAddr>() {
             Ok(ip) => names.watch(&host.name, (ip, host.port).into(), trial),
             Err(_) => names.watch_all(&host.name, host.port, trial).await,
