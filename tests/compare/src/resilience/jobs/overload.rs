@@ -25,9 +25,9 @@ pub(in crate::resilience) const OVERLOAD: Scenario = Scenario {
         "the slowest of them, ms",
     ],
     cases: &[
-        "Redis, 6000 jobs",
-        "Redis, 12000 jobs",
-        "Redis, 24000 jobs",
+        "Redis, 8000 jobs",
+        "Redis, 16000 jobs",
+        "Redis, 32000 jobs",
         "Redis, narrow link, 300 jobs",
         "Redis, narrow link, 600 jobs",
         "Redis, narrow link, 1200 jobs",
