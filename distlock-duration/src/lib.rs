@@ -11,8 +11,6 @@ use std::time::Duration;
 
 use humantime::DurationError;
 
-const YEAR: Duration = Duration::from_secs(365 * 86_400);
-
 const OUT_OF_RANGE: &str = "is out of range";
 const NOT_ISO: &str =
     "is not a duration of ISO 8601; write it as in `\"PT30S\"`, `\"PT1H30M\"` or `\"P1D\"`";
@@ -27,6 +25,9 @@ pub fn parse(text: &str) -> Result<Duration, String> {
     if text.starts_with('-') {
         return Err("can't be negative; write it as in `\"30s\"`".to_owned());
     }
+    if is_one_year(text) {
+        return Ok(Duration::from_secs(365 * 86_400));
+    }
     match text.strip_prefix(['P', 'p']) {
         Some(rest) if rest.starts_with(|c: char| c.is_ascii_digit() || c == 'T' || c == 't') => {
             iso(rest)
@@ -37,6 +38,17 @@ pub fn parse(text: &str) -> Result<Duration, String> {
             })
         }),
     }
+}
+
+/// Returns whether `text` is just `1y` or `12months`. For humantime, these are some hours longer
+/// than 365 days, which is the limit of most options.
+fn is_one_year(text: &str) -> bool {
+    let (number, unit) = text.split_at(text.find(|c: char| !c.is_ascii_digit()).unwrap_or(0));
+    let unit = unit.trim_start().to_ascii_lowercase();
+    matches!(
+        (number, unit.as_str()),
+        ("1", "y" | "yr" | "year" | "years") | ("12", "month" | "months")
+    )
 }
 
 /// Strips white space, and the byte order mark that the first line of a file may have.
@@ -122,16 +134,7 @@ fn term(text: &str) -> Result<Duration, String> {
     if unit == "M" {
         return Err("has the unknown unit `M`; write `m` for minutes, or `month`".to_owned());
     }
-    let parsed = humantime::parse_duration(&text.to_ascii_lowercase());
-    // humantime's year and its 12 months are some hours above the limit of most options.
-    let is_calendar = ["y", "mo"]
-        .iter()
-        .any(|start| unit.to_ascii_lowercase().starts_with(start));
-    let parsed = parsed.map(|time| match time.as_secs() {
-        31_557_600 | 31_560_192 if is_calendar => YEAR,
-        _ => time,
-    });
-    parsed.map_err(|error| match error {
+    humantime::parse_duration(&text.to_ascii_lowercase()).map_err(|error| match error {
         DurationError::UnknownUnit { value, .. } if unit.is_empty() => {
             format!("lacks a unit; write `\"{value}s\"` or `\"{value}ms\"`")
         }

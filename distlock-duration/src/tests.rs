@@ -112,6 +112,8 @@ fn random_texts_mean_what_they_mean_to_humantime() {
         let ours = parse(&text);
         match humantime::parse_duration(&text) {
             Ok(_) if text.contains('M') => assert!(ours.is_err(), "{text}"),
+            // `each_notation_is_read` has this one difference.
+            Ok(_) if matches!(text.replace(' ', "").as_str(), "1y" | "12month") => {}
             Ok(theirs) => {
                 assert_eq!(ours, Ok(theirs), "{text}");
                 accepted += 1;
