@@ -192,9 +192,11 @@ impl Engine {
             lease.map_or(Ok(()), Lease::ensure_held)?;
             // Clear the mark first. A mark without a result would put the key in doubt.
             let old = Some(mark.text.as_str());
-            // A store that grants no lock may be full, and then has no room for a cleared mark.
-            let write = lease.map_or_else(Write::deleted, |_| Write::cleared());
-            let found = slot.swap(old, &write, Purpose::Operator).await;
+            let mut found = slot.swap(old, &Write::cleared(), Purpose::Operator).await;
+            // A store that grants no lock may be full, and have no room for a cleared mark.
+            if found.is_err() && lease.is_none() {
+                found = slot.swap(old, &Write::deleted(), Purpose::Operator).await;
+            }
             let found = found.map_err(failed)?;
             is_cleared = found.as_deref() == old;
             watched = Some(mark.text);
