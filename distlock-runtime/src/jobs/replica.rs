@@ -164,20 +164,16 @@ impl Job {
         let Some(id) = next else {
             return Ok(());
         };
-        match self.outcome(id, || deadline.remaining(), work).await? {
-            // The replica that has decided the outcome may have crashed before it recorded it.
-            Some(Ended {
-                run,
-                source: Source::Result,
-            }) => self.record_outcome(&run).await,
-            // A further trigger may wait, or this one still does.
-            _ => {
-                if self.state.with_latest(next_in_line).flatten().is_some() {
-                    self.triggers.wake.notify_one();
-                }
-                Ok(())
-            }
+        let ended = self.outcome(id, || deadline.remaining(), work).await?;
+        // The replica that has decided the outcome may have crashed before it recorded it.
+        if let Some(ended) = ended.filter(|ended| ended.source == Source::Result) {
+            return self.record_outcome(&ended.run).await;
         }
+        // A further trigger may wait, or this one still does.
+        if self.state.with_latest(next_in_line).flatten().is_some() {
+            self.triggers.wake.notify_one();
+        }
+        Ok(())
     }
 
     /// Makes attempts at one due time, until one doesn't fail or none is left.
