@@ -43,7 +43,7 @@ async fn under_load(world: &World, jobs: usize) -> (Vec<u32>, Duration) {
         process.spawn(job.schedule(Schedule::every(SECOND), work));
     }
     until(10 * SECOND).await;
-    for count in runs.iter() {
+    for count in &runs {
         count.store(0, Relaxed);
     }
     let ordinary = process.spawn(async move {
