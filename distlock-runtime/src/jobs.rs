@@ -186,7 +186,7 @@ trait Work: Future<Output = Result<(), String>> {}
 
 impl<F: Future<Output = Result<(), String>>> Work for F {}
 
-/// One replica's view of a job.
+/// The settings and the state that one replica needs to run a job.
 struct Job {
     locks: LockManager,
     /// The job's key.

@@ -1,4 +1,4 @@
-//! One process of the command, and how it ended.
+//! Runs the command as a child process, and reports how it has ended.
 
 use std::process::Stdio;
 

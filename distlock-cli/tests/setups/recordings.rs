@@ -19,7 +19,7 @@ pub(crate) struct Step {
     pub(crate) name: String,
     pub(crate) verdict: Verdict,
     pub(crate) outcome: String,
-    /// What the command said. It is only shown, and neither recorded nor compared.
+    /// The command's message. It is only shown, and neither recorded nor compared.
     pub(crate) message: String,
 }
 
@@ -28,9 +28,9 @@ pub(crate) struct Step {
 pub(crate) enum Verdict {
     /// The command did its work, or gave a regular answer, such as that the lock is busy.
     Works,
-    /// It refused, lost its lock, or did nothing.
+    /// The command refused, lost its lock, or did nothing.
     Fails,
-    /// It ran a program twice that must run once.
+    /// The command ran a program twice that must run once.
     Repeats,
 }
 

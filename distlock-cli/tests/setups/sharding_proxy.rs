@@ -7,7 +7,7 @@ use tokio::io::{AsyncBufReadExt, AsyncReadExt, AsyncWriteExt, BufReader};
 use tokio::net::tcp::{OwnedReadHalf, OwnedWriteHalf};
 use tokio::net::{TcpListener, TcpStream};
 
-/// What the proxy does with a script without a key.
+/// Tells how the proxy handles a script that names no key.
 #[derive(Clone, Copy)]
 pub(crate) enum Keyless {
     IsUnknownCommand,

@@ -1,4 +1,4 @@
-//! One replica's call for one run.
+//! Takes the locks for one run of a job, runs its function, and saves the outcome.
 //!
 //! All replicas make the same idempotent call, with the key `<job>@<due>`. The replica that gets
 //! this outer lock:

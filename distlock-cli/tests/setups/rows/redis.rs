@@ -1,4 +1,5 @@
-//! One Redis server. A server starts within milliseconds, so each row has its own.
+//! The set-ups on a single Redis server. A server starts within milliseconds, so each row has its
+//! own.
 
 use futures_util::future::join_all;
 use harness::certificates::Certificates;
