@@ -2,9 +2,11 @@
 //! add an attribute, and a store such as Redis, PostgreSQL or etcd keeps locks and results.
 //!
 //! - [`#[distributed_lock]`](macro@distributed_lock) runs one call at a time for each key.
-//! - [`#[once]`](macro@once) also returns the first result to retries, and doesn't repeat the work
-//!   after a crash.
-//! - [`#[scheduled]`](macro@scheduled) runs a job at each due time, on one of your replicas.
+//! - [`#[once]`](macro@once) also returns the first result to retries. After a crash, it asks
+//!   your `recover` function whether the work was done, instead of just repeating it.
+//! - [`#[scheduled]`](macro@scheduled) runs a job on a schedule, on one of your replicas at a time.
+//!
+//! Most programs need only these attributes, a [`LockManager`] and [`LockError`].
 //!
 //! ```no_run
 //! use distlock::{LockError, LockManager, distributed_lock, once};
@@ -34,50 +36,106 @@
 //! }
 //! ```
 //!
-//! # I want to ..
+//! A lock is a lease, so a paused process or a failover can break mutual exclusion for a moment. A
+//! [`FencingToken`] lets your database refuse the stale holder. `#[once]` needs a store that keeps
+//! its data. `docs/guarantees.md` says what holds in each case.
 //!
-//! | .. | Look at |
+//! # Which item to use
+//!
+//! ## Connect
+//!
+//! | Task | Use |
 //! |---|---|
-//! | know all arguments | [`distributed_lock`](macro@distributed_lock#arguments) |
-//! | connect to Redis, Sentinel, a cluster, several servers, PostgreSQL, MySQL, etcd, ZooKeeper, Kubernetes or a folder | [`LockManagerBuilder::url`] |
-//! | share a lock with existing Redis code | [`LockManagerBuilder::keys`] |
+//! | connect to a store | [`LockManager::connect`]. [`LockManagerBuilder::url`] lists the URLs |
+//! | make the attributes use that connection | [`LockManager::install`] |
+//! | set timeouts, defaults or [`Credentials`] | [`LockManagerBuilder`] |
 //! | take the settings from the environment or a file | [`LockManagerBuilder::env`], [`Config`] |
-//! | do some work once, and return its result to repeated calls | [`once`](macro@once), [idempotent calls](macro@distributed_lock#idempotent-calls) |
-//! | keep a crash from repeating work | [interrupted calls](macro@distributed_lock#interrupted-calls), [`LockManager::doubts`] |
-//! | answer requests with an `Idempotency-Key` once | the module `http` |
-//! | finish the work when its caller leaves | [`OnDrop`] |
-//! | do blocking work under the lock | [`Lease::spawn_blocking`] |
-//! | let the work be done again | [`LockManager::forget`], [`key!`] |
-//! | lock without the attribute | [`LockManager::lock`] |
-//! | know why a call failed | [`LockError`] |
-//! | keep a late writer from overwriting newer data | [`FencingToken`] |
+//! | share a lock with existing Redis code | [`LockManagerBuilder::keys`], [`KeyLayout`] |
+//! | let running calls finish before the process exits | [`LockManager::shutdown`] |
+//!
+//! ## Run work under a lock
+//!
+//! | Task | Use |
+//! |---|---|
+//! | look up an argument of the attributes | [`distributed_lock`](macro@distributed_lock#arguments) |
+//! | find out why a call failed | [`LockError`], [`LostReason`] |
 //! | see whether the lock is still held | [`Lease`] |
-//! | let several calls hold the lock | [`Mode`], [`LockRequest::permits`] |
-//! | see who holds a lock, or take it from its holder | [`LockManager::status`], [`LockManager::list`], [`LockManager::revoke`] |
+//! | do blocking work under the lock | [`Lease::spawn_blocking`] |
+//! | keep a late writer from overwriting newer data | [`FencingToken`] |
+//! | finish the work when its caller leaves, or its lock is lost | [`OnDrop`], [`OnLost`] |
+//! | use a read-write lock or a semaphore | [`Mode`], [`LockRequest::permits`] |
 //! | elect a leader | [`LockRequest::lead`] |
-//! | check the store's settings | [`LockManager::diagnose`] |
-//! | be told of everything that happens to locks | [`LockManagerBuilder::listener`] |
-//! | keep locks somewhere else | [`record`], [`store`] |
+//! | run a job whose schedule comes from your configuration | [`LockRequest::schedule`], [`Schedule`] |
+//! | return the first result to retries, for work that is safe to repeat | [idempotent calls](macro@distributed_lock#idempotent-calls) |
+//! | keep a crash from repeating the work | [`once`](macro@once), [interrupted calls](macro@distributed_lock#interrupted-calls) |
+//! | tell a saved result from a first run | [`track_replay`] |
+//! | handle the HTTP header `Idempotency-Key` | the module `http`, with the feature `tower` |
+//! | commit work and result in one transaction | the module `postgres`, with the feature `postgres` |
+//! | test your functions | [`LockManager::in_memory`], and the module `test_util` with the feature `test-util` |
+//!
+//! **To ask for a read or write lock, use [`Mode`].** [`LockMode`] is how a store describes a lock.
+//! You meet it only in a [`Holder`] or a [`Waiter`], and when you write a store.
+//!
+//! ## Lock without an attribute
+//!
+//! **Always start with [`LockManager::lock`].** The other three request types are what further
+//! options return, so you rarely have to name them. Set the options in the order of this table, and
+//! end with `run`.
+//!
+//! | Call | You get | Use it for |
+//! |---|---|---|
+//! | [`LockManager::lock`] | [`LockRequest`] | a plain lock. Set `ttl`, `wait` and the like here |
+//! | then [`idempotent`](LockRequest::idempotent) | [`IdempotentRequest`] | saving the result for retries |
+//! | then [`at_most_once`](IdempotentRequest::at_most_once) | [`AtMostOnceRequest`] | work that a crash must not repeat |
+//! | last, [`on_drop`](LockRequest::on_drop) on any of the three | [`DetachableRequest`] | work that finishes when its caller leaves |
+//!
+//! For a guard instead of `run`, [`LockRequest::acquire`] returns a [`LockGuard`], and
+//! [`LockRequest::acquire_blocking`] a [`BlockingGuard`]. [`key!`] makes the same [`Key`] as an
+//! attribute's template.
+//!
+//! ## Operate
+//!
+//! | Task | Use |
+//! |---|---|
+//! | see who holds a lock | [`LockManager::status`], [`LockManager::list`], [`LockStatus`] |
+//! | take a lock from its holder | [`LockManager::revoke`] |
+//! | find interrupted work, and decide what has happened | [`LockManager::doubts`], [`Doubt`], [`LockManager::resolve`] |
+//! | let finished work run again | [`LockManager::forget`] |
+//! | inspect a job | [`LockManager::job_status`], [`JobStatus`] |
+//! | trigger or pause a job | [`LockManager::trigger_job`], [`LockManager::pause_job`] |
+//! | check the store's settings | [`LockManager::diagnose`], [`Finding`] |
+//! | receive an event for all that happens to locks | [`LockManagerBuilder::listener`], [`LockEvent`] |
+//!
+//! ## Add a store
+//!
+//! **If your database has compare-and-swap and a clock, implement [`record::Backend`].**
+//! [`record::RecordStore`] turns it into a store with every feature except transactions. Implement
+//! [`store::Store`] directly only if that isn't possible, if you want to use the database's own
+//! locking commands, or to wrap another store.
+//!
+//! Either way, pass the store to [`LockManagerBuilder::store`]. You need
+//! [`LockManager::register_store`] only to select the store by a URL.
 //!
 //! # Cargo features
 //!
-//! - `idempotent`, on by default: saved results, `#[once]` and `#[scheduled]`. It needs the crates
-//!   `serde`, `serde_json` and `sha2`.
-//! - `cron`: cron expressions and time zones for scheduled jobs.
-//! - `tower`: a layer for the header `Idempotency-Key`.
-//! - `tls`: `rediss://` URLs.
-//! - `postgres`: `postgres://` URLs, and locks in transactions. It includes `tls`.
-//! - `mysql`: `mysql://` URLs, for MySQL and MariaDB. It includes `tls`.
-//! - `file`, on by default: `file://` URLs, for the processes of one machine.
-//! - `etcd`, `zookeeper`, `kubernetes`: the URLs of these stores. `etcd` and `kubernetes` include
-//!   `tls`.
-//! - `zookeeper-tls`: `zookeepers://` URLs. It needs a C compiler.
-//! - `tls-no-provider`, `postgres-no-provider`, `mysql-no-provider`, `etcd-no-provider`,
-//!   `kubernetes-no-provider`, `zookeeper-tls-no-provider`: the same without `ring`. TLS then uses
-//!   the rustls provider that your application has installed.
-//! - `metrics`: counters and histograms through the crate `metrics`.
-//! - `test-util`: locks in memory that fail on demand, crashes, virtual time, and `assert_locked!`.
-//! - `conformance`: the tests that every store must pass.
+//! Redis needs no feature, and its client is always compiled.
+//!
+//! | Feature | Adds |
+//! |---|---|
+//! | `idempotent` (default) | saved results, `#[once]`, `#[scheduled]`, and reading a [`Config`] with serde |
+//! | `file` (default) | `file://` URLs, for the processes of one machine |
+//! | `postgres`, `mysql`, `etcd`, `kubernetes` | that store. Each turns on `tls`. `mysql` is also for MariaDB |
+//! | `zookeeper`, `zookeeper-tls` | ZooKeeper, without and with TLS |
+//! | `tls` | `rediss://` URLs, with rustls and ring |
+//! | `tls-no-provider`, `postgres-no-provider`, `mysql-no-provider`, `etcd-no-provider`, `kubernetes-no-provider`, `zookeeper-tls-no-provider` | the same without ring. TLS then uses the rustls provider that your application has installed |
+//! | `cron` | cron expressions and time zones for scheduled jobs |
+//! | `tower` | the module `http` |
+//! | `metrics` | counters and histograms through the crate `metrics` |
+//! | `test-util` | locks in memory that fail on demand, crashes, virtual time, and `assert_locked!` |
+//! | `conformance` | the tests that every store must pass |
+//!
+//! ring needs a C compiler, and so do `tls` and each feature that turns it on. Both of ZooKeeper's
+//! TLS features also build `aws-lc-sys`, which needs one, too.
 //!
 //! # Guides
 //!
