@@ -1,14 +1,16 @@
 //! How many connections a lock manager takes, and what it does when it gets no more.
 
 use std::pin::pin;
+use std::slice::from_ref;
 use std::sync::{Arc, Barrier};
 
+use distlock::store::{Lock, Renewed};
 use distlock::{LockError, LockManager};
 use futures_util::FutureExt;
 use futures_util::future::{BoxFuture, try_join_all};
 use harness::eventually::{eventually, soon};
 use harness::postgres::{Database, Postgres};
-use harness::proxy::Proxy;
+use harness::proxy::{Proxy, Trip};
 use tokio::runtime::Builder;
 use tokio::sync::oneshot;
 use tokio::task::spawn_blocking;
@@ -153,6 +155,39 @@ async fn a_forwarder_is_no_pooler() {
         !server.query(listeners).await.is_empty()
     })
     .await;
+}
+
+/// On a slow link, a new connection takes most of a lease. Here it takes for ever, and the only
+/// open connection is in constant use, as it is during a round of cleaning.
+#[tokio::test]
+async fn a_renewal_takes_a_connection_that_returns_while_it_connects() {
+    let server = Postgres::start().await;
+    let proxy = Proxy::before_postgres(&server).await;
+    let url = server.url_at(&proxy.address());
+    let locks = builder(url)
+        .connect_timeout(10 * LONG)
+        .build()
+        .await
+        .unwrap();
+    locks.migrate().await.unwrap();
+    let store = locks.store();
+    let mut lock = Lock::new("k", "token", LONG);
+    lock.timeout = 10 * LONG;
+    // Only the first message of a connection has this parameter.
+    proxy.arm("client_encoding", 0, Trip::Silence);
+    let reads = async {
+        loop {
+            store.result(lock).await.unwrap();
+        }
+    };
+    let answer = |_, renewed: Result<_, _>| assert_eq!(renewed.unwrap(), Renewed::Lost);
+    let renewal = soon("the renewal", store.renew(from_ref(&lock), &answer));
+    tokio::select! {
+        biased;
+        () = reads => {}
+        () = renewal => {}
+    }
+    proxy.tripped(1).await;
 }
 
 /// More workers block with a request in flight than the shared pool has connections.

@@ -127,6 +127,23 @@ impl Pool {
         }
     }
 
+    /// Waits until a connection returns and a slot is free for it, and takes both.
+    pub(super) async fn next_returned(self: &Arc<Self>) -> Pooled {
+        loop {
+            self.returned.notified().await;
+            if let Ok(slot) = self.slots.clone().try_acquire_owned()
+                && let Some(open) = self.reuse().await
+            {
+                return self.lend(open, slot);
+            }
+        }
+    }
+
+    pub(super) fn has_waiting_renewals(&self) -> bool {
+        let renewals = self.renewals.lock();
+        renewals.iter().any(|(_, caller)| !caller.is_closed())
+    }
+
     /// Periodically removes the idle connections that are closed or have timed out. Never returns.
     pub(super) async fn reap_idle(self: Arc<Self>) {
         loop {

@@ -3,7 +3,8 @@
 //! [`Pools::get`] takes these steps:
 //!
 //! 1. Take a slot of the current runtime's pool.
-//! 2. Reuse an idle connection if there is one, or else open a new one.
+//! 2. Reuse an idle connection if there is one, or else open a new one. A renewal takes a
+//!    connection that returns meanwhile, because opening one takes several round trips.
 //! 3. If the server refuses the connection, the pool stops growing for a while, and requests queue
 //!    in FIFO order for its open connections. Renewals skip that queue.
 //! 4. At the server's connection limit, a request is *urgent* if its pool has no connection, or if
@@ -13,10 +14,13 @@
 //!
 //! The watchdog's pool reserves one slot for renewals, so that other requests can't starve them.
 
+use std::pin::pin;
 use std::sync::Arc;
 use std::time::Duration;
 
+use futures_util::future::{Either, select};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, watch};
+use tokio::task::yield_now;
 use tokio::time::{Instant, sleep, timeout, timeout_at};
 
 use super::errors::{is_connection_limit, is_lock_timeout};
@@ -168,6 +172,11 @@ impl Pools {
 
     async fn get_from(&self, pool: &Arc<Pool>, purpose: Purpose) -> Result<Pooled> {
         let deadline = Instant::now() + self.target.connect_timeout;
+        // A task that sends one request after another, such as the cleaning, would take its
+        // connection back before a waiting renewal could run.
+        if purpose != Purpose::Renewal && pool.has_waiting_renewals() {
+            yield_now().await;
+        }
         let unreserved = match &pool.unreserved {
             Some(permits) if purpose != Purpose::Renewal => {
                 Some(self.permit(permits, deadline).await?)
@@ -183,10 +192,28 @@ impl Pools {
         };
         let mut pooled = match idle {
             Some(open) => pool.lend(open, slot),
+            None if purpose == Purpose::Renewal => {
+                Box::pin(self.open_or_take_next(pool, slot, deadline)).await?
+            }
             None => Box::pin(self.open_or_queue(pool, slot, purpose, deadline)).await?,
         };
         pooled.unreserved = unreserved;
         Ok(pooled)
+    }
+
+    /// The slow path of a renewal: opens a connection, but takes one that returns sooner. The new
+    /// connection then joins the idle ones.
+    async fn open_or_take_next(
+        &self,
+        pool: &Arc<Pool>,
+        slot: OwnedSemaphorePermit,
+        deadline: Instant,
+    ) -> Result<Pooled> {
+        let opened = pin!(self.open_or_queue(pool, slot, Purpose::Renewal, deadline));
+        match select(opened, pin!(pool.next_returned())).await {
+            Either::Left((opened, _)) => opened,
+            Either::Right((returned, _)) => Ok(returned),
+        }
     }
 
     /// The slow path of [`get`](Self::get): opens a connection or, during a backoff, waits for one
