@@ -12,25 +12,23 @@ async fn pay(manager: &LockManager, key: &str, amount: usize) -> Result<usize, L
         .await
 }
 
+/// Returns how many scripts the server has run.
+async fn scripts(server: &Server) -> u64 {
+    let calls = server.calls().await;
+    let scripts = calls.iter().filter(|(name, _)| name.starts_with("eval"));
+    scripts.map(|(_, count)| count).sum()
+}
+
 /// Pays 100 new orders, and returns how many scripts that took.
 async fn pay_all(server: &Server, manager: &LockManager, name: &str) -> u64 {
-    let scripts = async || {
-        server
-            .calls()
-            .await
-            .iter()
-            .filter(|(name, _)| name.starts_with("eval"))
-            .map(|(_, n)| n)
-            .sum::<u64>()
-    };
     let pay_each = |factor: usize| {
         try_join_all((0..100).map(move |id: usize| async move {
             pay(manager, &format!("{name}:{id}"), id * factor).await
         }))
     };
-    let before = scripts().await;
+    let before = scripts(server).await;
     pay_each(1).await.unwrap();
-    let count = scripts().await - before;
+    let count = scripts(server).await - before;
     assert!(
         pay_each(2).await.unwrap().into_iter().eq(0..100),
         "each has its own result"
@@ -126,4 +124,38 @@ async fn a_member_frees_no_lock_of_another() {
         (server.keys().await, server.get(&redis_key("lost")).await),
         (vec![redis_key("lost")], Some(ANOTHER.to_owned()))
     );
+}
+
+/// Each caller learns whether its own lock was still held, and a waiter gets its turn.
+#[tokio::test]
+async fn plain_releases_share_scripts() {
+    let server = Server::start().await;
+    let manager = connect(&server.url()).await;
+    let guards = join_all((0..100).map(|id| hold(manager.lock(id.to_string()).ttl(10 * LONG))));
+    let guards = guards.await;
+    server.set_for(&redis_key("40"), ANOTHER, FOR_EVER).await;
+    let list = redis_key("50");
+    server.query::<()>(cmd("DEL").arg(&list)).await.unwrap();
+    server
+        .query::<()>(cmd("RPUSH").arg(&list).arg("v"))
+        .await
+        .unwrap();
+    let other = connect(&server.url()).await;
+    let waiter = tokio::spawn(other.lock("60").wait(LONG).acquire());
+    eventually("the waiter's flag", async || {
+        let value = server.get(&redis_key("60")).await;
+        value.is_some_and(|value| value.ends_with('+'))
+    })
+    .await;
+
+    let before = scripts(&server).await;
+    let outcomes = join_all(guards.into_iter().map(distlock::LockGuard::release)).await;
+    assert!(scripts(&server).await - before < 75);
+    let is_lost = |id: &usize| outcomes[*id].as_ref().is_err_and(LockError::is_lost);
+    assert_eq!((0..100).filter(is_lost).collect::<Vec<_>>(), [40, 50]);
+    assert_eq!(outcomes.iter().flatten().count(), 98);
+    waiter.await.unwrap().unwrap().release().await.unwrap();
+    let mut left = server.keys().await;
+    left.sort();
+    assert_eq!(left, [redis_key("40"), redis_key("50")]);
 }

@@ -14,7 +14,7 @@
 use std::sync::LazyLock;
 
 use super::command::BatchScript;
-use super::scripts::{ACQUIRE, ACQUIRE_ALL, RELEASE, SHARE, Source};
+use super::scripts::{ACQUIRE, ACQUIRE_ALL, FREE_UNWAITED, RELEASE, SHARE, Source};
 use super::value::has_wait_flag;
 use crate::store::Lock;
 
@@ -43,6 +43,13 @@ static ACQUIRING_ALL: Lazy = Lazy::new(|| BatchScript {
 });
 static SHARING: Lazy =
     Lazy::new(|| script(include_str!("scripts/batches/share.lua"), &SHARE.source));
+static FREEING: Lazy = Lazy::new(|| BatchScript {
+    is_release: true,
+    ..script(
+        include_str!("scripts/batches/free_unwaited.lua"),
+        &FREE_UNWAITED.source,
+    )
+});
 static RELEASING: Lazy = Lazy::new(|| BatchScript {
     has_key: is_lock_or_result,
     // Each member has its own value and its own result.
@@ -84,7 +91,9 @@ pub(crate) fn of(
 ) -> Option<&'static BatchScript> {
     let is = |other: &Source| std::ptr::eq(script, other);
     let is_plain = !lock.mode.is_shared() && !lock.fenced;
-    let (batch, may_join) = if is(&RELEASE.source) && lock.mode.is_shared() {
+    let (batch, may_join) = if is(&FREE_UNWAITED.source) {
+        (&FREEING, true)
+    } else if is(&RELEASE.source) && lock.mode.is_shared() {
         (&RELEASING_SHARES, lock.save.is_none())
     } else if is(&RELEASE.source) {
         // One lock without a result comes here only because others wait.
