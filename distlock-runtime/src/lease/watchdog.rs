@@ -39,8 +39,9 @@ const MAX_PARKED_TIME: Duration = Duration::from_secs(1);
 pub(crate) struct Watchdog {
     pub(crate) preflight: Arc<Preflight>,
     shared: Arc<Shared>,
-    /// The id of the process that started the thread. A forked child has no such thread.
-    process: u32,
+    /// Notices a fork since the thread was started. A forked child has no such thread. `None` if
+    /// the system couldn't register the handler, and then the thread isn't started.
+    forks: Option<forkguard::Guard>,
     /// The watchdog's runtime, or why its thread couldn't start.
     runtime: io::Result<Handle>,
     pub(crate) unsaved: UnsavedResults,
@@ -52,14 +53,19 @@ impl Watchdog {
     /// before any lock is acquired.
     pub(crate) fn start(store: Arc<dyn Store>, admission: Arc<Admission>) -> Watchdog {
         let shared = Arc::new(Shared::new(store, admission));
-        let runtime = task::start(task::WATCHDOG, thread::work(shared.clone()));
+        let forks = forkguard::Guard::try_new().ok();
+        let runtime = match forks {
+            Some(_) => task::start(task::WATCHDOG, thread::work(shared.clone())),
+            // POSIX names no other reason for which `pthread_atfork` fails.
+            None => Err(io::ErrorKind::OutOfMemory.into()),
+        };
         if let Ok(runtime) = &runtime {
             shared.admission.run_on(runtime);
         }
         Watchdog {
             preflight: Arc::default(),
             shared,
-            process: std::process::id(),
+            forks,
             runtime,
             unsaved: UnsavedResults::default(),
             pending: Arc::default(),
@@ -72,7 +78,9 @@ impl Watchdog {
 
     /// Fails in a forked child process, where nothing would renew the locks.
     pub(crate) fn ensure_not_forked(&self) -> Result<(), LockError> {
-        if self.process == std::process::id() {
+        // A guard reports each fork only once, so ask a copy.
+        let is_forked = |mut guard: forkguard::Guard| guard.detected_fork();
+        if !self.forks.clone().is_some_and(is_forked) {
             return Ok(());
         }
         Err(LockError::store(
