@@ -114,7 +114,9 @@ struct Inner {
     number: u64,
     state: AtomicPhase,
     acquisition: Acquisition,
-    /// The state of at-most-once calls, whose horizons each renewal checks.
+    /// The time, in nanoseconds, before which no renewal has to check the horizons of marks.
+    next_horizon_check: AtomicU64,
+    /// The state of at-most-once calls.
     attempts: OnceLock<Box<Mutex<mark::Attempts>>>,
     /// The leases that hold the locks of a nested call. Empty for any other call.
     outer: Box<[Lease]>,
@@ -167,6 +169,7 @@ impl Lease {
         static NUMBER: AtomicU64 = AtomicU64::new(0);
         Lease(Arc::new(Inner {
             acquisition,
+            next_horizon_check: Time::FAR_FUTURE.as_nanos().into(),
             attempts: OnceLock::new(),
             outer,
             fencing_token: Mutex::new(fencing_token),

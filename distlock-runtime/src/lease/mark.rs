@@ -2,7 +2,9 @@
 //!
 //! A mark promises that its body is over by a time, the *horizon*. A renewal sends nothing for the
 //! mark. It only checks that the lease stays within the horizon, which the mark moves long before.
+//! Each check says when the next one is due, so most renewals don't touch the marks at all.
 
+use std::sync::atomic::Ordering;
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
@@ -117,12 +119,13 @@ impl Lease {
         marks.iter().rev().find_map(|mark| mark.deletion(key))
     }
 
-    /// Has each renewal of this lease check `mark`, for as long as the mark exists.
+    /// Has the renewals of this lease check `mark`, for as long as the mark exists.
     #[cfg(feature = "idempotent")]
     pub(crate) fn add_mark(&self, mark: Weak<dyn Mark>) {
         let marks = &mut self.attempts().lock().marks;
         marks.retain(|mark| mark.strong_count() > 0);
         marks.push(mark);
+        self.0.next_horizon_check.store(0, Ordering::SeqCst);
     }
 
     pub(super) fn marks(&self) -> Vec<Arc<dyn Mark>> {
@@ -143,10 +146,17 @@ impl Lease {
     /// Gives the lease up if a renewal at `now` would extend it beyond the horizon of a mark. A
     /// successor would otherwise take a running attempt for one that is over.
     pub(super) fn check_horizons(&self, now: Time) {
-        let until = now.saturating_add(self.settings().ttl);
+        let next_check = &self.0.next_horizon_check;
+        if now.as_nanos() < next_check.load(Ordering::SeqCst) {
+            return;
+        }
+        // Reset the time before reading the marks, and only lower it afterwards. A nested call may
+        // add a mark meanwhile, and its request for a check must not be overwritten.
+        next_check.store(Time::FAR_FUTURE.as_nanos(), Ordering::SeqCst);
         for mark in self.marks() {
-            if !mark.covers(until) {
-                self.lose(LostReason::Expired, 0);
+            match mark.check_horizon(now, self.settings().ttl) {
+                Some(next) => _ = next_check.fetch_min(next.as_nanos(), Ordering::SeqCst),
+                None => self.lose(LostReason::Expired, 0),
             }
         }
     }

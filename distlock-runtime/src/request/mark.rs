@@ -2,6 +2,7 @@
 
 use std::fmt;
 use std::sync::Arc;
+use std::time::Duration;
 
 use crate::clock::Time;
 use crate::key::Key;
@@ -9,9 +10,10 @@ use crate::store::{Boxed, MarkChange, Reply};
 
 /// The mark of a call with `at_most_once`. `call/at_most_once/closing.rs` implements it.
 pub(crate) trait Mark: fmt::Debug + Send + Sync {
-    /// Returns whether the mark's horizon lets the body run until `until`. Starts to move the
-    /// horizon in the background if that is due. Each renewal of the lease calls this.
-    fn covers(self: Arc<Self>, until: Time) -> bool;
+    /// Checks that the mark's horizon lets the body run for a lease of `ttl` from `now`, and starts
+    /// to move the horizon in the background if that is due. Returns the time before which no
+    /// renewal has to check again, or `None` if the horizon is too near.
+    fn check_horizon(self: Arc<Self>, now: Time, ttl: Duration) -> Option<Time>;
 
     /// Keeps rewriting the mark for as long as the body runs, although its lease is lost.
     fn outlive_lease(self: Arc<Self>);

@@ -265,21 +265,25 @@ impl MarkedAttempt {
         Ok(true)
     }
 
-    /// Returns whether the horizon lets the body run until `until`, and starts to move it once a
-    /// third of it has passed.
-    pub(super) fn check_horizon(self: Arc<Self>, until: Time) -> bool {
+    /// Implements [`Mark::check_horizon`]. The horizon is moved once a third of it has passed.
+    pub(super) fn keep_horizon_ahead(self: Arc<Self>, now: Time, ttl: Duration) -> Option<Time> {
         let mut state = self.state.lock();
         let Some(horizon) = state.horizon.filter(|_| state.may_run()) else {
-            return true;
+            // The mark may still be written, so the next renewal has to look again.
+            return Some(now);
         };
-        if horizon.from.age() >= horizon.length / 3 && !state.is_rewriting {
+        let next_move = horizon.from.saturating_add(horizon.length / 3);
+        if now >= next_move && !state.is_rewriting {
             state.is_rewriting = true;
             drop(state);
             self.clone()
                 .spawn(|attempt| async move { attempt.move_horizon(horizon).await });
         }
+        let last_renewal = deadline(horizon.from, horizon.length).saturating_sub(ttl);
         // After `postgres::save`, the work is done, and the open transaction may lock the mark.
-        until <= deadline(horizon.from, horizon.length) || self.lease.is_saved_in_transaction()
+        let may_renew = now <= last_renewal || self.lease.is_saved_in_transaction();
+        // While its lease is held, a horizon only moves later, so this time can't become too late.
+        may_renew.then(|| next_move.min(last_renewal))
     }
 
     /// Shows successors that the body runs on without its lock.

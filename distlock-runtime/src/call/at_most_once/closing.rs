@@ -297,8 +297,8 @@ impl MarkedAttempt {
 }
 
 impl Mark for MarkedAttempt {
-    fn covers(self: Arc<Self>, until: Time) -> bool {
-        self.check_horizon(until)
+    fn check_horizon(self: Arc<Self>, now: Time, ttl: Duration) -> Option<Time> {
+        self.keep_horizon_ahead(now, ttl)
     }
 
     fn outlive_lease(self: Arc<Self>) {
