@@ -157,6 +157,10 @@ impl CleanupTask {
             return;
         };
         let acquisition = cleanup.acquisition.clone();
+        debug_assert!(
+            acquisition.result().is_none() && cleanup.holder.is_none(),
+            "a lock is released only after its result is saved or given up, and its call has ended"
+        );
         let is_reported = cleanup.is_reported;
         let reporter = acquisition.reporter();
         let timeout = acquisition.request.settings.command_timeout;
@@ -189,6 +193,7 @@ impl CleanupTask {
             ));
         }
         let mut state = self.shared.lock();
+        debug_assert!(state.releasing > 0, "each attempt was counted");
         state.releasing = state.releasing.saturating_sub(1);
         let left = match next {
             Next::Done => None,

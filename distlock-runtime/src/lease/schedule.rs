@@ -66,7 +66,8 @@ impl Schedule {
     /// Removes a lease. Returns its renewal state, if it was watched.
     pub(super) fn unwatch(&mut self, lease: &Lease) -> Option<Progress> {
         let progress = lease.progress().take()?;
-        self.leases.remove(&(progress.next(), lease.0.number));
+        let entry = self.leases.remove(&(progress.next(), lease.0.number));
+        debug_assert!(entry.is_some(), "a lease's progress tells its key");
         Some(progress)
     }
 

@@ -156,6 +156,7 @@ impl Progress {
     /// Records that a renewal is sent at `now`. Plans the next one as if this one had succeeded, so
     /// the usual reply doesn't move the lease in the schedule.
     pub(super) fn sent(&mut self, now: Time) {
+        debug_assert!(!self.is_sent, "a lease has one renewal in flight");
         self.is_sent = true;
         self.renewal = Some(now.saturating_add(period(self.ttl)));
     }
