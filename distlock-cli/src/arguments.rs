@@ -319,7 +319,7 @@ pub(crate) struct Schedule {
 
 #[derive(Args)]
 pub(crate) struct Program {
-    /// How long the lock stays held after a crash. It is renewed while the command runs
+    /// About how long the lock stays held after a crash. It is renewed while the command runs
     #[arg(long, value_name = "TIME", value_parser = duration, default_value = "30s")]
     pub(crate) ttl: Duration,
     /// Stops a command that runs for longer than this

@@ -60,8 +60,9 @@ pub struct Options {
     is_quiet: bool,
 }
 
-/// Tells who may hold a lock at the same time. In the attribute, write `mode = read` or
-/// `mode = write`.
+/// Chooses the side of a read-write lock that a call asks for.
+///
+/// In the attribute, write `mode = read` or `mode = write`.
 ///
 /// [`LockRequest::mode`](crate::LockRequest::mode) has an example.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash)]

@@ -38,8 +38,8 @@ pub struct LockRequest {
 }
 
 impl LockRequest {
-    /// Sets how long the store keeps the lock after a crash. While the lock is held, it is renewed.
-    /// Range: 100 ms to 24 h.
+    /// Sets the length of the lease, which is renewed while the lock is held. After a crash, the
+    /// lock is free after about this time. Range: 100 ms to 24 h.
     pub fn ttl(self, ttl: Duration) -> Self {
         self.with(|options| options.ttl(ttl))
     }

@@ -119,7 +119,9 @@ impl<'a> Lock<'a> {
     }
 }
 
-/// Tells who may hold a lock at the same time. Locks of different modes exclude each other.
+/// Describes a lock as a store sees it: exclusive, shared by readers, or one of several permits.
+///
+/// Locks of different modes exclude each other. To ask for a lock, use [`Mode`](crate::Mode).
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum LockMode {

@@ -14,9 +14,12 @@ use crate::stores::{Credentials, CredentialsProvider, KeyLayout, ServerCheck};
 use crate::{LockError, LockManager};
 
 impl LockManagerBuilder {
-    /// Sets the prefix of the keys in Redis or etcd. Default: `lock:`. In Redis, the lock
-    /// `order:42` then is the key `lock:{order:42}`, and braces aren't allowed. Services that share
-    /// a server need different prefixes, or they share their locks.
+    /// Sets the prefix of the keys on Redis, etcd, MySQL and files. Services that share a server
+    /// need different prefixes, or they share their locks.
+    ///
+    /// On Redis and etcd, the default is `lock:`. In Redis, the lock `order:42` then is the key
+    /// `lock:{order:42}`, and braces aren't allowed. PostgreSQL, ZooKeeper and Kubernetes refuse
+    /// this setting: write `?prefix=` in their URL.
     pub fn prefix(mut self, prefix: impl Into<String>) -> Self {
         self.given.prefix = Some(prefix.into());
         self
