@@ -22,6 +22,15 @@ pub(crate) enum Purpose {
     Operator,
 }
 
+/// The outcome of a compare-and-swap.
+#[derive(Debug, PartialEq, Eq)]
+pub(crate) enum Swap {
+    /// The store had the expected value, and has replaced it.
+    Done,
+    /// The store has this other value, or none, and has changed nothing.
+    Found(Option<String>),
+}
+
 impl Engine {
     /// Reads the value under the first key of `request`, once admission control allows it.
     pub(crate) async fn read_value(&self, request: &Request) -> Result<Option<String>, StoreError> {
@@ -30,17 +39,18 @@ impl Engine {
         self.store.result(lock).await
     }
 
-    /// Replaces the value under the first key of `request`, if it is the expected one. Returns the
-    /// value that the store had.
+    /// Replaces the value under the first key of `request`, if it is the expected one.
     pub(crate) async fn replace_value(
         &self,
         request: &Arc<Request>,
         Replacement { old, new, keep }: Replacement<'_>,
         purpose: Purpose,
-    ) -> Result<Option<String>, StoreError> {
+    ) -> Result<Swap, StoreError> {
         let _permit = self.admit(request, purpose).await?;
         let mut acquisition = Acquisition::new(request.clone());
         acquisition.note_time();
+        // The guard is armed before the request is sent, because this future may be dropped while
+        // the store has the lock.
         let mut guard = ReleaseOnDrop {
             engine: self,
             acquisition: &acquisition,
@@ -53,7 +63,12 @@ impl Engine {
         };
         let found = self.store.replace_result(lock, old, new, keep).await;
         guard.is_needed = found.as_ref().is_err_and(StoreError::is_unsettled);
-        found
+        let found = found?;
+        if found.as_deref() == old {
+            Ok(Swap::Done)
+        } else {
+            Ok(Swap::Found(found))
+        }
     }
 
     /// Waits for a permit, for at most one command timeout.

@@ -12,8 +12,7 @@ use std::time::Duration;
 
 use serde_json::Value;
 
-use crate::call::Purpose;
-use crate::call::member;
+use crate::call::{Purpose, Swap, member};
 use crate::clock::Time;
 use crate::options::Options;
 use crate::request::{Identity, Request};
@@ -204,17 +203,21 @@ impl<T: Format> SharedValue<T> {
         };
         let engine = &self.locks.engine;
         let replace = || engine.replace_value(&self.request, replacement, purpose);
-        let found = match self.retry(replace).await {
+        let swap = match self.retry(replace).await {
             Err(error) if error.is(Cause::NotImplemented) => {
                 return Box::pin(self.delete_and_save(old, &new)).await;
             }
-            found => found.map_err(|source| self.failed("save", source))?,
+            swap => swap.map_err(|source| self.failed("save", source))?,
         };
-        if found == old.text || found.as_ref() == Some(&new) {
-            self.keep(Some(new), value);
-            return Ok(None);
+        // If a reply was lost, the retry finds its own text. That is no conflict, and the change
+        // must not be applied twice.
+        if let Swap::Found(found) = swap
+            && found.as_ref() != Some(&new)
+        {
+            return self.adopt(found).await.map(Some);
         }
-        self.adopt(found).await.map(Some)
+        self.keep(Some(new), value);
+        Ok(None)
     }
 
     /// Like [`replace`](Self::replace), for a custom store that never overwrites a result. The

@@ -21,8 +21,8 @@ use tokio::sync::Notify;
 use super::first_write::{FirstWrite, first_horizon};
 use super::format::{OwnMark, StoredMark, Write, mark_key};
 use super::slot::{MAX_SWAPS, Slot};
-use crate::call::Purpose;
 use crate::call::engine::Engine;
+use crate::call::{Purpose, Swap};
 use crate::clock::Time;
 use crate::lease::{Lease, deadline};
 use crate::options::Options;
@@ -164,30 +164,32 @@ impl MarkedAttempt {
         let mut stored = match replaceable {
             Some(text) => Some(text.to_owned()),
             None if earlier.is_some() => self.slot.read().await?,
+            // Most keys have no mark, so a guess saves a read. The swap corrects a wrong guess.
             None => None,
         };
         for _ in 0..MAX_SWAPS {
+            // A mark that has vanished proves nothing about its attempt, so the doubt has to stay.
             if let (None, Some(earlier)) = (&stored, &earlier) {
                 let restored = self.restore(earlier).await?;
                 return Ok(Some(self.note_earlier(restored)));
             }
+            // A mark of this attempt is no doubt: it comes from a write whose reply was lost.
             let other = stored
                 .clone()
                 .filter(|text| !self.mark.is(text) && Some(text.as_str()) != replaceable);
             if let Some(other) = other.and_then(StoredMark::parse) {
                 return Ok(Some(self.note_earlier(other)));
             }
-            let found = self.write_first(stored.as_deref()).await?;
-            if found == stored {
-                return Ok(None);
+            match self.write_first(stored.as_deref()).await? {
+                Swap::Done => return Ok(None),
+                Swap::Found(found) => stored = found,
             }
-            stored = found;
         }
         Err(key_is_busy())
     }
 
-    /// Replaces the text `old` by this attempt's mark. Returns the text that the store had.
-    async fn write_first(&self, old: Option<&str>) -> Result<Option<String>, StoreError> {
+    /// Replaces the text `old` by this attempt's mark.
+    async fn write_first(&self, old: Option<&str>) -> Result<Swap, StoreError> {
         let key = self.slot.key();
         let horizon = Horizon {
             from: Time::now(),
@@ -199,18 +201,19 @@ impl MarkedAttempt {
             ),
         };
         let write = self.mark.running(horizon.length);
+        // The phase changes first, because the write may arrive even if this future is dropped.
         self.state.lock().phase = Phase::NoEffect;
-        let found = self.slot.swap(old, &write, Purpose::Start).await;
+        let swap = self.slot.swap(old, &write, Purpose::Start).await;
         let mut state = self.state.lock();
-        match &found {
-            Ok(found) if found.as_deref() == old => {
+        match &swap {
+            Ok(Swap::Done) => {
                 state.stored = Some(write.text);
                 state.horizon = Some(horizon);
             }
-            Ok(_) => {}
+            Ok(Swap::Found(_)) => {}
             Err(error) => state.has_unanswered_write |= error.is_unanswered(),
         }
-        found
+        swap
     }
 
     /// Writes an earlier attempt's mark again, after the store has lost it. Returns that mark, or
@@ -228,10 +231,11 @@ impl MarkedAttempt {
             text: earlier.text.clone(),
             keep: earlier.keep.max(self.mark.keep).min(Options::MAX_KEEP),
         };
-        let found = self.slot.swap(None, &write, Purpose::Start).await?;
-        Ok(found
-            .and_then(StoredMark::parse)
-            .unwrap_or_else(|| earlier.clone()))
+        let newer = match self.slot.swap(None, &write, Purpose::Start).await? {
+            Swap::Done => None,
+            Swap::Found(found) => found.and_then(StoredMark::parse),
+        };
+        Ok(newer.unwrap_or_else(|| earlier.clone()))
     }
 
     /// Remembers an earlier attempt's mark, which means that this attempt has written none.

@@ -13,7 +13,7 @@ use super::attempt::{MarkedAttempt, Phase};
 use super::format::{Write, mark_key};
 use super::slot::{MAX_PAUSE, MAX_SWAPS};
 use crate::LostReason;
-use crate::call::{Purpose, saved};
+use crate::call::{Purpose, Swap, saved};
 use crate::clock::Time;
 use crate::key::Key;
 use crate::lease::Lease;
@@ -227,16 +227,12 @@ impl MarkedAttempt {
                 None if needs_tombstone => Write::cleared(),
                 None => Write::deleted(),
             };
-            let found = self
-                .slot
-                .swap(stored.as_deref(), &write, Purpose::Deletion)
-                .await?;
-            // This request may be late. It must not touch the mark of a later attempt.
-            let is_own = found.as_ref().is_some_and(|text| self.mark.is(text));
-            if found == stored || !is_own {
-                return Ok(());
+            let swap = self.slot.swap(stored.as_deref(), &write, Purpose::Deletion);
+            match swap.await? {
+                Swap::Found(Some(text)) if self.mark.is(&text) => stored = Some(text),
+                // This request may be late. It must not touch the mark of a later attempt.
+                Swap::Found(_) | Swap::Done => return Ok(()),
             }
-            stored = found;
         }
         Err(key_is_busy())
     }

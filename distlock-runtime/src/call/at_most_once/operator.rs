@@ -9,9 +9,9 @@ use serde::Serialize;
 
 use super::format::{StoredMark, Write, cut, mark_key};
 use super::slot::{DatedMark, Slot, is_running};
-use crate::call::Purpose;
 use crate::call::engine::Engine;
 use crate::call::saved::{Record, to_json};
+use crate::call::{Purpose, Swap};
 use crate::clock::Time;
 use crate::error::invalid;
 use crate::key::Key;
@@ -192,13 +192,12 @@ impl Engine {
             lease.map_or(Ok(()), Lease::ensure_held)?;
             // Clear the mark first. A mark without a result would put the key in doubt.
             let old = Some(mark.text.as_str());
-            let mut found = slot.swap(old, &Write::cleared(), Purpose::Operator).await;
+            let mut swap = slot.swap(old, &Write::cleared(), Purpose::Operator).await;
             // A store that grants no lock may be full, and have no room for a cleared mark.
-            if found.is_err() && lease.is_none() {
-                found = slot.swap(old, &Write::deleted(), Purpose::Operator).await;
+            if swap.is_err() && lease.is_none() {
+                swap = slot.swap(old, &Write::deleted(), Purpose::Operator).await;
             }
-            let found = found.map_err(failed)?;
-            is_cleared = found.as_deref() == old;
+            is_cleared = swap.map_err(failed)? == Swap::Done;
             watched = Some(mark.text);
         }
         // Delete only if there is a result. A delayed deletion could arrive after the next call has
@@ -318,11 +317,8 @@ async fn mark_to_resolve(slot: &Slot) -> Result<Option<StoredMark>, StoreError> 
             .flatten()
             .map_or(Options::MAX_KEEP, Duration::from_millis);
         let write = Write::reopened(&saved, keep.clamp(Options::MIN_KEEP, Options::MAX_KEEP));
-        if slot
-            .swap(stored.as_deref(), &write, Purpose::Operator)
-            .await?
-            != stored
-        {
+        let swap = slot.swap(stored.as_deref(), &write, Purpose::Operator);
+        if swap.await? != Swap::Done {
             return Err(key_is_busy());
         }
         mark = StoredMark::parse(write.text);

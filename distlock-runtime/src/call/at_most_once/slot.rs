@@ -6,8 +6,8 @@ use std::time::{Duration, SystemTime};
 use super::format::{OwnMark, StoredMark, Write, mark_key};
 use crate::LockError;
 use crate::admission::Permit;
-use crate::call::Purpose;
 use crate::call::engine::Engine;
+use crate::call::{Purpose, Swap};
 use crate::clock::Time;
 use crate::key::Key;
 use crate::options::{Options, Settings};
@@ -148,13 +148,13 @@ impl Slot {
             .map(|keep| Write::expiring(text, keep)))
     }
 
-    /// Replaces the mark if its text is `old`. Returns the text that the store had.
+    /// Replaces the mark if its text is `old`.
     pub(super) async fn swap(
         &self,
         old: Option<&str>,
         new: &Write,
         purpose: Purpose,
-    ) -> Result<Option<String>, StoreError> {
+    ) -> Result<Swap, StoreError> {
         let replacement = Replacement {
             old,
             new: &new.text,
@@ -163,12 +163,12 @@ impl Slot {
         let replacing = self
             .engine
             .replace_value(self.request(), replacement, purpose);
-        let found = replacing.await?;
+        let swap = replacing.await?;
         if let Some(old) = old.filter(|old| *old != new.text) {
             // Whoever has replaced it, that text is gone for good.
             self.engine.seen_marks.lock().remove(old);
         }
-        Ok(found)
+        Ok(swap)
     }
 
     /// Replaces an attempt's own mark by the write that `next` returns. `stored` is the text that
@@ -193,13 +193,13 @@ impl Slot {
             let Some(write) = next() else {
                 return Ok(None);
             };
-            let found = self
-                .swap(stored.as_deref(), &write, Purpose::Progress)
-                .await?;
-            if found == stored {
-                return Ok(Some(write.text));
+            let swap = self.swap(stored.as_deref(), &write, Purpose::Progress);
+            match swap.await? {
+                Swap::Done => return Ok(Some(write.text)),
+                // An earlier write of this attempt may have arrived without a reply, so another
+                // text can still be this attempt's own.
+                Swap::Found(found) => stored = found,
             }
-            stored = found;
         }
         Err(key_is_busy())
     }
@@ -247,11 +247,10 @@ impl Slot {
             return Ok(dated);
         }
         let old = Some(dated.mark.text.as_str());
-        let found = self.swap(old, &write, purpose).await?;
-        let text = if found.as_deref() == old {
-            Some(write.text)
-        } else {
-            found
+        let text = match self.swap(old, &write, purpose).await? {
+            Swap::Done => Some(write.text),
+            // The author or another caller has written first, and the newer horizon counts.
+            Swap::Found(found) => found,
         };
         match text.and_then(StoredMark::parse) {
             Some(mark) => self.read_age(mark).await,
