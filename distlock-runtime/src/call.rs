@@ -81,4 +81,4 @@ pub use self::saved::{Argument, Plain, Returned, Savable};
 pub(crate) use self::started::Marked;
 pub use self::started::Started;
 #[cfg(feature = "idempotent")]
-pub(crate) use self::values::{Purpose, Swap};
+pub(crate) use self::values::{Purpose, Retry, Swap};

@@ -1,13 +1,26 @@
 //! The requests for small values that distlock keeps as saved results, and replaces by
 //! compare-and-swap: the marks of at-most-once calls, and the state of jobs.
+//!
+//! Each request first gets a permit for its [`Purpose`], and is sent once. [`Engine::retry`]
+//! repeats requests after transient errors.
 
 use std::sync::Arc;
+use std::time::Duration;
 
 use super::engine::Engine;
 use crate::admission::{Lane, Permit};
 use crate::clock::Time;
-use crate::request::{Acquisition, Request};
-use crate::store::{Lock, Replacement, StoreError, key_is_busy};
+use crate::request::{Acquisition, Request, key_only};
+use crate::store::{Cause, Lock, LockStatus, Replacement, StoreError, key_is_busy};
+
+/// The shortest backoff between two tries of a request, apart from an immediate retry.
+const MIN_PAUSE: Duration = Duration::from_millis(10);
+
+/// The longest backoff of [`Retry::Foreground`].
+const MAX_FOREGROUND_PAUSE: Duration = Duration::from_secs(1);
+
+/// The longest backoff of [`Retry::Background`].
+pub(super) const MAX_BACKGROUND_PAUSE: Duration = Duration::from_secs(5);
 
 /// The reason for a request, which decides how it waits.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -22,6 +35,15 @@ pub(crate) enum Purpose {
     Operator,
 }
 
+/// Where a request is retried, which decides how it backs off.
+#[derive(Clone, Copy, Debug)]
+pub(crate) enum Retry {
+    /// A caller waits for the answer. A shutdown that refuses the caller ends the retries.
+    Foreground,
+    /// A task on the watchdog's runtime sends the request, and goes on during a shutdown.
+    Background,
+}
+
 /// The outcome of a compare-and-swap.
 #[derive(Debug, PartialEq, Eq)]
 pub(crate) enum Swap {
@@ -32,11 +54,53 @@ pub(crate) enum Swap {
 }
 
 impl Engine {
-    /// Reads the value under the first key of `request`, once admission control allows it.
-    pub(crate) async fn read_value(&self, request: &Request) -> Result<Option<String>, StoreError> {
-        let _permit = self.admit(request, Purpose::Progress).await?;
-        let lock = request.lock(request.keys.first(), "", request.settings.command_timeout);
-        self.store.result(lock).await
+    /// Reads the value under the first key of `request`.
+    pub(crate) async fn read_value(
+        &self,
+        request: &Request,
+        purpose: Purpose,
+    ) -> Result<Option<String>, StoreError> {
+        let _permit = self.admit(request, purpose).await?;
+        self.store.result(value_lock(request)).await
+    }
+
+    /// Reads the status of the value under the first key of `request`. Returns `None` if the store
+    /// doesn't implement `Store::status`.
+    pub(super) async fn value_status(
+        &self,
+        request: &Request,
+        purpose: Purpose,
+    ) -> Result<Option<LockStatus>, StoreError> {
+        self.status(request, value_lock(request), purpose).await
+    }
+
+    /// Reads the saved result of `call`.
+    pub(super) async fn read_result(
+        &self,
+        call: &Request,
+        purpose: Purpose,
+    ) -> Result<Option<String>, StoreError> {
+        let _permit = self.admit(call, purpose).await?;
+        self.store.result(result_lock(call)).await
+    }
+
+    /// Reads the status of the result key of `call`. Returns `None` if the store doesn't implement
+    /// `Store::status`.
+    pub(super) async fn result_status(
+        &self,
+        call: &Request,
+        purpose: Purpose,
+    ) -> Result<Option<LockStatus>, StoreError> {
+        self.status(call, result_lock(call), purpose).await
+    }
+
+    /// Reads the value or the result under `key`, for a caller that has a permit or needs none.
+    pub(super) async fn read_without_permit(
+        &self,
+        key: &str,
+        timeout: Duration,
+    ) -> Result<Option<String>, StoreError> {
+        self.store.result(key_only(key, timeout)).await
     }
 
     /// Replaces the value under the first key of `request`, if it is the expected one.
@@ -71,15 +135,76 @@ impl Engine {
         }
     }
 
+    /// Repeats `send` after transient errors, until `until` has passed. During an outage of the
+    /// shard of `request`, it sends nothing.
+    pub(crate) async fn retry<T, F: Future<Output = Result<T, StoreError>>>(
+        &self,
+        request: &Request,
+        retry: Retry,
+        until: Time,
+        send: impl Fn() -> F,
+    ) -> Result<T, StoreError> {
+        let (mut pause, max_pause) = match retry {
+            Retry::Foreground => (Duration::ZERO, MAX_FOREGROUND_PAUSE),
+            Retry::Background => (MIN_PAUSE, MAX_BACKGROUND_PAUSE),
+        };
+        loop {
+            let error = match send().await {
+                Err(error) if error.is_transient() => error,
+                answer => return answer,
+            };
+            // Most requests never fail, so the box keeps the timers out of their futures.
+            if !Box::pin(self.back_off(request, retry, until, pause, &error)).await {
+                return Err(error);
+            }
+            pause = (2 * pause).clamp(MIN_PAUSE, max_pause);
+        }
+    }
+
+    /// Waits for `pause`, and for the end of an outage. Returns whether another try follows.
+    async fn back_off(
+        &self,
+        request: &Request,
+        retry: Retry,
+        until: Time,
+        pause: Duration,
+        error: &StoreError,
+    ) -> bool {
+        match retry {
+            // The deadline comes first, so that a caller without time left gets its error at once.
+            Retry::Foreground => {
+                Time::now() < until
+                    && self.pause_after(error, request, until).await.is_ok()
+                    && self.pause(pause).await.is_ok()
+            }
+            Retry::Background => {
+                // A shutdown cuts the engine's pauses short. Without a sleep of its own, this task
+                // would then retry in a busy loop.
+                tokio::time::sleep(pause).await;
+                let _ = self.pause_after(error, request, until).await;
+                Time::now() < until
+            }
+        }
+    }
+
+    async fn status(
+        &self,
+        request: &Request,
+        lock: Lock<'_>,
+        purpose: Purpose,
+    ) -> Result<Option<LockStatus>, StoreError> {
+        let _permit = self.admit(request, purpose).await?;
+        match self.store.status(lock).await {
+            Err(error) if error.is(Cause::NotImplemented) => Ok(None),
+            status => status.map(Some),
+        }
+    }
+
     /// Waits for a permit, for at most one command timeout.
     ///
     /// These requests share the lanes of releases. Acquisitions yield to those, so calls can't
     /// start faster than their values are written and deleted.
-    pub(super) async fn admit(
-        &self,
-        request: &Request,
-        purpose: Purpose,
-    ) -> Result<Permit, StoreError> {
+    async fn admit(&self, request: &Request, purpose: Purpose) -> Result<Permit, StoreError> {
         let lane = match purpose {
             Purpose::Start | Purpose::Progress => Lane::Save,
             Purpose::Deletion => Lane::Cleanup,
@@ -98,6 +223,17 @@ impl Engine {
             )),
         }
     }
+}
+
+/// Describes the key of a value to the store, for a read.
+fn value_lock(request: &Request) -> Lock<'_> {
+    request.lock(request.keys.first(), "", request.settings.command_timeout)
+}
+
+/// Describes the result key of a call to the store, for a read.
+fn result_lock(call: &Request) -> Lock<'_> {
+    let key = call.keys.given_first().as_str();
+    key_only(key, call.settings.command_timeout)
 }
 
 /// Has the watchdog release the lock that the default of `Store::replace_result` may have left.

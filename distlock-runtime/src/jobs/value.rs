@@ -12,7 +12,7 @@ use std::time::Duration;
 
 use serde_json::Value;
 
-use crate::call::{Purpose, Swap, member};
+use crate::call::{Purpose, Retry, Swap, member};
 use crate::clock::Time;
 use crate::options::Options;
 use crate::request::{Identity, Request};
@@ -24,7 +24,7 @@ use crate::{LockError, LockManager, Release, task};
 /// command `distlock` can share a job.
 pub(super) const RESULT_NAME: &str = "distlock job";
 
-/// The maximum pause before a request is repeated.
+/// The maximum pause before a change is repeated after a conflict.
 const MAX_PAUSE: Duration = Duration::from_secs(1);
 
 /// How long a change is repeated after conflicts. Each conflict is another writer's success, so the
@@ -108,7 +108,8 @@ impl<T: Format> SharedValue<T> {
     }
 
     async fn read_text(&self, request: &Request) -> Result<Option<String>, LockError> {
-        let text = self.retry(|| self.locks.engine.read_value(request)).await;
+        let read = || self.locks.engine.read_value(request, Purpose::Progress);
+        let text = self.retry(read).await;
         text.map_err(|source| self.failed("read", source))
     }
 
@@ -249,21 +250,9 @@ impl<T: Format> SharedValue<T> {
     ) -> Result<O, StoreError> {
         let engine = &self.locks.engine;
         let until = Time::after(self.patience);
-        let mut pause = Duration::ZERO;
-        loop {
-            let error = match send().await {
-                Err(error) if error.is_transient() && Time::now() < until => error,
-                answer => return answer,
-            };
-            let paused = async {
-                engine.pause_after(&error, &self.request, until).await?;
-                engine.pause(pause).await
-            };
-            if Box::pin(paused).await.is_err() {
-                return Err(error);
-            }
-            pause = (2 * pause).clamp(MAX_PAUSE / 100, MAX_PAUSE);
-        }
+        engine
+            .retry(&self.request, Retry::Foreground, until, send)
+            .await
     }
 
     fn failed(&self, verb: &str, source: StoreError) -> LockError {

@@ -11,13 +11,14 @@ use std::time::Duration;
 
 use super::attempt::{MarkedAttempt, Phase};
 use super::format::{Write, mark_key};
-use super::slot::{MAX_PAUSE, MAX_SWAPS};
+use super::slot::MAX_SWAPS;
 use crate::LostReason;
+use crate::call::values::MAX_BACKGROUND_PAUSE;
 use crate::call::{Purpose, Swap, saved};
 use crate::clock::Time;
 use crate::key::Key;
 use crate::lease::Lease;
-use crate::request::{Mark, ResultMark, key_only};
+use crate::request::{Mark, ResultMark};
 use crate::store::{Boxed, MarkChange, Reply, StoreError, key_is_busy};
 use crate::sync::when;
 
@@ -71,7 +72,7 @@ impl MarkedAttempt {
                 // A shutdown waits for the first look, but not for the application's transaction.
                 drop(expected.take());
                 tokio::time::sleep(pause).await;
-                pause = (2 * pause).min(MAX_PAUSE).min(keep / 4);
+                pause = (2 * pause).min(MAX_BACKGROUND_PAUSE).min(keep / 4);
             }
         });
     }
@@ -304,8 +305,8 @@ impl Mark for MarkedAttempt {
     fn awaits_result(&self) -> Reply<'_, bool> {
         // The caller has a permit, so these reads must not wait for another one.
         Box::pin(async {
-            let (store, key) = (&self.slot.engine.store, self.slot.key());
-            let read = async |key: &str| store.result(key_only(key, self.slot.timeout())).await;
+            let (engine, key) = (&self.slot.engine, self.slot.key());
+            let read = async |key: &str| engine.read_without_permit(key, self.slot.timeout()).await;
             let is_own = read(&mark_key(key))
                 .await?
                 .is_some_and(|text| self.mark.is(&text));

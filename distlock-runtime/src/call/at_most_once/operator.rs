@@ -113,11 +113,8 @@ impl Engine {
         mark_key: &str,
         timeout: Duration,
     ) -> Result<Option<StoredMark>, StoreError> {
-        Ok(self
-            .store
-            .result(key_only(mark_key, timeout))
-            .await?
-            .and_then(StoredMark::parse))
+        let text = self.read_without_permit(mark_key, timeout).await?;
+        Ok(text.and_then(StoredMark::parse))
     }
 
     /// Returns whether `key` has a mark. A permanent error counts as `false`: then the store saves

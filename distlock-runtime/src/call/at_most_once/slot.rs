@@ -5,20 +5,16 @@ use std::time::{Duration, SystemTime};
 
 use super::format::{OwnMark, StoredMark, Write, mark_key};
 use crate::LockError;
-use crate::admission::Permit;
 use crate::call::engine::Engine;
-use crate::call::{Purpose, Swap};
+use crate::call::{Purpose, Retry, Swap};
 use crate::clock::Time;
 use crate::key::Key;
 use crate::options::{Options, Settings};
-use crate::request::{Request, key_only};
-use crate::store::{Cause, Lock, LockStatus, Replacement, StoreError, key_is_busy};
+use crate::request::Request;
+use crate::store::{LockStatus, Replacement, StoreError, key_is_busy};
 
 /// The limit on the compare-and-swaps of one change. Only few requests can race for a mark.
 pub(super) const MAX_SWAPS: usize = 4;
-
-/// The maximum backoff between two tries to write a mark in the background.
-pub(super) const MAX_PAUSE: Duration = Duration::from_secs(5);
 
 /// The maximum size of `Engine::seen_marks`.
 const MAX_SEEN_MARKS: usize = 10_000;
@@ -100,24 +96,24 @@ impl Slot {
 
     /// Reads the text of the mark, which may be a tombstone.
     pub(super) async fn read(&self) -> Result<Option<String>, StoreError> {
-        let _permit = self.admit(self.request()).await?;
-        self.engine.store.result(self.lookup()).await
+        self.engine
+            .read_value(self.request(), self.read_purpose())
+            .await
     }
 
     /// Reads the saved result of the key that the mark belongs to.
     pub(super) async fn result(&self) -> Result<Option<String>, StoreError> {
-        let _permit = self.admit(&self.call).await?;
         self.engine
-            .store
-            .result(key_only(self.key(), self.timeout()))
+            .read_result(&self.call, self.read_purpose())
             .await
     }
 
     /// Reads the status of the key that the mark belongs to. Returns `None` if the store doesn't
     /// implement `Store::status`.
     pub(super) async fn key_status(&self) -> Result<Option<LockStatus>, StoreError> {
-        let lock = key_only(self.key(), self.timeout());
-        self.status(&self.call, lock).await
+        self.engine
+            .result_status(&self.call, self.read_purpose())
+            .await
     }
 
     /// Returns the write that ends the mark `text` with the key's result, or `None` if the mark can
@@ -211,20 +207,9 @@ impl Slot {
         until: Time,
         change: impl Fn() -> F,
     ) -> Result<T, StoreError> {
-        let mut pause = Duration::from_millis(10);
-        loop {
-            let error = match change().await {
-                Err(error) if error.is_transient() => error,
-                outcome => return outcome,
-            };
-            // The first pause also works during a shutdown. The second one waits out an outage.
-            tokio::time::sleep(pause).await;
-            let _ = self.engine.pause_after(&error, self.request(), until).await;
-            pause = MAX_PAUSE.min(2 * pause);
-            if Time::now() >= until {
-                return Err(error);
-            }
-        }
+        self.engine
+            .retry(self.request(), Retry::Background, until, change)
+            .await
     }
 
     /// Finds out the age of another attempt's mark. If its author no longer has the lock, also
@@ -271,10 +256,10 @@ impl Slot {
     /// time up, or not report it. So the age is at least the time for which this lock manager has
     /// seen the mark unchanged.
     async fn read_age(&self, mark: StoredMark) -> Result<DatedMark, StoreError> {
-        let saved = self
-            .status(self.request(), self.lookup())
-            .await?
-            .and_then(|status| status.result);
+        let status = self
+            .engine
+            .value_status(self.request(), self.read_purpose());
+        let saved = status.await?.and_then(|status| status.result);
         let remaining = saved.as_ref().and_then(|saved| saved.remaining);
         let age = mark.keep.saturating_sub(remaining.unwrap_or(Duration::MAX));
         Ok(DatedMark {
@@ -285,28 +270,14 @@ impl Slot {
         })
     }
 
-    /// Returns `None` if the store doesn't implement `Store::status`.
-    async fn status(
-        &self,
-        request: &Request,
-        lock: Lock<'_>,
-    ) -> Result<Option<LockStatus>, StoreError> {
-        let _permit = self.admit(request).await?;
-        match self.engine.store.status(lock).await {
-            Err(error) if error.is(Cause::NotImplemented) => Ok(None),
-            status => status.map(Some),
-        }
-    }
-
-    /// Waits until admission control allows a read for `request`. Only the slot of an operator has
-    /// no at-most-once call.
-    async fn admit(&self, request: &Request) -> Result<Permit, StoreError> {
-        let purpose = if self.call.settings.at_most_once {
+    /// Returns the purpose of this slot's reads.
+    fn read_purpose(&self) -> Purpose {
+        // Only the slot of an operator has no at-most-once call.
+        if self.call.settings.at_most_once {
             Purpose::Progress
         } else {
             Purpose::Operator
-        };
-        self.engine.admit(request, purpose).await
+        }
     }
 
     /// Returns the time since this lock manager first saw exactly this write of the mark.
@@ -318,12 +289,6 @@ impl Slot {
             seen.clear();
         }
         now.saturating_since(*seen.entry(mark.text.clone()).or_insert(now))
-    }
-
-    /// Describes the mark's key to the store, for a read.
-    fn lookup(&self) -> Lock<'_> {
-        let request = self.request();
-        request.lock(request.keys.first(), "", self.timeout())
     }
 }
 
