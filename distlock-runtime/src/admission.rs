@@ -17,7 +17,7 @@ use tokio::runtime::Handle;
 use self::breaker::Breaker;
 pub(crate) use self::breaker::Outage;
 pub(crate) use self::lanes::Lane;
-use self::lanes::{Lanes, Slot};
+use self::lanes::{LaneSlot, Lanes};
 use crate::events::FailureLog;
 use crate::key::Keys;
 use crate::request::Request;
@@ -34,7 +34,7 @@ pub(crate) struct Admission {
 #[derive(Default)]
 pub(crate) struct Permit {
     /// The slot in the request's own lane, and one in [`Lane::Yielding`] if that was needed.
-    _slots: [Option<Slot>; 2],
+    _slots: [Option<LaneSlot>; 2],
 }
 
 impl Admission {

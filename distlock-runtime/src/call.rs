@@ -78,7 +78,7 @@ pub(crate) use self::saved::member;
 pub(crate) use self::saved::write as saved_text;
 #[cfg(feature = "idempotent")]
 pub use self::saved::{Argument, Plain, Returned, Savable};
-pub(crate) use self::started::Marked;
 pub use self::started::Started;
+pub(crate) use self::started::Tracked;
 #[cfg(feature = "idempotent")]
 pub(crate) use self::values::{Purpose, Retry, Swap};

@@ -116,7 +116,7 @@ struct Limiter {
 }
 
 /// The permits of one request in a lane. Dropping the slot returns them.
-pub(super) struct Slot {
+pub(super) struct LaneSlot {
     limiter: Arc<Limiter>,
     lane: Lane,
 }
@@ -144,18 +144,18 @@ impl Lanes {
             })
     }
 
-    pub(super) fn try_enter(&self, shard: Shard, lane: Lane) -> Option<Slot> {
+    pub(super) fn try_enter(&self, shard: Shard, lane: Lane) -> Option<LaneSlot> {
         let limiter = self.limiter(shard, lane);
         limiter
             .slots
             .try_acquire_many(lane.permits())
             .ok()?
             .forget();
-        Some(Slot { limiter, lane })
+        Some(LaneSlot { limiter, lane })
     }
 
     /// Waits for a slot. Returns `None` if the lane is reset meanwhile.
-    pub(super) async fn enter(&self, shard: Shard, lane: Lane) -> Option<Slot> {
+    pub(super) async fn enter(&self, shard: Shard, lane: Lane) -> Option<LaneSlot> {
         if let Some(slot) = self.try_enter(shard, lane) {
             return Some(slot);
         }
@@ -175,7 +175,7 @@ impl Lanes {
             .await
             .ok()?
             .forget();
-        Some(Slot { limiter, lane })
+        Some(LaneSlot { limiter, lane })
     }
 
     /// Resets all lanes of a shard, which wakes their waiters.
@@ -243,7 +243,7 @@ async fn reset_if_stuck(limiter: Weak<Limiter>, timeout: Duration) {
     }
 }
 
-impl Drop for Slot {
+impl Drop for LaneSlot {
     fn drop(&mut self) {
         self.limiter.has_moved.store(true, Ordering::Relaxed);
         self.limiter.slots.add_permits(self.lane.permits() as usize);

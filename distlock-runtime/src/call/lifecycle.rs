@@ -130,7 +130,7 @@ pub(super) fn with_steps<
     acquire: impl Fn(Arc<Engine>, Acquisition) -> A,
     free: impl Fn(LockGuard) -> R,
 ) -> Lifecycle<impl Sized> {
-    let phase = Phase::Preparing {
+    let phase = CallPhase::Preparing {
         prepare: Some(prepare),
     };
     let state = CallState {
@@ -169,7 +169,7 @@ pub(super) async fn free(mut guard: LockGuard) -> Result<(), LockError> {
 pin_project! {
     struct CallState<P, A, R, Steps> {
         #[pin]
-        phase: Phase<P, A, R>,
+        phase: CallPhase<P, A, R>,
         // The call's span, and its child span for the current phase.
         span: Span,
         part: Span,
@@ -180,7 +180,7 @@ pin_project! {
 
 pin_project! {
     #[project = PhaseProjection]
-    enum Phase<P, A, R> {
+    enum CallPhase<P, A, R> {
         Preparing { prepare: Option<P> },
         Acquiring { #[pin] acquiring: A, acquisition: Acquisition },
         Holding { guard: Running },
@@ -219,14 +219,14 @@ where
                 *this.part = context.acquiring();
                 *this.lease = lease;
                 let acquiring = acquire(engine, acquisition.clone());
-                this.phase.set(Phase::Acquiring {
+                this.phase.set(CallPhase::Acquiring {
                     acquiring,
                     acquisition,
                 });
             }
             Err(error) => {
                 body.stop();
-                this.phase.set(Phase::Done);
+                this.phase.set(CallPhase::Done);
                 return Poll::Ready(Ended {
                     how: Ending::Failed(error),
                     span: Span::none(),
@@ -249,7 +249,7 @@ where
                 match acquired
                     .and_then(|guard| begin_to_hold(guard, this.lease.as_ref(), this.part))
                 {
-                    Ok(guard) => this.phase.set(Phase::Holding {
+                    Ok(guard) => this.phase.set(CallPhase::Holding {
                         guard: Running(Some(guard)),
                     }),
                     Err(NoLock::Failed(error)) => break Ending::Failed(error),
@@ -269,7 +269,7 @@ where
                             None => body.as_mut().result_to_save(guard.lease()),
                         };
                         guard.save(result);
-                        this.phase.set(Phase::Releasing {
+                        this.phase.set(CallPhase::Releasing {
                             releasing: free(guard),
                         });
                     }
@@ -290,7 +290,7 @@ where
     if !matches!(how, Ending::Returned(_)) {
         body.stop();
     }
-    this.phase.set(Phase::Done);
+    this.phase.set(CallPhase::Done);
     *this.part = Span::none();
     drop(in_span);
     Poll::Ready(Ended {

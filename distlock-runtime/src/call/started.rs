@@ -32,8 +32,8 @@ impl Started {
     }
 
     /// Wraps `body`, so that its first poll sets the flag.
-    pub fn mark<F>(self, body: F) -> Marked<F> {
-        Marked {
+    pub fn mark<F>(self, body: F) -> Tracked<F> {
+        Tracked {
             body,
             started: self,
         }
@@ -70,15 +70,15 @@ impl Started {
 }
 
 pin_project! {
-    /// The future of [`Started::mark`].
-    pub struct Marked<F> {
+    /// A function's body that records its start and its end. [`Started::mark`] returns it.
+    pub struct Tracked<F> {
         #[pin]
         body: F,
         started: Started,
     }
 }
 
-impl<F: Future> Future for Marked<F> {
+impl<F: Future> Future for Tracked<F> {
     type Output = F::Output;
 
     fn poll(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<F::Output> {

@@ -2,7 +2,7 @@
 //!
 //! The call is boxed and polled in its caller's task, so a call that isn't dropped spawns nothing.
 //!
-//! 1. `Marked` wraps the function, and sets a shared flag at its first poll. The lock is held by
+//! 1. `Tracked` wraps the function, and sets a shared flag at its first poll. The lock is held by
 //!    then. The gate of an at-most-once call sets the flag while `recover` runs.
 //! 2. When the call is pending and the flag is set, `Erased` captures the caller's context:
 //!    runtime, span, subscriber, lock manager and held locks.

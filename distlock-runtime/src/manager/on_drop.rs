@@ -5,7 +5,7 @@ use futures_util::future::Either;
 use super::LockRequest;
 use super::finish::finish_on_drop;
 use crate::LockError;
-use crate::call::{Marked, Started};
+use crate::call::{Started, Tracked};
 
 /// Tells what happens to a running function when its call is dropped, as after a timeout or when an
 /// HTTP client disconnects. In the attribute, write `on_drop = finish`.
@@ -83,7 +83,7 @@ impl<R> DetachableRequest<R> {
     pub(super) fn run_by<F, C>(
         self,
         future: F,
-        run: fn(R, Either<F, Marked<F>>) -> C,
+        run: fn(R, Either<F, Tracked<F>>) -> C,
     ) -> impl Future<Output = C::Output>
     where
         C: Future + Send + 'static,
@@ -91,7 +91,7 @@ impl<R> DetachableRequest<R> {
         let Some(started) = self.started else {
             return Either::Left(run(self.request, Either::Left(future)));
         };
-        let marked = Either::Right(started.clone().mark(future));
-        Either::Right(finish_on_drop(started, run(self.request, marked)))
+        let tracked = Either::Right(started.clone().mark(future));
+        Either::Right(finish_on_drop(started, run(self.request, tracked)))
     }
 }

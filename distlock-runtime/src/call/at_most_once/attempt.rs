@@ -20,7 +20,7 @@ use tokio::sync::Notify;
 
 use super::first_write::{FirstWrite, first_horizon};
 use super::format::{OwnMark, StoredMark, Write, mark_key};
-use super::slot::{MAX_SWAPS, Slot};
+use super::slot::{MAX_SWAPS, MarkSlot};
 use crate::call::engine::Engine;
 use crate::call::{Purpose, Swap};
 use crate::clock::Time;
@@ -35,10 +35,10 @@ use crate::{LostReason, events, task};
 #[derive(Debug)]
 pub(crate) struct MarkedAttempt {
     pub(super) lease: Lease,
-    pub(super) slot: Slot,
+    pub(super) slot: MarkSlot,
     pub(super) mark: OwnMark,
     pub(super) state: Mutex<State>,
-    /// Notified when the attempt enters [`Phase::Closed`].
+    /// Notified when the attempt enters [`AttemptPhase::Closed`].
     pub(super) closed: Notify,
 }
 
@@ -49,7 +49,7 @@ pub(crate) struct MarkedAttempt {
     reason = "each changes independently of the phase"
 )]
 pub(super) struct State {
-    pub(super) phase: Phase,
+    pub(super) phase: AttemptPhase,
     /// The last text of this attempt's mark that the store has confirmed.
     pub(super) stored: Option<String>,
     /// The last horizon that the store has confirmed.
@@ -74,7 +74,7 @@ pub(super) struct State {
 
 /// The progress of an attempt, which decides what happens to its mark.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub(super) enum Phase {
+pub(super) enum AttemptPhase {
     /// The store has no mark of this attempt, and won't get one.
     #[default]
     Unmarked,
@@ -128,7 +128,7 @@ impl MarkedAttempt {
         };
         let attempt = Arc::new(MarkedAttempt {
             lease: lease.clone(),
-            slot: Slot::of(engine.clone(), request.clone()),
+            slot: MarkSlot::of(engine.clone(), request.clone()),
             mark,
             state: Mutex::new(state),
             closed: Notify::new(),
@@ -142,7 +142,7 @@ impl MarkedAttempt {
         self.lease.root_of(self.lease.request().keys.given_first())
     }
 
-    pub(super) fn phase(&self) -> Phase {
+    pub(super) fn phase(&self) -> AttemptPhase {
         self.state.lock().phase
     }
 
@@ -202,7 +202,7 @@ impl MarkedAttempt {
         };
         let write = self.mark.running(horizon.length);
         // The phase changes first, because the write may arrive even if this future is dropped.
-        self.state.lock().phase = Phase::NoEffect;
+        self.state.lock().phase = AttemptPhase::NoEffect;
         let swap = self.slot.swap(old, &write, Purpose::Start).await;
         let mut state = self.state.lock();
         match &swap {
@@ -242,7 +242,7 @@ impl MarkedAttempt {
     pub(super) fn note_earlier(&self, earlier: StoredMark) -> StoredMark {
         let mut state = self.state.lock();
         debug_assert!(state.horizon.is_none(), "a key has one mark");
-        state.phase = Phase::Unmarked;
+        state.phase = AttemptPhase::Unmarked;
         state.earlier.insert(earlier).clone()
     }
 
@@ -295,7 +295,9 @@ impl MarkedAttempt {
         let lease = self.root().settings().ttl;
         // Most bodies are cancelled within this pause, and then nothing is sent.
         tokio::time::sleep(Duration::from_millis(10)).await;
-        while self.phase() == Phase::Running && !matches!(self.rewrite(lease).await, Ok(false)) {
+        while self.phase() == AttemptPhase::Running
+            && !matches!(self.rewrite(lease).await, Ok(false))
+        {
             tokio::time::sleep(lease / 3).await;
         }
     }
@@ -309,7 +311,9 @@ impl MarkedAttempt {
             // The function's transaction has deleted the mark, or keeps it locked.
             _ if self.lease.is_saved_in_transaction() => {}
             // Only a holder of the lock replaces a mark.
-            Ok(false) if self.phase() == Phase::Running => self.root().lose(LostReason::Gone, 0),
+            Ok(false) if self.phase() == AttemptPhase::Running => {
+                self.root().lose(LostReason::Gone, 0);
+            }
             Ok(_) => {}
             Err(error) => self.lease.reporter().failed(&error),
         }
@@ -345,7 +349,7 @@ impl State {
             length: first.horizon,
         };
         State {
-            phase: Phase::NoEffect,
+            phase: AttemptPhase::NoEffect,
             stored: is_confirmed.then(|| first.change.text.clone()),
             horizon: is_confirmed.then_some(horizon),
             ..State::default()
@@ -360,6 +364,7 @@ impl State {
 
     /// Returns whether the body is running, or may still start.
     fn may_run(&self) -> bool {
-        self.phase == Phase::Running || self.phase == Phase::NoEffect && !self.has_returned
+        self.phase == AttemptPhase::Running
+            || self.phase == AttemptPhase::NoEffect && !self.has_returned
     }
 }

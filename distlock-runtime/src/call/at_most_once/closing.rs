@@ -9,7 +9,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use super::attempt::{MarkedAttempt, Phase};
+use super::attempt::{AttemptPhase, MarkedAttempt};
 use super::format::{Write, mark_key};
 use super::slot::MAX_SWAPS;
 use crate::LostReason;
@@ -101,7 +101,7 @@ impl MarkedAttempt {
     fn begin_saving(&self) {
         let mut state = self.state.lock();
         state.has_returned = true;
-        state.phase = Phase::Saving;
+        state.phase = AttemptPhase::Saving;
         if std::mem::take(&mut state.is_recovering) {
             drop(state);
             self.report(
@@ -115,7 +115,7 @@ impl MarkedAttempt {
     /// watchdog may both report that, and only the first report counts.
     fn saved(self: Arc<Self>, is_saved: bool) {
         let mut state = self.state.lock();
-        if state.phase != Phase::Saving {
+        if state.phase != AttemptPhase::Saving {
             return;
         }
         let is_deleted = state
@@ -123,11 +123,11 @@ impl MarkedAttempt {
             .as_ref()
             .is_some_and(|deletion| deletion.is_confirmed());
         state.phase = match (is_saved, is_deleted) {
-            (true, true) => Phase::Closed,
-            (true, false) => Phase::Saved,
-            (false, _) => Phase::Ended,
+            (true, true) => AttemptPhase::Closed,
+            (true, false) => AttemptPhase::Saved,
+            (false, _) => AttemptPhase::Ended,
         };
-        if state.phase != Phase::Closed {
+        if state.phase != AttemptPhase::Closed {
             drop(state);
             let time = self.root().settings().ttl;
             self.close_within(time, ());
@@ -138,7 +138,7 @@ impl MarkedAttempt {
     pub(crate) fn is_open(&self) -> bool {
         matches!(
             self.phase(),
-            Phase::NoEffect | Phase::Running | Phase::Ended
+            AttemptPhase::NoEffect | AttemptPhase::Running | AttemptPhase::Ended
         )
     }
 
@@ -152,10 +152,10 @@ impl MarkedAttempt {
             .filter(|reason| *reason != LostReason::Released);
         let mut state = self.state.lock();
         let has_returned = std::mem::replace(&mut state.has_returned, true);
-        if state.phase != Phase::Running {
+        if state.phase != AttemptPhase::Running {
             return;
         }
-        state.phase = Phase::Ended;
+        state.phase = AttemptPhase::Ended;
         if !has_returned {
             state.error = Some(match lost {
                 Some(reason) => self.lease.lost_error(reason).to_string(),
@@ -173,18 +173,18 @@ impl MarkedAttempt {
     /// Tries once to make the last write of the mark.
     pub(crate) async fn close(&self) -> Result<(), StoreError> {
         match self.phase() {
-            Phase::NoEffect => {
+            AttemptPhase::NoEffect => {
                 let stored = self.state.lock().stored.clone();
                 self.slot
                     .replace_own(&self.mark, stored, || Some(Write::cleared()))
                     .await?;
             }
             // A transaction or a successor's `recover` may have saved a result.
-            Phase::Ended if self.slot.result().await?.is_none() => self.write_end().await?,
-            Phase::Ended | Phase::Saved => self.delete().await?,
-            phase => debug_assert_eq!(phase, Phase::Closed, "the body must have ended"),
+            AttemptPhase::Ended if self.slot.result().await?.is_none() => self.write_end().await?,
+            AttemptPhase::Ended | AttemptPhase::Saved => self.delete().await?,
+            phase => debug_assert_eq!(phase, AttemptPhase::Closed, "the body must have ended"),
         }
-        self.state.lock().phase = Phase::Closed;
+        self.state.lock().phase = AttemptPhase::Closed;
         self.closed.notify_waiters();
         Ok(())
     }
@@ -207,7 +207,9 @@ impl MarkedAttempt {
     async fn delete(&self) -> Result<(), StoreError> {
         let (known, needs_tombstone, result_end) = {
             let state = self.state.lock();
-            let result_end = state.result_end.filter(|_| state.phase == Phase::Saved);
+            let result_end = state
+                .result_end
+                .filter(|_| state.phase == AttemptPhase::Saved);
             (state.known_text(), state.has_unanswered_write, result_end)
         };
         let needless = match known {
@@ -278,7 +280,7 @@ impl MarkedAttempt {
             // A mark that stays "running" only delays a recovery. But one that should be gone puts
             // the key in doubt for no reason, so keep trying without the lock.
             if closed.as_ref().is_err_and(StoreError::is_transient)
-                && attempt.phase() != Phase::Ended
+                && attempt.phase() != AttemptPhase::Ended
             {
                 closed = close_for(attempt.mark.keep).await;
             }
@@ -323,7 +325,7 @@ impl Mark for MarkedAttempt {
     }
 
     fn closing(&self) -> Option<Boxed<'_, ()>> {
-        let is_closed = || (self.phase() != Phase::Saved).then_some(());
+        let is_closed = || (self.phase() != AttemptPhase::Saved).then_some(());
         if is_closed().is_some() {
             return None;
         }

@@ -7,7 +7,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use super::format::{OwnMark, Write, mark_key};
-use super::slot::Slot;
+use super::slot::MarkSlot;
 use crate::call::engine::Engine;
 use crate::clock::Time;
 use crate::request::Acquisition;
@@ -60,7 +60,7 @@ impl FirstWrite {
             return;
         };
         let expected = engine.watchdog.expect_release();
-        let slot = Slot::of(engine, acquisition.request.clone());
+        let slot = MarkSlot::of(engine, acquisition.request.clone());
         task::spawn_on(&runtime, async move {
             let start = Time::now();
             let clear = || async {

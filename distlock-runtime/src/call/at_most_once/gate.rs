@@ -23,7 +23,7 @@ use std::time::Duration;
 use futures_util::FutureExt;
 use futures_util::future::{BoxFuture, ready, select};
 
-use super::attempt::{MarkedAttempt, Phase};
+use super::attempt::{AttemptPhase, MarkedAttempt};
 use super::format::StoredMark;
 use super::slot::DatedMark;
 use crate::call::lifecycle::Held;
@@ -169,7 +169,7 @@ impl Gate {
         // outlives the lease.
         let is_rerun = {
             let mut state = attempt.state.lock();
-            state.phase = Phase::Running;
+            state.phase = AttemptPhase::Running;
             state.earlier.is_some()
         };
         let mut may_start = self.ensure_awaited(attempt);
@@ -191,8 +191,8 @@ impl Gate {
     pub fn had_no_effect(&self) {
         if let Subject::Attempt(attempt) = &self.subject {
             let mut state = attempt.state.lock();
-            if state.phase == Phase::Running {
-                state.phase = Phase::NoEffect;
+            if state.phase == AttemptPhase::Running {
+                state.phase = AttemptPhase::NoEffect;
             }
         }
     }

@@ -8,7 +8,7 @@ use futures_util::{StreamExt, TryStreamExt, stream};
 use serde::Serialize;
 
 use super::format::{StoredMark, Write, cut, mark_key};
-use super::slot::{DatedMark, Slot, is_running};
+use super::slot::{DatedMark, MarkSlot, is_running};
 use crate::call::engine::Engine;
 use crate::call::saved::{Record, to_json};
 use crate::call::{Purpose, Swap};
@@ -144,7 +144,7 @@ impl Engine {
             None,
             Identity::default(),
         )?;
-        let slot = Slot::of(self.clone(), request);
+        let slot = MarkSlot::of(self.clone(), request);
         let has_result = slot.result().await.map_err(failed)?.is_some();
         if has_result && matches!(what, Forget::Doubt(_)) {
             return Ok(false);
@@ -217,7 +217,7 @@ impl Engine {
         let key = request.keys.given_first();
         let result =
             to_json(result, request.max_result_bytes).map_err(|why| invalid("result", why))?;
-        let slot = Slot::of(self.clone(), request.clone());
+        let slot = MarkSlot::of(self.clone(), request.clone());
         let resolving = async {
             let Some(mark) = mark_to_resolve(&slot).await? else {
                 return Ok(false);
@@ -294,7 +294,7 @@ fn may_still_run(key: &Key, mark: &StoredMark, remaining: Duration) -> LockError
 
 /// Returns the mark of a key in doubt. If an operator has resolved the key before, deletes that
 /// result, and puts the key in doubt again. The result of a function is never replaced.
-async fn mark_to_resolve(slot: &Slot) -> Result<Option<StoredMark>, StoreError> {
+async fn mark_to_resolve(slot: &MarkSlot) -> Result<Option<StoredMark>, StoreError> {
     let stored = slot.read().await?;
     let mut mark = stored.clone().and_then(StoredMark::parse);
     let Some(saved) = slot.result().await? else {

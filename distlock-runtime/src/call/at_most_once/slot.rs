@@ -21,7 +21,7 @@ const MAX_SEEN_MARKS: usize = 10_000;
 
 /// The place of one key's mark in the store.
 #[derive(Debug)]
-pub(super) struct Slot {
+pub(super) struct MarkSlot {
     pub(super) engine: Arc<Engine>,
     /// The request whose first key has the mark.
     call: Arc<Request>,
@@ -61,10 +61,10 @@ impl DatedMark {
     }
 }
 
-impl Slot {
+impl MarkSlot {
     /// Returns the slot for the result key of `call`.
-    pub(super) fn of(engine: Arc<Engine>, call: Arc<Request>) -> Slot {
-        Slot {
+    pub(super) fn of(engine: Arc<Engine>, call: Arc<Request>) -> MarkSlot {
+        MarkSlot {
             engine,
             call,
             request: OnceLock::new(),
