@@ -21,7 +21,7 @@ use std::time::Duration;
 
 use super::Job;
 use super::schedule::MAX_SKEW;
-use super::time::Seconds;
+use super::time::{Millis, Seconds};
 use crate::clock::Time;
 
 /// The time by which the next run of the other replica may start late.
@@ -38,9 +38,10 @@ pub(super) struct FutureRun {
 
 impl Job {
     /// Returns whether the run for `due` blocks earlier due times.
-    pub(super) fn run_counts(&self, due: Seconds) -> bool {
-        self.track_run(due);
-        due <= Seconds::now()
+    pub(super) fn run_counts(&self, due: Seconds, now: Millis) -> bool {
+        self.track_run(due, now.seconds());
+        // The period counts on the monotonic clock, because the wall clock may be the wrong one.
+        due <= now.seconds()
             || self
                 .future_run
                 .lock()
@@ -50,11 +51,11 @@ impl Job {
 
     /// Starts the period in which the run for `due` blocks earlier due times, if `due` is in the
     /// future and new to this process.
-    pub(super) fn track_run(&self, due: Seconds) {
+    pub(super) fn track_run(&self, due: Seconds, now: Seconds) {
         let mut run = self.future_run.lock();
-        if due > Seconds::now() && run.due != due {
+        if due > now && run.due != due {
             // If `run.due` is set, this process has seen the saved time change.
-            let is_credible = run.due != Seconds(0) || due <= Seconds::now() + MAX_SKEW;
+            let is_credible = run.due != Seconds(0) || due <= now + MAX_SKEW;
             let period = self.schedule.next(due).unwrap_or(due).since(due);
             *run = FutureRun {
                 due,

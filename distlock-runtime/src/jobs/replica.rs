@@ -77,7 +77,7 @@ impl Job {
                 }
             }
         };
-        self.track_run(state.started);
+        self.track_run(state.started, Seconds::now());
         if state.next_in_line().is_some() {
             self.triggers.wake.notify_one();
         }

@@ -1,4 +1,5 @@
-//! The rules that decide whether a run starts. This module reads no clock, except through `order`.
+//! The rules that decide whether a run starts. The caller passes the wall clock as `now`, so that
+//! all rules of one decision see the same time.
 //!
 //! 1. A run that has ended doesn't start again.
 //! 2. A run is skipped if it is too late, if it was revoked and is stale, if the job is paused, or
@@ -72,7 +73,7 @@ impl Job {
             _ if known.is_some_and(stays_revoked) => REVOKED,
             None if is_repeat && pause.is_some_and(|pause| pause.since > id.time()) => PAUSED,
             Some(due) if pause.is_some() || state.was_paused_at(due) => PAUSED,
-            Some(due) if state.started > due && self.run_counts(state.started) => OVERTAKEN,
+            Some(due) if state.started > due && self.run_counts(state.started, now) => OVERTAKEN,
             None if known.is_none() => TRIGGER_LOST,
             _ if now.seconds() >= self.last_start(id, is_repeat) => too_late,
             _ => return None,
