@@ -30,6 +30,9 @@ mod outcome;
 mod saved;
 #[cfg(feature = "idempotent")]
 pub(crate) mod at_most_once;
+#[cfg(not(feature = "idempotent"))]
+#[path = "call/at_most_once/stub.rs"]
+mod at_most_once;
 #[cfg(feature = "idempotent")]
 mod values;
 mod replay;

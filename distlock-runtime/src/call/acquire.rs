@@ -7,7 +7,6 @@ use futures_util::FutureExt;
 use futures_util::future::{BoxFuture, select};
 
 use super::acquiring::Acquiring;
-#[cfg(feature = "idempotent")]
 use super::at_most_once::{MarkedAttempt, UnreadableResult};
 use super::claim::NoLock;
 use super::engine::Engine;
@@ -66,17 +65,8 @@ pub(super) fn acquire(
     }
 }
 
-#[cfg(not(feature = "idempotent"))]
-fn lock_for_recovery(
-    _: &Result<LockGuard, NoLock>,
-    _: &Acquisition,
-) -> Option<BoxFuture<'static, Result<LockGuard, NoLock>>> {
-    None
-}
-
 /// Returns the acquisition of a plain lock, if a call with `recover` has found a result that it
 /// can't read. Its gate then asks `recover`.
-#[cfg(feature = "idempotent")]
 fn lock_for_recovery(
     found: &Result<LockGuard, NoLock>,
     acquisition: &Acquisition,
@@ -188,10 +178,8 @@ async fn find(engine: Arc<Engine>, acquisition: &Acquisition) -> Result<LockGuar
         (acquiring.wait_for_several().boxed().await?, None)
     };
     drop(wait);
-    #[cfg_attr(not(feature = "idempotent"), allow(unused_mut))]
     let mut guard = LockGuard::new(acquiring.call, lease, front);
     // From here on, the guard clears a mark that the acquisition has created.
-    #[cfg(feature = "idempotent")]
     if let Some(first) = acquiring.claim.first_write.take() {
         guard.attempt = MarkedAttempt::begin(guard.engine(), guard.lease(), Some(first));
     }

@@ -63,7 +63,6 @@ impl<'a> Acquiring<'a> {
             engine: call.engine.clone(),
             acquisition: acquisition.clone(),
             is_unsettled: false,
-            #[cfg(feature = "idempotent")]
             first_write: None,
         };
         Acquiring {

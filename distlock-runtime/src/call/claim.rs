@@ -12,7 +12,6 @@ use std::time::Duration;
 
 use futures_util::FutureExt;
 
-#[cfg(feature = "idempotent")]
 use super::at_most_once::FirstWrite;
 use super::engine::Engine;
 use super::frames;
@@ -35,7 +34,6 @@ pub(super) struct Claim {
     /// Whether a request may have set a lock that no lease is responsible for.
     pub(super) is_unsettled: bool,
     /// The mark that the first request with this token has carried.
-    #[cfg(feature = "idempotent")]
     pub(super) first_write: Option<Box<FirstWrite>>,
 }
 
@@ -194,7 +192,6 @@ impl Claim {
     }
 
     /// Returns the mark that the next request carries, if that is the call's first one.
-    #[cfg(feature = "idempotent")]
     fn first_mark(&mut self, was_unsettled: bool) -> Option<Arc<MarkChange>> {
         let request = &self.acquisition.request;
         let is_first = request.context.attempts() <= 1 && !was_unsettled;
@@ -205,16 +202,10 @@ impl Claim {
         self.first_write.as_ref().map(|first| first.change.clone())
     }
 
-    #[cfg(not(feature = "idempotent"))]
-    #[allow(clippy::unused_self)]
-    fn first_mark(&mut self, _: bool) -> Option<Arc<MarkChange>> {
-        None
-    }
-
     /// Has the watchdog release what a request may have left. The token must not be used again.
     pub(super) fn undo(&mut self) {
         let is_unsettled = std::mem::take(&mut self.is_unsettled);
-        #[cfg(feature = "idempotent")]
+        // A mark that stayed would put the key in doubt, although no body has started.
         if let Some(first) = self.first_write.take()
             && is_unsettled
             && first.change.is_sent()

@@ -28,7 +28,6 @@ use futures_util::FutureExt;
 use futures_util::future::select;
 use tokio::sync::OwnedSemaphorePermit;
 
-#[cfg(feature = "idempotent")]
 use super::at_most_once::MarkedAttempt;
 use super::engine::{ActiveCall, Engine};
 use super::holders::CountedGuard;
@@ -74,7 +73,6 @@ pub struct LockGuard {
     /// The parked cleanup that takes over if this call doesn't manage to save its result.
     backup: Option<Parked>,
     /// Set for a call with `at_most_once`, until its result takes care of the mark.
-    #[cfg(feature = "idempotent")]
     pub(super) attempt: Option<Arc<MarkedAttempt>>,
     /// The front of the local queue in which this call has waited, and the lock's hand-over budget.
     front: Option<(Front, HandOvers)>,
@@ -102,7 +100,6 @@ impl LockGuard {
             is_reported: false,
             result: None,
             backup: None,
-            #[cfg(feature = "idempotent")]
             attempt: None,
             front,
             nested_locks: Vec::new(),
@@ -155,9 +152,10 @@ impl LockGuard {
     }
 
     /// Returns the mark that the call's result makes needless.
-    #[cfg(feature = "idempotent")]
     fn mark_for(&mut self, has_result: bool) -> Option<ResultMark> {
         if has_result {
+            // The mark may only go once the result is saved, which can outlast this guard. So the
+            // result takes the attempt along.
             return Some(self.attempt.take()?.returned_result());
         }
         if self.lease.is_saved_in_transaction() {
@@ -167,12 +165,6 @@ impl LockGuard {
             // release.
             self.attempt.as_ref()?.returned_no_result();
         }
-        None
-    }
-
-    #[cfg(not(feature = "idempotent"))]
-    #[allow(clippy::unused_self)]
-    fn mark_for(&mut self, _: bool) -> Option<ResultMark> {
         None
     }
 
@@ -224,7 +216,6 @@ impl LockGuard {
     /// Releases the locks, in one of the ways that the module lists. `Drop` finishes what this
     /// leaves undone.
     pub(super) async fn free(&mut self, how: Release) -> Result<(), NotReleased> {
-        #[cfg(feature = "idempotent")]
         if self.attempt.is_some() && !self.close_mark().boxed().await {
             return self.lease.check().map_err(NotReleased::Lost);
         }
@@ -245,7 +236,6 @@ impl LockGuard {
 
     /// Closes the mark before the next caller can read it. Returns `false` if that is left to the
     /// guard's drop.
-    #[cfg(feature = "idempotent")]
     async fn close_mark(&mut self) -> bool {
         let Some(attempt) = self.attempt.as_ref().filter(|attempt| attempt.is_open()) else {
             return true;
@@ -503,7 +493,6 @@ impl Drop for LockGuard {
             return;
         }
         // The mark has to be closed before the next caller can get the lock.
-        #[cfg(feature = "idempotent")]
         if let Some(attempt) = self.attempt.take().filter(|attempt| attempt.is_open()) {
             attempt.body_ended();
             return attempt.close_in_background(self.take());

@@ -23,7 +23,6 @@ use pin_project_lite::pin_project;
 use tracing::Span;
 
 use super::acquire::acquire;
-#[cfg(feature = "idempotent")]
 use super::at_most_once::MarkedAttempt;
 use super::claim::NoLock;
 use super::engine::Engine;
@@ -40,8 +39,8 @@ pub(crate) type LeaseCell = Arc<OnceLock<Held>>;
 /// The content of a [`LeaseCell`].
 pub(crate) struct Held {
     pub(crate) lease: Lease,
-    /// Set for a call with `at_most_once`.
-    #[cfg(feature = "idempotent")]
+    /// Set for a call with `at_most_once`. Only its gate reads this.
+    #[cfg_attr(not(feature = "idempotent"), allow(dead_code))]
     pub(crate) attempt: Option<Arc<MarkedAttempt>>,
 }
 
@@ -323,20 +322,18 @@ impl Drop for Running {
 }
 
 /// Prepares the body's first poll. Fails if the lock is already lost, even with `on_lost = finish`.
-#[cfg_attr(not(feature = "idempotent"), allow(unused_mut))]
 fn begin_to_hold(
     mut guard: LockGuard,
     cell: Option<&LeaseCell>,
     part: &mut Span,
 ) -> Result<LockGuard, NoLock> {
     if let Some(cell) = cell {
-        #[cfg(feature = "idempotent")]
+        // If the acquisition has carried a mark, the attempt began there, so that a drop clears it.
         if guard.attempt.is_none() {
             guard.attempt = MarkedAttempt::begin(guard.engine(), guard.lease(), None);
         }
         let held = Held {
             lease: guard.lease().clone(),
-            #[cfg(feature = "idempotent")]
             attempt: guard.attempt.clone(),
         };
         let is_first = cell.set(held).is_ok();

@@ -67,7 +67,6 @@ pub(crate) struct Settings {
     pub(crate) idempotent: Option<Duration>,
     pub(crate) at_most_once: bool,
     /// Whether the body follows the grant at once, so that the acquisition may create its mark.
-    #[cfg_attr(not(feature = "idempotent"), allow(dead_code))]
     pub(crate) marks_with_lock: bool,
     /// How long a doubt lasts, if that isn't the time of `idempotent`.
     #[cfg_attr(not(feature = "idempotent"), allow(dead_code))]

@@ -1,0 +1,91 @@
+//! Stands in for `at_most_once.rs` without the feature `idempotent`, so that the steps of a call
+//! read the same with and without marks.
+//!
+//! Each constructor returns `None`, and no value of these types can exist.
+
+#![allow(
+    clippy::unused_async,
+    reason = "the signatures are those of the real types"
+)]
+
+use std::convert::Infallible;
+use std::sync::Arc;
+
+use crate::call::engine::Engine;
+use crate::lease::Lease;
+use crate::request::{Acquisition, ResultMark};
+use crate::store::{MarkChange, StoreError};
+
+pub(crate) struct MarkedAttempt(Infallible);
+
+impl MarkedAttempt {
+    pub(crate) fn begin(
+        _: &Arc<Engine>,
+        _: &Lease,
+        _: Option<Box<FirstWrite>>,
+    ) -> Option<Arc<MarkedAttempt>> {
+        None
+    }
+
+    pub(crate) fn returned_result(&self) -> ResultMark {
+        match self.0 {}
+    }
+
+    pub(crate) fn returned_in_transaction(&self) {
+        match self.0 {}
+    }
+
+    pub(crate) fn returned_no_result(&self) {
+        match self.0 {}
+    }
+
+    pub(crate) fn is_open(&self) -> bool {
+        match self.0 {}
+    }
+
+    pub(crate) fn body_ended(&self) {
+        match self.0 {}
+    }
+
+    pub(crate) async fn close(&self) -> Result<(), StoreError> {
+        match self.0 {}
+    }
+
+    pub(crate) fn close_in_background(&self, _: impl Send + 'static) {
+        match self.0 {}
+    }
+}
+
+pub(crate) struct FirstWrite {
+    pub(crate) change: Arc<MarkChange>,
+    never: Infallible,
+}
+
+impl FirstWrite {
+    pub(crate) fn of(_: &Engine, _: &Acquisition) -> Option<Box<FirstWrite>> {
+        None
+    }
+
+    pub(crate) fn undo(&self, _: Arc<Engine>, _: Acquisition) {
+        match self.never {}
+    }
+}
+
+pub(crate) struct UnreadableResult {
+    pub(crate) engine: Arc<Engine>,
+    never: Infallible,
+}
+
+impl UnreadableResult {
+    pub(crate) fn of(_: &str, _: &Acquisition) -> Option<UnreadableResult> {
+        None
+    }
+
+    pub(crate) fn plain_lock(&self) -> Acquisition {
+        match self.never {}
+    }
+
+    pub(crate) async fn describe_to(self, _: &Lease) {
+        match self.never {}
+    }
+}
