@@ -161,6 +161,11 @@ impl LocalQueues {
             *known = Arc::downgrade(&queue);
             queue
         });
+        // `abandon` unregisters a queue before it closes it. So this holds only under the mutex.
+        debug_assert!(
+            !queue.front.is_closed(),
+            "no caller joins an abandoned queue"
+        );
         drop(queues);
         queue.waiting.fetch_add(1, Ordering::Relaxed);
         LocalWaiter { queue }
@@ -247,6 +252,12 @@ impl LocalQueue {
     /// Records that the caller at the front holds the lock. Clears the due time, because its
     /// function may run for any time.
     pub(crate) fn held_by(&self, lease: &Lease) {
+        // Another caller at the front would lose its due time, and could get stuck unnoticed.
+        debug_assert_eq!(
+            self.front.available_permits(),
+            0,
+            "a holder has all permits"
+        );
         *self.held.lock() = Some(lease.downgrade());
         *self.last_reply.lock() = LastReply::Ours(lease.downgrade());
         self.due.store(u64::MAX, Ordering::Relaxed);
@@ -359,7 +370,8 @@ impl LocalWaiter {
 
 impl Drop for LocalWaiter {
     fn drop(&mut self) {
-        self.queue.waiting.fetch_sub(1, Ordering::Relaxed);
+        let waiting = self.queue.waiting.fetch_sub(1, Ordering::Relaxed);
+        debug_assert!(waiting > 0, "each waiter was counted when it joined");
     }
 }
 
@@ -379,8 +391,7 @@ impl Front {
     /// place up if nobody waits, or if this caller shares the front: then the next waiter might not
     /// get there at once.
     pub(crate) fn leave_place(self, place: StoreWait) {
-        let is_alone = self.permit.num_permits() == PERMITS as usize;
-        if is_alone
+        if self.is_alone()
             && self.queue.waiting() > 0
             && let Some(parked) = place.park()
         {
@@ -391,9 +402,20 @@ impl Front {
     /// Leaves the front with a hand-over. If no successor takes it, the watchdog releases it when
     /// the queue is dropped, or after a second.
     pub(crate) fn leave(self, hand_over: HandOver) {
+        debug_assert!(
+            self.is_alone(),
+            "only a caller with all permits fills the slot"
+        );
         let earlier = self.queue.hand_over.lock().replace(hand_over);
+        // This caller emptied the slot when it reached the front, and has been alone there since.
+        debug_assert!(earlier.is_none(), "no hand-over replaces another one");
         // Dropped outside of the mutex, because that locks the watchdog's schedule.
         drop(earlier);
+    }
+
+    /// Returns whether this caller has all permits, so that nobody shares the front with it.
+    fn is_alone(&self) -> bool {
+        self.permit.num_permits() == PERMITS as usize
     }
 }
 

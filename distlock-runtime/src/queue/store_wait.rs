@@ -86,10 +86,11 @@ impl StoreWait {
     /// Ends the wait after a grant. Returns the lock on behalf of `request`, and the time from
     /// which its lease counts.
     pub(crate) fn granted(self, request: Arc<Request>) -> (Acquisition, Time) {
-        let asked = Time::from_nanos(self.asked.load(Ordering::Acquire));
+        let asked = self.asked.load(Ordering::Acquire);
+        debug_assert_ne!(asked, NOT_ADMITTED, "only an admitted wait gets a grant");
         let acquisition = self.acquisition.clone().taken_over(request);
         self.forget();
-        (acquisition, asked)
+        (acquisition, Time::from_nanos(asked))
     }
 
     /// Ends the wait without a release: the store has nothing, or the caller is now responsible for
