@@ -65,6 +65,7 @@ pub(crate) struct Parameter {
 
 /// The part that a parameter has in the default fingerprint.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[cfg_attr(not(feature = "idempotent"), allow(unreachable_pub))]
 pub enum Role {
     /// A retry must have the same value.
     Compared,
