@@ -12,7 +12,7 @@ const HEAD: &str = "\
 This page compares distlock with hand-written code and with other libraries. Hand-written code sends `SET NX PX`, and then a script that \
 frees the lock. For PostgreSQL, it inserts a row, and then deletes it. A speed of 1 is that of this code, and 2 is twice as fast. For \
 renewals, the processor time is compared: 0.25 is four times as much. \
-The hand-written code renews in batches on Redis, and one lock at a time on PostgreSQL.
+The hand-written code renews in batches, on Redis and on PostgreSQL.
 
 Each row is compared with hand-written code on its own store, so the rows don't compare stores. \
 The average is the geometric mean. The first three rows cover the same cases, which are those without TLS.

@@ -1,9 +1,13 @@
-//! Hand-written code for Postgres: a table with a row for each lock, and a pool of connections.
+//! Hand-written code for Postgres: a table with a row for each lock, a pool of connections, and one
+//! task that renews all held locks in batches.
 
+use std::collections::{HashMap, HashSet};
 use std::pin::pin;
+use std::sync::{Arc, Mutex};
 
 use deadpool::managed::{Manager, Metrics, Object, Pool, RecycleError, RecycleResult};
-use tokio::time::timeout;
+use futures_util::future::{Either, select};
+use tokio::sync::oneshot;
 use tokio_postgres::{Client, Config, Error, NoTls, Statement};
 
 use super::{Peer, Stay, TTL};
@@ -15,16 +19,31 @@ const ACQUIRE: &str = "INSERT INTO locks (key, token, expires) VALUES ($1, $2, c
                        ON CONFLICT (key) DO UPDATE SET token = excluded.token, expires = excluded.expires \
                        WHERE locks.expires <= clock_timestamp() RETURNING key";
 
-/// A lock that has expired stays lost.
+/// How many locks one statement renews, as in the hand-written code for Redis.
+const BATCH: usize = 256;
+
+/// Returns the tokens of the renewed locks. A lock that has expired stays lost.
 const RENEW: &str = "UPDATE locks SET expires = clock_timestamp() + interval '3 s' \
-                     WHERE key = $1 AND token = $2 AND expires > clock_timestamp()";
+                     FROM unnest($1::text[], $2::text[]) held (key, token) \
+                     WHERE locks.key = held.key AND locks.token = held.token \
+                     AND locks.expires > clock_timestamp() RETURNING locks.token";
 
 /// Like distlock's release, this doesn't wait for the disk.
 const RELEASE: &str = "DELETE FROM locks WHERE key = $1 AND token = $2 \
                        RETURNING set_config('synchronous_commit', 'off', true)";
 
 #[derive(Clone)]
-pub(crate) struct PostgresByHand(Pool<Connector>);
+pub(crate) struct PostgresByHand {
+    pool: Pool<Connector>,
+    /// The locks that are to be renewed, by their tokens.
+    renewals: Arc<Mutex<HashMap<String, Renewal>>>,
+}
+
+struct Renewal {
+    key: String,
+    /// Tells the holder that its lock is lost.
+    lost: oneshot::Sender<()>,
+}
 
 pub(crate) struct Held {
     hand: PostgresByHand,
@@ -77,28 +96,61 @@ impl PostgresByHand {
         let (client, driver) = config.connect(NoTls).await.unwrap();
         tokio::spawn(driver);
         client.batch_execute(TABLE).await.unwrap();
-        PostgresByHand(
-            Pool::builder(Connector(config))
+        let hand = PostgresByHand {
+            pool: Pool::builder(Connector(config))
                 .max_size(10)
                 .build()
                 .unwrap(),
-        )
+            renewals: Arc::default(),
+        };
+        tokio::spawn(hand.clone().renew());
+        hand
     }
 
     async fn connection(&self) -> Object<Connector> {
-        self.0.get().await.unwrap()
+        self.pool.get().await.unwrap()
     }
-}
 
-impl Held {
-    async fn renew(&self) {
-        let connection = self.hand.connection().await;
-        let renewed = connection
+    async fn renew(self) {
+        let mut ticks = tokio::time::interval(TTL / 3);
+        loop {
+            ticks.tick().await;
+            let (keys, tokens) = self.keys_and_tokens();
+            for (keys, tokens) in keys.chunks(BATCH).zip(tokens.chunks(BATCH)) {
+                self.renew_batch(keys, tokens).await;
+            }
+        }
+    }
+
+    fn keys_and_tokens(&self) -> (Vec<String>, Vec<String>) {
+        let renewals = self.renewals.lock().unwrap();
+        renewals
+            .iter()
+            .map(|(token, renewal)| (renewal.key.clone(), token.clone()))
+            .unzip()
+    }
+
+    /// Renews these locks with one statement, and tells the holders of those that are lost.
+    async fn renew_batch(&self, keys: &[String], tokens: &[String]) {
+        let connection = self.connection().await;
+        let rows = connection
             .client
-            .execute(&connection.renew, &[&self.key, &self.token])
+            .query(&connection.renew, &[&keys, &tokens])
             .await
             .unwrap();
-        assert_eq!(renewed, 1, "it was ours");
+        if rows.len() == tokens.len() {
+            return;
+        }
+        let renewed: HashSet<&str> = rows.iter().map(|row| row.get(0)).collect();
+        let mut renewals = self.renewals.lock().unwrap();
+        for token in tokens {
+            // A lock that was released meanwhile has no row either, but it has left `renewals`.
+            if !renewed.contains(token.as_str())
+                && let Some(renewal) = renewals.remove(token)
+            {
+                let _ = renewal.lost.send(());
+            }
+        }
     }
 }
 
@@ -133,10 +185,21 @@ impl Peer for PostgresByHand {
 
     async fn hold(&self, id: usize, stay: Stay) {
         let held = self.acquire(&format!("held:{id}")).await;
-        let mut end = pin!(stay.until_the_end());
-        while timeout(TTL / 3, &mut end).await.is_err() {
-            held.renew().await;
+        let (lost, loss) = oneshot::channel();
+        let renewal = Renewal {
+            key: held.key.clone(),
+            lost,
+        };
+        self.renewals
+            .lock()
+            .unwrap()
+            .insert(held.token.clone(), renewal);
+        let end = pin!(stay.until_the_end());
+        if let Either::Right(_) = select(end, loss).await {
+            // A lost lock is missing on the server, where it is counted.
+            return;
         }
+        self.renewals.lock().unwrap().remove(&held.token);
         Self::release(held).await;
     }
 }

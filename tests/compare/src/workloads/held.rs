@@ -39,7 +39,7 @@ pub(super) fn run(workload: Workload, quick: bool) -> Section {
     let (title, about, figures): (_, _, &[_]) = match workload {
         PostgresHeld => (
             "Held locks in PostgreSQL",
-            "The hand-written code renews each lock by itself.",
+            "The hand-written code renews 256 locks with one `UPDATE`, and tells the holders of those that are lost.",
             &[
                 ("% of a core", MEDIAN),
                 ("% of a core for PostgreSQL", MEDIAN),
@@ -48,7 +48,8 @@ pub(super) fn run(workload: Workload, quick: bool) -> Section {
         ),
         _ => (
             "Held locks",
-            "In the middle, Redis pauses for 500 ms (`CLIENT PAUSE`). The hand-written code renews in batches.",
+            "In the middle, Redis pauses for 500 ms (`CLIENT PAUSE`). The hand-written code renews 256 locks with one script, \
+             and tells no holder of a loss.",
             &[
                 ("% of a core", MEDIAN),
                 ("% of a core for Redis", MEDIAN),
