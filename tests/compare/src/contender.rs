@@ -12,9 +12,10 @@ use crate::peers::majority::Majority;
 use crate::peers::postgres_by_hand::PostgresByHand;
 use crate::peers::rslock::Rslock;
 use crate::peers::sqlx::Sqlx;
+use crate::peers::two_keys_by_hand::TwoKeysByHand;
 use crate::workloads::Workload::{
     self, Apart, AtMostOnce, Contended, Frozen, Held, Idempotent, Network, Postgres, PostgresHeld,
-    Redlock, Shared, Tls,
+    Redlock, Shared, Tls, TwoKeys,
 };
 
 pub(crate) struct Contender {
@@ -39,6 +40,9 @@ const BY_HAND: &[Contender] = &[
     }),
     Contender::new("hand-written, by script", &[AtMostOnce], |urls| {
         serve(AtMostOnceByHand::connect(&urls[0], Begin::ByScript));
+    }),
+    Contender::new("hand-written, two keys", &[TwoKeys], |urls| {
+        serve(TwoKeysByHand::connect(&urls[0]));
     }),
     Contender::new(
         "hand-written",

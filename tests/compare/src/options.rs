@@ -7,8 +7,8 @@ pub(crate) const HELP: &str = "\
 Usage: cargo xtask compare [--quick] [--only <workload>].. [--write]
 
   --quick            a first look, in about two minutes; a full run takes about an hour
-  --only <workload>  only this one; may be repeated: shared, idempotent, atmostonce, tls, apart, network, contended,
-                     held, redlock, frozen, postgres, postgresheld;
+  --only <workload>  only this one; may be repeated: shared, idempotent, atmostonce, twokeys, tls, apart, network,
+                     contended, held, redlock, frozen, postgres, postgresheld;
                      for resilience.md: outage, overload, waiters, poolers, cleaning;
                      for recipes.md: recipes, someheld, etcdheld; for operations.md: lists, leaders, jobs, jobload;
                      for records.md: records, hot, growth; for options.md: roundtrip, ratelimit;

@@ -5,13 +5,13 @@ use crate::peers::distlock::MODES;
 use crate::report::{Case, Section};
 use crate::workloads::Workload::{
     self, Apart, Contended, Frozen, Held, Idempotent, Network, Postgres, PostgresHeld, Redlock,
-    Shared,
+    Shared, TwoKeys,
 };
 
 const HEAD: &str = "\
 This page compares distlock with hand-written code and with other libraries. Hand-written code sends `SET NX PX`, and then a script that \
-frees the lock. For PostgreSQL, it inserts a row, and then deletes it. A speed of 1 is that of this code, and 2 is twice as fast. For \
-renewals, the processor time is compared: 0.25 is four times as much. \
+frees the lock. For two keys, it sends two scripts. For PostgreSQL, it inserts a row, and then deletes it. A speed of 1 is that of this \
+code, and 2 is twice as fast. For renewals, the processor time is compared: 0.25 is four times as much. \
 The hand-written code renews in batches, on Redis and on PostgreSQL.
 
 Each row is compared with hand-written code on its own store, so the rows don't compare stores. \
@@ -21,14 +21,19 @@ The average is the geometric mean. The first three rows cover the same cases, wh
 |---|---|---:|---|
 ";
 
-const LOSSES: &str = "Readers, permits, two keys and idempotent calls on PostgreSQL are compared with a plain lock, which does less. With one \
+const LOSSES: &str = "Readers, writers and permits, and idempotent calls on PostgreSQL, are compared with a plain lock, which does less. With one \
 task, sqlx's advisory lock beats every lock that waits for the disk.";
 
 /// Where each mode of `choose_if` has a row. Only one of them is measured over TLS, so those cases
 /// would distort the ranking.
 const FREE: &[Workload] = &[Shared, Idempotent, Apart, Network];
 
-const OTHERS: [(&str, &str, &[Workload]); 5] = [
+const OTHERS: [(&str, &str, &[Workload]); 6] = [
+    (
+        "distlock, `wait`, two `keys`",
+        "a call needs two locks at once",
+        &[TwoKeys],
+    ),
     (
         "distlock, `wait`, a contended lock",
         "many calls want the same lock",

@@ -11,7 +11,7 @@ use crate::contender::Contender;
 use crate::party::serve;
 use crate::workloads::Workload::{
     Apart, AtMostOnce, Contended, Frozen, Held, Idempotent, Network, Postgres, PostgresHeld,
-    Redlock, Shared, Tls,
+    Redlock, Shared, Tls, TwoKeys,
 };
 
 /// One more mode is one more entry here and one more function below.
@@ -82,7 +82,7 @@ pub(crate) const MODES: &[Contender] = &[
             Distlock::with(builder.build().await.unwrap(), calls(|_, id| wait(id))).await
         });
     }),
-    Contender::new("distlock, `wait`, two `keys`", &[Shared], |urls| {
+    Contender::new("distlock, `wait`, two `keys`", &[TwoKeys], |urls| {
         run(urls, transfer);
     }),
     Contender::new(

@@ -4,6 +4,7 @@
 pub(crate) mod by_hand;
 pub(crate) mod idempotent_by_hand;
 pub(crate) mod at_most_once_by_hand;
+pub(crate) mod two_keys_by_hand;
 pub(crate) mod majority;
 pub(crate) mod postgres_by_hand;
 pub(crate) mod distlock;

@@ -3,7 +3,7 @@
 use std::time::{Duration, Instant};
 
 use super::Workload::{
-    self, Apart, AtMostOnce, Frozen, Idempotent, Network, Postgres, Redlock, Shared, Tls,
+    self, Apart, AtMostOnce, Frozen, Idempotent, Network, Postgres, Redlock, Shared, Tls, TwoKeys,
 };
 use crate::Failure;
 use crate::child::{Child, Setting};
@@ -102,6 +102,11 @@ fn words(workload: Workload) -> (&'static str, &'static str) {
             "The same, but Redis confirms a mark before the function starts. The hand-written code in steps sets the mark once it has the \
              lock and has found no result, which makes three round trips. By script, it does all that at once, which makes two. Both delete \
              the mark with the save. distlock makes two round trips, and its mark is longer. Its call without `at_most_once` sets no mark.",
+        ),
+        TwoKeys => (
+            "Two free keys",
+            "The same as the first, but each call locks two keys. The hand-written code takes both or neither with one script, and frees \
+             them with another one.",
         ),
         Tls => (
             "A free lock, over TLS",

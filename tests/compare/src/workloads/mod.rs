@@ -12,6 +12,7 @@ pub(crate) enum Workload {
     Shared,
     Idempotent,
     AtMostOnce,
+    TwoKeys,
     Tls,
     Apart,
     Network,
@@ -27,7 +28,7 @@ pub(crate) enum Workload {
 
 use Workload::{
     Apart, AtMostOnce, Contended, Frozen, Held, Idempotent, Network, Postgres, PostgresHeld,
-    Redlock, Shared, Tls,
+    Redlock, Shared, Tls, TwoKeys,
 };
 
 impl Workload {
@@ -35,6 +36,7 @@ impl Workload {
         Shared,
         Idempotent,
         AtMostOnce,
+        TwoKeys,
         Tls,
         Apart,
         Network,
@@ -52,8 +54,8 @@ impl Workload {
 
     pub(crate) fn run(self, quick: bool) -> Section {
         match self {
-            Shared | Idempotent | AtMostOnce | Tls | Apart | Network | Redlock | Frozen
-            | Postgres => free::run(self, quick),
+            Shared | Idempotent | AtMostOnce | TwoKeys | Tls | Apart | Network | Redlock
+            | Frozen | Postgres => free::run(self, quick),
             Contended => contended::run(quick),
             Held | PostgresHeld => held::run(self, quick),
         }
