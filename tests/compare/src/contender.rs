@@ -85,8 +85,12 @@ pub(crate) const LIBRARIES: &[Contender] = &[
         |urls| serve(DistributedLock::connect(urls)),
     ),
     // Each lock takes a connection while it is held, so 1,000 locks are too many.
-    Contender::new("sqlx", &[Postgres], |urls| serve(Sqlx::connect(&urls[0]))),
+    ADVISORY_LOCK,
 ];
+
+/// The lock that most users of PostgreSQL would pick, so the summary has it as a second baseline.
+pub(crate) const ADVISORY_LOCK: Contender =
+    Contender::new("sqlx", &[Postgres], |urls| serve(Sqlx::connect(&urls[0])));
 
 impl Contender {
     pub(crate) const fn new(

@@ -39,6 +39,15 @@ impl Case {
     /// How fast a contender was, compared with the first one in the same rounds: 2 is twice as
     /// fast.
     pub(crate) fn speed(&self, contender: &Contender) -> Option<Spread> {
+        self.speed_against(self.measured.first()?.0, contender)
+    }
+
+    /// Like [`speed`](Self::speed), with another baseline.
+    pub(crate) fn speed_against(
+        &self,
+        baseline: &Contender,
+        contender: &Contender,
+    ) -> Option<Spread> {
         let costs = |of| {
             Some(
                 self.rounds(of)
@@ -48,7 +57,7 @@ impl Case {
                     .collect::<Vec<_>>(),
             )
         };
-        Spread::of_ratios(&costs(self.measured.first()?.0)?, &costs(contender)?)
+        Spread::of_ratios(&costs(baseline)?, &costs(contender)?)
     }
 
     fn figure(&self, contender: &Contender, at: usize, shown: Shown) -> Option<f64> {

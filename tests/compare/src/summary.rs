@@ -1,8 +1,8 @@
 //! The first lines of the page, for readers in a hurry. All figures come from the run.
 
-use crate::contender::Contender;
+use crate::contender::{ADVISORY_LOCK, Contender};
 use crate::peers::distlock::MODES;
-use crate::report::{Case, Section};
+use crate::report::{Case, Section, table};
 use crate::workloads::Workload::{
     self, Apart, Contended, Frozen, Held, Idempotent, Network, Postgres, PostgresHeld, Redlock,
     Shared, TwoKeys,
@@ -21,8 +21,10 @@ The average is the geometric mean. The first three rows cover the same cases, wh
 |---|---|---:|---|
 ";
 
-const LOSSES: &str = "Readers, writers and permits, and idempotent calls on PostgreSQL, are compared with a plain lock, which does less. With one \
-task, sqlx's advisory lock beats every lock that waits for the disk.";
+const LOSSES: &str = "Readers, writers and permits, and idempotent calls on PostgreSQL, are compared with a plain lock, which does less.";
+
+const ADVISORY: &str = "In this table, a speed of 1 is that of sqlx's advisory lock, in the same rounds. An advisory lock is only in the \
+server's memory, and takes a connection while it is held. distlock commits a row, which waits for the disk.";
 
 /// Where each mode of `choose_if` has a row. Only one of them is measured over TLS, so those cases
 /// would distort the ranking.
@@ -81,7 +83,9 @@ pub(crate) fn summary(sections: &[Section]) -> String {
             "| {name} | {choose_if} | **{average:.2}** | {slowest:.2}: {place} |\n"
         ))
     };
-    HEAD.to_owned() + &modes.chain(others).filter_map(row).collect::<String>() + &losses(sections)
+    let rows: String = modes.chain(others).filter_map(row).collect();
+    let advisory = against_advisory_lock(sections).unwrap_or_default();
+    format!("{HEAD}{rows}{}{advisory}", losses(sections))
 }
 
 /// Each mode that is clearly slower than hand-written code somewhere, with its worst case.
@@ -103,6 +107,32 @@ fn losses(sections: &[Section]) -> String {
     format!(
         "\n## Where distlock loses\n\n{LOSSES}\n\n| mode | cases below 0.9 | slowest case |\n|---|---:|---|\n{rows}"
     )
+}
+
+/// Each mode on PostgreSQL, with sqlx's advisory lock as the baseline. Returns `None` if that
+/// workload hasn't run.
+fn against_advisory_lock(sections: &[Section]) -> Option<String> {
+    let section = sections
+        .iter()
+        .find(|section| section.workload == Postgres)?;
+    let mut head = vec!["mode".to_owned()];
+    head.extend(section.cases.iter().map(|case| case.name.clone()));
+    let mut lines = vec![head];
+    for mode in MODES
+        .iter()
+        .filter(|mode| mode.workloads.contains(&Postgres))
+    {
+        let mut line = vec![mode.name.to_owned()];
+        for case in &section.cases {
+            let speed = case.speed_against(&ADVISORY_LOCK, mode);
+            line.push(speed.map_or_else(String::new, |speed| format!("**{:.2}**", speed.median)));
+        }
+        lines.push(line);
+    }
+    Some(format!(
+        "\n### Against PostgreSQL's advisory lock\n\n{ADVISORY}\n\n{}",
+        table(&lines)
+    ))
 }
 
 /// The medians of a mode, with their places.
