@@ -9,8 +9,8 @@ Usage: cargo xtask compare [--quick] [--only <workload>].. [--write]
   --quick            a first look, in about two minutes; a full run takes about an hour
   --only <workload>  only this one; may be repeated: shared, idempotent, atmostonce, twokeys, tls, apart, network,
                      contended, held, redlock, frozen, postgres, postgresheld;
-                     for resilience.md: outage, overload, waiters, poolers, cleaning;
-                     for recipes.md: recipes, someheld, etcdheld; for operations.md: lists, leaders, jobs, jobload;
+                     for resilience.md: outage, overload, waiters, poolers, transactions, cleaning;
+                     for recipes.md: recipes, someheld, etcdheld; for operations.md: lists, leaders, jobs, jobload, idle;
                      for records.md: records, hot, growth; for options.md: roundtrip, ratelimit;
                      for marks.md: marks, trips, bytes; for builds.md: builds
   --write            write the reports to target/benchmarks also after a quick or partial run, with what that has measured";
