@@ -2,13 +2,14 @@
 //! key.
 //!
 //! `unix` and `windows` each have a backend. They share the names in `layout`, the first line of a
-//! file in `envelope`, and the threads in `disk`. On Unix, `folder` has the compare-and-swap, and
-//! `tree` the directories and their permissions.
+//! file in `envelope`, the threads in `disk`, and the outcome of a write in `written`. On Unix,
+//! `folder` has the compare-and-swap, and `tree` the directories and their permissions.
 
 mod url;
 mod layout;
 mod envelope;
 mod disk;
+mod written;
 #[cfg(unix)]
 mod unix;
 #[cfg(unix)]

@@ -39,6 +39,7 @@ use super::disk::Disk;
 use super::envelope::{self, MAX_FILE_BYTES, MAX_HEAD_BYTES};
 use super::layout::{self, ABANDONED_SECS, Scan, hash};
 use super::tree::{Tree, temporary_name};
+use super::written::Written;
 use super::{existing, is_full};
 use crate::clock::unix_micros;
 use crate::stores::record::backend::{Change, Found, Search};
@@ -187,16 +188,13 @@ impl Folder {
     }
 
     /// Writes or deletes a key's record if its file still has the bytes `old`, or is still missing.
-    ///
-    /// Returns `None` after a conflict. Otherwise, the record is in place, and the inner result is
-    /// that of the final sync.
     pub(super) async fn put_if(
         self: &Arc<Self>,
         key: &str,
         old: Option<Vec<u8>>,
         new: Option<String>,
         change: &Change,
-    ) -> io::Result<Option<io::Result<()>>> {
+    ) -> io::Result<Written> {
         let (number, name) = hash(key);
         let swap = Swap {
             number,
@@ -207,6 +205,8 @@ impl Folder {
             is_durable: change.is_durable,
             is_guess: change.guessed_now.is_some(),
         };
+        // An expendable write only touches the page cache, which takes less time than a switch of
+        // threads.
         if swap.is_expendable
             && let Some(folder) = self.tree.subfolder(number, false)?
         {
@@ -225,21 +225,20 @@ impl Folder {
         .await
     }
 
-    /// Takes the steps of a write, and returns what [`put_if`](Self::put_if) does. Blocks the
-    /// thread unless the file is expendable. Leaves the record alone if the request
-    /// `has_timed_out`.
+    /// Takes the steps of a write. Blocks the thread unless the file is expendable. Leaves the
+    /// record alone if the request `has_timed_out`.
     fn write(
         &self,
         folder: &File,
         swap: Swap,
         has_timed_out: impl Fn() -> bool,
-    ) -> io::Result<Option<io::Result<()>>> {
+    ) -> io::Result<Written> {
         let (name, old) = (&swap.name, swap.old.as_deref());
         // A wrong guess should cost no new file.
         if swap.is_guess && swap.new.is_some() {
             let found = self.read(folder, name, MAX_HEAD_BYTES)?;
             if found.as_ref().map(|(bytes, _)| &bytes[..]) != old {
-                return Ok(None);
+                return Ok(Written::Conflict);
             }
         }
         if swap.new.is_some() && self.owes_test.load(Ordering::Relaxed) {
@@ -254,7 +253,7 @@ impl Folder {
         if has_lost && let Some(old) = old {
             locked = self.lock_if(folder, name, old)?;
             if locked.is_none() {
-                return Ok(None);
+                return Ok(Written::Conflict);
             }
         }
         let mut new = None;
@@ -265,24 +264,26 @@ impl Folder {
             } else if !temporary.is_expendable {
                 // The step tries again, and that write is synced.
                 self.drops_sticky_bit.store(true, Ordering::Relaxed);
-                return Ok(None);
+                return Ok(Written::Conflict);
             }
             new = Some(temporary);
         }
+        // The sync may have outlasted the request. Its caller has had an error by then, and a late
+        // write could grant a lock that nobody releases.
         let is_swapped = !has_timed_out() && self.swap(folder, name, old, locked, new)?;
         if let Some(last) = contended
             && (has_lost || !is_swapped)
         {
             *last.lock() = if is_swapped { String::new() } else { swap.name };
         }
-        let sync = || {
-            if swap.is_durable {
-                folder.sync_all()
-            } else {
-                Ok(())
-            }
-        };
-        Ok(is_swapped.then(sync))
+        Ok(if !is_swapped {
+            Written::Conflict
+        } else if swap.is_durable {
+            // The new name is part of the subfolder, so the sync of the file hasn't covered it.
+            Written::after_syncing(folder)
+        } else {
+            Written::Done
+        })
     }
 
     /// Returns the keys of one subfolder that match the search, and deletes abandoned temporary

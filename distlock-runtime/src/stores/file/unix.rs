@@ -9,6 +9,7 @@ use tracing::warn;
 
 use super::folder::Folder;
 use super::tree::Tree;
+use super::written::Written;
 use super::{diagnose, envelope, explain, is_full, layout};
 use crate::clock::unix_micros;
 use crate::store::{Finding, StoreError};
@@ -114,21 +115,22 @@ impl Backend for Files {
         // On a full disk, a record that only keeps a fencing token is deleted, so that `forget` and
         // releases free space. Tokens are times, so they keep rising unless the clock is set back.
         let to_delete = change.is_only_token.then(|| old.clone());
-        let mut swapped = self.folder.put_if(key, old, new, &change).await;
+        let mut written = self.folder.put_if(key, old, new, &change).await;
         if let Some(old) = to_delete
-            && swapped.as_ref().is_err_and(is_full)
+            && written.as_ref().is_err_and(is_full)
         {
             self.remember(key, None);
-            swapped = self.folder.put_if(key, old, None, &change).await;
+            written = self.folder.put_if(key, old, None, &change).await;
         }
-        let Some(synced) = self.finish(swapped, path)? else {
-            return Ok(false);
-        };
-        // The record is in place even if the sync has failed, so the error must say that the write
-        // may have happened.
-        self.finish(synced, path)
-            .map_err(StoreError::after_unanswered)?;
-        Ok(true)
+        match self.finish(written, path)? {
+            Written::Conflict => Ok(false),
+            Written::Done => Ok(true),
+            // Other processes already see the record. So the error must say that the write may have
+            // happened, or nobody would release a lock that it has granted.
+            Written::Unsynced(error) => self
+                .finish(Err(error), path)
+                .map_err(StoreError::after_unanswered),
+        }
     }
 
     async fn keys(&self, search: Search, from: Option<u8>) -> Result<Page<u8>> {

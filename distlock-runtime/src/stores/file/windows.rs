@@ -36,6 +36,7 @@ use tracing::warn;
 use super::disk::Disk;
 use super::envelope::{self, MAX_FILE_BYTES, MAX_HEAD_BYTES};
 use super::layout::ABANDONED_SECS;
+use super::written::Written;
 use super::{diagnose_location, drive, existing, explain, is_full, layout, root_is_gone};
 use crate::clock::unix_micros;
 use crate::store::{Finding, StoreError};
@@ -195,12 +196,16 @@ impl Backend for Files {
                 written => written,
             }
         };
-        let Some(flushed) = self.run(self.path(key), write).await? else {
-            return Ok(false);
-        };
-        // The record is in place even if the flush has failed.
-        flushed.map_err(|error| StoreError::after_unanswered(explain(&self.path(key), &error)))?;
-        Ok(true)
+        match self.run(self.path(key), write).await? {
+            Written::Conflict => Ok(false),
+            Written::Done => Ok(true),
+            // Other processes already see the record. So the error must say that the write may have
+            // happened, or nobody would release a lock that it has granted.
+            Written::Unsynced(error) => {
+                let error = explain(&self.path(key), &error);
+                Err(StoreError::after_unanswered(error))
+            }
+        }
     }
 
     async fn keys(&self, search: Search, from: Option<u8>) -> Result<Page<u8>> {
@@ -234,20 +239,17 @@ impl fmt::Debug for Files {
 }
 
 /// Replaces the record `old` with `new`, where `None` means no file.
-///
-/// Returns `None` after a conflict. Otherwise, the record is in place, and the inner result is that
-/// of the final flush.
 fn swap(
     path: &Path,
     old: Option<&[u8]>,
     new: Option<&str>,
     is_durable: bool,
-) -> io::Result<Option<io::Result<()>>> {
+) -> io::Result<Written> {
     let Some(_lock) = lock(path)? else {
-        return Ok(None);
+        return Ok(Written::Conflict);
     };
     if read(path, MAX_FILE_BYTES)?.as_deref() != old {
-        return Ok(None);
+        return Ok(Written::Conflict);
     }
     // Windows would refuse the change with the same error as for a file that is in use.
     if old.is_some() && path.metadata()?.permissions().readonly() {
@@ -256,16 +258,24 @@ fn swap(
     }
     let Some(new) = new else {
         let deleted = patiently(MAX_WRITE_WAIT, || existing(fs::remove_file(path)));
-        return Ok(unless_in_use(deleted)?.map(|_| Ok(())));
+        return Ok(match unless_in_use(deleted)? {
+            Some(_) => Written::Done,
+            None => Written::Conflict,
+        });
     };
     let temporary = path.with_extension("new");
     let Some(mut file) = unless_in_use(File::create(&temporary))? else {
-        return Ok(None);
+        return Ok(Written::Conflict);
     };
     file.write_all(new.as_bytes())?;
     file.sync_all()?;
     let renamed = unless_in_use(patiently(MAX_WRITE_WAIT, || fs::rename(&temporary, path)))?;
-    Ok(renamed.map(|()| if is_durable { file.sync_all() } else { Ok(()) }))
+    Ok(match renamed {
+        None => Written::Conflict,
+        // The first flush came before the rename, so it hasn't covered the new name.
+        Some(()) if is_durable => Written::after_syncing(&file),
+        Some(()) => Written::Done,
+    })
 }
 
 /// Opens a record's lock file, and creates its subfolder if that is missing. Returns `None` if
@@ -304,9 +314,14 @@ fn try_all_steps(path: &Path) -> io::Result<()> {
         ));
     }
     for (old, new) in [(None, Some("1")), (Some("1"), Some("2")), (Some("2"), None)] {
-        let step = || {
-            let in_use = || io::Error::from_raw_os_error(ERROR_SHARING_VIOLATION);
-            swap(path, old.map(str::as_bytes), new, false)?.ok_or_else(in_use)?
+        let step = || -> io::Result<()> {
+            match swap(path, old.map(str::as_bytes), new, false)? {
+                // No other writer knows this name, so another program has the file open.
+                // `patiently` repeats the step after this error.
+                Written::Conflict => Err(io::Error::from_raw_os_error(ERROR_SHARING_VIOLATION)),
+                Written::Done => Ok(()),
+                Written::Unsynced(error) => Err(error),
+            }
         };
         patiently(MAX_WAIT, step)?;
     }

@@ -1,0 +1,26 @@
+//! The outcome of a compare-and-swap on a file, on Unix and on Windows.
+
+use std::fs::File;
+use std::io;
+
+/// How a write has ended. An error before the record has changed isn't one of these.
+pub(super) enum Written {
+    /// The record is unchanged, and the store should try again. Usually, another writer has changed
+    /// or locked it.
+    Conflict,
+    /// The record is in place, and synced if it has to be.
+    Done,
+    /// The record is in place, but the final sync has failed. Other processes see the change, and a
+    /// power failure may undo it.
+    Unsynced(io::Error),
+}
+
+impl Written {
+    /// Ends a write whose record is in place, with a sync of `file`.
+    pub(super) fn after_syncing(file: &File) -> Written {
+        match file.sync_all() {
+            Ok(()) => Written::Done,
+            Err(error) => Written::Unsynced(error),
+        }
+    }
+}
