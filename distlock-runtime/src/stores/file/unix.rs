@@ -73,6 +73,9 @@ impl Backend for Files {
     /// threads would take longer.
     const MAY_BLOCK: bool = true;
 
+    /// The files are on this machine, so a second write costs no round trip.
+    const DELETES_MARKS: bool = true;
+
     async fn connect(&self) -> Result<()> {
         let root = |folder: &Folder| folder.tree.root.clone();
         self.finish(self.folder.tree.root().map(drop), root)?;

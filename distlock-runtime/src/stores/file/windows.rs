@@ -143,8 +143,11 @@ impl Backend for Files {
     /// The number of a subfolder.
     type Cursor = u8;
 
-    /// As on Unix, a second write is cheap enough for the store to delete a call's mark itself.
+    /// The store has the same threads as on Unix, although [`Disk`] runs all file operations here.
     const MAY_BLOCK: bool = true;
+
+    /// The files are on this machine, so a second write costs no round trip.
+    const DELETES_MARKS: bool = true;
 
     async fn connect(&self) -> Result<()> {
         let folder = self.folder.clone();

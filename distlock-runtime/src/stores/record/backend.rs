@@ -26,6 +26,13 @@ pub trait Backend: fmt::Debug + Send + Sync + 'static {
     #[doc(hidden)]
     const MAY_BLOCK: bool = false;
 
+    /// Whether a release that saves a result also deletes the call's mark, with a second write.
+    /// That pays if a write costs no round trip. Only for the built-in backends.
+    ///
+    /// By default, a backend that may block counts as being on this machine.
+    #[doc(hidden)]
+    const DELETES_MARKS: bool = Self::MAY_BLOCK;
+
     /// Predicts the result of `get` without a request, for example from a cache. Only for the
     /// built-in backends.
     ///

@@ -231,7 +231,7 @@ impl<B: Backend> Store for RecordStore<B> {
     }
 
     fn carries_marks(&self) -> bool {
-        B::MAY_BLOCK
+        B::DELETES_MARKS
     }
 
     fn connect(&self) -> Reply<'_, ()> {
@@ -323,8 +323,8 @@ impl<B: Backend> Store for RecordStore<B> {
     fn release<'a>(&'a self, locks: &'a [Lock<'a>], answer: Answer<'a, Released>) -> Boxed<'a, ()> {
         concurrently(MAX_IN_FLIGHT, locks, answer, move |&lock| async move {
             let held = self.step_one(lock, Record::release).await?;
-            // A backend that blocks is on this machine, so a second write costs no round trip. The
-            // mark is then gone even if the process exits right after the call.
+            // A lock carries a mark only if the backend has `DELETES_MARKS`. A deletion within the
+            // release ends the mark even if the process exits right after the call.
             if let Some(mark) = lock.mark.filter(|_| held && lock.save.is_some()) {
                 self.delete_mark(mark, lock.timeout).await;
             }
