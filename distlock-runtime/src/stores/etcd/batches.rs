@@ -50,9 +50,6 @@ pub(super) enum RequestKind {
     Renewal,
     /// A request that creates a node.
     Creation,
-    /// A compare-and-swap of a result. Its lease outlasts its ttl only by seconds, because callers
-    /// compute the age of such a result from its remaining time.
-    Replacement,
     Other,
 }
 
@@ -80,13 +77,6 @@ impl Scope {
     pub(super) fn new_node(key: &str) -> Scope {
         Scope {
             kind: RequestKind::Creation,
-            ..Scope::key(key)
-        }
-    }
-
-    pub(super) fn replacement(key: &str) -> Scope {
-        Scope {
-            kind: RequestKind::Replacement,
             ..Scope::key(key)
         }
     }

@@ -38,7 +38,7 @@ use tokio::time::sleep;
 use tracing::{debug, warn};
 
 use super::batches::Scope;
-use super::leases::{MAX_EXACT_SHARING, is_exact_length};
+use super::leases::{LeaseFit, MAX_EXACT_SHARING, is_exact_length};
 use super::messages::{KeyValue, LeaseLookup, Op, Range, Revoked, TimeToLive, Txn};
 use super::sender::put;
 use super::{Client, Etcd};
@@ -275,7 +275,9 @@ impl Etcd {
                 let is_missing = Range::of(name.to_string()).has_revision(0);
                 let write = put(name.to_string(), value.into_owned(), length);
                 let txn = Op::when(vec![is_missing], vec![write], Vec::new());
-                self.send(Scope::replacement(&name), vec![txn], TIMEOUT)
+                // The revoked lease was exact. A loose one would add to the key's remaining time,
+                // and would not be revoked once it is empty.
+                self.send_with(Scope::key(&name), vec![txn], LeaseFit::Exact, TIMEOUT)
                     .await?;
             }
         }

@@ -62,6 +62,16 @@ const MAX_UNREVOKED_SECS: i64 = 300;
 /// The value of a listing. Earlier versions leave it empty.
 pub(super) const LISTED: &str = "2";
 
+/// How closely a lease fits the ttl of its keys.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum LeaseFit {
+    /// The lease may outlast a long ttl by a hundredth of it, so that many keys share the lease.
+    Loose,
+    /// The lease is shared for at most [`MAX_EXACT_SHARING`], however long the ttl is. Its
+    /// remaining time then tells a mark's age. A long exact lease is revoked once it is empty.
+    Exact,
+}
+
 /// The properties that the keys on one lease have in common.
 #[derive(Clone, Copy, PartialEq, Eq, Hash)]
 pub(super) struct Class {
@@ -116,21 +126,22 @@ pub(super) struct Hour {
 }
 
 impl Client {
-    /// Reserves room for one key on a lease that lasts for at least `ttl` from now. For
-    /// `is_exact`, see [`seconds`].
+    /// Reserves room for one key on a lease that lasts for at least `ttl` from now.
     pub(super) fn reserve_lease(
         self: &Arc<Self>,
         ttl: Duration,
-        is_exact: bool,
+        fit: LeaseFit,
         name: &str,
         time: Duration,
     ) -> LeaseGrant {
         let now = Time::now();
-        let lease = seconds(ttl, is_exact);
+        let lease = seconds(ttl, fit);
         let class = Class {
             seconds: lease,
             is_listed: self.layout.is_result(name) || lease > HOUR,
-            is_revocable: is_exact && lease > MAX_UNREVOKED_SECS,
+            // Exact leases are shared only briefly, and a mark is usually deleted long before its
+            // ttl. Without a revocation, empty leases would pile up in etcd.
+            is_revocable: fit == LeaseFit::Exact && lease > MAX_UNREVOKED_SECS,
         };
         let length = |seconds: i64| Duration::from_secs(seconds.unsigned_abs());
         let max_keys = if self.target.has_identity {
@@ -289,11 +300,11 @@ impl LeaseGrant {
 
 /// Returns the length of the lease for a ttl. The time beyond the ttl is how long the lease can be
 /// shared. The length is rounded down, so that similar ttls get the same one.
-///
-/// With `is_exact`, the lease is shared for at most [`MAX_EXACT_SHARING`], however long the ttl is.
-/// Its remaining time then tells a mark's age.
-fn seconds(ttl: Duration, is_exact: bool) -> i64 {
-    let floor = if is_exact { Duration::ZERO } else { ttl / 100 };
+fn seconds(ttl: Duration, fit: LeaseFit) -> i64 {
+    let floor = match fit {
+        LeaseFit::Loose => ttl / 100,
+        LeaseFit::Exact => Duration::ZERO,
+    };
     let shared = (ttl / 10)
         .min(MAX_EXACT_SHARING)
         .max(floor)
@@ -328,19 +339,22 @@ mod tests {
             (600_000, 608),
             (86_400_000, 87_040),
         ] {
-            assert_eq!(seconds(Duration::from_millis(millis), false), expected);
+            assert_eq!(
+                seconds(Duration::from_millis(millis), LeaseFit::Loose),
+                expected
+            );
         }
     }
 
     #[test]
     fn a_lease_that_is_shared_for_long_never_counts_as_exact() {
         for ttl in (1..=366 * 86_400).step_by(97).map(Duration::from_secs) {
-            assert!(!is_exact_length(seconds(ttl, false)), "{ttl:?}");
+            assert!(!is_exact_length(seconds(ttl, LeaseFit::Loose)), "{ttl:?}");
         }
         for hours in [1, 24, 7 * 24, 30 * 24, 365 * 24] {
             assert!(is_exact_length(seconds(
                 Duration::from_secs(hours * 3_600),
-                true
+                LeaseFit::Exact
             )));
         }
     }

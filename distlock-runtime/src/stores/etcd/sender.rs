@@ -31,7 +31,7 @@ use tokio::sync::{mpsc, oneshot};
 use tokio::time::{Instant, timeout, timeout_at};
 
 use super::batches::{Queue, Queued, RequestKind, Scope};
-use super::leases::{LISTED, Lease, Terms};
+use super::leases::{LISTED, Lease, LeaseFit, Terms};
 use super::messages::{Op, Txn, TxnAnswer};
 use super::{Client, Etcd};
 use crate::clock::Time;
@@ -77,12 +77,24 @@ impl Etcd {
         operations: Vec<Op>,
         time: Duration,
     ) -> Result<TxnAnswer> {
-        match self.send_once(scope, operations.clone(), time).await {
+        self.send_with(scope, operations, LeaseFit::Loose, time)
+            .await
+    }
+
+    /// Like [`send`](Self::send), with a choice of how long the puts may outlast their ttl.
+    pub(super) async fn send_with(
+        &self,
+        scope: Scope,
+        operations: Vec<Op>,
+        fit: LeaseFit,
+        time: Duration,
+    ) -> Result<TxnAnswer> {
+        match self.send_once(scope, operations.clone(), fit, time).await {
             Err(error) if error.is(Cause::LeaseNotFound) => {
                 // Somebody has closed or revoked a cached lease. etcd has applied nothing, so retry
                 // with new leases.
                 self.client.leases.lock().clear();
-                self.send_once(scope, operations, time).await
+                self.send_once(scope, operations, fit, time).await
             }
             answer => answer,
         }
@@ -94,6 +106,7 @@ impl Etcd {
         &self,
         scope: Scope,
         mut operations: Vec<Op>,
+        fit: LeaseFit,
         time: Duration,
     ) -> Result<TxnAnswer> {
         let late = || {
@@ -110,11 +123,7 @@ impl Etcd {
             .filter(|put| put.lease > 0)
         {
             let ttl = Duration::from_millis(put.lease.unsigned_abs());
-            let is_exact = scope.kind == RequestKind::Replacement;
-            reserved.push((
-                self.client.reserve_lease(ttl, is_exact, &put.key, time),
-                put,
-            ));
+            reserved.push((self.client.reserve_lease(ttl, fit, &put.key, time), put));
         }
         let mut leases = Vec::new();
         for (grant, put) in reserved {

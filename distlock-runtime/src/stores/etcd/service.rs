@@ -15,6 +15,7 @@ use super::Etcd;
 use super::batches::{RequestKind, Scope};
 use super::diagnose::diagnose;
 use super::empty_leases::MIN_UNCLOSABLE_AGE;
+use super::leases::LeaseFit;
 use super::messages::{KeyValue, Op, Range, TimeToLive, TxnAnswer};
 use super::sender::put;
 use crate::clock::Time;
@@ -300,8 +301,15 @@ impl Service for Etcd {
             ..*lock
         };
         let txn = Op::when(vec![is_free, is_expected], writes, self.reads(lock));
+        // This may write a mark, whose age the callers compute from its remaining time. A loose
+        // lease would make the mark look younger than it is.
         let answer = self
-            .send(Scope::replacement(lock.key), vec![txn], lock.timeout)
+            .send_with(
+                Scope::key(lock.key),
+                vec![txn],
+                LeaseFit::Exact,
+                lock.timeout,
+            )
             .await?
             .take_nested(0);
         if answer.succeeded {
